@@ -1,16 +1,12 @@
 //! Tests shards that are merged while clients use them.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-
-use kvorum::client::{ScanOptions, Since, SubscribeOptions};
+use kvorum::client::ScanOptions;
 use kvorum::{Client, ErrorKind};
 use kvorum_rpc::v1::change_placement_request::What;
 use kvorum_rpc::v1::{MergeShard, MoveReplica};
 
-use crate::splits::{ACCOUNTS, BALANCE, account, check_changes, scan, transfer};
+use crate::splits::AccountLoad;
 use crate::support::{Cluster, Process, eventually};
-use crate::writers::Writers;
 
 fn merge(shard: u64) -> What {
     What::MergeShard(MergeShard { shard })
@@ -39,16 +35,7 @@ impl Cluster {
 async fn shards_are_merged_while_clients_write_scan_and_consume() {
     let cluster = Cluster::start(3, 1).await;
     let client = cluster.client().await;
-    let since = client.timestamp().await.expect("a timestamp");
-    let options = SubscribeOptions::prefix("account/").since(Since::Timestamp(since));
-    let changes = client.subscribe(options).expect("subscribed");
-    for n in 0..ACCOUNTS {
-        client.put(account(n), BALANCE.to_string()).await.expect("written");
-    }
-    let stop = Arc::new(AtomicBool::new(false));
-    let transfers: Vec<_> = (0..8).map(|_| tokio::spawn(transfer(client.clone(), stop.clone()))).collect();
-    let scans = tokio::spawn(scan(client.clone(), stop.clone()));
-    let writers = Writers::start(&client);
+    let load = AccountLoad::start(&client).await;
 
     for _ in 0..3 {
         cluster.split(&client, 0, Some("account/20")).await;
@@ -61,23 +48,13 @@ async fn shards_are_merged_while_clients_write_scan_and_consume() {
         assert_eq!(cluster.shards(&client).await, [0]);
     }
 
-    stop.store(true, Ordering::Relaxed);
-    let mut count = 0;
-    for transfer in transfers {
-        count += transfer.await.expect("no transaction has failed");
-    }
-    let scans = scans.await.expect("no scan has failed");
-    let slowest = writers.stop_and_check(&client).await;
-    println!("{count} transfers, {scans} scans; the slowest write took {slowest:?}");
-    assert!(count > 0 && scans > 0);
-    let until = client.timestamp().await.expect("a timestamp");
-    check_changes(changes, until, &client).await;
+    load.stop_and_check(&client).await;
     cluster.assert_equal_replicas().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn impossible_merges_are_rejected() {
-    let mut cluster = Cluster::start(4, 2).await;
+    let cluster = Cluster::start(4, 2).await;
     let client = cluster.client().await;
     let before = cluster.shards(&client).await;
     let last = *before.last().expect("a shard");
@@ -108,7 +85,6 @@ async fn impossible_merges_are_rejected() {
         assert!(error.message.contains("drain the node first"), "{error}");
     });
     assert_eq!(cluster.shards(&client).await, before);
-    cluster.kill(3);
 }
 
 /// In each run, a node crashes at a different step of a merge. Without any help from an operator, the shards

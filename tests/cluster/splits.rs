@@ -8,14 +8,15 @@ use kvorum::client::{ChangeEvent, ChangeStream, ScanOptions, Since, SubscribeOpt
 use kvorum::{Client, ErrorKind};
 use kvorum_rpc::v1::change_placement_request::What;
 use kvorum_rpc::v1::{PlacementSettings, SplitShard};
+use tokio::task::JoinHandle;
 
 use crate::support::{Cluster, Process, eventually};
 use crate::writers::Writers;
 
-pub const ACCOUNTS: usize = 40;
-pub const BALANCE: i64 = 100;
+const ACCOUNTS: usize = 40;
+const BALANCE: i64 = 100;
 
-pub fn account(n: usize) -> String {
+fn account(n: usize) -> String {
     format!("account/{n:02}")
 }
 
@@ -53,8 +54,50 @@ impl Cluster {
     }
 }
 
+/// Clients that transfer amounts between accounts, scan all accounts, subscribe to their changes, and write other
+/// keys.
+pub struct AccountLoad {
+    stop: Arc<AtomicBool>,
+    transfers: Vec<JoinHandle<u64>>,
+    scans: JoinHandle<u64>,
+    changes: ChangeStream,
+    writers: Writers,
+}
+
+impl AccountLoad {
+    pub async fn start(client: &Client) -> Self {
+        let since = client.timestamp().await.expect("a timestamp");
+        let options = SubscribeOptions::prefix("account/").since(Since::Timestamp(since));
+        let changes = client.subscribe(options).expect("subscribed");
+        for n in 0..ACCOUNTS {
+            client.put(account(n), BALANCE.to_string()).await.expect("written");
+        }
+        let stop = Arc::new(AtomicBool::new(false));
+        let transfers: Vec<_> =
+            (0..8).map(|_| tokio::spawn(transfer(client.clone(), stop.clone()))).collect();
+        let scans = tokio::spawn(scan(client.clone(), stop.clone()));
+        let writers = Writers::start(client);
+        Self { stop, transfers, scans, changes, writers }
+    }
+
+    /// Stops the clients, and checks that none of them has failed or missed anything.
+    pub async fn stop_and_check(self, client: &Client) {
+        self.stop.store(true, Ordering::Relaxed);
+        let mut count = 0;
+        for transfer in self.transfers {
+            count += transfer.await.expect("no transaction has failed");
+        }
+        let scans = self.scans.await.expect("no scan has failed");
+        let slowest = self.writers.stop_and_check(client).await;
+        println!("{count} transfers, {scans} scans; the slowest write took {slowest:?}");
+        assert!(count > 0 && scans > 0);
+        let until = client.timestamp().await.expect("a timestamp");
+        check_changes(self.changes, until, client).await;
+    }
+}
+
 /// Transfers random amounts between accounts until `stop` is set.
-pub async fn transfer(client: Client, stop: Arc<AtomicBool>) -> u64 {
+async fn transfer(client: Client, stop: Arc<AtomicBool>) -> u64 {
     let mut transfers = 0;
     while !stop.load(Ordering::Relaxed) {
         let (from, to) = (rand::random_range(0..ACCOUNTS), rand::random_range(0..ACCOUNTS));
@@ -70,7 +113,7 @@ pub async fn transfer(client: Client, stop: Arc<AtomicBool>) -> u64 {
 }
 
 /// Scans all accounts until `stop` is set. Each scan must return every account once, and the same total.
-pub async fn scan(client: Client, stop: Arc<AtomicBool>) -> u64 {
+async fn scan(client: Client, stop: Arc<AtomicBool>) -> u64 {
     let mut scans = 0;
     while !stop.load(Ordering::Relaxed) {
         let rows = client.scan(ScanOptions::prefix("account/")).collect_rows().await.expect("no scan fails");
@@ -85,7 +128,7 @@ pub async fn scan(client: Client, stop: Arc<AtomicBool>) -> u64 {
 }
 
 /// Reads all changes up to `until`, and checks that none is missing or repeated.
-pub async fn check_changes(mut changes: ChangeStream, until: Timestamp, client: &Client) {
+async fn check_changes(mut changes: ChangeStream, until: Timestamp, client: &Client) {
     changes.request_progress(until);
     let mut seen: BTreeMap<bytes::Bytes, Vec<Timestamp>> = BTreeMap::new();
     loop {
@@ -111,16 +154,7 @@ pub async fn check_changes(mut changes: ChangeStream, until: Timestamp, client: 
 async fn shards_are_split_while_clients_write_scan_and_consume() {
     let cluster = Cluster::start(3, 1).await;
     let client = cluster.client().await;
-    let since = client.timestamp().await.expect("a timestamp");
-    let options = SubscribeOptions::prefix("account/").since(Since::Timestamp(since));
-    let changes = client.subscribe(options).expect("subscribed");
-    for n in 0..ACCOUNTS {
-        client.put(account(n), BALANCE.to_string()).await.expect("written");
-    }
-    let stop = Arc::new(AtomicBool::new(false));
-    let transfers: Vec<_> = (0..8).map(|_| tokio::spawn(transfer(client.clone(), stop.clone()))).collect();
-    let scans = tokio::spawn(scan(client.clone(), stop.clone()));
-    let writers = Writers::start(&client);
+    let load = AccountLoad::start(&client).await;
 
     cluster.split(&client, 0, Some("account/20")).await;
     let shards = cluster.shards(&client).await;
@@ -129,17 +163,7 @@ async fn shards_are_split_while_clients_write_scan_and_consume() {
     cluster.split(&client, shards[1], None).await;
     assert_eq!(cluster.shards(&client).await.len(), 5);
 
-    stop.store(true, Ordering::Relaxed);
-    let mut count = 0;
-    for transfer in transfers {
-        count += transfer.await.expect("no transaction has failed");
-    }
-    let scans = scans.await.expect("no scan has failed");
-    let slowest = writers.stop_and_check(&client).await;
-    println!("{count} transfers, {scans} scans; the slowest write took {slowest:?}");
-    assert!(count > 0 && scans > 0);
-    let until = client.timestamp().await.expect("a timestamp");
-    check_changes(changes, until, &client).await;
+    load.stop_and_check(&client).await;
     cluster.assert_equal_replicas().await;
 }
 

@@ -31,11 +31,7 @@ pub(super) async fn move_randomly(
 ) -> Result<()> {
     let (moved, last_error) = repeat(RandomChange::Move, seed, context, until).await;
     *what = format!("replicas moved: {}", list(&moved));
-    if moved.is_empty() {
-        Err(last_error.unwrap_or_else(|| not_possible("no replica could move")))
-    } else {
-        Ok(())
-    }
+    check(!moved.is_empty(), last_error, "no replica could move")
 }
 
 /// Repeatedly splits a random shard, and stops at the time `until`. Some splits are rejected, for example
@@ -53,10 +49,8 @@ pub(super) async fn split_randomly(
     let shards_before = context.cluster.shard_ids().await.len();
     let (split, last_error) = repeat(RandomChange::Split, seed, context, until).await;
     *what = format!("shards split: {}", list(&split));
-    if context.cluster.shard_ids().await.len() > shards_before {
-        return Ok(());
-    }
-    Err(last_error.unwrap_or_else(|| not_possible("no shard could be split")))
+    let has_grown = context.cluster.shard_ids().await.len() > shards_before;
+    check(has_grown, last_error, "no shard could be split")
 }
 
 /// Repeatedly merges a random shard with its right neighbour, and stops at the time `until`. This is only
@@ -74,11 +68,7 @@ pub(super) async fn merge_randomly(
 ) -> Result<()> {
     let (merged, last_error) = repeat(RandomChange::Merge, seed, context, until).await;
     *what = format!("shards merged: {}", list(&merged));
-    if merged.is_empty() {
-        Err(last_error.unwrap_or_else(|| not_possible("no shards could be merged")))
-    } else {
-        Ok(())
-    }
+    check(!merged.is_empty(), last_error, "no shards could be merged")
 }
 
 #[derive(Clone, Copy)]
@@ -142,6 +132,11 @@ async fn repeat(
         sleep(change.interval()).await;
     }
     (changed, last_error)
+}
+
+/// Returns an error if nothing has changed: the last one, or `problem` if there was none.
+fn check(has_changed: bool, last_error: Option<HarnessError>, problem: &str) -> Result<()> {
+    if has_changed { Ok(()) } else { Err(last_error.unwrap_or_else(|| not_possible(problem))) }
 }
 
 fn list(changed: &[String]) -> String {

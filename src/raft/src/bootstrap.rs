@@ -133,6 +133,11 @@ pub(super) fn begin_removal(engine: &dyn Engine, group: ShardId, vote: Option<Vo
     engine.write(batch, Durability::Synced)
 }
 
+/// Adds the mark of a replica that differs from the other replicas to `batch`.
+pub(super) fn put_diverged(batch: &mut WriteBatch, group: ShardId) {
+    batch.put(Family::Group, keys::record(group, RecordKind::Diverged), codec::encode(&()));
+}
+
 /// Adds the deletion of an absorbed replica's records to `batch`. The replica that has absorbed it keeps the
 /// rows. After `batch` is synced, the caller must delete the log with [`forget`].
 pub(super) fn put_absorbed(batch: &mut WriteBatch, group: ShardId) {

@@ -139,10 +139,22 @@ impl Host {
             .map_err(|error| Error::unavailable(format!("listing the groups was interrupted: {error}")))??;
         let count = shards.len();
         let delay = |shard| hibernation::election_delay(&self.env.timing, shard, count);
-        let opened = futures::stream::iter(shards).map(|shard| self.open_after(shard, delay(shard)));
+        let opened = futures::stream::iter(shards).map(|shard| self.open_stored(shard, delay(shard)));
         opened.buffer_unordered(CONCURRENT_STARTS).try_for_each(|_| futures::future::ready(Ok(()))).await?;
         self.registry.set_complete();
         Ok(self.all_groups())
+    }
+
+    /// Starts a replica when the node starts. Does nothing if a replica that was started earlier has absorbed it,
+    /// which can also happen during this call.
+    async fn open_stored(&self, shard: ShardId, delay: Duration) -> Result<()> {
+        if self.env.absorbed.contains(shard) {
+            return Ok(());
+        }
+        match self.open_after(shard, delay).await {
+            Err(_) if self.env.absorbed.contains(shard) => Ok(()),
+            opened => opened.map(drop),
+        }
     }
 
     async fn open(&self, shard: ShardId) -> Result<Arc<Group>> {

@@ -92,6 +92,7 @@ pub use aligned_timer::AlignedTimer;
 pub use bootstrap::{create_empty_replica, create_group, create_groups, exists, list_groups, recover};
 pub use entry::{LeaderId, LogEntry, LogId};
 pub use group::{Group, ReadPoint};
+pub use hibernation::ELECTION_INTERVAL;
 pub use host::{CallHandler, Host, HostConfig};
 pub use key_subscribers::KeyChange;
 pub use leadership::{LeaderToken, Leadership};

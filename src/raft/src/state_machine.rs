@@ -160,14 +160,10 @@ impl ReplicaData {
     ///
     /// Errors of the engine.
     pub fn set_diverged(&self) -> Result<()> {
-        let mut batch = WriteBatch::new();
-        self.put_diverged(&mut batch);
-        self.engine.write(batch, Durability::Synced)
-    }
-
-    fn put_diverged(&self, batch: &mut WriteBatch) {
         self.has_diverged.store(true, Ordering::Release);
-        batch.put(Family::Group, keys::record(self.group, RecordKind::Diverged), codec::encode(&()));
+        let mut batch = WriteBatch::new();
+        bootstrap::put_diverged(&mut batch, self.group);
+        self.engine.write(batch, Durability::Synced)
     }
 
     /// Whether this replica was found to differ from the other replicas.
@@ -357,6 +353,10 @@ impl ReplicaStateMachine {
             if view.get(Family::Group, &keys::record(id, RecordKind::Replica))?.is_none() {
                 tracing::info!(shard = %self.replica.group, new = %id, "split the shard");
                 bootstrap::put_group(batch, state);
+                // The new replica has the same wrong rows.
+                if self.replica.has_diverged() {
+                    bootstrap::put_diverged(batch, id);
+                }
                 created.push(NewShard { id, parent: self.replica.group });
             }
         }
@@ -380,7 +380,8 @@ impl ReplicaStateMachine {
             }
             tracing::info!(shard = %self.replica.group, absorbed = %shard, "merged two shards");
             if view.get(Family::Group, &keys::record(*shard, RecordKind::Diverged))?.is_some() {
-                self.replica.put_diverged(batch);
+                self.replica.has_diverged.store(true, Ordering::Release);
+                bootstrap::put_diverged(batch, self.replica.group);
             }
             bootstrap::put_absorbed(batch, *shard);
         }

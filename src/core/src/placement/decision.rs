@@ -144,7 +144,7 @@ impl fmt::Display for PlacementReason {
             Self::ShardLoad { busy_percent } => {
                 write!(
                     f,
-                    "its writes need {busy_percent} % of a core on each node, but the limit is {MAX_BUSY_PERCENT} %"
+                    "applying its writes needs {busy_percent} % of a core, but the limit is {MAX_BUSY_PERCENT} %"
                 )
             }
             Self::SmallShards { bytes } => {

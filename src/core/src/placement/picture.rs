@@ -103,12 +103,33 @@ pub struct PlacementShard {
     pub bytes: u64,
     /// Whether the shard can be split. False if its leader has found no key at which this is possible.
     pub can_split: bool,
-    /// The CPU time that a replica needs to apply the log, as a percentage of one core. 0 if a split would not
-    /// divide the load.
+    /// The CPU time that the leader needs to apply the log, as a percentage of one core. 0 if a split would
+    /// not divide the load.
     pub busy_percent: u64,
     /// The nodes whose replicas differ from the majority.
     pub diverged: Vec<NodeId>,
     /// The left neighbour, if the shard may be merged into it automatically. `None` if the boundary between
     /// the shards is new or was chosen by an operator, or if one of the shards receives many requests.
     pub merge_into: Option<ShardId>,
+}
+
+impl PlacementShard {
+    /// Creates a shard whose leader has not reported anything.
+    pub fn new(id: ShardId, voters: Vec<NodeId>) -> Self {
+        Self {
+            id,
+            voters,
+            learners: Vec::new(),
+            is_joint: false,
+            leader: None,
+            is_changing: false,
+            is_splitting: false,
+            failed: None,
+            bytes: 0,
+            can_split: false,
+            busy_percent: 0,
+            diverged: Vec::new(),
+            merge_into: None,
+        }
+    }
 }

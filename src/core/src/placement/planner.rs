@@ -109,15 +109,15 @@ impl<'a> Planner<'a> {
                 && shard.learners.is_empty()
                 && self.is_undecided(shard)
         };
-        let mut large: Vec<&PlacementShard> = self.shards.iter().copied().filter(can_split).collect();
+        let mut candidates: Vec<&PlacementShard> = self.shards.iter().copied().filter(can_split).collect();
         let load = |shard: &PlacementShard| shard.busy_percent.max(MAX_BUSY_PERCENT);
-        large.sort_by_key(|shard| (Reverse(load(shard)), Reverse(shard.bytes), shard.id));
+        candidates.sort_by_key(|shard| (Reverse(load(shard)), Reverse(shard.bytes), shard.id));
         let running = picture.shards.iter().filter(|shard| shard.is_splitting).count();
         let allowed = match self.max_changes {
             0 => 0,
             _ => MAX_SPLITS.min(MAX_SHARDS.saturating_sub(picture.shards.len())).saturating_sub(running),
         };
-        for shard in large.into_iter().take(allowed) {
+        for shard in candidates.into_iter().take(allowed) {
             let reason = match shard.busy_percent {
                 busy_percent if busy_percent > MAX_BUSY_PERCENT => {
                     PlacementReason::ShardLoad { busy_percent }

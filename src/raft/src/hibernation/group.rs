@@ -167,9 +167,9 @@ fn idle_group(group: &Group, metrics: &RaftMetrics<TypeConfig>) -> Option<(IdleG
     let is_stable = membership.get_joint_config().len() == 1 && membership.learner_ids().next().is_none();
     let voters: Vec<NodeId> = membership.voter_ids().collect();
     let replication = metrics.replication.as_ref()?;
-    let mut others = voters.iter().copied().filter(|node| *node != group.node());
+    let others = voters.iter().copied().filter(|node| *node != group.node());
     let have_complete_log = metrics.last_log_index == Some(last.index)
         && others.clone().all(|node| replication.get(&node) == Some(&Some(last)));
     (is_stable && voters.contains(&group.node()) && have_complete_log)
-        .then(|| (IdleGroup { shard: group.id(), leader, last }, others.by_ref().collect()))
+        .then(|| (IdleGroup { shard: group.id(), leader, last }, others.collect()))
 }

@@ -56,7 +56,7 @@ use table::{HibernatingRole, HibernationTable};
 /// If more replicas than this are awake on a node, they hibernate sooner.
 const MANY_AWAKE: usize = 50;
 /// The average interval at which a node starts elections if many groups need a leader.
-const ELECTION_INTERVAL: Duration = Duration::from_millis(10);
+pub const ELECTION_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The hibernating replicas of a node, and the nodes from which it expects heartbeats.
 #[derive(Default)]

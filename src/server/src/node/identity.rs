@@ -188,10 +188,10 @@ mod tests {
         assert!(error.message.contains("store is missing"), "{error}");
 
         let path = directory.path().join(FILE_NAME);
-        let newer = fs::read_to_string(&path).expect("read").replace("\"format\": 6", "\"format\": 7");
+        let newer = fs::read_to_string(&path).expect("read").replacen("\"format\": ", "\"format\": 99", 1);
         fs::write(&path, newer).expect("written");
         let error = open(directory.path()).expect_err("newer");
-        assert!(error.message.contains("data format 7"), "{error}");
+        assert!(error.message.contains("data format 99"), "{error}");
 
         fs::write(&path, "{").expect("written");
         assert!(open(directory.path()).is_err());

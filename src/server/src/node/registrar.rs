@@ -92,6 +92,9 @@ async fn delete_merged(member: &Arc<Member>) -> Result<()> {
     let Some(system) = member.host().group(ShardId::SYSTEM) else { return Ok(()) };
     let all = cluster_map::catalogue_with_merged(&system)?;
     let kept = cluster_map::without_merged(all.clone(), |shard| shard);
+    if kept.len() == all.len() {
+        return Ok(());
+    }
     for merged in all.into_iter().filter(|shard| !kept.contains(shard)) {
         // Delete the entry only if it is unchanged: a new shard can begin at the same key.
         let expect = Expect::Value(codec::encode(&merged).into());

@@ -24,7 +24,7 @@ use super::txn::{self, TxnRouter};
 use super::{cluster_map, gc, index, leadership_transfer, reads, registrar, saga, stall_detector};
 use kvorum_client::Dialer;
 use kvorum_core::shard;
-use kvorum_raft::{Group, Host, HostConfig, SegmentDirectory};
+use kvorum_raft::{ELECTION_INTERVAL, Group, Host, HostConfig, SegmentDirectory};
 use kvorum_storage::engine::SharedEngine;
 use kvorum_storage::mvcc::GcWatermarks;
 use kvorum_types::{ClusterId, Error, LeaderHint, NodeId, NodeRecord, Result, ShardId};
@@ -32,9 +32,6 @@ use kvorum_types::{ClusterId, Error, LeaderHint, NodeId, NodeRecord, Result, Sha
 /// The time limit for allocating timestamps at the request of another node. After this time, the other node
 /// no longer waits for the reply.
 const ALLOCATE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The time between the elections that a new node starts.
-const ELECTION_INTERVAL: Duration = Duration::from_millis(10);
 
 pub struct RunningMember {
     member: Arc<Member>,

@@ -60,19 +60,8 @@ fn picture() -> impl Strategy<Value = ClusterPicture> {
             let shards = (0..)
                 .zip(shards)
                 .map(|(id, (first, replicas, bytes))| PlacementShard {
-                    id: ShardId(id),
-                    voters: voters(first, replicas).collect(),
-                    learners: Vec::new(),
-                    is_joint: false,
-                    leader: None,
-                    is_changing: false,
-                    is_splitting: false,
-                    failed: None,
                     bytes,
-                    can_split: true,
-                    busy_percent: 0,
-                    diverged: Vec::new(),
-                    merge_into: None,
+                    ..PlacementShard::new(ShardId(id), voters(first, replicas).collect())
                 })
                 .collect();
             ClusterPicture { nodes, shards, is_settled: true }

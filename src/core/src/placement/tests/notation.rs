@@ -36,21 +36,8 @@ fn state(name: &str) -> OperatorState {
 /// is a learner. The word `joint` sets `is_joint`, `changing` sets `is_changing`, `mib=600` sets the size,
 /// `busy=70` sets `busy_percent`, `into=1` sets `merge_into`, and `diverged=3` adds a node to `diverged`.
 fn shard(id: u64, text: &str) -> PlacementShard {
-    let mut shard = PlacementShard {
-        id: ShardId(id),
-        voters: Vec::new(),
-        learners: Vec::new(),
-        is_joint: false,
-        leader: None,
-        is_changing: false,
-        is_splitting: false,
-        failed: None,
-        bytes: 1,
-        can_split: true,
-        busy_percent: 0,
-        diverged: Vec::new(),
-        merge_into: None,
-    };
+    let mut shard =
+        PlacementShard { bytes: 1, can_split: true, ..PlacementShard::new(ShardId(id), Vec::new()) };
     for word in text.split_whitespace() {
         let id = |text: &str| NodeId(text.parse().expect("a number"));
         if let Some(left) = word.strip_prefix("into=") {

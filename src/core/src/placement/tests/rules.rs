@@ -268,8 +268,7 @@ fn large_shards_are_split() {
 
 #[test]
 fn busy_shards_are_split_before_large_ones() {
-    let busy =
-        "2: split the shard in two: its writes need 75 % of a core on each node, but the limit is 60 %";
+    let busy = "2: split the shard in two: applying its writes needs 75 % of a core, but the limit is 60 %";
     let large = "1: split the shard in two: its size is 600 MiB, but the limit is 512 MiB";
     check("1, 2, 3", &["1* 2 3 mib=600 busy=60", "1 2* 3 busy=75", "1 2 3* busy=60"], &[busy, large]);
 }
@@ -312,19 +311,9 @@ fn after_a_failure_other_shards_and_other_nodes_come_first() {
     let mut nodes: Vec<PlacementNode> = (1..=5).map(|id| node(id, OperatorState::Active)).collect();
     nodes[2] = node(3, OperatorState::Lost);
     let shard = |failed| PlacementShard {
-        id: ShardId(1),
-        voters: [1, 2, 3].map(NodeId).to_vec(),
-        learners: Vec::new(),
-        is_joint: false,
         leader: Some(NodeId(1)),
-        is_changing: false,
-        is_splitting: false,
         failed,
-        bytes: 0,
-        can_split: true,
-        busy_percent: 0,
-        diverged: Vec::new(),
-        merge_into: None,
+        ..PlacementShard::new(ShardId(1), [1, 2, 3].map(NodeId).to_vec())
     };
     let target = |failed| {
         let picture = ClusterPicture { nodes: nodes.clone(), shards: vec![shard(failed)], is_settled: true };

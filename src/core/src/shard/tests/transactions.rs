@@ -4,6 +4,8 @@
 //! The scripts run on the in-memory storage engine. The tests of the crate `storage-rocksdb` also run them on
 //! RocksDB, and check that both engines return the same results.
 
+mod output;
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
@@ -341,61 +343,6 @@ impl TxnScript {
         Ok(out)
     }
 
-    fn show_lock(&self, lock: &Lock) -> String {
-        let Lock { txn, primary, prepare_ts, .. } = lock;
-        format!("locked by {} @{prepare_ts}, primary {}", self.name(*txn), show(primary))
-    }
-
-    /// Formats an outcome, with the names of transactions instead of their ids.
-    fn show(&self, outcome: &Outcome) -> String {
-        let mut shown = format!("{outcome:?}\n");
-        for (name, txn) in &self.txns {
-            shown = shown.replace(&format!("{:?}", txn.id), name);
-        }
-        shown
-    }
-
-    fn locks(&self) -> ScriptResult<String> {
-        let locks = self.engines.on_each(|engine| {
-            let view = engine.view();
-            lock::scan(view.as_ref(), &KeyRange::all(), Direction::Forward).collect::<Result<Vec<_>>>()
-        })?;
-        let mut out = String::new();
-        for held in locks {
-            let kind = match &held.kind {
-                LockKind::Read => "read".to_owned(),
-                LockKind::Write { value: None } => "removed".to_owned(),
-                LockKind::Write { value: Some(value) } => format!("written {}", show(value)),
-                LockKind::Range { end: None } => "range to the end".to_owned(),
-                LockKind::Range { end: Some(end) } => format!("range to {}", show(end)),
-            };
-            writeln!(out, "{} {kind}, {}", show(&held.key), self.show_lock(&held.to_lock()))?;
-        }
-        Ok(out)
-    }
-
-    fn records(&self) -> ScriptResult<String> {
-        let rows = self.engines.on_each(|engine| {
-            let view: Box<dyn View> = engine.view();
-            let rows = view.scan(Family::Txn, &KeyRange::all(), Direction::Forward);
-            rows.collect::<Result<Vec<_>>>()
-        })?;
-        let mut out = String::new();
-        for (row, value) in rows {
-            let (key, id) = record::parse_key(&row).ok_or("malformed")?;
-            writeln!(out, "{} {} {:?}", show(&key), self.name(id), record::decode(&value)?)?;
-        }
-        Ok(out)
-    }
-
-    fn status(&mut self, name: &str) -> ScriptResult<String> {
-        let (id, primary) = (self.txn(name)?.id, self.txn(name)?.primary()?);
-        let state = &self.states[self.shard_of(&primary)];
-        let status: TxnStatus =
-            self.engines.on_each(|engine| shard::txn_status(engine.view().as_ref(), state, &primary, id))?;
-        Ok(format!("{status:?}\n"))
-    }
-
     /// Runs the commands of a client: `T: begin`, reads and writes. Reads are added to the transaction's read
     /// set, and writes are buffered until the commit.
     fn client(&mut self, name: &str, line: &str, args: &mut ArgumentConsumer<'_>) -> ScriptResult<String> {
@@ -520,24 +467,6 @@ impl TxnScript {
         let id = RequestId { seen_ts: timestamp.prev(), unique: self.next_unique };
         let outcome = self.apply(shard, ShardCommand { id, timestamp, operation })?;
         Ok(self.show(&outcome))
-    }
-
-    /// Runs `expired [before=N] [limit=N]`, which lists the locks that were acquired before the timestamp
-    /// `before`.
-    fn expired(&self, args: &mut ArgumentConsumer<'_>) -> ScriptResult<String> {
-        let before = testing::optional_ts(args, "before")?.unwrap_or(Timestamp::MAX);
-        let limit = testing::optional(args, "limit")?.unwrap_or(usize::MAX);
-        let mut out = String::new();
-        for state in &self.states {
-            let range = &state.descriptor.range;
-            let locks = self.engines.on_each(|engine| {
-                shard::expired_locks(engine.view().as_ref(), range, before, limit, |_| false)
-            })?;
-            for lock in locks {
-                writeln!(out, "{} {}", show(&lock.key), self.show_lock(&lock))?;
-            }
-        }
-        Ok(out)
     }
 
     /// Removes garbage, and checks that all checksums remain the same.

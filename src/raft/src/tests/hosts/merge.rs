@@ -28,6 +28,11 @@ async fn split_shard(cluster: &Cluster) -> NeighbouringShards {
     cluster.create_group().await;
     let (left, left_token) = cluster.leader(None).await;
     put_users(&left, left_token, 1..600).await;
+    split_group(cluster, left, left_token).await
+}
+
+/// Splits a shard that has used the timestamps up to 599.
+async fn split_group(cluster: &Cluster, left: Arc<Group>, left_token: LeaderToken) -> NeighbouringShards {
     left.propose(left_token, split(600, SPLIT_KEY, CHILD)).await.await.expect("applied");
     let (a, b, c) = tokio::join!(cluster.open_child(1), cluster.open_child(2), cluster.open_child(3));
     let rights = vec![a, b, c];
@@ -183,5 +188,35 @@ async fn a_snapshot_of_the_merged_shard_replaces_the_frozen_replica() {
         remove_absorbed(&cluster, id).await;
     }
     check_merged(&cluster).await;
+    cluster.stop().await;
+}
+
+/// If a replica has wrong data, so do all replicas that take over its rows.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn splits_and_merges_keep_the_mark_of_wrong_data() {
+    let cluster = Cluster::start(3, Timing::fast()).await;
+    cluster.create_group().await;
+    let (left, left_token) = cluster.leader(None).await;
+    put_users(&left, left_token, 1..600).await;
+    let first = (1..=3).map(node).find(|id| *id != left.node()).expect("a follower");
+    cluster.group(first).replica().set_diverged().expect("marked");
+    let shards = split_group(&cluster, left, left_token).await;
+    let marked = |groups: &[Arc<Group>]| -> Vec<NodeId> {
+        groups.iter().filter(|group| group.replica().has_diverged()).map(|group| group.node()).collect()
+    };
+    assert_eq!(marked(&shards.rights), [first]);
+
+    let second = (1..=3).map(node).find(|id| *id != shards.left.node() && *id != first).expect("a follower");
+    let right = shards.rights.iter().find(|group| group.node() == second).expect("a replica");
+    right.replica().set_diverged().expect("marked");
+    let state = shards.freeze(1101).await;
+    shards.absorb(1102, state).await;
+    for id in 1..=3 {
+        remove_absorbed(&cluster, id).await;
+    }
+    let mut expected = [first, second];
+    expected.sort();
+    assert_eq!(marked(&(1..=3).map(|id| cluster.group(node(id))).collect::<Vec<_>>()), expected);
+    drop(shards);
     cluster.stop().await;
 }

@@ -35,7 +35,7 @@ pub const CHANGE_PLACEMENT: u32 = 14;
 pub const CONFIRM_FREEZE: u32 = 15;
 /// Sends the state of a frozen shard to the leader of its left neighbour, which absorbs the shard.
 pub const ABSORB: u32 = 16;
-/// Asks what happened to a frozen shard.
+/// Asks whether a shard was absorbed by another one.
 pub const FIND_MERGE: u32 = 17;
 /// Asks a node for a checksum of its replica of a shard.
 pub const CHECKSUM: u32 = 18;

@@ -159,10 +159,10 @@ impl ReplicaChanges {
         at: Option<Bytes>,
         by_operator: bool,
     ) -> Result<()> {
-        let is_busy = self.loads.of(replica).busy_percent > MAX_BUSY_PERCENT;
+        let divides_load = !by_operator && self.load(replica).busy_percent > MAX_BUSY_PERCENT;
         let at = match at {
             Some(at) => Some(at),
-            None if is_busy => {
+            None if divides_load => {
                 let at = replica.recent_keys().middle(&replica.group().state().descriptor.range);
                 if at.is_none() {
                     tracing::warn!(shard = %replica.group().id(), "most writes use the same key, so a split would not help");

@@ -359,21 +359,7 @@ fn shards(
             diverged: diverged(descriptor.id),
             merge_into: neighbours.get(&descriptor.id).copied(),
         },
-        None => PlacementShard {
-            id: descriptor.id,
-            voters: descriptor.replicas,
-            learners: Vec::new(),
-            is_joint: false,
-            leader: None,
-            is_changing: false,
-            is_splitting: false,
-            failed: None,
-            bytes: 0,
-            can_split: false,
-            busy_percent: 0,
-            diverged: Vec::new(),
-            merge_into: None,
-        },
+        None => PlacementShard::new(descriptor.id, descriptor.replicas),
     };
     (known.into_iter().map(shard).collect(), ranges)
 }

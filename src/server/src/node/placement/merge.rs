@@ -25,7 +25,7 @@ use crate::node::member::Member;
 use crate::node::read_index::ReadRequirement;
 use crate::node::replica::Replica;
 use crate::node::replica_manager::ReplicaManager;
-use kvorum_core::shard::{FrozenShard, ShardState};
+use kvorum_core::shard::ShardState;
 use kvorum_raft::Group;
 use kvorum_rpc::convert;
 use kvorum_storage::engine::{Durability, WriteBatch};
@@ -49,6 +49,18 @@ pub enum MergeOutcome {
     Absorbed,
     /// No shard has absorbed it, and none will.
     Separate,
+}
+
+/// Asks whether a shard was absorbed.
+#[derive(Serialize, Deserialize)]
+struct MergeQuestion {
+    shard: ShardId,
+    /// The first key of the shard.
+    start: Bytes,
+    /// The shard existed at this time. If the boundary at its start is newer, it was absorbed in the meantime.
+    existed_at: Timestamp,
+    /// After this time, the shard can't be absorbed any more.
+    deadline: Timestamp,
 }
 
 /// Merges a shard that this node leads into its left neighbour `into`.
@@ -207,7 +219,9 @@ pub async fn settle(member: &Arc<Member>, manager: &ReplicaManager, replica: &Ar
     if member.timestamps().take(1).await? <= frozen.deadline() {
         return Ok(());
     }
-    match find_outcome(member, group, &frozen).await? {
+    let (deadline, start) = (frozen.deadline(), frozen.range.start.clone());
+    let question = MergeQuestion { shard: group.id(), start, existed_at: frozen.at, deadline };
+    match find_outcome(member, &question).await? {
         MergeOutcome::Separate if leads => {
             tracing::info!(shard = %group.id(), "the shard was not merged, so it serves its keys again");
             execute(member, replica, Operation::Unfreeze { frozen_at: frozen.at }).await.map(drop)
@@ -228,9 +242,10 @@ pub async fn settle(member: &Arc<Member>, manager: &ReplicaManager, replica: &Ar
     }
 }
 
-async fn find_outcome(member: &Member, group: &Group, frozen: &FrozenShard) -> Result<MergeOutcome> {
-    let body = Bytes::from(codec::encode(&(group.id(), frozen)));
-    let nodes = member.host().peers().all().into_iter().map(|peer| peer.id).chain([group.node()]).collect();
+async fn find_outcome(member: &Member, question: &MergeQuestion) -> Result<MergeOutcome> {
+    let body = Bytes::from(codec::encode(question));
+    let own = member.record().id;
+    let nodes = member.host().peers().all().into_iter().map(|peer| peer.id).chain([own]).collect();
     let reply = Candidates { nodes, limit: TimeLimit::Each(BOUNDARY_TIMEOUT), follow_hints: false }
         .try_each("this node knows no other node", |node, timeout| {
             member.host().call(node, calls::FIND_MERGE, body.clone(), timeout)
@@ -248,33 +263,33 @@ async fn find_outcome(member: &Member, group: &Group, frozen: &FrozenShard) -> R
 /// `Unavailable` if no node can tell what has happened to the shard.
 pub async fn remove_if_merged(member: &Member, manager: &ReplicaManager, shard: ShardId) -> Result<()> {
     let Some(replica) = member.replicas().of(shard) else { return Ok(()) };
-    let (group, state) = (replica.group(), replica.group().state());
+    let state = replica.group().state();
     if state.frozen.is_some() {
         return Ok(());
     }
-    // If the boundary at the start of the shard is newer than the state of this replica, the shard was merged.
-    let last = FrozenShard { into: shard, range: state.descriptor.range.clone(), at: state.closed };
-    match find_outcome(member, group, &last).await? {
+    let start = state.descriptor.range.start.clone();
+    let question = MergeQuestion { shard, start, existed_at: state.closed, deadline: state.closed };
+    match find_outcome(member, &question).await? {
         MergeOutcome::Absorbed => manager.remove_leftover(shard).await,
         MergeOutcome::Separate => Ok(()),
     }
 }
 
-/// Answers [`calls::FIND_MERGE`]: finds out whether a frozen shard was absorbed. Only the leader of the shard
-/// that contains the first key of the frozen shard, or of the shard that ends at this key, can answer.
+/// Answers [`calls::FIND_MERGE`]: finds out whether a shard was absorbed. Only the leader of the shard that now
+/// contains its first key, or of the shard that ends at this key, can answer.
 ///
 /// # Errors
 ///
 /// `Unavailable` if this node can't answer.
 pub async fn answer_find_merge(member: &Arc<Member>, body: &[u8]) -> Result<Bytes> {
-    let (shard, frozen): (ShardId, FrozenShard) = codec::decode(body, "a question about a merge")?;
-    let start = &frozen.range.start;
+    let MergeQuestion { shard, start, existed_at, deadline } =
+        codec::decode(body, "a question about a merge")?;
     let touches = |state: &ShardState| {
         let range = &state.descriptor.range;
         // Frozen shards can't answer. They may have been absorbed themselves before `shard` existed.
         state.descriptor.id != shard
             && state.frozen.is_none()
-            && (range.contains(start) || range.end.as_ref() == Some(start))
+            && (range.contains(&start) || range.end.as_ref() == Some(&start))
     };
     for replica in member.replicas().all() {
         let group = replica.group();
@@ -283,15 +298,15 @@ pub async fn answer_find_merge(member: &Arc<Member>, body: &[u8]) -> Result<Byte
         }
         // Wait for all commands that may have been sequenced before the deadline of the merge.
         let now = member.timestamps().take(1).await?;
-        if now <= frozen.deadline() {
+        if now <= deadline {
             break;
         }
         let batches = replica.barrier().before_snapshot(now);
         replica.confirm_leadership(batches, Instant::now() + BOUNDARY_TIMEOUT).await?;
         let state = group.state();
         if touches(&state) {
-            let is_boundary = state.descriptor.range.end.as_ref() == Some(start);
-            let outcome = match is_boundary && state.end_since <= frozen.at {
+            let is_boundary = state.descriptor.range.end.as_ref() == Some(&start);
+            let outcome = match is_boundary && state.end_since <= existed_at {
                 true => MergeOutcome::Separate,
                 false => MergeOutcome::Absorbed,
             };

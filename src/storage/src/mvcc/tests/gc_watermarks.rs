@@ -109,6 +109,16 @@ fn idle_shards_do_not_keep_the_old_versions_of_other_shards() {
     assert_eq!(deletable([50, 100, 75, 5]), (1..=40).chain(51..=60).collect::<Vec<_>>());
 }
 
+/// Returns the timestamps below 100 whose changes in the changelog of shard 1 can be deleted.
+fn deletable_timestamps(watermarks: &GcWatermarks) -> Vec<u64> {
+    let ranges = watermarks.deletable_changes();
+    let is_deletable = |ts: &u64| {
+        let row = changelog_row::key(ShardId(1), Timestamp(*ts), b"x");
+        ranges.iter().any(|range| range.contains(&row))
+    };
+    (1..100).filter(is_deletable).collect()
+}
+
 #[test]
 fn an_inherited_changelog_is_kept_as_long_as_it_is_needed() {
     let watermarks = GcWatermarks::new(by_value);
@@ -117,14 +127,7 @@ fn an_inherited_changelog_is_kept_as_long_as_it_is_needed() {
     let inherited = vec![inherited_changelog(through)];
     let heir = retention(KeyRange::new("m", None), watermark(15));
     watermarks.publish(ShardId(2), ShardRetention { inherited, ..heir.clone() });
-    let deletable = || -> Vec<u64> {
-        let ranges = watermarks.deletable_changes();
-        let is_deletable = |ts: &u64| {
-            let row = changelog_row::key(ShardId(1), Timestamp(*ts), b"x");
-            ranges.iter().any(|range| range.contains(&row))
-        };
-        (1..100).filter(is_deletable).collect()
-    };
+    let deletable = || deletable_timestamps(&watermarks);
     assert_eq!(deletable(), (1..=20).chain(61..=90).collect::<Vec<_>>());
     // Another shard was split off later, and is also idle.
     let inherited = vec![inherited_changelog(Timestamp(80))];
@@ -173,14 +176,7 @@ fn the_changelog_of_a_merged_shard_is_deleted_after_its_heirs_have_truncated_it(
         ..merged.clone()
     };
     let publish = |heir| watermarks.publish(ShardId(2), heir);
-    let deletable = || -> Vec<u64> {
-        let ranges = watermarks.deletable_changes();
-        let is_deletable = |ts: &u64| {
-            let row = changelog_row::key(ShardId(1), Timestamp(*ts), b"x");
-            ranges.iter().any(|range| range.contains(&row))
-        };
-        (1..100).filter(is_deletable).collect()
-    };
+    let deletable = || deletable_timestamps(&watermarks);
     publish(heir(20, vec![inherited_changelog(Timestamp(60))]));
     assert_eq!(deletable(), (1..=20).collect::<Vec<_>>());
     assert_eq!(deletable(), (1..=20).collect::<Vec<_>>());
