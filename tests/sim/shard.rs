@@ -60,6 +60,8 @@ pub struct SimReplica {
 pub struct NewReplica {
     pub replica: usize,
     pub state: ShardState,
+    /// The closed timestamp of the old shard's replica before it applied the entry.
+    pub closed_before: Timestamp,
     rows: ReplicaRows,
 }
 
@@ -323,7 +325,7 @@ impl SimShard {
     }
 
     pub fn add_replica(&mut self, new: NewReplica) {
-        let NewReplica { replica, state, rows } = new;
+        let NewReplica { replica, state, rows, .. } = new;
         self.replicas[replica] = SimReplica { state, rows, applied: 0, exists: true };
     }
 
@@ -496,6 +498,7 @@ impl SimShard {
     pub fn apply(&mut self, replica: usize, output: &mut Vec<ShardOutput>) -> Result<()> {
         let at = self.replicas[replica].applied;
         let Some(logged) = self.log.get(at).filter(|_| self.replicas[replica].exists) else { return Ok(()) };
+        let closed_before = self.replicas[replica].state.closed;
         let (AppliedEntry { outcomes, new_shards, absorbed }, written) =
             self.replicas[replica].apply(&logged.entry)?;
         let has_moved = |outcome: &Outcome| matches!(outcome, Outcome::Split { .. } | Outcome::Frozen { .. });
@@ -512,7 +515,7 @@ impl SimShard {
         output.extend(absorbed.into_iter().map(|shard| ShardOutput::Absorbed { replica, shard }));
         for state in new_shards {
             let rows = self.replicas[replica].take_rows(&state.descriptor.range);
-            output.push(ShardOutput::Split(NewReplica { replica, state, rows }));
+            output.push(ShardOutput::Split(NewReplica { replica, state, closed_before, rows }));
         }
         if let (ShardEntry::Commands(commands), true) = (&logged.entry, replica == self.leader) {
             if logged.term == self.term {

@@ -288,7 +288,7 @@ impl Simulation {
                 ShardOutput::Written(written) => {
                     self.versions.entry(written.key).or_default().push(written.row.version);
                 }
-                ShardOutput::Split(new) => self.add_replica(at, new),
+                ShardOutput::Split(new) => self.add_replica(at, new)?,
                 ShardOutput::Absorbed { replica, shard } => self.remove_replica(at, replica, shard)?,
                 ShardOutput::Applied { command, outcome } => self.note(|| {
                     let (id, ts) = (command.id.unique, command.timestamp);
@@ -488,14 +488,21 @@ impl Simulation {
     }
 
     /// Adds a replica that was split off from the shard `from`. Its shard may already have another replica.
-    fn add_replica(&mut self, from: usize, new: NewReplica) {
+    fn add_replica(&mut self, from: usize, new: NewReplica) -> Result<(), String> {
+        // Reads have relied on the closed timestamp of these keys, so it must not go back.
+        if new.state.closed < new.closed_before {
+            let (before, after) = (new.closed_before, new.state.closed);
+            return Err(format!("a split has lowered the closed timestamp from {before} to {after}"));
+        }
         let descriptor = new.state.descriptor.clone();
         if let Some(known) = self.shards.iter_mut().find(|shard| shard.id() == descriptor.id) {
-            return known.add_replica(new);
+            known.add_replica(new);
+            return Ok(());
         }
         self.shard_ranges[from].end = Some(descriptor.range.start.clone());
         self.shard_ranges.push(descriptor.range);
         self.shards.push(SimShard::split_off(new));
+        Ok(())
     }
 
     fn raise_safe_point(&mut self, shard: usize) {

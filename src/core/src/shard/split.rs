@@ -56,7 +56,7 @@ pub(super) fn split(
     inherited.push(InheritedChangelog { shard, through: timestamp, totals });
     let replicas = state.descriptor.replicas.clone();
     let new = ShardState {
-        closed: timestamp,
+        closed: if bugs::on(Bug::SplitForgetsClosedTimestamp) { Timestamp::ZERO } else { timestamp },
         checksum: checksum::chain(state.checksum ^ child.0, timestamp, &[]),
         safe_point: state.safe_point,
         truncated: state.truncated,

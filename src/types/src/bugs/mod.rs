@@ -51,6 +51,8 @@ pub enum Bug {
     SplitForgetsLocks,
     /// A split does not divide the locks on ranges, so the new shard has no lock for its part (rule R10).
     SplitKeepsRangeLocks,
+    /// A shard that was split off does not inherit the closed timestamp.
+    SplitForgetsClosedTimestamp,
     /// A shard still serves its keys while another shard absorbs it.
     MergeWithoutFreeze,
     /// A replica acknowledges votes and log entries before they are synced.
@@ -72,11 +74,13 @@ pub enum Bug {
     SagaStaleFence,
     /// The transaction of a saga step commits even if its worker no longer holds the step's lease.
     SagaTxnWithoutLease,
+    /// A learner becomes a voter before it has received the data of its shard.
+    LearnerPromotedEarly,
 }
 
 impl Bug {
     /// The bugs in state machines, which the simulation detects.
-    pub const IN_STATE_MACHINES: [Bug; 20] = [
+    pub const IN_STATE_MACHINES: [Bug; 21] = [
         Self::ReadLocksIgnored,
         Self::RangeLocksIgnored,
         Self::OneLockPerKey,
@@ -96,12 +100,13 @@ impl Bug {
         Self::WaitForYoungerTxns,
         Self::SplitForgetsLocks,
         Self::SplitKeepsRangeLocks,
+        Self::SplitForgetsClosedTimestamp,
         Self::MergeWithoutFreeze,
     ];
 
     /// The bugs that only tests with real nodes detect. Most of them are in a node's drivers, which carry out
     /// the decisions of the state machines.
-    pub const IN_DRIVERS: [Bug; 9] = [
+    pub const IN_DRIVERS: [Bug; 10] = [
         Self::AcknowledgeBeforeSync,
         Self::LeaseReadWithoutGuards,
         Self::FollowerReadWithoutReadIndex,
@@ -111,6 +116,7 @@ impl Bug {
         Self::SagaIgnoresUnknownAttempts,
         Self::SagaStaleFence,
         Self::SagaTxnWithoutLease,
+        Self::LearnerPromotedEarly,
     ];
 
     /// Returns the bug with this name, which is the name of the enum variant.
