@@ -431,6 +431,7 @@ async fn the_channel_between_nodes_rejects_other_processes() {
         from_store: "00000000000000000000000000000007".to_owned(),
         to_node: 1,
         election_max_ms: 1000,
+        max_cluster_version: kvorum_types::ClusterVersion::NEWEST.0,
         ..Default::default()
     };
     let cases = [

@@ -18,7 +18,7 @@ const OPERATIONS: &str = include_str!("../../docs/OPERATIONS.md");
 
 /// The test runs the commands between these two headings of "Operations". The other commands in this document
 /// need several machines.
-const OPERATIONS_TESTED: [&str; 2] = ["\n## Add nodes\n", "\n## Replace a node\n"];
+const OPERATIONS_TESTED: [&str; 2] = ["\n## Add nodes\n", "\n## Changelog retention\n"];
 
 /// Separates the outputs of two steps.
 const END_OF_STEP: &str = "-- end of step --";
@@ -140,7 +140,7 @@ async fn the_commands_in_the_guide_print_what_it_shows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_commands_that_add_and_remove_nodes_print_what_operations_shows() {
+async fn the_commands_that_change_nodes_and_shards_print_what_operations_shows() {
     let _machine = lock_machine().await;
     tokio::task::spawn_blocking(|| check(part(OPERATIONS, OPERATIONS_TESTED)))
         .await

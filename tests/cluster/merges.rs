@@ -8,14 +8,14 @@ use kvorum_rpc::v1::{MergeShard, MoveReplica};
 use crate::splits::AccountLoad;
 use crate::support::{Cluster, Process, eventually};
 
-fn merge(shard: u64) -> What {
+pub fn merge(shard: u64) -> What {
     What::MergeShard(MergeShard { shard })
 }
 
 impl Cluster {
     /// Merges a shard with its right neighbour, and waits until the neighbour has disappeared from the shard
     /// map.
-    async fn merge(&self, client: &Client, shard: u64) {
+    pub async fn merge(&self, client: &Client, shard: u64) {
         let shards = self.shards(client).await;
         let position = shards.iter().position(|id| *id == shard).expect("the shard exists");
         let neighbour = shards[position + 1];
@@ -58,17 +58,20 @@ async fn impossible_merges_are_rejected() {
     let client = cluster.client().await;
     let before = cluster.shards(&client).await;
     let last = *before.last().expect("a shard");
-    let status = cluster.placement().await.expect("a reply");
+    let status = eventually("all shards have leaders", async || {
+        let status = cluster.placement().await?;
+        let led = status.shards.iter().filter(|shard| shard.leader != 0).map(|shard| shard.id);
+        if led.eq(before.iter().copied()) { Ok(status) } else { Err(format!("{:?}", status.shards)) }
+    })
+    .await;
     assert_eq!(status.next, [], "nothing is moved");
     for (shard, expected) in [(99, "shard 99 does not exist"), (last, "no next shard to merge it with")] {
         let error = cluster.change(merge(shard), false).await.expect_err("impossible");
         assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
         assert!(error.message.contains(expected), "{error}");
     }
-    let map = client.map().await.expect("a map");
-    let shards: Vec<_> = map.shards.into_iter().filter_map(|placement| placement.shard).collect();
     let differ =
-        shards.windows(2).find(|pair| pair[1].replicas.iter().any(|n| !pair[0].replicas.contains(n)));
+        status.shards.windows(2).find(|pair| pair[1].voters.iter().any(|n| !pair[0].voters.contains(n)));
     let pair = differ.expect("with four nodes, not all shards have the same replicas");
     let error = cluster.change(merge(pair[0].id), false).await.expect_err("impossible");
     assert_eq!(error.kind, ErrorKind::Invalid, "{error}");

@@ -20,9 +20,14 @@ const SHARDS: u32 = 4;
 impl Cluster {
     /// Starts another node, which joins the cluster.
     async fn add_node(&mut self) {
+        self.add_node_with(&[]).await;
+    }
+
+    /// Like [`add_node`](Self::add_node), with additional environment variables for the process.
+    pub async fn add_node_with(&mut self, environment: &[(&str, &str)]) {
         let mut node = Process::new(self.dir.path(), &format!("node-{}", rand::random::<u32>()));
         node.join = self.endpoints();
-        node.start();
+        node.start_with(environment);
         node.wait_state("serving").await;
         let address = node.grpc.clone();
         self.nodes.push(node);
@@ -87,7 +92,7 @@ fn id(node: &PlacedNode) -> u64 {
     node.node.as_ref().expect("a node").id
 }
 
-fn command(node: &Process, arguments: &[&str]) -> Output {
+pub fn command(node: &Process, arguments: &[&str]) -> Output {
     kvorum().args(["--endpoints", &node.grpc]).args(arguments).output().expect("runs")
 }
 
@@ -232,7 +237,7 @@ async fn impossible_changes_are_rejected_and_change_nothing() {
 }
 
 /// Returns a node that has a replica of the only shard, but doesn't lead it.
-fn follower(placement: &GetPlacementReply) -> u64 {
+pub fn follower(placement: &GetPlacementReply) -> u64 {
     let follows = |node: &&PlacedNode| node.replicas == 1 && node.leaders == 0;
     id(placement.nodes.iter().find(follows).expect("a follower"))
 }

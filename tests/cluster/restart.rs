@@ -98,7 +98,6 @@ async fn a_node_with_another_clusters_data_is_rejected() {
     assert_clean(foreign.terminate().await);
     cluster.kill(2);
     foreign.grpc.clone_from(&cluster.nodes[2].grpc);
-    foreign.join.clone_from(&cluster.nodes[0].join);
     foreign.start();
 
     wait_log(&foreign, "nodes of different clusters").await;

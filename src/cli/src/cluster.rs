@@ -4,7 +4,7 @@ use clap::Subcommand;
 
 use super::context::CliContext;
 use super::exit::{CliError, Exit};
-use super::{init, local, placement};
+use super::{init, local, placement, shards};
 
 #[derive(clap::Args, Debug)]
 pub struct Args {
@@ -20,6 +20,8 @@ enum Command {
     Local(local::Args),
     /// Show the state and the number of replicas of each node, and which replicas will be moved next.
     Nodes,
+    /// Show the range, replicas, size and load of each shard. `+` marks a replica that is still receiving its data.
+    Shards,
     /// Show the last decisions to move replicas or leaders, and their reasons.
     Events,
     /// Transfer the leaderships of a node to other nodes, for example before a restart.
@@ -31,11 +33,13 @@ enum Command {
     /// Declare that a stopped node has lost its data, and replace its replicas immediately.
     MarkLost(placement::NodeArgs),
     /// Move a replica of a shard to another node.
-    Move(placement::MoveArgs),
+    Move(shards::MoveArgs),
     /// Split a shard in two. Large shards are split automatically.
-    Split(placement::SplitArgs),
+    Split(shards::SplitArgs),
     /// Merge a shard with the next one.
-    Merge(placement::MergeArgs),
+    Merge(shards::MergeArgs),
+    /// Distribute replicas and leaders evenly over the nodes now.
+    Rebalance(shards::RebalanceArgs),
     /// Show or change the settings for replicas and shards.
     Settings(placement::SettingsArgs),
 }
@@ -45,14 +49,16 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         Command::Init(args) => init::run(context, args).await,
         Command::Local(args) => local::run(context, args).await,
         Command::Nodes => placement::nodes(context).await,
+        Command::Shards => shards::list(context).await,
         Command::Events => placement::events(context).await,
         Command::Drain(args) => placement::drain(context, args).await,
         Command::Activate(args) => placement::activate(context, args).await,
         Command::Decommission(args) => placement::decommission(context, args).await,
         Command::MarkLost(args) => placement::mark_lost(context, args).await,
-        Command::Move(args) => placement::move_replica(context, args).await,
-        Command::Split(args) => placement::split(context, args).await,
-        Command::Merge(args) => placement::merge(context, args).await,
+        Command::Move(args) => shards::move_replica(context, args).await,
+        Command::Split(args) => shards::split(context, args).await,
+        Command::Merge(args) => shards::merge(context, args).await,
+        Command::Rebalance(args) => shards::rebalance(context, args).await,
         Command::Settings(args) => placement::settings(context, args).await,
     }
 }

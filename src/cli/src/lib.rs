@@ -30,6 +30,7 @@ mod records;
 mod saga;
 mod scan;
 mod serve;
+mod shards;
 mod status;
 mod supervise;
 mod timestamp;

@@ -81,6 +81,19 @@ pub fn line_bytes(bytes: &[u8], hex: bool) -> String {
     text
 }
 
+/// Formats the start or end key of a shard. The key begins with a keyspace byte, which is 0 for system rows
+/// and 1 for user keys.
+pub fn shard_bound(key: &[u8]) -> String {
+    match key {
+        [] => "start".to_owned(),
+        [0] => "system".to_owned(),
+        [0, rest @ ..] => format!("system {}", line_bytes(rest, false)),
+        [1] => "first key".to_owned(),
+        [1, rest @ ..] => line_bytes(rest, false),
+        other => format!("0x{}", hex::encode(other)),
+    }
+}
+
 /// Returns the text for a table cell: `-` if it would be empty.
 pub fn dash(text: &str) -> String {
     if text.is_empty() { "-".to_owned() } else { text.to_owned() }

@@ -1,7 +1,6 @@
-//! `kvorum cluster nodes`, `drain`, `decommission`, `move` and others: show and change which nodes hold the
-//! replicas of the shards, and split and merge shards.
+//! `kvorum cluster nodes`, `drain`, `decommission` and others: show and change which nodes hold the replicas of
+//! the shards.
 
-use std::ffi::OsString;
 use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::{Value, json};
@@ -9,19 +8,18 @@ use serde_json::{Value, json};
 use super::admin;
 use super::context::CliContext;
 use super::exit::{CliError, Exit};
-use super::input;
 use super::output::{self, OutputFormat, print_line};
 use kvorum_rpc::convert;
 use kvorum_rpc::v1::change_placement_request::What;
 use kvorum_rpc::v1::{
-    ChangePlacementRequest, GetPlacementReply, GetPlacementRequest, MergeShard, MoveReplica, NodeState,
-    PlacedNode, PlacementSettings, PlacementStep, SetNodeState, SplitShard,
+    ChangePlacementRequest, GetPlacementReply, GetPlacementRequest, NodeState, PlacedNode, PlacementSettings,
+    PlacementStep, SetNodeState,
 };
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time after which a command stops waiting if no moves are planned or in progress.
-const STUCK_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const STUCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 const NODE_EXAMPLES: &str = "\
 Examples:
@@ -30,19 +28,6 @@ Examples:
   kvorum cluster activate 3             after the restart
   kvorum cluster decommission 3         move all replicas to other nodes, and remove node 3 from the cluster
   kvorum cluster mark-lost 3            node 3 is stopped and its data is lost: replace its replicas now";
-
-const SPLIT_EXAMPLES: &str = "\
-Examples:
-  kvorum cluster split 1                 split shard 1 into two parts of about the same size
-  kvorum cluster split 1 --at user/m     the new shard begins at the key user/m";
-
-const MERGE_EXAMPLES: &str = "\
-Examples:
-  kvorum cluster merge 1                 merge shard 1 with the shard that contains the following keys
-  kvorum cluster merge 1 --dry-run       only check whether this is possible
-
-Both shards must have replicas on the same nodes. While they are merged, requests for keys of the second shard
-wait for a moment.";
 
 const SETTINGS_EXAMPLES: &str = "\
 Examples:
@@ -70,44 +55,6 @@ pub struct LeaveArgs {
     /// Return immediately, instead of waiting until the node has nothing left to hand over.
     #[arg(long)]
     no_wait: bool,
-}
-
-#[derive(clap::Args, Debug)]
-pub struct MoveArgs {
-    /// The ID of the shard. `kvorum status` lists all shards.
-    shard: u64,
-    /// The node whose replica is removed.
-    #[arg(long, value_name = "NODE")]
-    from: u64,
-    /// The node that receives a replica.
-    #[arg(long, value_name = "NODE")]
-    to: u64,
-    /// Check whether the move is possible, without starting it.
-    #[arg(long)]
-    dry_run: bool,
-}
-
-#[derive(clap::Args, Debug)]
-#[command(after_help = SPLIT_EXAMPLES)]
-pub struct SplitArgs {
-    /// The ID of the shard. `kvorum status` lists all shards.
-    shard: u64,
-    /// The first key of the new shard. By default, both shards get about the same amount of data.
-    #[arg(long = "at", value_name = "KEY")]
-    key: Option<OsString>,
-    /// Check the request, without splitting the shard.
-    #[arg(long)]
-    dry_run: bool,
-}
-
-#[derive(clap::Args, Debug)]
-#[command(after_help = MERGE_EXAMPLES)]
-pub struct MergeArgs {
-    /// The ID of the first of the two shards. `kvorum status` lists all shards.
-    shard: u64,
-    /// Check the request, without merging the shards.
-    #[arg(long)]
-    dry_run: bool,
 }
 
 #[derive(clap::Args, Debug)]
@@ -139,6 +86,7 @@ pub async fn nodes(context: &CliContext) -> Result<Exit, CliError> {
             "nodes": placement.nodes.iter().map(node_json).collect::<Vec<_>>(),
             "next": placement.next.iter().map(step_json).collect::<Vec<_>>(),
             "moving": placement.moving,
+            "cluster_version": placement.cluster_version,
         })
         .to_string(),
     })?;
@@ -199,26 +147,6 @@ pub async fn activate(context: &CliContext, args: NodeArgs) -> Result<Exit, CliE
 
 pub async fn mark_lost(context: &CliContext, args: NodeArgs) -> Result<Exit, CliError> {
     set_state(context, &args, NodeState::Lost).await?;
-    Ok(Exit::Success)
-}
-
-pub async fn move_replica(context: &CliContext, args: MoveArgs) -> Result<Exit, CliError> {
-    let wanted = MoveReplica { shard: args.shard, from: args.from, to: args.to };
-    let next = change(context, What::MoveReplica(wanted), args.dry_run).await?;
-    print_steps(context, &next, args.dry_run)?;
-    Ok(Exit::Success)
-}
-
-pub async fn split(context: &CliContext, args: SplitArgs) -> Result<Exit, CliError> {
-    let at = args.key.map(|key| input::key(&key, context.hex)).transpose()?;
-    let next = change(context, What::SplitShard(SplitShard { shard: args.shard, at }), args.dry_run).await?;
-    print_steps(context, &next, args.dry_run)?;
-    Ok(Exit::Success)
-}
-
-pub async fn merge(context: &CliContext, args: MergeArgs) -> Result<Exit, CliError> {
-    let next = change(context, What::MergeShard(MergeShard { shard: args.shard }), args.dry_run).await?;
-    print_steps(context, &next, args.dry_run)?;
     Ok(Exit::Success)
 }
 
@@ -320,14 +248,18 @@ pub(super) async fn get(context: &CliContext) -> Result<GetPlacementReply> {
 }
 
 /// Sends a change to the first endpoint that can be reached. Returns the next steps of the placement driver.
-async fn change(context: &CliContext, what: What, dry_run: bool) -> Result<Vec<PlacementStep>> {
+pub(super) async fn change(context: &CliContext, what: What, dry_run: bool) -> Result<Vec<PlacementStep>> {
     let connect = async |endpoint: &str| admin::connect(endpoint, context.deadline).await;
     let mut node = admin::try_each(context, connect).await?;
     let reply = node.change_placement(ChangePlacementRequest { what: Some(what), dry_run }).await;
     Ok(reply.map_err(|status| convert::error_from_status(&status))?.into_inner().next)
 }
 
-fn print_steps(context: &CliContext, next: &[PlacementStep], dry_run: bool) -> Result<(), CliError> {
+pub(super) fn print_steps(
+    context: &CliContext,
+    next: &[PlacementStep],
+    dry_run: bool,
+) -> Result<(), CliError> {
     if context.output == OutputFormat::Json {
         let steps: Vec<Value> = next.iter().map(step_json).collect();
         return print_line(json!({ "dry_run": dry_run, "next": steps }));
@@ -342,17 +274,18 @@ fn print_steps(context: &CliContext, next: &[PlacementStep], dry_run: bool) -> R
     next.iter().try_for_each(|step| print_line(step_text(step)))
 }
 
-fn step_text(step: &PlacementStep) -> String {
+pub(super) fn step_text(step: &PlacementStep) -> String {
     format!("  shard {}: {} ({})", step.shard, step.action, step.reason)
 }
 
-fn step_json(step: &PlacementStep) -> Value {
+pub(super) fn step_json(step: &PlacementStep) -> Value {
     json!({ "shard": step.shard, "action": step.action, "reason": step.reason })
 }
 
 fn nodes_text(placement: &GetPlacementReply) -> String {
-    let mut table =
-        output::table(&["NODE", "ADDRESS", "ZONE", "STATE", "REPLICAS", "LEADS", "ON DISK", "DOWN FOR"]);
+    let mut table = output::table(&[
+        "NODE", "ADDRESS", "ZONE", "STATE", "REPLICAS", "LEADS", "ON DISK", "CAPACITY", "DOWN FOR",
+    ]);
     for placed in &placement.nodes {
         let node = placed.node.clone().unwrap_or_default();
         let down = placed.down_ms.map(|ms| humantime::format_duration(Duration::from_secs(ms / 1000)));
@@ -364,10 +297,11 @@ fn nodes_text(placement: &GetPlacementReply) -> String {
             placed.replicas.to_string(),
             placed.leaders.to_string(),
             output::mebibytes(placed.store_bytes),
+            output::dash(&placed.capacity_bytes.map(output::mebibytes).unwrap_or_default()),
             output::dash(&down.map(|down| down.to_string()).unwrap_or_default()),
         ]);
     }
-    let mut text = table.to_string();
+    let mut text = format!("{table}{}", upgrade_text(placement));
     if !placement.moving.is_empty() {
         let shards: Vec<String> = placement.moving.iter().map(u64::to_string).collect();
         text += &format!("\n\nmoving now: replicas or leaders of shards {}", shards.join(", "));
@@ -377,6 +311,24 @@ fn nodes_text(placement: &GetPlacementReply) -> String {
         text += &format!("\n\nnext steps:\n{}", steps.join("\n"));
     }
     text
+}
+
+/// Describes an unfinished upgrade. Returns an empty text if the cluster already has the newest version that any
+/// of its nodes supports.
+fn upgrade_text(placement: &GetPlacementReply) -> String {
+    let (current, versions) =
+        (placement.cluster_version, placement.nodes.iter().map(|node| node.max_cluster_version));
+    let Some(newest) = versions.max().flatten().filter(|newest| *newest > current) else {
+        return String::new();
+    };
+    let behind = placement.nodes.iter().filter(|placed| placed.max_cluster_version != Some(newest));
+    let behind: Vec<String> =
+        behind.filter_map(|placed| Some(placed.node.as_ref()?.id.to_string())).collect();
+    let condition = match behind.is_empty() {
+        true => "in a moment".to_owned(),
+        false => format!("when these nodes are upgraded and running: {}", behind.join(", ")),
+    };
+    format!("\n\nthe cluster version is {current}, and will rise to {newest} {condition}")
 }
 
 fn state_name(node: &PlacedNode) -> &'static str {
@@ -393,7 +345,8 @@ fn node_json(placed: &PlacedNode) -> Value {
     json!({
         "id": node.id, "grpc": node.grpc_addr, "zone": node.zone, "state": state_name(placed),
         "replicas": placed.replicas, "leaders": placed.leaders, "store_bytes": placed.store_bytes,
-        "down_ms": placed.down_ms,
+        "capacity_bytes": placed.capacity_bytes, "down_ms": placed.down_ms,
+        "max_cluster_version": placed.max_cluster_version,
     })
 }
 

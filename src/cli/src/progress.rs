@@ -2,7 +2,7 @@
 
 use std::io::IsTerminal;
 
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
 /// Returns a progress bar up to `total`, or a counter if the total is unknown. Hidden unless standard error
 /// is a terminal.
@@ -26,6 +26,12 @@ pub fn bar(total: Option<u64>, unit: Unit) -> ProgressBar {
         Ok(style) => bar.with_style(style),
         Err(_) => bar,
     }
+}
+
+/// Returns a spinner with a message, for work of unknown size. Hidden unless standard error is a terminal, and
+/// cleared when it is dropped.
+pub fn spinner(message: String) -> ProgressBar {
+    ProgressBar::new_spinner().with_message(message).with_finish(ProgressFinish::AndClear)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

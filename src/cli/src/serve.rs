@@ -17,8 +17,7 @@ use super::exit::{CliError, Exit, file_error};
 use kvorum_rpc::v1::GetStatusReply;
 use kvorum_server::gateway::{self, StatusSource};
 use kvorum_server::node::{ChangelogRetention, Node, NodeConfig};
-use kvorum_types::Error;
-use kvorum_types::Result;
+use kvorum_types::{ClusterVersion, Error, Result};
 
 const DEFAULT_DATA: &str = "./kvorum-data";
 const DEFAULT_LISTEN: &str = "127.0.0.1:7400";
@@ -42,7 +41,7 @@ Examples:
 
 Flags take precedence over environment variables (KVORUM_DATA, KVORUM_LISTEN, ...), which take precedence \
 over the configuration file. The file is in TOML, with these keys: data, listen, advertise, http, join, \
-zone, changelog_retention, changelog_mib, compare_interval.
+zone, changelog_retention, changelog_mib, compare_interval, max_disk_mib, snapshot_mib_per_s, max_cluster_version.
 
 SIGTERM and Ctrl-C stop the node cleanly. If a write to disk fails, for example because the disk is full, \
 the node stops with exit code 3. Free some space and restart it, or have a supervisor restart it.";
@@ -81,6 +80,17 @@ pub struct Args {
     /// How often to compare the replicas of each shard. Replicas with wrong data are replaced. [default: 1day]
     #[arg(long, env = "KVORUM_COMPARE_INTERVAL", value_name = "TIME", value_parser = humantime::parse_duration)]
     compare_interval: Option<Duration>,
+    /// The disk space that the cluster assumes for this node when it places replicas, in MiB. Writes to existing
+    /// replicas are not limited. [default: all free space]
+    #[arg(long, env = "KVORUM_MAX_DISK_MIB", value_name = "MIB")]
+    max_disk_mib: Option<u64>,
+    /// The maximum rate at which this node sends data to new or lagging replicas, in MiB per second. [default: 64]
+    #[arg(long, env = "KVORUM_SNAPSHOT_MIB_PER_S", value_name = "MIB")]
+    snapshot_mib_per_s: Option<u64>,
+    /// Prevent the cluster version from rising above N, so that you can still downgrade after an upgrade.
+    /// [default: the newest version that this release supports]
+    #[arg(long, env = "KVORUM_MAX_CLUSTER_VERSION", value_name = "N")]
+    max_cluster_version: Option<u32>,
     /// A configuration file in TOML.
     #[arg(long, env = "KVORUM_CONFIG", value_name = "FILE.toml")]
     config: Option<PathBuf>,
@@ -107,6 +117,9 @@ struct ConfigFile {
     changelog_mib: Option<u64>,
     #[serde(default, deserialize_with = "duration")]
     compare_interval: Option<Duration>,
+    max_disk_mib: Option<u64>,
+    snapshot_mib_per_s: Option<u64>,
+    max_cluster_version: Option<u32>,
 }
 
 /// The effective settings, merged from flags, environment variables, the configuration file and the defaults.
@@ -120,6 +133,9 @@ struct ServeSettings {
     zone: String,
     changelog: ChangelogRetention,
     compare_interval: Duration,
+    max_disk_mib: Option<u64>,
+    snapshot_mib_per_s: Option<u64>,
+    max_cluster_version: ClusterVersion,
     hibernate_after: Option<Duration>,
 }
 
@@ -138,12 +154,18 @@ impl ServeSettings {
             zone: either(&args.zone, file.zone).unwrap_or_default(),
             changelog: ChangelogRetention {
                 time: args.changelog_retention.or(file.changelog_retention).unwrap_or(default.time),
-                size_bytes: mib.map_or(default.size_bytes, |mib| mib.saturating_mul(1024 * 1024)),
+                size_bytes: mib.map_or(default.size_bytes, mib_to_bytes),
             },
             compare_interval: args
                 .compare_interval
                 .or(file.compare_interval)
                 .unwrap_or_else(|| NodeConfig::new("").compare_interval),
+            max_disk_mib: args.max_disk_mib.or(file.max_disk_mib),
+            snapshot_mib_per_s: args.snapshot_mib_per_s.or(file.snapshot_mib_per_s),
+            max_cluster_version: args
+                .max_cluster_version
+                .or(file.max_cluster_version)
+                .map_or(ClusterVersion::NEWEST, ClusterVersion),
             hibernate_after: args.hibernate_after,
         };
         settings.check()?;
@@ -155,6 +177,9 @@ impl ServeSettings {
         self.advertise.iter().try_for_each(|address| check_address(address, "--advertise"))?;
         check_retention(self.changelog)?;
         check_minimum("--compare-interval", self.compare_interval, MIN_COMPARE_INTERVAL)?;
+        check_not_zero("--max-disk-mib", self.max_disk_mib)?;
+        check_not_zero("--snapshot-mib-per-s", self.snapshot_mib_per_s)?;
+        check_cluster_version(self.max_cluster_version)?;
         self.http.iter().try_for_each(|address| check_address(address, "--http"))?;
         self.join.iter().try_for_each(|address| check_address(address, "--join"))
     }
@@ -162,7 +187,11 @@ impl ServeSettings {
     fn node_config(self, http_addr: String) -> NodeConfig {
         let mut config = NodeConfig::new(self.data);
         config.timing.hibernate_after = self.hibernate_after.unwrap_or(config.timing.hibernate_after);
+        config.timing.snapshot_bytes_per_s =
+            self.snapshot_mib_per_s.map_or(config.timing.snapshot_bytes_per_s, mib_to_bytes);
         NodeConfig {
+            max_disk_bytes: self.max_disk_mib.map(mib_to_bytes),
+            max_cluster_version: self.max_cluster_version,
             listen: self.listen,
             advertise: self.advertise,
             http_addr,
@@ -188,10 +217,28 @@ fn check_minimum(option: &str, value: Duration, minimum: Duration) -> Result<()>
 
 fn check_retention(changelog: ChangelogRetention) -> Result<()> {
     check_minimum("--changelog-retention", changelog.time, MIN_RETENTION)?;
-    if changelog.size_bytes == 0 {
-        return Err(Error::invalid("--changelog-mib is 0, but the minimum is 1"));
+    check_not_zero("--changelog-mib", Some(changelog.size_bytes))
+}
+
+fn check_not_zero(option: &str, value: Option<u64>) -> Result<()> {
+    match value {
+        Some(0) => Err(Error::invalid(format!("{option} is 0, but the minimum is 1"))),
+        _ => Ok(()),
     }
-    Ok(())
+}
+
+fn check_cluster_version(version: ClusterVersion) -> Result<()> {
+    let (oldest, newest) = (ClusterVersion::OLDEST, ClusterVersion::NEWEST);
+    if (oldest..=newest).contains(&version) {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "--max-cluster-version is {version}, but this release supports only the versions {oldest} to {newest}"
+    )))
+}
+
+const fn mib_to_bytes(mib: u64) -> u64 {
+    mib.saturating_mul(1024 * 1024)
 }
 
 /// Deserializes a duration with its unit, such as `90m`.
@@ -223,7 +270,6 @@ pub async fn run(_: &CliContext, args: Args) -> Result<Exit, CliError> {
     }
     let status = Arc::new(StartingNode::default());
     let (http_addr, gateway) = start_gateway(settings.http.as_deref(), status.clone(), stop.clone()).await?;
-    let data = settings.data.clone();
     let node = Node::start(settings.node_config(http_addr.clone())).await?;
     tracing::info!(grpc = %node.grpc_addr(), http = %http_addr, "the node has started");
     // `set` can't fail, because the status source is set only here.
@@ -245,20 +291,11 @@ pub async fn run(_: &CliContext, args: Args) -> Result<Exit, CliError> {
         }
     }
     if let Some(error) = failed {
-        return Err(disk_error(&data, &error).into());
+        return Err(error.into());
     }
     stopped?;
     tracing::info!("stopped");
     Ok(Exit::Success)
-}
-
-fn disk_error(data: &Path, error: &Error) -> Error {
-    Error::unavailable(format!(
-        "a write to the data directory {} failed: {}. The node has stopped; no acknowledged write is lost. \
-         Check that the disk is healthy and has free space, and restart the node",
-        data.display(),
-        error.message
-    ))
 }
 
 /// Activates the injected bug that `KVORUM_BUG` names. Tests use this to prove that they detect the bug.
@@ -388,6 +425,9 @@ mod tests {
             changelog_retention: None,
             changelog_mib: None,
             compare_interval: None,
+            max_disk_mib: None,
+            snapshot_mib_per_s: None,
+            max_cluster_version: None,
             config: None,
             hibernate_after: None,
             stop_on_stdin_eof: false,
@@ -412,6 +452,9 @@ mod tests {
             ("changelog_retention = \"10ms\"", "10ms, but the minimum is 1s"),
             ("changelog_mib = 0", "minimum is 1"),
             ("compare_interval = \"0s\"", "0s, but the minimum is 1s"),
+            ("max_disk_mib = 0", "--max-disk-mib is 0"),
+            ("snapshot_mib_per_s = 0", "--snapshot-mib-per-s is 0"),
+            ("max_cluster_version = 99", "--max-cluster-version is 99"),
         ] {
             let file = toml::from_str(file).expect("valid");
             assert!(ServeSettings::new(&args(), file).expect_err("too small").message.contains(wrong));

@@ -206,26 +206,13 @@ fn text(map: &GetMapReply, statuses: &[Result<GetStatusReply>]) -> String {
         let replicas: Vec<String> = shard.replicas.iter().map(u64::to_string).collect();
         shards.add_row([
             shard.id.to_string(),
-            bound(&shard.start),
-            shard.end.as_deref().map_or_else(|| "end".to_owned(), bound),
+            output::shard_bound(&shard.start),
+            shard.end.as_deref().map_or_else(|| "end".to_owned(), output::shard_bound),
             if placement.leader == 0 { "none".to_owned() } else { placement.leader.to_string() },
             replicas.join(","),
         ]);
     }
     format!("cluster {}\n\n{nodes}\n\n{shards}", map.cluster_id)
-}
-
-/// Formats the start or end key of a shard. The key begins with a keyspace byte, which is 0 for system rows
-/// and 1 for user keys.
-fn bound(key: &[u8]) -> String {
-    match key {
-        [] => "start".to_owned(),
-        [0] => "system".to_owned(),
-        [0, rest @ ..] => format!("system {}", output::line_bytes(rest, false)),
-        [1] => "first key".to_owned(),
-        [1, rest @ ..] => output::line_bytes(rest, false),
-        other => format!("0x{}", hex::encode(other)),
-    }
 }
 
 fn json(map: &GetMapReply, statuses: &[Result<GetStatusReply>]) -> Value {

@@ -16,11 +16,12 @@ use super::hibernation::{self, Hibernation};
 use super::inbound::{GroupRegistry, RaftService};
 use super::log_purge::purge_logs;
 use super::log_writer::{LogWriter, LogWriterStats};
+use super::removed_replicas::delete_removed_replicas;
 use super::segments::{SegmentDirectory, SegmentLog};
 use super::snapshot_transfer::{SnapshotSender, SnapshotServer};
 use super::suspend_detector::SuspendDetector;
 use super::transport::{Faults, FrameKind, FrameStream, LocalIdentity, Transport};
-use super::{Group, NewShard, PeerBook, Timing, Vote, bootstrap};
+use super::{Group, NewShard, PeerBook, StoredVersion, Timing, Vote, bootstrap};
 use kvorum_rpc::internal::v1::{Frames, SnapshotChunk, SnapshotReply};
 use kvorum_storage::engine::{Durability, SharedEngine, WriteBatch};
 use kvorum_types::{ClusterId, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId};
@@ -38,6 +39,7 @@ pub struct HostConfig {
     /// record. When another node connects, it sends its current record, which replaces the stored one.
     pub peers: Vec<NodeRecord>,
     pub timing: Timing,
+    pub version: Arc<StoredVersion>,
 }
 
 /// Handles calls from other nodes, and calls that this node sends to itself. Arguments: the calling node, the
@@ -64,7 +66,7 @@ impl Host {
     /// `Invalid` for unusable timing, `Corrupt` if stored data is damaged or missing, `Unavailable` if a file
     /// can't be read or written.
     pub async fn start(config: HostConfig) -> Result<Arc<Self>> {
-        let HostConfig { engine, log, cluster, node, peers, timing } = config;
+        let HostConfig { engine, log, cluster, node, peers, timing, version } = config;
         timing.raft_config(true, true)?;
         let node_id = node.id;
         let opening = {
@@ -81,14 +83,14 @@ impl Host {
             .await
             .map_err(|error| Error::unavailable(format!("opening the store was interrupted: {error}")))??;
         let election_max_ms = timing.election_max.as_millis() as u64;
-        let identity = LocalIdentity { cluster, node, election_max_ms };
+        let identity = LocalIdentity { cluster, node, election_max_ms, version };
         let transport = Arc::new(Transport::new(identity, Arc::new(peers), timing.clone()));
         for peer in transport.peers().all() {
             // `link` connects in the background. A peer that accepts the connection learns this node's
             // current address.
             transport.link(peer.id);
         }
-        let snapshot_sender = Arc::new(SnapshotSender::new(Arc::clone(&transport), timing.snapshot_stall));
+        let snapshot_sender = Arc::new(SnapshotSender::new(Arc::clone(&transport), &timing));
         let closing = CancellationToken::new();
         let suspend_detector = SuspendDetector::new(
             timing.clock_tolerance(),
@@ -410,6 +412,11 @@ impl Host {
         self.registry.groups()
     }
 
+    /// The cluster version that this node has stored.
+    pub fn version(&self) -> &Arc<StoredVersion> {
+        &self.env.transport.identity().version
+    }
+
     pub fn peers(&self) -> &Arc<PeerBook> {
         self.env.transport.peers()
     }
@@ -560,29 +567,6 @@ impl Host {
             env.engine.flush()
         });
         flushing.await.map_err(|error| Error::unavailable(format!("flushing was interrupted: {error}")))?
-    }
-}
-
-/// Deletes the rows of removed replicas until the node shuts down. Also completes the deletions that were
-/// interrupted when the node last stopped.
-async fn delete_removed_replicas(env: Arc<Env>) {
-    loop {
-        let (task, closing) = (Arc::clone(&env), env.closing.clone());
-        let delete = move || {
-            let has_log = |shard| task.absorbed.is_waiting(shard);
-            bootstrap::delete_removed(task.engine.as_ref(), &has_log, &|| task.closing.is_cancelled())
-        };
-        match tokio::task::spawn_blocking(delete).await {
-            // More replicas may have been removed in the meantime.
-            Ok(Ok(deleted)) if deleted > 0 => continue,
-            Ok(Ok(_)) => {}
-            Ok(Err(error)) => env.writer.fail(&error),
-            Err(error) => tracing::debug!(%error, "the deletion of removed replicas was interrupted"),
-        }
-        tokio::select! {
-            () = env.replica_removed.notified() => {}
-            () = closing.cancelled() => return,
-        }
     }
 }
 

@@ -72,6 +72,7 @@ mod new_shards;
 mod peers;
 mod proposal;
 mod records;
+mod removed_replicas;
 mod reserved_ranges;
 mod row_write_lock;
 mod segments;
@@ -79,10 +80,12 @@ mod snapshot;
 mod snapshot_transfer;
 mod state_machine;
 mod status;
+mod stored_version;
 mod supervision;
 mod suspend_detector;
 #[cfg(test)]
 mod tests;
+mod throttle;
 mod timing;
 mod transport;
 mod types;
@@ -111,6 +114,7 @@ pub use snapshot::{
 };
 pub use state_machine::{ApplyProgress, GroupSnapshot, ReplicaData, ReplicaStateMachine, SnapshotBuilder};
 pub use status::{GroupStatus, Role};
+pub use stored_version::{StoredVersion, check_version};
 pub use timing::Timing;
 pub use transport::{Faults, FrameStream, MAX_MESSAGE_BYTES, STREAM_WINDOW_BYTES};
 pub use types::{ApplyResponse, Payload, TypeConfig};

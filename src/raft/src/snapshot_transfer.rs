@@ -10,6 +10,7 @@ use openraft::raft::SnapshotResponse;
 use openraft::storage::Snapshot;
 use openraft::type_config::alias::VoteOf;
 use parking_lot::Mutex;
+use prost::Message;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -18,8 +19,9 @@ use tonic::{Status, Streaming};
 use super::reserved_ranges::ReservedRanges;
 use super::snapshot::{ReceivedSnapshot, SnapshotData, SnapshotPart, SnapshotReceiver, SnapshotRow};
 use super::state_machine::GroupSnapshot;
+use super::throttle::Throttle;
 use super::transport::{LocalIdentity, MAX_MESSAGE_BYTES, Transport, refusal};
-use super::{Group, TypeConfig};
+use super::{Group, Timing, TypeConfig};
 use kvorum_rpc::internal::v1;
 use kvorum_rpc::internal::v1::node_client::NodeClient;
 use kvorum_storage::engine::SharedEngine;
@@ -42,6 +44,7 @@ const KEEP_LOG_AFTER: Duration = Duration::from_secs(10);
 pub(super) struct SnapshotSender {
     transport: Arc<Transport>,
     permits: Semaphore,
+    throttle: Arc<Throttle>,
     stall: Duration,
     kept_logs: KeptLogs,
     /// The number of failed transfers, for each group and receiver.
@@ -99,11 +102,12 @@ impl Drop for KeptLogGuard<'_> {
 }
 
 impl SnapshotSender {
-    pub fn new(transport: Arc<Transport>, stall: Duration) -> Self {
+    pub fn new(transport: Arc<Transport>, timing: &Timing) -> Self {
         Self {
             transport,
             permits: Semaphore::new(SENDS_AT_A_TIME),
-            stall,
+            throttle: Arc::new(Throttle::new(timing.snapshot_bytes_per_s)),
+            stall: timing.snapshot_stall,
             kept_logs: KeptLogs::default(),
             failures: Mutex::default(),
         }
@@ -155,11 +159,13 @@ impl SnapshotSender {
         let head = self.head(to, group, &vote);
         let under = vote.leader_id;
         let moved = Arc::new(TransferProgress::default());
-        let counted = Arc::clone(&moved);
+        let (counted, throttle) = (Arc::clone(&moved), Arc::clone(&self.throttle));
         let reading = tokio::task::spawn_blocking(move || {
             source.check_includes(to)?;
             source.stream(Some(under), |part| {
-                let sent = chunks.blocking_send(chunk(part, &head));
+                let chunk = chunk(part, &head);
+                std::thread::sleep(throttle.reserve(chunk.encoded_len(), std::time::Instant::now()));
+                let sent = chunks.blocking_send(chunk);
                 counted.parts.fetch_add(1, Ordering::Relaxed);
                 sent.map_err(|_| Error::unavailable("the receiver has ended the transfer"))
             })?;

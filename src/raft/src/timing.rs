@@ -42,6 +42,8 @@ pub struct Timing {
     pub reconnect_max: Duration,
     /// A snapshot transfer fails if it makes no progress for this long.
     pub snapshot_stall: Duration,
+    /// The maximum total rate at which this node sends snapshots, in bytes per second.
+    pub snapshot_bytes_per_s: u64,
 }
 
 impl Default for Timing {
@@ -62,6 +64,7 @@ impl Default for Timing {
             reconnect_min: Duration::from_millis(50),
             reconnect_max: Duration::from_secs(1),
             snapshot_stall: Duration::from_secs(30),
+            snapshot_bytes_per_s: 64 * 1024 * 1024,
         }
     }
 }

@@ -15,6 +15,7 @@ mod record;
 mod timestamp;
 mod txn;
 pub mod value;
+mod version;
 
 pub use change::{BeforeImage, Change, Changes};
 pub use command::{
@@ -30,3 +31,4 @@ pub use timestamp::Timestamp;
 pub use txn::{
     AbortReason, Decision, Lock, PreparedShards, TxnCommand, TxnId, TxnOutcome, TxnPart, TxnStatus, TxnWrite,
 };
+pub use version::ClusterVersion;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::disk::{self, FULL_PERCENT};
 use super::{ClusterPicture, OperatorState, PlacementNode, PlacementPolicy, PlacementReason, PlacementShard};
 use kvorum_types::NodeId;
 
@@ -13,12 +14,23 @@ struct NodeLoad<'a> {
     /// The number of shards that the node leads.
     leaders: usize,
     store_bytes: u64,
+    /// The total size of the shards with a replica on the node. Unlike `store_bytes`, it decreases as soon as a
+    /// replica is removed.
+    shard_bytes: u64,
 }
 
 impl NodeLoad<'_> {
     /// Returns whether the node can receive replicas and leaderships.
     fn is_available(&self) -> bool {
         self.node.down_ms.is_none() && self.node.state == OperatorState::Active
+    }
+
+    /// Returns whether the node can receive a replica of the shard, without filling its disk beyond
+    /// `max_percent`. A learner already has the data.
+    fn can_receive(&self, shard: &PlacementShard, max_percent: u64) -> bool {
+        let has_space = shard.learners.contains(&self.node.id)
+            || disk::percent_with(self.node, self.store_bytes, shard) <= max_percent;
+        self.is_available() && !shard.voters.contains(&self.node.id) && has_space
     }
 
     fn is_in_same_zone(&self, other: &Self) -> bool {
@@ -36,13 +48,17 @@ pub(super) struct ClusterView<'a> {
 impl<'a> ClusterView<'a> {
     pub(super) fn new(picture: &'a ClusterPicture, policy: &'a PlacementPolicy) -> Self {
         let load = |node: &'a PlacementNode| {
-            (node.id, NodeLoad { node, replicas: 0, leaders: 0, store_bytes: node.store_bytes })
+            (
+                node.id,
+                NodeLoad { node, replicas: 0, leaders: 0, store_bytes: node.store_bytes, shard_bytes: 0 },
+            )
         };
         let mut nodes: BTreeMap<NodeId, NodeLoad<'a>> = picture.nodes.iter().map(load).collect();
         for shard in &picture.shards {
             for id in shard.voters.iter().chain(&shard.learners) {
                 if let Some(load) = nodes.get_mut(id) {
                     load.replicas += 1;
+                    load.shard_bytes += shard.replica_bytes();
                 }
             }
             if let Some(load) = shard.leader.and_then(|leader| nodes.get_mut(&leader)) {
@@ -136,6 +152,20 @@ impl<'a> ClusterView<'a> {
         self.nodes.get(&id).map_or(0, |load| load.store_bytes)
     }
 
+    /// Returns how full the node's disk is, as a percentage of its capacity.
+    pub(super) fn disk_percent(&self, id: NodeId) -> u64 {
+        self.nodes.get(&id).map_or(0, |load| disk::percent(load.node, load.store_bytes))
+    }
+
+    /// Returns whether, after a move of a replica, the shards would fill the disk of `from` at least as much as
+    /// that of `to`.
+    pub(super) fn stays_fuller(&self, from: NodeId, to: NodeId, shard: &PlacementShard) -> bool {
+        let (Some(from), Some(to)) = (self.nodes.get(&from), self.nodes.get(&to)) else { return false };
+        let added_bytes = if shard.learners.contains(&to.node.id) { 0 } else { shard.replica_bytes() };
+        disk::percent(from.node, from.shard_bytes.saturating_sub(shard.replica_bytes()))
+            >= disk::percent(to.node, to.shard_bytes + added_bytes)
+    }
+
     /// Returns a voter of the shard, other than `id` and `leaving`, that is in the same zone as `id`.
     pub(super) fn voter_in_same_zone(
         &self,
@@ -152,22 +182,33 @@ impl<'a> ClusterView<'a> {
     /// Returns the nodes that keep their replica of the shard, or that could receive a new one.
     pub(super) fn usable_nodes(&self, shard: &PlacementShard) -> impl Iterator<Item = NodeId> {
         let staying = shard.voters.iter().copied().filter(|id| self.why_replace(*id).is_none());
-        staying.chain(self.available().filter(|id| !shard.voters.contains(id)))
+        let others = self.nodes.values().filter(|load| load.can_receive(shard, FULL_PERCENT));
+        staying.chain(others.map(|load| load.node.id))
     }
 
     /// Returns the best node for a new replica of the shard. `leaving` is the voter that it replaces, if any.
     ///
-    /// These criteria decide, the most important one first:
+    /// Full nodes are ignored. These criteria decide, the most important one first:
     ///
     /// 1. Adding a replica of the shard to this node has not failed recently.
     /// 2. The zone of the node has no other replica of the shard.
     /// 3. The node is the learner of an interrupted change, so it already has some of the data.
     /// 4. The node has the lowest load.
     pub(super) fn best_candidate(&self, shard: &PlacementShard, leaving: Option<NodeId>) -> Option<NodeId> {
+        self.best_candidate_below(FULL_PERCENT, shard, leaving)
+    }
+
+    /// Like [`best_candidate`](Self::best_candidate), but ignores nodes whose disks would be filled beyond
+    /// `max_percent`.
+    pub(super) fn best_candidate_below(
+        &self,
+        max_percent: u64,
+        shard: &PlacementShard,
+        leaving: Option<NodeId>,
+    ) -> Option<NodeId> {
         let staying = shard.voters.iter().filter(|id| Some(**id) != leaving);
         let staying: Vec<&NodeLoad<'_>> = staying.filter_map(|id| self.nodes.get(id)).collect();
-        let is_candidate =
-            |load: &&NodeLoad<'_>| load.is_available() && !shard.voters.contains(&load.node.id);
+        let is_candidate = |load: &&NodeLoad<'_>| load.can_receive(shard, max_percent);
         let best = self.nodes.values().filter(is_candidate).min_by_key(|load| {
             let shares_zone = staying.iter().any(|other| other.is_in_same_zone(load));
             let is_learner = shard.learners.contains(&load.node.id);
@@ -195,12 +236,16 @@ impl<'a> ClusterView<'a> {
         remove: Option<NodeId>,
     ) {
         if let Some(load) = add.and_then(|id| self.nodes.get_mut(&id)) {
-            load.replicas += usize::from(!shard.learners.contains(&load.node.id));
-            load.store_bytes = load.store_bytes.saturating_add(shard.bytes);
+            if !shard.learners.contains(&load.node.id) {
+                load.replicas += 1;
+                load.shard_bytes += shard.replica_bytes();
+            }
+            load.store_bytes = load.store_bytes.saturating_add(shard.replica_bytes());
         }
         if let Some(load) = remove.and_then(|id| self.nodes.get_mut(&id)) {
             load.replicas = load.replicas.saturating_sub(1);
-            load.store_bytes = load.store_bytes.saturating_sub(shard.bytes);
+            load.shard_bytes = load.shard_bytes.saturating_sub(shard.replica_bytes());
+            load.store_bytes = load.store_bytes.saturating_sub(shard.replica_bytes());
         }
     }
 

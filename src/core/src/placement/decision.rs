@@ -4,7 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::MAX_BUSY_PERCENT;
+use super::disk::RELIEVE_PERCENT;
+use super::{MAX_BUSY_PERCENT, MAX_READS_PER_S};
 use kvorum_types::{NodeId, ShardId};
 
 /// What the driver should do with a shard.
@@ -92,14 +93,20 @@ pub enum PlacementReason {
     ReplicaCount { actual: usize, wanted: usize },
     /// Two replicas are in one zone, although another zone has none.
     SharedZone { node: NodeId, other: NodeId },
+    /// The disk of a node is almost full.
+    DiskAlmostFull { node: NodeId, percent: u64 },
     /// A node has at least two replicas more than another one.
     UnevenReplicas { from: NodeId, from_replicas: usize, to: NodeId, to_replicas: usize },
     /// A node leads many more shards than another one.
     UnevenLeaders { from: NodeId, from_leaders: usize, to: NodeId, to_leaders: usize },
+    /// The leaders on one node receive many more requests than those on another node.
+    UnevenLoad { from: NodeId, from_per_s: u64, to: NodeId, to_per_s: u64 },
     /// The shard is larger than the policy allows.
     ShardSize { bytes: u64, max_bytes: u64 },
     /// Applying the writes of the shard needs most of one core.
     ShardLoad { busy_percent: u64 },
+    /// The shard receives so many reads that more nodes should serve them.
+    ShardReads { reads_per_s: u64 },
     /// The shard and its left neighbour are small.
     SmallShards { bytes: u64 },
 }
@@ -132,6 +139,17 @@ impl fmt::Display for PlacementReason {
             }
             Self::UnevenLeaders { from, from_leaders, to, to_leaders } => {
                 write!(f, "node {from} leads {from_leaders} shards, but node {to} leads {to_leaders}")
+            }
+            Self::UnevenLoad { from, from_per_s, to, to_per_s } => write!(
+                f,
+                "the leaders on node {from} receive {from_per_s} requests/s, but those on node {to} receive \
+                 {to_per_s}"
+            ),
+            Self::DiskAlmostFull { node, percent } => {
+                write!(f, "the disk of node {node} is {percent} % full, but the limit is {RELIEVE_PERCENT} %")
+            }
+            Self::ShardReads { reads_per_s } => {
+                write!(f, "it receives {reads_per_s} reads/s, but the limit is {MAX_READS_PER_S}")
             }
             Self::ShardSize { bytes, max_bytes } => {
                 write!(

@@ -21,7 +21,8 @@ pub fn check_decommission(picture: &ClusterPicture, policy: &PlacementPolicy, no
         if remaining < needed {
             return Err(Error::invalid(format!(
                 "node {node} can't be decommissioned: {remaining} usable nodes would remain, but shard {} \
-                 needs {needed} for its replicas. Add a node first, or reduce the number of replicas",
+                 needs {needed} for its replicas. Nodes that are down, full or not active don't count. Add a node \
+                 first, or reduce the number of replicas",
                 shard.id
             )));
         }

@@ -1,4 +1,4 @@
-//! Transfers that balance the number of leaders on the nodes.
+//! Transfers that balance the number of leaders on the nodes, and the requests that these leaders receive.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -11,12 +11,14 @@ use kvorum_types::NodeId;
 /// that a node leads. A difference of one shard is always allowed.
 const TOLERATED_PERCENT: usize = 20;
 
+/// The load is balanced only if one node receives at least this many more requests per second than another one.
+const MIN_LOAD_GAP_PER_S: u64 = 2_000;
+
 /// The possible transfers: for each leader, the nodes that can take over one of its shards. Each of these
 /// nodes is listed with one such shard.
 type Transfers<'a> = BTreeMap<NodeId, BTreeMap<NodeId, &'a PlacementShard>>;
 
-/// Transfers that together move one leadership from a node to another. Each transfer is a shard with its new
-/// leader.
+/// Transfers that belong together. Each transfer is a shard with its new leader.
 pub(super) struct LeaderChain<'a> {
     pub(super) transfers: Vec<(&'a PlacementShard, NodeId)>,
     pub(super) reason: PlacementReason,
@@ -40,15 +42,65 @@ pub(super) fn balance<'a>(
     let mut transfers = Transfers::new();
     for shard in shards {
         let Some(leader) = shard.leader.filter(|leader| cluster.is_available(*leader)) else { continue };
-        for voter in shard.voters.iter().filter(|id| **id != leader && cluster.is_available(**id)) {
-            if shard.diverged.contains(voter) {
-                continue;
-            }
-            transfers.entry(leader).or_default().entry(*voter).or_insert(shard);
+        for voter in successors(cluster, shard) {
+            transfers.entry(leader).or_default().entry(voter).or_insert(shard);
         }
     }
     let chains = nodes.iter().filter_map(|from| shortest_chain(cluster, &transfers, *from, difference));
     chains.min_by_key(|chain| chain.transfers.len())
+}
+
+/// Returns the nodes that can take over the leadership of a shard.
+fn successors(cluster: &ClusterView<'_>, shard: &PlacementShard) -> impl Iterator<Item = NodeId> {
+    let can_lead = |id: &NodeId| cluster.is_available(*id) && !shard.diverged.contains(id);
+    shard.voters.iter().copied().filter(|id| shard.leader != Some(*id)).filter(can_lead)
+}
+
+/// Returns transfers that move requests from the busiest node to another one, or `None` if no transfer would
+/// help. `all` contains all shards, and `movable` those whose leadership may be transferred.
+///
+/// The numbers of leaders don't become less even, so [`balance`] doesn't reverse the transfers. If necessary,
+/// the busy node therefore receives a quiet shard in exchange:
+///
+/// ```text
+///           node 1                 node 2
+/// before    5,000/s and 4,000/s    100/s and 0/s
+/// after     5,000/s and 0/s        100/s and 4,000/s
+/// ```
+pub(super) fn balance_load<'a>(
+    cluster: &ClusterView<'_>,
+    all: &[PlacementShard],
+    movable: &[&'a PlacementShard],
+) -> Option<LeaderChain<'a>> {
+    let mut loads: BTreeMap<NodeId, u64> = cluster.available().map(|id| (id, 0)).collect();
+    for shard in all {
+        // After a transfer, the load of the shard is unknown for some seconds. Wait until it is measured.
+        *loads.get_mut(&shard.leader?)? += shard.requests_per_s?;
+    }
+    let (&from, &from_per_s) = loads.iter().max_by_key(|(_, load)| **load)?;
+    let rate = |shard: &PlacementShard| shard.requests_per_s.unwrap_or(0);
+    let chain_to = |to: NodeId, to_per_s: u64| {
+        let possible = |leader, next| {
+            let led = movable.iter().copied().filter(move |shard| shard.leader == Some(leader));
+            led.filter(move |shard| successors(cluster, shard).any(|id| id == next))
+        };
+        let exchanged = match cluster.leaders(from) > cluster.leaders(to) {
+            true => None,
+            false => Some(possible(to, from).min_by_key(|shard| rate(shard))?),
+        };
+        // Ideally, half of the gap moves. Require that the gap shrinks at least by half.
+        let gap = from_per_s - to_per_s;
+        let gap_after = |shard| gap.abs_diff(2 * rate(shard).saturating_sub(exchanged.map_or(0, rate)));
+        let busy = possible(from, to).min_by_key(|shard| gap_after(shard))?;
+        let transfers = [(busy, to)].into_iter().chain(exchanged.map(|shard| (shard, from))).collect();
+        let reason = PlacementReason::UnevenLoad { from, from_per_s, to, to_per_s };
+        (gap_after(busy) <= gap / 2).then_some(LeaderChain { transfers, reason })
+    };
+    let is_much_lower = |load: u64| from_per_s - load >= MIN_LOAD_GAP_PER_S.max(from_per_s / 3);
+    let mut targets: Vec<(NodeId, u64)> =
+        loads.into_iter().filter(|(_, load)| is_much_lower(*load)).collect();
+    targets.sort_by_key(|(id, load)| (*load, *id));
+    targets.into_iter().find_map(|(to, to_per_s)| chain_to(to, to_per_s))
 }
 
 /// Returns how many more shards a node must lead than another one before a leadership is transferred.

@@ -16,15 +16,17 @@
 //! | --- | --- |
 //! | `picture`, `policy` | the input |
 //! | `decision` | the output |
+//! | `disk` | the limits for the disk space of a node |
 //! | `cluster` | the state and load of the nodes, and the best node for a new replica or leader |
 //! | `replicas` | the rules for changes of a shard's replicas |
-//! | `leaders` | the transfers that balance the leaders |
+//! | `leaders` | the transfers that balance the leaders and their load |
 //! | `planner` | applies the rules by urgency, and limits the number of decisions |
 //! | `decommission` | the check before a node is decommissioned |
 
 mod cluster;
 mod decision;
 mod decommission;
+mod disk;
 mod leaders;
 mod picture;
 mod planner;
@@ -36,6 +38,7 @@ mod tests;
 
 pub use decision::{PlacementAction, PlacementDecision, PlacementReason};
 pub use decommission::check_decommission;
+pub use disk::check_space;
 pub use picture::{ClusterPicture, FailedChange, OperatorState, PlacementNode, PlacementShard};
-pub use planner::{MAX_BUSY_PERCENT, MAX_SPLITS, MAX_TRANSFERS, plan};
+pub use planner::{MAX_BUSY_PERCENT, MAX_READS_PER_S, MAX_SPLITS, MAX_TRANSFERS, plan, plan_rebalance};
 pub use policy::{MAX_REPLICAS, PlacementPolicy};

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use kvorum_types::{NodeId, ShardId};
+use kvorum_types::{ClusterVersion, NodeId, ShardId};
 
 /// The state of a cluster at one moment.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -16,6 +16,8 @@ pub struct ClusterPicture {
     /// False shortly after the driver has started. Some shards may then still be electing their leaders, so
     /// the planner doesn't balance leaderships.
     pub is_settled: bool,
+    /// The cluster version. The planner uses only features of this version.
+    pub version: ClusterVersion,
 }
 
 /// A node that can hold replicas.
@@ -31,6 +33,22 @@ pub struct PlacementNode {
     pub down_ms: Option<u64>,
     /// The size of the node's data in bytes.
     pub store_bytes: u64,
+    /// The size up to which the node's data can grow, in bytes. If this is unknown, there is no limit.
+    pub capacity_bytes: Option<u64>,
+}
+
+impl PlacementNode {
+    /// Creates an active, running node without a zone and without data.
+    pub fn new(id: NodeId) -> Self {
+        Self {
+            id,
+            zone: String::new(),
+            state: OperatorState::Active,
+            down_ms: None,
+            store_bytes: 0,
+            capacity_bytes: None,
+        }
+    }
 }
 
 /// What an operator has decided about a node.
@@ -99,13 +117,19 @@ pub struct PlacementShard {
     pub is_splitting: bool,
     /// The last failed change, if it failed within the last few minutes.
     pub failed: Option<FailedChange>,
-    /// The size of the shard's data in bytes.
+    /// The size of the shard's current values in bytes.
     pub bytes: u64,
+    /// An estimate of the size of its old versions and its changelog, in bytes.
+    pub old_bytes: u64,
     /// Whether the shard can be split. False if its leader has found no key at which this is possible.
     pub can_split: bool,
     /// The CPU time that the leader needs to apply the log, as a percentage of one core. 0 if a split would
     /// not divide the load.
     pub busy_percent: u64,
+    /// The number of reads per second that reach the leader. 0 if a split would not divide the load.
+    pub reads_per_s: u64,
+    /// The number of reads and writes per second that reach the leader. `None` until the leader has measured it.
+    pub requests_per_s: Option<u64>,
     /// The nodes whose replicas differ from the majority.
     pub diverged: Vec<NodeId>,
     /// The left neighbour, if the shard may be merged into it automatically. `None` if the boundary between
@@ -114,6 +138,11 @@ pub struct PlacementShard {
 }
 
 impl PlacementShard {
+    /// Returns the disk space that a replica uses, in bytes.
+    pub(super) fn replica_bytes(&self) -> u64 {
+        self.bytes.saturating_add(self.old_bytes)
+    }
+
     /// Creates a shard whose leader has not reported anything.
     pub fn new(id: ShardId, voters: Vec<NodeId>) -> Self {
         Self {
@@ -126,8 +155,11 @@ impl PlacementShard {
             is_splitting: false,
             failed: None,
             bytes: 0,
+            old_bytes: 0,
             can_split: false,
             busy_percent: 0,
+            reads_per_s: 0,
+            requests_per_s: None,
             diverged: Vec::new(),
             merge_into: None,
         }

@@ -10,8 +10,8 @@ use super::{
     ClusterPicture, OperatorState, PlacementAction, PlacementDecision, PlacementPolicy, PlacementReason,
     PlacementShard,
 };
-use kvorum_types::NodeId;
 use kvorum_types::limits::MAX_SHARDS;
+use kvorum_types::{ClusterVersion, NodeId};
 
 /// The maximum number of leadership transfers in one plan. Each transfer interrupts the shard's writes for a
 /// moment.
@@ -23,6 +23,10 @@ pub const MAX_SPLITS: usize = 4;
 /// A shard is split if the CPU time for applying its writes is above this percentage of one core. Each replica
 /// applies its writes one after the other, so a shard can't use more than one core for this.
 pub const MAX_BUSY_PERCENT: u64 = 60;
+
+/// A shard is split if its leader receives more reads per second than this, and if there are nodes without a
+/// replica of the shard. In a smaller cluster, all nodes already serve its reads.
+pub const MAX_READS_PER_S: u64 = 50_000;
 
 /// Two shards are merged if their total size is less than the maximum size of a shard divided by this number.
 /// The merged shard must then grow at least by this factor before it is split again.
@@ -42,8 +46,22 @@ pub fn plan(picture: &ClusterPicture, policy: &PlacementPolicy) -> Vec<Placement
     planner.split_shards(picture);
     if picture.is_settled && policy.max_moves > 0 {
         planner.balance_leaders();
+        planner.balance_load(picture);
         planner.merge_shards(picture);
     }
+    planner.decisions
+}
+
+/// Like [`plan`], for an operator who wants to balance the cluster now. Moves replicas and leaders even if
+/// automatic changes are paused, or if the driver has just started. Doesn't split or merge shards.
+pub fn plan_rebalance(picture: &ClusterPicture, policy: &PlacementPolicy) -> Vec<PlacementDecision> {
+    let policy = PlacementPolicy { max_moves: policy.max_moves.max(1), ..*policy };
+    let mut planner = Planner::new(picture, &policy);
+    planner.change_replicas();
+    planner.balance_replicas();
+    planner.relieve_leaders();
+    planner.balance_leaders();
+    planner.balance_load(picture);
     planner.decisions
 }
 
@@ -100,30 +118,21 @@ impl<'a> Planner<'a> {
 
     /// Splits the busiest shards first, and then the largest.
     fn split_shards(&mut self, picture: &ClusterPicture) {
-        let max_bytes = self.cluster.policy().max_shard_bytes;
         // A shard can't be split while its replicas are changing.
         let can_split = |shard: &&PlacementShard| {
-            let is_busy = shard.busy_percent > MAX_BUSY_PERCENT;
-            (is_busy || (shard.bytes > max_bytes && shard.can_split))
-                && !shard.is_joint
-                && shard.learners.is_empty()
-                && self.is_undecided(shard)
+            !shard.is_joint && shard.learners.is_empty() && self.is_undecided(shard)
         };
-        let mut candidates: Vec<&PlacementShard> = self.shards.iter().copied().filter(can_split).collect();
+        let shards = self.shards.iter().copied().filter(can_split);
+        let mut candidates: Vec<_> =
+            shards.filter_map(|shard| Some((shard, self.why_split(shard)?))).collect();
         let load = |shard: &PlacementShard| shard.busy_percent.max(MAX_BUSY_PERCENT);
-        candidates.sort_by_key(|shard| (Reverse(load(shard)), Reverse(shard.bytes), shard.id));
+        candidates.sort_by_key(|(shard, _)| (Reverse(load(shard)), Reverse(shard.bytes), shard.id));
         let running = picture.shards.iter().filter(|shard| shard.is_splitting).count();
         let allowed = match self.max_changes {
             0 => 0,
             _ => MAX_SPLITS.min(MAX_SHARDS.saturating_sub(picture.shards.len())).saturating_sub(running),
         };
-        for shard in candidates.into_iter().take(allowed) {
-            let reason = match shard.busy_percent {
-                busy_percent if busy_percent > MAX_BUSY_PERCENT => {
-                    PlacementReason::ShardLoad { busy_percent }
-                }
-                _ => PlacementReason::ShardSize { bytes: shard.bytes, max_bytes },
-            };
+        for (shard, reason) in candidates.into_iter().take(allowed) {
             self.decisions.push(PlacementDecision {
                 shard: shard.id,
                 action: PlacementAction::Split,
@@ -132,10 +141,23 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Returns why a shard should be split, or `None` if it should stay as it is.
+    fn why_split(&self, shard: &PlacementShard) -> Option<PlacementReason> {
+        let PlacementShard { bytes, busy_percent, reads_per_s, .. } = *shard;
+        let max_bytes = self.cluster.policy().max_shard_bytes;
+        if busy_percent > MAX_BUSY_PERCENT {
+            Some(PlacementReason::ShardLoad { busy_percent })
+        } else if reads_per_s > MAX_READS_PER_S && self.cluster.available().count() > shard.voters.len() {
+            Some(PlacementReason::ShardReads { reads_per_s })
+        } else {
+            (bytes > max_bytes && shard.can_split).then_some(PlacementReason::ShardSize { bytes, max_bytes })
+        }
+    }
+
     /// Merges the two neighbouring shards with the smallest total size. Waits until all other changes are
     /// complete, so there is only one merge at a time.
     fn merge_shards(&mut self, picture: &ClusterPicture) {
-        if !self.decisions.is_empty() || picture.shards.iter().any(|shard| shard.is_changing) {
+        if picture.version < ClusterVersion::MERGES || !self.is_idle(picture) {
             return;
         }
         let max_bytes = self.cluster.policy().max_shard_bytes / MERGE_SIZE_DIVISOR;
@@ -214,6 +236,24 @@ impl<'a> Planner<'a> {
                 self.transfer(shard, to, chain.reason);
             }
         }
+    }
+
+    /// Balances the requests that the leaders receive. Waits until all other changes are complete.
+    fn balance_load(&mut self, picture: &ClusterPicture) {
+        if !self.is_idle(picture) {
+            return;
+        }
+        let shards: Vec<&PlacementShard> =
+            self.shards.iter().copied().filter(|shard| !shard.is_joint).collect();
+        let Some(chain) = leaders::balance_load(&self.cluster, &picture.shards, &shards) else { return };
+        for (shard, to) in chain.transfers {
+            self.transfer(shard, to, chain.reason);
+        }
+    }
+
+    /// Returns whether no shard is being changed, and nothing has been planned.
+    fn is_idle(&self, picture: &ClusterPicture) -> bool {
+        self.decisions.is_empty() && picture.shards.iter().all(|shard| !shard.is_changing)
     }
 
     fn is_undecided(&self, shard: &PlacementShard) -> bool {

@@ -6,6 +6,7 @@
 use std::cmp::Reverse;
 
 use super::cluster::{ClusterView, majority};
+use super::disk::{BALANCE_PERCENT, RELIEVE_PERCENT};
 use super::{PlacementReason, PlacementShard};
 use kvorum_types::NodeId;
 
@@ -21,7 +22,7 @@ type ReplicaRule = fn(&ClusterView<'_>, &PlacementShard) -> Option<ReplicaChange
 
 /// The rules, most urgent first. The planner applies each of them to all shards. [`even_out`] is not
 /// included, because the planner applies it only when there are no other changes.
-pub(super) const RULES: [ReplicaRule; 8] = [
+pub(super) const RULES: [ReplicaRule; 9] = [
     complete_interrupted,
     replace_lost,
     replace_diverged,
@@ -30,6 +31,7 @@ pub(super) const RULES: [ReplicaRule; 8] = [
     add_missing,
     remove_surplus,
     spread_over_zones,
+    relieve_disks,
 ];
 
 /// Completes a change that was interrupted, for example by a crash of the leader.
@@ -158,20 +160,40 @@ fn spread_over_zones(cluster: &ClusterView<'_>, shard: &PlacementShard) -> Optio
     is_new_zone.then_some(ReplicaChange { add: Some(add), remove: Some(node), reason })
 }
 
-/// Moves a replica from one node to another that has at least two replicas fewer. Also returns the difference
-/// between the two nodes.
+/// Moves a replica away from a node whose disk is almost full.
+fn relieve_disks(cluster: &ClusterView<'_>, shard: &PlacementShard) -> Option<ReplicaChange> {
+    let is_almost_full =
+        |id: &NodeId| shard.replica_bytes() > 0 && cluster.disk_percent(*id) > RELIEVE_PERCENT;
+    movable_voters(cluster, shard).filter(is_almost_full).find_map(|node| {
+        // A node frees the space of a removed replica only after some time. Without this check, the node would
+        // lose all of its replicas in the meantime.
+        let to =
+            balancing_target(cluster, shard, node).filter(|to| cluster.stays_fuller(node, *to, shard))?;
+        let reason = PlacementReason::DiskAlmostFull { node, percent: cluster.disk_percent(node) };
+        Some(ReplicaChange { add: Some(to), remove: Some(node), reason })
+    })
+}
+
+/// Returns the best new node for the replica on `from`, if the move only serves to balance the cluster.
 ///
 /// The move never increases the number of replicas that share a zone, so [`spread_over_zones`] never reverses
 /// it.
+fn balancing_target(cluster: &ClusterView<'_>, shard: &PlacementShard, from: NodeId) -> Option<NodeId> {
+    let to = cluster.best_candidate_below(BALANCE_PERCENT, shard, Some(from))?;
+    let keeps_zones = cluster.voter_in_same_zone(to, shard, Some(from)).is_none()
+        || cluster.voter_in_same_zone(from, shard, None).is_some();
+    keeps_zones.then_some(to)
+}
+
+/// Moves a replica from one node to another that has at least two replicas fewer. Also returns the difference
+/// between the two nodes.
 pub(super) fn even_out(cluster: &ClusterView<'_>, shard: &PlacementShard) -> Option<(usize, ReplicaChange)> {
     let moves = movable_voters(cluster, shard).filter_map(|from| {
-        let to = cluster.best_candidate(shard, Some(from))?;
+        let to = balancing_target(cluster, shard, from)?;
         let (from_replicas, to_replicas) = (cluster.replicas(from), cluster.other_replicas(to, shard));
         let difference = from_replicas.checked_sub(to_replicas).filter(|difference| *difference >= 2)?;
-        let keeps_zones = cluster.voter_in_same_zone(to, shard, Some(from)).is_none()
-            || cluster.voter_in_same_zone(from, shard, None).is_some();
         let reason = PlacementReason::UnevenReplicas { from, from_replicas, to, to_replicas };
-        keeps_zones.then_some((difference, ReplicaChange { add: Some(to), remove: Some(from), reason }))
+        Some((difference, ReplicaChange { add: Some(to), remove: Some(from), reason }))
     });
     moves.min_by_key(|(difference, change)| (change.remove == shard.leader, Reverse(*difference)))
 }

@@ -1,22 +1,26 @@
 //! The handshake of a connection. Both nodes first send a Hello that identifies the sender and the expected
 //! receiver.
 
+use std::sync::Arc;
+
 use tonic::Status;
 
-use super::super::PeerBook;
+use super::super::{PeerBook, StoredVersion, check_version};
 use kvorum_rpc::internal::v1::Hello;
-use kvorum_types::{ClusterId, Error, ErrorKind, NodeId, NodeRecord, Result, StoreId};
+use kvorum_types::{ClusterId, ClusterVersion, Error, ErrorKind, NodeId, NodeRecord, Result, StoreId};
 
-/// The version of the protocol between nodes. Nodes with different versions refuse to connect.
+/// The version of the protocol between nodes. Nodes with different versions refuse to connect. To keep
+/// rolling upgrades possible, introduce new formats with a new [`ClusterVersion`] instead.
 pub const PROTOCOL_VERSION: u32 = 3;
 
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone)]
 pub struct LocalIdentity {
     pub cluster: ClusterId,
     pub node: NodeRecord,
     /// The length of the leader's lease, and of a follower's promise not to vote for another leader. Must be
     /// the same on all nodes.
     pub election_max_ms: u64,
+    pub version: Arc<StoredVersion>,
 }
 
 impl LocalIdentity {
@@ -32,15 +36,19 @@ impl LocalIdentity {
             zone: self.node.zone.clone(),
             version: self.node.version.clone(),
             election_max_ms: self.election_max_ms,
+            cluster_version: self.version.get().0,
+            max_cluster_version: self.version.max().0,
         }
     }
 
-    /// Verifies the Hello of another node, records its addresses and returns its id.
+    /// Verifies the Hello of another node, records its addresses and returns its id. If the other node has
+    /// stored a newer cluster version, stores this version, too.
     ///
     /// # Errors
     ///
     /// `Invalid` for another protocol version or lease length, a malformed id, or a wrong destination node.
-    /// `Denied` for another cluster, or if the node's store id has changed: the node has then lost its data.
+    /// `Denied` for another cluster, if one of the two nodes doesn't support the cluster version, or if the
+    /// node's store id has changed: the node has then lost its data.
     pub fn check(&self, hello: &Hello, peers: &PeerBook) -> Result<NodeId> {
         if hello.protocol_version != PROTOCOL_VERSION {
             return Err(Error::invalid(format!(
@@ -78,6 +86,9 @@ impl LocalIdentity {
                 "node {from} has connected to itself: check the configured addresses"
             )));
         }
+        let version = self.version.get().max(ClusterVersion(hello.cluster_version));
+        check_version(version, &format!("node {from}"), ClusterVersion(hello.max_cluster_version))?;
+        check_version(version, &format!("node {}", self.node.id), self.version.max())?;
         peers.learn(&NodeRecord {
             id: from,
             store,
@@ -86,6 +97,7 @@ impl LocalIdentity {
             zone: hello.zone.clone(),
             version: hello.version.clone(),
         })?;
+        self.version.raise(version)?;
         Ok(from)
     }
 }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use kvorum_raft::Timing;
+use kvorum_types::ClusterVersion;
 
 /// How long the changelog and old versions of keys are kept. The oldest changes are deleted when the
 /// changelog exceeds either limit.
@@ -50,6 +51,12 @@ pub struct NodeConfig {
     pub changelog: ChangelogRetention,
     /// How often the replicas of each shard are compared.
     pub compare_interval: Duration,
+    /// The node receives no new replicas if its data would grow to almost this size, in bytes. `None` means that
+    /// only the free disk space limits it. Writes to existing replicas are not limited.
+    pub max_disk_bytes: Option<u64>,
+    /// The newest cluster version that the node accepts. With a lower value than the default, the cluster keeps
+    /// its version after an upgrade, so that the nodes can still be downgraded.
+    pub max_cluster_version: ClusterVersion,
     /// The Raft timeouts and the retention of the Raft log.
     pub timing: Timing,
     /// For tests: keep the data only in memory. The data is lost when the node stops.
@@ -73,6 +80,8 @@ impl NodeConfig {
             block_cache_bytes: 128 * 1024 * 1024,
             changelog: ChangelogRetention::default(),
             compare_interval: Duration::from_secs(24 * 3600),
+            max_disk_bytes: None,
+            max_cluster_version: ClusterVersion::NEWEST,
             timing: Timing::default(),
             in_memory: false,
             skips_saga_waits: false,

@@ -25,12 +25,12 @@ use super::link::{LocalNode, NodeDialer};
 use super::member::Member;
 use super::running_member::RunningMember;
 use super::store::OpenStore;
-use super::{peer_client, placement, registration, status};
+use super::{foreign_cluster, peer_client, placement, registration, status};
 use kvorum_client::Client;
 use kvorum_raft::{self as raft, SegmentDirectory};
 use kvorum_rpc::{convert, internal::v1 as internal, v1};
 use kvorum_storage::engine::{Durability, Family, SharedEngine, WriteBatch};
-use kvorum_types::{ClusterId, Error, ErrorKind, KeyRange, NodeId, NodeRecord, Result};
+use kvorum_types::{ClusterId, ClusterVersion, Error, ErrorKind, KeyRange, NodeId, NodeRecord, Result};
 
 /// How long `init` waits for the new shards to elect their leaders.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -181,6 +181,7 @@ impl NodeCore {
             grpc_addr: record.grpc_addr,
             http_addr: record.http_addr,
             zone: record.zone,
+            cluster_version: self.member().map_or(0, |member| member.host().version().get().0),
         }
     }
 
@@ -328,11 +329,12 @@ impl NodeCore {
                 match self.join_through(addr).await {
                     Ok(true) => return,
                     Ok(false) => {}
-                    Err(error) if error.kind == ErrorKind::Denied => {
-                        tracing::error!(through = addr, %error, "the cluster has rejected this node");
-                    }
                     // Report each error only once.
                     Err(error) if reported.get(addr) == Some(&error.message) => {}
+                    Err(error) if error.kind == ErrorKind::Denied => {
+                        tracing::error!(through = addr, %error, "the cluster has rejected this node");
+                        reported.insert(addr, error.message);
+                    }
                     Err(error) => {
                         tracing::info!(through = addr, %error, "can't join the cluster yet; retrying");
                         reported.insert(addr, error.message);
@@ -356,6 +358,11 @@ impl NodeCore {
         if node.store_id == self.own.store.to_string() {
             return Ok(false);
         }
+        raft::check_version(
+            ClusterVersion(node.cluster_version),
+            "this node",
+            self.config.max_cluster_version,
+        )?;
         let reply = peer_client::join(addr, bootstrap::peer_to_proto(&self.own), false).await?;
         let peers = reply.peers.into_iter().map(bootstrap::peer_from_proto).collect::<Result<Vec<_>>>()?;
         let assignment = NodeAssignment { cluster, node: NodeId(reply.node_id), peers, shards: Vec::new() };
@@ -368,12 +375,21 @@ impl NodeCore {
         registration::register(&self.member()?, joining, forwarded).await
     }
 
-    /// Waits until a write to disk fails, and returns the error.
-    pub async fn disk_failed(&self) -> Error {
+    /// Waits until the node can't continue, and returns the reason; see [`Node::failed`](super::Node::failed).
+    pub async fn failed(&self) -> Error {
         let mut member = self.member.subscribe();
-        match member.wait_for(Option::is_some).await.map(|member| member.clone()) {
-            Ok(Some(running)) => running.member().host().disk_failed().await,
-            _ => std::future::pending().await,
+        let Ok(Some(running)) = member.wait_for(Option::is_some).await.map(|member| member.clone()) else {
+            return std::future::pending().await;
+        };
+        let member = running.member();
+        tokio::select! {
+            error = member.host().disk_failed() => Error::unavailable(format!(
+                "a write to the data directory {} failed: {}. The node has stopped; no acknowledged write is lost. \
+                 Check that the disk is healthy and has free space, and restart the node",
+                self.config.data_dir.display(),
+                error.message
+            )),
+            error = foreign_cluster::detect(&self.config, member) => error,
         }
     }
 

@@ -70,6 +70,7 @@ mod running_member;
 
 // The lifecycle of a node.
 mod bootstrap;
+mod foreign_cluster;
 mod link;
 mod registration;
 mod status;

@@ -1,39 +1,48 @@
-//! A sample of the keys that were written recently, to find a key that divides the load of a shard.
+//! Counts the reads or writes of a shard, and keeps a sample of their keys, to find a key that divides the load.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
 use kvorum_core::shard;
-use kvorum_types::{KeyRange, Operation};
+use kvorum_types::KeyRange;
 
-/// One in `SAMPLED_SHARE` commands is sampled.
+/// One in `SAMPLED_SHARE` requests is sampled.
 const SAMPLED_SHARE: u64 = 16;
 const MAX_KEYS: usize = 512;
 
 #[derive(Default)]
-pub struct RecentKeys(Mutex<VecDeque<Bytes>>);
+pub struct RecentKeys {
+    requests: AtomicU64,
+    sample: Mutex<VecDeque<Bytes>>,
+}
 
 impl RecentKeys {
-    /// Adds the first key of a command, if the command is sampled. `number` is the sequence number of the
-    /// command.
-    pub fn sample(&self, number: u64, operation: &Operation) {
-        if !number.is_multiple_of(SAMPLED_SHARE) {
+    /// Counts a request. `key` returns its first key, and is called only if the request is sampled.
+    pub fn record<'a>(&self, key: impl FnOnce() -> Option<&'a Bytes>) {
+        if !self.requests.fetch_add(1, Ordering::Relaxed).is_multiple_of(SAMPLED_SHARE) {
             return;
         }
-        let Some(key) = operation.keys().first().map(|key| Bytes::clone(key)) else { return };
-        let mut keys = self.0.lock();
-        if keys.len() == MAX_KEYS {
-            keys.pop_front();
+        // Copy the key, because a reference would keep the whole request in memory.
+        let Some(key) = key().map(|key| Bytes::copy_from_slice(key)) else { return };
+        let mut sample = self.sample.lock();
+        if sample.len() == MAX_KEYS {
+            sample.pop_front();
         }
-        keys.push_back(key);
+        sample.push_back(key);
     }
 
-    /// Returns the key that divides the recent commands into two parts of about the same size. Returns `None`
-    /// if a split would not help, for example because most commands use the same key.
+    /// Returns the number of requests since the replica was started.
+    pub fn requests(&self) -> u64 {
+        self.requests.load(Ordering::Relaxed)
+    }
+
+    /// Returns the key that divides the recent requests into two parts of about the same size. Returns `None`
+    /// if a split would not help, for example because most requests use the same key.
     pub fn middle(&self, range: &KeyRange) -> Option<Bytes> {
-        let keys = self.0.lock().iter().filter(|key| range.contains(key)).cloned().collect();
+        let keys = self.sample.lock().iter().filter(|key| range.contains(key)).cloned().collect();
         shard::middle_of_sample(keys, range)
     }
 }

@@ -2,7 +2,6 @@
 //! `reads` adds the methods that read rows.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -41,10 +40,10 @@ pub struct Replica {
     pub(super) closed_timestamp_tracker: Mutex<ClosedTimestampTracker>,
     pub(super) closed_timestamps: Arc<ClosedTimestamps>,
     resolve: AddressResolver,
-    /// The number of requests that this replica has received: commands, reads, and requests of followers for
-    /// a read index.
-    pub(super) requests: AtomicU64,
-    recent_keys: RecentKeys,
+    /// The reads of this replica. On the leader, this includes the reads for which followers request a read
+    /// index.
+    pub(super) recent_reads: RecentKeys,
+    pub(super) recent_writes: RecentKeys,
 }
 
 /// The state that all replicas of a node share.
@@ -91,19 +90,9 @@ impl Replica {
             closed_timestamp_tracker: Mutex::default(),
             closed_timestamps,
             resolve,
-            requests: AtomicU64::new(0),
-            recent_keys: RecentKeys::default(),
+            recent_reads: RecentKeys::default(),
+            recent_writes: RecentKeys::default(),
         }
-    }
-
-    /// Returns the number of requests since the replica was started. On the leader, this shows the load of the
-    /// shard, except for reads that followers serve without the leader.
-    pub fn request_count(&self) -> u64 {
-        self.requests.load(Ordering::Relaxed)
-    }
-
-    pub fn recent_keys(&self) -> &RecentKeys {
-        &self.recent_keys
     }
 
     pub fn group(&self) -> &Arc<Group> {
@@ -151,7 +140,7 @@ impl Replica {
         deadline: Instant,
         lock_deadline: Instant,
     ) -> Result<Outcome> {
-        self.recent_keys.sample(self.requests.fetch_add(1, Ordering::Relaxed), &operation);
+        self.recent_writes.record(|| operation.keys().first().copied());
         // If the leader failed while the shard was hibernating, this starts the election of a new leader.
         self.group.mark_used();
         let mut turn = None;

@@ -24,7 +24,7 @@ use super::txn::{self, TxnRouter};
 use super::{cluster_map, gc, index, leadership_transfer, reads, registrar, saga, stall_detector};
 use kvorum_client::Dialer;
 use kvorum_core::shard;
-use kvorum_raft::{ELECTION_INTERVAL, Group, Host, HostConfig, SegmentDirectory};
+use kvorum_raft::{ELECTION_INTERVAL, Group, Host, HostConfig, SegmentDirectory, StoredVersion};
 use kvorum_storage::engine::SharedEngine;
 use kvorum_storage::mvcc::GcWatermarks;
 use kvorum_types::{ClusterId, Error, LeaderHint, NodeId, NodeRecord, Result, ShardId};
@@ -49,7 +49,7 @@ impl RunningMember {
     ///
     /// # Errors
     ///
-    /// `Corrupt` if stored data can't be read.
+    /// `Corrupt` if stored data can't be read. `Denied` if this node doesn't support the cluster version.
     pub async fn start(
         engine: SharedEngine,
         log: Arc<dyn SegmentDirectory>,
@@ -59,6 +59,7 @@ impl RunningMember {
         config: &NodeConfig,
         dialer: Arc<dyn Dialer>,
     ) -> Result<Arc<Self>> {
+        let version = Arc::new(StoredVersion::open(engine.clone(), config.max_cluster_version)?);
         let gc_watermarks = GcWatermarks::new(shard::may_drop);
         engine.set_gc_policy(gc_watermarks.clone());
         let host = Host::start(HostConfig {
@@ -68,6 +69,7 @@ impl RunningMember {
             node: record.clone(),
             peers,
             timing: config.timing.clone(),
+            version,
         })
         .await?;
         let oracle = Arc::new(OracleClient::new(&host, record.id));
@@ -79,7 +81,7 @@ impl RunningMember {
         let dispatcher = Arc::new(Dispatcher::new(member.clone(), router.clone(), config.skips_saga_waits));
         let context = replica_context(&member, gc_watermarks.clone(), config);
         let replicas = ReplicaManager::new(&member, oracle.clone(), context);
-        let placement = Placement::new(&member, replicas.clone(), router.clone());
+        let placement = Placement::new(&member, replicas.clone(), router.clone(), config);
         let running = Arc::new(Self { member, oracle, replicas, placement, dispatcher, client, stopping });
         running.register_call_handler();
         running.replicas.open_all().await?;

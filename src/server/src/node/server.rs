@@ -52,7 +52,8 @@ impl Node {
     /// # Errors
     ///
     /// `Corrupt` if the data directory is damaged, incomplete or has an unknown format; `Invalid` for an
-    /// invalid address; `Unavailable` if another process uses the directory or the port.
+    /// invalid address; `Unavailable` if another process uses the directory or the port; `Denied` if the
+    /// cluster version is newer than [`NodeConfig::max_cluster_version`].
     pub async fn start(config: NodeConfig) -> Result<Self> {
         let listener =
             TcpListener::bind(&config.listen).await.map_err(|error| listen_error(&config.listen, &error))?;
@@ -100,13 +101,16 @@ impl Node {
         self.core.client().await
     }
 
-    /// Waits until a write to disk fails, for example because the disk is full, and returns the error.
-    ///
-    /// After such a failure, the node's memory may be ahead of its disk, so it no longer takes part in the
-    /// cluster. [Shut it down](Self::shutdown), and start it again with the same data directory. No
+    /// Waits until the node can't continue, and returns the reason. [Shut the node down](Self::shutdown) then. No
     /// acknowledged write is lost.
+    ///
+    /// - `Unavailable`: a write to disk has failed, for example because the disk is full. The node's memory may
+    ///   be ahead of its disk, so it no longer takes part in the cluster. Start it again with the same data
+    ///   directory.
+    /// - `Denied`: the nodes in [`NodeConfig::join`] belong to another cluster than the data directory, and no
+    ///   other node of its own cluster is running.
     pub async fn failed(&self) -> Error {
-        self.core.disk_failed().await
+        self.core.failed().await
     }
 
     /// Stops the node: rejects new requests, transfers the leadership of its shards to other nodes, flushes

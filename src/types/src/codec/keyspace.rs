@@ -69,6 +69,9 @@ pub fn store_record(store: StoreId) -> Bytes {
 /// The key of the record with the settings of the placement driver and its last decisions.
 pub const PLACEMENT: &[u8] = b"\x00placement";
 
+/// The key of the [`ClusterVersion`](crate::ClusterVersion).
+pub const CLUSTER_VERSION: &[u8] = b"\x00version";
+
 /// Returns the range of the node registry.
 pub fn node_records() -> KeyRange {
     KeyRange::prefix(&b"\x00node/"[..])

@@ -48,11 +48,9 @@ fn picture() -> impl Strategy<Value = ClusterPicture> {
             let nodes: Vec<PlacementNode> = (1..)
                 .zip(nodes)
                 .map(|(id, (zone, store_bytes))| PlacementNode {
-                    id: NodeId(id),
                     zone,
-                    state: OperatorState::Active,
-                    down_ms: None,
                     store_bytes,
+                    ..PlacementNode::new(NodeId(id))
                 })
                 .collect();
             let ids = nodes.iter().map(|node| node.id).cycle();
@@ -64,7 +62,7 @@ fn picture() -> impl Strategy<Value = ClusterPicture> {
                     ..PlacementShard::new(ShardId(id), voters(first, replicas).collect())
                 })
                 .collect();
-            ClusterPicture { nodes, shards, is_settled: true }
+            ClusterPicture { nodes, shards, is_settled: true, ..ClusterPicture::default() }
         })
     })
 }

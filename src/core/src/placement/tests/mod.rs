@@ -1,5 +1,6 @@
 //! Tests of the placement driver's decisions: one table for each rule, and random histories of clusters.
 
+mod disks_and_load;
 mod histories;
 mod notation;
 mod rules;

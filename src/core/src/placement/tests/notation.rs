@@ -1,25 +1,24 @@
 //! A short notation for clusters and decisions.
 
 use crate::placement::{ClusterPicture, OperatorState, PlacementNode, PlacementPolicy, PlacementShard, plan};
-use kvorum_types::{NodeId, ShardId};
+use kvorum_types::{ClusterVersion, NodeId, ShardId};
 
 /// Parses a node: its id, followed by its properties. Examples: `1`, `2 zone=a bytes=5`, `3 down=400`,
-/// `4 draining`. `down` is in seconds.
+/// `4 draining`, `5 disk=800/1000`. `down` is in seconds. `disk` is the used space and the capacity, in MiB.
 fn node(text: &str) -> PlacementNode {
     let mut words = text.split_whitespace();
     let id = NodeId(words.next().expect("an id").parse().expect("a number"));
-    let mut node = PlacementNode {
-        id,
-        zone: String::new(),
-        state: OperatorState::Active,
-        down_ms: None,
-        store_bytes: 0,
-    };
+    let mut node = PlacementNode::new(id);
     for word in words {
         match word.split_once('=') {
             Some(("zone", zone)) => node.zone = zone.to_owned(),
             Some(("down", seconds)) => node.down_ms = Some(seconds.parse::<u64>().expect("seconds") * 1000),
             Some(("bytes", bytes)) => node.store_bytes = bytes.parse().expect("bytes"),
+            Some(("disk", sizes)) => {
+                let (used, capacity) = sizes.split_once('/').expect("two sizes");
+                let bytes = |mib: &str| mib.parse::<u64>().expect("a number") << 20;
+                (node.store_bytes, node.capacity_bytes) = (bytes(used), Some(bytes(capacity)));
+            }
             _ => node.state = state(word),
         }
     }
@@ -33,27 +32,27 @@ fn state(name: &str) -> OperatorState {
 }
 
 /// Parses the replicas of a shard. In `1 2* 3 +4`, nodes 1 to 3 are voters, node 2 is the leader, and node 4
-/// is a learner. The word `joint` sets `is_joint`, `changing` sets `is_changing`, `mib=600` sets the size,
-/// `busy=70` sets `busy_percent`, `into=1` sets `merge_into`, and `diverged=3` adds a node to `diverged`.
+/// is a learner. The word `joint` sets `is_joint`, `changing` sets `is_changing`, `mib=600` sets `bytes`,
+/// `old=600` sets `old_bytes`,
+/// `busy=70` sets `busy_percent`, `reads=9` sets `reads_per_s`, `rate=9` sets `requests_per_s`, `into=1`
+/// sets `merge_into`, and `diverged=3` adds a node to `diverged`.
 fn shard(id: u64, text: &str) -> PlacementShard {
     let mut shard =
         PlacementShard { bytes: 1, can_split: true, ..PlacementShard::new(ShardId(id), Vec::new()) };
     for word in text.split_whitespace() {
         let id = |text: &str| NodeId(text.parse().expect("a number"));
-        if let Some(left) = word.strip_prefix("into=") {
-            shard.merge_into = Some(ShardId(left.parse().expect("a number")));
-            continue;
-        }
-        if let Some(node) = word.strip_prefix("diverged=") {
-            shard.diverged.push(id(node));
-            continue;
-        }
-        if let Some(percent) = word.strip_prefix("busy=") {
-            shard.busy_percent = percent.parse().expect("a number");
-            continue;
-        }
-        if let Some(mib) = word.strip_prefix("mib=") {
-            shard.bytes = mib.parse::<u64>().expect("a number") << 20;
+        if let Some((name, value)) = word.split_once('=') {
+            let value: u64 = value.parse().expect("a number");
+            match name {
+                "into" => shard.merge_into = Some(ShardId(value)),
+                "diverged" => shard.diverged.push(NodeId(value)),
+                "busy" => shard.busy_percent = value,
+                "reads" => shard.reads_per_s = value,
+                "rate" => shard.requests_per_s = Some(value),
+                "old" => shard.old_bytes = value << 20,
+                "mib" => shard.bytes = value << 20,
+                _ => panic!("unknown word {word}"),
+            }
             continue;
         }
         match (word, word.strip_prefix('+'), word.strip_suffix('*')) {
@@ -77,6 +76,7 @@ pub(super) fn cluster(nodes: &str, shards: &[&str]) -> ClusterPicture {
         nodes: nodes.split(',').map(node).collect(),
         shards: (1..).zip(shards).map(|(id, text)| shard(id, text)).collect(),
         is_settled: true,
+        version: ClusterVersion::NEWEST,
     }
 }
 

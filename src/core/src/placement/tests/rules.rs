@@ -301,13 +301,7 @@ fn policies_are_checked_and_stored() {
 #[test]
 fn after_a_failure_other_shards_and_other_nodes_come_first() {
     // Node 3 is lost, and nodes 4 and 5 are free.
-    let node = |id, state| PlacementNode {
-        id: NodeId(id),
-        zone: String::new(),
-        state,
-        down_ms: None,
-        store_bytes: 0,
-    };
+    let node = |id, state| PlacementNode { state, ..PlacementNode::new(NodeId(id)) };
     let mut nodes: Vec<PlacementNode> = (1..=5).map(|id| node(id, OperatorState::Active)).collect();
     nodes[2] = node(3, OperatorState::Lost);
     let shard = |failed| PlacementShard {
@@ -316,7 +310,8 @@ fn after_a_failure_other_shards_and_other_nodes_come_first() {
         ..PlacementShard::new(ShardId(1), [1, 2, 3].map(NodeId).to_vec())
     };
     let target = |failed| {
-        let picture = ClusterPicture { nodes: nodes.clone(), shards: vec![shard(failed)], is_settled: true };
+        let picture =
+            ClusterPicture { nodes: nodes.clone(), shards: vec![shard(failed)], ..ClusterPicture::default() };
         plan(&picture, &PlacementPolicy::default()).first().map(|decision| decision.action)
     };
     let moves_to =

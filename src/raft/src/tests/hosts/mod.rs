@@ -113,7 +113,10 @@ impl Cluster {
         if log.list().expect("lists").is_empty() {
             crate::SegmentLog::create(log.as_ref()).expect("creates");
         }
+        let version =
+            crate::StoredVersion::open(engine.clone(), kvorum_types::ClusterVersion::NEWEST).expect("opens");
         let config = HostConfig {
+            version: Arc::new(version),
             engine,
             log,
             cluster: CLUSTER,

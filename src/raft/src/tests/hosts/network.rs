@@ -115,6 +115,7 @@ fn hello() -> Hello {
         to_node: 1,
         grpc_addr: "127.0.0.1:1".to_string(),
         election_max_ms: Timing::fast().election_max.as_millis() as u64,
+        max_cluster_version: 1,
         ..Hello::default()
     }
 }
@@ -150,6 +151,12 @@ async fn invalid_handshakes_are_rejected_with_a_clear_error() {
         (Hello { from_store: StoreId(9).to_string(), ..hello() }, tonic::Code::PermissionDenied, "was wiped"),
         (Hello { from_node: 1, ..hello() }, tonic::Code::PermissionDenied, "this node's own id"),
         (Hello { protocol_version: 9, ..hello() }, tonic::Code::FailedPrecondition, "protocol version 9"),
+        (
+            Hello { cluster_version: 9, max_cluster_version: 9, ..hello() },
+            tonic::Code::PermissionDenied,
+            "node 1 supports only",
+        ),
+        (Hello { max_cluster_version: 0, ..hello() }, tonic::Code::PermissionDenied, "node 2 supports only"),
         (Hello { to_node: 5, ..hello() }, tonic::Code::FailedPrecondition, "expected node 5"),
         (
             Hello { election_max_ms: 999, ..hello() },

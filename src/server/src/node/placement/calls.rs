@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::Duration;
 
+use super::capacity::DiskCapacity;
 use super::changes::ReplicaChanges;
 use crate::node::candidates::{Candidates, TimeLimit};
 use crate::node::member::Member;
@@ -13,7 +14,7 @@ use kvorum_core::placement::{FailedChange, PlacementAction};
 use kvorum_raft::Vote;
 use kvorum_storage::engine::Family;
 use kvorum_types::codec;
-use kvorum_types::{Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId};
+use kvorum_types::{ClusterVersion, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId};
 
 /// Requests a [`NodeReport`]. Every node can answer.
 pub const REPORT: u32 = 8;
@@ -41,12 +42,14 @@ pub const FIND_MERGE: u32 = 17;
 pub const CHECKSUM: u32 = 18;
 /// Tells a node that its replica of a shard differs from the other replicas.
 pub const DIVERGED: u32 = 19;
+/// Tells a node to store a new cluster version.
+pub const STORE_VERSION: u32 = 20;
 
 const REMOVAL_VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether this is the ID of a call about placement.
 pub const fn is_call(kind: u32) -> bool {
-    matches!(kind, REPORT..=DIVERGED)
+    matches!(kind, REPORT..=STORE_VERSION)
 }
 
 /// The request of [`REPORT`].
@@ -59,9 +62,16 @@ pub struct ReportRequest {
 }
 
 /// The state of a node, as far as it matters for placement.
+///
+/// Nodes exchange this report before they agree on a cluster version, so its fields must not change. Send new
+/// information in a new call.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct NodeReport {
     pub store_bytes: u64,
+    /// See [`PlacementNode::capacity_bytes`](kvorum_core::placement::PlacementNode::capacity_bytes).
+    pub capacity_bytes: Option<u64>,
+    /// The newest cluster version that the node supports.
+    pub max_version: ClusterVersion,
     /// The shards with a replica on this node, even if the replica has no data yet.
     pub replicas: Vec<ShardId>,
     /// The shards whose replicas on this node differ from the other replicas.
@@ -84,16 +94,22 @@ pub struct LedShard {
     pub is_splitting: bool,
     /// The last failed order, if it failed within the last few minutes.
     pub failed: Option<FailedChange>,
+    /// The error message of this failure, unless a later order has begun.
+    pub last_error: Option<String>,
     /// The approximate size of the latest versions of all keys in the shard, in bytes.
     pub size_bytes: u64,
+    /// See [`PlacementShard::old_bytes`](kvorum_core::placement::PlacementShard::old_bytes).
+    pub old_bytes: u64,
     /// See [`PlacementShard::can_split`](kvorum_core::placement::PlacementShard::can_split).
     pub can_split: bool,
     /// See [`ShardState::is_start_fixed`](kvorum_core::shard::ShardState::is_start_fixed).
     pub is_start_fixed: bool,
     /// The age of the boundary at the end of the range.
     pub end_age_ms: u64,
-    /// Whether the shard receives only a few requests.
-    pub is_quiet: bool,
+    /// See [`PlacementShard::requests_per_s`](kvorum_core::placement::PlacementShard::requests_per_s).
+    pub requests_per_s: Option<u64>,
+    /// See [`PlacementShard::reads_per_s`](kvorum_core::placement::PlacementShard::reads_per_s).
+    pub reads_per_s: u64,
     /// See [`PlacementShard::busy_percent`](kvorum_core::placement::PlacementShard::busy_percent).
     pub busy_percent: u64,
 }
@@ -110,7 +126,12 @@ pub struct PlacementOrder {
 }
 
 /// Answers a request for a report. Also updates this node's list of the other nodes.
-pub fn report(member: &Arc<Member>, changes: &ReplicaChanges, body: &[u8]) -> Result<Bytes> {
+pub async fn report(
+    member: &Arc<Member>,
+    changes: &ReplicaChanges,
+    disk: &Arc<DiskCapacity>,
+    body: &[u8],
+) -> Result<Bytes> {
     let ReportRequest { nodes, removed } = codec::decode(body, "a request for a placement report")?;
     for node in member.host().peers().forget(&removed)? {
         tracing::info!(%node, "a node was removed from the cluster");
@@ -123,6 +144,8 @@ pub fn report(member: &Arc<Member>, changes: &ReplicaChanges, body: &[u8]) -> Re
     if removed.contains(&member.record().id) {
         member.set_removed();
     }
+    let store_bytes = member.host().store_bytes();
+    let capacity_bytes = disk.bytes(store_bytes).await;
     let groups = member.host().groups().into_iter();
     let led = groups.filter(|group| group.leadership().token().is_some()).map(|group| {
         let (members, state) = (group.members(), group.state());
@@ -133,6 +156,7 @@ pub fn report(member: &Arc<Member>, changes: &ReplicaChanges, body: &[u8]) -> Re
         let size_bytes = group.engine().approximate_bytes(Family::Current, &descriptor.range);
         LedShard {
             size_bytes,
+            old_bytes: disk.old_bytes(&state, store_bytes),
             can_split: changes.can_split(group.id(), size_bytes),
             descriptor,
             term: group.status().term,
@@ -142,19 +166,22 @@ pub fn report(member: &Arc<Member>, changes: &ReplicaChanges, body: &[u8]) -> Re
             is_changing: changes.running(group.id()).is_some() || state.frozen.is_some(),
             is_start_fixed: state.is_start_fixed,
             end_age_ms: now.ms().saturating_sub(state.end_since.ms()),
-            is_quiet: load.is_quiet,
+            requests_per_s: load.requests_per_s,
+            reads_per_s: load.reads_per_s,
             busy_percent: load.busy_percent,
             is_splitting: changes.running(group.id()) == Some(PlacementAction::Split),
             failed: changes.failed(group.id()),
+            last_error: changes.last_error(group.id()),
         }
     });
     let led = led.collect();
-    let store_bytes = member.host().store_bytes();
+    let max_version = member.host().version().max();
     let all = member.host().all_groups();
     let replicas = all.iter().map(|group| group.id()).collect();
     let diverged =
         all.iter().filter(|group| group.replica().has_diverged()).map(|group| group.id()).collect();
-    Ok(codec::encode(&NodeReport { store_bytes, replicas, diverged, led }).into())
+    Ok(codec::encode(&NodeReport { store_bytes, capacity_bytes, max_version, replicas, diverged, led })
+        .into())
 }
 
 pub fn decode_shard(body: &[u8]) -> Result<ShardId> {

@@ -14,9 +14,10 @@ use super::{merge, split};
 use crate::node::failpoint;
 use crate::node::member::Member;
 use crate::node::replica::Replica;
-use kvorum_core::placement::{FailedChange, MAX_BUSY_PERCENT, PlacementAction};
+use kvorum_core::placement::{FailedChange, MAX_BUSY_PERCENT, MAX_READS_PER_S, PlacementAction};
 use kvorum_raft::Group;
 use kvorum_storage::engine::Family;
+use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec;
 use kvorum_types::{Error, NodeId, Result, ShardId};
 
@@ -47,13 +48,21 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub struct ReplicaChanges {
     running: Mutex<HashMap<ShardId, PlacementAction>>,
-    /// For each shard, the time of the last failure, and the node that should have received a replica.
-    failed: Mutex<HashMap<ShardId, (Instant, Option<NodeId>)>>,
+    /// The last failure of each shard.
+    failed: Mutex<HashMap<ShardId, FailedOrder>>,
     /// The shards that could not be split, with their sizes at that time in bytes.
     unsplittable: Mutex<HashMap<ShardId, u64>>,
     /// The busy shards that could not be split, and when this was noticed.
     hot: Mutex<HashMap<ShardId, Instant>>,
     loads: ShardLoads,
+}
+
+struct FailedOrder {
+    at: Instant,
+    /// The node that should have received a replica.
+    add: Option<NodeId>,
+    /// The error message. `None` after another order for the shard has begun.
+    message: Option<String>,
 }
 
 impl ReplicaChanges {
@@ -65,9 +74,14 @@ impl ReplicaChanges {
     /// Returns the last failed change, if it failed within the last few minutes.
     pub fn failed(&self, shard: ShardId) -> Option<FailedChange> {
         let mut failed = self.failed.lock();
-        failed.retain(|_, (at, _)| at.elapsed() < AVOID_AFTER_FAILURE);
-        let (at, add) = failed.get(&shard)?;
-        Some(FailedChange { add: *add, is_recent: at.elapsed() < PAUSE_AFTER_FAILURE })
+        failed.retain(|_, order| order.at.elapsed() < AVOID_AFTER_FAILURE);
+        let order = failed.get(&shard)?;
+        Some(FailedChange { add: order.add, is_recent: order.at.elapsed() < PAUSE_AFTER_FAILURE })
+    }
+
+    /// Returns why the last order for a shard has failed, if it failed within the last few minutes.
+    pub fn last_error(&self, shard: ShardId) -> Option<String> {
+        self.failed.lock().get(&shard)?.message.clone()
     }
 
     /// Returns whether it makes sense to split a shard of this size. If there was no key at which the shard
@@ -77,13 +91,16 @@ impl ReplicaChanges {
     }
 
     /// Returns the load of a shard that this node leads. Must be called regularly. If the load could not be
-    /// divided recently, because most requests use the same key, [`ShardLoad::busy_percent`] is 0.
+    /// divided recently, because most requests use the same key, [`ShardLoad::busy_percent`] and
+    /// [`ShardLoad::reads_per_s`] are 0.
     pub fn load(&self, replica: &Replica) -> ShardLoad {
         let load = self.loads.of(replica);
         let mut hot = self.hot.lock();
         hot.retain(|_, noticed| noticed.elapsed() < HOT_PAUSE);
-        let is_hot = hot.contains_key(&replica.group().id());
-        ShardLoad { busy_percent: if is_hot { 0 } else { load.busy_percent }, ..load }
+        match hot.contains_key(&replica.group().id()) {
+            true => ShardLoad { busy_percent: 0, reads_per_s: 0, ..load },
+            false => load,
+        }
     }
 
     /// Starts to carry out an order, and returns immediately.
@@ -99,6 +116,7 @@ impl ReplicaChanges {
         })?;
         replica.check_leads()?;
         let running = self.begin(shard, action)?;
+        self.failed.lock().entry(shard).and_modify(|order| order.message = None);
         let member = Arc::downgrade(member);
         tokio::spawn(async move {
             // Move `running` into this task. When it is dropped, the shard no longer counts as changing.
@@ -119,7 +137,11 @@ impl ReplicaChanges {
                 },
             };
             match result {
-                Ok(()) => tracing::info!(%shard, %action, took = ?began.elapsed(), "changed the shard"),
+                Ok(()) => {
+                    tracing::info!(%shard, %action, took = ?began.elapsed(), "changed the shard");
+                    // Otherwise, a shard that was split would still seem busy, and would be split again.
+                    running.changes.loads.forget(shard);
+                }
                 Err(error) => {
                     tracing::warn!(%shard, %action, %error, "can't change the shard");
                     let add = match action {
@@ -128,7 +150,8 @@ impl ReplicaChanges {
                         | PlacementAction::Split
                         | PlacementAction::Merge { .. } => None,
                     };
-                    running.changes.failed.lock().insert(shard, (Instant::now(), add));
+                    let failed = FailedOrder { at: Instant::now(), add, message: Some(error.message) };
+                    running.changes.failed.lock().insert(shard, failed);
                 }
             }
         });
@@ -159,19 +182,24 @@ impl ReplicaChanges {
         at: Option<Bytes>,
         by_operator: bool,
     ) -> Result<()> {
-        let divides_load = !by_operator && self.load(replica).busy_percent > MAX_BUSY_PERCENT;
-        let at = match at {
-            Some(at) => Some(at),
-            None if divides_load => {
-                let at = replica.recent_keys().middle(&replica.group().state().descriptor.range);
+        // The requests that the split should divide. If there are none, it divides the data.
+        let requests = match self.load(replica) {
+            _ if by_operator => None,
+            load if load.busy_percent > MAX_BUSY_PERCENT => Some(&replica.recent_writes),
+            load => (load.reads_per_s > MAX_READS_PER_S).then_some(&replica.recent_reads),
+        };
+        let at = match (at, requests) {
+            (Some(at), _) => Some(at),
+            (None, Some(requests)) => {
+                let at = requests.middle(&replica.group().state().descriptor.range);
                 if at.is_none() {
-                    tracing::warn!(shard = %replica.group().id(), "most writes use the same key, so a split would not help");
+                    tracing::warn!(shard = %replica.group().id(), "most requests use the same key, so a split would not help");
                     self.hot.lock().insert(replica.group().id(), Instant::now());
                     return Ok(());
                 }
                 at
             }
-            None => split::middle_key(replica).await?,
+            (None, None) => split::middle_key(replica).await?,
         };
         failpoint::reached("split_key_found");
         let member = upgrade(member)?;
@@ -180,7 +208,11 @@ impl ReplicaChanges {
             let range = group.state().descriptor.range.clone();
             let size_bytes = group.engine().approximate_bytes(Family::Current, &range);
             self.unsplittable.lock().insert(group.id(), size_bytes);
-            tracing::warn!(shard = %group.id(), "the shard has no key at which it can be split");
+            let problem = format!("shard {} has no key at which it can be split", group.id());
+            if by_operator {
+                return Err(Error::invalid(format!("{problem}: choose a key with --at")));
+            }
+            tracing::warn!("{problem}");
             return Ok(());
         };
         let child = split::split(&member, replica, at, by_operator).await?;
@@ -225,7 +257,9 @@ async fn change_replicas(
             group.add_learner(node).await?;
         }
         failpoint::reached("learner_added");
-        wait_until_caught_up(member, group, node).await?;
+        if !bugs::on(Bug::LearnerPromotedEarly) {
+            wait_until_caught_up(member, group, node).await?;
+        }
         voters.insert(node);
     }
     // The leader can't remove its own replica. The placement driver orders this only if the shard has no

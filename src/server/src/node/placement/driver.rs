@@ -9,8 +9,10 @@ use parking_lot::Mutex;
 use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-use super::calls::{self, LedShard, NodeReport, PlacementOrder, ReportRequest};
+use super::calls::{self, NodeReport, PlacementOrder, ReportRequest};
 use super::record::{PlacementEvent, PlacementRecord};
+use super::survey::{Survey, shards};
+use super::version;
 use crate::node::cluster_map;
 use crate::node::member::Member;
 use crate::node::reads::ReplicaReader;
@@ -23,14 +25,13 @@ use kvorum_core::placement::{
 };
 use kvorum_raft::{AlignedTimer, LeaderToken};
 use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{
-    Error, ErrorKind, KeyRange, NodeId, NodeRecord, Operation, Result, ShardDescriptor, ShardId,
-};
+use kvorum_types::{ClusterVersion, Error, ErrorKind, NodeId, NodeRecord, Operation, Result, ShardId};
 
 /// How often the driver collects the state of the cluster, and decides what to change.
 const INTERVAL: Duration = Duration::from_secs(2);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 const ORDER_TIMEOUT: Duration = Duration::from_secs(2);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
 const ROUND_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this node has become the leader of the system shard, the driver waits this long before it balances
 /// leaderships. Other shards may still be electing their leaders, and an unnecessary transfer would interrupt
@@ -46,15 +47,15 @@ const MAX_SURVEY_PAUSE: Duration = Duration::from_secs(15);
 /// earlier.
 const REPLACED_AFTER_MS: u64 = 20_000;
 
-/// The minimum age of the boundary between two shards before they are merged automatically.
-const MERGE_AFTER_MS: u64 = 60_000;
-
 pub struct PlacementDriver {
     member: Weak<Member>,
     router: TxnRouter,
     created: Instant,
     replies: Mutex<LastReplies>,
     record: SystemCache<Option<PlacementRecord>>,
+    version: SystemCache<ClusterVersion>,
+    /// Held from a survey until the resulting orders are sent, so that no move is planned twice.
+    planning: tokio::sync::Mutex<()>,
 }
 
 /// The time at which each node last replied in the current leader term. If a node has not replied yet, this
@@ -70,27 +71,6 @@ struct LastReplies {
     at: HashMap<NodeId, Instant>,
 }
 
-/// The state of the cluster, as collected from all nodes.
-#[derive(Clone)]
-pub struct Survey {
-    pub picture: ClusterPicture,
-    /// The records of all nodes, in order of their IDs.
-    pub nodes: Vec<NodeRecord>,
-    /// For each node that has replied, the shards of which the node has a replica.
-    replicas: Vec<(NodeId, Vec<ShardId>)>,
-    /// The ranges of all shards. If the leader of a shard has not replied, the range may be outdated.
-    pub ranges: BTreeMap<ShardId, KeyRange>,
-}
-
-impl Survey {
-    /// Returns a copy of the survey in which the nodes have the states from `record`.
-    pub fn with_states(&self, record: &PlacementRecord) -> Self {
-        let mut survey = self.clone();
-        survey.picture.nodes.iter_mut().for_each(|node| node.state = record.state(node.id));
-        survey
-    }
-}
-
 impl PlacementDriver {
     pub fn new(member: Weak<Member>, router: TxnRouter) -> Self {
         let created = Instant::now();
@@ -101,7 +81,15 @@ impl PlacementDriver {
             began: created,
             at: HashMap::new(),
         };
-        Self { member, router, created, replies: Mutex::new(replies), record: SystemCache::default() }
+        Self {
+            member,
+            router,
+            created,
+            replies: Mutex::new(replies),
+            record: SystemCache::default(),
+            version: SystemCache::default(),
+            planning: tokio::sync::Mutex::default(),
+        }
     }
 
     /// Moves replicas and leaders, and splits and merges shards, until the node stops. Does nothing while
@@ -133,7 +121,9 @@ impl PlacementDriver {
             None if self.created.elapsed() < INIT_TIME => return Ok(()),
             None => PlacementRecord::default(),
         };
-        let survey = self.survey(member, &record).await?;
+        let _planning = self.lock_planning().await;
+        let mut survey = self.survey(member, &record).await?;
+        version::raise(member, &records, &record, &mut survey).await;
         let decisions = placement::plan(&survey.picture, &record.policy);
         let corrections = corrections(&survey);
         if !decisions.is_empty() || !corrections.is_empty() {
@@ -141,6 +131,22 @@ impl PlacementDriver {
             system.group().ensure_leader().await?;
         }
         send_corrections(member, corrections);
+        self.carry_out(member, &records, &survey, decisions).await
+    }
+
+    /// Prevents other tasks from planning moves until the guard is dropped.
+    pub async fn lock_planning(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.planning.lock().await
+    }
+
+    /// Sends decisions to the leaders of their shards, and records them as events.
+    pub async fn carry_out(
+        &self,
+        member: &Arc<Member>,
+        records: &SystemRecords<'_>,
+        survey: &Survey,
+        decisions: Vec<PlacementDecision>,
+    ) -> Result<()> {
         // Transfer the leadership of the system shard last: after that, this node can't record the other
         // decisions any more.
         let hands_over = |decision: &PlacementDecision| {
@@ -148,10 +154,10 @@ impl PlacementDriver {
                 && matches!(decision.action, PlacementAction::TransferLeader { .. })
         };
         let (last, first): (Vec<_>, Vec<_>) = decisions.into_iter().partition(hands_over);
-        let mut ordered = self.send_orders(member, &survey, first).await;
+        let mut ordered = self.send_orders(member, survey, first).await;
         ordered.extend(&last);
-        self.update_record(member, &records, &survey, &ordered).await?;
-        self.send_orders(member, &survey, last).await;
+        self.update_record(member, records, survey, &ordered).await?;
+        self.send_orders(member, survey, last).await;
         Ok(())
     }
 
@@ -222,6 +228,8 @@ impl PlacementDriver {
     pub async fn survey(&self, member: &Arc<Member>, record: &PlacementRecord) -> Result<Survey> {
         let system = system(member)?;
         let term = system.group().leadership().token();
+        let records = self.records(member, &system, Instant::now() + VERSION_TIMEOUT);
+        let version = self.version.get(member.replicas(), version::read(&records)).await?;
         let mut nodes: BTreeMap<NodeId, NodeRecord> =
             cluster_map::registry(system.group())?.into_iter().map(|node| (node.id, node)).collect();
         // The nodes' own records are newer than those in the registry, so they replace them.
@@ -245,9 +253,9 @@ impl PlacementDriver {
             replies.into_iter().filter_map(|(node, reply)| Some((node, reply.ok()?))).collect();
         let (shards, ranges) = shards(cluster_map::catalogue(system.group())?, &reports);
         let is_settled = self.replies.lock().began.elapsed() >= BALANCE_AFTER;
-        let picture = ClusterPicture { nodes: self.picture_of(&nodes, record, &reports), shards, is_settled };
-        let replicas = reports.into_iter().map(|(node, report)| (node, report.replicas)).collect();
-        Ok(Survey { picture, nodes, replicas, ranges })
+        let picture =
+            ClusterPicture { nodes: self.picture_of(&nodes, record, &reports), shards, is_settled, version };
+        Ok(Survey { picture, nodes, reports, ranges })
     }
 
     fn record_replies(&self, term: Option<LeaderToken>, nodes: &[NodeRecord], running: BTreeSet<NodeId>) {
@@ -289,6 +297,7 @@ impl PlacementDriver {
             state: record.state(node.id),
             down_ms: down_ms(node.id),
             store_bytes: reports.get(&node.id).map_or(0, |report| report.store_bytes),
+            capacity_bytes: reports.get(&node.id).and_then(|report| report.capacity_bytes),
         };
         nodes.iter().map(of).collect()
     }
@@ -308,60 +317,6 @@ impl PlacementDriver {
     pub fn member(&self) -> Result<Arc<Member>> {
         self.member.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))
     }
-}
-
-/// Returns all shards that are in the catalogue or in a leader's report, in key order, and their ranges. If
-/// both contain a shard, the report is used, because it is newer.
-fn shards(
-    catalogue: Vec<ShardDescriptor>,
-    reports: &BTreeMap<NodeId, NodeReport>,
-) -> (Vec<PlacementShard>, BTreeMap<ShardId, KeyRange>) {
-    let mut led: BTreeMap<ShardId, (NodeId, &LedShard)> = BTreeMap::new();
-    for (node, shard) in reports.iter().flat_map(|(node, report)| report.led.iter().map(|led| (*node, led))) {
-        let newest = led.entry(shard.descriptor.id).or_insert((node, shard));
-        if newest.1.term < shard.term {
-            *newest = (node, shard);
-        }
-    }
-    let mut known: BTreeMap<ShardId, ShardDescriptor> =
-        catalogue.into_iter().map(|descriptor| (descriptor.id, descriptor)).collect();
-    known.extend(led.iter().map(|(id, (_, shard))| (*id, shard.descriptor.clone())));
-    let known = cluster_map::without_merged(known.into_values().collect(), |descriptor| descriptor);
-    // The left neighbour into which a shard may be merged automatically.
-    let neighbours: BTreeMap<ShardId, ShardId> = known
-        .windows(2)
-        .filter(|pair| pair[0].range.end.as_ref() == Some(&pair[1].range.start))
-        .filter_map(|pair| {
-            let ((_, left), (_, right)) = (led.get(&pair[0].id)?, led.get(&pair[1].id)?);
-            let is_old = left.end_age_ms >= MERGE_AFTER_MS;
-            (is_old && !right.is_start_fixed && left.is_quiet && right.is_quiet)
-                .then_some((pair[1].id, pair[0].id))
-        })
-        .collect();
-    let ranges = known.iter().map(|descriptor| (descriptor.id, descriptor.range.clone())).collect();
-    let diverged = |shard: ShardId| {
-        let nodes = reports.iter().filter(|(_, report)| report.diverged.contains(&shard));
-        nodes.map(|(node, _)| *node).collect()
-    };
-    let shard = |descriptor: ShardDescriptor| match led.get(&descriptor.id) {
-        Some((leader, shard)) => PlacementShard {
-            id: descriptor.id,
-            voters: shard.voters.clone(),
-            learners: shard.learners.clone(),
-            is_joint: shard.is_joint,
-            leader: Some(*leader),
-            is_changing: shard.is_changing,
-            is_splitting: shard.is_splitting,
-            failed: shard.failed,
-            bytes: shard.size_bytes,
-            can_split: shard.can_split,
-            busy_percent: shard.busy_percent,
-            diverged: diverged(descriptor.id),
-            merge_into: neighbours.get(&descriptor.id).copied(),
-        },
-        None => PlacementShard::new(descriptor.id, descriptor.replicas),
-    };
-    (known.into_iter().map(shard).collect(), ranges)
 }
 
 /// Returns this node's replica of the system shard.
@@ -427,7 +382,7 @@ struct ReplicaCorrection {
 ///   replica of the new shard. The shard may need the vote of this replica to elect a leader.
 fn corrections(survey: &Survey) -> Vec<ReplicaCorrection> {
     let mut corrections = Vec::new();
-    for (node, replicas) in &survey.replicas {
+    for (node, NodeReport { replicas, .. }) in &survey.reports {
         for shard in &survey.picture.shards {
             let is_member = shard.voters.contains(node) || shard.learners.contains(node);
             if shard.is_changing || is_member == replicas.contains(&shard.id) {

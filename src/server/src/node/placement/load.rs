@@ -9,26 +9,32 @@ use crate::node::replica::Replica;
 use kvorum_types::ShardId;
 
 const LOAD_PERIOD: Duration = Duration::from_secs(10);
-/// A shard with at most this number of requests per second is quiet.
-const MAX_QUIET_REQUESTS: u64 = 100;
 
 /// The load of a shard in the last period of at least [`LOAD_PERIOD`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ShardLoad {
-    /// Whether the shard receives only a few requests.
-    pub is_quiet: bool,
+    /// The number of reads and writes per second. `None` until the first period has ended.
+    pub requests_per_s: Option<u64>,
+    pub reads_per_s: u64,
     /// The CPU time for applying the log, as a percentage of one core.
     pub busy_percent: u64,
+}
+
+/// The work that a replica has done since it was started.
+#[derive(Clone, Copy)]
+struct WorkTotals {
+    reads: u64,
+    writes: u64,
+    /// The CPU time for applying log entries.
+    apply_time: Duration,
 }
 
 #[derive(Clone)]
 struct MeasuredLoad {
     /// The end of the period.
     measured: Instant,
-    /// The number of all requests up to the end of the period.
-    requests: u64,
-    /// The CPU time for applying all log entries up to the end of the period.
-    apply_time: Duration,
+    /// The totals at the end of the period.
+    totals: WorkTotals,
     load: ShardLoad,
 }
 
@@ -39,27 +45,37 @@ pub struct ShardLoads(Mutex<HashMap<ShardId, MeasuredLoad>>);
 impl ShardLoads {
     /// Returns the load of a shard. Must be called regularly.
     pub fn of(&self, replica: &Replica) -> ShardLoad {
-        let apply_time = replica.group().replica().apply_time();
-        self.update(replica.group().id(), Instant::now(), replica.request_count(), apply_time)
+        let totals = WorkTotals {
+            reads: replica.recent_reads.requests(),
+            writes: replica.recent_writes.requests(),
+            apply_time: replica.group().replica().apply_time(),
+        };
+        self.update(replica.group().id(), Instant::now(), totals)
     }
 
-    fn update(&self, shard: ShardId, now: Instant, requests: u64, apply_time: Duration) -> ShardLoad {
+    /// Forgets the load of a shard, because it has changed.
+    pub fn forget(&self, shard: ShardId) {
+        self.0.lock().remove(&shard);
+    }
+
+    fn update(&self, shard: ShardId, now: Instant, totals: WorkTotals) -> ShardLoad {
         let mut all = self.0.lock();
-        let unknown = MeasuredLoad { measured: now, requests, apply_time, load: ShardLoad::default() };
+        let unknown = MeasuredLoad { measured: now, totals, load: ShardLoad::default() };
         let last = all.entry(shard).or_insert_with(|| unknown.clone());
         let period = now - last.measured;
         if period > 2 * LOAD_PERIOD {
             // Another node has led the shard in the meantime.
             *last = unknown;
-            return last.load;
-        }
-        if period >= LOAD_PERIOD {
-            let worked = apply_time.saturating_sub(last.apply_time);
+        } else if period >= LOAD_PERIOD {
+            let per_s = |now: u64, before| now.saturating_sub(before) * 1000 / period.as_millis() as u64;
+            let reads_per_s = per_s(totals.reads, last.totals.reads);
+            let worked = totals.apply_time.saturating_sub(last.totals.apply_time);
             let load = ShardLoad {
-                is_quiet: requests.saturating_sub(last.requests) <= MAX_QUIET_REQUESTS * period.as_secs(),
+                requests_per_s: Some(reads_per_s + per_s(totals.writes, last.totals.writes)),
+                reads_per_s,
                 busy_percent: (worked.as_micros() * 100 / period.as_micros()) as u64,
             };
-            *last = MeasuredLoad { measured: now, requests, apply_time, load };
+            *last = MeasuredLoad { measured: now, totals, load };
         }
         last.load
     }
@@ -72,15 +88,19 @@ mod tests {
     #[test]
     fn the_load_is_measured_over_a_period() {
         let (loads, start) = (ShardLoads::default(), Instant::now());
-        let at = |s: u64, requests: u64, applied_s: u64| {
-            loads.update(ShardId(1), start + Duration::from_secs(s), requests, Duration::from_secs(applied_s))
+        let at = |s: u64, reads, writes, applied_s| {
+            let totals = WorkTotals { reads, writes, apply_time: Duration::from_secs(applied_s) };
+            loads.update(ShardId(1), start + Duration::from_secs(s), totals)
         };
-        assert_eq!(at(0, 5_000, 100), ShardLoad::default());
-        assert_eq!(at(5, 90_000, 103), ShardLoad::default());
-        let busy = ShardLoad { is_quiet: false, busy_percent: 70 };
-        assert_eq!(at(10, 90_000, 107), busy);
-        assert_eq!(at(15, 90_000, 107), busy);
-        assert_eq!(at(20, 91_000, 107), ShardLoad { is_quiet: true, busy_percent: 0 });
-        assert_eq!(at(3_600, 91_000, 107), ShardLoad::default());
+        assert_eq!(at(0, 1_000, 5_000, 100), ShardLoad::default());
+        assert_eq!(at(5, 2_000, 90_000, 103), ShardLoad::default());
+        let busy = ShardLoad { requests_per_s: Some(8_700), reads_per_s: 200, busy_percent: 70 };
+        assert_eq!(at(10, 3_000, 90_000, 107), busy);
+        assert_eq!(at(15, 3_000, 90_000, 107), busy);
+        let quiet = ShardLoad { requests_per_s: Some(100), ..ShardLoad::default() };
+        assert_eq!(at(20, 3_000, 91_000, 107), quiet);
+        loads.forget(ShardId(1));
+        assert_eq!(at(22, 3_000, 91_000, 107), ShardLoad::default());
+        assert_eq!(at(3_600, 3_000, 91_000, 107), ShardLoad::default());
     }
 }

@@ -8,10 +8,12 @@
 //! merge       on the leader of a shard: merges the shard into its left neighbour
 //! comparison  on the leader of a shard: finds replicas that differ from the others
 //! load        on the leader of a shard: measures the load of the shard
+//! version     on the leader of the system shard: raises the cluster version after an upgrade
 //! cleanup     on every node: deletes the data of replicas that were removed from their Raft groups
 //! ```
 
 mod calls;
+mod capacity;
 mod changes;
 mod cleanup;
 mod comparison;
@@ -19,8 +21,11 @@ mod driver;
 mod load;
 mod merge;
 mod record;
+mod replies;
 mod requests;
 mod split;
+mod survey;
+mod version;
 
 use std::sync::{Arc, Weak};
 
@@ -32,9 +37,11 @@ pub use calls::{CHANGE_PLACEMENT, GET_PLACEMENT, is_call};
 pub use driver::PlacementDriver;
 pub use record::set_replicas;
 
+use super::config::NodeConfig;
 use super::member::Member;
 use super::replica_manager::ReplicaManager;
 use super::txn::TxnRouter;
+use capacity::DiskCapacity;
 use changes::ReplicaChanges;
 use cleanup::Cleanup;
 use kvorum_core::placement::PlacementAction;
@@ -49,12 +56,19 @@ pub struct Placement {
     cleanup: Arc<Cleanup>,
     manager: Arc<ReplicaManager>,
     driver: Arc<PlacementDriver>,
+    disk: Arc<DiskCapacity>,
 }
 
 impl Placement {
-    pub fn new(member: &Arc<Member>, manager: Arc<ReplicaManager>, router: TxnRouter) -> Self {
+    pub fn new(
+        member: &Arc<Member>,
+        manager: Arc<ReplicaManager>,
+        router: TxnRouter,
+        config: &NodeConfig,
+    ) -> Self {
         let driver = Arc::new(PlacementDriver::new(Arc::downgrade(member), router));
-        Self { changes: Arc::default(), cleanup: Arc::default(), manager, driver }
+        let disk = DiskCapacity::new(config);
+        Self { changes: Arc::default(), cleanup: Arc::default(), manager, driver, disk }
     }
 
     /// Regularly checks the frozen replicas on this node until the node stops; see [`merge::settle`].
@@ -106,7 +120,7 @@ impl Placement {
     /// `Invalid` if the kind of call is unknown; otherwise the errors of the call.
     pub async fn answer(&self, member: &Arc<Member>, kind: u32, body: &[u8]) -> Result<Bytes> {
         match kind {
-            calls::REPORT => calls::report(member, &self.changes, body),
+            calls::REPORT => calls::report(member, &self.changes, &self.disk, body).await,
             calls::CREATE_REPLICA => {
                 let (shard, range) = calls::decode_new_replica(body)?;
                 self.manager.create(shard, range).await?;
@@ -127,6 +141,7 @@ impl Placement {
             calls::FIND_MERGE => merge::answer_find_merge(member, body).await,
             calls::CHECKSUM => comparison::answer_checksum(member, body).await,
             calls::DIVERGED => comparison::answer_diverged(member, body).await,
+            calls::STORE_VERSION => version::answer_store(member, body).await,
             calls::GET_PLACEMENT => self.driver.answer_get().await,
             calls::CHANGE_PLACEMENT => self.driver.answer_change(body).await,
             unknown => Err(Error::invalid(format!("{unknown} is not a call about placement"))),

@@ -5,19 +5,22 @@ use prost::Message;
 use tokio::time::{Duration, Instant};
 
 use super::calls::PlacementOrder;
-use super::driver::{PlacementDriver, Survey, change_record, read_record, send_order, system};
+use super::driver::{PlacementDriver, change_record, read_record, send_order, system};
 use super::record::{PlacementEvent, PlacementRecord};
+use super::replies::{placement_to_proto, step_to_proto};
+use super::survey::Survey;
+use super::version;
 use crate::node::member::Member;
 use crate::node::system_records::SystemRecords;
 use kvorum_core::placement::{
-    OperatorState, PlacementAction, PlacementDecision, PlacementPolicy, PlacementShard, check_decommission,
-    plan,
+    OperatorState, PlacementAction, PlacementPolicy, PlacementShard, check_decommission, check_space, plan,
+    plan_rebalance,
 };
 use kvorum_rpc::v1::change_placement_request::What;
 use kvorum_rpc::{convert, v1};
 use kvorum_types::codec::keyspace;
 use kvorum_types::limits::MAX_SHARDS;
-use kvorum_types::{Error, ErrorKind, NodeId, Result};
+use kvorum_types::{ClusterVersion, Error, ErrorKind, NodeId, Result};
 
 const TIMEOUT: Duration = Duration::from_secs(4);
 /// The minimum of [`PlacementPolicy::grace_ms`].
@@ -33,21 +36,7 @@ impl PlacementDriver {
         let records = self.records(&member, &system, Instant::now() + TIMEOUT);
         let record = read_record(&records).await?;
         let survey = self.survey(&member, &record).await?;
-        let next = plan(&survey.picture, &record.policy);
-        let reply = v1::GetPlacementReply {
-            nodes: placed_nodes(&survey),
-            settings: Some(settings_to_proto(&record.policy)),
-            events: record.events.iter().map(event_to_proto).collect(),
-            next: next.iter().map(step_to_proto).collect(),
-            moving: survey
-                .picture
-                .shards
-                .iter()
-                .filter(|shard| shard.is_changing)
-                .map(|shard| shard.id.0)
-                .collect(),
-        };
-        Ok(reply.encode_to_vec().into())
+        Ok(placement_to_proto(&survey, &record).encode_to_vec().into())
     }
 
     /// Carries out an encoded [`v1::ChangePlacementRequest`], and returns the encoded reply.
@@ -58,20 +47,36 @@ impl PlacementDriver {
         let system = system(&member)?;
         let records = self.records(&member, &system, Instant::now() + TIMEOUT);
         let record = read_record(&records).await?;
+        let _planning = match request.what {
+            Some(What::Rebalance(_)) => Some(self.lock_planning().await),
+            _ => None,
+        };
         let mut survey = self.survey(&member, &record).await?;
+        // Don't wait for the next round, so that a new cluster can use all features immediately.
+        if !request.dry_run {
+            version::raise(&member, &records, &record, &mut survey).await;
+        }
         let next = match request.what {
             None => return Err(Error::invalid("the request has no change: set one of its fields")),
             Some(What::MoveReplica(wanted)) => {
                 let order = check_move(&survey, &wanted)?;
-                vec![carry_out(&member, &records, &survey, order, request.dry_run).await?]
+                vec![send_and_record(&member, &records, &survey, order, request.dry_run).await?]
             }
             Some(What::SplitShard(wanted)) => {
                 let order = check_split(&survey, wanted)?;
-                vec![carry_out(&member, &records, &survey, order, request.dry_run).await?]
+                vec![send_and_record(&member, &records, &survey, order, request.dry_run).await?]
             }
             Some(What::MergeShard(wanted)) => {
                 let order = check_merge(&survey, wanted.shard)?;
-                vec![carry_out(&member, &records, &survey, order, request.dry_run).await?]
+                vec![send_and_record(&member, &records, &survey, order, request.dry_run).await?]
+            }
+            Some(What::Rebalance(v1::Rebalance {})) => {
+                let decisions = plan_rebalance(&survey.picture, &record.policy);
+                let next = decisions.iter().map(step_to_proto).collect();
+                if !request.dry_run {
+                    self.carry_out(&member, &records, &survey, decisions).await?;
+                }
+                next
             }
             Some(What::Settings(settings)) => {
                 let policy = change_policy(record.policy, &settings)?;
@@ -108,7 +113,7 @@ impl PlacementDriver {
 
 /// Sends an operator's order to the leader of the shard, and records it as an event. If `dry_run` is true,
 /// only returns the step that would be carried out.
-async fn carry_out(
+async fn send_and_record(
     member: &Member,
     records: &SystemRecords<'_>,
     survey: &Survey,
@@ -184,6 +189,7 @@ fn check_split(survey: &Survey, wanted: v1::SplitShard) -> Result<PlacementOrder
 
 /// Checks a request to merge a shard with its right neighbour. The leader of the neighbour carries it out.
 fn check_merge(survey: &Survey, id: u64) -> Result<PlacementOrder> {
+    version::require(survey, ClusterVersion::MERGES, "merging shards")?;
     let left = find_shard(survey, id)?;
     let end = match survey.ranges.get(&left.id).map(|range| &range.end) {
         Some(Some(end)) => end,
@@ -263,6 +269,7 @@ fn check_move(survey: &Survey, wanted: &v1::MoveReplica) -> Result<PlacementOrde
         return refuse(format!("node {to} has not replied for {} s", down_ms.div_ceil(1000)));
     }
     check_unchanging(shard)?;
+    check_space(target, shard)?;
     if shard.leader == Some(from) {
         return refuse(format!(
             "node {from} leads shard {}: drain the node first (`kvorum cluster drain {from}`), or move another \
@@ -337,35 +344,6 @@ fn list(nodes: &[NodeId]) -> String {
     nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
 }
 
-fn placed_nodes(survey: &Survey) -> Vec<v1::PlacedNode> {
-    let shards = &survey.picture.shards;
-    let records = survey.nodes.iter().zip(&survey.picture.nodes);
-    let placed = records.map(|(record, node)| v1::PlacedNode {
-        node: Some(convert::node_to_proto(record)),
-        state: match node.state {
-            OperatorState::Active => v1::NodeState::Active,
-            OperatorState::Draining => v1::NodeState::Draining,
-            OperatorState::Decommissioning => v1::NodeState::Decommissioning,
-            OperatorState::Lost => v1::NodeState::Lost,
-        }
-        .into(),
-        replicas: shards.iter().filter(|shard| shard.voters.contains(&node.id)).count() as u32,
-        leaders: shards.iter().filter(|shard| shard.leader == Some(node.id)).count() as u32,
-        down_ms: node.down_ms,
-        store_bytes: node.store_bytes,
-    });
-    placed.collect()
-}
-
-fn settings_to_proto(policy: &PlacementPolicy) -> v1::PlacementSettings {
-    v1::PlacementSettings {
-        replicas: Some(policy.replicas),
-        grace_ms: Some(policy.grace_ms),
-        max_moves: Some(policy.max_moves),
-        max_shard_bytes: Some(policy.max_shard_bytes),
-    }
-}
-
 /// Returns a copy of the policy with the changes from a request.
 fn change_policy(old: PlacementPolicy, settings: &v1::PlacementSettings) -> Result<PlacementPolicy> {
     let policy = PlacementPolicy {
@@ -389,21 +367,4 @@ fn change_policy(old: PlacementPolicy, settings: &v1::PlacementSettings) -> Resu
         )));
     }
     Ok(policy)
-}
-
-fn step_to_proto(decision: &PlacementDecision) -> v1::PlacementStep {
-    v1::PlacementStep {
-        shard: decision.shard.0,
-        action: decision.action.to_string(),
-        reason: decision.reason.to_string(),
-    }
-}
-
-fn event_to_proto(event: &PlacementEvent) -> v1::PlacementEvent {
-    let step = v1::PlacementStep {
-        shard: event.shard.0,
-        action: event.action.clone(),
-        reason: event.reason.clone(),
-    };
-    v1::PlacementEvent { ts: event.ts.0, step: Some(step) }
 }

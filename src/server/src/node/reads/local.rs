@@ -2,7 +2,6 @@
 //! replica can serve it, and then reads the rows.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -105,8 +104,8 @@ impl Replica {
     /// `Moved` or `Unavailable` if this node doesn't lead the shard. `Unavailable` if the read must wait for
     /// a concurrent write whose outcome isn't known before the deadline.
     pub async fn read_index(&self, need: &ReadRequirement, deadline: Instant) -> Result<u64> {
-        if matches!(need, ReadRequirement::Latest(_)) {
-            self.requests.fetch_add(1, Ordering::Relaxed);
+        if let ReadRequirement::Latest(keys) = need {
+            keys.iter().for_each(|key| self.recent_reads.record(|| Some(key)));
         }
         self.group.mark_used();
         self.read_index_in_background(need, deadline).await
@@ -141,7 +140,10 @@ impl Replica {
     /// `Unavailable` if the replica can't serve the read before the deadline. Another replica may be able to
     /// serve it.
     pub async fn ready(&self, need: ReadRequirement, deadline: Instant) -> Result<ReadSource> {
-        self.requests.fetch_add(1, Ordering::Relaxed);
+        self.recent_reads.record(|| match &need {
+            ReadRequirement::Latest(keys) => keys.first(),
+            ReadRequirement::Snapshot(_) => None,
+        });
         let began = Instant::now();
         self.group.mark_used();
         let ready = match self.group.leadership() {

@@ -1,0 +1,60 @@
+//! The rules for disk space. All percentages refer to the capacity of a node.
+//!
+//! ```text
+//!  0 %   the node receives replicas for any reason
+//! 70 %   the node receives only replicas that are necessary, for example because another node has failed
+//! 80 %   replicas move to other nodes
+//! 90 %   the node is full, and receives no replicas
+//! ```
+//!
+//! Because of the gap between 70 % and 80 %, replicas don't move back and forth.
+
+use super::{PlacementNode, PlacementShard};
+use kvorum_types::{Error, Result};
+
+/// A replica that only improves the balance must not fill a node beyond this.
+pub(super) const BALANCE_PERCENT: u64 = 70;
+/// Above this, replicas move to other nodes.
+pub(super) const RELIEVE_PERCENT: u64 = 80;
+/// No new replica may fill a node beyond this.
+pub(super) const FULL_PERCENT: u64 = 90;
+
+/// The space for the Raft log of a new replica.
+const LOG_BYTES: u64 = 64 << 20;
+
+/// Returns the space that a node needs to receive a replica. It first stores a copy of the rows, and then
+/// installs them.
+fn needed_bytes(shard: &PlacementShard) -> u64 {
+    shard.replica_bytes().saturating_mul(2).saturating_add(LOG_BYTES)
+}
+
+/// Returns `bytes` as a percentage of the node's capacity, rounded up. 0 if the capacity is unknown.
+pub(super) fn percent(node: &PlacementNode, bytes: u64) -> u64 {
+    node.capacity_bytes.map_or(0, |capacity| bytes.saturating_mul(100).div_ceil(capacity.max(1)))
+}
+
+/// Returns how full a node with `store_bytes` of data would be while it receives a replica, as a percentage.
+pub(super) fn percent_with(node: &PlacementNode, store_bytes: u64, shard: &PlacementShard) -> u64 {
+    percent(node, store_bytes.saturating_add(needed_bytes(shard)))
+}
+
+/// Checks that a node has enough disk space for a new replica of the shard.
+///
+/// # Errors
+///
+/// `Invalid` if the node is too full.
+pub fn check_space(node: &PlacementNode, shard: &PlacementShard) -> Result<()> {
+    if percent_with(node, node.store_bytes, shard) <= FULL_PERCENT {
+        return Ok(());
+    }
+    let mib = |bytes: u64| bytes.div_ceil(1 << 20);
+    Err(Error::invalid(format!(
+        "node {} is too full for a replica of shard {}: it uses {} MiB, and the replica needs {} MiB, but the \
+         limit is {FULL_PERCENT} % of {} MiB. Nothing was changed: choose another node, or free some disk space",
+        node.id,
+        shard.id,
+        mib(node.store_bytes),
+        mib(needed_bytes(shard)),
+        mib(node.capacity_bytes.unwrap_or_default())
+    )))
+}

@@ -1,0 +1,51 @@
+//! Detects that a node was told to join one cluster, although its data directory belongs to another one.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+
+use super::config::NodeConfig;
+use super::member::Member;
+use super::peer_client;
+use kvorum_types::Error;
+
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Returns an error if all other nodes in [`NodeConfig::join`] belong to other clusters, and no other member of this
+/// node's cluster is running. Otherwise, never returns.
+///
+/// If another member is running, the error is only logged. For example, the node in `join` may have lost its data,
+/// and may then have created a cluster of its own. This must not stop the remaining members.
+pub async fn detect(config: &NodeConfig, member: &Member) -> Error {
+    let cluster = member.cluster().to_string();
+    let foreign = loop {
+        let clusters = clusters_at(&config.join, member).await;
+        match clusters.first() {
+            Some(_) if clusters.contains(&cluster) => return std::future::pending().await,
+            Some(first) if clusters.iter().all(|id| !id.is_empty()) => break first.clone(),
+            Some(_) => tokio::time::sleep(RETRY_DELAY).await,
+            None => return std::future::pending().await,
+        }
+    };
+    let error = Error::denied(format!(
+        "the data directory {} belongs to cluster {cluster}, but --join lists nodes of cluster {foreign}. The node \
+         has not joined that cluster, and no data is lost. To add a node to that cluster, use an empty data \
+         directory. To keep the node in its own cluster, correct or omit --join",
+        config.data_dir.display()
+    ));
+    let peers: Vec<String> = member.host().peers().all().into_iter().map(|peer| peer.grpc_addr).collect();
+    if clusters_at(&peers, member).await.contains(&cluster) {
+        tracing::error!(%error, "the node stays in its own cluster");
+        return std::future::pending().await;
+    }
+    error
+}
+
+/// Returns the cluster ID of the node at each address, except for this node. The ID is empty if the node is
+/// unreachable, or doesn't belong to a cluster.
+async fn clusters_at(addresses: &[String], member: &Member) -> Vec<String> {
+    let own = member.record().store.to_string();
+    let replies = join_all(addresses.iter().map(|addr| peer_client::probe(addr))).await;
+    let nodes = replies.into_iter().map(Result::unwrap_or_default);
+    nodes.filter(|node| node.store_id != own).map(|node| node.cluster_id).collect()
+}

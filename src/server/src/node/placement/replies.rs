@@ -1,0 +1,93 @@
+//! Converts the state of the placement to the messages that operators receive.
+
+use std::collections::HashMap;
+
+use super::record::{PlacementEvent, PlacementRecord};
+use super::survey::Survey;
+use kvorum_core::placement::{OperatorState, PlacementDecision, PlacementPolicy, PlacementShard, plan};
+use kvorum_rpc::{convert, v1};
+use kvorum_types::NodeId;
+
+pub fn placement_to_proto(survey: &Survey, record: &PlacementRecord) -> v1::GetPlacementReply {
+    let changing = survey.picture.shards.iter().filter(|shard| shard.is_changing);
+    v1::GetPlacementReply {
+        nodes: placed_nodes(survey),
+        settings: Some(settings_to_proto(&record.policy)),
+        events: record.events.iter().map(event_to_proto).collect(),
+        next: plan(&survey.picture, &record.policy).iter().map(step_to_proto).collect(),
+        moving: changing.map(|shard| shard.id.0).collect(),
+        shards: placed_shards(survey),
+        cluster_version: survey.picture.version.0,
+    }
+}
+
+fn placed_shards(survey: &Survey) -> Vec<v1::PlacedShard> {
+    let led = survey.reports.values().flat_map(|report| &report.led);
+    let errors: HashMap<_, _> =
+        led.filter_map(|led| Some((led.descriptor.id, led.last_error.as_ref()?))).collect();
+    let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
+    let placed = |shard: &PlacementShard| {
+        let range = survey.ranges.get(&shard.id)?;
+        Some(v1::PlacedShard {
+            id: shard.id.0,
+            start: range.start.clone(),
+            end: range.end.clone(),
+            leader: shard.leader.map_or(0, |leader| leader.0),
+            voters: ids(&shard.voters),
+            learners: ids(&shard.learners),
+            size_bytes: shard.bytes,
+            requests_per_s: shard.requests_per_s,
+            paused: shard.failed.is_some_and(|failed| failed.is_recent),
+            last_error: errors.get(&shard.id).map(ToString::to_string).unwrap_or_default(),
+        })
+    };
+    survey.picture.shards.iter().filter_map(placed).collect()
+}
+
+fn placed_nodes(survey: &Survey) -> Vec<v1::PlacedNode> {
+    let shards = &survey.picture.shards;
+    let records = survey.nodes.iter().zip(&survey.picture.nodes);
+    let placed = records.map(|(record, node)| v1::PlacedNode {
+        node: Some(convert::node_to_proto(record)),
+        state: match node.state {
+            OperatorState::Active => v1::NodeState::Active,
+            OperatorState::Draining => v1::NodeState::Draining,
+            OperatorState::Decommissioning => v1::NodeState::Decommissioning,
+            OperatorState::Lost => v1::NodeState::Lost,
+        }
+        .into(),
+        replicas: shards.iter().filter(|shard| shard.voters.contains(&node.id)).count() as u32,
+        leaders: shards.iter().filter(|shard| shard.leader == Some(node.id)).count() as u32,
+        down_ms: node.down_ms,
+        store_bytes: node.store_bytes,
+        capacity_bytes: node.capacity_bytes,
+        max_cluster_version: survey.max_version(node.id).map(|version| version.0),
+    });
+    placed.collect()
+}
+
+fn settings_to_proto(policy: &PlacementPolicy) -> v1::PlacementSettings {
+    v1::PlacementSettings {
+        replicas: Some(policy.replicas),
+        grace_ms: Some(policy.grace_ms),
+        max_moves: Some(policy.max_moves),
+        max_shard_bytes: Some(policy.max_shard_bytes),
+    }
+}
+
+pub fn step_to_proto(decision: &PlacementDecision) -> v1::PlacementStep {
+    v1::PlacementStep {
+        shard: decision.shard.0,
+        action: decision.action.to_string(),
+        reason: decision.reason.to_string(),
+    }
+}
+
+fn event_to_proto(event: &PlacementEvent) -> v1::PlacementEvent {
+    let step = v1::PlacementStep {
+        shard: event.shard.0,
+        action: event.action.clone(),
+        reason: event.reason.clone(),
+    };
+    v1::PlacementEvent { ts: event.ts.0, step: Some(step) }
+}
