@@ -16,6 +16,7 @@ mod process;
 mod status;
 mod tools;
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -75,6 +76,8 @@ pub struct TestCluster {
     network: Mutex<NodeNetwork>,
     settings: ClusterSettings,
     observer: OnceCell<kvorum::Client>,
+    /// The IDs of the nodes that the cluster may be decommissioning, by their index.
+    leaving: Mutex<BTreeMap<usize, u64>>,
     /// Must be the last field, so that it is dropped last. The manifest must not be deleted before all other
     /// resources have been removed.
     _manifest: Arc<CleanupManifest>,
@@ -116,7 +119,14 @@ impl TestCluster {
             nodes.push(NodeHarness::start(at, address.clone(), line, disk, clock)?);
         }
         let network = Mutex::new(network);
-        Ok(Self { nodes, network, settings, observer: OnceCell::new(), _manifest: manifest })
+        Ok(Self {
+            nodes,
+            network,
+            settings,
+            observer: OnceCell::new(),
+            leaving: Mutex::default(),
+            _manifest: manifest,
+        })
     }
 
     /// Returns the number of nodes. Methods identify a node by its index, which starts at 0. Logs, messages
@@ -174,7 +184,10 @@ impl TestCluster {
     ///
     /// Returns an error if the node is down, if its data cannot be deleted, or if it cannot be started.
     pub fn wipe(&self, node: usize) -> Result<()> {
-        self.nodes[node].wipe()
+        let mut leaving = self.leaving.lock();
+        self.nodes[node].wipe()?;
+        leaving.remove(&node);
+        Ok(())
     }
 
     /// Cuts a node's power, so that unsynced data is lost. The node stays down until

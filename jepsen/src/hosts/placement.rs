@@ -1,5 +1,5 @@
-//! Moves single replicas, and splits and merges shards. Also checks whether the cluster still has to move
-//! replicas.
+//! Moves single replicas, splits and merges shards, and decommissions nodes. Also checks whether the cluster
+//! still has to move replicas.
 //!
 //! The cluster identifies nodes by their IDs. A node whose data was deleted gets a new ID, so this module
 //! looks up the IDs before each request.
@@ -13,7 +13,7 @@ use kvorum_rpc::v1::change_placement_request::What;
 use kvorum_rpc::v1::cluster_client::ClusterClient;
 use kvorum_rpc::v1::{
     ChangePlacementRequest, GetPlacementReply, GetPlacementRequest, GetStatusReply, MergeShard, MoveReplica,
-    Shard, SplitShard,
+    NodeState, SetNodeState, Shard, SplitShard,
 };
 use tonic::transport::{Channel, Endpoint};
 
@@ -94,6 +94,57 @@ impl TestCluster {
         self.change_anywhere(What::SplitShard(SplitShard { shard, at: None })).await
     }
 
+    /// Starts to decommission a node. Call [`rejoin_removed`](Self::rejoin_removed) regularly afterwards.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the node doesn't reply, or if the cluster rejects the request. The node may be
+    /// decommissioned nevertheless.
+    pub async fn decommission(&self, node: usize) -> Result<()> {
+        let status = self.statuses().await.swap_remove(node);
+        let id = status.and_then(|status| status.node).map(|node| node.id).filter(|id| *id != 0);
+        let id =
+            id.ok_or_else(|| HarnessError::Other(format!("node {} is not a running member", node + 1)))?;
+        self.leaving.lock().insert(node, id);
+        self.change_anywhere(What::NodeState(SetNodeState {
+            node: id,
+            state: NodeState::Decommissioning.into(),
+        }))
+        .await
+    }
+
+    /// Returns whether [`decommission`](Self::decommission) was called for a node, and the node still has its data.
+    pub fn is_leaving(&self, node: usize) -> bool {
+        self.leaving.lock().contains_key(&node)
+    }
+
+    /// Deletes the data of the decommissioned nodes that the cluster has removed, so that they join as new nodes.
+    /// Skips nodes that are down.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the data can't be deleted.
+    pub async fn rejoin_removed(&self) -> Result<()> {
+        let candidates = self.leaving.lock().clone();
+        if candidates.is_empty() {
+            return Ok(());
+        }
+        let Ok(placement) = self.placement().await else { return Ok(()) };
+        let is_member =
+            |id| placement.nodes.iter().filter_map(|placed| placed.node.as_ref()).any(|node| node.id == id);
+        tokio::task::block_in_place(|| {
+            // Hold the lock, so that a node that has just joined again is not wiped a second time.
+            let mut leaving = self.leaving.lock();
+            for (node, id) in candidates {
+                if !is_member(id) && leaving.get(&node) == Some(&id) && self.is_running(node) {
+                    self.nodes[node].wipe()?;
+                    leaving.remove(&node);
+                }
+            }
+            Ok(())
+        })
+    }
+
     /// Sends a request to one node after the other until one of them accepts it.
     async fn change_anywhere(&self, what: What) -> Result<()> {
         let mut result = Err(HarnessError::Other("the cluster has no nodes".into()));
@@ -127,6 +178,7 @@ impl TestCluster {
         let until = Instant::now() + within;
         let mut settled_since = Instant::now();
         while settled_since.elapsed() < SETTLED_PERIOD {
+            self.rejoin_removed().await?;
             if let Some(problem) = self.placement_problem().await {
                 if Instant::now() > until {
                     return Err(HarnessError::Other(format!(
@@ -229,6 +281,9 @@ fn unfinished(placement: &GetPlacementReply, nodes: usize) -> Option<String> {
     if let Some(down) = placement.nodes.iter().find(|placed| placed.down_ms.is_some()) {
         let id = down.node.as_ref().map_or(0, |node| node.id);
         return Some(format!("the node with ID {id} does not reply"));
+    }
+    if placement.nodes.iter().any(|placed| placed.state() == NodeState::Decommissioning) {
+        return Some("a node is being decommissioned".to_owned());
     }
     let count = placement.nodes.len();
     (count != nodes).then(|| format!("the cluster has {count} nodes; expected {nodes}"))

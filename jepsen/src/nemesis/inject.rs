@@ -148,6 +148,7 @@ async fn act(
         FaultAction::Split { seed } => replicas::split_randomly(*seed, context, until, what).await,
         FaultAction::Merge { seed } => replicas::merge_randomly(*seed, context, until, what).await,
         FaultAction::Wipe(node) => replicas::wipe(*node, context, until, what).await,
+        FaultAction::Decommission(node) => replicas::decommission(*node, context, until, what).await,
         FaultAction::RollingRestart(nodes) => rolling_restart::inject(nodes, context, what).await,
     }
 }

@@ -66,6 +66,8 @@ pub enum Nemesis {
     Split,
     /// Merges random neighbouring shards.
     Merge,
+    /// Decommissions a node, which then joins the cluster as a new node.
+    Decommission,
 }
 
 /// What a fault requires from the machine.
@@ -82,7 +84,7 @@ pub enum Requirement {
 }
 
 impl Nemesis {
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 22] = [
         Self::Kill,
         Self::KillAll,
         Self::Pause,
@@ -104,6 +106,7 @@ impl Nemesis {
         Self::RollingRestart,
         Self::Split,
         Self::Merge,
+        Self::Decommission,
     ];
 
     pub const fn name(self) -> &'static str {
@@ -129,6 +132,7 @@ impl Nemesis {
             Self::RollingRestart => "rolling-restart",
             Self::Split => "split",
             Self::Merge => "merge",
+            Self::Decommission => "decommission",
         }
     }
 
@@ -159,12 +163,15 @@ impl Nemesis {
             Self::RollingRestart => "restart all nodes one after another (SIGTERM)",
             Self::Split => "repeatedly split random shards in two",
             Self::Merge => "repeatedly merge random shards with their neighbours",
+            Self::Decommission => {
+                "move all replicas away from a node and remove it; it joins the cluster as a new node"
+            }
         }
     }
 
     pub const fn requirement(self) -> Requirement {
         match self {
-            Self::Kill | Self::KillAll | Self::Pause => Requirement::Nothing,
+            Self::Kill | Self::KillAll | Self::Pause | Self::Decommission => Requirement::Nothing,
             Self::MoveReplicas | Self::Wipe | Self::RollingRestart | Self::Split | Self::Merge => {
                 Requirement::Nothing
             }
@@ -181,7 +188,7 @@ impl Nemesis {
     pub const fn min_nodes(self) -> usize {
         match self {
             // With three nodes, each node already has a replica of every shard, so no replica can move.
-            Self::MoveReplicas => 4,
+            Self::MoveReplicas | Self::Decommission => 4,
             Self::PartitionRing | Self::PartitionBridge | Self::LeaseGap | Self::Wipe => 3,
             Self::PartitionHalves | Self::PartitionLeader | Self::PartitionOneWay => 2,
             _ => 1,
@@ -297,7 +304,7 @@ mod tests {
         let possible = |nodes| {
             Nemesis::ALL.into_iter().filter(|one| one.missing(&capabilities, nodes).is_none()).count()
         };
-        assert_eq!([1, 2, 3, 4].map(possible), [13, 16, 20, 21]);
+        assert_eq!([1, 2, 3, 4].map(possible), [13, 16, 20, 22]);
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! The faults `move-replicas`, `split`, `merge` and `wipe`. They change the shards, or the nodes that store
-//! them.
+//! The faults `move-replicas`, `split`, `merge`, `wipe` and `decommission`. They change the shards, or the
+//! nodes that store them.
 
 use std::time::Duration;
 
@@ -15,6 +15,8 @@ use crate::hosts::{HarnessError, Result};
 const INTERVAL: Duration = Duration::from_millis(300);
 /// The time between two splits. Each of them adds a shard, and many shards would slow down the cluster.
 const SPLIT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the fault `decommission` waits for the removal of the node after its planned end.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Repeatedly moves a random replica to another node, and stops at the time `until`. The placement driver
 /// moves replicas at the same time. Some moves are therefore rejected: a shard can only move one of its
@@ -171,5 +173,35 @@ pub(super) async fn wipe(
     blocking(context, move |cluster| cluster.wipe(node)).await?;
     drop(only_wipe);
     sleep_until(until).await;
+    Ok(())
+}
+
+/// Decommissions a node. When the cluster has removed it, deletes its data, so that it joins as a new node. If
+/// other faults delay the removal for too long, the node joins again during the recovery at the end of the run.
+///
+/// # Errors
+///
+/// Returns an error if the cluster has not accepted the request at the time `until`, for example because too few
+/// nodes would remain.
+pub(super) async fn decommission(
+    node: usize,
+    context: &FaultContext,
+    until: Instant,
+    what: &mut String,
+) -> Result<()> {
+    *what = format!("decommissioned: {}", NodeList(&[node]));
+    while let Err(error) = context.cluster.decommission(node).await {
+        if Instant::now() >= until {
+            return Err(not_possible(&error.to_string()));
+        }
+        sleep(INTERVAL).await;
+    }
+    while context.cluster.is_leaving(node) && Instant::now() < until + REMOVAL_TIMEOUT {
+        sleep(INTERVAL).await;
+        context.cluster.rejoin_removed().await?;
+    }
+    if !context.cluster.is_leaving(node) {
+        what.push_str(", which then joined as a new node");
+    }
     Ok(())
 }

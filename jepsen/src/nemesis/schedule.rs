@@ -79,6 +79,8 @@ pub enum FaultAction {
     },
     /// Deletes the data of a node.
     Wipe(usize),
+    /// Decommissions a node. This can take longer than planned, because all of its replicas have to move.
+    Decommission(usize),
     /// Restarts all nodes in this order. This can take longer than planned, because each node has to serve
     /// requests before the next one stops.
     RollingRestart(Vec<usize>),
@@ -109,7 +111,7 @@ const PAUSE_MS: (u64, u64) = (1000, 3500);
 /// The minimum and maximum duration of most faults. [`schedule`] sets the duration of the others.
 const FAULT_MS: (u64, u64) = (2000, 6000);
 const LEASE_GAP_MS: u64 = 6000;
-/// The planned duration of the faults `wipe` and `rolling-restart`. They get more time than other faults,
+/// The planned duration of the faults `wipe`, `decommission` and `rolling-restart`. They get more time than other faults,
 /// because they wait until replicas or nodes are healthy. One of them fits into the nine seconds for which
 /// `scripts/test` runs each workload.
 const WAITING_FAULT_MS: u64 = 7000;
@@ -133,7 +135,7 @@ pub fn schedule(params: &ScheduleParams) -> Vec<PlannedFault> {
         let Some(nemesis) = turn.pop() else { break };
         let length_ms = match nemesis {
             Nemesis::LeaseGap => LEASE_GAP_MS,
-            Nemesis::Wipe | Nemesis::RollingRestart => WAITING_FAULT_MS,
+            Nemesis::Wipe | Nemesis::Decommission | Nemesis::RollingRestart => WAITING_FAULT_MS,
             // These faults usually stop all nodes. A longer outage would not test anything more.
             Nemesis::KillAll | Nemesis::Power => rng.random_range(200..1500),
             _ => rng.random_range(FAULT_MS.0..=FAULT_MS.1),
@@ -200,6 +202,7 @@ fn action(nemesis: Nemesis, params: &ScheduleParams, rng: &mut SmallRng) -> Faul
         },
         Nemesis::MoveReplicas => FaultAction::MoveReplicas { seed: rng.random() },
         Nemesis::Wipe => FaultAction::Wipe(order[0]),
+        Nemesis::Decommission => FaultAction::Decommission(order[0]),
         Nemesis::RollingRestart => FaultAction::RollingRestart(order),
         Nemesis::Split => FaultAction::Split { seed: rng.random() },
         Nemesis::Merge => FaultAction::Merge { seed: rng.random() },

@@ -1,12 +1,13 @@
 //! Bugs that can be injected into the server, and the runs that must find them.
 //!
 //! These runs prove that the tests are able to find bugs. A server built with the feature `sim-bugs` has the
-//! bug that `KVORUM_BUG` names. The checker must find the bug by its effect on the history. Other findings,
-//! such as replicas that differ, do not count. Control runs use the same server without a bug, and must be
-//! valid.
+//! bug that `KVORUM_BUG` names. The checker must find the bug by its effect on the history. Two bugs have no
+//! such effect, so the monitor of the replicas must find them. Other findings, such as replicas that differ, do
+//! not count. Control runs use the same server without a bug, and must be valid.
 
 use std::collections::BTreeSet;
 
+use super::monitor::{self, CLOSED_TIMESTAMP_LOST, VOTER_WITHOUT_DATA};
 use crate::report::RunResults;
 use crate::workload::WorkloadKind;
 
@@ -37,7 +38,9 @@ pub struct BugHunt {
 impl BugHunt {
     /// Returns the anomalies that prove the bug. If there are none, the bug was not found.
     pub fn found(&self, results: &RunResults) -> BTreeSet<String> {
-        let names = results.verdict.anomalies.iter().map(|anomaly| &anomaly.name);
+        let monitored =
+            results.findings.iter().filter(|finding| monitor::ANOMALIES.contains(&&*finding.name));
+        let names = results.verdict.anomalies.iter().chain(monitored).map(|anomaly| &anomaly.name);
         names.filter(|name| self.shown_by.contains(&name.as_str())).cloned().collect()
     }
 }
@@ -115,7 +118,7 @@ const TORN_CHANGES: &[&str] = &[
 /// The maximum number of runs for each bug. Each run has a different seed.
 pub const ATTEMPTS: u32 = 5;
 
-pub const BUG_HUNTS: [BugHunt; 12] = [
+pub const BUG_HUNTS: [BugHunt; 15] = [
     BugHunt {
         bug: "AcknowledgeBeforeSync",
         about: "writes are acknowledged before they are synced",
@@ -232,6 +235,35 @@ pub const BUG_HUNTS: [BugHunt; 12] = [
         shown_by: &["duplicate-effect", "leftover-effect"],
         ..DEFAULT
     },
+    BugHunt {
+        bug: "SplitForgetsClosedTimestamp",
+        about: "a shard that was split off does not inherit the closed timestamp",
+        workload: WorkloadKind::Set,
+        nemeses: "split",
+        shown_by: &[CLOSED_TIMESTAMP_LOST],
+        ..DEFAULT
+    },
+    BugHunt {
+        bug: "MergeWithoutFreeze",
+        about: "a shard still serves its keys while another shard absorbs it",
+        workload: WorkloadKind::Changelog,
+        nemeses: "merge",
+        rate: 400,
+        shown_by: TORN_CHANGES,
+        ..DEFAULT
+    },
+    // Slow snapshots give the monitor enough time to see the voter before its data has arrived.
+    BugHunt {
+        bug: "LearnerPromotedEarly",
+        about: "a learner becomes a voter before it has received its data",
+        workload: WorkloadKind::Set,
+        nemeses: "move-replicas",
+        rate: 400,
+        nodes: 4,
+        environment: Some(("KVORUM_SNAPSHOT_MIB_PER_S", "1")),
+        shown_by: &[VOTER_WITHOUT_DATA],
+        ..DEFAULT
+    },
 ];
 
 #[cfg(test)]
@@ -250,7 +282,11 @@ mod tests {
             let checker = check::by_name(hunt.workload.name()).unwrap();
             assert!(!hunt.shown_by.is_empty(), "{}", hunt.bug);
             for name in hunt.shown_by {
-                assert!(checker.anomalies().contains(name), "{}: {name}", hunt.bug);
+                assert!(
+                    checker.anomalies().contains(name) || monitor::ANOMALIES.contains(name),
+                    "{}: {name}",
+                    hunt.bug
+                );
             }
         }
     }

@@ -10,6 +10,7 @@ mod caveats;
 mod checking;
 mod corruption;
 mod load;
+mod monitor;
 mod progress;
 mod subscribers;
 
@@ -33,6 +34,7 @@ pub use checking::{check, check_again, exit_code, read};
 pub use progress::RunProgress;
 
 use load::ClientLoad;
+use monitor::ReplicaMonitor;
 use subscribers::Subscribers;
 
 /// How long the nodes may take to bootstrap a cluster, even on a busy machine.
@@ -165,7 +167,14 @@ impl TestRun {
         let mut subscribers = Subscribers::start(&self.parameters, &cluster, &workload, &recorder);
         let saga_workers = workload.saga_workers(&cluster, &recorder, self.parameters.seed);
         let mut observations = Observations::default();
-        let faults = match self.run_workload(&cluster, &load, &workload, recorder.began(), progress).await {
+        let began_ts = cluster.client(0, BOOTSTRAP_TIMEOUT).await?.timestamp().await?;
+        let mut monitor = ReplicaMonitor::new(cluster.shard_ids().await, began_ts.0);
+        let ran = tokio::select! {
+            ran = self.run_workload(&cluster, &load, &workload, recorder.began(), progress) => ran,
+            never = monitor.watch(&cluster) => match never {},
+        };
+        observations.findings.extend(monitor.findings());
+        let faults = match ran {
             Ok(faults) => faults,
             Err(error) => {
                 observations.caveats.push(format!("the workload was interrupted: {error}"));
