@@ -393,7 +393,8 @@ async fn sessions_report_errors() {
     let error = kvorum_rpc::convert::error_from_proto(error);
     assert_error("an unknown request", &error, ErrorKind::Invalid, &["newer version"]);
     // A message may contain more requests than the node executes at once. All of them must receive replies.
-    let many = (0..3000).map(|call| v1::SessionRequest { call, request: Some(Request::Put(put("s", "v"))) });
+    let many = (0..3000)
+        .map(|call| v1::SessionRequest { call, request: Some(Request::Put(put(format!("s{call}"), "v"))) });
     session.send_message(v1::SessionRequests { requests: many.collect() }).await.expect("sent");
     let mut received = 0;
     while received < 3000 {

@@ -15,7 +15,7 @@ use crate::hosts::{HarnessError, Result};
 const INTERVAL: Duration = Duration::from_millis(300);
 /// The time between two splits. Each of them adds a shard, and many shards would slow down the cluster.
 const SPLIT_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the fault `decommission` waits for the removal of the node after its planned end.
+/// How long the fault `decommission` may overrun while it waits for the node to be removed.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Repeatedly moves a random replica to another node, and stops at the time `until`. The placement driver

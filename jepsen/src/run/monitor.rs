@@ -22,8 +22,8 @@ pub const VOTER_WITHOUT_DATA: &str = "voter-without-data";
 pub const ANOMALIES: [&str; 2] = [CLOSED_TIMESTAMP_LOST, VOTER_WITHOUT_DATA];
 
 const INTERVAL: Duration = Duration::from_millis(50);
-/// The nodes reply at slightly different times. But if the voters of a shard are the same in three samples in a
-/// row, they were also the same whenever a node replied in the second one.
+/// The number of consecutive samples required to report a voter. Nodes reply at slightly different times, but if
+/// three samples show the same voters, the voters did not change while the middle one was taken.
 const SAMPLES: u32 = 3;
 
 /// Checks samples, each of which contains the status of all nodes.

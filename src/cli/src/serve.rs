@@ -80,7 +80,7 @@ pub struct Args {
     /// How often to compare the replicas of each shard. Replicas with wrong data are replaced. [default: 1day]
     #[arg(long, env = "KVORUM_COMPARE_INTERVAL", value_name = "TIME", value_parser = humantime::parse_duration)]
     compare_interval: Option<Duration>,
-    /// The disk space that the cluster assumes for this node when it places replicas, in MiB. Writes to existing
+    /// The disk capacity of this node in MiB, used only for placing replicas. Writes to existing
     /// replicas are not limited. [default: all free space]
     #[arg(long, env = "KVORUM_MAX_DISK_MIB", value_name = "MIB")]
     max_disk_mib: Option<u64>,

@@ -44,7 +44,7 @@ Examples:
   kvorum cluster rebalance               balance replicas and leaders, and wait until this is complete
   kvorum cluster rebalance --dry-run     show the first steps
 
-The cluster also balances itself. This command doesn't wait for that, and works even if automatic changes are \
+The cluster also rebalances automatically. This command starts immediately, and works even if automatic changes are \
 paused (`kvorum cluster settings --max-moves 0`).";
 
 #[derive(clap::Args, Debug)]

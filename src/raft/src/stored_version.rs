@@ -1,7 +1,7 @@
 //! The cluster version that this node has stored.
 //!
 //! Every node stores a new version before any node uses it. From then on, the node doesn't start with a build
-//! that lacks this version, and rejects connections from nodes that lack it.
+//! that doesn't support this version, and rejects connections from such builds.
 
 use parking_lot::Mutex;
 

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 /// Limits the total rate of several transfers.
 pub(super) struct Throttle {
     bytes_per_s: u64,
-    /// The time at which all bytes that were reserved so far may have been sent.
+    /// The earliest time by which the rate limit allows all reserved bytes to be sent.
     busy_until: Mutex<Option<Instant>>,
 }
 

@@ -157,8 +157,7 @@ impl<'a> ClusterView<'a> {
         self.nodes.get(&id).map_or(0, |load| disk::percent(load.node, load.store_bytes))
     }
 
-    /// Returns whether, after a move of a replica, the shards would fill the disk of `from` at least as much as
-    /// that of `to`.
+    /// Returns whether `from` would still be at least as full as `to` after the move, counting only shard data.
     pub(super) fn stays_fuller(&self, from: NodeId, to: NodeId, shard: &PlacementShard) -> bool {
         let (Some(from), Some(to)) = (self.nodes.get(&from), self.nodes.get(&to)) else { return false };
         let added_bytes = if shard.learners.contains(&to.node.id) { 0 } else { shard.replica_bytes() };

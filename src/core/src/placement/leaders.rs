@@ -11,7 +11,7 @@ use kvorum_types::NodeId;
 /// that a node leads. A difference of one shard is always allowed.
 const TOLERATED_PERCENT: usize = 20;
 
-/// The load is balanced only if one node receives at least this many more requests per second than another one.
+/// The minimum difference between two nodes, in requests per second, that triggers load balancing.
 const MIN_LOAD_GAP_PER_S: u64 = 2_000;
 
 /// The possible transfers: for each leader, the nodes that can take over one of its shards. Each of these

@@ -174,7 +174,8 @@ fn relieve_disks(cluster: &ClusterView<'_>, shard: &PlacementShard) -> Option<Re
     })
 }
 
-/// Returns the best new node for the replica on `from`, if the move only serves to balance the cluster.
+/// Returns the best target for an optional move of the replica on `from`. Skips nodes that would exceed
+/// [`BALANCE_PERCENT`].
 ///
 /// The move never increases the number of replicas that share a zone, so [`spread_over_zones`] never reverses
 /// it.

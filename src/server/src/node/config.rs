@@ -51,7 +51,7 @@ pub struct NodeConfig {
     pub changelog: ChangelogRetention,
     /// How often the replicas of each shard are compared.
     pub compare_interval: Duration,
-    /// The node receives no new replicas if its data would grow to almost this size, in bytes. `None` means that
+    /// The node's capacity in bytes. It receives no replica that would fill more than 90 % of it. `None` means that
     /// only the free disk space limits it. Writes to existing replicas are not limited.
     pub max_disk_bytes: Option<u64>,
     /// The newest cluster version that the node accepts. With a lower value than the default, the cluster keeps

@@ -107,8 +107,8 @@ impl Node {
     /// - `Unavailable`: a write to disk has failed, for example because the disk is full. The node's memory may
     ///   be ahead of its disk, so it no longer takes part in the cluster. Start it again with the same data
     ///   directory.
-    /// - `Denied`: the nodes in [`NodeConfig::join`] belong to another cluster than the data directory, and no
-    ///   other node of its own cluster is running.
+    /// - `Denied`: the data directory and the nodes in [`NodeConfig::join`] belong to different clusters, and no
+    ///   other member of this node's cluster is running.
     pub async fn failed(&self) -> Error {
         self.core.failed().await
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! all nodes report that they support version 2
-//! each node stores version 2          it now rejects nodes that lack this version, and can't be downgraded
+//! each node stores version 2          it can't be downgraded any more, and rejects older nodes
 //! check that no node has joined       such a node could have connected before the others stored the version
 //! write version 2 to the system keyspace       from now on, its formats are used
 //! ```
@@ -30,7 +30,8 @@ pub async fn read(records: &SystemRecords<'_>) -> Result<ClusterVersion> {
 }
 
 /// Raises the cluster version to the newest one that all nodes support, and updates `survey`. Does nothing if a
-/// node has not replied, or if a step fails.
+/// node has not replied. If a step fails, some nodes may already have stored the new version, and the next
+/// round retries.
 pub async fn raise(
     member: &Member,
     records: &SystemRecords<'_>,
@@ -90,6 +91,7 @@ pub fn require(survey: &Survey, needed: ClusterVersion, feature: &str) -> Result
     }
     Err(Error::invalid(format!(
         "{feature} requires cluster version {needed}, but the cluster has version {version}. Nothing was changed: \
-         upgrade all nodes, and make sure that they are running. `kvorum cluster nodes` shows their versions"
+         upgrade all nodes, and make sure that they are running. `kvorum --output json cluster nodes` shows the \
+         newest version that each node supports"
     )))
 }
