@@ -25,13 +25,16 @@ fn split(shard: u64, at: Option<&str>) -> What {
 }
 
 impl Cluster {
-    /// Returns the IDs of all shards in key order. Checks that their ranges cover every key once.
+    /// Returns the IDs of all shards in key order. Checks that their ranges cover every key once. A node's map can
+    /// lag behind, so this also waits until the map agrees with the reports of the leaders.
     pub async fn shards(&self, client: &Client) -> Vec<u64> {
         eventually("a map without gaps", async || {
             let map = client.map().await.map_err(|error| error.to_string())?;
             let shards: Vec<_> = map.shards.into_iter().filter_map(|placement| placement.shard).collect();
             let is_complete = shards.windows(2).all(|pair| pair[0].end.as_ref() == Some(&pair[1].start));
-            match is_complete && shards.last().is_some_and(|last| last.end.is_none()) {
+            let reported = self.placement().await?.shards;
+            let is_current = shards.iter().map(|shard| shard.id).eq(reported.iter().map(|shard| shard.id));
+            match is_complete && is_current && shards.last().is_some_and(|last| last.end.is_none()) {
                 true => Ok(shards.iter().map(|shard| shard.id).collect()),
                 false => Err(format!("{shards:?}")),
             }
