@@ -136,9 +136,13 @@ async fn repeat(
     (changed, last_error)
 }
 
-/// Returns an error if nothing has changed: the last one, or `problem` if there was none.
+/// Returns an error if nothing has changed: the last one, or `problem` if there was none. Other faults can prevent
+/// all changes, for example by stopping leaders, so this counts as a fault that had no target.
 fn check(has_changed: bool, last_error: Option<HarnessError>, problem: &str) -> Result<()> {
-    if has_changed { Ok(()) } else { Err(last_error.unwrap_or_else(|| not_possible(problem))) }
+    if has_changed {
+        return Ok(());
+    }
+    Err(not_possible(&last_error.map_or_else(|| problem.to_owned(), |error| error.to_string())))
 }
 
 fn list(changed: &[String]) -> String {
