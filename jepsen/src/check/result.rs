@@ -70,7 +70,7 @@ impl Findings {
     /// Adds an anomaly. `explain` returns the indexes of the history entries that prove it, and the
     /// explanation. After [`MAX_EXPLAINED`] anomalies with the same name, `explain` is no longer called.
     pub(crate) fn anomaly(&mut self, name: &'static str, explain: impl FnOnce() -> (Vec<u64>, String)) {
-        debug_assert!(self.names.contains(&name), "{name} is not in the list of this checker's anomalies");
+        assert!(self.names.contains(&name), "{name} is not in the list of this checker's anomalies");
         let count = self.stats.entry(format!("anomaly {name}")).or_insert(0);
         *count += 1;
         if *count <= MAX_EXPLAINED {

@@ -281,7 +281,7 @@ async fn work(shared: &Arc<WorkerContext>, kind: WorkerKind) {
         },
     };
     // A worker fails only if the name of its queue is invalid.
-    debug_assert!(worked.is_ok(), "{worked:?}");
+    assert!(worked.is_ok(), "{worked:?}");
 }
 
 /// Repeatedly resumes all paused sagas. Also creates and regularly replaces the client in `shared`.

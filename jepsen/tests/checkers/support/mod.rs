@@ -1,8 +1,7 @@
 //! A simple correct store with concurrent clients, which generates valid histories.
 
-#![allow(dead_code, reason = "each test file uses only a part of this module")]
-
 pub mod index;
+pub mod sagas;
 pub mod subscribers;
 
 use std::collections::{BTreeMap, VecDeque};

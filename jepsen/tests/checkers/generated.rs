@@ -1,14 +1,12 @@
 //! Tests the checkers with generated histories of a correct store. Each history must be valid. If the result
 //! of one read is changed, the history must be invalid.
 
-mod support;
-
 use std::collections::HashMap;
 use std::time::Instant;
 
+use crate::support::{Shape, generate, history, read_register};
 use kvorum_jepsen::check::{self, CheckOptions, Validity, WORKLOADS};
 use kvorum_jepsen::history::{ClientCall, Function, History, MicroOp, Op, OpValue, ReadValue, edn, jsonl};
-use support::{Shape, generate, history, read_register};
 
 /// Returns the workloads whose histories are generated here. Saga histories are generated in `saga.rs`.
 fn generated() -> impl Iterator<Item = &'static str> {
@@ -82,7 +80,7 @@ fn both_file_formats_give_the_same_result() {
     }
 }
 
-/// To see how long the checks take, run `cargo test --package kvorum-jepsen --test generated -- --nocapture
+/// To see how long the checks take, run `cargo test --package kvorum-jepsen --test checkers -- --nocapture
 /// large hundred`.
 #[test]
 fn a_hundred_thousand_operations_are_checked() {

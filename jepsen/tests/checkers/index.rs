@@ -1,11 +1,9 @@
 //! Tests of the index checker: it finds every mutation of a correct query result.
 
-mod support;
-
+use crate::support::index::{MUTATIONS, mutate};
+use crate::support::{Shape, generate, history};
 use kvorum_jepsen::check::{self, CheckResult, Validity};
 use kvorum_jepsen::history::{Function, Op, OpValue};
-use support::index::{MUTATIONS, mutate};
-use support::{Shape, generate, history};
 
 fn check_ops(ops: Vec<Op>) -> CheckResult {
     check::by_name("index").expect("a checker").check(&history(ops))

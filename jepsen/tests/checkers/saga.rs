@@ -2,14 +2,11 @@
 //! accept. The tests then change these histories, and the checker must find the anomaly that each change
 //! causes.
 
-#[path = "support/sagas.rs"]
-mod sagas;
-
+use crate::support::sagas::generate;
 use kvorum_jepsen::check::saga::COMPENSATED;
 use kvorum_jepsen::check::{self, CheckResult, Validity};
 use kvorum_jepsen::history::saga::{SagaSnapshot, SagaValue};
 use kvorum_jepsen::history::{Function, History, Op, OpType, OpValue, edn, jsonl};
-use sagas::generate;
 
 fn check_ops(ops: Vec<Op>) -> CheckResult {
     let history = History::new(ops).expect("the generator makes well-formed histories");

@@ -1,15 +1,13 @@
 //! Compares the checkers with a simple search that tries every order of the operations. The histories are
 //! small and random, and most of them are invalid.
 
-mod support;
-
 use std::collections::BTreeMap;
 
+use crate::support::{Shape, generate, history};
 use kvorum_jepsen::check::{self, CheckOptions, CheckResult, Validity};
 use kvorum_jepsen::history::{ClientCall, Function, History, MicroOp, Op, OpType, OpValue, ReadValue};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use support::{Shape, generate, history};
 
 /// The state of a store: lists and registers by key.
 type StoreState = BTreeMap<String, Vec<i64>>;

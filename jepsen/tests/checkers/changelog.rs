@@ -1,12 +1,10 @@
 //! Tests of the changelog checker. They change the events that a correct subscriber received, and test that
 //! the checker reports each kind of change.
 
-mod support;
-
+use crate::support::subscribers::{MUTATIONS, mutate};
+use crate::support::{Shape, generate, history};
 use kvorum_jepsen::check::{self, CheckResult, Validity};
 use kvorum_jepsen::history::{Op, OpValue, RecordedEvent};
-use support::subscribers::{MUTATIONS, mutate};
-use support::{Shape, generate, history};
 
 fn check_ops(ops: Vec<Op>) -> CheckResult {
     check::by_name("changelog").expect("a checker").check(&history(ops))

@@ -1,0 +1,10 @@
+//! Tests of the checkers. They form one program, so that the code which they share is compiled once.
+
+mod changelog;
+mod generated;
+mod histories;
+mod index;
+mod oracle;
+mod saga;
+mod staleness;
+mod support;
