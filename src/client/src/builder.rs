@@ -4,6 +4,8 @@ use std::env::VarError;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+
 use super::observed_timestamp::ObservedTimestamp;
 use super::replicas::{HedgeAfter, ReplicaSelector};
 use super::shard_map::MapCache;
@@ -145,6 +147,15 @@ impl ClientBuilder {
     /// - `Denied` if the nodes don't belong to the [expected](Self::cluster_id) cluster.
     /// - `Unavailable` if no node replies, or if the nodes don't belong to a cluster yet.
     pub async fn connect(self) -> Result<Client> {
+        self.connect_boxed().await
+    }
+
+    /// The future is boxed, so that it is compiled in this crate, and not again in each program.
+    fn connect_boxed(self) -> BoxFuture<'static, Result<Client>> {
+        Box::pin(self.connect_to_endpoints())
+    }
+
+    async fn connect_to_endpoints(self) -> Result<Client> {
         let endpoints = self.endpoints.iter().flat_map(|some| some.split(','));
         let endpoints = endpoints.filter(|one| !one.trim().is_empty());
         let endpoints = endpoints.map(address).collect::<Result<Vec<_>>>()?;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -169,7 +170,18 @@ impl ClientInner {
         }
     }
 
-    async fn run_attempts(
+    /// The future is boxed, so that the retry loop is compiled once, and not again for each caller.
+    fn run_attempts<'a>(
+        self: &'a Arc<Self>,
+        attempts: Attempts,
+        spec: RequestSpec<'a>,
+        id: Option<RequestId>,
+        until: Instant,
+    ) -> BoxFuture<'a, Result<Reply>> {
+        Box::pin(self.retry_loop(attempts, spec, id, until))
+    }
+
+    async fn retry_loop(
         self: &Arc<Self>,
         mut attempts: Attempts,
         spec: RequestSpec<'_>,
@@ -228,7 +240,7 @@ impl ClientInner {
                 RetryDecision::After(wait) => sleep_until((Instant::now() + wait).min(until)).await,
                 RetryDecision::RenewId => {
                     self.observed.invalidate();
-                    Box::pin(self.refresh_observed(until)).await?;
+                    self.refresh_observed(until).await?;
                     id = Some(self.observed.request_id());
                 }
                 RetryDecision::Fail(error) => return Err(error),

@@ -42,7 +42,8 @@ const MESSAGE_BYTES: usize = 256 * 1024;
 const MAX_REQUEST_BYTES: usize = limits::MAX_MESSAGE_BYTES - MESSAGE_BYTES - 4 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const MIN_RECONNECT_PAUSE: Duration = Duration::from_millis(20);
-const MAX_RECONNECT_PAUSE: Duration = Duration::from_secs(1);
+/// In a rolling restart, a node becomes a leader soon after it has started. Its clients must reconnect by then.
+const MAX_RECONNECT_PAUSE: Duration = Duration::from_millis(400);
 /// The interval between pings, which detect that a node's machine has lost power. With this interval and
 /// [`PING_TIMEOUT`], detection takes about as long as the election of a new leader.
 const PING_INTERVAL: Duration = Duration::from_millis(1500);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::{EmptyNode, EntryPayload};
@@ -31,6 +32,7 @@ use super::suspend_detector::SuspendDetector;
 use super::transport::Transport;
 use super::vote_guard::VoteGuard;
 use super::{Timing, TypeConfig};
+use crate::task;
 use kvorum_storage::engine::SharedEngine;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, NodeId, Result, ShardId};
@@ -104,64 +106,68 @@ impl RaftCore {
     ///
     /// Returns the log writer's error if the writer has failed. A failed writer never recovers, so no core
     /// can start until the node restarts.
-    pub async fn start(env: &Arc<Env>, shard: ShardId, tick: bool) -> Result<Self> {
-        // If an earlier sync has failed, entries may be readable without being on disk. Raft treats every
-        // entry in the log as durable, so don't start unless a sync succeeds.
-        env.writer.sync().await?;
-        let opening = {
-            let (engine, writer, node_id) = (Arc::clone(&env.engine), Arc::clone(&env.writer), env.node_id);
-            tokio::task::spawn_blocking(move || {
-                let record: Option<ReplicaRecord> = records::read(&*engine, shard, RecordKind::Replica)?;
-                let is_first_on_node = record.is_some_and(|record| record.is_first_on_node);
-                let machine = ReplicaStateMachine::open(Arc::clone(&engine), Arc::clone(&writer), shard)?;
-                let log_store = LogStore::open(engine, writer, shard, DEFAULT_CACHE_BYTES)?;
-                let only_voter = is_only_voter(node_id, &machine.replica().applied(), &log_store.log())?;
-                Ok::<_, Error>((machine, log_store, only_voter, is_first_on_node))
+    pub fn start(env: &Arc<Env>, shard: ShardId, tick: bool) -> BoxFuture<'_, Result<Self>> {
+        Box::pin(async move {
+            // If an earlier sync has failed, entries may be readable without being on disk. Raft treats every
+            // entry in the log as durable, so don't start unless a sync succeeds.
+            env.writer.sync().await?;
+            let opening = {
+                let (engine, writer, node_id) =
+                    (Arc::clone(&env.engine), Arc::clone(&env.writer), env.node_id);
+                task::spawn_blocking(move || {
+                    let record: Option<ReplicaRecord> = records::read(&*engine, shard, RecordKind::Replica)?;
+                    let is_first_on_node = record.is_some_and(|record| record.is_first_on_node);
+                    let machine = ReplicaStateMachine::open(Arc::clone(&engine), Arc::clone(&writer), shard)?;
+                    let log_store = LogStore::open(engine, writer, shard, DEFAULT_CACHE_BYTES)?;
+                    let only_voter = is_only_voter(node_id, &machine.replica().applied(), &log_store.log())?;
+                    Ok::<_, Error>((machine, log_store, only_voter, is_first_on_node))
+                })
+            };
+            let (machine, log_store, only_voter, is_first_on_node) = opening.await.map_err(|error| {
+                Error::unavailable(format!("opening shard {shard} was interrupted: {error}"))
+            })??;
+            let machine = machine.connect(&env.new_shards, &env.absorbed, &env.row_write_lock);
+            let (replica, log) = (machine.replica(), log_store.log());
+            let machine_dropped = machine.dropped();
+            let vote_guard = VoteGuard::new(
+                log.state.lock().vote.is_some() && !bugs::on(Bug::LeaseReadWithoutGuards),
+                only_voter,
+                tokio::time::Instant::now(),
+                env.timing.election_max,
+            );
+            let network = NetworkFactory {
+                transport: Arc::clone(&env.transport),
+                snapshot_sender: Arc::clone(&env.snapshot_sender),
+                group: shard,
+                node_id: env.node_id,
+            };
+            let config = env.timing.raft_config(vote_guard.until().is_none(), tick)?;
+            let raft =
+                Raft::new(env.node_id, config, network, log_store, machine).await.map_err(|error| {
+                    Error::unavailable(format!("can't start Raft for shard {shard}: {error}"))
+                })?;
+            if let Some(until) = vote_guard.until() {
+                let (raft, closing) = (raft.clone(), env.closing.clone());
+                task::spawn(async move {
+                    tokio::select! {
+                        () = tokio::time::sleep_until(until) => raft.runtime_config().elect(true),
+                        () = closing.cancelled() => {}
+                    }
+                });
+            }
+            let metrics = raft.metrics();
+            Ok(Self {
+                raft,
+                metrics,
+                replica,
+                log,
+                is_first_on_node,
+                vote_guard,
+                active_transfers: AtomicUsize::new(0),
+                sends_heartbeats: AtomicBool::new(true),
+                ticks: AtomicBool::new(tick),
+                machine_dropped,
             })
-        };
-        let (machine, log_store, only_voter, is_first_on_node) = opening.await.map_err(|error| {
-            Error::unavailable(format!("opening shard {shard} was interrupted: {error}"))
-        })??;
-        let machine = machine.connect(&env.new_shards, &env.absorbed, &env.row_write_lock);
-        let (replica, log) = (machine.replica(), log_store.log());
-        let machine_dropped = machine.dropped();
-        let vote_guard = VoteGuard::new(
-            log.state.lock().vote.is_some() && !bugs::on(Bug::LeaseReadWithoutGuards),
-            only_voter,
-            tokio::time::Instant::now(),
-            env.timing.election_max,
-        );
-        let network = NetworkFactory {
-            transport: Arc::clone(&env.transport),
-            snapshot_sender: Arc::clone(&env.snapshot_sender),
-            group: shard,
-            node_id: env.node_id,
-        };
-        let config = env.timing.raft_config(vote_guard.until().is_none(), tick)?;
-        let raft = Raft::new(env.node_id, config, network, log_store, machine)
-            .await
-            .map_err(|error| Error::unavailable(format!("can't start Raft for shard {shard}: {error}")))?;
-        if let Some(until) = vote_guard.until() {
-            let (raft, closing) = (raft.clone(), env.closing.clone());
-            tokio::spawn(async move {
-                tokio::select! {
-                    () = tokio::time::sleep_until(until) => raft.runtime_config().elect(true),
-                    () = closing.cancelled() => {}
-                }
-            });
-        }
-        let metrics = raft.metrics();
-        Ok(Self {
-            raft,
-            metrics,
-            replica,
-            log,
-            is_first_on_node,
-            vote_guard,
-            active_transfers: AtomicUsize::new(0),
-            sends_heartbeats: AtomicBool::new(true),
-            ticks: AtomicBool::new(tick),
-            machine_dropped,
         })
     }
 

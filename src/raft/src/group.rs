@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use openraft::LinearizerOption;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
@@ -18,6 +19,7 @@ use super::hibernation::GroupActivity;
 use super::state_machine::{ApplyProgress, ReplicaData};
 use super::supervision;
 use super::{GroupStatus, LeaderToken, Leadership, Payload, Proposal, ProposeError, Role};
+use crate::task;
 use kvorum_core::shard::ShardState;
 use kvorum_storage::engine::{Durability, SharedEngine, WriteBatch};
 use kvorum_types::{Error, LeaderHint, Moved, NodeId, Result, ShardId};
@@ -83,7 +85,7 @@ impl Group {
             Arc::clone(&group).wake_after(delay);
         }
         let supervised = supervision::supervise(Arc::clone(&group));
-        tokio::spawn(async move {
+        task::spawn(async move {
             supervised.await;
             drop(ended);
         });
@@ -121,11 +123,14 @@ impl Group {
         if let Leadership::Stopped { fault } = &leadership {
             fault.clone_into(&mut self.fault.lock());
         }
-        self.leadership.send_if_modified(|current| {
+        let has_changed = self.leadership.send_if_modified(|current| {
             let changed = *current != leadership;
             *current = leadership;
             changed
         });
+        if has_changed {
+            self.mark_active();
+        }
     }
 
     pub fn id(&self) -> ShardId {
@@ -432,40 +437,42 @@ impl Group {
     /// `Moved` if this replica does not lead. `Invalid` if the target is not a voter. `Unavailable` if the
     /// target is not connected or lags behind (nothing has changed then), or if it has not taken over in
     /// time.
-    pub async fn transfer_leader(self: &Arc<Self>, to: NodeId, timeout: Duration) -> Result<()> {
-        self.mark_used();
-        self.confirm_lease_after_wake().await;
-        let core = self.core();
-        let metrics = core.metrics();
-        if !metrics.state.is_leader() {
-            return Err(self.not_leader(metrics.current_leader));
-        }
-        if to == self.env.node_id {
-            return Ok(());
-        }
-        if !metrics.membership_config.membership().voter_ids().any(|voter| voter == to) {
-            return Err(Error::invalid(format!("node {to} is not a voter of shard {}", self.shard)));
-        }
-        if !self.env.transport.is_connected(to) {
-            return Err(Error::unavailable(format!(
-                "node {to} is not connected and can't take over leadership"
-            )));
-        }
-        if self.lag_of(to).is_none_or(|entries| entries > TRANSFER_LAG_ENTRIES) {
-            return Err(Error::unavailable(format!(
-                "node {to} lacks more than {TRANSFER_LAG_ENTRIES} entries of shard {}: wait until it has caught up",
-                self.shard
-            )));
-        }
-        let released = tokio::spawn(Arc::clone(self).release_leadership(core, to));
-        match tokio::time::timeout(timeout, released).await {
-            Ok(Ok(result)) => result,
-            Ok(Err(error)) => Err(self.stopped(error)),
-            Err(_) => Err(Error::unavailable(format!(
-                "node {to} has not become leader of shard {} within {timeout:?}",
-                self.shard
-            ))),
-        }
+    pub fn transfer_leader(self: &Arc<Self>, to: NodeId, timeout: Duration) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            self.mark_used();
+            self.confirm_lease_after_wake().await;
+            let core = self.core();
+            let metrics = core.metrics();
+            if !metrics.state.is_leader() {
+                return Err(self.not_leader(metrics.current_leader));
+            }
+            if to == self.env.node_id {
+                return Ok(());
+            }
+            if !metrics.membership_config.membership().voter_ids().any(|voter| voter == to) {
+                return Err(Error::invalid(format!("node {to} is not a voter of shard {}", self.shard)));
+            }
+            if !self.env.transport.is_connected(to) {
+                return Err(Error::unavailable(format!(
+                    "node {to} is not connected and can't take over leadership"
+                )));
+            }
+            if self.lag_of(to).is_none_or(|entries| entries > TRANSFER_LAG_ENTRIES) {
+                return Err(Error::unavailable(format!(
+                    "node {to} lacks more than {TRANSFER_LAG_ENTRIES} entries of shard {}: wait until it has caught up",
+                    self.shard
+                )));
+            }
+            let released = task::spawn(Arc::clone(self).release_leadership(core, to));
+            match tokio::time::timeout(timeout, released).await {
+                Ok(Ok(result)) => result,
+                Ok(Err(error)) => Err(self.stopped(error)),
+                Err(_) => Err(Error::unavailable(format!(
+                    "node {to} has not become leader of shard {} within {timeout:?}",
+                    self.shard
+                ))),
+            }
+        })
     }
 
     /// Requests a transfer of the leadership to `to`, and returns when this replica no longer leads. Until
@@ -536,7 +543,7 @@ impl Group {
                 .write(WriteBatch::new(), Durability::Synced)
                 .inspect_err(|error| env.writer.fail(error))
         };
-        tokio::task::spawn_blocking(sync).await.map_err(|error| self.stopped(error))??;
+        task::spawn_blocking(sync).await.map_err(|error| self.stopped(error))??;
         core.raft.trigger().purge_log(index).await.map_err(|error| self.stopped(error))
     }
 }

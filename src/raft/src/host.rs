@@ -18,10 +18,11 @@ use super::log_purge::purge_logs;
 use super::log_writer::{LogWriter, LogWriterStats};
 use super::removed_replicas::delete_removed_replicas;
 use super::segments::{SegmentDirectory, SegmentLog};
-use super::snapshot_transfer::{SnapshotSender, SnapshotServer};
+use super::snapshot_transfer::{ReceiveGuard, SnapshotSender, SnapshotServer};
 use super::suspend_detector::SuspendDetector;
 use super::transport::{Faults, FrameKind, FrameStream, LocalIdentity, Transport};
 use super::{Group, NewShard, PeerBook, StoredVersion, Timing, Vote, bootstrap};
+use crate::task;
 use kvorum_rpc::internal::v1::{Frames, SnapshotChunk, SnapshotReply};
 use kvorum_storage::engine::{Durability, SharedEngine, WriteBatch};
 use kvorum_types::{ClusterId, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId};
@@ -65,66 +66,68 @@ impl Host {
     ///
     /// `Invalid` for unusable timing, `Corrupt` if stored data is damaged or missing, `Unavailable` if a file
     /// can't be read or written.
-    pub async fn start(config: HostConfig) -> Result<Arc<Self>> {
-        let HostConfig { engine, log, cluster, node, peers, timing, version } = config;
-        timing.raft_config(true, true)?;
-        let node_id = node.id;
-        let opening = {
-            let engine = Arc::clone(&engine);
-            tokio::task::spawn_blocking(move || {
-                bootstrap::recover(engine.as_ref())?;
-                let segments = Arc::new(SegmentLog::open(log)?);
-                bootstrap::forget_removed(engine.as_ref(), &segments)?;
-                let peers = PeerBook::open(engine, node_id, &peers)?;
-                Ok::<_, Error>((peers, LogWriter::start(segments)?))
-            })
-        };
-        let (peers, writer) = opening
-            .await
-            .map_err(|error| Error::unavailable(format!("opening the store was interrupted: {error}")))??;
-        let election_max_ms = timing.election_max.as_millis() as u64;
-        let identity = LocalIdentity { cluster, node, election_max_ms, version };
-        let transport = Arc::new(Transport::new(identity, Arc::new(peers), timing.clone()));
-        for peer in transport.peers().all() {
-            // `link` connects in the background. A peer that accepts the connection learns this node's
-            // current address.
-            transport.link(peer.id);
-        }
-        let snapshot_sender = Arc::new(SnapshotSender::new(Arc::clone(&transport), &timing));
-        let closing = CancellationToken::new();
-        let suspend_detector = SuspendDetector::new(
-            timing.clock_tolerance(),
-            tokio::time::Instant::now(),
-            std::time::SystemTime::now(),
-        );
-        let env = Arc::new(Env {
-            engine,
-            writer,
-            transport,
-            snapshot_sender,
-            node_id,
-            timing,
-            suspend_detector,
-            hibernation: Hibernation::default(),
-            new_shards: Arc::default(),
-            absorbed: Arc::default(),
-            row_write_lock: Arc::default(),
-            reserved_ranges: Arc::default(),
-            replica_removed: tokio::sync::Notify::new(),
-            closing,
-        });
-        let registry = Arc::new(GroupRegistry::new(node_id));
-        tokio::spawn(purge_logs(Arc::clone(&registry), Arc::clone(&env)));
-        tokio::spawn(hibernation::run(Arc::clone(&registry), Arc::clone(&env)));
-        tokio::spawn(delete_removed_replicas(Arc::clone(&env)));
-        let inbound = RaftService { registry: Arc::clone(&registry), env: Arc::clone(&env) };
-        Ok(Arc::new(Self {
-            env,
-            inbound: Arc::new(inbound),
-            registry,
-            create_lock: tokio::sync::Mutex::new(()),
-            receiving: Mutex::new(HashSet::new()),
-        }))
+    pub fn start(config: HostConfig) -> BoxFuture<'static, Result<Arc<Self>>> {
+        Box::pin(async move {
+            let HostConfig { engine, log, cluster, node, peers, timing, version } = config;
+            timing.raft_config(true, true)?;
+            let node_id = node.id;
+            let opening = {
+                let engine = Arc::clone(&engine);
+                task::spawn_blocking(move || {
+                    bootstrap::recover(engine.as_ref())?;
+                    let segments = Arc::new(SegmentLog::open(log)?);
+                    bootstrap::forget_removed(engine.as_ref(), &segments)?;
+                    let peers = PeerBook::open(engine, node_id, &peers)?;
+                    Ok::<_, Error>((peers, LogWriter::start(segments)?))
+                })
+            };
+            let (peers, writer) = opening.await.map_err(|error| {
+                Error::unavailable(format!("opening the store was interrupted: {error}"))
+            })??;
+            let election_max_ms = timing.election_max.as_millis() as u64;
+            let identity = LocalIdentity { cluster, node, election_max_ms, version };
+            let transport = Arc::new(Transport::new(identity, Arc::new(peers), timing.clone()));
+            for peer in transport.peers().all() {
+                // `link` connects in the background. A peer that accepts the connection learns this node's
+                // current address.
+                transport.link(peer.id);
+            }
+            let snapshot_sender = Arc::new(SnapshotSender::new(Arc::clone(&transport), &timing));
+            let closing = CancellationToken::new();
+            let suspend_detector = SuspendDetector::new(
+                timing.clock_tolerance(),
+                tokio::time::Instant::now(),
+                std::time::SystemTime::now(),
+            );
+            let env = Arc::new(Env {
+                engine,
+                writer,
+                transport,
+                snapshot_sender,
+                node_id,
+                timing,
+                suspend_detector,
+                hibernation: Hibernation::default(),
+                new_shards: Arc::default(),
+                absorbed: Arc::default(),
+                row_write_lock: Arc::default(),
+                reserved_ranges: Arc::default(),
+                replica_removed: tokio::sync::Notify::new(),
+                closing,
+            });
+            let registry = Arc::new(GroupRegistry::new(node_id));
+            task::spawn(purge_logs(Arc::clone(&registry), Arc::clone(&env)));
+            task::spawn(hibernation::run(Arc::clone(&registry), Arc::clone(&env)));
+            task::spawn(delete_removed_replicas(Arc::clone(&env)));
+            let inbound = RaftService { registry: Arc::clone(&registry), env: Arc::clone(&env) };
+            Ok(Arc::new(Self {
+                env,
+                inbound: Arc::new(inbound),
+                registry,
+                create_lock: tokio::sync::Mutex::new(()),
+                receiving: Mutex::new(HashSet::new()),
+            }))
+        })
     }
 
     /// Starts every group on disk that is not running yet. Call [`on_call`](Self::on_call) first: without a
@@ -136,7 +139,7 @@ impl Host {
     pub async fn open_groups(&self) -> Result<Vec<Arc<Group>>> {
         let _one_at_a_time = self.create_lock.lock().await;
         let engine = Arc::clone(&self.env.engine);
-        let shards = tokio::task::spawn_blocking(move || bootstrap::list_groups(engine.as_ref()))
+        let shards = task::spawn_blocking(move || bootstrap::list_groups(engine.as_ref()))
             .await
             .map_err(|error| Error::unavailable(format!("listing the groups was interrupted: {error}")))??;
         let count = shards.len();
@@ -164,16 +167,18 @@ impl Host {
     }
 
     /// Starts a replica. It doesn't campaign until `delay` has passed; see [`Group::start`].
-    async fn open_after(&self, shard: ShardId, delay: Duration) -> Result<Arc<Group>> {
-        if let Some(group) = self.registry.group(shard) {
-            return Ok(group);
-        }
-        if self.env.closing.is_cancelled() {
-            return Err(Error::unavailable("the node is shutting down"));
-        }
-        let group = Group::start(Arc::clone(&self.env), shard, delay).await?;
-        self.registry.add(Arc::clone(&group));
-        Ok(group)
+    fn open_after(&self, shard: ShardId, delay: Duration) -> BoxFuture<'_, Result<Arc<Group>>> {
+        Box::pin(async move {
+            if let Some(group) = self.registry.group(shard) {
+                return Ok(group);
+            }
+            if self.env.closing.is_cancelled() {
+                return Err(Error::unavailable("the node is shutting down"));
+            }
+            let group = Group::start(Arc::clone(&self.env), shard, delay).await?;
+            self.registry.add(Arc::clone(&group));
+            Ok(group)
+        })
     }
 
     /// Starts this node's replica of a new shard, and creates it first if it does not exist. Call this with
@@ -195,15 +200,14 @@ impl Host {
         let shard = descriptor.id;
         let is_first_replica = descriptor.replicas.first() == Some(&node_id);
         let engine = Arc::clone(&self.env.engine);
-        let created =
-            tokio::task::spawn_blocking(move || bootstrap::create_group(engine.as_ref(), &descriptor))
-                .await
-                .map_err(|error| {
-                    Error::unavailable(format!("creating shard {shard} was interrupted: {error}"))
-                })??;
+        let created = task::spawn_blocking(move || bootstrap::create_group(engine.as_ref(), &descriptor))
+            .await
+            .map_err(|error| {
+                Error::unavailable(format!("creating shard {shard} was interrupted: {error}"))
+            })??;
         let group = self.open(shard).await?;
         if created && is_first_replica {
-            tokio::spawn(Arc::clone(&group).campaign_until_led());
+            task::spawn(Arc::clone(&group).campaign_until_led());
         }
         Ok(group)
     }
@@ -224,7 +228,7 @@ impl Host {
         let is_first_on_node = self.env.writer.segments().summary(shard).vote.is_none();
         let create =
             move || bootstrap::create_empty_replica(engine.as_ref(), shard, &range, is_first_on_node);
-        tokio::task::spawn_blocking(create).await.map_err(|error| {
+        task::spawn_blocking(create).await.map_err(|error| {
             Error::unavailable(format!("creating a replica of shard {shard} was interrupted: {error}"))
         })??;
         self.open(shard).await
@@ -251,7 +255,7 @@ impl Host {
         let _one_at_a_time = self.create_lock.lock().await;
         let group = self.open(new.id).await?;
         if self.group(new.parent).is_some_and(|parent| parent.leadership().token().is_some()) {
-            tokio::spawn(Arc::clone(&group).campaign_until_led());
+            task::spawn(Arc::clone(&group).campaign_until_led());
         }
         self.env.new_shards.remove(new);
         Ok(group)
@@ -282,7 +286,7 @@ impl Host {
         // After a crash, the merge may have to be applied again. Keep the log until the merge is on disk.
         let env = Arc::clone(&self.env);
         let sync = move || env.engine.write(WriteBatch::new(), Durability::Synced);
-        tokio::task::spawn_blocking(sync)
+        task::spawn_blocking(sync)
             .await
             .map_err(|error| Error::unavailable(format!("removing shard {shard} was interrupted: {error}")))?
             .inspect_err(|error| self.env.writer.fail(error))?;
@@ -313,7 +317,7 @@ impl Host {
             let remove = || bootstrap::begin_removal(env.engine.as_ref(), shard, vote);
             env.reserved_ranges.unless_reserved(&range, remove)
         };
-        let begun = tokio::task::spawn_blocking(begin).await;
+        let begun = task::spawn_blocking(begin).await;
         let begun = begun.map_err(|error| {
             Error::unavailable(format!("removing shard {shard} was interrupted: {error}"))
         })?;
@@ -382,11 +386,9 @@ impl Host {
 
     async fn begin_removal(&self, shard: ShardId, vote: Option<Vote>) -> Result<()> {
         let engine = Arc::clone(&self.env.engine);
-        tokio::task::spawn_blocking(move || bootstrap::begin_removal(engine.as_ref(), shard, vote))
-            .await
-            .map_err(|error| {
-                Error::unavailable(format!("removing shard {shard} was interrupted: {error}"))
-            })??;
+        task::spawn_blocking(move || bootstrap::begin_removal(engine.as_ref(), shard, vote)).await.map_err(
+            |error| Error::unavailable(format!("removing shard {shard} was interrupted: {error}")),
+        )??;
         self.env.writer.write_synced(bootstrap::forget(shard, vote)).await
     }
 
@@ -404,7 +406,18 @@ impl Host {
     /// Whether every replica of this node knows the leader of its shard. New replicas without data are
     /// ignored.
     pub fn all_have_leaders(&self) -> bool {
-        self.registry.matching(|group| group.lacks_leader() && group.has_data()).is_empty()
+        !self.active_groups().iter().any(|group| group.lacks_leader())
+    }
+
+    /// Like [`groups`](Self::groups), but returns only active replicas; see [`ReplicaScan`](super::ReplicaScan).
+    pub fn active_groups(&self) -> Vec<Arc<Group>> {
+        let active = hibernation::active_groups(&self.registry, &self.env);
+        active.into_iter().filter(|group| group.has_data()).collect()
+    }
+
+    /// Waits until [`shutdown`](Self::shutdown) is called.
+    pub fn stopping(&self) -> impl Future<Output = ()> + use<> {
+        self.env.closing.clone().cancelled_owned()
     }
 
     /// Returns all replicas of this node, including new ones without data.
@@ -465,15 +478,25 @@ impl Host {
     ///
     /// `Unavailable` if the node can't be reached or does not answer within `timeout`; it may still have
     /// received the call. Otherwise the handler's error.
-    pub async fn call(&self, to: NodeId, kind: u32, body: Bytes, timeout: Duration) -> Result<Bytes> {
-        if to == self.env.node_id {
-            let answer = tokio::time::timeout(timeout, self.registry.call(to, kind, body)).await;
-            return answer.unwrap_or_else(|_| {
-                Err(Error::unavailable(format!("node {to} has not answered its own call within {timeout:?}")))
-            });
-        }
-        // A call belongs to no group, so the group field of the frame contains the kind of call.
-        Ok(self.env.transport.call(to, FrameKind::Call, u64::from(kind), body, timeout).await?)
+    pub fn call(
+        &self,
+        to: NodeId,
+        kind: u32,
+        body: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<Bytes>> {
+        Box::pin(async move {
+            if to == self.env.node_id {
+                let answer = tokio::time::timeout(timeout, self.registry.call(to, kind, body)).await;
+                return answer.unwrap_or_else(|_| {
+                    Err(Error::unavailable(format!(
+                        "node {to} has not answered its own call within {timeout:?}"
+                    )))
+                });
+            }
+            // A call belongs to no group, so the group field of the frame contains the kind of call.
+            Ok(self.env.transport.call(to, FrameKind::Call, u64::from(kind), body, timeout).await?)
+        })
     }
 
     pub fn on_call(&self, handler: CallHandler) {
@@ -504,9 +527,11 @@ impl Host {
     /// `PERMISSION_DENIED` if the peer belongs to another cluster, or has lost its data.
     /// `FAILED_PRECONDITION` if the peer expected another node, or uses another protocol version or lease
     /// length. After a malformed frame, the returned stream ends with `INVALID_ARGUMENT`.
-    pub async fn accept_channel(&self, frames: Streaming<Frames>) -> Result<FrameStream, Status> {
-        let handler = Arc::clone(&self.inbound);
-        self.env.transport.accept(handler, frames).await
+    pub fn accept_channel(&self, frames: Streaming<Frames>) -> BoxFuture<'_, Result<FrameStream, Status>> {
+        Box::pin(async move {
+            let handler = Arc::clone(&self.inbound);
+            self.env.transport.accept(handler, frames).await
+        })
     }
 
     /// Serves the `Snapshot` RPC of the node service: receives, verifies and installs a snapshot.
@@ -516,36 +541,38 @@ impl Host {
     /// The same as for [`accept_channel`](Self::accept_channel). `NOT_FOUND` if this node has no replica of
     /// the group, `RESOURCE_EXHAUSTED` if the group is already receiving a snapshot, `DATA_LOSS` for a wrong
     /// checksum.
-    pub async fn accept_snapshot(
+    pub fn accept_snapshot(
         &self,
         mut chunks: Streaming<SnapshotChunk>,
-    ) -> Result<SnapshotReply, Status> {
-        let timing = &self.env.timing;
-        let receiving = SnapshotServer {
-            engine: Arc::clone(&self.env.engine),
-            reserved_ranges: Arc::clone(&self.env.reserved_ranges),
-            identity: self.env.transport.identity().clone(),
-            stall: timing.snapshot_stall,
-        };
-        let first = tokio::time::timeout(timing.snapshot_stall, chunks.message())
-            .await
-            .map_err(|_| Status::deadline_exceeded("the first chunk did not arrive in time"))??;
-        let head = first.and_then(|chunk| chunk.head).ok_or_else(|| {
-            Status::invalid_argument("the first chunk of a snapshot must contain its header")
-        })?;
-        receiving.check(&head)?;
-        if self.faults().is_blocked(NodeId(head.from_node)) {
-            return Err(Status::unavailable("blocked by an injected network fault"));
-        }
-        let shard = ShardId(head.group);
-        let group = self
-            .registry
-            .group(shard)
-            .ok_or_else(|| Status::not_found(format!("this node has no replica of shard {shard}")))?;
-        let _alone = ReceiveGuard::enter(&self.receiving, shard).ok_or_else(|| {
-            Status::resource_exhausted(format!("shard {shard} is already receiving a snapshot"))
-        })?;
-        receiving.receive(&group, head, chunks).await
+    ) -> BoxFuture<'_, Result<SnapshotReply, Status>> {
+        Box::pin(async move {
+            let timing = &self.env.timing;
+            let receiving = SnapshotServer {
+                engine: Arc::clone(&self.env.engine),
+                reserved_ranges: Arc::clone(&self.env.reserved_ranges),
+                identity: self.env.transport.identity().clone(),
+                stall: timing.snapshot_stall,
+            };
+            let first = tokio::time::timeout(timing.snapshot_stall, chunks.message())
+                .await
+                .map_err(|_| Status::deadline_exceeded("the first chunk did not arrive in time"))??;
+            let head = first.and_then(|chunk| chunk.head).ok_or_else(|| {
+                Status::invalid_argument("the first chunk of a snapshot must contain its header")
+            })?;
+            receiving.check(&head)?;
+            if self.faults().is_blocked(NodeId(head.from_node)) {
+                return Err(Status::unavailable("blocked by an injected network fault"));
+            }
+            let shard = ShardId(head.group);
+            let group = self
+                .registry
+                .group(shard)
+                .ok_or_else(|| Status::not_found(format!("this node has no replica of shard {shard}")))?;
+            let _alone = ReceiveGuard::enter(&self.receiving, shard).ok_or_else(|| {
+                Status::resource_exhausted(format!("shard {shard} is already receiving a snapshot"))
+            })?;
+            receiving.receive(&group, head, chunks).await
+        })
     }
 
     /// Stops all groups and connections, then flushes the engine. Acknowledged writes are already on disk.
@@ -562,28 +589,10 @@ impl Host {
         }
         self.env.transport.close();
         let env = Arc::clone(&self.env);
-        let flushing = tokio::task::spawn_blocking(move || {
+        let flushing = task::spawn_blocking(move || {
             env.writer.stop();
             env.engine.flush()
         });
         flushing.await.map_err(|error| Error::unavailable(format!("flushing was interrupted: {error}")))?
-    }
-}
-
-/// Ensures that only one snapshot at a time is received for a shard.
-struct ReceiveGuard<'a> {
-    shards: &'a Mutex<HashSet<ShardId>>,
-    shard: ShardId,
-}
-
-impl<'a> ReceiveGuard<'a> {
-    fn enter(shards: &'a Mutex<HashSet<ShardId>>, shard: ShardId) -> Option<Self> {
-        shards.lock().insert(shard).then_some(Self { shards, shard })
-    }
-}
-
-impl Drop for ReceiveGuard<'_> {
-    fn drop(&mut self) {
-        self.shards.lock().remove(&self.shard);
     }
 }

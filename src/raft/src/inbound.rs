@@ -47,17 +47,15 @@ impl GroupRegistry {
         self.groups.read().values().cloned().collect()
     }
 
-    /// Returns the groups for which `predicate` returns true.
-    pub fn matching(&self, predicate: impl Fn(&Group) -> bool) -> Vec<Arc<Group>> {
-        self.groups.read().values().filter(|group| predicate(group)).cloned().collect()
-    }
-
     pub fn add(&self, group: Arc<Group>) {
-        self.groups.write().insert(group.id(), group);
+        self.groups.write().insert(group.id(), Arc::clone(&group));
+        group.mark_active();
     }
 
     pub fn remove(&self, shard: ShardId) -> Option<Arc<Group>> {
-        self.groups.write().remove(&shard)
+        let removed = self.groups.write().remove(&shard);
+        // Remove the replica from the hibernating ones, so that a later replica of the shard doesn't inherit its role.
+        removed.inspect(|group| group.wake())
     }
 
     pub fn set_complete(&self) {

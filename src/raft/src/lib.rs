@@ -35,6 +35,7 @@
 //! - `vote_guard`: prevents a restarted replica from voting while an earlier leader's lease may still be
 //!   valid.
 //! - `aligned_timer`: timers for background tasks.
+//! - [`task`]: starts tasks in a way that compiles quickly.
 //! - `apply_timer`: measures the CPU time for applying the log.
 //! - `hibernation`: stops the timers of groups that are not used.
 //! - `suspend_detector`: detects that the machine was suspended.
@@ -83,6 +84,7 @@ mod status;
 mod stored_version;
 mod supervision;
 mod suspend_detector;
+pub mod task;
 #[cfg(test)]
 mod tests;
 mod throttle;
@@ -95,7 +97,7 @@ pub use aligned_timer::AlignedTimer;
 pub use bootstrap::{create_empty_replica, create_group, create_groups, exists, list_groups, recover};
 pub use entry::{LeaderId, LogEntry, LogId};
 pub use group::{Group, ReadPoint};
-pub use hibernation::ELECTION_INTERVAL;
+pub use hibernation::{ELECTION_INTERVAL, ReplicaScan};
 pub use host::{CallHandler, Host, HostConfig};
 pub use key_subscribers::KeyChange;
 pub use leadership::{LeaderToken, Leadership};

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::core::Env;
 use super::inbound::GroupRegistry;
-use super::{AlignedTimer, Group, Timing};
+use super::{AlignedTimer, Group, ReplicaScan, Timing};
 use kvorum_types::ShardId;
 
 /// The index that a group had applied at an earlier time. When this mark is older than `log_keep_age`, the
@@ -22,6 +22,7 @@ pub(super) async fn purge_logs(registry: Arc<GroupRegistry>, env: Arc<Env>) {
     let timing = &env.timing;
     let mut marks: HashMap<ShardId, AppliedMark> = HashMap::new();
     let mut timer = AlignedTimer::new(timing.log_check_interval);
+    let mut scan = ReplicaScan::default();
     loop {
         tokio::select! {
             () = timer.tick() => {}
@@ -30,7 +31,7 @@ pub(super) async fn purge_logs(registry: Arc<GroupRegistry>, env: Arc<Env>) {
         // Compare the monotonic clock with the wall clock regularly. Otherwise, their normal drift could add
         // up, and look as if the machine had been suspended.
         env.suspend_detector.observe(Instant::now(), std::time::SystemTime::now());
-        for group in registry.groups() {
+        for group in scan.next_in(&registry, &env) {
             let limit = env.snapshot_sender.purge_limit(group.id());
             let Some(index) = purge_index(&group, timing, &mut marks, limit) else { continue };
             tracing::debug!(shard = %group.id(), index, "purging the log");

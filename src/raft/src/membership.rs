@@ -12,6 +12,7 @@
 
 use std::collections::BTreeSet;
 
+use futures::future::BoxFuture;
 use openraft::ChangeMembers;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::impls::EmptyNode;
@@ -94,11 +95,13 @@ impl Group {
     ///
     /// `Moved` if another node leads. `Conflict` if another change is in progress. `Unavailable` if no leader
     /// is known, or if the replica is not running.
-    pub async fn add_learner(&self, node: NodeId) -> Result<()> {
-        self.mark_used();
-        self.confirm_lease_after_wake().await;
-        let added = self.core().raft.add_learner(node, EmptyNode::new(), false).await;
-        added.map(drop).map_err(|error| self.change_error(error))
+    pub fn add_learner(&self, node: NodeId) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            self.mark_used();
+            self.confirm_lease_after_wake().await;
+            let added = self.core().raft.add_learner(node, EmptyNode::new(), false).await;
+            added.map(drop).map_err(|error| self.change_error(error))
+        })
     }
 
     /// Removes a learner.
@@ -106,12 +109,14 @@ impl Group {
     /// # Errors
     ///
     /// The same as for [`add_learner`](Self::add_learner).
-    pub async fn remove_learner(&self, node: NodeId) -> Result<()> {
-        self.mark_used();
-        self.confirm_lease_after_wake().await;
-        let change = ChangeMembers::RemoveNodes(BTreeSet::from([node]));
-        let removed = self.core().raft.change_membership(change, false).await;
-        removed.map(drop).map_err(|error| self.change_error(error))
+    pub fn remove_learner(&self, node: NodeId) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            self.mark_used();
+            self.confirm_lease_after_wake().await;
+            let change = ChangeMembers::RemoveNodes(BTreeSet::from([node]));
+            let removed = self.core().raft.change_membership(change, false).await;
+            removed.map(drop).map_err(|error| self.change_error(error))
+        })
     }
 
     /// Replaces the voters. New voters must be learners that have caught up. Old voters that are not in the
@@ -124,18 +129,20 @@ impl Group {
     /// `Invalid` if the new voters don't include this node. Otherwise, the same as for
     /// [`add_learner`](Self::add_learner). After `Moved` or `Unavailable`, the change may be incomplete, or
     /// may still be completed by the next leader.
-    pub async fn change_voters(&self, voters: BTreeSet<NodeId>) -> Result<()> {
-        if !voters.contains(&self.node()) {
-            return Err(Error::invalid(format!(
-                "node {} leads shard {} and can't remove its own replica: transfer the leadership first",
-                self.node(),
-                self.id()
-            )));
-        }
-        self.mark_used();
-        self.confirm_lease_after_wake().await;
-        let changed = self.core().raft.change_membership(voters, false).await;
-        changed.map(drop).map_err(|error| self.change_error(error))
+    pub fn change_voters(&self, voters: BTreeSet<NodeId>) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            if !voters.contains(&self.node()) {
+                return Err(Error::invalid(format!(
+                    "node {} leads shard {} and can't remove its own replica: transfer the leadership first",
+                    self.node(),
+                    self.id()
+                )));
+            }
+            self.mark_used();
+            self.confirm_lease_after_wake().await;
+            let changed = self.core().raft.change_membership(voters, false).await;
+            changed.map(drop).map_err(|error| self.change_error(error))
+        })
     }
 
     fn change_error(&self, error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Error {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::bootstrap;
 use super::core::Env;
+use crate::task;
 
 /// Deletes the rows of removed replicas until the node shuts down. Also completes the deletions that were
 /// interrupted when the node last stopped.
@@ -14,7 +15,7 @@ pub(super) async fn delete_removed_replicas(env: Arc<Env>) {
             let has_log = |shard| task.absorbed.is_waiting(shard);
             bootstrap::delete_removed(task.engine.as_ref(), &has_log, &|| task.closing.is_cancelled())
         };
-        match tokio::task::spawn_blocking(delete).await {
+        match task::spawn_blocking(delete).await {
             // More replicas may have been removed in the meantime.
             Ok(Ok(deleted)) if deleted > 0 => continue,
             Ok(Ok(_)) => {}

@@ -1,6 +1,6 @@
 //! Transfer of snapshots between nodes, over dedicated connections.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -22,6 +22,7 @@ use super::state_machine::GroupSnapshot;
 use super::throttle::Throttle;
 use super::transport::{LocalIdentity, MAX_MESSAGE_BYTES, Transport, refusal};
 use super::{Group, Timing, TypeConfig};
+use crate::task;
 use kvorum_rpc::internal::v1;
 use kvorum_rpc::internal::v1::node_client::NodeClient;
 use kvorum_storage::engine::SharedEngine;
@@ -160,7 +161,7 @@ impl SnapshotSender {
         let under = vote.leader_id;
         let moved = Arc::new(TransferProgress::default());
         let (counted, throttle) = (Arc::clone(&moved), Arc::clone(&self.throttle));
-        let reading = tokio::task::spawn_blocking(move || {
+        let reading = task::spawn_blocking(move || {
             source.check_includes(to)?;
             source.stream(Some(under), |part| {
                 let chunk = chunk(part, &head);
@@ -295,7 +296,7 @@ impl SnapshotServer {
         let (parts, waiting) = mpsc::channel(CHUNKS_WAITING);
         let (engine, shard, meta) = (Arc::clone(&self.engine), group.id(), head.meta);
         let ranges = Arc::clone(&self.reserved_ranges);
-        let staging = tokio::task::spawn_blocking(move || {
+        let staging = task::spawn_blocking(move || {
             stage(&engine, shard, &meta, waiting).and_then(|received| received.reserve(&ranges))
         });
         loop {
@@ -357,4 +358,22 @@ fn stage(
         }
     }
     Err(Error::unavailable(format!("the snapshot of shard {shard} is incomplete: the stream ended early")))
+}
+
+/// Ensures that only one snapshot at a time is received for a shard.
+pub(super) struct ReceiveGuard<'a> {
+    shards: &'a Mutex<HashSet<ShardId>>,
+    shard: ShardId,
+}
+
+impl<'a> ReceiveGuard<'a> {
+    pub fn enter(shards: &'a Mutex<HashSet<ShardId>>, shard: ShardId) -> Option<Self> {
+        shards.lock().insert(shard).then_some(Self { shards, shard })
+    }
+}
+
+impl Drop for ReceiveGuard<'_> {
+    fn drop(&mut self) {
+        self.shards.lock().remove(&self.shard);
+    }
 }

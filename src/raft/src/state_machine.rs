@@ -26,6 +26,7 @@ use super::records::{self, AppliedRecord, SnapshotMeta, StoredMembership};
 use super::row_write_lock::RowWriteLock;
 use super::snapshot::{self, SnapshotData, SnapshotSource};
 use super::{ApplyResponse, TypeConfig};
+use crate::task;
 use kvorum_core::shard::{self, AppliedEntry, ShardState};
 use kvorum_storage::engine::{Durability, Family, Overlay, SharedEngine, View, WriteBatch};
 use kvorum_types::codec;
@@ -480,7 +481,7 @@ impl ReplicaStateMachine {
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    match tokio::task::spawn_blocking(work).await {
+    match task::spawn_blocking(work).await {
         Ok(result) => result,
         Err(error) => Err(Error::unavailable(format!("installing a snapshot was interrupted: {error}"))),
     }

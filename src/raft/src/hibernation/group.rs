@@ -44,7 +44,7 @@ impl Group {
         }
         match self.env().hibernation.role(self.id()) {
             Some(HibernatingRole::Leader) => self.wake(),
-            Some(HibernatingRole::Follower { .. }) => {}
+            Some(HibernatingRole::Follower { .. }) => self.mark_active(),
             None => self.wake_to_campaign(),
         }
     }

@@ -9,10 +9,10 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 
 use super::messages::{HibernationReply, HibernationRequest, IdleGroup};
-use crate::Group;
 use crate::core::Env;
 use crate::inbound::GroupRegistry;
 use crate::transport::FrameKind;
+use crate::{Group, task};
 use kvorum_types::codec;
 use kvorum_types::{Error, NodeId, Result, ShardId};
 
@@ -93,7 +93,7 @@ pub fn send_heartbeats(registry: &Arc<GroupRegistry>, env: &Arc<Env>) {
         // A message that is still being sent also shows that this node is running.
         let Ok(guard) = env.hibernation.node_locks.of(node).try_lock_owned() else { continue };
         let (registry, env) = (Arc::clone(registry), Arc::clone(env));
-        tokio::spawn(async move {
+        task::spawn(async move {
             if let Err(error) = send_heartbeat(&registry, &env, node).await {
                 tracing::debug!(%node, %error, "a node has not replied to a heartbeat for hibernating groups");
             }

@@ -29,6 +29,7 @@ mod activity;
 mod group;
 mod leader;
 mod messages;
+mod scan;
 mod silence;
 mod table;
 mod timers;
@@ -42,10 +43,13 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 pub(super) use activity::GroupActivity;
+pub use scan::ReplicaScan;
+pub(super) use scan::active_groups;
 
 use super::core::Env;
 use super::inbound::GroupRegistry;
 use super::{AlignedTimer, Group, Timing};
+use crate::task;
 use kvorum_types::codec;
 use kvorum_types::{Error, NodeId, Result, ShardId};
 use leader::NodeLocks;
@@ -110,9 +114,11 @@ pub(super) async fn run(registry: Arc<GroupRegistry>, env: Arc<Env>) {
         // These leaders turned off their timers in the previous round. By now, the followers have received
         // all earlier heartbeats, which would otherwise wake them again.
         if !preparing.is_empty() {
-            tokio::spawn(leader::ask_followers(Arc::clone(&env), std::mem::take(&mut preparing)));
+            task::spawn(leader::ask_followers(Arc::clone(&env), std::mem::take(&mut preparing)));
         }
-        let awake = registry.matching(|group| !group.is_hibernating());
+        scan::remove_inactive(&registry, &env);
+        let mut awake = active_groups(&registry, &env);
+        awake.retain(|group| !group.is_hibernating());
         env.hibernation.awake.store(awake.len(), Ordering::Relaxed);
         for group in awake {
             group.fire_timer();
@@ -156,7 +162,7 @@ impl Group {
     /// then, it doesn't campaign, but it may already vote for other candidates.
     pub(super) fn wake_after(self: Arc<Self>, delay: Duration) {
         self.env().hibernation.table().remove(self.id());
-        tokio::spawn(async move {
+        task::spawn(async move {
             tokio::select! {
                 () = tokio::time::sleep(delay) => {}
                 () = self.closing().cancelled() => return,

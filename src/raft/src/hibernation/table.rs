@@ -1,8 +1,9 @@
 //! The hibernating replicas of a node, and the nodes on which the other replicas of their groups hibernate.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use serde::{Deserialize, Serialize};
+use tokio::time::{Duration, Instant};
 
 use kvorum_types::{NodeId, ShardId};
 
@@ -72,11 +73,29 @@ pub struct HibernationDifferences {
 pub struct HibernationTable {
     roles: HashMap<ShardId, HibernatingRole>,
     nodes: HashMap<NodeId, SharedGroups>,
+    /// The replicas that periodic tasks check, and when each of them last changed; see
+    /// [`ReplicaScan`](super::ReplicaScan).
+    active: BTreeMap<ShardId, Instant>,
 }
 
 impl HibernationTable {
     pub fn role(&self, shard: ShardId) -> Option<HibernatingRole> {
         self.roles.get(&shard).copied()
+    }
+
+    pub fn active(&self) -> Vec<ShardId> {
+        self.active.keys().copied().collect()
+    }
+
+    pub fn set_active(&mut self, shard: ShardId) {
+        self.active.insert(shard, Instant::now());
+    }
+
+    /// Removes a replica from the active ones, unless it has changed within `min_age`.
+    pub fn set_inactive(&mut self, shard: ShardId, min_age: Duration) {
+        if self.active.get(&shard).is_some_and(|changed| changed.elapsed() >= min_age) {
+            self.active.remove(&shard);
+        }
     }
 
     pub fn insert(&mut self, shard: ShardId, role: HibernatingRole) {
@@ -97,6 +116,7 @@ impl HibernationTable {
 
     /// Removes a replica that is awake, and returns its previous role.
     pub fn remove(&mut self, shard: ShardId) -> Option<HibernatingRole> {
+        self.set_active(shard);
         let role = self.roles.remove(&shard);
         match role {
             Some(HibernatingRole::Leader) => {
@@ -183,6 +203,18 @@ mod tests {
         let differences = leader.compare(two, &follower.followed(one));
         assert_eq!(differences, HibernationDifferences { only_here: vec![], only_there: vec![B] });
         assert_eq!(follower.leaders(), [one]);
+    }
+
+    #[test]
+    fn a_replica_is_active_for_some_time_after_each_change() {
+        let mut table = HibernationTable::default();
+        table.insert(A, HibernatingRole::Leader);
+        table.set_inactive(A, Duration::MAX);
+        assert_eq!(table.active(), [A]);
+        table.set_inactive(A, Duration::ZERO);
+        assert_eq!(table.active(), []);
+        table.remove(A);
+        assert_eq!(table.active(), [A], "a woken replica is active");
     }
 
     #[test]

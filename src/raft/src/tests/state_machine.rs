@@ -7,7 +7,7 @@ use openraft::impls::EntryPayload;
 use openraft::storage::RaftStateMachine;
 
 use super::{apply, descriptor, log_id, new_writer, put_entry, shared};
-use crate::{LogEntry, Payload, ReplicaStateMachine, create_group};
+use crate::{LogEntry, Payload, ReplicaStateMachine, create_group, task};
 use kvorum_core::shard;
 use kvorum_storage::engine::{Engine, MemoryEngine};
 use kvorum_types::{NodeId, ShardId, Timestamp};
@@ -46,7 +46,7 @@ async fn progress_is_published() {
     let replica = machine.replica();
     let mut watch = replica.watch();
     assert_eq!((watch.borrow().index, watch.borrow().closed), (1, Timestamp::ZERO));
-    let waiter = tokio::spawn({
+    let waiter = task::spawn({
         let replica = replica.clone();
         async move {
             replica.wait_applied(600).await;

@@ -16,6 +16,7 @@ use super::frame::{FrameKind, reply};
 use super::hello::refusal;
 use super::send_queue::{Lane, QueuedMessages, SendQueue, send_queue};
 use super::{APPEND_WINDOW, Initiator, TransportShared};
+use crate::task;
 use kvorum_rpc::internal::v1::{Frame, Frames};
 use kvorum_types::{Error, NodeId};
 
@@ -111,7 +112,7 @@ pub async fn accept(
         calls: std::array::from_fn(|_| Arc::new(Semaphore::new(CALLS_AT_A_TIME))),
         appends: HashMap::new(),
     };
-    tokio::spawn(reader.run(frames));
+    task::spawn(reader.run(frames));
     let hello = Frames { hello: Some(shared.identity.hello(from)), frames: Vec::new() };
     Ok(answers(shared, from, hello, messages).boxed())
 }
@@ -214,7 +215,7 @@ impl FrameReader {
         };
         let answer = self.handler.answer(self.from, kind, frame.group, frame.body);
         let from = self.from;
-        tokio::spawn(async move {
+        task::spawn(async move {
             let result = match answer.await {
                 Ok(body) => Ok(body),
                 Err(HandlerError::Refused(error)) => Err(error),
@@ -239,7 +240,7 @@ impl FrameReader {
         }
         let mut replies = self.handler.append(self.from, frame.group, AppendRequests { bodies, waiting });
         let (send_queue, from) = (self.send_queue.clone(), self.from);
-        tokio::spawn(async move {
+        task::spawn(async move {
             while let Some(result) = replies.next().await {
                 let result = match result {
                     Ok(body) => Ok(body),

@@ -12,6 +12,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::connection::{CallError, PeerConnection};
 use super::send_queue::{QueuedMessages, send_queue};
 use super::{Initiator, MAX_MESSAGE_BYTES, TransportShared};
+use crate::task;
 use kvorum_rpc::internal::v1::Frames;
 use kvorum_rpc::internal::v1::node_client::NodeClient;
 use kvorum_types::{Error, NodeId, Result};
@@ -44,7 +45,7 @@ impl PeerLink {
     pub fn start(to: NodeId, shared: Arc<TransportShared>) -> Arc<Self> {
         let link =
             Arc::new(Self { to, state: watch::Sender::new(LinkState::Connecting), wake: Notify::new() });
-        tokio::spawn(LinkDriver { link: Arc::clone(&link), shared }.run());
+        task::spawn(LinkDriver { link: Arc::clone(&link), shared }.run());
         link
     }
 

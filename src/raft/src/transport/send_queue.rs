@@ -156,7 +156,7 @@ mod tests {
     async fn the_bulk_lane_is_bounded_and_closing_it_wakes_waiting_senders() {
         let (send_queue, messages) = send_queue();
         send_queue.send(Lane::Bulk, frame(1, BULK_KIB * 1024)).await.expect("an empty lane takes anything");
-        let waiter = tokio::spawn({
+        let waiter = crate::task::spawn({
             let send_queue = send_queue.clone();
             async move { send_queue.send(Lane::Bulk, frame(2, 1)).await }
         });

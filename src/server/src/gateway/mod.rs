@@ -122,7 +122,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("an address");
         let metrics = PrometheusBuilder::new().build_recorder().handle();
-        let server = tokio::spawn(serve(listener, Arc::new(source), metrics, std::future::pending()));
+        let server =
+            kvorum_raft::task::spawn(serve(listener, Arc::new(source), metrics, std::future::pending()));
         let mut socket = tokio::net::TcpStream::connect(address).await.expect("connected");
         let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
         socket.write_all(request.as_bytes()).await.expect("written");

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 
 use super::calls;
@@ -28,41 +29,43 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(1000);
 /// # Errors
 ///
 /// `Corrupt` if the catalogue can't be decoded.
-pub async fn placements(member: &Member) -> Result<Vec<(ShardDescriptor, NodeId)>> {
-    let mut shards: BTreeMap<ShardId, (ShardDescriptor, NodeId)> = BTreeMap::new();
-    if let Some(system) = member.host().group(ShardId::SYSTEM) {
-        for descriptor in catalogue(&system)? {
-            shards.insert(descriptor.id, (descriptor, NodeId(0)));
-        }
-    } else {
-        for placement in from_another_node(member).await {
-            if let Some(shard) = placement.shard {
-                let descriptor = convert::descriptor_from_proto(shard)?;
-                shards.insert(descriptor.id, (descriptor, NodeId(placement.leader)));
+pub fn placements(member: &Member) -> BoxFuture<'_, Result<Vec<(ShardDescriptor, NodeId)>>> {
+    Box::pin(async move {
+        let mut shards: BTreeMap<ShardId, (ShardDescriptor, NodeId)> = BTreeMap::new();
+        if let Some(system) = member.host().group(ShardId::SYSTEM) {
+            for descriptor in catalogue(&system)? {
+                shards.insert(descriptor.id, (descriptor, NodeId(0)));
+            }
+        } else {
+            for placement in from_another_node(member).await {
+                if let Some(shard) = placement.shard {
+                    let descriptor = convert::descriptor_from_proto(shard)?;
+                    shards.insert(descriptor.id, (descriptor, NodeId(placement.leader)));
+                }
             }
         }
-    }
-    // A frozen shard has an empty range. Keep its entry from the catalogue, in case it is not merged.
-    for group in member.host().groups().into_iter().filter(|group| group.state().frozen.is_none()) {
-        let descriptor = group.state().descriptor.clone();
-        let leader = match group.leadership() {
-            Leadership::Leading(_) => group.node(),
-            Leadership::Following { leader } => leader.unwrap_or_default(),
-            Leadership::Stopped { .. } => NodeId(0),
-        };
-        let newer = shards.get(&descriptor.id).is_some_and(|(known, _)| known.epoch > descriptor.epoch);
-        if !newer {
-            shards.insert(descriptor.id, (descriptor, leader));
+        // A frozen shard has an empty range. Keep its entry from the catalogue, in case it is not merged.
+        for group in member.host().groups().into_iter().filter(|group| group.state().frozen.is_none()) {
+            let descriptor = group.state().descriptor.clone();
+            let leader = match group.leadership() {
+                Leadership::Leading(_) => group.node(),
+                Leadership::Following { leader } => leader.unwrap_or_default(),
+                Leadership::Stopped { .. } => NodeId(0),
+            };
+            let newer = shards.get(&descriptor.id).is_some_and(|(known, _)| known.epoch > descriptor.epoch);
+            if !newer {
+                shards.insert(descriptor.id, (descriptor, leader));
+            }
         }
-    }
-    let mut shards = without_merged(shards.into_values().collect(), |(shard, _)| shard);
-    // The entry of a shard that was just split may still contain the keys of the new shard.
-    let starts: Vec<Bytes> = shards.iter().skip(1).map(|(next, _)| next.range.start.clone()).collect();
-    for ((shard, _), next) in shards.iter_mut().zip(starts) {
-        let end = shard.range.end.take();
-        shard.range.end = Some(end.map_or(next.clone(), |end| end.min(next)));
-    }
-    Ok(shards)
+        let mut shards = without_merged(shards.into_values().collect(), |(shard, _)| shard);
+        // The entry of a shard that was just split may still contain the keys of the new shard.
+        let starts: Vec<Bytes> = shards.iter().skip(1).map(|(next, _)| next.range.start.clone()).collect();
+        for ((shard, _), next) in shards.iter_mut().zip(starts) {
+            let end = shard.range.end.take();
+            shard.range.end = Some(end.map_or(next.clone(), |end| end.min(next)));
+        }
+        Ok(shards)
+    })
 }
 
 /// Sorts shards by key, and removes those that were absorbed by another one. An absorbed shard lies within the

@@ -27,7 +27,7 @@ use super::running_member::RunningMember;
 use super::store::OpenStore;
 use super::{foreign_cluster, peer_client, placement, registration, status};
 use kvorum_client::Client;
-use kvorum_raft::{self as raft, SegmentDirectory};
+use kvorum_raft::{self as raft, SegmentDirectory, task};
 use kvorum_rpc::{convert, internal::v1 as internal, v1};
 use kvorum_storage::engine::{Durability, Family, SharedEngine, WriteBatch};
 use kvorum_types::{ClusterId, ClusterVersion, Error, ErrorKind, KeyRange, NodeId, NodeRecord, Result};
@@ -104,7 +104,7 @@ impl NodeCore {
                      {:?} belongs to a cluster",
                     self.config.join
                 );
-                tokio::spawn(self.clone().join_with_retries());
+                task::spawn(self.clone().join_with_retries());
                 Ok(())
             }
         }

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use tokio::time::{Duration, Instant};
 
 use super::config::NodeConfig;
@@ -52,12 +53,14 @@ impl Embedded {
     /// # Errors
     ///
     /// The errors of [`open`](Self::open).
-    pub(crate) async fn open_with(config: NodeConfig) -> Result<Self> {
-        let core = server::open(config, ADDR.to_string(), FileBudget::current()).await?;
-        core.start().await?;
-        wait_until_serving(&core).await?;
-        let client = core.client().await?;
-        Ok(Self { core, client })
+    pub(crate) fn open_with(config: NodeConfig) -> BoxFuture<'static, Result<Self>> {
+        Box::pin(async move {
+            let core = server::open(config, ADDR.to_string(), FileBudget::current()).await?;
+            core.start().await?;
+            wait_until_serving(&core).await?;
+            let client = core.client().await?;
+            Ok(Self { core, client })
+        })
     }
 
     /// Returns a client for the store. After the store is closed, all calls fail with `Unavailable`.
@@ -85,19 +88,6 @@ impl Embedded {
 impl Drop for Embedded {
     fn drop(&mut self) {
         self.core.stop_in_background();
-    }
-}
-
-#[cfg(test)]
-impl Embedded {
-    /// Opens an empty store that keeps its data in memory, and uses `dir` only for the node's identity.
-    pub(crate) async fn open_for_test(dir: &Path) -> Self {
-        let config = NodeConfig { in_memory: true, ..NodeConfig::new(dir) };
-        Self::open_with(config).await.expect("opened")
-    }
-
-    pub(crate) fn member(&self) -> Arc<super::member::Member> {
-        self.core.member().expect("running")
     }
 }
 

@@ -23,10 +23,10 @@ use super::config::ChangelogRetention;
 use super::member::Member;
 use super::replica::Replica;
 use kvorum_core::shard;
-use kvorum_raft::AlignedTimer;
+use kvorum_raft::{AlignedTimer, task};
 use kvorum_storage::engine::{Durability, Family, SharedEngine, WriteBatch};
 use kvorum_storage::mvcc::GcWatermarks;
-use kvorum_types::{Error, KeyRange, Operation, RequestId, Result, Timestamp, limits};
+use kvorum_types::{Error, KeyRange, Operation, RequestId, Result, ShardId, Timestamp, limits};
 
 /// The maximum interval of garbage collection. The interval is shorter if the changelog retention is short.
 /// Each advance of a shard's safe point is written to the Raft log. So a shard advances it at most once per
@@ -44,13 +44,14 @@ pub async fn run(
     stopping: CancellationToken,
 ) {
     let mut timer = AlignedTimer::new(gc_interval(changelog));
+    let mut checked = HashMap::new();
     loop {
         tokio::select! {
             () = stopping.cancelled() => return,
             () = timer.tick() => {}
         }
         let Some(member) = member.upgrade() else { return };
-        if let Err(error) = advance_safe_points(&member, changelog).await {
+        if let Err(error) = advance_safe_points(&member, changelog, &mut checked).await {
             tracing::debug!(%error, "can't advance the safe points; retrying");
         }
         if let Err(error) = publish_all(&member, &engine, &gc_watermarks).await {
@@ -59,13 +60,26 @@ pub async fn run(
     }
 }
 
-async fn advance_safe_points(member: &Member, changelog: ChangelogRetention) -> Result<()> {
+/// `checked` contains the shards whose safe points could not be advanced the last time, and their closed timestamps.
+/// Such a shard is checked again only after it has applied another command.
+async fn advance_safe_points(
+    member: &Member,
+    changelog: ChangelogRetention,
+    checked: &mut HashMap<ShardId, Timestamp>,
+) -> Result<()> {
+    let checked_before = std::mem::take(checked);
     let led = member.replicas().all().into_iter().filter(|replica| replica.check_leads().is_ok());
     for replica in led {
         let shard = replica.group().id();
-        let (safe_point, truncated) = match next_limits(&replica, changelog).await {
+        let closed = replica.group().state().closed;
+        let is_unchanged = checked_before.get(&shard) == Some(&closed);
+        let limits = if is_unchanged { Ok(None) } else { next_limits(&replica, changelog).await };
+        let (safe_point, truncated) = match limits {
             Ok(Some(limits)) => limits,
-            Ok(None) => continue,
+            Ok(None) => {
+                checked.insert(shard, closed);
+                continue;
+            }
             // Skip this shard and continue with the others.
             Err(error) => {
                 tracing::warn!(%shard, %error, "can't determine the size of the changelog; retrying");
@@ -97,7 +111,7 @@ async fn next_limits(
         let state = state.clone();
         let max_bytes = changelog.size_bytes;
         let find = move || shard::truncation_point(&*rows.view()?, &state, max_bytes);
-        tokio::task::spawn_blocking(find).await.map_err(|error| {
+        task::spawn_blocking(find).await.map_err(|error| {
             Error::unavailable(format!("the thread that reads the changelog failed: {error}"))
         })??
     };
@@ -134,7 +148,7 @@ async fn publish_all(
         member.host().all_groups().into_iter().map(|group| (group.id(), group.state())).collect();
     let synced = engine.clone();
     // Syncing an empty batch also makes all earlier writes durable.
-    tokio::task::spawn_blocking(move || synced.write(WriteBatch::new(), Durability::Synced))
+    task::spawn_blocking(move || synced.write(WriteBatch::new(), Durability::Synced))
         .await
         .map_err(|error| Error::unavailable(format!("the thread that syncs the store failed: {error}")))??;
     for (shard, state) in applied {
@@ -161,7 +175,7 @@ async fn publish_all(
         })
         .unwrap_or(Ok(()))
     };
-    match tokio::task::spawn_blocking(delete_files).await {
+    match task::spawn_blocking(delete_files).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::warn!(%error, "can't delete files with old data; retrying"),
         Err(error) => tracing::debug!(%error, "the thread that deletes files with old data failed"),

@@ -116,7 +116,7 @@ mod tests {
     }
 
     fn endless() -> (Arc<StopCounter>, Vec<JoinHandle<()>>) {
-        (Arc::default(), vec![tokio::spawn(std::future::pending())])
+        (Arc::default(), vec![kvorum_raft::task::spawn(std::future::pending())])
     }
 
     #[tokio::test]
@@ -134,7 +134,7 @@ mod tests {
     #[tokio::test]
     async fn a_task_that_has_ended_can_be_started_again() {
         let tasks = LeaderTasks::default();
-        let short = || (Arc::<StopCounter>::default(), vec![tokio::spawn(async {})]);
+        let short = || (Arc::<StopCounter>::default(), vec![kvorum_raft::task::spawn(async {})]);
         tasks.start("a", None, short).expect("started");
         while tasks.get(&"a").is_some() {
             tokio::task::yield_now().await;

@@ -36,6 +36,8 @@ mod sequencer;
 // The replicas of this node.
 mod replica;
 mod replicas;
+#[cfg(test)]
+mod single_replica;
 mod system_cache;
 
 // State that the components of a cluster member share.

@@ -55,10 +55,23 @@ impl OracleClient {
         self.local.read().clone()
     }
 
+    async fn allocate_with_retries(&self, count: u64) -> Result<Timestamp> {
+        loop {
+            match self.try_allocate(count).await {
+                Ok(first) => return Ok(first),
+                Err(error) if error.kind == ErrorKind::Invalid => return Err(error),
+                Err(error) => {
+                    tracing::debug!(%error, "can't allocate timestamps; retrying");
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+
     /// Tries once to allocate timestamps: first on this node, and then on the other nodes that may lead the
     /// system shard.
     async fn try_allocate(&self, count: u64) -> Result<Timestamp> {
-        let host = self.host.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))?;
+        let host = self.host.upgrade().ok_or_else(node_stopping)?;
         if let Some(local) = self.local().filter(|_| running_system_group(&host).is_some()) {
             match local.allocate(count).await {
                 Err(error) if error.kind == ErrorKind::Moved => {}
@@ -103,6 +116,10 @@ impl OracleClient {
     }
 }
 
+fn node_stopping() -> Error {
+    Error::unavailable("the node is stopping: retry on another node")
+}
+
 /// Returns this node's replica of the system shard. Returns `None` if the replica has stopped, for example
 /// because it is being removed.
 fn running_system_group(host: &Host) -> Option<Arc<Group>> {
@@ -113,15 +130,13 @@ fn running_system_group(host: &Host) -> Option<Arc<Group>> {
 impl TimestampSource for OracleClient {
     fn allocate(&self, count: u64) -> BoxFuture<'_, Result<Timestamp>> {
         Box::pin(async move {
-            loop {
-                match self.try_allocate(count).await {
-                    Ok(first) => return Ok(first),
-                    Err(error) if error.kind == ErrorKind::Invalid => return Err(error),
-                    Err(error) => {
-                        tracing::debug!(%error, "can't allocate timestamps; retrying");
-                        tokio::time::sleep(RETRY_DELAY).await;
-                    }
-                }
+            let stopping = self.host.upgrade().ok_or_else(node_stopping)?.stopping();
+            // A stopping node can't reach the oracle any more. Fail now, so that clients retry on another node
+            // without waiting for a timeout.
+            tokio::select! {
+                biased;
+                first = self.allocate_with_retries(count) => first,
+                () = stopping => Err(node_stopping()),
             }
         })
     }

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::timestamps::MAX_COUNT;
 use kvorum_core::oracle::{CEILING_AHEAD_MS, Oracle, PhysicalClock, PhysicalMs};
 use kvorum_core::shard::ShardEntry;
-use kvorum_raft::{AlignedTimer, Group, LeaderToken, Leadership, ProposeError};
+use kvorum_raft::{AlignedTimer, Group, LeaderToken, Leadership, ProposeError, task};
 use kvorum_types::codec;
 use kvorum_types::{Error, Moved, Result, Timestamp};
 
@@ -60,7 +60,7 @@ impl OracleServer {
             term: Mutex::new(None),
             raise_lock: tokio::sync::Mutex::new(()),
         });
-        tokio::spawn(Self::raise_ahead(Arc::downgrade(&server)));
+        task::spawn(Self::raise_ahead(Arc::downgrade(&server)));
         server
     }
 

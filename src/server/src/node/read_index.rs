@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
-use kvorum_raft::Host;
+use kvorum_raft::{Host, task};
 use kvorum_types::codec;
 use kvorum_types::{Error, ErrorKind, NodeId, Result, ShardId, Timestamp};
 
@@ -161,7 +161,7 @@ impl ReadIndexes {
             let mut next = None;
             for tier in TIERS.iter().rev() {
                 let (sender, queries) = mpsc::unbounded_channel();
-                tokio::spawn(run_tier(self.host.clone(), leader, tier, queries, next.take()));
+                task::spawn(run_tier(self.host.clone(), leader, tier, queries, next.take()));
                 next = Some(sender);
             }
             next.unwrap_or_else(|| mpsc::unbounded_channel().0)
@@ -196,7 +196,7 @@ async fn run_tier(
             continue;
         }
         let (host, slower) = (host.clone(), slower.clone());
-        tokio::spawn(async move {
+        task::spawn(async move {
             for pending in send(&host, leader, tier, message).await {
                 match &slower {
                     // Can't fail: the task of the slower tier runs as long as this one.

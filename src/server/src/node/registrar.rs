@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::cluster_map;
 use super::member::Member;
-use kvorum_raft::AlignedTimer;
+use kvorum_raft::{AlignedTimer, Group, ReplicaScan};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Expect, Operation, Result, ShardDescriptor, ShardId, Timestamp};
 
@@ -21,6 +21,7 @@ pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
     let mut published = HashMap::new();
     let mut catalogue_version = None;
     let mut checked_version = None;
+    let mut scan = ReplicaScan::default();
     let mut tick = AlignedTimer::new(INTERVAL);
     loop {
         tokio::select! {
@@ -34,7 +35,10 @@ pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
                 Err(error) => tracing::debug!(%error, "can't register this node yet; retrying"),
             }
         }
-        if let Err(error) = publish_shards(&member, &mut published, &mut catalogue_version).await {
+        let groups = scan.next(member.host());
+        if let Err(error) = publish_shards(&member, groups, &mut published, &mut catalogue_version).await {
+            // Check all replicas again, because some of these may hibernate before the next attempt.
+            scan = ReplicaScan::default();
             tracing::debug!(%error, "can't update the shard catalogue; retrying");
         }
         // Check again only after a change of the system shard, which contains the catalogue.
@@ -56,13 +60,14 @@ async fn register(member: &Arc<Member>) -> Result<()> {
     member.write_system(Operation::Put { key: keyspace::node_record(record.id), value }).await.map(drop)
 }
 
-/// Updates the catalogue entries of the shards that this node leads. Writes only entries that have changed.
+/// Updates the catalogue entries of those `groups` that this node leads. Writes only entries that have changed.
 ///
 /// `published` contains the catalogue entries that this node knows. If this node has no replica of the
 /// catalogue, these are only the entries that it has written itself. `catalogue_version` is the version of
 /// the system shard when this node last read the catalogue.
 async fn publish_shards(
     member: &Arc<Member>,
+    groups: Vec<Arc<Group>>,
     published: &mut HashMap<ShardId, ShardDescriptor>,
     catalogue_version: &mut Option<Timestamp>,
 ) -> Result<()> {
@@ -71,7 +76,7 @@ async fn publish_shards(
         *published = cluster_map::catalogue(&system)?.into_iter().map(|shard| (shard.id, shard)).collect();
         *catalogue_version = version;
     }
-    for group in member.host().groups() {
+    for group in groups {
         let state = group.state();
         // A frozen shard has an empty range. It keeps its entry until it is merged.
         let leads = group.leadership().token().is_some() && state.frozen.is_none();

@@ -13,7 +13,7 @@ use super::member::Member;
 use super::oracle_client::OracleClient;
 use super::oracle_server::OracleServer;
 use super::replica::{Replica, ReplicaContext};
-use kvorum_raft::{Group, NewShard, Vote};
+use kvorum_raft::{Group, NewShard, Vote, task};
 use kvorum_types::{Error, KeyRange, Result, ShardId};
 
 /// How often the manager checks whether a new replica has received its data.
@@ -179,7 +179,7 @@ impl ReplicaManager {
             return self.serve(group);
         }
         let manager = Arc::downgrade(self);
-        tokio::spawn(async move {
+        task::spawn(async move {
             loop {
                 tokio::time::sleep(DATA_CHECK_INTERVAL).await;
                 let Some(manager) = manager.upgrade() else { return };

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 
 use super::replica::Replica;
+use kvorum_raft::Group;
 use kvorum_types::{KeyRange, ShardId, Timestamp};
 
 /// The replicas on this node, in two maps: by the start key of their shard, and by the ID of their shard.
@@ -31,9 +32,10 @@ impl LocalReplicas {
         self.0.read().values().cloned().collect()
     }
 
-    /// Returns the replicas for which `predicate` returns true, in key order.
-    pub fn matching(&self, predicate: impl Fn(&Replica) -> bool) -> Vec<Arc<Replica>> {
-        self.0.read().values().filter(|replica| predicate(replica)).cloned().collect()
+    /// Returns the replicas of `groups` for which `predicate` returns true.
+    pub fn matching(&self, groups: &[Arc<Group>], predicate: impl Fn(&Replica) -> bool) -> Vec<Arc<Replica>> {
+        let replicas = groups.iter().filter_map(|group| self.of(group.id()));
+        replicas.filter(|replica| predicate(replica)).collect()
     }
 
     /// Returns the replicas whose shards overlap a range, in key order.

@@ -24,7 +24,7 @@ use super::txn::{self, TxnRouter};
 use super::{cluster_map, gc, index, leadership_transfer, reads, registrar, saga, stall_detector};
 use kvorum_client::Dialer;
 use kvorum_core::shard;
-use kvorum_raft::{ELECTION_INTERVAL, Group, Host, HostConfig, SegmentDirectory, StoredVersion};
+use kvorum_raft::{ELECTION_INTERVAL, Group, Host, HostConfig, SegmentDirectory, StoredVersion, task};
 use kvorum_storage::engine::SharedEngine;
 use kvorum_storage::mvcc::GcWatermarks;
 use kvorum_types::{ClusterId, Error, LeaderHint, NodeId, NodeRecord, Result, ShardId};
@@ -98,13 +98,13 @@ impl RunningMember {
         config: &NodeConfig,
     ) {
         let (member, stopping) = (Arc::downgrade(&self.member), &self.stopping);
-        tokio::spawn(self.replicas.clone().run(stopping.clone()));
-        tokio::spawn(registrar::run(member.clone(), stopping.clone()));
-        tokio::spawn(gc::run(member.clone(), engine, gc_watermarks, config.changelog, stopping.clone()));
-        tokio::spawn(stall_detector::run(self.member.health().clone(), stopping.clone()));
-        tokio::spawn(reads::run_closed_timestamp_updates(member.clone(), stopping.clone()));
+        task::spawn(self.replicas.clone().run(stopping.clone()));
+        task::spawn(registrar::run(member.clone(), stopping.clone()));
+        task::spawn(gc::run(member.clone(), engine, gc_watermarks, config.changelog, stopping.clone()));
+        task::spawn(stall_detector::run(self.member.health().clone(), stopping.clone()));
+        task::spawn(reads::run_closed_timestamp_updates(member.clone(), stopping.clone()));
         self.placement.start_tasks(member.clone(), config.compare_interval, stopping);
-        tokio::spawn(txn::run_recovery(member, router));
+        task::spawn(txn::run_recovery(member, router));
     }
 
     /// Starts the tasks that update indexes and run sagas for the shards that this node leads. They run until
@@ -112,8 +112,8 @@ impl RunningMember {
     pub fn start_engines(&self, stopping: &CancellationToken) {
         let client = Arc::downgrade(&self.client);
         let (indexes, projectors) = (self.dispatcher.indexes().clone(), self.dispatcher.projectors().clone());
-        tokio::spawn(index::run(client.clone(), indexes, projectors, stopping.clone()));
-        tokio::spawn(saga::run(client, self.dispatcher.sagas().clone(), stopping.clone()));
+        task::spawn(index::run(client.clone(), indexes, projectors, stopping.clone()));
+        task::spawn(saga::run(client, self.dispatcher.sagas().clone(), stopping.clone()));
     }
 
     /// Starts elections without waiting for the election timeout, in shards that this node is expected to
@@ -129,7 +129,7 @@ impl RunningMember {
                 new.push(group);
             }
         }
-        tokio::spawn(async move {
+        task::spawn(async move {
             for group in new {
                 elect(&group).await;
                 // Many elections at the same time would take so long that other replicas would campaign too.

@@ -24,7 +24,7 @@ use super::barrier::{Barrier, BatchSettlement, BatchTicket, TouchedKeys};
 use super::lock_queue::LockQueue;
 use super::timestamps::Timestamps;
 use kvorum_core::shard::{ShardCommand, ShardEntry};
-use kvorum_raft::{Group, LeaderToken, Leadership, Proposal, ProposeError};
+use kvorum_raft::{Group, LeaderToken, Leadership, Proposal, ProposeError, task};
 use kvorum_types::codec;
 use kvorum_types::{
     Decision, Error, LeaderHint, Moved, NodeId, Operation, Outcome, RequestId, Result, TxnCommand, TxnId,
@@ -129,7 +129,7 @@ impl Sequencer {
             last_batch: Arc::default(),
             resolve: Box::new(resolve),
         };
-        tokio::spawn(task.run(commands));
+        task::spawn(task.run(commands));
         Self { queue, admission, barrier }
     }
 
@@ -328,7 +328,7 @@ impl SequencerTask {
             aborted_txns,
         };
         let moved = self.moved(None);
-        tokio::spawn(proposed_batch.complete(proposal, batch, moved));
+        task::spawn(proposed_batch.complete(proposal, batch, moved));
     }
 
     fn moved(&self, leader: Option<NodeId>) -> Error {
@@ -425,7 +425,7 @@ impl ProposedBatch {
         };
         match outcomes {
             Ok(outcomes) => {
-                debug_assert!(
+                assert!(
                     batch.is_empty() || batch.len() == outcomes.len(),
                     "there must be an outcome for every command"
                 );

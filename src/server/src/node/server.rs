@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tonic::transport::Server;
@@ -17,7 +18,7 @@ use super::identity;
 use super::services::{ChangelogService, ClusterService, IndexService, KvService, PeerService, SagaService};
 use super::{status, store};
 use kvorum_client::Client;
-use kvorum_raft::AlignedTimer;
+use kvorum_raft::{AlignedTimer, task};
 use kvorum_rpc::internal::v1::node_server::NodeServer;
 use kvorum_rpc::v1::changelog_server::{self, ChangelogServer};
 use kvorum_rpc::v1::cluster_server::ClusterServer;
@@ -54,16 +55,19 @@ impl Node {
     /// `Corrupt` if the data directory is damaged, incomplete or has an unknown format; `Invalid` for an
     /// invalid address; `Unavailable` if another process uses the directory or the port; `Denied` if the
     /// cluster version is newer than [`NodeConfig::max_cluster_version`].
-    pub async fn start(config: NodeConfig) -> Result<Self> {
-        let listener =
-            TcpListener::bind(&config.listen).await.map_err(|error| listen_error(&config.listen, &error))?;
-        let addr = listener.local_addr().map_err(|error| listen_error(&config.listen, &error))?;
-        let advertised = advertised(config.advertise.as_deref(), addr)?;
-        let files = FileBudget::raise_limit();
-        let core = open(config, advertised, files).await?;
-        core.start().await?;
-        let server = tokio::spawn(serve(core.clone(), listener, files.connections));
-        Ok(Self { core, addr, server: Some(server) })
+    pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<Self>> {
+        Box::pin(async move {
+            let listener = TcpListener::bind(&config.listen)
+                .await
+                .map_err(|error| listen_error(&config.listen, &error))?;
+            let addr = listener.local_addr().map_err(|error| listen_error(&config.listen, &error))?;
+            let advertised = advertised(config.advertise.as_deref(), addr)?;
+            let files = FileBudget::raise_limit();
+            let core = open(config, advertised, files).await?;
+            core.start().await?;
+            let server = task::spawn(serve(core.clone(), listener, files.connections));
+            Ok(Self { core, addr, server: Some(server) })
+        })
     }
 
     /// The gRPC address of the listener.
@@ -158,8 +162,8 @@ pub(super) async fn open(config: NodeConfig, grpc_addr: String, files: FileBudge
 
 async fn serve(core: Arc<NodeCore>, listener: TcpListener, max_connections: usize) -> Result<()> {
     let (health, health_service) = tonic_health::server::health_reporter();
-    tokio::spawn(report_health(core.clone(), health));
-    tokio::spawn(consumer_lag::run(Arc::downgrade(&core), core.stopping().clone()));
+    task::spawn(report_health(core.clone(), health));
+    task::spawn(consumer_lag::run(Arc::downgrade(&core), core.stopping().clone()));
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)

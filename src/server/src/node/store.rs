@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use super::config::NodeConfig;
 use super::identity;
-use kvorum_raft::{DiskSegments, MemorySegments, SegmentDirectory};
+use kvorum_raft::{DiskSegments, MemorySegments, SegmentDirectory, task};
 use kvorum_storage::engine::{MemoryEngine, SharedEngine};
 use kvorum_types::Result;
 
@@ -51,9 +51,9 @@ async fn open_engine(
     };
     let directory = directory.to_owned();
     let engine =
-        tokio::task::spawn_blocking(move || RocksEngine::open(&directory, &options)).await.map_err(
-            |error| kvorum_types::Error::corrupt(format!("the thread that opens the store failed: {error}")),
-        )??;
+        task::spawn_blocking(move || RocksEngine::open(&directory, &options)).await.map_err(|error| {
+            kvorum_types::Error::corrupt(format!("the thread that opens the store failed: {error}"))
+        })??;
     let is_open = engine.open_marker();
     Ok((Arc::new(engine), is_open))
 }

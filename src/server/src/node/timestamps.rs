@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use kvorum_raft::task;
 use kvorum_types::{Error, Result, Timestamp};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -56,7 +57,7 @@ impl Timestamps {
     pub fn start(source: Arc<dyn TimestampSource>) -> Self {
         let (queue, requests) = mpsc::channel(QUEUE_LENGTH);
         let newest = Arc::new(NewestTimestamp { timestamp: AtomicU64::new(0), received: Mutex::new(None) });
-        tokio::spawn(run(requests, source, newest.clone()));
+        task::spawn(run(requests, source, newest.clone()));
         Self { queue, newest }
     }
 
@@ -180,7 +181,7 @@ mod tests {
         let source = Arc::new(GatedSource::default());
         let timestamps = Timestamps::start(source.clone());
         let closed = source.gate.lock().await;
-        let first = tokio::spawn({
+        let first = task::spawn({
             let timestamps = timestamps.clone();
             async move { timestamps.take(2).await }
         });
@@ -191,7 +192,7 @@ mod tests {
         let later: Vec<_> = (0..5)
             .map(|_| {
                 let timestamps = timestamps.clone();
-                tokio::spawn(async move { timestamps.take(1).await })
+                task::spawn(async move { timestamps.take(1).await })
             })
             .collect();
         for _ in 0..100 {

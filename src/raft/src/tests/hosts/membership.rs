@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 
 use super::*;
 use crate::bootstrap::begin_removal;
-use crate::{GroupMembers, Vote};
+use crate::{GroupMembers, Vote, task};
 use kvorum_storage::engine::{Engine, Family, MemoryEngine};
 use kvorum_types::{Direction, ErrorKind, Result};
 
@@ -78,7 +78,7 @@ async fn a_replica_moves_to_another_node_during_writes_and_back() {
     propose_all(&leader, token, 1..200).await;
     let removed = if leader.node() == node(3) { 2 } else { 3 };
     let others: Vec<u64> = (1..=3).filter(|id| *id != removed).collect();
-    let writer = tokio::spawn({
+    let writer = task::spawn({
         let leader = Arc::clone(&leader);
         async move { propose_all(&leader, token, 200..2000).await }
     });

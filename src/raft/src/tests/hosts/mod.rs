@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
     FrameStream, Group, Host, HostConfig, LeaderToken, Leadership, MAX_MESSAGE_BYTES, MemorySegments,
-    Proposal, SegmentDirectory, Timing,
+    Proposal, SegmentDirectory, Timing, task,
 };
 use kvorum_core::shard::{self, ShardCommand};
 use kvorum_rpc::internal::v1;
@@ -128,7 +128,7 @@ impl Cluster {
         host.on_call(Arc::new(|from, kind, body| Box::pin(network::answer_call(from, kind, body))));
         host.open_groups().await.expect("opens");
         let server_ends = CancellationToken::new();
-        let server = tokio::spawn(serve(Arc::clone(&host), listener, server_ends.clone()));
+        let server = task::spawn(serve(Arc::clone(&host), listener, server_ends.clone()));
         self.nodes.insert(id, TestNode { host, record, server_ends, server });
     }
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 use openraft::raft::VoteRequest;
 
 use super::*;
-use crate::ProposeError;
 use crate::tests::crash_engine::{CrashEngine, FAILED_SYNC};
 use crate::transport::{CallError, FrameKind};
+use crate::{ProposeError, task};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_leader_is_replaced_and_catches_up_at_a_new_address() {
@@ -139,7 +139,7 @@ async fn a_replica_catches_up_from_a_snapshot_while_writes_continue() {
     eventually("the log to be purged", async || group.status().first_log_index > 100).await;
     cluster.start_node(behind).await;
     let stop = tokio_util::sync::CancellationToken::new();
-    let writer = tokio::spawn({
+    let writer = task::spawn({
         let (group, stop) = (Arc::clone(&group), stop.clone());
         async move {
             let mut next = 1000;

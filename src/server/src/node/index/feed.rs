@@ -25,6 +25,7 @@ use tokio::sync::{broadcast, watch};
 use tokio_util::task::AbortOnDropHandle;
 
 use kvorum_client::{ChangeEvent, ChangeStream, Client, Delivery, Since, SubscribeOptions};
+use kvorum_raft::task;
 use kvorum_types::{Result, Timestamp};
 
 /// The number of batches that the feed keeps for a slow projector.
@@ -76,7 +77,7 @@ impl ChangeFeed {
         let published = Arc::new(Mutex::new(None));
         let (progress_target, target) = watch::channel(Timestamp::ZERO);
         let (options, shared) = (subscribe_options(prefix), published.clone());
-        let task = tokio::spawn(async move {
+        let task = task::spawn(async move {
             // After an error, the projectors subscribe on their own, and handle the error if it persists.
             if let Err(error) = publish(client, options, &shared, target).await {
                 tracing::debug!(%error, "a shared stream of changes has ended");
@@ -304,7 +305,8 @@ impl ProjectorStream {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::Embedded;
+    // This is the compiled library. With this crate's own type, the whole node would be compiled again.
+    use kvorum::testing::TestStore;
 
     /// Reads a stream up to a timestamp. Returns the timestamps of all transactions.
     async fn read_until(stream: &mut ProjectorStream, until: Timestamp) -> Vec<Timestamp> {
@@ -329,8 +331,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn each_projector_receives_every_change_once() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let store = Embedded::open_for_test(dir.path()).await;
+        let store = TestStore::open().await.expect("opened");
         let (client, feeds) = (store.client(), Arc::<ChangeFeeds>::default());
         let open = || ProjectorStream::new(client.clone(), feeds.clone(), "row/".into(), Since::Oldest);
         let (mut fast, mut slow) = (open().expect("a stream"), open().expect("a stream"));

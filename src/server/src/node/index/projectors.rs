@@ -21,7 +21,7 @@ use crate::node::leader_tasks::{LeaderTask, LeaderTasks};
 use crate::node::system_cache::SystemCache;
 use kvorum_client::Client;
 use kvorum_core::index::{IndexDefinition, checkpoint_key};
-use kvorum_raft::AlignedTimer;
+use kvorum_raft::{AlignedTimer, task};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::index_catalogue_request::What;
 use kvorum_types::codec::keyspace;
@@ -175,7 +175,7 @@ impl Projectors {
         self.clearing.retain(|id| wanted.contains(id));
         for (name, id) in deleting {
             let start = || {
-                let task = tokio::spawn(clear::run(store.clone(), client.clone(), name, id));
+                let task = task::spawn(clear::run(store.clone(), client.clone(), name, id));
                 (Arc::new(()), vec![task])
             };
             // `LeaderTasks::start` fails only after `close`, which is never called here.
@@ -219,7 +219,7 @@ fn start(
         status: status_sender,
         commands: command_receiver,
     };
-    let task = tokio::spawn(projector.run());
+    let task = task::spawn(projector.run());
     (Arc::new(ProjectorHandle { definition, target, status, commands }), vec![task])
 }
 
@@ -242,7 +242,7 @@ pub async fn run(
     let mut every = AlignedTimer::new(SYNC_INTERVAL);
     let catalogue = SystemCache::default();
     let measuring = measure_lags(client.clone(), store.clone(), projectors.clone(), stopping.clone());
-    let _measuring = AbortOnDropHandle::new(tokio::spawn(measuring));
+    let _measuring = AbortOnDropHandle::new(task::spawn(measuring));
     loop {
         tokio::select! {
             // Check `stopping` first, so that no projector starts after it was cancelled.

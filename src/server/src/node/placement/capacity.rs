@@ -9,6 +9,7 @@ use tokio::sync::Semaphore;
 
 use crate::node::config::NodeConfig;
 use kvorum_core::shard::ShardState;
+use kvorum_raft::task;
 
 /// How long a report waits for the file system. A slow disk must not make the node seem to be down.
 const TIMEOUT: Duration = Duration::from_millis(200);
@@ -39,7 +40,7 @@ impl DiskCapacity {
     pub async fn bytes(self: &Arc<Self>, store_bytes: u64) -> Option<u64> {
         if let Ok(permit) = self.refreshing.clone().try_acquire_owned() {
             let disk = self.clone();
-            let refresh = tokio::task::spawn_blocking(move || {
+            let refresh = task::spawn_blocking(move || {
                 disk.refresh();
                 drop(permit);
             });

@@ -15,7 +15,7 @@ use crate::node::failpoint;
 use crate::node::member::Member;
 use crate::node::replica::Replica;
 use kvorum_core::placement::{FailedChange, MAX_BUSY_PERCENT, MAX_READS_PER_S, PlacementAction};
-use kvorum_raft::Group;
+use kvorum_raft::{Group, task};
 use kvorum_storage::engine::Family;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec;
@@ -118,7 +118,7 @@ impl ReplicaChanges {
         let running = self.begin(shard, action)?;
         self.failed.lock().entry(shard).and_modify(|order| order.message = None);
         let member = Arc::downgrade(member);
-        tokio::spawn(async move {
+        task::spawn(async move {
             // Move `running` into this task. When it is dropped, the shard no longer counts as changing.
             let running = running;
             let began = Instant::now();

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::{calls, merge};
 use crate::node::member::Member;
 use crate::node::replica_manager::ReplicaManager;
-use kvorum_raft::Vote;
+use kvorum_raft::{Vote, task};
 use kvorum_types::{Error, Result, ShardId};
 
 /// The shards whose replicas are being checked.
@@ -27,7 +27,7 @@ impl Cleanup {
             return;
         }
         let cleanup = self.clone();
-        tokio::spawn(async move {
+        task::spawn(async move {
             let is_removed = || -> BoxFuture<'static, Result<Option<Vote>>> {
                 let member = member.clone();
                 Box::pin(async move {

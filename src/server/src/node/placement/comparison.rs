@@ -13,7 +13,7 @@
 //! If a majority of the replicas agrees, the others have diverged. They no longer serve reads, and the placement
 //! driver replaces them. Log entries that they have stored still count, because only the applied data is wrong.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -26,6 +26,7 @@ use super::calls;
 use crate::node::member::Member;
 use crate::node::replica::Replica;
 use kvorum_core::shard::{self, RowsChecksum};
+use kvorum_raft::task;
 use kvorum_types::codec;
 use kvorum_types::{Error, KeyRange, NodeId, Result, ShardId, Timestamp};
 
@@ -63,7 +64,8 @@ pub async fn run(member: Weak<Member>, interval: Duration, stopping: Cancellatio
         let Some(member) = member.upgrade() else { return };
         let led = member.replicas().all().into_iter().filter(|replica| replica.check_leads().is_ok());
         let led: Vec<_> = led.collect();
-        due.retain(|shard, _| led.iter().any(|replica| replica.group().id() == *shard));
+        let led_shards: HashSet<ShardId> = led.iter().map(|replica| replica.group().id()).collect();
+        due.retain(|shard, _| led_shards.contains(shard));
         for replica in led {
             let shard = replica.group().id();
             // Begin at a random time, so that the comparisons of different shards are spread over the interval.
@@ -147,7 +149,7 @@ pub async fn answer_checksum(member: &Arc<Member>, body: &[u8]) -> Result<Bytes>
             began = Instant::now();
         })
     };
-    let checksum = tokio::task::spawn_blocking(compute).await.map_err(|error| {
+    let checksum = task::spawn_blocking(compute).await.map_err(|error| {
         Error::unavailable(format!("the thread that computes checksums failed: {error}"))
     })??;
     Ok(codec::encode(&checksum).into())
@@ -158,7 +160,7 @@ pub async fn answer_diverged(member: &Arc<Member>, body: &[u8]) -> Result<Bytes>
     let shard = calls::decode_shard(body)?;
     let data = find_replica(member, shard)?.group().replica();
     tracing::error!(%shard, "this replica differs from the other replicas, and no longer serves reads");
-    tokio::task::spawn_blocking(move || data.set_diverged())
+    task::spawn_blocking(move || data.set_diverged())
         .await
         .map_err(|error| Error::unavailable(format!("the thread that marks a replica failed: {error}")))??;
     Ok(Bytes::new())

@@ -1,6 +1,6 @@
 //! The placement driver. It runs on the leader of the system shard.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -23,12 +23,16 @@ use crate::node::txn::TxnRouter;
 use kvorum_core::placement::{
     self, ClusterPicture, OperatorState, PlacementAction, PlacementDecision, PlacementNode, PlacementShard,
 };
-use kvorum_raft::{AlignedTimer, LeaderToken};
+use kvorum_raft::{AlignedTimer, LeaderToken, task};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{ClusterVersion, Error, ErrorKind, NodeId, NodeRecord, Operation, Result, ShardId};
 
 /// How often the driver collects the state of the cluster, and decides what to change.
 const INTERVAL: Duration = Duration::from_secs(2);
+/// If a round has found nothing to do, the interval is this time for each shard, but at least [`INTERVAL`] and at
+/// most [`MAX_INTERVAL`]. The CPU time of a round grows with the number of shards.
+const IDLE_INTERVAL_PER_SHARD: Duration = Duration::from_millis(8);
+const MAX_INTERVAL: Duration = Duration::from_secs(8);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 const ORDER_TIMEOUT: Duration = Duration::from_secs(2);
 const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -56,6 +60,8 @@ pub struct PlacementDriver {
     version: SystemCache<ClusterVersion>,
     /// Held from a survey until the resulting orders are sent, so that no move is planned twice.
     planning: tokio::sync::Mutex<()>,
+    /// Notified when an operator has changed something.
+    pub(super) changed: tokio::sync::Notify,
 }
 
 /// The time at which each node last replied in the current leader term. If a node has not replied yet, this
@@ -89,6 +95,7 @@ impl PlacementDriver {
             record: SystemCache::default(),
             version: SystemCache::default(),
             planning: tokio::sync::Mutex::default(),
+            changed: tokio::sync::Notify::new(),
         }
     }
 
@@ -100,25 +107,33 @@ impl PlacementDriver {
             tokio::select! {
                 () = stopping.cancelled() => return,
                 () = every.tick() => {}
+                () = self.changed.notified() => {
+                    // There may be work now, so end a long interval.
+                    every.set_period(INTERVAL);
+                    continue;
+                }
             }
             let Some(member) = self.member.upgrade() else { return };
+            every.set_period(INTERVAL);
             if !member.leads_system() {
                 continue;
             }
-            if let Err(error) = self.round(&member).await {
-                tracing::debug!(%error, "can't check the placement of replicas now; retrying");
+            match self.round(&member).await {
+                Ok(interval) => every.set_period(interval),
+                Err(error) => tracing::debug!(%error, "can't check the placement of replicas now; retrying"),
             }
         }
     }
 
-    /// Collects the state of the cluster, decides what to change, and sends the orders to the leaders.
-    async fn round(&self, member: &Arc<Member>) -> Result<()> {
+    /// Collects the state of the cluster, decides what to change, and sends the orders to the leaders. Returns
+    /// the interval until the next round.
+    async fn round(&self, member: &Arc<Member>) -> Result<Duration> {
         let system = system(member)?;
         let records = self.records(member, &system, Instant::now() + ROUND_TIMEOUT);
         let record = match self.record.get(member.replicas(), find_record(&records)).await? {
             Some(record) => record,
             // Give `kvorum cluster init` time to write the record.
-            None if self.created.elapsed() < INIT_TIME => return Ok(()),
+            None if self.created.elapsed() < INIT_TIME => return Ok(INTERVAL),
             None => PlacementRecord::default(),
         };
         let _planning = self.lock_planning().await;
@@ -126,12 +141,14 @@ impl PlacementDriver {
         version::raise(member, &records, &record, &mut survey).await;
         let decisions = placement::plan(&survey.picture, &record.policy);
         let corrections = corrections(&survey);
-        if !decisions.is_empty() || !corrections.is_empty() {
+        let has_work = !decisions.is_empty() || !corrections.is_empty();
+        if has_work {
             // The record may be from the cache, so another node may lead the system shard by now.
             system.group().ensure_leader().await?;
         }
         send_corrections(member, corrections);
-        self.carry_out(member, &records, &survey, decisions).await
+        self.carry_out(member, &records, &survey, decisions).await?;
+        Ok(if has_work { INTERVAL } else { idle_interval(&survey.picture, record.policy.grace_ms) })
     }
 
     /// Prevents other tasks from planning moves until the guard is dropped.
@@ -319,6 +336,18 @@ impl PlacementDriver {
     }
 }
 
+/// Returns the interval after a round that has found nothing to do.
+fn idle_interval(picture: &ClusterPicture, grace_ms: u64) -> Duration {
+    let is_stable = picture.nodes.iter().all(|node| node.down_ms.is_none())
+        && picture.shards.iter().all(|shard| shard.leader.is_some() && !shard.is_changing);
+    if !is_stable {
+        return INTERVAL;
+    }
+    // The grace period of a node begins with its last reply, so the interval must be much shorter.
+    let by_grace = Duration::from_millis(grace_ms / 10);
+    IDLE_INTERVAL_PER_SHARD.mul_f64(picture.shards.len() as f64).min(by_grace).clamp(INTERVAL, MAX_INTERVAL)
+}
+
 /// Returns this node's replica of the system shard.
 ///
 /// # Errors
@@ -382,7 +411,9 @@ struct ReplicaCorrection {
 ///   replica of the new shard. The shard may need the vote of this replica to elect a leader.
 fn corrections(survey: &Survey) -> Vec<ReplicaCorrection> {
     let mut corrections = Vec::new();
-    for (node, NodeReport { replicas, .. }) in &survey.reports {
+    let known: HashSet<ShardId> = survey.picture.shards.iter().map(|shard| shard.id).collect();
+    for (node, report) in &survey.reports {
+        let replicas: BTreeSet<ShardId> = report.replicas.iter().copied().collect();
         for shard in &survey.picture.shards {
             let is_member = shard.voters.contains(node) || shard.learners.contains(node);
             if shard.is_changing || is_member == replicas.contains(&shard.id) {
@@ -396,8 +427,7 @@ fn corrections(survey: &Survey) -> Vec<ReplicaCorrection> {
             };
             corrections.push(ReplicaCorrection { node: *node, call, body: body.into() });
         }
-        let is_known = |id: &ShardId| survey.picture.shards.iter().any(|shard| shard.id == *id);
-        for shard in replicas.iter().filter(|id| !is_known(id)) {
+        for shard in replicas.iter().filter(|id| !known.contains(id)) {
             corrections.push(ReplicaCorrection {
                 node: *node,
                 call: calls::REMOVED,
@@ -411,7 +441,7 @@ fn corrections(survey: &Survey) -> Vec<ReplicaCorrection> {
 fn send_corrections(member: &Arc<Member>, corrections: Vec<ReplicaCorrection>) {
     for ReplicaCorrection { node, call, body } in corrections {
         let member = member.clone();
-        tokio::spawn(async move {
+        task::spawn(async move {
             // If this fails, the next round tries again.
             let _ = member.host().call(node, call, body, ORDER_TIMEOUT).await;
         });

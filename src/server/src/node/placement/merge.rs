@@ -26,7 +26,7 @@ use crate::node::read_index::ReadRequirement;
 use crate::node::replica::Replica;
 use crate::node::replica_manager::ReplicaManager;
 use kvorum_core::shard::ShardState;
-use kvorum_raft::Group;
+use kvorum_raft::{Group, task};
 use kvorum_rpc::convert;
 use kvorum_storage::engine::{Durability, WriteBatch};
 use kvorum_types::codec::{self, keyspace};
@@ -167,7 +167,7 @@ pub async fn answer_confirm_freeze(member: &Arc<Member>, body: &[u8]) -> Result<
     }
     let engine = group.engine().clone();
     // Syncing an empty batch also makes all earlier writes durable.
-    tokio::task::spawn_blocking(move || engine.write(WriteBatch::new(), Durability::Synced))
+    task::spawn_blocking(move || engine.write(WriteBatch::new(), Durability::Synced))
         .await
         .map_err(|error| Error::unavailable(format!("the thread that syncs the store failed: {error}")))??;
     Ok(Bytes::new())

@@ -30,7 +30,7 @@ mod version;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use tokio::time::{Duration, MissedTickBehavior};
+use tokio::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 pub use calls::{CHANGE_PLACEMENT, GET_PLACEMENT, is_call};
@@ -39,12 +39,14 @@ pub use record::set_replicas;
 
 use super::config::NodeConfig;
 use super::member::Member;
+use super::replica::Replica;
 use super::replica_manager::ReplicaManager;
 use super::txn::TxnRouter;
 use capacity::DiskCapacity;
 use changes::ReplicaChanges;
 use cleanup::Cleanup;
 use kvorum_core::placement::PlacementAction;
+use kvorum_raft::{AlignedTimer, task};
 use kvorum_types::{Error, Result};
 
 /// How often each node checks whether it has frozen replicas.
@@ -78,15 +80,15 @@ impl Placement {
         member: Weak<Member>,
         stopping: CancellationToken,
     ) {
-        let mut every = tokio::time::interval(SETTLE_INTERVAL);
-        every.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut every = AlignedTimer::new(SETTLE_INTERVAL);
         loop {
             tokio::select! {
                 () = stopping.cancelled() => return,
-                _ = every.tick() => {}
+                () = every.tick() => {}
             }
             let Some(member) = member.upgrade() else { return };
-            for replica in member.replicas().matching(|replica| replica.group().state().frozen.is_some()) {
+            let is_frozen = |replica: &Replica| replica.group().state().frozen.is_some();
+            for replica in member.replicas().matching(&member.host().active_groups(), is_frozen) {
                 let group = replica.group();
                 let Some(frozen) = group.state().frozen.clone() else { continue };
                 // Do nothing while the merge is running.
@@ -107,10 +109,10 @@ impl Placement {
         compare_interval: Duration,
         stopping: &CancellationToken,
     ) {
-        tokio::spawn(self.driver.clone().run(stopping.clone()));
-        tokio::spawn(comparison::run(member.clone(), compare_interval, stopping.clone()));
+        task::spawn(self.driver.clone().run(stopping.clone()));
+        task::spawn(comparison::run(member.clone(), compare_interval, stopping.clone()));
         let (changes, manager) = (self.changes.clone(), self.manager.clone());
-        tokio::spawn(Self::settle_merges(changes, manager, member, stopping.clone()));
+        task::spawn(Self::settle_merges(changes, manager, member, stopping.clone()));
     }
 
     /// Handles a call from another node, or from this one.

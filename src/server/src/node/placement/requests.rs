@@ -55,6 +55,7 @@ impl PlacementDriver {
         // Don't wait for the next round, so that a new cluster can use all features immediately.
         if !request.dry_run {
             version::raise(&member, &records, &record, &mut survey).await;
+            self.changed.notify_one();
         }
         let next = match request.what {
             None => return Err(Error::invalid("the request has no change: set one of its fields")),

@@ -19,6 +19,7 @@ use crate::node::failpoint;
 use crate::node::member::Member;
 use crate::node::replica::Replica;
 use kvorum_core::shard;
+use kvorum_raft::task;
 use kvorum_rpc::convert;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, Expect, Operation, Outcome, RequestId, Result, ShardDescriptor, ShardId};
@@ -36,7 +37,7 @@ pub async fn middle_key(replica: &Replica) -> Result<Option<Bytes>> {
         let (state, view) = data.state_and_view(|_| true)?;
         shard::middle_key(&*view, &state.descriptor.range)
     };
-    tokio::task::spawn_blocking(search)
+    task::spawn_blocking(search)
         .await
         .map_err(|error| Error::unavailable(format!("the search for a split key was aborted: {error}")))?
 }

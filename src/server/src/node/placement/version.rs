@@ -19,6 +19,7 @@ use super::survey::Survey;
 use crate::node::cluster_map;
 use crate::node::member::Member;
 use crate::node::system_records::SystemRecords;
+use kvorum_raft::task;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{ClusterVersion, Error, Result};
 
@@ -73,7 +74,7 @@ async fn raise_to(
 /// Answers [`calls::STORE_VERSION`].
 pub async fn answer_store(member: &Member, body: &[u8]) -> Result<Bytes> {
     let (version, stored) = (codec::decode(body, WHAT)?, member.host().version().clone());
-    tokio::task::spawn_blocking(move || stored.raise(version)).await.map_err(|error| {
+    task::spawn_blocking(move || stored.raise(version)).await.map_err(|error| {
         Error::unavailable(format!("storing the cluster version was interrupted: {error}"))
     })??;
     Ok(Bytes::new())

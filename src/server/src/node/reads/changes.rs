@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::local::{ReadSource, ReadTimestamp, aborted_error};
 use crate::node::replica::Replica;
 use kvorum_core::shard::{self, ChangesPage, ChangesRequest, ShardState};
-use kvorum_raft::Leadership;
+use kvorum_raft::{Leadership, task};
 use kvorum_storage::engine::View;
 use kvorum_types::{Error, KeyRange, Result, Timestamp, limits};
 
@@ -167,7 +167,7 @@ impl Replica {
         let hold = self.gc_watermarks.protect(self.group.id(), after);
         let hold =
             hold.map_err(|error| check_not_truncated(&replica.state(), after).err().unwrap_or(error))?;
-        let read = tokio::task::spawn_blocking(move || {
+        let read = task::spawn_blocking(move || {
             let _hold = hold;
             let (state, view) = replica.state_and_view(contains_keys)?;
             // Check again, since a snapshot from the leader may have replaced the data in between.
@@ -275,8 +275,8 @@ fn check_not_truncated(state: &ShardState, after: Timestamp) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::Embedded;
     use crate::node::barrier::TouchedKeys;
+    use crate::node::single_replica::SingleReplica;
     use kvorum_types::codec::keyspace;
 
     fn ts(ts: u64) -> Timestamp {
@@ -295,26 +295,24 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn new_changes_are_returned_without_waiting_for_concurrent_writes() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let store = Embedded::open_for_test(dir.path()).await;
-        let (client, replicas) = (store.client(), store.member().replicas().clone());
-        let replica = replicas.containing(&keyspace::user_key(b"a")).expect("a replica");
-        let start = client.timestamp().await.expect("a timestamp");
-        let first = client.put("a", "1").await.expect("written").commit_ts;
+        let store = SingleReplica::start().await;
+        let replica = &store.replica;
+        let start = store.timestamp().await;
+        let first = store.put("a").await;
         // This batch has no timestamps yet, so it blocks all reads at new timestamps.
         let batch = replica.barrier().open(TouchedKeys::default());
-        let (found, waited) = next_changes(&replica, start).await;
+        let (found, waited) = next_changes(replica, start).await;
         assert_eq!((found, waited.available), (vec![first], Some(waited.page.through)));
-        let now = client.timestamp().await.expect("a timestamp");
+        let now = store.timestamp().await;
         let (range, soon) =
             (keyspace::user_range(&KeyRange::all()), Instant::now() + Duration::from_millis(10));
         let blocked = replica.changes(&range, (start, now), false, soon).await;
         assert!(blocked.is_err(), "a page up to a given timestamp is complete, so it waits for the batch");
         drop(batch);
         // A request that is already waiting returns the next change.
-        let ((found, _), second) = tokio::join!(next_changes(&replica, first), client.put("b", "2"));
-        assert_eq!(found, [second.expect("written").commit_ts]);
-        store.close().await.expect("closed");
+        let ((found, _), second) = tokio::join!(next_changes(replica, first), store.put("b"));
+        assert_eq!(found, [second]);
+        store.stop().await;
     }
 
     #[test]

@@ -29,7 +29,7 @@ use crate::node::member::Member;
 use crate::node::read_index::ReadRequirement;
 use crate::node::replica::Replica;
 use crate::node::stall_detector::StallReports;
-use kvorum_raft::{AlignedTimer, Leadership};
+use kvorum_raft::{AlignedTimer, Leadership, task};
 use kvorum_types::codec;
 use kvorum_types::{Error, NodeId, Result, ShardId, Timestamp};
 
@@ -84,7 +84,7 @@ pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
         let Some(member) = member.upgrade() else { return };
         // Nothing is read from frozen shards.
         let serves = |replica: &Replica| is_active(replica) && replica.group().state().frozen.is_none();
-        let replicas: Vec<_> = member.replicas().matching(serves);
+        let replicas: Vec<_> = member.replicas().matching(&member.host().active_groups(), serves);
         every.set_period(if replicas.is_empty() { IDLE_INTERVAL } else { REQUEST_INTERVAL });
         let resolved_ts: Result<Vec<_>> = replicas.iter().map(|replica| replica.resolved_ts()).collect();
         match resolved_ts {
@@ -97,7 +97,7 @@ pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
         for (leader, shards) in shards_by_leader(member.record().id, &replicas) {
             let Some(guard) = member.closed_timestamps().start_request(leader) else { continue };
             let member = Arc::clone(&member);
-            tokio::spawn(async move {
+            task::spawn(async move {
                 if let Err(error) = request_update(&member, leader, shards).await {
                     tracing::debug!(%leader, %error, "can't get closed timestamps from a leader; retrying");
                 }

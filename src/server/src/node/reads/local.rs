@@ -12,7 +12,7 @@ use crate::node::closed_timestamps::ClosedTimestampUpdate;
 use crate::node::read_index::ReadRequirement;
 use crate::node::replica::Replica;
 use kvorum_core::shard::{self, KeyRead, PageRead, PageRequest, ResolvedTxns, ScanPage};
-use kvorum_raft::{Leadership, ReplicaData};
+use kvorum_raft::{Leadership, ReplicaData, task};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, ErrorKind, Lock, NodeId, Record, ReplicaRole, Result, ShardId, Timestamp, limits};
 
@@ -254,7 +254,7 @@ impl Replica {
         }
         let (keys, resolved) = (keys.to_vec(), resolved.clone());
         // Many keys can cause many disk reads, which would block other tasks on this thread.
-        let seen = tokio::task::spawn_blocking(move || {
+        let seen = task::spawn_blocking(move || {
             let _hold = hold;
             read_keys(&replica, &keys, at, &resolved)
         });
@@ -278,7 +278,7 @@ impl Replica {
         let resolved = resolved.clone();
         let hold = self.gc_watermarks.protect(self.group.id(), request.at)?;
         // A page can cause many disk reads, which would block other tasks on this thread.
-        let seen = tokio::task::spawn_blocking(move || {
+        let seen = task::spawn_blocking(move || {
             let _hold = hold;
             let (state, view) = replica.state_and_view(|range| range.covers(&request.range))?;
             shard::check_readable(&state, request.at)?;

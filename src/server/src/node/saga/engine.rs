@@ -33,7 +33,7 @@ use crate::node::internal_rows::InternalRows;
 use crate::node::replica::Replica;
 use kvorum_client::Client;
 use kvorum_core::saga::{Definition, SagaEvent, SagaState, id_from_key, is_open_key, is_schedule_key};
-use kvorum_raft::KeyChange;
+use kvorum_raft::{KeyChange, task};
 use kvorum_rpc::v1;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind, KeyRange, ReadAt, Result, limits};
@@ -285,7 +285,7 @@ impl SagaEngine {
             return;
         };
         let work = work(engine);
-        tokio::spawn(async move {
+        task::spawn(async move {
             work.await;
             drop(permit);
         });
@@ -293,7 +293,7 @@ impl SagaEngine {
 
     pub(super) fn spawn_return(&self, task: v1::SagaTask) {
         let Some(engine) = self.shared() else { return };
-        tokio::spawn(async move { engine.return_task(&task).await });
+        task::spawn(async move { engine.return_task(&task).await });
     }
 
     async fn record_commit_or_retry(&self, id: &str, key: &Bytes) {
@@ -436,7 +436,7 @@ impl SagaEngine {
         deadline: Instant,
     ) -> Vec<v1::SagaTask> {
         let (Some(engine), (send, handed)) = (self.shared(), oneshot::channel()) else { return Vec::new() };
-        tokio::spawn(async move {
+        task::spawn(async move {
             let tasks = engine.dispatch_each(&waiting, &worker, deadline).await;
             if let Err(tasks) = send.send(tasks) {
                 for task in tasks {

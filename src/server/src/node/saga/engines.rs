@@ -20,7 +20,7 @@ use crate::node::leader_tasks::{LeaderTask, LeaderTasks};
 use crate::node::replica::Replica;
 use crate::node::system_cache::SystemCache;
 use kvorum_client::Client;
-use kvorum_raft::{AlignedTimer, LeaderToken};
+use kvorum_raft::{AlignedTimer, LeaderToken, task};
 use kvorum_rpc::v1::saga_catalogue_request::What;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, KeyRange, Result, ShardId};
@@ -128,8 +128,8 @@ impl SagaEngines {
             for (queue, rate_per_s) in &limits {
                 engine.queues.set_limit(queue, Some(*rate_per_s));
             }
-            let task = tokio::spawn(engine.clone().run());
-            let retention_task = tokio::spawn(retention::run(engine.clone(), RETENTION_INTERVAL));
+            let task = task::spawn(engine.clone().run());
+            let retention_task = task::spawn(retention::run(engine.clone(), RETENTION_INTERVAL));
             (engine, vec![task, retention_task])
         })
     }

@@ -60,6 +60,7 @@ use tokio::time::{Duration, Instant};
 use self::engine::SagaEngine;
 use self::transition::EventReply;
 use kvorum_core::saga::{ParentSaga, SagaEvent, Signal, TaskToken, check_id, check_name, check_payload};
+use kvorum_raft::task;
 use kvorum_rpc::convert::failure_from_proto;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_reply::What as Reply;
@@ -131,7 +132,7 @@ pub async fn serve(
             // Run the request in a separate Tokio task, so that it completes even if the caller disconnects.
             // Otherwise, workers might not receive the saga tasks that the request dispatches to them.
             let (sender, reply) = oneshot::channel();
-            tokio::spawn(async move {
+            task::spawn(async move {
                 let reply = run_request(&engine, event, deadline).await;
                 if let Err(Ok(Reply::Update(v1::SagaUpdateReply { next_task: Some(task), .. }))) =
                     sender.send(reply)

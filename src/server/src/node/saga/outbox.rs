@@ -20,6 +20,7 @@ use kvorum_core::saga::{
     Definition, OutboxEntry, ParentSaga, SagaEvent, SagaMessage, SagaOutcome, SagaState, StepKind, TaskRef,
     TaskToken, check_id,
 };
+use kvorum_raft::task;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_request::What;
 use kvorum_types::{Error, ErrorKind, Result};
@@ -82,7 +83,7 @@ impl SagaEngine {
             return;
         }
         let sender = OutboxContext::new(id, now);
-        tokio::spawn(async move {
+        task::spawn(async move {
             let delivered = engine.deliver_all(&sender).await;
             engine.delivering.lock().remove(&sender.id);
             match delivered {

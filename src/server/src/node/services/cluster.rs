@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status};
 use crate::node::core::NodeCore;
 use crate::node::{cluster_map, placement};
 use kvorum_core::shard::{self, PageRequest, ResolvedTxns, TxnCounts};
-use kvorum_raft::{AppliedRecord, Group};
+use kvorum_raft::{AppliedRecord, Group, task};
 use kvorum_rpc::v1::cluster_server::Cluster;
 use kvorum_rpc::{convert, v1};
 use kvorum_storage::engine::View;
@@ -29,7 +29,7 @@ impl Cluster for ClusterService {
         // Use a separate task, so that the initialisation continues if the caller disconnects. If the node
         // crashes in the meantime, a repeated request continues with the stored plan.
         let core = self.0.clone();
-        let formed = tokio::spawn(async move { core.init(request.into_inner()).await }).await;
+        let formed = task::spawn(async move { core.init(request.into_inner()).await }).await;
         let plan = formed
             .map_err(|error| Status::internal(format!("the initialisation was aborted: {error}")))?
             .map_err(|error| convert::error_to_status(&error))?;
@@ -64,7 +64,7 @@ impl Cluster for ClusterService {
             async {
                 let mut replicas = Vec::new();
                 for group in groups(&self.0, wanted)? {
-                    let summed = tokio::task::spawn_blocking(move || checksum(&group)).await;
+                    let summed = task::spawn_blocking(move || checksum(&group)).await;
                     replicas.push(summed.map_err(|error| {
                         Error::unavailable(format!("the checksum was aborted: {error}"))
                     })??);
@@ -101,7 +101,7 @@ impl Cluster for ClusterService {
             .map_err(|error| convert::error_to_status(&error))?;
         // Buffer at most two messages, so that rows don't pile up in memory if the client reads slowly.
         let (rows, stream) = mpsc::channel(2);
-        tokio::task::spawn_blocking(move || scan_replica(&group, &rows));
+        task::spawn_blocking(move || scan_replica(&group, &rows));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 }

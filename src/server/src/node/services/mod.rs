@@ -9,9 +9,6 @@ mod peer;
 mod saga;
 mod session;
 
-#[cfg(test)]
-mod reply_size_tests;
-
 /// Returns how many items fit into a message of `limit_bytes`, starting with the first item. The first item
 /// always counts as fitting, even if it is too large.
 fn count_fitting(sizes: impl IntoIterator<Item = usize>, limit_bytes: u64) -> usize {
@@ -29,3 +26,16 @@ pub use index::IndexService;
 pub use kv::KvService;
 pub use peer::PeerService;
 pub use saga::SagaService;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn count_fitting_respects_the_limit_but_returns_at_least_one() {
+        assert_eq!(count_fitting([3, 3, 3], 9), 3);
+        assert_eq!(count_fitting([3, 3, 3], 8), 2);
+        assert_eq!(count_fitting([30, 3], 8), 1);
+        assert_eq!(count_fitting([], 8), 0);
+    }
+}

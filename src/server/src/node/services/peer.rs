@@ -8,6 +8,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::node::bootstrap;
 use crate::node::core::NodeCore;
+use kvorum_raft::task;
 use kvorum_rpc::convert;
 use kvorum_rpc::internal::v1::node_server::Node;
 use kvorum_rpc::internal::v1::{
@@ -28,7 +29,7 @@ impl Node for PeerService {
         let core = self.0.clone();
         // Assign this node to the cluster in a separate task, so that the assignment is completed even if the
         // caller disconnects. An incomplete assignment would leave the node unusable.
-        let adopting = tokio::spawn(async move {
+        let adopting = task::spawn(async move {
             core.adopt(bootstrap::parse_assignment(core.record().store, request.into_inner())?).await
         });
         let adopted = adopting

@@ -18,9 +18,11 @@ use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt};
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio_util::task::TaskTracker;
 use tonic::{Status, Streaming};
 
 use crate::node::core::NodeCore;
+use kvorum_raft::task;
 use kvorum_rpc::v1::index_version_request::What as IndexWhat;
 use kvorum_rpc::v1::saga_request::What as SagaWhat;
 use kvorum_rpc::v1::session_request::Request;
@@ -174,7 +176,7 @@ pub fn serve(
     // block the tasks that execute the requests. If a task is blocked while one of its writes is first in the
     // queue for a lock, all other writes in this queue wait, too.
     let (replies, mut ready) = mpsc::unbounded_channel::<PendingReply>();
-    let reader = tokio::spawn(read_requests(core, requests, replies));
+    let reader = task::spawn(read_requests(core, requests, replies));
     async_stream::stream! {
         let mut batch = Vec::new();
         while ready.recv_many(&mut batch, MAX_BATCH_REPLIES).await > 0 {
@@ -196,9 +198,17 @@ async fn read_requests(
     replies: mpsc::UnboundedSender<PendingReply>,
 ) -> Option<Status> {
     let limits = Arc::new(SessionLimits::new());
+    let tasks = TaskTracker::new();
+    // A stopping node rejects new requests until the earlier ones have ended. If it stopped reading, the client would
+    // wait for the slowest earlier request before it retries the new ones on another node.
+    let mut drained = std::pin::pin!(async {
+        core.stopping().cancelled().await;
+        tasks.close();
+        tasks.wait().await;
+    });
     loop {
         let message = tokio::select! {
-            () = core.stopping().cancelled() => return None,
+            () = &mut drained => return None,
             () = replies.closed() => return None,
             message = requests.next() => message?,
         };
@@ -210,7 +220,7 @@ async fn read_requests(
             }
         };
         let node_memory = tokio::select! {
-            () = core.stopping().cancelled() => return None,
+            () = &mut drained => return None,
             () = replies.closed() => return None,
             room = core.reserve_session_memory(message.encoded_len() / 1024 + 1) => Arc::new(room?),
         };
@@ -221,9 +231,9 @@ async fn read_requests(
                 None => {
                     // Start the admitted requests first. Otherwise they would never release their permits,
                     // and this wait could last forever.
-                    start(&core, &limits, &replies, std::mem::take(&mut admitted));
+                    start(&core, &limits, &tasks, &replies, std::mem::take(&mut admitted));
                     tokio::select! {
-                        () = core.stopping().cancelled() => return None,
+                        () = &mut drained => return None,
                         () = replies.closed() => return None,
                         permits = limits.take(&request) => permits?,
                     }
@@ -233,7 +243,7 @@ async fn read_requests(
             permits.node_memory = (!is_wait(&request)).then(|| node_memory.clone());
             admitted.push((request, permits));
         }
-        start(&core, &limits, &replies, admitted);
+        start(&core, &limits, &tasks, &replies, admitted);
     }
 }
 
@@ -242,6 +252,7 @@ async fn read_requests(
 fn start(
     core: &Arc<NodeCore>,
     limits: &Arc<SessionLimits>,
+    tasks: &TaskTracker,
     replies: &mpsc::UnboundedSender<PendingReply>,
     admitted: Vec<(SessionRequest, RequestPermits)>,
 ) {
@@ -249,7 +260,9 @@ fn start(
         return;
     }
     let (core, limits, replies) = (core.clone(), limits.clone(), replies.clone());
-    tokio::spawn(async move {
+    let running = tasks.token();
+    task::spawn(async move {
+        let _running = running;
         let mut in_flight: FuturesUnordered<_> = admitted
             .into_iter()
             .map(|(request, permits)| process(&core, &limits, request, permits))

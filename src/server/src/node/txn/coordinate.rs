@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::drive::{DriveDeadlines, drive};
 use super::router::TxnRouter;
 use kvorum_core::txn::{Coordinator, TxnCommit, TxnResult};
+use kvorum_raft::task;
 use kvorum_rpc::convert;
 use kvorum_types::{Error, KeyRange, Outcome, Result, Timestamp, TxnOutcome, key_after, limits};
 
@@ -36,7 +37,7 @@ pub async fn commit(router: &TxnRouter, commit: TxnCommit, deadline: Instant) ->
     let (sender, receiver) = oneshot::channel();
     let margin = ROLLBACK_MARGIN.min(deadline.saturating_duration_since(Instant::now()) / 4);
     let router = router.clone();
-    tokio::spawn(async move {
+    task::spawn(async move {
         let _permit = permit;
         let deadlines = DriveDeadlines { give_up: deadline - margin, end: deadline + COMPLETION_TIMEOUT };
         let mut sender = Some(sender);

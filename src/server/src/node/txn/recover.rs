@@ -18,7 +18,7 @@ use crate::node::member::Member;
 use crate::node::replica::Replica;
 use kvorum_core::shard;
 use kvorum_core::txn::{Recovery, TxnAction};
-use kvorum_raft::{AlignedTimer, AppliedRecord, LeaderToken};
+use kvorum_raft::{AlignedTimer, AppliedRecord, LeaderToken, ReplicaScan, task};
 use kvorum_types::{Epoch, Error, KeyRange, Lock, Result, ShardId, Timestamp, TxnId, limits};
 
 /// How often leaders scan their shards for expired locks.
@@ -42,6 +42,7 @@ pub async fn run(member: Weak<Member>, router: TxnRouter) {
         running: Arc::default(),
         permits: Arc::new(Semaphore::new(MAX_RECOVERIES)),
         last_record_scans: HashMap::new(),
+        replicas: ReplicaScan::default(),
     };
     let mut every = AlignedTimer::new(SCAN_INTERVAL);
     loop {
@@ -62,6 +63,7 @@ struct Recoveries {
     permits: Arc<Semaphore>,
     /// The last scan of the COMMITTED records of each shard.
     last_record_scans: HashMap<ShardId, RecordScan>,
+    replicas: ReplicaScan,
 }
 
 struct RecordScan {
@@ -87,8 +89,9 @@ struct PlannedScan {
 
 impl Recoveries {
     async fn scan(&mut self, member: &Member) -> Result<()> {
+        let groups = self.replicas.next(member.host());
         let is_due = |replica: &Replica| replica.may_hold_locks() && self.next_scan(replica).is_some();
-        let led = member.replicas().matching(is_due);
+        let led = member.replicas().matching(&groups, is_due);
         if led.is_empty() {
             return Ok(());
         }
@@ -150,7 +153,7 @@ impl Recoveries {
         let shards = self.router.shard_ranges(&[KeyRange::all()]).await?;
         let (recovery, first) = found.start(txn, &shards);
         let (router, permits) = (self.router.clone(), self.permits.clone());
-        tokio::spawn(async move {
+        task::spawn(async move {
             let _running = running;
             // Can't fail: the semaphore is never closed.
             let Ok(_permit) = permits.acquire().await else { return };
@@ -232,7 +235,7 @@ async fn find_unfinished(
         }
         Ok(found)
     };
-    tokio::task::spawn_blocking(search)
+    task::spawn_blocking(search)
         .await
         .map_err(|error| Error::unavailable(format!("the scan was aborted: {error}")))?
 }

@@ -4,23 +4,14 @@ use std::time::Duration;
 
 use tonic::transport::Channel;
 
-use super::count_fitting;
-use crate::node::{Node, NodeConfig};
 use kvorum_client::IndexSpec;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::index_client::IndexClient;
 use kvorum_rpc::v1::kv_client::KvClient;
+use kvorum_server::node::{Node, NodeConfig};
 use kvorum_types::limits;
 
 const ROWS: usize = 6;
-
-#[test]
-fn count_fitting_respects_the_limit_but_returns_at_least_one() {
-    assert_eq!(count_fitting([3, 3, 3], 9), 3);
-    assert_eq!(count_fitting([3, 3, 3], 8), 2);
-    assert_eq!(count_fitting([30, 3], 8), 1);
-    assert_eq!(count_fitting([], 8), 0);
-}
 
 /// Starts an in-memory node that contains `ROWS` rows of almost 1 MiB each.
 async fn node_and_channel() -> (Node, Channel, Vec<bytes::Bytes>) {

@@ -1,0 +1,78 @@
+//! Lets periodic tasks skip the replicas that hibernate. With thousands of replicas, checking all of them several
+//! times a second would take most of the CPU time of an idle node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::table::HibernationTable;
+use crate::core::Env;
+use crate::inbound::GroupRegistry;
+use crate::{Group, Host};
+
+/// How often a [`ReplicaScan`] returns all replicas.
+const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a replica stays active after it has begun to hibernate, so that periodic tasks see its last changes.
+const STAYS_ACTIVE: Duration = Duration::from_secs(2);
+
+/// Selects the replicas that a periodic task checks. Usually, these are the active replicas: those that are awake,
+/// serve reads, lack a leader or are frozen. The first scan and one scan every ten seconds return all replicas,
+/// because a slow task can miss the whole time in which a replica is active.
+#[derive(Default)]
+pub struct ReplicaScan {
+    last_full_scan: Option<Instant>,
+}
+
+impl ReplicaScan {
+    /// Returns the replicas to check now, in order of their IDs. Omits new replicas that have no data yet.
+    pub fn next(&mut self, host: &Host) -> Vec<Arc<Group>> {
+        if self.is_full_scan_due() { host.groups() } else { host.active_groups() }
+    }
+
+    /// Like [`next`](Self::next), but includes replicas without data.
+    pub(crate) fn next_in(&mut self, registry: &GroupRegistry, env: &Env) -> Vec<Arc<Group>> {
+        if self.is_full_scan_due() { registry.groups() } else { active_groups(registry, env) }
+    }
+
+    fn is_full_scan_due(&mut self) -> bool {
+        let is_due = self.last_full_scan.is_none_or(|last| last.elapsed() >= FULL_SCAN_INTERVAL);
+        if is_due {
+            self.last_full_scan = Some(Instant::now());
+        }
+        is_due
+    }
+}
+
+/// Returns the active replicas. The result may include replicas that have just become inactive.
+pub fn active_groups(registry: &GroupRegistry, env: &Env) -> Vec<Arc<Group>> {
+    let shards = env.hibernation.table().active();
+    shards.into_iter().filter_map(|shard| registry.group(shard)).collect()
+}
+
+/// Removes the replicas that are no longer active from the table.
+pub fn remove_inactive(registry: &GroupRegistry, env: &Env) {
+    let shards = env.hibernation.table().active();
+    for shard in shards {
+        // Check under the lock. A task first makes a replica active, and then takes the lock to record this.
+        let mut table = env.hibernation.table();
+        if !registry.group(shard).is_some_and(|group| group.is_active(&table)) {
+            table.set_inactive(shard, STAYS_ACTIVE);
+        }
+    }
+}
+
+impl Group {
+    /// Includes this replica in the next scans. Call this after the change that has made it active.
+    pub(crate) fn mark_active(&self) {
+        self.env().hibernation.table().set_active(self.id());
+    }
+
+    fn is_active(&self, table: &HibernationTable) -> bool {
+        !self.is_hibernating()
+            || table.role(self.id()).is_none()
+            || self.is_in_use()
+            || self.lacks_leader()
+            || self.state().frozen.is_some()
+    }
+}

@@ -1,0 +1,21 @@
+//! Starts Tokio tasks with boxed futures and closures.
+//!
+//! Tokio's code for running a task is compiled four times for each type of future. With one type for all tasks, the
+//! server has about a tenth less code to compile.
+
+use futures::future::BoxFuture;
+use tokio::task::JoinHandle;
+
+/// Like [`tokio::spawn`].
+#[track_caller]
+pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    let future: BoxFuture<'static, T> = Box::pin(future);
+    tokio::spawn(future)
+}
+
+/// Like [`tokio::task::spawn_blocking`].
+#[track_caller]
+pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    let work: Box<dyn FnOnce() -> T + Send> = Box::new(work);
+    tokio::task::spawn_blocking(work)
+}
