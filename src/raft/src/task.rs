@@ -1,7 +1,7 @@
 //! Starts Tokio tasks with boxed futures and closures.
 //!
-//! Tokio's code for running a task is compiled four times for each type of future. With one type for all tasks, the
-//! server has about a tenth less code to compile.
+//! Tokio's code for running a task is compiled four times for each type of future. Boxed futures with the same
+//! output have the same type, so they share this code.
 
 use futures::future::BoxFuture;
 use tokio::task::JoinHandle;

@@ -29,8 +29,8 @@ use kvorum_types::{ClusterVersion, Error, ErrorKind, NodeId, NodeRecord, Operati
 
 /// How often the driver collects the state of the cluster, and decides what to change.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// If a round has found nothing to do, the interval is this time for each shard, but at least [`INTERVAL`] and at
-/// most [`MAX_INTERVAL`]. The CPU time of a round grows with the number of shards.
+/// The CPU time of a round grows with the number of shards. So after a round with nothing to do, the driver waits
+/// this long for each shard, within the limits of [`idle_interval`].
 const IDLE_INTERVAL_PER_SHARD: Duration = Duration::from_millis(8);
 const MAX_INTERVAL: Duration = Duration::from_secs(8);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
