@@ -11,7 +11,7 @@
 use futures::future::{try_join, try_join_all};
 use kvorum::Client;
 use kvorum::client::{Record, Snapshot, Txn};
-use rand::Rng;
+use rand::RngExt;
 
 const ACCOUNTS: u8 = 16;
 const OPENING: i64 = 100;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvorum::client::{ChangeEvent, ChangeStream, Since, SubscribeOptions, Timestamp};
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 

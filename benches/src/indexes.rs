@@ -12,7 +12,7 @@ use bytes::Bytes;
 use kvorum::Client;
 use kvorum::client::IndexSpec;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kvorum::Client;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 

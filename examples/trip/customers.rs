@@ -9,7 +9,7 @@ use futures::StreamExt;
 use kvorum::client::{SagaHistoryEntry, SagaStart, SagaView};
 use kvorum::{Client, ErrorKind};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 use tokio::time::sleep;
 

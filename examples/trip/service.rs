@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::lock::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep};
 

@@ -34,7 +34,7 @@ fn key(n: u32) -> String {
 async fn fill(client: &Client) {
     let written = stream::iter(0..VALUES).map(|n| async move {
         let mut value = vec![0; MAX_VALUE_BYTES];
-        rand::Rng::fill(&mut rand::rng(), &mut value[..]);
+        rand::RngExt::fill(&mut rand::rng(), &mut value[..]);
         client.put(key(n), value).await.expect("written");
     });
     written.buffer_unordered(4).collect::<()>().await;

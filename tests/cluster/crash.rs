@@ -15,7 +15,7 @@ use kvorum::{Client, Error, ErrorKind};
 use parking_lot::{Mutex, RwLock};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 

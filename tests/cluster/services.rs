@@ -10,7 +10,7 @@ use futures::stream::{self, StreamExt};
 use kvorum::Client;
 use kvorum::client::ScanOptions;
 use kvorum_rpc::v1;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;

@@ -31,7 +31,8 @@ fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path} can't be read: {error}"))
 }
 
-/// Returns all files in a directory and its subdirectories that have this extension, sorted by path.
+/// Returns all files in a directory and its subdirectories that have this extension, sorted by path. Skips
+/// generated code.
 fn sources(directory: &str, extension: &str) -> Vec<Source> {
     let mut paths = Vec::new();
     collect(&root().join(directory), extension, &mut paths);
@@ -45,7 +46,7 @@ fn collect(directory: &Path, extension: &str, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).expect("a directory") {
         let path = entry.expect("a directory entry").path();
         if path.is_dir() {
-            if path.file_name().is_some_and(|name| name != "target") {
+            if path.file_name().is_some_and(|name| name != "target" && name != "generated") {
                 collect(&path, extension, found);
             }
         } else if path.extension().is_some_and(|actual| actual == extension) {

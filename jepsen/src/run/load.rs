@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use kvorum::Client;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 
 use super::corruption::Corruption;

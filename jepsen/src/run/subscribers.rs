@@ -12,7 +12,7 @@ use kvorum::client::{
 use kvorum::types::KeyRange;
 use kvorum::{Client, Error as StoreError};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};

@@ -5,7 +5,7 @@ use futures::future::BoxFuture;
 use kvorum::client::Txn;
 use kvorum::{Client, Error};
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::outcome::number;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use futures::future::BoxFuture;
 use kvorum::client::Record;
 use kvorum::{Client, Error, ErrorKind};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::outcome::{number, one_by_one};

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use futures::future::BoxFuture;
 use kvorum::client::{PutResult, ScanOptions};
 use kvorum::{Client, Error};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::outcome::{RequestResult, number};

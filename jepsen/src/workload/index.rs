@@ -13,7 +13,7 @@ use kvorum::{Client, Error};
 use kvorum_core::index::{IndexDefinition, from_scan};
 use kvorum_rpc::convert::index_spec_from_proto;
 use kvorum_types::codec::keyspace;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use serde_json::{Value as Json, json};
 use tokio::time::{Instant, sleep};

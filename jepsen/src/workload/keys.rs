@@ -1,6 +1,6 @@
 //! The distribution of keys over shards, and the regular replacement of keys.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 /// The number of buckets over which keys are distributed.

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use futures::future::BoxFuture;
 use kvorum::{Client, Error};
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 

@@ -3,7 +3,7 @@
 
 use futures::future::BoxFuture;
 use kvorum::{Client, Error};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::outcome::number;

@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use kvorum::client::{CasResult, Expect};
 use kvorum::{Client, Error, ErrorKind};
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::outcome::number;

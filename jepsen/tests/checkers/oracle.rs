@@ -7,7 +7,7 @@ use crate::support::{Shape, generate, history};
 use kvorum_jepsen::check::{self, CheckOptions, CheckResult, Validity};
 use kvorum_jepsen::history::{ClientCall, Function, History, MicroOp, Op, OpType, OpValue, ReadValue};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// The state of a store: lists and registers by key.
 type StoreState = BTreeMap<String, Vec<i64>>;

@@ -10,7 +10,7 @@ use clap::ValueEnum;
 use futures::{StreamExt, TryStreamExt};
 use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::Instant;

@@ -12,10 +12,14 @@ pub mod batch;
 pub mod changelog;
 pub mod index;
 pub mod saga;
+#[cfg(feature = "server")]
 pub mod shard;
 
+#[cfg(feature = "server")]
 pub mod oracle;
+#[cfg(feature = "server")]
 pub mod placement;
+#[cfg(feature = "server")]
 pub mod txn;
 
 /// Returns `None`, because the shard tests in this crate use only the in-memory engine.

@@ -1,4 +1,6 @@
 //! Protocol of kvorum: generated protobuf code, conversions to `kvorum-types`, and validation of requests.
+//!
+//! After a change of a `.proto` file, run `scripts/fix` to update the code in `generated/`.
 
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 
@@ -9,16 +11,16 @@ pub mod validate;
 /// The public services, generated from `proto/kvorum/v1/`.
 #[allow(clippy::all)]
 pub mod v1 {
-    tonic::include_proto!("kvorum.v1");
+    include!("../generated/kvorum.v1.rs");
 }
 
 /// The service between nodes, generated from `proto/kvorum/internal/v1/`.
 pub mod internal {
     #[allow(clippy::all)]
     pub mod v1 {
-        tonic::include_proto!("kvorum.internal.v1");
+        include!("../generated/kvorum.internal.v1.rs");
     }
 }
 
 /// The file descriptors of all protos, for gRPC server reflection.
-pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+pub const DESCRIPTORS: &[u8] = include_bytes!("../generated/descriptors.bin");

@@ -10,7 +10,7 @@ use kvorum::Client;
 use kvorum::client::{SagaFilter, SagaStart, SagaView, ScanOptions};
 use kvorum::saga::{Failure, RetryPolicy, Saga, Step, Timeouts};
 use kvorum_types::codec::keyspace::saga_row;
-use rand::Rng;
+use rand::RngExt;
 
 use super::spawn;
 use crate::support::Cluster;

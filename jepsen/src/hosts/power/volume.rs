@@ -19,7 +19,7 @@ use std::ffi::{OsStr, OsString};
 use std::ops::Range;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// The inode number of a file or directory.
 pub type Ino = u64;

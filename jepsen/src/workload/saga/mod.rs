@@ -16,7 +16,7 @@ use kvorum::client::{SagaFilter, SagaHistoryEntry, SagaStart, ScanOptions};
 use kvorum::{Client, Error, ErrorKind};
 use kvorum_types::codec::keyspace;
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 pub use definitions::definition;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kvorum::client::{SagaTask, Txn};
 use kvorum::saga::Failure;
 use kvorum::{Client, ErrorKind};
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::workers::WorkerContext;

@@ -14,7 +14,7 @@ use kvorum::saga::Failure;
 use kvorum_rpc::v1::{SagaStepView, SagaTaskView};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use kvorum_jepsen::check::{BY_TEAM, COUNT_BY_TEAM, SUM_BY_TEAM, TEAMS, team};
 use kvorum_jepsen::history::{Function, IndexContents, MicroOp, Op, OpValue, QueryArgs};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 /// How many recent states of the rows are kept. A query of the simulated index can use any of them. The

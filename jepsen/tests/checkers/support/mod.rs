@@ -10,7 +10,7 @@ use kvorum_jepsen::history::{
     Function, History, MicroOp, Op, OpValue, ReadValue, RecordedChange, RecordedEvent,
 };
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {

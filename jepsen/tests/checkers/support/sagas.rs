@@ -18,7 +18,7 @@ use kvorum_jepsen::history::saga::{
 use kvorum_jepsen::history::{Function, Op, OpValue};
 use kvorum_jepsen::workload::saga_definition;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const OPERATOR_TOKEN: u64 = i64::MAX as u64;
 

@@ -36,11 +36,13 @@ mod apply;
 mod children;
 mod compensate;
 mod control;
+#[cfg(feature = "server")]
 mod cron;
 mod definition;
 mod event;
 mod result;
 mod rows;
+#[cfg(feature = "server")]
 mod schedule;
 mod spec;
 mod state;
@@ -57,6 +59,7 @@ pub use event::{
 };
 pub use result::check_payload;
 pub use rows::*;
+#[cfg(feature = "server")]
 pub use schedule::{OverlapPolicy, Schedule, ScheduleSpec, ScheduledRun};
 pub use spec::{
     ChildSaga, CompensationOrder, Parallel, RetryPolicy, Saga, SagaSpec, StageSpec, Step, TaskSpec, Timeouts,

@@ -195,7 +195,7 @@ pub async fn run(health: Arc<NodeHealth>, stopping: CancellationToken) {
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use super::config::NodeConfig;
 use super::identity;
-use kvorum_raft::{DiskSegments, MemorySegments, SegmentDirectory, task};
+use kvorum_raft::{DiskSegments, MemorySegments, SegmentDirectory};
 use kvorum_storage::engine::{MemoryEngine, SharedEngine};
 use kvorum_types::Result;
 
@@ -42,6 +42,7 @@ async fn open_engine(
     directory: &Path,
     max_open_files: u32,
 ) -> Result<(SharedEngine, Weak<()>)> {
+    use kvorum_raft::task;
     use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
 
     let options = RocksOptions {

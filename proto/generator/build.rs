@@ -13,8 +13,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "kvorum/v1/cluster.proto",
         "kvorum/internal/v1/node.proto",
     ];
-    println!("cargo::rerun-if-changed=../../proto");
-    let descriptors = protox::compile(protos, ["../../proto"])?;
+    println!("cargo::rerun-if-changed=../kvorum");
+    let descriptors = protox::compile(protos, [".."])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
     // Decode `bytes` fields as `Bytes`, which shares the buffer of the message instead of copying.
@@ -26,6 +26,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     config.boxed(".kvorum.v1.SessionReply.reply.changes_page");
     config.boxed(".kvorum.v1.SessionReply.reply.saga");
     config.boxed(".kvorum.v1.SessionRequest.request.saga");
-    tonic_prost_build::configure().compile_fds_with_config(descriptors, config)?;
+    let only_in_servers = r#"#[cfg(feature = "server")]"#;
+    tonic_prost_build::configure()
+        .server_mod_attribute(".", only_in_servers)
+        .compile_fds_with_config(descriptors, config)?;
     Ok(())
 }
