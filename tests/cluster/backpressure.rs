@@ -69,7 +69,8 @@ async fn scan_all(node: &Process) -> (u32, usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_readers_use_bounded_memory() {
-    let cluster = Cluster::start(1, 8).await;
+    // Other clusters would slow the node down, and a slower node needs more memory.
+    let cluster = Cluster::start_exclusive(1, 8).await;
     let node = &cluster.nodes[0];
     let client = cluster.client().await;
     fill(&client).await;

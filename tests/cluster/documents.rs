@@ -10,7 +10,7 @@ use std::fmt::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::support::lock_machine;
+use crate::support::share_machine;
 
 const README: &str = include_str!("../../README.md");
 const GUIDE: &str = include_str!("../../docs/GETTING_STARTED.md");
@@ -129,19 +129,19 @@ fn check(document: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_in_the_readme_print_what_it_shows() {
-    let _machine = lock_machine().await;
+    let _machine = share_machine().await;
     tokio::task::spawn_blocking(|| check(README)).await.expect("the documented output");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_in_the_guide_print_what_it_shows() {
-    let _machine = lock_machine().await;
+    let _machine = share_machine().await;
     tokio::task::spawn_blocking(|| check(GUIDE)).await.expect("the documented output");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_that_change_nodes_and_shards_print_what_operations_shows() {
-    let _machine = lock_machine().await;
+    let _machine = share_machine().await;
     tokio::task::spawn_blocking(|| check(part(OPERATIONS, OPERATIONS_TESTED)))
         .await
         .expect("the documented output");

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::{Cluster, Process, lock_machine};
+use crate::support::{Cluster, Process, share_machine};
 
 fn build_dir() -> PathBuf {
     let own = std::env::current_exe().expect("this program's path");
@@ -123,7 +123,7 @@ fn trips(sagas: u32) -> Command {
 #[tokio::test(flavor = "multi_thread")]
 async fn trips_are_consistent_while_processes_are_killed() {
     // The example starts its own nodes, so wait until no other test runs a cluster.
-    let _machine = lock_machine().await;
+    let _machine = share_machine().await;
     let mut trip = trips(150);
     trip.args(["--kill", "--kvorum", env!("CARGO_BIN_EXE_kvorum")]);
     let text = tokio::task::spawn_blocking(move || output(&mut trip)).await.expect("no panic");

@@ -1,7 +1,6 @@
 //! Tests with clusters of real processes, which are killed, paused, disconnected and restarted.
 //!
-//! The nodes of a cluster need much of the machine's CPU time. So only one cluster runs at a time with
-//! `cargo test`, and at most three with cargo-nextest.
+//! The nodes of a cluster need much of the machine's CPU time. So at most three clusters run at a time.
 
 mod availability;
 mod backpressure;

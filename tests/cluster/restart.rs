@@ -8,7 +8,7 @@ use kvorum::{Embedded, ErrorKind};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use tempfile::tempdir;
 
-use crate::support::{Cluster, Process, connect_client, eventually, kvorum, lock_machine};
+use crate::support::{Cluster, Process, connect_client, eventually, kvorum, share_machine};
 
 async fn wait_log(node: &Process, text: &str) {
     eventually(&format!("the log contains {text:?}"), async || {
@@ -127,7 +127,7 @@ async fn a_node_with_another_clusters_data_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_with_an_unknown_format_is_rejected_and_unchanged() {
-    let _machine = lock_machine().await;
+    let _machine = share_machine().await;
     let dir = tempdir().expect("a directory");
     let mut node = Process::new(dir.path(), "node");
     node.start();
@@ -155,7 +155,7 @@ async fn data_with_an_unknown_format_is_rejected_and_unchanged() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_node_and_the_embedded_store_share_data() {
-    let _machine = lock_machine().await;
+    let _machine = share_machine().await;
     let dir = tempdir().expect("a directory");
     let mut node = Process::new(dir.path(), "node");
     let store = Embedded::open(&node.data).await.expect("opened");

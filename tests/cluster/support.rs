@@ -40,11 +40,20 @@ const PORTS: u16 = 20_000;
 /// The number of replicas of each shard, if there are enough nodes.
 const REPLICAS: usize = 3;
 
-static MACHINE: Semaphore = Semaphore::const_new(1);
+/// The maximum number of clusters that the tests of this process run at a time. `.config/nextest.toml` has
+/// the same limit for cargo-nextest, which runs each test in its own process.
+const MAX_CLUSTERS: u32 = 3;
+
+static MACHINE: Semaphore = Semaphore::const_new(MAX_CLUSTERS as usize);
+
+/// Waits until fewer than [`MAX_CLUSTERS`] other tests in this process run a cluster.
+pub async fn share_machine() -> SemaphorePermit<'static> {
+    MACHINE.acquire().await.expect("the semaphore is never closed")
+}
 
 /// Waits until no other test in this process runs a cluster.
 pub async fn lock_machine() -> SemaphorePermit<'static> {
-    MACHINE.acquire().await.expect("the semaphore is never closed")
+    MACHINE.acquire_many(MAX_CLUSTERS).await.expect("the semaphore is never closed")
 }
 
 /// Repeats `check` until it succeeds. After [`PATIENCE`], fails the test with the last reason.
@@ -234,7 +243,7 @@ pub async fn connect_client<E: Into<String>>(endpoints: impl IntoIterator<Item =
 /// The checksums of all replicas, by shard id. Each checksum has the id of the replica's node.
 pub type Checksums = BTreeMap<u64, Vec<(u64, ReplicaChecksum)>>;
 
-/// A bootstrapped cluster. Only one can exist at a time in this process.
+/// A bootstrapped cluster. At most [`MAX_CLUSTERS`] exist at a time in this process.
 pub struct Cluster {
     /// The nodes, ordered by their ids, which start at 1.
     pub nodes: Vec<Process>,
@@ -259,15 +268,17 @@ impl Cluster {
 
     /// Like [`start`](Self::start), with additional environment variables for the processes.
     pub async fn start_with(nodes: usize, shards: u32, environment: &[(&str, &str)]) -> Self {
-        let cluster = Self::start_uninitialized(nodes, environment).await;
-        cluster.init(shards).await;
-        cluster.wait_serving().await;
-        cluster
+        Self::start_with_permit(nodes, shards, environment, share_machine().await).await
+    }
+
+    /// Like [`start`](Self::start), but no other cluster runs in this process at the same time.
+    pub async fn start_exclusive(nodes: usize, shards: u32) -> Self {
+        Self::start_with_permit(nodes, shards, &[], lock_machine().await).await
     }
 
     /// Starts a single node without `--join`, which bootstraps itself.
     pub async fn start_single() -> Self {
-        let machine = lock_machine().await;
+        let machine = share_machine().await;
         let dir = tempfile::tempdir().expect("a directory");
         let mut node = Process::new(dir.path(), "node-1");
         node.start();
@@ -275,9 +286,12 @@ impl Cluster {
         Self { nodes: vec![node], dir, _machine: machine }
     }
 
-    /// Starts `nodes` processes that wait for `init`.
-    async fn start_uninitialized(nodes: usize, environment: &[(&str, &str)]) -> Self {
-        let machine = lock_machine().await;
+    async fn start_with_permit(
+        nodes: usize,
+        shards: u32,
+        environment: &[(&str, &str)],
+        machine: SemaphorePermit<'static>,
+    ) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let names = (1..=nodes).map(|id| format!("node-{id}"));
         let mut nodes: Vec<Process> = names.map(|name| Process::new(dir.path(), &name)).collect();
@@ -286,9 +300,7 @@ impl Cluster {
             node.join.clone_from(&join);
             node.start_with(environment);
         }
-        let cluster = Self { nodes, dir, _machine: machine };
-        cluster.wait_until_waiting().await;
-        cluster
+        Self::bootstrap(nodes, dir, machine, shards).await
     }
 
     /// Bootstraps a cluster from running processes, and waits until it serves.

@@ -31,9 +31,10 @@ use relay::{Relay, SourceKind};
 use rustix::process::{Signal, geteuid};
 use serde_json::Value;
 use tokio::net::TcpStream;
+use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::{Cluster, PATIENCE, Process, eventually, lock_machine};
+use crate::support::{Cluster, PATIENCE, Process, eventually, share_machine};
 
 /// The delay between two zones in each direction.
 const DELAY: Duration = Duration::from_millis(20);
@@ -62,7 +63,12 @@ struct Zones {
     cluster: Cluster,
     relay: Relay,
     network: Network,
+    /// This must be the last field, so that the network is removed before the next test creates one.
+    _network_lock: MutexGuard<'static, ()>,
 }
+
+/// A process can have only one [`Network`] at a time.
+static NETWORK_LOCK: Mutex<()> = Mutex::const_new(());
 
 #[derive(Debug)]
 struct BenchResult {
@@ -114,7 +120,8 @@ impl Zones {
             println!("skipped: network namespaces need root");
             return None;
         }
-        let machine = lock_machine().await;
+        let network_lock = NETWORK_LOCK.lock().await;
+        let machine = share_machine().await;
         let (network, relay) = match Self::create_network().await {
             Ok(created) => created,
             Err(why) if std::env::var_os("CI").is_some() => panic!("creating the zones failed: {why}"),
@@ -134,7 +141,7 @@ impl Zones {
             nodes.push(node);
         }
         let cluster = Cluster::bootstrap(nodes, dir, machine, 1).await;
-        let zones = Self { cluster, relay, network };
+        let zones = Self { cluster, relay, network, _network_lock: network_lock };
         let loaded = zones.kvorum(0, &["bench", "get", "--keys", KEYS, "--seconds", "1"]).await;
         assert!(loaded.status.success(), "{loaded:?}");
         zones.cluster.assert_equal_replicas().await;

@@ -50,7 +50,7 @@ fn violations(source: &Source, is_for_tests: bool) -> Vec<String> {
 
 #[test]
 fn files_open_with_a_description_and_are_short() {
-    let sources: Vec<Source> = ["src", "tests", "examples", "benches", "jepsen"]
+    let sources: Vec<Source> = ["src", "proto", "tests", "examples", "benches", "jepsen"]
         .iter()
         .flat_map(|directory| sources(directory, "rs"))
         .collect();

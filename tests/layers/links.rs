@@ -117,7 +117,7 @@ fn tests_that_scripts_select_exist() {
         let text = read(path);
         let words = text.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
         for name in words.filter(|word| word.matches('_').count() >= 3) {
-            if !tests.iter().any(|source| source.text.contains(&format!("fn {name}"))) {
+            if !tests.iter().any(|source| source.text.contains(&format!("fn {name}("))) {
                 missing.push(format!("{path} selects the test {name}, which does not exist"));
             }
         }

@@ -1,11 +1,11 @@
-//! Updates `src/rpc/generated` after a change of the `.proto` files. With `--check`, only verifies that the
-//! directory is up to date.
+//! Updates `src/rpc/generated` from the `.proto` files. With `--check`, only verifies that the directory is
+//! up to date. Run this program in the root of the repository.
 //!
 //! The build script of this package generates the code. The code is stored in the repository, so that other
 //! builds don't have to compile the generator.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 
 /// The directory of the generated files, relative to the root of the repository.
@@ -34,19 +34,17 @@ fn main() -> ExitCode {
     }
 }
 
-fn path(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(DIRECTORY).join(name)
-}
-
-/// Returns the files that are missing in the repository, or have other contents there.
+/// Returns the files that are missing from the repository, or differ from the generated output.
 fn outdated() -> impl Iterator<Item = (&'static str, &'static [u8])> {
-    FILES.into_iter().filter(|(name, contents)| !fs::read(path(name)).is_ok_and(|stored| stored == *contents))
+    FILES.into_iter().filter(|(name, contents)| {
+        !fs::read(Path::new(DIRECTORY).join(name)).is_ok_and(|stored| stored == *contents)
+    })
 }
 
 /// Writes only the outdated files, because a new modification time makes cargo compile `kvorum-rpc` again.
 fn update() -> Result<(), String> {
     for (name, contents) in outdated() {
-        fs::write(path(name), contents)
+        fs::write(Path::new(DIRECTORY).join(name), contents)
             .map_err(|error| format!("can't write {DIRECTORY}/{name}: {error}"))?;
         println!("updated {DIRECTORY}/{name}");
     }

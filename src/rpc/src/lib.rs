@@ -1,6 +1,6 @@
 //! Protocol of kvorum: generated protobuf code, conversions to `kvorum-types`, and validation of requests.
 //!
-//! After a change of a `.proto` file, run `scripts/fix` to update the code in `generated/`.
+//! After you change a `.proto` file, run `scripts/fix` to update the code in `generated/`.
 
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 

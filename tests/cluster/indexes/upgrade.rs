@@ -7,7 +7,7 @@ use kvorum::{Client, Embedded};
 use serde_json::json;
 
 use super::check_equal;
-use crate::support::{eventually, lock_machine};
+use crate::support::{eventually, share_machine};
 
 fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a directory");
@@ -37,7 +37,7 @@ async fn groups(client: &Client, index: &str, duplicates: bool) -> Vec<serde_jso
 /// contains sums, had halted at the amount 0.30000000000000004.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_index_with_rounded_numbers_is_rebuilt_automatically() {
-    let _machine = lock_machine().await;
+    let _machine = share_machine().await;
     let dir = tempfile::tempdir().expect("a directory");
     copy_dir(Path::new("tests/cluster/indexes/data/rounded_numbers"), dir.path());
     let store = Embedded::open(dir.path()).await.expect("opened");

@@ -29,7 +29,7 @@
 //! | `children` | the messages between a parent saga and its child sagas |
 //! | `control` | the requests of clients: cancel, pause, retry, ... |
 //! | `rows` | the rows that store a saga |
-//! | `schedule`, `cron` | sagas that start at regular times |
+//! | `schedule`, `cron` | sagas that start at regular times (only on nodes) |
 
 mod advance;
 mod apply;
