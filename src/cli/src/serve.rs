@@ -41,7 +41,8 @@ Examples:
 
 Flags take precedence over environment variables (KVORUM_DATA, KVORUM_LISTEN, ...), which take precedence \
 over the configuration file. The file is in TOML, with these keys: data, listen, advertise, http, join, \
-zone, changelog_retention, changelog_mib, compare_interval, max_disk_mib, snapshot_mib_per_s, max_cluster_version.
+zone, changelog_retention, changelog_mib, compare_interval, cache_mib, max_disk_mib, snapshot_mib_per_s, \
+max_cluster_version.
 
 SIGTERM and Ctrl-C stop the node cleanly. If a write to disk fails, for example because the disk is full, \
 the node stops with exit code 3. Free some space and restart it, or have a supervisor restart it.";
@@ -80,6 +81,10 @@ pub struct Args {
     /// How often to compare the replicas of each shard. Replicas with wrong data are replaced. [default: 1day]
     #[arg(long, env = "KVORUM_COMPARE_INTERVAL", value_name = "TIME", value_parser = humantime::parse_duration)]
     compare_interval: Option<Duration>,
+    /// The size of the cache for data that is read from disk, in MiB. A larger cache makes reads faster if the
+    /// node has more data than this. [default: 96]
+    #[arg(long, env = "KVORUM_CACHE_MIB", value_name = "MIB")]
+    cache_mib: Option<u64>,
     /// The disk capacity of this node in MiB, used only for placing replicas. Writes to existing
     /// replicas are not limited. [default: all free space]
     #[arg(long, env = "KVORUM_MAX_DISK_MIB", value_name = "MIB")]
@@ -117,6 +122,7 @@ struct ConfigFile {
     changelog_mib: Option<u64>,
     #[serde(default, deserialize_with = "duration")]
     compare_interval: Option<Duration>,
+    cache_mib: Option<u64>,
     max_disk_mib: Option<u64>,
     snapshot_mib_per_s: Option<u64>,
     max_cluster_version: Option<u32>,
@@ -133,6 +139,7 @@ struct ServeSettings {
     zone: String,
     changelog: ChangelogRetention,
     compare_interval: Duration,
+    cache_mib: Option<u64>,
     max_disk_mib: Option<u64>,
     snapshot_mib_per_s: Option<u64>,
     max_cluster_version: ClusterVersion,
@@ -160,6 +167,7 @@ impl ServeSettings {
                 .compare_interval
                 .or(file.compare_interval)
                 .unwrap_or_else(|| NodeConfig::new("").compare_interval),
+            cache_mib: args.cache_mib.or(file.cache_mib),
             max_disk_mib: args.max_disk_mib.or(file.max_disk_mib),
             snapshot_mib_per_s: args.snapshot_mib_per_s.or(file.snapshot_mib_per_s),
             max_cluster_version: args
@@ -177,6 +185,7 @@ impl ServeSettings {
         self.advertise.iter().try_for_each(|address| check_address(address, "--advertise"))?;
         check_retention(self.changelog)?;
         check_minimum("--compare-interval", self.compare_interval, MIN_COMPARE_INTERVAL)?;
+        check_not_zero("--cache-mib", self.cache_mib)?;
         check_not_zero("--max-disk-mib", self.max_disk_mib)?;
         check_not_zero("--snapshot-mib-per-s", self.snapshot_mib_per_s)?;
         check_cluster_version(self.max_cluster_version)?;
@@ -189,6 +198,9 @@ impl ServeSettings {
         config.timing.hibernate_after = self.hibernate_after.unwrap_or(config.timing.hibernate_after);
         config.timing.snapshot_bytes_per_s =
             self.snapshot_mib_per_s.map_or(config.timing.snapshot_bytes_per_s, mib_to_bytes);
+        if let Some(mib) = self.cache_mib {
+            config.block_cache_bytes = usize::try_from(mib_to_bytes(mib)).unwrap_or(usize::MAX);
+        }
         NodeConfig {
             max_disk_bytes: self.max_disk_mib.map(mib_to_bytes),
             max_cluster_version: self.max_cluster_version,
@@ -425,6 +437,7 @@ mod tests {
             changelog_retention: None,
             changelog_mib: None,
             compare_interval: None,
+            cache_mib: None,
             max_disk_mib: None,
             snapshot_mib_per_s: None,
             max_cluster_version: None,
@@ -445,6 +458,15 @@ mod tests {
     }
 
     #[test]
+    fn the_cache_size_is_passed_to_the_node() {
+        let cache_bytes = |cache_mib| {
+            let settings = ServeSettings::new(&Args { cache_mib, ..args() }, ConfigFile::default());
+            settings.expect("valid").node_config(String::new()).block_cache_bytes
+        };
+        assert_eq!((cache_bytes(Some(2)), cache_bytes(None)), (2 << 20, 96 << 20));
+    }
+
+    #[test]
     fn unknown_keys_and_invalid_values_are_rejected() {
         toml::from_str::<ConfigFile>("lisen = \"a:1\"").expect_err("misspelt key");
         toml::from_str::<ConfigFile>("changelog_retention = \"soon\"").expect_err("not a duration");
@@ -452,6 +474,7 @@ mod tests {
             ("changelog_retention = \"10ms\"", "10ms, but the minimum is 1s"),
             ("changelog_mib = 0", "minimum is 1"),
             ("compare_interval = \"0s\"", "0s, but the minimum is 1s"),
+            ("cache_mib = 0", "--cache-mib is 0"),
             ("max_disk_mib = 0", "--max-disk-mib is 0"),
             ("snapshot_mib_per_s = 0", "--snapshot-mib-per-s is 0"),
             ("max_cluster_version = 99", "--max-cluster-version is 99"),

@@ -40,8 +40,8 @@ pub struct RocksOptions {
 impl Default for RocksOptions {
     fn default() -> Self {
         Self {
-            block_cache_bytes: 128 * MIB,
-            write_buffer_bytes: 128 * MIB,
+            block_cache_bytes: 96 * MIB,
+            write_buffer_bytes: 64 * MIB,
             background_jobs: 2,
             max_open_files: 1024,
         }
@@ -108,6 +108,11 @@ impl RocksOptions {
         options.set_level_compaction_dynamic_level_bytes(true);
         options.set_write_buffer_size(self.write_buffer_bytes / 4);
         options.set_max_write_buffer_number(3);
+        if family == Family::Current {
+            // Keys are written in any order, so the files of this family overlap. Larger files need fewer
+            // compactions.
+            options.set_write_buffer_size(self.write_buffer_bytes / 2);
+        }
         match family {
             Family::Group => {
                 // This family has only a few keys, which are overwritten with every applied batch. So it

@@ -77,7 +77,7 @@ impl NodeConfig {
             join: Vec::new(),
             zone: String::new(),
             admission_bytes: 128 * 1024 * 1024,
-            block_cache_bytes: 128 * 1024 * 1024,
+            block_cache_bytes: 96 * 1024 * 1024,
             changelog: ChangelogRetention::default(),
             compare_interval: Duration::from_secs(24 * 3600),
             max_disk_bytes: None,
