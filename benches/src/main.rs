@@ -68,7 +68,8 @@ struct Args {
     #[arg(long, conflicts_with_all = ["only", "gate", "soak"])]
     curve: bool,
     /// Instead of comparing the systems, run gets, puts and transactions at 80 % of kvorum's maximum rate for
-    /// this number of minutes, and show whether memory, open files, threads and latency level off.
+    /// this number of minutes, and show whether memory, open files, threads, tasks and latency
+    /// level off.
     #[arg(long, value_name = "MINUTES", conflicts_with_all = ["only", "gate", "quick"],
         value_parser = clap::value_parser!(u32).range(1..=1440))]
     soak: Option<u32>,

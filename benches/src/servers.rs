@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::net::TcpListener;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, Command};
 
 use crate::{Result, load};
@@ -32,6 +32,8 @@ pub struct ResourceUsage {
     pub memory_kib: u64,
     pub open_files: u64,
     pub threads: u64,
+    /// The number of asynchronous tasks. 0 for etcd.
+    pub tasks: u64,
 }
 
 pub struct Servers {
@@ -39,6 +41,8 @@ pub struct Servers {
     /// The node ids, in the order of the endpoints. Empty for etcd.
     pub ids: Vec<u64>,
     pub version: String,
+    /// The HTTP addresses, in the order of the endpoints. Empty for etcd.
+    http_addrs: Vec<String>,
     /// The process ids of the servers, in the order of the endpoints.
     pids: Vec<u32>,
     /// The child processes: the servers of etcd, or the supervisor of kvorum's servers.
@@ -85,10 +89,11 @@ impl Servers {
             serde_json::from_str(&ready.ok_or("kvorum's cluster exited immediately")?)?;
         let nodes = ready["cluster"]["nodes"].as_array().ok_or("the ready event contains no nodes")?;
         let endpoints = nodes.iter().filter_map(|node| node["grpc"].as_str()).map(str::to_owned).collect();
+        let http_addrs = nodes.iter().filter_map(|node| node["http"].as_str()).map(str::to_owned).collect();
         let ids = nodes.iter().filter_map(|node| node["id"].as_u64()).collect();
         let pids = nodes.iter().filter_map(|node| node["pid"].as_u64()).map(|pid| pid as u32).collect();
         let version = env!("CARGO_PKG_VERSION").to_owned();
-        Ok(Self { endpoints, ids, version, pids, started: vec![supervisor] })
+        Ok(Self { endpoints, ids, version, http_addrs, pids, started: vec![supervisor] })
     }
 
     pub async fn etcd(program: &Path, dir: &Path) -> Result<Self> {
@@ -131,7 +136,14 @@ impl Servers {
         tokio::time::timeout(START_TIMEOUT, wait_for_leader(clients))
             .await
             .map_err(|_| format!("etcd has no leader after {START_TIMEOUT:?}; see {}", dir.display()))?;
-        Ok(Self { endpoints: clients.to_vec(), ids: Vec::new(), version, pids, started })
+        Ok(Self {
+            endpoints: clients.to_vec(),
+            ids: Vec::new(),
+            version,
+            http_addrs: Vec::new(),
+            pids,
+            started,
+        })
     }
 
     pub fn pid_of(&self, node: u64) -> Option<u32> {
@@ -153,12 +165,15 @@ impl Servers {
     }
 
     /// Returns the current resource usage of all servers together.
-    pub fn usage(&self) -> Result<ResourceUsage> {
+    pub async fn usage(&self) -> Result<ResourceUsage> {
         let mut usage = ResourceUsage::default();
         for pid in &self.pids {
             usage.memory_kib += read_status(*pid, "VmRSS:")?;
             usage.threads += read_status(*pid, "Threads:")?;
             usage.open_files += fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u64;
+        }
+        for addr in &self.http_addrs {
+            usage.tasks += read_metric(addr, "kvorum_async_tasks").await?;
         }
         Ok(usage)
     }
@@ -205,6 +220,16 @@ fn read_status(pid: u32, name: &str) -> Result<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix(name));
     let line = line.ok_or_else(|| format!("/proc/{pid}/status has no line {name}"))?;
     Ok(line.trim().trim_end_matches("kB").trim().parse()?)
+}
+
+/// Returns the value of a metric without labels from the HTTP port of one of kvorum's nodes.
+async fn read_metric(addr: &str, name: &str) -> Result<u64> {
+    let mut stream = TcpStream::connect(addr).await?;
+    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+    let value = response.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    Ok(value.ok_or_else(|| format!("the node at {addr} has no metric {name}"))?.parse()?)
 }
 
 async fn wait_for_leader(clients: &[String]) {

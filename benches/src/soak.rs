@@ -1,5 +1,5 @@
-//! A soak test: a constant load for several minutes. It shows whether kvorum's memory, open files, threads
-//! and latency stop growing.
+//! A soak test: a constant load for several minutes. It shows whether kvorum's memory, open files, threads,
+//! tasks and latency stop growing.
 //!
 //! The report compares the second quarter of the test with the last quarter. It ignores the first quarter,
 //! because caches and buffers are still filling at that time.
@@ -69,7 +69,7 @@ pub async fn run(testbed: &Testbed, minutes: u32) -> Result<SoakReport> {
             ops_per_s: measured.ops_per_s(),
             p99_us: measured.latencies.value_at_quantile(0.99) as f64,
             errors: measured.errors,
-            usage: testbed.kvorum.usage()?,
+            usage: testbed.kvorum.usage().await?,
         });
     }
     let trends = trends(&samples);
@@ -91,6 +91,7 @@ fn trends(samples: &[Sample]) -> Vec<Trend> {
         trend("memory, MiB", 0.1, |sample| sample.usage.memory_kib as f64 / 1024.0),
         trend("open files", 0.1, |sample| sample.usage.open_files as f64),
         trend("threads", 0.1, |sample| sample.usage.threads as f64),
+        trend("tasks", 0.1, |sample| sample.usage.tasks as f64),
         trend("p99 latency, us", 0.5, |sample| sample.p99_us),
     ];
     trends.into_iter().flatten().collect()
@@ -148,6 +149,7 @@ mod tests {
                     memory_kib: 1024 * nth.min(10),
                     open_files: 100 + nth,
                     threads: 30,
+                    tasks: 10 * nth,
                 },
             })
             .collect();
@@ -155,7 +157,13 @@ mod tests {
             trends(&samples).iter().map(|trend| (trend.name, trend.levels_off)).collect();
         assert_eq!(
             levels_off,
-            [("memory, MiB", true), ("open files", false), ("threads", true), ("p99 latency, us", true)]
+            [
+                ("memory, MiB", true),
+                ("open files", false),
+                ("threads", true),
+                ("tasks", false),
+                ("p99 latency, us", true)
+            ]
         );
     }
 }

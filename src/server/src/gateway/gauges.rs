@@ -1,4 +1,4 @@
-//! Gauges that are computed from the node's status each time the metrics are requested.
+//! Gauges that are computed from the node's status and its runtime each time the metrics are requested.
 
 #![allow(clippy::cast_precision_loss, reason = "a gauge is a float; indexes stay far below 2^53")]
 
@@ -11,6 +11,9 @@ pub fn set(status: &GetStatusReply) {
     gauge!("kvorum_ready").set(f64::from(u8::from(not_ready_reasons(status).is_empty())));
     gauge!("kvorum_uptime_seconds").set(status.uptime_s as f64);
     gauge!("kvorum_store_bytes").set(status.store_bytes as f64);
+    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        gauge!("kvorum_async_tasks").set(runtime.metrics().num_alive_tasks() as f64);
+    }
     gauge!("kvorum_replicas").set(status.replicas.len() as f64);
     let led = status.replicas.iter().filter(|replica| replica.role == "leader").count();
     gauge!("kvorum_shards_led").set(led as f64);
@@ -46,13 +49,14 @@ mod tests {
     use crate::gateway::help;
     use metrics_exporter_prometheus::PrometheusBuilder;
 
-    #[test]
-    fn gauges_show_the_status_and_have_help_texts() {
+    #[tokio::test]
+    async fn gauges_show_the_status_and_have_help_texts() {
         let recorder = PrometheusBuilder::new().build_recorder();
         let replica =
             ReplicaStatus { role: "leader".to_owned(), leader: 1, applied_index: 7, ..Default::default() };
         let status =
             GetStatusReply { state: "serving".to_owned(), replicas: vec![replica], ..Default::default() };
+        let _task = tokio::spawn(std::future::pending::<()>());
         metrics::with_local_recorder(&recorder, || {
             help::register();
             set(&status);
@@ -64,6 +68,7 @@ mod tests {
             }
         }
         assert!(text.contains("kvorum_ready 1") && text.contains("kvorum_shards_led 1"), "{text}");
+        assert!(text.contains("kvorum_async_tasks 1\n"), "{text}");
         assert!(text.contains("kvorum_replica_applied_index{shard=\"0\"} 7"), "{text}");
     }
 }

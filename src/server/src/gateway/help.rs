@@ -14,10 +14,11 @@ pub fn register() {
     );
 }
 
-const GAUGES: [(&str, &str); 23] = [
+const GAUGES: [(&str, &str); 24] = [
     ("kvorum_ready", "1 if the node can serve requests, otherwise 0."),
     ("kvorum_uptime_seconds", "Time since the node started."),
     ("kvorum_store_bytes", "Size of the node's database."),
+    ("kvorum_async_tasks", "Number of asynchronous tasks in the node's process."),
     ("kvorum_replicas", "Number of replicas on this node."),
     ("kvorum_shards_led", "Number of shards that this node leads."),
     (
