@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
-use std::net::{SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
@@ -70,15 +70,19 @@ pub async fn eventually<T>(what: &str, mut check: impl AsyncFnMut() -> Result<T,
     }
 }
 
-/// Returns distinct addresses on which nothing listens. Nodes keep their addresses when they restart.
-fn free_addresses(count: usize) -> Vec<String> {
-    // All listeners stay open until the end, so that no port is returned twice.
-    let mut listeners = Vec::new();
-    while listeners.len() < count {
-        let port = FIRST_PORT + rand::random::<u16>() % PORTS;
-        listeners.extend(TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], port))));
+/// Returns an address on which nothing listens, and a socket that reserves it.
+///
+/// A node doesn't listen on its TCP port before it starts, or while it is down. So the UDP port with the same
+/// number serves as a lock: while the socket is open, no test in any process gets this address again.
+fn reserve_address() -> (String, UdpSocket) {
+    loop {
+        let address = SocketAddr::from(([127, 0, 0, 1], FIRST_PORT + rand::random::<u16>() % PORTS));
+        if let Ok(reservation) = UdpSocket::bind(address)
+            && TcpListener::bind(address).is_ok()
+        {
+            return (address.to_string(), reservation);
+        }
     }
-    listeners.iter().map(|listener| listener.local_addr().expect("bound").to_string()).collect()
 }
 
 /// Returns the `kvorum` command without settings from the environment.
@@ -100,18 +104,19 @@ pub struct Process {
     /// The value of `--join`. If this is empty, `--join` is omitted.
     pub join: Vec<String>,
     log: PathBuf,
+    _reservations: [UdpSocket; 2],
     child: Option<Child>,
 }
 
 impl Process {
     /// Creates a node on free ports, without starting it.
     pub fn new(dir: &Path, name: &str) -> Self {
-        let mut addresses = free_addresses(2).into_iter();
-        let mut next = || addresses.next().expect("two addresses");
+        let ((grpc, grpc_reservation), (http, http_reservation)) = (reserve_address(), reserve_address());
         Self {
             data: dir.join(name),
-            grpc: next(),
-            http: next(),
+            grpc,
+            http,
+            _reservations: [grpc_reservation, http_reservation],
             join: Vec::new(),
             log: dir.join(format!("{name}.log")),
             child: None,
