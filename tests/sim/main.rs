@@ -32,6 +32,20 @@ const REGRESSIONS: &[(u64, Bug)] = &[
     // transit.
     (30, Bug::GiveUpWithoutMarker),
 ];
+/// The first seed that detects each bug that is hard to find. These seeds are tried first, only to save time. If a
+/// seed no longer detects its bug, `every_injected_bug_is_detected` searches all seeds, and prints the new one.
+#[cfg(feature = "sim-bugs")]
+const DETECTING_SEEDS: &[(Bug, u64)] = &[
+    (Bug::RangeLocksIgnored, 328),
+    (Bug::OneLockPerKey, 380),
+    (Bug::FinishBeforeCommitted, 111),
+    (Bug::ForgetEarly, 2793),
+    (Bug::LatestReadDoesNotWait, 1101),
+    (Bug::RefusalNotRecorded, 3272),
+    (Bug::ReadOnlyFinishNotRecorded, 4369),
+    (Bug::WaitForYoungerTxns, 244),
+    (Bug::SplitKeepsRangeLocks, 6517),
+];
 
 fn run(seed: u64, traced: bool) -> (Result<(), String>, Simulation) {
     let mut sim = Simulation::new(seed, traced);
@@ -120,9 +134,13 @@ fn every_injected_bug_is_detected() {
     std::panic::set_hook(Box::new(|_| {}));
     let mut missed = Vec::new();
     for bug in Bug::IN_STATE_MACHINES {
-        match first_failure(1..SEEDS + 1, Some(bug)) {
-            (Some((seed, error)), _) => println!("{bug:?}: seed {seed}: {error}"),
-            (None, _) => missed.push(bug),
+        let known = DETECTING_SEEDS.iter().find(|(known, seed)| *known == bug && *seed <= SEEDS);
+        let detected = known
+            .and_then(|(_, seed)| first_failure(*seed..seed + 1, Some(bug)).0)
+            .or_else(|| first_failure(1..SEEDS + 1, Some(bug)).0);
+        match detected {
+            Some((seed, error)) => println!("{bug:?}: seed {seed}: {error}"),
+            None => missed.push(bug),
         }
     }
     drop(std::panic::take_hook());
