@@ -161,10 +161,10 @@ async fn many_keys_at_once(node: &Process, client: &Client) {
     let result = raw::kv(&node.grpc).await.get_many(request.clone()).await;
     raw::assert_rejected("10 GiB of reads", result, ErrorKind::Invalid, &words);
     let mut session = RawSession::open(&node.grpc).await;
-    // A session doesn't reject this request, but returns as many values as fit into one message. To read the
-    // other values, a client must send further requests.
+    // A session doesn't reject this request, but returns only the first page of values. To read the other
+    // values, a client must send further requests.
     let Reply::GetMany(part) = session.execute(Request::GetMany(request)).await else { panic!("no records") };
-    assert!((1..=16).contains(&part.records.len()), "{} values of 1 MiB in one message", part.records.len());
+    assert_eq!(part.records.len(), 1, "a value of 1 MiB fills a page");
     let error = client.get_many(vec![key(7); 10_000]).await.expect_err("rejected");
     assert_error("10 GiB of reads", &error, ErrorKind::Invalid, &words);
     // The limit applies to the total of all shards, even if the part of each shard is below the limit.

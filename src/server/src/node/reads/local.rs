@@ -232,8 +232,11 @@ impl Replica {
         Ok((seen, ready))
     }
 
-    /// Reads several keys at a timestamp. If the records don't fit into one reply, returns only the first
-    /// ones, but at least one. The caller must then request the remaining keys.
+    /// Reads several keys at a timestamp. Like a page of a scan, the result ends after the record with which
+    /// the values reach [`limits::MAX_PAGE_BYTES`]. The caller must then request the remaining keys.
+    ///
+    /// The limit is small because callers read many shards concurrently, and can check the total size only
+    /// afterwards.
     ///
     /// # Errors
     ///
@@ -326,10 +329,10 @@ fn read_keys(
             }
         };
         size_bytes += record.as_ref().map_or(0, |record| record.value.len());
-        if size_bytes > limits::MAX_BATCH_BYTES && !records.is_empty() {
+        records.push(record);
+        if size_bytes >= limits::MAX_PAGE_BYTES {
             break;
         }
-        records.push(record);
     }
     Ok(if locks.is_empty() { ReadAttempt::Read(records) } else { ReadAttempt::Locked(locks) })
 }

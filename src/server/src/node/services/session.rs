@@ -43,10 +43,10 @@ const MAX_REPLY_KIB: usize = 8 * 1024;
 /// The maximum total size of the large replies that a session prepares concurrently, in MiB. The sizes are
 /// estimates.
 const MAX_RESULT_MIB: usize = 64;
-/// The estimated size of a page of a scan or of changes, in MiB.
+/// The estimated size of a page of a scan, of changes or of a read of many keys, in MiB.
 const PAGE_MIB: usize = 4;
-/// The maximum estimated size of a read of many keys, in MiB.
-const MAX_GET_MIB: usize = 16;
+/// The maximum estimated size of the results of a batch, in MiB.
+const MAX_BATCH_MIB: usize = 16;
 /// Memory is reserved for a page of new changes only if the page is larger than this.
 const MAX_UNRESERVED_BYTES: usize = 4 * 1024;
 const MAX_BATCH_REPLIES: usize = 256;
@@ -125,11 +125,11 @@ impl SessionLimits {
                     matches!(request.what, Some(SagaWhat::Get(_) | SagaWhat::List(_) | SagaWhat::History(_)));
                 usize::from(is_large) * PAGE_MIB
             }
-            Request::GetMany(many) => many.keys.len().min(MAX_GET_MIB),
+            Request::GetMany(many) => many.keys.len().min(PAGE_MIB),
             Request::Batch(batch) => {
                 let is_get = |step: &&v1::Step| matches!(step.step, Some(Step::Get(_)));
                 let gets = |steps: &[v1::Step]| steps.iter().filter(is_get).count();
-                gets(&batch.then).max(gets(&batch.otherwise)).min(MAX_GET_MIB)
+                gets(&batch.then).max(gets(&batch.otherwise)).min(MAX_BATCH_MIB)
             }
             // Most other replies are small. But if unread replies already use more than half of their limit,
             // assume that this reply is large too.
