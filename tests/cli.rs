@@ -31,12 +31,7 @@ fn unused_address() -> String {
     listener.local_addr().expect("an address").to_string()
 }
 
-const COMMANDS: [&str; 25] = [
-    "backup",
-    "cert",
-    "user",
-    "role",
-    "login",
+const COMMANDS: [&str; 20] = [
     "serve",
     "cluster",
     "status",

@@ -4,7 +4,6 @@
 
 mod availability;
 mod backpressure;
-mod backups;
 mod bad_commits;
 mod bad_input;
 mod changes;
@@ -16,14 +15,12 @@ mod hibernation;
 mod indexes;
 mod ledger;
 mod merges;
-mod observability;
 mod operators;
 mod placement;
 mod raw;
 mod reads;
 mod restart;
 mod sagas;
-mod security;
 mod services;
 mod shared_keys;
 mod splits;

@@ -82,7 +82,6 @@ impl ObservedTimestamp {
             }
             Reply::Error(_)
             | Reply::Empty(_)
-            | Reply::Backup(_)
             | Reply::Consumer(_)
             | Reply::IndexCatalogue(_)
             | Reply::IndexVersion(_)

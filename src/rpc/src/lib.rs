@@ -6,8 +6,6 @@
 
 mod builders;
 pub mod convert;
-mod secrets;
-pub mod trace;
 pub mod validate;
 
 /// The public services, generated from `proto/kvorum/v1/`.

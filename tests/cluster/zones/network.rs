@@ -194,7 +194,6 @@ impl Network {
                 None => command.env_remove(name),
             };
         }
-        command.env("KVORUM_INSECURE", "true");
         command
     }
 }

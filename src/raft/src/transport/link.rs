@@ -7,7 +7,7 @@ use futures::StreamExt;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
-use tonic::transport::Channel;
+use tonic::transport::{Channel, Endpoint};
 
 use super::connection::{CallError, PeerConnection};
 use super::send_queue::{QueuedMessages, send_queue};
@@ -15,7 +15,6 @@ use super::{Initiator, MAX_MESSAGE_BYTES, TransportShared};
 use crate::task;
 use kvorum_rpc::internal::v1::Frames;
 use kvorum_rpc::internal::v1::node_client::NodeClient;
-use kvorum_tls::Connector;
 use kvorum_types::{Error, NodeId, Result};
 
 /// The time limit for connecting to the other node and receiving its Hello, which identifies the node.
@@ -210,7 +209,10 @@ pub async fn connect(shared: &TransportShared, to: NodeId) -> Result<Channel> {
         .get(to)
         .ok_or_else(|| Error::unavailable(format!("the address of node {to} is unknown")))?;
     let address = record.grpc_addr;
-    let endpoint = Connector::endpoint(&address)?
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| {
+        Error::invalid(format!("invalid address {address:?} of node {to}, expected host:port: {error}"))
+    })?;
+    let endpoint = endpoint
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
         .http2_keep_alive_interval(KEEP_ALIVE)
@@ -218,6 +220,8 @@ pub async fn connect(shared: &TransportShared, to: NodeId) -> Result<Channel> {
         .keep_alive_while_idle(true)
         .initial_stream_window_size(super::STREAM_WINDOW_BYTES)
         .initial_connection_window_size(super::STREAM_WINDOW_BYTES);
-    let connected = shared.connector.connect(&endpoint).await;
-    connected.map_err(|error| Error::unavailable(format!("can't connect to node {to} at {address}: {error}")))
+    endpoint
+        .connect()
+        .await
+        .map_err(|error| Error::unavailable(format!("can't connect to node {to} at {address}: {error}")))
 }
