@@ -302,8 +302,8 @@ pub(super) fn aborted_error(error: tokio::task::JoinError) -> Error {
     Error::unavailable(format!("the read was aborted ({error}); try again"))
 }
 
-/// Returns the records of `keys`. If they don't fit into one reply, returns only the first ones, but at least
-/// one. If keys are locked, returns the locks instead.
+/// Returns the records of the first `keys`, up to the size of a page. If keys are locked, returns the locks
+/// instead.
 fn read_keys(
     replica: &Arc<ReplicaData>,
     keys: &[Bytes],
