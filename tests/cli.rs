@@ -31,7 +31,12 @@ fn unused_address() -> String {
     listener.local_addr().expect("an address").to_string()
 }
 
-const COMMANDS: [&str; 20] = [
+const COMMANDS: [&str; 25] = [
+    "backup",
+    "cert",
+    "user",
+    "role",
+    "login",
     "serve",
     "cluster",
     "status",

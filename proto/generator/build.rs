@@ -11,6 +11,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "kvorum/v1/index.proto",
         "kvorum/v1/saga.proto",
         "kvorum/v1/cluster.proto",
+        "kvorum/v1/access.proto",
         "kvorum/internal/v1/node.proto",
     ];
     println!("cargo::rerun-if-changed=../kvorum");
@@ -26,6 +27,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     config.boxed(".kvorum.v1.SessionReply.reply.changes_page");
     config.boxed(".kvorum.v1.SessionReply.reply.saga");
     config.boxed(".kvorum.v1.SessionRequest.request.saga");
+    // `Debug` must not print passwords and tokens.
+    config.skip_debug(
+        ["LoginRequest", "LoginReply", "CreateUser", "ChangeAccessRequest"]
+            .map(|name| format!(".kvorum.v1.{name}")),
+    );
     let only_in_servers = r#"#[cfg(feature = "server")]"#;
     tonic_prost_build::configure()
         .server_mod_attribute(".", only_in_servers)

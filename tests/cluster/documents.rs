@@ -1,4 +1,4 @@
-//! Runs the shell commands of the README, of the guide "Getting started" and of some sections of "Operations"
+//! Runs the shell commands of the README, of the guide "Getting started" and of some sections of other documents
 //! as printed, and compares their output with the output in these documents. Each document starts its own
 //! cluster.
 //!
@@ -14,6 +14,8 @@ use crate::support::share_machine;
 
 const README: &str = include_str!("../../README.md");
 const GUIDE: &str = include_str!("../../docs/GETTING_STARTED.md");
+const SECURITY: &str = include_str!("../../docs/SECURITY.md");
+const BACKUPS: &str = include_str!("../../docs/BACKUPS.md");
 const OPERATIONS: &str = include_str!("../../docs/OPERATIONS.md");
 
 /// The test runs the commands between these two headings of "Operations". The other commands in this document
@@ -145,6 +147,12 @@ async fn the_commands_that_change_nodes_and_shards_print_what_operations_shows()
     tokio::task::spawn_blocking(|| check(part(OPERATIONS, OPERATIONS_TESTED)))
         .await
         .expect("the documented output");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_commands_for_users_and_backups_print_what_their_documents_show() {
+    let _machine = share_machine().await;
+    tokio::task::spawn_blocking(|| [SECURITY, BACKUPS].map(check)).await.expect("the documented output");
 }
 
 #[test]

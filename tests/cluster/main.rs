@@ -4,6 +4,7 @@
 
 mod availability;
 mod backpressure;
+mod backups;
 mod bad_commits;
 mod bad_input;
 mod changes;
@@ -15,12 +16,14 @@ mod hibernation;
 mod indexes;
 mod ledger;
 mod merges;
+mod observability;
 mod operators;
 mod placement;
 mod raw;
 mod reads;
 mod restart;
 mod sagas;
+mod security;
 mod services;
 mod shared_keys;
 mod splits;

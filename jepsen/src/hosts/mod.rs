@@ -112,6 +112,7 @@ impl TestCluster {
             );
             command.extend(["--data".into(), disk.data().to_string_lossy().into_owned()]);
             command.extend(["--join".into(), addresses.join(","), "--stop-on-stdin-eof".into()]);
+            command.push("--insecure".into());
             let mut environment = settings.environment.clone();
             environment.extend(clock.iter().flat_map(FakeClock::environment));
             let log = logs.join(format!("{}.log", at + 1));

@@ -3,34 +3,35 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use tonic::transport::{Channel, Endpoint};
 
 use super::context::CliContext;
-use kvorum_rpc::convert;
+use kvorum_client::AuthenticatedChannel;
 use kvorum_rpc::v1::cluster_client::ClusterClient;
 use kvorum_rpc::v1::{GetMapReply, GetMapRequest, GetStatusReply, GetStatusRequest, Node};
 use kvorum_types::Error;
 use kvorum_types::Result;
 use kvorum_types::limits::MAX_MESSAGE_BYTES;
 
-pub async fn connect(address: &str, deadline: Duration) -> Result<ClusterClient<Channel>> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|error| Error::invalid(format!("invalid address {address:?}: {error}")))?
-        .connect_timeout(deadline.min(Duration::from_secs(5)))
-        .timeout(deadline);
-    let channel = endpoint.connect().await.map_err(|error| {
-        Error::unavailable(format!("can't connect to a node at {address}: {}", root_cause(&error)))
-    })?;
+/// Connects to a node. `deadline` is the time limit for each call.
+pub async fn connect(
+    context: &CliContext,
+    address: &str,
+    deadline: Duration,
+) -> Result<ClusterClient<AuthenticatedChannel>> {
+    let channel = context.dialer()?.connect(address, deadline).await?;
     Ok(ClusterClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
 }
 
-/// Returns the message of the root cause of an error. The outer messages only say that the connection failed.
-fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut cause = error;
-    while let Some(next) = cause.source() {
-        cause = next;
+/// Returns the reply to a call that changes nothing, or an error that explains its failure.
+pub async fn read_reply<T>(
+    context: &CliContext,
+    address: &str,
+    reply: Result<tonic::Response<T>, tonic::Status>,
+) -> Result<T> {
+    match reply {
+        Ok(reply) => Ok(reply.into_inner()),
+        Err(status) => Err(context.dialer()?.explain(address, &status).await),
     }
-    cause.to_string()
 }
 
 /// Returns the cluster map from the first endpoint that replies and belongs to the expected cluster
@@ -39,12 +40,7 @@ fn root_cause(error: &dyn std::error::Error) -> String {
 /// # Errors
 /// The error of the last endpoint, for example `Denied` if it belongs to another cluster.
 pub async fn get_map(context: &CliContext) -> Result<GetMapReply> {
-    try_each(context, async |endpoint| {
-        let map = map_of(endpoint, context.deadline).await?;
-        check_cluster(context, &map.cluster_id, endpoint)?;
-        Ok(map)
-    })
-    .await
+    try_each(context, async |endpoint| checked_map(context, endpoint).await).await
 }
 
 /// Makes a call to the endpoints in turn. Returns the first success, or the last error.
@@ -59,9 +55,12 @@ pub async fn try_each<T>(context: &CliContext, call: impl AsyncFn(&str) -> Resul
     Err(last)
 }
 
-pub async fn map_of(address: &str, deadline: Duration) -> Result<GetMapReply> {
-    let reply = connect(address, deadline).await?.get_map(GetMapRequest {}).await;
-    Ok(reply.map_err(|status| convert::error_from_status(&status))?.into_inner())
+/// Returns the cluster map of one node, and checks `--cluster-id`.
+pub async fn checked_map(context: &CliContext, address: &str) -> Result<GetMapReply> {
+    let reply = connect(context, address, context.deadline).await?.get_map(GetMapRequest {}).await;
+    let map = read_reply(context, address, reply).await?;
+    check_cluster(context, &map.cluster_id, address)?;
+    Ok(map)
 }
 
 fn check_cluster(context: &CliContext, found: &str, endpoint: &str) -> Result<()> {
@@ -74,11 +73,11 @@ fn check_cluster(context: &CliContext, found: &str, endpoint: &str) -> Result<()
     }
 }
 
-pub async fn status_of(address: &str, deadline: Duration) -> Result<GetStatusReply> {
-    let reply = connect(address, deadline).await?.get_status(GetStatusRequest {}).await;
-    Ok(reply.map_err(|status| convert::error_from_status(&status))?.into_inner())
+pub async fn status_of(context: &CliContext, address: &str, deadline: Duration) -> Result<GetStatusReply> {
+    let reply = connect(context, address, deadline).await?.get_status(GetStatusRequest {}).await;
+    read_reply(context, address, reply).await
 }
 
-pub async fn status_of_all(nodes: &[Node], deadline: Duration) -> Vec<Result<GetStatusReply>> {
-    join_all(nodes.iter().map(|node| status_of(&node.grpc_addr, deadline))).await
+pub async fn status_of_all(context: &CliContext, nodes: &[Node]) -> Vec<Result<GetStatusReply>> {
+    join_all(nodes.iter().map(|node| status_of(context, &node.grpc_addr, context.deadline))).await
 }

@@ -74,7 +74,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let deadline = args.wait.map(|wait| Instant::now() + wait);
     let is_behind = |replicas: &Vec<_>| ReplicaAgreement::of(replicas) == ReplicaAgreement::Behind;
     let shards = loop {
-        let shards = checksums(&map.nodes, context.deadline).await;
+        let shards = checksums(context, &map.nodes).await;
         let have_caught_up = matches!(&shards, Ok(shards) if !shards.values().any(is_behind));
         if have_caught_up || deadline.is_none_or(|at| Instant::now() >= at) {
             break shards?;
@@ -96,11 +96,11 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
 ///
 /// # Errors
 /// `Unavailable` if a node is unreachable.
-async fn checksums(nodes: &[Node], deadline: Duration) -> Result<ShardChecksums> {
+async fn checksums(context: &CliContext, nodes: &[Node]) -> Result<ShardChecksums> {
     // Use a longer deadline than for other operations, because the nodes read all of their rows from disk.
-    let deadline = deadline.max(Duration::from_secs(120));
+    let deadline = context.deadline.max(Duration::from_secs(120));
     let replies = try_join_all(nodes.iter().map(|node| async move {
-        let mut client = admin::connect(&node.grpc_addr, deadline).await?;
+        let mut client = admin::connect(context, &node.grpc_addr, deadline).await?;
         let reply = client
             .checksum(ChecksumRequest { shard: None })
             .await

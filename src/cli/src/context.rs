@@ -1,8 +1,10 @@
 //! The global flags, and clients configured by them.
 
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use kvorum_client::{Client, ClientBuilder};
+use kvorum_client::{Client, ClientBuilder, Credentials, GrpcDialer, TlsFiles};
 use kvorum_types::ClusterId;
 use kvorum_types::Error;
 use kvorum_types::Result;
@@ -36,12 +38,41 @@ pub struct GlobalArgs {
     /// Fail unless the cluster has this ID (32 hexadecimal digits).
     #[arg(long, global = true, env = "KVORUM_CLUSTER_ID", value_name = "ID")]
     pub cluster_id: Option<ClusterId>,
+    #[command(flatten)]
+    pub tls: TlsArgs,
+    /// Authenticate as this user. The password is read from KVORUM_PASSWORD, or from the terminal. To use a token
+    /// instead, set KVORUM_TOKEN.
+    #[arg(long, global = true, env = "KVORUM_USER", value_name = "NAME")]
+    pub user: Option<String>,
+    /// Send traces to this OpenTelemetry collector, with OTLP over gRPC, such as http://127.0.0.1:4317.
+    #[arg(long, global = true, env = "KVORUM_OTLP_ENDPOINT", value_name = "URL")]
+    pub otlp_endpoint: Option<String>,
     /// Use hexadecimal for keys and values, in arguments and output.
     #[arg(long, global = true)]
     pub hex: bool,
     /// The format of the log on standard error. KVORUM_LOG sets the log level, such as kvorum=debug.
     #[arg(long, global = true, env = "KVORUM_LOG_FORMAT", value_name = "FORMAT", default_value = "text")]
     pub log_format: LogFormat,
+}
+
+// The files for TLS. Nodes and clients use the same flags.
+#[derive(clap::Args, Clone, Debug, Default)]
+pub struct TlsArgs {
+    /// Use TLS, and trust the certificate authorities in this PEM file.
+    #[arg(long, global = true, env = "KVORUM_TLS_CA", value_name = "FILE")]
+    pub tls_ca: Option<PathBuf>,
+    /// Authenticate with this certificate. Its common name is the name of the user, or `node` for a node.
+    #[arg(long, global = true, env = "KVORUM_TLS_CERT", value_name = "FILE")]
+    pub tls_cert: Option<PathBuf>,
+    /// The private key of the certificate.
+    #[arg(long, global = true, env = "KVORUM_TLS_KEY", value_name = "FILE")]
+    pub tls_key: Option<PathBuf>,
+}
+
+impl TlsArgs {
+    pub fn files(&self) -> Result<Option<TlsFiles>> {
+        TlsFiles::from_options(self.tls_ca.clone(), self.tls_cert.clone(), self.tls_key.clone())
+    }
 }
 
 /// Parses a time limit with its unit, from 1 ms to [`MAX_DEADLINE_MS`].
@@ -56,7 +87,7 @@ pub fn deadline(text: &str) -> std::result::Result<Duration, String> {
 }
 
 /// The validated global flags.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct CliContext {
     /// Addresses of nodes to connect to, as `host:port`.
     pub endpoints: Vec<String>,
@@ -66,6 +97,10 @@ pub struct CliContext {
     pub cluster_id: Option<ClusterId>,
     /// Whether keys and values are read and printed in hexadecimal.
     pub hex: bool,
+    pub tls: TlsArgs,
+    pub user: Option<String>,
+    /// Created at its first use, because many commands need no certificates and no password.
+    dialer: OnceLock<Result<GrpcDialer>>,
 }
 
 impl CliContext {
@@ -82,21 +117,59 @@ impl CliContext {
             deadline: args.deadline.unwrap_or(Duration::from_millis(DEFAULT_DEADLINE_MS)),
             cluster_id: args.cluster_id,
             hex: args.hex,
+            tls: args.tls.clone(),
+            user: args.user.clone(),
+            dialer: OnceLock::new(),
         })
     }
 
     pub async fn client(&self) -> Result<Client> {
-        self.builder().connect().await
+        self.builder()?.connect().await
     }
 
     /// Returns a client builder with the global flags applied.
-    pub fn builder(&self) -> ClientBuilder {
+    pub fn builder(&self) -> Result<ClientBuilder> {
         let builder = Client::builder().endpoints(self.endpoints.clone()).deadline(self.deadline);
-        match self.cluster_id {
+        let builder = builder.dialer(Arc::new(self.dialer()?));
+        Ok(match self.cluster_id {
             Some(cluster_id) => builder.cluster_id(cluster_id),
             None => builder,
-        }
+        })
     }
+
+    /// Returns the dialer with the certificates and credentials. Asks for the password if necessary.
+    pub fn dialer(&self) -> Result<GrpcDialer> {
+        let create = || {
+            let credentials = match &self.user {
+                Some(user) => {
+                    Some(Credentials::Password { user: user.clone(), password: password_of(user)? })
+                }
+                None => variable("KVORUM_TOKEN").map(Credentials::Token),
+            };
+            GrpcDialer::new(self.tls.files()?, credentials)
+        };
+        self.dialer.get_or_init(create).clone()
+    }
+
+    /// Returns a context that connects with these files, and without a password or token.
+    pub fn without_credentials(&self, tls: Option<TlsFiles>) -> Self {
+        Self { dialer: GrpcDialer::new(tls, None).into(), ..self.clone() }
+    }
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// Returns the password from the environment, or asks for it.
+pub fn password_of(user: &str) -> Result<String> {
+    variable("KVORUM_PASSWORD")
+        .map_or_else(|| rpassword::prompt_password(format!("Password of {user}: ")), Ok)
+        .map_err(|error| {
+            Error::invalid(format!(
+                "can't read the password from the terminal ({error}): set KVORUM_PASSWORD"
+            ))
+        })
 }
 
 /// Checks that an address has the form `host:port`. The error names `flag`.

@@ -23,8 +23,8 @@ const MAX_SAMPLE_KEYS: usize = 8_192;
 
 const EXAMPLES: &str = "\
 Examples:
-  On each machine, with its own address after --listen:
-    kvorum serve --listen 10.0.0.1:7400 --join 10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400
+  On each machine, with its own address after --listen, and its certificate in the configuration file:
+    kvorum serve --config kvorum.toml --listen 10.0.0.1:7400 --join 10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400
   Then once, on any machine:
     kvorum cluster init --nodes 10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400 --shards 8
 
@@ -105,7 +105,7 @@ pub fn sample_keys(file: PathBuf) -> Result<Vec<Bytes>, CliError> {
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let request = args.request(context)?;
-    let reply = init(request, context.deadline).await?;
+    let reply = init(context, request, context.deadline).await?;
     print_line(match context.output {
         OutputFormat::Text => describe(&reply),
         OutputFormat::Json => json!({
@@ -134,10 +134,10 @@ fn describe(reply: &InitReply) -> String {
     )
 }
 
-pub async fn init(request: InitRequest, deadline: Duration) -> Result<InitReply> {
+pub async fn init(context: &CliContext, request: InitRequest, deadline: Duration) -> Result<InitReply> {
     let Some(first) = request.nodes.first().cloned() else {
         return Err(Error::invalid("a cluster needs at least one node: give --nodes"));
     };
-    let reply = admin::connect(&first, deadline).await?.init(request).await;
+    let reply = admin::connect(context, &first, deadline).await?.init(request).await;
     Ok(reply.map_err(|status| convert::error_from_status(&status))?.into_inner())
 }

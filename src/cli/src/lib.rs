@@ -1,10 +1,13 @@
 //! The `kvorum` command. Each subcommand has its own module; `context`, `input`, `output` and `exit` are
 //! shared.
 
+mod access;
 mod add;
 mod admin;
+mod backup;
 mod bench;
 mod cas;
+mod cert;
 mod checksum;
 mod cluster;
 mod completion;
@@ -14,6 +17,7 @@ mod delete;
 mod exit;
 mod export;
 mod get;
+mod http;
 mod import;
 mod index;
 mod init;
@@ -34,6 +38,7 @@ mod shards;
 mod status;
 mod supervise;
 mod timestamp;
+mod traces;
 mod txn;
 mod verify;
 mod watch;
@@ -44,11 +49,14 @@ use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind as UsageKind};
 use clap::{CommandFactory, Parser, Subcommand};
+use tracing::{Instrument, Span};
 
 use context::{CliContext, GlobalArgs};
 use exit::{CliError, Exit};
+use kvorum_rpc::trace::TRACE_TARGET;
 use kvorum_types::Error;
 use output::OutputFormat;
+use traces::TraceExporter;
 
 /// How long to wait for a stopped node to close its store.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -75,7 +83,7 @@ Exit codes:
   4  conflict: nothing was done; retry, or read the current data first
   5  undetermined: the command may have taken effect; read the data before you repeat it
   6  too old: use a newer timestamp
-  7  denied: for example, the node belongs to another cluster, or another process has opened the consumer
+  7  denied: for example, the credentials are wrong, a permission is missing, or the cluster is another one
   8  corrupt: stored data failed a check; see the node's log
   9  moved: no node with the data was found before the deadline; retry";
 
@@ -133,6 +141,16 @@ enum Command {
     Checksum(checksum::Args),
     /// Check that every replica has the records of an imported file.
     Verify(verify::Args),
+    /// Create, verify and restore backups.
+    Backup(backup::Args),
+    /// Create certificates for TLS.
+    Cert(cert::Args),
+    /// Manage users, their passwords and their quotas.
+    User(access::user::Args),
+    /// Manage roles and their permissions.
+    Role(access::role::Args),
+    /// Exchange a password for a token.
+    Login(access::login::Args),
     /// Print a completion script for a shell.
     Completion(completion::Args),
 }
@@ -143,7 +161,6 @@ pub fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return usage_error(&error),
     };
-    logging::init(&cli.global);
     let context = match CliContext::new(&cli.global) {
         Ok(context) => context,
         Err(error) => return CliError::from(error).report(cli.global.output),
@@ -156,7 +173,22 @@ pub fn main() -> ExitCode {
             return CliError::from(error).report(cli.global.output);
         }
     };
-    let done = runtime.block_on(run(cli.command, &context));
+    let done = runtime.block_on(async {
+        let traces =
+            cli.global.otlp_endpoint.as_deref().map(|url| TraceExporter::start(url, serves)).transpose()?;
+        logging::init(&cli.global, traces.as_ref());
+        // A node has a trace for each request. Other commands have one trace.
+        let span = if serves {
+            Span::none()
+        } else {
+            tracing::info_span!(target: TRACE_TARGET, "kvorum", otel.kind = "client")
+        };
+        let done = run(cli.command, &context).instrument(span).await;
+        if let Some(traces) = traces {
+            traces.flush().await;
+        }
+        done
+    });
     if serves {
         // The last task that uses the store closes it. That must happen before the process exits: RocksDB
         // aborts if it is closed while the program's static objects are being destroyed.
@@ -206,6 +238,11 @@ async fn run(command: Command, context: &CliContext) -> Result<Exit, CliError> {
         Command::Bench(args) => bench::run(context, args).await,
         Command::Checksum(args) => checksum::run(context, args).await,
         Command::Verify(args) => verify::run(context, args).await,
+        Command::Backup(args) => backup::run(context, args).await,
+        Command::Cert(args) => cert::run(context, args),
+        Command::User(args) => access::user::run(context, args).await,
+        Command::Role(args) => access::role::run(context, args).await,
+        Command::Login(args) => access::login::run(context, args).await,
         Command::Completion(args) => completion::run(&mut Cli::command(), &args),
     }
 }

@@ -13,7 +13,9 @@ use super::context::CliContext;
 use super::exit::{CliError, Exit, file_error};
 use super::output::{self, OutputFormat, print_line};
 use super::supervise::{NodeProcess, Supervisor};
-use super::{init, serve};
+use super::{cert, init, serve};
+use kvorum_client::TlsFiles;
+use kvorum_core::access::ROOT_USER;
 use kvorum_rpc::v1::InitRequest;
 use kvorum_types::Error;
 use kvorum_types::Result;
@@ -23,6 +25,7 @@ const EXAMPLES: &str = "\
 Examples:
   kvorum cluster local --nodes 3 --dir dev
   kvorum cluster local --nodes 3 --dir dev --shards 16
+  kvorum cluster local --nodes 3 --dir dev --tls
   export KVORUM_ENDPOINTS=$(jq -r '[.nodes[].grpc] | join(\",\")' dev/cluster.json)
 
 dev/cluster.json lists the ID, process ID, gRPC and HTTP address, data directory and log file of each node. \
@@ -30,6 +33,7 @@ It is written when the cluster is ready, and updated when a node is restarted. N
 automatically. Ctrl-C and SIGTERM stop all nodes cleanly. To restart the cluster, run the same command \
 again.";
 
+const CERTIFICATES: &str = "certs";
 /// How long to wait for the cluster to become ready.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -48,6 +52,10 @@ pub struct Args {
     /// A file with sample keys, one per line. Each shard of a new cluster gets about the same number of them.
     #[arg(long, value_name = "FILE")]
     sample_keys: Option<PathBuf>,
+    /// Use TLS, and check users. The certificates are created in DIR/certs. Ignored if the directory already has a
+    /// cluster.
+    #[arg(long)]
+    tls: bool,
     /// Don't restart nodes that exit.
     #[arg(long)]
     no_restart: bool,
@@ -103,6 +111,12 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let existing = ClusterFile::read(&path)?;
     let stop = CancellationToken::new();
     serve::stop_on_signals(&stop)?;
+    if args.tls && existing.is_none() {
+        cert::create_for_local_cluster(&dir.join(CERTIFICATES))?;
+    }
+    let certificates = certificates_in(&dir);
+    let context =
+        &context.without_credentials(certificates.as_ref().map(|dir| TlsFiles::in_directory(dir, ROOT_USER)));
     let nodes = configure_nodes(&dir, &args, existing.as_ref()).await?;
     let mut supervisor = Supervisor::start(nodes, !args.no_restart).await?;
     let result = tokio::select! {
@@ -144,6 +158,11 @@ fn lock(dir: &Path) -> Result<File, CliError> {
     }
 }
 
+/// Returns the directory with the certificates of the cluster in `dir`, or `None` if it doesn't use TLS.
+fn certificates_in(dir: &Path) -> Option<PathBuf> {
+    Some(dir.join(CERTIFICATES)).filter(|certificates| certificates.exists())
+}
+
 /// Returns the nodes to start: those of the existing cluster, or new ones. An existing node keeps its
 /// addresses if their ports are still free.
 async fn configure_nodes(
@@ -179,6 +198,7 @@ async fn configure_nodes(
                 log: dir.join(format!("node-{}.log", index + 1)),
             },
             join: join.clone(),
+            certificates: certificates_in(dir),
         })
         .collect())
 }
@@ -205,19 +225,19 @@ async fn bootstrap(
     let deadline = Instant::now() + START_TIMEOUT;
     let mut statuses = Vec::new();
     for node in supervisor.nodes().to_vec() {
-        statuses.push(supervisor.wait_for(&node.entry, deadline, |_| true).await?);
+        statuses.push(supervisor.wait_for(context, &node.entry, deadline, |_| true).await?);
     }
     if statuses.iter().all(|status| status.cluster_id.is_empty()) {
         let sample_keys = args.sample_keys.clone().map(init::sample_keys).transpose()?.unwrap_or_default();
         let nodes = supervisor.nodes().iter().map(|node| node.entry.grpc.clone()).collect();
         let request = InitRequest { nodes, shards: args.shards, sample_keys, ..InitRequest::default() };
-        init::init(request, context.deadline.max(Duration::from_secs(60))).await?;
+        init::init(context, request, context.deadline.max(Duration::from_secs(60))).await?;
     }
     let mut cluster_id = String::new();
     for index in 0..supervisor.nodes().len() {
         let entry = supervisor.nodes()[index].entry.clone();
         let is_ready = |status: &_| kvorum_server::gateway::not_ready_reasons(status).is_empty();
-        let status = supervisor.wait_for(&entry, deadline, is_ready).await?;
+        let status = supervisor.wait_for(context, &entry, deadline, is_ready).await?;
         supervisor.set_id(index, status.node.as_ref().map_or(0, |node| node.id));
         cluster_id = status.cluster_id;
     }
@@ -230,19 +250,26 @@ fn announce(context: &CliContext, cluster: &ClusterFile, path: &Path) -> Result<
     if context.output == OutputFormat::Json {
         return print_line(json!({ "event": "ready", "cluster": cluster, "endpoints": endpoints }));
     }
+    let certificates = path.parent().and_then(certificates_in);
     let mut table = output::table(&["NODE", "PID", "GRPC", "HTTP", "LOG"]);
     for node in &cluster.nodes {
         table.add_row([
             node.id.to_string(),
             node.pid.to_string(),
             node.grpc.clone(),
-            format!("http://{}/status", node.http),
+            format!("{}://{}/status", if certificates.is_some() { "https" } else { "http" }, node.http),
             node.log.display().to_string(),
         ]);
     }
+    let tls = certificates.map_or(String::new(), |dir| {
+        let files = [("CA", "ca.crt"), ("CERT", "root.crt"), ("KEY", "root.key")];
+        files
+            .map(|(name, file)| format!("\n  export KVORUM_TLS_{name}={}", dir.join(file).display()))
+            .concat()
+    });
     print_line(format!(
         "cluster {} is ready; its nodes are also listed in {}\n\n{table}\n\nIn another terminal, run:\n  \
-         export KVORUM_ENDPOINTS={endpoints}\n  kvorum status\n\nPress Ctrl-C to stop all nodes.",
+         export KVORUM_ENDPOINTS={endpoints}{tls}\n  kvorum status\n\nPress Ctrl-C to stop all nodes.",
         cluster.cluster_id,
         path.display()
     ))

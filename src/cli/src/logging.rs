@@ -4,8 +4,10 @@ use std::io::IsTerminal;
 
 use clap::ValueEnum;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::prelude::*;
 
 use super::context::GlobalArgs;
+use super::traces::TraceExporter;
 
 /// The format of the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, ValueEnum)]
@@ -18,16 +20,21 @@ pub enum LogFormat {
 }
 
 /// Starts logging. `KVORUM_LOG` sets the levels, as in `info` or `kvorum=debug,openraft=warn`.
-pub fn init(args: &GlobalArgs) {
+pub fn init(args: &GlobalArgs, traces: Option<&TraceExporter>) {
     let filter = EnvFilter::try_from_env("KVORUM_LOG")
         .unwrap_or_else(|_| EnvFilter::new("kvorum=info,openraft=error,warn"));
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(filter)
+    let log = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal());
+    let log = match args.log_format {
+        LogFormat::Text => log.boxed(),
+        LogFormat::Json => log.json().flatten_event(true).boxed(),
+    };
     // `try_init` fails only if the process already has a logger. That logger remains in use.
-    let _ = match args.log_format {
-        LogFormat::Text => builder.try_init(),
-        LogFormat::Json => builder.json().flatten_event(true).try_init(),
+    let _ = match traces {
+        None => tracing_subscriber::registry().with(log).with(filter).try_init(),
+        Some(traces) => {
+            tracing_subscriber::registry().with(log.with_filter(filter)).with(traces.layer()).try_init()
+        }
     };
 }

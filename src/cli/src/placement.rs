@@ -240,8 +240,10 @@ fn report(context: &CliContext, node: u64, state: &str, text: &str) -> Result<Ex
 
 pub(super) async fn get(context: &CliContext) -> Result<GetPlacementReply> {
     admin::try_each(context, async |endpoint| {
-        let reply =
-            admin::connect(endpoint, context.deadline).await?.get_placement(GetPlacementRequest {}).await;
+        let reply = admin::connect(context, endpoint, context.deadline)
+            .await?
+            .get_placement(GetPlacementRequest {})
+            .await;
         Ok(reply.map_err(|status| convert::error_from_status(&status))?.into_inner())
     })
     .await
@@ -249,7 +251,7 @@ pub(super) async fn get(context: &CliContext) -> Result<GetPlacementReply> {
 
 /// Sends a change to the first endpoint that can be reached. Returns the next steps of the placement driver.
 pub(super) async fn change(context: &CliContext, what: What, dry_run: bool) -> Result<Vec<PlacementStep>> {
-    let connect = async |endpoint: &str| admin::connect(endpoint, context.deadline).await;
+    let connect = async |endpoint: &str| admin::connect(context, endpoint, context.deadline).await;
     let mut node = admin::try_each(context, connect).await?;
     let reply = node.change_placement(ChangePlacementRequest { what: Some(what), dry_run }).await;
     Ok(reply.map_err(|status| convert::error_from_status(&status))?.into_inner().next)

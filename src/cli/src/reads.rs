@@ -74,7 +74,7 @@ impl ReadArgs {
         if self.policy == ReadPolicy::Nearest && self.zone.is_empty() {
             return Err(Error::invalid("--policy nearest needs the zone of this client: set --zone").into());
         }
-        let builder = context.builder().read_policy(self.policy).zone(self.zone.clone());
+        let builder = context.builder()?.read_policy(self.policy).zone(self.zone.clone());
         Ok(builder.connect().await?)
     }
 }

@@ -2,20 +2,16 @@
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
-use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use serde::Deserialize;
-use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use super::context::{CliContext, check_address};
+use super::context::{CliContext, TlsArgs, check_address};
 use super::exit::{CliError, Exit, file_error};
-use kvorum_rpc::v1::GetStatusReply;
-use kvorum_server::gateway::{self, StatusSource};
+use super::http::HttpListeners;
+use kvorum_client::TlsFiles;
 use kvorum_server::node::{ChangelogRetention, Node, NodeConfig};
 use kvorum_types::{ClusterVersion, Error, Result};
 
@@ -25,29 +21,31 @@ const DEFAULT_HTTP: &str = "127.0.0.1:7480";
 /// The minimum retention time of the changelog.
 const MIN_RETENTION: Duration = Duration::from_secs(1);
 const MIN_COMPARE_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the metrics recorder merges the samples of its histograms, which would otherwise use more and
-/// more memory.
-const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 const EXAMPLES: &str = "\
 Examples:
   kvorum serve                                      run a single-node store in ./kvorum-data
   kvorum serve --data /var/lib/kvorum --config /etc/kvorum.toml
-  kvorum serve --listen 10.0.0.1:7400 --join 10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400
+  kvorum serve --listen 10.0.0.1:7400 --join 10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400 \\
+      --tls-ca ca.crt --tls-cert node.crt --tls-key node.key
                                                     run one of three nodes; once all are running,
                                                     bootstrap the cluster with `kvorum cluster init`
-  kvorum serve --listen 10.0.0.4:7400 --join 10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400
-                                                    add a node to this cluster while it is running
+  kvorum serve --listen 10.0.0.4:7400 --join 10.0.0.1:7400 --insecure
+                                                    add a node to a running cluster without TLS
+
+With TLS, the node also checks users and their permissions, and keeps an audit log. Without TLS, it listens only on \
+loopback addresses, unless you add --insecure.
 
 Flags take precedence over environment variables (KVORUM_DATA, KVORUM_LISTEN, ...), which take precedence \
 over the configuration file. The file is in TOML, with these keys: data, listen, advertise, http, join, \
 zone, changelog_retention, changelog_mib, compare_interval, cache_mib, max_disk_mib, snapshot_mib_per_s, \
-max_cluster_version.
+max_cluster_version, tls_ca, tls_cert, tls_key, insecure, audit_log, probes, max_requests, slow_request, \
+trace_ratio.
 
 SIGTERM and Ctrl-C stop the node cleanly. If a write to disk fails, for example because the disk is full, \
 the node stops with exit code 3. Free some space and restart it, or have a supervisor restart it.";
 
-#[derive(clap::Args, Debug)]
+#[derive(clap::Args, Debug, Default)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     /// The data directory. [default: ./kvorum-data]
@@ -96,6 +94,27 @@ pub struct Args {
     /// [default: the newest version that this release supports]
     #[arg(long, env = "KVORUM_MAX_CLUSTER_VERSION", value_name = "N")]
     max_cluster_version: Option<u32>,
+    /// Allow the node to listen without TLS on addresses that other machines can reach. Everyone who can reach the
+    /// node can then read, change and delete all data.
+    #[arg(long, env = "KVORUM_INSECURE", value_parser = clap::builder::BoolishValueParser::new())]
+    insecure: bool,
+    /// The audit log of a node with TLS. [default: audit.log in the data directory]
+    #[arg(long, env = "KVORUM_AUDIT_LOG", value_name = "FILE")]
+    audit_log: Option<PathBuf>,
+    /// An address at which /healthz and /readyz need neither TLS nor credentials, and return only a status code.
+    #[arg(long, env = "KVORUM_PROBES", value_name = "HOST:PORT")]
+    probes: Option<String>,
+    /// The maximum number of writes in progress. Further writes are rejected, and clients retry them after a pause.
+    /// The same limit applies to gRPC calls outside of sessions. [default: 16384]
+    #[arg(long, env = "KVORUM_MAX_REQUESTS", value_name = "N")]
+    max_requests: Option<u32>,
+    /// Log requests that take at least this long, with the reason. [default: 1s]
+    #[arg(long, env = "KVORUM_SLOW_REQUEST", value_name = "TIME", value_parser = humantime::parse_duration)]
+    slow_request: Option<Duration>,
+    /// With --otlp-endpoint: the share of requests to trace, from 0 to 1, in addition to those that their clients
+    /// trace. [default: 0]
+    #[arg(long, env = "KVORUM_TRACE_RATIO", value_name = "RATIO")]
+    trace_ratio: Option<f64>,
     /// A configuration file in TOML.
     #[arg(long, env = "KVORUM_CONFIG", value_name = "FILE.toml")]
     config: Option<PathBuf>,
@@ -126,10 +145,21 @@ struct ConfigFile {
     max_disk_mib: Option<u64>,
     snapshot_mib_per_s: Option<u64>,
     max_cluster_version: Option<u32>,
+    tls_ca: Option<PathBuf>,
+    tls_cert: Option<PathBuf>,
+    tls_key: Option<PathBuf>,
+    #[serde(default)]
+    insecure: bool,
+    audit_log: Option<PathBuf>,
+    probes: Option<String>,
+    max_requests: Option<u32>,
+    #[serde(default, deserialize_with = "duration")]
+    slow_request: Option<Duration>,
+    trace_ratio: Option<f64>,
 }
 
 /// The effective settings, merged from flags, environment variables, the configuration file and the defaults.
-#[derive(PartialEq, Eq, Debug)]
+#[derive(Debug)]
 struct ServeSettings {
     data: PathBuf,
     listen: String,
@@ -144,10 +174,17 @@ struct ServeSettings {
     snapshot_mib_per_s: Option<u64>,
     max_cluster_version: ClusterVersion,
     hibernate_after: Option<Duration>,
+    tls: Option<TlsFiles>,
+    insecure: bool,
+    audit_log: Option<PathBuf>,
+    probes: Option<String>,
+    max_requests: Option<u32>,
+    slow_request: Option<Duration>,
+    trace_ratio: f64,
 }
 
 impl ServeSettings {
-    fn new(args: &Args, file: ConfigFile) -> Result<Self> {
+    fn new(args: &Args, tls: TlsArgs, file: ConfigFile) -> Result<Self> {
         let either = |flag: &Option<String>, file: Option<String>| flag.clone().or(file);
         let http = either(&args.http, file.http).unwrap_or_else(|| DEFAULT_HTTP.to_owned());
         let default = ChangelogRetention::default();
@@ -175,6 +212,17 @@ impl ServeSettings {
                 .or(file.max_cluster_version)
                 .map_or(ClusterVersion::NEWEST, ClusterVersion),
             hibernate_after: args.hibernate_after,
+            tls: TlsFiles::from_options(
+                tls.tls_ca.or(file.tls_ca),
+                tls.tls_cert.or(file.tls_cert),
+                tls.tls_key.or(file.tls_key),
+            )?,
+            insecure: args.insecure || file.insecure,
+            audit_log: args.audit_log.clone().or(file.audit_log),
+            probes: either(&args.probes, file.probes),
+            max_requests: args.max_requests.or(file.max_requests),
+            slow_request: args.slow_request.or(file.slow_request),
+            trace_ratio: args.trace_ratio.or(file.trace_ratio).unwrap_or(0.0),
         };
         settings.check()?;
         Ok(settings)
@@ -188,12 +236,20 @@ impl ServeSettings {
         check_not_zero("--cache-mib", self.cache_mib)?;
         check_not_zero("--max-disk-mib", self.max_disk_mib)?;
         check_not_zero("--snapshot-mib-per-s", self.snapshot_mib_per_s)?;
+        check_not_zero("--max-requests", self.max_requests.map(u64::from))?;
+        if !(0.0..=1.0).contains(&self.trace_ratio) {
+            return Err(Error::invalid(format!(
+                "--trace-ratio is {}, but must be from 0 to 1",
+                self.trace_ratio
+            )));
+        }
+        self.probes.iter().try_for_each(|address| check_address(address, "--probes"))?;
         check_cluster_version(self.max_cluster_version)?;
         self.http.iter().try_for_each(|address| check_address(address, "--http"))?;
         self.join.iter().try_for_each(|address| check_address(address, "--join"))
     }
 
-    fn node_config(self, http_addr: String) -> NodeConfig {
+    fn node_config(self) -> NodeConfig {
         let mut config = NodeConfig::new(self.data);
         config.timing.hibernate_after = self.hibernate_after.unwrap_or(config.timing.hibernate_after);
         config.timing.snapshot_bytes_per_s =
@@ -206,7 +262,12 @@ impl ServeSettings {
             max_cluster_version: self.max_cluster_version,
             listen: self.listen,
             advertise: self.advertise,
-            http_addr,
+            tls: self.tls,
+            insecure: self.insecure,
+            audit_log: self.audit_log,
+            max_requests: self.max_requests.unwrap_or(config.max_requests),
+            slow_request: self.slow_request.unwrap_or(config.slow_request),
+            trace_ratio: self.trace_ratio,
             join: self.join,
             zone: self.zone,
             changelog: self.changelog,
@@ -271,21 +332,22 @@ fn read_file(path: &Path) -> Result<ConfigFile, CliError> {
     Ok(file)
 }
 
-pub async fn run(_: &CliContext, args: Args) -> Result<Exit, CliError> {
+pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let file = args.config.as_deref().map(read_file).transpose()?.unwrap_or_default();
-    let settings = ServeSettings::new(&args, file)?;
+    let settings = ServeSettings::new(&args, context.tls.clone(), file)?;
     inject_bug()?;
     let stop = CancellationToken::new();
     stop_on_signals(&stop)?;
     if args.stop_on_stdin_eof {
         stop_on_stdin_eof(stop.clone())?;
     }
-    let status = Arc::new(StartingNode::default());
-    let (http_addr, gateway) = start_gateway(settings.http.as_deref(), status.clone(), stop.clone()).await?;
-    let node = Node::start(settings.node_config(http_addr.clone())).await?;
-    tracing::info!(grpc = %node.grpc_addr(), http = %http_addr, "the node has started");
-    // `set` can't fail, because the status source is set only here.
-    let _ = status.0.set(Box::new(node.status_source()));
+    let (http, probes) = (settings.http.clone(), settings.probes.clone());
+    let mut config = settings.node_config();
+    let listeners = HttpListeners::start(&mut config, http.as_deref(), probes.as_deref(), &stop).await?;
+    let (http, tls) = (config.http_addr.clone(), config.tls.is_some());
+    let node = Node::start(config).await?;
+    tracing::info!(grpc = %node.grpc_addr(), %http, tls, "the node has started");
+    listeners.set_node(node.handle());
     let failed = tokio::select! {
         () = stop.cancelled() => None,
         error = node.failed() => Some(error),
@@ -296,12 +358,7 @@ pub async fn run(_: &CliContext, args: Args) -> Result<Exit, CliError> {
     }
     stop.cancel();
     let stopped = node.shutdown().await;
-    if let Some(gateway) = gateway {
-        match gateway.await {
-            Ok(served) => served?,
-            Err(error) => tracing::warn!(%error, "the HTTP task failed"),
-        }
-    }
+    listeners.finish().await?;
     if let Some(error) = failed {
         return Err(error.into());
     }
@@ -339,59 +396,6 @@ fn inject_bug() -> Result<()> {
     }
 }
 
-/// Provides the node's status to the HTTP gateway. The gateway starts before the node, so that `/healthz`
-/// already works while the node is starting. Until the node has started, its status is unavailable.
-#[derive(Default)]
-struct StartingNode(OnceLock<Box<dyn Fn() -> GetStatusReply + Send + Sync>>);
-
-impl StatusSource for StartingNode {
-    fn status(&self) -> BoxFuture<'_, Result<GetStatusReply>> {
-        Box::pin(async {
-            match self.0.get() {
-                Some(status) => Ok(status()),
-                None => Err(Error::unavailable("the node is starting")),
-            }
-        })
-    }
-}
-
-type GatewayTask = tokio::task::JoinHandle<Result<()>>;
-
-/// Starts the HTTP gateway, and returns its address and its task. If `address` is `None`, starts no gateway
-/// and returns an empty address.
-async fn start_gateway(
-    address: Option<&str>,
-    source: Arc<StartingNode>,
-    stop: CancellationToken,
-) -> Result<(String, Option<GatewayTask>), CliError> {
-    let metrics = install_metrics()?;
-    let Some(address) = address else { return Ok((String::new(), None)) };
-    let bind_error = |error| {
-        Error::unavailable(format!(
-            "can't listen for HTTP on {address}: {error}; set another address with --http"
-        ))
-    };
-    let listener = TcpListener::bind(address).await.map_err(bind_error)?;
-    let bound = listener.local_addr().map_err(bind_error)?.to_string();
-    let task = tokio::spawn(gateway::serve(listener, source, metrics, stop.cancelled_owned()));
-    Ok((bound, Some(task)))
-}
-
-fn install_metrics() -> Result<PrometheusHandle> {
-    let handle = PrometheusBuilder::new()
-        .install_recorder()
-        .map_err(|error| Error::unavailable(format!("can't install the metrics recorder: {error}")))?;
-    let upkeep = handle.clone();
-    tokio::spawn(async move {
-        let mut interval = tokio::time::interval(METRICS_UPKEEP_INTERVAL);
-        loop {
-            interval.tick().await;
-            upkeep.run_upkeep();
-        }
-    });
-    Ok(handle)
-}
-
 /// Cancels `stop` at the first SIGTERM or SIGINT.
 pub fn stop_on_signals(stop: &CancellationToken) -> Result<()> {
     let signal_error = |error| Error::unavailable(format!("can't install a signal handler: {error}"));
@@ -426,33 +430,12 @@ fn stop_on_stdin_eof(stop: CancellationToken) -> Result<()> {
 mod tests {
     use super::*;
 
-    fn args() -> Args {
-        Args {
-            data: None,
-            listen: None,
-            advertise: None,
-            http: None,
-            join: None,
-            zone: None,
-            changelog_retention: None,
-            changelog_mib: None,
-            compare_interval: None,
-            cache_mib: None,
-            max_disk_mib: None,
-            snapshot_mib_per_s: None,
-            max_cluster_version: None,
-            config: None,
-            hibernate_after: None,
-            stop_on_stdin_eof: false,
-        }
-    }
-
     #[test]
     fn flags_override_the_file_and_the_file_overrides_the_defaults() {
         let file: ConfigFile =
             toml::from_str("listen = \"a:1\"\nzone = \"z\"\nhttp = \"none\"").expect("valid");
-        let flags = Args { listen: Some("b:2".to_owned()), ..args() };
-        let settings = ServeSettings::new(&flags, file).expect("valid");
+        let flags = Args { listen: Some("b:2".to_owned()), ..Args::default() };
+        let settings = ServeSettings::new(&flags, TlsArgs::default(), file).expect("valid");
         assert_eq!((settings.listen.as_str(), settings.zone.as_str(), settings.http), ("b:2", "z", None));
         assert_eq!(settings.data, Path::new(DEFAULT_DATA));
     }
@@ -460,8 +443,12 @@ mod tests {
     #[test]
     fn the_cache_size_is_passed_to_the_node() {
         let cache_bytes = |cache_mib| {
-            let settings = ServeSettings::new(&Args { cache_mib, ..args() }, ConfigFile::default());
-            settings.expect("valid").node_config(String::new()).block_cache_bytes
+            let settings = ServeSettings::new(
+                &Args { cache_mib, ..Args::default() },
+                TlsArgs::default(),
+                ConfigFile::default(),
+            );
+            settings.expect("valid").node_config().block_cache_bytes
         };
         assert_eq!((cache_bytes(Some(2)), cache_bytes(None)), (2 << 20, 96 << 20));
     }
@@ -474,17 +461,24 @@ mod tests {
             ("changelog_retention = \"10ms\"", "10ms, but the minimum is 1s"),
             ("changelog_mib = 0", "minimum is 1"),
             ("compare_interval = \"0s\"", "0s, but the minimum is 1s"),
+            ("trace_ratio = 2.0", "--trace-ratio is 2"),
+            ("tls_cert = \"node.crt\"", "--tls-ca"),
             ("cache_mib = 0", "--cache-mib is 0"),
             ("max_disk_mib = 0", "--max-disk-mib is 0"),
             ("snapshot_mib_per_s = 0", "--snapshot-mib-per-s is 0"),
             ("max_cluster_version = 99", "--max-cluster-version is 99"),
         ] {
             let file = toml::from_str(file).expect("valid");
-            assert!(ServeSettings::new(&args(), file).expect_err("too small").message.contains(wrong));
+            assert!(
+                ServeSettings::new(&Args::default(), TlsArgs::default(), file)
+                    .expect_err("too small")
+                    .message
+                    .contains(wrong)
+            );
         }
-        let flags = Args { join: Some(vec!["nowhere".to_owned()]), ..args() };
+        let flags = Args { join: Some(vec!["nowhere".to_owned()]), ..Args::default() };
         assert!(
-            ServeSettings::new(&flags, ConfigFile::default())
+            ServeSettings::new(&flags, TlsArgs::default(), ConfigFile::default())
                 .expect_err("no port")
                 .message
                 .contains("--join")

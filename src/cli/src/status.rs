@@ -13,8 +13,8 @@ use super::output::{self, OutputFormat, print_line};
 use super::{admin, placement};
 use kvorum_rpc::v1::{GetMapReply, GetPlacementReply, GetStatusReply, Placement};
 use kvorum_server::gateway::{not_ready_reasons, status_json};
-use kvorum_types::Error;
 use kvorum_types::Result;
+use kvorum_types::{Error, ErrorKind};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -63,9 +63,15 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
 async fn show(context: &CliContext, prefix: &str) -> Result<Exit, CliError> {
     let mut map = match admin::get_map(context).await {
         Ok(map) => map,
+        Err(error) if error.kind == ErrorKind::Denied => return Err(error.into()),
         Err(error) => return report_uninitialized(context, error).await,
     };
-    let statuses = admin::status_of_all(&map.nodes, context.deadline).await;
+    let statuses = admin::status_of_all(context, &map.nodes).await;
+    if let Some(Err(error)) = statuses.first()
+        && statuses.iter().all(|status| status.as_ref().is_err_and(|error| error.kind == ErrorKind::Denied))
+    {
+        return Err(error.clone().into());
+    }
     add_leaders(&mut map, &statuses);
     let all_ready =
         statuses.iter().all(|status| matches!(status, Ok(status) if not_ready_reasons(status).is_empty()));
@@ -156,7 +162,7 @@ async fn report_uninitialized(context: &CliContext, map_error: Error) -> Result<
     let mut nodes = Vec::new();
     let mut is_uninitialized = false;
     for endpoint in &context.endpoints {
-        let status = admin::status_of(endpoint, context.deadline).await;
+        let status = admin::status_of(context, endpoint, context.deadline).await;
         is_uninitialized |= matches!(&status, Ok(status) if status.cluster_id.is_empty());
         let state = status.as_ref().map_or_else(|error| error.message.clone(), |status| status.state.clone());
         table.add_row([endpoint.as_str(), &state]);

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::admin;
+use super::context::CliContext;
 use super::exit::{CliError, file_error};
 use super::local::{ClusterFile, NodeEntry};
 use kvorum_rpc::v1::GetStatusReply;
@@ -36,6 +37,8 @@ pub struct NodeProcess {
     pub entry: NodeEntry,
     /// The gRPC addresses of all nodes.
     pub join: Vec<String>,
+    /// The directory with the certificates, if the node uses TLS.
+    pub certificates: Option<PathBuf>,
 }
 
 pub struct Supervisor {
@@ -129,6 +132,14 @@ impl Supervisor {
         for name in ["KVORUM_ADVERTISE", "KVORUM_ZONE", "KVORUM_CONFIG", "KVORUM_OUTPUT"] {
             command.env_remove(name);
         }
+        for (name, file) in
+            [("KVORUM_TLS_CA", "ca.crt"), ("KVORUM_TLS_CERT", "node.crt"), ("KVORUM_TLS_KEY", "node.key")]
+        {
+            match &self.nodes[index].certificates {
+                Some(directory) => command.env(name, directory.join(file)),
+                None => command.env_remove(name),
+            };
+        }
         let mut process = command.spawn().map_err(|error| {
             Error::unavailable(format!("can't start {}: {error}", self.program.display()))
         })?;
@@ -216,12 +227,13 @@ impl Supervisor {
     /// `Unavailable` at the deadline, or if the process has exited.
     pub async fn wait_for(
         &mut self,
+        context: &CliContext,
         entry: &NodeEntry,
         deadline: Instant,
         is_ready: impl Fn(&GetStatusReply) -> bool,
     ) -> Result<GetStatusReply> {
         loop {
-            let status = admin::status_of(&entry.grpc, Duration::from_secs(2)).await;
+            let status = admin::status_of(context, &entry.grpc, Duration::from_secs(2)).await;
             match status {
                 Ok(status) if is_ready(&status) => return Ok(status),
                 _ => {}

@@ -74,7 +74,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         let Some(shard) = placement.shard.as_ref().filter(|shard| holds_user_keys(shard)) else { continue };
         let expected_count = expected.keys().filter(|key| covers(placement, key)).count() as u64;
         for node in &shard.replicas {
-            let diff = compare(&map, *node, placement, &expected, expected_count, context.deadline).await?;
+            let diff = compare(context, &map, *node, placement, &expected, expected_count).await?;
             replicas += 1;
             bad += diff.wrong + diff.missing;
             table.add_row(
@@ -126,12 +126,12 @@ fn covers(placement: &Placement, key: &[u8]) -> bool {
 }
 
 async fn compare(
+    context: &CliContext,
     map: &GetMapReply,
     node: u64,
     placement: &Placement,
     expected: &ExpectedRecords,
     expected_count: u64,
-    deadline: Duration,
 ) -> Result<ReplicaDiff> {
     let shard = placement.shard.clone().unwrap_or_default().id;
     let Some(address) = map.nodes.iter().find(|one| one.id == node).map(|one| one.grpc_addr.clone()) else {
@@ -139,7 +139,8 @@ async fn compare(
             "shard {shard} has a replica on node {node}, which is missing from the cluster map"
         )));
     };
-    let mut client = admin::connect(&address, deadline.max(Duration::from_secs(300))).await?;
+    let mut client =
+        admin::connect(context, &address, context.deadline.max(Duration::from_secs(300))).await?;
     let mut rows = client
         .replica_scan(ReplicaScanRequest { shard })
         .await

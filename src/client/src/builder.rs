@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use super::observed_timestamp::ObservedTimestamp;
 use super::replicas::{HedgeAfter, ReplicaSelector};
 use super::shard_map::MapCache;
-use super::{Client, ClientInner, Deadline, Dialer, GrpcDialer, ReadPolicy, index};
+use super::{Client, ClientInner, Credentials, Deadline, Dialer, GrpcDialer, ReadPolicy, TlsFiles, index};
 use kvorum_types::{ClusterId, Error, NodeId, Result, limits};
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
@@ -25,6 +25,8 @@ pub struct ClientBuilder {
     zone: String,
     hedge: Option<(HedgeAfter, u32)>,
     prefer: Option<NodeId>,
+    tls: Option<TlsFiles>,
+    credentials: Option<Credentials>,
 }
 
 impl Default for ClientBuilder {
@@ -38,6 +40,8 @@ impl Default for ClientBuilder {
             zone: String::new(),
             hedge: None,
             prefer: None,
+            tls: None,
+            credentials: None,
         }
     }
 }
@@ -78,6 +82,17 @@ impl ClientBuilder {
             })?);
         }
         builder.zone = set("KVORUM_ZONE")?.unwrap_or_default();
+        let path = |name| Ok::<_, Error>(set(name)?.map(Into::into));
+        builder.tls = TlsFiles::from_options(
+            path("KVORUM_TLS_CA")?,
+            path("KVORUM_TLS_CERT")?,
+            path("KVORUM_TLS_KEY")?,
+        )?;
+        builder.credentials = match (set("KVORUM_USER")?, set("KVORUM_PASSWORD")?) {
+            (Some(user), Some(password)) => Some(Credentials::Password { user, password }),
+            (Some(_), None) => return Err(Error::invalid("KVORUM_USER is set: also set KVORUM_PASSWORD")),
+            (None, _) => set("KVORUM_TOKEN")?.map(Credentials::Token),
+        };
         Ok(builder)
     }
 
@@ -103,7 +118,30 @@ impl ClientBuilder {
         self
     }
 
-    /// Replaces gRPC with a custom transport.
+    /// Connects with TLS. If the files include a certificate, the client authenticates with it. The files are read
+    /// again for each new connection, so they can be replaced while the program runs.
+    ///
+    /// ```no_run
+    /// # async fn example() -> kvorum::Result<()> {
+    /// use kvorum::client::TlsFiles;
+    ///
+    /// let files = TlsFiles::new("certs/ca.crt").identity("certs/shop.crt", "certs/shop.key");
+    /// let client = kvorum::Client::builder().endpoints(["db1.example:7400"]).tls(files).connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn tls(mut self, files: TlsFiles) -> Self {
+        self.tls = Some(files);
+        self
+    }
+
+    /// Authenticates with a password or a token, even if the client has a certificate. Requires [`tls`](Self::tls).
+    pub fn credentials(mut self, credentials: Credentials) -> Self {
+        self.credentials = Some(credentials);
+        self
+    }
+
+    /// Replaces gRPC with a custom transport. The settings for TLS and the credentials are then ignored.
     pub fn dialer(mut self, dialer: Arc<dyn Dialer>) -> Self {
         self.dialer = Some(dialer);
         self
@@ -144,7 +182,8 @@ impl ClientBuilder {
     ///
     /// # Errors
     /// - `Invalid` if no endpoint is set, or if an endpoint or another option is invalid.
-    /// - `Denied` if the nodes don't belong to the [expected](Self::cluster_id) cluster.
+    /// - `Denied` if a certificate or the credentials are rejected, or if the nodes don't belong to the
+    ///   [expected](Self::cluster_id) cluster.
     /// - `Unavailable` if no node replies, or if the nodes don't belong to a cluster yet.
     pub async fn connect(self) -> Result<Client> {
         self.connect_boxed().await
@@ -158,13 +197,20 @@ impl ClientBuilder {
     async fn connect_to_endpoints(self) -> Result<Client> {
         let endpoints = self.endpoints.iter().flat_map(|some| some.split(','));
         let endpoints = endpoints.filter(|one| !one.trim().is_empty());
+        let endpoints = endpoints.map(|one| match self.tls {
+            Some(_) => one.trim().trim_start_matches("https://"),
+            None => one,
+        });
         let endpoints = endpoints.map(address).collect::<Result<Vec<_>>>()?;
         if endpoints.is_empty() {
             return Err(Error::invalid("no endpoints: name at least one node as host:port"));
         }
         let deadline = Deadline::After(self.deadline);
         let until = deadline.until()?;
-        let dialer = self.dialer.unwrap_or_else(|| Arc::new(GrpcDialer::default()));
+        let dialer = match self.dialer {
+            Some(dialer) => dialer,
+            None => Arc::new(GrpcDialer::new(self.tls, self.credentials)?),
+        };
         let map = MapCache::new(dialer, endpoints, self.cluster);
         if let Some((_, percent)) = self.hedge.filter(|(_, percent)| !(1..=100).contains(percent)) {
             return Err(Error::invalid(format!(
@@ -196,7 +242,9 @@ fn address(endpoint: &str) -> Result<Arc<str>> {
     };
     let text = endpoint.trim();
     if text.starts_with("https://") {
-        return invalid("uses TLS, which this version doesn't support");
+        return Err(Error::invalid(format!(
+            "the endpoint {endpoint:?} needs TLS: set the certificate of the CA, for example in KVORUM_TLS_CA"
+        )));
     }
     let text = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
     match text.rsplit_once(':') {

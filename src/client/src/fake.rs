@@ -228,11 +228,12 @@ impl FakeState {
             ValidatedRequest::ChangesPage(_) | ValidatedRequest::Consumer(_) => {
                 return Err(Error::invalid("the fake cluster has no changelog"));
             }
-            ValidatedRequest::IndexCatalogue(_) | ValidatedRequest::IndexVersion { .. } => {
-                return Err(Error::invalid("the fake cluster has no indexes"));
-            }
-            ValidatedRequest::SagaCatalogue(_) | ValidatedRequest::Saga { .. } => {
-                return Err(Error::invalid("the fake cluster has no sagas"));
+            ValidatedRequest::IndexCatalogue(_)
+            | ValidatedRequest::IndexVersion { .. }
+            | ValidatedRequest::SagaCatalogue(_)
+            | ValidatedRequest::Saga { .. }
+            | ValidatedRequest::Backup(_) => {
+                return Err(Error::invalid("the fake cluster has no indexes, sagas or backups"));
             }
             ValidatedRequest::Empty => Reply::Empty(v1::EmptyReply {}),
         })

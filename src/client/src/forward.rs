@@ -79,6 +79,7 @@ fn routing_key(request: &Request) -> Option<Bytes> {
         | Request::IndexVersion(_)
         | Request::SagaCatalogue(_)
         | Request::Saga(_)
+        | Request::Backup(_)
         | Request::Timestamp(_)
         | Request::Empty(_) => None,
     }
@@ -118,6 +119,7 @@ fn set_header(request: &mut Request, header: v1::Header) {
         | Request::IndexVersion(_)
         | Request::SagaCatalogue(_)
         | Request::Saga(_)
+        | Request::Backup(_)
         | Request::Timestamp(_)
         | Request::Empty(_) => {}
     }

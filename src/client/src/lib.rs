@@ -63,13 +63,16 @@
 //!   could not find out which. Read before you write again.
 //! - [`TooOld`](ErrorKind::TooOld): the data at the requested timestamp has been garbage-collected.
 //! - [`Invalid`](ErrorKind::Invalid): the request is invalid. Don't retry it.
+//! - [`Denied`](ErrorKind::Denied): for example, the credentials are wrong, or the user lacks a permission.
 
+mod backup;
 mod balance;
 mod batch;
 mod batch_txn;
 mod bounded;
 mod builder;
 mod changes;
+mod credentials;
 mod delete_prefix;
 mod forward;
 mod index;
@@ -103,6 +106,9 @@ pub use batch::{Batch, BatchOutcome};
 pub use bounded::BoundedReads;
 pub use builder::ClientBuilder;
 pub use changes::{ChangeEvent, ChangeStream, Consumer, ConsumerStatus, Delivery, Since, SubscribeOptions};
+pub use credentials::Credentials;
+#[doc(hidden)]
+pub use credentials::{AuthenticatedChannel, BearerToken};
 pub use index::{
     DeadLetter, IndexDump, IndexProgress, IndexQuery, IndexSpec, IndexStatus, QueryItem, QueryPage,
 };
@@ -133,8 +139,10 @@ pub use writes::{AddResult, CasResult, DeleteResult, PutResult};
 pub use bytes::Bytes;
 pub use kvorum_core::index::IndexKind;
 pub use kvorum_core::saga::SagaStatus;
+pub use kvorum_rpc::trace::{TracePropagator, set_trace_propagator};
 /// The messages of the gRPC protocol. Some methods of this crate take or return them.
 pub use kvorum_rpc::v1 as proto;
+pub use kvorum_tls::TlsFiles;
 pub use kvorum_types::{Error, ErrorKind, NodeId, Result};
 pub use tokio_util::sync::CancellationToken;
 
@@ -218,6 +226,8 @@ impl Client {
     /// - `KVORUM_DEADLINE`: the deadline of each call, such as `500ms`, `10s` or `2m`.
     /// - `KVORUM_CLUSTER_ID`: the expected cluster; see [`ClientBuilder::cluster_id`].
     /// - `KVORUM_ZONE`: the client's zone; see [`ClientBuilder::zone`].
+    /// - `KVORUM_TLS_CA`, `KVORUM_TLS_CERT` and `KVORUM_TLS_KEY`: the files for TLS; see [`ClientBuilder::tls`].
+    /// - `KVORUM_USER` and `KVORUM_PASSWORD`, or `KVORUM_TOKEN`: see [`ClientBuilder::credentials`].
     ///
     /// ```no_run
     /// # async fn example() -> kvorum::Result<()> {

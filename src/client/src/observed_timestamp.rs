@@ -82,6 +82,7 @@ impl ObservedTimestamp {
             }
             Reply::Error(_)
             | Reply::Empty(_)
+            | Reply::Backup(_)
             | Reply::Consumer(_)
             | Reply::IndexCatalogue(_)
             | Reply::IndexVersion(_)

@@ -171,7 +171,7 @@ impl ClientInner {
     }
 
     /// The future is boxed, so that the retry loop is compiled once, and not again for each caller.
-    fn run_attempts<'a>(
+    pub(super) fn run_attempts<'a>(
         self: &'a Arc<Self>,
         attempts: Attempts,
         spec: RequestSpec<'a>,
@@ -228,11 +228,14 @@ impl ClientInner {
             };
             tracing::debug!(node = target.node.0, addr = &*target.addr, ?failure, "an attempt failed");
             write_limit = next_write_limit(write_limit, now.elapsed());
-            self.record_failure(&target, &failure, &mut tried);
-            // After a failed read, try another replica immediately. But wait after an overload, because the
-            // other replicas may soon be overloaded too.
             let is_overload =
                 matches!(&failure, AttemptFailure::ErrorReply { error, .. } if error.overloaded);
+            // An overloaded leader is still the leader. Searching for another one would only add load.
+            if !is_overload || spec.read.is_some() {
+                self.record_failure(&target, &failure, &mut tried);
+            }
+            // After a failed read, try another replica immediately. But wait after an overload, because the
+            // other replicas may soon be overloaded too.
             let has_other_replica = spec.read.is_some() && tried.len() < replicas && !is_overload;
             match attempts.on_failure(failure, rand::random()) {
                 RetryDecision::Now => {}
@@ -375,6 +378,8 @@ impl ClientInner {
             cluster_id: self.map.cluster_id(),
             deadline_ms: u32::try_from(served.as_millis()).unwrap_or(u32::MAX).max(1),
             request_id: id.map(convert::request_id_to_proto),
+            trace_parent: kvorum_rpc::trace::current().unwrap_or_default(),
+            on_behalf_of: String::new(),
         }
     }
 }
@@ -425,6 +430,7 @@ pub(super) fn unexpected_reply(reply: &Reply) -> Error {
         Reply::IndexVersion(_) => "information about an index version",
         Reply::SagaCatalogue(_) => "saga definitions",
         Reply::Saga(_) => "information about a saga",
+        Reply::Backup(_) => "rows for a backup",
         Reply::Timestamp(_) => "a timestamp",
         Reply::Empty(_) => "an empty reply",
     };

@@ -115,7 +115,14 @@ impl Attempts {
             }
             AttemptFailure::ErrorReply { error, names_leader } => (error, names_leader),
         };
-        let decision = self.decide(&error, names_leader, jitter);
+        let decision = match self.decide(&error, names_leader, jitter) {
+            // Add jitter to the node's recommendation too, so that rejected clients don't all return together.
+            RetryDecision::After(pause) => {
+                let recommended = Duration::from_millis(error.retry_after_ms.into());
+                RetryDecision::After(pause.max(recommended.mul_f64(1.0 + jitter.clamp(0.0, 1.0))))
+            }
+            decision => decision,
+        };
         self.last = Some(error);
         decision
     }

@@ -23,13 +23,15 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::transport::{Channel, Endpoint};
 
+use super::credentials::{AuthenticatedChannel, Credentials, TokenSource};
 use super::{Dialer, Link, LinkError, wrong_port};
 use kvorum_rpc::v1::cluster_client::ClusterClient;
 use kvorum_rpc::v1::kv_client::KvClient;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::{convert, v1};
-use kvorum_types::{Error, Result, limits};
+use kvorum_tls::{Connector, TlsFiles};
+use kvorum_types::{Error, ErrorKind, Result, limits};
 
 /// The capacity of the queue, in calls. If the queue is full, callers wait until there is room.
 const QUEUE_CALLS: usize = 1024;
@@ -52,17 +54,17 @@ const PING_TIMEOUT: Duration = Duration::from_millis(1500);
 const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 
-/// The default [`Dialer`], which connects over gRPC.
-#[derive(Default)]
+/// The default [`Dialer`], which connects over gRPC. Clones share their connections and their token.
+#[derive(Clone, Default)]
 pub struct GrpcDialer {
+    connector: Connector,
+    tokens: Arc<TokenSource>,
     /// The gRPC channels for fetching the shard map and the status of nodes, by node address.
-    channels: Mutex<HashMap<String, Channel>>,
+    channels: Arc<Mutex<HashMap<String, Channel>>>,
 }
 
 fn endpoint(addr: &str) -> Result<Endpoint> {
-    let endpoint = Endpoint::from_shared(format!("http://{addr}"))
-        .map_err(|error| Error::invalid(format!("{addr:?} is not an address: {error}; write host:port")))?;
-    Ok(endpoint
+    Ok(Connector::endpoint(addr)?
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
         .http2_keep_alive_interval(PING_INTERVAL)
@@ -72,62 +74,85 @@ fn endpoint(addr: &str) -> Result<Endpoint> {
 }
 
 impl GrpcDialer {
-    fn cluster(&self, addr: &str) -> Result<ClusterClient<Channel>> {
-        let mut channels = self.channels.lock();
-        let channel = match channels.get(addr) {
-            Some(channel) => channel.clone(),
-            None => {
-                let channel = endpoint(addr)?.connect_lazy();
-                channels.insert(addr.to_owned(), channel.clone());
-                channel
-            }
-        };
-        Ok(ClusterClient::new(channel).max_decoding_message_size(limits::MAX_MESSAGE_BYTES))
+    /// Creates a dialer that uses TLS if `tls` is set.
+    ///
+    /// # Errors
+    /// `Invalid` if a file can't be used, or if there are credentials without TLS.
+    pub fn new(tls: Option<TlsFiles>, credentials: Option<Credentials>) -> Result<Self> {
+        if tls.is_none() && credentials.is_some() {
+            return Err(Error::invalid(
+                "passwords and tokens are sent only over TLS: set the certificate of the CA, with --tls-ca or \
+                 KVORUM_TLS_CA",
+            ));
+        }
+        let tokens = Arc::new(TokenSource::new(credentials));
+        Ok(Self { connector: Connector::new(tls)?, tokens, channels: Arc::default() })
+    }
+
+    /// Opens a connection for the generated gRPC clients. `timeout` is the time limit for each call.
+    ///
+    /// # Errors
+    /// `Unavailable` if the node can't be reached. `Denied` if a certificate or the password is rejected.
+    #[doc(hidden)]
+    pub async fn connect(&self, addr: &str, timeout: Duration) -> Result<AuthenticatedChannel> {
+        let endpoint =
+            Connector::endpoint(addr)?.connect_timeout(timeout.min(2 * CONNECT_TIMEOUT)).timeout(timeout);
+        let channel =
+            self.connector.connect(&endpoint).await.map_err(|error| {
+                Error::new(error.kind, format!("can't connect to a node at {addr}: {error}"))
+            })?;
+        let token = self.tokens.get(&channel).await?;
+        Ok(AuthenticatedChannel::new(channel, token))
+    }
+
+    /// Converts the status of a failed read at `addr` to an error.
+    #[doc(hidden)]
+    pub async fn explain(&self, addr: &str, status: &tonic::Status) -> Error {
+        let error = self.tokens.error_for(status);
+        if self.connector.is_encrypted() { error } else { wrong_port::explain(addr, error).await }
+    }
+
+    async fn cluster(&self, addr: &str) -> Result<ClusterClient<AuthenticatedChannel>> {
+        let endpoint = endpoint(addr)?;
+        let connect = || self.connector.connect_lazy(&endpoint);
+        let channel = self.channels.lock().entry(addr.to_owned()).or_insert_with(connect).clone();
+        let token = self.tokens.get(&channel).await?;
+        Ok(ClusterClient::with_interceptor(channel, token)
+            .max_decoding_message_size(limits::MAX_MESSAGE_BYTES))
     }
 }
 
 impl Dialer for GrpcDialer {
     fn link(&self, addr: &str) -> Arc<dyn Link> {
-        Arc::new(SessionLink {
-            core: Arc::new(SessionCore { addr: addr.to_owned(), state: Mutex::default() }),
-        })
+        let core = SessionCore { addr: addr.to_owned(), dialer: self.clone(), state: Mutex::default() };
+        Arc::new(SessionLink { core: Arc::new(core) })
     }
 
     fn map(&self, addr: &str) -> BoxFuture<'static, Result<v1::GetMapReply>> {
-        let (cluster, addr) = (self.cluster(addr), addr.to_owned());
+        let (dialer, addr) = (self.clone(), addr.to_owned());
         async move {
-            match cluster?.get_map(v1::GetMapRequest {}).await {
+            match dialer.cluster(&addr).await?.get_map(v1::GetMapRequest {}).await {
                 Ok(reply) => Ok(reply.into_inner()),
-                Err(status) => Err(wrong_port::explain(&addr, read_error(&status)).await),
+                Err(status) => Err(dialer.explain(&addr, &status).await),
             }
         }
         .boxed()
     }
 
     fn status(&self, addr: &str) -> BoxFuture<'static, Result<v1::GetStatusReply>> {
-        let (cluster, addr) = (self.cluster(addr), addr.to_owned());
+        let (dialer, addr) = (self.clone(), addr.to_owned());
         async move {
-            match cluster?.get_status(v1::GetStatusRequest {}).await {
+            match dialer.cluster(&addr).await?.get_status(v1::GetStatusRequest {}).await {
                 Ok(reply) => Ok(reply.into_inner()),
-                Err(status) => Err(wrong_port::explain(&addr, read_error(&status)).await),
+                Err(status) => Err(dialer.explain(&addr, &status).await),
             }
         }
         .boxed()
     }
 }
 
-/// Converts the status of a failed read to an error. A read changes nothing, so `Undetermined` becomes
-/// `Unavailable`.
-fn read_error(status: &tonic::Status) -> Error {
-    let error = convert::error_from_status(status);
-    match error.kind {
-        kvorum_types::ErrorKind::Undetermined => Error::unavailable(error.message),
-        _ => error,
-    }
-}
-
-/// A connection attempt that all waiting callers share. The error is a description of the failure.
-type Connecting = Shared<BoxFuture<'static, Result<Arc<GrpcSession>, Arc<str>>>>;
+/// A connection attempt that all waiting callers share.
+type Connecting = Shared<BoxFuture<'static, Result<Arc<GrpcSession>>>>;
 
 struct SessionLink {
     core: Arc<SessionCore>,
@@ -135,6 +160,7 @@ struct SessionLink {
 
 struct SessionCore {
     addr: String,
+    dialer: GrpcDialer,
     state: Mutex<SessionState>,
 }
 
@@ -154,7 +180,7 @@ enum SessionPhase {
     Connected(Arc<GrpcSession>),
     Backoff {
         until: Instant,
-        reason: Arc<str>,
+        reason: Error,
     },
 }
 
@@ -164,7 +190,11 @@ impl Link for SessionLink {
         async move {
             let session = match timeout_at(deadline, core.session()).await {
                 Ok(Ok(session)) => session,
-                Ok(Err(reason)) => return Err(LinkError::NotSent(reason.to_string())),
+                // A node that rejects the credentials has replied. The error tells whether to retry, and when.
+                Ok(Err(error)) if error.kind == ErrorKind::Denied || error.overloaded => {
+                    return Ok(Reply::Error(convert::error_to_proto(&error)));
+                }
+                Ok(Err(error)) => return Err(LinkError::NotSent(error.message)),
                 Err(_) => return Err(LinkError::NotSent("no connection within the deadline".into())),
             };
             session.call(request, deadline).await
@@ -176,16 +206,19 @@ impl Link for SessionLink {
 impl SessionCore {
     /// Returns the current session, or opens a session if there is none. Fails during the pause after a
     /// failed connection attempt.
-    async fn session(self: &Arc<Self>) -> Result<Arc<GrpcSession>, Arc<str>> {
+    async fn session(self: &Arc<Self>) -> Result<Arc<GrpcSession>> {
         let connecting = {
             let mut state = self.state.lock();
             match &state.phase {
-                SessionPhase::Connected(session) => return Ok(Arc::clone(session)),
+                SessionPhase::Connected(session) if !session.needs_new_token() => {
+                    return Ok(Arc::clone(session));
+                }
                 SessionPhase::Backoff { until, reason } if Instant::now() < *until => {
-                    return Err(Arc::clone(reason));
+                    return Err(reason.clone());
                 }
                 SessionPhase::Connecting(connecting) => connecting.clone(),
-                SessionPhase::Idle | SessionPhase::Backoff { .. } => {
+                // A session with an old token stays open until its calls have finished.
+                SessionPhase::Idle | SessionPhase::Backoff { .. } | SessionPhase::Connected(_) => {
                     let connecting = self.spawn_connect();
                     state.phase = SessionPhase::Connecting(connecting.clone());
                     connecting
@@ -202,39 +235,44 @@ impl SessionCore {
         let task = tokio::spawn(async move {
             let result = match timeout(CONNECT_TIMEOUT, core.connect()).await {
                 Ok(result) => result,
-                Err(_) => Err(format!("no connection within {} s", CONNECT_TIMEOUT.as_secs()).into()),
+                Err(_) => {
+                    Err(Error::unavailable(format!("no connection within {} s", CONNECT_TIMEOUT.as_secs())))
+                }
             };
             let mut state = core.state.lock();
             match &result {
                 // The stream has already broken. Its `ReplyReader` does not call `back_off`, because the
                 // phase is not `Connected` yet.
                 Ok(session) if session.calls.replies_by_call.lock().is_none() => {
-                    state.back_off(&"the stream broke immediately".into());
+                    state.back_off(&Error::unavailable("the stream broke immediately"));
                 }
                 Ok(session) => state.phase = SessionPhase::Connected(Arc::clone(session)),
                 Err(reason) => state.back_off(reason),
             }
             result
         });
-        async move { task.await.unwrap_or_else(|error| Err(format!("connecting stopped: {error}").into())) }
-            .boxed()
-            .shared()
+        async move {
+            task.await.unwrap_or_else(|error| Err(Error::unavailable(format!("connecting stopped: {error}"))))
+        }
+        .boxed()
+        .shared()
     }
 
-    async fn connect(self: &Arc<Self>) -> Result<Arc<GrpcSession>, Arc<str>> {
-        let describe = |error: &dyn std::error::Error| -> Arc<str> { error_chain(error).into() };
-        let channel =
-            endpoint(&self.addr).map_err(|e| describe(&e))?.connect().await.map_err(|e| describe(&e))?;
+    async fn connect(self: &Arc<Self>) -> Result<Arc<GrpcSession>> {
+        let channel = self.dialer.connector.connect(&endpoint(&self.addr)?).await?;
+        let token = self.dialer.tokens.get(&channel).await?;
+        let renew_at = token.renew_at;
         let (queue, queued) = mpsc::channel(QUEUE_CALLS);
         let calls = Arc::new(SentCalls {
             replies_by_call: Mutex::new(Some(HashMap::new())),
             next: AtomicU64::new(1),
         });
-        let mut client = KvClient::new(channel)
+        let mut client = KvClient::with_interceptor(channel, token)
             .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
             .max_encoding_message_size(limits::MAX_MESSAGE_BYTES);
-        let replies = client.session(messages(queued, Arc::clone(&calls))).await.map_err(|e| describe(&e))?;
-        let session = Arc::new(GrpcSession { queue, calls: Arc::clone(&calls) });
+        let replies = client.session(messages(queued, Arc::clone(&calls))).await;
+        let replies = replies.map_err(|status| self.dialer.tokens.error_for(&status))?;
+        let session = Arc::new(GrpcSession { queue, calls: Arc::clone(&calls), renew_at });
         let reader = ReplyReader { core: Arc::downgrade(self), calls, reason: "the session ended".into() };
         tokio::spawn(reader.run(replies.into_inner()));
         Ok(session)
@@ -254,9 +292,9 @@ fn error_chain(error: &dyn std::error::Error) -> String {
 }
 
 impl SessionState {
-    fn back_off(&mut self, reason: &Arc<str>) {
+    fn back_off(&mut self, reason: &Error) {
         self.pause = (self.pause * 2).clamp(MIN_RECONNECT_PAUSE, MAX_RECONNECT_PAUSE);
-        self.phase = SessionPhase::Backoff { until: Instant::now() + self.pause, reason: Arc::clone(reason) };
+        self.phase = SessionPhase::Backoff { until: Instant::now() + self.pause, reason: reason.clone() };
     }
 }
 
@@ -264,6 +302,8 @@ impl SessionState {
 struct GrpcSession {
     queue: mpsc::Sender<QueuedCall>,
     calls: Arc<SentCalls>,
+    /// The time at which the session must be replaced, because its token will soon expire.
+    renew_at: Option<Instant>,
 }
 
 type ReplySender = oneshot::Sender<Result<Reply, LinkError>>;
@@ -294,6 +334,10 @@ struct SentCalls {
 }
 
 impl GrpcSession {
+    fn needs_new_token(&self) -> bool {
+        self.renew_at.is_some_and(|renew_at| renew_at <= Instant::now())
+    }
+
     async fn call(&self, request: Request, deadline: Instant) -> Result<Reply, LinkError> {
         let room = match timeout_at(deadline, self.queue.reserve()).await {
             Ok(Ok(room)) => room,
@@ -445,7 +489,7 @@ impl Drop for ReplyReader {
             if let SessionPhase::Connected(session) = &state.phase
                 && Arc::ptr_eq(&session.calls, &self.calls)
             {
-                state.back_off(&self.reason);
+                state.back_off(&Error::unavailable(&*self.reason));
             }
         }
         for (_, reply_sender) in senders.into_iter().flatten() {

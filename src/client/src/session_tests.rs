@@ -13,7 +13,7 @@ fn session() -> (Arc<GrpcSession>, Outgoing) {
     let calls =
         Arc::new(SentCalls { replies_by_call: Mutex::new(Some(HashMap::new())), next: AtomicU64::new(1) });
     let outgoing = Box::pin(messages(queued, Arc::clone(&calls)));
-    (Arc::new(GrpcSession { queue, calls }), outgoing)
+    (Arc::new(GrpcSession { queue, calls, renew_at: None }), outgoing)
 }
 
 fn request(bytes: usize) -> Request {
@@ -170,11 +170,12 @@ async fn unreachable_nodes_are_not_dialled_for_every_call() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let addr = listener.local_addr().expect("bound").to_string();
     drop(listener);
-    let core = Arc::new(SessionCore { addr, state: Mutex::default() });
+    let core = Arc::new(SessionCore { addr, dialer: GrpcDialer::default(), state: Mutex::default() });
     let link = SessionLink { core: Arc::clone(&core) };
     let first = link.call(request(1), far()).await.expect_err("gone");
     assert!(matches!(&first, LinkError::NotSent(reason) if reason.contains("refused")), "{first}");
-    core.state.lock().phase = SessionPhase::Backoff { until: far(), reason: "remembered".into() };
+    core.state.lock().phase =
+        SessionPhase::Backoff { until: far(), reason: Error::unavailable("remembered") };
     let second = link.call(request(1), far()).await.expect_err("gone");
     assert_eq!(second, LinkError::NotSent("remembered".into()));
     assert!(core.state.lock().pause >= MIN_RECONNECT_PAUSE);

@@ -1,6 +1,5 @@
-//! Detects that the client was connected to a node's HTTP port instead of its gRPC port.
+//! Detects that a client without TLS was connected to a node's HTTP port, or to a port that needs TLS.
 
-use std::io;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -10,14 +9,25 @@ use tokio::time::timeout;
 use kvorum_types::{Error, ErrorKind};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The start of a TLS record with an alert.
+const TLS_ALERT: &[u8] = &[0x15, 0x03];
 
-/// Improves the error of a failed call to `addr`. If the server at `addr` speaks HTTP/1, returns an error
-/// that names the right port. Otherwise, returns `error` unchanged.
+/// Improves the error of a failed call to `addr`, if the server at `addr` speaks HTTP/1 or TLS. Otherwise, returns
+/// `error` unchanged.
 pub(super) async fn explain(addr: &str, error: Error) -> Error {
     // If an HTTP server speaks only HTTP/1, a gRPC call fails with `Unavailable`. If the server also speaks
     // HTTP/2, it replies with status 404, which becomes `Invalid`.
     let may_be_http = matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Invalid);
-    if !may_be_http || !speaks_http1(addr).await {
+    if !may_be_http {
+        return error;
+    }
+    let reply = reply_to_http1(addr).await;
+    if reply.starts_with(TLS_ALERT) {
+        return Error::invalid(format!(
+            "the port at {addr} needs TLS: set the certificate of the CA, with --tls-ca or KVORUM_TLS_CA"
+        ));
+    }
+    if !is_http1(&reply) {
         return error;
     }
     Error::invalid(format!(
@@ -27,19 +37,24 @@ pub(super) async fn explain(addr: &str, error: Error) -> Error {
     ))
 }
 
-/// Returns whether a server replies with HTTP/1 and a status below 500. A status of 500 or above may come
-/// from a proxy whose node is down. In that case, the port may be right, and a retry may succeed.
-async fn speaks_http1(addr: &str) -> bool {
+/// Returns whether a reply is HTTP/1 with a status below 500. A status of 500 or above may come from a proxy whose
+/// node is down. In that case, the port may be right, and a retry may succeed.
+fn is_http1(reply: &[u8]) -> bool {
+    reply.starts_with(b"HTTP/1.") && reply.get(9).is_some_and(|digit| *digit < b'5')
+}
+
+/// Sends an HTTP/1 request, and returns the first bytes of the reply.
+async fn reply_to_http1(addr: &str) -> Vec<u8> {
+    let mut start = Vec::new();
     let probe = async {
         let mut stream = TcpStream::connect(addr).await?;
         let request = format!("GET / HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
-        let mut start = [0; b"HTTP/1.1 404".len()];
-        stream.read_exact(&mut start).await?;
-        Ok::<_, io::Error>(start.starts_with(b"HTTP/1.") && start[9] < b'5')
+        stream.take(b"HTTP/1.1 404".len() as u64).read_to_end(&mut start).await
     };
-    // If the probe fails or times out, assume that the port doesn't speak HTTP/1.
-    matches!(timeout(PROBE_TIMEOUT, probe).await, Ok(Ok(true)))
+    // If the probe fails or times out, the bytes that have arrived so far are the result.
+    let _ = timeout(PROBE_TIMEOUT, probe).await;
+    start
 }
 
 #[cfg(test)]
@@ -80,6 +95,10 @@ mod tests {
         let client =
             Client::connect([addr.clone(), cluster.addr(1)]).await.expect("another endpoint is right");
         assert_eq!(client.status(&addr).await.expect_err("the wrong port").kind, ErrorKind::Invalid);
+    }
+
+    async fn speaks_http1(addr: &str) -> bool {
+        is_http1(&reply_to_http1(addr).await)
     }
 
     #[tokio::test]

@@ -8,6 +8,8 @@
 
 pub mod counter;
 
+#[cfg(feature = "server")]
+pub mod access;
 pub mod batch;
 pub mod changelog;
 pub mod index;

@@ -41,6 +41,7 @@ pub struct HostConfig {
     pub peers: Vec<NodeRecord>,
     pub timing: Timing,
     pub version: Arc<StoredVersion>,
+    pub connector: kvorum_tls::Connector,
 }
 
 /// Handles calls from other nodes, and calls that this node sends to itself. Arguments: the calling node, the
@@ -68,7 +69,7 @@ impl Host {
     /// can't be read or written.
     pub fn start(config: HostConfig) -> BoxFuture<'static, Result<Arc<Self>>> {
         Box::pin(async move {
-            let HostConfig { engine, log, cluster, node, peers, timing, version } = config;
+            let HostConfig { engine, log, cluster, node, peers, timing, version, connector } = config;
             timing.raft_config(true, true)?;
             let node_id = node.id;
             let opening = {
@@ -86,7 +87,7 @@ impl Host {
             })??;
             let election_max_ms = timing.election_max.as_millis() as u64;
             let identity = LocalIdentity { cluster, node, election_max_ms, version };
-            let transport = Arc::new(Transport::new(identity, Arc::new(peers), timing.clone()));
+            let transport = Arc::new(Transport::new(identity, Arc::new(peers), timing.clone(), connector));
             for peer in transport.peers().all() {
                 // `link` connects in the background. A peer that accepts the connection learns this node's
                 // current address.

@@ -6,6 +6,8 @@
 
 mod builders;
 pub mod convert;
+mod secrets;
+pub mod trace;
 pub mod validate;
 
 /// The public services, generated from `proto/kvorum/v1/`.

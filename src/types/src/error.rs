@@ -1,6 +1,7 @@
 //! The error type of all crates. Errors are classified by what the caller should do next.
 
 use std::fmt;
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -30,8 +31,8 @@ pub enum ErrorKind {
     /// The requested data has been garbage-collected, or the request id is too old to recognise retries.
     /// Start again at a newer timestamp.
     TooOld,
-    /// The request is not allowed: for example, it names another cluster, it comes from a node whose data was
-    /// wiped, or another process has taken over the consumer, projection or saga task.
+    /// The request is not allowed: for example, the credentials are wrong, the user lacks a permission, the
+    /// request names another cluster, or another process has taken over the consumer, projection or saga task.
     Denied,
     /// Stored data failed a check or has an unknown format. An operator must intervene.
     Corrupt,
@@ -157,6 +158,8 @@ pub struct Error {
     /// Whether the node is overloaded. Set only for [`ErrorKind::Unavailable`]. Retry at another node, and
     /// send fewer requests to this one.
     pub overloaded: bool,
+    /// How long to wait before a retry, in milliseconds. 0 unless the node is [overloaded](Self::overloaded).
+    pub retry_after_ms: u32,
     /// The changelog contains only changes after this timestamp. Set only for [`ErrorKind::TooOld`], if a
     /// consumer requested older changes. The consumer must start again with a scan.
     pub oldest: Option<Timestamp>,
@@ -173,6 +176,7 @@ impl fmt::Debug for Error {
             .field("moved", &self.moved)
             .field("conflict", &self.conflict)
             .field("overloaded", &self.overloaded)
+            .field("retry_after_ms", &self.retry_after_ms)
             .field("oldest", &self.oldest)
             .finish()
     }
@@ -181,7 +185,15 @@ impl fmt::Debug for Error {
 impl Error {
     /// Creates an error of the given kind.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), moved: None, conflict: None, overloaded: false, oldest: None }
+        Self {
+            kind,
+            message: message.into(),
+            moved: None,
+            conflict: None,
+            overloaded: false,
+            retry_after_ms: 0,
+            oldest: None,
+        }
     }
 
     /// Creates an [`ErrorKind::Invalid`] error.
@@ -197,6 +209,12 @@ impl Error {
     /// Creates an [`ErrorKind::Unavailable`] error of an overloaded node.
     pub fn overloaded(message: impl Into<String>) -> Self {
         Self { overloaded: true, ..Self::unavailable(message) }
+    }
+
+    /// Recommends that the caller waits for `pause` before a retry.
+    #[must_use]
+    pub fn retry_after(self, pause: Duration) -> Self {
+        Self { retry_after_ms: u32::try_from(pause.as_micros().div_ceil(1000)).unwrap_or(u32::MAX), ..self }
     }
 
     /// Creates an [`ErrorKind::Undetermined`] error.

@@ -194,6 +194,7 @@ impl Network {
                 None => command.env_remove(name),
             };
         }
+        command.env("KVORUM_INSECURE", "true");
         command
     }
 }

@@ -6,6 +6,7 @@
 mod definition;
 mod schedule;
 mod show;
+mod yaml;
 
 use std::ffi::OsString;
 use std::io::Write;

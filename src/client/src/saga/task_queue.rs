@@ -24,6 +24,11 @@ pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The time limit of a poll that doesn't wait for new tasks, but returns only the tasks that a shard has now.
 const SHARD_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Whether polling again would fail with the same error.
+fn is_permanent(error: &Error) -> bool {
+    matches!(error.kind, ErrorKind::Invalid | ErrorKind::Denied)
+}
+
 impl Client {
     /// Polls a queue for up to `max` tasks, for workers that don't use [`SagaWorker`](super::SagaWorker).
     /// Waits for the first task until the client's deadline, and returns an empty list if there is none.
@@ -37,15 +42,15 @@ impl Client {
         let client = self.with_deadline_at(until.into_std());
         let poll_deadline = PollDeadline::new(Instant::now(), until);
         let mut tasks = client.poll_ready_tasks(queue, worker, max).await;
-        while !tasks.as_ref().is_ok_and(|tasks| !tasks.is_empty())
+        while tasks.as_ref().map_or_else(|error| !is_permanent(error), Vec::is_empty)
             && let Some(wait) = poll_deadline.next_wait(Instant::now(), POLL_WAIT)
         {
             if client.wait_for_saga_tasks(queue, worker, wait).await.is_err() {
                 sleep(RETRY_PAUSE.min(wait)).await;
             }
             let again = client.poll_ready_tasks(queue, worker, max).await;
-            // Ignore the error of a later poll if an earlier poll has succeeded.
-            if again.is_ok() || tasks.is_err() {
+            // Ignore a temporary error of a later poll if an earlier poll has succeeded.
+            if again.as_ref().err().is_none_or(is_permanent) || tasks.is_err() {
                 tasks = again;
             }
         }
@@ -71,7 +76,7 @@ impl Client {
             match client.saga_request_at(shard_key, RequestKind::Poll(poll.clone())).await {
                 Ok(ReplyKind::Tasks(tasks)) if !tasks.tasks.is_empty() => return Ok(tasks.tasks),
                 Ok(_) => has_reply = true,
-                Err(error) if error.kind == ErrorKind::Invalid => return Err(error),
+                Err(error) if is_permanent(&error) => return Err(error),
                 Err(error) => failed = Some(error),
             }
         }

@@ -80,7 +80,7 @@ impl FieldPath {
             }
             None => String::new(),
         };
-        let plain = without_quoted_names(text);
+        let (plain, _) = without_quoted_names(text);
         for (part, what) in [("?", "a filter"), (",", "a list of selectors"), ("(", "a function")] {
             if plain.contains(part) {
                 return Err(Error::invalid(format!(
@@ -94,7 +94,7 @@ impl FieldPath {
                 "the JSON path {text:?} has `..` more than once, which is not supported"
             )));
         }
-        let compiled = JsonPath::parse(text).map_err(|error| {
+        let compiled = compile(text).map_err(|error| {
             Error::invalid(format!(
                 "invalid JSON path {text:?}: {error}; a valid one is $.address.country{quoted}"
             ))
@@ -171,11 +171,20 @@ fn with_quoted_names(text: &str) -> Option<String> {
             }
         }
     }
-    (is_changed && JsonPath::parse(&quoted).is_ok()).then_some(quoted)
+    (is_changed && compile(&quoted).is_ok()).then_some(quoted)
 }
 
-/// Returns the path without its quoted names. The rest can then be searched for unsupported syntax.
-fn without_quoted_names(text: &str) -> String {
+/// Parses a path with `serde_json_path`. Version 0.7.2 panics on some malformed paths, so the quotes are checked first.
+fn compile(text: &str) -> Result<JsonPath, String> {
+    match without_quoted_names(text) {
+        (_, Some(quote)) => Err(format!("the closing {quote} is missing")),
+        (_, None) => JsonPath::parse(text).map_err(|error| error.to_string()),
+    }
+}
+
+/// Returns the path without its quoted names. The rest can then be searched for unsupported syntax. Also returns the
+/// last opening quote if it is not closed.
+fn without_quoted_names(text: &str) -> (String, Option<char>) {
     let (mut out, mut quote, mut escaped) = (String::new(), None, false);
     for character in text.chars() {
         match quote {
@@ -187,7 +196,7 @@ fn without_quoted_names(text: &str) -> String {
             None => out.push(character),
         }
     }
-    out
+    (out, quote)
 }
 
 impl FieldSource {
@@ -297,5 +306,16 @@ impl TryFrom<String> for FieldSource {
 
     fn try_from(text: String) -> Result<Self> {
         text.parse()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quotes_are_checked_before_the_path_is_parsed() {
+        assert!(FieldPath::parse("$['a").unwrap_err().message.contains("the closing ' is missing"));
+        FieldPath::parse(r#"$["it's"]"#).expect("a quote inside other quotes");
     }
 }

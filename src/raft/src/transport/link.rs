@@ -7,7 +7,7 @@ use futures::StreamExt;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 use super::connection::{CallError, PeerConnection};
 use super::send_queue::{QueuedMessages, send_queue};
@@ -15,6 +15,7 @@ use super::{Initiator, MAX_MESSAGE_BYTES, TransportShared};
 use crate::task;
 use kvorum_rpc::internal::v1::Frames;
 use kvorum_rpc::internal::v1::node_client::NodeClient;
+use kvorum_tls::Connector;
 use kvorum_types::{Error, NodeId, Result};
 
 /// The time limit for connecting to the other node and receiving its Hello, which identifies the node.
@@ -209,10 +210,7 @@ pub async fn connect(shared: &TransportShared, to: NodeId) -> Result<Channel> {
         .get(to)
         .ok_or_else(|| Error::unavailable(format!("the address of node {to} is unknown")))?;
     let address = record.grpc_addr;
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| {
-        Error::invalid(format!("invalid address {address:?} of node {to}, expected host:port: {error}"))
-    })?;
-    let endpoint = endpoint
+    let endpoint = Connector::endpoint(&address)?
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
         .http2_keep_alive_interval(KEEP_ALIVE)
@@ -220,8 +218,6 @@ pub async fn connect(shared: &TransportShared, to: NodeId) -> Result<Channel> {
         .keep_alive_while_idle(true)
         .initial_stream_window_size(super::STREAM_WINDOW_BYTES)
         .initial_connection_window_size(super::STREAM_WINDOW_BYTES);
-    endpoint
-        .connect()
-        .await
-        .map_err(|error| Error::unavailable(format!("can't connect to node {to} at {address}: {error}")))
+    let connected = shared.connector.connect(&endpoint).await;
+    connected.map_err(|error| Error::unavailable(format!("can't connect to node {to} at {address}: {error}")))
 }

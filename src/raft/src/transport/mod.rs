@@ -40,6 +40,7 @@ pub(super) use link::PeerLink;
 
 use super::{PeerBook, Timing};
 use kvorum_rpc::internal::v1::Frames;
+use kvorum_tls::Connector;
 use kvorum_types::{NodeId, Result};
 
 /// The maximum size of a message between nodes. The node service must accept messages of this size. A log
@@ -60,6 +61,7 @@ pub(super) struct TransportShared {
     identity: LocalIdentity,
     peers: Arc<PeerBook>,
     timing: Timing,
+    connector: Connector,
     faults: Arc<Faults>,
     closing: CancellationToken,
     links: Mutex<HashMap<NodeId, Arc<PeerLink>>>,
@@ -101,11 +103,12 @@ pub(super) struct Transport {
 }
 
 impl Transport {
-    pub fn new(identity: LocalIdentity, peers: Arc<PeerBook>, timing: Timing) -> Self {
+    pub fn new(identity: LocalIdentity, peers: Arc<PeerBook>, timing: Timing, connector: Connector) -> Self {
         let shared = TransportShared {
             identity,
             peers,
             timing,
+            connector,
             faults: Arc::new(Faults::default()),
             closing: CancellationToken::new(),
             links: Mutex::new(HashMap::new()),

@@ -127,12 +127,13 @@ pub fn abort_to_error(reason: &AbortReason) -> Error {
 }
 
 /// The error for a lock held by another transaction. For the meaning of `is_final`, see [`Conflict`].
+///
+/// Errors must not contain the id of another transaction. With this id, a client could commit or abort it.
 pub(super) fn locked(lock: &Lock, is_final: bool) -> Error {
     let message = format!(
-        "key {} has been locked since {} by transaction {}: nothing was written; retry",
+        "key {} has been locked since {} by another transaction: nothing was written; retry",
         printable_internal(&lock.key),
-        lock.prepare_ts,
-        lock.txn
+        lock.prepare_ts
     );
     Error::conflict(
         message,

@@ -146,6 +146,7 @@ pub fn error_to_proto(error: &Error) -> v1::Error {
         moved: error.moved.as_deref().map(moved_to_proto).map(Box::new),
         conflict: error.conflict.as_deref().map(conflict_to_proto).map(Box::new),
         overloaded: error.overloaded,
+        retry_after_ms: error.retry_after_ms,
         oldest_ts: error.oldest.unwrap_or_default().0,
     }
 }
@@ -196,6 +197,7 @@ pub fn error_from_proto(error: v1::Error) -> Error {
         moved: error.moved.map(|moved| Box::new(moved_from_proto(*moved))),
         conflict: error.conflict.map(|conflict| Box::new(conflict_from_proto(*conflict))),
         overloaded: error.overloaded,
+        retry_after_ms: error.retry_after_ms,
         oldest: (error.oldest_ts != 0).then_some(Timestamp(error.oldest_ts)),
     }
 }
@@ -217,6 +219,10 @@ const fn code(kind: ErrorKind) -> Code {
 pub fn error_to_status(error: &Error) -> Status {
     let mut metadata = MetadataMap::new();
     metadata.insert(ERROR_METADATA, MetadataValue::from_static(error.kind.name()));
+    if error.retry_after_ms > 0 {
+        // gRPC libraries with a retry policy wait for this time.
+        metadata.insert("grpc-retry-pushback-ms", error.retry_after_ms.into());
+    }
     // The status already contains the message, so the metadata omits it.
     let mut whole = error_to_proto(error);
     whole.message = String::new();

@@ -251,6 +251,7 @@ pub fn outcome_from_reply(reply: Reply) -> Result<Outcome> {
         | Reply::IndexVersion(_)
         | Reply::SagaCatalogue(_)
         | Reply::Saga(_)
+        | Reply::Backup(_)
         | Reply::Timestamp(_)
         | Reply::Empty(_) => {
             return Err(Error::corrupt("the peer responded to a write with the reply of another call"));

@@ -39,6 +39,8 @@ pub enum ValidatedRequest {
         keys: Vec<Bytes>,
         at: ReadAt,
     },
+    /// Reads rows for a backup, or restores rows.
+    Backup(v1::backup_request::What),
     /// Commits a transaction. The id of the transaction consists of `start_ts` and `id_unique`.
     Commit {
         /// The random part of the request id. Generated if the request has no id.
@@ -99,31 +101,45 @@ pub struct ScanQuery {
     pub at: ReadAt,
 }
 
+/// Returns a reference to the header of a request: a shared one with `as_ref`, or a mutable one with `as_mut`.
+macro_rules! header_field {
+    ($request:expr, $borrow:ident) => {
+        match $request {
+            Request::Put(request) => request.header.$borrow(),
+            Request::Get(request) => request.header.$borrow(),
+            Request::GetMany(request) => request.header.$borrow(),
+            Request::Delete(request) => request.header.$borrow(),
+            Request::CompareAndSwap(request) => request.header.$borrow(),
+            Request::Add(request) => request.header.$borrow(),
+            Request::Batch(request) => request.header.$borrow(),
+            Request::ScanPage(request) => request.scan.$borrow().and_then(|scan| scan.header.$borrow()),
+            Request::Commit(request) => request.header.$borrow(),
+            Request::ChangesPage(request) => request.header.$borrow(),
+            Request::Consumer(request) => request.header.$borrow(),
+            Request::IndexCatalogue(request) => request.header.$borrow(),
+            Request::IndexVersion(request) => request.header.$borrow(),
+            Request::SagaCatalogue(request) => request.header.$borrow(),
+            Request::Saga(request) => request.header.$borrow(),
+            Request::Backup(request) => request.header.$borrow(),
+            Request::Timestamp(request) => request.header.$borrow(),
+            Request::Empty(_) => None,
+        }
+    };
+}
+
+/// Returns the header of a request, if it has one.
+pub fn raw_header(request: &Request) -> Option<&v1::Header> {
+    header_field!(request, as_ref)
+}
+
+/// Returns the header of a request, if it has one.
+pub fn raw_header_mut(request: &mut Request) -> Option<&mut v1::Header> {
+    header_field!(request, as_mut)
+}
+
 /// Validates the header of a request. Returns the defaults if there is none.
 pub fn header_of(request: &Request) -> Result<RequestOptions> {
-    let header = match request {
-        Request::Put(request) => &request.header,
-        Request::Get(request) => &request.header,
-        Request::GetMany(request) => &request.header,
-        Request::Delete(request) => &request.header,
-        Request::CompareAndSwap(request) => &request.header,
-        Request::Add(request) => &request.header,
-        Request::Batch(request) => &request.header,
-        Request::ScanPage(request) => match &request.scan {
-            Some(scan) => &scan.header,
-            None => &None,
-        },
-        Request::Commit(request) => &request.header,
-        Request::ChangesPage(request) => &request.header,
-        Request::Consumer(request) => &request.header,
-        Request::IndexCatalogue(request) => &request.header,
-        Request::IndexVersion(request) => &request.header,
-        Request::SagaCatalogue(request) => &request.header,
-        Request::Saga(request) => &request.header,
-        Request::Timestamp(request) => &request.header,
-        Request::Empty(_) => &None,
-    };
-    validate::header(header.as_ref())
+    validate::header(raw_header(request))
 }
 
 /// Validates a request, except its header: see [`header_of`].
@@ -211,6 +227,9 @@ pub fn validate_request(request: Request) -> Result<ValidatedRequest> {
             })?;
             ValidatedRequest::Saga { place: request.place, what }
         }
+        Request::Backup(request) => ValidatedRequest::Backup(
+            request.what.ok_or_else(|| Error::invalid("the backup request is empty: set read or write"))?,
+        ),
         Request::Timestamp(_) => ValidatedRequest::Timestamp,
         Request::Empty(_) => ValidatedRequest::Empty,
     })

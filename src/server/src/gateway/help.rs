@@ -8,13 +8,25 @@ pub fn register() {
     for (name, help) in COUNTERS {
         metrics::describe_counter!(name, help);
     }
+    // Prometheus can't see the increase from a missing counter to its first value, so alerts need the zero.
+    for name in ["kvorum_audit_errors_total", "kvorum_denied_requests_total", "kvorum_txn_recoveries_total"] {
+        metrics::counter!(name).increment(0);
+    }
+    metrics::describe_histogram!(
+        "kvorum_request_duration_seconds",
+        "Time that the node needed for requests, by kind."
+    );
     metrics::describe_histogram!(
         "kvorum_read_index_wait_seconds",
         "Time that reads on followers waited to get the leader's read index and to apply the log up to it."
     );
 }
 
-const GAUGES: [(&str, &str); 24] = [
+const GAUGES: [(&str, &str); 25] = [
+    (
+        "kvorum_certificate_expiry_timestamp_seconds",
+        "Unix time at which the certificate of the node expires.",
+    ),
     ("kvorum_ready", "1 if the node can serve requests, otherwise 0."),
     ("kvorum_uptime_seconds", "Time since the node started."),
     ("kvorum_store_bytes", "Size of the node's database."),
@@ -50,7 +62,14 @@ const GAUGES: [(&str, &str); 24] = [
     ("kvorum_saga_tasks_ready", "Number of saga tasks that wait for a worker."),
 ];
 
-const COUNTERS: [(&str, &str); 6] = [
+const COUNTERS: [(&str, &str); 10] = [
+    ("kvorum_requests_total", "Number of requests by kind and outcome."),
+    (
+        "kvorum_slow_requests_total",
+        "Number of requests that took longer than the threshold for slow requests.",
+    ),
+    ("kvorum_denied_requests_total", "Number of requests with wrong credentials or without a permission."),
+    ("kvorum_audit_errors_total", "Number of failures to write to the audit log."),
     ("kvorum_reads_total", "Number of reads by consistency level and role of the replica."),
     ("kvorum_internal_reads_total", "Number of reads by sagas and indexes."),
     ("kvorum_read_index_messages_total", "Number of messages that request read indexes."),

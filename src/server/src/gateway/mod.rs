@@ -8,27 +8,33 @@
 //! | `/status` | the node's status as JSON |
 //!
 //! A node is ready if it is a member of a cluster, and each of its replicas is running and knows its leader.
+//!
+//! With TLS, all paths need the permission to read the cluster's status. For health checks without credentials,
+//! [`serve_probes`] provides the first two paths on a separate port.
 
 mod gauges;
 mod help;
+mod listener;
 mod status;
 
 use std::future::Future;
 use std::sync::Arc;
 
-use axum::extract::State;
+use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{StatusCode, header};
+use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
+use axum::routing::{MethodRouter, get};
 use axum::{Json, Router};
 use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
 use serde_json::json;
 use tokio::net::TcpListener;
 
+use self::listener::{HttpListener, HttpPeer};
 use kvorum_rpc::v1::GetStatusReply;
-use kvorum_types::Error;
-use kvorum_types::Result;
+use kvorum_tls::{Acceptor, RemotePeer};
+use kvorum_types::{Error, ErrorKind, Result};
 
 pub use status::{not_ready_reasons, status_json};
 
@@ -37,6 +43,15 @@ pub use status::{not_ready_reasons, status_json};
 pub trait StatusSource: Send + Sync + 'static {
     /// Returns the node's current status, or `Unavailable` while the node starts.
     fn status(&self) -> BoxFuture<'_, Result<GetStatusReply>>;
+
+    /// Checks that the sender of a request for `path` may use it. `authorization` is the header of this name. Called
+    /// only if the listener uses TLS.
+    fn authorize<'a>(
+        &'a self,
+        peer: &'a RemotePeer,
+        authorization: Option<&'a str>,
+        path: &'a str,
+    ) -> BoxFuture<'a, Result<()>>;
 }
 
 #[derive(Clone)]
@@ -52,24 +67,89 @@ struct Gateway {
 /// `Unavailable` if the listener fails.
 pub async fn serve(
     listener: TcpListener,
+    tls: Option<Acceptor>,
     source: Arc<dyn StatusSource>,
     metrics: PrometheusHandle,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<()> {
     help::register();
-    axum::serve(listener, router(source, metrics))
+    let gateway = Gateway { source, metrics };
+    let mut router =
+        routes().into_iter().fold(Router::new(), |router, (path, route)| router.route(path, route));
+    if tls.is_some() {
+        router = router.layer(middleware::from_fn_with_state(gateway.clone(), authorize));
+    }
+    run(HttpListener::new(listener, tls), router.with_state(gateway), shutdown).await
+}
+
+/// Serves `/healthz` and `/readyz` without TLS and credentials. The replies have only a status code.
+///
+/// # Errors
+///
+/// `Unavailable` if the listener fails.
+pub async fn serve_probes(
+    listener: TcpListener,
+    source: Arc<dyn StatusSource>,
+    shutdown: impl Future<Output = ()> + Send + 'static,
+) -> Result<()> {
+    let ready = async move || match source.status().await {
+        Ok(status) if not_ready_reasons(&status).is_empty() => StatusCode::OK,
+        _ => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    let router = Router::new().route("/healthz", get(StatusCode::OK)).route("/readyz", get(ready));
+    run(HttpListener::new(listener, None), router, shutdown).await
+}
+
+async fn run(
+    listener: HttpListener,
+    router: Router,
+    shutdown: impl Future<Output = ()> + Send + 'static,
+) -> Result<()> {
+    axum::serve(listener, router.into_make_service_with_connect_info::<HttpPeer>())
         .with_graceful_shutdown(shutdown)
         .await
         .map_err(|error| Error::unavailable(format!("the HTTP listener failed: {error}")))
 }
 
-fn router(source: Arc<dyn StatusSource>, metrics: PrometheusHandle) -> Router {
-    Router::new()
-        .route("/healthz", get(|| async { "ok\n" }))
-        .route("/readyz", get(readyz))
-        .route("/metrics", get(metrics_text))
-        .route("/status", get(status_page))
-        .with_state(Gateway { source, metrics })
+fn routes() -> [(&'static str, MethodRouter<Gateway>); 4] {
+    [
+        ("/healthz", get(|| async { "ok\n" })),
+        ("/readyz", get(readyz)),
+        ("/metrics", get(metrics_text)),
+        ("/status", get(status_page)),
+    ]
+}
+
+/// Returns all paths that [`serve`] provides.
+pub fn paths() -> Vec<&'static str> {
+    routes().into_iter().map(|(path, _)| path).collect()
+}
+
+async fn authorize(
+    State(gateway): State<Gateway>,
+    ConnectInfo(HttpPeer(peer)): ConnectInfo<HttpPeer>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let (head, body) = request.into_parts();
+    let authorization =
+        head.headers.get(header::AUTHORIZATION).map(|value| value.to_str().unwrap_or_default());
+    match gateway.source.authorize(&peer, authorization, head.uri.path()).await {
+        Ok(()) => next.run(Request::from_parts(head, body)).await,
+        Err(error) if error.kind != ErrorKind::Denied => {
+            error_response(StatusCode::SERVICE_UNAVAILABLE, &error)
+        }
+        Err(error) if authorization.is_none() && peer.certificate_name().is_none() => {
+            ([(header::WWW_AUTHENTICATE, "Bearer")], error_response(StatusCode::UNAUTHORIZED, &error))
+                .into_response()
+        }
+        Err(error) => error_response(StatusCode::FORBIDDEN, &error),
+    }
+}
+
+fn error_response(status: StatusCode, error: &Error) -> Response {
+    (status, Json(json!({ "error": { "kind": error.kind.name(), "message": error.message } })))
+        .into_response()
 }
 
 async fn readyz(State(gateway): State<Gateway>) -> Response {
@@ -96,10 +176,7 @@ async fn metrics_text(State(gateway): State<Gateway>) -> Response {
 async fn status_page(State(gateway): State<Gateway>) -> Response {
     match gateway.source.status().await {
         Ok(status) => Json(status_json(&status)).into_response(),
-        Err(error) => {
-            let body = json!({ "error": { "kind": error.kind.name(), "message": error.message } });
-            (StatusCode::SERVICE_UNAVAILABLE, Json(body)).into_response()
-        }
+        Err(error) => error_response(StatusCode::SERVICE_UNAVAILABLE, &error),
     }
 }
 
@@ -116,14 +193,23 @@ mod tests {
         fn status(&self) -> BoxFuture<'_, Result<GetStatusReply>> {
             Box::pin(async { self.0.clone() })
         }
+
+        fn authorize(&self, _: &RemotePeer, _: Option<&str>, _: &str) -> BoxFuture<'static, Result<()>> {
+            panic!("credentials must not be checked without TLS")
+        }
     }
 
     async fn get_path(source: FixedStatus, path: &str) -> (String, String) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("an address");
         let metrics = PrometheusBuilder::new().build_recorder().handle();
-        let server =
-            kvorum_raft::task::spawn(serve(listener, Arc::new(source), metrics, std::future::pending()));
+        let server = kvorum_raft::task::spawn(serve(
+            listener,
+            None,
+            Arc::new(source),
+            metrics,
+            std::future::pending(),
+        ));
         let mut socket = tokio::net::TcpStream::connect(address).await.expect("connected");
         let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
         socket.write_all(request.as_bytes()).await.expect("written");

@@ -22,6 +22,7 @@ use super::peer_client;
 use kvorum_core::placement::MAX_REPLICAS;
 use kvorum_rpc::internal::v1 as internal;
 use kvorum_rpc::{convert, v1};
+use kvorum_tls::Connector;
 use kvorum_types::{ClusterId, Error, NodeId, NodeRecord, Result, ShardDescriptor, StoreId};
 
 const PLAN_FILE: &str = "init.json";
@@ -86,10 +87,16 @@ impl BootstrapPlan {
 ///
 /// `Invalid` for an invalid request; `Unavailable` if a node is unreachable; `Denied` if a node already
 /// belongs to a cluster. After an error, nothing has changed on any node.
-pub async fn plan(data_dir: &Path, own: &NodeRecord, request: &v1::InitRequest) -> Result<BootstrapPlan> {
+pub async fn plan(
+    connector: &Connector,
+    data_dir: &Path,
+    own: &NodeRecord,
+    request: &v1::InitRequest,
+) -> Result<BootstrapPlan> {
     let split_keys = initial_shards::split_keys(split_policy(request)?)?;
     let stored = BootstrapPlan::load(data_dir)?;
-    let mut nodes = probe_all(own, &request.nodes, stored.as_ref().map(|plan| plan.cluster)).await?;
+    let mut nodes =
+        probe_all(connector, own, &request.nodes, stored.as_ref().map(|plan| plan.cluster)).await?;
     if let Some(mut plan) = stored {
         let same = |a: &NodeRecord, b: &NodeRecord| a.store == b.store;
         let complete = plan.nodes.len() == nodes.len()
@@ -156,13 +163,14 @@ fn split_policy(request: &v1::InitRequest) -> Result<SplitPolicy> {
 /// Asks the nodes at `addrs` for their identities, and returns their records for the node registry. Fails if
 /// a node already belongs to a cluster other than `current`, the cluster of an interrupted `init`.
 async fn probe_all(
+    connector: &Connector,
     own: &NodeRecord,
     addrs: &[String],
     current: Option<ClusterId>,
 ) -> Result<Vec<NodeRecord>> {
     let mut nodes: Vec<NodeRecord> = Vec::new();
     for addr in addrs {
-        let reply = peer_client::probe(addr).await?;
+        let reply = peer_client::probe(connector, addr).await?;
         let cluster = parse_optional::<ClusterId>(&reply.cluster_id)?;
         if cluster.is_some() && cluster != current {
             return Err(Error::denied(format!(
@@ -206,14 +214,16 @@ async fn probe_all(
 /// # Errors
 ///
 /// `Unavailable` if a node is unreachable. The `init` can then be repeated.
-pub async fn assign_others(plan: &BootstrapPlan, own: StoreId) -> Result<()> {
+pub async fn assign_others(connector: &Connector, plan: &BootstrapPlan, own: StoreId) -> Result<()> {
     let requests = plan.nodes.iter().filter(|node| node.store != own).map(|node| async {
-        peer_client::adopt(&node.grpc_addr, plan.assignment_for(node), ADOPT_TIMEOUT).await.map_err(|error| {
-            Error::unavailable(format!(
-                "the node at {} did not join the new cluster ({error}): repeat `kvorum cluster init`",
-                node.grpc_addr
-            ))
-        })
+        peer_client::adopt(connector, &node.grpc_addr, plan.assignment_for(node), ADOPT_TIMEOUT)
+            .await
+            .map_err(|error| {
+                Error::unavailable(format!(
+                    "the node at {} did not join the new cluster ({error}): repeat `kvorum cluster init`",
+                    node.grpc_addr
+                ))
+            })
     });
     for result in futures::future::join_all(requests).await {
         result?;

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use kvorum_raft::Timing;
+use kvorum_tls::TlsFiles;
 use kvorum_types::ClusterVersion;
 
 /// How long the changelog and old versions of keys are kept. The oldest changes are deleted when the
@@ -43,6 +44,21 @@ pub struct NodeConfig {
     pub join: Vec<String>,
     /// The zone (failure domain) of the node, such as a data centre. Empty if the cluster has no zones.
     pub zone: String,
+    /// The node's certificate and key, and the cluster's CA. With TLS, the node also authenticates all callers, checks
+    /// their permissions, and keeps an audit log.
+    pub tls: Option<TlsFiles>,
+    /// Allows the node to listen without TLS on an address that other machines can reach.
+    pub insecure: bool,
+    /// The file of the audit log. The default is `audit.log` in the data directory.
+    pub audit_log: Option<PathBuf>,
+    /// The maximum number of writes in progress, and also of gRPC calls outside of sessions. Further requests are
+    /// rejected with a recommended pause.
+    pub max_requests: u32,
+    /// Requests that take at least this long are logged, with the reason.
+    pub slow_request: Duration,
+    /// The share of requests for which the node starts a trace, from 0 to 1. Requests that are already part of a
+    /// trace are always traced. Has no effect unless the process exports traces.
+    pub trace_ratio: f64,
     /// The maximum total size of the commands that are queued on this node, in bytes.
     pub admission_bytes: usize,
     /// The size of the cache for blocks read from disk, in bytes.
@@ -76,6 +92,12 @@ impl NodeConfig {
             http_addr: String::new(),
             join: Vec::new(),
             zone: String::new(),
+            tls: None,
+            insecure: false,
+            audit_log: None,
+            max_requests: 16 * 1024,
+            slow_request: Duration::from_secs(1),
+            trace_ratio: 0.0,
             admission_bytes: 128 * 1024 * 1024,
             block_cache_bytes: 96 * 1024 * 1024,
             changelog: ChangelogRetention::default(),

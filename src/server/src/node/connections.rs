@@ -5,19 +5,25 @@
 //! whole limit, the node could no longer write. So part of the limit is reserved for the store, and excess
 //! connections are closed immediately.
 
+use std::collections::HashMap;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::Stream;
+use parking_lot::Mutex;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep};
-use tonic::transport::server::{Connected, TcpConnectInfo};
+use tonic::transport::server::Connected;
+
+use kvorum_tls::{Acceptor, HttpVersion, RemotePeer, ServerStream};
+use kvorum_types::Result;
 
 /// The maximum number of connections. The actual limit is lower if the process can open only a few files.
 const MAX_CONNECTIONS: usize = 16 * 1024;
@@ -76,7 +82,7 @@ impl FileBudget {
 
 /// An accepted connection. It counts towards the maximum number of connections until it is dropped.
 pub struct IncomingConnection {
-    stream: TcpStream,
+    stream: ServerStream,
     _permit: OwnedSemaphorePermit,
     /// The number of bytes of the HTTP/2 preface that are still missing, and the deadline for receiving them.
     /// `None` when the preface is complete.
@@ -85,15 +91,19 @@ pub struct IncomingConnection {
 
 /// Returns a stream of accepted connections. At most `limit` connections can be open at the same time. The
 /// stream never ends.
-pub fn incoming(listener: TcpListener, limit: usize) -> impl Stream<Item = io::Result<IncomingConnection>> {
+pub fn incoming(
+    listener: TcpListener,
+    tls: Option<Acceptor>,
+    limit: usize,
+) -> impl Stream<Item = io::Result<IncomingConnection>> {
     let permits = Arc::new(Semaphore::new(limit));
     async_stream::stream! {
         let mut last_warning: Option<Instant> = None;
         loop {
             let reason = match listener.accept().await {
-                Ok((stream, _)) => match permits.clone().try_acquire_owned() {
+                Ok(accepted) => match permits.clone().try_acquire_owned() {
                     Ok(permit) => {
-                        yield connection(stream, permit, PREFACE_TIMEOUT);
+                        yield connection(accepted, tls.as_ref(), permit, PREFACE_TIMEOUT);
                         continue;
                     }
                     // Dropping `stream` closes the connection, so that the client can immediately try another
@@ -119,11 +129,13 @@ pub fn incoming(listener: TcpListener, limit: usize) -> impl Stream<Item = io::R
 }
 
 fn connection(
-    stream: TcpStream,
+    (stream, addr): (TcpStream, SocketAddr),
+    tls: Option<&Acceptor>,
     permit: OwnedSemaphorePermit,
     preface_timeout: Duration,
 ) -> io::Result<IncomingConnection> {
     stream.set_nodelay(true)?;
+    let stream = ServerStream::new(stream, addr, tls, HttpVersion::Http2);
     let preface = Some((PREFACE_BYTES, Box::pin(sleep(preface_timeout))));
     Ok(IncomingConnection { stream, _permit: permit, preface })
 }
@@ -135,11 +147,35 @@ fn is_connection_error(error: &io::Error) -> bool {
     matches!(error.kind(), ConnectionAborted | ConnectionReset | Interrupted)
 }
 
-impl Connected for IncomingConnection {
-    type ConnectInfo = TcpConnectInfo;
+/// The state that all calls of a connection share.
+#[derive(Clone)]
+pub struct ConnectionInfo {
+    pub peer: Arc<RemotePeer>,
+    /// For each user of the connection, a value that is dropped when the connection is closed.
+    attached: Arc<Mutex<HashMap<String, Box<dyn Send>>>>,
+}
 
-    fn connect_info(&self) -> TcpConnectInfo {
-        self.stream.connect_info()
+impl ConnectionInfo {
+    /// If this is the first call of a user on the connection, keeps the result of `create` until the connection is
+    /// closed.
+    pub fn attach_once<T: Send + 'static>(
+        &self,
+        user: &str,
+        create: impl FnOnce() -> Result<T>,
+    ) -> Result<()> {
+        let mut attached = self.attached.lock();
+        if !attached.contains_key(user) {
+            attached.insert(user.to_owned(), Box::new(create()?));
+        }
+        Ok(())
+    }
+}
+
+impl Connected for IncomingConnection {
+    type ConnectInfo = ConnectionInfo;
+
+    fn connect_info(&self) -> ConnectionInfo {
+        ConnectionInfo { peer: self.stream.peer().clone(), attached: Arc::default() }
     }
 }
 
@@ -226,7 +262,7 @@ mod tests {
     async fn connections_over_the_limit_are_closed_until_others_end() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let addr = listener.local_addr().expect("bound");
-        let mut accepted = Box::pin(incoming(listener, 2));
+        let mut accepted = Box::pin(incoming(listener, None, 2));
         let mut clients = Vec::new();
         let mut connections = Vec::new();
         for _ in 0..2 {
@@ -250,9 +286,9 @@ mod tests {
         let addr = listener.local_addr().expect("bound");
         let permits = Arc::new(Semaphore::new(2));
         let mut client = TcpStream::connect(addr).await.expect("connected");
-        let (stream, _) = listener.accept().await.expect("accepted");
+        let accepted = listener.accept().await.expect("accepted");
         let permit = permits.clone().try_acquire_owned().expect("a permit");
-        let mut silent = connection(stream, permit, Duration::from_millis(1)).expect("a connection");
+        let mut silent = connection(accepted, None, permit, Duration::from_millis(1)).expect("a connection");
         client.write_all(&[1; PREFACE_BYTES - 1]).await.expect("written");
         let error = silent.read_exact(&mut [0; PREFACE_BYTES]).await.expect_err("one byte is missing");
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
@@ -260,9 +296,9 @@ mod tests {
         assert_eq!(permits.available_permits(), 2, "the permit is returned");
 
         let mut client = TcpStream::connect(addr).await.expect("connected");
-        let (stream, _) = listener.accept().await.expect("accepted");
+        let accepted = listener.accept().await.expect("accepted");
         let permit = permits.clone().try_acquire_owned().expect("a permit");
-        let mut active = connection(stream, permit, PREFACE_TIMEOUT).expect("a connection");
+        let mut active = connection(accepted, None, permit, PREFACE_TIMEOUT).expect("a connection");
         client.write_all(&[1; PREFACE_BYTES]).await.expect("written");
         active.read_exact(&mut [0; PREFACE_BYTES]).await.expect("received");
         assert!(active.preface.is_none(), "the preface is complete");

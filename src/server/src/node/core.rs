@@ -17,16 +17,19 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
+use super::access::UserRights;
 use super::bootstrap::{self, BootstrapPlan, NodeAssignment};
+use super::caller::{Caller, Principal};
 use super::config::NodeConfig;
-use super::dispatch::Dispatcher;
+use super::gate::RequestGate;
 use super::identity::{self, Identity, Membership};
 use super::link::{LocalNode, NodeDialer};
 use super::member::Member;
-use super::running_member::RunningMember;
+use super::running_member::{MemberNetwork, RunningMember};
+use super::security::NodeSecurity;
 use super::store::OpenStore;
 use super::{foreign_cluster, peer_client, placement, registration, status};
-use kvorum_client::Client;
+use kvorum_client::{Client, GrpcDialer};
 use kvorum_raft::{self as raft, SegmentDirectory, task};
 use kvorum_rpc::{convert, internal::v1 as internal, v1};
 use kvorum_storage::engine::{Durability, Family, SharedEngine, WriteBatch};
@@ -45,6 +48,7 @@ const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The state that all services of a node share.
 pub struct NodeCore {
     config: NodeConfig,
+    security: NodeSecurity,
     engine: SharedEngine,
     log: Arc<dyn SegmentDirectory>,
     /// A weak reference that expires when the store is closed. `close` waits until it has expired.
@@ -65,9 +69,16 @@ pub struct NodeCore {
 impl NodeCore {
     /// Creates the core of a node on an open store. The node does nothing until [`start`](Self::start) is
     /// called.
-    pub fn new(config: NodeConfig, store: OpenStore, identity: Identity, own: NodeRecord) -> Arc<Self> {
+    pub fn new(
+        config: NodeConfig,
+        security: NodeSecurity,
+        store: OpenStore,
+        identity: Identity,
+        own: NodeRecord,
+    ) -> Arc<Self> {
         Arc::new(Self {
             config,
+            security,
             engine: store.engine,
             log: store.log,
             store_open: store.is_open,
@@ -119,13 +130,47 @@ impl NodeCore {
         Ok(self.running()?.member().clone())
     }
 
-    /// Returns the dispatcher, which handles client requests.
+    /// Returns the gate, which handles client requests.
     ///
     /// # Errors
     ///
     /// The same as [`member`](Self::member).
-    pub fn dispatcher(&self) -> Result<Arc<Dispatcher>> {
-        Ok(self.running()?.dispatcher().clone())
+    pub fn gate(&self) -> Result<Arc<RequestGate>> {
+        Ok(self.running()?.gate().clone())
+    }
+
+    pub fn config(&self) -> &NodeConfig {
+        &self.config
+    }
+
+    pub fn security(&self) -> &NodeSecurity {
+        &self.security
+    }
+
+    /// Returns the current rights of a principal. Root and nodes have theirs even before the cluster exists.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`RulesCache::rights`](super::access::RulesCache::rights).
+    pub async fn rights(&self, principal: &Principal) -> Result<Arc<UserRights>> {
+        match principal {
+            Principal::User { .. } => self.gate()?.rules().rights(principal).await,
+            Principal::Anonymous | Principal::Node | Principal::Root => Ok(UserRights::root()),
+        }
+    }
+
+    /// Runs an administrative action for the caller of the current gRPC call, and writes it to the audit log.
+    pub async fn audited<T>(&self, action: (&str, &str), run: impl Future<Output = Result<T>>) -> Result<T> {
+        self.security.audit.record(&Caller::current()?, action, run).await
+    }
+
+    /// Like [`client`](Self::client), but with the permissions of the caller of the current gRPC call.
+    pub async fn client_for_caller(&self) -> Result<Client> {
+        match Caller::current()?.principal.name() {
+            Some(user) => self.running()?.delegated_clients().get(user).await,
+            None if self.security.uses_tls() => Err(Error::denied("the request has no credentials")),
+            None => self.client().await,
+        }
     }
 
     /// Returns a client that calls this node without a network connection. If another node leads the
@@ -202,8 +247,9 @@ impl NodeCore {
                     membership.cluster_id, membership.node_id
                 )));
             }
-            let plan = bootstrap::plan(&self.config.data_dir, &self.own, &request).await?;
-            bootstrap::assign_others(&plan, self.own.store).await?;
+            let plan =
+                bootstrap::plan(&self.security.connector, &self.config.data_dir, &self.own, &request).await?;
+            bootstrap::assign_others(&self.security.connector, &plan, self.own.store).await?;
             plan
         };
         let own = plan.nodes.iter().find(|node| node.store == self.own.store);
@@ -309,9 +355,12 @@ impl NodeCore {
         let record = NodeRecord { id: membership.node_id, ..self.own.clone() };
         let peers = peers.into_iter().filter(|peer| peer.id != record.id).collect();
         let node: Weak<dyn LocalNode> = Arc::<Self>::downgrade(self);
-        let dialer = Arc::new(NodeDialer::new(node, self.own.grpc_addr.clone()));
+        let others = GrpcDialer::new(self.config.tls.clone(), None)?;
+        let dialer = Arc::new(NodeDialer::new(node, self.own.grpc_addr.clone(), others));
+        let network = MemberNetwork { dialer, security: self.security.clone() };
         let (engine, log, cluster) = (self.engine.clone(), self.log.clone(), membership.cluster_id);
-        let running = RunningMember::start(engine, log, cluster, record, peers, &self.config, dialer).await?;
+        let running =
+            RunningMember::start(engine, log, cluster, record, peers, &self.config, network).await?;
         tracing::info!(cluster = %membership.cluster_id, node = %membership.node_id, "the node is a member \
                                                                                       of its cluster");
         self.member.send_replace(Some(running.clone()));
@@ -351,7 +400,7 @@ impl NodeCore {
     /// Joins the cluster of the node at `addr`. Returns `false` if the node at `addr` doesn't belong to a
     /// cluster, or if `addr` is the address of this node.
     async fn join_through(self: &Arc<Self>, addr: &str) -> Result<bool> {
-        let node = peer_client::probe(addr).await?;
+        let node = peer_client::probe(&self.security.connector, addr).await?;
         let Some(cluster) = bootstrap::parse_optional::<ClusterId>(&node.cluster_id)? else {
             return Ok(false);
         };
@@ -363,7 +412,9 @@ impl NodeCore {
             "this node",
             self.config.max_cluster_version,
         )?;
-        let reply = peer_client::join(addr, bootstrap::peer_to_proto(&self.own), false).await?;
+        let reply =
+            peer_client::join(&self.security.connector, addr, bootstrap::peer_to_proto(&self.own), false)
+                .await?;
         let peers = reply.peers.into_iter().map(bootstrap::peer_from_proto).collect::<Result<Vec<_>>>()?;
         let assignment = NodeAssignment { cluster, node: NodeId(reply.node_id), peers, shards: Vec::new() };
         self.adopt(assignment).await?;
@@ -372,7 +423,7 @@ impl NodeCore {
 
     /// Adds a node to the cluster; see [`registration::register`].
     pub async fn register_node(&self, joining: NodeRecord, forwarded: bool) -> Result<internal::JoinReply> {
-        registration::register(&self.member()?, joining, forwarded).await
+        registration::register(&self.security.connector, &self.member()?, joining, forwarded).await
     }
 
     /// Waits until the node can't continue, and returns the reason; see [`Node::failed`](super::Node::failed).
@@ -389,7 +440,7 @@ impl NodeCore {
                 self.config.data_dir.display(),
                 error.message
             )),
-            error = foreign_cluster::detect(&self.config, member) => error,
+            error = foreign_cluster::detect(&self.security.connector, &self.config, member) => error,
         }
     }
 

@@ -9,20 +9,21 @@ use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::consumers::Consumers;
-use super::index;
 use super::internal_rows::{InternalRows, rest};
 use super::member::Member;
 use super::reads::{ReadResponse, ReplicaReader, WaitContent};
 use super::replica::{Replica, read_timestamp};
-use super::saga;
 use super::system_records::SystemRecords;
 use super::txn::{self, TxnRouter};
+use super::wait_times::{WaitCause, WaitTimer};
+use super::{access, backup, index, saga};
 use kvorum_core::shard::{ChangesPage, PageRequest};
 use kvorum_core::txn::TxnCommit;
 use kvorum_rpc::convert::{self, ChangesQuery, SagaPart, ScanQuery, ValidatedRequest, WriteKind};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
+use kvorum_types::codec::keyspace;
 use kvorum_types::{
     Direction, Error, Moved, Operation, ReadAt, RequestId, Result, ShardId, Timestamp, TxnId, TxnPart, limits,
 };
@@ -32,6 +33,9 @@ use kvorum_types::{
 const MAX_SEEN_AGE: Duration = Duration::from_secs(10);
 
 const MAX_READS: u32 = 8192;
+/// How long clients should wait if there are too many reads or waiting requests.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const ACCESS_CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The maximum number of concurrent requests on a node that may wait for a long time, for example for new
 /// changes or for a saga.
@@ -91,13 +95,15 @@ impl Dispatcher {
         &self.sagas
     }
 
-    /// Handles a request. Errors are returned as replies.
-    pub async fn call(&self, request: Request) -> Reply {
-        let replied = match self.handle(request) {
-            Ok(handled) => handled.await,
-            Err(error) => Err(error),
-        };
-        replied.unwrap_or_else(|error| Reply::Error(convert::error_to_proto(&error)))
+    /// Handles a request, without checking permissions.
+    pub async fn call(&self, request: Request) -> Result<Reply> {
+        self.handle(request)?.await
+    }
+
+    /// Handles another node's call about users and roles.
+    pub async fn answer_access_call(&self, kind: u32, body: &[u8]) -> Result<Bytes> {
+        let system = self.system()?;
+        access::answer(self.records(&system, Instant::now() + ACCESS_CALL_TIMEOUT), kind, body).await
     }
 
     /// Validates a request, and returns a future that handles it. The future is boxed. Otherwise, every
@@ -134,7 +140,15 @@ impl Dispatcher {
                 let _guard = self.begin_wait()?;
                 Ok(Reply::Saga(Box::new(saga::serve(&self.sagas, place, what, deadline).await?)))
             }),
+            ValidatedRequest::Backup(v1::backup_request::What::Read(read)) => Box::pin(async move {
+                let _guard = self.begin_read()?;
+                backup::read(self.sagas.rows(), read, deadline).await.map(Reply::Backup)
+            }),
+            ValidatedRequest::Backup(v1::backup_request::What::Write(write)) => {
+                Box::pin(self.restore(header.id, write.rows, deadline))
+            }
             ValidatedRequest::Timestamp => Box::pin(async {
+                let _timer = WaitTimer::start(WaitCause::Timestamp);
                 let ts = self.member.timestamps().take(1).await?;
                 Ok(Reply::Timestamp(v1::TimestampReply { ts: ts.0 }))
             }),
@@ -168,13 +182,32 @@ impl Dispatcher {
                 "start_ts is 0: get a timestamp from the store, read at it, and use it to commit",
             ));
         }
-        let commit = TxnCommit { id, part }.normalise()?;
+        self.coordinate(TxnCommit { id, part }.normalise()?, deadline).await
+    }
+
+    /// Writes rows from a backup.
+    async fn restore(
+        &self,
+        id: Option<RequestId>,
+        rows: Vec<v1::BackupRow>,
+        deadline: Instant,
+    ) -> Result<Reply> {
+        let id = id.ok_or_else(|| Error::invalid("the request has no id: set `request_id` in its header"))?;
+        let commit = TxnCommit { id, part: backup::writes(rows)? }.normalise_internal()?;
+        if let Some(key) = commit.first_written().filter(|key| key.first() == Some(&keyspace::SAGA)) {
+            // The engine must not see incomplete sagas. Its successor waits until the restore has finished.
+            self.sagas.stop_engine(self.containing(key)?.group().id());
+        }
+        self.coordinate(commit, deadline).await
+    }
+
+    async fn coordinate(&self, commit: TxnCommit, deadline: Instant) -> Result<Reply> {
         if let Some(key) = commit.first_written() {
             self.containing(key)?.check_leads()?;
         }
         // Check that the transaction's start timestamp is not in the future. A shard would reject it too, but
         // by then, other shards may have locked keys.
-        read_timestamp(self.member.timestamps(), id.seen_ts).await?;
+        read_timestamp(self.member.timestamps(), commit.id.seen_ts).await?;
         let commit_ts = txn::commit(&self.router, commit, deadline).await?;
         Ok(Reply::Commit(v1::CommitReply { commit_ts: commit_ts.0 }))
     }
@@ -427,7 +460,8 @@ impl Dispatcher {
             return Err(Error::overloaded(format!(
                 "node {} is overloaded: it already has {limit} {what}. Retry on another replica, or later",
                 self.member.record().id
-            )));
+            ))
+            .retry_after(RETRY_PAUSE));
         }
         Ok(guard)
     }

@@ -7,6 +7,7 @@ use futures::future::join_all;
 use super::config::NodeConfig;
 use super::member::Member;
 use super::peer_client;
+use kvorum_tls::Connector;
 use kvorum_types::Error;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -16,10 +17,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 ///
 /// If another member is running, the error is only logged. For example, the node in `join` may have lost its data,
 /// and may then have created a cluster of its own. This must not stop the remaining members.
-pub async fn detect(config: &NodeConfig, member: &Member) -> Error {
+pub async fn detect(connector: &Connector, config: &NodeConfig, member: &Member) -> Error {
     let cluster = member.cluster().to_string();
     let foreign = loop {
-        let clusters = clusters_at(&config.join, member).await;
+        let clusters = clusters_at(connector, &config.join, member).await;
         match clusters.first() {
             Some(_) if clusters.contains(&cluster) => return std::future::pending().await,
             Some(first) if clusters.iter().all(|id| !id.is_empty()) => break first.clone(),
@@ -34,7 +35,7 @@ pub async fn detect(config: &NodeConfig, member: &Member) -> Error {
         config.data_dir.display()
     ));
     let peers: Vec<String> = member.host().peers().all().into_iter().map(|peer| peer.grpc_addr).collect();
-    if clusters_at(&peers, member).await.contains(&cluster) {
+    if clusters_at(connector, &peers, member).await.contains(&cluster) {
         tracing::error!(%error, "the node stays in its own cluster");
         return std::future::pending().await;
     }
@@ -43,9 +44,9 @@ pub async fn detect(config: &NodeConfig, member: &Member) -> Error {
 
 /// Returns the cluster ID of the node at each address, except for this node. The ID is empty if the node is
 /// unreachable, or doesn't belong to a cluster.
-async fn clusters_at(addresses: &[String], member: &Member) -> Vec<String> {
+async fn clusters_at(connector: &Connector, addresses: &[String], member: &Member) -> Vec<String> {
     let own = member.record().store.to_string();
-    let replies = join_all(addresses.iter().map(|addr| peer_client::probe(addr))).await;
+    let replies = join_all(addresses.iter().map(|addr| peer_client::probe(connector, addr))).await;
     let nodes = replies.into_iter().map(Result::unwrap_or_default);
     nodes.filter(|node| node.store_id != own).map(|node| node.cluster_id).collect()
 }

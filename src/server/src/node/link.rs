@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
+use super::caller::Caller;
 use super::cluster_map;
 use super::running_member::RunningMember;
 use kvorum_client::{Dialer, GrpcDialer, Link, LinkError};
@@ -29,8 +30,8 @@ pub struct NodeDialer {
 
 impl NodeDialer {
     /// Creates a dialer for a node with the advertised address `own_addr`.
-    pub fn new(node: Weak<dyn LocalNode>, own_addr: String) -> Self {
-        Self { node, own_addr, others: GrpcDialer::default() }
+    pub fn new(node: Weak<dyn LocalNode>, own_addr: String, others: GrpcDialer) -> Self {
+        Self { node, own_addr, others }
     }
 }
 
@@ -82,7 +83,7 @@ impl Link for InProcessLink {
             let not_sent = |error: Error| LinkError::NotSent(error.message);
             let running =
                 node.upgrade().ok_or_else(stopped).and_then(|node| node.running()).map_err(not_sent)?;
-            Ok(running.dispatcher().call(request).await)
+            Ok(running.gate().call(&Caller::THIS_NODE, request).await)
         })
     }
 }

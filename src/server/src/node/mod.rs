@@ -1,7 +1,8 @@
 //! A node of a cluster. A write passes through these modules:
 //!
 //! ```text
-//! services      receives the request over gRPC
+//! services      receives the request over gRPC, and authenticates the caller
+//! gate          checks the permissions and the quotas of the caller
 //! dispatch      validates it, and finds the replica that contains the key
 //! replica       waits for locks, and retries
 //! sequencer     collects concurrent writes into a batch with timestamps from the oracle
@@ -11,6 +12,9 @@
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
 // Configuration, and everything that a node needs before it belongs to a cluster.
+mod caller;
+
+mod audit;
 mod calls;
 mod candidates;
 mod config;
@@ -19,8 +23,11 @@ mod failpoint;
 mod identity;
 mod initial_shards;
 mod peer_client;
+mod request_kind;
+mod security;
 mod stall_detector;
 mod store;
+mod wait_times;
 
 // Concurrency control in a shard: what commands and reads must wait for.
 mod barrier;
@@ -59,12 +66,17 @@ mod system_records;
 mod placement;
 
 // Features built on transactions and the changelog.
+mod access;
+mod backup;
 mod consumers;
 mod index;
 mod saga;
 
 // A member of a cluster: request handling and background tasks.
+mod overload;
+
 mod dispatch;
+mod gate;
 mod gc;
 mod leadership_transfer;
 mod registrar;
@@ -80,6 +92,7 @@ mod status;
 mod core;
 
 // The gRPC services.
+mod authentication;
 mod consumer_lag;
 mod services;
 
@@ -89,4 +102,5 @@ mod embedded;
 
 pub use config::{ChangelogRetention, NodeConfig};
 pub use embedded::Embedded;
-pub use server::Node;
+pub use security::check_exposure;
+pub use server::{Node, NodeHandle};

@@ -8,6 +8,7 @@ use super::cluster_map;
 use super::member::Member;
 use super::peer_client;
 use kvorum_rpc::internal::v1::JoinReply;
+use kvorum_tls::Connector;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
     Error, ErrorKind, Expect, NodeId, NodeRecord, Operation, Outcome, Result, ShardId, StoreId,
@@ -25,13 +26,18 @@ const PASS_ON_TIMEOUT: Duration = Duration::from_secs(3);
 ///
 /// `Denied` if the address of `joining` belongs to another node that is running. `Unavailable` if the system
 /// shard can't be reached.
-pub async fn register(member: &Arc<Member>, joining: NodeRecord, forwarded: bool) -> Result<JoinReply> {
+pub async fn register(
+    connector: &Connector,
+    member: &Arc<Member>,
+    joining: NodeRecord,
+    forwarded: bool,
+) -> Result<JoinReply> {
     let mut peers = member.host().peers().all();
     peers.push(member.record().clone());
     if member.host().group(ShardId::SYSTEM).is_none() {
         return match forwarded {
             true => Err(Error::unavailable("this node has no replica of the node registry")),
-            false => pass_on(member, &joining).await,
+            false => pass_on(connector, member, &joining).await,
         };
     }
     check_address(member, &peers, &joining)?;
@@ -58,13 +64,13 @@ pub async fn register(member: &Arc<Member>, joining: NodeRecord, forwarded: bool
 }
 
 /// Passes a request on to the other nodes, until one of them can register the new node.
-async fn pass_on(member: &Member, joining: &NodeRecord) -> Result<JoinReply> {
+async fn pass_on(connector: &Connector, member: &Member, joining: &NodeRecord) -> Result<JoinReply> {
     let mut last =
         Error::unavailable("this node has no replica of the node registry, and knows no other node");
     let (connected, others): (Vec<_>, Vec<_>) =
         member.host().peers().all().into_iter().partition(|peer| member.host().is_connected(peer.id));
     for peer in connected.into_iter().chain(others) {
-        let request = peer_client::join(&peer.grpc_addr, bootstrap::peer_to_proto(joining), true);
+        let request = peer_client::join(connector, &peer.grpc_addr, bootstrap::peer_to_proto(joining), true);
         match tokio::time::timeout(PASS_ON_TIMEOUT, request).await {
             Ok(Err(error)) if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Undetermined) => {
                 last = error;

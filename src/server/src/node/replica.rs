@@ -14,6 +14,7 @@ use super::read_index::ReadIndexes;
 use super::recent_keys::RecentKeys;
 use super::sequencer::{Admission, Sequencer};
 use super::timestamps::Timestamps;
+use super::wait_times::{WaitCause, WaitTimer};
 use kvorum_core::shard;
 use kvorum_raft::{Group, LeaderToken, Leadership, ReadPoint};
 use kvorum_storage::mvcc::GcWatermarks;
@@ -110,8 +111,8 @@ impl Replica {
             Outcome::Refused(Refusal::Locked(lock)) => Err(Error::new(
                 ErrorKind::Conflict,
                 format!(
-                    "a key was locked by transaction {} (since {}) until the deadline. Nothing was done: retry",
-                    lock.txn, lock.prepare_ts
+                    "a key was locked by another transaction (since {}) until the deadline. Nothing was done: retry",
+                    lock.prepare_ts
                 ),
             )),
             outcome => Ok(outcome),
@@ -150,7 +151,10 @@ impl Replica {
             turn = Some(woken);
         }
         loop {
-            match self.sequencer.execute(id, operation.clone(), deadline).await? {
+            let timer = WaitTimer::start(WaitCause::Replication);
+            let outcome = self.sequencer.execute(id, operation.clone(), deadline).await?;
+            drop(timer);
+            match outcome {
                 Outcome::Refused(Refusal::Locked(lock)) => {
                     let waiter = self.locks.join(id, &operation, &lock);
                     // Wake the commands behind this one, because they might not need the locked key.
@@ -172,6 +176,7 @@ impl Replica {
     }
 
     async fn wait_for_lock<'a>(&self, mut waiter: LockWaiter<'a>, deadline: Instant) -> Result<LockWait<'a>> {
+        let _timer = WaitTimer::start(WaitCause::Lock);
         let mut leadership = self.group.watch_leadership();
         let token = leadership.borrow().token();
         // Only the leader is notified when locks are released. If this node isn't the leader, don't wait: it
@@ -358,6 +363,7 @@ impl Replica {
 ///
 /// `Invalid` if `at` is in the future.
 pub async fn read_timestamp(timestamps: &Timestamps, at: Timestamp) -> Result<Timestamp> {
+    let _timer = WaitTimer::start(WaitCause::Timestamp);
     if at != Timestamp::ZERO && at <= timestamps.newest_seen() {
         return Ok(at);
     }

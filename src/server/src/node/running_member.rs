@@ -8,9 +8,11 @@ use prost::Message;
 use tokio::time::Duration;
 use tokio_util::sync::CancellationToken;
 
+use super::access::{self, DelegatedClients, NameLookup, RulesCache};
 use super::calls::{self, SystemOperation};
 use super::config::NodeConfig;
 use super::dispatch::Dispatcher;
+use super::gate::RequestGate;
 use super::internal_client::InternalClient;
 use super::member::Member;
 use super::oracle_client::OracleClient;
@@ -18,6 +20,7 @@ use super::placement::{self, Placement};
 use super::read_index::{self, ReadIndexes};
 use super::replica::{AddressResolver, ReplicaContext};
 use super::replica_manager::ReplicaManager;
+use super::security::NodeSecurity;
 use super::sequencer::Admission;
 use super::timestamps::Timestamps;
 use super::txn::{self, TxnRouter};
@@ -33,19 +36,27 @@ use kvorum_types::{ClusterId, Error, LeaderHint, NodeId, NodeRecord, Result, Sha
 /// no longer waits for the reply.
 const ALLOCATE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How a member connects to other nodes.
+pub struct MemberNetwork {
+    /// Connects the node's internal clients to this node and to its peers.
+    pub dialer: Arc<dyn Dialer>,
+    pub security: NodeSecurity,
+}
+
 pub struct RunningMember {
     member: Arc<Member>,
     oracle: Arc<OracleClient>,
     replicas: Arc<ReplicaManager>,
     placement: Placement,
     dispatcher: Arc<Dispatcher>,
+    gate: Arc<RequestGate>,
     client: Arc<InternalClient>,
+    delegated_clients: DelegatedClients,
     stopping: CancellationToken,
 }
 
 impl RunningMember {
-    /// Starts a member and all replicas that are stored on this node. `dialer` connects to this node and to
-    /// its peers.
+    /// Starts a member and all replicas that are stored on this node.
     ///
     /// # Errors
     ///
@@ -57,7 +68,7 @@ impl RunningMember {
         record: NodeRecord,
         peers: Vec<NodeRecord>,
         config: &NodeConfig,
-        dialer: Arc<dyn Dialer>,
+        MemberNetwork { dialer, security }: MemberNetwork,
     ) -> Result<Arc<Self>> {
         let version = Arc::new(StoredVersion::open(engine.clone(), config.max_cluster_version)?);
         let gc_watermarks = GcWatermarks::new(shard::may_drop);
@@ -70,19 +81,33 @@ impl RunningMember {
             peers,
             timing: config.timing.clone(),
             version,
+            connector: security.connector,
         })
         .await?;
         let oracle = Arc::new(OracleClient::new(&host, record.id));
         let timestamps = Timestamps::start(oracle.clone());
-        let client = Arc::new(InternalClient::new(dialer, record.clone()));
+        let client = Arc::new(InternalClient::new(dialer.clone(), record.clone()));
+        let delegated_clients = DelegatedClients::new(dialer, record.clone());
         let member = Arc::new(Member::new(cluster, record, host, timestamps));
         let stopping = CancellationToken::new();
         let router = TxnRouter::new(Arc::downgrade(&member), stopping.clone());
         let dispatcher = Arc::new(Dispatcher::new(member.clone(), router.clone(), config.skips_saga_waits));
+        let (rules, lookup) = (RulesCache::new(member.clone()), NameLookup::new(client.clone()));
+        let gate = Arc::new(RequestGate::new(dispatcher.clone(), rules, lookup, security.audit, config));
         let context = replica_context(&member, gc_watermarks.clone(), config);
         let replicas = ReplicaManager::new(&member, oracle.clone(), context);
         let placement = Placement::new(&member, replicas.clone(), router.clone(), config);
-        let running = Arc::new(Self { member, oracle, replicas, placement, dispatcher, client, stopping });
+        let running = Arc::new(Self {
+            member,
+            oracle,
+            replicas,
+            placement,
+            dispatcher,
+            gate,
+            client,
+            delegated_clients,
+            stopping,
+        });
         running.register_call_handler();
         running.replicas.open_all().await?;
         running.start_elections().await;
@@ -176,6 +201,10 @@ impl RunningMember {
                 Ok(calls::encode_outcome(&outcome))
             }
             txn::CALL | txn::WAITING_CALL => txn::answer(self.member.replicas(), body).await,
+            txn::TRACED_CALL | txn::TRACED_WAITING_CALL => {
+                txn::answer_traced(self.member.replicas(), body).await
+            }
+            access::GET_RULES | access::CHANGE_RULES => self.dispatcher.answer_access_call(kind, body).await,
             read_index::CALL => reads::answer_read_indexes(self.member.replicas(), body).await,
             reads::CLOSED_TIMESTAMP_CALL => reads::answer_closed_timestamp_request(&self.member, body).await,
             kind if placement::is_call(kind) => self.placement.answer(&self.member, kind, body).await,
@@ -191,8 +220,12 @@ impl RunningMember {
         &self.member
     }
 
-    pub fn dispatcher(&self) -> &Arc<Dispatcher> {
-        &self.dispatcher
+    pub fn gate(&self) -> &Arc<RequestGate> {
+        &self.gate
+    }
+
+    pub fn delegated_clients(&self) -> &DelegatedClients {
+        &self.delegated_clients
     }
 
     /// Returns the client that calls this node without a network connection.

@@ -10,22 +10,29 @@ use tokio::task::JoinHandle;
 use tonic::transport::Server;
 use tonic_health::ServingStatus;
 
+use super::authentication::{self, AuthenticatingService, Rejection, RouteRule};
 use super::config::NodeConfig;
 use super::connections::{self, FileBudget};
 use super::consumer_lag;
 use super::core::NodeCore;
 use super::identity;
-use super::services::{ChangelogService, ClusterService, IndexService, KvService, PeerService, SagaService};
+use super::security::{NodeSecurity, check_exposure};
+use super::services::{
+    AccessService, ChangelogService, ClusterService, IndexService, KvService, PeerService, SagaService,
+};
 use super::{status, store};
 use kvorum_client::Client;
+use kvorum_core::access::AccessLevel;
 use kvorum_raft::{AlignedTimer, task};
 use kvorum_rpc::internal::v1::node_server::NodeServer;
+use kvorum_rpc::v1::access_server::AccessServer;
 use kvorum_rpc::v1::changelog_server::{self, ChangelogServer};
 use kvorum_rpc::v1::cluster_server::ClusterServer;
 use kvorum_rpc::v1::index_server::{self, IndexServer};
 use kvorum_rpc::v1::kv_server::{self, KvServer};
 use kvorum_rpc::v1::saga_server::{self, SagaServer};
 use kvorum_rpc::{DESCRIPTORS, v1};
+use kvorum_tls::RemotePeer;
 use kvorum_types::{Error, NodeId, NodeRecord, Result, limits};
 
 const MAX_PEER_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
@@ -53,7 +60,7 @@ impl Node {
     /// # Errors
     ///
     /// `Corrupt` if the data directory is damaged, incomplete or has an unknown format; `Invalid` for an
-    /// invalid address; `Unavailable` if another process uses the directory or the port; `Denied` if the
+    /// invalid address, an unusable certificate, or a public address without TLS; `Unavailable` if another process uses the directory or the port; `Denied` if the
     /// cluster version is newer than [`NodeConfig::max_cluster_version`].
     pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<Self>> {
         Box::pin(async move {
@@ -62,6 +69,7 @@ impl Node {
                 .map_err(|error| listen_error(&config.listen, &error))?;
             let addr = listener.local_addr().map_err(|error| listen_error(&config.listen, &error))?;
             let advertised = advertised(config.advertise.as_deref(), addr)?;
+            check_exposure(&config, "--listen", addr)?;
             let files = FileBudget::raise_limit();
             let core = open(config, advertised, files).await?;
             core.start().await?;
@@ -90,10 +98,9 @@ impl Node {
         self.core.status()
     }
 
-    /// Returns a function that returns the current [`status`](Self::status).
-    pub fn status_source(&self) -> impl Fn() -> v1::GetStatusReply + Send + Sync + 'static {
-        let core = self.core.clone();
-        move || core.status()
+    /// Returns a handle for the HTTP endpoints.
+    pub fn handle(&self) -> NodeHandle {
+        NodeHandle(self.core.clone())
     }
 
     /// Returns a client that calls this node without a network connection.
@@ -136,6 +143,30 @@ impl Node {
     }
 }
 
+/// The parts of a node that its HTTP endpoints need.
+pub struct NodeHandle(Arc<NodeCore>);
+
+impl NodeHandle {
+    /// The current status of the node and its replicas.
+    pub fn status(&self) -> v1::GetStatusReply {
+        self.0.status()
+    }
+
+    /// Checks that the sender of an HTTP request for `path` may read the status of the cluster. `authorization` is
+    /// the header of this name.
+    ///
+    /// # Errors
+    ///
+    /// `Denied` if the credentials or the permission are missing. `Unavailable` if they can't be checked now.
+    pub async fn authorize(&self, peer: &RemotePeer, authorization: Option<&str>, path: &str) -> Result<()> {
+        let route = (path, RouteRule::Cluster(AccessLevel::Read));
+        authentication::admit(&self.0, peer, authorization, route)
+            .await
+            .map(drop)
+            .map_err(Rejection::into_error)
+    }
+}
+
 impl Drop for Node {
     fn drop(&mut self) {
         self.core.stop_in_background();
@@ -148,6 +179,7 @@ impl Drop for Node {
 /// Opens the data directory of a node with the advertised address `grpc_addr`.
 pub(super) async fn open(config: NodeConfig, grpc_addr: String, files: FileBudget) -> Result<Arc<NodeCore>> {
     let identity = identity::open(&config.data_dir)?;
+    let security = NodeSecurity::open(&config, &grpc_addr)?;
     let store = store::open(&config, files.store_files).await?;
     let own = NodeRecord {
         id: NodeId(0),
@@ -157,13 +189,14 @@ pub(super) async fn open(config: NodeConfig, grpc_addr: String, files: FileBudge
         zone: config.zone.clone(),
         version: env!("CARGO_PKG_VERSION").to_string(),
     };
-    Ok(NodeCore::new(config, store, identity, own))
+    Ok(NodeCore::new(config, security, store, identity, own))
 }
 
 async fn serve(core: Arc<NodeCore>, listener: TcpListener, max_connections: usize) -> Result<()> {
     let (health, health_service) = tonic_health::server::health_reporter();
     task::spawn(report_health(core.clone(), health));
     task::spawn(consumer_lag::run(Arc::downgrade(&core), core.stopping().clone()));
+    task::spawn(core.security().clone().reload_certificates(core.stopping().clone()));
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
@@ -186,7 +219,9 @@ async fn serve(core: Arc<NodeCore>, listener: TcpListener, max_connections: usiz
     let peer = NodeServer::new(PeerService(core.clone()))
         .max_decoding_message_size(MAX_PEER_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_PEER_MESSAGE_BYTES);
-    let incoming = connections::incoming(listener, max_connections);
+    let access = AccessServer::new(AccessService::new(core.clone()))
+        .max_decoding_message_size(AccessService::MAX_REQUEST_BYTES);
+    let incoming = connections::incoming(listener, core.security().acceptor.clone(), max_connections);
     let stopping = core.stopping().clone();
     Server::builder()
         .max_concurrent_streams(MAX_STREAMS)
@@ -194,6 +229,7 @@ async fn serve(core: Arc<NodeCore>, listener: TcpListener, max_connections: usiz
         .http2_keepalive_timeout(Some(Duration::from_secs(10)))
         .initial_stream_window_size(1024 * 1024)
         .initial_connection_window_size(4 * 1024 * 1024)
+        .layer(AuthenticatingService::layer(core))
         .add_service(health_service)
         .add_service(reflection)
         .add_service(kv)
@@ -201,6 +237,7 @@ async fn serve(core: Arc<NodeCore>, listener: TcpListener, max_connections: usiz
         .add_service(index)
         .add_service(saga)
         .add_service(cluster)
+        .add_service(access)
         .add_service(peer)
         .serve_with_incoming_shutdown(incoming, async move { stopping.cancelled().await })
         .await

@@ -91,7 +91,16 @@ async fn start_host() -> Arc<Host> {
         version: String::new(),
     };
     let (cluster, timing) = (ClusterId(1), Timing::default());
-    Host::start(HostConfig { engine, log, cluster, node, peers: Vec::new(), timing, version })
-        .await
-        .expect("a host")
+    Host::start(HostConfig {
+        engine,
+        log,
+        cluster,
+        node,
+        peers: Vec::new(),
+        timing,
+        version,
+        connector: Default::default(),
+    })
+    .await
+    .expect("a host")
 }

@@ -72,6 +72,17 @@ pub const PLACEMENT: &[u8] = b"\x00placement";
 /// The key of the [`ClusterVersion`](crate::ClusterVersion).
 pub const CLUSTER_VERSION: &[u8] = b"\x00version";
 
+/// The key of the record with all users and roles.
+pub const ACCESS_RULES: &[u8] = b"\x00access";
+
+/// The key of the record that exists while a backup is being restored. Sagas don't run during this time.
+pub const RESTORE_PROGRESS: &[u8] = b"\x00restore";
+
+/// Returns the ranges of the system keyspace that backups contain, in key order.
+pub fn backed_up_records() -> [KeyRange; 4] {
+    [KeyRange::prefix(ACCESS_RULES), index_records(), saga_queues(), saga_records()]
+}
+
 /// Returns the range of the node registry.
 pub fn node_records() -> KeyRange {
     KeyRange::prefix(&b"\x00node/"[..])

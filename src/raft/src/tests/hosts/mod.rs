@@ -117,6 +117,7 @@ impl Cluster {
             crate::StoredVersion::open(engine.clone(), kvorum_types::ClusterVersion::NEWEST).expect("opens");
         let config = HostConfig {
             version: Arc::new(version),
+            connector: kvorum_tls::Connector::default(),
             engine,
             log,
             cluster: CLUSTER,

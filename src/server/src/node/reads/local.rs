@@ -11,6 +11,7 @@ use crate::node::barrier::BarrierWait;
 use crate::node::closed_timestamps::ClosedTimestampUpdate;
 use crate::node::read_index::ReadRequirement;
 use crate::node::replica::Replica;
+use crate::node::wait_times::{WaitCause, WaitTimer};
 use kvorum_core::shard::{self, KeyRead, PageRead, PageRequest, ResolvedTxns, ScanPage};
 use kvorum_raft::{Leadership, ReplicaData, task};
 use kvorum_types::bugs::{self, Bug};
@@ -144,7 +145,7 @@ impl Replica {
             ReadRequirement::Latest(keys) => keys.first(),
             ReadRequirement::Snapshot(_) => None,
         });
-        let began = Instant::now();
+        let (began, _timer) = (Instant::now(), WaitTimer::start(WaitCause::ReadBarrier));
         self.group.mark_used();
         let ready = match self.group.leadership() {
             Leadership::Leading(_) => self.wait_as_leader(need, deadline).await,

@@ -32,6 +32,7 @@ use super::read_index;
 use super::replica::Replica;
 use super::replicas::LocalReplicas;
 use super::txn::{TxnRouter, resolve};
+use crate::node::wait_times::{WaitCause, WaitTimer};
 use kvorum_core::shard::{PageRequest, ResolvedTxns, ScanPage};
 use kvorum_types::{
     Error, ErrorKind, Lock, NodeId, ReadAt, ReadInfo, ReadLevel, Record, ReplicaRole, Result, Timestamp,
@@ -261,6 +262,7 @@ impl ReplicaReader<'_> {
         resolved: &mut ResolvedTxns,
         locks: Vec<Lock>,
     ) -> Result<()> {
+        let _timer = WaitTimer::start(WaitCause::Lock);
         if let Some((max_staleness_ms, _)) = plan.bound
             && let Some(first) = locks.iter().map(|lock| lock.prepare_ts).min()
             && first <= plan.read_ts.at

@@ -26,9 +26,9 @@ use super::definition_cache::DefinitionCache;
 use super::own_writes::OwnWrites;
 use super::pollers::Poller;
 use super::queues::{PollResult, ReadyTask, SagaTaskId, TaskQueues};
-use super::schedules;
 use super::timers::SagaTimers;
 use super::transition::CachedSaga;
+use super::{restore, schedules};
 use crate::node::internal_rows::InternalRows;
 use crate::node::replica::Replica;
 use kvorum_client::Client;
@@ -135,8 +135,9 @@ impl SagaEngine {
         let stopping = self.stopping.clone();
         let all = async {
             // Subscribe before reading, so that no change is missed.
-            let changes =
-                self.replica.group().replica().subscribe_to_keys(kvorum_core::saga::is_engine_input);
+            let subscribe =
+                || self.replica.group().replica().subscribe_to_keys(kvorum_core::saga::is_engine_input);
+            let changes = restore::subscribe_when_finished(&self.client, subscribe).await;
             while let Err(error) = self.take_over().await {
                 let shard = self.replica.group().id();
                 tracing::warn!(%shard, %error, "can't take over the shard's sagas yet; retrying");

@@ -134,6 +134,11 @@ impl SagaEngines {
         })
     }
 
+    /// Stops the engine of a shard. A new one starts soon if this node still leads the shard.
+    pub fn stop_engine(&self, shard: ShardId) {
+        self.running.retain(|(id, _)| *id != shard);
+    }
+
     /// Starts an engine for each shard that this node leads, and stops all other engines.
     fn check_leadership(&self) {
         let mut led = Vec::new();

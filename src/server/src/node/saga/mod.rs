@@ -25,6 +25,7 @@
 //! | `queues`, `pollers`, `timers` | ready tasks; waiting workers; when each saga is next due |
 //! | `outbox` | messages between parent and child sagas |
 //! | `schedules` | starting sagas at the times of a cron expression |
+//! | `restore` | waiting until a backup is restored |
 //! | `retention` | deleting sagas whose retention time is over |
 //! | `catalogue`, `definition_cache` | definitions in the system shard, and this node's cache of them |
 //! | `reader` | reading sagas, on any replica |
@@ -41,6 +42,7 @@ mod own_writes;
 mod pollers;
 mod queues;
 mod reader;
+mod restore;
 mod retention;
 mod schedules;
 mod start;

@@ -32,11 +32,11 @@ impl ChangelogService {
         Self { core, streams: Arc::new(Semaphore::new(MAX_STREAMS)) }
     }
 
-    /// Validates the header, and returns a client with the caller's deadline.
+    /// Validates the header, and returns a client with the caller's permissions and deadline.
     async fn client(&self, header: Option<&v1::Header>) -> Result<Client> {
         let header = validate::header(header)?;
         header.check_cluster(self.core.member()?.cluster())?;
-        Ok(self.core.client().await?.with_deadline(header.deadline))
+        Ok(self.core.client_for_caller().await?.with_deadline(header.deadline))
     }
 
     async fn consumer_request(

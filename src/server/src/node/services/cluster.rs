@@ -29,9 +29,15 @@ impl Cluster for ClusterService {
         // Use a separate task, so that the initialisation continues if the caller disconnects. If the node
         // crashes in the meantime, a repeated request continues with the stored plan.
         let core = self.0.clone();
-        let formed = task::spawn(async move { core.init(request.into_inner()).await }).await;
-        let plan = formed
-            .map_err(|error| Status::internal(format!("the initialisation was aborted: {error}")))?
+        let nodes = request.get_ref().nodes.join(",");
+        let init = async {
+            let formed = task::spawn(async move { core.init(request.into_inner()).await }).await;
+            formed.map_err(|error| Error::undetermined(format!("the initialisation was aborted: {error}")))?
+        };
+        let plan = self
+            .0
+            .audited(("cluster.init", &nodes), init)
+            .await
             .map_err(|error| convert::error_to_status(&error))?;
         Ok(Response::new(v1::InitReply {
             cluster_id: plan.cluster.to_string(),
@@ -78,15 +84,23 @@ impl Cluster for ClusterService {
         &self,
         _request: Request<v1::GetPlacementRequest>,
     ) -> Result<Response<v1::GetPlacementReply>, Status> {
-        self.placement_call(placement::GET_PLACEMENT, Bytes::new()).await
+        let reply = self.placement_call(placement::GET_PLACEMENT, Bytes::new()).await;
+        reply.map(Response::new).map_err(|error| convert::error_to_status(&error))
     }
 
     async fn change_placement(
         &self,
         request: Request<v1::ChangePlacementRequest>,
     ) -> Result<Response<v1::ChangePlacementReply>, Status> {
-        let body = request.into_inner().encode_to_vec().into();
-        self.placement_call(placement::CHANGE_PLACEMENT, body).await
+        let request = request.into_inner();
+        let change = self.placement_call(placement::CHANGE_PLACEMENT, request.encode_to_vec().into());
+        let reply = match &request.what {
+            Some(what) if !request.dry_run => {
+                self.0.audited(("cluster.change", &format!("{what:?}")), change).await
+            }
+            _ => change.await,
+        };
+        reply.map(Response::new).map_err(|error| convert::error_to_status(&error))
     }
 
     type ReplicaScanStream = ReplicaRowStream;
@@ -96,7 +110,11 @@ impl Cluster for ClusterService {
         request: Request<v1::ReplicaScanRequest>,
     ) -> Result<Response<ReplicaRowStream>, Status> {
         let shard = ShardId(request.into_inner().shard);
-        let group = groups(&self.0, Some(shard))
+        let found = async { groups(&self.0, Some(shard)) };
+        let group = self
+            .0
+            .audited(("cluster.scan_replica", &format!("shard {shard}")), found)
+            .await
             .and_then(|mut groups| groups.pop().ok_or_else(|| Error::invalid("no such replica")))
             .map_err(|error| convert::error_to_status(&error))?;
         // Buffer at most two messages, so that rows don't pile up in memory if the client reads slowly.
@@ -108,15 +126,9 @@ impl Cluster for ClusterService {
 
 impl ClusterService {
     /// Sends a request to the leader of the system shard, and decodes its reply.
-    async fn placement_call<T: Message + Default>(
-        &self,
-        kind: u32,
-        body: Bytes,
-    ) -> Result<Response<T>, Status> {
-        let call = async { self.0.member()?.call_system_leader(kind, body).await };
-        let reply = call.await.map_err(|error| convert::error_to_status(&error))?;
-        let decoded = T::decode(reply);
-        decoded.map(Response::new).map_err(|error| Status::internal(format!("can't decode a reply: {error}")))
+    async fn placement_call<T: Message + Default>(&self, kind: u32, body: Bytes) -> Result<T> {
+        let reply = self.0.member()?.call_system_leader(kind, body).await?;
+        T::decode(reply).map_err(|error| Error::undetermined(format!("can't decode a reply: {error}")))
     }
 }
 

@@ -13,6 +13,7 @@ use prost::Message;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::session;
+use crate::node::caller::Caller;
 use crate::node::core::NodeCore;
 use kvorum_client::{Client, ScanOptions};
 use kvorum_rpc::v1::kv_server::Kv;
@@ -28,18 +29,18 @@ const MAX_MESSAGE_BYTES: usize = 256 * 1024;
 pub struct KvService(pub Arc<NodeCore>);
 
 impl KvService {
-    /// Validates the header, and returns a client with the caller's deadline.
+    /// Validates the header, and returns a client with the caller's permissions and deadline.
     async fn client(&self, header: Option<&v1::Header>) -> Result<Client> {
         let header = validate::header(header)?;
         header.check_cluster(self.0.member()?.cluster())?;
-        Ok(self.0.client().await?.with_deadline(header.deadline))
+        Ok(self.0.client_for_caller().await?.with_deadline(header.deadline))
     }
 
     async fn forward(&self, call: Call) -> Result<Reply, Status> {
         let forwarded = async {
             let header = convert::header_of(&call)?;
             header.check_cluster(self.0.member()?.cluster())?;
-            let client = self.0.client().await?.with_deadline(header.deadline);
+            let client = self.0.client_for_caller().await?.with_deadline(header.deadline);
             client.forward(call, header.id).await
         };
         forwarded.await.map_err(|error| convert::error_to_status(&error))
@@ -160,7 +161,8 @@ impl Kv for KvService {
         &self,
         request: Request<Streaming<v1::SessionRequests>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        Ok(Response::new(Box::pin(session::serve(self.0.clone(), request.into_inner()))))
+        let caller = Caller::current().map_err(|error| convert::error_to_status(&error))?;
+        Ok(Response::new(Box::pin(session::serve(self.0.clone(), caller, request.into_inner()))))
     }
 }
 

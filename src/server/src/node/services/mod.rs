@@ -1,6 +1,7 @@
 //! The gRPC services of a node. They validate requests, and pass them to the node or to its internal client,
 //! which can reach all other nodes.
 
+mod access;
 mod changelog;
 mod cluster;
 mod index;
@@ -20,6 +21,7 @@ fn count_fitting(sizes: impl IntoIterator<Item = usize>, limit_bytes: u64) -> us
     sizes.into_iter().enumerate().take_while(fits).count()
 }
 
+pub use access::AccessService;
 pub use changelog::ChangelogService;
 pub use cluster::ClusterService;
 pub use index::IndexService;

@@ -44,7 +44,8 @@ impl Node for PeerService {
             .ok_or_else(|| Error::invalid("the join request has no node: set `node`"))
             .and_then(bootstrap::peer_from_proto)
             .map_err(|error| convert::error_to_status(&error))?;
-        let reply = self.0.register_node(joining, forwarded).await;
+        let addr = joining.grpc_addr.clone();
+        let reply = self.0.audited(("cluster.join", &addr), self.0.register_node(joining, forwarded)).await;
         reply.map(Response::new).map_err(|error| convert::error_to_status(&error))
     }
 

@@ -22,11 +22,11 @@ const MAX_NEWEST: u64 = 10_000;
 pub struct SagaService(pub Arc<NodeCore>);
 
 impl SagaService {
-    /// Validates the header, and returns a client with the caller's deadline.
+    /// Validates the header, and returns a client with the caller's permissions and deadline.
     async fn client(&self, header: Option<&v1::Header>) -> Result<Client> {
         let header = validate::header(header)?;
         header.check_cluster(self.0.member()?.cluster())?;
-        Ok(self.0.client().await?.with_deadline(header.deadline))
+        Ok(self.0.client_for_caller().await?.with_deadline(header.deadline))
     }
 }
 

@@ -21,7 +21,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::task::TaskTracker;
 use tonic::{Status, Streaming};
 
+use crate::node::caller::Caller;
 use crate::node::core::NodeCore;
+use crate::node::request_kind;
 use kvorum_raft::task;
 use kvorum_rpc::v1::index_version_request::What as IndexWhat;
 use kvorum_rpc::v1::saga_request::What as SagaWhat;
@@ -51,7 +53,9 @@ const MAX_BATCH_MIB: usize = 16;
 const MAX_UNRESERVED_BYTES: usize = 4 * 1024;
 const MAX_BATCH_REPLIES: usize = 256;
 
-struct SessionLimits {
+/// The caller of a session, and the limits for its requests.
+struct ServedSession {
+    caller: Caller,
     in_flight_slots: Arc<Semaphore>,
     waiting_slots: Arc<Semaphore>,
     request_kib: Arc<Semaphore>,
@@ -75,9 +79,10 @@ struct RequestPermits {
     reply_kib: Option<OwnedSemaphorePermit>,
 }
 
-impl SessionLimits {
-    fn new() -> Self {
+impl ServedSession {
+    fn new(caller: Caller) -> Self {
         Self {
+            caller,
             in_flight_slots: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
             waiting_slots: Arc::new(Semaphore::new(MAX_WAITING)),
             request_kib: Arc::new(Semaphore::new(MAX_REQUEST_KIB)),
@@ -113,7 +118,7 @@ impl SessionLimits {
     /// The estimated size of the reply to a request, in MiB. 0 for requests whose replies are usually small.
     fn result_mib(&self, request: &Request) -> u32 {
         let mib = match request {
-            Request::ScanPage(_) => PAGE_MIB,
+            Request::ScanPage(_) | Request::Backup(_) => PAGE_MIB,
             // Requests without `up_to_ts` count changes or wait for new changes, so their replies are usually
             // small.
             Request::ChangesPage(page) => usize::from(page.up_to_ts != 0) * PAGE_MIB,
@@ -141,12 +146,7 @@ impl SessionLimits {
 
 /// Whether a request only waits for an event, and uses no resources in the meantime.
 fn is_wait(request: &SessionRequest) -> bool {
-    match &request.request {
-        Some(Request::ChangesPage(page)) => page.up_to_ts == 0 && !page.count_only,
-        Some(Request::IndexVersion(request)) => matches!(request.what, Some(IndexWhat::ReachTs(_))),
-        Some(Request::Saga(request)) => matches!(request.what, Some(SagaWhat::Poll(_) | SagaWhat::Wait(_))),
-        _ => false,
-    }
+    request.request.as_ref().is_some_and(request_kind::is_wait)
 }
 
 /// If the request waits for new changes, and its reply contains them, returns the timestamp after which these
@@ -170,13 +170,14 @@ type PendingReply = (SessionReply, RequestPermits);
 /// the error as its status.
 pub fn serve(
     core: Arc<NodeCore>,
+    caller: Caller,
     requests: Streaming<SessionRequests>,
 ) -> impl Stream<Item = Result<SessionReplies, Status>> + Send + 'static {
     // The channel is unbounded, because the permits already limit the number of replies. A full channel would
     // block the tasks that execute the requests. If a task is blocked while one of its writes is first in the
     // queue for a lock, all other writes in this queue wait, too.
     let (replies, mut ready) = mpsc::unbounded_channel::<PendingReply>();
-    let reader = task::spawn(read_requests(core, requests, replies));
+    let reader = task::spawn(read_requests(core, caller, requests, replies));
     async_stream::stream! {
         let mut batch = Vec::new();
         while ready.recv_many(&mut batch, MAX_BATCH_REPLIES).await > 0 {
@@ -194,10 +195,11 @@ pub fn serve(
 /// be read.
 async fn read_requests(
     core: Arc<NodeCore>,
+    caller: Caller,
     mut requests: Streaming<SessionRequests>,
     replies: mpsc::UnboundedSender<PendingReply>,
 ) -> Option<Status> {
-    let limits = Arc::new(SessionLimits::new());
+    let session = Arc::new(ServedSession::new(caller));
     let tasks = TaskTracker::new();
     // A stopping node rejects new requests until the earlier ones have ended. If it stopped reading, the client would
     // wait for the slowest earlier request before it retries the new ones on another node.
@@ -226,16 +228,16 @@ async fn read_requests(
         };
         let mut admitted = Vec::with_capacity(message.requests.len());
         for request in message.requests {
-            let mut permits = match limits.try_take(&request) {
+            let mut permits = match session.try_take(&request) {
                 Some(permits) => permits,
                 None => {
                     // Start the admitted requests first. Otherwise they would never release their permits,
                     // and this wait could last forever.
-                    start(&core, &limits, &tasks, &replies, std::mem::take(&mut admitted));
+                    start(&core, &session, &tasks, &replies, std::mem::take(&mut admitted));
                     tokio::select! {
                         () = &mut drained => return None,
                         () = replies.closed() => return None,
-                        permits = limits.take(&request) => permits?,
+                        permits = session.take(&request) => permits?,
                     }
                 }
             };
@@ -243,7 +245,7 @@ async fn read_requests(
             permits.node_memory = (!is_wait(&request)).then(|| node_memory.clone());
             admitted.push((request, permits));
         }
-        start(&core, &limits, &tasks, &replies, admitted);
+        start(&core, &session, &tasks, &replies, admitted);
     }
 }
 
@@ -251,7 +253,7 @@ async fn read_requests(
 /// more than the request itself.
 fn start(
     core: &Arc<NodeCore>,
-    limits: &Arc<SessionLimits>,
+    session: &Arc<ServedSession>,
     tasks: &TaskTracker,
     replies: &mpsc::UnboundedSender<PendingReply>,
     admitted: Vec<(SessionRequest, RequestPermits)>,
@@ -259,13 +261,13 @@ fn start(
     if admitted.is_empty() {
         return;
     }
-    let (core, limits, replies) = (core.clone(), limits.clone(), replies.clone());
+    let (core, session, replies) = (core.clone(), session.clone(), replies.clone());
     let running = tasks.token();
     task::spawn(async move {
         let _running = running;
         let mut in_flight: FuturesUnordered<_> = admitted
             .into_iter()
-            .map(|(request, permits)| process(&core, &limits, request, permits))
+            .map(|(request, permits)| process(&core, &session, request, permits))
             .collect();
         loop {
             let pending = tokio::select! {
@@ -284,30 +286,30 @@ fn start(
 
 async fn process(
     core: &NodeCore,
-    limits: &SessionLimits,
+    session: &ServedSession,
     request: SessionRequest,
     mut permits: RequestPermits,
 ) -> PendingReply {
     let SessionRequest { call, request } = request;
     let mut result_permit = None;
-    let reply = match (core.dispatcher(), request) {
+    let reply = match (core.gate(), request) {
         (Err(error), _) => error_reply(&error),
         (Ok(_), None) => error_reply(&Error::invalid(
             "the session request is empty, or of a type that this node doesn't support: set one of its \
              fields, or use a node with a newer version",
         )),
-        (Ok(dispatcher), Some(request)) => {
-            let mib = limits.result_mib(&request);
+        (Ok(gate), Some(request)) => {
+            let mib = session.result_mib(&request);
             if mib > 0 {
-                result_permit = limits.result_mib.acquire_many(mib).await.ok();
+                result_permit = session.result_mib.acquire_many(mib).await.ok();
             }
             let awaited_after = awaited_changes(&request);
-            let mut reply = dispatcher.call(request).await;
+            let mut reply = gate.call(&session.caller, request).await;
             if let (Some(after_ts), session_reply::Reply::ChangesPage(page)) = (awaited_after, &mut reply)
                 && page.encoded_len() > MAX_UNRESERVED_BYTES
             {
                 let mib = page.encoded_len().div_ceil(1024 * 1024).min(MAX_RESULT_MIB);
-                result_permit = limits.result_mib.try_acquire_many(mib as u32).ok();
+                result_permit = session.result_mib.try_acquire_many(mib as u32).ok();
                 if result_permit.is_none() {
                     // There is not enough memory for the changes now, so reply without them. The client
                     // requests them again, and that request waits for the memory.
@@ -323,7 +325,7 @@ async fn process(
     let reply = SessionReply { call, reply: Some(reply) };
     let reply_kib = size_kib(&reply, MAX_REPLY_KIB);
     if reply_kib > 0 {
-        permits.reply_kib = limits.reply_kib.clone().acquire_many_owned(reply_kib).await.ok();
+        permits.reply_kib = session.reply_kib.clone().acquire_many_owned(reply_kib).await.ok();
     }
     drop(result_permit);
     (reply, permits)

@@ -5,12 +5,15 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::Instant;
+use tracing::Instrument;
 
 use super::drive::{DriveDeadlines, drive};
 use super::router::TxnRouter;
+use crate::node::wait_times::WaitTimes;
 use kvorum_core::txn::{Coordinator, TxnCommit, TxnResult};
 use kvorum_raft::task;
 use kvorum_rpc::convert;
+use kvorum_rpc::trace::{self, TRACE_TARGET};
 use kvorum_types::{Error, KeyRange, Outcome, Result, Timestamp, TxnOutcome, key_after, limits};
 
 /// How long a coordinator continues to release locks after its client's deadline. If any locks remain after
@@ -37,7 +40,8 @@ pub async fn commit(router: &TxnRouter, commit: TxnCommit, deadline: Instant) ->
     let (sender, receiver) = oneshot::channel();
     let margin = ROLLBACK_MARGIN.min(deadline.saturating_duration_since(Instant::now()) / 4);
     let router = router.clone();
-    task::spawn(async move {
+    let span = trace::child(|| tracing::info_span!(target: TRACE_TARGET, "coordinator", %txn));
+    let coordinate = async move {
         let _permit = permit;
         let deadlines = DriveDeadlines { give_up: deadline - margin, end: deadline + COMPLETION_TIMEOUT };
         let mut sender = Some(sender);
@@ -48,7 +52,8 @@ pub async fn commit(router: &TxnRouter, commit: TxnCommit, deadline: Instant) ->
             }
         };
         drive(&router, txn, &mut coordinator, first, &deadlines, acknowledge).await;
-    });
+    };
+    task::spawn(WaitTimes::current().scope(coordinate).instrument(span));
     match tokio::time::timeout_at(deadline, receiver).await {
         Ok(Ok(result)) => to_reply(result),
         Ok(Err(_)) | Err(_) => Err(Error::undetermined(

@@ -38,9 +38,9 @@ pub async fn resolve(
             Some(event) = in_flight.next() => event,
             () = sleep_until(resend_at.unwrap_or(deadline)), if resend_at.is_some() => TxnEvent::Resend,
             () = sleep_until(deadline) => return Err(Error::unavailable(format!(
-                "the read found a lock of transaction {}, whose outcome can't be determined before the \
-                 deadline; try again",
-                lock.txn
+                "the read found a lock from timestamp {}, whose transaction's outcome can't be determined before \
+                 the deadline; try again",
+                lock.prepare_ts
             ))),
         };
         match &event {

@@ -8,14 +8,17 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 use super::wire::{self, TxnMessage, TxnReply, TxnRequest};
 use crate::node::candidates::{Candidates, TimeLimit};
 use crate::node::cluster_map;
 use crate::node::member::Member;
+use crate::node::wait_times::{WaitCause, WaitTimer};
 use kvorum_raft::Leadership;
+use kvorum_rpc::trace;
 use kvorum_types::codec;
-use kvorum_types::{Error, KeyRange, NodeId, Outcome, Refusal, Result, TxnId};
+use kvorum_types::{Error, ErrorKind, KeyRange, NodeId, Outcome, Refusal, Result, TxnId};
 
 /// The time limit for one attempt to send a request, which may try several nodes.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -109,10 +112,20 @@ impl TxnRouter {
         timeout: Duration,
     ) -> Result<TxnReply> {
         if node == member.record().id {
-            return wire::serve(member.replicas(), call, Instant::now() + timeout).await;
+            let span = trace::child(|| wire::span(member.replicas(), &call));
+            return wire::serve(member.replicas(), call, Instant::now() + timeout).instrument(span).await;
         }
-        let body = Bytes::from(codec::encode(&call));
-        wire::decode_reply(&member.host().call(node, call.request.call_id(), body, timeout).await?)
+        let _timer = WaitTimer::start(WaitCause::OtherNode);
+        let id = call.request.call_id();
+        if let Some(trace_parent) = trace::current() {
+            let body = Bytes::from(codec::encode(&(trace_parent, &call)));
+            match member.host().call(node, wire::traced(id), body, timeout).await {
+                // An older node doesn't know traced calls.
+                Err(error) if error.kind == ErrorKind::Invalid => {}
+                reply => return wire::decode_reply(&reply?),
+            }
+        }
+        wire::decode_reply(&member.host().call(node, id, codec::encode(&call).into(), timeout).await?)
     }
 
     /// Returns the ranges of the shards that contain `spans`. The result may be outdated, and may include

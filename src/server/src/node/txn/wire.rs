@@ -6,8 +6,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+use tracing::{Instrument, Span};
 
 use crate::node::replicas::LocalReplicas;
+use kvorum_rpc::trace::{self, TRACE_TARGET};
 use kvorum_types::codec;
 use kvorum_types::{
     Error, ErrorKind, Moved, Outcome, Result, Timestamp, TxnCommand, TxnId, TxnStatus, limits,
@@ -21,6 +23,16 @@ pub const CALL: u32 = 4;
 /// concurrent calls has a separate limit for each ID, so these calls can't block the calls that release
 /// locks.
 pub const WAITING_CALL: u32 = 7;
+
+/// Like [`CALL`], but the message is preceded by the `traceparent` of a trace.
+pub const TRACED_CALL: u32 = traced(CALL);
+/// Like [`WAITING_CALL`], but the message is preceded by the `traceparent` of a trace.
+pub const TRACED_WAITING_CALL: u32 = traced(WAITING_CALL);
+
+/// Returns the ID of the traced variant of a call. IDs that differ by a multiple of 16 share their limit.
+pub const fn traced(call: u32) -> u32 {
+    call + 32
+}
 
 /// A request to a shard's leader.
 #[derive(Clone, Serialize, Deserialize, Debug)]
@@ -103,7 +115,41 @@ pub fn decode_reply(body: &[u8]) -> Result<TxnReply> {
 ///
 /// `Corrupt` if the request can't be decoded. All other errors are part of the reply.
 pub async fn answer(replicas: &LocalReplicas, body: &[u8]) -> Result<Bytes> {
-    let call: TxnMessage = codec::decode(body, "a transaction request")?;
+    answer_message(replicas, codec::decode(body, "a transaction request")?).await
+}
+
+/// Like [`answer`], for a request that is part of a trace.
+pub async fn answer_traced(replicas: &LocalReplicas, body: &[u8]) -> Result<Bytes> {
+    let (trace_parent, call): (String, TxnMessage) = codec::decode(body, "a traced transaction request")?;
+    let span = span(replicas, &call);
+    trace::set_parent(&span, &trace_parent);
+    answer_message(replicas, call).instrument(span).await
+}
+
+/// Returns the span in which a shard executes a request.
+pub fn span(replicas: &LocalReplicas, call: &TxnMessage) -> Span {
+    let name = match &call.request {
+        TxnRequest::Command(command) => command_name(command),
+        TxnRequest::Status { .. } | TxnRequest::LockStatus { .. } => "shard status",
+    };
+    let shard = replicas.containing(&call.to).map(|replica| replica.group().id().to_string());
+    tracing::info_span!(target: TRACE_TARGET, "shard", otel.name = name, shard)
+}
+
+fn command_name(command: &TxnCommand) -> &'static str {
+    match command {
+        TxnCommand::Commit { .. } => "shard commit",
+        TxnCommand::Prepare { .. } => "shard prepare",
+        TxnCommand::Decide { .. } => "shard decide",
+        TxnCommand::Abort { .. } => "shard abort",
+        TxnCommand::Mark { .. } => "shard mark",
+        TxnCommand::Finish { .. } => "shard finish",
+        TxnCommand::Forget { .. } => "shard forget",
+        TxnCommand::CommitPrimary { .. } => "shard commit primary",
+    }
+}
+
+async fn answer_message(replicas: &LocalReplicas, call: TxnMessage) -> Result<Bytes> {
     let timeout = Duration::from_millis(call.timeout_ms.min(limits::MAX_DEADLINE_MS));
     Ok(encode_reply(serve(replicas, call, Instant::now() + timeout).await))
 }

@@ -1,0 +1,19 @@
+# Build in the root of the repository: docker build -f examples/deploy/docker/Dockerfile -t kvorum .
+FROM rust:1-bookworm AS build
+RUN apt-get update && apt-get install -y --no-install-recommends libclang-dev && rm -rf /var/lib/apt/lists/*
+WORKDIR /src
+COPY . .
+RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
+    cargo build --locked --release --bin kvorum && install -s target/release/kvorum /usr/bin/kvorum
+
+FROM debian:bookworm-slim
+# The certificates are for backups to object storage.
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/* \
+    && install -d -o 10001 -g 10001 -m 700 /var/lib/kvorum
+COPY --from=build /usr/bin/kvorum /usr/bin/kvorum
+USER 10001:10001
+ENV KVORUM_DATA=/var/lib/kvorum KVORUM_LISTEN=0.0.0.0:7400 KVORUM_HTTP=0.0.0.0:7480
+VOLUME /var/lib/kvorum
+EXPOSE 7400 7480
+ENTRYPOINT ["kvorum"]
+CMD ["--help"]

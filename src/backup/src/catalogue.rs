@@ -1,0 +1,207 @@
+//! The backups in a location: listing them, choosing those for a restore, and deleting old ones.
+
+use futures::{StreamExt, TryStreamExt};
+
+use crate::location::{BackupLocation, MANIFEST, PROGRESS};
+use crate::manifest::{BackupKind, Manifest, parse_id};
+use kvorum_types::{Error, ErrorKind, Result, Timestamp};
+
+const MANIFESTS_AT_A_TIME: usize = 16;
+
+/// What the manifest of a backup shows. Only [`verify`](crate::verify) also checks the data files.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum BackupState {
+    /// The backup was finished.
+    Complete(Manifest),
+    /// The backup is still being created, or was interrupted. Contains its progress, if that was stored.
+    Incomplete(Option<Manifest>),
+    /// The manifest is damaged, or can't be decrypted.
+    Unreadable(Error),
+}
+
+/// A backup in a location.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BackupEntry {
+    /// The name of the backup's directory.
+    pub id: String,
+    /// The backup contains all transactions up to this timestamp.
+    pub ts: Timestamp,
+    /// Whether the backup is full or incremental.
+    pub kind: BackupKind,
+    /// Whether the backup was finished.
+    pub state: BackupState,
+}
+
+impl BackupEntry {
+    /// Returns the manifest of a complete backup.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if the backup is incomplete. The error of an [unreadable](BackupState::Unreadable) manifest.
+    pub fn manifest(&self) -> Result<&Manifest> {
+        match &self.state {
+            BackupState::Complete(manifest) => Ok(manifest),
+            BackupState::Incomplete(_) => Err(Error::corrupt(format!(
+                "backup {} is incomplete: it is still being created, it was interrupted, or its manifest was deleted",
+                self.id
+            ))),
+            BackupState::Unreadable(error) => Err(error.clone()),
+        }
+    }
+}
+
+/// Returns all backups, oldest first. At the same timestamp, a full backup comes last.
+///
+/// # Errors
+///
+/// `Unavailable` if the storage fails.
+pub async fn list(location: &BackupLocation) -> Result<Vec<BackupEntry>> {
+    let directories = location.directories().await?.into_iter();
+    let mut ids: Vec<_> = directories.filter_map(|id| Some((parse_id(&id)?, id))).collect();
+    ids.sort();
+    let entry = async |((ts, kind), id): ((Timestamp, BackupKind), String)| {
+        let state = match read_state(location, &id).await {
+            Err(error) if error.kind != ErrorKind::Unavailable => BackupState::Unreadable(error),
+            state => state?,
+        };
+        Ok(BackupEntry { id, ts, kind, state })
+    };
+    futures::stream::iter(ids).map(entry).buffered(MANIFESTS_AT_A_TIME).try_collect().await
+}
+
+async fn read_state(location: &BackupLocation, id: &str) -> Result<BackupState> {
+    Ok(match location.read_manifest(id, MANIFEST).await? {
+        Some(manifest) => BackupState::Complete(manifest),
+        None => BackupState::Incomplete(location.read_manifest(id, PROGRESS).await?),
+    })
+}
+
+/// Returns a backup and those on which it depends, starting with the full backup.
+pub(crate) fn chain<'a>(entries: &'a [BackupEntry], last: &'a BackupEntry) -> Result<Vec<&'a Manifest>> {
+    let mut current = last.manifest()?;
+    let mut chain = vec![current];
+    // This ends, because each previous backup has a lower timestamp.
+    while let Some(previous) = &current.previous {
+        let missing =
+            || Error::corrupt(format!("backup {previous} is missing, but {} depends on it", current.id()));
+        current = entries.iter().find(|entry| entry.id == *previous).ok_or_else(missing)?.manifest()?;
+        chain.push(current);
+    }
+    chain.reverse();
+    Ok(chain)
+}
+
+/// Returns the backups for a restore to `at`, or to the newest backup.
+pub(crate) fn chain_for(entries: &[BackupEntry], at: Option<Timestamp>) -> Result<Vec<&Manifest>> {
+    let newest = entries.last().ok_or_else(|| Error::invalid("the location contains no backups"))?;
+    let at = at.unwrap_or(newest.ts);
+    let mut covering =
+        entries.iter().rev().filter(|entry| entry.manifest().is_ok_and(|manifest| manifest.covers(at)));
+    if let Some(entry) = covering.next() {
+        return chain(entries, entry);
+    }
+    // Never fall back to an older backup silently.
+    let before = entries.iter().rev().find(|entry| entry.ts < at && entry.manifest().is_ok());
+    let advice = before
+        .map_or(String::new(), |entry| format!(". To restore the backup before it, add --at {}", entry.ts));
+    let next = entries.iter().find(|entry| entry.ts >= at);
+    Err(match next.map(BackupEntry::manifest) {
+        Some(Err(error)) => Error::new(error.kind, format!("{error}{advice}")),
+        _ => Error::invalid(format!("no backup covers the timestamp {at}: see `kvorum backup list`{advice}")),
+    })
+}
+
+/// Returns the backups that no restore to `oldest` or later needs, newest first.
+fn obsolete(entries: &[BackupEntry], oldest: Timestamp) -> Vec<&BackupEntry> {
+    let is_base = |entry: &BackupEntry| {
+        entry.kind == BackupKind::Full && entry.ts <= oldest && entry.manifest().is_ok()
+    };
+    let (older, kept) = entries.split_at(entries.iter().rposition(is_base).unwrap_or(0));
+    let needed: Vec<String> =
+        kept.iter().filter_map(|entry| chain(entries, entry).ok()).flatten().map(Manifest::id).collect();
+    // Keep unreadable backups: they may just be encrypted with a different key.
+    let is_readable = |entry: &BackupEntry| !matches!(entry.state, BackupState::Unreadable(_));
+    older.iter().rev().filter(|entry| is_readable(entry) && !needed.contains(&entry.id)).collect()
+}
+
+/// Deletes the backups that are not needed for a restore to `oldest` or any later timestamp. Returns their ids. With
+/// `dry_run`, only returns the ids.
+///
+/// # Errors
+///
+/// `Unavailable` if the storage fails.
+pub async fn prune(location: &BackupLocation, oldest: Timestamp, dry_run: bool) -> Result<Vec<String>> {
+    let entries = list(location).await?;
+    let ids: Vec<String> = obsolete(&entries, oldest).into_iter().map(|entry| entry.id.clone()).collect();
+    for id in ids.iter().filter(|_| !dry_run) {
+        location.delete_backup(id).await?;
+    }
+    Ok(ids)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Creates entries from timestamps, each with the position of the backup that it continues.
+    fn entries(backups: &[(u64, Option<usize>)]) -> Vec<BackupEntry> {
+        let mut entries: Vec<BackupEntry> = Vec::new();
+        for (ts, previous) in backups {
+            let previous = previous.map(|at| entries[at].id.clone());
+            let manifest = Manifest {
+                cluster_id: String::new(),
+                ts: Timestamp(*ts),
+                previous,
+                files: Vec::new(),
+                resume: None,
+            };
+            let (id, ts, kind) = (manifest.id(), manifest.ts, manifest.kind());
+            entries.push(BackupEntry { id, ts, kind, state: BackupState::Complete(manifest) });
+        }
+        entries
+    }
+
+    fn two_chains() -> Vec<BackupEntry> {
+        entries(&[(10, None), (20, Some(0)), (30, Some(1)), (40, None), (50, Some(3))])
+    }
+
+    fn restored(entries: &[BackupEntry], at: Option<u64>) -> Result<Vec<u64>> {
+        Ok(chain_for(entries, at.map(Timestamp))?.iter().map(|manifest| manifest.ts.0).collect())
+    }
+
+    #[test]
+    fn a_restore_uses_the_backups_that_cover_its_timestamp() {
+        let entries = two_chains();
+        assert_eq!(restored(&entries, None), Ok(vec![40, 50]));
+        assert_eq!(restored(&entries, Some(10)), Ok(vec![10]));
+        assert_eq!(restored(&entries, Some(21)), Ok(vec![10, 20, 30]));
+        for uncovered in [9, 35, 51] {
+            assert!(restored(&entries, Some(uncovered)).unwrap_err().message.contains("no backup covers"));
+        }
+    }
+
+    #[test]
+    fn missing_and_incomplete_backups_are_named() {
+        let mut entries = two_chains();
+        entries[4].state = BackupState::Incomplete(None);
+        let error = restored(&entries, None).unwrap_err().message;
+        assert!(error.contains("50-incremental is incomplete") && error.ends_with("--at 40"), "{error}");
+        entries.remove(1);
+        assert!(restored(&entries, Some(30)).unwrap_err().message.contains("20-incremental is missing"));
+    }
+
+    #[test]
+    fn pruning_keeps_everything_that_recent_restores_need() {
+        let deleted = |entries: &[BackupEntry], oldest| -> Vec<u64> {
+            obsolete(entries, Timestamp(oldest)).iter().map(|entry| entry.ts.0).collect()
+        };
+        let mut all = two_chains();
+        assert!(deleted(&all, 39).is_empty());
+        assert_eq!(deleted(&all, 40), [30, 20, 10]);
+        assert_eq!(deleted(&all, 999), [30, 20, 10]);
+        all[3].state = BackupState::Incomplete(None);
+        assert!(deleted(&all, 999).is_empty());
+        // An incremental backup was created while a full one was still running.
+        assert_eq!(deleted(&entries(&[(5, None), (10, None), (40, None), (50, Some(1))]), 999), [5]);
+    }
+}

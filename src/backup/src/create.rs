@@ -1,0 +1,231 @@
+//! Creates backups. They read at one timestamp, so writes continue in the meantime.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message;
+
+use crate::catalogue::{self, BackupEntry, BackupState};
+use crate::location::BackupLocation;
+use crate::manifest::{BackupKind, Manifest, ResumePoint, Section};
+use crate::progress::ReportProgress;
+use kvorum_client::{ChangeEvent, Client, Since, SubscribeOptions};
+use kvorum_rpc::v1::BackupRow;
+use kvorum_types::codec::keyspace;
+use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
+
+/// The backup fails if no change and no progress arrives for this time.
+const CHANGES_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The settings of a backup.
+#[derive(Clone, Copy, Debug)]
+pub struct BackupOptions {
+    /// Whether the backup is full or incremental.
+    pub kind: BackupKind,
+    /// The timestamp of the backup. `None` means now.
+    pub at: Option<Timestamp>,
+    /// A data file ends when its rows reach this size.
+    pub file_bytes: usize,
+}
+
+/// A finished backup.
+#[derive(Clone, Debug)]
+pub struct CreatedBackup {
+    /// The description of the backup.
+    pub manifest: Manifest,
+    /// Whether an interrupted backup was continued. The backup then has the timestamp of its first attempt.
+    pub was_resumed: bool,
+}
+
+/// Creates a backup. If the newest backup of this kind was interrupted, continues it instead, as long as
+/// the cluster still has the data at its timestamp.
+///
+/// # Errors
+///
+/// - `Invalid` if the location belongs to another cluster, or if an incremental backup has no backup to continue.
+/// - `TooOld` if the cluster no longer has the required changes or versions.
+/// - `Unavailable` if the cluster or the storage fails. The backup can then be continued.
+pub async fn create(
+    client: &Client,
+    location: &BackupLocation,
+    options: BackupOptions,
+    progress: ReportProgress<'_>,
+) -> Result<CreatedBackup> {
+    if client.restore_progress().await?.is_some() {
+        return Err(Error::invalid(
+            "the cluster's data is incomplete, because a restore is unfinished: finish it first",
+        ));
+    }
+    let entries = catalogue::list(location).await?;
+    check_location(&entries, &client.cluster_id())?;
+    let copy = async |manifest| {
+        BackupWriter { client, location, manifest, file_bytes: options.file_bytes, progress }.run().await
+    };
+    // A full backup makes earlier incremental ones unnecessary, but not the reverse.
+    let newest = entries.iter().rfind(|entry| {
+        entry.kind == options.kind || (entry.kind == BackupKind::Full && entry.manifest().is_ok())
+    });
+    if let Some(BackupEntry { state: BackupState::Incomplete(Some(manifest)), .. }) = newest {
+        match copy(manifest.clone()).await {
+            Err(error) if error.kind == ErrorKind::TooOld => {}
+            copied => return copied.map(|manifest| CreatedBackup { manifest, was_resumed: true }),
+        }
+    }
+    let ts = match options.at {
+        Some(ts) => ts,
+        None => client.timestamp().await?,
+    };
+    let (previous, resume) = match options.kind {
+        BackupKind::Full => (None, ResumePoint::SnapshotFrom(Vec::new())),
+        BackupKind::Incremental => {
+            let base = base_of_incremental(&entries, ts)?;
+            (Some(base.id.clone()), ResumePoint::ChangesAfter(base.ts))
+        }
+    };
+    let manifest =
+        Manifest { cluster_id: client.cluster_id(), ts, previous, files: Vec::new(), resume: Some(resume) };
+    copy(manifest).await.map(|manifest| CreatedBackup { manifest, was_resumed: false })
+}
+
+/// Checks that all backups in a location are of this cluster, and have the same key.
+fn check_location(entries: &[BackupEntry], cluster_id: &str) -> Result<()> {
+    entries.iter().try_for_each(|entry| match &entry.state {
+        BackupState::Complete(manifest) | BackupState::Incomplete(Some(manifest)) if manifest.cluster_id != cluster_id => {
+            Err(Error::invalid(format!(
+                "the location contains backups of cluster {}, but this is cluster {cluster_id}. Nothing was written: \
+                 use another location",
+                manifest.cluster_id
+            )))
+        }
+        BackupState::Unreadable(error) if error.kind == ErrorKind::Denied => Err(error.clone()),
+        _ => Ok(()),
+    })
+}
+
+fn base_of_incremental(entries: &[BackupEntry], ts: Timestamp) -> Result<&BackupEntry> {
+    let base = entries.iter().rev().find(|entry| entry.ts < ts && catalogue::chain(entries, entry).is_ok());
+    base.ok_or_else(|| {
+        Error::invalid("the location contains no complete backup to continue: create a full backup first")
+    })
+}
+
+struct BackupWriter<'a> {
+    client: &'a Client,
+    location: &'a BackupLocation,
+    manifest: Manifest,
+    file_bytes: usize,
+    progress: ReportProgress<'a>,
+}
+
+impl BackupWriter<'_> {
+    async fn run(mut self) -> Result<Manifest> {
+        match self.copy_all().await {
+            Ok(()) => Ok(self.manifest),
+            Err(error) if error.kind == ErrorKind::TooOld => {
+                // This backup can never be finished.
+                self.location.delete_backup(&self.manifest.id()).await?;
+                let advice = match self.manifest.kind() {
+                    BackupKind::Full => "raise --changelog-retention and --changelog-mib on the nodes",
+                    BackupKind::Incremental => {
+                        "create a full backup, and then create incremental ones more often"
+                    }
+                };
+                let message =
+                    format!("the cluster no longer has the data for this backup ({error}): {advice}");
+                Err(Error::new(ErrorKind::TooOld, message))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn copy_all(&mut self) -> Result<()> {
+        self.location.write_manifest(&self.manifest).await?;
+        if let Some(ResumePoint::ChangesAfter(after)) = self.manifest.resume {
+            self.copy_changes(after).await?;
+        }
+        let mut ranges: Vec<_> = keyspace::backed_up_records().map(|range| (Section::System, range)).into();
+        if self.manifest.kind() == BackupKind::Full {
+            ranges.push((Section::Keys, keyspace::user_range(&KeyRange::all())));
+        }
+        ranges.push((Section::Sagas, keyspace::saga_range()));
+        let from = match &self.manifest.resume {
+            Some(ResumePoint::SnapshotFrom(key)) => Bytes::copy_from_slice(key),
+            _ => Bytes::new(),
+        };
+        let rest = KeyRange::new(from, None);
+        for (section, range) in ranges {
+            if let Some(range) = range.intersect(&rest) {
+                self.copy_snapshot(section, range).await?;
+            }
+        }
+        self.manifest.resume = None;
+        self.location.write_manifest(&self.manifest).await
+    }
+
+    async fn copy_snapshot(&mut self, section: Section, mut range: KeyRange) -> Result<()> {
+        let (mut rows, mut size_bytes) = (Vec::new(), 0);
+        loop {
+            let page = self.client.read_for_backup(&range, self.manifest.ts).await?;
+            size_bytes += page.rows.iter().map(Message::encoded_len).sum::<usize>();
+            rows.extend(page.rows);
+            range.start = page.next.or(range.end.clone()).unwrap_or_default();
+            if range.is_empty() || size_bytes >= self.file_bytes {
+                self.store(
+                    section,
+                    std::mem::take(&mut rows),
+                    ResumePoint::SnapshotFrom(range.start.to_vec()),
+                )
+                .await?;
+                size_bytes = 0;
+            }
+            if range.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn copy_changes(&mut self, after: Timestamp) -> Result<()> {
+        let until = self.manifest.ts;
+        let mut stream = self.client.subscribe(SubscribeOptions::all().since(Since::Timestamp(after)))?;
+        stream.request_progress(until);
+        let (mut rows, mut size_bytes) = (Vec::new(), 0);
+        loop {
+            let delivery = tokio::time::timeout(CHANGES_TIMEOUT, stream.next()).await.map_err(|_| {
+                Error::unavailable(
+                    "the cluster sends no changes, probably because a shard is unavailable: retry later",
+                )
+            })?;
+            let transaction = match delivery?.event {
+                ChangeEvent::Changes(transaction) if transaction.commit_ts <= until => transaction,
+                ChangeEvent::Progress(ts) if ts < until => continue,
+                _ => return self.store(Section::Changes, rows, ResumePoint::SnapshotFrom(Vec::new())).await,
+            };
+            let commit_ts = transaction.commit_ts;
+            for change in transaction.changes {
+                let row = BackupRow {
+                    key: keyspace::user_key(&change.key),
+                    value: change.value,
+                    commit_ts: commit_ts.0,
+                };
+                size_bytes += row.encoded_len();
+                rows.push(row);
+            }
+            if size_bytes >= self.file_bytes {
+                self.store(Section::Changes, std::mem::take(&mut rows), ResumePoint::ChangesAfter(commit_ts))
+                    .await?;
+                size_bytes = 0;
+            }
+        }
+    }
+
+    /// Writes a data file, and then the progress.
+    async fn store(&mut self, section: Section, rows: Vec<BackupRow>, resume: ResumePoint) -> Result<()> {
+        self.manifest.resume = Some(resume);
+        if !rows.is_empty() {
+            self.manifest.files.push(self.location.write_rows(&self.manifest.id(), section, rows).await?);
+            self.location.write_manifest(&self.manifest).await?;
+            (self.progress)("writing", self.manifest.size_bytes(), None);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,39 @@
+//! Creates, verifies and restores backups. This runs in a client, so nodes need no access to the backups.
+//!
+//! A location holds the backups of one cluster. Each backup is a directory:
+//!
+//! ```text
+//! 0256660324020224-full/
+//!     5d41402abc4b2a76.data     rows; the name is the start of the file's checksum
+//!     progress                  the files so far, and where to continue; deleted at the end
+//!     manifest                  all files with their checksums; written last
+//! 0256664010420224-incremental/
+//! ```
+//!
+//! A full backup contains all keys at its timestamp. An incremental backup contains all changes of keys since the
+//! previous backup, each with its commit timestamp. So keys can be restored to any timestamp in between. Both kinds
+//! also contain all sagas, definitions, users and roles at their timestamp, because these have no changelog.
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+mod envelope;
+mod manifest;
+mod progress;
+
+mod location;
+
+mod catalogue;
+
+mod create;
+mod verify;
+
+mod restore;
+
+pub use catalogue::{BackupEntry, BackupState, list, prune};
+pub use create::{BackupOptions, CreatedBackup, create};
+pub use envelope::{EncryptionKey, seal, unseal};
+pub use location::BackupLocation;
+pub use manifest::{BackupKind, Manifest};
+pub use progress::ReportProgress;
+pub use restore::{RestoreOptions, RestoreReport, restore};
+pub use verify::{BackupProblem, verify};

@@ -1,0 +1,141 @@
+//! The description of a backup, stored as JSON.
+
+use serde::{Deserialize, Serialize};
+
+use crate::envelope::damaged;
+use kvorum_types::{Result, Timestamp};
+
+/// Whether a backup depends on an earlier one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum BackupKind {
+    /// The changes since the previous backup.
+    Incremental,
+    /// All keys.
+    Full,
+}
+
+impl BackupKind {
+    /// The name in the ids of backups.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Incremental => "incremental",
+            Self::Full => "full",
+        }
+    }
+}
+
+pub(crate) fn backup_id(ts: Timestamp, kind: BackupKind) -> String {
+    format!("{:016}-{}", ts.0, kind.name())
+}
+
+/// Parses the id of a backup. Returns `None` for any other text.
+pub(crate) fn parse_id(id: &str) -> Option<(Timestamp, BackupKind)> {
+    let ts = Timestamp(id.split_once('-')?.0.parse().ok().filter(|ts| *ts <= Timestamp::MAX.0)?);
+    [BackupKind::Full, BackupKind::Incremental]
+        .into_iter()
+        .map(|kind| (ts, kind))
+        .find(|(ts, kind)| backup_id(*ts, *kind) == id)
+}
+
+/// What a data file contains.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Section {
+    /// Users, roles, and the definitions of indexes and sagas.
+    System,
+    /// User keys at the backup's timestamp.
+    Keys,
+    /// Changes of user keys, in commit order.
+    Changes,
+    Sagas,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct DataFile {
+    pub section: Section,
+    pub rows: u64,
+    pub size_bytes: u64,
+    /// The SHA-256 of the whole file, in hexadecimal.
+    pub sha256: String,
+}
+
+impl DataFile {
+    pub fn name(&self) -> String {
+        format!("{}.data", self.sha256.get(..16).unwrap_or_default())
+    }
+}
+
+/// The position at which an unfinished backup continues. Changes are copied before the snapshots.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum ResumePoint {
+    ChangesAfter(Timestamp),
+    /// An internal key.
+    SnapshotFrom(Vec<u8>),
+}
+
+/// The description of a backup.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Manifest {
+    /// The cluster whose data the backup contains.
+    pub cluster_id: String,
+    /// The backup contains all transactions up to this timestamp.
+    pub ts: Timestamp,
+    /// The id of the backup that this one continues. `None` for a full backup.
+    pub previous: Option<String>,
+    pub(crate) files: Vec<DataFile>,
+    /// `None` if the backup is complete.
+    pub(crate) resume: Option<ResumePoint>,
+}
+
+impl Manifest {
+    /// Parses and checks a manifest.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if it is malformed. The message continues a sentence that begins with the file's name.
+    pub fn decode(json: &[u8]) -> Result<Self> {
+        let manifest: Self = serde_json::from_slice(json).map_err(damaged)?;
+        if manifest.previous.is_some()
+            && manifest.previous_ts().is_none_or(|previous| previous >= manifest.ts)
+        {
+            return Err(damaged("it doesn't continue an earlier backup"));
+        }
+        let is_checksum = |text: &str| text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if !manifest.files.iter().all(|file| is_checksum(&file.sha256)) {
+            return Err(damaged("it contains a malformed checksum"));
+        }
+        Ok(manifest)
+    }
+
+    /// Whether the backup is full or incremental.
+    pub fn kind(&self) -> BackupKind {
+        if self.previous.is_some() { BackupKind::Incremental } else { BackupKind::Full }
+    }
+
+    /// The name of the backup's directory.
+    pub fn id(&self) -> String {
+        backup_id(self.ts, self.kind())
+    }
+
+    /// The timestamp of the previous backup. `None` for a full backup.
+    pub fn previous_ts(&self) -> Option<Timestamp> {
+        parse_id(self.previous.as_ref()?).map(|(ts, _)| ts)
+    }
+
+    /// The total size of the data files.
+    pub fn size_bytes(&self) -> u64 {
+        self.files.iter().fold(0, |sum, file| sum.saturating_add(file.size_bytes))
+    }
+
+    /// The number of user keys in a full backup, or of their changes in an incremental backup.
+    pub fn rows(&self) -> u64 {
+        let files = self.files.iter().filter(|file| matches!(file.section, Section::Keys | Section::Changes));
+        files.fold(0, |sum, file| sum.saturating_add(file.rows))
+    }
+
+    /// Whether keys can be restored to `ts` with this backup as the last one.
+    pub(crate) fn covers(&self, ts: Timestamp) -> bool {
+        ts == self.ts || self.previous_ts().is_some_and(|previous| previous < ts && ts < self.ts)
+    }
+}

@@ -1,0 +1,54 @@
+//! Checks that backups can be restored.
+
+use crate::catalogue::{self, BackupEntry};
+use crate::location::BackupLocation;
+use crate::progress::ReportProgress;
+use kvorum_types::{Error, ErrorKind, Result};
+
+/// A reason why a backup can't be restored.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BackupProblem {
+    /// The id of the backup.
+    pub backup: String,
+    /// The problem. The message names the file or the backup that is damaged, missing or incomplete.
+    pub error: Error,
+}
+
+/// Reads all files of the backups in `entries`, and returns all problems.
+///
+/// # Errors
+///
+/// `Unavailable` if the storage fails.
+pub async fn verify(
+    location: &BackupLocation,
+    entries: &[BackupEntry],
+    progress: ReportProgress<'_>,
+) -> Result<Vec<BackupProblem>> {
+    let complete = entries.iter().filter_map(|entry| entry.manifest().ok());
+    let total_bytes = complete.fold(0_u64, |sum, manifest| sum.saturating_add(manifest.size_bytes()));
+    let (mut problems, mut read_bytes) = (Vec::<BackupProblem>::new(), 0_u64);
+    for entry in entries {
+        let mut errors = Vec::new();
+        match catalogue::chain(entries, entry) {
+            Err(error) => errors.push(error),
+            Ok(chain) => {
+                let mut ids = chain.iter().map(|manifest| manifest.id());
+                let damaged = ids.find(|id| problems.iter().any(|problem| problem.backup == *id));
+                errors.extend(
+                    damaged.map(|id| Error::corrupt(format!("it depends on {id}, which is damaged"))),
+                );
+            }
+        }
+        for file in entry.manifest().iter().flat_map(|manifest| &manifest.files) {
+            match location.read_rows(&entry.id, file).await {
+                Ok(_) => {}
+                Err(error) if error.kind == ErrorKind::Unavailable => return Err(error),
+                Err(error) => errors.push(error),
+            }
+            read_bytes = read_bytes.saturating_add(file.size_bytes);
+            progress("verifying", read_bytes, Some(total_bytes));
+        }
+        problems.extend(errors.into_iter().map(|error| BackupProblem { backup: entry.id.clone(), error }));
+    }
+    Ok(problems)
+}

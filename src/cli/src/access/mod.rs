@@ -1,0 +1,67 @@
+//! `kvorum user`, `kvorum role` and `kvorum login`.
+
+pub mod login;
+pub mod role;
+pub mod user;
+
+use serde_json::{Map, Value, json};
+
+use super::admin;
+use super::context::CliContext;
+use super::exit::{CliError, Exit};
+use super::output::{self, OutputFormat, print_line};
+use kvorum_client::AuthenticatedChannel;
+use kvorum_rpc::v1::access_client::AccessClient;
+use kvorum_rpc::v1::change_access_request::What;
+use kvorum_rpc::{convert, v1};
+use kvorum_types::Result;
+
+async fn connect(context: &CliContext, address: &str) -> Result<AccessClient<AuthenticatedChannel>> {
+    Ok(AccessClient::new(context.dialer()?.connect(address, context.deadline).await?))
+}
+
+async fn list(context: &CliContext) -> Result<v1::ListAccessReply> {
+    admin::try_each(context, async |address| {
+        let reply = connect(context, address).await?.list_access(v1::ListAccessRequest {}).await;
+        admin::read_reply(context, address, reply).await
+    })
+    .await
+}
+
+/// Changes the user or role `name`, and prints `done`.
+async fn change(context: &CliContext, name: String, what: What, done: String) -> Result<Exit, CliError> {
+    // Reading the map first finds a working node, and checks --cluster-id.
+    let mut node = admin::try_each(context, async |address| {
+        admin::checked_map(context, address).await?;
+        connect(context, address).await
+    })
+    .await?;
+    let request = v1::ChangeAccessRequest { name, what: Some(what) };
+    node.change_access(request).await.map_err(|status| convert::error_from_status(&status))?;
+    if context.tls.tls_ca.is_none() {
+        tracing::warn!("the cluster doesn't use TLS, so it doesn't check users and roles yet");
+    }
+    print_line(match context.output {
+        OutputFormat::Text => done,
+        OutputFormat::Json => json!({ "changed": true }).to_string(),
+    })?;
+    Ok(Exit::Success)
+}
+
+fn grant_text(context: &CliContext, grant: &v1::Grant) -> String {
+    let target = match grant.scope.as_str() {
+        "keys" => format!("\"{}\"", output::line_bytes(&grant.target, context.hex)),
+        _ => output::line_bytes(&grant.target, false),
+    };
+    format!("{} {} {target}", grant.level, grant.scope).trim_end().to_owned()
+}
+
+fn grants_json(context: &CliContext, grants: &[v1::Grant]) -> Value {
+    let object = |grant: &v1::Grant| {
+        let mut object =
+            Map::from_iter([("level".into(), json!(grant.level)), ("scope".into(), json!(grant.scope))]);
+        output::put_bytes(&mut object, "target", &grant.target, context.hex && grant.scope == "keys");
+        object
+    };
+    grants.iter().map(object).collect()
+}

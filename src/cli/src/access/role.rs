@@ -1,0 +1,138 @@
+//! `kvorum role`: manage roles and their permissions.
+
+use clap::Subcommand;
+use clap::builder::PossibleValuesParser;
+use serde_json::json;
+
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::output::{self, OutputFormat, print_line};
+use kvorum_core::access::{AccessLevel, GrantScope};
+use kvorum_rpc::v1;
+use kvorum_rpc::v1::change_access_request::What;
+use kvorum_types::{Error, Result};
+
+const EXAMPLES: &str = "\
+Examples:
+  kvorum role create shop
+  kvorum role grant shop write keys order/           read and write the keys that begin with order/
+  kvorum role grant shop read keys ''                read all keys
+  kvorum role grant shop read index 'orders_*'       query the indexes whose names begin with orders_
+  kvorum role grant shop write saga checkout         start, signal and cancel these sagas
+  kvorum role grant monitoring read cluster          read the status and the metrics
+  kvorum role grant administrators admin cluster     do everything
+  kvorum role revoke shop keys order/
+
+Each level includes the lower ones: read, write, admin. docs/SECURITY.md lists what each level allows.";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand, Debug)]
+enum Command {
+    /// List all roles and their permissions.
+    List,
+    /// Create a role without permissions.
+    Create {
+        /// The name: 1 to 64 characters from a-z, 0-9, _ and -.
+        name: String,
+    },
+    /// Delete a role, and take it away from all users.
+    Drop {
+        /// The role.
+        name: String,
+    },
+    /// Give a role a permission, or change the level of one of its permissions.
+    Grant {
+        /// The role.
+        name: String,
+        /// What the role may do.
+        #[arg(value_parser = PossibleValuesParser::new(AccessLevel::ALL.map(AccessLevel::name)))]
+        level: String,
+        #[command(flatten)]
+        target: TargetArgs,
+    },
+    /// Take a permission away from a role.
+    Revoke {
+        /// The role.
+        name: String,
+        #[command(flatten)]
+        target: TargetArgs,
+    },
+}
+
+#[derive(clap::Args, Debug)]
+struct TargetArgs {
+    /// The kind of objects.
+    #[arg(value_parser = PossibleValuesParser::new(GrantScope::ALL.map(GrantScope::name)))]
+    scope: String,
+    /// A key prefix, or a name that may end with *. Omit it for the scopes backup and cluster.
+    target: Option<String>,
+}
+
+impl TargetArgs {
+    fn grant(self, context: &CliContext, level: String) -> Result<v1::Grant> {
+        let target = match (self.scope.parse()?, self.target) {
+            // A forgotten prefix must not give access to all keys.
+            (GrantScope::Keys, None) => {
+                return Err(Error::invalid("the key prefix is missing: give one, or '' for all keys"));
+            }
+            (GrantScope::Keys, Some(prefix)) if context.hex => hex::decode(&prefix)
+                .map_err(|error| Error::invalid(format!("{prefix:?} is not hexadecimal: {error}")))?,
+            (GrantScope::Keys, Some(prefix)) if prefix.ends_with('*') => {
+                return Err(Error::invalid(format!(
+                    "{prefix:?} is a key prefix, so it needs no wildcard: omit the *. If the keys really contain a *, use --hex"
+                )));
+            }
+            (_, target) => target.unwrap_or_default().into_bytes(),
+        };
+        Ok(v1::Grant { level, scope: self.scope, target: target.into() })
+    }
+}
+
+pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    let (done, what, name) = match args.command {
+        Command::List => return list(context).await,
+        Command::Create { name } => (format!("created role {name}"), What::CreateRole(true), name),
+        Command::Drop { name } => (format!("dropped role {name}"), What::DropRole(true), name),
+        Command::Grant { name, level, target } => {
+            let grant = target.grant(context, level)?;
+            (
+                format!("granted to role {name}: {}", super::grant_text(context, &grant)),
+                What::Grant(grant),
+                name,
+            )
+        }
+        Command::Revoke { name, target } => {
+            let grant = target.grant(context, String::new())?;
+            (
+                format!("revoked from role {name}:{}", super::grant_text(context, &grant)),
+                What::Revoke(grant),
+                name,
+            )
+        }
+    };
+    super::change(context, name, what, done).await
+}
+
+async fn list(context: &CliContext) -> Result<Exit, CliError> {
+    let mut table = output::table(&["ROLE", "PERMISSION"]);
+    let mut objects = Vec::new();
+    for role in super::list(context).await?.roles {
+        if role.grants.is_empty() {
+            table.add_row([role.name.as_str(), "-"]);
+        }
+        table
+            .add_rows(role.grants.iter().map(|grant| [role.name.clone(), super::grant_text(context, grant)]));
+        objects.push(json!({ "name": role.name, "grants": super::grants_json(context, &role.grants) }));
+    }
+    print_line(match context.output {
+        OutputFormat::Text => table.trim_fmt(),
+        OutputFormat::Json => json!({ "roles": objects }).to_string(),
+    })?;
+    Ok(Exit::Success)
+}

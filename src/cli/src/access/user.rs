@@ -1,0 +1,199 @@
+//! `kvorum user`: manage users.
+
+use clap::Subcommand;
+use serde_json::json;
+
+use crate::admin;
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::output::{self, OutputFormat, print_line};
+use kvorum_rpc::v1;
+use kvorum_rpc::v1::change_access_request::What;
+use kvorum_types::{Error, Result};
+
+const EXAMPLES: &str = "\
+Examples:
+  kvorum user create ada --role shop                      asks for the password
+  kvorum user create ci --password-stdin < password.txt
+  kvorum user create billing --no-password --role shop    authenticates with a certificate
+  kvorum user add-role ada reports
+  kvorum user set-quota ada --requests-per-s 1000 --connections 50
+  kvorum user whoami
+
+Changes take effect on all nodes within a second. Nodes check users only if they use TLS.";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand, Debug)]
+enum Command {
+    /// List all users.
+    List,
+    /// Show your own name and permissions.
+    Whoami,
+    /// Create a user.
+    Create {
+        /// The name: 1 to 64 characters from a-z, 0-9, _ and -.
+        name: String,
+        /// A role of the user. Can be repeated.
+        #[arg(long, value_name = "ROLE")]
+        role: Vec<String>,
+        #[command(flatten)]
+        password: PasswordArgs,
+    },
+    /// Delete a user. The user's tokens and certificates no longer give access.
+    Drop {
+        /// The user.
+        name: String,
+    },
+    /// Change the password of a user. The user's tokens become invalid.
+    SetPassword {
+        /// The user.
+        name: String,
+        #[command(flatten)]
+        password: PasswordArgs,
+    },
+    /// Give a user a role.
+    AddRole {
+        /// The user.
+        name: String,
+        /// The role.
+        role: String,
+    },
+    /// Take a role away from a user.
+    RemoveRole {
+        /// The user.
+        name: String,
+        /// The role.
+        role: String,
+    },
+    /// Limit what a user may use on each node. 0 means unlimited.
+    #[command(group = clap::ArgGroup::new("limits").required(true).multiple(true))]
+    SetQuota {
+        /// The user.
+        name: String,
+        /// The number of open connections. The client library opens two connections to each node.
+        #[arg(long, value_name = "N", group = "limits")]
+        connections: Option<u32>,
+        /// The average number of requests per second.
+        #[arg(long, value_name = "N", group = "limits")]
+        requests_per_s: Option<u32>,
+        /// The memory for requests in progress, in MiB.
+        #[arg(long, value_name = "MIB", group = "limits")]
+        memory_mib: Option<u32>,
+    },
+}
+
+#[derive(clap::Args, Debug)]
+#[group(multiple = false)]
+struct PasswordArgs {
+    /// Read the password from the first line of standard input, instead of asking for it.
+    #[arg(long)]
+    password_stdin: bool,
+    /// Set no password. The user can authenticate only with a certificate.
+    #[arg(long)]
+    no_password: bool,
+}
+
+impl PasswordArgs {
+    /// Returns the new password. It is empty only with `--no-password`.
+    fn read(&self) -> Result<String> {
+        let unreadable = |error| {
+            Error::invalid(format!(
+                "can't read the password ({error}): use --password-stdin or --no-password"
+            ))
+        };
+        let ask = |prompt| rpassword::prompt_password(prompt).map_err(unreadable);
+        let password = if self.no_password {
+            return Ok(String::new());
+        } else if self.password_stdin {
+            std::io::stdin().lines().next().transpose().map_err(unreadable)?.unwrap_or_default()
+        } else {
+            let password = ask("New password: ")?;
+            if ask("Repeat the password: ")? != password {
+                return Err(Error::invalid("the passwords differ. Nothing was changed"));
+            }
+            password
+        };
+        if password.is_empty() {
+            return Err(Error::invalid(
+                "the password is empty. Nothing was changed: give one, or add --no-password",
+            ));
+        }
+        Ok(password)
+    }
+}
+
+pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    let (done, what, name) = match args.command {
+        Command::List => return list(context).await,
+        Command::Whoami => return whoami(context).await,
+        Command::Create { name, role, password } => (
+            format!("created user {name}"),
+            What::CreateUser(v1::CreateUser { password: password.read()?, roles: role }),
+            name,
+        ),
+        Command::Drop { name } => (format!("dropped user {name}"), What::DropUser(true), name),
+        Command::SetPassword { name, password } => {
+            (format!("changed the password of user {name}"), What::SetPassword(password.read()?), name)
+        }
+        Command::AddRole { name, role } => {
+            (format!("user {name} now has the role {role}"), What::AddRole(role), name)
+        }
+        Command::RemoveRole { name, role } => {
+            (format!("user {name} no longer has the role {role}"), What::RemoveRole(role), name)
+        }
+        Command::SetQuota { name, connections, requests_per_s, memory_mib } => {
+            let quota = v1::Quota { connections, requests_per_s, memory_mib };
+            (format!("changed the quota of user {name}"), What::SetQuota(quota), name)
+        }
+    };
+    super::change(context, name, what, done).await
+}
+
+async fn list(context: &CliContext) -> Result<Exit, CliError> {
+    let mut table = output::table(&["USER", "ROLES", "PASSWORD", "CONNECTIONS", "REQUESTS/S", "MEMORY MIB"]);
+    let mut objects = Vec::new();
+    for user in super::list(context).await?.users {
+        let quota = user.quota.unwrap_or_default();
+        let limits = [quota.connections, quota.requests_per_s, quota.memory_mib]
+            .map(|limit| limit.filter(|limit| *limit > 0));
+        let password = if user.has_password { "yes" } else { "no" };
+        let cells = [user.name.clone(), output::dash(&user.roles.join(",")), password.into()];
+        table.add_row(
+            cells.into_iter().chain(limits.map(|limit| limit.map_or("-".into(), |limit| limit.to_string()))),
+        );
+        let quota = json!({ "connections": limits[0], "requests_per_s": limits[1], "memory_mib": limits[2] });
+        objects.push(json!({ "name": user.name, "roles": user.roles, "has_password": user.has_password, "quota": quota }));
+    }
+    print_line(match context.output {
+        OutputFormat::Text => table.trim_fmt(),
+        OutputFormat::Json => json!({ "users": objects }).to_string(),
+    })?;
+    Ok(Exit::Success)
+}
+
+async fn whoami(context: &CliContext) -> Result<Exit, CliError> {
+    let caller = admin::try_each(context, async |address| {
+        let reply = super::connect(context, address).await?.get_caller(v1::GetCallerRequest {}).await;
+        admin::read_reply(context, address, reply).await
+    })
+    .await?;
+    print_line(match context.output {
+        OutputFormat::Text if caller.user.is_empty() => {
+            "the cluster doesn't use TLS: everyone may do everything".into()
+        }
+        OutputFormat::Text => caller
+            .grants
+            .iter()
+            .fold(caller.user, |text, grant| format!("{text}\n  {}", super::grant_text(context, grant))),
+        OutputFormat::Json => {
+            json!({ "user": caller.user, "grants": super::grants_json(context, &caller.grants) }).to_string()
+        }
+    })?;
+    Ok(Exit::Success)
+}

@@ -1,0 +1,230 @@
+//! `kvorum backup`: create, verify and restore backups.
+
+mod schedule;
+mod show;
+
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use clap::Subcommand;
+use indicatif::ProgressBar;
+use parking_lot::Mutex;
+use serde_json::json;
+
+use super::context::CliContext;
+use super::exit::{CliError, Exit, file_error};
+use super::output::{OutputFormat, print_line};
+use super::progress::{self, Unit};
+use kvorum_backup::{BackupKind, BackupLocation, BackupOptions, EncryptionKey, RestoreOptions};
+use kvorum_types::{Error, Timestamp};
+
+const DEFAULT_FILE_MIB: u16 = 16;
+
+const EXAMPLES: &str = "\
+Examples:
+  kvorum backup create /mnt/backups
+  kvorum backup create /mnt/backups --incremental
+  kvorum backup list /mnt/backups
+  kvorum backup verify /mnt/backups
+  kvorum backup restore /mnt/backups                       restore the newest backup into a new cluster
+  kvorum backup restore /mnt/backups --prefix order/ --at 2026-12-24T18:00:00Z
+  kvorum backup create-key backup.key
+  kvorum backup schedule s3://bucket/kvorum --key-file backup.key --every 15m --full-every 1d --keep 7d
+
+If `create` or `restore` is interrupted, run the same command again to continue. docs/BACKUPS.md describes what \
+backups contain, and the settings for object storage.";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand, Debug)]
+enum Command {
+    /// Back up the whole cluster at one timestamp, while clients continue to write.
+    Create {
+        #[command(flatten)]
+        location: LocationArgs,
+        /// Store only the changes since the previous backup. That backup must be within the changelog retention
+        /// period.
+        #[arg(long)]
+        incremental: bool,
+        /// The size of each file before compression, in MiB.
+        #[arg(long, value_name = "MIB", default_value_t = DEFAULT_FILE_MIB, value_parser = clap::value_parser!(u16).range(1..=256))]
+        file_mib: u16,
+    },
+    /// List the backups, and the times that they cover.
+    List(LocationArgs),
+    /// Read all backups, and name those that are damaged or incomplete. The exit code is 1 if there are any.
+    Verify(LocationArgs),
+    /// Restore a backup into a new cluster, or restore the keys with a prefix.
+    Restore {
+        #[command(flatten)]
+        location: LocationArgs,
+        /// Restore the state at this timestamp, or at a time in UTC, such as 2026-12-24T18:00:00Z. [default: the
+        /// newest backup]
+        #[arg(long, value_name = "TIME", value_parser = timestamp)]
+        at: Option<Timestamp>,
+        /// Restore only the keys with this prefix. The cluster must have no such keys.
+        #[arg(long, value_name = "PREFIX")]
+        prefix: Option<String>,
+        /// Don't restore sagas and their schedules. Needed for a time between two backups that contain sagas.
+        #[arg(long)]
+        without_sagas: bool,
+    },
+    /// Delete the backups that are only needed to restore older states.
+    Prune {
+        #[command(flatten)]
+        location: LocationArgs,
+        /// Keep what is needed to restore any state of this period, such as 7d. The newest full backup is always kept.
+        #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+        keep: Duration,
+        /// Only show what would be deleted.
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Create and prune backups regularly, until this process is stopped.
+    Schedule(schedule::Args),
+    /// Write a new encryption key to a file. Without this file, encrypted backups can't be restored.
+    CreateKey {
+        /// The file. It must not exist.
+        file: PathBuf,
+    },
+}
+
+#[derive(clap::Args, Debug)]
+struct LocationArgs {
+    /// A directory, or a URL that begins with s3://, gs:// or az://.
+    #[arg(env = "KVORUM_BACKUP_LOCATION")]
+    location: String,
+    /// Encrypt and decrypt with the key in this file.
+    #[arg(long, env = "KVORUM_BACKUP_KEY_FILE", value_name = "FILE")]
+    key_file: Option<PathBuf>,
+}
+
+impl LocationArgs {
+    fn open(&self, create: bool) -> Result<BackupLocation, CliError> {
+        let read =
+            |path: &Path| std::fs::read_to_string(path).map_err(|error| file_error(path, "read", &error));
+        let key = self
+            .key_file
+            .as_deref()
+            .map(read)
+            .transpose()?
+            .as_deref()
+            .map(EncryptionKey::parse)
+            .transpose()?;
+        Ok(BackupLocation::open(&self.location, key, create)?)
+    }
+}
+
+/// Parses a timestamp of the cluster, or a time in UTC.
+fn timestamp(text: &str) -> Result<Timestamp, String> {
+    text.parse().map(Timestamp).or_else(|_| humantime::parse_rfc3339_weak(text).map(timestamp_at)).map_err(|error| {
+        format!("{error}; give a timestamp from `kvorum timestamp`, or a time in UTC, such as 2026-12-24T18:00:00Z")
+    })
+}
+
+fn timestamp_at(time: SystemTime) -> Timestamp {
+    let unix_ms = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    Timestamp::from_ms(unix_ms.saturating_sub(Timestamp::UNIX_OFFSET_MS).min(Timestamp::MAX.ms()))
+}
+
+/// Returns the timestamp that was current `period` ago.
+fn timestamp_before(period: Duration) -> Timestamp {
+    SystemTime::now().checked_sub(period).map_or(Timestamp::ZERO, timestamp_at)
+}
+
+/// Shows a progress bar for the current phase, and removes it when dropped.
+#[derive(Default)]
+struct PhaseBar(Mutex<Option<(&'static str, ProgressBar)>>);
+
+impl PhaseBar {
+    fn update(&self, phase: &'static str, done_bytes: u64, total_bytes: Option<u64>) {
+        let mut current = self.0.lock();
+        current.take_if(|(shown, _)| *shown != phase);
+        let create = || {
+            progress::bar(total_bytes, Unit::Bytes)
+                .with_message(phase)
+                .with_finish(indicatif::ProgressFinish::AndClear)
+        };
+        current.get_or_insert_with(|| (phase, create())).1.set_position(done_bytes);
+    }
+}
+
+/// Runs `work` with a progress bar.
+async fn with_progress<T>(work: impl AsyncFnOnce(kvorum_backup::ReportProgress<'_>) -> T) -> T {
+    let bar = PhaseBar::default();
+    work(&|phase, done_bytes, total_bytes| bar.update(phase, done_bytes, total_bytes)).await
+}
+
+pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    match args.command {
+        Command::Create { location, incremental, file_mib } => {
+            let (client, location) = (context.client().await?, location.open(!incremental)?);
+            let kind = if incremental { BackupKind::Incremental } else { BackupKind::Full };
+            let options = BackupOptions { kind, at: None, file_bytes: usize::from(file_mib) << 20 };
+            let created =
+                with_progress(async |bar| kvorum_backup::create(&client, &location, options, bar).await)
+                    .await?;
+            show::created(context, &created)?;
+        }
+        Command::List(location) => show::list(context, &kvorum_backup::list(&location.open(false)?).await?)?,
+        Command::Verify(location) => return verify(context, &location.open(false)?).await,
+        Command::Restore { location, at, prefix, without_sagas } => {
+            let prefix = prefix.map(|prefix| parse_prefix(context, prefix)).transpose()?;
+            let (location, client) = (location.open(false)?, context.client().await?);
+            let options = RestoreOptions { at, prefix, without_sagas };
+            let report =
+                with_progress(async |bar| kvorum_backup::restore(&client, &location, options, bar).await)
+                    .await?;
+            show::restored(context, &report)?;
+        }
+        Command::Prune { location, keep, dry_run } => {
+            let ids = kvorum_backup::prune(&location.open(false)?, timestamp_before(keep), dry_run).await?;
+            show::pruned(context, &ids, dry_run)?;
+        }
+        Command::Schedule(args) => schedule::run(context, &args).await?,
+        Command::CreateKey { file } => create_key(context, &file)?,
+    }
+    Ok(Exit::Success)
+}
+
+fn parse_prefix(context: &CliContext, prefix: String) -> Result<bytes::Bytes, Error> {
+    match context.hex {
+        true => hex::decode(&prefix)
+            .map(Into::into)
+            .map_err(|error| Error::invalid(format!("{prefix:?} is not hexadecimal: {error}"))),
+        false => Ok(prefix.into()),
+    }
+}
+
+async fn verify(context: &CliContext, location: &BackupLocation) -> Result<Exit, CliError> {
+    let entries = kvorum_backup::list(location).await?;
+    if entries.is_empty() {
+        return Err(Error::invalid("the location contains no backups").into());
+    }
+    let problems = with_progress(async |bar| kvorum_backup::verify(location, &entries, bar).await).await?;
+    show::verified(context, entries.len(), &problems)?;
+    Ok(if problems.is_empty() { Exit::Success } else { Exit::Negative })
+}
+
+fn create_key(context: &CliContext, path: &Path) -> Result<(), CliError> {
+    let write = || {
+        let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+        writeln!(file, "{}", EncryptionKey::generate())?;
+        file.sync_all()?;
+        std::fs::File::open(path.canonicalize()?.parent().unwrap_or(path))?.sync_all()
+    };
+    write().map_err(|error| file_error(path, "create", &error))?;
+    print_line(match context.output {
+        OutputFormat::Text => {
+            format!("created {}: keep a copy in a safe place, separate from the backups", path.display())
+        }
+        OutputFormat::Json => json!({ "key_file": path.display().to_string() }).to_string(),
+    })
+}

@@ -1,0 +1,64 @@
+//! The requests with which `kvorum backup` reads and restores rows. All keys are internal keys.
+
+use bytes::Bytes;
+
+use super::Client;
+use super::request::{ReadRouting, RequestSpec, unexpected_reply};
+use super::retry::Attempts;
+use super::router::{Destination, RequestTarget};
+use kvorum_rpc::v1;
+use kvorum_rpc::v1::backup_request::What;
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_types::codec::keyspace;
+use kvorum_types::{KeyRange, Result, Timestamp, key_after};
+
+impl Client {
+    /// Reads the first page of a range. With [`Timestamp::ZERO`], reads the latest values.
+    #[doc(hidden)]
+    pub async fn read_for_backup(&self, range: &KeyRange, at: Timestamp) -> Result<v1::BackupReply> {
+        let end = range.end.clone().unwrap_or_default();
+        let read = v1::BackupRead { start: range.start.clone(), end, at_ts: at.0 };
+        let build = |header, _: &RequestTarget| {
+            Ok(Request::Backup(v1::BackupRequest {
+                header: Some(header),
+                what: Some(What::Read(read.clone())),
+            }))
+        };
+        let read = Some(ReadRouting { policy: self.policy, prefer: None, route: None, is_long_poll: false });
+        let destination = Destination::Internal(&range.start);
+        match self.send_read(RequestSpec { destination, build: &build, fresh: false, read }).await? {
+            Reply::Backup(page) => Ok(page),
+            other => Err(unexpected_reply(&other)),
+        }
+    }
+
+    /// Writes rows atomically. They must be sorted by key, and their keys must be unique.
+    #[doc(hidden)]
+    pub async fn write_for_restore(&self, rows: &[v1::BackupRow]) -> Result<()> {
+        let Some(first) = rows.first() else { return Ok(()) };
+        let build = |header, _: &RequestTarget| {
+            let what = Some(What::Write(v1::BackupRows { rows: rows.to_vec() }));
+            Ok(Request::Backup(v1::BackupRequest { header: Some(header), what }))
+        };
+        let until = self.deadline.until()?;
+        let id = self.shared.new_id(until).await?;
+        let spec = RequestSpec {
+            destination: Destination::Internal(&first.key),
+            build: &build,
+            fresh: true,
+            read: None,
+        };
+        match self.shared.run_attempts(Attempts::for_commit(), spec, Some(id), until).await? {
+            Reply::Commit(_) => Ok(()),
+            other => Err(unexpected_reply(&other)),
+        }
+    }
+
+    /// Returns the record of the unfinished restore, or `None` if no restore is unfinished.
+    #[doc(hidden)]
+    pub async fn restore_progress(&self) -> Result<Option<Bytes>> {
+        let range = KeyRange::new(keyspace::RESTORE_PROGRESS, Some(key_after(keyspace::RESTORE_PROGRESS)));
+        Ok(self.read_for_backup(&range, Timestamp::ZERO).await?.rows.pop().and_then(|row| row.value))
+    }
+}

@@ -1,0 +1,130 @@
+//! Authentication with passwords and tokens. Certificates need no support here, because TLS sends them.
+
+use std::fmt;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tonic::metadata::AsciiMetadataValue;
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
+use tonic::transport::Channel;
+
+use kvorum_rpc::v1::access_client::AccessClient;
+use kvorum_rpc::{convert, v1};
+use kvorum_types::{Error, ErrorKind, Result};
+
+/// A secret with which a client authenticates. It is sent only over TLS.
+#[derive(Clone, PartialEq, Eq)]
+pub enum Credentials {
+    /// A password. The client exchanges it for a token, and renews the token before it expires.
+    Password {
+        /// The user's name.
+        user: String,
+        /// The user's password.
+        password: String,
+    },
+    /// A token from `kvorum login`. When it expires, all calls fail with `Denied`.
+    Token(String),
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Password { user, .. } => {
+                f.debug_struct("Password").field("user", user).finish_non_exhaustive()
+            }
+            Self::Token(_) => f.write_str("Token(..)"),
+        }
+    }
+}
+
+/// Adds a token to each gRPC call, if the client uses tokens.
+#[derive(Clone, Default)]
+pub struct BearerToken {
+    header: Option<AsciiMetadataValue>,
+    /// The time at which a new token should be requested. `None` if the client can't request one.
+    pub(crate) renew_at: Option<Instant>,
+}
+
+impl BearerToken {
+    fn new(token: &str, renew_at: Option<Instant>) -> Result<Self> {
+        let header = AsciiMetadataValue::try_from(format!("Bearer {}", token.trim()));
+        let mut header =
+            header.map_err(|_| Error::invalid("the token is malformed: get one with `kvorum login`"))?;
+        header.set_sensitive(true);
+        Ok(Self { header: Some(header), renew_at })
+    }
+}
+
+impl Interceptor for BearerToken {
+    fn call(&mut self, mut request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
+        if let Some(header) = &self.header {
+            request.metadata_mut().insert("authorization", header.clone());
+        }
+        Ok(request)
+    }
+}
+
+/// A gRPC connection to one node that sends the client's credentials with each call.
+pub type AuthenticatedChannel = InterceptedService<Channel, BearerToken>;
+
+/// The current token of a client. All nodes accept the same token.
+#[derive(Default)]
+pub(crate) struct TokenSource {
+    credentials: Option<Credentials>,
+    current: Mutex<Option<BearerToken>>,
+}
+
+impl TokenSource {
+    pub fn new(credentials: Option<Credentials>) -> Self {
+        Self { credentials, current: Mutex::default() }
+    }
+
+    /// Returns the token. If necessary, first logs in over `channel`.
+    pub async fn get(&self, channel: &Channel) -> Result<BearerToken> {
+        let (user, password) = match &self.credentials {
+            None => return Ok(BearerToken::default()),
+            Some(Credentials::Token(token)) => return BearerToken::new(token, None),
+            Some(Credentials::Password { user, password }) => (user.clone(), password.clone()),
+        };
+        let sent = Instant::now();
+        if let Some(token) = self.current.lock().as_ref().filter(|token| token.renew_at > Some(sent)) {
+            return Ok(token.clone());
+        }
+        let reply = AccessClient::new(channel.clone())
+            .login(v1::LoginRequest { user, password, lifetime_s: 0 })
+            .await;
+        let reply = reply.map_err(|status| read_error(&status))?.into_inner();
+        // Renew early, so that requests on the old session can finish before its token expires.
+        let renew_at = sent + Duration::from_secs(reply.lifetime_s.into()) * 3 / 4;
+        let token = BearerToken::new(&reply.token, Some(renew_at))?;
+        *self.current.lock() = Some(token.clone());
+        Ok(token)
+    }
+
+    /// Converts the status of a failed call to an error. If the node has rejected a token that the client can renew,
+    /// discards the token, and returns `Unavailable`, so that the call is retried.
+    pub fn error_for(&self, status: &tonic::Status) -> Error {
+        let error = read_error(status);
+        if status.code() == tonic::Code::Unauthenticated
+            && matches!(self.credentials, Some(Credentials::Password { .. }))
+        {
+            self.current.lock().take();
+            return Error::unavailable(error.message);
+        }
+        error
+    }
+}
+
+/// Converts the status of a failed call that changes nothing to an error. It is never `Undetermined`.
+fn read_error(status: &tonic::Status) -> Error {
+    if let Some(cause) = std::error::Error::source(status) {
+        return kvorum_tls::connection_error(cause);
+    }
+    let error = convert::error_from_status(status);
+    match error.kind {
+        ErrorKind::Undetermined => Error::unavailable(error.message),
+        _ => error,
+    }
+}

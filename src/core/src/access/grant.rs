@@ -1,0 +1,179 @@
+//! Grants: the permissions that roles give to their users.
+
+use std::fmt;
+use std::str::FromStr;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use kvorum_types::{Error, Result, limits};
+
+/// What a grant allows. Each level includes the lower ones.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum AccessLevel {
+    /// Reading, querying and inspecting.
+    Read,
+    /// Normal use that changes something, such as writing keys or starting sagas.
+    Write,
+    /// Creating, redefining and dropping.
+    Admin,
+}
+
+impl AccessLevel {
+    /// All levels, from the lowest to the highest.
+    pub const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Admin];
+
+    /// The name in the protocol and on the command line.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Write => "write",
+            Self::Admin => "admin",
+        }
+    }
+}
+
+impl FromStr for AccessLevel {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let found = Self::ALL.into_iter().find(|level| level.name() == text);
+        found.ok_or_else(|| Error::invalid(format!("unknown level {text:?}; expected read, write or admin")))
+    }
+}
+
+/// The kind of objects to which a grant applies.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum GrantScope {
+    /// Keys with a prefix, and their changes.
+    Keys,
+    /// Query indexes, by name.
+    Index,
+    /// Consumers of the changelog, by name.
+    Consumer,
+    /// Sagas, by the name of their definition.
+    Saga,
+    /// Queues of saga tasks, by name.
+    Queue,
+    /// Creating backups, which contain all data.
+    Backup,
+    /// Nodes and shards. The level `Admin` allows everything, in all scopes.
+    Cluster,
+}
+
+impl GrantScope {
+    /// All scopes.
+    pub const ALL: [Self; 7] =
+        [Self::Keys, Self::Index, Self::Consumer, Self::Saga, Self::Queue, Self::Backup, Self::Cluster];
+
+    /// The name in the protocol and on the command line.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Keys => "keys",
+            Self::Index => "index",
+            Self::Consumer => "consumer",
+            Self::Saga => "saga",
+            Self::Queue => "queue",
+            Self::Backup => "backup",
+            Self::Cluster => "cluster",
+        }
+    }
+
+    /// Whether grants in this scope have a target.
+    pub const fn has_target(self) -> bool {
+        !matches!(self, Self::Backup | Self::Cluster)
+    }
+}
+
+impl FromStr for GrantScope {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        Self::ALL.into_iter().find(|scope| scope.name() == text).ok_or_else(|| {
+            let names = Self::ALL.map(Self::name).join(", ");
+            Error::invalid(format!("unknown scope {text:?}; expected one of: {names}"))
+        })
+    }
+}
+
+/// A permission, such as "write the keys that begin with `order/`".
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Grant {
+    /// What the grant allows.
+    pub level: AccessLevel,
+    /// The kind of objects.
+    pub scope: GrantScope,
+    /// A key prefix, or a name. A name that ends with `*` matches all names that begin with the text before the
+    /// `*`. Empty if the scope [has no target](GrantScope::has_target).
+    pub target: Bytes,
+}
+
+impl Grant {
+    /// Creates a grant.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the target is not valid in this scope.
+    pub fn new(level: AccessLevel, scope: GrantScope, target: Bytes) -> Result<Self> {
+        let problem = match scope {
+            GrantScope::Keys if target.len() > limits::MAX_KEY_BYTES => {
+                format!("the prefix has {} bytes, but the limit is {}", target.len(), limits::MAX_KEY_BYTES)
+            }
+            GrantScope::Backup | GrantScope::Cluster if !target.is_empty() => {
+                format!("the scope {} has no names: omit the name", scope.name())
+            }
+            GrantScope::Index | GrantScope::Consumer | GrantScope::Saga | GrantScope::Queue
+                if !is_name_pattern(&target) =>
+            {
+                format!(
+                    "give the name of the {}, with at most {} letters, digits, '-', '_' or '.'; a trailing * matches \
+                     any text",
+                    scope.name(),
+                    limits::MAX_NAME_BYTES
+                )
+            }
+            _ => return Ok(Self { level, scope, target }),
+        };
+        Err(Error::invalid(format!("invalid grant: {problem}")))
+    }
+
+    /// Whether the grant applies to the object with this name. Not for the scope `Keys`.
+    pub fn matches(&self, name: &str) -> bool {
+        match self.target.strip_suffix(b"*") {
+            Some(start) => name.as_bytes().starts_with(start),
+            None => self.target == name.as_bytes(),
+        }
+    }
+}
+
+fn is_name_pattern(target: &[u8]) -> bool {
+    let name = target.strip_suffix(b"*").unwrap_or(target);
+    let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
+    !target.is_empty() && name.len() <= limits::MAX_NAME_BYTES && name.iter().all(is_allowed)
+}
+
+/// Formats the grant like the arguments of `kvorum role grant`.
+impl fmt::Display for Grant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.level.name(), self.scope.name())?;
+        if self.scope.has_target() {
+            write!(f, " {:?}", String::from_utf8_lossy(&self.target))?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn targets_must_fit_their_scope() {
+        let is_valid =
+            |scope, target: &'static str| Grant::new(AccessLevel::Read, scope, target.into()).is_ok();
+        assert!(is_valid(GrantScope::Keys, "") && is_valid(GrantScope::Keys, "a b*c"));
+        assert!(is_valid(GrantScope::Saga, "*") && is_valid(GrantScope::Saga, "Trip.v2*"));
+        assert!(!is_valid(GrantScope::Saga, "") && !is_valid(GrantScope::Index, "a*b"));
+        assert!(is_valid(GrantScope::Cluster, "") && !is_valid(GrantScope::Cluster, "*"));
+    }
+}

@@ -1,0 +1,21 @@
+//! Users, roles and their permissions.
+//!
+//! ```text
+//! user "billing" --has--> role "orders" --grants--> write keys "order/"
+//!                                       --grants--> read index "orders_*"
+//! ```
+//!
+//! [`AccessRules`] contains all users and roles of a cluster, and is stored as one record. [`Permissions`] combines
+//! the grants of one user, and decides what this user may do.
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+mod grant;
+mod permissions;
+mod rules;
+
+pub use grant::{AccessLevel, Grant, GrantScope};
+pub use permissions::Permissions;
+pub use rules::{
+    AccessChange, AccessRules, NODE_USER, ROOT_USER, TokenKey, UserQuota, UserRecord, check_user_name,
+};

@@ -1,0 +1,151 @@
+//! Decides what a user may do.
+
+use super::grant::{AccessLevel, Grant, GrantScope};
+use kvorum_types::KeyRange;
+
+/// The combined grants of all roles of a user.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Permissions {
+    grants: Vec<Grant>,
+    is_unrestricted: bool,
+    /// The user keys that may be read, as sorted ranges that neither overlap nor touch.
+    readable: Vec<KeyRange>,
+    /// The user keys that may be written, in the same form.
+    writable: Vec<KeyRange>,
+}
+
+impl Permissions {
+    /// Combines grants.
+    pub fn new(grants: Vec<Grant>) -> Self {
+        let is_unrestricted = grants
+            .iter()
+            .any(|grant| (grant.scope, grant.level) == (GrantScope::Cluster, AccessLevel::Admin));
+        let ranges = |level: AccessLevel| {
+            let ranges = grants.iter().filter_map(|grant| match grant.scope {
+                _ if is_unrestricted => Some(KeyRange::all()),
+                GrantScope::Keys if grant.level >= level => Some(KeyRange::prefix(grant.target.clone())),
+                GrantScope::Backup if level == AccessLevel::Read => Some(KeyRange::all()),
+                _ => None,
+            });
+            KeyRange::merge(ranges.collect())
+        };
+        let (readable, writable) = (ranges(AccessLevel::Read), ranges(AccessLevel::Write));
+        Self { grants, is_unrestricted, readable, writable }
+    }
+
+    /// The permissions of an administrator of the cluster.
+    pub fn unrestricted() -> Self {
+        let target = bytes::Bytes::new();
+        Self::new(vec![Grant { level: AccessLevel::Admin, scope: GrantScope::Cluster, target }])
+    }
+
+    /// The grants from which these permissions were combined.
+    pub fn grants(&self) -> &[Grant] {
+        &self.grants
+    }
+
+    /// Whether the user may do everything.
+    pub fn is_unrestricted(&self) -> bool {
+        self.is_unrestricted
+    }
+
+    /// Whether the user may access a user key.
+    pub fn allows_key(&self, level: AccessLevel, key: &[u8]) -> bool {
+        self.range_at(level, key).is_some_and(|range| range.contains(key))
+    }
+
+    /// Whether the user may access every possible key in a range of user keys.
+    pub fn allows_range(&self, level: AccessLevel, range: &KeyRange) -> bool {
+        self.range_at(level, &range.start).is_some_and(|allowed| allowed.covers(range))
+    }
+
+    /// Returns the last allowed range that starts at or before `key`.
+    fn range_at(&self, level: AccessLevel, key: &[u8]) -> Option<&KeyRange> {
+        let ranges = if level == AccessLevel::Read { &self.readable } else { &self.writable };
+        ranges.get(ranges.partition_point(|range| range.start.as_ref() <= key).checked_sub(1)?)
+    }
+
+    /// Whether the user may access the object with this name. If the scope has no targets, the name is empty.
+    pub fn allows(&self, level: AccessLevel, scope: GrantScope, name: &str) -> bool {
+        self.has_grant(level, scope, |grant| grant.matches(name))
+    }
+
+    /// Whether the user may access all objects in a scope.
+    pub fn allows_all(&self, level: AccessLevel, scope: GrantScope) -> bool {
+        self.has_grant(level, scope, |grant| grant.target == "*")
+    }
+
+    /// Whether the user may access at least some objects in a scope.
+    pub fn allows_any(&self, level: AccessLevel, scope: GrantScope) -> bool {
+        self.has_grant(level, scope, |_| true)
+    }
+
+    fn has_grant(&self, level: AccessLevel, scope: GrantScope, applies: impl Fn(&Grant) -> bool) -> bool {
+        self.is_unrestricted
+            || self.grants.iter().any(|grant| grant.scope == scope && grant.level >= level && applies(grant))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::AccessLevel::{Admin, Read, Write};
+    use super::GrantScope::{Backup, Cluster, Index, Keys, Saga};
+    use super::*;
+
+    fn permissions(grants: &[(AccessLevel, GrantScope, &'static str)]) -> Permissions {
+        let grant =
+            |&(level, scope, target): &(_, _, &'static str)| Grant { level, scope, target: target.into() };
+        Permissions::new(grants.iter().map(grant).collect())
+    }
+
+    #[test]
+    fn a_range_is_allowed_only_if_all_its_keys_are() {
+        let user = permissions(&[(Read, Keys, "a"), (Write, Keys, "b"), (Read, Keys, "d/")]);
+        let range = |start: &'static str, end: &'static str| KeyRange::new(start, Some(end.into()));
+        assert!(user.allows_range(Read, &range("a5", "c")), "adjacent prefixes cover the range together");
+        assert!(!user.allows_range(Write, &range("a5", "c")));
+        assert!(!user.allows_range(Read, &range("b", "d/5")), "the keys that begin with c are missing");
+        assert!(!user.allows_range(Read, &KeyRange::new("d/", None)));
+        assert!(!user.allows_range(Read, &KeyRange::all()));
+    }
+
+    #[test]
+    fn names_match_exactly_unless_they_end_with_a_star() {
+        let user = permissions(&[(Write, Saga, "trip"), (Read, Index, "orders_*")]);
+        assert!(user.allows(Read, Saga, "trip") && user.allows(Write, Saga, "trip"));
+        assert!(!user.allows(Admin, Saga, "trip") && !user.allows(Read, Saga, "trips"));
+        assert!(user.allows(Read, Index, "orders_by_day") && !user.allows(Read, Index, "trip"));
+        assert!(user.allows_any(Read, Index) && !user.allows_all(Read, Index));
+    }
+
+    #[test]
+    fn only_cluster_administrators_may_do_everything() {
+        let operator = permissions(&[(Write, Cluster, "")]);
+        assert!(operator.allows(Read, Cluster, "") && !operator.allows_key(Read, b"a"));
+        let backup = permissions(&[(Admin, Backup, "")]);
+        assert!(backup.allows_range(Read, &KeyRange::all()) && !backup.allows_key(Write, b"a"));
+        let admin = Permissions::unrestricted();
+        assert!(admin.allows_range(Write, &KeyRange::all()) && admin.allows_all(Admin, Saga));
+    }
+
+    proptest! {
+        #[test]
+        fn a_key_is_allowed_if_it_has_a_granted_prefix(
+            grants in vec((any::<bool>(), vec(prop::sample::select(&[0, 1, 254, 255_u8][..]), 0..3)), 0..5),
+            key in vec(prop::sample::select(&[0, 1, 254, 255_u8][..]), 1..4),
+        ) {
+            let grant = |(writes, prefix): &(bool, Vec<u8>)| Grant {
+                level: if *writes { Write } else { Read },
+                scope: Keys,
+                target: prefix.clone().into(),
+            };
+            let user = Permissions::new(grants.iter().map(grant).collect());
+            let mut matching = grants.iter().filter(|(_, prefix)| key.starts_with(prefix));
+            prop_assert_eq!(user.allows_key(Read, &key), matching.clone().next().is_some());
+            prop_assert_eq!(user.allows_key(Write, &key), matching.any(|(writes, _)| *writes));
+        }
+    }
+}

@@ -1,0 +1,299 @@
+//! The record with all users and roles, and its changes.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::grant::Grant;
+use super::permissions::Permissions;
+use kvorum_types::{Error, Result, codec, is_valid_name, limits};
+
+/// The built-in user who may do everything. This user can authenticate only with a certificate.
+pub const ROOT_USER: &str = "root";
+/// The common name in the certificates of nodes.
+pub const NODE_USER: &str = "node";
+
+/// The maximum size of the encoded record.
+const MAX_RULES_BYTES: usize = limits::MAX_VALUE_BYTES;
+/// The number of changes whose ids are kept, to recognise retries.
+const REMEMBERED_CHANGES: usize = 64;
+
+/// The secret with which the tokens of a user are signed. Replacing it invalidates these tokens.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct TokenKey(pub [u8; 32]);
+
+impl fmt::Debug for TokenKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("TokenKey(..)")
+    }
+}
+
+/// The limits of a user on each node. 0 means unlimited.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct UserQuota {
+    /// The number of open connections.
+    pub connections: u32,
+    /// The average number of requests per second.
+    pub requests_per_s: u32,
+    /// The memory for requests in progress.
+    pub memory_mib: u32,
+}
+
+/// A user.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct UserRecord {
+    /// The names of the user's roles.
+    pub roles: BTreeSet<String>,
+    /// The hash of the password in the PHC string format. `None` if the user has no password.
+    pub password_hash: Option<String>,
+    /// The secret for the user's tokens.
+    pub token_key: TokenKey,
+    /// The user's limits.
+    pub quota: UserQuota,
+}
+
+/// A change of a user or a role.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum AccessChange {
+    /// Creates a user. All roles must exist.
+    CreateUser(UserRecord),
+    /// Deletes a user.
+    DropUser,
+    /// Replaces the password hash and the token key of a user.
+    SetPassword(Option<String>, TokenKey),
+    /// Adds a role to a user.
+    AddRole(String),
+    /// Removes a role from a user.
+    RemoveRole(String),
+    /// Changes the limits of a user. `None` leaves that limit unchanged.
+    SetQuota {
+        /// See [`UserQuota::connections`].
+        connections: Option<u32>,
+        /// See [`UserQuota::requests_per_s`].
+        requests_per_s: Option<u32>,
+        /// See [`UserQuota::memory_mib`].
+        memory_mib: Option<u32>,
+    },
+    /// Creates a role without grants.
+    CreateRole,
+    /// Deletes a role, and removes it from all users.
+    DropRole,
+    /// Adds a grant to a role, or changes the level of its grant with the same scope and target.
+    Grant(Grant),
+    /// Removes the grant with the same scope and target from a role.
+    Revoke(Grant),
+}
+
+/// All users and roles of a cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct AccessRules {
+    /// The users, by name.
+    pub users: BTreeMap<String, UserRecord>,
+    /// The grants of each role, by the name of the role.
+    pub roles: BTreeMap<String, Vec<Grant>>,
+    recent_changes: VecDeque<u128>,
+}
+
+impl AccessRules {
+    /// Applies a change to the user or role `name`. If a recent change had the same `id`, this is a retry, and has no
+    /// effect.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the change is not possible, or if the record would become too large.
+    pub fn apply(mut self, id: u128, name: &str, change: AccessChange) -> Result<Self> {
+        if self.recent_changes.contains(&id) {
+            return Ok(self);
+        }
+        self.change(name, change)?;
+        self.recent_changes.truncate(REMEMBERED_CHANGES - 1);
+        self.recent_changes.push_front(id);
+        match codec::encode(&self).len() {
+            size_bytes if size_bytes > MAX_RULES_BYTES => Err(Error::invalid(format!(
+                "all users and roles together would have {size_bytes} bytes, but the limit is {MAX_RULES_BYTES}. \
+                 Nothing was changed: drop unused users and roles"
+            ))),
+            _ => Ok(self),
+        }
+    }
+
+    fn change(&mut self, name: &str, change: AccessChange) -> Result<()> {
+        match change {
+            AccessChange::CreateUser(user) => self.create_user(name, user)?,
+            AccessChange::DropUser => drop(self.users.remove(name).ok_or_else(|| missing("user", name))?),
+            AccessChange::SetPassword(hash, key) => {
+                let user = self.user(name)?;
+                (user.password_hash, user.token_key) = (hash, key);
+            }
+            AccessChange::AddRole(role) => {
+                self.role(&role)?;
+                self.user(name)?.roles.insert(role);
+            }
+            AccessChange::RemoveRole(role) => {
+                if !self.user(name)?.roles.remove(&role) {
+                    return Err(Error::invalid(format!("user {name} does not have the role {role:?}")));
+                }
+            }
+            AccessChange::SetQuota { connections, requests_per_s, memory_mib } => {
+                let quota = &mut self.user(name)?.quota;
+                quota.connections = connections.unwrap_or(quota.connections);
+                quota.requests_per_s = requests_per_s.unwrap_or(quota.requests_per_s);
+                quota.memory_mib = memory_mib.unwrap_or(quota.memory_mib);
+            }
+            AccessChange::CreateRole => {
+                check_name("role", name)?;
+                check_new("role", name, &self.roles)?;
+                self.roles.insert(name.to_owned(), Vec::new());
+            }
+            AccessChange::DropRole => {
+                self.roles.remove(name).ok_or_else(|| missing("role", name))?;
+                self.users.values_mut().for_each(|user| user.roles.retain(|role| role != name));
+            }
+            AccessChange::Grant(grant) => {
+                self.revoke(name, &grant)?;
+                self.role(name)?.push(grant);
+            }
+            AccessChange::Revoke(grant) => {
+                if !self.revoke(name, &grant)? {
+                    return Err(Error::invalid(format!(
+                        "role {name} has no grant with this scope and target; `kvorum role list` shows its grants"
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn create_user(&mut self, name: &str, user: UserRecord) -> Result<()> {
+        check_user_name(name)?;
+        if name == ROOT_USER {
+            return Err(Error::invalid("the user root is built in: choose another name"));
+        }
+        check_new("user", name, &self.users)?;
+        user.roles.iter().try_for_each(|role| self.role(role).map(drop))?;
+        self.users.insert(name.to_owned(), user);
+        Ok(())
+    }
+
+    /// Removes the grant with the scope and target of `grant`. Returns whether there was one.
+    fn revoke(&mut self, role: &str, grant: &Grant) -> Result<bool> {
+        let grants = self.role(role)?;
+        let found = grants.iter().position(|old| old.scope == grant.scope && old.target == grant.target);
+        Ok(found.map(|at| grants.remove(at)).is_some())
+    }
+
+    fn user(&mut self, name: &str) -> Result<&mut UserRecord> {
+        self.users.get_mut(name).ok_or_else(|| missing("user", name))
+    }
+
+    fn role(&mut self, name: &str) -> Result<&mut Vec<Grant>> {
+        self.roles.get_mut(name).ok_or_else(|| missing("role", name))
+    }
+
+    /// Combines the grants of a user's roles.
+    pub fn permissions(&self, user: &UserRecord) -> Permissions {
+        Permissions::new(
+            user.roles.iter().filter_map(|role| self.roles.get(role)).flatten().cloned().collect(),
+        )
+    }
+}
+
+/// Checks that a user can have this name.
+///
+/// # Errors
+///
+/// `Invalid` if the name is malformed, or reserved for nodes.
+pub fn check_user_name(name: &str) -> Result<()> {
+    if name == NODE_USER {
+        return Err(Error::invalid("the name node is reserved for nodes: choose another user name"));
+    }
+    check_name("user", name)
+}
+
+fn check_name(kind: &str, name: &str) -> Result<()> {
+    if is_valid_name(name) {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "{name:?} is not a valid {kind} name: use 1 to {} characters from a-z, 0-9, _ and -",
+        limits::MAX_NAME_BYTES
+    )))
+}
+
+fn check_new<T>(kind: &str, name: &str, existing: &BTreeMap<String, T>) -> Result<()> {
+    match existing.contains_key(name) {
+        true => Err(Error::invalid(format!("{kind} {name} already exists, and was not changed"))),
+        false => Ok(()),
+    }
+}
+
+fn missing(kind: &str, name: &str) -> Error {
+    Error::invalid(format!("there is no {kind} {name:?}. Nothing was changed: see `kvorum {kind} list`"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::access::{AccessLevel, GrantScope};
+
+    fn keys(level: AccessLevel, prefix: &[u8]) -> Grant {
+        Grant { level, scope: GrantScope::Keys, target: prefix.to_vec().into() }
+    }
+
+    fn with_ada() -> AccessRules {
+        let ada = UserRecord { roles: ["shop".to_owned()].into(), ..UserRecord::default() };
+        let changes = [
+            ("shop", AccessChange::CreateRole),
+            ("shop", AccessChange::Grant(keys(AccessLevel::Write, b"order/"))),
+            ("ada", AccessChange::CreateUser(ada)),
+        ];
+        let numbered = (1..).zip(changes);
+        numbered.fold(AccessRules::default(), |rules, (id, (name, change))| {
+            rules.apply(id, name, change).unwrap()
+        })
+    }
+
+    fn may_write(rules: &AccessRules) -> bool {
+        rules.permissions(&rules.users["ada"]).allows_key(AccessLevel::Write, b"order/1")
+    }
+
+    #[test]
+    fn a_new_role_with_the_name_of_a_dropped_one_does_not_get_its_users() {
+        let rules = with_ada();
+        assert!(may_write(&rules));
+        let rules = rules.apply(4, "shop", AccessChange::DropRole).unwrap();
+        let rules = rules.apply(5, "shop", AccessChange::CreateRole).unwrap();
+        assert!(!may_write(
+            &rules.apply(6, "shop", AccessChange::Grant(keys(AccessLevel::Write, b""))).unwrap()
+        ));
+    }
+
+    #[test]
+    fn a_grant_replaces_the_level_but_a_late_retry_does_not() {
+        let rules =
+            with_ada().apply(4, "shop", AccessChange::Grant(keys(AccessLevel::Read, b"order/"))).unwrap();
+        assert!(!may_write(&rules));
+        let retry = AccessChange::Grant(keys(AccessLevel::Write, b"order/"));
+        assert!(!may_write(&rules.apply(2, "shop", retry).unwrap()));
+    }
+
+    #[test]
+    fn impossible_changes_are_rejected() {
+        let create = || AccessChange::CreateUser(UserRecord::default());
+        for (name, change, reason) in [
+            ("root", create(), "built in"),
+            ("node", create(), "reserved"),
+            ("Ada", create(), "not a valid user name"),
+            ("ada", create(), "already exists"),
+            ("bob", AccessChange::DropUser, "no user"),
+            ("ada", AccessChange::AddRole("bank".into()), "no role"),
+            ("ada", AccessChange::RemoveRole("bank".into()), "does not have"),
+            ("shop", AccessChange::Revoke(keys(AccessLevel::Read, b"order")), "no grant"),
+            ("shop", AccessChange::Grant(keys(AccessLevel::Read, &[0; MAX_RULES_BYTES])), "limit"),
+        ] {
+            let error = with_ada().apply(9, name, change).expect_err(reason);
+            assert!(error.message.contains(reason), "{error}");
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! The permissions that requests for keys, consumers, indexes and backups need. docs/SECURITY.md lists them.
+//!
+//! The requests have not been validated yet. If a required field is missing, the check assumes the worst case.
+
+use bytes::Bytes;
+
+use super::cache::UserRights;
+use super::lookup::NameLookup;
+use kvorum_core::access::AccessLevel::{self, Admin, Read, Write};
+use kvorum_core::access::GrantScope;
+use kvorum_rpc::convert::printable;
+use kvorum_rpc::v1;
+use kvorum_types::{Error, KeyRange, Result};
+
+/// Checks the requests of one user. All methods return `Denied` if a permission is missing.
+#[derive(Clone, Copy)]
+pub struct RequestCheck<'a> {
+    pub user: &'a UserRights,
+    pub lookup: &'a NameLookup,
+}
+
+/// Returns the error for a missing permission. `what` is the object of the request.
+pub fn lacks(user: &UserRights, level: AccessLevel, what: &str) -> Error {
+    Error::denied(format!(
+        "user {} has no {} permission for {what}. Nothing was done: an administrator can grant it with `kvorum role \
+         grant`",
+        user.name,
+        level.name()
+    ))
+}
+
+impl RequestCheck<'_> {
+    fn require(self, is_allowed: bool, level: AccessLevel, what: impl FnOnce() -> String) -> Result<()> {
+        if is_allowed { Ok(()) } else { Err(lacks(self.user, level, &what())) }
+    }
+
+    pub(super) fn any_grant(self) -> Result<()> {
+        self.require(!self.user.permissions.grants().is_empty(), Read, || "anything".into())
+    }
+
+    /// For requests that are malformed, or that only nodes send.
+    pub(super) fn unrestricted(self) -> Result<()> {
+        self.require(self.user.permissions.is_unrestricted(), Admin, || "the cluster".into())
+    }
+
+    pub(super) fn named(self, level: AccessLevel, scope: GrantScope, name: &str) -> Result<()> {
+        let what = || format!("the {} {}", scope.name(), printable(name.as_bytes()));
+        self.require(self.user.permissions.allows(level, scope, name), level, what)
+    }
+
+    pub(super) fn any_in(self, level: AccessLevel, scope: GrantScope) -> Result<()> {
+        self.require(self.user.permissions.allows_any(level, scope), level, || {
+            format!("any {}", scope.name())
+        })
+    }
+
+    fn key(self, level: AccessLevel, key: &[u8]) -> Result<()> {
+        self.require(self.user.permissions.allows_key(level, key), level, || {
+            format!("the key {}", printable(key))
+        })
+    }
+
+    pub(super) fn read_key(self, key: &[u8]) -> Result<()> {
+        self.key(Read, key)
+    }
+
+    pub(super) fn write_key(self, key: &[u8]) -> Result<()> {
+        self.key(Write, key)
+    }
+
+    fn range(self, range: &KeyRange) -> Result<()> {
+        self.require(self.user.permissions.allows_range(Read, range), Read, || match &range.end {
+            None if range.start.is_empty() => "all keys".into(),
+            None => format!("all keys from {}", printable(&range.start)),
+            Some(end) => format!("all keys from {} to {}", printable(&range.start), printable(end)),
+        })
+    }
+
+    pub(super) fn read_range(self, range: Option<&v1::KeyRange>) -> Result<()> {
+        self.range(
+            &range.map_or_else(KeyRange::all, |range| KeyRange::new(range.start.clone(), range.end.clone())),
+        )
+    }
+
+    fn read_prefix(self, prefix: &Bytes) -> Result<()> {
+        self.range(&KeyRange::prefix(prefix.clone()))
+    }
+
+    pub(super) fn scan(self, scan: Option<&v1::ScanRequest>) -> Result<()> {
+        let Some(scan) = scan else { return self.unrestricted() };
+        let bounds = KeyRange::new(scan.start.clone(), scan.end.clone());
+        match bounds.intersect(&KeyRange::prefix(scan.prefix.clone())) {
+            Some(range) => self.range(&range),
+            None => self.any_grant(),
+        }
+    }
+
+    pub(super) fn batch(self, batch: &v1::BatchRequest) -> Result<()> {
+        use v1::step::Step;
+        self.any_in(Read, GrantScope::Keys)?;
+        batch.conditions.iter().try_for_each(|condition| self.read_key(&condition.key))?;
+        batch.then.iter().chain(&batch.otherwise).try_for_each(|step| match &step.step {
+            Some(Step::Get(key)) => self.read_key(key),
+            Some(
+                Step::Put(v1::PutStep { key, .. }) | Step::Add(v1::AddStep { key, .. }) | Step::Delete(key),
+            ) => self.write_key(key),
+            None => self.unrestricted(),
+        })
+    }
+
+    /// Checks the reads and writes of a commit, but not its saga operations.
+    pub(super) fn commit_keys(self, commit: &v1::CommitRequest) -> Result<()> {
+        use v1::write::Write;
+        commit.read_keys.iter().try_for_each(|key| self.read_key(key))?;
+        commit.read_ranges.iter().try_for_each(|range| self.read_range(Some(range)))?;
+        commit.writes.iter().try_for_each(|write| match &write.write {
+            Some(
+                Write::Put(v1::PutStep { key, .. })
+                | Write::Add(v1::AddStep { key, .. })
+                | Write::Delete(key),
+            ) => self.write_key(key),
+            None => self.unrestricted(),
+        })
+    }
+
+    pub(super) fn consumer(self, what: Option<&v1::consumer_request::What>) -> Result<()> {
+        use v1::consumer_request::What;
+        match what {
+            Some(What::Open(open)) => {
+                self.named(Write, GrantScope::Consumer, &open.name)?;
+                // An empty list stands for all keys.
+                self.read_range(open.ranges.first())?;
+                open.ranges.iter().try_for_each(|range| self.read_range(Some(range)))
+            }
+            Some(What::Acknowledge(acknowledge)) => {
+                self.named(Write, GrantScope::Consumer, &acknowledge.name)
+            }
+            Some(What::Drop(name)) => self.named(Admin, GrantScope::Consumer, name),
+            Some(What::List(_)) => self.any_in(Read, GrantScope::Consumer),
+            None => self.unrestricted(),
+        }
+    }
+
+    pub(super) fn index_catalogue(self, what: Option<&v1::index_catalogue_request::What>) -> Result<()> {
+        use v1::index_catalogue_request::What;
+        let administer = |name: &str| self.named(Admin, GrantScope::Index, name);
+        match what {
+            Some(What::Create(spec)) => administer(&spec.name).and_then(|()| self.read_prefix(&spec.prefix)),
+            Some(What::Rebuild(rebuild)) => {
+                administer(&rebuild.name)?;
+                rebuild.spec.iter().try_for_each(|spec| self.read_prefix(&spec.prefix))
+            }
+            Some(What::Swap(version) | What::Cancel(version) | What::Drop(version)) => {
+                administer(&version.name)
+            }
+            Some(What::Find(name)) => self.named(Read, GrantScope::Index, name),
+            Some(What::List(_)) => self.any_in(Read, GrantScope::Index),
+            Some(What::Built(_) | What::Cleared(_) | What::Restart(_)) | None => self.unrestricted(),
+        }
+    }
+
+    /// An index contains keys and parts of their values, so the user must also be allowed to read these keys.
+    pub(super) async fn index_version(self, request: &v1::IndexVersionRequest) -> Result<()> {
+        use v1::index_version_request::What;
+        let level = match request.what {
+            Some(
+                What::Query(_)
+                | What::ReachTs(_)
+                | What::Progress(_)
+                | What::DeadLettersFrom(_)
+                | What::Dump(_),
+            ) => Read,
+            Some(What::Resume(_) | What::Replay(_)) | None => Admin,
+        };
+        self.any_in(level, GrantScope::Index)?;
+        let (name, prefix) = self.lookup.index((request.id, request.version)).await?;
+        self.named(level, GrantScope::Index, &name)?;
+        self.read_prefix(&prefix)
+    }
+
+    pub(super) fn backup(self, what: Option<&v1::backup_request::What>) -> Result<()> {
+        match what {
+            Some(v1::backup_request::What::Read(_)) => self.any_in(Read, GrantScope::Backup),
+            Some(v1::backup_request::What::Write(_)) | None => self.unrestricted(),
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Removes from replies what the user may not see.
+
+use kvorum_core::access::AccessLevel::Read;
+use kvorum_core::access::{GrantScope, Permissions};
+use kvorum_rpc::v1;
+use kvorum_rpc::v1::saga_reply::What;
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_types::{Error, KeyRange};
+
+/// Removes the entries of lists that the user may not read. `is_list` is true if the request asked for all consumers.
+pub fn filter_reply(permissions: &Permissions, is_list: bool, reply: &mut Reply) {
+    let may_read = |scope, name: &str| permissions.allows(Read, scope, name);
+    match reply {
+        Reply::Consumer(reply) if is_list => reply.consumers.retain(|consumer| {
+            may_read(GrantScope::Consumer, &consumer.name) && may_read_keys(permissions, consumer)
+        }),
+        Reply::Consumer(reply) => {
+            for consumer in
+                reply.consumers.iter_mut().filter(|consumer| !may_read_keys(permissions, consumer))
+            {
+                // During a scan, the cursor contains a key.
+                (consumer.cursor, consumer.ranges) = Default::default();
+            }
+        }
+        Reply::IndexCatalogue(reply) => {
+            reply.indexes.retain(|index| may_read(GrantScope::Index, &index.name))
+        }
+        Reply::SagaCatalogue(reply) => {
+            reply.definitions.retain(|definition| may_read(GrantScope::Saga, &definition.name));
+            reply.queues.retain(|queue| may_read(GrantScope::Queue, &queue.name));
+        }
+        Reply::Saga(reply) => match &mut reply.what {
+            Some(What::Page(page)) => page.sagas.retain(|saga| may_read(GrantScope::Saga, &saga.name)),
+            Some(What::Schedules(page)) => page.schedules.retain(|schedule| {
+                schedule.start.as_ref().is_some_and(|start| may_read(GrantScope::Saga, &start.name))
+            }),
+            _ => {}
+        },
+        _ => {}
+    }
+}
+
+fn may_read_keys(permissions: &Permissions, consumer: &v1::ConsumerRecord) -> bool {
+    let allows = |range: &v1::KeyRange| {
+        permissions.allows_range(Read, &KeyRange::new(range.start.clone(), range.end.clone()))
+    };
+    match consumer.ranges.is_empty() {
+        true => permissions.allows_range(Read, &KeyRange::all()),
+        false => consumer.ranges.iter().all(allows),
+    }
+}
+
+/// Removes the key of a conflict if the user may not read it. It can be the start of a range that another
+/// transaction has locked.
+pub fn filter_error(permissions: &Permissions, mut error: Error) -> Error {
+    if let Some(conflict) = &mut error.conflict
+        && conflict.key.take_if(|key| !permissions.allows_key(Read, key)).is_some()
+    {
+        error.message = "the request conflicted with another transaction. Nothing was done: retry".into();
+    }
+    error
+}

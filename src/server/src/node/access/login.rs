@@ -1,0 +1,232 @@
+//! Hashes and checks passwords with Argon2id, and slows down guessing.
+//!
+//! After a few failures from one IP address, further attempts from it must wait. The pause doubles with each failure.
+//! Failures from other addresses don't count, so an attacker can't lock a user out.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant};
+
+use argon2::Argon2;
+use argon2::password_hash::phc::PasswordHash;
+use argon2::password_hash::{PasswordHasher, PasswordVerifier};
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use kvorum_raft::task;
+use kvorum_types::{Error, Result};
+
+const MIN_PASSWORD_BYTES: usize = 8;
+const MAX_PASSWORD_BYTES: usize = 1024;
+/// Each hash needs 19 MiB, and a core for some tens of milliseconds.
+const HASHES_AT_A_TIME: usize = 2;
+const HASH_QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The number of failures without a pause, for one user from one address.
+const FREE_FAILURES_PER_USER: u32 = 3;
+/// The number of different users whose logins from one address may fail without a pause.
+const FREE_FAILURES_PER_ADDRESS: u32 = 20;
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const MAX_PAUSE: Duration = Duration::from_secs(60);
+/// Failures are forgotten when there has been no further failure for this time.
+const FORGET_AFTER: Duration = Duration::from_secs(600);
+const MAX_TRACKED: usize = 100_000;
+
+/// The number of recent failures and the time of the last one, by address and user. The entry without a user counts
+/// the users whose logins from the address have failed.
+#[derive(Default)]
+struct LoginFailures(HashMap<(IpAddr, Option<String>), (u32, Instant)>);
+
+impl LoginFailures {
+    fn counters(addr: IpAddr, user: &str) -> [((IpAddr, Option<String>), u32); 2] {
+        let addr = match addr.to_canonical() {
+            // A single machine can usually use all addresses of a /64 network.
+            IpAddr::V6(addr) => Ipv6Addr::from_bits(addr.to_bits() >> 64 << 64).into(),
+            addr => addr,
+        };
+        [((addr, Some(user.to_owned())), FREE_FAILURES_PER_USER), ((addr, None), FREE_FAILURES_PER_ADDRESS)]
+    }
+
+    /// Returns how long the next attempt must still wait.
+    fn pause(&self, addr: IpAddr, user: &str, now: Instant) -> Duration {
+        let pauses = Self::counters(addr, user).into_iter().filter_map(|(key, free)| {
+            let (failures, last) = self.0.get(&key)?;
+            let pause = FIRST_PAUSE * 2_u32.pow(failures.checked_sub(free)?.min(16));
+            Some((*last + pause.min(MAX_PAUSE)).saturating_duration_since(now))
+        });
+        pauses.max().unwrap_or_default()
+    }
+
+    fn record(&mut self, addr: IpAddr, user: &str, is_correct: bool, now: Instant) {
+        let [(of_user, _), (of_address, _)] = Self::counters(addr, user);
+        if is_correct {
+            // Keep the count of the address. Otherwise, an attacker could reset it with an account of their own.
+            self.0.remove(&of_user);
+            return;
+        }
+        if self.0.len() >= MAX_TRACKED {
+            self.0.retain(|_, (_, last)| now.duration_since(*last) < MAX_PAUSE);
+        }
+        let mut count = |key| {
+            let (failures, last) = self.0.entry(key).or_insert((0, now));
+            *failures = if now.duration_since(*last) < FORGET_AFTER { failures.saturating_add(1) } else { 1 };
+            *last = now;
+            *failures
+        };
+        // Count each user only once, so that a client with an old password doesn't block the others on its machine.
+        if count(of_user) == 1 {
+            count(of_address);
+        }
+    }
+}
+
+pub struct Passwords {
+    hashing: Arc<Semaphore>,
+    failures: Arc<Mutex<LoginFailures>>,
+}
+
+impl Default for Passwords {
+    fn default() -> Self {
+        Self { hashing: Arc::new(Semaphore::new(HASHES_AT_A_TIME)), failures: Arc::default() }
+    }
+}
+
+impl Passwords {
+    /// Hashes a new password. Returns `None` for an empty password, which stands for no password.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the password is too short or too long. `Unavailable` if too many hashes are being computed.
+    pub async fn hash(&self, password: String) -> Result<Option<String>> {
+        if password.is_empty() {
+            return Ok(None);
+        }
+        if !(MIN_PASSWORD_BYTES..=MAX_PASSWORD_BYTES).contains(&password.len()) {
+            return Err(Error::invalid(format!(
+                "the password has {} bytes, but must have {MIN_PASSWORD_BYTES} to {MAX_PASSWORD_BYTES}. Nothing was changed",
+                password.len()
+            )));
+        }
+        run_blocking(self.turn().await?, move || hash_password(&password)).await?.map(Some)
+    }
+
+    /// Checks the password of a user. `hash` is `None` if the user doesn't exist or has no password. The caller can't
+    /// tell this from a wrong password.
+    ///
+    /// # Errors
+    ///
+    /// `Denied` if the password is wrong. `Unavailable` if this attempt must wait.
+    pub async fn verify(
+        &self,
+        addr: IpAddr,
+        user: String,
+        password: String,
+        hash: Option<String>,
+    ) -> Result<()> {
+        self.check_pause(addr, &user)?;
+        let turn = self.turn().await?;
+        // Check again, because concurrent attempts may have failed in the meantime.
+        self.check_pause(addr, &user)?;
+        let failures = self.failures.clone();
+        // Record the failure in the blocking task, which completes even if the caller disconnects.
+        let verify = move || {
+            static UNKNOWN_USER: LazyLock<String> = LazyLock::new(|| hash_password("").unwrap_or_default());
+            let is_correct = is_match(&password, hash.as_deref().unwrap_or(&UNKNOWN_USER)) && hash.is_some();
+            failures.lock().record(addr, &user, is_correct, Instant::now());
+            is_correct
+        };
+        match run_blocking(turn, verify).await? {
+            true => Ok(()),
+            false => Err(Error::denied("the user name or the password is wrong")),
+        }
+    }
+
+    fn check_pause(&self, addr: IpAddr, user: &str) -> Result<()> {
+        match self.failures.lock().pause(addr, user, Instant::now()) {
+            Duration::ZERO => Ok(()),
+            pause => Err(Error::overloaded(format!(
+                "too many logins from {addr} have failed, so the password was not checked: retry in {} s",
+                pause.as_millis().div_ceil(1000)
+            ))
+            .retry_after(pause)),
+        }
+    }
+
+    async fn turn(&self) -> Result<OwnedSemaphorePermit> {
+        match tokio::time::timeout(HASH_QUEUE_TIMEOUT, self.hashing.clone().acquire_owned()).await {
+            Ok(Ok(turn)) => Ok(turn),
+            _ => Err(Error::overloaded(
+                "the node is checking too many passwords. Nothing was done: retry later",
+            )
+            .retry_after(HASH_QUEUE_TIMEOUT / 2)),
+        }
+    }
+}
+
+async fn run_blocking<T: Send + 'static>(
+    turn: OwnedSemaphorePermit,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T> {
+    let done = task::spawn_blocking(move || {
+        let _turn = turn;
+        work()
+    });
+    done.await.map_err(|error| Error::unavailable(format!("hashing the password was aborted: {error}")))
+}
+
+fn hash_password(password: &str) -> Result<String> {
+    let hash = Argon2::default().hash_password(password.as_bytes());
+    hash.map(|hash| hash.to_string())
+        .map_err(|error| Error::unavailable(format!("can't hash the password: {error}")))
+}
+
+fn is_match(password: &str, hash: &str) -> bool {
+    PasswordHash::new(hash)
+        .is_ok_and(|hash| Argon2::default().verify_password(password.as_bytes(), &hash).is_ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_types::ErrorKind;
+
+    const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
+    const ELSEWHERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 2));
+
+    #[test]
+    fn the_pause_doubles_with_each_failure_but_only_for_that_address() {
+        let (mut failures, now) = (LoginFailures::default(), Instant::now());
+        let pauses_s = [(); 30].map(|()| {
+            failures.record(HERE, "ada", false, now);
+            failures.pause(HERE, "ada", now).as_secs()
+        });
+        assert_eq!(pauses_s[..10], [0, 0, 1, 2, 4, 8, 16, 32, 60, 60]);
+        assert!(
+            failures.pause(ELSEWHERE, "ada", now).is_zero() && failures.pause(HERE, "bob", now).is_zero()
+        );
+        assert!(failures.pause(HERE, "ada", now + MAX_PAUSE).is_zero());
+    }
+
+    #[test]
+    fn trying_many_users_is_slowed_down_too() {
+        let (mut failures, now) = (LoginFailures::default(), Instant::now());
+        for user in 0..FREE_FAILURES_PER_ADDRESS {
+            failures.record(HERE, &format!("user-{user}"), false, now);
+            failures.record(HERE, "own-account", true, now);
+        }
+        assert_eq!(failures.pause(HERE, "another", now), FIRST_PAUSE);
+    }
+
+    #[tokio::test]
+    async fn only_the_right_password_of_an_existing_user_is_accepted() {
+        let passwords = Passwords::default();
+        let hash = passwords.hash("correct horse".into()).await.unwrap();
+        assert!(hash.as_ref().is_some_and(|hash| hash.starts_with("$argon2id$")), "{hash:?}");
+        let verify =
+            async |password: &str, hash| passwords.verify(HERE, "ada".into(), password.into(), hash).await;
+        assert_eq!(verify("correct horse", hash.clone()).await, Ok(()));
+        let wrong = verify("wrong horse", hash).await.unwrap_err();
+        assert_eq!(wrong.kind, ErrorKind::Denied);
+        assert_eq!(verify("", None).await, Err(wrong));
+    }
+}

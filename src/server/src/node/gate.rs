@@ -1,0 +1,203 @@
+//! Admits requests to the [`Dispatcher`]. Every request for data passes through here, on the node that executes it.
+//!
+//! ```text
+//! find the user -> quotas -> permissions -> overload -> dispatcher -> filter the reply -> audit log, metrics
+//! ```
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tracing::{Instrument, Span};
+
+use super::access::{self, NameLookup, Quotas, RequestCheck, RulesCache, UserRights};
+use super::audit::AuditLog;
+use super::caller::{Caller, Principal};
+use super::config::NodeConfig;
+use super::dispatch::Dispatcher;
+use super::overload::ConcurrencyLimit;
+use super::request_kind::{self, RequestKind};
+use super::wait_times::WaitTimes;
+use kvorum_rpc::trace::{self, TRACE_TARGET};
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_rpc::{convert, v1};
+use kvorum_types::{Error, ErrorKind, Result, limits};
+
+/// The minimum time between two log lines about slow requests. All of them are counted in the metrics.
+const SLOW_LOG_INTERVAL: Duration = Duration::from_millis(100);
+/// The memory that a request needs in addition to its own size and its results.
+const REQUEST_OVERHEAD_BYTES: usize = 4 * 1024;
+
+pub struct RequestGate {
+    dispatcher: Arc<Dispatcher>,
+    rules: Arc<RulesCache>,
+    quotas: Quotas,
+    lookup: NameLookup,
+    audit: AuditLog,
+    writes: ConcurrencyLimit,
+    slow_request: Duration,
+    trace_ratio: f64,
+    slow_logged_at: Mutex<Option<Instant>>,
+}
+
+impl RequestGate {
+    pub fn new(
+        dispatcher: Arc<Dispatcher>,
+        rules: Arc<RulesCache>,
+        lookup: NameLookup,
+        audit: AuditLog,
+        config: &NodeConfig,
+    ) -> Self {
+        Self {
+            dispatcher,
+            rules,
+            quotas: Quotas::default(),
+            lookup,
+            audit,
+            writes: ConcurrencyLimit::new("writes", config.max_requests),
+            slow_request: config.slow_request,
+            trace_ratio: config.trace_ratio,
+            slow_logged_at: Mutex::default(),
+        }
+    }
+
+    pub fn rules(&self) -> &Arc<RulesCache> {
+        &self.rules
+    }
+
+    pub fn quotas(&self) -> &Quotas {
+        &self.quotas
+    }
+
+    /// Handles a request. Errors are returned as replies.
+    pub async fn call(&self, caller: &Caller, request: Request) -> Reply {
+        let (began, kind, is_wait) =
+            (Instant::now(), RequestKind::of(&request), request_kind::is_wait(&request));
+        let delegated = delegated_caller(caller, &request);
+        let caller = delegated.as_ref().unwrap_or(caller);
+        let (span, waits) = (self.span(&request, kind, is_wait), WaitTimes::default());
+        let result = match caller.principal {
+            Principal::Node => waits.clone().scope(self.dispatcher.call(request)).instrument(span).await,
+            Principal::Anonymous => waits.clone().scope(self.execute(request)).instrument(span).await,
+            Principal::Root | Principal::User { .. } => {
+                let call = Box::pin(self.call_as_user(caller, delegated.is_some(), request));
+                waits.clone().scope(call).instrument(span).await
+            }
+        };
+        let took = began.elapsed();
+        kind.record(took, result.as_ref().err());
+        if took >= self.slow_request && !is_wait {
+            self.log_slow(caller, kind, took, &waits, result.as_ref().err());
+        }
+        result.unwrap_or_else(|error| Reply::Error(convert::error_to_proto(&error)))
+    }
+
+    async fn call_as_user(&self, caller: &Caller, is_delegated: bool, request: Request) -> Result<Reply> {
+        let kind = RequestKind::of(&request).name;
+        let action = request_kind::administrative_action(&request);
+        let denied =
+            |error| self.audit.denied(caller, action.as_ref().map_or(kind, |(action, _)| action), error);
+        let user = self.rules.rights(&caller.principal).await.map_err(denied)?;
+        // The node that has received a delegated request has already counted it.
+        if !is_delegated {
+            self.quotas.count_request(&user)?;
+        }
+        let _memory = self.quotas.reserve_memory(&user, || memory_bytes(&request))?;
+        self.authorize(&user, &request).await.map_err(denied)?;
+        let waiting = request_kind::is_wait(&request).then(|| request.clone());
+        let is_list = matches!(
+            &request,
+            Request::Consumer(v1::ConsumerRequest { what: Some(v1::consumer_request::What::List(_)), .. })
+        );
+        let result = match &action {
+            None => self.execute(request).await,
+            Some((action, target)) => {
+                Box::pin(self.audit.record(caller, (action, target), self.execute(request))).await
+            }
+        };
+        // The user may have lost the permission while the request was waiting.
+        if let (Some(request), Ok(_)) = (waiting, &result) {
+            let user = self.rules.rights(&caller.principal).await.map_err(denied)?;
+            self.authorize(&user, &request).await.map_err(denied)?;
+        }
+        let mut reply = result.map_err(|error| access::filter_error(&user.permissions, error))?;
+        access::filter_reply(&user.permissions, is_list, &mut reply);
+        Ok(reply)
+    }
+
+    async fn authorize(&self, user: &UserRights, request: &Request) -> Result<()> {
+        if user.permissions.is_unrestricted() {
+            return Ok(());
+        }
+        access::authorize(RequestCheck { user, lookup: &self.lookup }, request).await
+    }
+
+    /// Executes a client's request. Rejects a write if too many are in progress: a longer queue would only add
+    /// latency. The dispatcher has its own limits for reads.
+    async fn execute(&self, request: Request) -> Result<Reply> {
+        let _permit = request_kind::is_write(&request).then(|| self.writes.admit()).transpose()?;
+        self.dispatcher.call(request).await
+    }
+
+    /// Returns the span of a request. It is disabled unless the caller traces the request, or it is sampled here.
+    fn span(&self, request: &Request, kind: &RequestKind, is_wait: bool) -> Span {
+        if !trace::is_enabled() {
+            return Span::none();
+        }
+        let parent = convert::raw_header(request).map_or("", |header| &header.trace_parent);
+        if parent.is_empty() && (is_wait || rand::random::<f64>() >= self.trace_ratio) {
+            return Span::none();
+        }
+        let span = tracing::info_span!(target: TRACE_TARGET, parent: None, "request", otel.name = kind.name, otel.kind = "server");
+        trace::set_parent(&span, parent);
+        span
+    }
+
+    fn log_slow(
+        &self,
+        caller: &Caller,
+        kind: &RequestKind,
+        took: Duration,
+        waits: &WaitTimes,
+        error: Option<&Error>,
+    ) {
+        metrics::counter!("kvorum_slow_requests_total", "kind" => kind.name).increment(1);
+        let mut logged_at = self.slow_logged_at.lock();
+        if logged_at.is_some_and(|at| at.elapsed() < SLOW_LOG_INTERVAL) {
+            return;
+        }
+        *logged_at = Some(Instant::now());
+        drop(logged_at);
+        let (reason, reason_time) = waits.main_reason(took);
+        tracing::warn!(
+            kind = kind.name,
+            user = caller.principal.name(),
+            took_ms = took.as_millis() as u64,
+            reason,
+            reason_ms = reason_time.as_millis() as u64,
+            outcome = error.map(|error| error.kind).map_or("ok", ErrorKind::name),
+            "slow request"
+        );
+    }
+}
+
+/// Returns the user for whom a node has forwarded a request, if any.
+fn delegated_caller(caller: &Caller, request: &Request) -> Option<Caller> {
+    let user = &convert::raw_header(request)?.on_behalf_of;
+    (matches!(caller.principal, Principal::Node) && !user.is_empty())
+        .then(|| Caller { principal: Principal::named(user), addr: None })
+}
+
+/// Estimates the memory for a request and its reply.
+fn memory_bytes(request: &Request) -> usize {
+    let returns_page = match request {
+        _ if request_kind::is_wait(request) => false,
+        Request::GetMany(get) => get.keys.len() > 1,
+        Request::ScanPage(_) | Request::ChangesPage(_) | Request::IndexVersion(_) | Request::Backup(_) => {
+            true
+        }
+        _ => false,
+    };
+    request.encoded_len() + REQUEST_OVERHEAD_BYTES + usize::from(returns_page) * limits::MAX_PAGE_BYTES
+}

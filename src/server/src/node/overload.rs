@@ -1,0 +1,72 @@
+//! Limits the requests in progress, and spreads the retries of rejected requests over time.
+//!
+//! Rejecting a request also costs CPU time. If all rejected clients returned after the same short pause, the node would
+//! do little else than reject them again. So each rejection recommends a slightly later time than the one before:
+//!
+//! ```text
+//! rejections in quick succession:    1st     3rd     1000th    10,000th and later
+//! recommended pause:                 50 ms   51 ms   550 ms    3 s
+//! ```
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::access::QuotaPermit;
+use kvorum_types::{Error, Result};
+
+const MIN_PAUSE: Duration = Duration::from_millis(50);
+/// Clients add jitter, and must still have time for a retry before the default deadline.
+const MAX_PAUSE: Duration = Duration::from_secs(3);
+const RETRY_SPACING: Duration = Duration::from_micros(500);
+
+pub struct ConcurrencyLimit {
+    /// What is limited, for error messages.
+    what: &'static str,
+    limit: u32,
+    in_progress: Arc<AtomicU64>,
+    /// The time of the last recommended retry.
+    last_retry: Mutex<Instant>,
+}
+
+impl ConcurrencyLimit {
+    pub fn new(what: &'static str, limit: u32) -> Self {
+        Self { what, limit, in_progress: Arc::default(), last_retry: Mutex::new(Instant::now()) }
+    }
+
+    /// Counts a request until the permit is dropped.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable`, with a recommended pause, if the limit is reached.
+    pub fn admit(&self) -> Result<QuotaPermit> {
+        QuotaPermit::take(&self.in_progress, 1, self.limit.into()).ok_or_else(|| {
+            let Self { what, limit, .. } = self;
+            Error::overloaded(format!(
+                "the node already has {limit} {what} in progress. Nothing was done: retry later"
+            ))
+            .retry_after(self.next_pause(Instant::now()))
+        })
+    }
+
+    fn next_pause(&self, now: Instant) -> Duration {
+        let mut last_retry = self.last_retry.lock();
+        *last_retry = (*last_retry + RETRY_SPACING).clamp(now + MIN_PAUSE, now + MAX_PAUSE);
+        *last_retry - now
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pauses_grow_with_the_number_of_rejections_and_shrink_afterwards() {
+        let (limit, now) = (ConcurrencyLimit::new("writes", 1), Instant::now());
+        let pauses_ms: Vec<u128> = (0..10_000).map(|_| limit.next_pause(now).as_millis()).collect();
+        assert_eq!([pauses_ms[0], pauses_ms[1000], pauses_ms[9999]], [50, 550, 3000]);
+        assert_eq!(limit.next_pause(now + MAX_PAUSE), MIN_PAUSE);
+    }
+}

@@ -1,0 +1,72 @@
+//! Measures what a request waits for, so that the log of slow requests can give the reason.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WaitCause {
+    Lock,
+    Replication,
+    ReadBarrier,
+    Timestamp,
+    OtherNode,
+    AccessRules,
+}
+
+const DESCRIPTIONS: [(WaitCause, &str); 6] = [
+    (WaitCause::Lock, "waiting for the locks of another transaction"),
+    (WaitCause::Replication, "waiting until a majority of the replicas had written the command to disk"),
+    (WaitCause::ReadBarrier, "waiting until the replica was up to date"),
+    (WaitCause::Timestamp, "waiting for a timestamp from the leader of the system shard"),
+    (WaitCause::OtherNode, "waiting for a shard of the transaction on another node"),
+    (WaitCause::AccessRules, "waiting for the users and roles from the leader of the system shard"),
+];
+
+/// The time that a request has waited for each cause, in microseconds. Concurrent waits are added up.
+#[derive(Clone, Default)]
+pub struct WaitTimes(Arc<[AtomicU64; DESCRIPTIONS.len()]>);
+
+tokio::task_local! {
+    static CURRENT: WaitTimes;
+}
+
+impl WaitTimes {
+    /// Returns the times of the current request, for work that continues in another task.
+    pub fn current() -> Self {
+        CURRENT.try_with(Self::clone).unwrap_or_default()
+    }
+
+    /// Runs `work`, and adds its waits to these times.
+    pub fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(self, work)
+    }
+
+    /// Explains why a request took as long as `total`. Returns the main reason, and the time spent on it.
+    pub fn main_reason(&self, total: Duration) -> (&'static str, Duration) {
+        let waited = |cause: WaitCause| Duration::from_micros(self.0[cause as usize].load(Ordering::Relaxed));
+        let waits = DESCRIPTIONS.map(|(cause, description)| (description, waited(cause).min(total)));
+        let rest = total.saturating_sub(waits.iter().map(|(_, time)| *time).sum());
+        let rest = ("reading from disk, computing, or waiting for the CPU", rest);
+        waits.into_iter().fold(rest, |main, wait| if wait.1 > main.1 { wait } else { main })
+    }
+}
+
+/// Adds the time until it is dropped to the waits of the current request.
+pub struct WaitTimer(WaitCause, Instant);
+
+impl WaitTimer {
+    pub fn start(cause: WaitCause) -> Self {
+        Self(cause, Instant::now())
+    }
+}
+
+impl Drop for WaitTimer {
+    fn drop(&mut self) {
+        let add = |times: &WaitTimes| {
+            times.0[self.0 as usize].fetch_add(self.1.elapsed().as_micros() as u64, Ordering::Relaxed)
+        };
+        // This fails in background tasks, which don't belong to a request.
+        let _ = CURRENT.try_with(add);
+    }
+}

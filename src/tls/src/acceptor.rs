@@ -1,0 +1,158 @@
+//! The TLS configuration of a node's listeners.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use rustls::ServerConfig;
+use rustls::client::verify_server_name;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use tokio::sync::watch;
+
+use crate::certificate::CertificateInfo;
+use crate::files::{KeyMaterial, Reloadable, TlsFiles, provider, setup_error, unusable};
+use kvorum_types::{Error, Result};
+
+/// The maximum time between two checks whether a certificate has expired. Timers don't notice changes of the clock.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The protocol that a listener speaks inside TLS.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum HttpVersion {
+    /// HTTP/1.1.
+    Http1,
+    /// HTTP/2, for gRPC.
+    Http2,
+}
+
+struct ListenerConfigs {
+    http1: Arc<ServerConfig>,
+    http2: Arc<ServerConfig>,
+    verifier: Arc<dyn ClientCertVerifier>,
+    own: CertificateInfo,
+    own_der: CertificateDer<'static>,
+}
+
+/// The certificates with which a node accepts connections. Clients need no certificate, but if they have one, it must
+/// be valid. Cheap to clone.
+#[derive(Clone)]
+pub struct Acceptor {
+    configs: Arc<Reloadable<ListenerConfigs>>,
+    reloaded: watch::Sender<()>,
+}
+
+impl Acceptor {
+    /// Reads the files.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if a file can't be read or used, or if other nodes would reject the certificate.
+    pub fn new(files: TlsFiles) -> Result<Self> {
+        Ok(Self {
+            configs: Arc::new(Reloadable::load(files, listener_configs)?),
+            reloaded: watch::Sender::new(()),
+        })
+    }
+
+    /// Reads the files again, and returns whether they have changed. Connections whose client certificates are no
+    /// longer trusted are closed.
+    ///
+    /// # Errors
+    ///
+    /// As for [`new`](Self::new). The previous certificates then remain in use.
+    pub fn reload(&self) -> Result<bool> {
+        let has_changed = self.configs.reload()?;
+        if has_changed {
+            self.reloaded.send_replace(());
+        }
+        Ok(has_changed)
+    }
+
+    /// The node's current certificate.
+    pub fn certificate(&self) -> CertificateInfo {
+        self.configs.get().own.clone()
+    }
+
+    /// Checks that the node's certificate is valid for the host of `addr`, which is `host:port`.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if it is not.
+    pub fn check_address(&self, addr: &str) -> Result<()> {
+        let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host).trim_matches(['[', ']']);
+        let name = ServerName::try_from(host).map_err(setup_error)?;
+        let configs = self.configs.get();
+        ParsedCertificate::try_from(&configs.own_der).and_then(|own| verify_server_name(&own, &name)).map_err(|error| {
+            Error::invalid(format!(
+                "clients and other nodes could not connect to {addr} ({error}): change --advertise, or run `kvorum cert \
+                 create-node {host}`"
+            ))
+        })
+    }
+
+    /// Returns the configuration for a new connection, and a receiver that is notified when it is outdated.
+    pub(crate) fn config(&self, version: HttpVersion) -> (Arc<ServerConfig>, watch::Receiver<()>) {
+        let reloaded = self.reloaded.subscribe();
+        let configs = self.configs.get();
+        match version {
+            HttpVersion::Http1 => (configs.http1.clone(), reloaded),
+            HttpVersion::Http2 => (configs.http2.clone(), reloaded),
+        }
+    }
+
+    /// Waits until a client's certificate expires, or until its CA is no longer trusted. Returns the reason.
+    pub(crate) async fn until_invalid(
+        self,
+        chain: Vec<CertificateDer<'static>>,
+        expires: SystemTime,
+        mut reloaded: watch::Receiver<()>,
+    ) -> rustls::Error {
+        // A certificate is still valid during the second in which it expires.
+        let invalid_at = expires + Duration::from_secs(1);
+        loop {
+            let left = invalid_at.duration_since(SystemTime::now()).unwrap_or_default();
+            let was_reloaded =
+                tokio::time::timeout(left.min(EXPIRY_CHECK_INTERVAL), reloaded.changed()).await.is_ok();
+            if (was_reloaded || SystemTime::now() >= invalid_at)
+                && let Err(error) = verify(&*self.configs.get().verifier, &chain)
+            {
+                return error;
+            }
+        }
+    }
+}
+
+fn verify(verifier: &dyn ClientCertVerifier, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
+    let (first, intermediates) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
+    verifier.verify_client_cert(first, intermediates, UnixTime::now()).map(drop)
+}
+
+fn listener_configs(material: KeyMaterial) -> Result<ListenerConfigs> {
+    let own = material.identity.ok_or_else(|| {
+        Error::invalid(
+            "a node needs its own certificate: set --tls-cert and --tls-key; see `kvorum cert --help`",
+        )
+    })?;
+    let verifier = WebPkiClientVerifier::builder_with_provider(material.roots, provider());
+    let verifier = verifier.allow_unauthenticated().build().map_err(setup_error)?;
+    // Nodes also use their certificates as clients of other nodes.
+    verify(&*verifier, &own.chain)
+        .map_err(|error| unusable(&own.path, format!("other nodes would reject it ({error})")))?;
+    let own_der = own.chain.first().cloned().ok_or_else(|| unusable(&own.path, "it is empty"))?;
+    let info = CertificateInfo::parse(&own_der)?;
+    let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    let builder = builder.map_err(setup_error)?.with_client_cert_verifier(verifier.clone());
+    let mut config = builder
+        .with_single_cert(own.chain.clone(), own.key.clone_key())
+        .map_err(|error| own.rejected(error))?;
+    // A resumed session would skip the check of the certificate, which may have expired.
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    let speaking = |protocol: &[u8]| {
+        let mut config = config.clone();
+        config.alpn_protocols = vec![protocol.to_vec()];
+        Arc::new(config)
+    };
+    Ok(ListenerConfigs { http1: speaking(b"http/1.1"), http2: speaking(b"h2"), verifier, own: info, own_der })
+}

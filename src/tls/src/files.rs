@@ -1,0 +1,169 @@
+//! Reads certificates and keys from files, and reads them again when they change.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use rustls::RootCertStore;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+use kvorum_types::{Error, Result};
+
+/// The PEM files for TLS.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TlsFiles {
+    ca: PathBuf,
+    /// This process's certificate and its private key.
+    identity: Option<(PathBuf, PathBuf)>,
+}
+
+impl TlsFiles {
+    /// Trusts only the certificate authorities (CAs) in the file `ca`.
+    pub fn new(ca: impl Into<PathBuf>) -> Self {
+        Self { ca: ca.into(), identity: None }
+    }
+
+    /// Authenticates with a certificate and its private key. The certificate's common name is the name of the user.
+    /// Intermediate certificates may follow it in the same file.
+    #[must_use]
+    pub fn identity(self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
+        Self { identity: Some((certificate.into(), key.into())), ..self }
+    }
+
+    /// Uses the files `ca.crt`, `NAME.crt` and `NAME.key` in a directory, as `kvorum cert` creates them.
+    pub fn in_directory(directory: impl AsRef<Path>, name: &str) -> Self {
+        let file = |name: &str| directory.as_ref().join(name);
+        Self::new(file("ca.crt")).identity(file(&format!("{name}.crt")), file(&format!("{name}.key")))
+    }
+
+    /// Combines three optional settings. Returns `None` if none of them is set.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if a required file is missing.
+    pub fn from_options(
+        ca: Option<PathBuf>,
+        cert: Option<PathBuf>,
+        key: Option<PathBuf>,
+    ) -> Result<Option<Self>> {
+        match (ca, cert, key) {
+            (None, None, None) => Ok(None),
+            (Some(ca), None, None) => Ok(Some(Self::new(ca))),
+            (Some(ca), Some(cert), Some(key)) => Ok(Some(Self::new(ca).identity(cert, key))),
+            (None, _, _) => {
+                Err(Error::invalid("TLS needs the certificate of the CA: set --tls-ca or KVORUM_TLS_CA"))
+            }
+            _ => Err(Error::invalid(
+                "a certificate and its key are needed together: set both --tls-cert and --tls-key, or both \
+                 KVORUM_TLS_CERT and KVORUM_TLS_KEY",
+            )),
+        }
+    }
+
+    fn read(&self) -> Result<Vec<Vec<u8>>> {
+        let identity = self.identity.iter().flat_map(|(certificate, key)| [certificate, key]);
+        let read = |path: &PathBuf| {
+            std::fs::read(path)
+                .map_err(|error| Error::invalid(format!("can't read {}: {error}", path.display())))
+        };
+        std::iter::once(&self.ca).chain(identity).map(read).collect()
+    }
+
+    fn parse(&self, contents: &[Vec<u8>]) -> Result<KeyMaterial> {
+        let content = |nth: usize| contents.get(nth).map_or(&[][..], Vec::as_slice);
+        let mut roots = RootCertStore::empty();
+        for ca in certificates(&self.ca, content(0))? {
+            roots.add(ca).map_err(|error| unusable(&self.ca, error))?;
+        }
+        let identity = self.identity.as_ref().map(|(certificate, key)| {
+            Ok::<_, Error>(OwnCertificate {
+                path: certificate.clone(),
+                chain: certificates(certificate, content(1))?,
+                key: PrivateKeyDer::from_pem_slice(content(2))
+                    .map_err(|_| unusable(key, "it contains no unencrypted private key in PEM format"))?,
+            })
+        });
+        Ok(KeyMaterial { roots: Arc::new(roots), identity: identity.transpose()? })
+    }
+}
+
+fn certificates(path: &Path, content: &[u8]) -> Result<Vec<CertificateDer<'static>>> {
+    match CertificateDer::pem_slice_iter(content).collect::<Result<Vec<_>, _>>() {
+        Ok(chain) if chain.is_empty() => Err(unusable(path, "it contains no certificate in PEM format")),
+        parsed => parsed.map_err(|error| unusable(path, error)),
+    }
+}
+
+pub(crate) fn unusable(path: &Path, reason: impl std::fmt::Display) -> Error {
+    Error::invalid(format!("can't use {} for TLS: {reason}", path.display()))
+}
+
+/// Returns the `ring` crypto provider.
+#[allow(
+    deprecated,
+    reason = "rustls prefers aws-lc-rs for its post-quantum key exchange, but that takes long to build"
+)]
+pub fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+pub(crate) fn setup_error(error: impl std::fmt::Display) -> Error {
+    Error::invalid(format!("can't set up TLS: {error}"))
+}
+
+/// The parsed contents of [`TlsFiles`].
+pub(crate) struct KeyMaterial {
+    pub roots: Arc<RootCertStore>,
+    pub identity: Option<OwnCertificate>,
+}
+
+pub(crate) struct OwnCertificate {
+    pub path: PathBuf,
+    pub chain: Vec<CertificateDer<'static>>,
+    pub key: PrivateKeyDer<'static>,
+}
+
+impl OwnCertificate {
+    /// Explains why rustls has rejected this certificate or its key.
+    pub fn rejected(&self, error: rustls::Error) -> Error {
+        match error {
+            rustls::Error::InconsistentKeys(_) => {
+                unusable(&self.path, "the private key belongs to another certificate")
+            }
+            error => unusable(&self.path, error),
+        }
+    }
+}
+
+/// A configuration that was built from files.
+pub(crate) struct Reloadable<T> {
+    files: TlsFiles,
+    build: fn(KeyMaterial) -> Result<T>,
+    /// The contents of the files, and the configuration that was built from them.
+    current: Mutex<(Vec<Vec<u8>>, Arc<T>)>,
+}
+
+impl<T> Reloadable<T> {
+    pub fn load(files: TlsFiles, build: fn(KeyMaterial) -> Result<T>) -> Result<Self> {
+        let contents = files.read()?;
+        let built = Arc::new(build(files.parse(&contents)?)?);
+        Ok(Self { files, build, current: Mutex::new((contents, built)) })
+    }
+
+    pub fn get(&self) -> Arc<T> {
+        self.current.lock().1.clone()
+    }
+
+    /// Reads the files again, and returns whether they have changed. After an error, the configuration is unchanged.
+    pub fn reload(&self) -> Result<bool> {
+        let contents = self.files.read()?;
+        if contents == self.current.lock().0 {
+            return Ok(false);
+        }
+        let built = Arc::new((self.build)(self.files.parse(&contents)?)?);
+        *self.current.lock() = (contents, built);
+        Ok(true)
+    }
+}

@@ -1,0 +1,37 @@
+//! TLS connections and certificates, with rustls.
+//!
+//! Certificates and keys are PEM files. When the files change, new connections use the new contents. If the new
+//! contents are invalid, for example because only one of two files has been replaced so far, the old ones remain in
+//! use.
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+mod files;
+
+mod connector;
+
+#[cfg(feature = "server")]
+mod certificate;
+
+#[cfg(feature = "server")]
+mod acceptor;
+#[cfg(feature = "server")]
+mod issue;
+#[cfg(feature = "server")]
+mod stream;
+
+#[cfg(test)]
+#[cfg(feature = "server")]
+mod tests;
+
+#[cfg(feature = "server")]
+pub use {
+    acceptor::{Acceptor, HttpVersion},
+    certificate::CertificateInfo,
+    issue::{Authority, IssuedCertificate},
+    stream::{RemotePeer, ServerStream},
+};
+pub use {
+    connector::{Connector, connection_error},
+    files::{TlsFiles, provider},
+};

@@ -1,0 +1,163 @@
+//! An accepted connection, with or without TLS.
+
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsAcceptor;
+
+use crate::acceptor::{Acceptor, HttpVersion};
+use crate::certificate::CertificateInfo;
+
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The other side of an accepted connection.
+#[derive(Debug)]
+pub struct RemotePeer {
+    addr: SocketAddr,
+    certificate_name: OnceLock<String>,
+}
+
+impl RemotePeer {
+    /// The address from which the connection was opened.
+    pub fn addr(&self) -> SocketAddr {
+        self.addr
+    }
+
+    /// The common name in the verified client certificate. `None` if the client has not sent a certificate.
+    pub fn certificate_name(&self) -> Option<&str> {
+        self.certificate_name.get().map(String::as_str)
+    }
+}
+
+trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
+
+struct OpenSocket {
+    socket: Box<dyn Socket>,
+    /// Completes when the client's certificate becomes invalid.
+    invalidated: Option<BoxFuture<'static, rustls::Error>>,
+}
+
+enum StreamPhase {
+    Handshake(BoxFuture<'static, io::Result<OpenSocket>>),
+    Open(OpenSocket),
+    Failed,
+}
+
+/// An accepted connection. The first read or write performs the TLS handshake, so that a slow client doesn't delay
+/// the listener. Reads and writes fail as soon as the client's certificate expires or is no longer trusted.
+pub struct ServerStream {
+    phase: StreamPhase,
+    peer: Arc<RemotePeer>,
+}
+
+impl ServerStream {
+    /// Wraps a connection from `addr`. Uses TLS if `acceptor` is set.
+    pub fn new(
+        stream: TcpStream,
+        addr: SocketAddr,
+        acceptor: Option<&Acceptor>,
+        version: HttpVersion,
+    ) -> Self {
+        let peer = Arc::new(RemotePeer { addr, certificate_name: OnceLock::new() });
+        let phase = match acceptor {
+            None => StreamPhase::Open(OpenSocket { socket: Box::new(stream), invalidated: None }),
+            Some(acceptor) => {
+                StreamPhase::Handshake(handshake(stream, acceptor.clone(), version, peer.clone()).boxed())
+            }
+        };
+        Self { phase, peer }
+    }
+
+    /// The other side. Its certificate is known as soon as any data has been read.
+    pub fn peer(&self) -> &Arc<RemotePeer> {
+        &self.peer
+    }
+
+    fn poll_socket(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Socket>>> {
+        if let StreamPhase::Handshake(handshake) = &mut self.phase {
+            match ready!(handshake.poll_unpin(context)) {
+                Ok(open) => self.phase = StreamPhase::Open(open),
+                Err(error) => return Poll::Ready(Err(self.fail(error))),
+            }
+        }
+        if let StreamPhase::Open(OpenSocket { invalidated: Some(invalidated), .. }) = &mut self.phase
+            && let Poll::Ready(reason) = invalidated.poll_unpin(context)
+        {
+            return Poll::Ready(Err(self.fail(io::Error::other(reason))));
+        }
+        Poll::Ready(match &mut self.phase {
+            StreamPhase::Open(open) => Ok(Pin::new(&mut *open.socket)),
+            StreamPhase::Handshake(_) | StreamPhase::Failed => Err(io::ErrorKind::NotConnected.into()),
+        })
+    }
+
+    fn fail(&mut self, error: io::Error) -> io::Error {
+        tracing::debug!(from = %self.peer.addr, %error, "closed a TLS connection");
+        self.phase = StreamPhase::Failed;
+        error
+    }
+}
+
+async fn handshake(
+    stream: TcpStream,
+    acceptor: Acceptor,
+    version: HttpVersion,
+    peer: Arc<RemotePeer>,
+) -> io::Result<OpenSocket> {
+    let (config, reloaded) = acceptor.config(version);
+    let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(config).accept(stream)).await??;
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+    let info =
+        chain.first().map(|first| CertificateInfo::parse(first)).transpose().map_err(io::Error::other)?;
+    let invalidated = info.map(|info| {
+        peer.certificate_name.get_or_init(|| info.name);
+        acceptor.until_invalid(chain, info.expires, reloaded).boxed()
+    });
+    Ok(OpenSocket { socket: Box::new(stream), invalidated })
+}
+
+impl AsyncRead for ServerStream {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        ready!(self.get_mut().poll_socket(context))?.poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for ServerStream {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        ready!(self.get_mut().poll_socket(context))?.poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        ready!(self.get_mut().poll_socket(context))?.poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.get_mut().poll_socket(context))?.poll_flush(context)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.get_mut().poll_socket(context))?.poll_shutdown(context)
+    }
+}

@@ -1,0 +1,96 @@
+//! Tests that two teams in one cluster can use all features, but can't see each other's data through them.
+
+use kvorum::client::{IndexSpec, SagaFilter, SagaStart, ScanOptions, SubscribeOptions};
+use tokio_util::sync::CancellationToken;
+
+use super::{SecureCluster, assert_denied};
+
+async fn two_teams() -> (SecureCluster, kvorum::Client, kvorum::Client) {
+    let cluster = SecureCluster::start(1, 4).await;
+    for team in ["shop", "bank"] {
+        let named = ["index", "consumer", "saga", "queue"].map(|scope| format!("admin {scope} {team}*"));
+        cluster.create_user(team, &format!("write keys {team}/, {}", named.join(", ")));
+    }
+    let (shop, bank) = (cluster.client("shop").await, cluster.client("bank").await);
+    (cluster, shop, bank)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_changes_and_indexes_do_not_reveal_foreign_keys() {
+    let (cluster, shop, bank) = two_teams().await;
+    let written = bank.put("bank/ada", r#"{"coins":5}"#).await.expect("allowed");
+    let index = |name: &str, prefix: &'static str| IndexSpec::new(name, "value").prefix(prefix).on("$.coins");
+    bank.ensure_index(index("bank_coins", "bank/")).await.expect("allowed");
+    let page =
+        bank.query("bank_coins").at_least(written.commit_ts).with_rows().page().await.expect("allowed");
+    assert_eq!(page.items.len(), 1);
+    bank.consumer("bank", SubscribeOptions::prefix("bank/")).await.expect("allowed");
+
+    assert_denied(shop.scan(ScanOptions::all()).collect_rows().await, "all keys");
+    assert_denied(
+        shop.scan(ScanOptions::range("bank/", "shop/z").reverse()).collect_rows().await,
+        "all keys from",
+    );
+    assert_denied(shop.get_many(["shop/1", "bank/ada"]).await, "bank/ada");
+    let both =
+        shop.transact(async |txn| txn.put("shop/1", "1").and_then(|()| txn.put("bank/ada", "0"))).await;
+    assert_denied(both, "bank/ada");
+    assert_eq!(
+        shop.scan(ScanOptions::prefix("shop/")).collect_rows().await,
+        Ok(Vec::new()),
+        "nothing was written"
+    );
+    let mut all =
+        shop.subscribe(SubscribeOptions::all().since(kvorum::client::Since::Scan)).expect("valid options");
+    assert_denied(all.next().await, "all keys");
+    assert_denied(shop.consumer("shop", SubscribeOptions::prefix("bank/")).await, "bank/");
+    assert!(
+        shop.consumers().await.expect("allowed").is_empty()
+            && shop.indexes().await.expect("allowed").is_empty()
+    );
+    assert_denied(shop.create_index(index("shop_coins", "bank/")).await, "bank/");
+    assert_denied(shop.query("bank_coins").page().await, "bank_coins");
+
+    // The name of this index matches the grant of the shop, but its keys don't.
+    cluster.client("root").await.ensure_index(index("shop_all", "")).await.expect("allowed");
+    assert_denied(shop.query("shop_all").page().await, "all keys");
+    assert_denied(shop.dump_index("shop_all").await, "all keys");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sagas_of_other_teams_can_neither_be_seen_nor_influenced() {
+    let (_cluster, shop, bank) = two_teams().await;
+    let definition = |name: &str, step: &str| {
+        format!(r#"{{"name":"{name}","version":1,"steps":[{{"name":"pay",{step}}}]}}"#)
+    };
+    bank.define_saga_json(&definition("bank", r#""txn":"pay""#)).await.expect("allowed");
+    shop.define_saga_json(&definition("shop", r#""activity":"pay""#)).await.expect("allowed");
+    bank.start_saga(SagaStart::new("bank", "transfer-1").input("secret")).await.expect("allowed");
+
+    assert_denied(shop.saga("transfer-1").await, "transfer-1");
+    assert_denied(shop.cancel_saga("transfer-1", "").await, "transfer-1");
+    assert_denied(shop.poll_saga_tasks("bank", "worker", 1).await, "queue");
+    assert_denied(shop.complete_saga_task("1.0.action.transfer-1", "").await, "transfer-1");
+    assert_denied(shop.sagas(SagaFilter::default()).next().await, "filtered by name");
+    assert_denied(
+        shop.transact(async |txn| txn.start_saga(SagaStart::new("bank", "transfer-2"))).await,
+        "bank",
+    );
+    assert_denied(
+        shop.define_saga_json(&definition("shop2", r#""txn":"pay","queue":"bank""#)).await,
+        "queue",
+    );
+    assert_denied(shop.define_saga_json(&definition("shop3", r#""child":{"saga":"bank"}"#)).await, "bank");
+    let names: Vec<_> =
+        shop.saga_definitions("").await.expect("allowed").into_iter().map(|one| one.name).collect();
+    assert_eq!(names, ["shop"]);
+
+    let worker = bank
+        .saga_worker("bank")
+        .txn("pay", |_, txn| async move { Ok(txn.add("bank/paid", 1).map(|()| "".into())?) });
+    let stop = CancellationToken::new();
+    let running = tokio::spawn(worker.run(stop.clone()));
+    assert_eq!(bank.wait_for_saga("transfer-1").await.expect("allowed").status, "completed");
+    stop.cancel();
+    running.await.expect("no panic").expect("stopped");
+}

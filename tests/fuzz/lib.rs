@@ -1,0 +1,187 @@
+//! The decoders of outside data, as functions of bytes. `scripts/fuzz` searches for input that makes one of them panic,
+//! hang or allocate too much memory. `corpus.rs` runs the inputs that the fuzzer has collected.
+//!
+//! Errors are the expected result for most inputs. Each function returns whether it has accepted its input.
+
+#[path = "../../src/cli/src/saga/yaml.rs"]
+mod yaml;
+
+use bytes::Bytes;
+use prost::Message;
+use serde::de::DeserializeOwned;
+
+use kvorum_backup::{Manifest, unseal};
+use kvorum_core::access::{AccessRules, Grant, Permissions};
+use kvorum_core::changelog::Cursor;
+use kvorum_core::index::{CatalogueEntry, IndexDefinition, Query, QueryText, from_scan, plan};
+use kvorum_core::saga::{Definition, SagaState, TaskToken};
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_rpc::{convert, v1, validate};
+use kvorum_types::{Operation, Result, codec};
+
+/// A decoder.
+pub type FuzzTarget = fn(&[u8]) -> bool;
+
+/// All decoders, by name.
+pub const TARGETS: [(&str, FuzzTarget); 8] = [
+    ("requests", requests),
+    ("replies", replies),
+    ("queries", queries),
+    ("paths", paths),
+    ("definitions", definitions),
+    ("tokens", tokens),
+    ("backups", backups),
+    ("records", records),
+];
+
+/// Messages of a session, and their conversion to commands.
+fn requests(data: &[u8]) -> bool {
+    let Ok(message) = v1::SessionRequests::decode(data) else { return false };
+    let accept = |request: Request| {
+        if let Request::IndexCatalogue(v1::IndexCatalogueRequest {
+            what: Some(v1::index_catalogue_request::What::Create(spec)),
+            ..
+        }) = &request
+        {
+            return index_definition(spec.clone()).is_ok();
+        }
+        convert::header_of(&request).is_ok() && convert::validate_request(request).is_ok()
+    };
+    message
+        .requests
+        .into_iter()
+        .filter_map(|request| request.request)
+        .map(accept)
+        .filter(|accepted| *accepted)
+        .count()
+        > 0
+}
+
+/// Replies of nodes, as the client converts them.
+fn replies(data: &[u8]) -> bool {
+    let Ok(message) = v1::SessionReplies::decode(data) else { return false };
+    let accept = |reply: Reply| match reply {
+        Reply::Error(error) => {
+            let error = convert::error_from_proto(error);
+            assert_eq!(convert::error_from_status(&convert::error_to_status(&error)).kind, error.kind);
+            true
+        }
+        Reply::ScanPage(page) => page.rows.into_iter().all(|row| convert::row_from_proto(row).is_ok()),
+        Reply::ChangesPage(page) => {
+            page.transactions.into_iter().for_each(|changes| drop(convert::changes_from_proto(changes)));
+            convert::range_from_proto(page.range.unwrap_or_default()).is_ok()
+        }
+        Reply::GetMany(many) => {
+            many.read_info.iter().all(|info| convert::read_info_from_proto(info).is_some())
+        }
+        reply => convert::outcome_from_reply(reply).is_ok(),
+    };
+    message
+        .replies
+        .into_iter()
+        .filter_map(|reply| reply.reply)
+        .map(accept)
+        .filter(|accepted| *accepted)
+        .count()
+        > 0
+}
+
+fn index_definition(spec: v1::IndexSpec) -> Result<IndexDefinition> {
+    IndexDefinition::new(1, 1, convert::index_spec_from_proto(spec)?)
+}
+
+/// Splits the input into lines. The last part contains all remaining lines, and missing parts are empty.
+fn lines<const N: usize>(text: &str) -> [&str; N] {
+    let mut lines = text.splitn(N, '\n');
+    std::array::from_fn(|_| lines.next().unwrap_or_default())
+}
+
+/// Queries. The lines are the filter, the order, the grouping and the aggregates.
+fn queries(data: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(data);
+    let [filter, order, group_by, aggregates] = lines(&text);
+    let group_by = Some(group_by).filter(|fields| !fields.is_empty());
+    let Ok(query) = Query::parse(&QueryText { filter, order, group_by, aggregates, ..QueryText::default() })
+    else {
+        return false;
+    };
+    let index = |kind| v1::IndexSpec::new("index", kind).on("$.a").on("$.b desc");
+    let plans = [index("value"), index("count"), index("sum").measure("$.c")].map(|spec| {
+        plan(&index_definition(spec).expect("a valid index"), &query).map(|plan| plan.explain()).is_ok()
+    });
+    plans.contains(&true)
+}
+
+/// The fields of indexes, and their extraction from a row. The lines are the field, the key and the value.
+fn paths(data: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(data);
+    let [field, key, value] = lines(&text);
+    let specs = [
+        v1::IndexSpec::new("index", "value").on(field),
+        v1::IndexSpec::new("index", "sum").on("$.a").measure(field),
+    ];
+    let index = |spec| from_scan(&index_definition(spec)?, [(key.as_bytes(), value.as_bytes())]);
+    specs.map(|spec| index(spec).is_ok()).contains(&true)
+}
+
+/// Saga definitions in YAML, and in the JSON that nodes receive.
+fn definitions(data: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(data);
+    let parsed = [yaml::parse(&text), Definition::from_json(&text)];
+    for definition in parsed.iter().flatten() {
+        let json = definition.to_json();
+        assert!(Definition::from_json(&json).is_ok_and(|again| again.to_json() == json), "{json}");
+    }
+    parsed.iter().any(Result::is_ok)
+}
+
+/// Short values that clients send back or type: cursors, page tokens, task tokens, names and grants.
+fn tokens(data: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(data);
+    let [level, scope, target] = lines(&text);
+    let grant = (|| Grant::new(level.parse()?, scope.parse()?, Bytes::copy_from_slice(target.as_bytes())))();
+    let granted = grant.map(|grant| Permissions::new(vec![grant])).is_ok();
+    let page_token = Some(Bytes::copy_from_slice(data));
+    let query = Query::parse(&QueryText { page_token, ..QueryText::default() }).expect("a valid query");
+    let index = index_definition(v1::IndexSpec::new("index", "value").on("$.a")).expect("a valid index");
+    let name = validate::name("a user", &text).is_ok();
+    [
+        granted,
+        name,
+        plan(&index, &query).is_ok(),
+        Cursor::decode(data).is_ok(),
+        TaskToken::from_text(&text).is_ok(),
+    ]
+    .contains(&true)
+}
+
+/// The files of backups. The fuzzer could not guess a checksum, so this appends the right one.
+fn backups(data: &[u8]) -> bool {
+    let file = [data, ring::digest::digest(&ring::digest::SHA256, data).as_ref()].concat();
+    let key = kvorum_backup::EncryptionKey::parse(&"00".repeat(32)).expect("a valid key");
+    let unsealed = [None, Some(&key)].map(|key| unseal(&file, "label", key));
+    let accept = |content: &[u8]| {
+        let manifest =
+            Manifest::decode(content).map(|manifest| (manifest.id(), manifest.size_bytes(), manifest.rows()));
+        manifest.is_ok() | v1::BackupRows::decode(content).is_ok()
+    };
+    unsealed.iter().flatten().any(|content| accept(content)) | accept(data)
+}
+
+/// The encoded records that backups contain, and the operations that nodes send to each other.
+fn records(data: &[u8]) -> bool {
+    fn decode<T: DeserializeOwned>(data: &[u8]) -> Option<T> {
+        codec::decode(data, "a record").ok()
+    }
+    let permissions =
+        |rules: AccessRules| rules.users.values().map(|user| rules.permissions(user)).collect::<Vec<_>>();
+    let rules = decode(data).map(permissions).is_some();
+    [
+        rules,
+        decode::<CatalogueEntry>(data).is_some(),
+        decode::<Operation>(data).is_some(),
+        SagaState::decode(data).is_ok(),
+    ]
+    .contains(&true)
+}
