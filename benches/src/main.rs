@@ -6,6 +6,7 @@
 mod chart;
 mod consumers;
 mod curve;
+mod etcd_api;
 mod hot;
 mod import;
 mod indexes;
@@ -67,6 +68,9 @@ struct Args {
     /// Measure only puts, with 1 to 1,024 clients, and draw a chart of the throughput and the p99 latency.
     #[arg(long, conflicts_with_all = ["only", "gate", "soak"])]
     curve: bool,
+    /// Measure only puts and gets through etcd's API, with the same client for both systems.
+    #[arg(long, conflicts_with_all = ["only", "curve", "soak"])]
+    etcd_api: bool,
     /// Instead of comparing the systems, run gets, puts and transactions at 80 % of kvorum's maximum rate for
     /// this number of minutes, and show whether memory, open files, threads, tasks and latency
     /// level off.
@@ -109,6 +113,12 @@ async fn measure(args: &Args, testbed: &Testbed) -> Result<()> {
         let report = soak::run(testbed, minutes).await?;
         println!("{}", report.table());
         return write_json(&args.out, "soak.json", &report.json());
+    }
+    if args.etcd_api {
+        let (rows, targets) = etcd_api::run(testbed, options).await?;
+        println!("{rows}\n\n{}", targets::table(&targets));
+        write_json(&args.out, "etcd-api.json", &targets::json(&targets).into())?;
+        return if args.gate { Ok(targets::check(&targets, true)?) } else { Ok(()) };
     }
     if args.curve {
         let results = run::curve(testbed, options).await?;

@@ -189,7 +189,7 @@ async fn measure_shared_counter(
 }
 
 /// Executes a measurement, and measures the CPU time of the servers and of this process during it.
-async fn with_cpu_time(
+pub async fn with_cpu_time(
     servers: &Servers,
     measurement: impl Future<Output = Result<Measurement>>,
 ) -> Result<RoundResult> {

@@ -41,6 +41,8 @@ pub struct Servers {
     /// The node ids, in the order of the endpoints. Empty for etcd.
     pub ids: Vec<u64>,
     pub version: String,
+    /// The addresses of etcd's API, in the order of the endpoints.
+    pub etcd_endpoints: Vec<String>,
     /// The HTTP addresses, in the order of the endpoints. Empty for etcd.
     http_addrs: Vec<String>,
     /// The process ids of the servers, in the order of the endpoints.
@@ -71,7 +73,7 @@ impl Servers {
         let sample = dir.join("sample-keys");
         fs::write(&sample, load::sample_keys())?;
         let mut supervisor = Command::new(program)
-            .args(["--output", "json", "cluster", "local", "--nodes", "3", "--no-restart"])
+            .args(["--output", "json", "cluster", "local", "--nodes", "3", "--no-restart", "--etcd"])
             .args(["--shards", &shards.to_string()])
             .arg("--dir")
             .arg(dir.join("nodes"))
@@ -90,10 +92,12 @@ impl Servers {
         let nodes = ready["cluster"]["nodes"].as_array().ok_or("the ready event contains no nodes")?;
         let endpoints = nodes.iter().filter_map(|node| node["grpc"].as_str()).map(str::to_owned).collect();
         let http_addrs = nodes.iter().filter_map(|node| node["http"].as_str()).map(str::to_owned).collect();
+        let etcd_endpoints =
+            nodes.iter().filter_map(|node| node["etcd"].as_str()).map(str::to_owned).collect();
         let ids = nodes.iter().filter_map(|node| node["id"].as_u64()).collect();
         let pids = nodes.iter().filter_map(|node| node["pid"].as_u64()).map(|pid| pid as u32).collect();
         let version = env!("CARGO_PKG_VERSION").to_owned();
-        Ok(Self { endpoints, ids, version, http_addrs, pids, started: vec![supervisor] })
+        Ok(Self { endpoints, ids, version, etcd_endpoints, http_addrs, pids, started: vec![supervisor] })
     }
 
     pub async fn etcd(program: &Path, dir: &Path) -> Result<Self> {
@@ -138,6 +142,7 @@ impl Servers {
             .map_err(|_| format!("etcd has no leader after {START_TIMEOUT:?}; see {}", dir.display()))?;
         Ok(Self {
             endpoints: clients.to_vec(),
+            etcd_endpoints: clients.to_vec(),
             ids: Vec::new(),
             version,
             http_addrs: Vec::new(),

@@ -5,6 +5,28 @@ use std::path::PathBuf;
 use prost::Message;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
+    kvorum()?;
+    etcd()
+}
+
+/// Generates only the messages and clients, because `kvorum-etcd` has its own dispatcher for gRPC and JSON.
+fn etcd() -> Result<(), Box<dyn std::error::Error>> {
+    println!("cargo::rerun-if-changed=../etcd");
+    let mut compiler = protox::Compiler::new([".."])?;
+    compiler.include_imports(true).open_files([
+        "etcd/rpc.proto",
+        "etcd/lock.proto",
+        "etcd/election.proto",
+    ])?;
+    let descriptors = compiler.file_descriptor_set();
+    std::fs::write(PathBuf::from(std::env::var("OUT_DIR")?).join("etcd.bin"), descriptors.encode_to_vec())?;
+    let mut config = prost_build::Config::new();
+    config.bytes(["."]);
+    tonic_prost_build::configure().build_server(false).compile_fds_with_config(descriptors, config)?;
+    Ok(())
+}
+
+fn kvorum() -> Result<(), Box<dyn std::error::Error>> {
     let protos = [
         "kvorum/v1/kv.proto",
         "kvorum/v1/changelog.proto",
@@ -12,6 +34,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "kvorum/v1/saga.proto",
         "kvorum/v1/cluster.proto",
         "kvorum/v1/access.proto",
+        "kvorum/v1/lease.proto",
         "kvorum/internal/v1/node.proto",
     ];
     println!("cargo::rerun-if-changed=../kvorum");

@@ -16,6 +16,8 @@ const README: &str = include_str!("../../README.md");
 const GUIDE: &str = include_str!("../../docs/GETTING_STARTED.md");
 const SECURITY: &str = include_str!("../../docs/SECURITY.md");
 const BACKUPS: &str = include_str!("../../docs/BACKUPS.md");
+const LEASES: &str = include_str!("../../docs/LEASES.md");
+const ETCD: &str = include_str!("../../docs/ETCD.md");
 const OPERATIONS: &str = include_str!("../../docs/OPERATIONS.md");
 
 /// The test runs the commands between these two headings of "Operations". The other commands in this document
@@ -104,6 +106,11 @@ fn comparable(output: &str) -> Vec<Vec<&str>> {
 
 /// Runs all commands of a document in an empty directory, and compares their output with the document.
 fn check(document: &str) {
+    check_with_tools(document, "");
+}
+
+/// Like [`check`], with more programs in the directory `tools`.
+fn check_with_tools(document: &str, tools: &str) {
     let steps = steps(document);
     assert!(steps.len() > 5, "expected more than {} steps", steps.len());
     let directory = tempfile::tempdir().expect("a temporary directory");
@@ -112,7 +119,7 @@ fn check(document: &str) {
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("KVORUM_")) {
         bash.env_remove(name);
     }
-    bash.env("PATH", format!("{programs}:{}", std::env::var("PATH").unwrap_or_default()));
+    bash.env("PATH", format!("{programs}:{tools}:{}", std::env::var("PATH").unwrap_or_default()));
     bash.args(["-c", &script(&steps)]).current_dir(directory.path()).stdin(Stdio::null());
     let output = bash.output().expect("bash runs");
     let text = String::from_utf8_lossy(&output.stdout);
@@ -153,6 +160,14 @@ async fn the_commands_that_change_nodes_and_shards_print_what_operations_shows()
 async fn the_commands_for_users_and_backups_print_what_their_documents_show() {
     let _machine = share_machine().await;
     tokio::task::spawn_blocking(|| [SECURITY, BACKUPS].map(check)).await.expect("the documented output");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_commands_for_leases_and_etcd_print_what_their_documents_show() {
+    let tools = crate::etcd::programs();
+    let _machine = share_machine().await;
+    let check = move || [LEASES, ETCD].map(|document| check_with_tools(document, &tools));
+    tokio::task::spawn_blocking(check).await.expect("the documented output");
 }
 
 #[test]

@@ -158,9 +158,11 @@ async fn the_trip_example_works_with_python_and_detects_injected_bugs() {
 
 /// Returns the path of a Python interpreter that has the packages in `requirements`. The first call installs
 /// the packages into a virtual environment in the target directory.
-fn python(requirements: &Path) -> PathBuf {
+pub fn python(requirements: &Path) -> PathBuf {
     let required = fs::read_to_string(requirements).expect("the requirements");
-    let dir = build_dir().join("python-example");
+    let dir = build_dir()
+        .join("python")
+        .join(requirements.parent().and_then(Path::file_name).expect("a directory"));
     fs::create_dir_all(&dir).expect("a directory");
     let lock = File::create(dir.join("lock")).expect("a lock file");
     lock.lock().expect("locked");
@@ -188,7 +190,7 @@ fn python(requirements: &Path) -> PathBuf {
         .expect("pip runs");
     assert!(
         install.status.success(),
-        "grpcio can't be installed into {}: the test needs PyPI, or a pip that is set up for a mirror of \
+        "the packages can't be installed into {}: the test needs PyPI, or a pip that is set up for a mirror of \
          it.\n{}",
         venv.display(),
         String::from_utf8_lossy(&install.stderr)

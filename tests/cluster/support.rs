@@ -26,6 +26,8 @@ use tonic::transport::{Channel, Endpoint};
 
 /// How long a test waits for a condition before it fails. This is long, because the machine may be busy.
 pub const PATIENCE: Duration = Duration::from_secs(120);
+/// An environment variable that makes a node serve etcd's API at [`Process::etcd`].
+pub const WITH_ETCD: (&str, &str) = ("KVORUM_ETCD", "");
 const POLL: Duration = Duration::from_millis(50);
 /// The maximum duration of a call to one node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -74,7 +76,7 @@ pub async fn eventually<T>(what: &str, mut check: impl AsyncFnMut() -> Result<T,
 ///
 /// A node doesn't listen on its TCP port before it starts, or while it is down. So the UDP port with the same
 /// number serves as a lock: while the socket is open, no test in any process gets this address again.
-fn reserve_address() -> (String, UdpSocket) {
+pub fn reserve_address() -> (String, UdpSocket) {
     loop {
         let address = SocketAddr::from(([127, 0, 0, 1], FIRST_PORT + rand::random::<u16>() % PORTS));
         if let Ok(reservation) = UdpSocket::bind(address)
@@ -101,10 +103,13 @@ pub struct Process {
     pub data: PathBuf,
     pub grpc: String,
     pub http: String,
+    /// The address of etcd's API. It is used if the node was started with [`WITH_ETCD`], also after a restart.
+    pub etcd: String,
+    serves_etcd: bool,
     /// The value of `--join`. If this is empty, `--join` is omitted.
     pub join: Vec<String>,
     log: PathBuf,
-    _reservations: [UdpSocket; 2],
+    _reservations: [UdpSocket; 3],
     child: Option<Child>,
 }
 
@@ -112,11 +117,14 @@ impl Process {
     /// Creates a node on free ports, without starting it.
     pub fn new(dir: &Path, name: &str) -> Self {
         let ((grpc, grpc_reservation), (http, http_reservation)) = (reserve_address(), reserve_address());
+        let (etcd, etcd_reservation) = reserve_address();
         Self {
             data: dir.join(name),
             grpc,
             http,
-            _reservations: [grpc_reservation, http_reservation],
+            _reservations: [grpc_reservation, http_reservation, etcd_reservation],
+            etcd,
+            serves_etcd: false,
             join: Vec::new(),
             log: dir.join(format!("{name}.log")),
             child: None,
@@ -140,6 +148,10 @@ impl Process {
         let log = OpenOptions::new().create(true).append(true).open(&self.log).expect("a log file");
         command.arg("serve").arg("--data").arg(&self.data);
         command.args(["--listen", &self.grpc, "--http", &self.http]);
+        self.serves_etcd |= command.get_envs().any(|(name, value)| name == WITH_ETCD.0 && value.is_some());
+        if self.serves_etcd {
+            command.env(WITH_ETCD.0, &self.etcd);
+        }
         if !self.join.is_empty() {
             command.arg("--join").arg(self.join.join(","));
         }

@@ -1,4 +1,7 @@
-//! Tests a rolling upgrade. With `--max-cluster-version 1`, a node behaves like a release that can't merge shards.
+//! Tests a rolling upgrade. With `--max-cluster-version 1`, a node behaves like a release that has neither merges nor
+//! leases.
+
+use std::time::Duration;
 
 use kvorum::ErrorKind;
 
@@ -9,7 +12,7 @@ use crate::writers::Writers;
 
 const OLD: &[(&str, &str)] = &[("KVORUM_MAX_CLUSTER_VERSION", "1")];
 const NEW: &[(&str, &str)] = &[];
-const TOO_OLD: &str = "the cluster has version 2, but this node supports only cluster versions up to 1";
+const TOO_OLD: &str = "the cluster has version 3, but this node supports only cluster versions up to 1";
 
 async fn restart_as(cluster: &mut Cluster, node: usize, release: &[(&str, &str)]) {
     cluster.terminate(node).await;
@@ -38,9 +41,15 @@ async fn new_formats_are_used_only_after_all_nodes_were_upgraded() {
     restart_as(&mut cluster, 0, NEW).await;
     restart_as(&mut cluster, 1, NEW).await;
     assert_no_merge(&cluster).await;
+    eventually("leases are rejected", async || {
+        let grant = client.with_deadline(Duration::from_secs(1)).grant_lease(Duration::from_secs(5)).await;
+        let error = grant.expect_err("a node lacks the version").message;
+        if error.contains("leases require cluster version 3") { Ok(()) } else { Err(error) }
+    })
+    .await;
     eventually("the nodes that are not upgraded are listed", async || {
         let text = String::from_utf8(command(&cluster.nodes[0], &["cluster", "nodes"]).stdout).expect("text");
-        if text.contains("will rise to 2 when these nodes are upgraded and running: 3\n") {
+        if text.contains("will rise to 3 when these nodes are upgraded and running: 3\n") {
             Ok(())
         } else {
             Err(text)
@@ -58,11 +67,12 @@ async fn new_formats_are_used_only_after_all_nodes_were_upgraded() {
     restart_as(&mut cluster, 1, NEW).await;
     restart_as(&mut cluster, 2, NEW).await;
     eventually("the cluster version rises", async || match cluster.placement().await?.cluster_version {
-        2 => Ok(()),
+        3 => Ok(()),
         old => Err(format!("it is {old}")),
     })
     .await;
     cluster.merge(&client, 0).await;
+    client.grant_lease(Duration::from_secs(5)).await.expect("granted");
     writers.stop_and_check(&client).await;
 
     // Now an old release can neither open a data directory nor join.

@@ -24,7 +24,7 @@ use kvorum_types::{Operation, Result, codec};
 pub type FuzzTarget = fn(&[u8]) -> bool;
 
 /// All decoders, by name.
-pub const TARGETS: [(&str, FuzzTarget); 8] = [
+pub const TARGETS: [(&str, FuzzTarget); 9] = [
     ("requests", requests),
     ("replies", replies),
     ("queries", queries),
@@ -33,6 +33,7 @@ pub const TARGETS: [(&str, FuzzTarget); 8] = [
     ("tokens", tokens),
     ("backups", backups),
     ("records", records),
+    ("etcd", etcd),
 ];
 
 /// Messages of a session, and their conversion to commands.
@@ -184,4 +185,36 @@ fn records(data: &[u8]) -> bool {
         SagaState::decode(data).is_ok(),
     ]
     .contains(&true)
+}
+
+/// Transactions of etcd's API as gRPC and as JSON, and their execution on a few keys.
+fn etcd(data: &[u8]) -> bool {
+    use kvorum_etcd::wire::{RequestBuffer, WireFormat};
+    use kvorum_etcd::{pb, semantics};
+    let kv = |key: &'static str| {
+        (
+            Bytes::from(key),
+            pb::KeyValue {
+                key: key.into(),
+                create_revision: 1,
+                mod_revision: 2,
+                version: 2,
+                ..Default::default()
+            },
+        )
+    };
+    let kvs = ["\0", "a", "b"].map(kv).into();
+    let execute = |message: Bytes| {
+        let txn = pb::TxnRequest::decode(message).ok().filter(|txn| semantics::check_txn(txn).is_ok())?;
+        let branch = semantics::choose(&txn, &kvs);
+        drop((semantics::compared_ranges(&txn), branch.needed_ranges()));
+        branch.execute(&kvs, &vec![pb::RangeResponse::default(); branch.historical_reads().len()], 3).ok()
+    };
+    let messages =
+        [WireFormat::Grpc, WireFormat::json("/etcdserverpb.KV/Txn").expect("a method")].map(|format| {
+            let mut buffer = RequestBuffer::new(format);
+            buffer.extend(data);
+            buffer.next_message().ok().flatten()
+        });
+    messages.into_iter().flatten().chain([Bytes::copy_from_slice(data)]).filter_map(execute).count() > 0
 }

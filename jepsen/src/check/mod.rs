@@ -9,6 +9,7 @@ mod bank;
 mod bounds;
 mod changelog;
 mod counter;
+mod etcd;
 mod graph;
 mod index;
 mod long_fork;
@@ -24,6 +25,7 @@ pub use append::AppendChecker;
 pub use bank::BankChecker;
 pub use changelog::ChangelogChecker;
 pub use counter::CounterChecker;
+pub use etcd::EtcdChecker;
 pub use index::{BY_TEAM, COUNT_BY_TEAM, IndexChecker, SUM_BY_TEAM, TEAMS, team};
 pub use long_fork::LongForkChecker;
 pub use monotonic::MonotonicChecker;
@@ -77,7 +79,7 @@ impl Default for CheckOptions {
     }
 }
 
-pub const WORKLOADS: [&str; 11] = [
+pub const WORKLOADS: [&str; 12] = [
     "register",
     "append",
     "set",
@@ -89,6 +91,7 @@ pub const WORKLOADS: [&str; 11] = [
     "changelog",
     "index",
     "saga",
+    "etcd",
 ];
 
 /// Returns the checker of a workload with default options, or `None` if the workload is unknown.
@@ -110,6 +113,7 @@ pub fn with_options(workload: &str, options: CheckOptions) -> Option<Box<dyn Che
         "changelog" => Box::new(ChangelogChecker::new(options)),
         "index" => Box::new(IndexChecker::new(options)),
         "saga" => Box::new(SagaChecker::new(options)),
+        "etcd" => Box::new(EtcdChecker::new(options)),
         _ => return None,
     })
 }

@@ -195,6 +195,7 @@ fn bad_value(f: Function, value: &Form) -> String {
         Function::Dump => "nil, or a map with rows, stored and computed",
         Function::Cancel => "nil, or 1 or 0",
         Function::Signal => "nil",
+        Function::Lock | Function::Lease => "nil, or a map from names to numbers",
         Function::Start
         | Function::Await
         | Function::Inspect
@@ -215,7 +216,7 @@ fn value_from_form(f: Function, form: &Form) -> Option<OpValue> {
         (_, Form::Nil) => OpValue::Nil,
         (Function::Read | Function::Write | Function::Add, Form::Int(_)) => OpValue::Int(int_of(form)?),
         (Function::Read, Form::List(elements)) => OpValue::List(ints_of(elements)?),
-        (Function::Read | Function::Write, Form::Map(entries)) => {
+        (Function::Read | Function::Write | Function::Lock | Function::Lease, Form::Map(entries)) => {
             let balance = |(account, amount): &(Form, Form)| Some((account.name()?, int_of(amount)?));
             OpValue::Map(entries.iter().map(balance).collect::<Option<_>>()?)
         }

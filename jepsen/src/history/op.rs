@@ -81,10 +81,14 @@ pub enum Function {
     Effect,
     /// An operator retries or resolves the step that has paused a saga. The key is the saga ID.
     Intervene,
+    /// Acquires a lock, and increments a counter if the fencing token is still valid.
+    Lock,
+    /// Writes two keys with a lease, renews the lease, and reads the keys.
+    Lease,
 }
 
 impl Function {
-    pub const ALL: [Function; 20] = [
+    pub const ALL: [Function; 22] = [
         Function::Read,
         Function::Write,
         Function::Cas,
@@ -105,6 +109,8 @@ impl Function {
         Function::Report,
         Function::Effect,
         Function::Intervene,
+        Function::Lock,
+        Function::Lease,
     ];
 
     pub fn name(self) -> &'static str {
@@ -129,6 +135,8 @@ impl Function {
             Function::Report => "report",
             Function::Effect => "effect",
             Function::Intervene => "intervene",
+            Function::Lock => "lock",
+            Function::Lease => "lease",
         }
     }
 

@@ -112,7 +112,7 @@ impl TestCluster {
             );
             command.extend(["--data".into(), disk.data().to_string_lossy().into_owned()]);
             command.extend(["--join".into(), addresses.join(","), "--stop-on-stdin-eof".into()]);
-            command.push("--insecure".into());
+            command.extend(["--insecure".into(), "--etcd".into(), network.etcd_address(at)]);
             let mut environment = settings.environment.clone();
             environment.extend(clock.iter().flat_map(FakeClock::environment));
             let log = logs.join(format!("{}.log", at + 1));
@@ -134,6 +134,11 @@ impl TestCluster {
     /// and file names use the index + 1.
     pub fn len(&self) -> usize {
         self.nodes.len()
+    }
+
+    /// Returns the addresses of the nodes' etcd API.
+    pub fn etcd_addresses(&self) -> Vec<String> {
+        (0..self.len()).map(|node| self.network.lock().etcd_address(node)).collect()
     }
 
     pub fn is_empty(&self) -> bool {

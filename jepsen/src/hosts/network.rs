@@ -9,6 +9,7 @@ use super::{PREFIX, cleanup};
 
 /// The nodes' gRPC port in their namespaces.
 const PORT: u16 = 7400;
+const ETCD_PORT: u16 = 2379;
 /// The first port that nodes may use on the loopback device. All nodes use ports below 30,000. By default,
 /// Linux uses only ports from 32,768 for outgoing connections, so no connection can take the port of a node
 /// that is down.
@@ -23,7 +24,7 @@ pub type Partition = BTreeSet<(usize, usize)>;
 pub enum NodeNetwork {
     /// A network namespace for each node. A bridge connects all namespaces and the harness.
     Namespaces(Namespaces),
-    /// Ports of the loopback device. Partitions are not supported.
+    /// Ports of the loopback device. Each node has two. Partitions are not supported.
     Loopback { addresses: Vec<String> },
 }
 
@@ -58,7 +59,7 @@ impl NodeNetwork {
         Ok(Self::Namespaces(namespaces))
     }
 
-    /// Chooses a free port of the loopback device for each node.
+    /// Chooses free ports of the loopback device for each node.
     ///
     /// # Errors
     ///
@@ -67,12 +68,12 @@ impl NodeNetwork {
         // Keep all listeners open until the end, so that no port is chosen twice.
         let mut listeners = Vec::new();
         for attempt in 0.. {
-            if listeners.len() == nodes {
+            if listeners.len() == 2 * nodes {
                 break;
             }
             if attempt > 1000 {
                 return Err(HarnessError::Other(format!(
-                    "there are fewer than {nodes} free ports from {FIRST_PORT}"
+                    "there are too few free ports for {nodes} nodes from {FIRST_PORT}"
                 )));
             }
             let port = FIRST_PORT + rand::random::<u16>() % PORTS;
@@ -87,7 +88,15 @@ impl NodeNetwork {
     pub fn address(&self, node: usize) -> String {
         match self {
             Self::Namespaces(namespaces) => format!("{}:{PORT}", namespaces.host(node)),
-            Self::Loopback { addresses } => addresses[node].clone(),
+            Self::Loopback { addresses } => addresses[2 * node].clone(),
+        }
+    }
+
+    /// Returns the address of a node's etcd API.
+    pub fn etcd_address(&self, node: usize) -> String {
+        match self {
+            Self::Namespaces(namespaces) => format!("{}:{ETCD_PORT}", namespaces.host(node)),
+            Self::Loopback { addresses } => addresses[2 * node + 1].clone(),
         }
     }
 

@@ -7,6 +7,7 @@ mod append;
 mod bank;
 mod changelog;
 mod counter;
+mod etcd;
 mod events;
 mod index;
 mod keys;
@@ -22,6 +23,7 @@ mod write_skew;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -90,6 +92,11 @@ pub struct SubscriberSpec {
 
 /// A workload. Its methods are called concurrently.
 pub trait Workload: Send + Sync {
+    /// Prepares the workload's own connections, if it doesn't use kvorum's client. `deadline` is the time for a call.
+    fn connect(&self, cluster: &TestCluster, deadline: Duration) {
+        let _ = (cluster, deadline);
+    }
+
     /// Returns the requests that are executed before all others, one at a time. If one of them fails, the run
     /// fails.
     fn opening(&self) -> Vec<WorkloadRequest> {
@@ -163,10 +170,11 @@ pub enum WorkloadKind {
     Changelog,
     Index,
     Saga,
+    Etcd,
 }
 
 impl WorkloadKind {
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::Register,
         Self::Set,
         Self::Counter,
@@ -178,6 +186,7 @@ impl WorkloadKind {
         Self::Changelog,
         Self::Index,
         Self::Saga,
+        Self::Etcd,
     ];
 
     /// Returns whether the workload supports all read levels. The levels `snapshot` and `bounded` apply only
@@ -199,6 +208,7 @@ impl WorkloadKind {
             Self::Changelog => "changelog",
             Self::Index => "index",
             Self::Saga => "saga",
+            Self::Etcd => "etcd",
         }
     }
 
@@ -228,6 +238,9 @@ impl WorkloadKind {
             Self::Saga => {
                 "start, cancel and signal sagas with failing workers; each saga completes or is compensated"
             }
+            Self::Etcd => {
+                "use registers, watches, leases and a lock through etcd's API; no event is lost, and no lock is shared"
+            }
         }
     }
 
@@ -245,6 +258,7 @@ impl WorkloadKind {
             Self::Changelog => Box::new(changelog::ChangelogWorkload::default()),
             Self::Index => Box::new(index::IndexWorkload::default()),
             Self::Saga => Box::new(saga::SagaWorkload::default()),
+            Self::Etcd => Box::new(etcd::EtcdWorkload::default()),
         }
     }
 }

@@ -37,6 +37,18 @@ impl Default for RegisterWorkload {
     }
 }
 
+impl RegisterWorkload {
+    /// Remembers the value of a key after a request.
+    pub(super) fn note(&self, key: &str, outcome: &RequestOutcome) {
+        let value = match outcome {
+            RequestOutcome::Ok(OpValue::Cas { new: value, .. } | OpValue::Int(value), _) => Some(*value),
+            RequestOutcome::Ok(..) => None,
+            _ => return,
+        };
+        self.state.lock().seen.insert(key.to_owned(), value);
+    }
+}
+
 impl RegisterState {
     fn key(&mut self, rng: &mut SmallRng) -> String {
         let index = self.keys.pick(rng);
@@ -75,17 +87,11 @@ impl Workload for RegisterWorkload {
     ) -> BoxFuture<'a, RequestOutcome> {
         Box::pin(async move {
             let key = request.key.as_deref().unwrap_or_default();
-            let note = |value| self.state.lock().seen.insert(key.to_owned(), value);
             let outcome = match perform(client, request, &bucket_key(key), level).await {
                 Ok(outcome) => outcome,
                 Err(error) => RequestOutcome::of_error(request, &error),
             };
-            match (&outcome, &request.value) {
-                (RequestOutcome::Ok(OpValue::Cas { new, .. }, _), _) => drop(note(Some(*new))),
-                (RequestOutcome::Ok(OpValue::Int(value), _), _) => drop(note(Some(*value))),
-                (RequestOutcome::Ok(..), _) => drop(note(None)),
-                _ => {}
-            }
+            self.note(key, &outcome);
             outcome
         })
     }

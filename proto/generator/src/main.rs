@@ -1,21 +1,32 @@
-//! Updates `src/rpc/generated` from the `.proto` files. With `--check`, only verifies that the directory is
-//! up to date. Run this program in the root of the repository.
+//! Updates `src/rpc/generated` and `src/etcd/generated` from the `.proto` files. With `--check`, only verifies
+//! that they are up to date. Run this program in the root of the repository.
 //!
 //! The build script of this package generates the code. The code is stored in the repository, so that other
 //! builds don't have to compile the generator.
 
 use std::fs;
-use std::path::Path;
 use std::process::ExitCode;
 
-/// The directory of the generated files, relative to the root of the repository.
-const DIRECTORY: &str = "src/rpc/generated";
+macro_rules! generated {
+    ($package:literal, $name:literal) => {
+        (
+            concat!("src/", $package, "/generated/", $name),
+            include_bytes!(concat!(env!("OUT_DIR"), "/", $name)),
+        )
+    };
+}
 
-/// The name and the contents of each generated file.
-const FILES: [(&str, &[u8]); 3] = [
-    ("kvorum.v1.rs", include_bytes!(concat!(env!("OUT_DIR"), "/kvorum.v1.rs"))),
-    ("kvorum.internal.v1.rs", include_bytes!(concat!(env!("OUT_DIR"), "/kvorum.internal.v1.rs"))),
-    ("descriptors.bin", include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"))),
+/// The path of each generated file in the repository, and its contents.
+const FILES: [(&str, &[u8]); 9] = [
+    generated!("rpc", "kvorum.v1.rs"),
+    generated!("rpc", "kvorum.internal.v1.rs"),
+    generated!("rpc", "descriptors.bin"),
+    generated!("etcd", "authpb.rs"),
+    generated!("etcd", "etcdserverpb.rs"),
+    generated!("etcd", "mvccpb.rs"),
+    generated!("etcd", "v3electionpb.rs"),
+    generated!("etcd", "v3lockpb.rs"),
+    generated!("etcd", "etcd.bin"),
 ];
 
 fn main() -> ExitCode {
@@ -36,17 +47,14 @@ fn main() -> ExitCode {
 
 /// Returns the files that are missing from the repository, or differ from the generated output.
 fn outdated() -> impl Iterator<Item = (&'static str, &'static [u8])> {
-    FILES.into_iter().filter(|(name, contents)| {
-        !fs::read(Path::new(DIRECTORY).join(name)).is_ok_and(|stored| stored == *contents)
-    })
+    FILES.into_iter().filter(|(name, contents)| !fs::read(name).is_ok_and(|stored| stored == *contents))
 }
 
 /// Writes only the outdated files, because a new modification time makes cargo compile `kvorum-rpc` again.
 fn update() -> Result<(), String> {
     for (name, contents) in outdated() {
-        fs::write(Path::new(DIRECTORY).join(name), contents)
-            .map_err(|error| format!("can't write {DIRECTORY}/{name}: {error}"))?;
-        println!("updated {DIRECTORY}/{name}");
+        fs::write(name, contents).map_err(|error| format!("can't write {name}: {error}"))?;
+        println!("updated {name}");
     }
     Ok(())
 }
@@ -56,5 +64,5 @@ fn check() -> Result<(), String> {
     if names.is_empty() {
         return Ok(());
     }
-    Err(format!("{DIRECTORY} doesn't match the .proto files ({}): run scripts/fix", names.join(", ")))
+    Err(format!("the generated code doesn't match the .proto files ({}): run scripts/fix", names.join(", ")))
 }

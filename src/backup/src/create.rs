@@ -165,7 +165,13 @@ impl BackupWriter<'_> {
     async fn copy_snapshot(&mut self, section: Section, mut range: KeyRange) -> Result<()> {
         let (mut rows, mut size_bytes) = (Vec::new(), 0);
         loop {
-            let page = self.client.read_for_backup(&range, self.manifest.ts).await?;
+            let page = match self.client.read_for_backup(&range, self.manifest.ts).await {
+                // A node with an older release rejects this range. The cluster then has no leases.
+                Err(error) if error.kind == ErrorKind::Invalid && range == keyspace::lease_records() => {
+                    return Ok(());
+                }
+                page => page?,
+            };
             size_bytes += page.rows.iter().map(Message::encoded_len).sum::<usize>();
             rows.extend(page.rows);
             range.start = page.next.or(range.end.clone()).unwrap_or_default();
@@ -206,6 +212,7 @@ impl BackupWriter<'_> {
                     key: keyspace::user_key(&change.key),
                     value: change.value,
                     commit_ts: commit_ts.0,
+                    lease: change.lease,
                 };
                 size_bytes += row.encoded_len();
                 rows.push(row);

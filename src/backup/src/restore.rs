@@ -199,7 +199,7 @@ fn progress_key(options: &RestoreOptions) -> Bytes {
 
 async fn store_progress(client: &Client, state: &RestoreProgress, is_finished: bool) -> Result<()> {
     let value = (!is_finished).then(|| codec::encode(state).into());
-    write(client, vec![BackupRow { key: progress_key(&state.options), value, commit_ts: 0 }]).await
+    write(client, vec![BackupRow { key: progress_key(&state.options), value, commit_ts: 0, lease: 0 }]).await
 }
 
 /// Returns the progress of an interrupted restore with these options, or `None` if the target is empty. Fails if the

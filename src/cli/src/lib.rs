@@ -22,6 +22,7 @@ mod import;
 mod index;
 mod init;
 mod input;
+mod lease;
 mod local;
 mod logging;
 mod output;
@@ -117,6 +118,8 @@ enum Command {
     Cas(cas::Args),
     /// Add to a counter.
     Add(add::Args),
+    /// Grant, renew and revoke leases, which let keys expire.
+    Lease(lease::Args),
     /// Subscribe to changes: committed transactions, in commit order.
     Watch(watch::Args),
     /// List and manage the named consumers of the changelog.
@@ -131,7 +134,7 @@ enum Command {
     Txn(txn::Args),
     /// Print a new timestamp, for consistent reads of several keys or ranges.
     Timestamp(timestamp::Args),
-    /// Write the records of a file to the store.
+    /// Write the records of a file, or the keys of a running etcd, to the store.
     Import(import::Args),
     /// Write all rows, or only rows with a prefix, to standard output.
     Export(export::Args),
@@ -226,6 +229,7 @@ async fn run(command: Command, context: &CliContext) -> Result<Exit, CliError> {
         Command::Scan(args) => scan::run(context, args).await,
         Command::Cas(args) => cas::run(context, args).await,
         Command::Add(args) => add::run(context, args).await,
+        Command::Lease(args) => lease::run(context, args).await,
         Command::Watch(args) => watch::run(context, args).await,
         Command::Consumer(args) => consumer::run(context, args).await,
         Command::Index(args) => index::run(context, args).await,

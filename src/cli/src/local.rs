@@ -26,6 +26,7 @@ Examples:
   kvorum cluster local --nodes 3 --dir dev
   kvorum cluster local --nodes 3 --dir dev --shards 16
   kvorum cluster local --nodes 3 --dir dev --tls
+  kvorum cluster local --nodes 3 --dir dev --etcd
   export KVORUM_ENDPOINTS=$(jq -r '[.nodes[].grpc] | join(\",\")' dev/cluster.json)
 
 dev/cluster.json lists the ID, process ID, gRPC and HTTP address, data directory and log file of each node. \
@@ -56,6 +57,9 @@ pub struct Args {
     /// cluster.
     #[arg(long)]
     tls: bool,
+    /// Also serve etcd's v3 API on each node.
+    #[arg(long)]
+    etcd: bool,
     /// Don't restart nodes that exit.
     #[arg(long)]
     no_restart: bool,
@@ -77,6 +81,9 @@ pub struct NodeEntry {
     pub pid: u32,
     pub grpc: String,
     pub http: String,
+    /// The address of the etcd API, if it is enabled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub etcd: Option<String>,
     pub data: PathBuf,
     pub log: PathBuf,
 }
@@ -176,24 +183,30 @@ async fn configure_nodes(
         let entry = existing.and_then(|cluster| cluster.nodes.get(index));
         let grpc = bind(entry.map(|node| node.grpc.as_str())).await?;
         let http = bind(entry.map(|node| node.http.as_str())).await?;
-        listeners.push((grpc, http));
+        let etcd =
+            if args.etcd { Some(bind(entry.and_then(|node| node.etcd.as_deref())).await?) } else { None };
+        listeners.push((grpc, http, etcd));
     }
     // The listeners stay open until all ports are chosen, so that no port is chosen twice.
+    let address = |listener: &tokio::net::TcpListener| listener.local_addr().map(|addr| addr.to_string());
     let addresses = listeners
         .into_iter()
-        .map(|(grpc, http)| Ok((grpc.local_addr()?.to_string(), http.local_addr()?.to_string())))
+        .map(|(grpc, http, etcd)| {
+            Ok((address(&grpc)?, address(&http)?, etcd.as_ref().map(address).transpose()?))
+        })
         .collect::<std::io::Result<Vec<_>>>()
         .map_err(|error| Error::unavailable(format!("can't read the address of a listener: {error}")))?;
-    let join: Vec<String> = addresses.iter().map(|(grpc, _)| grpc.clone()).collect();
+    let join: Vec<String> = addresses.iter().map(|(grpc, ..)| grpc.clone()).collect();
     Ok(addresses
         .into_iter()
         .enumerate()
-        .map(|(index, (grpc, http))| NodeProcess {
+        .map(|(index, (grpc, http, etcd))| NodeProcess {
             entry: NodeEntry {
                 id: existing.and_then(|cluster| cluster.nodes.get(index)).map_or(0, |node| node.id),
                 pid: 0,
                 grpc,
                 http,
+                etcd,
                 data: dir.join(format!("node-{}", index + 1)),
                 log: dir.join(format!("node-{}.log", index + 1)),
             },
@@ -267,9 +280,15 @@ fn announce(context: &CliContext, cluster: &ClusterFile, path: &Path) -> Result<
             .map(|(name, file)| format!("\n  export KVORUM_TLS_{name}={}", dir.join(file).display()))
             .concat()
     });
+    let etcd: Vec<&str> = cluster.nodes.iter().filter_map(|node| node.etcd.as_deref()).collect();
+    let etcd = if etcd.is_empty() {
+        String::new()
+    } else {
+        format!("\n  export ETCDCTL_ENDPOINTS={}", etcd.join(","))
+    };
     print_line(format!(
         "cluster {} is ready; its nodes are also listed in {}\n\n{table}\n\nIn another terminal, run:\n  \
-         export KVORUM_ENDPOINTS={endpoints}{tls}\n  kvorum status\n\nPress Ctrl-C to stop all nodes.",
+         export KVORUM_ENDPOINTS={endpoints}{tls}{etcd}\n  kvorum status\n\nPress Ctrl-C to stop all nodes.",
         cluster.cluster_id,
         path.display()
     ))
@@ -289,6 +308,7 @@ mod tests {
             pid: 2,
             grpc: "a:1".into(),
             http: "a:2".into(),
+            etcd: None,
             data: "d".into(),
             log: "l".into(),
         };

@@ -51,12 +51,15 @@ pub fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8], hex:
     };
 }
 
-/// Adds a record's value, commit timestamp, create timestamp and version to a JSON object.
+/// Adds a record's value, commit timestamp, create timestamp, version and lease to a JSON object.
 pub fn put_record(object: &mut Map<String, Value>, record: &Record, hex: bool) {
     put_bytes(object, "value", &record.value, hex);
     object.insert("commit_ts".to_owned(), record.commit_ts.0.into());
     object.insert("create_ts".to_owned(), record.create_ts.0.into());
     object.insert("version".to_owned(), record.version.into());
+    if record.lease != 0 {
+        object.insert("lease".to_owned(), record.lease.into());
+    }
 }
 
 /// Formats bytes on one line. If `hex` is set, the result is hexadecimal. Otherwise, it is text in which

@@ -232,7 +232,8 @@ impl FakeState {
             | ValidatedRequest::IndexVersion { .. }
             | ValidatedRequest::SagaCatalogue(_)
             | ValidatedRequest::Saga { .. }
-            | ValidatedRequest::Backup(_) => {
+            | ValidatedRequest::Backup(_)
+            | ValidatedRequest::Lease(_) => {
                 return Err(Error::invalid("the fake cluster has no indexes, sagas or backups"));
             }
             ValidatedRequest::Empty => Reply::Empty(v1::EmptyReply {}),
@@ -261,7 +262,7 @@ impl FakeState {
     fn set(&mut self, ts: Timestamp, key: &Bytes, value: Option<Bytes>) -> (u64, Timestamp) {
         let old = self.read(key, Timestamp::MAX);
         let (version, create_ts) = old.map_or((1, ts), |old| (old.version + 1, old.create_ts));
-        let record = value.map(|value| Record { value, commit_ts: ts, create_ts, version });
+        let record = value.map(|value| Record { value, commit_ts: ts, create_ts, version, lease: 0 });
         self.rows.entry(key.clone()).or_default().push((ts, record));
         (version, create_ts)
     }

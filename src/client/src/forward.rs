@@ -80,6 +80,7 @@ fn routing_key(request: &Request) -> Option<Bytes> {
         | Request::SagaCatalogue(_)
         | Request::Saga(_)
         | Request::Backup(_)
+        | Request::Lease(_)
         | Request::Timestamp(_)
         | Request::Empty(_) => None,
     }
@@ -120,6 +121,7 @@ fn set_header(request: &mut Request, header: v1::Header) {
         | Request::SagaCatalogue(_)
         | Request::Saga(_)
         | Request::Backup(_)
+        | Request::Lease(_)
         | Request::Timestamp(_)
         | Request::Empty(_) => {}
     }

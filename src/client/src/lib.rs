@@ -76,6 +76,7 @@ mod credentials;
 mod delete_prefix;
 mod forward;
 mod index;
+mod lease;
 mod link;
 mod observed_timestamp;
 mod polling;
@@ -115,9 +116,10 @@ pub use index::{
 #[doc(hidden)]
 pub use index::{EnsureStatus, build_halted_error};
 pub use kvorum_core::changelog::{Cursor, CursorState};
+pub use kvorum_rpc::v1::Lease;
 pub use kvorum_types::{
     BatchResult, BeforeImage, Change, Changes, Conflict, ConflictReason, Expect, ReadAt, ReadInfo, ReadLevel,
-    Record, ReplicaRole, Timestamp,
+    Record, ReplacedVersion, ReplicaRole, Timestamp,
 };
 pub use link::{Dialer, Link, LinkError};
 pub use projection::{Projection, ProjectionBuilder, ProjectionHandle, ProjectionStatus, clear_prefix};

@@ -73,6 +73,7 @@ impl ObservedTimestamp {
             Reply::Commit(commit) => commit.commit_ts,
             Reply::GetMany(many) => many.at_ts,
             Reply::ScanPage(page) => page.at_ts,
+            Reply::Lease(lease) => lease.ts,
             Reply::Timestamp(timestamp) => timestamp.ts,
             Reply::Get(get) => return self.observe(get.record.as_ref().map_or(0, |record| record.commit_ts)),
             // Ignore the timestamp of a page without `read_info`. This timestamp may be copied from the

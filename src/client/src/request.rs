@@ -405,7 +405,7 @@ fn first_saga_key(commit: &v1::CommitRequest) -> Option<Bytes> {
 fn written_key(write: &v1::Write) -> Option<&Bytes> {
     use v1::write::Write;
     write.write.as_ref().map(|write| match write {
-        Write::Put(put) => &put.key,
+        Write::Put(v1::PutStep { key, .. }) | Write::LeasedPut(v1::LeasedPut { key, .. }) => key,
         Write::Delete(key) => key,
         Write::Add(add) => &add.key,
     })
@@ -431,6 +431,7 @@ pub(super) fn unexpected_reply(reply: &Reply) -> Error {
         Reply::SagaCatalogue(_) => "saga definitions",
         Reply::Saga(_) => "information about a saga",
         Reply::Backup(_) => "rows for a backup",
+        Reply::Lease(_) => "information about leases",
         Reply::Timestamp(_) => "a timestamp",
         Reply::Empty(_) => "an empty reply",
     };

@@ -60,7 +60,7 @@ impl BatchDraft {
                 Ok(BatchResult::Add { value })
             }
             BatchStep::Get { key } => {
-                let record = self.record(key).cloned();
+                let record = self.record(key).map(|record| Record { lease: 0, ..record.clone() });
                 self.read_bytes += record.as_ref().map_or(0, |record| key.len() + record.value.len());
                 if self.read_bytes > limits::MAX_BATCH_RESULT_BYTES {
                     return Err(Refusal::ResultTooLarge {
@@ -82,7 +82,7 @@ impl BatchDraft {
             Some(record) => (record.version + 1, record.create_ts),
             None => (1, commit_ts),
         };
-        drafted.record = Some(Record { value, commit_ts, create_ts, version });
+        drafted.record = Some(Record { value, commit_ts, create_ts, version, lease: 0 });
         drafted.is_written = true;
         (version, create_ts)
     }

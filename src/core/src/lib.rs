@@ -13,6 +13,8 @@ pub mod access;
 pub mod batch;
 pub mod changelog;
 pub mod index;
+#[cfg(feature = "server")]
+pub mod lease;
 pub mod saga;
 #[cfg(feature = "server")]
 pub mod shard;

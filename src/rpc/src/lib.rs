@@ -6,6 +6,7 @@
 
 mod builders;
 pub mod convert;
+pub mod lease;
 mod secrets;
 pub mod trace;
 pub mod validate;

@@ -442,6 +442,12 @@ fn write_bytes(write: &v1::Write) -> Result<(&Bytes, usize)> {
             Ok((&put.key, put.key.len() + put.value.len()))
         }
         Some(Write::Delete(of)) => key(of).map(|()| (of, of.len())),
+        Some(Write::LeasedPut(put)) => {
+            key(&put.key)?;
+            value(&put.key, &put.value)?;
+            crate::lease::check_id(put.lease)?;
+            Ok((&put.key, put.key.len() + put.value.len()))
+        }
         Some(Write::Add(add)) => key(&add.key).map(|()| (&add.key, add.key.len() + 8)),
         None => Err(Error::invalid("a write of the transaction is empty: set one of put, delete, add")),
     }

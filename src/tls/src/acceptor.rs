@@ -24,11 +24,14 @@ pub enum HttpVersion {
     Http1,
     /// HTTP/2, for gRPC.
     Http2,
+    /// HTTP/2 if the client supports it, and HTTP/1.1 otherwise.
+    Both,
 }
 
 struct ListenerConfigs {
     http1: Arc<ServerConfig>,
     http2: Arc<ServerConfig>,
+    both: Arc<ServerConfig>,
     verifier: Arc<dyn ClientCertVerifier>,
     own: CertificateInfo,
     own_der: CertificateDer<'static>,
@@ -98,6 +101,7 @@ impl Acceptor {
         match version {
             HttpVersion::Http1 => (configs.http1.clone(), reloaded),
             HttpVersion::Http2 => (configs.http2.clone(), reloaded),
+            HttpVersion::Both => (configs.both.clone(), reloaded),
         }
     }
 
@@ -149,10 +153,12 @@ fn listener_configs(material: KeyMaterial) -> Result<ListenerConfigs> {
     // A resumed session would skip the check of the certificate, which may have expired.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
-    let speaking = |protocol: &[u8]| {
+    let speaking = |protocols: &[&[u8]]| {
         let mut config = config.clone();
-        config.alpn_protocols = vec![protocol.to_vec()];
+        config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         Arc::new(config)
     };
-    Ok(ListenerConfigs { http1: speaking(b"http/1.1"), http2: speaking(b"h2"), verifier, own: info, own_der })
+    let (http1, http2, both) =
+        (speaking(&[b"http/1.1"]), speaking(&[b"h2"]), speaking(&[b"h2", b"http/1.1"]));
+    Ok(ListenerConfigs { http1, http2, both, verifier, own: info, own_der })
 }

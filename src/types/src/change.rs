@@ -19,6 +19,19 @@ pub enum BeforeImage {
     TooLarge,
 }
 
+/// The metadata of the version that a change has replaced. The fields are those of a [`Record`](super::Record).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ReplacedVersion {
+    /// The commit timestamp.
+    pub commit_ts: Timestamp,
+    /// The timestamp at which the key was created.
+    pub create_ts: Timestamp,
+    /// The version number.
+    pub version: u64,
+    /// The id of the lease, or 0.
+    pub lease: u64,
+}
+
 /// The change of one key by a transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Change {
@@ -32,6 +45,10 @@ pub struct Change {
     pub version: u64,
     /// The previous value, if it was requested.
     pub before: BeforeImage,
+    /// The id of the lease with which the key expires, or 0 if there is none.
+    pub lease: u64,
+    /// The metadata of the previous version, if previous values were requested and the key existed.
+    pub replaced: Option<ReplacedVersion>,
 }
 
 impl Change {

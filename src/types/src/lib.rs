@@ -17,7 +17,7 @@ mod txn;
 pub mod value;
 mod version;
 
-pub use change::{BeforeImage, Change, Changes};
+pub use change::{BeforeImage, Change, Changes, ReplacedVersion};
 pub use command::{
     BatchResult, BatchStep, Condition, Expect, MergeObstacle, Operation, Outcome, Refusal, RequestId,
 };

@@ -124,3 +124,9 @@ pub const MAX_SAGA_ATTRIBUTE_BYTES: usize = 256;
 pub const MAX_SAGA_TASKS: usize = 256;
 /// The highest priority of a saga.
 pub const MAX_SAGA_PRIORITY: u32 = 9;
+/// The minimum time to live of a lease, in milliseconds.
+pub const MIN_LEASE_TTL_MS: u64 = 1_000;
+/// The maximum time to live of a lease, in milliseconds. This is the same limit as in etcd.
+pub const MAX_LEASE_TTL_MS: u64 = 9_000_000_000_000;
+/// The maximum number of leases. One node keeps all of them in memory.
+pub const MAX_LEASES: usize = 250_000;

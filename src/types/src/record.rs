@@ -17,4 +17,9 @@ pub struct Record {
     pub create_ts: Timestamp,
     /// The version number, counted from 1 since the key was created.
     pub version: u64,
+    /// The id of the lease with which the key expires, or 0 if there is none. Only reads report the lease: in
+    /// the results of batches and of compare-and-swaps, this is always 0.
+    // Records are stored in the outcomes of commands, whose format has no lease.
+    #[serde(skip)]
+    pub lease: u64,
 }

@@ -37,20 +37,41 @@ pub enum TxnWrite {
         /// The number to add, which may be negative.
         delta: i64,
     },
+    /// Writes a value that is deleted when a lease ends. Requires
+    /// [`ClusterVersion::LEASES`](super::ClusterVersion::LEASES).
+    LeasedPut {
+        /// The key.
+        key: Bytes,
+        /// The value.
+        value: Bytes,
+        /// The id of the lease, which is not 0.
+        lease: u64,
+    },
 }
 
 impl TxnWrite {
     /// Returns the key that is written.
     pub fn key(&self) -> &Bytes {
         match self {
-            Self::Put { key, .. } | Self::Delete { key } | Self::Add { key, .. } => key,
+            Self::Put { key, .. }
+            | Self::Delete { key }
+            | Self::Add { key, .. }
+            | Self::LeasedPut { key, .. } => key,
+        }
+    }
+
+    /// Returns the lease to which the write attaches its key.
+    pub fn lease(&self) -> Option<u64> {
+        match self {
+            Self::LeasedPut { lease, .. } => Some(*lease),
+            Self::Put { .. } | Self::Delete { .. } | Self::Add { .. } => None,
         }
     }
 
     /// Returns the size of the key and value in bytes, which counts towards the limits.
     pub fn size_bytes(&self) -> usize {
         match self {
-            Self::Put { key, value } => key.len() + value.len(),
+            Self::Put { key, value } | Self::LeasedPut { key, value, .. } => key.len() + value.len(),
             Self::Delete { key } => key.len(),
             Self::Add { key, .. } => key.len() + 8,
         }

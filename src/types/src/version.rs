@@ -20,8 +20,10 @@ impl ClusterVersion {
     pub const OLDEST: Self = Self(1);
     /// Raft logs may contain the commands that merge shards.
     pub const MERGES: Self = Self(2);
+    /// Keys may have leases.
+    pub const LEASES: Self = Self(3);
     /// The newest version that this build supports.
-    pub const NEWEST: Self = Self::MERGES;
+    pub const NEWEST: Self = Self::LEASES;
 }
 
 impl Default for ClusterVersion {

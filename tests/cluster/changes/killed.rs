@@ -52,6 +52,8 @@ fn changes(event: &Value) -> Changes {
         create_ts: Timestamp(change["create_ts"].as_u64().unwrap_or_default()),
         version: change["version"].as_u64().unwrap_or_default(),
         before: text(&change["before"]).map_or(BeforeImage::Absent, BeforeImage::Value),
+        lease: 0,
+        replaced: None,
     };
     Changes {
         commit_ts: Timestamp(event["commit_ts"].as_u64().expect("a timestamp")),

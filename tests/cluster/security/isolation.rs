@@ -94,3 +94,30 @@ async fn sagas_of_other_teams_can_neither_be_seen_nor_influenced() {
     stop.cancel();
     running.await.expect("no panic").expect("stopped");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn users_see_and_change_only_their_own_leases() {
+    let cluster = SecureCluster::start(1, 1).await;
+    ["ada", "bob"].iter().for_each(|name| cluster.create_user(name, &format!("write keys {name}/")));
+    let (ada, bob, root) =
+        (cluster.client("ada").await, cluster.client("bob").await, cluster.client("root").await);
+    let lease = ada.grant_lease(std::time::Duration::from_secs(600)).await.expect("granted").id;
+    assert_denied(bob.keep_lease_alive(lease).await, "another user");
+    assert_denied(bob.revoke_lease(lease).await, "another user");
+    assert_denied(bob.lease(lease).await, "another user");
+    assert_denied(ada.put_with_lease("bob/key", "", lease).await, "no write permission");
+    assert_eq!(bob.leases().await.expect("listed"), []);
+    for key in ["ada/key", "secret"] {
+        root.put_with_lease(key, "", lease).await.expect("written");
+    }
+    assert_eq!(ada.lease(lease).await.expect("read").expect("a lease").keys, ["ada/key"]);
+    assert_eq!(root.leases().await.expect("listed")[0].owner, "ada");
+
+    // Only an administrator can create a lease that all users may renew, as an import does.
+    let grant = kvorum_rpc::v1::lease_request::What::GrantTtlMs(600_000);
+    ada.lease_request_as("*", 1, grant).await.expect("granted");
+    root.lease_request_as("*", 2, grant).await.expect("granted");
+    assert_denied(bob.keep_lease_alive(1).await, "another user");
+    assert!(bob.keep_lease_alive(2).await.expect("renewed").is_some());
+    assert_denied(bob.revoke_lease(2).await, "another user");
+}

@@ -21,6 +21,8 @@ use tokio::sync::SemaphorePermit;
 
 use crate::support::{PATIENCE, Process, eventually, kvorum, share_machine};
 
+pub use routes::RawCodec;
+
 pub const PASSWORD: &str = "correct horse";
 
 /// A directory with a CA, and certificates for nodes and for root.
@@ -186,16 +188,23 @@ impl SecureCluster {
 
     /// Sends a request to the HTTP port of the first node. Returns the status code and the body.
     pub async fn https_get(&self, path: &str, token: Option<&str>) -> (u16, String) {
+        self.https(&self.nodes[0].http, path, token, None).await
+    }
+
+    /// Like [`https_get`](Self::https_get), for any port. With a body, this sends a POST request.
+    pub async fn https(
+        &self,
+        address: &str,
+        path: &str,
+        token: Option<&str>,
+        body: Option<String>,
+    ) -> (u16, String) {
         let mut roots = rustls::RootCertStore::empty();
         roots
             .add(CertificateDer::from_pem_file(self.certificates.path("ca.crt")).expect("a certificate"))
             .expect("a CA");
-        let tls = rustls::ClientConfig::builder_with_provider(kvorum_tls::provider())
-            .with_safe_default_protocol_versions();
-        let tls = tls.expect("versions").with_root_certificates(roots).with_no_client_auth();
-        let client =
-            reqwest::Client::builder().no_proxy().tls_backend_preconfigured(tls).build().expect("a client");
-        let request = client.get(format!("https://{}{path}", self.nodes[0].http));
+        let (client, url) = (http_client(roots), format!("https://{address}{path}"));
+        let request = body.map_or(client.get(&url), |body| client.post(&url).body(body));
         let reply = token.into_iter().fold(request, |request, token| request.bearer_auth(token)).send().await;
         let reply = reply.expect("a reply");
         (reply.status().as_u16(), reply.text().await.expect("a body"))
@@ -205,6 +214,13 @@ impl SecureCluster {
     pub fn audit_entries(&self) -> Vec<Value> {
         self.nodes.iter().flat_map(|node| json_lines(&node.data.join("audit.log"))).collect()
     }
+}
+
+pub fn http_client(roots: rustls::RootCertStore) -> reqwest::Client {
+    let tls = rustls::ClientConfig::builder_with_provider(kvorum_tls::provider())
+        .with_safe_default_protocol_versions();
+    let tls = tls.expect("versions").with_root_certificates(roots).with_no_client_auth();
+    reqwest::Client::builder().no_proxy().tls_backend_preconfigured(tls).build().expect("a client")
 }
 
 fn json_lines(path: &Path) -> Vec<Value> {

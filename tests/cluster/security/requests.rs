@@ -76,7 +76,7 @@ fn commit(start_ts: u64) -> CommitRequest {
 /// Returns all gRPC calls except `Login`, in an order in which they can be executed. `now` is a recent timestamp, and
 /// `task` the token of a running saga task.
 pub fn calls(now: u64, task: &str) -> Vec<Call> {
-    [key_calls(now), changelog_calls(), index_calls(), saga_calls(task), cluster_calls()]
+    [key_calls(now), lease_calls(), changelog_calls(), index_calls(), saga_calls(task), cluster_calls()]
         .into_iter()
         .flatten()
         .collect()
@@ -96,6 +96,21 @@ fn key_calls(now: u64) -> Vec<Call> {
         call("Kv/Commit", WRITE, commit(now)),
         call("Kv/Scan", READ, message!(ScanRequest, prefix: "order/")),
         call("Kv/Session", ANY_GRANT, SessionRequests { requests: vec![session] }),
+    ]
+}
+
+/// Users with a grant for any keys may have leases. `isolation.rs` tests that they can't use those of other users.
+fn lease_calls() -> Vec<Call> {
+    let (unknown, put) =
+        (|| message!(LeaseRef, id: 404_u64), message!(LeasedPut, key: "order/1", lease: 404_u64));
+    vec![
+        call("Leases/Grant", WRITE, message!(GrantLeaseRequest, ttl_ms: 1000_u64)),
+        call("Leases/KeepAlive", WRITE, unknown()).fails_with("does not exist"),
+        call("Leases/Revoke", WRITE, unknown()).fails_with("does not exist"),
+        call("Leases/GetLease", READ, unknown()).fails_with("does not exist"),
+        call("Leases/ListLeases", READ, ()),
+        call("Leases/PutWithLease", WRITE, message!(PutWithLeaseRequest, put: put))
+            .fails_with("does not exist"),
     ]
 }
 
@@ -290,6 +305,11 @@ pub fn session_requests(now: u64, index: u64) -> Vec<(&'static str, &'static str
             "index_catalogue",
             ADMIN_INDEX,
             Request::IndexCatalogue(message!(IndexCatalogueRequest, what: swap_index)),
+        ),
+        (
+            "lease",
+            WRITE,
+            Request::Lease(message!(LeaseRequest, id: 404_u64, what: lease_request::What::KeepAlive(true))),
         ),
         ("backup", "admin cluster", Request::Backup(message!(BackupRequest, header: header, what: restore))),
         ("backup", "read backup", Request::Backup(message!(BackupRequest, what: backup))),

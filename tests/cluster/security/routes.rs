@@ -27,7 +27,7 @@ const LISTS: [&str; 4] =
 const WITHOUT_EFFECT: [&str; 3] = ["Index/ResumeIndex", "Index/SwapIndex", "Index/ReplayDeadLetters"];
 
 /// Passes messages through unchanged.
-struct RawCodec;
+pub struct RawCodec;
 
 impl Codec for RawCodec {
     type Encode = Bytes;
@@ -126,6 +126,9 @@ fn wrong_roles(name: &str, grants: &str) -> Vec<String> {
     match grants {
         ANY_GRANT => return wrong,
         NODES_ONLY => wrong.push("admin cluster".into()),
+        _ if name.to_lowercase().starts_with("lease") && name != "Leases/PutWithLease" => {
+            wrong.push("admin saga trip".into())
+        }
         _ if LISTS.contains(&name) => wrong.push(ANY_GRANT.into()),
         _ => wrong.push(OTHER_OBJECTS.into()),
     }

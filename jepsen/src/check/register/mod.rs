@@ -12,9 +12,9 @@ use crate::history::{ClientCall, Function, History, OpType, OpValue};
 use model::RegisterModel;
 use search::SearchOutcome;
 
-const NONLINEARIZABLE: &str = "nonlinearizable";
-const UNWRITTEN: &str = "unwritten-value";
-const ABORTED: &str = "aborted-read";
+pub(super) const NONLINEARIZABLE: &str = "nonlinearizable";
+pub(super) const UNWRITTEN: &str = "unwritten-value";
+pub(super) const ABORTED: &str = "aborted-read";
 
 /// The number of states that the search may always explore for a key, even if the total has already reached
 /// [`CheckOptions::max_states`].
@@ -59,37 +59,33 @@ impl Checker for RegisterChecker {
 
     fn check(&self, history: &History) -> CheckResult {
         let mut findings = Findings::new(history, self.anomalies());
-        let mut keys: BTreeMap<&str, Vec<ClientCall<'_>>> = BTreeMap::new();
-        for call in history.calls() {
-            keys.entry(call.key()).or_default().push(call);
-        }
-        let mut states = 0;
-        for (key, calls) in &keys {
-            let remaining = self.options.max_states.saturating_sub(states);
-            states += check_key(
-                key,
-                calls,
-                remaining.max(MIN_STATES_PER_KEY.min(self.options.max_states)),
-                &mut findings,
-            );
-        }
-        findings.stat("keys", keys.len());
-        findings.stat("states", states);
+        check_calls(history.calls(), &self.options, &mut findings);
         findings.require_successes(history);
-        findings.require(
-            "a successful read",
-            findings.count(OpType::Ok, Function::Read),
-            self.options.min_ok,
-        );
-        findings.require(
-            "a successful write",
-            findings.count(OpType::Ok, Function::Write),
-            self.options.min_ok,
-        );
-        if history.calls().any(|call| call.f() == Function::Cas) {
-            findings.require("a successful compare-and-swap", findings.count(OpType::Ok, Function::Cas), 1);
-        }
         findings.finish()
+    }
+}
+
+/// Checks the operations on registers.
+pub(super) fn check_calls<'a>(
+    calls: impl Iterator<Item = ClientCall<'a>>,
+    options: &CheckOptions,
+    findings: &mut Findings,
+) {
+    let mut keys: BTreeMap<&str, Vec<ClientCall<'_>>> = BTreeMap::new();
+    for call in calls {
+        keys.entry(call.key()).or_default().push(call);
+    }
+    let mut states = 0;
+    for (key, calls) in &keys {
+        let remaining = options.max_states.saturating_sub(states);
+        states += check_key(key, calls, remaining.max(MIN_STATES_PER_KEY.min(options.max_states)), findings);
+    }
+    findings.stat("keys", keys.len());
+    findings.stat("states", states);
+    findings.require("a successful read", findings.count(OpType::Ok, Function::Read), options.min_ok);
+    findings.require("a successful write", findings.count(OpType::Ok, Function::Write), options.min_ok);
+    if keys.values().flatten().any(|call| call.f() == Function::Cas) {
+        findings.require("a successful compare-and-swap", findings.count(OpType::Ok, Function::Cas), 1);
     }
 }
 

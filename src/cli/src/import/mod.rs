@@ -13,6 +13,8 @@
 //! same request ID, so the group is written only once (rule R8 in docs/ARCHITECTURE.md). With different IDs,
 //! a delayed attempt could overwrite a later record with the same key.
 
+mod etcd;
+mod etcd_source;
 mod groups;
 mod window;
 
@@ -20,6 +22,7 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
+use clap::builder::ArgPredicate;
 use indicatif::ProgressBar;
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -51,6 +54,7 @@ Examples:
   kvorum import cities.csv --key code --delimiter ';'
   kvorum import /usr/share/dict/words --format lines --prefix word/
   kvorum export | kvorum --endpoints other:7400 import -
+  kvorum import --from-etcd 10.0.0.1:2379,10.0.0.2:2379
 
 A JSON object is stored exactly as it is in the file. A CSV row is stored as a JSON object whose fields are \
 strings. A number that is used as a key keeps its digits: 1.50 and 1.5 are different keys. The number 1 and \
@@ -59,13 +63,19 @@ the string \"1\" are the same key.
 If several records have the same key, the last one in the file wins. Importing a file again gives the same \
 rows. Empty lines are skipped. Byte order marks and Windows line breaks are removed.
 
+With --from-etcd, the command copies all keys and leases of a running etcd, and then follows its changes. To switch \
+over, stop the programs that write to etcd, and press Ctrl-C: the command applies the remaining changes, and exits.
+
 Exit code 1: some lines were skipped (with --on-error skip).";
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = EXAMPLES)]
+#[command(mut_arg("file", |file| file.required(false).required_unless_present("from_etcd").default_value_if("from_etcd", ArgPredicate::IsPresent, "-")))]
 pub struct Args {
     #[command(flatten)]
     source: SourceArgs,
+    #[command(flatten)]
+    etcd: etcd_source::EtcdSourceArgs,
     /// What to do with a line without a valid record: stop the import, or report and skip the line.
     #[arg(long, value_name = "WHAT", default_value = "stop")]
     on_error: BadLinePolicy,
@@ -94,6 +104,9 @@ struct ImportStats {
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    if !args.etcd.from_etcd.is_empty() {
+        return etcd::run(context, args.etcd, &args.source.prefix, args.patience).await;
+    }
     // Open the file first, so that its errors are reported even if the cluster is unreachable.
     let records = RecordReader::open(&args.source, context.hex)?;
     let client = context.client().await?;

@@ -41,7 +41,13 @@ impl File {
             prefix: prefix.into(),
             delimiter: None,
         };
-        Args { source, on_error: BadLinePolicy::Stop, in_flight: 16, patience: Duration::from_secs(60) }
+        Args {
+            etcd: Default::default(),
+            source,
+            on_error: BadLinePolicy::Stop,
+            in_flight: 16,
+            patience: Duration::from_secs(60),
+        }
     }
 
     fn records(&self, prefix: &str) -> RecordReader {

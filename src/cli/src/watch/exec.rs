@@ -166,6 +166,8 @@ mod tests {
             create_ts: Timestamp(7),
             version: 1,
             before: BeforeImage::NotRequested,
+            lease: 0,
+            replaced: None,
         };
         let changes = [("a", Some("1")), ("b", Some("2")), ("c", None)].map(change).to_vec();
         let event = ChangeEvent::Changes(Changes { commit_ts: Timestamp(7), changes });

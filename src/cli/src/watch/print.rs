@@ -171,6 +171,8 @@ mod tests {
             create_ts: Timestamp(2),
             version: 1,
             before: BeforeImage::NotRequested,
+            lease: 0,
+            replaced: None,
         };
         let changes =
             Changes { commit_ts: Timestamp(2), changes: vec![change("a"), change("b"), change("c")] };

@@ -69,7 +69,7 @@ impl FakeState {
 
     fn apply_write(&mut self, ts: Timestamp, write: &TxnWrite) {
         match write {
-            TxnWrite::Put { key, value } => {
+            TxnWrite::Put { key, value } | TxnWrite::LeasedPut { key, value, .. } => {
                 self.set(ts, key, Some(value.clone()));
             }
             TxnWrite::Delete { key } => {

@@ -98,6 +98,8 @@ fn wrote(ts: u64, value: i64) -> QueuedEvent {
         create_ts: Timestamp(ts),
         version: 1,
         before: BeforeImage::NotRequested,
+        lease: 0,
+        replaced: None,
     };
     queued_event(ts, ChangeEvent::Changes(Changes { commit_ts: Timestamp(ts), changes: vec![change] }))
 }

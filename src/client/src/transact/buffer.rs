@@ -22,6 +22,8 @@ pub(super) enum BufferedWrite {
     Put(Bytes),
     Delete,
     Add(i64),
+    /// A value, and the id of its lease.
+    LeasedPut(Bytes, u64),
 }
 
 impl BufferedWrite {
@@ -33,7 +35,9 @@ impl BufferedWrite {
     /// Returns the combination of this write and a later addition.
     fn plus(&self, key: &Bytes, delta: i64) -> Result<Self> {
         match self {
-            Self::Put(value) => Ok(Self::Put(add_to_counter(key, Some(value), delta)?)),
+            Self::Put(value) | Self::LeasedPut(value, _) => {
+                Ok(Self::Put(add_to_counter(key, Some(value), delta)?))
+            }
             Self::Delete => Ok(Self::Put(add_to_counter(key, None, delta)?)),
             Self::Add(before) => before.checked_add(delta).map(Self::Add).ok_or_else(|| {
                 let refusal = Refusal::CounterOverflow { key: user_key(key), value: *before, delta };
@@ -44,7 +48,7 @@ impl BufferedWrite {
 
     fn size_bytes(&self) -> usize {
         match self {
-            Self::Put(value) => value.len(),
+            Self::Put(value) | Self::LeasedPut(value, _) => value.len(),
             Self::Delete => 0,
             Self::Add(_) => 8,
         }
@@ -56,6 +60,9 @@ impl BufferedWrite {
             Self::Put(value) => Write::Put(v1::PutStep { key, value: value.clone() }),
             Self::Delete => Write::Delete(key),
             Self::Add(delta) => Write::Add(v1::AddStep { key, delta: *delta }),
+            Self::LeasedPut(value, lease) => {
+                Write::LeasedPut(v1::LeasedPut { key, value: value.clone(), lease: *lease })
+            }
         };
         v1::Write { write: Some(write) }
     }
@@ -72,12 +79,13 @@ pub(super) fn apply_write(
     let value = match own {
         None => return Ok(base),
         Some(BufferedWrite::Delete) => return Ok(None),
-        Some(BufferedWrite::Put(value)) => value.clone(),
+        Some(BufferedWrite::Put(value) | BufferedWrite::LeasedPut(value, _)) => value.clone(),
         Some(BufferedWrite::Add(delta)) => {
             add_to_counter(key, base.as_ref().map(|record| &record.value), *delta)?
         }
     };
-    Ok(Some(Record { value, commit_ts: Timestamp::ZERO, create_ts: Timestamp::ZERO, version: 0 }))
+    let lease = if let Some(BufferedWrite::LeasedPut(_, lease)) = own { *lease } else { 0 };
+    Ok(Some(Record { value, commit_ts: Timestamp::ZERO, create_ts: Timestamp::ZERO, version: 0, lease }))
 }
 
 /// Returns a counter's value after an addition, as text.
@@ -147,7 +155,7 @@ impl TxnBuffer {
             )));
         }
         validate::key(key)?;
-        if let BufferedWrite::Put(value) = &write {
+        if let BufferedWrite::Put(value) | BufferedWrite::LeasedPut(value, _) = &write {
             validate::value(key, value)?;
         }
         let key = Bytes::copy_from_slice(key);
@@ -310,7 +318,13 @@ mod tests {
 
     #[test]
     fn reads_see_own_writes() {
-        let base = Record { value: "5".into(), commit_ts: Timestamp(3), create_ts: Timestamp(2), version: 4 };
+        let base = Record {
+            value: "5".into(),
+            commit_ts: Timestamp(3),
+            create_ts: Timestamp(2),
+            version: 4,
+            lease: 0,
+        };
         let show = |own: Option<BufferedWrite>, base: Option<&Record>| {
             apply_write(&key("k"), own.as_ref(), base.cloned())
                 .map(|record| record.map(|record| record.value))

@@ -12,7 +12,7 @@ use super::buffer::{self, BufferedWrite, TxnBuffer};
 use super::scan::TxnScan;
 use super::typed::TypedTxn;
 use crate::{Client, ScanOptions};
-use kvorum_rpc::validate;
+use kvorum_rpc::{v1, validate};
 use kvorum_types::{Error, KeyRange, Record, RequestId, Result, Timestamp};
 
 /// A transaction in progress, as the closure of [`Client::transact`](super::super::Client::transact) receives
@@ -109,6 +109,16 @@ impl Txn {
         self.inner.buffer.lock().write(key.as_ref(), BufferedWrite::Put(value.into()))
     }
 
+    /// Like [`put`](Self::put), but the key is deleted when the lease with the id `lease` ends. The lease must have
+    /// been granted before the transaction's first read.
+    ///
+    /// # Errors
+    /// As for [`put`](Self::put). If the lease doesn't exist, the commit fails with `Invalid`.
+    pub fn put_with_lease(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>, lease: u64) -> Result<()> {
+        kvorum_rpc::lease::check_id(lease)?;
+        self.inner.buffer.lock().write(key.as_ref(), BufferedWrite::LeasedPut(value.into(), lease))
+    }
+
     /// Deletes a key when the transaction is committed. The key need not exist.
     ///
     /// # Errors
@@ -178,8 +188,13 @@ impl Txn {
         let commit = self.inner.buffer.lock().end();
         let Some(mut commit) = commit else { return Ok(started.unwrap_or_default()) };
         let shared = &self.inner.client.shared;
+        let has_lease = |write: &v1::Write| matches!(write.write, Some(v1::write::Write::LeasedPut(_)));
         let id = match started {
             Some(seen) => RequestId { seen_ts: seen, unique: shared.observed.unique() },
+            // Leases are read at the start timestamp, so it must be later than their grants.
+            None if commit.writes.iter().any(has_lease) => {
+                RequestId { seen_ts: self.inner.start_ts().await?, unique: shared.observed.unique() }
+            }
             // The commit checks whether the data that was read has changed since the start timestamp. Nothing
             // was read here, so any recent timestamp will do.
             None => shared.new_id(until).await?,

@@ -191,6 +191,8 @@ impl ProjectionStep {
             create_ts: Timestamp::ZERO,
             version: 0,
             before: BeforeImage::Absent,
+            lease: 0,
+            replaced: None,
         };
         if self.add(std::slice::from_ref(&change), at, Timestamp::ZERO)? {
             self.checkpoint.scanned_rows += 1;

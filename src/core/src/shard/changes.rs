@@ -18,7 +18,9 @@ use kvorum_storage::engine::{BatchEntry, Family, KeyValue, Overlay, RowIter, Vie
 use kvorum_storage::mvcc::{self, VersionRow};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::keyspace;
-use kvorum_types::{BeforeImage, Change, Changes, Direction, Error, KeyRange, Result, Timestamp};
+use kvorum_types::{
+    BeforeImage, Change, Changes, Direction, Error, KeyRange, Record, ReplacedVersion, Result, Timestamp,
+};
 
 /// Adds a changelog row for every version that the current log entry wrote, except for index and saga rows.
 /// `first` is the position of the entry's first write in the overlay's batch.
@@ -209,6 +211,8 @@ impl MissingValues<'_> {
             create_ts: Timestamp::ZERO,
             version: 0,
             before: BeforeImage::NotRequested,
+            lease: 0,
+            replaced: None,
         });
         if let Some(previous) = self.last_changes.insert(key.clone(), place) {
             let version = mvcc::superseded_at(self.view, &key, commit_ts)?;
@@ -241,6 +245,7 @@ fn set_value(
             hex::encode(&change.key)
         )));
     };
+    change.lease = version.lease.unwrap_or_default();
     (change.value, change.create_ts, change.version) = (version.value, version.create_ts, version.number);
     Ok(())
 }
@@ -268,7 +273,11 @@ fn add_before_images_to(view: &dyn View, transaction: &mut Changes, max_bytes: u
     let mut size_bytes = 0;
     for change in &mut transaction.changes {
         let superseded = mvcc::superseded_at(view, &change.key, transaction.commit_ts)?;
-        change.before = match superseded.and_then(|row| row.version.value) {
+        let record = superseded.and_then(|row| row.version.record());
+        change.replaced = record.as_ref().map(|&Record { commit_ts, create_ts, version, lease, .. }| {
+            ReplacedVersion { commit_ts, create_ts, version, lease }
+        });
+        change.before = match record.map(|record| record.value) {
             None => BeforeImage::Absent,
             Some(value) if size_bytes + value.len() > max_bytes => BeforeImage::TooLarge,
             Some(value) => {

@@ -58,14 +58,15 @@ pub(super) fn release(
     }
     for held in locks {
         lock::remove(exec, &held);
-        if let (LockKind::Write { value }, Decision::Committed { commit_ts }) = (&held.kind, decision) {
+        if let (LockKind::Write { value, lease }, Decision::Committed { commit_ts }) = (&held.kind, decision)
+        {
             // A transaction is never committed below its prepare timestamps. So if this lock's prepare
             // timestamp is above the commit timestamp, the lock belongs to another transaction, for which the
             // client has used the same id. The value in the lock is then not part of this commit.
             if held.prepare_ts > commit_ts {
                 continue;
             }
-            write_version(exec, &held.key, value.as_ref(), commit_ts)?;
+            write_version(exec, &held.key, value.as_ref(), *lease, commit_ts)?;
             released.wrote = true;
         }
         released.first.get_or_insert(held.key);
@@ -136,6 +137,7 @@ pub(super) fn write_version(
     exec: &mut TxnExecution<'_, '_>,
     key: &Bytes,
     value: Option<&Bytes>,
+    lease: Option<u64>,
     commit_ts: Timestamp,
 ) -> Result<()> {
     let id = exec.context.id;
@@ -144,7 +146,7 @@ pub(super) fn write_version(
         return Ok(());
     }
     let version = match value {
-        Some(value) => Version::put(previous.as_ref(), commit_ts, id, value.clone()),
+        Some(value) => Version { lease, ..Version::put(previous.as_ref(), commit_ts, id, value.clone()) },
         None => Version::tombstone(commit_ts, id),
     };
     mvcc::write(exec.overlay, key, previous, &version)

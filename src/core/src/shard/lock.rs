@@ -43,6 +43,7 @@ pub(super) enum LockKind {
     Write {
         /// The value to write, or `None` to delete the key.
         value: Option<Bytes>,
+        lease: Option<u64>,
     },
     /// A lock on a range that was read. The range starts at `StoredLock::key`.
     Range {
@@ -93,6 +94,7 @@ impl StoredLock {
     }
 }
 
+/// The value of a lock's row. If the staged value has a lease, its id follows as 8 bytes.
 #[derive(Serialize, Deserialize)]
 struct LockValue {
     txn: TxnId,
@@ -147,14 +149,19 @@ fn row_of(held: &StoredLock) -> Bytes {
 }
 
 fn decode(row: &Bytes, value: &[u8]) -> Result<StoredLock> {
-    let LockValue { txn, primary, prepare_ts, staged, others } = codec::decode(value, "a lock")?;
+    let (LockValue { txn, primary, prepare_ts, staged, others }, used) =
+        codec::decode_prefix(value, "a lock")?;
     let malformed = || Error::corrupt(format!("the row {} is not a lock", hex::encode(row)));
+    let lease = match &value[used..] {
+        [] => None,
+        lease => Some(u64::from_be_bytes(lease.try_into().map_err(|_| malformed())?)),
+    };
     let mut input = &row[..];
     let key = ordered::take_bytes(&mut input).ok_or_else(malformed)?;
     let (&kind, rest) = input.split_first().ok_or_else(malformed)?;
     input = rest;
     let kind = if kind == WRITE_LOCK {
-        LockKind::Write { value: staged }
+        LockKind::Write { value: staged, lease }
     } else {
         let seen = ordered::take_u64(&mut input).map(Timestamp).ok_or_else(malformed)?;
         let unique = ordered::take_u128(&mut input).ok_or_else(malformed)?;
@@ -371,11 +378,13 @@ pub(super) fn acquire_all(exec: &mut TxnExecution<'_, '_>, mut part: Vec<StoredL
 fn put(overlay: &mut Overlay<'_>, held: StoredLock) {
     let row = row_of(&held);
     let StoredLock { txn, primary, prepare_ts, kind, others, .. } = held;
-    let staged = match kind {
-        LockKind::Read | LockKind::Range { .. } => None,
-        LockKind::Write { value } => value,
+    let (staged, lease) = match kind {
+        LockKind::Read | LockKind::Range { .. } => (None, None),
+        LockKind::Write { value, lease } => (value, lease),
     };
-    overlay.put(Family::Lock, row, codec::encode(&LockValue { txn, primary, prepare_ts, staged, others }));
+    let mut value = codec::encode(&LockValue { txn, primary, prepare_ts, staged, others });
+    value.extend(lease.into_iter().flat_map(u64::to_be_bytes));
+    overlay.put(Family::Lock, row, value);
 }
 
 /// Returns the number of locks of each kind in a range.

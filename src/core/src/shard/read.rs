@@ -136,6 +136,7 @@ struct StagedValue {
     txn: TxnId,
     commit_ts: Timestamp,
     value: Option<Bytes>,
+    lease: Option<u64>,
 }
 
 impl StagedValue {
@@ -144,7 +145,7 @@ impl StagedValue {
     /// key is locked.
     fn into_record(self, previous: Option<&VersionRow>) -> Option<Record> {
         let value = self.value?;
-        Version::put(previous, self.commit_ts, self.txn, value).record()
+        Version { lease: self.lease, ..Version::put(previous, self.commit_ts, self.txn, value) }.record()
     }
 }
 
@@ -157,8 +158,15 @@ fn lock_effect(held: StoredLock, at: Timestamp, resolved: &ResolvedTxns) -> Lock
         (LockKind::Write { .. }, _) if held.prepare_ts > at => LockEffect::Ignored,
         (LockKind::Write { .. }, None) => LockEffect::Unresolved(held.to_lock()),
         (LockKind::Write { .. }, Some(TxnVisibility::NotVisible)) => LockEffect::Ignored,
-        (LockKind::Write { value }, Some(TxnVisibility::Committed { commit_ts })) if *commit_ts <= at => {
-            LockEffect::Committed(StagedValue { txn: held.txn, commit_ts: *commit_ts, value: value.clone() })
+        (LockKind::Write { value, lease }, Some(TxnVisibility::Committed { commit_ts }))
+            if *commit_ts <= at =>
+        {
+            LockEffect::Committed(StagedValue {
+                txn: held.txn,
+                commit_ts: *commit_ts,
+                value: value.clone(),
+                lease: *lease,
+            })
         }
         (LockKind::Write { .. }, Some(TxnVisibility::Committed { .. })) => LockEffect::Ignored,
     }

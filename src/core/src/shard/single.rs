@@ -8,7 +8,7 @@ use super::outcome;
 use kvorum_storage::engine::{Overlay, View};
 use kvorum_storage::mvcc::{self, Version, VersionRow};
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{Expect, Lock, Outcome, Refusal, Result};
+use kvorum_types::{Expect, Lock, Outcome, Record, Refusal, Result};
 
 /// The result of checking a key before a single-key command writes it.
 pub(super) enum KeyCheck {
@@ -84,7 +84,8 @@ pub(super) fn compare_and_swap(
     };
     let record = current.as_ref().and_then(|row| row.version.record());
     if !expect.matches(record.as_ref()) {
-        let not_matched = Outcome::NotMatched { commit_ts: context.timestamp, current: record };
+        let current = record.map(|record| Record { lease: 0, ..record });
+        let not_matched = Outcome::NotMatched { commit_ts: context.timestamp, current };
         if bugs::on(Bug::RefusalNotRecorded) {
             return Ok(not_matched);
         }

@@ -76,8 +76,8 @@ pub(super) fn find_lock(
     Ok(None)
 }
 
-/// Keys and their new values. `None` deletes the key.
-pub(super) type StagedWrites = Vec<(Bytes, Option<Bytes>)>;
+/// Keys with their new values and leases. A key without a new value is deleted.
+pub(super) type StagedWrites = Vec<(Bytes, Option<Bytes>, Option<u64>)>;
 
 /// Returns the new value of each written key. For an addition, this is the sum. The sum can't become
 /// outdated, because the same command also locks or writes the key. If an addition fails, returns the reason.
@@ -89,7 +89,7 @@ pub(super) fn stage_writes(
     let mut staged = Vec::with_capacity(writes.len());
     for write in writes {
         let value = match write {
-            TxnWrite::Put { value, .. } => Some(value.clone()),
+            TxnWrite::Put { value, .. } | TxnWrite::LeasedPut { value, .. } => Some(value.clone()),
             TxnWrite::Delete { .. } => None,
             TxnWrite::Add { key, delta } => {
                 let held = mvcc::current(view, key, context.safe_point)?;
@@ -100,7 +100,7 @@ pub(super) fn stage_writes(
                 }
             }
         };
-        staged.push((write.key().clone(), value));
+        staged.push((write.key().clone(), value, write.lease()));
     }
     Ok(Ok(staged))
 }

@@ -180,7 +180,9 @@ fn check_key(key: &[u8], max_bytes: usize) -> Result<()> {
 
 fn check_value(write: &TxnWrite) -> Result<()> {
     match write {
-        TxnWrite::Put { key, value } if value.len() > limits::MAX_VALUE_BYTES => {
+        TxnWrite::Put { key, value } | TxnWrite::LeasedPut { key, value, .. }
+            if value.len() > limits::MAX_VALUE_BYTES =>
+        {
             Err(Error::invalid(format!(
                 "the transaction writes a value of {} bytes to the key {}, over the limit of {}: split it \
                  over several keys",

@@ -5,7 +5,9 @@ use bytes::Bytes;
 use super::error::printable;
 use crate::{v1, validate};
 use kvorum_types::codec::keyspace::{USER, strip_user, user_range};
-use kvorum_types::{BeforeImage, Change, Changes, Error, KeyRange, Result, Timestamp, limits};
+use kvorum_types::{
+    BeforeImage, Change, Changes, Error, KeyRange, ReplacedVersion, Result, Timestamp, limits,
+};
 
 /// A validated request for a page of changes. Keys include their keyspace byte.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -97,6 +99,14 @@ fn change_to_proto(change: Change) -> v1::Change {
         create_ts: change.create_ts.0,
         version: change.version,
         before: before.map(|before| v1::BeforeImage { image: Some(before) }),
+        lease: change.lease,
+        replaced: change.replaced.map(|old| v1::Record {
+            value: Bytes::new(),
+            commit_ts: old.commit_ts.0,
+            create_ts: old.create_ts.0,
+            version: old.version,
+            lease: old.lease,
+        }),
     }
 }
 
@@ -114,7 +124,13 @@ fn change_from_proto(change: v1::Change) -> Change {
         Some(Proto::TooLarge(_)) => BeforeImage::TooLarge,
     };
     let (create_ts, version) = (Timestamp(change.create_ts), change.version);
-    Change { key: change.key, value: change.value, create_ts, version, before }
+    let replaced = change.replaced.map(|old| ReplacedVersion {
+        commit_ts: Timestamp(old.commit_ts),
+        create_ts: Timestamp(old.create_ts),
+        version: old.version,
+        lease: old.lease,
+    });
+    Change { key: change.key, value: change.value, create_ts, version, before, lease: change.lease, replaced }
 }
 
 /// Validates ranges and prefixes of a subscription, and merges them: see [`validate::subscribed_ranges`].

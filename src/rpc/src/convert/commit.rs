@@ -39,6 +39,9 @@ fn write_from_proto(write: v1::Write) -> Result<TxnWrite> {
         Some(Write::Put(put)) => Ok(TxnWrite::Put { key: user_key(&put.key), value: put.value }),
         Some(Write::Delete(key)) => Ok(TxnWrite::Delete { key: user_key(&key) }),
         Some(Write::Add(add)) => Ok(TxnWrite::Add { key: user_key(&add.key), delta: add.delta }),
+        Some(Write::LeasedPut(v1::LeasedPut { key, value, lease })) => {
+            Ok(TxnWrite::LeasedPut { key: user_key(&key), value, lease })
+        }
         None => Err(Error::invalid("a write of the transaction is empty: set one of put, delete, add")),
     }
 }
@@ -60,6 +63,9 @@ pub fn commit_to_proto(
             TxnWrite::Put { key, value } => Write::Put(v1::PutStep { key: to_user_key(&key)?, value }),
             TxnWrite::Delete { key } => Write::Delete(to_user_key(&key)?),
             TxnWrite::Add { key, delta } => Write::Add(v1::AddStep { key: to_user_key(&key)?, delta }),
+            TxnWrite::LeasedPut { key, value, lease } => {
+                Write::LeasedPut(v1::LeasedPut { key: to_user_key(&key)?, value, lease })
+            }
         };
         Ok(v1::Write { write: Some(write) })
     };

@@ -18,6 +18,7 @@ pub fn record_to_proto(record: Record) -> v1::Record {
         commit_ts: record.commit_ts.0,
         create_ts: record.create_ts.0,
         version: record.version,
+        lease: record.lease,
     }
 }
 
@@ -27,6 +28,7 @@ pub fn record_from_proto(record: v1::Record) -> Record {
         commit_ts: Timestamp(record.commit_ts),
         create_ts: Timestamp(record.create_ts),
         version: record.version,
+        lease: record.lease,
     }
 }
 
@@ -252,6 +254,7 @@ pub fn outcome_from_reply(reply: Reply) -> Result<Outcome> {
         | Reply::SagaCatalogue(_)
         | Reply::Saga(_)
         | Reply::Backup(_)
+        | Reply::Lease(_)
         | Reply::Timestamp(_)
         | Reply::Empty(_) => {
             return Err(Error::corrupt("the peer responded to a write with the reply of another call"));

@@ -41,6 +41,8 @@ pub enum ValidatedRequest {
     },
     /// Reads rows for a backup, or restores rows.
     Backup(v1::backup_request::What),
+    /// A request about leases. The lease keeper checks its fields.
+    Lease(v1::LeaseRequest),
     /// Commits a transaction. The id of the transaction consists of `start_ts` and `id_unique`.
     Commit {
         /// The random part of the request id. Generated if the request has no id.
@@ -121,6 +123,7 @@ macro_rules! header_field {
             Request::SagaCatalogue(request) => request.header.$borrow(),
             Request::Saga(request) => request.header.$borrow(),
             Request::Backup(request) => request.header.$borrow(),
+            Request::Lease(request) => request.header.$borrow(),
             Request::Timestamp(request) => request.header.$borrow(),
             Request::Empty(_) => None,
         }
@@ -230,6 +233,7 @@ pub fn validate_request(request: Request) -> Result<ValidatedRequest> {
         Request::Backup(request) => ValidatedRequest::Backup(
             request.what.ok_or_else(|| Error::invalid("the backup request is empty: set read or write"))?,
         ),
+        Request::Lease(request) => ValidatedRequest::Lease(request),
         Request::Timestamp(_) => ValidatedRequest::Timestamp,
         Request::Empty(_) => ValidatedRequest::Empty,
     })

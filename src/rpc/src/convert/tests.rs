@@ -71,6 +71,7 @@ fn record() -> impl Strategy<Value = Record> {
         commit_ts,
         create_ts,
         version,
+        lease: 0,
     })
 }
 
@@ -364,7 +365,13 @@ fn the_system_keyspace_is_not_accessible() {
     let operation = Operation::Delete { key: Bytes::from_static(TIMESTAMP_CEILING) };
     let error = operation_to_proto(operation, v1::Header::default()).expect_err("not a user's");
     assert_eq!(error.kind, ErrorKind::Corrupt);
-    let record = Record { value: Bytes::new(), commit_ts: Timestamp(1), create_ts: Timestamp(1), version: 1 };
+    let record = Record {
+        value: Bytes::new(),
+        commit_ts: Timestamp(1),
+        create_ts: Timestamp(1),
+        version: 1,
+        lease: 0,
+    };
     assert!(row_to_proto(&Bytes::from_static(TIMESTAMP_CEILING), record).is_err());
     // No user key can refer to the system keyspace.
     let delete = v1::DeleteRequest { header: None, key: Bytes::from_static(TIMESTAMP_CEILING) };

@@ -22,7 +22,9 @@ pub fn register() {
     );
 }
 
-const GAUGES: [(&str, &str); 25] = [
+const GAUGES: [(&str, &str); 27] = [
+    ("kvorum_leases", "Number of leases. Only the leader of the system shard reports them."),
+    ("kvorum_etcd_watchers", "Number of watchers of the etcd API."),
     (
         "kvorum_certificate_expiry_timestamp_seconds",
         "Unix time at which the certificate of the node expires.",
@@ -62,7 +64,8 @@ const GAUGES: [(&str, &str); 25] = [
     ("kvorum_saga_tasks_ready", "Number of saga tasks that wait for a worker."),
 ];
 
-const COUNTERS: [(&str, &str); 10] = [
+const COUNTERS: [(&str, &str); 11] = [
+    ("kvorum_etcd_calls_total", "Number of calls of the etcd API, by gRPC code."),
     ("kvorum_requests_total", "Number of requests by kind and outcome."),
     (
         "kvorum_slow_requests_total",

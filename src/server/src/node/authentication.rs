@@ -31,7 +31,7 @@ use kvorum_types::{Error, ErrorKind, Result};
 /// The time within which the request of a call must arrive, unless the request is a stream.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of logins in progress, including those whose request has not arrived yet.
-const MAX_LOGINS: u32 = 1024;
+pub const MAX_LOGINS: u32 = 1024;
 /// The maximum total size of the requests of all calls in progress, without streams.
 const MAX_REQUESTS_BYTES: u64 = 256 * 1024 * 1024;
 const MEMORY_RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -61,14 +61,14 @@ impl RouteRule {
             // These calls can take a long time, and have their own limits.
             | ("kvorum.v1.Kv", "Session")
             | ("kvorum.v1.Saga", "Wait" | "PollTasks") => Self::AnyGrant,
-            ("kvorum.v1.Kv" | "kvorum.v1.Changelog" | "kvorum.v1.Index" | "kvorum.v1.Saga", _) => Self::Data,
+            ("kvorum.v1.Kv" | "kvorum.v1.Changelog" | "kvorum.v1.Index" | "kvorum.v1.Saga" | "kvorum.v1.Leases", _) => Self::Data,
             ("kvorum.v1.Cluster", "GetStatus" | "GetPlacement") => Self::Cluster(AccessLevel::Read),
             ("kvorum.v1.Cluster", "Checksum" | "ChangePlacement") => Self::Cluster(AccessLevel::Write),
             _ => Self::Cluster(AccessLevel::Admin),
         }
     }
 
-    fn check(self, principal: &Principal, user: &UserRights) -> Result<()> {
+    pub fn check(self, principal: &Principal, user: &UserRights) -> Result<()> {
         match self {
             Self::Nodes if !matches!(principal, Principal::Node) => Err(Error::denied(
                 "only nodes may make this call: use a certificate from `kvorum cert create-node`",

@@ -29,7 +29,7 @@ pub async fn read(rows: &InternalRows, read: v1::BackupRead, deadline: Instant) 
     let rows = page.rows.into_iter().map(|(key, record)| {
         // Omit the keys for tokens. With them, everyone who can read a backup could act as any user.
         let value = Some(replace_token_keys(&key, record.value, TokenKey::default)?);
-        Ok(v1::BackupRow { key, value, commit_ts: 0 })
+        Ok(v1::BackupRow { key, value, commit_ts: 0, lease: record.lease })
     });
     Ok(v1::BackupReply { rows: rows.collect::<Result<_>>()?, next: page.next })
 }
@@ -42,7 +42,7 @@ pub async fn read(rows: &InternalRows, read: v1::BackupRead, deadline: Instant) 
 pub fn writes(rows: Vec<v1::BackupRow>) -> Result<TxnPart> {
     let accessible: Vec<KeyRange> = accessible_ranges().collect();
     let indexes = keyspace::index_records();
-    let write = |v1::BackupRow { key, value, .. }| {
+    let write = |v1::BackupRow { key, value, lease, .. }| {
         // Indexes are created again instead, because their rows are not in backups.
         if indexes.contains(&key) || !accessible.iter().any(|range| range.contains(&key)) {
             return Err(not_in_backups(&key));
@@ -52,6 +52,9 @@ pub fn writes(rows: Vec<v1::BackupRow>) -> Result<TxnPart> {
             validate::value(&user_key, value.as_deref().unwrap_or_default())?;
         }
         Ok(match value {
+            Some(value) if lease != 0 && key.first() == Some(&keyspace::USER) => {
+                TxnWrite::LeasedPut { key, value, lease }
+            }
             Some(value) => TxnWrite::Put { value: replace_token_keys(&key, value, new_token_key)?, key },
             None => TxnWrite::Delete { key },
         })

@@ -38,6 +38,10 @@ pub struct NodeConfig {
     pub advertise: Option<String>,
     /// The HTTP address that is published in the node registry, or empty if HTTP is disabled.
     pub http_addr: String,
+    /// The address on which the node serves etcd's v3 API, as `host:port`, or `None` to disable this API.
+    pub etcd: Option<String>,
+    /// The prefix with which the keys of etcd's clients are stored. It must be the same on all nodes.
+    pub etcd_prefix: bytes::Bytes,
     /// The gRPC addresses of nodes of the cluster to join. A new node waits until one of them belongs to a
     /// cluster, or until `kvorum cluster init` includes the new node. If empty, a new node bootstraps a
     /// single-node cluster.
@@ -90,6 +94,8 @@ impl NodeConfig {
             listen: "127.0.0.1:7400".to_string(),
             advertise: None,
             http_addr: String::new(),
+            etcd: None,
+            etcd_prefix: bytes::Bytes::new(),
             join: Vec::new(),
             zone: String::new(),
             tls: None,

@@ -89,26 +89,26 @@ pub struct IncomingConnection {
     preface: Option<(usize, Pin<Box<Sleep>>)>,
 }
 
-/// Returns a stream of accepted connections. At most `limit` connections can be open at the same time. The
-/// stream never ends.
+/// Returns a stream of accepted connections. Each open connection holds one of the `permits`. The stream never
+/// ends.
 pub fn incoming(
     listener: TcpListener,
     tls: Option<Acceptor>,
-    limit: usize,
+    version: HttpVersion,
+    permits: Arc<Semaphore>,
 ) -> impl Stream<Item = io::Result<IncomingConnection>> {
-    let permits = Arc::new(Semaphore::new(limit));
     async_stream::stream! {
         let mut last_warning: Option<Instant> = None;
         loop {
             let reason = match listener.accept().await {
                 Ok(accepted) => match permits.clone().try_acquire_owned() {
                     Ok(permit) => {
-                        yield connection(accepted, tls.as_ref(), permit, PREFACE_TIMEOUT);
+                        yield connection(accepted, (tls.as_ref(), version), permit, PREFACE_TIMEOUT);
                         continue;
                     }
                     // Dropping `stream` closes the connection, so that the client can immediately try another
                     // node.
-                    Err(_) => format!("the limit of {limit} connections is reached"),
+                    Err(_) => "the limit of connections is reached".to_owned(),
                 },
                 Err(error) if is_connection_error(&error) => continue,
                 Err(error) => {
@@ -130,12 +130,12 @@ pub fn incoming(
 
 fn connection(
     (stream, addr): (TcpStream, SocketAddr),
-    tls: Option<&Acceptor>,
+    (tls, version): (Option<&Acceptor>, HttpVersion),
     permit: OwnedSemaphorePermit,
     preface_timeout: Duration,
 ) -> io::Result<IncomingConnection> {
     stream.set_nodelay(true)?;
-    let stream = ServerStream::new(stream, addr, tls, HttpVersion::Http2);
+    let stream = ServerStream::new(stream, addr, tls, version);
     let preface = Some((PREFACE_BYTES, Box::pin(sleep(preface_timeout))));
     Ok(IncomingConnection { stream, _permit: permit, preface })
 }
@@ -262,7 +262,8 @@ mod tests {
     async fn connections_over_the_limit_are_closed_until_others_end() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let addr = listener.local_addr().expect("bound");
-        let mut accepted = Box::pin(incoming(listener, None, 2));
+        let mut accepted =
+            Box::pin(incoming(listener, None, HttpVersion::Http2, Arc::new(Semaphore::new(2))));
         let mut clients = Vec::new();
         let mut connections = Vec::new();
         for _ in 0..2 {
@@ -288,7 +289,8 @@ mod tests {
         let mut client = TcpStream::connect(addr).await.expect("connected");
         let accepted = listener.accept().await.expect("accepted");
         let permit = permits.clone().try_acquire_owned().expect("a permit");
-        let mut silent = connection(accepted, None, permit, Duration::from_millis(1)).expect("a connection");
+        let mut silent = connection(accepted, (None, HttpVersion::Http2), permit, Duration::from_millis(1))
+            .expect("a connection");
         client.write_all(&[1; PREFACE_BYTES - 1]).await.expect("written");
         let error = silent.read_exact(&mut [0; PREFACE_BYTES]).await.expect_err("one byte is missing");
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
@@ -298,7 +300,8 @@ mod tests {
         let mut client = TcpStream::connect(addr).await.expect("connected");
         let accepted = listener.accept().await.expect("accepted");
         let permit = permits.clone().try_acquire_owned().expect("a permit");
-        let mut active = connection(accepted, None, permit, PREFACE_TIMEOUT).expect("a connection");
+        let mut active =
+            connection(accepted, (None, HttpVersion::Http2), permit, PREFACE_TIMEOUT).expect("a connection");
         client.write_all(&[1; PREFACE_BYTES]).await.expect("written");
         active.read_exact(&mut [0; PREFACE_BYTES]).await.expect("received");
         assert!(active.preface.is_none(), "the preface is complete");

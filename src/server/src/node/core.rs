@@ -173,6 +173,11 @@ impl NodeCore {
         }
     }
 
+    /// Returns a client whose requests are all denied, because no user can have its name.
+    pub async fn client_without_rights(&self) -> Result<Client> {
+        self.running()?.delegated_clients().get("(anonymous)").await
+    }
+
     /// Returns a client that calls this node without a network connection. If another node leads the
     /// requested shard, the client sends the request to that node.
     pub async fn client(&self) -> Result<Client> {

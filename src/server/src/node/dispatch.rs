@@ -10,13 +10,15 @@ use tokio::time::Instant;
 
 use super::consumers::Consumers;
 use super::internal_rows::{InternalRows, rest};
+use super::leases::{self, LeaseKeeper};
 use super::member::Member;
 use super::reads::{ReadResponse, ReplicaReader, WaitContent};
 use super::replica::{Replica, read_timestamp};
 use super::system_records::SystemRecords;
 use super::txn::{self, TxnRouter};
 use super::wait_times::{WaitCause, WaitTimer};
-use super::{access, backup, index, saga};
+use super::{access, backup, etcd_record, index, saga};
+use kvorum_client::Client;
 use kvorum_core::shard::{ChangesPage, PageRequest};
 use kvorum_core::txn::TxnCommit;
 use kvorum_rpc::convert::{self, ChangesQuery, SagaPart, ScanQuery, ValidatedRequest, WriteKind};
@@ -35,7 +37,7 @@ const MAX_SEEN_AGE: Duration = Duration::from_secs(10);
 const MAX_READS: u32 = 8192;
 /// How long clients should wait if there are too many reads or waiting requests.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-const ACCESS_CALL_TIMEOUT: Duration = Duration::from_secs(4);
+const RECORD_CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The maximum number of concurrent requests on a node that may wait for a long time, for example for new
 /// changes or for a saga.
@@ -63,6 +65,7 @@ pub struct Dispatcher {
     indexes: index::IndexStore,
     projectors: Arc<index::Projectors>,
     sagas: Arc<saga::SagaEngines>,
+    leases: Arc<LeaseKeeper>,
     reads: AtomicU32,
     waits: AtomicU32,
 }
@@ -79,8 +82,9 @@ impl Dispatcher {
             member.closed_timestamps().clone(),
         );
         let sagas = Arc::new(saga::SagaEngines::new(rows.clone(), skips_waits));
+        let leases = Arc::new(LeaseKeeper::new(rows.clone()));
         let indexes = index::IndexStore::new(rows);
-        Self { member, router, indexes, projectors: Arc::default(), sagas, reads, waits }
+        Self { member, router, indexes, projectors: Arc::default(), sagas, leases, reads, waits }
     }
 
     pub fn indexes(&self) -> &index::IndexStore {
@@ -95,15 +99,23 @@ impl Dispatcher {
         &self.sagas
     }
 
+    pub fn leases(&self) -> &Arc<LeaseKeeper> {
+        &self.leases
+    }
+
     /// Handles a request, without checking permissions.
     pub async fn call(&self, request: Request) -> Result<Reply> {
         self.handle(request)?.await
     }
 
-    /// Handles another node's call about users and roles.
-    pub async fn answer_access_call(&self, kind: u32, body: &[u8]) -> Result<Bytes> {
+    /// Handles another node's call about users and roles, or about the state of the etcd API.
+    pub async fn answer_record_call(&self, kind: u32, body: &[u8]) -> Result<Bytes> {
         let system = self.system()?;
-        access::answer(self.records(&system, Instant::now() + ACCESS_CALL_TIMEOUT), kind, body).await
+        let records = self.records(&system, Instant::now() + RECORD_CALL_TIMEOUT);
+        match kind {
+            etcd_record::CALL => etcd_record::answer(records, body).await,
+            _ => access::answer(records, kind, body).await,
+        }
     }
 
     /// Validates a request, and returns a future that handles it. The future is boxed. Otherwise, every
@@ -147,6 +159,12 @@ impl Dispatcher {
             ValidatedRequest::Backup(v1::backup_request::What::Write(write)) => {
                 Box::pin(self.restore(header.id, write.rows, deadline))
             }
+            ValidatedRequest::Lease(request) => Box::pin(async move {
+                // Too many reads must not prevent renewals, because the leases would expire.
+                let (_guard, client) = (self.begin_wait()?, self.client(deadline)?);
+                self.system()?.check_leads()?;
+                self.leases.serve(&client, request, header.id, deadline).await.map(Reply::Lease)
+            }),
             ValidatedRequest::Timestamp => Box::pin(async {
                 let _timer = WaitTimer::start(WaitCause::Timestamp);
                 let ts = self.member.timestamps().take(1).await?;
@@ -182,7 +200,12 @@ impl Dispatcher {
                 "start_ts is 0: get a timestamp from the store, read at it, and use it to commit",
             ));
         }
-        self.coordinate(TxnCommit { id, part }.normalise()?, deadline).await
+        let mut commit = TxnCommit { id, part }.normalise()?;
+        self.check_coordinates(&commit).await?;
+        if commit.part.writes.iter().any(|write| write.lease().is_some()) {
+            commit = Box::pin(leases::attach(&self.client(deadline)?, commit)).await?;
+        }
+        self.coordinate(commit, deadline).await
     }
 
     /// Writes rows from a backup.
@@ -198,16 +221,24 @@ impl Dispatcher {
             // The engine must not see incomplete sagas. Its successor waits until the restore has finished.
             self.sagas.stop_engine(self.containing(key)?.group().id());
         }
-        self.coordinate(commit, deadline).await
+        self.check_coordinates(&commit).await?;
+        self.coordinate(leases::attach_restored(&self.client(deadline)?, commit).await?, deadline).await
     }
 
-    async fn coordinate(&self, commit: TxnCommit, deadline: Instant) -> Result<Reply> {
+    /// Checks that this node is the right coordinator, and that the transaction's start timestamp is not in the future.
+    /// A shard would reject such a timestamp too, but by then, other shards may have locked keys.
+    async fn check_coordinates(&self, commit: &TxnCommit) -> Result<()> {
         if let Some(key) = commit.first_written() {
             self.containing(key)?.check_leads()?;
         }
-        // Check that the transaction's start timestamp is not in the future. A shard would reject it too, but
-        // by then, other shards may have locked keys.
-        read_timestamp(self.member.timestamps(), commit.id.seen_ts).await?;
+        read_timestamp(self.member.timestamps(), commit.id.seen_ts).await.map(drop)
+    }
+
+    fn client(&self, deadline: Instant) -> Result<Client> {
+        Ok(self.sagas.client()?.with_deadline_at(deadline.into_std()))
+    }
+
+    async fn coordinate(&self, commit: TxnCommit, deadline: Instant) -> Result<Reply> {
         let commit_ts = txn::commit(&self.router, commit, deadline).await?;
         Ok(Reply::Commit(v1::CommitReply { commit_ts: commit_ts.0 }))
     }
@@ -223,7 +254,7 @@ impl Dispatcher {
     ) -> Result<Reply> {
         // Check that the transaction's start timestamp is not in the future.
         read_timestamp(self.member.timestamps(), id.seen_ts).await?;
-        let client = self.sagas.client()?.with_deadline_at(deadline.into_std());
+        let client = self.client(deadline)?;
         let (definitions, clock) = (self.sagas.definitions(), self.sagas.clock());
         saga::add_to_commit(&client, definitions, clock, sagas, id.seen_ts, &mut part).await?;
         self.commit(id, part, deadline).await

@@ -93,7 +93,7 @@ impl RequestGate {
         result.unwrap_or_else(|error| Reply::Error(convert::error_to_proto(&error)))
     }
 
-    async fn call_as_user(&self, caller: &Caller, is_delegated: bool, request: Request) -> Result<Reply> {
+    async fn call_as_user(&self, caller: &Caller, is_delegated: bool, mut request: Request) -> Result<Reply> {
         let kind = RequestKind::of(&request).name;
         let action = request_kind::administrative_action(&request);
         let denied =
@@ -105,6 +105,11 @@ impl RequestGate {
         }
         let _memory = self.quotas.reserve_memory(&user, || memory_bytes(&request))?;
         self.authorize(&user, &request).await.map_err(denied)?;
+        if let Request::Lease(lease) = &mut request
+            && !user.permissions.is_unrestricted()
+        {
+            lease.user = user.name.clone();
+        }
         let waiting = request_kind::is_wait(&request).then(|| request.clone());
         let is_list = matches!(
             &request,
@@ -194,6 +199,10 @@ fn memory_bytes(request: &Request) -> usize {
     let returns_page = match request {
         _ if request_kind::is_wait(request) => false,
         Request::GetMany(get) => get.keys.len() > 1,
+        Request::Lease(lease) => {
+            use v1::lease_request::What::{GetWithKeys, List};
+            matches!(lease.what, Some(List(_) | GetWithKeys(true)))
+        }
         Request::ScanPage(_) | Request::ChangesPage(_) | Request::IndexVersion(_) | Request::Backup(_) => {
             true
         }

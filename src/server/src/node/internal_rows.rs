@@ -237,8 +237,12 @@ impl InternalRows {
         writes: Vec<TxnWrite>,
         deadline: Instant,
     ) -> Result<Timestamp> {
+        self.commit_part(start, TxnPart { reads, ranges: Vec::new(), writes }, deadline).await
+    }
+
+    /// Like [`commit`](Self::commit), for a transaction that may also have read ranges.
+    pub async fn commit_part(&self, start: Timestamp, part: TxnPart, deadline: Instant) -> Result<Timestamp> {
         let id = RequestId { seen_ts: start, unique: rand::random() };
-        let part = TxnPart { reads, ranges: Vec::new(), writes };
         let commit = TxnCommit { id, part }.normalise_internal()?;
         txn::commit(&self.router, commit, deadline).await
     }

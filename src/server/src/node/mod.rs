@@ -69,7 +69,9 @@ mod placement;
 mod access;
 mod backup;
 mod consumers;
+mod etcd_record;
 mod index;
+mod leases;
 mod saga;
 
 // A member of a cluster: request handling and background tasks.
@@ -96,6 +98,7 @@ mod authentication;
 mod consumer_lag;
 mod services;
 
+mod etcd;
 mod server;
 
 mod embedded;

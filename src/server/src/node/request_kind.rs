@@ -42,6 +42,7 @@ impl RequestKind {
             Request::IndexCatalogue(_) | Request::IndexVersion(_) => kind!("index"),
             Request::SagaCatalogue(_) | Request::Saga(_) => kind!("saga"),
             Request::Backup(_) => kind!("backup"),
+            Request::Lease(_) => kind!("lease"),
             Request::Timestamp(_) => kind!("timestamp"),
             Request::Empty(_) => kind!("empty"),
         }

@@ -24,7 +24,9 @@ use super::security::NodeSecurity;
 use super::sequencer::Admission;
 use super::timestamps::Timestamps;
 use super::txn::{self, TxnRouter};
-use super::{cluster_map, gc, index, leadership_transfer, reads, registrar, saga, stall_detector};
+use super::{
+    cluster_map, etcd_record, gc, index, leadership_transfer, leases, reads, registrar, saga, stall_detector,
+};
 use kvorum_client::Dialer;
 use kvorum_core::shard;
 use kvorum_raft::{ELECTION_INTERVAL, Group, Host, HostConfig, SegmentDirectory, StoredVersion, task};
@@ -132,12 +134,13 @@ impl RunningMember {
         task::spawn(txn::run_recovery(member, router));
     }
 
-    /// Starts the tasks that update indexes and run sagas for the shards that this node leads. They run until
+    /// Starts the tasks that update indexes, expire leases and run sagas for the shards that this node leads. They run until
     /// `stopping` is cancelled.
     pub fn start_engines(&self, stopping: &CancellationToken) {
         let client = Arc::downgrade(&self.client);
         let (indexes, projectors) = (self.dispatcher.indexes().clone(), self.dispatcher.projectors().clone());
         task::spawn(index::run(client.clone(), indexes, projectors, stopping.clone()));
+        task::spawn(leases::run(client.clone(), self.dispatcher.leases().clone(), stopping.clone()));
         task::spawn(saga::run(client, self.dispatcher.sagas().clone(), stopping.clone()));
     }
 
@@ -204,7 +207,9 @@ impl RunningMember {
             txn::TRACED_CALL | txn::TRACED_WAITING_CALL => {
                 txn::answer_traced(self.member.replicas(), body).await
             }
-            access::GET_RULES | access::CHANGE_RULES => self.dispatcher.answer_access_call(kind, body).await,
+            access::GET_RULES | access::CHANGE_RULES | etcd_record::CALL => {
+                self.dispatcher.answer_record_call(kind, body).await
+            }
             read_index::CALL => reads::answer_read_indexes(self.member.replicas(), body).await,
             reads::CLOSED_TIMESTAMP_CALL => reads::answer_closed_timestamp_request(&self.member, body).await,
             kind if placement::is_call(kind) => self.placement.answer(&self.member, kind, body).await,

@@ -4,8 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tonic::transport::Server;
 use tonic_health::ServingStatus;
@@ -18,9 +19,10 @@ use super::core::NodeCore;
 use super::identity;
 use super::security::{NodeSecurity, check_exposure};
 use super::services::{
-    AccessService, ChangelogService, ClusterService, IndexService, KvService, PeerService, SagaService,
+    AccessService, ChangelogService, ClusterService, IndexService, KvService, LeaseService, PeerService,
+    SagaService,
 };
-use super::{status, store};
+use super::{etcd, status, store};
 use kvorum_client::Client;
 use kvorum_core::access::AccessLevel;
 use kvorum_raft::{AlignedTimer, task};
@@ -30,9 +32,10 @@ use kvorum_rpc::v1::changelog_server::{self, ChangelogServer};
 use kvorum_rpc::v1::cluster_server::ClusterServer;
 use kvorum_rpc::v1::index_server::{self, IndexServer};
 use kvorum_rpc::v1::kv_server::{self, KvServer};
+use kvorum_rpc::v1::leases_server::LeasesServer;
 use kvorum_rpc::v1::saga_server::{self, SagaServer};
 use kvorum_rpc::{DESCRIPTORS, v1};
-use kvorum_tls::RemotePeer;
+use kvorum_tls::{HttpVersion, RemotePeer};
 use kvorum_types::{Error, NodeId, NodeRecord, Result, limits};
 
 const MAX_PEER_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
@@ -49,6 +52,7 @@ const MAX_STREAMS: u32 = 1024;
 pub struct Node {
     core: Arc<NodeCore>,
     addr: SocketAddr,
+    etcd_addr: Option<SocketAddr>,
     server: Option<JoinHandle<Result<()>>>,
 }
 
@@ -64,23 +68,30 @@ impl Node {
     /// cluster version is newer than [`NodeConfig::max_cluster_version`].
     pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<Self>> {
         Box::pin(async move {
-            let listener = TcpListener::bind(&config.listen)
-                .await
-                .map_err(|error| listen_error(&config.listen, &error))?;
-            let addr = listener.local_addr().map_err(|error| listen_error(&config.listen, &error))?;
+            let (listener, addr) = bind("--listen", &config.listen).await?;
             let advertised = advertised(config.advertise.as_deref(), addr)?;
             check_exposure(&config, "--listen", addr)?;
+            let mut etcd = None;
+            if let Some(address) = &config.etcd {
+                check_exposure(&config, "--etcd", etcd.insert(bind("--etcd", address).await?).1)?;
+            }
+            let etcd_addr = etcd.as_ref().map(|(_, addr)| *addr);
             let files = FileBudget::raise_limit();
             let core = open(config, advertised, files).await?;
             core.start().await?;
-            let server = task::spawn(serve(core.clone(), listener, files.connections));
-            Ok(Self { core, addr, server: Some(server) })
+            let server = task::spawn(serve_all(core.clone(), listener, etcd, files.connections));
+            Ok(Self { core, addr, etcd_addr, server: Some(server) })
         })
     }
 
     /// The gRPC address of the listener.
     pub fn grpc_addr(&self) -> SocketAddr {
         self.addr
+    }
+
+    /// The address of the listener for the etcd API, if there is one.
+    pub fn etcd_addr(&self) -> Option<SocketAddr> {
+        self.etcd_addr
     }
 
     /// The gRPC address at which clients and other nodes reach this node, as `host:port`.
@@ -192,7 +203,25 @@ pub(super) async fn open(config: NodeConfig, grpc_addr: String, files: FileBudge
     Ok(NodeCore::new(config, security, store, identity, own))
 }
 
-async fn serve(core: Arc<NodeCore>, listener: TcpListener, max_connections: usize) -> Result<()> {
+async fn serve_all(
+    core: Arc<NodeCore>,
+    listener: TcpListener,
+    etcd: Option<(TcpListener, SocketAddr)>,
+    max_connections: usize,
+) -> Result<()> {
+    let (access, connections) =
+        (Arc::new(AccessService::new(core.clone())), Arc::new(Semaphore::new(max_connections)));
+    let etcd = etcd.map(|listener| etcd::serve(core.clone(), access.clone(), listener, connections.clone()));
+    let (grpc, etcd) = tokio::join!(serve(core, access, listener, connections), OptionFuture::from(etcd));
+    grpc.and(etcd.unwrap_or(Ok(())))
+}
+
+async fn serve(
+    core: Arc<NodeCore>,
+    access: Arc<AccessService>,
+    listener: TcpListener,
+    connections: Arc<Semaphore>,
+) -> Result<()> {
     let (health, health_service) = tonic_health::server::health_reporter();
     task::spawn(report_health(core.clone(), health));
     task::spawn(consumer_lag::run(Arc::downgrade(&core), core.stopping().clone()));
@@ -219,9 +248,12 @@ async fn serve(core: Arc<NodeCore>, listener: TcpListener, max_connections: usiz
     let peer = NodeServer::new(PeerService(core.clone()))
         .max_decoding_message_size(MAX_PEER_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_PEER_MESSAGE_BYTES);
-    let access = AccessServer::new(AccessService::new(core.clone()))
-        .max_decoding_message_size(AccessService::MAX_REQUEST_BYTES);
-    let incoming = connections::incoming(listener, core.security().acceptor.clone(), max_connections);
+    let access = AccessServer::from_arc(access).max_decoding_message_size(AccessService::MAX_REQUEST_BYTES);
+    let leases = LeasesServer::new(LeaseService(core.clone()))
+        .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(limits::MAX_MESSAGE_BYTES);
+    let incoming =
+        connections::incoming(listener, core.security().acceptor.clone(), HttpVersion::Http2, connections);
     let stopping = core.stopping().clone();
     Server::builder()
         .max_concurrent_streams(MAX_STREAMS)
@@ -236,6 +268,7 @@ async fn serve(core: Arc<NodeCore>, listener: TcpListener, max_connections: usiz
         .add_service(changelog)
         .add_service(index)
         .add_service(saga)
+        .add_service(leases)
         .add_service(cluster)
         .add_service(access)
         .add_service(peer)
@@ -264,16 +297,18 @@ async fn report_health(core: Arc<NodeCore>, health: tonic_health::server::Health
     health.set_service_status("", ServingStatus::NotServing).await;
 }
 
-fn listen_error(listen: &str, error: &std::io::Error) -> Error {
-    match error.kind() {
+/// Listens on `address`, which is the value of `option`.
+async fn bind(option: &str, address: &str) -> Result<(TcpListener, SocketAddr)> {
+    let bound = TcpListener::bind(address).await.and_then(|listener| Ok((listener.local_addr()?, listener)));
+    bound.map(|(addr, listener)| (listener, addr)).map_err(|error| match error.kind() {
         std::io::ErrorKind::InvalidInput => {
-            Error::invalid(format!("invalid address {listen:?} in --listen: give host:port ({error})"))
+            Error::invalid(format!("invalid address {address:?} in {option}: give host:port ({error})"))
         }
         _ => Error::unavailable(format!(
-            "can't listen on {listen}: {error}; set another address with --listen, or stop the process that \
+            "can't listen on {address}: {error}; set another address with {option}, or stop the process that \
              uses it"
         )),
-    }
+    })
 }
 
 /// Returns the address to advertise: the configured one, or by default the address of the listener.

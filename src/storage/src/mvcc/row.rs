@@ -36,7 +36,7 @@ pub struct Version {
     pub create_ts: Timestamp,
     /// The number of versions since the key was created, starting at 1. 0 for a tombstone.
     pub number: u64,
-    /// Reserved for leases of keys, which are not implemented yet.
+    /// The id of the lease with which the key expires.
     pub lease: Option<u64>,
     /// The value, or `None` for a tombstone.
     pub value: Option<Bytes>,
@@ -63,6 +63,7 @@ impl Version {
             commit_ts: self.commit_ts,
             create_ts: self.create_ts,
             version: self.number,
+            lease: self.lease.unwrap_or_default(),
         })
     }
 

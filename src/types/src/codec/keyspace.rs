@@ -79,8 +79,50 @@ pub const ACCESS_RULES: &[u8] = b"\x00access";
 pub const RESTORE_PROGRESS: &[u8] = b"\x00restore";
 
 /// Returns the ranges of the system keyspace that backups contain, in key order.
-pub fn backed_up_records() -> [KeyRange; 4] {
-    [KeyRange::prefix(ACCESS_RULES), index_records(), saga_queues(), saga_records()]
+pub fn backed_up_records() -> [KeyRange; 5] {
+    [KeyRange::prefix(ACCESS_RULES), index_records(), lease_records(), saga_queues(), saga_records()]
+}
+
+/// The key of the record with the state of the etcd API: the compacted revision, and the URLs of the nodes.
+pub const ETCD_RECORD: &[u8] = b"\x00etcd";
+
+/// The key of the record that identifies the current lease keeper. Only this keeper can let leases expire.
+pub const LEASE_KEEPER: &[u8] = b"\x00lease-keeper";
+
+const LEASES: &[u8] = b"\x00lease/";
+// The length of this prefix and of a lease id must not exceed `INDEX_HEADER_BYTES`, because of the limit for keys in
+// internal transactions.
+const ATTACHMENTS: &[u8] = b"\x00held/";
+
+/// Returns the key of a lease's record.
+pub fn lease_record(lease: u64) -> Bytes {
+    [LEASES, &lease.to_be_bytes()].concat().into()
+}
+
+/// Returns the id of the lease whose record has this key.
+pub fn lease_of_record(key: &[u8]) -> Option<u64> {
+    Some(u64::from_be_bytes(key.strip_prefix(LEASES)?.try_into().ok()?))
+}
+
+/// Returns the range of the records of all leases.
+pub fn lease_records() -> KeyRange {
+    KeyRange::prefix(LEASES)
+}
+
+/// Returns the key of the row which records that a user key was attached to a lease. `key` has no keyspace byte.
+pub fn attachment(lease: u64, key: &[u8]) -> Bytes {
+    [ATTACHMENTS, &lease.to_be_bytes(), key].concat().into()
+}
+
+/// Returns the lease and the user key of an [`attachment`].
+pub fn parse_attachment(row: &Bytes) -> Option<(u64, Bytes)> {
+    let (lease, key) = row.strip_prefix(ATTACHMENTS)?.split_first_chunk()?;
+    Some((u64::from_be_bytes(*lease), row.slice_ref(key)))
+}
+
+/// Returns the range of the attachments of all leases.
+pub fn attachments() -> KeyRange {
+    KeyRange::prefix(ATTACHMENTS)
 }
 
 /// Returns the range of the node registry.

@@ -93,7 +93,15 @@ fn transaction(text: &str) -> ScriptResult<Changes> {
     let (commit_ts, changes) = text.split_once(' ').unwrap_or((text, ""));
     let change = |text: &str| {
         let (key, value) = write_of(text.split_once('=').ok_or("no value")?.0, "v")?;
-        Ok(Change { key, value, create_ts: Timestamp(1), version: 1, before: BeforeImage::NotRequested })
+        Ok(Change {
+            key,
+            value,
+            create_ts: Timestamp(1),
+            version: 1,
+            before: BeforeImage::NotRequested,
+            lease: 0,
+            replaced: None,
+        })
     };
     let changes =
         changes.split(',').filter(|text| !text.is_empty()).map(change).collect::<ScriptResult<_>>()?;

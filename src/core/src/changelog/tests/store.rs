@@ -104,6 +104,8 @@ impl ModelShard {
             version: u64::from(value.is_some()),
             value,
             before: BeforeImage::NotRequested,
+            lease: 0,
+            replaced: None,
         };
         self.records.entry(commit_ts).or_default().insert(key.clone(), change);
     }

@@ -44,7 +44,15 @@ fn inputs(first: &Rows, history: &[Writes]) -> (Vec<Input>, Rows) {
                 None => rows.remove(key),
             };
             let before = before.map_or(BeforeImage::Absent, BeforeImage::Value);
-            Change { key: key.clone(), value: value.clone(), create_ts: Timestamp::ZERO, version: 0, before }
+            Change {
+                key: key.clone(),
+                value: value.clone(),
+                create_ts: Timestamp::ZERO,
+                version: 0,
+                before,
+                lease: 0,
+                replaced: None,
+            }
         };
         events.push(Input::Changes(Changes { commit_ts, changes: writes.iter().map(change).collect() }));
         if number % 3 == 0 {
@@ -107,7 +115,9 @@ impl World {
             match write {
                 TxnWrite::Put { key, value } => self.stored.insert(key, value),
                 TxnWrite::Delete { key } => self.stored.remove(&key),
-                TxnWrite::Add { .. } => panic!("a projector does not write counters"),
+                TxnWrite::Add { .. } | TxnWrite::LeasedPut { .. } => {
+                    panic!("a projector only puts and deletes")
+                }
             };
         }
         assert_eq!(self.checkpoint(), next);
@@ -249,7 +259,15 @@ fn changes_need_previous_values() {
     let mut step =
         ProjectionStep::new(IndexDefinition::new(1, 1, spec).expect("a definition"), IndexCheckpoint::new());
     for before in [BeforeImage::NotRequested, BeforeImage::TooLarge] {
-        let change = Change { key: "k".into(), value: None, create_ts: Timestamp::ZERO, version: 0, before };
+        let change = Change {
+            key: "k".into(),
+            value: None,
+            create_ts: Timestamp::ZERO,
+            version: 0,
+            before,
+            lease: 0,
+            replaced: None,
+        };
         let changes = Changes { commit_ts: Timestamp(5), changes: vec![change] };
         let error: Error = step.add_changes(&changes, cursor(1)).expect_err("no previous value");
         assert!(error.message.contains("previous value"), "{error}");
@@ -276,6 +294,8 @@ fn invalid_rows_of_a_transaction_are_skipped_one_by_one() {
         create_ts: Timestamp::ZERO,
         version: 0,
         before: BeforeImage::Absent,
+        lease: 0,
+        replaced: None,
     };
     let bad = r#"{"a":1}"#;
     let changes = vec![change("k1", bad), change("k2", r#"{"a":"x"}"#), change("k3", bad), change("k4", bad)];

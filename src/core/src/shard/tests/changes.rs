@@ -357,19 +357,32 @@ impl ChangelogModel {
             let kept = keys.iter().filter(|(key, _)| range.contains(key));
             let changes = kept.map(|(key, (value, before))| {
                 // Compare the change with a read of the same version.
-                let seen = shard::read_key(
-                    self.engine.view().as_ref(),
-                    TxnCounts::default(),
-                    key,
-                    *commit_ts,
-                    &ResolvedTxns::new(),
-                );
-                let record = seen.and_then(KeyRead::unlocked).expect("reads");
+                let read_at = |at| {
+                    let view = self.engine.view();
+                    let seen =
+                        shard::read_key(view.as_ref(), TxnCounts::default(), key, at, &ResolvedTxns::new());
+                    seen.and_then(KeyRead::unlocked).expect("reads")
+                };
+                let record = read_at(*commit_ts);
+                let replaced = read_at(commit_ts.prev()).map(|old| kvorum_types::ReplacedVersion {
+                    commit_ts: old.commit_ts,
+                    create_ts: old.create_ts,
+                    version: old.version,
+                    lease: 0,
+                });
                 assert_eq!(record.as_ref().map(|record| &record.value), value.as_ref());
                 let before = before.clone().map_or(BeforeImage::Absent, BeforeImage::Value);
                 let (create_ts, version) =
                     record.map_or((Timestamp::ZERO, 0), |record| (record.create_ts, record.version));
-                Change { key: key.clone(), value: value.clone(), create_ts, version, before }
+                Change {
+                    key: key.clone(),
+                    value: value.clone(),
+                    create_ts,
+                    version,
+                    before,
+                    lease: 0,
+                    replaced,
+                }
             });
             Changes { commit_ts: *commit_ts, changes: changes.collect() }
         });

@@ -112,7 +112,7 @@ fn put(keys: &mut ModelKeys, commit_ts: Timestamp, key: &Bytes, value: &Bytes) -
         Some(held) => (held.version + 1, held.create_ts),
         None => (1, commit_ts),
     };
-    keys.insert(key.clone(), Record { value: value.clone(), commit_ts, create_ts, version });
+    keys.insert(key.clone(), Record { value: value.clone(), commit_ts, create_ts, version, lease: 0 });
     (version, create_ts)
 }
 

@@ -176,8 +176,9 @@ fn step(text: &str) -> ScriptResult<BatchStep> {
 }
 
 pub(super) fn show_record(record: &Record) -> String {
-    let Record { value, commit_ts, create_ts, version } = record;
-    format!("{} @{commit_ts} created {create_ts} v{version}", show(value))
+    let Record { value, commit_ts, create_ts, version, lease } = record;
+    let lease = if *lease == 0 { String::new() } else { format!(" lease {lease}") };
+    format!("{} @{commit_ts} created {create_ts} v{version}{lease}", show(value))
 }
 
 fn show_page(out: &mut String, page: &ScanPage, direction: Direction) -> std::fmt::Result {

@@ -368,7 +368,10 @@ impl TxnScript {
             }
             "put" => {
                 let value = bytes(args.next_pos().ok_or("no value")?);
-                self.txn(name)?.write(TxnWrite::Put { key, value });
+                self.txn(name)?.write(match args.take_key("lease") {
+                    Some(lease) => TxnWrite::LeasedPut { key, value, lease: lease.parse()? },
+                    None => TxnWrite::Put { key, value },
+                });
             }
             "delete" => self.txn(name)?.write(TxnWrite::Delete { key }),
             "add" => {

@@ -117,6 +117,7 @@ impl RequestCheck<'_> {
             Some(
                 Write::Put(v1::PutStep { key, .. })
                 | Write::Add(v1::AddStep { key, .. })
+                | Write::LeasedPut(v1::LeasedPut { key, .. })
                 | Write::Delete(key),
             ) => self.write_key(key),
             None => self.unrestricted(),
@@ -176,6 +177,13 @@ impl RequestCheck<'_> {
         let (name, prefix) = self.lookup.index((request.id, request.version)).await?;
         self.named(level, GrantScope::Index, &name)?;
         self.read_prefix(&prefix)
+    }
+
+    /// The lease keeper also checks that the lease belongs to the user.
+    pub(super) fn lease(self, what: Option<v1::lease_request::What>) -> Result<()> {
+        use v1::lease_request::What;
+        let is_read = matches!(what, Some(What::GetWithKeys(_) | What::List(_) | What::ExistsAtTs(_)));
+        self.any_in(if is_read { Read } else { Write }, GrantScope::Keys)
     }
 
     pub(super) fn backup(self, what: Option<&v1::backup_request::What>) -> Result<()> {

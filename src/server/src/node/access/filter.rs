@@ -22,6 +22,11 @@ pub fn filter_reply(permissions: &Permissions, is_list: bool, reply: &mut Reply)
                 (consumer.cursor, consumer.ranges) = Default::default();
             }
         }
+        Reply::Lease(reply) => {
+            for lease in &mut reply.leases {
+                lease.keys.retain(|key| permissions.allows_key(Read, key));
+            }
+        }
         Reply::IndexCatalogue(reply) => {
             reply.indexes.retain(|index| may_read(GrantScope::Index, &index.name))
         }

@@ -66,6 +66,7 @@ pub async fn authorize(check: RequestCheck<'_>, request: &Request) -> Result<()>
         Request::SagaCatalogue(request) => check.saga_catalogue(request.what.as_ref()),
         Request::Saga(request) => Box::pin(check.saga(request.what.as_ref())).await,
         Request::Backup(request) => check.backup(request.what.as_ref()),
+        Request::Lease(request) => check.lease(request.what),
         Request::Timestamp(_) | Request::Empty(_) => check.any_grant(),
     }
 }

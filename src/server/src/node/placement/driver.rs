@@ -133,7 +133,14 @@ impl PlacementDriver {
         let record = match self.record.get(member.replicas(), find_record(&records)).await? {
             Some(record) => record,
             // Give `kvorum cluster init` time to write the record.
-            None if self.created.elapsed() < INIT_TIME => return Ok(INTERVAL),
+            None if self.created.elapsed() < INIT_TIME => {
+                // A single node has no such record, and needs the current version for leases.
+                let record = PlacementRecord::default();
+                if member.host().peers().all().iter().all(|peer| peer.id == member.record().id) {
+                    version::raise(member, &records, &record, &mut self.survey(member, &record).await?).await;
+                }
+                return Ok(INTERVAL);
+            }
             None => PlacementRecord::default(),
         };
         let _planning = self.lock_planning().await;

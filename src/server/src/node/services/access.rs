@@ -30,7 +30,7 @@ impl AccessService {
         Self { core, passwords: Passwords::default() }
     }
 
-    async fn log_in(&self, request: v1::LoginRequest) -> Result<v1::LoginReply> {
+    pub async fn log_in(&self, request: v1::LoginRequest) -> Result<v1::LoginReply> {
         let v1::LoginRequest { user: name, password, lifetime_s } = request;
         let (Some(addr), true) = (Caller::current()?.addr, self.core.security().uses_tls()) else {
             return Err(Error::invalid("this node doesn't use TLS, and needs no login"));
@@ -65,7 +65,7 @@ impl AccessService {
         Ok(v1::GetCallerReply { user: principal.name().unwrap_or_default().to_owned(), grants })
     }
 
-    async fn list(&self) -> Result<v1::ListAccessReply> {
+    pub async fn list(&self) -> Result<v1::ListAccessReply> {
         let snapshot = self.core.gate()?.rules().latest().await?;
         let users = snapshot.rules.users.iter().map(|(name, user)| v1::User {
             name: name.clone(),
@@ -85,7 +85,7 @@ impl AccessService {
         Ok(v1::ListAccessReply { users: users.collect(), roles: roles.collect() })
     }
 
-    async fn change(&self, request: v1::ChangeAccessRequest) -> Result<v1::ChangeAccessReply> {
+    pub async fn change(&self, request: v1::ChangeAccessRequest) -> Result<v1::ChangeAccessReply> {
         let what =
             request.what.ok_or_else(|| Error::invalid("the request has no change: set one of its fields"))?;
         let change = self.change_from_proto(what).await?;

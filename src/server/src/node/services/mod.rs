@@ -6,6 +6,7 @@ mod changelog;
 mod cluster;
 mod index;
 mod kv;
+mod leases;
 mod peer;
 mod saga;
 mod session;
@@ -26,6 +27,7 @@ pub use changelog::ChangelogService;
 pub use cluster::ClusterService;
 pub use index::IndexService;
 pub use kv::KvService;
+pub use leases::LeaseService;
 pub use peer::PeerService;
 pub use saga::SagaService;
 

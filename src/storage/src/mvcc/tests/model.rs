@@ -54,6 +54,7 @@ fn write_to_model(model: &mut Model, write: &Write, ts: Timestamp) {
         commit_ts: ts,
         create_ts: held.map_or(ts, |record| record.create_ts),
         version: held.map_or(1, |record| record.version + 1),
+        lease: 0,
     });
     versions.push((ts, id(ts), record));
 }

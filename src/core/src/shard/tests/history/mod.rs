@@ -545,7 +545,9 @@ impl HistoryModel {
             }
             for write in writes {
                 match write {
-                    TxnWrite::Put { key, value } => drop(keys.insert(key.clone(), value.clone())),
+                    TxnWrite::Put { key, value } | TxnWrite::LeasedPut { key, value, .. } => {
+                        drop(keys.insert(key.clone(), value.clone()))
+                    }
                     TxnWrite::Delete { key } => drop(keys.remove(key)),
                     TxnWrite::Add { key, delta } => {
                         let held = keys.get(key).map_or("0".into(), |value| String::from_utf8_lossy(value));

@@ -26,8 +26,8 @@ impl TxnScript {
         for held in locks {
             let kind = match &held.kind {
                 LockKind::Read => "read".to_owned(),
-                LockKind::Write { value: None } => "removed".to_owned(),
-                LockKind::Write { value: Some(value) } => format!("written {}", show(value)),
+                LockKind::Write { value: None, .. } => "removed".to_owned(),
+                LockKind::Write { value: Some(value), .. } => format!("written {}", show(value)),
                 LockKind::Range { end: None } => "range to the end".to_owned(),
                 LockKind::Range { end: Some(end) } => format!("range to {}", show(end)),
             };

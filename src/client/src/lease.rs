@@ -1,0 +1,164 @@
+//! Leases: keys with a time to live.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use super::request::{RequestSpec, unexpected_reply};
+use super::router::{Destination, RequestTarget};
+use super::{Client, Lease};
+use kvorum_rpc::v1::lease_request::What;
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_rpc::{lease, v1};
+use kvorum_types::{Error, ErrorKind, Result, Timestamp};
+
+/// New ids are below this limit, so that JSON represents them exactly.
+const ID_LIMIT: u64 = 1 << 53;
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+impl Client {
+    /// Creates a lease. Unless it is kept alive, it expires after `ttl`, and its keys are deleted.
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvorum::Client) -> kvorum::Result<()> {
+    /// let lease = client.grant_lease(std::time::Duration::from_secs(10)).await?;
+    /// client.put_with_lease("workers/7", "10.0.0.7:8080", lease.id).await?;
+    /// // The key exists while this program runs.
+    /// Err(client.hold_lease(lease.id).await)
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if `ttl` is less than a second. `Unavailable` or `Undetermined` if the cluster doesn't reply in time.
+    pub async fn grant_lease(&self, ttl: Duration) -> Result<Lease> {
+        let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+        let granted = self.lease_request(0, What::GrantTtlMs(ttl_ms)).await?.leases.pop();
+        granted.ok_or_else(|| Error::unavailable("the random id of the new lease is already in use: retry"))
+    }
+
+    /// Writes a key that is deleted when the lease ends. Returns the commit timestamp. A later write of the key without
+    /// this lease detaches the key from the lease.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the lease doesn't exist. Otherwise, as for [`put`](Self::put).
+    pub async fn put_with_lease(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl Into<Bytes>,
+        lease: u64,
+    ) -> Result<Timestamp> {
+        let (key, value) = (Bytes::copy_from_slice(key.as_ref()), value.into());
+        let put = self.transact(|txn| std::future::ready(txn.put_with_lease(&key, value.clone(), lease)));
+        Ok(put.await?.commit_ts)
+    }
+
+    /// Restarts the time to live of a lease. Returns `None` if the lease doesn't exist or has expired.
+    ///
+    /// # Errors
+    ///
+    /// `Denied` if the lease belongs to another user. `Unavailable` if the cluster doesn't reply in time.
+    pub async fn keep_lease_alive(&self, id: u64) -> Result<Option<Lease>> {
+        Ok(self.lease_request(id, What::KeepAlive(true)).await?.leases.pop())
+    }
+
+    /// Keeps a lease alive until the future is dropped, with a request after each third of its time to live.
+    ///
+    /// Returns only if the lease is lost: with `Invalid` if it has ended, with `Unavailable` if it could not be renewed
+    /// in time and may have expired, and with `Denied` if it belongs to another user.
+    pub async fn hold_lease(&self, id: u64) -> Error {
+        let mut expires = None;
+        loop {
+            let (sent, renewal) = (Instant::now(), self.keep_lease_alive(id));
+            let renewed = match expires {
+                None => renewal.await,
+                Some(expires) => match timeout_at(expires, renewal).await {
+                    Ok(renewed) => renewed,
+                    Err(_) => return not_renewed(id),
+                },
+            };
+            match renewed {
+                Ok(Some(lease)) => {
+                    let ttl = Duration::from_millis(lease.ttl_ms);
+                    expires = Some(sent + ttl);
+                    sleep_until(sent + ttl / 3).await;
+                }
+                Ok(None) => return lease::not_found(id),
+                Err(error) if error.kind == ErrorKind::Unavailable && expires.is_some() => {
+                    sleep_until(sent + RETRY_PAUSE).await;
+                }
+                Err(error) => return error,
+            }
+        }
+    }
+
+    /// Deletes a lease and its keys, and returns the commit timestamp. Returns `None` if the lease no longer exists,
+    /// possibly because the reply to an earlier attempt of this call was lost.
+    ///
+    /// # Errors
+    ///
+    /// As for [`keep_lease_alive`](Self::keep_lease_alive). `Undetermined` if the lease may have been revoked.
+    pub async fn revoke_lease(&self, id: u64) -> Result<Option<Timestamp>> {
+        let reply = self.lease_request(id, What::Revoke(true)).await?;
+        Ok((!reply.leases.is_empty()).then_some(Timestamp(reply.ts)))
+    }
+
+    /// Returns a lease with its keys, or `None` if it doesn't exist or has expired.
+    ///
+    /// # Errors
+    ///
+    /// As for [`keep_lease_alive`](Self::keep_lease_alive). `Invalid` if the keys have more than 16 MiB.
+    pub async fn lease(&self, id: u64) -> Result<Option<Lease>> {
+        Ok(self.lease_request(id, What::GetWithKeys(true)).await?.leases.pop())
+    }
+
+    /// Returns the user's leases without their keys, ordered by id. Administrators get all leases.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the cluster doesn't reply in time.
+    pub async fn leases(&self) -> Result<Vec<Lease>> {
+        Ok(self.lease_request(0, What::List(true)).await?.leases)
+    }
+
+    /// Sends a request to the lease keeper. A grant with the id 0 gets a random id.
+    #[doc(hidden)]
+    pub async fn lease_request(&self, id: u64, what: What) -> Result<v1::LeaseReply> {
+        self.lease_request_as("", id, what).await
+    }
+
+    /// Like [`lease_request`](Self::lease_request), in the name of `user`. Only administrators can choose the user.
+    #[doc(hidden)]
+    pub async fn lease_request_as(&self, user: &str, id: u64, what: What) -> Result<v1::LeaseReply> {
+        let id = match what {
+            What::GrantTtlMs(_) if id == 0 => rand::random_range(1..ID_LIMIT),
+            _ => id,
+        };
+        let build = |header, _: &RequestTarget| {
+            Ok(Request::Lease(v1::LeaseRequest {
+                header: Some(header),
+                id,
+                user: user.into(),
+                what: Some(what),
+            }))
+        };
+        let destination = Destination::System;
+        let reply = match what {
+            What::GrantTtlMs(_) | What::Revoke(_) => self.send_write(destination, &build).await?,
+            _ => self.send_read(RequestSpec { destination, build: &build, fresh: false, read: None }).await?,
+        };
+        match reply {
+            Reply::Lease(reply) => Ok(reply),
+            other => Err(unexpected_reply(&other)),
+        }
+    }
+}
+
+fn not_renewed(id: u64) -> Error {
+    Error::unavailable(format!(
+        "lease {id} could not be renewed within its time to live, and may have expired"
+    ))
+}

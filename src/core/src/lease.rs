@@ -1,0 +1,168 @@
+//! Leases: their records, and the timers that decide when they expire.
+//!
+//! The record of a lease is stored, but its timer is not. The leader of the system shard keeps the timers in memory,
+//! and a new leader starts all of them again. So a lease can expire late, but never early:
+//!
+//! ```text
+//! ttl 10 s    grant     keep alive       new leader                 expires
+//!             0 s       4 s              9 s                        19 s
+//! deadline:   10 s      14 s             19 s
+//! ```
+
+use std::collections::{BTreeSet, HashMap};
+
+use serde::{Deserialize, Serialize};
+
+use kvorum_types::codec::keyspace;
+use kvorum_types::{TxnPart, TxnWrite};
+
+/// The stored state of a lease.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LeaseRecord {
+    /// The time to live.
+    pub ttl_ms: u64,
+    /// The user who was granted the lease. Empty for administrators, and in clusters without users.
+    pub owner: String,
+    /// The id of the request that created the lease. It distinguishes leases that had the same id at different times.
+    pub grant: u128,
+    /// Whether the lease has ended, but some of its keys have not been deleted yet.
+    pub is_ending: bool,
+}
+
+/// The id of a lease, and its [`grant`](LeaseRecord::grant).
+pub type LeaseInstance = (u64, u128);
+
+/// Adds an attachment row for each write with a lease. With these rows, the keys of a lease can be found.
+pub fn add_attachments(part: &mut TxnPart) {
+    let attachment = |write: &TxnWrite| {
+        let key = keyspace::attachment(write.lease()?, &keyspace::strip_user(write.key())?);
+        Some(TxnWrite::Put { key, value: bytes::Bytes::new() })
+    };
+    let attachments: Vec<_> = part.writes.iter().filter_map(attachment).collect();
+    part.writes.extend(attachments);
+}
+
+/// The result of restarting a timer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LeaseRenewal {
+    /// The timer was running.
+    Renewed,
+    /// The lease had no timer. Either it was not known yet, or it has expired since its record was read.
+    Started,
+    /// The lease has expired, and can't be renewed.
+    Expired,
+}
+
+#[derive(Clone, Copy)]
+struct LeaseTimer {
+    deadline_ms: u64,
+    has_expired: bool,
+}
+
+/// The timers of all leases. Times are in milliseconds of a monotonic clock.
+#[derive(Default)]
+pub struct LeaseTimers {
+    timers: HashMap<LeaseInstance, LeaseTimer>,
+    /// The timers by deadline, without those of leases that are being deleted.
+    queue: BTreeSet<(u64, LeaseInstance)>,
+}
+
+impl LeaseTimers {
+    /// Starts the timer of a lease, unless it has one. Returns the remaining time, or `None` if it has expired.
+    pub fn track(&mut self, id: u64, record: &LeaseRecord, now_ms: u64) -> Option<u64> {
+        let lease = (id, record.grant);
+        let timer = match self.timers.get(&lease).copied() {
+            Some(timer) if timer.has_expired || !record.is_ending => timer,
+            _ if record.is_ending => self.set(lease, now_ms, true),
+            _ => self.set(lease, now_ms + record.ttl_ms, false),
+        };
+        (!timer.has_expired).then(|| timer.deadline_ms.saturating_sub(now_ms))
+    }
+
+    /// Restarts the timer of a lease.
+    pub fn renew(&mut self, id: u64, record: &LeaseRecord, now_ms: u64) -> LeaseRenewal {
+        let was_known = self.timers.contains_key(&(id, record.grant));
+        if self.track(id, record, now_ms).is_none() {
+            return LeaseRenewal::Expired;
+        }
+        self.set((id, record.grant), now_ms + record.ttl_ms, false);
+        if was_known { LeaseRenewal::Renewed } else { LeaseRenewal::Started }
+    }
+
+    /// Returns a lease whose deadline has passed. It can no longer be renewed. The caller must delete the lease, and
+    /// then call [`forget`](Self::forget) or [`retry_at`](Self::retry_at).
+    pub fn next_expired(&mut self, now_ms: u64) -> Option<LeaseInstance> {
+        self.queue.first().filter(|(deadline_ms, _)| *deadline_ms <= now_ms)?;
+        let (deadline_ms, lease) = self.queue.pop_first()?;
+        self.timers.insert(lease, LeaseTimer { deadline_ms, has_expired: true });
+        Some(lease)
+    }
+
+    /// Makes [`next_expired`](Self::next_expired) return an expired lease again.
+    pub fn retry_at(&mut self, lease: LeaseInstance, at_ms: u64) {
+        self.set(lease, at_ms, true);
+    }
+
+    /// Removes the timer of a lease that was deleted.
+    pub fn forget(&mut self, lease: LeaseInstance) {
+        if let Some(timer) = self.timers.remove(&lease) {
+            self.queue.remove(&(timer.deadline_ms, lease));
+        }
+    }
+
+    /// Returns the number of leases.
+    pub fn count(&self) -> usize {
+        self.timers.len()
+    }
+
+    fn set(&mut self, lease: LeaseInstance, deadline_ms: u64, has_expired: bool) -> LeaseTimer {
+        self.forget(lease);
+        let timer = LeaseTimer { deadline_ms, has_expired };
+        self.timers.insert(lease, timer);
+        self.queue.insert((deadline_ms, lease));
+        timer
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(grant: u128) -> LeaseRecord {
+        LeaseRecord { ttl_ms: 10, owner: String::new(), grant, is_ending: false }
+    }
+
+    #[test]
+    fn only_a_renewal_moves_the_deadline() {
+        let mut timers = LeaseTimers::default();
+        assert_eq!(timers.renew(1, &record(7), 0), LeaseRenewal::Started);
+        assert_eq!(timers.renew(1, &record(7), 4), LeaseRenewal::Renewed);
+        assert_eq!(timers.track(1, &record(7), 9), Some(5));
+        assert_eq!(timers.next_expired(13), None);
+        assert_eq!(timers.next_expired(14), Some((1, 7)));
+        assert_eq!(timers.next_expired(99), None);
+    }
+
+    #[test]
+    fn an_expired_lease_stays_expired_until_it_is_deleted() {
+        let mut timers = LeaseTimers::default();
+        timers.track(1, &record(7), 0);
+        assert_eq!(timers.next_expired(10), Some((1, 7)));
+        assert_eq!(timers.renew(1, &record(7), 11), LeaseRenewal::Expired);
+        timers.retry_at((1, 7), 20);
+        assert_eq!(timers.renew(1, &record(7), 12), LeaseRenewal::Expired);
+        assert_eq!((timers.next_expired(19), timers.next_expired(20)), (None, Some((1, 7))));
+        // A new lease with the same id is not affected.
+        assert_eq!(timers.renew(1, &record(8), 21), LeaseRenewal::Started);
+        timers.forget((1, 7));
+        assert_eq!((timers.count(), timers.track(1, &record(8), 22)), (1, Some(9)));
+    }
+
+    #[test]
+    fn a_lease_that_is_ending_is_due_immediately() {
+        let mut timers = LeaseTimers::default();
+        timers.track(1, &record(7), 0);
+        assert_eq!(timers.track(1, &LeaseRecord { is_ending: true, ..record(7) }, 3), None);
+        assert_eq!(timers.next_expired(3), Some((1, 7)));
+    }
+}

@@ -1,0 +1,280 @@
+//! The `Auth` service, on kvorum's users and roles.
+//!
+//! kvorum grants permissions for prefixes, and its `write` includes `read`. Permissions that can't be represented
+//! exactly are rejected, so that nobody gets more access than requested.
+
+use bytes::Bytes;
+use tonic::Status;
+
+use crate::call::EtcdCall;
+use crate::errors::{self, OrStatus, to_status};
+use crate::pb::authpb::Permission;
+use crate::pb::authpb::permission::Type;
+use crate::pb::{self, ResponseHeader};
+use kvorum_rpc::v1;
+use kvorum_rpc::v1::change_access_request::What;
+use kvorum_types::{ErrorKind, prefix_end};
+
+/// In etcd, the role with this name may do everything. kvorum's user with this name is built in.
+const ROOT: &str = "root";
+const ZERO: Bytes = Bytes::from_static(&[0]);
+
+struct UsersAndRoles(v1::ListAccessReply);
+
+impl UsersAndRoles {
+    async fn read(call: &EtcdCall) -> Result<Self, Status> {
+        call.caller.list_access().await.map(Self).or_status()
+    }
+
+    fn user(&self, name: &str) -> Result<&v1::User, Status> {
+        self.0.users.iter().find(|user| user.name == name).ok_or_else(errors::user_not_found)
+    }
+
+    fn role(&self, name: &str) -> Result<&v1::Role, Status> {
+        self.0.roles.iter().find(|role| role.name == name).ok_or_else(errors::role_not_found)
+    }
+}
+
+async fn change(call: &EtcdCall, name: &str, what: What) -> Result<Option<ResponseHeader>, Status> {
+    call.caller
+        .change_access(v1::ChangeAccessRequest { name: name.into(), what: Some(what) })
+        .await
+        .or_status()?;
+    Ok(call.recent_header())
+}
+
+pub async fn enable(call: &EtcdCall, _: pb::AuthEnableRequest) -> Result<pb::AuthEnableResponse, Status> {
+    match call.api.node.has_users() {
+        true => Ok(pb::AuthEnableResponse { header: call.recent_header() }),
+        false => Err(Status::failed_precondition(
+            "kvorum: users are checked only with TLS. Nothing was changed: restart the nodes with --tls-ca, --tls-cert and \
+             --tls-key",
+        )),
+    }
+}
+
+pub async fn disable(call: &EtcdCall, _: pb::AuthDisableRequest) -> Result<pb::AuthDisableResponse, Status> {
+    match call.api.node.has_users() {
+        true => {
+            Err(Status::failed_precondition("kvorum: nodes with TLS always check users. Nothing was changed"))
+        }
+        false => Ok(pb::AuthDisableResponse { header: call.recent_header() }),
+    }
+}
+
+pub async fn status(call: &EtcdCall, _: pb::AuthStatusRequest) -> Result<pb::AuthStatusResponse, Status> {
+    Ok(pb::AuthStatusResponse { header: call.recent_header(), enabled: call.api.node.has_users() })
+}
+
+pub async fn authenticate(
+    call: &EtcdCall,
+    request: pb::AuthenticateRequest,
+) -> Result<pb::AuthenticateResponse, Status> {
+    if !call.api.node.has_users() {
+        return Err(errors::authentication_disabled());
+    }
+    match call
+        .caller
+        .log_in(v1::LoginRequest { user: request.name, password: request.password, lifetime_s: 0 })
+        .await
+    {
+        Ok(reply) => {
+            Ok(pb::AuthenticateResponse { header: call.header(Default::default()), token: reply.token })
+        }
+        Err(error) if error.kind == ErrorKind::Denied => {
+            Err(errors::with_details(errors::authentication_failed(), &error.message))
+        }
+        Err(error) => Err(to_status(error)),
+    }
+}
+
+fn check_not_hashed(hashed_password: &str) -> Result<(), Status> {
+    match hashed_password {
+        "" => Ok(()),
+        _ => Err(Status::invalid_argument(
+            "kvorum: hashed passwords are not supported: send the password itself",
+        )),
+    }
+}
+
+pub async fn user_add(
+    call: &EtcdCall,
+    request: pb::AuthUserAddRequest,
+) -> Result<pb::AuthUserAddResponse, Status> {
+    check_not_hashed(&request.hashed_password)?;
+    if UsersAndRoles::read(call).await?.user(&request.name).is_ok() {
+        return Err(errors::user_exists());
+    }
+    let has_password = request.options.is_none_or(|options| !options.no_password);
+    let user = v1::CreateUser {
+        password: if has_password { request.password } else { String::new() },
+        roles: Vec::new(),
+    };
+    Ok(pb::AuthUserAddResponse { header: change(call, &request.name, What::CreateUser(user)).await? })
+}
+
+pub async fn user_get(
+    call: &EtcdCall,
+    request: pb::AuthUserGetRequest,
+) -> Result<pb::AuthUserGetResponse, Status> {
+    let roles = UsersAndRoles::read(call).await?.user(&request.name)?.roles.clone();
+    Ok(pb::AuthUserGetResponse { header: call.recent_header(), roles })
+}
+
+pub async fn user_list(
+    call: &EtcdCall,
+    _: pb::AuthUserListRequest,
+) -> Result<pb::AuthUserListResponse, Status> {
+    let users = UsersAndRoles::read(call).await?.0.users.into_iter().map(|user| user.name).collect();
+    Ok(pb::AuthUserListResponse { header: call.recent_header(), users })
+}
+
+pub async fn user_delete(
+    call: &EtcdCall,
+    request: pb::AuthUserDeleteRequest,
+) -> Result<pb::AuthUserDeleteResponse, Status> {
+    UsersAndRoles::read(call).await?.user(&request.name)?;
+    Ok(pb::AuthUserDeleteResponse { header: change(call, &request.name, What::DropUser(true)).await? })
+}
+
+pub async fn user_change_password(
+    call: &EtcdCall,
+    request: pb::AuthUserChangePasswordRequest,
+) -> Result<pb::AuthUserChangePasswordResponse, Status> {
+    check_not_hashed(&request.hashed_password)?;
+    UsersAndRoles::read(call).await?.user(&request.name)?;
+    let header = change(call, &request.name, What::SetPassword(request.password)).await?;
+    Ok(pb::AuthUserChangePasswordResponse { header })
+}
+
+pub async fn user_grant_role(
+    call: &EtcdCall,
+    request: pb::AuthUserGrantRoleRequest,
+) -> Result<pb::AuthUserGrantRoleResponse, Status> {
+    let existing = UsersAndRoles::read(call).await?;
+    existing.user(&request.user)?;
+    match existing.role(&request.role) {
+        Err(_) if request.role == ROOT => {
+            _ = role_add(call, pb::AuthRoleAddRequest { name: ROOT.into() }).await?
+        }
+        role => _ = role?,
+    }
+    Ok(pb::AuthUserGrantRoleResponse {
+        header: change(call, &request.user, What::AddRole(request.role)).await?,
+    })
+}
+
+pub async fn user_revoke_role(
+    call: &EtcdCall,
+    request: pb::AuthUserRevokeRoleRequest,
+) -> Result<pb::AuthUserRevokeRoleResponse, Status> {
+    if !UsersAndRoles::read(call).await?.user(&request.name)?.roles.contains(&request.role) {
+        return Err(errors::role_not_granted());
+    }
+    Ok(pb::AuthUserRevokeRoleResponse {
+        header: change(call, &request.name, What::RemoveRole(request.role)).await?,
+    })
+}
+
+pub async fn role_add(
+    call: &EtcdCall,
+    request: pb::AuthRoleAddRequest,
+) -> Result<pb::AuthRoleAddResponse, Status> {
+    if UsersAndRoles::read(call).await?.role(&request.name).is_ok() {
+        return Err(errors::role_exists());
+    }
+    let header = change(call, &request.name, What::CreateRole(true)).await?;
+    if request.name == ROOT {
+        let everything = v1::Grant { level: "admin".into(), scope: "cluster".into(), target: Bytes::new() };
+        change(call, ROOT, What::Grant(everything)).await?;
+    }
+    Ok(pb::AuthRoleAddResponse { header })
+}
+
+/// Returns the permissions of a role for etcd's keys. Grants for other objects are omitted.
+pub async fn role_get(
+    call: &EtcdCall,
+    request: pb::AuthRoleGetRequest,
+) -> Result<pb::AuthRoleGetResponse, Status> {
+    let permission = |grant: &v1::Grant| {
+        let prefix = match (grant.scope.as_str(), grant.level.as_str()) {
+            ("cluster", "admin") => Bytes::new(),
+            ("keys", _) if call.prefix().0.starts_with(&grant.target) => Bytes::new(),
+            ("keys", _) => call.prefix().strip(&grant.target)?,
+            _ => return None,
+        };
+        let perm_type = if grant.level == "read" { Type::Read } else { Type::Readwrite }.into();
+        let range_end = prefix_end(&prefix).unwrap_or(ZERO);
+        Some(Permission { perm_type, key: if prefix.is_empty() { ZERO } else { prefix }, range_end })
+    };
+    let perm =
+        UsersAndRoles::read(call).await?.role(&request.role)?.grants.iter().filter_map(permission).collect();
+    Ok(pb::AuthRoleGetResponse { header: call.recent_header(), perm })
+}
+
+pub async fn role_list(
+    call: &EtcdCall,
+    _: pb::AuthRoleListRequest,
+) -> Result<pb::AuthRoleListResponse, Status> {
+    let roles = UsersAndRoles::read(call).await?.0.roles.into_iter().map(|role| role.name).collect();
+    Ok(pb::AuthRoleListResponse { header: call.recent_header(), roles })
+}
+
+pub async fn role_delete(
+    call: &EtcdCall,
+    request: pb::AuthRoleDeleteRequest,
+) -> Result<pb::AuthRoleDeleteResponse, Status> {
+    UsersAndRoles::read(call).await?.role(&request.role)?;
+    Ok(pb::AuthRoleDeleteResponse { header: change(call, &request.role, What::DropRole(true)).await? })
+}
+
+/// Returns the stored prefix that consists of exactly these keys.
+fn as_prefix(call: &EtcdCall, key: &Bytes, range_end: &Bytes) -> Option<Bytes> {
+    match (&key[..], &range_end[..]) {
+        ([] | [0], [0]) => Some(call.prefix().0.clone()),
+        _ => (prefix_end(key).unwrap_or(ZERO) == range_end).then(|| call.prefix().stored(key)),
+    }
+}
+
+pub async fn role_grant_permission(
+    call: &EtcdCall,
+    request: pb::AuthRoleGrantPermissionRequest,
+) -> Result<pb::AuthRoleGrantPermissionResponse, Status> {
+    let permission =
+        request.perm.ok_or_else(|| Status::invalid_argument("etcdserver: permission not given"))?;
+    UsersAndRoles::read(call).await?.role(&request.name)?;
+    let target = as_prefix(call, &permission.key, &permission.range_end).ok_or_else(|| {
+        Status::invalid_argument(
+            "kvorum: permissions can be granted only for prefixes, not for single keys or other ranges. Nothing was \
+             changed: use --prefix",
+        )
+    })?;
+    let level = match Type::try_from(permission.perm_type) {
+        Ok(Type::Read) => "read",
+        Ok(Type::Readwrite) => "write",
+        Ok(Type::Write) | Err(_) => {
+            return Err(Status::invalid_argument(
+                "kvorum: the permission to write includes the permission to read. Nothing was changed: use readwrite",
+            ));
+        }
+    };
+    let grant = v1::Grant { level: level.into(), scope: "keys".into(), target };
+    Ok(pb::AuthRoleGrantPermissionResponse { header: change(call, &request.name, What::Grant(grant)).await? })
+}
+
+pub async fn role_revoke_permission(
+    call: &EtcdCall,
+    request: pb::AuthRoleRevokePermissionRequest,
+) -> Result<pb::AuthRoleRevokePermissionResponse, Status> {
+    let (existing, target) =
+        (UsersAndRoles::read(call).await?, as_prefix(call, &request.key, &request.range_end));
+    let is_meant = |grant: &&v1::Grant| grant.scope == "keys" && Some(&grant.target) == target.as_ref();
+    let grant = existing
+        .role(&request.role)?
+        .grants
+        .iter()
+        .find(is_meant)
+        .ok_or_else(errors::permission_not_granted)?;
+    let header = change(call, &request.role, What::Revoke(grant.clone())).await?;
+    Ok(pb::AuthRoleRevokePermissionResponse { header })
+}

@@ -1,0 +1,111 @@
+//! The `Cluster` and `Maintenance` services, and the HTTP paths `/health` and `/version`.
+
+use std::time::Duration;
+
+use tonic::Status;
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::call::EtcdCall;
+use crate::errors::{self, OrStatus};
+use crate::keys::all_keys;
+use crate::pb::alarm_request::AlarmAction;
+use crate::{pb, range};
+use kvorum_client::ScanOptions;
+use kvorum_types::{KeyRange, ShardId, Timestamp};
+
+/// The version of etcd whose API is implemented. Clients use it to decide which features they can use.
+pub const VERSION: &str = "3.7.0";
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub async fn member_list(
+    call: &EtcdCall,
+    _: pb::MemberListRequest,
+) -> Result<pb::MemberListResponse, Status> {
+    let (record, now) = call.api.node.record().await.or_status()?;
+    let scheme = if call.api.node.has_users() { "https" } else { "http" };
+    let member = |node: kvorum_rpc::v1::Node| pb::Member {
+        id: node.id,
+        name: format!("kvorum-{}", node.id),
+        peer_ur_ls: vec![format!("{scheme}://{}", node.grpc_addr)],
+        client_ur_ls: record.client_urls.get(&node.id).into_iter().cloned().collect(),
+        is_learner: false,
+    };
+    let members = call.client().map().await.or_status()?.nodes.into_iter().map(member).collect();
+    Ok(pb::MemberListResponse { header: call.header(now), members })
+}
+
+/// Returns a new timestamp, or `None` if the node is cut off from the cluster.
+pub async fn check_health(call: &EtcdCall) -> Option<Timestamp> {
+    call.client().with_deadline(HEALTH_TIMEOUT).timestamp().await.ok()
+}
+
+/// Returns the status of the node. The Raft figures are those of the system shard.
+pub async fn status(call: &EtcdCall, _: pb::StatusRequest) -> Result<pb::StatusResponse, Status> {
+    let (now, status) = (check_health(call).await, call.api.node.status());
+    let is_system = |shard: &Option<kvorum_rpc::v1::Shard>| {
+        shard.as_ref().is_some_and(|shard| shard.id == ShardId::SYSTEM.0)
+    };
+    let system = status.replicas.into_iter().find(|replica| is_system(&replica.shard));
+    let leader = match (&system, now) {
+        (_, None) => 0,
+        (Some(system), _) => system.leader,
+        (None, _) => {
+            let shards = call.client().map().await.or_status()?.shards;
+            shards
+                .iter()
+                .find(|placement| is_system(&placement.shard))
+                .map_or(0, |placement| placement.leader)
+        }
+    };
+    let system = system.unwrap_or_default();
+    Ok(pb::StatusResponse {
+        header: now.map_or_else(|| call.recent_header(), |now| call.header(now)),
+        version: VERSION.into(),
+        db_size: status.store_bytes.cast_signed(),
+        db_size_in_use: status.store_bytes.cast_signed(),
+        leader,
+        raft_index: system.last_log_index,
+        raft_term: system.term,
+        raft_applied_index: system.applied_index,
+        errors: now.is_none().then(|| errors::no_leader().message().to_owned()).into_iter().collect(),
+        is_learner: false,
+    })
+}
+
+/// kvorum raises no alarms: it has no quota for its size, and it replaces corrupt replicas.
+pub async fn alarm(call: &EtcdCall, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Status> {
+    if request.action() == AlarmAction::Activate {
+        return Err(Status::unimplemented("kvorum: there are no alarms to activate"));
+    }
+    Ok(pb::AlarmResponse { header: call.recent_header(), alarms: Vec::new() })
+}
+
+/// Does nothing, because RocksDB frees unused space in the background.
+pub async fn defragment(call: &EtcdCall, _: pb::DefragmentRequest) -> Result<pb::DefragmentResponse, Status> {
+    Ok(pb::DefragmentResponse { header: call.recent_header() })
+}
+
+pub async fn hash(call: &EtcdCall, _: pb::HashRequest) -> Result<pb::HashResponse, Status> {
+    let hashed = hash_kv(call, pb::HashKvRequest { revision: 0 }).await?;
+    Ok(pb::HashResponse { header: hashed.header, hash: hashed.hash })
+}
+
+/// Hashes the keys that exist at a revision. The node reads its own replicas where it has them.
+pub async fn hash_kv(call: &EtcdCall, request: pb::HashKvRequest) -> Result<pb::HashKvResponse, Status> {
+    call.check_read(&all_keys()).await?;
+    let (at, now) = range::resolve(call, request.revision).await?;
+    let KeyRange { start, end } = call.prefix().stored_range(&all_keys());
+    let (mut rows, mut hash) =
+        (call.client().scan(ScanOptions { start, end, ..ScanOptions::all() }.at(at)), Xxh3::new());
+    while let Some(row) = rows.next().await.transpose().or_status()? {
+        hash.update(&prost::Message::encode_length_delimited_to_vec(
+            &call.prefix().key_value(&row.key, row.record),
+        ));
+    }
+    Ok(pb::HashKvResponse {
+        header: call.header(now),
+        hash: hash.digest() as u32,
+        compact_revision: call.api.node.record().await.or_status()?.0.compacted.unwrap_or(-1),
+        hash_revision: at.0.cast_signed(),
+    })
+}

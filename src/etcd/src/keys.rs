@@ -1,0 +1,65 @@
+//! Converts between the keys of etcd's clients and the keys in the store, which begin with `--etcd-prefix`.
+
+use bytes::Bytes;
+
+use crate::pb::KeyValue;
+use kvorum_types::{KeyRange, Record, key_after, limits, prefix_end};
+
+/// The number of keys that one request can read, whatever the size of their values.
+pub const KEYS_PER_READ: usize = limits::MAX_GET_BYTES / (limits::MAX_KEY_BYTES + limits::MAX_VALUE_BYTES);
+
+/// Returns the keys that `key` and `range_end` select in a request. The range may be empty.
+pub fn selected(key: &Bytes, range_end: &Bytes) -> KeyRange {
+    let end = match &range_end[..] {
+        [] => Some(key_after(key)),
+        [0] => None,
+        _ => Some(range_end.max(key).clone()),
+    };
+    KeyRange::new(key.clone(), end)
+}
+
+/// Returns all keys. Keys are never empty.
+pub fn all_keys() -> KeyRange {
+    KeyRange::new(Bytes::from_static(&[0]), None)
+}
+
+/// Returns whether a range contains only its first key.
+pub fn is_single(range: &KeyRange) -> bool {
+    range.end.as_ref().and_then(|end| end.strip_suffix(&[0])) == Some(&range.start[..])
+}
+
+#[derive(Clone, Default)]
+pub struct KeyPrefix(pub Bytes);
+
+impl KeyPrefix {
+    pub fn stored(&self, key: &Bytes) -> Bytes {
+        if self.0.is_empty() { key.clone() } else { [&self.0[..], key].concat().into() }
+    }
+
+    pub fn stored_range(&self, range: &KeyRange) -> KeyRange {
+        let end = range.end.as_ref().map(|end| self.stored(end)).or_else(|| prefix_end(&self.0));
+        KeyRange::new(self.stored(&range.start), end)
+    }
+
+    /// Removes the prefix, or returns `None` if the key doesn't have it.
+    pub fn strip(&self, stored: &Bytes) -> Option<Bytes> {
+        stored.starts_with(&self.0).then(|| stored.slice(self.0.len()..))
+    }
+
+    /// Converts a row that was read from a [`stored_range`](Self::stored_range).
+    pub fn key_value(&self, stored: &Bytes, record: Record) -> KeyValue {
+        KeyValue {
+            key: self.strip(stored).unwrap_or_default(),
+            create_revision: record.create_ts.0.cast_signed(),
+            mod_revision: record.commit_ts.0.cast_signed(),
+            version: record.version.cast_signed(),
+            value: record.value,
+            lease: record.lease.cast_signed(),
+        }
+    }
+}
+
+/// Estimates the memory for a key and its value.
+pub fn memory_bytes(kv: &KeyValue) -> usize {
+    size_of::<KeyValue>() + kv.key.len() + kv.value.len()
+}

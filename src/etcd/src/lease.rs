@@ -1,0 +1,92 @@
+//! The `Lease` service. etcd's ids are kvorum's ids as signed numbers.
+
+use futures::StreamExt;
+use tonic::Status;
+
+use crate::call::{EtcdCall, MessageStream};
+use crate::errors::{self, OrStatus};
+use crate::pb;
+use kvorum_client::Lease;
+use kvorum_rpc::v1::lease_request::What;
+use kvorum_types::{Timestamp, limits};
+
+/// etcd's minimum with its default election timeout.
+const MIN_TTL_S: i64 = 2;
+/// The number of requests of a keep-alive stream that are handled concurrently.
+const CONCURRENT_RENEWALS: usize = 64;
+
+async fn send(
+    call: &EtcdCall,
+    id: i64,
+    what: What,
+) -> Result<(Option<Lease>, Option<pb::ResponseHeader>), Status> {
+    if id == 0 && !matches!(what, What::GrantTtlMs(_)) {
+        return Ok((None, call.recent_header()));
+    }
+    let mut reply = call.client().lease_request(id.cast_unsigned(), what).await.or_status()?;
+    Ok((reply.leases.pop(), call.header(Timestamp(reply.ts))))
+}
+
+fn seconds(ms: u64) -> i64 {
+    (ms / 1000).cast_signed()
+}
+
+pub async fn grant(
+    call: &EtcdCall,
+    request: pb::LeaseGrantRequest,
+) -> Result<pb::LeaseGrantResponse, Status> {
+    if request.ttl > seconds(limits::MAX_LEASE_TTL_MS) {
+        return Err(errors::ttl_too_large());
+    }
+    let ttl = request.ttl.max(MIN_TTL_S);
+    let (lease, header) = send(call, request.id, What::GrantTtlMs(ttl.cast_unsigned() * 1000)).await?;
+    let id = lease.ok_or_else(errors::lease_exists)?.id.cast_signed();
+    Ok(pb::LeaseGrantResponse { header, id, ttl, error: String::new() })
+}
+
+pub async fn revoke(
+    call: &EtcdCall,
+    request: pb::LeaseRevokeRequest,
+) -> Result<pb::LeaseRevokeResponse, Status> {
+    let (lease, header) = send(call, request.id, What::Revoke(true)).await?;
+    lease.map(|_| pb::LeaseRevokeResponse { header }).ok_or_else(errors::lease_not_found)
+}
+
+pub fn keep_alive(
+    call: EtcdCall,
+    requests: MessageStream<pb::LeaseKeepAliveRequest>,
+) -> MessageStream<pb::LeaseKeepAliveResponse> {
+    let renew = move |request: Result<pb::LeaseKeepAliveRequest, Status>| {
+        let call = call.clone();
+        async move {
+            let id = request?.id;
+            call.caller.check_valid().await.or_status()?;
+            let (lease, header) = send(&call, id, What::KeepAlive(true)).await?;
+            Ok(pb::LeaseKeepAliveResponse { header, id, ttl: lease.map_or(0, |lease| seconds(lease.ttl_ms)) })
+        }
+    };
+    requests.map(renew).buffered(CONCURRENT_RENEWALS).boxed()
+}
+
+pub async fn time_to_live(
+    call: &EtcdCall,
+    request: pb::LeaseTimeToLiveRequest,
+) -> Result<pb::LeaseTimeToLiveResponse, Status> {
+    let (lease, header) = send(call, request.id, What::GetWithKeys(request.keys)).await?;
+    let missing =
+        pb::LeaseTimeToLiveResponse { header, id: request.id, ttl: -1, granted_ttl: 0, keys: Vec::new() };
+    let Some(lease) = lease else { return Ok(missing) };
+    let keys = lease.keys.iter().filter_map(|key| call.prefix().strip(key)).collect();
+    Ok(pb::LeaseTimeToLiveResponse {
+        ttl: seconds(lease.remaining_ms),
+        granted_ttl: seconds(lease.ttl_ms),
+        keys,
+        ..missing
+    })
+}
+
+pub async fn leases(call: &EtcdCall, _: pb::LeaseLeasesRequest) -> Result<pb::LeaseLeasesResponse, Status> {
+    let reply = call.client().lease_request(0, What::List(true)).await.or_status()?;
+    let leases = reply.leases.iter().map(|lease| pb::LeaseStatus { id: lease.id.cast_signed() }).collect();
+    Ok(pb::LeaseLeasesResponse { header: call.header(Timestamp(reply.ts)), leases })
+}

@@ -1,0 +1,48 @@
+//! etcd's v3 API, over gRPC and JSON. Each call is translated into calls of kvorum's client library, so every node
+//! serves all shards. docs/ETCD.md lists the differences from etcd.
+//!
+//! ```text
+//! http -> methods -> kv, watch, lease, locks, auth, cluster -> kvorum_client::Client
+//!                    |
+//!                    semantics: etcd's rules for ranges and transactions, without I/O
+//! ```
+//!
+//! A revision is a timestamp of kvorum.
+
+#![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+pub mod pb;
+
+mod errors;
+mod keys;
+pub mod semantics;
+
+mod budget;
+mod counts;
+mod node;
+mod range_index;
+
+mod hub;
+
+mod call;
+
+mod auth;
+mod cluster;
+mod lease;
+mod range;
+mod txn;
+mod watch;
+
+mod locks;
+
+mod methods;
+pub mod wire;
+
+mod http;
+
+pub use call::EtcdApi;
+pub use errors::{invalid_token, to_status, with_details};
+pub use methods::{EtcdMethod, METHODS};
+pub use node::{EtcdCaller, EtcdNode, EtcdRecord, EtcdRule};

@@ -1,0 +1,265 @@
+//! The `Lock` and `Election` services. They use the same keys as etcd's client libraries, so both can be mixed.
+//!
+//! Each contender creates the key `NAME/LEASE` with its lease. The oldest key holds the lock, and each of the others
+//! waits until the key before it is deleted:
+//!
+//! ```text
+//! job/7a   created at 10   holds the lock
+//! job/3f   created at 12   waits for job/7a
+//! job/c1   created at 15   waits for job/3f
+//! ```
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status};
+
+use crate::call::{EtcdCall, MessageStream};
+use crate::pb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::pb::event::EventType;
+use crate::pb::range_request::{SortOrder, SortTarget};
+use crate::pb::request_op::Request;
+use crate::pb::response_op::Response;
+use crate::pb::watch_create_request::FilterType;
+use crate::pb::watch_request::RequestUnion;
+use crate::pb::{self, KeyValue, LeaderKey, RangeRequest, ResponseHeader, TxnRequest, WatchCreateRequest};
+use crate::{errors, lease, range, txn, watch};
+
+/// The time to live of the lease for a contender without one.
+const DEFAULT_TTL_S: i64 = 60;
+
+/// Returns the request for all contenders of `name`.
+fn contenders(name: &[u8]) -> RangeRequest {
+    let [key, range_end] = [b"/", b"0"].map(|last| Bytes::from([name, last].concat()));
+    RangeRequest { key, range_end, ..RangeRequest::default() }
+}
+
+fn by_age(name: &[u8], order: SortOrder) -> RangeRequest {
+    RangeRequest {
+        limit: 1,
+        sort_order: order.into(),
+        sort_target: SortTarget::Create.into(),
+        ..contenders(name)
+    }
+}
+
+fn get(key: &Bytes) -> Request {
+    Request::RequestRange(RangeRequest { key: key.clone(), ..RangeRequest::default() })
+}
+
+fn put(leader: &LeaderKey, value: Bytes) -> Request {
+    Request::RequestPut(pb::PutRequest {
+        key: leader.key.clone(),
+        value,
+        lease: leader.lease,
+        ..Default::default()
+    })
+}
+
+/// Returns a transaction that executes `then` if the key was created at the revision `leader.rev`.
+fn if_created(leader: &LeaderKey, then: Request) -> TxnRequest {
+    let compare = pb::Compare {
+        result: CompareResult::Equal.into(),
+        target: CompareTarget::Create.into(),
+        key: leader.key.clone(),
+        target_union: Some(TargetUnion::CreateRevision(leader.rev)),
+        range_end: Bytes::new(),
+    };
+    TxnRequest { compare: vec![compare], success: vec![then.into()], failure: Vec::new() }
+}
+
+fn first_key(response: pb::TxnResponse) -> Option<KeyValue> {
+    match response.responses.into_iter().next()?.response? {
+        Response::ResponseRange(range) => range.kvs.into_iter().next(),
+        _ => None,
+    }
+}
+
+fn revision(header: Option<ResponseHeader>) -> i64 {
+    header.map_or(0, |header| header.revision)
+}
+
+/// These services of etcd report the errors of other calls with the code UNKNOWN. Keep the codes that tell clients to
+/// retry or to log in.
+fn unknown(status: Status) -> Status {
+    if status.code() == Code::NotFound { Status::unknown(status.message()) } else { status }
+}
+
+fn watch_all(call: &EtcdCall, watchers: Vec<WatchCreateRequest>) -> MessageStream<pb::WatchResponse> {
+    let request = |create| Ok(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
+    watch::watch(call.clone(), futures::stream::iter(watchers.into_iter().map(request)).boxed())
+}
+
+/// Waits until the caller is the oldest contender. If the caller gives up, its key is deleted.
+async fn acquire(
+    call: &EtcdCall,
+    name: Bytes,
+    lease: i64,
+    value: Option<Bytes>,
+) -> Result<(LeaderKey, Option<ResponseHeader>), Status> {
+    let (call, abandoned) = (call.clone(), CancellationToken::new());
+    let _on_drop = abandoned.clone().drop_guard();
+    // Run in a separate task, which can clean up after the call was cancelled.
+    let contend = tokio::spawn(async move {
+        let (own, is_new) = enqueue(&call, name, lease, value).await?;
+        match abandoned
+            .run_until_cancelled(wait_for_turn(&call, &own))
+            .await
+            .unwrap_or_else(|| Err(errors::stopped()))
+        {
+            Ok(header) => Ok((own, header)),
+            Err(status) => {
+                // An older key belongs to an earlier call, whose caller may hold the lock.
+                if is_new && let Err(error) = release(&call, &own).await {
+                    tracing::debug!(%error, "can't delete the key of a contender; it expires with its lease");
+                }
+                Err(status)
+            }
+        }
+    });
+    contend.await.map_err(|_| errors::stopped())?.map_err(unknown)
+}
+
+/// Creates the key of a contender, unless it exists. A `value` replaces the value of an existing key. Also returns
+/// whether the key was created.
+async fn enqueue(
+    call: &EtcdCall,
+    name: Bytes,
+    lease: i64,
+    value: Option<Bytes>,
+) -> Result<(LeaderKey, bool), Status> {
+    let request = contenders(&name);
+    call.check_read(&crate::keys::selected(&request.key, &request.range_end)).await?;
+    let lease = match lease {
+        0 => lease::grant(call, pb::LeaseGrantRequest { ttl: DEFAULT_TTL_S, id: 0 }).await?.id,
+        lease => lease,
+    };
+    let suffix = format!("{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
+    let mut own =
+        LeaderKey { key: [&request.key[..], suffix.as_bytes()].concat().into(), name, rev: 0, lease };
+    let create = if_created(&own, put(&own, value.clone().unwrap_or_default()));
+    let response = txn::txn(call, TxnRequest { failure: vec![get(&own.key).into()], ..create }).await?;
+    own.rev = revision(response.header);
+    let is_new = response.succeeded;
+    if let Some(existing) = first_key(response) {
+        own.rev = existing.create_revision;
+        if let Some(value) = value.filter(|value| *value != existing.value) {
+            proclaim(call, pb::ProclaimRequest { leader: Some(own.clone()), value }).await?;
+        }
+    }
+    Ok((own, is_new))
+}
+
+async fn wait_for_turn(call: &EtcdCall, own: &LeaderKey) -> Result<Option<ResponseHeader>, Status> {
+    loop {
+        let before = RangeRequest {
+            max_create_revision: own.rev - 1,
+            keys_only: true,
+            ..by_age(&own.name, SortOrder::Descend)
+        };
+        let response = txn::txn(call, if_created(own, Request::RequestRange(before))).await?;
+        let header = response.header;
+        if !response.succeeded {
+            return Err(Status::unknown("mutex: session is expired"));
+        }
+        let Some(before) = first_key(response) else { return Ok(header) };
+        let (start_revision, filters) = (revision(header) + 1, vec![FilterType::Noput.into()]);
+        let deletion =
+            |key| WatchCreateRequest { key, start_revision, filters: filters.clone(), ..Default::default() };
+        let mut responses = watch_all(call, vec![deletion(before.key), deletion(own.key.clone())]);
+        while let Some(response) = responses.next().await.transpose()? {
+            if !response.cancel_reason.is_empty() {
+                return Err(Status::unknown(response.cancel_reason));
+            }
+            if response.canceled || !response.events.is_empty() {
+                break;
+            }
+        }
+    }
+}
+
+async fn release(call: &EtcdCall, own: &LeaderKey) -> Result<Option<ResponseHeader>, Status> {
+    let delete = pb::DeleteRangeRequest { key: own.key.clone(), ..Default::default() };
+    Ok(txn::txn(call, if_created(own, Request::RequestDeleteRange(delete))).await?.header)
+}
+
+pub async fn lock(call: &EtcdCall, request: pb::LockRequest) -> Result<pb::LockResponse, Status> {
+    let (own, header) = acquire(call, request.name, request.lease, None).await?;
+    Ok(pb::LockResponse { header, key: own.key })
+}
+
+pub async fn unlock(call: &EtcdCall, request: pb::UnlockRequest) -> Result<pb::UnlockResponse, Status> {
+    let delete = pb::DeleteRangeRequest { key: request.key, ..Default::default() };
+    Ok(pb::UnlockResponse { header: txn::delete_range(call, delete).await?.header })
+}
+
+pub async fn campaign(call: &EtcdCall, request: pb::CampaignRequest) -> Result<pb::CampaignResponse, Status> {
+    let (own, header) = acquire(call, request.name, request.lease, Some(request.value)).await?;
+    Ok(pb::CampaignResponse { header, leader: Some(own) })
+}
+
+fn required(leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {
+    leader.ok_or_else(|| Status::unknown(r#""leader" field must be provided"#))
+}
+
+pub async fn proclaim(call: &EtcdCall, request: pb::ProclaimRequest) -> Result<pb::ProclaimResponse, Status> {
+    let leader = required(request.leader)?;
+    match txn::txn(call, if_created(&leader, put(&leader, request.value))).await.map_err(unknown)? {
+        response if response.succeeded => Ok(pb::ProclaimResponse { header: response.header }),
+        _ => Err(Status::unknown("election: not leader")),
+    }
+}
+
+pub async fn resign(call: &EtcdCall, request: pb::ResignRequest) -> Result<pb::ResignResponse, Status> {
+    Ok(pb::ResignResponse { header: release(call, &required(request.leader)?).await? })
+}
+
+pub async fn leader(call: &EtcdCall, request: pb::LeaderRequest) -> Result<pb::LeaderResponse, Status> {
+    let mut oldest = range::range(call, by_age(&request.name, SortOrder::Ascend)).await?;
+    let kv = oldest.kvs.pop().ok_or_else(|| Status::unknown("election: no leader"))?;
+    Ok(pb::LeaderResponse { header: oldest.header, kv: Some(kv) })
+}
+
+/// Reports each new leader, and each new value of the leader.
+pub fn observe(call: EtcdCall, request: pb::LeaderRequest) -> MessageStream<pb::LeaderResponse> {
+    Box::pin(async_stream::try_stream! {
+        let all = contenders(&request.name);
+        let found = range::range(&call, all.clone()).await?;
+        let mut candidates: BTreeMap<Bytes, KeyValue> = found.kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
+        let mut reported = None;
+        if let Some(kv) = new_leader(&candidates, &mut reported) {
+            yield pb::LeaderResponse { header: found.header, kv: Some(kv) };
+        }
+        let start_revision = revision(found.header) + 1;
+        let changes = WatchCreateRequest { key: all.key, range_end: all.range_end, start_revision, ..Default::default() };
+        let mut responses = watch_all(&call, vec![changes]);
+        while let Some(response) = responses.next().await.transpose()? {
+            if response.canceled {
+                Err(Status::unknown("etcdserver: the watch for the election was cancelled"))?;
+            }
+            let revision_of = |event: &pb::Event| event.kv.as_ref().map(|kv| kv.mod_revision);
+            for events in response.events.chunk_by(|a, b| revision_of(a) == revision_of(b)) {
+                for (kind, kv) in events.iter().filter_map(|event| Some((event.r#type(), event.kv.as_ref()?))) {
+                    match kind {
+                        EventType::Put => candidates.insert(kv.key.clone(), kv.clone()),
+                        EventType::Delete => candidates.remove(&kv.key),
+                    };
+                }
+                if let Some(kv) = new_leader(&candidates, &mut reported) {
+                    yield pb::LeaderResponse { header: response.header, kv: Some(kv) };
+                }
+            }
+        }
+    })
+}
+
+/// Returns the oldest candidate, unless it is the one in `reported`.
+fn new_leader(candidates: &BTreeMap<Bytes, KeyValue>, reported: &mut Option<KeyValue>) -> Option<KeyValue> {
+    let leader = candidates
+        .values()
+        .min_by_key(|kv| kv.create_revision)
+        .filter(|kv| Some(*kv) != reported.as_ref())?;
+    Some(reported.insert(leader.clone()).clone())
+}

@@ -1,0 +1,168 @@
+//! Filters, sorts and limits the keys of a range.
+
+use std::cmp::Ordering;
+
+use bytes::Bytes;
+
+use crate::keys::memory_bytes;
+use crate::pb::range_request::{SortOrder, SortTarget};
+use crate::pb::{KeyValue, RangeRequest, RangeResponse};
+
+/// With a limit, surplus keys are discarded when there are this many of them.
+const MAX_SURPLUS: usize = 256;
+
+/// Builds the response to a range request from its keys, which must be added in ascending order.
+pub struct RangeCollector<'a> {
+    request: &'a RangeRequest,
+    kvs: Vec<KeyValue>,
+    size_bytes: usize,
+    /// The number of all keys, and of those that pass the filters.
+    seen: usize,
+    matching: usize,
+    /// The number of keys that [`take_ready`](Self::take_ready) has returned.
+    taken: usize,
+}
+
+impl<'a> RangeCollector<'a> {
+    pub fn new(request: &'a RangeRequest) -> Self {
+        Self { request, kvs: Vec::new(), size_bytes: 0, seen: 0, matching: 0, taken: 0 }
+    }
+
+    fn limit(&self) -> usize {
+        usize::try_from(self.request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
+    }
+
+    fn has_filter(&self) -> bool {
+        let request = self.request;
+        [
+            request.min_mod_revision,
+            request.max_mod_revision,
+            request.min_create_revision,
+            request.max_create_revision,
+        ] != [0; 4]
+    }
+
+    fn is_in_key_order(&self) -> bool {
+        self.request.sort_target() == SortTarget::Key && self.request.sort_order() != SortOrder::Descend
+    }
+
+    /// Returns how many keys must be added at most. All further keys only have to be counted.
+    pub fn max_needed(&self) -> Option<usize> {
+        // Without a sort order, etcd sorts only the first `limit + 1` keys.
+        let needs_only_first = self.is_in_key_order() || self.request.sort_order() == SortOrder::None;
+        match self.request.count_only {
+            true => Some(0),
+            false => self.limit().checked_add(1).filter(|_| needs_only_first && !self.has_filter()),
+        }
+    }
+
+    pub fn needs_more(&self) -> bool {
+        self.max_needed().is_none_or(|max| self.seen < max)
+            && !(self.is_in_key_order() && self.matching > self.limit())
+    }
+
+    pub fn needs_values(&self) -> bool {
+        !self.request.count_only
+            && (!self.request.keys_only || self.request.sort_target() == SortTarget::Value)
+    }
+
+    /// Returns the memory for the keys that were added and are still needed.
+    pub fn size_bytes(&self) -> usize {
+        self.size_bytes
+    }
+
+    pub fn add(&mut self, kv: KeyValue) {
+        let is_needed = self.needs_more();
+        self.seen += 1;
+        let within = |revision, min, max| (min == 0 || revision >= min) && (max == 0 || revision <= max);
+        if !is_needed
+            || !within(kv.mod_revision, self.request.min_mod_revision, self.request.max_mod_revision)
+            || !within(kv.create_revision, self.request.min_create_revision, self.request.max_create_revision)
+        {
+            return;
+        }
+        self.matching += 1;
+        self.size_bytes += memory_bytes(&kv);
+        self.kvs.push(kv);
+        if self.kvs.len() >= self.limit().saturating_add(self.limit().max(MAX_SURPLUS)) {
+            self.sort_and_truncate();
+            self.size_bytes = self.kvs.iter().map(memory_bytes).sum();
+        }
+    }
+
+    fn sort_and_truncate(&mut self) {
+        let (target, order) = (self.request.sort_target(), self.request.sort_order());
+        if !self.is_in_key_order() {
+            self.kvs.sort_by(|a, b| match order {
+                SortOrder::Descend => compare(target, b, a),
+                SortOrder::None | SortOrder::Ascend => compare(target, a, b),
+            });
+        }
+        self.kvs.truncate(self.limit() - self.taken);
+    }
+
+    /// Removes the keys whose position in the response is already certain.
+    pub fn take_ready(&mut self) -> Vec<KeyValue> {
+        if self.is_in_key_order() { self.take_all() } else { Vec::new() }
+    }
+
+    fn take_all(&mut self) -> Vec<KeyValue> {
+        self.sort_and_truncate();
+        if self.request.keys_only {
+            self.kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+        }
+        (self.taken, self.size_bytes) = (self.taken + self.kvs.len(), 0);
+        std::mem::take(&mut self.kvs)
+    }
+
+    /// Returns the response, without a header. `others` is the number of keys in the range that were not added.
+    pub fn finish(mut self, others: u64) -> RangeResponse {
+        let count = (self.seen as u64 + others).cast_signed();
+        RangeResponse { header: None, kvs: self.take_all(), more: self.matching > self.limit(), count }
+    }
+}
+
+fn compare(target: SortTarget, a: &KeyValue, b: &KeyValue) -> Ordering {
+    match target {
+        SortTarget::Key => a.key.cmp(&b.key),
+        SortTarget::Version => a.version.cmp(&b.version),
+        SortTarget::Create => a.create_revision.cmp(&b.create_revision),
+        SortTarget::Mod => a.mod_revision.cmp(&b.mod_revision),
+        SortTarget::Value => a.value.cmp(&b.value),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn discarding_and_taking_keys_early_gives_the_same_result_as_sorting_all(
+            revisions in proptest::collection::vec(1..50_i64, 0..700),
+            (limit, min_mod_revision, is_descending, by_key) in (0..9_i64, 0..50_i64, any::<bool>(), any::<bool>()),
+        ) {
+            let order = if is_descending { SortOrder::Descend } else { SortOrder::Ascend };
+            let target = if by_key { SortTarget::Key } else { SortTarget::Mod };
+            let (sort_order, sort_target) = (order.into(), target.into());
+            let request = RangeRequest { limit, min_mod_revision, sort_order, sort_target, ..Default::default() };
+            let kv = |(nth, mod_revision)| KeyValue { key: format!("{nth:03}").into(), mod_revision, ..Default::default() };
+            let mut all: Vec<KeyValue> = revisions.iter().copied().enumerate().map(kv).collect();
+            let (mut collector, mut kvs) = (RangeCollector::new(&request), Vec::new());
+            for kv in &all {
+                collector.add(kv.clone());
+                kvs.extend(collector.take_ready());
+            }
+            let response = collector.finish(0);
+            kvs.extend(response.kvs);
+
+            all.retain(|kv| kv.mod_revision >= min_mod_revision);
+            all.sort_by(|a, b| if is_descending { compare(target, b, a) } else { compare(target, a, b) });
+            let returned = if limit == 0 { all.len() } else { all.len().min(limit as usize) };
+            prop_assert_eq!(&kvs[..], &all[..returned]);
+            prop_assert_eq!((response.count, response.more), (revisions.len() as i64, returned < all.len()));
+        }
+    }
+}

@@ -1,0 +1,317 @@
+//! Executes a transaction on keys in memory. The caller reads the keys from one snapshot, in two steps:
+//!
+//! ```text
+//! compared_ranges -> read -> choose -> needed_ranges -> read -> execute -> response and writes
+//! ```
+//!
+//! As in etcd, all comparisons see the state before the transaction, even those of nested transactions.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use tonic::Status;
+
+use super::range::RangeCollector;
+use crate::errors;
+use crate::keys::selected;
+use crate::pb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::pb::request_op::Request;
+use crate::pb::response_op::Response;
+use crate::pb::{
+    self, Compare, KeyValue, RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest,
+};
+use kvorum_types::KeyRange;
+
+/// The maximum number of keys in the responses of a transaction.
+const MAX_RETURNED_KEYS: usize = 1_000_000;
+/// The maximum total number of keys in the ranges of a transaction's comparisons, or of its operations.
+const MAX_VISITED_KEYS: usize = 4_000_000;
+
+pub type KeyValues = BTreeMap<Bytes, KeyValue>;
+
+/// Keys that must be read.
+pub struct NeededRange {
+    pub range: KeyRange,
+    pub with_values: bool,
+    /// Whether only the response depends on these keys, and not the writes.
+    pub is_for_response: bool,
+}
+
+/// Checks that a transaction doesn't need too much time for these ranges. Their keys must be in `kvs`.
+pub fn check_cost(ranges: &[NeededRange], kvs: &KeyValues) -> Result<(), Status> {
+    match ranges.iter().flat_map(|one| within(kvs, &one.range)).nth(MAX_VISITED_KEYS) {
+        None => Ok(()),
+        Some(_) => Err(Status::invalid_argument(format!(
+            "kvorum: the ranges of the transaction have more than {MAX_VISITED_KEYS} keys in total: use fewer or smaller \
+             ranges"
+        ))),
+    }
+}
+
+fn within<'a>(kvs: &'a KeyValues, range: &'a KeyRange) -> impl Iterator<Item = &'a KeyValue> {
+    kvs.range::<Bytes, _>(&range.start..).take_while(|(key, _)| range.contains(key)).map(|(_, kv)| kv)
+}
+
+fn requests(operations: &[RequestOp]) -> impl Iterator<Item = &Request> {
+    operations.iter().filter_map(|operation| operation.request.as_ref())
+}
+
+/// Returns the keys of all comparisons.
+pub fn compared_ranges(txn: &TxnRequest) -> Vec<NeededRange> {
+    let needed = |compare: &Compare| NeededRange {
+        range: selected(&compare.key, &compare.range_end),
+        with_values: compare.target() == CompareTarget::Value,
+        is_for_response: false,
+    };
+    let mut ranges: Vec<_> = txn.compare.iter().map(needed).collect();
+    for request in requests(&txn.success).chain(requests(&txn.failure)) {
+        if let Request::RequestTxn(nested) = request {
+            ranges.extend(compared_ranges(nested));
+        }
+    }
+    ranges
+}
+
+fn holds(compare: &Compare, kvs: &KeyValues) -> bool {
+    let range = selected(&compare.key, &compare.range_end);
+    let mut found = within(kvs, &range).peekable();
+    match found.peek() {
+        Some(_) => found.all(|kv| holds_for(compare, kv)),
+        None => compare.target() != CompareTarget::Value && holds_for(compare, &KeyValue::default()),
+    }
+}
+
+fn holds_for(compare: &Compare, kv: &KeyValue) -> bool {
+    let ordering = match (compare.target(), &compare.target_union) {
+        (CompareTarget::Value, Some(TargetUnion::Value(value))) => kv.value.cmp(value),
+        (CompareTarget::Value, _) => kv.value.len().cmp(&0),
+        (CompareTarget::Version, _) => kv.version.cmp(&compare.number()),
+        (CompareTarget::Create, _) => kv.create_revision.cmp(&compare.number()),
+        (CompareTarget::Mod, _) => kv.mod_revision.cmp(&compare.number()),
+        (CompareTarget::Lease, _) => kv.lease.cmp(&compare.number()),
+    };
+    match compare.result() {
+        CompareResult::Equal => ordering.is_eq(),
+        CompareResult::Greater => ordering.is_gt(),
+        CompareResult::Less => ordering.is_lt(),
+        CompareResult::NotEqual => ordering.is_ne(),
+    }
+}
+
+impl Compare {
+    /// Returns the number with which the target is compared. It is 0 if the operand is for another target.
+    pub(crate) fn number(&self) -> i64 {
+        match (self.target(), &self.target_union) {
+            (CompareTarget::Version, Some(TargetUnion::Version(number)))
+            | (CompareTarget::Create, Some(TargetUnion::CreateRevision(number)))
+            | (CompareTarget::Mod, Some(TargetUnion::ModRevision(number)))
+            | (CompareTarget::Lease, Some(TargetUnion::Lease(number))) => *number,
+            _ => 0,
+        }
+    }
+}
+
+/// The operations that a transaction executes.
+pub struct ChosenBranch<'a> {
+    succeeded: bool,
+    operations: Vec<ChosenOperation<'a>>,
+}
+
+enum ChosenOperation<'a> {
+    Range(&'a RangeRequest),
+    Put(&'a pb::PutRequest),
+    Delete(&'a pb::DeleteRangeRequest),
+    Txn(ChosenBranch<'a>),
+}
+
+/// Evaluates the comparisons. `kvs` must contain the keys of [`compared_ranges`].
+pub fn choose<'a>(txn: &'a TxnRequest, kvs: &KeyValues) -> ChosenBranch<'a> {
+    ChosenBranch::new(txn, txn.compare.iter().all(|compare| holds(compare, kvs)), kvs)
+}
+
+/// The result of a transaction.
+pub struct TxnEffects {
+    /// The response, without a header.
+    pub response: pb::TxnResponse,
+    /// The new state of each changed key. `None` means that it is deleted.
+    pub writes: Vec<(Bytes, Option<KeyValue>)>,
+}
+
+impl<'a> ChosenBranch<'a> {
+    /// Selects a branch of `txn`. `kvs` is needed only for nested transactions.
+    pub fn new(txn: &'a TxnRequest, succeeded: bool, kvs: &KeyValues) -> Self {
+        let chosen = |request: &'a Request| match request {
+            Request::RequestRange(range) => ChosenOperation::Range(range),
+            Request::RequestPut(put) => ChosenOperation::Put(put),
+            Request::RequestDeleteRange(delete) => ChosenOperation::Delete(delete),
+            Request::RequestTxn(nested) => ChosenOperation::Txn(choose(nested, kvs)),
+        };
+        let branch = if succeeded { &txn.success } else { &txn.failure };
+        Self { succeeded, operations: requests(branch).map(chosen).collect() }
+    }
+
+    fn visit(&self, visitor: &mut impl FnMut(&ChosenOperation<'a>)) {
+        for operation in &self.operations {
+            match operation {
+                ChosenOperation::Txn(nested) => nested.visit(visitor),
+                operation => visitor(operation),
+            }
+        }
+    }
+
+    /// Returns the keys whose current state the operations need. A plain put needs none.
+    pub fn needed_ranges(&self) -> Vec<NeededRange> {
+        let mut ranges = Vec::new();
+        self.visit(&mut |operation| {
+            let (range, with_values) = match operation {
+                ChosenOperation::Range(read) if read.revision <= 0 => {
+                    (selected(&read.key, &read.range_end), RangeCollector::new(read).needs_values())
+                }
+                ChosenOperation::Put(put) if put.prev_kv || put.ignore_value || put.ignore_lease => {
+                    (selected(&put.key, &Bytes::new()), true)
+                }
+                ChosenOperation::Delete(delete) => (selected(&delete.key, &delete.range_end), delete.prev_kv),
+                _ => return,
+            };
+            let is_for_response = matches!(operation, ChosenOperation::Range(_));
+            ranges.push(NeededRange { range, with_values, is_for_response });
+        });
+        ranges
+    }
+
+    /// Whether the branch has a put, and therefore certainly writes.
+    pub fn has_put(&self) -> bool {
+        let mut has_put = false;
+        self.visit(&mut |operation| has_put |= matches!(operation, ChosenOperation::Put(_)));
+        has_put
+    }
+
+    /// Returns the reads at earlier revisions. The caller executes them, and passes their responses to
+    /// [`execute`](Self::execute).
+    pub fn historical_reads(&self) -> Vec<&'a RangeRequest> {
+        let mut reads = Vec::new();
+        self.visit(&mut |operation| match operation {
+            ChosenOperation::Range(read) if read.revision > 0 => reads.push(*read),
+            _ => {}
+        });
+        reads
+    }
+
+    /// Executes the operations. `kvs` must contain the keys of [`needed_ranges`](Self::needed_ranges). The writes get
+    /// the revision `revision`, and don't depend on it otherwise.
+    pub fn execute(
+        &self,
+        kvs: &KeyValues,
+        historical: &[RangeResponse],
+        revision: i64,
+    ) -> Result<TxnEffects, Status> {
+        let (kvs, historical) = (kvs.clone(), historical.iter());
+        let mut draft =
+            TxnDraft { kvs, historical, revision, writes: Vec::new(), returned: 0, unchanged: revision - 1 };
+        let mut response = draft.run(self)?;
+        if draft.writes.is_empty() {
+            // Without writes, all operations have the revision of the transaction.
+            set_revisions(&mut response, revision);
+        }
+        Ok(TxnEffects { response, writes: draft.writes })
+    }
+}
+
+fn set_revisions(response: &mut pb::TxnResponse, revision: i64) {
+    for operation in response.responses.iter_mut().filter_map(|operation| operation.response.as_mut()) {
+        match operation {
+            Response::ResponseRange(RangeResponse { header, .. })
+            | Response::ResponsePut(pb::PutResponse { header, .. })
+            | Response::ResponseDeleteRange(pb::DeleteRangeResponse { header, .. }) => {
+                *header = header_at(revision)
+            }
+            Response::ResponseTxn(nested) => set_revisions(nested, revision),
+        }
+    }
+}
+
+fn header_at(revision: i64) -> Option<ResponseHeader> {
+    Some(ResponseHeader { revision, ..ResponseHeader::default() })
+}
+
+struct TxnDraft<'a> {
+    kvs: KeyValues,
+    historical: std::slice::Iter<'a, RangeResponse>,
+    revision: i64,
+    /// The revision of the operations before the first write.
+    unchanged: i64,
+    writes: Vec<(Bytes, Option<KeyValue>)>,
+    returned: usize,
+}
+
+impl TxnDraft<'_> {
+    fn header(&self) -> Option<ResponseHeader> {
+        header_at(if self.writes.is_empty() { self.unchanged } else { self.revision })
+    }
+
+    fn run(&mut self, branch: &ChosenBranch<'_>) -> Result<pb::TxnResponse, Status> {
+        let mut responses = Vec::new();
+        for operation in &branch.operations {
+            let response = match operation {
+                ChosenOperation::Range(read) => Response::ResponseRange(self.range(read)?),
+                ChosenOperation::Put(put) => Response::ResponsePut(self.put(put)?),
+                ChosenOperation::Delete(delete) => Response::ResponseDeleteRange(self.delete(delete)),
+                ChosenOperation::Txn(nested) => Response::ResponseTxn(self.run(nested)?),
+            };
+            responses.push(pb::ResponseOp { response: Some(response) });
+        }
+        Ok(pb::TxnResponse { header: header_at(0), succeeded: branch.succeeded, responses })
+    }
+
+    fn range(&mut self, read: &RangeRequest) -> Result<RangeResponse, Status> {
+        let response = if read.revision > 0 {
+            self.historical
+                .next()
+                .cloned()
+                .ok_or_else(|| Status::internal("a read at a revision is missing"))?
+        } else {
+            let mut collector = RangeCollector::new(read);
+            within(&self.kvs, &selected(&read.key, &read.range_end)).for_each(|kv| collector.add(kv.clone()));
+            collector.finish(0)
+        };
+        self.returned += response.kvs.len();
+        if self.returned > MAX_RETURNED_KEYS {
+            return Err(Status::invalid_argument(format!(
+                "kvorum: the transaction returns more than {MAX_RETURNED_KEYS} keys: read them outside of a transaction"
+            )));
+        }
+        Ok(RangeResponse { header: self.header(), ..response })
+    }
+
+    fn put(&mut self, put: &pb::PutRequest) -> Result<pb::PutResponse, Status> {
+        let old = self.kvs.get(&put.key).cloned();
+        let kept =
+            |is_kept: bool| is_kept.then(|| old.as_ref().ok_or_else(errors::key_not_found)).transpose();
+        let new = KeyValue {
+            key: put.key.clone(),
+            create_revision: old.as_ref().map_or(self.revision, |old| old.create_revision),
+            mod_revision: self.revision,
+            version: old.as_ref().map_or(1, |old| old.version + 1),
+            value: kept(put.ignore_value)?.map_or(&put.value, |old| &old.value).clone(),
+            lease: kept(put.ignore_lease)?.map_or(put.lease, |old| old.lease),
+        };
+        self.writes.push((put.key.clone(), Some(new.clone())));
+        self.kvs.insert(put.key.clone(), new);
+        Ok(pb::PutResponse { header: self.header(), prev_kv: old.filter(|_| put.prev_kv) })
+    }
+
+    fn delete(&mut self, delete: &pb::DeleteRangeRequest) -> pb::DeleteRangeResponse {
+        let found: Vec<KeyValue> =
+            within(&self.kvs, &selected(&delete.key, &delete.range_end)).cloned().collect();
+        for kv in &found {
+            self.kvs.remove(&kv.key);
+            self.writes.push((kv.key.clone(), None));
+        }
+        let deleted = found.len() as i64;
+        pb::DeleteRangeResponse {
+            header: self.header(),
+            deleted,
+            prev_kvs: if delete.prev_kv { found } else { Vec::new() },
+        }
+    }
+}

@@ -1,0 +1,19 @@
+//! `Watch`. A stream has any number of watchers. Each of them is either *attached*, and receives its events from the
+//! [hub](crate::hub), or *behind*, and catches up from the changelog:
+//!
+//! ```text
+//! create with a recent revision ------------------------> attached <--+
+//!                                          the client is slow |       | reaches the hub's window
+//! create with an old revision ----> behind <------------------+       |
+//!                                     +-------------------------------+
+//! ```
+//!
+//! The stream does its work only while the client reads responses.
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+mod watcher;
+
+mod stream;
+
+pub use stream::watch;

@@ -1,0 +1,195 @@
+//! Reads the rows of leases, and commits the transactions that delete them.
+
+use bytes::Bytes;
+use futures::future::try_join_all;
+use tokio::time::Instant;
+
+use crate::node::internal_rows::InternalRows;
+use kvorum_client::Client;
+use kvorum_core::lease::LeaseRecord;
+use kvorum_types::codec::{self, keyspace};
+use kvorum_types::{
+    Direction, Error, ErrorKind, KeyRange, ReadAt, Result, Timestamp, TxnPart, TxnWrite, limits,
+};
+
+/// A transaction deletes at most this number of keys, or slightly more than this size of keys.
+const MAX_KEYS: usize = limits::MAX_TXN_KEYS;
+const MAX_KEY_BYTES: usize = 4 * 1024 * 1024;
+/// The number of keys that one request can read, whatever the size of their values.
+const KEYS_PER_READ: usize = limits::MAX_GET_BYTES / (limits::MAX_KEY_BYTES + limits::MAX_VALUE_BYTES);
+const CONCURRENT_READS: usize = 4;
+
+pub fn decode(value: &[u8]) -> Result<LeaseRecord> {
+    codec::decode(value, "a lease")
+}
+
+/// A lease and the keeper's epoch at one timestamp.
+pub struct LeaseSnapshot {
+    pub at: Timestamp,
+    pub record: Option<LeaseRecord>,
+    pub epoch: Option<u128>,
+}
+
+/// A key that was written with a lease.
+pub struct Attachment {
+    pub lease: u64,
+    pub key: Bytes,
+    /// Whether the key still has this lease.
+    pub is_current: bool,
+}
+
+/// Why a lease is deleted.
+#[derive(Clone, Copy)]
+pub enum EndCause {
+    Revoked {
+        grant: u128,
+    },
+    Expired {
+        grant: u128,
+        epoch: u128,
+    },
+    /// The lease has attachments but no record. This happens after a restore.
+    Orphaned,
+}
+
+/// Access to the rows on behalf of one request.
+pub struct LeaseRows<'a> {
+    pub rows: &'a InternalRows,
+    pub client: &'a Client,
+    pub deadline: Instant,
+}
+
+impl LeaseRows<'_> {
+    pub async fn read(&self, id: u64, at: ReadAt) -> Result<LeaseSnapshot> {
+        let keys = [keyspace::lease_record(id), Bytes::from_static(keyspace::LEASE_KEEPER)];
+        let (at, mut records) = self.rows.read(&keys, at, self.deadline).await?;
+        let epoch = records.pop().flatten().map(|epoch| codec::decode(&epoch.value, "the lease keeper"));
+        let record = records.pop().flatten().map(|record| decode(&record.value));
+        Ok(LeaseSnapshot { at, record: record.transpose()?, epoch: epoch.transpose()? })
+    }
+
+    /// Returns the first attachments in a range, and the key at which the range continues.
+    pub async fn attachments(
+        &self,
+        range: &KeyRange,
+        at: Timestamp,
+    ) -> Result<(Vec<Attachment>, Option<Bytes>)> {
+        let (mut found, mut size_bytes, mut next) = (Vec::new(), 0, Some(range.start.clone()));
+        while found.len() < MAX_KEYS && size_bytes < MAX_KEY_BYTES {
+            let Some(start) = next.take() else { break };
+            let (rest, max_rows) = (KeyRange::new(start, range.end.clone()), MAX_KEYS - found.len());
+            let page = self
+                .rows
+                .page(rest, Direction::Forward, ReadAt::Snapshot(at), max_rows, self.deadline)
+                .await?;
+            for (row, _) in &page.rows {
+                let (lease, key) = keyspace::parse_attachment(row)
+                    .ok_or_else(|| Error::corrupt("an attachment of a lease has a malformed key"))?;
+                size_bytes += row.len();
+                found.push(Attachment { lease, key, is_current: false });
+            }
+            next = page.next;
+        }
+        // Large values take long to read. Leave half of the time for the caller's transaction.
+        let until = Instant::now() + self.deadline.saturating_duration_since(Instant::now()) / 2;
+        let mut checked = 0;
+        for group in found.chunks_mut(KEYS_PER_READ * CONCURRENT_READS) {
+            checked += group.len();
+            let reads: Vec<_> =
+                group.chunks_mut(KEYS_PER_READ).map(|chunk| self.check_current(chunk, at)).collect();
+            try_join_all(reads).await?;
+            if Instant::now() >= until {
+                break;
+            }
+        }
+        let unchecked = found.get(checked).map(|first| keyspace::attachment(first.lease, &first.key));
+        found.truncate(checked);
+        Ok((found, unchecked.or(next)))
+    }
+
+    async fn check_current(&self, attachments: &mut [Attachment], at: Timestamp) -> Result<()> {
+        let keys: Vec<Bytes> = attachments.iter().map(|attachment| attachment.key.clone()).collect();
+        for (attachment, record) in
+            attachments.iter_mut().zip(self.client.get_many_at(keys, at).await?.records)
+        {
+            attachment.is_current = record.is_some_and(|record| record.lease == attachment.lease);
+        }
+        Ok(())
+    }
+
+    /// Deletes a lease and its keys. Returns the timestamp from which they no longer exist.
+    ///
+    /// Usually, this takes one transaction. If there are too many keys, or if the transaction conflicts with writes
+    /// that attach more keys, the lease is first marked as ending. No key can be attached after that.
+    pub async fn end(&self, id: u64, cause: EndCause) -> Result<Timestamp> {
+        let mut had_conflict = false;
+        loop {
+            let lease = self.read(id, ReadAt::Latest).await?;
+            let mut part = TxnPart { reads: vec![keyspace::lease_record(id)], ..TxnPart::default() };
+            match (cause, &lease.record) {
+                (EndCause::Orphaned, None) => {}
+                (EndCause::Revoked { grant }, Some(record)) if record.grant == grant => {}
+                (EndCause::Expired { grant, epoch }, Some(record)) if record.grant == grant => {
+                    if lease.epoch != Some(epoch) {
+                        return Err(not_keeper());
+                    }
+                    part.reads.push(Bytes::from_static(keyspace::LEASE_KEEPER));
+                }
+                _ => return Ok(lease.at),
+            }
+            let only_marks = had_conflict && lease.record.as_ref().is_some_and(|record| !record.is_ending);
+            let is_last = !only_marks && self.delete_keys(id, lease.at, &mut part).await?;
+            let key = keyspace::lease_record(id);
+            part.writes.push(match lease.record.filter(|_| !is_last) {
+                Some(record) => TxnWrite::Put {
+                    key,
+                    value: codec::encode(&LeaseRecord { is_ending: true, ..record }).into(),
+                },
+                None => TxnWrite::Delete { key },
+            });
+            match self.rows.commit_part(lease.at, part, self.deadline).await {
+                Ok(commit_ts) if is_last => return Ok(commit_ts),
+                Ok(_) => {}
+                Err(error) if error.kind == ErrorKind::Conflict && Instant::now() < self.deadline => {
+                    had_conflict = true
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Adds the deletions of a lease's first keys to a transaction. Returns whether these are all of its keys.
+    async fn delete_keys(&self, id: u64, at: Timestamp, part: &mut TxnPart) -> Result<bool> {
+        let range = KeyRange::prefix(keyspace::attachment(id, b""));
+        let (attachments, next) = self.attachments(&range, at).await?;
+        for Attachment { key, is_current, .. } in attachments {
+            part.writes.push(TxnWrite::Delete { key: keyspace::attachment(id, &key) });
+            if is_current {
+                part.reads.push(keyspace::user_key(&key));
+                part.writes.push(TxnWrite::Delete { key: keyspace::user_key(&key) });
+            }
+        }
+        part.ranges.push(range);
+        Ok(next.is_none())
+    }
+
+    /// Deletes those of the attachments whose keys no longer had the lease at the timestamp `at`.
+    pub async fn prune(&self, attachments: &[Attachment], at: Timestamp) -> Result<()> {
+        let outdated = attachments.iter().filter(|attachment| !attachment.is_current);
+        // If a key is attached again in the meantime, its row changes, and the transaction is aborted.
+        let rows: Vec<Bytes> = outdated.map(|old| keyspace::attachment(old.lease, &old.key)).collect();
+        if rows.is_empty() {
+            return Ok(());
+        }
+        let writes = rows.iter().map(|row| TxnWrite::Delete { key: row.clone() }).collect();
+        match self.rows.commit(at, rows, writes, self.deadline).await {
+            Err(error) if error.kind != ErrorKind::Conflict => Err(error),
+            // After a conflict, the rows are left for the next time.
+            _ => Ok(()),
+        }
+    }
+}
+
+pub fn not_keeper() -> Error {
+    Error::unavailable("the leader of the system shard has changed: retry")
+}

@@ -1,0 +1,270 @@
+//! Users and permissions in etcd's API.
+
+use bytes::Bytes;
+use kvorum_etcd::pb::watch_client::WatchClient;
+use kvorum_etcd::pb::watch_request::RequestUnion;
+use kvorum_etcd::{EtcdRule, METHODS, pb};
+use kvorum_tls::Connector;
+use prost::Message;
+use serde_json::{Value, json};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::program;
+use crate::security::{PASSWORD, RawCodec, SecureCluster, success};
+use crate::support::{WITH_ETCD, eventually, kvorum};
+
+async fn channel(cluster: &SecureCluster) -> Channel {
+    let connector = Connector::new(Some(cluster.certificates.only_ca())).expect("valid files");
+    connector
+        .connect(&Connector::endpoint(&cluster.nodes[0].etcd).expect("an address"))
+        .await
+        .expect("connected")
+}
+
+fn with_token<T>(message: T, token: &str) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.metadata_mut().insert("token", token.parse().expect("ASCII"));
+    request
+}
+
+/// Sends one message, and returns the first response.
+async fn send(channel: &Channel, path: &str, token: &str, request: Vec<u8>) -> Result<Bytes, Status> {
+    let mut grpc = tonic::client::Grpc::new(channel.clone());
+    grpc.ready().await.expect("a connection");
+    let responses = grpc
+        .server_streaming(with_token(request.into(), token), path.parse().expect("a path"), RawCodec)
+        .await?;
+    let response = responses.into_inner().message().await?.unwrap_or_default();
+    match path.ends_with("/Watch").then(|| pb::WatchResponse::decode(response.clone()).expect("a response")) {
+        Some(watch) if watch.cancel_reason.contains("permission denied") => {
+            Err(Status::permission_denied(watch.cancel_reason))
+        }
+        _ => Ok(response),
+    }
+}
+
+fn watch_request() -> pb::WatchRequest {
+    let create = pb::WatchCreateRequest { key: "app/key".into(), ..Default::default() };
+    pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
+}
+
+/// Returns a request for the keys or the lease of the user `app`, or `None` if the method concerns neither.
+fn request_of_app(method: &str, lease: i64) -> Option<Vec<u8>> {
+    let (key, name) = (Bytes::from("app/key"), Bytes::from("app/job"));
+    let leader = Some(pb::LeaderKey { key: key.clone(), rev: 1, ..Default::default() });
+    let range = pb::RangeRequest {
+        key: "app/".into(),
+        range_end: "app0".into(),
+        count_only: true,
+        ..Default::default()
+    };
+    Some(match method {
+        "Range" | "RangeStream" => range.encode_to_vec(),
+        "Put" | "DeleteRange" | "Unlock" => pb::UnlockRequest { key }.encode_to_vec(),
+        "Txn" => {
+            pb::TxnRequest { compare: vec![pb::Compare { key, ..Default::default() }], ..Default::default() }
+                .encode_to_vec()
+        }
+        "Watch" => watch_request().encode_to_vec(),
+        "LeaseKeepAlive" | "LeaseTimeToLive" | "LeaseRevoke" => {
+            pb::LeaseRevokeRequest { id: lease }.encode_to_vec()
+        }
+        "Lock" | "Campaign" => pb::LockRequest { name, lease }.encode_to_vec(),
+        "Leader" | "Observe" => pb::LeaderRequest { name }.encode_to_vec(),
+        "Proclaim" | "Resign" => pb::ResignRequest { leader }.encode_to_vec(),
+        "Hash" | "HashKV" => Vec::new(),
+        _ => return None,
+    })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_method_needs_credentials_and_the_right_role() {
+    let cluster = SecureCluster::start_with(1, 1, &[WITH_ETCD]).await;
+    let users = [
+        ("app", "write keys app/"),
+        ("other", "write keys other/"),
+        ("operator", "write cluster"),
+        ("admin", "admin cluster"),
+        ("former", "read keys app/"),
+    ];
+    let [app, other, operator, admin, without_grants] = users.map(|(name, grants)| {
+        cluster.create_user(name, grants);
+        cluster.token(name, "1h")
+    });
+    cluster.run("user remove-role former former");
+    let lease = cluster
+        .client("app")
+        .await
+        .grant_lease(std::time::Duration::from_secs(600))
+        .await
+        .expect("granted")
+        .id;
+    let (channel, mut problems) = (channel(&cluster).await, Vec::new());
+    crate::security::eventually_denied("the role is removed", async || {
+        cluster.builder().tls(cluster.certificates.files("former")).connect().await
+    })
+    .await;
+    // Revoke the lease last, because other calls need it.
+    let (last, first): (Vec<_>, Vec<_>) =
+        METHODS.iter().partition(|method| method.grpc_path.ends_with("LeaseRevoke"));
+    for method in first.into_iter().chain(last).filter(|method| method.rule != EtcdRule::Login) {
+        let (path, name) = (method.grpc_path, method.grpc_path.rsplit('/').next().unwrap_or_default());
+        let of_app = request_of_app(name, lease.cast_signed());
+        let is_for_admins =
+            ["User", "Role", "AuthEnable", "AuthDisable"].iter().any(|start| name.starts_with(start));
+        let (wrong, right) = match (name, &of_app) {
+            ("Hash" | "HashKV", _) => (&app, &admin),
+            ("Compact" | "Defragment", _) => (&app, &operator),
+            _ if is_for_admins || method.rule == EtcdRule::Admin => (&operator, &admin),
+            (_, Some(_)) => (&other, &app),
+            (_, None) => (&without_grants, &app),
+        };
+        let mut codes = Vec::new();
+        for token in ["", wrong, right] {
+            codes.push(
+                send(&channel, path, token, of_app.clone().unwrap_or_default())
+                    .await
+                    .err()
+                    .map(|status| status.code()),
+            );
+        }
+        let is_refused =
+            |code: &Option<Code>| matches!(code, Some(Code::Unauthenticated | Code::PermissionDenied));
+        if codes[..2] != [Some(Code::Unauthenticated), Some(Code::PermissionDenied)] || is_refused(&codes[2])
+        {
+            problems.push(format!("{path}: {codes:?}"));
+        }
+        for path in method.json_paths.iter().map(|path| format!("/v3{path}")) {
+            let mut codes = Vec::new();
+            for token in [None, Some(&without_grants)] {
+                codes.push(
+                    cluster
+                        .https(&cluster.nodes[0].etcd, &path, token.map(String::as_str), Some("{}".into()))
+                        .await
+                        .0,
+                );
+            }
+            problems.extend((codes != [401, 403]).then(|| format!("{path}: {codes:?}")));
+        }
+    }
+    assert!(problems.is_empty(), "{}", problems.join("\n"));
+    for path in ["/health", "/version"] {
+        for (token, code) in [(None, 401), (Some(&*without_grants), 403), (Some(&*app), 200)] {
+            assert_eq!(cluster.https(&cluster.nodes[0].etcd, path, token, None).await.0, code, "{path}");
+        }
+    }
+    let post = async |path, token, body: Value| {
+        cluster.https(&cluster.nodes[0].etcd, path, token, Some(body.to_string())).await
+    };
+    assert_eq!(
+        post("/v3/auth/authenticate", None, json!({ "name": "app", "password": "wrong" })).await.0,
+        400
+    );
+    let login: Value = post("/v3/auth/authenticate", None, json!({ "name": "app", "password": PASSWORD }))
+        .await
+        .1
+        .parse()
+        .expect("JSON");
+    // The keys are "app/" and "abc" in base64.
+    for (key, code) in [("YXBwLw==", 200), ("YWJj", 403)] {
+        assert_eq!(post("/v3/kv/put", login["token"].as_str(), json!({ "key": key })).await.0, code);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn etcdctl_logs_in_and_a_watch_ends_when_its_permission_is_revoked() {
+    let cluster = SecureCluster::start_with(1, 1, &[WITH_ETCD]).await;
+    let etcdctl = |credentials: &[&str], arguments: &str| {
+        let mut command = program("etcdctl");
+        command.current_dir(cluster.certificates.path("")).args([
+            "--cacert",
+            "ca.crt",
+            "--command-timeout",
+            "60s",
+            "--dial-timeout",
+            "60s",
+        ]);
+        command
+            .args(["--endpoints", &format!("https://{}", cluster.nodes[0].etcd)])
+            .args(credentials)
+            .args(arguments.split(' '))
+            .output()
+    };
+    let (root, ada) = (["--cert", "root.crt", "--key", "root.key"], ["--user", "ada:correct-horse"]);
+    for change in [
+        "role add app",
+        "role grant-permission app readwrite app/ --prefix",
+        "role grant-permission app read other/ --prefix",
+        "user add ada:correct-horse",
+        "user grant-role ada app",
+        "auth enable",
+    ] {
+        success(etcdctl(&root, change));
+    }
+    assert_eq!(success(etcdctl(&ada, "put app/key value")), "OK");
+    for denied in ["put other/key value", "get --prefix a", "del other/key", "user list"] {
+        let output = etcdctl(&ada, denied).expect("started");
+        assert!(
+            String::from_utf8_lossy(&output.stderr).contains("etcdserver: permission denied"),
+            "{denied}: {output:?}"
+        );
+    }
+    let login = pb::AuthenticateRequest { name: "ada".into(), password: "correct-horse".into() };
+    let channel = channel(&cluster).await;
+    let token = pb::auth_client::AuthClient::new(channel.clone())
+        .authenticate(login)
+        .await
+        .expect("a token")
+        .into_inner()
+        .token;
+    let watch =
+        WatchClient::new(channel).watch(with_token(futures::stream::iter([watch_request()]), &token)).await;
+    let mut watch = watch.expect("watching").into_inner();
+    assert!(!watch.message().await.expect("no error").expect("a response").canceled);
+    success(etcdctl(&root, "role revoke-permission app app/ --prefix"));
+    let client = cluster.client("root").await;
+    eventually("the watch is cancelled", async || {
+        client.put("app/key", "secret").await.expect("written");
+        let response = watch.message().await.expect("no error").expect("a response");
+        if response.cancel_reason.contains("permission denied") {
+            Ok(())
+        } else {
+            Err(format!("{response:?}"))
+        }
+    })
+    .await;
+    assert!(
+        cluster
+            .audit_entries()
+            .iter()
+            .any(|entry| entry["user"] == "ada" && entry["action"] == "/etcdserverpb.Watch/Watch")
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_tls_the_api_is_not_open_to_other_machines_or_to_web_pages() {
+    let cluster = super::start(1, &[]).await;
+    let mut serve = kvorum();
+    serve.args(["serve", "--listen", "127.0.0.1:0", "--http", "none", "--etcd", "0.0.0.0:0", "--data"]);
+    let refused = serve.arg(cluster.dir.path().join("exposed")).output().expect("started");
+    assert!(
+        refused.status.code() == Some(2)
+            && String::from_utf8_lossy(&refused.stderr).contains("--etcd 0.0.0.0"),
+        "{refused:?}"
+    );
+
+    let http = crate::security::http_client(rustls::RootCertStore::empty());
+    let put =
+        |body: &'static str| http.post(format!("http://{}/v3/kv/put", cluster.nodes[0].etcd)).body(body);
+    for (request, code) in [
+        (put(r#"{"key":"YQ=="}"#).header("origin", "https://example.org"), 403),
+        (put(r#"{"key":"#), 400),
+        (put(r#"{"key":7}"#), 400),
+        (put("[]"), 400),
+        (put(r#"{"key":"Yg=="}"#), 200),
+    ] {
+        assert_eq!(request.send().await.expect("a response").status(), code);
+    }
+    assert_eq!(cluster.client().await.get("a").await.expect("read"), None);
+}

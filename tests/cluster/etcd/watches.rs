@@ -1,0 +1,160 @@
+//! Watches across splits and crashes, with many watchers, and with slow clients.
+
+use std::time::Duration;
+
+use etcd_client::{WatchOptions, WatchStream};
+use futures::{StreamExt, TryStreamExt, stream};
+use kvorum::client::Batch;
+
+use super::{connect, next_events, next_response, revision};
+use crate::support::{Cluster, Process, WITH_ETCD, eventually};
+
+fn everything(start_revision: i64) -> Option<WatchOptions> {
+    Some(WatchOptions::new().with_all_keys().with_start_revision(start_revision))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_continues_through_splits_and_resumes_on_another_node() {
+    const WRITES: usize = 600;
+    let mut cluster = super::start(3, &[]).await;
+    let client = cluster.client().await;
+    let start = client.timestamp().await.expect("a timestamp").0.cast_signed();
+    let mut watch =
+        connect(&cluster.nodes[0].etcd).await.watch("", everything(start)).await.expect("watching");
+    let writer = client.clone();
+    let writer = tokio::spawn(async move {
+        let mut written = Vec::new();
+        for number in 0..WRITES {
+            let key = format!("{}/{number}", ["a", "g", "p", "x"][number % 4]);
+            written.push((writer.put(&key, "value").await.expect("written").commit_ts.0.cast_signed(), key));
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        written
+    });
+    let mut events = next_events(&mut watch, 50).await;
+    cluster.split(&client, 0, Some("f")).await;
+    events.extend(next_events(&mut watch, (WRITES / 3).saturating_sub(events.len())).await);
+    cluster.kill(0);
+    let resume_at = events.last().and_then(|event| event.kv()).expect("an event").mod_revision() + 1;
+    let mut watch =
+        connect(&cluster.nodes[1].etcd).await.watch("", everything(resume_at)).await.expect("watching");
+    events.extend(next_events(&mut watch, WRITES - events.len()).await);
+    let seen = events
+        .iter()
+        .filter_map(|event| event.kv())
+        .map(|kv| (kv.mod_revision(), kv.key_str().expect("text").to_owned()));
+    assert_eq!(seen.collect::<Vec<_>>(), writer.await.expect("no panic"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_before_the_retention_of_the_changelog_is_cancelled_as_compacted() {
+    let cluster = super::start(1, &[("KVORUM_CHANGELOG_RETENTION", "1s")]).await;
+    let mut client = connect(&cluster.nodes[0].etcd).await;
+    let first = revision(client.put("key", "value", None).await.expect("written").header());
+    let cancelled = eventually("the first revision is deleted", async || {
+        // The hub's window on the node would otherwise still have the revision.
+        client.put("key", vec![0; 1_000_000], None).await.expect("written");
+        let mut watch = client
+            .watch("key", Some(WatchOptions::new().with_start_revision(first)))
+            .await
+            .expect("watching");
+        assert!(next_response(&mut watch).await.created());
+        Some(next_response(&mut watch).await)
+            .filter(|response| response.canceled())
+            .ok_or("it has events".into())
+    });
+    assert!(cancelled.await.compact_revision() > first);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_a_majority_ends_the_watches_that_require_a_leader() {
+    let mut cluster = super::start(3, &[]).await;
+    let options = etcd_client::ConnectOptions::new().with_require_leader(true);
+    let mut client =
+        etcd_client::Client::connect([&cluster.nodes[0].etcd], Some(options)).await.expect("connected");
+    let mut watch = client.watch("key", None).await.expect("watching");
+    assert!(next_response(&mut watch).await.created());
+    (1..3).for_each(|node| cluster.kill(node));
+    let error = watch.message().await.expect_err("the stream ends").to_string();
+    assert!(error.contains("etcdserver: no leader"), "{error}");
+}
+
+fn peak_memory_mib(node: &Process) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).expect("the status");
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("the peak");
+    line.trim_end_matches("kB").trim().parse::<u64>().expect("a number") / 1024
+}
+
+const PREFIXES: usize = 10_000;
+const KEYS_PER_PREFIX: usize = 100;
+const STREAMS: usize = 100;
+/// The events have more than 400 MiB in memory, so a node that kept them for the slow watcher would exceed this limit.
+const MAX_MEMORY_MIB: u64 = 600;
+
+fn key(prefix: usize, number: usize) -> String {
+    format!("p/{prefix:05}/{number:03}")
+}
+
+/// Checks that each watcher of a stream receives the keys of its own prefix, once and in order.
+async fn check_events(mut watch: WatchStream, watchers: usize) {
+    let (mut next, mut left) = (vec![(0, 0); PREFIXES], watchers * KEYS_PER_PREFIX);
+    while left > 0 {
+        let response = next_response(&mut watch).await;
+        let prefix = response.watch_id() as usize - 1;
+        for kv in response.events().iter().filter_map(|event| event.kv()) {
+            let (number, last_revision) = next[prefix];
+            assert_eq!(kv.key(), key(prefix, number).as_bytes());
+            assert!(kv.mod_revision() > last_revision);
+            (next[prefix], left) = ((number + 1, kv.mod_revision()), left - 1);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ten_thousand_watchers_receive_a_million_keys_although_another_watcher_reads_nothing() {
+    let cluster = Cluster::start_with(1, 1, &[WITH_ETCD]).await;
+    let (address, client) = (&cluster.nodes[0].etcd, cluster.client().await);
+    // The slow watcher has its own connection, because it uses up the connection's flow control window.
+    let mut slow =
+        connect(address).await.watch("p/", Some(WatchOptions::new().with_prefix())).await.expect("watching");
+    assert!(next_response(&mut slow).await.created());
+    let (mut etcd, mut checks) = (connect(address).await, tokio::task::JoinSet::new());
+    for first in 0..STREAMS {
+        let options =
+            |prefix: usize| Some(WatchOptions::new().with_prefix().with_watch_id(prefix as i64 + 1));
+        let mut watch = etcd.watch(format!("p/{first:05}/"), options(first)).await.expect("watching");
+        for prefix in (first..PREFIXES).step_by(STREAMS).skip(1) {
+            watch.watch(format!("p/{prefix:05}/"), options(prefix)).await.expect("sent");
+        }
+        for _ in 0..PREFIXES / STREAMS {
+            let response = next_response(&mut watch).await;
+            assert!(response.created() && !response.canceled(), "{response:?}");
+        }
+        checks.spawn(check_events(watch, PREFIXES / STREAMS));
+    }
+    for number in 0..KEYS_PER_PREFIX {
+        let batch = |first: usize| {
+            (first..first + 1000)
+                .fold(Batch::new(), |batch, prefix| batch.then_put(key(prefix, number), vec![7; 100]))
+        };
+        let writes = stream::iter((0..PREFIXES).step_by(1000)).map(|first| client.batch(batch(first)));
+        writes.buffer_unordered(2).try_collect::<Vec<_>>().await.expect("written");
+    }
+    checks.join_all().await;
+    println!("peak memory before the slow watcher catches up: {} MiB", peak_memory_mib(&cluster.nodes[0]));
+
+    let (mut count, mut last) = (0, (0, Vec::new()));
+    while count < PREFIXES * KEYS_PER_PREFIX {
+        for kv in next_events(&mut slow, 1).await.iter().filter_map(|event| event.kv()) {
+            let position = (kv.mod_revision(), kv.key().to_vec());
+            assert!(position > last, "{position:?} follows {last:?}");
+            (count, last) = (count + 1, position);
+        }
+    }
+    let peak_mib = peak_memory_mib(&cluster.nodes[0]);
+    println!("peak memory of the node: {peak_mib} MiB");
+    assert!(
+        count == PREFIXES * KEYS_PER_PREFIX && peak_mib < MAX_MEMORY_MIB,
+        "{count} events, {peak_mib} MiB"
+    );
+}

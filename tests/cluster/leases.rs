@@ -1,0 +1,179 @@
+//! Leases through kvorum's own client and commands.
+
+use std::time::Duration;
+
+use kvorum::client::{ChangeEvent, Changes, ScanOptions, SubscribeOptions, Timestamp};
+use kvorum::{Client, ErrorKind};
+use rustix::process::Signal;
+
+use crate::placement::command;
+use crate::security::success;
+use crate::support::{Cluster, eventually};
+
+const LONG: Duration = Duration::from_secs(600);
+
+async fn keys(client: &Client) -> Vec<String> {
+    let rows = client.scan(ScanOptions::all().keys_only()).collect_rows().await.expect("scanned");
+    rows.iter().map(|row| String::from_utf8_lossy(&row.key).into_owned()).collect()
+}
+
+async fn wait_for_keys(client: &Client, expected: &[&str]) {
+    eventually("the other keys have expired", async || match keys(client).await {
+        keys if keys == expected => Ok(()),
+        keys => Err(format!("{} keys are left", keys.len())),
+    })
+    .await;
+}
+
+async fn next_transaction(client: &Client, after: Timestamp) -> Changes {
+    let mut changes = client
+        .subscribe(SubscribeOptions::all().since(kvorum::client::Since::Timestamp(after)))
+        .expect("subscribed");
+    loop {
+        if let ChangeEvent::Changes(changes) = changes.next().await.expect("an event").event {
+            return changes;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_keys_of_a_lease_expire_in_one_transaction_after_the_keeper_has_crashed() {
+    let mut cluster = Cluster::start(3, 4).await;
+    let client = cluster.client().await;
+    let lease = client.grant_lease(Duration::from_secs(5)).await.expect("granted").id;
+    let attached = ["\u{1}", "detached", "replaced", "\u{10ffff}"];
+    let write = client.transact(|txn| async move {
+        attached.iter().try_for_each(|key| txn.put_with_lease(key, "1", lease))
+    });
+    let written_at = write.await.expect("written").commit_ts;
+    assert!(
+        next_transaction(&client, written_at.prev()).await.changes.iter().all(|change| change.lease == lease)
+    );
+    client.add("detached", 1).await.expect("written");
+    let other = client.grant_lease(LONG).await.expect("granted").id;
+    let last_write = client.put_with_lease("replaced", "", other).await.expect("written");
+    cluster.kill(cluster.system_leader().await);
+
+    let expiry = next_transaction(&client, last_write).await.changes;
+    assert_eq!(
+        expiry.iter().map(|change| (&change.key[..], change.value.is_none())).collect::<Vec<_>>(),
+        [attached[0], attached[3]].map(|key| (key.as_bytes(), true))
+    );
+    assert_eq!(keys(&client).await, ["detached", "replaced"]);
+    assert_eq!(client.keep_lease_alive(lease).await, Ok(None));
+    let error = client.put_with_lease("late", "", lease).await.expect_err("the lease has expired");
+    assert!(error.kind == ErrorKind::Invalid && error.message.contains("does not exist"), "{error}");
+}
+
+/// The timers of a paused keeper run out, although clients renew their leases at the next keeper.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_former_keeper_does_not_end_leases_that_its_successor_renews() {
+    let cluster = Cluster::start(3, 2).await;
+    let former = cluster.system_leader().await;
+    let mut others = cluster.endpoints();
+    others.remove(former);
+    let (client, ttl) = (crate::support::connect_client(others).await, Duration::from_secs(15));
+    let mut leases = Vec::new();
+    for key in ["held", "timer"] {
+        leases.push(client.grant_lease(ttl).await.expect("granted").id);
+        client.put_with_lease(key, "", leases[leases.len() - 1]).await.expect("written");
+    }
+    cluster.nodes[former].signal(Signal::STOP);
+    let client = client.with_deadline(Duration::from_secs(1));
+    let renew = async {
+        loop {
+            // Renewals fail until there is a new keeper.
+            assert_ne!(client.keep_lease_alive(leases[0]).await, Ok(None));
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    };
+    let observe = async {
+        let client = client.with_deadline(crate::support::PATIENCE);
+        wait_for_keys(&client, &["held"]).await;
+        cluster.nodes[former].signal(Signal::CONT);
+        let short = client.grant_lease(Duration::from_secs(3)).await.expect("granted").id;
+        client.put_with_lease("timer", "", short).await.expect("written");
+        wait_for_keys(&client, &["held"]).await;
+    };
+    tokio::select! {
+        () = renew => {}
+        () = observe => {}
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_with_more_keys_than_a_transaction_can_have_is_revoked_while_keys_are_attached() {
+    let cluster = Cluster::start(1, 2).await;
+    let client = cluster.client().await;
+    let lease = client.grant_lease(LONG).await.expect("granted").id;
+    for part in 0..3 {
+        let write = |txn: kvorum::client::Txn| async move {
+            (0..4000).try_for_each(|number| txn.put_with_lease(format!("{part}/{number}"), "", lease))
+        };
+        client.transact(write).await.expect("written");
+    }
+    assert_eq!(client.lease(lease).await.expect("read").expect("a lease").keys.len(), 12_000);
+    let attach = async {
+        for number in 0.. {
+            if let Err(error) = client.put_with_lease(format!("late/{number}"), "", lease).await {
+                return assert!(error.message.contains("does not exist"), "{error}");
+            }
+        }
+    };
+    let (revoked, ()) = tokio::join!(client.revoke_lease(lease), attach);
+    assert!(revoked.expect("revoked").is_some());
+    assert_eq!((keys(&client).await, client.leases().await), (Vec::new(), Ok(Vec::new())));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_keys_keep_their_leases_and_are_deleted_if_their_leases_are_not_restored() {
+    let location = tempfile::tempdir().expect("a directory");
+    let backup = |cluster: &Cluster, arguments: &[&str]| {
+        let mut backup = crate::support::kvorum();
+        backup.env("KVORUM_BACKUP_LOCATION", location.path()).env("KVORUM_ENDPOINTS", &cluster.nodes[0].grpc);
+        success(backup.args(["--deadline", "2m", "backup"]).args(arguments).output())
+    };
+    let cluster = Cluster::start_single().await;
+    let client = cluster.client().await;
+    let lease = client.grant_lease(LONG).await.expect("granted").id;
+    client.put("a/plain", "").await.expect("written");
+    client.put_with_lease("a/full", "", lease).await.expect("written");
+    backup(&cluster, &["create"]);
+    client.put_with_lease("a/incremental", "", lease).await.expect("written");
+    backup(&cluster, &["create", "--incremental"]);
+    drop(cluster);
+
+    let cluster = Cluster::start(1, 2).await;
+    let client = cluster.client().await;
+    backup(&cluster, &["restore"]);
+    assert_eq!(client.lease(lease).await.expect("read").expect("a lease").keys, ["a/full", "a/incremental"]);
+    client.revoke_lease(lease).await.expect("revoked");
+    assert_eq!(keys(&client).await, ["a/plain"]);
+    client.delete("a/plain").await.expect("deleted");
+    backup(&cluster, &["restore", "--prefix", "a/"]);
+    wait_for_keys(&client, &["a/plain"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_commands_grant_renew_show_and_revoke_leases() {
+    let cluster = Cluster::start_single().await;
+    let attempt = |arguments: &str| command(&cluster.nodes[0], &arguments.split(' ').collect::<Vec<_>>());
+    let run = |arguments: &str| success(Ok(attempt(arguments)));
+    let id = run("lease grant 10m");
+    run(&format!("put worker address --lease {id}"));
+    run("put session ada --ttl 3s");
+    assert_eq!(run(&format!("lease keep-alive {id} --once")), format!("lease {id} expires in 10m"));
+    assert!(run(&format!("lease show {id}")).ends_with("keys:\n  worker") && run("lease list").contains(&id));
+    assert!(run("--output json get worker").contains(&format!(r#""lease":{id}"#)));
+    wait_for_keys(&cluster.client().await, &["worker"]).await;
+    run(&format!("lease revoke {id}"));
+    for (arguments, code) in [
+        ("get worker", 1),
+        ("lease show 7", 1),
+        ("lease keep-alive 7", 1),
+        ("lease grant 5ms", 2),
+        ("put a b --lease 7", 2),
+    ] {
+        assert_eq!(attempt(arguments).status.code(), Some(code), "{arguments}");
+    }
+}
