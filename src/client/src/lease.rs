@@ -65,7 +65,7 @@ impl Client {
         Ok(self.lease_request(id, What::KeepAlive(true)).await?.leases.pop())
     }
 
-    /// Keeps a lease alive until the future is dropped, with a request after each third of its time to live.
+    /// Keeps a lease alive until the future is dropped, renewing it three times per time to live.
     ///
     /// Returns only if the lease is lost: with `Invalid` if it has ended, with `Unavailable` if it could not be renewed
     /// in time and may have expired, and with `Denied` if it belongs to another user.
@@ -110,7 +110,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// As for [`keep_lease_alive`](Self::keep_lease_alive). `Invalid` if the keys have more than 16 MiB.
+    /// As for [`keep_lease_alive`](Self::keep_lease_alive). `Invalid` if the total size of the keys exceeds 16 MiB.
     pub async fn lease(&self, id: u64) -> Result<Option<Lease>> {
         Ok(self.lease_request(id, What::GetWithKeys(true)).await?.leases.pop())
     }

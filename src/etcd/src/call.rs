@@ -10,6 +10,7 @@ use tonic::Status;
 use crate::budget::MemoryBudget;
 use crate::counts::KeyCounts;
 use crate::errors::OrStatus;
+use crate::gets::GetBatcher;
 use crate::hub::WatchHub;
 use crate::keys::KeyPrefix;
 use crate::node::{EtcdCaller, EtcdNode};
@@ -26,6 +27,7 @@ pub struct EtcdApi {
     pub(crate) node: Arc<dyn EtcdNode>,
     pub(crate) prefix: KeyPrefix,
     pub(crate) hub: Arc<WatchHub>,
+    pub(crate) gets: Arc<GetBatcher>,
     pub(crate) counts: KeyCounts,
     pub(crate) requests: MemoryBudget,
     pub(crate) responses: MemoryBudget,
@@ -39,6 +41,7 @@ impl EtcdApi {
         let prefix = KeyPrefix(prefix);
         Arc::new(Self {
             hub: WatchHub::new(node.clone(), prefix.clone()),
+            gets: GetBatcher::new(node.clone()),
             node,
             prefix,
             counts: KeyCounts::default(),

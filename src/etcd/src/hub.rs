@@ -39,7 +39,7 @@ const CATCH_UP_STEP: Duration = Duration::from_secs(3);
 const LINGER: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// The events of one revision, in key order, with their previous values. If a revision has replaced large values, the
+/// The events of one revision, in key order, with their previous values. If the previous values are large, the
 /// changelog omits some of them: see [`lacks_previous`].
 pub struct RevisionEvents {
     pub revision: i64,
@@ -93,7 +93,7 @@ struct HubState {
     last_stream: StreamId,
 }
 
-/// The next work of a stream.
+/// The hub's reply when a stream asks for its next revisions.
 pub enum HubDelivery {
     Revisions(RevisionBatch),
     /// The stream has received all events up to this revision.

@@ -24,6 +24,7 @@ mod counts;
 mod node;
 mod range_index;
 
+mod gets;
 mod hub;
 
 mod call;

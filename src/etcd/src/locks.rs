@@ -81,8 +81,8 @@ fn revision(header: Option<ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
 
-/// These services of etcd report the errors of other calls with the code UNKNOWN. Keep the codes that tell clients to
-/// retry or to log in.
+/// Converts NOT_FOUND to UNKNOWN, as etcd's lock and election services do. Other codes are kept, because they tell
+/// clients to retry or to log in.
 fn unknown(status: Status) -> Status {
     if status.code() == Code::NotFound { Status::unknown(status.message()) } else { status }
 }

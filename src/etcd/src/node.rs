@@ -29,7 +29,7 @@ pub enum EtcdRule {
     AnyGrant,
     /// Like `AnyGrant`, for a call that may wait indefinitely.
     Waiting,
-    /// Users who may write the cluster.
+    /// Users with the grant `write cluster`.
     Operator,
     /// Administrators of the cluster.
     Admin,

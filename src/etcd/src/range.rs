@@ -41,14 +41,18 @@ pub async fn range(call: &EtcdCall, request: RangeRequest) -> Result<RangeRespon
 /// Reads the newest value of one key. `get_many` reads at a new timestamp, which clients need as the revision.
 async fn get(call: &EtcdCall, request: &RangeRequest) -> Result<RangeResponse, Status> {
     let key = call.prefix().stored(&request.key);
-    let found = call.client().get_many([&key]).await.or_status()?;
+    kvorum_rpc::validate::key(&key).or_status()?;
+    call.caller.check_read(&KeyRange::new(key.clone(), Some(key_after(&key)))).await.or_status()?;
+    let (record, at) = match call.api.gets.get(key.clone()).await {
+        Some(found) => found,
+        None => {
+            let mut found = Box::pin(call.client().get_many([&key])).await.or_status()?;
+            (found.records.pop().flatten(), found.at_ts)
+        }
+    };
     let mut collector = RangeCollector::new(request);
-    found
-        .records
-        .into_iter()
-        .flatten()
-        .for_each(|record| collector.add(call.prefix().key_value(&key, record)));
-    Ok(RangeResponse { header: call.header(found.at_ts), ..collector.finish(0) })
+    record.into_iter().for_each(|record| collector.add(call.prefix().key_value(&key, record)));
+    Ok(RangeResponse { header: call.header(at), ..collector.finish(0) })
 }
 
 /// Reads a whole range. Its keys are added to `memory`.
@@ -117,7 +121,7 @@ async fn count(call: &EtcdCall, stored: KeyRange, at: Timestamp) -> Result<u64, 
     if is_single(&stored) {
         return Ok(call.client().get_at(stored.start, at).await.or_status()?.is_some().into());
     }
-    // The cache may read keys before the range, for which the caller has no permission.
+    // Use the node's client: the cache may scan keys before the range, which the caller may not be allowed to read.
     call.api.counts.count(&call.api.node.client().await.or_status()?, stored, at).await.or_status()
 }
 

@@ -1,7 +1,7 @@
 //! Finds the ranges that contain a key.
 //!
 //! All keys of a range begin with the common prefix of its start and its end. The ranges are grouped by this prefix,
-//! so a search needs one lookup for each length that such a prefix has:
+//! so a search needs one lookup for each distinct prefix length:
 //!
 //! ```text
 //! "pod/a/".."pod/a0"   group "pod/a"        the key "pod/a/1" is searched in the groups "", "pod/a", "pod/a/1"

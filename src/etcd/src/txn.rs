@@ -3,7 +3,7 @@
 //! | Request | Executed as |
 //! | --- | --- |
 //! | a plain put or delete of one key | the same command of kvorum |
-//! | simple conditions and writes of single keys, as Kubernetes uses them | a batch; its reads follow at its timestamp |
+//! | simple conditions and writes of single keys, as Kubernetes uses them | a batch, followed by reads just before its commit timestamp |
 //! | everything else | a transaction, which is repeated after conflicts |
 //!
 //! If a transaction has a put, the ranges that only its response needs are also read afterwards, at its timestamp. So the

@@ -88,8 +88,11 @@ fn peak_memory_mib(node: &Process) -> u64 {
 const PREFIXES: usize = 10_000;
 const KEYS_PER_PREFIX: usize = 100;
 const STREAMS: usize = 100;
-/// The events have more than 400 MiB in memory, so a node that kept them for the slow watcher would exceed this limit.
-const MAX_MEMORY_MIB: u64 = 600;
+/// The node needs about 320 MiB. If it kept the events for the slow watcher, it would need 400 MiB more.
+const MAX_MEMORY_MIB: u64 = 550;
+/// Reading the changelog fills RocksDB's cache, and the allocator keeps the memory of the pages. We measured peaks of
+/// 540 to 720 MiB.
+const MAX_MEMORY_AFTER_CATCH_UP_MIB: u64 = 1024;
 
 fn key(prefix: usize, number: usize) -> String {
     format!("p/{prefix:05}/{number:03}")
@@ -141,7 +144,9 @@ async fn ten_thousand_watchers_receive_a_million_keys_although_another_watcher_r
         writes.buffer_unordered(2).try_collect::<Vec<_>>().await.expect("written");
     }
     checks.join_all().await;
-    println!("peak memory before the slow watcher catches up: {} MiB", peak_memory_mib(&cluster.nodes[0]));
+    let peak_mib = peak_memory_mib(&cluster.nodes[0]);
+    println!("peak memory before the slow watcher catches up: {peak_mib} MiB");
+    assert!(peak_mib < MAX_MEMORY_MIB, "{peak_mib} MiB");
 
     let (mut count, mut last) = (0, (0, Vec::new()));
     while count < PREFIXES * KEYS_PER_PREFIX {
@@ -154,7 +159,7 @@ async fn ten_thousand_watchers_receive_a_million_keys_although_another_watcher_r
     let peak_mib = peak_memory_mib(&cluster.nodes[0]);
     println!("peak memory of the node: {peak_mib} MiB");
     assert!(
-        count == PREFIXES * KEYS_PER_PREFIX && peak_mib < MAX_MEMORY_MIB,
+        count == PREFIXES * KEYS_PER_PREFIX && peak_mib < MAX_MEMORY_AFTER_CATCH_UP_MIB,
         "{count} events, {peak_mib} MiB"
     );
 }

@@ -4,7 +4,8 @@
 //! copy all keys at revision R -> watch from R + 1 -> Ctrl-C -> apply the changes up to etcd's current revision
 //! ```
 //!
-//! Leases keep their ids, so that clients can keep them alive after the switch-over. Until then, this command does.
+//! Leases keep their ids, so that clients can keep them alive after the switch-over. Until then, this command
+//! renews them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;

@@ -54,7 +54,7 @@ pub struct EtcdConnection {
 impl EtcdConnection {
     pub fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        // A member that is cut off from the others then ends its watches.
+        // With this header, a member ends its watches if it is cut off from the others.
         request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
         if let Some(token) = &self.token {
             request.metadata_mut().insert("token", token.clone());

@@ -13,7 +13,7 @@ use crate::pb::request_op::Request;
 use crate::pb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use kvorum_types::{KeyRange, limits};
 
-/// The maximum length of each list in a transaction. A nested transaction has what its parent leaves.
+/// The maximum length of each list in a transaction. For a nested transaction, the limit is reduced by the length of its parent's longest list.
 const MAX_OPERATIONS: usize = 128;
 
 fn check_key(key: &[u8]) -> Result<(), Status> {

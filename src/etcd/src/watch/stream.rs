@@ -29,7 +29,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The memory for a watcher, without its keys.
 const WATCHER_BYTES: usize = 1024;
-/// The maximum product of the number of watchers and the number of revisions that a stream handles at a time.
+/// Limits the work that a stream does at a time: watchers times revisions must not exceed this number.
 const MAX_DUE_REVISIONS: usize = 1024 * 1024;
 /// The id in responses that are not for a particular watcher.
 const NO_WATCHER: i64 = -1;

@@ -45,7 +45,7 @@ impl Watcher {
         events
     }
 
-    /// Divides events into responses. Several responses are the fragments of one.
+    /// Divides events into responses. There is more than one only if the watcher has requested fragments.
     pub fn fragments(&self, events: Vec<Event>) -> Vec<Vec<Event>> {
         let (mut fragments, mut fragment, mut size_bytes) = (Vec::new(), Vec::new(), 0);
         for event in events {

@@ -244,7 +244,7 @@ impl KeeperCall<'_> {
             lease.keys.extend(attachments.into_iter().filter(|one| one.is_current).map(|one| one.key));
             if lease.keys.iter().map(|key: &Bytes| key.len() + 3).sum::<usize>() > limits::MAX_GET_BYTES {
                 return Err(Error::invalid(format!(
-                    "the keys of lease {} have more than {} bytes, and can't be listed",
+                    "the keys of lease {} can't be listed, because their total size exceeds {} bytes",
                     self.id,
                     limits::MAX_GET_BYTES
                 )));

@@ -12,7 +12,7 @@ use kvorum_types::{
     Direction, Error, ErrorKind, KeyRange, ReadAt, Result, Timestamp, TxnPart, TxnWrite, limits,
 };
 
-/// A transaction deletes at most this number of keys, or slightly more than this size of keys.
+/// The limits for the keys that one transaction deletes. The size limit may be exceeded slightly.
 const MAX_KEYS: usize = limits::MAX_TXN_KEYS;
 const MAX_KEY_BYTES: usize = 4 * 1024 * 1024;
 /// The number of keys that one request can read, whatever the size of their values.

@@ -1,0 +1,72 @@
+//! Combines concurrent reads of single keys into one request. They share its timestamp and most of its cost.
+//!
+//! A read joins only a batch that has not been sent yet, so it is still linearizable.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use crate::node::EtcdNode;
+use kvorum_client::Record;
+use kvorum_types::Timestamp;
+
+const MAX_KEYS: usize = 256;
+/// After this time, the callers read their keys separately. So an unavailable shard only briefly delays the others.
+const TIMEOUT: Duration = Duration::from_millis(100);
+
+type QueuedGet = (Bytes, oneshot::Sender<(Option<Record>, Timestamp)>);
+
+pub struct GetBatcher {
+    node: Arc<dyn EtcdNode>,
+    /// The reads for the next batches, or `None` if no task is sending batches.
+    queue: Mutex<Option<Vec<QueuedGet>>>,
+}
+
+impl GetBatcher {
+    pub fn new(node: Arc<dyn EtcdNode>) -> Arc<Self> {
+        Arc::new(Self { node, queue: Mutex::default() })
+    }
+
+    /// Reads a stored key at a new timestamp, without checking permissions. Returns `None` if the batch has failed,
+    /// for example because its values are too large. The caller must then read the key itself.
+    pub async fn get(self: &Arc<Self>, key: Bytes) -> Option<(Option<Record>, Timestamp)> {
+        let (sender, result) = oneshot::channel();
+        let start = || {
+            tokio::spawn(self.clone().run());
+            Vec::new()
+        };
+        self.queue.lock().get_or_insert_with(start).push((key, sender));
+        result.await.ok()
+    }
+
+    async fn run(self: Arc<Self>) {
+        loop {
+            // Let the requests that have already arrived join the batch.
+            tokio::task::yield_now().await;
+            let mut gets = {
+                let mut queue = self.queue.lock();
+                queue.take_if(|gets| gets.is_empty());
+                let Some(gets) = queue.as_mut() else { return };
+                std::mem::take(gets)
+            };
+            let batches = std::iter::from_fn(|| {
+                (!gets.is_empty()).then(|| self.read(gets.split_off(gets.len().saturating_sub(MAX_KEYS))))
+            });
+            futures::future::join_all(batches.collect::<Vec<_>>()).await;
+        }
+    }
+
+    async fn read(&self, batch: Vec<QueuedGet>) {
+        let (keys, senders): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+        let read = async { self.node.client().await?.get_many(keys).await };
+        if let Ok(Ok(found)) = tokio::time::timeout(TIMEOUT, read).await {
+            for (sender, record) in senders.into_iter().zip(found.records) {
+                // The caller may have given up.
+                let _ = sender.send((record, found.at_ts));
+            }
+        }
+    }
+}
