@@ -30,12 +30,12 @@ mod hub;
 mod call;
 
 mod auth;
-mod cluster;
 mod lease;
 mod range;
 mod txn;
 mod watch;
 
+mod cluster;
 mod locks;
 
 mod methods;

@@ -52,7 +52,7 @@ const LEASE_LIST_INTERVAL: Duration = Duration::from_secs(10);
 const CONCURRENT_RENEWALS: usize = 64;
 
 /// The new state of a key. `None` deletes it.
-type KeyWrite = (Bytes, Option<KeyValue>);
+type CopiedWrite = (Bytes, Option<KeyValue>);
 
 #[derive(Default)]
 struct CopiedLeases {
@@ -160,7 +160,8 @@ impl EtcdImport {
             let bar =
                 bar.get_or_insert_with(|| progress::bar(page.count.try_into().ok(), progress::Unit::Keys));
             request.key = page.kvs.last().map_or(request.key, |last| key_after(&last.key));
-            let writes: Vec<KeyWrite> = page.kvs.into_iter().map(|kv| (kv.key.clone(), Some(kv))).collect();
+            let writes: Vec<CopiedWrite> =
+                page.kvs.into_iter().map(|kv| (kv.key.clone(), Some(kv))).collect();
             page_keys = (PAGE_BYTES * writes.len() / size_bytes(&writes).max(1))
                 .clamp(1, MAX_PAGE_KEYS.min(page_keys * 4));
             self.grant_leases(&writes).await?;
@@ -233,7 +234,7 @@ impl EtcdImport {
             return Err(Error::denied(format!("etcd has cancelled the watch: {}", response.cancel_reason)));
         }
         let events = response.events.into_iter().filter_map(|event| Some((event.r#type(), event.kv?)));
-        let (writes, revisions): (Vec<KeyWrite>, Vec<i64>) = events
+        let (writes, revisions): (Vec<CopiedWrite>, Vec<i64>) = events
             .map(|(kind, kv)| {
                 ((kv.key.clone(), (kind == EventType::Put).then(|| kv.clone())), kv.mod_revision)
             })
@@ -251,7 +252,7 @@ impl EtcdImport {
         Ok(())
     }
 
-    async fn write(&self, writes: &[KeyWrite]) -> Result<()> {
+    async fn write(&self, writes: &[CopiedWrite]) -> Result<()> {
         let buffer = |txn: kvorum_client::Txn| {
             for (key, kv) in writes {
                 let key = [&self.prefix[..], key].concat();
@@ -269,7 +270,7 @@ impl EtcdImport {
         self.client.transact(|txn| std::future::ready(buffer(txn))).await.map(drop)
     }
 
-    async fn grant_leases(&mut self, writes: &[KeyWrite]) -> Result<()> {
+    async fn grant_leases(&mut self, writes: &[CopiedWrite]) -> Result<()> {
         for lease in
             writes.iter().filter_map(|(_, kv)| kv.as_ref()).map(|kv| kv.lease).filter(|lease| *lease != 0)
         {
@@ -338,13 +339,13 @@ impl EtcdImport {
     }
 }
 
-fn size_bytes(writes: &[KeyWrite]) -> usize {
+fn size_bytes(writes: &[CopiedWrite]) -> usize {
     writes.iter().map(|(key, kv)| key.len() + kv.as_ref().map_or(0, |kv| kv.value.len())).sum()
 }
 
 /// Divides writes into transactions. The writes at two positions for which `belong_together` returns true are divided
 /// only if kvorum's limits require it.
-fn groups(writes: &[KeyWrite], belong_together: impl Fn(usize, usize) -> bool) -> Vec<&[KeyWrite]> {
+fn groups(writes: &[CopiedWrite], belong_together: impl Fn(usize, usize) -> bool) -> Vec<&[CopiedWrite]> {
     let (mut groups, mut start, mut size) = (Vec::new(), 0, 0);
     for end in 1..=writes.len() {
         size += size_bytes(&writes[end - 1..end]);

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
-use super::watcher::{Watcher, read_previous};
+use super::watcher::{EtcdWatcher, read_previous};
 use crate::budget::BudgetShare;
 use crate::call::{EtcdCall, MessageStream};
 use crate::errors::{self, OrStatus};
@@ -54,7 +54,7 @@ pub fn watch(call: EtcdCall, requests: MessageStream<WatchRequest>) -> MessageSt
     responses.map_err(resumable).boxed()
 }
 
-enum Outgoing {
+enum OutboxEntry {
     Response(WatchResponse),
     /// The events are selected only when they are sent, so that the watchers of a stream share them.
     Events(i64, RevisionBatch),
@@ -75,13 +75,13 @@ struct WatchStream {
     position: channel::Receiver<i64>,
     /// Never ends: a client that has closed its side still receives events.
     requests: MessageStream<WatchRequest>,
-    watchers: HashMap<i64, Watcher>,
+    watchers: HashMap<i64, EtcdWatcher>,
     index: RangeIndex<i64>,
     /// The watchers that are not attached to the hub.
     behind: BTreeSet<i64>,
     step: Option<CatchUpStep>,
     next_watcher: i64,
-    outbox: VecDeque<Outgoing>,
+    outbox: VecDeque<OutboxEntry>,
     /// The memory of the previous values that were read for the responses in the outbox.
     previous_values: BudgetShare,
     /// The revisions that the responses to the oldest and to the newest progress request must reach.
@@ -127,8 +127,8 @@ impl WatchStream {
     async fn next(&mut self) -> Result<WatchResponse, Status> {
         loop {
             match self.outbox.pop_front() {
-                Some(Outgoing::Response(response)) => return Ok(response),
-                Some(Outgoing::Events(id, revisions)) => self.send_events(id, &revisions).await?,
+                Some(OutboxEntry::Response(response)) => return Ok(response),
+                Some(OutboxEntry::Events(id, revisions)) => self.send_events(id, &revisions).await?,
                 None => self.work().await?,
             }
         }
@@ -219,7 +219,7 @@ impl WatchStream {
         let after = if request.start_revision <= 0 { now } else { request.start_revision - 1 };
         self.index.insert(id, &range);
         self.watchers
-            .insert(id, Watcher { range, after, request, compacted, was_active: false, _memory: memory });
+            .insert(id, EtcdWatcher { range, after, request, compacted, was_active: false, _memory: memory });
         metrics::gauge!("kvorum_etcd_watchers").increment(1);
         if after + 1 < compacted {
             self.cancel_compacted(id, compacted);
@@ -261,7 +261,7 @@ impl WatchStream {
     }
 
     fn respond(&mut self, response: WatchResponse) {
-        self.outbox.push_back(Outgoing::Response(response));
+        self.outbox.push_back(OutboxEntry::Response(response));
     }
 
     fn cancel(&mut self, id: i64, response: WatchResponse) {
@@ -293,7 +293,7 @@ impl WatchStream {
                 }
             }
         }
-        self.outbox.extend(due.into_iter().map(|(id, revisions)| Outgoing::Events(id, revisions)));
+        self.outbox.extend(due.into_iter().map(|(id, revisions)| OutboxEntry::Events(id, revisions)));
     }
 
     /// Puts the responses with the events at the front of the outbox.
@@ -321,7 +321,7 @@ impl WatchStream {
         }
         for (from_end, events) in watcher.fragments(events).into_iter().rev().enumerate() {
             watcher.was_active = true;
-            self.outbox.push_front(Outgoing::Response(WatchResponse {
+            self.outbox.push_front(OutboxEntry::Response(WatchResponse {
                 events,
                 fragment: from_end > 0,
                 ..empty.clone()
@@ -359,7 +359,8 @@ impl WatchStream {
                 && watcher.after <= position
                 && !self.behind.contains(id)
             {
-                self.outbox.push_back(Outgoing::Response(WatchResponse { watch_id: *id, ..empty.clone() }));
+                self.outbox
+                    .push_back(OutboxEntry::Response(WatchResponse { watch_id: *id, ..empty.clone() }));
             }
         }
         Ok(())

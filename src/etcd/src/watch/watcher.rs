@@ -19,7 +19,7 @@ use kvorum_types::{ErrorKind, KeyRange};
 /// The maximum size of a fragment, unless it has only one event. This is etcd's limit for requests.
 const FRAGMENT_BYTES: usize = 1536 * 1024;
 
-pub struct Watcher {
+pub struct EtcdWatcher {
     pub range: KeyRange,
     /// The watcher needs no events up to and including this revision.
     pub after: i64,
@@ -31,7 +31,7 @@ pub struct Watcher {
     pub _memory: BudgetShare,
 }
 
-impl Watcher {
+impl EtcdWatcher {
     /// Returns the watcher's events in these revisions.
     pub fn events(&self, revisions: &[Arc<RevisionEvents>]) -> Vec<Event> {
         let mut events = Vec::new();
