@@ -54,7 +54,7 @@ pub fn watch(call: EtcdCall, requests: MessageStream<WatchRequest>) -> MessageSt
     responses.map_err(resumable).boxed()
 }
 
-enum OutboxEntry {
+enum PendingResponse {
     Response(WatchResponse),
     /// The events are selected only when they are sent, so that the watchers of a stream share them.
     Events(i64, RevisionBatch),
@@ -81,7 +81,7 @@ struct WatchStream {
     behind: BTreeSet<i64>,
     step: Option<CatchUpStep>,
     next_watcher: i64,
-    outbox: VecDeque<OutboxEntry>,
+    outbox: VecDeque<PendingResponse>,
     /// The memory of the previous values that were read for the responses in the outbox.
     previous_values: BudgetShare,
     /// The revisions that the responses to the oldest and to the newest progress request must reach.
@@ -127,8 +127,8 @@ impl WatchStream {
     async fn next(&mut self) -> Result<WatchResponse, Status> {
         loop {
             match self.outbox.pop_front() {
-                Some(OutboxEntry::Response(response)) => return Ok(response),
-                Some(OutboxEntry::Events(id, revisions)) => self.send_events(id, &revisions).await?,
+                Some(PendingResponse::Response(response)) => return Ok(response),
+                Some(PendingResponse::Events(id, revisions)) => self.send_events(id, &revisions).await?,
                 None => self.work().await?,
             }
         }
@@ -261,7 +261,7 @@ impl WatchStream {
     }
 
     fn respond(&mut self, response: WatchResponse) {
-        self.outbox.push_back(OutboxEntry::Response(response));
+        self.outbox.push_back(PendingResponse::Response(response));
     }
 
     fn cancel(&mut self, id: i64, response: WatchResponse) {
@@ -293,7 +293,7 @@ impl WatchStream {
                 }
             }
         }
-        self.outbox.extend(due.into_iter().map(|(id, revisions)| OutboxEntry::Events(id, revisions)));
+        self.outbox.extend(due.into_iter().map(|(id, revisions)| PendingResponse::Events(id, revisions)));
     }
 
     /// Puts the responses with the events at the front of the outbox.
@@ -321,7 +321,7 @@ impl WatchStream {
         }
         for (from_end, events) in watcher.fragments(events).into_iter().rev().enumerate() {
             watcher.was_active = true;
-            self.outbox.push_front(OutboxEntry::Response(WatchResponse {
+            self.outbox.push_front(PendingResponse::Response(WatchResponse {
                 events,
                 fragment: from_end > 0,
                 ..empty.clone()
@@ -360,7 +360,7 @@ impl WatchStream {
                 && !self.behind.contains(id)
             {
                 self.outbox
-                    .push_back(OutboxEntry::Response(WatchResponse { watch_id: *id, ..empty.clone() }));
+                    .push_back(PendingResponse::Response(WatchResponse { watch_id: *id, ..empty.clone() }));
             }
         }
         Ok(())
