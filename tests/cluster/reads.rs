@@ -81,12 +81,16 @@ async fn closed_timestamps_advance_in_idle_shards() {
             })
             .await;
             // A bounded read may use a timestamp that is up to a minute old. At first, this may be before the
-            // key was written.
+            // key was written. Until a new node has received its first update, it doesn't know the age of its
+            // data, and asks the leader.
             eventually("a bounded read sees the key", async || {
                 let bounded = v1::GetRequest { max_staleness_ms: Some(60_000), ..request(&key) };
                 let (value, read_info) = get_at_node(&node.grpc, bounded).await;
-                assert_eq!((read_info.level, read_info.asked_leader), (ReadLevel::Bounded, false));
+                assert_eq!(read_info.level, ReadLevel::Bounded);
                 assert!(read_info.staleness_ms <= 60_000);
+                if read_info.asked_leader {
+                    return Err("the leader was asked".to_owned());
+                }
                 value.map(drop).ok_or_else(|| format!("the key is missing at {}", read_info.at_ts))
             })
             .await;
