@@ -57,6 +57,7 @@ impl Checker for EtcdChecker {
 
     fn check(&self, history: &History) -> CheckResult {
         let mut findings = Findings::new(history, self.anomalies());
+        findings.require_successes(history);
         let is_register =
             |call: &ClientCall<'_>| matches!(call.f(), Function::Read | Function::Write | Function::Cas);
         register::check_calls(history.calls().filter(is_register), &self.options, &mut findings);
@@ -65,7 +66,6 @@ impl Checker for EtcdChecker {
         successful(Function::Consume).for_each(|call| check_events(call, &writes, &mut findings));
         successful(Function::Lease).for_each(|call| check_lease(call, &mut findings));
         check_lock(successful(Function::Lock).collect(), &mut findings);
-        findings.require_successes(history);
         for (what, f) in [("a successful watch", Function::Consume), ("a successful lock", Function::Lock)] {
             findings.require(what, findings.count(OpType::Ok, f), 1);
         }

@@ -59,8 +59,8 @@ impl Checker for RegisterChecker {
 
     fn check(&self, history: &History) -> CheckResult {
         let mut findings = Findings::new(history, self.anomalies());
-        check_calls(history.calls(), &self.options, &mut findings);
         findings.require_successes(history);
+        check_calls(history.calls(), &self.options, &mut findings);
         findings.finish()
     }
 }
