@@ -9,14 +9,11 @@ use super::{Batch, BatchOutcome, Client, Txn};
 use kvorum_core::batch::BatchDraft;
 use kvorum_rpc::convert;
 use kvorum_types::codec::keyspace::strip_user;
+use kvorum_types::limits::KEYS_PER_READ;
 use kvorum_types::{BatchResult, BatchStep, Condition, Error, Operation, Record, Result, Timestamp};
 
 /// Stands for the commit timestamp until the transaction is committed. No record has this timestamp.
 const PLACEHOLDER_TS: Timestamp = Timestamp::MAX;
-
-/// The number of keys that are read with one request. A reply has room for 15 values of the maximum size,
-/// with their keys.
-pub(crate) const KEYS_PER_READ: usize = 15;
 
 impl Client {
     /// Executes a batch as a transaction.

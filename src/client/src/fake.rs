@@ -234,7 +234,7 @@ impl FakeState {
             | ValidatedRequest::Saga { .. }
             | ValidatedRequest::Backup(_)
             | ValidatedRequest::Lease(_) => {
-                return Err(Error::invalid("the fake cluster has no indexes, sagas or backups"));
+                return Err(Error::invalid("the fake cluster has no indexes, sagas, backups or leases"));
             }
             ValidatedRequest::Empty => Reply::Empty(v1::EmptyReply {}),
         })

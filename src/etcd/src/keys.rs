@@ -3,10 +3,7 @@
 use bytes::Bytes;
 
 use crate::pb::KeyValue;
-use kvorum_types::{KeyRange, Record, key_after, limits, prefix_end};
-
-/// The number of keys that one request can read, whatever the size of their values.
-pub const KEYS_PER_READ: usize = limits::MAX_GET_BYTES / (limits::MAX_KEY_BYTES + limits::MAX_VALUE_BYTES);
+use kvorum_types::{KeyRange, Record, key_after, prefix_end};
 
 /// Returns the keys that `key` and `range_end` select in a request. The range may be empty.
 pub fn selected(key: &Bytes, range_end: &Bytes) -> KeyRange {

@@ -16,7 +16,7 @@ use tonic::Status;
 use crate::budget::BudgetShare;
 use crate::call::EtcdCall;
 use crate::errors::{self, OrStatus, to_status};
-use crate::keys::{KEYS_PER_READ, KeyPrefix, is_single, memory_bytes, selected};
+use crate::keys::{KeyPrefix, is_single, memory_bytes, selected};
 use crate::pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::pb::request_op::Request;
 use crate::pb::response_op::Response;
@@ -25,6 +25,7 @@ use crate::range;
 use crate::semantics::{self, ChosenBranch, KeyValues, NeededRange};
 use kvorum_client::{Batch, Expect, Record, Row, ScanOptions, Txn};
 use kvorum_rpc::v1::lease_request::What;
+use kvorum_types::limits::KEYS_PER_READ;
 use kvorum_types::{Error, ErrorKind, KeyRange, Timestamp, limits};
 
 /// The memory for the response of a batch is not reserved in advance, so it must be small.

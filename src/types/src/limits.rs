@@ -16,6 +16,8 @@ pub const MAX_GET_KEYS: usize = 10_000;
 /// The maximum size of the rows that a `get_many` request reads, in bytes of keys and values. The reply must
 /// fit in a single message.
 pub const MAX_GET_BYTES: usize = MAX_BATCH_BYTES;
+/// The number of keys that one call can read, whatever the size of their values.
+pub const KEYS_PER_READ: usize = MAX_GET_BYTES / (MAX_KEY_BYTES + MAX_VALUE_BYTES);
 /// The maximum number of rows in a page of a scan. Longer scans consist of several pages.
 pub const MAX_PAGE_ROWS: usize = 10_000;
 /// The size at which a page of a scan ends, in bytes of keys and values. The row that reaches the limit is

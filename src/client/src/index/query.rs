@@ -7,9 +7,9 @@ use serde_json::{Map, Value};
 
 use super::{DeadLetter, ReplyKind, RequestKind, unexpected_reply_kind};
 use crate::Client;
-use crate::batch_txn::KEYS_PER_READ;
 use crate::request::ReadRouting;
 use kvorum_rpc::v1;
+use kvorum_types::limits::KEYS_PER_READ;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp, value};
 
 /// The maximum number of concurrent requests for rows.

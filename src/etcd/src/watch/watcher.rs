@@ -10,10 +10,11 @@ use crate::budget::BudgetShare;
 use crate::call::EtcdCall;
 use crate::errors;
 use crate::hub::{RevisionEvents, event_key, lacks_previous, timestamp};
-use crate::keys::{KEYS_PER_READ, memory_bytes};
+use crate::keys::memory_bytes;
 use crate::pb::event::EventType;
 use crate::pb::watch_create_request::FilterType;
 use crate::pb::{Event, WatchCreateRequest};
+use kvorum_types::limits::KEYS_PER_READ;
 use kvorum_types::{ErrorKind, KeyRange};
 
 /// The maximum size of a fragment, unless it has only one event. This is etcd's limit for requests.

@@ -108,7 +108,9 @@ pub fn incoming(
                     }
                     // Dropping `stream` closes the connection, so that the client can immediately try another
                     // node.
-                    Err(_) => "the limit of connections is reached".to_owned(),
+                    Err(_) => format!(
+                        "the limit of connections is reached ({MAX_CONNECTIONS}, or less with a low `ulimit -n`)"
+                    ),
                 },
                 Err(error) if is_connection_error(&error) => continue,
                 Err(error) => {

@@ -8,6 +8,7 @@ use crate::node::internal_rows::InternalRows;
 use kvorum_client::Client;
 use kvorum_core::lease::LeaseRecord;
 use kvorum_types::codec::{self, keyspace};
+use kvorum_types::limits::KEYS_PER_READ;
 use kvorum_types::{
     Direction, Error, ErrorKind, KeyRange, ReadAt, Result, Timestamp, TxnPart, TxnWrite, limits,
 };
@@ -15,8 +16,6 @@ use kvorum_types::{
 /// The limits for the keys that one transaction deletes. The size limit may be exceeded slightly.
 const MAX_KEYS: usize = limits::MAX_TXN_KEYS;
 const MAX_KEY_BYTES: usize = 4 * 1024 * 1024;
-/// The number of keys that one request can read, whatever the size of their values.
-const KEYS_PER_READ: usize = limits::MAX_GET_BYTES / (limits::MAX_KEY_BYTES + limits::MAX_VALUE_BYTES);
 const CONCURRENT_READS: usize = 4;
 
 pub fn decode(value: &[u8]) -> Result<LeaseRecord> {
