@@ -8,6 +8,7 @@
 //! 01 KEY                                  a user key
 //! 02 INDEX-ID VERSION KIND ...            a row of a query index
 //! 03 PARTITION KIND SAGA-ID 00 ...        a row of a saga
+//! 03 PARTITION KIND NAMESPACE 00 ...      a row of a workflow
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -256,6 +257,25 @@ pub const SAGA_BY_ATTRIBUTE: u8 = 0x08;
 pub const SAGA_BY_EXPIRY: u8 = 0x09;
 /// The kind of saga rows that store schedules.
 pub const SAGA_SCHEDULE: u8 = 0x0a;
+
+/// The kind of the row that stores the head of a workflow that is running or still has messages to deliver.
+pub const WORKFLOW_OPEN: u8 = 0x20;
+/// The kind of the row that stores the head of any other workflow.
+pub const WORKFLOW_CLOSED: u8 = 0x21;
+/// The kind of rows that store the rest of a workflow's state, such as its pending activities.
+pub const WORKFLOW_PART: u8 = 0x22;
+/// The kind of rows that store the events of a run.
+pub const WORKFLOW_HISTORY: u8 = 0x23;
+/// The kind of the row that describes a closed run.
+pub const WORKFLOW_RUN: u8 = 0x24;
+/// The kind of rows that list runs, sorted by time.
+pub const WORKFLOW_LISTING: u8 = 0x25;
+/// The kind of rows that store the schedules of workflows.
+pub const WORKFLOW_SCHEDULE: u8 = 0x26;
+/// The kind of rows that store batch operations on workflows.
+pub const WORKFLOW_BATCH: u8 = 0x27;
+/// The kind of rows that store the namespaces of workflows.
+pub const WORKFLOW_NAMESPACE: u8 = 0x28;
 
 /// Returns the key prefix of one kind of saga rows in a partition.
 pub fn saga_prefix(partition: u8, rows: u8) -> BytesMut {

@@ -1,0 +1,90 @@
+//! The errors of Temporal's API. SDKs recognise them by their code and the type of their detail.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::api::{self, Any, details};
+use crate::proto::Proto;
+use kvorum_types::{Error, ErrorKind};
+
+/// The gRPC status codes that the API uses. The values are those of gRPC.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ApiCode {
+    InvalidArgument = 3,
+    DeadlineExceeded = 4,
+    NotFound = 5,
+    AlreadyExists = 6,
+    PermissionDenied = 7,
+    ResourceExhausted = 8,
+    FailedPrecondition = 9,
+    Aborted = 10,
+    Unimplemented = 12,
+    Internal = 13,
+    Unavailable = 14,
+    Unauthenticated = 16,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct ApiError {
+    pub code: ApiCode,
+    pub message: String,
+    pub detail: Option<Proto<Any>>,
+}
+
+pub type ApiResult<T> = Result<T, ApiError>;
+
+impl ApiError {
+    pub fn new(code: ApiCode, message: impl Into<String>) -> Self {
+        Self { code, message: message.into(), detail: None }
+    }
+
+    pub fn with_detail(self, detail: &impl prost::Name) -> Self {
+        Self { detail: Some(Proto(api::pack(detail))), ..self }
+    }
+
+    pub fn invalid(message: impl Into<String>) -> Self {
+        Self::new(ApiCode::InvalidArgument, message)
+    }
+
+    pub fn not_found(message: impl Into<String>) -> Self {
+        Self::new(ApiCode::NotFound, message).with_detail(&details::NotFoundFailure::default())
+    }
+
+    pub fn precondition(message: impl Into<String>) -> Self {
+        Self::new(ApiCode::FailedPrecondition, message)
+    }
+
+    /// `what` is the feature that kvorum lacks.
+    pub fn unimplemented(what: &str) -> Self {
+        Self::new(ApiCode::Unimplemented, format!("kvorum does not support {what}; docs/TEMPORAL.md lists what it supports"))
+    }
+
+    /// Whether the same request may succeed later, or may have taken effect.
+    pub fn is_temporary(&self) -> bool {
+        use ApiCode::{Aborted, DeadlineExceeded, Internal, ResourceExhausted, Unavailable};
+        matches!(self.code, Unavailable | DeadlineExceeded | ResourceExhausted | Aborted | Internal)
+    }
+}
+
+impl From<Error> for ApiError {
+    fn from(error: Error) -> Self {
+        let code = match error.kind {
+            ErrorKind::Invalid => ApiCode::InvalidArgument,
+            ErrorKind::Denied => ApiCode::PermissionDenied,
+            ErrorKind::Corrupt => ApiCode::Internal,
+            ErrorKind::Conflict => ApiCode::Aborted,
+            // SDKs retry with the same request id or task token, so the request takes effect at most once.
+            _ => ApiCode::Unavailable,
+        };
+        Self::new(code, error.message)
+    }
+}
+
+impl fmt::Display for ApiError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}: {}", self.code, self.message)
+    }
+}
+
+impl std::error::Error for ApiError {}

@@ -1,0 +1,123 @@
+//! The keys of all rows. They are in the saga keyspace, and use its partitions.
+//!
+//! ```text
+//! 03 PARTITION KIND NAMESPACE 00 ...
+//! ```
+//!
+//! | kind | rest of the key | value |
+//! | --- | --- | --- |
+//! | open, closed | workflow id | the head of the workflow |
+//! | part | workflow id, table, key in the table | for example, a pending activity |
+//! | history | workflow id, run id, id of the last event | consecutive events |
+//! | run | workflow id, run id | the description of a closed run |
+//! | listing | 0 if open or 1 if closed, inverted start or close time, workflow id, run id | `WorkflowExecutionInfo` |
+//! | schedule, batch | its id | its state |
+//! | namespace | nothing | its settings |
+//!
+//! An id that other parts follow is preceded by its length, because it may contain any character.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
+
+use kvorum_types::KeyRange;
+use kvorum_types::codec::keyspace::{self, saga_partition, saga_prefix};
+use kvorum_types::{Error, Result};
+
+/// Identifies a workflow, a schedule or a batch operation.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
+pub struct ObjectName {
+    /// Never contains a zero byte.
+    pub namespace: String,
+    pub id: String,
+}
+
+impl ObjectName {
+    pub fn new(namespace: &str, id: &str) -> Self {
+        Self { namespace: namespace.to_owned(), id: id.to_owned() }
+    }
+
+    /// The partition that contains all rows of the object.
+    pub fn partition(&self) -> u8 {
+        saga_partition(&self.id)
+    }
+
+    /// Returns the key of an object's only row of a kind.
+    pub fn key(&self, kind: u8) -> Bytes {
+        let mut key = namespace_prefix(self.partition(), kind, &self.namespace);
+        key.put_slice(self.id.as_bytes());
+        key.freeze()
+    }
+
+    /// The inverse of [`key`](Self::key).
+    pub fn from_key(key: &[u8]) -> Result<Self> {
+        let text = key.get(3..).and_then(|text| str::from_utf8(text).ok());
+        let parts = text.and_then(|text| text.split_once('\0'));
+        let (namespace, id) = parts.ok_or_else(|| Error::corrupt(format!("the key {key:?} contains no workflow id")))?;
+        Ok(Self::new(namespace, id))
+    }
+
+    /// Returns the prefix of an object's rows of a kind.
+    pub fn prefix(&self, kind: u8) -> BytesMut {
+        let mut key = namespace_prefix(self.partition(), kind, &self.namespace);
+        put_id(&mut key, &self.id);
+        key
+    }
+
+    fn run_prefix(&self, kind: u8, run_id: &str) -> BytesMut {
+        let mut key = self.prefix(kind);
+        put_id(&mut key, run_id);
+        key
+    }
+
+    /// Returns the key of the row that describes a closed run.
+    pub fn run_key(&self, run_id: &str) -> Bytes {
+        self.run_prefix(keyspace::WORKFLOW_RUN, run_id).freeze()
+    }
+
+    pub fn history_key(&self, run_id: &str, last_event_id: i64) -> Bytes {
+        let mut key = self.run_prefix(keyspace::WORKFLOW_HISTORY, run_id);
+        key.put_i64(last_event_id);
+        key.freeze()
+    }
+
+    /// Returns the range of the history rows that contain the event `from` and all later events.
+    pub fn history_range(&self, run_id: &str, from: i64) -> KeyRange {
+        KeyRange::new(self.history_key(run_id, from), Some(self.history_key(run_id, i64::MAX)))
+    }
+
+    /// Returns the key under which a run is listed. `time_ms` is its close time if it is closed, and otherwise its
+    /// start time. After [`namespace_prefix`], these keys sort in the order of Temporal's lists.
+    pub fn listing_key(&self, run_id: &str, is_closed: bool, time_ms: u64) -> Bytes {
+        let mut key = listing_start(self.partition(), &self.namespace, is_closed, time_ms);
+        put_id(&mut key, &self.id);
+        key.put_slice(run_id.as_bytes());
+        key.freeze()
+    }
+}
+
+fn put_id(key: &mut BytesMut, id: &str) {
+    // Requests with ids of more than 1,000 bytes are rejected.
+    key.put_u16(id.len() as u16);
+    key.put_slice(id.as_bytes());
+}
+
+/// Returns the prefix of a namespace's rows of one kind in a partition.
+pub fn namespace_prefix(partition: u8, kind: u8, namespace: &str) -> BytesMut {
+    let mut key = saga_prefix(partition, kind);
+    key.put_slice(namespace.as_bytes());
+    key.put_u8(0);
+    key
+}
+
+/// Returns the first possible listing key for a time. Earlier times sort after it.
+pub fn listing_start(partition: u8, namespace: &str, is_closed: bool, time_ms: u64) -> BytesMut {
+    let mut key = namespace_prefix(partition, keyspace::WORKFLOW_LISTING, namespace);
+    key.put_u8(is_closed.into());
+    key.put_u64(!time_ms);
+    key
+}
+
+/// Returns the key of a namespace's settings. All namespaces are in the first partition.
+pub fn namespace_key(namespace: &str) -> Bytes {
+    namespace_prefix(0, keyspace::WORKFLOW_NAMESPACE, namespace).freeze()
+}

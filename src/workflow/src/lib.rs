@@ -1,0 +1,18 @@
+//! Temporal's workflows and schedules as pure state machines: no clock, no randomness, no I/O.
+//!
+//! docs/TEMPORAL.md describes the behaviour. The texts of errors are Temporal's, because programs match them.
+
+#![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+pub mod api;
+mod proto;
+pub mod time;
+
+mod error;
+pub mod keys;
+
+pub use error::{ApiCode, ApiError, ApiResult};
+pub use keys::ObjectName;
+pub use proto::{Proto, unwrapped};

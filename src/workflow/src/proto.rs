@@ -1,0 +1,42 @@
+//! Protobuf messages inside values that kvorum's codec stores.
+
+use std::ops::{Deref, DerefMut};
+
+use bytes::Bytes;
+use prost::Message;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+
+/// Serializes a message in protobuf's encoding, so that stored values survive updates of Temporal's API.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct Proto<T>(pub T);
+
+impl<T: Message> Serialize for Proto<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(&self.0.encode_to_vec())
+    }
+}
+
+impl<'de, T: Message + Default> Deserialize<'de> for Proto<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        T::decode(&Bytes::deserialize(deserializer)?[..]).map(Self).map_err(de::Error::custom)
+    }
+}
+
+impl<T> Deref for Proto<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
+
+impl<T> DerefMut for Proto<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        &mut self.0
+    }
+}
+
+/// Returns a copy of an optional message without its wrapper.
+pub fn unwrapped<T: Clone>(message: &Option<Proto<T>>) -> Option<T> {
+    message.as_deref().cloned()
+}

@@ -1,0 +1,32 @@
+//! Conversions between protobuf's times and milliseconds. Points in time count from 1970.
+
+use crate::api::{Duration, Timestamp};
+
+/// Longer durations are shortened to this, so that sums of times can't overflow: 100 years, as in Temporal.
+pub const MAX_DURATION_MS: u64 = 100 * 365 * 24 * 3_600_000;
+
+pub fn timestamp(unix_ms: u64) -> Option<Timestamp> {
+    Some(Timestamp { seconds: (unix_ms / 1000).cast_signed(), nanos: (unix_ms % 1000) as i32 * 1_000_000 })
+}
+
+/// Returns 0 for a missing time, and for times before 1970.
+pub fn unix_ms(time: &Option<Timestamp>) -> u64 {
+    let ms = time.map_or(0, |time| time.seconds.saturating_mul(1000).saturating_add(i64::from(time.nanos) / 1_000_000));
+    ms.max(0).cast_unsigned()
+}
+
+pub fn duration(ms: u64) -> Option<Duration> {
+    Some(Duration { seconds: (ms / 1000).cast_signed(), nanos: (ms % 1000) as i32 * 1_000_000 })
+}
+
+/// Rounds up, because a timeout of 0 means that there is none. Returns 0 for missing and negative durations.
+pub fn duration_ms(duration: &Option<Duration>) -> u64 {
+    let ms = duration.map_or(0, |duration| {
+        duration.seconds.saturating_mul(1000).saturating_add((i64::from(duration.nanos) + 999_999) / 1_000_000)
+    });
+    ms.max(0).cast_unsigned().min(MAX_DURATION_MS)
+}
+
+pub fn is_negative(duration: &Option<Duration>) -> bool {
+    duration.is_some_and(|duration| duration.seconds < 0 || duration.nanos < 0)
+}
