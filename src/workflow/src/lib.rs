@@ -13,6 +13,14 @@ pub mod time;
 mod error;
 pub mod keys;
 
+pub mod attributes;
+pub mod calendar;
+pub mod namespace;
+pub mod visibility;
+
+pub mod batch;
+pub mod schedule;
+
 pub use error::{ApiCode, ApiError, ApiResult};
 pub use keys::ObjectName;
 pub use proto::{Proto, unwrapped};

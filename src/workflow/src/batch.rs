@@ -1,0 +1,442 @@
+//! The state of a batch operation, which terminates, cancels, signals, deletes or resets many workflows.
+//!
+//! The driver handles the workflows in pages, and stores the record after each page. After a crash, the next
+//! driver repeats at most one page. This is harmless, because each request has the same id as before.
+
+use prost::Message;
+use serde::{Deserialize, Serialize};
+
+use crate::api::batch::{BatchOperationInfo, BatchOperationReset};
+use crate::api::common::reset_options::Target;
+use crate::api::common::{Execution, WorkflowExecution};
+use crate::api::enums::{
+    BatchOperationState, BatchOperationType, EventType, ExecutionType, ResetType, WorkflowExecutionStatus,
+};
+use crate::api::history::HistoryEvent;
+use crate::api::service::start_batch_operation_request::Operation;
+use crate::api::workflow::WorkflowExecutionInfo;
+use crate::api::{details, service};
+use crate::error::{ApiCode, ApiError, ApiResult};
+use crate::keys::ObjectName;
+use crate::namespace::{Namespace, derived_uuid};
+use crate::proto::Proto;
+use crate::time::{timestamp, unix_ms};
+use crate::visibility::ListQuery;
+
+const MAX_JOB_ID_BYTES: usize = 1000;
+/// The record must fit in one row.
+const MAX_REQUEST_BYTES: usize = 900 * 1024;
+const MAX_LISTED_TARGETS: usize = 1000;
+const MAX_PAGE_TARGETS: usize = 100;
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct BatchRecord {
+    pub name: ObjectName,
+    /// Its workflows are always in `target_executions`.
+    request: Proto<service::StartBatchOperationRequest>,
+    pub started_ms: u64,
+    pub closed_ms: Option<u64>,
+    has_failed: bool,
+    /// The number of workflows at the start. It is `None` until the driver has counted them.
+    pub total: Option<u64>,
+    succeeded: u64,
+    failed: u64,
+    /// The token for the next page of the query's results.
+    pub page_token: Vec<u8>,
+}
+
+/// The request for one workflow of a batch operation.
+#[derive(Clone, PartialEq, Debug)]
+pub enum BatchEffect {
+    Terminate(service::TerminateWorkflowExecutionRequest),
+    Cancel(service::RequestCancelWorkflowExecutionRequest),
+    Signal(service::SignalWorkflowExecutionRequest),
+    Delete(service::DeleteWorkflowExecutionRequest),
+    /// The driver must find the id of the event in the run's history, and add it to the request.
+    Reset(service::ResetWorkflowExecutionRequest, BatchResetPoint),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum BatchResetPoint {
+    FirstTask,
+    LastTask,
+    Event(i64),
+}
+
+impl BatchResetPoint {
+    /// Returns the id of the event to reset to. `earlier` is the result for the preceding events of the history.
+    pub fn find(self, earlier: Option<i64>, events: &[HistoryEvent]) -> Option<i64> {
+        let completed = events.iter().filter(|event| event.event_type() == EventType::WorkflowTaskCompleted);
+        let mut ids = earlier.into_iter().chain(completed.map(|event| event.event_id));
+        match self {
+            Self::FirstTask => ids.next(),
+            Self::LastTask => ids.next_back(),
+            Self::Event(id) => Some(id),
+        }
+    }
+
+    #[allow(deprecated)] // Old clients still send `reset_type`.
+    fn of(reset: &BatchOperationReset) -> ApiResult<Self> {
+        match (reset.options.as_ref().and_then(|options| options.target.as_ref()), reset.reset_type()) {
+            (Some(Target::FirstWorkflowTask(())), _) | (None, ResetType::FirstWorkflowTask) => {
+                Ok(Self::FirstTask)
+            }
+            (Some(Target::LastWorkflowTask(())), _) | (None, ResetType::LastWorkflowTask) => {
+                Ok(Self::LastTask)
+            }
+            (Some(Target::WorkflowTaskId(id)), _) => Ok(Self::Event(*id)),
+            (Some(Target::BuildId(_)), _) => {
+                Err(ApiError::unimplemented("resetting workflows to a build id"))
+            }
+            (None, ResetType::Unspecified) => Err(ApiError::invalid("batch reset missing target")),
+        }
+    }
+}
+
+pub fn batch_not_found(job_id: &str) -> ApiError {
+    ApiError::not_found(format!("workflow not found for ID: {job_id}"))
+}
+
+pub fn check_job_id(job_id: &str) -> ApiResult<()> {
+    match job_id.len() {
+        0 => Err(ApiError::invalid("JobId is not set on request.")),
+        1..=MAX_JOB_ID_BYTES => Ok(()),
+        bytes => Err(ApiError::invalid(format!(
+            "JobId exceeds maximum allowed length ({bytes}/{MAX_JOB_ID_BYTES})"
+        ))),
+    }
+}
+
+impl BatchRecord {
+    #[allow(deprecated)] // Old clients still send `executions`.
+    pub fn start(
+        mut request: service::StartBatchOperationRequest,
+        namespace: &Namespace,
+        now_ms: u64,
+    ) -> ApiResult<Self> {
+        check_job_id(&request.job_id)?;
+        let sources =
+            [request.visibility_query.len(), request.executions.len(), request.target_executions.len()];
+        let sources = sources.iter().filter(|length| **length > 0).count();
+        if sources == 0 || request.reason.is_empty() || request.operation.is_none() {
+            return Err(ApiError::invalid(
+                "must provide required parameters: BatchType,Reason,Namespace, AND one of (Query OR Executions OR \
+                 TargetExecutions)",
+            ));
+        }
+        if sources > 1 {
+            return Err(ApiError::invalid(
+                "visibility query, executions, and target executions are mutually exclusive",
+            ));
+        }
+        request.target_executions.extend(request.executions.drain(..).map(|run| Execution {
+            r#type: ExecutionType::Workflow.into(),
+            business_id: run.workflow_id,
+            run_id: run.run_id,
+        }));
+        let listed = request.target_executions.len();
+        if listed > MAX_LISTED_TARGETS || request.encoded_len() > MAX_REQUEST_BYTES {
+            return Err(ApiError::invalid(format!(
+                "a batch operation can list at most {MAX_LISTED_TARGETS} workflows, and have at most \
+                 {MAX_REQUEST_BYTES} bytes"
+            )));
+        }
+        let record = Self {
+            name: ObjectName::new(&namespace.name, &request.job_id),
+            request: Proto(request),
+            started_ms: now_ms,
+            closed_ms: None,
+            has_failed: false,
+            total: (listed > 0).then_some(listed as u64),
+            succeeded: 0,
+            failed: 0,
+            page_token: Vec::new(),
+        };
+        ListQuery::for_runs(&record.request.visibility_query, namespace)?;
+        record.effect(&WorkflowExecution::default()).map(|_| record)
+    }
+
+    /// Returns the error for another request with the id of this operation.
+    pub fn already_exists(&self) -> ApiError {
+        let state = if self.closed_ms.is_some() { "already finished" } else { "is already running" };
+        ApiError::new(
+            ApiCode::AlreadyExists,
+            format!("Workflow execution {state}. WorkflowId: {}.", self.name.id),
+        )
+        .with_detail(&details::WorkflowExecutionAlreadyStartedFailure::default())
+    }
+
+    /// Returns the query that selects the workflows, or `None` if the request lists them.
+    pub fn query(&self) -> Option<String> {
+        let query = Some(&self.request.visibility_query).filter(|query| !query.is_empty())?;
+        let applies_to_closed = matches!(
+            self.request.operation,
+            Some(Operation::DeletionOperation(_) | Operation::ResetOperation(_))
+        );
+        Some(if applies_to_closed {
+            query.clone()
+        } else {
+            format!("({query}) AND ExecutionStatus = 'Running'")
+        })
+    }
+
+    /// Whether a run that matches the query belongs to the operation.
+    ///
+    /// The list changes while the operation works through it. A reset adds a run, and moves the terminated
+    /// run to a later page. Neither of them must be reset again.
+    pub fn includes(&self, run: &WorkflowExecutionInfo) -> bool {
+        let may_be_reset = matches!(self.request.operation, Some(Operation::ResetOperation(_)))
+            && (unix_ms(&run.start_time) > self.started_ms
+                || run.status() == WorkflowExecutionStatus::Terminated
+                    && unix_ms(&run.close_time) >= self.started_ms);
+        !may_be_reset
+    }
+
+    /// Returns the next page of the workflows that the request lists.
+    pub fn listed_page(&self) -> Vec<WorkflowExecution> {
+        let rest = self.request.target_executions.iter().skip((self.succeeded + self.failed) as usize);
+        let run = |target: &Execution| WorkflowExecution {
+            workflow_id: target.business_id.clone(),
+            run_id: target.run_id.clone(),
+        };
+        rest.take(self.page_size()).map(run).collect()
+    }
+
+    /// Returns the number of workflows per page. With a limited rate, a page takes about a second.
+    pub fn page_size(&self) -> usize {
+        self.rate_per_s().map_or(MAX_PAGE_TARGETS, |rate| (rate as usize).clamp(1, MAX_PAGE_TARGETS))
+    }
+
+    /// Returns how long a page must take at least, so that the requested rate is not exceeded.
+    pub fn min_page_duration_ms(&self) -> u64 {
+        const MAX_PAUSE_MS: u64 = 3_600_000;
+        self.rate_per_s()
+            .map_or(0, |rate| ((self.page_size() as f32 * 1000.0 / rate) as u64).min(MAX_PAUSE_MS))
+    }
+
+    fn rate_per_s(&self) -> Option<f32> {
+        Some(self.request.max_operations_per_second).filter(|rate| *rate > 0.0)
+    }
+
+    /// Returns the request for one workflow, or an error if the operation is not supported.
+    pub fn effect(&self, run: &WorkflowExecution) -> ApiResult<BatchEffect> {
+        let (namespace, reason) = (self.name.namespace.clone(), self.request.reason.clone());
+        let (workflow_execution, identity) = (Some(run.clone()), self.kind().1.to_owned());
+        let request_id = derived_uuid(&format!("batch {} {} {}", self.name.id, self.started_ms, run.run_id));
+        Ok(match &self.request.operation {
+            Some(Operation::TerminationOperation(termination)) => {
+                let details = termination.details.clone();
+                let request = service::TerminateWorkflowExecutionRequest {
+                    reason,
+                    details,
+                    identity,
+                    ..Default::default()
+                };
+                BatchEffect::Terminate(service::TerminateWorkflowExecutionRequest {
+                    namespace,
+                    workflow_execution,
+                    ..request
+                })
+            }
+            Some(Operation::CancellationOperation(_)) => {
+                BatchEffect::Cancel(service::RequestCancelWorkflowExecutionRequest {
+                    namespace,
+                    workflow_execution,
+                    identity,
+                    request_id,
+                    reason,
+                    ..Default::default()
+                })
+            }
+            Some(Operation::SignalOperation(signal)) => {
+                BatchEffect::Signal(service::SignalWorkflowExecutionRequest {
+                    namespace,
+                    workflow_execution,
+                    signal_name: signal.signal.clone(),
+                    input: signal.input.clone(),
+                    header: signal.header.clone(),
+                    identity,
+                    request_id,
+                    ..Default::default()
+                })
+            }
+            Some(Operation::DeletionOperation(_)) => {
+                BatchEffect::Delete(service::DeleteWorkflowExecutionRequest { namespace, workflow_execution })
+            }
+            Some(Operation::ResetOperation(reset)) => {
+                let request = service::ResetWorkflowExecutionRequest {
+                    namespace,
+                    workflow_execution,
+                    reason,
+                    request_id,
+                    ..reset_settings(reset)
+                };
+                BatchEffect::Reset(request, BatchResetPoint::of(reset)?)
+            }
+            _ => return Err(ApiError::unimplemented("this type of batch operation")),
+        })
+    }
+
+    /// Counts the result for one workflow. A workflow that has closed or disappeared counts as a success.
+    pub fn count(&mut self, result: &ApiResult<()>) {
+        match result {
+            Err(error) if error.code != ApiCode::NotFound => self.failed += 1,
+            _ => self.succeeded += 1,
+        }
+    }
+
+    /// Ends the operation after its last page.
+    pub fn complete(&mut self, now_ms: u64) {
+        self.closed_ms.get_or_insert(now_ms);
+    }
+
+    /// Ends the operation early. Its state is then `Failed`, as in Temporal.
+    pub fn stop(&mut self, now_ms: u64) -> ApiResult<()> {
+        if self.closed_ms.is_some() {
+            return Err(ApiError::not_found("workflow execution already completed"));
+        }
+        (self.closed_ms, self.has_failed) = (Some(now_ms), true);
+        Ok(())
+    }
+
+    /// Returns the type of the operation, and the identity of the client that started it.
+    fn kind(&self) -> (BatchOperationType, &str) {
+        match &self.request.operation {
+            Some(Operation::TerminationOperation(it)) => {
+                (BatchOperationType::TerminateWorkflow, &it.identity)
+            }
+            Some(Operation::CancellationOperation(it)) => (BatchOperationType::CancelWorkflow, &it.identity),
+            Some(Operation::SignalOperation(it)) => (BatchOperationType::SignalWorkflow, &it.identity),
+            Some(Operation::DeletionOperation(it)) => (BatchOperationType::DeleteWorkflow, &it.identity),
+            Some(Operation::ResetOperation(it)) => (BatchOperationType::ResetWorkflow, &it.identity),
+            _ => (BatchOperationType::Unspecified, ""),
+        }
+    }
+
+    pub fn list_entry(&self) -> BatchOperationInfo {
+        let state = match self.closed_ms {
+            None => BatchOperationState::Running,
+            Some(_) if self.has_failed => BatchOperationState::Failed,
+            Some(_) => BatchOperationState::Completed,
+        };
+        BatchOperationInfo {
+            job_id: self.name.id.clone(),
+            state: state.into(),
+            start_time: timestamp(self.started_ms),
+            close_time: self.closed_ms.and_then(timestamp),
+            operation_type: self.kind().0.into(),
+        }
+    }
+
+    pub fn describe(&self) -> service::DescribeBatchOperationResponse {
+        let BatchOperationInfo { job_id, state, start_time, close_time, operation_type } = self.list_entry();
+        let handled = self.succeeded + self.failed;
+        let is_complete = self.closed_ms.is_some() && !self.has_failed;
+        let total = if is_complete { handled } else { self.total.unwrap_or(0).max(handled) };
+        service::DescribeBatchOperationResponse {
+            operation_type,
+            job_id,
+            state,
+            start_time,
+            close_time,
+            total_operation_count: total.cast_signed(),
+            complete_operation_count: self.succeeded.cast_signed(),
+            failure_operation_count: self.failed.cast_signed(),
+            identity: self.kind().1.to_owned(),
+            reason: self.request.reason.clone(),
+            query: self.request.visibility_query.clone(),
+            executions: self.request.target_executions.clone(),
+        }
+    }
+}
+
+/// Returns a request with the fields that are the same for all workflows.
+#[allow(deprecated)] // Old clients still send `reset_reapply_type`.
+fn reset_settings(reset: &BatchOperationReset) -> service::ResetWorkflowExecutionRequest {
+    let options = reset.options.as_ref();
+    service::ResetWorkflowExecutionRequest {
+        reset_reapply_type: options.map_or(reset.reset_reapply_type, |options| options.reset_reapply_type),
+        reset_reapply_exclude_types: options
+            .map(|options| options.reset_reapply_exclude_types.clone())
+            .unwrap_or_default(),
+        identity: reset.identity.clone(),
+        ..Default::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::batch::{BatchOperationSignal, BatchOperationUnpauseActivities};
+    use crate::api::common::ResetOptions;
+
+    fn start(query: &str, targets: usize, operation: Operation) -> ApiResult<BatchRecord> {
+        let target = |number| Execution { business_id: format!("w{number}"), ..Default::default() };
+        let request = service::StartBatchOperationRequest {
+            job_id: "job".to_owned(),
+            reason: "test".to_owned(),
+            visibility_query: query.to_owned(),
+            target_executions: (0..targets).map(target).collect(),
+            max_operations_per_second: 2.0,
+            operation: Some(operation),
+            ..Default::default()
+        };
+        BatchRecord::start(request, &Namespace::default_namespace(), 1000)
+    }
+
+    fn signal() -> Operation {
+        Operation::SignalOperation(BatchOperationSignal { signal: "go".to_owned(), ..Default::default() })
+    }
+
+    #[test]
+    fn listed_workflows_are_handled_in_pages_at_the_requested_rate() {
+        let mut batch = start("", 3, signal()).unwrap();
+        assert_eq!((batch.listed_page().len(), batch.min_page_duration_ms()), (2, 1000));
+        batch.count(&Err(ApiError::not_found("closed")));
+        batch.count(&Err(ApiError::invalid("too large")));
+        assert_eq!(
+            batch.listed_page(),
+            [WorkflowExecution { workflow_id: "w2".to_owned(), run_id: String::new() }]
+        );
+        batch.stop(2000).unwrap();
+        let description = batch.describe();
+        assert_eq!(description.state(), BatchOperationState::Failed);
+        assert_eq!(description.total_operation_count, 3);
+        assert_eq!((description.complete_operation_count, description.failure_operation_count), (1, 1));
+        assert_eq!(batch.stop(3000).unwrap_err().code, ApiCode::NotFound);
+    }
+
+    #[test]
+    fn invalid_requests_are_rejected() {
+        for (query, targets) in [("", 0), ("WorkflowId = 'a'", 1), ("Nope = 1", 0), ("", 1001)] {
+            assert_eq!(
+                start(query, targets, signal()).unwrap_err().code,
+                ApiCode::InvalidArgument,
+                "{query}"
+            );
+        }
+        let unpause = Operation::UnpauseActivitiesOperation(BatchOperationUnpauseActivities::default());
+        assert_eq!(start("", 1, unpause).unwrap_err().code, ApiCode::Unimplemented);
+    }
+
+    #[test]
+    fn a_reset_skips_the_runs_that_it_has_created_or_terminated() {
+        let options = Some(ResetOptions { target: Some(Target::LastWorkflowTask(())), ..Default::default() });
+        let reset = Operation::ResetOperation(BatchOperationReset { options, ..Default::default() });
+        let batch = start("WorkflowType = 'a'", 0, reset).unwrap();
+        let includes = |start_ms, status: WorkflowExecutionStatus, close_ms: Option<u64>| {
+            let (start_time, close_time) = (timestamp(start_ms), close_ms.and_then(timestamp));
+            batch.includes(&WorkflowExecutionInfo {
+                start_time,
+                close_time,
+                status: status.into(),
+                ..Default::default()
+            })
+        };
+        assert!(includes(500, WorkflowExecutionStatus::Running, None));
+        assert!(includes(500, WorkflowExecutionStatus::Terminated, Some(900)));
+        assert!(includes(500, WorkflowExecutionStatus::Completed, Some(1100)));
+        assert!(!includes(500, WorkflowExecutionStatus::Terminated, Some(1100)));
+        assert!(!includes(1100, WorkflowExecutionStatus::Running, None));
+    }
+}

@@ -1,0 +1,141 @@
+//! The seven fields of a calendar, and the syntax of one field, such as `1-5,10/2`.
+
+use crate::api::schedule::{Range, StructuredCalendarSpec};
+
+/// The values that a field of a calendar accepts.
+pub(super) struct CalendarField {
+    /// The field's name in error messages.
+    name: &'static str,
+    pub(super) min: i32,
+    pub(super) max: i32,
+    /// The names of the values from `min` upwards. Names may be abbreviated.
+    value_names: &'static [&'static str],
+    min_abbreviation_bytes: usize,
+}
+
+#[rustfmt::skip]
+const MONTH_NAMES: [&str; 12] = [
+    "january", "february", "march", "april", "may", "june", "july", "august", "september", "october",
+    "november", "december",
+];
+const DAY_NAMES: [&str; 7] = ["sunday", "monday", "tuesday", "wednesday", "thursday", "friday", "saturday"];
+
+pub(super) const SECOND: CalendarField = CalendarField::numeric("Second", 0, 59);
+pub(super) const MINUTE: CalendarField = CalendarField::numeric("Minute", 0, 59);
+pub(super) const HOUR: CalendarField = CalendarField::numeric("Hour", 0, 23);
+pub(super) const DAY_OF_MONTH: CalendarField = CalendarField::numeric("DayOfMonth", 1, 31);
+pub(super) const MONTH: CalendarField =
+    CalendarField { name: "Month", min: 1, max: 12, value_names: &MONTH_NAMES, min_abbreviation_bytes: 3 };
+pub(super) const YEAR: CalendarField = CalendarField::numeric("Year", 2000, 2100);
+/// Both 0 and 7 are Sunday.
+pub(super) const DAY_OF_WEEK: CalendarField =
+    CalendarField { name: "DayOfWeek", min: 0, max: 7, value_names: &DAY_NAMES, min_abbreviation_bytes: 2 };
+
+impl CalendarField {
+    const fn numeric(name: &'static str, min: i32, max: i32) -> Self {
+        Self { name, min, max, value_names: &[], min_abbreviation_bytes: 0 }
+    }
+
+    /// Parses a list of ranges. An empty text stands for `default`.
+    pub(super) fn parse(&self, text: &str, default: &str) -> Result<Vec<Range>, String> {
+        let text = if text.trim().is_empty() { default } else { text.trim() };
+        let mut ranges = Vec::new();
+        for item in text.split(',').filter(|item| !item.is_empty()) {
+            let mut range = self.parse_range(item)?;
+            // Structured calendars only know Sunday as 0.
+            if self.name == DAY_OF_WEEK.name && range.end == 7 {
+                if (7 - range.start) % range.step == 0 && range.start > 0 {
+                    ranges.push(Range { start: 0, end: 0, step: 1 });
+                }
+                range.end = 6;
+            }
+            if range.start <= range.end {
+                ranges.push(range);
+            }
+        }
+        Ok(ranges)
+    }
+
+    fn parse_range(&self, item: &str) -> Result<Range, String> {
+        let Self { name, min, max, .. } = *self;
+        let (bounds, step) = match item.split_once('/') {
+            None => (item, None),
+            Some((_, step)) if step.contains('/') => return Err(format!("{name} has too many slashes")),
+            Some((bounds, step)) => {
+                let step = step.parse().ok().filter(|step| *step > 0);
+                (bounds, Some(step.ok_or_else(|| self.invalid_step())?))
+            }
+        };
+        let (start, end) = match bounds.split_once('-') {
+            None if bounds == "*" => (min, max),
+            None => {
+                let start =
+                    self.value(bounds).ok_or_else(|| format!("{name} is not in range [{min}-{max}]"))?;
+                (start, if step.is_some() { max } else { start })
+            }
+            Some((_, end)) if end.contains('-') => return Err(format!("{name} has too many dashes")),
+            Some((start, end)) => {
+                let start = self.value(start).ok_or_else(|| self.invalid_start(max))?;
+                (start, self.value(end).filter(|end| *end >= start).ok_or_else(|| self.invalid_end(max))?)
+            }
+        };
+        Ok(Range { start, end, step: step.unwrap_or(1) })
+    }
+
+    fn value(&self, text: &str) -> Option<i32> {
+        let text = text.to_ascii_lowercase();
+        let abbreviates = |name: &str| text.len() >= self.min_abbreviation_bytes && name.starts_with(&text);
+        let named = (self.min..).zip(self.value_names).find(|(_, name)| abbreviates(name));
+        let value = named.map(|(value, _)| value).or_else(|| text.parse().ok());
+        value.filter(|value| (self.min..=self.max).contains(value))
+    }
+
+    /// Fills in the default end and step of each range. Appends a message to `errors` for each invalid part.
+    fn complete(&self, ranges: &mut [Range], errors: &mut Vec<String>) {
+        let max = if self.name == DAY_OF_WEEK.name { 6 } else { self.max };
+        for range in ranges {
+            if !(self.min..=max).contains(&range.start) {
+                errors.push(self.invalid_start(max));
+            }
+            if range.end != 0 && !(range.start..=max).contains(&range.end) {
+                errors.push(self.invalid_end(max));
+            }
+            if range.step < 0 {
+                errors.push(self.invalid_step());
+            }
+            *range = Range { start: range.start, end: range.end.max(range.start), step: range.step.max(1) };
+        }
+    }
+
+    fn invalid_start(&self, max: i32) -> String {
+        format!("{} Start is not in range [{}-{max}]", self.name, self.min)
+    }
+
+    fn invalid_end(&self, max: i32) -> String {
+        format!("{} End is before Start or not in range [{}-{max}]", self.name, self.min)
+    }
+
+    fn invalid_step(&self) -> String {
+        format!("{} has invalid Step", self.name)
+    }
+}
+
+/// Checks a calendar, and fills in the defaults of its ranges.
+pub(super) fn complete_calendar(calendar: &mut StructuredCalendarSpec) -> Result<(), String> {
+    const MAX_COMMENT_BYTES: usize = 200;
+    const MAX_REPORTED_ERRORS: usize = 10;
+
+    let mut errors = Vec::new();
+    SECOND.complete(&mut calendar.second, &mut errors);
+    MINUTE.complete(&mut calendar.minute, &mut errors);
+    HOUR.complete(&mut calendar.hour, &mut errors);
+    DAY_OF_MONTH.complete(&mut calendar.day_of_month, &mut errors);
+    MONTH.complete(&mut calendar.month, &mut errors);
+    YEAR.complete(&mut calendar.year, &mut errors);
+    DAY_OF_WEEK.complete(&mut calendar.day_of_week, &mut errors);
+    if calendar.comment.len() > MAX_COMMENT_BYTES {
+        errors.push("comment is too long".to_owned());
+    }
+    errors.truncate(MAX_REPORTED_ERRORS);
+    if errors.is_empty() { Ok(()) } else { Err(format!("invalid calendar spec: {}", errors.join(", "))) }
+}

@@ -1,0 +1,19 @@
+//! The times at which schedules and cron workflows run.
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+mod fields;
+mod pattern;
+mod text;
+
+mod cron;
+mod spec;
+mod timetable;
+
+#[cfg(test)]
+mod tests;
+
+pub use cron::{check_cron, next_cron_ms};
+pub use spec::canonical_spec;
+pub(crate) use text::duration_ns;
+pub use timetable::{ActionTime, ActionTimes, Timetable};

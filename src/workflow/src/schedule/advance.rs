@@ -1,0 +1,172 @@
+//! Turns the times that are due into planned starts, according to the overlap policy.
+
+use std::mem::take;
+
+use super::record::{MAX_WAITING_ACTIONS, PlannedStart, ScheduleRecord, WaitingAction};
+use crate::api::enums::ScheduleOverlapPolicy::{AllowAll, BufferAll, BufferOne, CancelOther, TerminateOther};
+use crate::attributes::format_second;
+use crate::namespace::derived_uuid;
+use crate::time::{duration_ms, unix_ms};
+
+/// The maximum number of starts that are planned at once. It limits the size of the record.
+const MAX_PLANNED_STARTS: usize = 32;
+/// The maximum number of times that one call takes from the timetable.
+const MAX_TIMES_PER_STEP: usize = 100;
+/// Backfills leave the rest of the buffer to the timetable and to triggers.
+const MAX_WAITING_FOR_BACKFILLS: usize = MAX_WAITING_ACTIONS / 2;
+/// How long a schedule is kept after its last change or action, if it has no more times.
+const FINISHED_RETENTION_MS: u64 = 7 * 24 * 3_600_000;
+
+impl ScheduleRecord {
+    /// Handles the times up to `now_ms`. One call does a limited amount of work: if there is more,
+    /// [`wake_ms`](Self::wake_ms) is not in the future.
+    pub fn advance(&mut self, now_ms: u64) {
+        // The overlap policy can only be applied once it is known whether a workflow is running.
+        if !self.starting.is_empty() {
+            return;
+        }
+        self.enqueue_due_times(now_ms);
+        self.enqueue_backfill();
+        self.apply_overlap_policy();
+    }
+
+    /// Returns when [`advance`](Self::advance) has work again, unless a request arrives or the running
+    /// workflow closes first.
+    pub fn wake_ms(&self) -> Option<u64> {
+        let can_start = |action| self.running.is_none() || self.overlap_policy(action) == AllowAll;
+        if self.backfill_room() > 0 || !self.starting.is_empty() || self.waiting.iter().any(can_start) {
+            return Some(0);
+        }
+        self.next_due_ms().filter(|_| self.is_active())
+    }
+
+    /// Returns when the schedule is deleted because it has nothing left to do.
+    pub fn expires_ms(&self) -> Option<u64> {
+        let is_busy = self.wake_ms().is_some() || !self.waiting.is_empty() || self.running.is_some();
+        let last_action_ms = self.recent_actions.back().map_or(0, |action| unix_ms(&action.actual_time));
+        let last_event_ms = last_action_ms.max(self.updated_ms.unwrap_or(self.created_ms));
+        let last_event_ms = last_event_ms.max(self.handled_until_ms);
+        (!is_busy && !self.definition.state.paused).then_some(last_event_ms + FINISHED_RETENTION_MS)
+    }
+
+    /// Whether the end of the running workflow has an immediate effect.
+    pub fn waits_for_run(&self) -> bool {
+        self.running.is_some() && (!self.waiting.is_empty() || self.definition.policies.pause_on_failure)
+    }
+
+    fn next_due_ms(&self) -> Option<u64> {
+        let timetable = self.timetable();
+        let mut times = timetable.after(self.handled_until_ms);
+        times.next().map(|time| time.due_ms).or_else(|| times.interrupted_at_ms())
+    }
+
+    fn enqueue_due_times(&mut self, now_ms: u64) {
+        if !self.is_active() {
+            return;
+        }
+        let window_ms = duration_ms(&self.definition.policies.catchup_window);
+        let timetable = self.timetable();
+        let mut times = timetable.after(self.handled_until_ms);
+        let mut enqueued = 0;
+        while let Some(time) = times.next() {
+            let is_backlogged = self.waiting.len() >= MAX_TIMES_PER_STEP
+                && self.definition.policies.overlap_policy() == AllowAll;
+            if time.due_ms > now_ms || enqueued == MAX_TIMES_PER_STEP || is_backlogged {
+                return;
+            }
+            self.handled_until_ms = time.nominal_ms;
+            if now_ms - time.due_ms > window_ms {
+                self.counters.missed += 1;
+            } else {
+                self.enqueue(WaitingAction { is_manual: false, ..WaitingAction::manual(time, 0) });
+                enqueued += 1;
+            }
+        }
+        if let Some(searched_ms) = times.interrupted_at_ms().filter(|searched_ms| *searched_ms <= now_ms) {
+            self.handled_until_ms = searched_ms;
+        }
+    }
+
+    /// Returns how many actions a backfill may add now.
+    fn backfill_room(&self) -> usize {
+        if self.backfills.is_empty() {
+            0
+        } else {
+            MAX_WAITING_FOR_BACKFILLS.saturating_sub(self.waiting.len())
+        }
+    }
+
+    fn enqueue_backfill(&mut self) {
+        let room = self.backfill_room();
+        let Some(mut backfill) = self.backfills.pop_front() else { return };
+        let timetable = self.timetable();
+        let mut times = timetable.after(backfill.handled_until_ms);
+        for _ in 0..room {
+            match times.next() {
+                Some(time) if time.due_ms <= backfill.end_ms => {
+                    backfill.handled_until_ms = time.nominal_ms;
+                    self.enqueue(WaitingAction::manual(time, backfill.overlap_policy));
+                }
+                Some(_) => return,
+                None => {
+                    let Some(searched_ms) = times.interrupted_at_ms().filter(|ms| *ms < backfill.end_ms)
+                    else {
+                        return;
+                    };
+                    backfill.handled_until_ms = searched_ms;
+                    break;
+                }
+            }
+        }
+        self.backfills.push_front(backfill);
+    }
+
+    fn apply_overlap_policy(&mut self) {
+        // The action that becomes the running workflow.
+        let mut successor = None;
+        let mut is_one_waiting = false;
+        for action in take(&mut self.waiting) {
+            if !action.is_manual && !self.is_active() {
+                continue;
+            }
+            let policy = self.overlap_policy(&action);
+            let is_idle = self.running.is_none();
+            match policy {
+                AllowAll if self.starting.len() < MAX_PLANNED_STARTS => self.plan(action, false),
+                AllowAll => self.waiting.push(action),
+                _ if is_idle && successor.is_none() => successor = Some(action),
+                // The earlier action would be stopped immediately, so it is not started.
+                CancelOther | TerminateOther if is_idle => successor = Some(action),
+                BufferOne if is_one_waiting => self.counters.skipped += 1,
+                BufferOne | BufferAll | CancelOther | TerminateOther => {
+                    is_one_waiting = true;
+                    self.waiting.push(action);
+                }
+                _ => self.counters.skipped += 1,
+            }
+        }
+        if let Some(action) = successor.filter(|action| action.is_manual || self.is_active()) {
+            self.plan(action, true);
+        }
+    }
+
+    fn plan(&mut self, action: WaitingAction, is_tracked: bool) {
+        let state = &mut self.definition.state;
+        if !action.is_manual && state.limited_actions {
+            state.remaining_actions -= 1;
+            self.revision += 1;
+        }
+        self.planned_count += 1;
+        let Self { name, created_ms, planned_count, .. } = &*self;
+        self.starting.push_back(PlannedStart {
+            action,
+            workflow_id: format!(
+                "{}-{}",
+                self.definition.workflow.workflow_id,
+                format_second(action.nominal_ms)
+            ),
+            request_id: derived_uuid(&format!("schedule {} {created_ms} {planned_count}", name.id)),
+            is_tracked,
+        });
+    }
+}

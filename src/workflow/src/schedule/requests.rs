@@ -1,0 +1,246 @@
+//! Checks and applies the requests that create and change a schedule. A rejected request changes nothing.
+
+use prost::Message;
+
+use super::record::{PendingBackfill, ScheduleDefinition, ScheduleRecord, WaitingAction};
+use crate::api::common::{Memo, RetryPolicy, SearchAttributes};
+use crate::api::enums::{ScheduleOverlapPolicy, TaskQueueKind, WorkflowIdReusePolicy};
+use crate::api::schedule::{Schedule, SchedulePatch, schedule_action};
+use crate::api::workflow::NewWorkflowExecutionInfo;
+use crate::api::{details, service};
+use crate::attributes::AttributeValue;
+use crate::calendar::{ActionTime, canonical_spec};
+use crate::error::{ApiCode, ApiError, ApiResult};
+use crate::keys::ObjectName;
+use crate::namespace::Namespace;
+use crate::proto::Proto;
+use crate::time::{duration, duration_ms, unix_ms};
+
+/// Temporal implements a schedule as a workflow whose id has this prefix. Its error messages show that id.
+const ID_PREFIX: &str = "temporal-sys-scheduler:";
+const MAX_ID_BYTES: usize = 1000;
+/// The length of the time that is appended to the id of each workflow.
+const ID_SUFFIX_BYTES: usize = "-2026-12-17T19:24:30Z".len();
+// The whole record must fit in one row.
+const MAX_DEFINITION_BYTES: usize = 400 * 1024;
+const MAX_MEMO_BYTES: usize = 64 * 1024;
+const MAX_NOTE_BYTES: usize = 16 * 1024;
+const MAX_BACKFILLS: usize = 1000;
+const REMEMBERED_REQUESTS: usize = 16;
+const DEFAULT_CATCHUP_WINDOW_MS: u64 = 365 * 24 * 3_600_000;
+const MIN_CATCHUP_WINDOW_MS: u64 = 10_000;
+
+pub fn schedule_not_found(id: &str) -> ApiError {
+    ApiError::not_found(format!("workflow not found for ID: {ID_PREFIX}{id}"))
+}
+
+pub fn check_schedule_id(id: &str) -> ApiResult<()> {
+    if id.is_empty() {
+        return Err(ApiError::invalid("ScheduleId is not set on request."));
+    }
+    check_length("WorkflowId", ID_PREFIX.len() + id.len(), MAX_ID_BYTES)
+}
+
+impl ScheduleRecord {
+    pub fn create(
+        mut request: service::CreateScheduleRequest,
+        namespace: &Namespace,
+        now_ms: u64,
+    ) -> ApiResult<Self> {
+        check_schedule_id(&request.schedule_id)?;
+        if request.request_id.is_empty() {
+            return Err(ApiError::invalid("RequestId is not set on request."));
+        }
+        check_length("RequestId", request.request_id.len(), MAX_ID_BYTES)?;
+        check_labels(&request.memo, &mut request.search_attributes, namespace)?;
+        let mut record = Self {
+            name: ObjectName::new(&namespace.name, &request.schedule_id),
+            definition: definition(request.schedule.unwrap_or_default(), namespace)?,
+            memo: request.memo.map(Proto),
+            search_attributes: request.search_attributes.map(Proto),
+            created_ms: now_ms,
+            revision: 1,
+            create_request_id: request.request_id,
+            handled_until_ms: now_ms,
+            ..Self::default()
+        };
+        record.patch(request.initial_patch.unwrap_or_default(), "", now_ms)?;
+        Ok(record)
+    }
+
+    /// Answers a request to create this schedule again. Only a repetition of the original request succeeds.
+    pub fn check_repeated_create(&self, request_id: &str) -> ApiResult<()> {
+        if request_id == self.create_request_id {
+            return Ok(());
+        }
+        Err(ApiError::new(
+            ApiCode::AlreadyExists,
+            format!("schedule {:?} is already registered", self.name.id),
+        )
+        .with_detail(&details::WorkflowExecutionAlreadyStartedFailure::default()))
+    }
+
+    pub fn update(
+        &mut self,
+        mut request: service::UpdateScheduleRequest,
+        namespace: &Namespace,
+        now_ms: u64,
+    ) -> ApiResult<()> {
+        if self.is_repeated(&request.request_id)? {
+            return Ok(());
+        }
+        if !request.conflict_token.is_empty() && request.conflict_token != self.conflict_token() {
+            return Err(ApiError::precondition("mismatched conflict token"));
+        }
+        check_labels(&request.memo, &mut request.search_attributes, namespace)?;
+        let definition = definition(request.schedule.unwrap_or_default(), namespace)?;
+        if definition.spec != self.definition.spec || !self.is_active() {
+            self.handled_until_ms = self.handled_until_ms.max(now_ms);
+        }
+        self.definition = definition;
+        self.memo = request.memo.map(Proto).or(self.memo.take());
+        self.search_attributes = request.search_attributes.map(Proto).or(self.search_attributes.take());
+        self.updated_ms = Some(now_ms);
+        self.revision += 1;
+        self.remember(&request.request_id);
+        Ok(())
+    }
+
+    pub fn patch(&mut self, patch: SchedulePatch, request_id: &str, now_ms: u64) -> ApiResult<()> {
+        if self.is_repeated(request_id)? {
+            return Ok(());
+        }
+        check_length("Notes", patch.pause.len().max(patch.unpause.len()), MAX_NOTE_BYTES)?;
+        if self.backfills.len() + patch.backfill_request.len() > MAX_BACKFILLS {
+            return Err(ApiError::precondition(format!(
+                "a schedule can have at most {MAX_BACKFILLS} unfinished backfills"
+            )));
+        }
+        if let Some(trigger) = patch.trigger_immediately {
+            let time_ms =
+                if trigger.scheduled_time.is_some() { unix_ms(&trigger.scheduled_time) } else { now_ms };
+            let time = ActionTime { nominal_ms: time_ms, due_ms: time_ms };
+            self.enqueue(WaitingAction::manual(time, trigger.overlap_policy));
+        }
+        self.backfills.extend(patch.backfill_request.iter().map(|backfill| PendingBackfill {
+            // Both ends of the range are included.
+            handled_until_ms: unix_ms(&backfill.start_time).saturating_sub(1),
+            end_ms: unix_ms(&backfill.end_time),
+            overlap_policy: backfill.overlap_policy,
+        }));
+        for (paused, notes) in [(true, patch.pause), (false, patch.unpause)] {
+            if notes.is_empty() {
+                continue;
+            }
+            // The times that have passed during a pause are not made up for.
+            if !self.is_active() {
+                self.handled_until_ms = self.handled_until_ms.max(now_ms);
+            }
+            self.definition.state.paused = paused;
+            self.definition.state.notes = notes;
+            self.revision += 1;
+        }
+        self.remember(request_id);
+        Ok(())
+    }
+
+    fn is_repeated(&self, request_id: &str) -> ApiResult<bool> {
+        check_length("RequestId", request_id.len(), MAX_ID_BYTES)?;
+        Ok(self.recent_request_ids.iter().any(|known| known == request_id))
+    }
+
+    fn remember(&mut self, request_id: &str) {
+        if !request_id.is_empty() {
+            self.recent_request_ids.truncate(REMEMBERED_REQUESTS - 1);
+            self.recent_request_ids.push_front(request_id.to_owned());
+        }
+    }
+}
+
+/// Checks the memo and the search attributes of the schedule itself, and removes attributes without a value.
+fn check_labels(
+    memo: &Option<Memo>,
+    attributes: &mut Option<SearchAttributes>,
+    namespace: &Namespace,
+) -> ApiResult<()> {
+    check_length("Memo", memo.as_ref().map_or(0, Memo::encoded_len), MAX_MEMO_BYTES)?;
+    namespace.check_search_attributes(attributes)?;
+    if let Some(attributes) = attributes {
+        attributes.indexed_fields.retain(|name, payload| {
+            let values = namespace
+                .attribute_type(name)
+                .and_then(|value_type| AttributeValue::decode(payload, value_type));
+            values.is_some_and(|values| !values.is_empty())
+        });
+    }
+    Ok(())
+}
+
+fn definition(schedule: Schedule, namespace: &Namespace) -> ApiResult<ScheduleDefinition> {
+    check_length("Schedule", schedule.encoded_len(), MAX_DEFINITION_BYTES)?;
+    let spec = canonical_spec(schedule.spec.unwrap_or_default())?;
+    // The structured form of a cron string is larger than its text.
+    check_length("ScheduleSpec", spec.encoded_len(), MAX_MEMO_BYTES)?;
+    let Some(schedule_action::Action::StartWorkflow(mut workflow)) =
+        schedule.action.and_then(|action| action.action)
+    else {
+        return Err(ApiError::invalid("The schedule has no action."));
+    };
+    check_workflow(&mut workflow)?;
+    namespace.check_search_attributes(&mut workflow.search_attributes)?;
+    let mut policies = schedule.policies.unwrap_or_default();
+    if policies.overlap_policy() == ScheduleOverlapPolicy::Unspecified {
+        policies.set_overlap_policy(ScheduleOverlapPolicy::Skip);
+    }
+    policies.catchup_window = duration(match duration_ms(&policies.catchup_window) {
+        0 => DEFAULT_CATCHUP_WINDOW_MS,
+        window_ms => window_ms.max(MIN_CATCHUP_WINDOW_MS),
+    });
+    let state = Proto(schedule.state.unwrap_or_default());
+    Ok(ScheduleDefinition { spec: Proto(spec), workflow: Proto(workflow), policies: Proto(policies), state })
+}
+
+fn check_workflow(workflow: &mut NewWorkflowExecutionInfo) -> ApiResult<()> {
+    use WorkflowIdReusePolicy::{AllowDuplicate, Unspecified};
+    check_length("WorkflowId", workflow.workflow_id.len() + ID_SUFFIX_BYTES, MAX_ID_BYTES)?;
+    if workflow.workflow_type.as_ref().is_none_or(|workflow_type| workflow_type.name.is_empty()) {
+        return Err(ApiError::invalid("WorkflowType is not set on request."));
+    }
+    let queue = workflow.task_queue.as_mut().ok_or_else(|| ApiError::invalid("taskQueue is not set"))?;
+    if queue.name.is_empty() {
+        return Err(ApiError::invalid("missing task queue name"));
+    }
+    queue.set_kind(TaskQueueKind::Normal);
+    if !workflow.cron_schedule.is_empty() {
+        return Err(ApiError::invalid("Scheduled workflow must not contain CronSchedule"));
+    }
+    if !matches!(workflow.workflow_id_reuse_policy(), Unspecified | AllowDuplicate) {
+        return Err(ApiError::invalid("Scheduled workflow must not contain WorkflowIDReusePolicy"));
+    }
+    workflow.retry_policy.as_mut().map_or(Ok(()), complete_retry_policy)
+}
+
+fn complete_retry_policy(policy: &mut RetryPolicy) -> ApiResult<()> {
+    if duration_ms(&policy.initial_interval) == 0 {
+        policy.initial_interval = duration(1000);
+    }
+    if duration_ms(&policy.maximum_interval) == 0 {
+        policy.maximum_interval = duration(100 * duration_ms(&policy.initial_interval));
+    }
+    if policy.backoff_coefficient == 0.0 {
+        policy.backoff_coefficient = 2.0;
+    }
+    if policy.backoff_coefficient < 1.0 {
+        return Err(ApiError::invalid("BackoffCoefficient cannot be less than 1 on retry policy."));
+    }
+    Ok(())
+}
+
+fn check_length(what: &str, bytes: usize, max_bytes: usize) -> ApiResult<()> {
+    if bytes > max_bytes {
+        return Err(ApiError::invalid(format!(
+            "{what} exceeds maximum allowed length ({bytes}/{max_bytes})"
+        )));
+    }
+    Ok(())
+}

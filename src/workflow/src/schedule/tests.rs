@@ -1,0 +1,191 @@
+//! Tests of a schedule that is due every ten seconds, and is created at the time 0.
+
+use kvorum_types::codec;
+
+use super::*;
+use crate::api::common::{Payload, Payloads, WorkflowType};
+use crate::api::enums::ScheduleOverlapPolicy::{
+    self, AllowAll, BufferAll, BufferOne, CancelOther, Skip, TerminateOther,
+};
+use crate::api::failure::Failure;
+use crate::api::schedule::{
+    BackfillRequest, Schedule, ScheduleAction, ScheduleInfo, SchedulePatch, SchedulePolicies, ScheduleSpec,
+    schedule_action,
+};
+use crate::api::workflow::NewWorkflowExecutionInfo;
+use crate::api::{normal_queue, service};
+use crate::error::ApiCode;
+use crate::namespace::Namespace;
+use crate::time::{duration, timestamp};
+
+const NOTHING: [&str; 0] = [];
+
+fn definition(policy: ScheduleOverlapPolicy) -> Schedule {
+    let workflow = NewWorkflowExecutionInfo {
+        workflow_id: "w".to_owned(),
+        workflow_type: Some(WorkflowType { name: "type".to_owned() }),
+        task_queue: normal_queue("queue"),
+        ..Default::default()
+    };
+    Schedule {
+        spec: Some(ScheduleSpec { cron_string: vec!["@every 10s".to_owned()], ..Default::default() }),
+        action: Some(ScheduleAction { action: Some(schedule_action::Action::StartWorkflow(workflow)) }),
+        policies: Some(SchedulePolicies { overlap_policy: policy.into(), ..Default::default() }),
+        state: None,
+    }
+}
+
+fn create(policy: ScheduleOverlapPolicy) -> ScheduleRecord {
+    let request = service::CreateScheduleRequest {
+        schedule_id: "s".to_owned(),
+        request_id: "create".to_owned(),
+        schedule: Some(definition(policy)),
+        ..Default::default()
+    };
+    ScheduleRecord::create(request, &Namespace::default_namespace(), 0).unwrap()
+}
+
+/// Acts as the driver. Returns the effects. A start is represented by the minutes and seconds in its id.
+fn run(record: &mut ScheduleRecord, now_s: u64) -> Vec<String> {
+    let (mut effects, now_ms) = (Vec::new(), now_s * 1000);
+    loop {
+        record.advance(now_ms);
+        match record.next_effect() {
+            Some(ScheduleEffect::Start(request)) => {
+                record.finish_start(Some(&request.request_id), now_ms);
+                effects
+                    .push(request.workflow_id["w-1970-01-01T00:".len()..].trim_end_matches('Z').to_owned());
+            }
+            Some(effect) => {
+                record.finish_stop();
+                effects.push(
+                    if matches!(effect, ScheduleEffect::Cancel(_)) { "cancel" } else { "terminate" }.into(),
+                );
+            }
+            None if record.wake_ms().is_some_and(|wake_ms| wake_ms <= now_ms) => {}
+            None => return effects,
+        }
+    }
+}
+
+fn info(record: &ScheduleRecord) -> ScheduleInfo {
+    record.describe(0).info.unwrap()
+}
+
+#[test]
+fn each_overlap_policy_handles_two_actions_that_are_due_during_a_run() {
+    for (policy, during, after_first, after_second, skipped) in [
+        (Skip, &[][..], &[][..], &[][..], 2),
+        (BufferOne, &[], &["00:20"], &[], 1),
+        (BufferAll, &[], &["00:20"], &["00:30"], 0),
+        (CancelOther, &["cancel"], &["00:30"], &[], 0),
+        (TerminateOther, &["terminate"], &["00:30"], &[], 0),
+        (AllowAll, &["00:20", "00:30"], &[], &[], 0),
+    ] {
+        let mut record = create(policy);
+        assert_eq!(run(&mut record, 10), ["00:10"]);
+        assert_eq!([run(&mut record, 20), run(&mut record, 30)].concat(), during, "{policy:?}");
+        for expected in [after_first, after_second] {
+            record.observe(RunProgress::Completed(None));
+            assert_eq!(run(&mut record, 31), expected, "{policy:?}");
+        }
+        assert_eq!(info(&record).overlap_skipped, skipped, "{policy:?}");
+    }
+}
+
+#[test]
+fn a_stored_start_keeps_its_ids_after_a_crash_and_an_update() {
+    let mut record = create(Skip);
+    record.advance(10_000);
+    let mut recovered: ScheduleRecord = codec::decode(&codec::encode(&record), "schedule").unwrap();
+    recovered.definition.workflow.workflow_id = "other".to_owned();
+    recovered.advance(60_000);
+    assert!(matches!(record.next_effect(), Some(ScheduleEffect::Start(_))));
+    assert_eq!(recovered.next_effect(), record.next_effect());
+}
+
+#[test]
+fn times_outside_the_catchup_window_are_missed() {
+    let mut record = create(AllowAll);
+    record.definition.policies.catchup_window = duration(15_000);
+    assert_eq!(run(&mut record, 55), ["00:40", "00:50"]);
+    assert_eq!((info(&record).missed_catchup_window, record.wake_ms()), (3, Some(60_000)));
+}
+
+#[test]
+fn a_long_outage_drops_no_action_that_may_overlap() {
+    assert_eq!(run(&mut create(AllowAll), 30_000).len(), 3000);
+}
+
+#[test]
+fn a_failure_pauses_the_schedule_and_is_passed_on_with_the_last_result() {
+    let mut record = create(Skip);
+    record.definition.policies.pause_on_failure = true;
+    let result = Payloads { payloads: vec![Payload { data: vec![1], ..Default::default() }] };
+    let failure = Failure { message: "broken".to_owned(), ..Default::default() };
+    run(&mut record, 10);
+    record.observe(RunProgress::Continued("next".to_owned()));
+    assert_eq!(record.tracked_run().unwrap().run_id, "next");
+    record.observe(RunProgress::Completed(Some(result.clone())));
+    run(&mut record, 20);
+    record.observe(RunProgress::Failed(Some(Box::new(failure.clone()))));
+    assert_eq!(run(&mut record, 45), NOTHING);
+    assert_eq!(
+        record.definition.state.notes,
+        "paused due to workflow failure: w-1970-01-01T00:00:20Z: broken"
+    );
+    assert_eq!(record.expires_ms(), None);
+
+    record.patch(SchedulePatch { unpause: "fixed".to_owned(), ..Default::default() }, "", 45_000).unwrap();
+    record.advance(50_000);
+    let Some(ScheduleEffect::Start(request)) = record.next_effect() else { panic!("no start") };
+    assert_eq!(request.workflow_id, "w-1970-01-01T00:00:50Z");
+    assert_eq!((request.last_completion_result, request.continued_failure), (Some(result), Some(failure)));
+}
+
+#[test]
+fn the_limit_of_actions_does_not_apply_to_triggers() {
+    let mut record = create(AllowAll);
+    record.definition.state.limited_actions = true;
+    record.definition.state.remaining_actions = 2;
+    assert_eq!((info(&record).future_action_times.len(), record.expires_ms()), (2, None));
+    assert_eq!(run(&mut record, 40), ["00:10", "00:20"]);
+    let trigger = SchedulePatch { trigger_immediately: Some(Default::default()), ..Default::default() };
+    for expected in [&["00:41"][..], &[]] {
+        record.patch(trigger.clone(), "same request", 41_000).unwrap();
+        assert_eq!(run(&mut record, 41), expected);
+    }
+    assert_eq!(record.expires_ms(), Some(41_000 + 7 * 86_400_000));
+}
+
+#[test]
+fn a_backfill_that_exceeds_the_buffer_runs_completely_and_in_order() {
+    let mut record = create(Skip);
+    let (start_time, end_time) = (timestamp(10_000), timestamp(12_000_000));
+    let backfill_request = vec![BackfillRequest { start_time, end_time, overlap_policy: BufferAll.into() }];
+    record.patch(SchedulePatch { backfill_request, ..Default::default() }, "", 0).unwrap();
+    for number in 1..=1200 {
+        assert_eq!(run(&mut record, 0), [format!("{:02}:{}0", number / 6 % 60, number % 6)]);
+        record.observe(RunProgress::Completed(None));
+    }
+    assert_eq!(run(&mut record, 0), NOTHING);
+}
+
+#[test]
+fn an_update_needs_the_current_conflict_token_unless_it_is_repeated() {
+    let mut record = create(Skip);
+    let conflict_token = record.conflict_token();
+    let mut update = |request_id: &str| {
+        let request = service::UpdateScheduleRequest {
+            schedule: Some(definition(BufferAll)),
+            conflict_token: conflict_token.clone(),
+            request_id: request_id.to_owned(),
+            ..Default::default()
+        };
+        record.update(request, &Namespace::default_namespace(), 5000).map_err(|error| error.code)
+    };
+    assert_eq!([update("a"), update("a"), update("b")], [Ok(()), Ok(()), Err(ApiCode::FailedPrecondition)]);
+    assert_eq!(record.definition.policies.overlap_policy(), BufferAll);
+    assert_eq!(record.check_repeated_create("create"), Ok(()));
+    assert_eq!(record.check_repeated_create("other").unwrap_err().code, ApiCode::AlreadyExists);
+}

@@ -1,0 +1,225 @@
+//! Checks the conditions of a query against the types of the search attributes, and evaluates them.
+//!
+//! As in SQL, a comparison with an attribute that is not set is neither true nor false. So neither `A = 1`
+//! nor `A != 1` matches an entry without `A`.
+
+use std::cmp::Ordering;
+
+use super::entries::{EXECUTION_STATUS, Searchable, all_statuses, status_name};
+use super::syntax::{ConditionSyntax, QueryLiteral, QueryOperator};
+use crate::api::enums::IndexedValueType::{self, Bool, Datetime, Double, Int, Keyword, KeywordList, Text};
+use crate::attributes::{AttributeValue, type_name};
+use crate::calendar::duration_ns;
+
+/// Returns the type of the attribute with a name, or `None` if there is no such attribute.
+pub(super) type AttributeTypes<'a> = &'a dyn Fn(&str) -> Option<IndexedValueType>;
+
+pub(super) enum ListFilter {
+    And(Vec<Self>),
+    Or(Vec<Self>),
+    Not(Box<Self>),
+    Test(AttributeTest),
+}
+
+pub(super) struct AttributeTest {
+    pub(super) name: String,
+    value_type: IndexedValueType,
+    operator: QueryOperator,
+    operands: Vec<AttributeValue>,
+}
+
+impl ListFilter {
+    pub(super) fn new(condition: ConditionSyntax, types: AttributeTypes) -> Result<Self, String> {
+        let convert =
+            |parts: Vec<_>| parts.into_iter().map(|part| Self::new(part, types)).collect::<Result<_, _>>();
+        match condition {
+            ConditionSyntax::And(parts) => convert(parts).map(Self::And),
+            ConditionSyntax::Or(parts) => convert(parts).map(Self::Or),
+            ConditionSyntax::Not(inner) => Ok(Self::Not(Box::new(Self::new(*inner, types)?))),
+            ConditionSyntax::Comparison { name, operator, is_negated, operands } => {
+                let value_type = types(&name).ok_or_else(|| format!("invalid search attribute: {name}"))?;
+                let invalid = |reason| format!("invalid expression: {reason}");
+                let operands = operands.into_iter().map(|literal| operand(&name, value_type, literal));
+                let operands = operands.collect::<Result<_, _>>().map_err(invalid)?;
+                let test = AttributeTest { name, value_type, operator, operands };
+                test.check_operator(is_negated)?;
+                Ok(if is_negated { Self::Not(Box::new(Self::Test(test))) } else { Self::Test(test) })
+            }
+        }
+    }
+
+    /// Combines the results of the comparisons. `None` stands for an unknown result.
+    pub(super) fn evaluate(&self, test: &impl Fn(&AttributeTest) -> Option<bool>) -> Option<bool> {
+        let (parts, decisive) = match self {
+            Self::Test(comparison) => return test(comparison),
+            Self::Not(inner) => return inner.evaluate(test).map(|result| !result),
+            Self::And(parts) => (parts, false),
+            Self::Or(parts) => (parts, true),
+        };
+        let mut result = Some(!decisive);
+        for part in parts {
+            match part.evaluate(test) {
+                Some(value) if value == decisive => return Some(decisive),
+                Some(_) => {}
+                None => result = None,
+            }
+        }
+        result
+    }
+
+    /// Returns a list of strings if the filter only matches entries in which the attribute is one of them.
+    pub(super) fn required_values(&self, name: &str) -> Option<Vec<&str>> {
+        match self {
+            Self::And(parts) => {
+                parts.iter().filter_map(|part| part.required_values(name)).min_by_key(Vec::len)
+            }
+            Self::Or(parts) => {
+                let lists: Option<Vec<_>> = parts.iter().map(|part| part.required_values(name)).collect();
+                lists.map(|lists| lists.concat())
+            }
+            Self::Test(test)
+                if test.name == name && matches!(test.operator, QueryOperator::Equal | QueryOperator::In) =>
+            {
+                test.operands.iter().map(as_str).collect()
+            }
+            Self::Test(_) | Self::Not(_) => None,
+        }
+    }
+}
+
+impl AttributeTest {
+    fn check_operator(&self, is_negated: bool) -> Result<(), String> {
+        let (symbol, is_supported) = match (self.operator, self.value_type) {
+            (QueryOperator::Equal | QueryOperator::IsNull, _) => return Ok(()),
+            (QueryOperator::In, value_type) => ("IN", value_type != Text),
+            (QueryOperator::StartsWith, value_type) => ("STARTS_WITH", value_type == Keyword),
+            (QueryOperator::Like, _) => ("LIKE", false),
+            (QueryOperator::Between, value_type) => {
+                ("BETWEEN", !matches!(value_type, Text | KeywordList | Bool))
+            }
+            (QueryOperator::Less, _) => ("<", self.is_ordered()),
+            (QueryOperator::LessOrEqual, _) => ("<=", self.is_ordered()),
+            (QueryOperator::Greater, _) => (">", self.is_ordered()),
+            (QueryOperator::GreaterOrEqual, _) => (">=", self.is_ordered()),
+        };
+        if is_supported {
+            return Ok(());
+        }
+        let (not, type_name) = (if is_negated { "NOT " } else { "" }, type_name(self.value_type));
+        Err(format!(
+            "operation is not supported: operator '{not}{symbol}' not supported for {type_name} type search \
+             attribute '{}'",
+            self.name
+        ))
+    }
+
+    fn is_ordered(&self) -> bool {
+        !matches!(self.value_type, Text | KeywordList)
+    }
+
+    pub(super) fn evaluate(&self, entry: &impl Searchable) -> Option<bool> {
+        let values = entry.values(&self.name, self.value_type);
+        match self.operator {
+            QueryOperator::IsNull => Some(values.is_empty()),
+            // Lists and texts that are not set count as empty.
+            _ if values.is_empty() && self.is_ordered() => None,
+            _ => Some(values.iter().any(|value| self.accepts(value))),
+        }
+    }
+
+    fn accepts(&self, value: &AttributeValue) -> bool {
+        let is = |index: usize, expected: fn(Ordering) -> bool| {
+            self.operands.get(index).and_then(|operand| value.compare(operand)).is_some_and(expected)
+        };
+        let strings = as_str(value).zip(self.operands.first().and_then(as_str));
+        match self.operator {
+            QueryOperator::Equal if self.value_type == Text => strings.is_some_and(|(text, wanted)| {
+                words(wanted).any(|wanted| words(text).any(|word| word == wanted))
+            }),
+            QueryOperator::Equal | QueryOperator::In => {
+                (0..self.operands.len()).any(|index| is(index, Ordering::is_eq))
+            }
+            QueryOperator::Less => is(0, Ordering::is_lt),
+            QueryOperator::LessOrEqual => is(0, Ordering::is_le),
+            QueryOperator::Greater => is(0, Ordering::is_gt),
+            QueryOperator::GreaterOrEqual => is(0, Ordering::is_ge),
+            QueryOperator::Between => is(0, Ordering::is_ge) && is(1, Ordering::is_le),
+            QueryOperator::StartsWith => strings.is_some_and(|(text, prefix)| text.starts_with(prefix)),
+            QueryOperator::Like | QueryOperator::IsNull => false,
+        }
+    }
+}
+
+fn as_str(value: &AttributeValue) -> Option<&str> {
+    match value {
+        AttributeValue::String(text) => Some(text),
+        _ => None,
+    }
+}
+
+fn words(text: &str) -> impl Iterator<Item = String> {
+    text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).map(str::to_lowercase)
+}
+
+/// Converts a literal to a value that can be compared with the attribute.
+fn operand(
+    name: &str,
+    value_type: IndexedValueType,
+    literal: QueryLiteral,
+) -> Result<AttributeValue, String> {
+    match (literal, value_type) {
+        (QueryLiteral::Name(word), _) => Err(format!(
+            "column name on the right side of comparison expression (did you forget to quote \"{word}\"?)"
+        )),
+        (literal, _) if name == EXECUTION_STATUS => status_operand(&literal),
+        (QueryLiteral::String(text), _) if name == "ExecutionDuration" => {
+            let ns = text.parse().ok().or_else(|| duration_ns(&text)).or_else(|| clock_duration_ns(&text));
+            let ns =
+                ns.ok_or_else(|| format!("invalid duration value for search attribute {name}: {text}"))?;
+            Ok(AttributeValue::Integer(ns.into()))
+        }
+        (QueryLiteral::String(text), Datetime) => {
+            AttributeValue::parse_time(&text).ok_or_else(|| format!("unable to parse datetime '{text}'"))
+        }
+        (QueryLiteral::String(text), Text) if text.trim().is_empty() => {
+            Err(format!("no tokens found filtering on Text type search attribute {name}"))
+        }
+        (QueryLiteral::String(text), Text | Keyword | KeywordList) => Ok(AttributeValue::String(text)),
+        (QueryLiteral::Integer(number), Int | Double | Datetime) => {
+            Ok(AttributeValue::Integer(number.into()))
+        }
+        (QueryLiteral::Float(number), Int | Double) => Ok(AttributeValue::Float(number)),
+        (QueryLiteral::Boolean(value), Bool) => Ok(AttributeValue::Boolean(value)),
+        (literal, _) => Err(format!(
+            "invalid value type for search attribute {name} of type {}: {}",
+            type_name(value_type),
+            literal_text(&literal)
+        )),
+    }
+}
+
+fn status_operand(literal: &QueryLiteral) -> Result<AttributeValue, String> {
+    let status = all_statuses().find(|status| match literal {
+        QueryLiteral::String(name) => name == status_name(*status) || name == status.as_str_name(),
+        QueryLiteral::Integer(number) => *number == *status as i64,
+        _ => false,
+    });
+    let status =
+        status.ok_or_else(|| format!("invalid ExecutionStatus value '{}'", literal_text(literal)))?;
+    Ok(AttributeValue::String(status_name(status).to_owned()))
+}
+
+/// Parses a duration in the form `hours:minutes:seconds`.
+fn clock_duration_ns(text: &str) -> Option<i64> {
+    let [hours, minutes, seconds] = text.split(':').collect::<Vec<_>>().try_into().ok()?;
+    duration_ns(&format!("{hours}h{minutes}m{seconds}s"))
+}
+
+fn literal_text(literal: &QueryLiteral) -> String {
+    match literal {
+        QueryLiteral::String(text) | QueryLiteral::Name(text) => text.clone(),
+        QueryLiteral::Integer(number) => number.to_string(),
+        QueryLiteral::Float(number) => number.to_string(),
+        QueryLiteral::Boolean(value) => value.to_string(),
+    }
+}

@@ -1,0 +1,22 @@
+//! The query language of the calls that list and count workflows and schedules.
+//!
+//! ```text
+//! WorkflowType = 'order' AND (ExecutionStatus != 'Running' OR StartTime > '2026-01-01T00:00:00Z')
+//! ```
+//!
+//! `syntax` parses the text. `filter` checks the names and values against the namespace's search attributes,
+//! and evaluates the result for one entry at a time.
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+mod entries;
+mod syntax;
+
+mod filter;
+mod query;
+
+#[cfg(test)]
+mod tests;
+
+pub use entries::status_name;
+pub use query::{ListQuery, RunCounts};
