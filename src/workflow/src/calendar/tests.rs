@@ -126,7 +126,7 @@ proptest! {
         let matches = |at_ms: &u64| {
             let at = DateTime::from_timestamp_millis(at_ms.cast_signed()).unwrap();
             let local = at.with_timezone(&zone.parse::<Tz>().unwrap());
-            local.hour() == hour && local.minute() % step == 0
+            local.hour() == hour && local.minute().is_multiple_of(step)
         };
         let expected: Vec<u64> = (after_ms + 60_000..end_ms).step_by(60_000).filter(matches).collect();
         let timetable = timetable(spec(&format!("TZ={zone} */{step} {hour} * * *")));

@@ -68,7 +68,7 @@ impl ScheduleRecord {
         let timetable = self.timetable();
         let mut times = timetable.after(self.handled_until_ms);
         let mut enqueued = 0;
-        while let Some(time) = times.next() {
+        for time in times.by_ref() {
             let is_backlogged = self.waiting.len() >= MAX_TIMES_PER_STEP
                 && self.definition.policies.overlap_policy() == AllowAll;
             if time.due_ms > now_ms || enqueued == MAX_TIMES_PER_STEP || is_backlogged {
