@@ -27,6 +27,7 @@ Examples:
   kvorum cluster local --nodes 3 --dir dev --shards 16
   kvorum cluster local --nodes 3 --dir dev --tls
   kvorum cluster local --nodes 3 --dir dev --etcd
+  kvorum cluster local --nodes 3 --dir dev --temporal
   export KVORUM_ENDPOINTS=$(jq -r '[.nodes[].grpc] | join(\",\")' dev/cluster.json)
 
 dev/cluster.json lists the ID, process ID, gRPC and HTTP address, data directory and log file of each node. \
@@ -60,6 +61,9 @@ pub struct Args {
     /// Also serve etcd's v3 API on each node.
     #[arg(long)]
     etcd: bool,
+    /// Also serve Temporal's API on each node.
+    #[arg(long)]
+    temporal: bool,
     /// Don't restart nodes that exit.
     #[arg(long)]
     no_restart: bool,
@@ -84,6 +88,9 @@ pub struct NodeEntry {
     /// The address of the etcd API, if it is enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub etcd: Option<String>,
+    /// The address of the Temporal API, if it is enabled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub temporal: Option<String>,
     pub data: PathBuf,
     pub log: PathBuf,
 }
@@ -185,14 +192,21 @@ async fn configure_nodes(
         let http = bind(entry.map(|node| node.http.as_str())).await?;
         let etcd =
             if args.etcd { Some(bind(entry.and_then(|node| node.etcd.as_deref())).await?) } else { None };
-        listeners.push((grpc, http, etcd));
+        let temporal = if args.temporal {
+            Some(bind(entry.and_then(|node| node.temporal.as_deref())).await?)
+        } else {
+            None
+        };
+        listeners.push((grpc, http, etcd, temporal));
     }
     // The listeners stay open until all ports are chosen, so that no port is chosen twice.
     let address = |listener: &tokio::net::TcpListener| listener.local_addr().map(|addr| addr.to_string());
     let addresses = listeners
         .into_iter()
-        .map(|(grpc, http, etcd)| {
-            Ok((address(&grpc)?, address(&http)?, etcd.as_ref().map(address).transpose()?))
+        .map(|(grpc, http, etcd, temporal)| {
+            let [etcd, temporal] =
+                [etcd, temporal].map(|listener| listener.as_ref().map(address).transpose());
+            Ok((address(&grpc)?, address(&http)?, etcd?, temporal?))
         })
         .collect::<std::io::Result<Vec<_>>>()
         .map_err(|error| Error::unavailable(format!("can't read the address of a listener: {error}")))?;
@@ -200,13 +214,14 @@ async fn configure_nodes(
     Ok(addresses
         .into_iter()
         .enumerate()
-        .map(|(index, (grpc, http, etcd))| NodeProcess {
+        .map(|(index, (grpc, http, etcd, temporal))| NodeProcess {
             entry: NodeEntry {
                 id: existing.and_then(|cluster| cluster.nodes.get(index)).map_or(0, |node| node.id),
                 pid: 0,
                 grpc,
                 http,
                 etcd,
+                temporal,
                 data: dir.join(format!("node-{}", index + 1)),
                 log: dir.join(format!("node-{}.log", index + 1)),
             },
@@ -286,9 +301,12 @@ fn announce(context: &CliContext, cluster: &ClusterFile, path: &Path) -> Result<
     } else {
         format!("\n  export ETCDCTL_ENDPOINTS={}", etcd.join(","))
     };
+    let temporal = cluster.nodes.iter().find_map(|node| node.temporal.as_deref());
+    let temporal =
+        temporal.map_or_else(String::new, |address| format!("\n  export TEMPORAL_ADDRESS={address}"));
     print_line(format!(
         "cluster {} is ready; its nodes are also listed in {}\n\n{table}\n\nIn another terminal, run:\n  \
-         export KVORUM_ENDPOINTS={endpoints}{tls}{etcd}\n  kvorum status\n\nPress Ctrl-C to stop all nodes.",
+         export KVORUM_ENDPOINTS={endpoints}{tls}{etcd}{temporal}\n  kvorum status\n\nPress Ctrl-C to stop all nodes.",
         cluster.cluster_id,
         path.display()
     ))
@@ -309,6 +327,7 @@ mod tests {
             grpc: "a:1".into(),
             http: "a:2".into(),
             etcd: None,
+            temporal: None,
             data: "d".into(),
             log: "l".into(),
         };

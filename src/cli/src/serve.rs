@@ -26,6 +26,7 @@ const EXAMPLES: &str = "\
 Examples:
   kvorum serve                                      run a single-node store in ./kvorum-data
   kvorum serve --etcd 127.0.0.1:2379                also accept the clients of etcd
+  kvorum serve --temporal 127.0.0.1:7233            also accept the clients and workers of Temporal
   kvorum serve --data /var/lib/kvorum --config /etc/kvorum.toml
   kvorum serve --listen 10.0.0.1:7400 --join 10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400 \\
       --tls-ca ca.crt --tls-cert node.crt --tls-key node.key
@@ -41,7 +42,7 @@ Flags take precedence over environment variables (KVORUM_DATA, KVORUM_LISTEN, ..
 over the configuration file. The file is in TOML, with these keys: data, listen, advertise, http, join, \
 zone, changelog_retention, changelog_mib, compare_interval, cache_mib, max_disk_mib, snapshot_mib_per_s, \
 max_cluster_version, tls_ca, tls_cert, tls_key, insecure, audit_log, probes, max_requests, slow_request, \
-trace_ratio, etcd, etcd_prefix.
+trace_ratio, etcd, etcd_prefix, temporal.
 
 SIGTERM and Ctrl-C stop the node cleanly. If a write to disk fails, for example because the disk is full, \
 the node stops with exit code 3. Free some space and restart it, or have a supervisor restart it.";
@@ -68,6 +69,9 @@ pub struct Args {
     /// Store the keys of etcd's clients with this prefix. Use the same prefix on all nodes. [default: none]
     #[arg(long, env = "KVORUM_ETCD_PREFIX", value_name = "PREFIX")]
     etcd_prefix: Option<String>,
+    /// Serve Temporal's gRPC API at this address. Temporal's usual port is 7233.
+    #[arg(long, env = "KVORUM_TEMPORAL", value_name = "HOST:PORT")]
+    temporal: Option<String>,
     /// The gRPC addresses of the cluster's nodes. A new node joins this cluster. If the cluster does not exist
     /// yet, the node waits for `kvorum cluster init`. Without this option, a new node bootstraps a single-node
     /// cluster.
@@ -141,6 +145,7 @@ struct ConfigFile {
     listen: Option<String>,
     advertise: Option<String>,
     http: Option<String>,
+    temporal: Option<String>,
     etcd: Option<String>,
     etcd_prefix: Option<String>,
     join: Option<Vec<String>>,
@@ -174,6 +179,7 @@ struct ServeSettings {
     listen: String,
     advertise: Option<String>,
     http: Option<String>,
+    temporal: Option<String>,
     etcd: Option<String>,
     etcd_prefix: String,
     join: Vec<String>,
@@ -205,6 +211,7 @@ impl ServeSettings {
             listen: either(&args.listen, file.listen).unwrap_or_else(|| DEFAULT_LISTEN.to_owned()),
             advertise: either(&args.advertise, file.advertise),
             http: (http != "none" && !http.is_empty()).then_some(http),
+            temporal: either(&args.temporal, file.temporal),
             etcd: either(&args.etcd, file.etcd),
             etcd_prefix: either(&args.etcd_prefix, file.etcd_prefix).unwrap_or_default(),
             join: args.join.clone().or(file.join).unwrap_or_default(),
@@ -257,6 +264,7 @@ impl ServeSettings {
             )));
         }
         self.probes.iter().try_for_each(|address| check_address(address, "--probes"))?;
+        self.temporal.iter().try_for_each(|address| check_address(address, "--temporal"))?;
         self.etcd.iter().try_for_each(|address| check_address(address, "--etcd"))?;
         kvorum_rpc::validate::bound("--etcd-prefix", self.etcd_prefix.as_bytes())?;
         check_cluster_version(self.max_cluster_version)?;
@@ -277,6 +285,7 @@ impl ServeSettings {
             max_cluster_version: self.max_cluster_version,
             listen: self.listen,
             advertise: self.advertise,
+            temporal: self.temporal,
             etcd: self.etcd,
             etcd_prefix: self.etcd_prefix.into(),
             tls: self.tls,
@@ -363,7 +372,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let listeners = HttpListeners::start(&mut config, http.as_deref(), probes.as_deref(), &stop).await?;
     let (http, tls) = (config.http_addr.clone(), config.tls.is_some());
     let node = Node::start(config).await?;
-    tracing::info!(grpc = %node.grpc_addr(), %http, etcd = node.etcd_addr().map(display), tls, "the node has started");
+    tracing::info!(grpc = %node.grpc_addr(), %http, etcd = node.etcd_addr().map(display), temporal = node.temporal_addr().map(display), tls, "the node has started");
     listeners.set_node(node.handle());
     let failed = tokio::select! {
         () = stop.cancelled() => None,

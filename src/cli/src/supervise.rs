@@ -121,6 +121,7 @@ impl Supervisor {
             .args(["--listen", &entry.grpc, "--http", &entry.http, "--join"])
             .arg(self.nodes[index].join.join(","))
             .args(entry.etcd.iter().flat_map(|address| ["--etcd", address]))
+            .args(entry.temporal.iter().flat_map(|address| ["--temporal", address]))
             .arg("--stop-on-stdin-eof")
             // If the supervisor exits for any reason, this pipe is closed, and the node stops too.
             .stdin(Stdio::piped())
@@ -130,7 +131,14 @@ impl Supervisor {
             // which stops the nodes.
             .process_group(0)
             .kill_on_drop(true);
-        for name in ["KVORUM_ADVERTISE", "KVORUM_ZONE", "KVORUM_CONFIG", "KVORUM_OUTPUT", "KVORUM_ETCD"] {
+        for name in [
+            "KVORUM_ADVERTISE",
+            "KVORUM_ZONE",
+            "KVORUM_CONFIG",
+            "KVORUM_OUTPUT",
+            "KVORUM_ETCD",
+            "KVORUM_TEMPORAL",
+        ] {
             command.env_remove(name);
         }
         for (name, file) in

@@ -93,6 +93,7 @@ mod shard_map;
 mod snapshot;
 mod transact;
 mod typed;
+mod workflows;
 mod writes;
 mod wrong_port;
 
@@ -135,6 +136,7 @@ pub use session::GrpcDialer;
 pub use snapshot::Snapshot;
 pub use transact::{CommitResult, Priority, TransactionBuilder, Txn, TxnScan, TypedTxn};
 pub use typed::{TypedClient, TypedRecord, TypedScan};
+pub use workflows::WorkflowAction;
 pub use writes::{AddResult, CasResult, DeleteResult, PutResult};
 
 // Types from other crates that appear in the signatures of this crate.

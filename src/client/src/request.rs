@@ -398,7 +398,8 @@ fn next_write_limit(limit: Duration, took: Duration) -> Duration {
 fn first_saga_key(commit: &v1::CommitRequest) -> Option<Bytes> {
     let step = commit.saga_step.as_ref().and_then(|step| TaskToken::from_text(&step.token).ok());
     let started = commit.saga_starts.iter().map(|start| keyspace::saga_partition(&start.id));
-    let partitions = started.chain(step.map(|(id, _)| keyspace::saga_partition(&id)));
+    let workflows = commit.workflow_operations.iter().map(|it| keyspace::saga_partition(&it.workflow_id));
+    let partitions = started.chain(step.map(|(id, _)| keyspace::saga_partition(&id))).chain(workflows);
     partitions.min().map(|partition| keyspace::saga_prefix(partition, 0).freeze())
 }
 

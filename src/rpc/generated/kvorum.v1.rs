@@ -812,7 +812,7 @@ pub struct SagaSchedules {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SagaReply {
-    #[prost(oneof = "saga_reply::What", tags = "1, 2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "saga_reply::What", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
     pub what: ::core::option::Option<saga_reply::What>,
 }
 /// Nested message and enum types in `SagaReply`.
@@ -833,7 +833,20 @@ pub mod saga_reply {
         Page(super::SagaPage),
         #[prost(message, tag = "7")]
         Schedules(super::SagaSchedules),
+        #[prost(message, tag = "8")]
+        Workflow(super::WorkflowReply),
     }
+}
+/// The reply of a workflow engine to another node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkflowReply {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub body: ::prost::bytes::Bytes,
+    /// The partitions of the engine's shard. The end is exclusive.
+    #[prost(uint32, tag = "2")]
+    pub first_partition: u32,
+    #[prost(uint32, tag = "3")]
+    pub end_partition: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SagaHistoryEntries {
@@ -876,6 +889,56 @@ pub struct SagaPage {
     /// The timestamp at which the sagas were read.
     #[prost(uint64, tag = "3")]
     pub at_ts: u64,
+}
+/// A transaction can have 100 operations on sagas and workflows. The payloads of an operation are limited to 256 KiB.
+///
+/// The commit fails with a conflict if the workflow has changed since `start_ts`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WorkflowOperation {
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub workflow_id: ::prost::alloc::string::String,
+    /// The arguments of the workflow or the signal, or the result of the activity.
+    #[prost(message, repeated, tag = "3")]
+    pub payloads: ::prost::alloc::vec::Vec<WorkflowPayload>,
+    #[prost(oneof = "workflow_operation::What", tags = "4, 5, 6")]
+    pub what: ::core::option::Option<workflow_operation::What>,
+}
+/// Nested message and enum types in `WorkflowOperation`.
+pub mod workflow_operation {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum What {
+        /// Starts a run. By default, the commit fails with `invalid` if the workflow is already running.
+        #[prost(message, tag = "4")]
+        Start(super::WorkflowStartOptions),
+        /// Sends the signal with this name. The commit fails with `denied` if the workflow is not running.
+        #[prost(string, tag = "5")]
+        Signal(::prost::alloc::string::String),
+        /// Completes the activity with this task token. The commit fails with `denied` if this attempt of the activity is no
+        /// longer running, for example because it has timed out or has been completed before.
+        #[prost(bytes, tag = "6")]
+        CompleteActivity(::prost::bytes::Bytes),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkflowStartOptions {
+    #[prost(string, tag = "1")]
+    pub workflow_type: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub task_queue: ::prost::alloc::string::String,
+    /// Optional: an encoded `temporal.api.workflowservice.v1.StartWorkflowExecutionRequest` with timeouts, policies, memo
+    /// and search attributes. Its namespace, id, type, queue and input are ignored.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub options: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkflowPayload {
+    /// For example `json/plain`, which Temporal's SDKs use by default.
+    #[prost(string, tag = "1")]
+    pub encoding: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub data: ::prost::bytes::Bytes,
 }
 /// Options that are common to all requests. All fields are optional.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1500,7 +1563,7 @@ pub struct CommitRequest {
     /// Ranges may overlap.
     #[prost(message, repeated, tag = "4")]
     pub read_ranges: ::prost::alloc::vec::Vec<KeyRange>,
-    /// The writes, without duplicate keys. At least one is required, unless `saga_starts` or `saga_step` is set.
+    /// The writes, without duplicate keys. At least one is required, unless one of the following fields is set.
     /// The leader of the shard with the smallest written key coordinates the commit. Other nodes forward the
     /// request to this leader, except in a `Session`.
     #[prost(message, repeated, tag = "5")]
@@ -1512,6 +1575,9 @@ pub struct CommitRequest {
     /// the worker's lease on the task has ended.
     #[prost(message, optional, tag = "7")]
     pub saga_step: ::core::option::Option<SagaStepDone>,
+    /// Operations on Temporal workflows that take effect atomically with the commit. They are applied in this order.
+    #[prost(message, repeated, tag = "8")]
+    pub workflow_operations: ::prost::alloc::vec::Vec<WorkflowOperation>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CommitReply {
@@ -1974,7 +2040,7 @@ pub struct SagaRequest {
     pub place: ::prost::bytes::Bytes,
     #[prost(
         oneof = "saga_request::What",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20"
     )]
     pub what: ::core::option::Option<saga_request::What>,
 }
@@ -2020,6 +2086,9 @@ pub mod saga_request {
         /// Lists schedules, starting at `place`.
         #[prost(bool, tag = "19")]
         Schedules(bool),
+        /// A call for the workflow engine of the shard. Only nodes send it.
+        #[prost(bytes, tag = "20")]
+        Workflow(::prost::bytes::Bytes),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -8207,7 +8276,7 @@ pub struct Grant {
     /// read, write or admin. Each level includes the levels before it.
     #[prost(string, tag = "1")]
     pub level: ::prost::alloc::string::String,
-    /// keys, index, consumer, saga, queue, backup or cluster.
+    /// keys, index, consumer, saga, queue, namespace, backup or cluster.
     #[prost(string, tag = "2")]
     pub scope: ::prost::alloc::string::String,
     /// For `keys`, a key prefix. For `backup` and `cluster`, empty. Otherwise, a name. A name that ends with `*`

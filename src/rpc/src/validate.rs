@@ -312,10 +312,11 @@ fn step_bytes(step: &v1::Step) -> Result<usize> {
 pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
     start_timestamp(commit.start_ts)?;
     // Saga operations have their own limit, and also count as writes.
-    let sagas = commit.saga_starts.len() + usize::from(commit.saga_step.is_some());
+    let sagas =
+        commit.saga_starts.len() + usize::from(commit.saga_step.is_some()) + commit.workflow_operations.len();
     if sagas > limits::MAX_TXN_SAGAS {
         return Err(Error::invalid(format!(
-            "the transaction has {sagas} saga operations, but the limit is {}: split it",
+            "the transaction has {sagas} operations on sagas and workflows, but the limit is {}: split it",
             limits::MAX_TXN_SAGAS
         )));
     }
@@ -338,7 +339,22 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
     }
     bytes += commit.saga_starts.iter().map(|start| start.id.len() + start.input.len()).sum::<usize>();
     bytes += commit.saga_step.as_ref().map_or(0, |step| step.output.len());
+    for operation in &commit.workflow_operations {
+        bytes += workflow_operation(operation)?;
+    }
     txn_bytes(bytes)
+}
+
+/// Checks the size of an operation on a workflow, and returns it.
+pub fn workflow_operation(operation: &v1::WorkflowOperation) -> Result<usize> {
+    match prost::Message::encoded_len(operation) {
+        size_bytes @ 0..=limits::MAX_SAGA_PAYLOAD_BYTES => Ok(size_bytes),
+        size_bytes => Err(Error::invalid(format!(
+            "the operation on a workflow has {size_bytes} bytes, but the limit in a transaction is {}: store large values \
+             under their own keys, and pass these keys",
+            limits::MAX_SAGA_PAYLOAD_BYTES
+        ))),
+    }
 }
 
 /// Checks the start timestamp of a transaction: not 0, and at most [`Timestamp::MAX`]. A timestamp in the

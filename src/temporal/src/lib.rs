@@ -1,1 +1,34 @@
-//! Temporal.
+//! Temporal's gRPC API, and the engine that runs its workflows. docs/TEMPORAL.md describes the behaviour.
+//!
+//! ```text
+//! any node                    http -> methods -> service     authenticates, validates, and finds the shard
+//!                                                   | calls
+//! the leader of the shard                        engine      locks the workflow, commits its transition, dispatches tasks
+//!                                                   |
+//!                                           kvorum_workflow  computes the transition
+//! ```
+
+#![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+mod host;
+
+mod calls;
+mod router;
+
+mod namespaces;
+
+mod engine;
+mod service;
+
+mod methods;
+
+mod http;
+
+pub use engine::WorkflowEngine;
+pub use host::{NamespaceAccess, ShardStore, StoredPage, TemporalCaller, TemporalNode};
+pub use kvorum_workflow::{ApiCode, ApiError, ApiResult, api};
+pub use methods::{METHODS, TemporalMethod};
+pub use namespaces::NamespaceCache;
+pub use service::{TemporalApi, add_to_commit};

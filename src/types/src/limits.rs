@@ -60,6 +60,8 @@ pub const MAX_TXN_BYTES: usize = MAX_BATCH_BYTES;
 pub const MAX_INTERNAL_TXN_KEYS: usize = 4 * MAX_TXN_KEYS + 2;
 /// The maximum size of an internal transaction, in bytes of keys and values.
 pub const MAX_INTERNAL_TXN_BYTES: usize = 2 * MAX_TXN_BYTES;
+/// The maximum size of a value that a node writes for its own use. An event of a workflow can have more than 4 MiB.
+pub const MAX_INTERNAL_VALUE_BYTES: usize = 8 * MAX_VALUE_BYTES;
 /// The maximum number of keys in a parallel commit, the faster protocol for transactions over several shards.
 /// Transactions with more keys, and transactions that read ranges or add to counters, need one more round
 /// trip. The limit exists because a node that recovers a parallel commit may have to check each of its keys.

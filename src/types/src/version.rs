@@ -22,8 +22,25 @@ impl ClusterVersion {
     pub const MERGES: Self = Self(2);
     /// Keys may have leases.
     pub const LEASES: Self = Self(3);
+    /// Roles may have grants for the namespaces of workflows.
+    pub const NAMESPACES: Self = Self(4);
     /// The newest version that this build supports.
-    pub const NEWEST: Self = Self::LEASES;
+    pub const NEWEST: Self = Self::NAMESPACES;
+
+    /// Checks that a cluster with the version `current` has reached this version. `features` names what needs it.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` otherwise. A new cluster raises its version within seconds, so clients should retry.
+    pub fn check_reached(self, current: Self, features: &str) -> crate::Result<()> {
+        if self <= current {
+            return Ok(());
+        }
+        Err(crate::Error::unavailable(format!(
+            "{features} require cluster version {self}, but the cluster has version {current}. Nothing was done: upgrade \
+             all nodes, and make sure that they are running"
+        )))
+    }
 }
 
 impl Default for ClusterVersion {

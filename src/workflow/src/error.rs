@@ -57,7 +57,10 @@ impl ApiError {
 
     /// `what` is the feature that kvorum lacks.
     pub fn unimplemented(what: &str) -> Self {
-        Self::new(ApiCode::Unimplemented, format!("kvorum does not support {what}; docs/TEMPORAL.md lists what it supports"))
+        Self::new(
+            ApiCode::Unimplemented,
+            format!("kvorum does not support {what}; docs/TEMPORAL.md lists what it supports"),
+        )
     }
 
     /// Whether the same request may succeed later, or may have taken effect.

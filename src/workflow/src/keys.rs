@@ -52,7 +52,8 @@ impl ObjectName {
     pub fn from_key(key: &[u8]) -> Result<Self> {
         let text = key.get(3..).and_then(|text| str::from_utf8(text).ok());
         let parts = text.and_then(|text| text.split_once('\0'));
-        let (namespace, id) = parts.ok_or_else(|| Error::corrupt(format!("the key {key:?} contains no workflow id")))?;
+        let (namespace, id) =
+            parts.ok_or_else(|| Error::corrupt(format!("the key {key:?} contains no workflow id")))?;
         Ok(Self::new(namespace, id))
     }
 
@@ -120,4 +121,9 @@ pub fn listing_start(partition: u8, namespace: &str, is_closed: bool, time_ms: u
 /// Returns the key of a namespace's settings. All namespaces are in the first partition.
 pub fn namespace_key(namespace: &str) -> Bytes {
     namespace_prefix(0, keyspace::WORKFLOW_NAMESPACE, namespace).freeze()
+}
+
+/// Returns the run id at the end of a workflow's listing key.
+pub fn listed_run_id<'k>(name: &ObjectName, key: &'k [u8]) -> &'k [u8] {
+    key.get(name.listing_key("", false, 0).len()..).unwrap_or_default()
 }

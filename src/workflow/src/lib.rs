@@ -21,6 +21,14 @@ pub mod visibility;
 pub mod batch;
 pub mod schedule;
 
+pub mod limits;
+
+pub mod checks;
+pub mod summary;
+pub mod token;
+
+pub mod machine;
+
 pub use error::{ApiCode, ApiError, ApiResult};
 pub use keys::ObjectName;
 pub use proto::{Proto, unwrapped};

@@ -11,7 +11,9 @@ pub fn timestamp(unix_ms: u64) -> Option<Timestamp> {
 
 /// Returns 0 for a missing time, and for times before 1970.
 pub fn unix_ms(time: &Option<Timestamp>) -> u64 {
-    let ms = time.map_or(0, |time| time.seconds.saturating_mul(1000).saturating_add(i64::from(time.nanos) / 1_000_000));
+    let ms = time.map_or(0, |time| {
+        time.seconds.saturating_mul(1000).saturating_add(i64::from(time.nanos) / 1_000_000)
+    });
     ms.max(0).cast_unsigned()
 }
 
@@ -22,7 +24,10 @@ pub fn duration(ms: u64) -> Option<Duration> {
 /// Rounds up, because a timeout of 0 means that there is none. Returns 0 for missing and negative durations.
 pub fn duration_ms(duration: &Option<Duration>) -> u64 {
     let ms = duration.map_or(0, |duration| {
-        duration.seconds.saturating_mul(1000).saturating_add((i64::from(duration.nanos) + 999_999) / 1_000_000)
+        duration
+            .seconds
+            .saturating_mul(1000)
+            .saturating_add((i64::from(duration.nanos) + 999_999) / 1_000_000)
     });
     ms.max(0).cast_unsigned().min(MAX_DURATION_MS)
 }

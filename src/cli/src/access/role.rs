@@ -19,6 +19,7 @@ Examples:
   kvorum role grant shop read keys ''                read all keys
   kvorum role grant shop read index 'orders_*'       query the indexes whose names begin with orders_
   kvorum role grant shop write saga checkout         start, signal and cancel these sagas
+  kvorum role grant shop write namespace default     run the Temporal workflows of this namespace
   kvorum role grant monitoring read cluster          read the status and the metrics
   kvorum role grant administrators admin cluster     do everything
   kvorum role revoke shop keys order/

@@ -402,6 +402,7 @@ fn has_effect(what: &RequestKind) -> bool {
         | RequestKind::StartChild(_)
         | RequestKind::PutSchedule(_)
         | RequestKind::DropSchedule(_)
+        | RequestKind::Workflow(_)
         | RequestKind::TriggerSchedule(_) => true,
         RequestKind::Get(_)
         | RequestKind::Wait(_)

@@ -117,6 +117,7 @@ pub(super) struct TxnBuffer {
     starts: Vec<v1::SagaStart>,
     /// The saga step that the transaction executes, if any.
     step: Option<v1::SagaStepDone>,
+    workflows: Vec<v1::WorkflowOperation>,
     /// The total size of keys and values in bytes, without the ranges.
     bytes: usize,
 }
@@ -178,6 +179,16 @@ impl TxnBuffer {
         }
         self.bytes += start.id.len() + start.input.len();
         self.starts.push(start);
+        self.check_limits()
+    }
+
+    pub(super) fn add_workflow_operation(&mut self, operation: v1::WorkflowOperation) -> Result<()> {
+        self.check_open()?;
+        if self.phase == TxnPhase::ReadOnly {
+            return Err(Error::invalid("a read-only transaction can't change a workflow: use `transact`"));
+        }
+        self.bytes += validate::workflow_operation(&operation)?;
+        self.workflows.push(operation);
         self.check_limits()
     }
 
@@ -252,9 +263,9 @@ impl TxnBuffer {
     /// Ends the transaction. Returns the commit request, without a start timestamp, or `None` if there is
     /// nothing to commit.
     pub(super) fn end(&mut self) -> Option<v1::CommitRequest> {
-        let Self { writes, reads, ranges, starts, step, .. } =
+        let Self { writes, reads, ranges, starts, step, workflows, .. } =
             std::mem::replace(self, Self { phase: TxnPhase::Ended, ..Self::default() });
-        if writes.is_empty() && starts.is_empty() && step.is_none() {
+        if writes.is_empty() && starts.is_empty() && step.is_none() && workflows.is_empty() {
             return None;
         }
         let ranges = KeyRange::merge(ranges);
@@ -271,6 +282,7 @@ impl TxnBuffer {
             writes: writes.into_iter().map(|(key, write)| write.to_proto(key)).collect(),
             saga_starts: starts,
             saga_step: step,
+            workflow_operations: workflows,
         })
     }
 }

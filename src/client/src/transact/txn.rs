@@ -147,6 +147,15 @@ impl Txn {
         self.inner.buffer.lock().start_saga(start)
     }
 
+    /// Starts a Temporal workflow, signals it, or completes one of its activities when the transaction is committed.
+    ///
+    /// # Errors
+    /// As for [`put`](Self::put), and `Invalid` if the action has more than 256 KiB. The constructors of the action
+    /// describe when the commit fails.
+    pub fn workflow(&self, action: crate::WorkflowAction) -> Result<()> {
+        self.inner.buffer.lock().add_workflow_operation(action.0)
+    }
+
     /// Declares that this transaction executes a step of a saga. The step is completed together with the
     /// commit.
     pub(crate) fn set_step(&self, step: kvorum_rpc::v1::SagaStepDone) {

@@ -59,12 +59,22 @@ pub enum GrantScope {
     Backup,
     /// Nodes and shards. The level `Admin` allows everything, in all scopes.
     Cluster,
+    /// The workflows and schedules of a Temporal namespace, by its name.
+    Namespace,
 }
 
 impl GrantScope {
     /// All scopes.
-    pub const ALL: [Self; 7] =
-        [Self::Keys, Self::Index, Self::Consumer, Self::Saga, Self::Queue, Self::Backup, Self::Cluster];
+    pub const ALL: [Self; 8] = [
+        Self::Keys,
+        Self::Index,
+        Self::Consumer,
+        Self::Saga,
+        Self::Queue,
+        Self::Namespace,
+        Self::Backup,
+        Self::Cluster,
+    ];
 
     /// The name in the protocol and on the command line.
     pub const fn name(self) -> &'static str {
@@ -74,6 +84,7 @@ impl GrantScope {
             Self::Consumer => "consumer",
             Self::Saga => "saga",
             Self::Queue => "queue",
+            Self::Namespace => "namespace",
             Self::Backup => "backup",
             Self::Cluster => "cluster",
         }
@@ -122,7 +133,11 @@ impl Grant {
             GrantScope::Backup | GrantScope::Cluster if !target.is_empty() => {
                 format!("the scope {} has no names: omit the name", scope.name())
             }
-            GrantScope::Index | GrantScope::Consumer | GrantScope::Saga | GrantScope::Queue
+            GrantScope::Index
+            | GrantScope::Consumer
+            | GrantScope::Saga
+            | GrantScope::Queue
+            | GrantScope::Namespace
                 if !is_name_pattern(&target) =>
             {
                 format!(

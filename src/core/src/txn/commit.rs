@@ -12,17 +12,23 @@ const MAX_INTERNAL_KEY_BYTES: usize = limits::MAX_KEY_BYTES + 1;
 struct TxnLimits {
     keys: usize,
     key_bytes: usize,
+    value_bytes: usize,
     bytes: usize,
 }
 
-const USER_LIMITS: TxnLimits =
-    TxnLimits { keys: limits::MAX_TXN_KEYS, key_bytes: MAX_INTERNAL_KEY_BYTES, bytes: limits::MAX_TXN_BYTES };
+const USER_LIMITS: TxnLimits = TxnLimits {
+    keys: limits::MAX_TXN_KEYS,
+    key_bytes: MAX_INTERNAL_KEY_BYTES,
+    value_bytes: limits::MAX_VALUE_BYTES,
+    bytes: limits::MAX_TXN_BYTES,
+};
 
 /// Internal transactions can have longer keys than user transactions: an index stores a dead letter under a
 /// key that consists of the index prefix and a user key.
 const INTERNAL_LIMITS: TxnLimits = TxnLimits {
     keys: limits::MAX_INTERNAL_TXN_KEYS,
     key_bytes: INDEX_HEADER_BYTES + limits::MAX_KEY_BYTES,
+    value_bytes: limits::MAX_INTERNAL_VALUE_BYTES,
     bytes: limits::MAX_INTERNAL_TXN_BYTES,
 };
 
@@ -95,7 +101,7 @@ impl TxnCommit {
             .iter()
             .chain(writes.iter().map(TxnWrite::key))
             .try_for_each(|key| check_key(key, max.key_bytes))?;
-        writes.iter().try_for_each(check_value)?;
+        writes.iter().try_for_each(|write| check_value(write, max.value_bytes))?;
         ranges.iter().try_for_each(check_range)?;
         check_size(&self.part, max.bytes)?;
         check_once("read", reads.iter())?;
@@ -178,17 +184,14 @@ fn check_key(key: &[u8], max_bytes: usize) -> Result<()> {
     Ok(())
 }
 
-fn check_value(write: &TxnWrite) -> Result<()> {
+fn check_value(write: &TxnWrite, max_bytes: usize) -> Result<()> {
     match write {
-        TxnWrite::Put { key, value } | TxnWrite::LeasedPut { key, value, .. }
-            if value.len() > limits::MAX_VALUE_BYTES =>
-        {
+        TxnWrite::Put { key, value } | TxnWrite::LeasedPut { key, value, .. } if value.len() > max_bytes => {
             Err(Error::invalid(format!(
-                "the transaction writes a value of {} bytes to the key {}, over the limit of {}: split it \
+                "the transaction writes a value of {} bytes to the key {}, over the limit of {max_bytes}: split it \
                  over several keys",
                 value.len(),
-                display_key(key),
-                limits::MAX_VALUE_BYTES
+                display_key(key)
             )))
         }
         _ => Ok(()),

@@ -24,7 +24,11 @@ pub(super) fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRe
     writes.sort_unstable_by(|a, b| a.key().cmp(b.key()));
     let ranges = commit.read_ranges.into_iter().map(|range| KeyRange::new(range.start, range.end));
     let ranges = KeyRange::merge(ranges.map(|range| user_range(&range)).collect());
-    let sagas = SagaPart { starts: commit.saga_starts, step: commit.saga_step };
+    let sagas = SagaPart {
+        starts: commit.saga_starts,
+        step: commit.saga_step,
+        workflows: commit.workflow_operations,
+    };
     Ok(ValidatedRequest::Commit {
         id_unique: id.unique,
         start_ts,

@@ -73,17 +73,18 @@ pub enum ValidatedRequest {
     Empty,
 }
 
-/// The effects of a transaction on sagas.
+/// The effects of a transaction on sagas and workflows.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct SagaPart {
     pub starts: Vec<v1::SagaStart>,
     /// The saga step that the transaction completes.
     pub step: Option<v1::SagaStepDone>,
+    pub workflows: Vec<v1::WorkflowOperation>,
 }
 
 impl SagaPart {
     pub fn is_empty(&self) -> bool {
-        self.starts.is_empty() && self.step.is_none()
+        self.starts.is_empty() && self.step.is_none() && self.workflows.is_empty()
     }
 }
 

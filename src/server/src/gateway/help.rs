@@ -22,8 +22,14 @@ pub fn register() {
     );
 }
 
-const GAUGES: [(&str, &str); 27] = [
+const GAUGES: [(&str, &str); 30] = [
     ("kvorum_leases", "Number of leases. Only the leader of the system shard reports them."),
+    ("kvorum_workflows_in_memory", "Number of Temporal workflows that this node has in memory."),
+    ("kvorum_workflow_timers", "Number of workflows and schedules that wait for a time."),
+    (
+        "kvorum_workflow_tasks_ready",
+        "Number of workflow tasks, activities and queries that wait for a worker.",
+    ),
     ("kvorum_etcd_watchers", "Number of watchers of the etcd API."),
     (
         "kvorum_certificate_expiry_timestamp_seconds",
@@ -64,7 +70,8 @@ const GAUGES: [(&str, &str); 27] = [
     ("kvorum_saga_tasks_ready", "Number of saga tasks that wait for a worker."),
 ];
 
-const COUNTERS: [(&str, &str); 11] = [
+const COUNTERS: [(&str, &str); 12] = [
+    ("kvorum_temporal_calls_total", "Number of calls of the Temporal API, by gRPC code."),
     ("kvorum_etcd_calls_total", "Number of calls of the etcd API, by gRPC code."),
     ("kvorum_requests_total", "Number of requests by kind and outcome."),
     (

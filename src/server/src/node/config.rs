@@ -42,6 +42,8 @@ pub struct NodeConfig {
     pub etcd: Option<String>,
     /// The prefix with which the keys of etcd's clients are stored. It must be the same on all nodes.
     pub etcd_prefix: bytes::Bytes,
+    /// The address on which the node serves Temporal's API, as `host:port`, or `None` to disable this API.
+    pub temporal: Option<String>,
     /// The gRPC addresses of nodes of the cluster to join. A new node waits until one of them belongs to a
     /// cluster, or until `kvorum cluster init` includes the new node. If empty, a new node bootstraps a
     /// single-node cluster.
@@ -95,6 +97,7 @@ impl NodeConfig {
             advertise: None,
             http_addr: String::new(),
             etcd: None,
+            temporal: None,
             etcd_prefix: bytes::Bytes::new(),
             join: Vec::new(),
             zone: String::new(),

@@ -249,12 +249,15 @@ impl Dispatcher {
         &self,
         id: TxnId,
         mut part: TxnPart,
-        sagas: SagaPart,
+        mut sagas: SagaPart,
         deadline: Instant,
     ) -> Result<Reply> {
         // Check that the transaction's start timestamp is not in the future.
         read_timestamp(self.member.timestamps(), id.seen_ts).await?;
         let client = self.client(deadline)?;
+        let workflows = std::mem::take(&mut sagas.workflows);
+        kvorum_temporal::add_to_commit(client.clone(), self.sagas.namespaces(), workflows, id, &mut part)
+            .await?;
         let (definitions, clock) = (self.sagas.definitions(), self.sagas.clock());
         saga::add_to_commit(&client, definitions, clock, sagas, id.seen_ts, &mut part).await?;
         self.commit(id, part, deadline).await

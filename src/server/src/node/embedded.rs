@@ -85,6 +85,26 @@ impl Embedded {
     }
 }
 
+impl Embedded {
+    /// Serves the Temporal API on a free port of the loopback interface, until the store is closed.
+    pub(crate) async fn serve_temporal(&self) -> Result<std::net::SocketAddr> {
+        const MAX_CONNECTIONS: usize = 256;
+        let (listener, addr) = server::bind("the Temporal API", "127.0.0.1:0").await?;
+        let served = super::temporal::serve(
+            self.core.clone(),
+            listener,
+            Arc::new(tokio::sync::Semaphore::new(MAX_CONNECTIONS)),
+        );
+        // Don't wait for workers to disconnect when the store is closed.
+        kvorum_raft::task::spawn(self.core.stopping().clone().run_until_cancelled_owned(async {
+            served.await.unwrap_or_else(
+                |error| tracing::error!(%error, "the Temporal API of a test store has failed"),
+            );
+        }));
+        Ok(addr)
+    }
+}
+
 impl Drop for Embedded {
     fn drop(&mut self) {
         self.core.stop_in_background();

@@ -99,6 +99,8 @@ mod consumer_lag;
 mod services;
 
 mod etcd;
+mod temporal;
+
 mod server;
 
 mod embedded;

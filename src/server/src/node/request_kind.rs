@@ -40,6 +40,9 @@ impl RequestKind {
             Request::ChangesPage(_) => kind!("changes"),
             Request::Consumer(_) => kind!("consumer"),
             Request::IndexCatalogue(_) | Request::IndexVersion(_) => kind!("index"),
+            Request::Saga(request) if matches!(request.what, Some(saga_request::What::Workflow(_))) => {
+                kind!("workflow")
+            }
             Request::SagaCatalogue(_) | Request::Saga(_) => kind!("saga"),
             Request::Backup(_) => kind!("backup"),
             Request::Lease(_) => kind!("lease"),
@@ -73,7 +76,14 @@ pub fn is_wait(request: &Request) -> bool {
             matches!(request.what, Some(index_version_request::What::ReachTs(_)))
         }
         Request::Saga(request) => {
-            matches!(request.what, Some(saga_request::What::Poll(_) | saga_request::What::Wait(_)))
+            matches!(
+                request.what,
+                Some(
+                    saga_request::What::Poll(_)
+                        | saga_request::What::Wait(_)
+                        | saga_request::What::Workflow(_)
+                )
+            )
         }
         _ => false,
     }

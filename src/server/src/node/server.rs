@@ -22,7 +22,7 @@ use super::services::{
     AccessService, ChangelogService, ClusterService, IndexService, KvService, LeaseService, PeerService,
     SagaService,
 };
-use super::{etcd, status, store};
+use super::{etcd, status, store, temporal};
 use kvorum_client::Client;
 use kvorum_core::access::AccessLevel;
 use kvorum_raft::{AlignedTimer, task};
@@ -53,6 +53,7 @@ pub struct Node {
     core: Arc<NodeCore>,
     addr: SocketAddr,
     etcd_addr: Option<SocketAddr>,
+    temporal_addr: Option<SocketAddr>,
     server: Option<JoinHandle<Result<()>>>,
 }
 
@@ -71,16 +72,15 @@ impl Node {
             let (listener, addr) = bind("--listen", &config.listen).await?;
             let advertised = advertised(config.advertise.as_deref(), addr)?;
             check_exposure(&config, "--listen", addr)?;
-            let mut etcd = None;
-            if let Some(address) = &config.etcd {
-                check_exposure(&config, "--etcd", etcd.insert(bind("--etcd", address).await?).1)?;
-            }
-            let etcd_addr = etcd.as_ref().map(|(_, addr)| *addr);
+            let etcd = bind_optional(&config, "--etcd", &config.etcd).await?;
+            let temporal = bind_optional(&config, "--temporal", &config.temporal).await?;
+            let [etcd_addr, temporal_addr] =
+                [&etcd, &temporal].map(|bound| bound.as_ref().map(|(_, addr)| *addr));
             let files = FileBudget::raise_limit();
             let core = open(config, advertised, files).await?;
             core.start().await?;
-            let server = task::spawn(serve_all(core.clone(), listener, etcd, files.connections));
-            Ok(Self { core, addr, etcd_addr, server: Some(server) })
+            let server = task::spawn(serve_all(core.clone(), listener, [etcd, temporal], files.connections));
+            Ok(Self { core, addr, etcd_addr, temporal_addr, server: Some(server) })
         })
     }
 
@@ -92,6 +92,11 @@ impl Node {
     /// The address of the listener for the etcd API, if there is one.
     pub fn etcd_addr(&self) -> Option<SocketAddr> {
         self.etcd_addr
+    }
+
+    /// The address of the listener for the Temporal API, if there is one.
+    pub fn temporal_addr(&self) -> Option<SocketAddr> {
+        self.temporal_addr
     }
 
     /// The gRPC address at which clients and other nodes reach this node, as `host:port`.
@@ -206,14 +211,19 @@ pub(super) async fn open(config: NodeConfig, grpc_addr: String, files: FileBudge
 async fn serve_all(
     core: Arc<NodeCore>,
     listener: TcpListener,
-    etcd: Option<(TcpListener, SocketAddr)>,
+    [etcd, temporal]: [Option<(TcpListener, SocketAddr)>; 2],
     max_connections: usize,
 ) -> Result<()> {
     let (access, connections) =
         (Arc::new(AccessService::new(core.clone())), Arc::new(Semaphore::new(max_connections)));
     let etcd = etcd.map(|listener| etcd::serve(core.clone(), access.clone(), listener, connections.clone()));
-    let (grpc, etcd) = tokio::join!(serve(core, access, listener, connections), OptionFuture::from(etcd));
-    grpc.and(etcd.unwrap_or(Ok(())))
+    let temporal = temporal.map(|(listener, _)| temporal::serve(core.clone(), listener, connections.clone()));
+    let (grpc, etcd, temporal) = tokio::join!(
+        serve(core, access, listener, connections),
+        OptionFuture::from(etcd),
+        OptionFuture::from(temporal)
+    );
+    grpc.and(etcd.unwrap_or(Ok(()))).and(temporal.unwrap_or(Ok(())))
 }
 
 async fn serve(
@@ -297,8 +307,19 @@ async fn report_health(core: Arc<NodeCore>, health: tonic_health::server::Health
     health.set_service_status("", ServingStatus::NotServing).await;
 }
 
+async fn bind_optional(
+    config: &NodeConfig,
+    option: &str,
+    address: &Option<String>,
+) -> Result<Option<(TcpListener, SocketAddr)>> {
+    let Some(address) = address else { return Ok(None) };
+    let (listener, addr) = bind(option, address).await?;
+    check_exposure(config, option, addr)?;
+    Ok(Some((listener, addr)))
+}
+
 /// Listens on `address`, which is the value of `option`.
-async fn bind(option: &str, address: &str) -> Result<(TcpListener, SocketAddr)> {
+pub(super) async fn bind(option: &str, address: &str) -> Result<(TcpListener, SocketAddr)> {
     let bound = TcpListener::bind(address).await.and_then(|listener| Ok((listener.local_addr()?, listener)));
     bound.map(|(addr, listener)| (listener, addr)).map_err(|error| match error.kind() {
         std::io::ErrorKind::InvalidInput => {

@@ -81,6 +81,19 @@ impl TestStore {
         self.store.client()
     }
 
+    /// Serves Temporal's API on a free local port, and returns its address. Connect workers and clients of any Temporal
+    /// SDK to it.
+    ///
+    /// Workflows skip waiting times: while a client waits for a result or an update, and no task is ready or running,
+    /// the clock jumps to the next timer or timeout.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if there is no free port.
+    pub async fn serve_temporal(&self) -> Result<std::net::SocketAddr> {
+        self.store.serve_temporal().await
+    }
+
     /// Closes the store and deletes its directory. Dropping the store does the same in the background.
     ///
     /// # Errors

@@ -2,7 +2,7 @@
 
 use super::check::{RequestCheck, lacks};
 use kvorum_core::access::AccessLevel::{self, Admin, Read, Write};
-use kvorum_core::access::GrantScope::{Queue, Saga};
+use kvorum_core::access::GrantScope::{Namespace, Queue, Saga};
 use kvorum_core::saga::{Definition, StepKind, TaskToken};
 use kvorum_rpc::convert::printable;
 use kvorum_rpc::v1;
@@ -12,6 +12,7 @@ impl RequestCheck<'_> {
     pub(super) async fn commit_with_sagas(self, commit: &v1::CommitRequest) -> Result<()> {
         self.commit_keys(commit)?;
         commit.saga_starts.iter().try_for_each(|start| self.named(Write, Saga, &start.name))?;
+        commit.workflow_operations.iter().try_for_each(|it| self.named(Write, Namespace, &it.namespace))?;
         match &commit.saga_step {
             Some(step) => self.task(&step.token).await,
             None => Ok(()),
@@ -72,9 +73,11 @@ impl RequestCheck<'_> {
             What::DropSchedule(name) | What::TriggerSchedule(v1::SagaTrigger { name, .. }) => {
                 self.schedule(name, false).await
             }
-            What::ChildClosed(_) | What::StartChild(_) | What::CheckLease(_) | What::CheckId(_) => {
-                self.unrestricted()
-            }
+            What::ChildClosed(_)
+            | What::StartChild(_)
+            | What::CheckLease(_)
+            | What::CheckId(_)
+            | What::Workflow(_) => self.unrestricted(),
         }
     }
 

@@ -56,7 +56,11 @@ pub async fn authorize(check: RequestCheck<'_>, request: &Request) -> Result<()>
         Request::Batch(batch) => check.batch(batch),
         Request::ScanPage(page) => check.scan(page.scan.as_ref()),
         Request::ChangesPage(page) => check.read_range(page.range.as_ref()),
-        Request::Commit(commit) if commit.saga_starts.is_empty() && commit.saga_step.is_none() => {
+        Request::Commit(commit)
+            if commit.saga_starts.is_empty()
+                && commit.saga_step.is_none()
+                && commit.workflow_operations.is_empty() =>
+        {
             check.commit_keys(commit)
         }
         Request::Commit(commit) => Box::pin(check.commit_with_sagas(commit)).await,

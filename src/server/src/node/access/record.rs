@@ -7,9 +7,9 @@ use tokio::time::Instant;
 
 use crate::node::member::Member;
 use crate::node::system_records::SystemRecords;
-use kvorum_core::access::{AccessChange, AccessRules};
+use kvorum_core::access::{AccessChange, AccessRules, GrantScope};
 use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp};
+use kvorum_types::{ClusterVersion, Error, ErrorKind, ReadAt, Result, Timestamp};
 
 /// The ID of the call that reads the record.
 pub const GET_RULES: u32 = 21;
@@ -62,6 +62,10 @@ pub async fn answer(records: SystemRecords<'_>, kind: u32, body: &[u8]) -> Resul
     }
     records.check_leads()?;
     let (id, name, change): (u128, String, AccessChange) = codec::decode(body, "a change of a user or role")?;
+    if matches!(&change, AccessChange::Grant(grant) if grant.scope == GrantScope::Namespace) {
+        let stored = records.find(&keyspace::CLUSTER_VERSION.into(), "the cluster version").await?;
+        ClusterVersion::NAMESPACES.check_reached(stored.unwrap_or_default(), "grants for namespaces")?;
+    }
     let apply =
         |old: Option<AccessRules>, _| old.unwrap_or_default().apply(id, &name, change.clone()).map(Some);
     records.change(&key, RECORD, apply).await?;

@@ -93,15 +93,7 @@ impl LeaseKeeper {
             self.rows.read(&[keyspace::CLUSTER_VERSION.into()], ReadAt::Latest, deadline).await?;
         let stored =
             records.pop().flatten().map(|record| codec::decode(&record.value, "the cluster version"));
-        let (version, needed) = (stored.transpose()?.unwrap_or_default(), ClusterVersion::LEASES);
-        if needed <= version {
-            return Ok(());
-        }
-        // A new cluster raises its version within seconds, so clients should retry.
-        Err(Error::unavailable(format!(
-            "leases require cluster version {needed}, but the cluster has version {version}. Nothing was done: upgrade \
-             all nodes, and make sure that they are running"
-        )))
+        ClusterVersion::LEASES.check_reached(stored.transpose()?.unwrap_or_default(), "leases")
     }
 
     /// Handles a request. `request_id` identifies the attempts of a grant.

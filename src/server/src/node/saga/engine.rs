@@ -17,24 +17,25 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::clock::SagaClock;
 use super::definition_cache::DefinitionCache;
-use super::own_writes::OwnWrites;
-use super::pollers::Poller;
-use super::queues::{PollResult, ReadyTask, SagaTaskId, TaskQueues};
-use super::timers::SagaTimers;
+use super::queues::{SagaPoller, SagaTaskId, ready_tasks};
 use super::transition::CachedSaga;
 use super::{restore, schedules};
 use crate::node::internal_rows::InternalRows;
 use crate::node::replica::Replica;
 use kvorum_client::Client;
-use kvorum_core::saga::{Definition, SagaEvent, SagaState, id_from_key, is_open_key, is_schedule_key};
+use kvorum_core::saga::{
+    Definition, SagaEvent, SagaState, TaskRef, id_from_key, is_open_key, is_schedule_key,
+};
 use kvorum_raft::{KeyChange, task};
 use kvorum_rpc::v1;
+use kvorum_runtime::{
+    BackgroundWork, DueTimes, EngineClock, LockedObject, ObjectLocks, OwnWrites, PollResult, TaskQueues,
+};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind, KeyRange, ReadAt, Result, limits};
 
@@ -48,14 +49,9 @@ const RETRY_DELAY_MS: u64 = 500;
 const CACHE_WINDOW_MS: u64 = 10_000;
 /// If at least this number of sagas are in memory, sagas that only wait for a worker are removed from memory.
 const MAX_CACHED_READY: usize = 1_024;
-const MAX_BACKGROUND_TASKS: usize = 256;
 /// When `end_waiters` has this number of entries, the entries of disconnected callers are removed.
 const END_WAITERS_SWEEP_SIZE: usize = 1_000;
 const TAKEOVER_RETRY_PAUSE: Duration = Duration::from_millis(200);
-
-/// A saga in memory, or `None` if it must be read from the store first. The lock ensures that events are
-/// applied one at a time.
-type SagaSlot = Arc<AsyncMutex<Option<CachedSaga>>>;
 
 /// Dispatched tasks that a poll will return. If the worker disconnects first, the tasks become ready again.
 struct ReceivedTasks<'e> {
@@ -74,15 +70,15 @@ pub struct SagaEngine {
     pub(super) rows: InternalRows,
     pub(super) client: Client,
     pub(super) definitions: Arc<DefinitionCache>,
-    pub(super) clock: SagaClock,
-    pub(super) queues: TaskQueues,
-    pub(super) timers: SagaTimers,
-    sagas: Mutex<HashMap<String, SagaSlot>>,
+    pub(super) clock: EngineClock,
+    pub(super) queues: TaskQueues<TaskRef, v1::SagaTask>,
+    pub(super) timers: DueTimes,
+    sagas: ObjectLocks<CachedSaga>,
     /// Callers that wait for the end of a saga, by saga id.
     end_waiters: Mutex<HashMap<String, Vec<oneshot::Sender<()>>>>,
     pub(super) delivering: Mutex<HashSet<String>>,
     pub(super) busy_schedules: Mutex<HashSet<String>>,
-    background_permits: Arc<Semaphore>,
+    background: BackgroundWork,
     /// The writes of this engine that `receive_changes` has not seen yet.
     pub(super) own_writes: OwnWrites,
     /// The earliest time at which a closed saga may have to be deleted.
@@ -98,7 +94,7 @@ impl SagaEngine {
         rows: InternalRows,
         client: Client,
         definitions: Arc<DefinitionCache>,
-        clock: SagaClock,
+        clock: EngineClock,
         replica: Arc<Replica>,
     ) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
@@ -107,12 +103,12 @@ impl SagaEngine {
             definitions,
             clock,
             queues: TaskQueues::default(),
-            timers: SagaTimers::default(),
-            sagas: Mutex::default(),
+            timers: DueTimes::default(),
+            sagas: ObjectLocks::default(),
             end_waiters: Mutex::default(),
             delivering: Mutex::default(),
             busy_schedules: Mutex::default(),
-            background_permits: Arc::new(Semaphore::new(MAX_BACKGROUND_TASKS)),
+            background: BackgroundWork::default(),
             own_writes: OwnWrites::default(),
             first_expiry_ms: AtomicU64::new(0),
             replica,
@@ -205,7 +201,7 @@ impl SagaEngine {
         let known = kvorum_core::saga::apply(state, definition, self.clock.now_ms(), SagaEvent::TakenOver);
         let state = known.as_ref().map_or(state, |(state, _)| state);
         // The saga may have changed since `state` was read, so only add entries, and never remove any.
-        for ready in ReadyTask::of(state, definition) {
+        for ready in ready_tasks(state, definition) {
             self.queues.push(id, ready);
         }
         let outbox_due_ms = (!state.outbox.is_empty()).then_some(0);
@@ -239,57 +235,27 @@ impl SagaEngine {
 
     async fn run_timers(&self) {
         loop {
-            while let Some(id) = self.timers.pop_due(self.clock.now_ms()) {
-                self.spawn_bounded(|engine| async move { engine.tick(&id).await }).await;
-            }
-            let first_ms = self.timers.first_ms();
-            let wait = async {
-                match first_ms {
-                    Some(first_ms) if self.clock.skips() => self.skip_to(first_ms).await,
-                    Some(first_ms) => sleep(self.clock.until(first_ms).max(Duration::from_millis(1))).await,
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                () = wait => {}
-                () = self.timers.earlier() => {}
-            }
-        }
-    }
-
-    /// Advances the clock to `at_ms`, the time of the next timer, if the engine is idle. Used only if the
-    /// clock skips waiting times.
-    async fn skip_to(&self, at_ms: u64) {
-        sleep(Duration::from_millis(1)).await;
-        if self.is_idle() {
-            self.clock.advance_to(at_ms);
+            let id = self.timers.next_due(&self.clock, || self.is_idle()).await;
+            self.spawn_bounded(|engine| async move { engine.tick(&id).await }).await;
         }
     }
 
     /// Whether the engine has nothing to do before the next timer fires.
     fn is_idle(&self) -> bool {
-        self.sagas.lock().is_empty()
+        self.sagas.is_empty()
             && self.queues.ready_count() == 0
-            && self.background_permits.available_permits() == MAX_BACKGROUND_TASKS
+            && self.background.is_idle()
             && self.delivering.lock().is_empty()
     }
 
-    /// Runs `work` in the background. If [`MAX_BACKGROUND_TASKS`] are already running, first waits until one
-    /// of them has finished.
+    /// Runs `work` in the background. Waits if too much other work is running.
     async fn spawn_bounded<Fut>(&self, work: impl FnOnce(Arc<Self>) -> Fut)
     where
         Fut: Future<Output = ()> + Send + 'static,
     {
-        let (Some(engine), Ok(permit)) =
-            (self.shared(), self.background_permits.clone().acquire_owned().await)
-        else {
-            return;
-        };
-        let work = work(engine);
-        task::spawn(async move {
-            work.await;
-            drop(permit);
-        });
+        if let Some(engine) = self.shared() {
+            self.background.spawn(work(engine)).await;
+        }
     }
 
     pub(super) fn spawn_return(&self, task: v1::SagaTask) {
@@ -324,24 +290,13 @@ impl SagaEngine {
 
     async fn run_matching(&self) {
         loop {
-            let (pairs, again) = self.queues.match_pollers();
-            for (waiting, poller) in pairs {
+            for (waiting, poller) in self.queues.next_matches().await {
                 self.spawn_bounded(|engine| async move { engine.dispatch_to(waiting, poller).await }).await;
-            }
-            let wait = async {
-                match again {
-                    Some(again) => sleep(again).await,
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                () = wait => {}
-                () = self.queues.wait_for_match() => {}
             }
         }
     }
 
-    async fn dispatch_to(&self, waiting: SagaTaskId, poller: Poller) {
+    async fn dispatch_to(&self, waiting: SagaTaskId, poller: SagaPoller) {
         let deadline = Instant::now() + TRANSITION_TIMEOUT;
         match self.dispatch(&waiting, &poller.worker, deadline).await {
             Ok(Some(task)) => self.send_task(task, poller),
@@ -356,7 +311,7 @@ impl SagaEngine {
     }
 
     /// Sends a dispatched task to its worker. If the worker has disconnected, the task becomes ready again.
-    pub(super) fn send_task(&self, task: v1::SagaTask, poller: Poller) {
+    pub(super) fn send_task(&self, task: v1::SagaTask, poller: SagaPoller) {
         if let Err(mpsc::error::SendError(task)) = poller.send.send(task) {
             self.queues.refund(&poller.queue, 1);
             self.spawn_return(task);
@@ -499,16 +454,8 @@ impl SagaEngine {
 
     /// Locks a saga until the returned guard is dropped. Until then, this engine applies no other events to
     /// the saga. The guard contains `None` if the saga isn't in memory.
-    pub(super) async fn lock(&self, id: &str) -> OwnedMutexGuard<Option<CachedSaga>> {
-        loop {
-            let held = self.sagas.lock().entry(id.to_owned()).or_default().clone();
-            let guard = held.clone().lock_owned().await;
-            // The slot may have been evicted, and replaced, while this call waited for its lock. In this
-            // case, try again.
-            if self.sagas.lock().get(id).is_some_and(|now| Arc::ptr_eq(now, &held)) {
-                return guard;
-            }
-        }
+    pub(super) async fn lock(&self, id: &str) -> LockedObject<CachedSaga> {
+        self.sagas.lock(id).await
     }
 
     /// Removes a saga from memory if it has ended, or if it has no running task, no ready task, and no timer
@@ -521,7 +468,7 @@ impl SagaEngine {
         let is_soon = state.next_due_ms(definition).is_some_and(|due_ms| due_ms <= soon_ms);
         // Keep a saga with a ready task, because a worker will probably request the task soon.
         let has_ready_task =
-            || state.ready(definition).next().is_some() && self.sagas.lock().len() < MAX_CACHED_READY;
+            || state.ready(definition).next().is_some() && self.sagas.len() < MAX_CACHED_READY;
         if state.is_settled() || !(has_running_task || is_soon || has_ready_task()) {
             self.evict(id);
         }
@@ -530,7 +477,7 @@ impl SagaEngine {
     /// Removes a saga from memory. The saga is read from the store again when it is next needed. The caller
     /// must hold the lock of the saga.
     pub(super) fn evict(&self, id: &str) {
-        self.sagas.lock().remove(id);
+        self.sagas.evict(id);
     }
 
     /// Checks that a saga or a schedule belongs to this shard.
@@ -567,7 +514,7 @@ impl SagaEngine {
 
     /// Returns the numbers of sagas in memory, pending timers, and tasks that wait for a worker.
     pub fn counts(&self) -> (usize, usize, usize) {
-        (self.sagas.lock().len(), self.timers.len(), self.queues.ready_count())
+        (self.sagas.len(), self.timers.len(), self.queues.ready_count())
     }
 
     pub(super) async fn definition_of(&self, state: &SagaState) -> Result<Arc<Definition>> {

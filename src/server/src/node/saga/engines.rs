@@ -1,5 +1,5 @@
-//! The saga engines of this node. There is one engine for each shard that can contain sagas and is led by
-//! this node.
+//! The engines of this node. Each shard that can contain sagas, and that this node leads, has a saga engine and a
+//! workflow engine.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -9,11 +9,11 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::clock::SagaClock;
 use super::definition_cache::DefinitionCache;
 use super::engine::SagaEngine;
 use super::reader::SagaReader;
 use super::retention;
+use super::workflow_store::WorkflowStore;
 use crate::node::internal_client::InternalClient;
 use crate::node::internal_rows::InternalRows;
 use crate::node::leader_tasks::{LeaderTask, LeaderTasks};
@@ -22,6 +22,8 @@ use crate::node::system_cache::SystemCache;
 use kvorum_client::Client;
 use kvorum_raft::{AlignedTimer, LeaderToken, task};
 use kvorum_rpc::v1::saga_catalogue_request::What;
+use kvorum_runtime::EngineClock;
+use kvorum_temporal::{NamespaceCache, WorkflowEngine};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, KeyRange, Result, ShardId};
 
@@ -32,9 +34,15 @@ const LIMITS_INTERVAL: Duration = Duration::from_secs(2);
 /// How often sagas whose retention time is over are deleted.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(30);
 
-impl LeaderTask for SagaEngine {
+struct ShardEngines {
+    sagas: Arc<SagaEngine>,
+    workflows: Arc<WorkflowEngine>,
+}
+
+impl LeaderTask for ShardEngines {
     fn stop(&self) {
-        SagaEngine::stop(self);
+        self.sagas.stop();
+        self.workflows.stop();
     }
 }
 
@@ -42,10 +50,13 @@ pub struct SagaEngines {
     rows: InternalRows,
     client: tokio::sync::OnceCell<Client>,
     definitions: Arc<DefinitionCache>,
-    clock: SagaClock,
+    clock: EngineClock,
+    /// In tests, sagas and workflows skip time independently of each other.
+    workflow_clock: EngineClock,
+    namespaces: Arc<NamespaceCache>,
     /// The running engines, by shard and key range. An engine keeps the sagas of its range in memory. If a
     /// split changes the range of the shard, the engine is therefore replaced.
-    running: LeaderTasks<(ShardId, KeyRange), SagaEngine>,
+    running: LeaderTasks<(ShardId, KeyRange), ShardEngines>,
     /// The rate limit of each queue in a single shard, in tasks per second: the queue's limit divided by the
     /// number of shards.
     limits: Mutex<HashMap<String, f64>>,
@@ -60,7 +71,9 @@ impl SagaEngines {
             rows,
             client: tokio::sync::OnceCell::new(),
             definitions: Arc::default(),
-            clock: SagaClock::new(skips_waits),
+            clock: EngineClock::new(skips_waits),
+            workflow_clock: EngineClock::new(skips_waits),
+            namespaces: Arc::default(),
             running: LeaderTasks::default(),
             limits: Mutex::default(),
             stored_limits: SystemCache::default(),
@@ -75,8 +88,12 @@ impl SagaEngines {
         &self.definitions
     }
 
+    pub fn namespaces(&self) -> &NamespaceCache {
+        &self.namespaces
+    }
+
     /// The clock that all sagas on this node use.
-    pub fn clock(&self) -> &SagaClock {
+    pub fn clock(&self) -> &EngineClock {
         &self.clock
     }
 
@@ -105,6 +122,15 @@ impl SagaEngines {
     ///
     /// `Moved` if this node doesn't lead the shard. `Unavailable` while the node starts or stops.
     pub fn engine_for(&self, key: &[u8]) -> Result<Arc<SagaEngine>> {
+        Ok(self.engines_for(key)?.sagas.clone())
+    }
+
+    /// Like [`engine_for`](Self::engine_for), for workflows.
+    pub fn workflow_engine_for(&self, key: &[u8]) -> Result<Arc<WorkflowEngine>> {
+        Ok(self.engines_for(key)?.workflows.clone())
+    }
+
+    fn engines_for(&self, key: &[u8]) -> Result<Arc<ShardEngines>> {
         let replica = self.rows.containing(key)?;
         replica.check_leads()?;
         let token = replica.leader_token()?;
@@ -113,7 +139,7 @@ impl SagaEngines {
 
     /// Returns the engine of a shard that this node leads, and starts it if necessary. An engine from an
     /// earlier leader term is replaced.
-    fn engine_on(&self, replica: &Arc<Replica>, token: LeaderToken) -> Result<Arc<SagaEngine>> {
+    fn engine_on(&self, replica: &Arc<Replica>, token: LeaderToken) -> Result<Arc<ShardEngines>> {
         let client = self.client()?;
         // Copy the limits first, so that the locks of `limits` and `running` are never held together.
         let limits = self.limits.lock().clone();
@@ -130,7 +156,15 @@ impl SagaEngines {
             }
             let task = task::spawn(engine.clone().run());
             let retention_task = task::spawn(retention::run(engine.clone(), RETENTION_INTERVAL));
-            (engine, vec![task, retention_task])
+            let store = Arc::new(WorkflowStore {
+                rows: self.rows.clone(),
+                client: client.clone(),
+                replica: replica.clone(),
+            });
+            let (namespaces, clock) = (self.namespaces.clone(), self.workflow_clock.clone());
+            let workflows = WorkflowEngine::new(store, &engine.range(), client.clone(), namespaces, clock);
+            let workflow_task = task::spawn(workflows.clone().run());
+            (Arc::new(ShardEngines { sagas: engine, workflows }), vec![task, retention_task, workflow_task])
         })
     }
 
@@ -152,11 +186,16 @@ impl SagaEngines {
         }
         self.running.retain(|key| led.contains(key));
         let running = self.running.all();
-        let counts = running.iter().map(|engine| engine.counts());
+        let counts = running.iter().map(|engines| engines.sagas.counts());
         let sum = counts.fold((0, 0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1, sum.2 + one.2));
         metrics::gauge!("kvorum_sagas_in_memory").set(sum.0 as f64);
         metrics::gauge!("kvorum_saga_timers").set(sum.1 as f64);
         metrics::gauge!("kvorum_saga_tasks_ready").set(sum.2 as f64);
+        let names = ["kvorum_workflows_in_memory", "kvorum_workflow_timers", "kvorum_workflow_tasks_ready"];
+        let counts: Vec<_> = running.iter().map(|engines| engines.workflows.counts()).collect();
+        for (index, name) in names.into_iter().enumerate() {
+            metrics::gauge!(name).set(counts.iter().map(|counts| counts[index]).sum::<usize>() as f64);
+        }
     }
 
     async fn read_limits(&self) -> Result<()> {
@@ -171,7 +210,7 @@ impl SagaEngines {
         };
         let new = self.stored_limits.get(self.rows.replicas(), read).await?;
         let known = std::mem::replace(&mut *self.limits.lock(), new.clone());
-        for engine in self.running.all() {
+        for engine in self.running.all().iter().map(|engines| &engines.sagas) {
             for (queue, _) in known.iter().filter(|(queue, _)| !new.contains_key(*queue)) {
                 engine.queues.set_limit(queue, None);
             }

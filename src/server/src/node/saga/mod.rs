@@ -16,13 +16,13 @@
 //!
 //! | Module | Responsible for |
 //! | --- | --- |
-//! | `engines` | starting and stopping engines as the node gains and loses leadership |
+//! | `workflow_store` | the rows of Temporal workflows, whose engine runs next to the saga engine |
+//! | `engines` | starting and stopping both engines as the node gains and loses leadership |
 //! | `engine` | one shard: takeover, background work, tasks for workers |
 //! | `transition` | applying one event to a saga |
 //! | `start` | starting a saga |
 //! | `transactions` | users' transactions that start sagas or complete steps |
-//! | `own_writes` | telling the engine's own writes apart from writes by others |
-//! | `queues`, `pollers`, `timers` | ready tasks; waiting workers; when each saga is next due |
+//! | `queues` | the tasks that wait for workers |
 //! | `outbox` | messages between parent and child sagas |
 //! | `schedules` | starting sagas at the times of a cron expression |
 //! | `restore` | waiting until a backup is restored |
@@ -32,24 +32,21 @@
 //! | `wire` | conversions to protobuf |
 
 mod catalogue;
-mod clock;
 mod definition_cache;
 mod engine;
 mod engines;
 mod injected_bugs;
 mod outbox;
-mod own_writes;
-mod pollers;
 mod queues;
 mod reader;
 mod restore;
 mod retention;
 mod schedules;
 mod start;
-mod timers;
 mod transactions;
 mod transition;
 mod wire;
+mod workflow_store;
 
 pub use catalogue::SagaCatalogue;
 pub use engines::{SagaEngines, run};
@@ -118,6 +115,7 @@ pub async fn serve(
             engine.wait_for_end(valid_id(&wait.id)?, until).await?;
             Reply::View(reader()?.view(&wait.id, true).await?)
         }
+        What::Workflow(call) => Reply::Workflow(engines.workflow_engine_for(&shard_key)?.serve(&call).await?),
         What::Poll(poll) => {
             check_name("the queue", &poll.queue)?;
             Reply::Tasks(engines.engine_for(&shard_key)?.poll_tasks(&poll, deadline).await?)
@@ -220,6 +218,7 @@ fn engine_request(what: What) -> Result<EngineRequest> {
         | What::Wait(_)
         | What::Poll(_)
         | What::Control(_)
+        | What::Workflow(_)
         | What::Schedules(_) => {
             return Err(Error::corrupt("this saga request is not served by an engine"));
         }

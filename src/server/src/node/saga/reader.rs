@@ -5,7 +5,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::time::{Duration, Instant};
 
-use super::clock::SagaClock;
 use super::definition_cache::DefinitionCache;
 use super::schedules;
 use super::start::check_attribute;
@@ -19,6 +18,7 @@ use kvorum_core::saga::{
     payload_step,
 };
 use kvorum_rpc::v1;
+use kvorum_runtime::EngineClock;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Direction, Error, KeyRange, ReadAt, Result, Timestamp, limits};
 
@@ -37,7 +37,7 @@ pub struct SagaReader<'a> {
     /// Used to read definitions that are not cached.
     pub client: &'a Client,
     pub definitions: &'a DefinitionCache,
-    pub clock: &'a SagaClock,
+    pub clock: &'a EngineClock,
     /// Reads fail if they haven't finished by this time.
     pub deadline: Instant,
 }

@@ -15,7 +15,6 @@
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::clock::SagaClock;
 use super::definition_cache::DefinitionCache;
 use super::engines::SagaEngines;
 use super::start::{check_start, start_options};
@@ -30,6 +29,7 @@ use kvorum_rpc::convert::{SagaPart, failure_to_proto};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_request::What;
 use kvorum_rpc::v1::saga_task_report::What as End;
+use kvorum_runtime::EngineClock;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec;
 use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp, TxnPart, TxnWrite, limits};
@@ -45,7 +45,7 @@ use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp, TxnPart, TxnWrit
 pub async fn add_to_commit(
     client: &Client,
     definitions: &DefinitionCache,
-    clock: &SagaClock,
+    clock: &EngineClock,
     sagas: SagaPart,
     start_ts: Timestamp,
     part: &mut TxnPart,

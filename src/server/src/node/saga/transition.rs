@@ -25,8 +25,7 @@ use tokio::time::Instant;
 
 use super::engine::{SagaEngine, TRANSITION_TIMEOUT};
 use super::injected_bugs;
-use super::pollers::Poller;
-use super::queues::{ReadyTask, SagaTaskId};
+use super::queues::{SagaPoller, SagaTaskId, ready_tasks};
 use super::reader::read_payloads;
 use super::wire::{Payloads, task_to_proto};
 use kvorum_core::saga::{
@@ -34,6 +33,7 @@ use kvorum_core::saga::{
     closed_key, committed_start_key, expires_ms, is_open_key, open_key, transition_reads, transition_writes,
 };
 use kvorum_rpc::v1;
+use kvorum_runtime::ReadyTask;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp, TxnWrite};
 
@@ -97,7 +97,7 @@ pub(super) struct Transition {
     pub(super) state: SagaState,
     pub(super) change: SagaChange,
     /// Tasks that this transition dispatches, with the workers that receive them.
-    pub(super) dispatched: Vec<(TaskRef, Poller)>,
+    pub(super) dispatched: Vec<(TaskRef, SagaPoller)>,
     /// The keys of rows that this transition deletes, because their contents are now part of the state.
     consumed_rows: Vec<Bytes>,
 }
@@ -158,7 +158,7 @@ impl SagaEngine {
         let Some(next) = next else {
             return Ok(super::update_reply(self.apply_event(id, event, deadline).await?));
         };
-        let (poller, mut tasks) = Poller::direct(next.queue, next.worker);
+        let (poller, mut tasks) = SagaPoller::direct(next.queue, next.worker);
         let cached = &mut *self.lock(id).await;
         let applied = self.apply_to_cached(cached, id, event, &mut Some(poller), deadline).await;
         let next_task = tasks.try_recv().ok();
@@ -216,7 +216,7 @@ impl SagaEngine {
         cached: &mut Option<CachedSaga>,
         id: &str,
         event: SagaEvent,
-        next: &mut Option<Poller>,
+        next: &mut Option<SagaPoller>,
         deadline: Instant,
     ) -> Result<EventOutcome> {
         let mut before = None;
@@ -289,7 +289,7 @@ impl SagaEngine {
         id: &str,
         saga: &CachedSaga,
         event: SagaEvent,
-        next: &mut Option<Poller>,
+        next: &mut Option<SagaPoller>,
     ) -> (Transition, Option<TransitionError>) {
         let now_ms = self.clock.now_ms();
         let mut transition = Transition::new(saga.state.clone());
@@ -330,9 +330,9 @@ impl SagaEngine {
         transition: &mut Transition,
         definition: &Definition,
         now_ms: u64,
-        next: &mut Option<Poller>,
+        next: &mut Option<SagaPoller>,
     ) {
-        for ReadyTask { task, queue, size_bytes, .. } in ReadyTask::of(&transition.state, definition) {
+        for ReadyTask { task, queue, size_bytes, .. } in ready_tasks(&transition.state, definition) {
             let next = next.take_if(|next| next.queue == queue && self.queues.admit_directly(&queue));
             let Some(poller) = next.or_else(|| self.queues.take_poller(&queue, size_bytes)) else { continue };
             let event = SagaEvent::Dispatch { task, worker: poller.worker.clone() };
@@ -379,7 +379,7 @@ impl SagaEngine {
         id: &str,
         as_of: Timestamp,
         (reads, writes): (Vec<Bytes>, Vec<TxnWrite>),
-        dispatched: &mut Vec<(TaskRef, Poller)>,
+        dispatched: &mut Vec<(TaskRef, SagaPoller)>,
         deadline: Instant,
     ) -> Result<Timestamp> {
         self.own_writes.begin(id);
@@ -396,7 +396,7 @@ impl SagaEngine {
 
     /// Called after a saga's state has changed: sends dispatched tasks to their workers, updates the queues
     /// and timers, and delivers the messages in the outbox.
-    pub(super) fn notify(&self, id: &str, saga: &CachedSaga, dispatched: Vec<(TaskRef, Poller)>) {
+    pub(super) fn notify(&self, id: &str, saga: &CachedSaga, dispatched: Vec<(TaskRef, SagaPoller)>) {
         let dispatched_at = (self.clock.now_ms(), saga.as_of);
         for (at, poller) in dispatched {
             if let Some(task) =
@@ -405,7 +405,7 @@ impl SagaEngine {
                 self.send_task(task, poller);
             }
         }
-        self.queues.set_ready(id, ReadyTask::of(&saga.state, &saga.definition));
+        self.queues.set_ready(id, ready_tasks(&saga.state, &saga.definition));
         self.timers.set(id, saga.state.next_due_ms(&saga.definition));
         if !saga.state.outbox.is_empty() {
             self.deliver_outbox(id, saga);

@@ -1,4 +1,4 @@
-//! The clock that saga timers use. It follows this node's monotonic clock, and jumps ahead when the timestamp
+//! The clock of an engine. It follows this node's monotonic clock, and jumps ahead when the timestamp
 //! oracle returns a later time.
 
 use std::sync::Arc;
@@ -10,18 +10,18 @@ use kvorum_types::Timestamp;
 
 /// A clock that never runs backwards and can be advanced. Clones share the same time.
 #[derive(Clone)]
-pub struct SagaClock(Arc<ClockState>);
+pub struct EngineClock(Arc<ClockState>);
 
 struct ClockState {
     started: Instant,
     /// The time that the clock showed at `started`, in milliseconds since 1970. Increasing this value
     /// advances the clock.
     base_ms: AtomicU64,
-    /// Whether the clock jumps to the next timer when all sagas are waiting. Used by tests.
+    /// Whether the clock jumps to the next timer when the engine is idle. Used by tests.
     skips: bool,
 }
 
-impl SagaClock {
+impl EngineClock {
     /// Creates a clock. The clock shows a wrong time until [`note`](Self::note) is called.
     pub fn new(skips: bool) -> Self {
         Self(Arc::new(ClockState { started: Instant::now(), base_ms: AtomicU64::new(0), skips }))
@@ -47,7 +47,7 @@ impl SagaClock {
         self.0.base_ms.fetch_max(at_ms.saturating_sub(self.elapsed_ms()), Ordering::Relaxed);
     }
 
-    /// Whether the clock jumps to the next timer when all sagas are waiting.
+    /// Whether the clock jumps to the next timer when the engine is idle.
     pub fn skips(&self) -> bool {
         self.0.skips
     }

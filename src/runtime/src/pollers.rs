@@ -14,7 +14,6 @@ use std::collections::VecDeque;
 
 use tokio::sync::mpsc;
 
-use kvorum_rpc::v1::SagaTask;
 use kvorum_types::limits;
 
 /// The maximum total size of the tasks that one poll returns. The size is limited because all of these tasks
@@ -24,38 +23,38 @@ pub const MAX_BATCH_BYTES: u64 = limits::PORTABLE_REPLY_BYTES as u64;
 /// The id of a poll in its queue.
 type PollId = u64;
 
-/// A worker that can receive one task.
-pub struct Poller {
+/// A worker that can receive one task, as a message of the type `M`.
+pub struct Poller<M> {
     pub queue: String,
     /// The worker's name, for display.
     pub worker: String,
     poll: PollId,
     size_bytes: u64,
     /// Sends the task to the worker's pending request.
-    pub send: mpsc::UnboundedSender<SagaTask>,
+    pub send: mpsc::UnboundedSender<M>,
 }
 
-impl Poller {
+impl<M> Poller<M> {
     /// Creates a poller for a worker that doesn't wait in a queue, because it requests a task together with
     /// its report about the previous one. Also returns the receiver for the task.
-    pub fn direct(queue: String, worker: String) -> (Self, mpsc::UnboundedReceiver<SagaTask>) {
+    pub fn direct(queue: String, worker: String) -> (Self, mpsc::UnboundedReceiver<M>) {
         let (send, tasks) = mpsc::unbounded_channel();
         (Self { queue, worker, poll: 0, size_bytes: 0, send }, tasks)
     }
 }
 
 /// The tasks that a waiting poll receives.
-pub struct PolledTasks {
+pub struct PolledTasks<M> {
     id: PollId,
     /// Closed when the engine stops. After [`Pollers::end`], also closed when all dispatches to this poll
     /// have ended.
-    pub tasks: mpsc::UnboundedReceiver<SagaTask>,
+    pub tasks: mpsc::UnboundedReceiver<M>,
 }
 
-struct WaitingPoll {
+struct WaitingPoll<M> {
     id: PollId,
     worker: String,
-    send: mpsc::UnboundedSender<SagaTask>,
+    send: mpsc::UnboundedSender<M>,
     max_tasks: usize,
     /// The number of tasks that are being dispatched to this poll.
     taken: usize,
@@ -63,22 +62,27 @@ struct WaitingPoll {
     taken_bytes: u64,
 }
 
-impl WaitingPoll {
+impl<M> WaitingPoll<M> {
     fn has_room(&self, size_bytes: u64) -> bool {
         self.taken == 0 || (self.taken < self.max_tasks && self.taken_bytes + size_bytes <= MAX_BATCH_BYTES)
     }
 }
 
 /// The waiting polls of a queue.
-#[derive(Default)]
-pub struct Pollers {
-    polls: VecDeque<WaitingPoll>,
+pub struct Pollers<M> {
+    polls: VecDeque<WaitingPoll<M>>,
     last_id: PollId,
 }
 
-impl Pollers {
+impl<M> Default for Pollers<M> {
+    fn default() -> Self {
+        Self { polls: VecDeque::new(), last_id: 0 }
+    }
+}
+
+impl<M> Pollers<M> {
     /// Adds a poll that can receive up to `max_tasks` tasks.
-    pub fn wait(&mut self, worker: &str, max_tasks: usize) -> PolledTasks {
+    pub fn wait(&mut self, worker: &str, max_tasks: usize) -> PolledTasks<M> {
         let (send, tasks) = mpsc::unbounded_channel();
         self.last_id += 1;
         let (id, worker) = (self.last_id, worker.to_owned());
@@ -87,7 +91,7 @@ impl Pollers {
     }
 
     /// Returns a worker for a task of the given size. Workers take turns.
-    pub fn take(&mut self, queue: &str, size_bytes: u64) -> Option<Poller> {
+    pub fn take(&mut self, queue: &str, size_bytes: u64) -> Option<Poller<M>> {
         loop {
             let position = self.polls.iter().position(|poll| poll.has_room(size_bytes))?;
             let mut poll = self.polls.remove(position)?;
@@ -105,7 +109,7 @@ impl Pollers {
 
     /// Call this if a task was not dispatched to the worker after all. Its poll can then receive another
     /// task, unless the poll has ended.
-    pub fn give_back(&mut self, poller: &Poller) {
+    pub fn give_back(&mut self, poller: &Poller<M>) {
         if let Some(poll) = self.polls.iter_mut().find(|poll| poll.id == poller.poll) {
             poll.taken = poll.taken.saturating_sub(1);
             poll.taken_bytes = poll.taken_bytes.saturating_sub(poller.size_bytes);
@@ -113,7 +117,7 @@ impl Pollers {
     }
 
     /// Ends a poll, so that no more tasks are dispatched to it.
-    pub fn end(&mut self, polled: &PolledTasks) {
+    pub fn end(&mut self, polled: &PolledTasks<M>) {
         self.polls.retain(|poll| poll.id != polled.id);
     }
 
@@ -142,7 +146,7 @@ impl Pollers {
 mod tests {
     use super::*;
 
-    fn workers(pollers: &mut Pollers, count: usize) -> Vec<String> {
+    fn workers(pollers: &mut Pollers<()>, count: usize) -> Vec<String> {
         (0..count).filter_map(|_| pollers.take("q", 1)).map(|poller| poller.worker).collect()
     }
 
@@ -168,10 +172,10 @@ mod tests {
         let mut pollers = Pollers::default();
         let mut polled = pollers.wait("a", 9);
         let [first, second, third] = [1, 1, 1].map(|size| pollers.take("q", size).expect("there is room"));
-        first.send.send(SagaTask::default()).expect("the poll waits");
+        first.send.send(()).expect("the poll waits");
         pollers.end(&polled);
         assert!(pollers.take("q", 1).is_none());
-        second.send.send(SagaTask::default()).expect("the poll still waits");
+        second.send.send(()).expect("the poll still waits");
         // The third task was not dispatched after all.
         pollers.give_back(&third);
         assert!(pollers.is_empty());

@@ -1,11 +1,11 @@
-//! Tells the writes of a saga engine apart from writes by others.
+//! Tells the writes of an engine apart from writes by others.
 //!
-//! The engine is notified of every change of a saga's state row, even if it made the change itself. So it
+//! The engine is notified of every change of an object's state row, even if it made the change itself. So it
 //! counts its own writes: `begin` adds a write before it is sent, and `arrived` removes it when the
 //! notification arrives. If there is no write to remove, the change was made by others.
 //!
 //! `failed` removes a write that has failed, or whose outcome is unknown. If such a write is applied later,
-//! the engine treats it like a write by others, and reads the saga again.
+//! the engine treats it like a write by others, and reads the object again.
 //!
 //! ```text
 //! begin("a")      count of a: 1
@@ -17,7 +17,7 @@ use std::collections::HashMap;
 
 use parking_lot::Mutex;
 
-/// For each saga id, the number of this engine's writes for which no notification has arrived yet.
+/// For each object, the number of this engine's writes for which no notification has arrived yet.
 #[derive(Default)]
 pub struct OwnWrites(Mutex<HashMap<String, u32>>);
 
@@ -32,7 +32,7 @@ impl OwnWrites {
         self.arrived(id);
     }
 
-    /// Notes that a change of a saga's state row was applied. Returns whether this engine made the change.
+    /// Notes that a change of an object's state row was applied. Returns whether this engine made the change.
     pub fn arrived(&self, id: &str) -> bool {
         let mut writes = self.0.lock();
         let Some(count) = writes.get_mut(id) else { return false };

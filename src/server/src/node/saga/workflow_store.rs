@@ -1,0 +1,56 @@
+//! Gives a workflow engine access to the rows of its shard.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use tokio::time::Instant;
+
+use super::restore;
+use crate::node::internal_rows::InternalRows;
+use crate::node::replica::Replica;
+use kvorum_client::Client;
+use kvorum_temporal::{ShardStore, StoredPage};
+use kvorum_types::{Direction, KeyRange, ReadAt, Record, Result, Timestamp, TxnWrite};
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+pub struct WorkflowStore {
+    pub rows: InternalRows,
+    pub client: Client,
+    pub replica: Arc<Replica>,
+}
+
+#[tonic::async_trait]
+impl ShardStore for WorkflowStore {
+    async fn now(&self) -> Result<Timestamp> {
+        self.rows.now().await
+    }
+
+    async fn read(&self, keys: &[Bytes], at: ReadAt) -> Result<(Timestamp, Vec<Option<Record>>)> {
+        self.rows.read(keys, at, Instant::now() + TIMEOUT).await
+    }
+
+    async fn page(&self, range: KeyRange, at: Timestamp, max_rows: usize) -> Result<StoredPage> {
+        let page = self
+            .rows
+            .page(range, Direction::Forward, ReadAt::Snapshot(at), max_rows, Instant::now() + TIMEOUT)
+            .await?;
+        Ok(StoredPage { rows: page.rows, next: page.next })
+    }
+
+    async fn commit(&self, start: Timestamp, reads: Vec<Bytes>, writes: Vec<TxnWrite>) -> Result<Timestamp> {
+        self.rows.commit(start, reads, writes, Instant::now() + TIMEOUT).await
+    }
+
+    fn subscribe(&self, filter: fn(&[u8]) -> bool) -> BoxStream<'static, Bytes> {
+        let mut changes = self.replica.group().replica().subscribe_to_keys(filter);
+        futures::stream::poll_fn(move |context| changes.poll_recv(context)).map(|change| change.key).boxed()
+    }
+
+    async fn wait_for_restore(&self) {
+        restore::subscribe_when_finished(&self.client, || ()).await;
+    }
+}

@@ -1,0 +1,51 @@
+//! Publishes the changes of workflows in the changelog.
+//!
+//! If a namespace has a changelog prefix, each run has a user key `PREFIX WORKFLOW-ID / RUN-ID`. The transaction that
+//! changes the run's listing row also writes this key. So subscribers, consumers and indexes need nothing new.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+
+use super::state::WorkflowEngine;
+use kvorum_types::codec::keyspace::{self, SAGA, WORKFLOW_LISTING};
+use kvorum_types::{Error, TxnWrite};
+use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_workflow::keys::listed_run_id;
+use kvorum_workflow::summary::{CHANGELOG_PREFIX, summary_json};
+use kvorum_workflow::{ApiCode, ApiResult, ObjectName};
+
+impl WorkflowEngine {
+    /// Adds the writes of user keys that correspond to the listing rows in `writes`.
+    pub(super) async fn add_summaries(&self, name: &ObjectName, writes: &mut Vec<TxnWrite>) -> ApiResult<()> {
+        let is_listing = |write: &&TxnWrite| matches!(write.key()[..], [SAGA, _, WORKFLOW_LISTING, ..]);
+        if !writes.iter().any(|write| is_listing(&write)) {
+            return Ok(());
+        }
+        let namespace = match self.namespaces.get(&self.router, &name.namespace).await {
+            // The remaining workflows of a deleted namespace must still be able to close.
+            Err(error) if error.code == ApiCode::NotFound => return Ok(()),
+            found => found?,
+        };
+        let Some(prefix) = namespace.data.get(CHANGELOG_PREFIX).filter(|prefix| !prefix.is_empty()) else {
+            return Ok(());
+        };
+        let mut summaries = BTreeMap::new();
+        for write in writes.iter().filter(is_listing) {
+            let key =
+                [prefix.as_bytes(), name.id.as_bytes(), b"/", listed_run_id(name, write.key())].concat();
+            // When a run closes, its listing row moves. The new row then takes precedence.
+            let summary = summaries.entry(keyspace::user_key(&key)).or_insert(None);
+            if let TxnWrite::Put { value, .. } = write {
+                let info = WorkflowExecutionInfo::decode(&value[..])
+                    .map_err(|error| Error::corrupt(error.to_string()))?;
+                *summary = Some(summary_json(&info).into());
+            }
+        }
+        writes.extend(summaries.into_iter().map(|(key, summary)| match summary {
+            Some(value) => TxnWrite::Put { key, value },
+            None => TxnWrite::Delete { key },
+        }));
+        Ok(())
+    }
+}

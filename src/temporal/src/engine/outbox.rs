@@ -1,0 +1,93 @@
+//! Delivers the messages of a workflow to other workflows.
+
+use std::collections::BTreeMap;
+
+use futures::future::join_all;
+
+use super::state::{WorkflowEngine, workflow_id};
+use crate::calls::WorkflowCall;
+use kvorum_workflow::machine::{MessageKey, MessageReceipt, OutboxMessage, Workflow};
+use kvorum_workflow::{ApiError, ApiResult, ObjectName};
+
+/// The maximum number of messages of one workflow that are in transit.
+const BATCH_MESSAGES: usize = 32;
+
+pub type MessageBatch = Vec<(MessageKey, OutboxMessage)>;
+
+pub fn next_batch(workflow: &Workflow) -> MessageBatch {
+    workflow.outbox().take(BATCH_MESSAGES).map(|(key, message)| (*key, message.clone())).collect()
+}
+
+impl WorkflowEngine {
+    /// Delivers `batch` and all later messages in the background, unless this is in progress already.
+    pub(super) fn deliver_outbox(&self, name: ObjectName, batch: MessageBatch) {
+        let id = workflow_id(&name);
+        if batch.is_empty() || !self.delivering.lock().insert(id.clone()) {
+            return;
+        }
+        self.spawn(|engine| async move {
+            let mut batch = batch;
+            while !batch.is_empty() && !engine.stopping.is_cancelled() {
+                match engine.deliver_batch(&name, &batch).await {
+                    Ok(next) => batch = next,
+                    Err(error) => {
+                        tracing::debug!(%error, workflow = name.id, "can't deliver a message to another workflow; retrying");
+                        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+                    }
+                }
+            }
+            engine.delivering.lock().remove(&id);
+            // A message may have been added while the workflow was still marked.
+            engine.timers.set_at_most(&id, 0);
+        });
+    }
+
+    /// Returns the next batch. Fails if no message was delivered.
+    async fn deliver_batch(&self, name: &ObjectName, batch: &MessageBatch) -> ApiResult<MessageBatch> {
+        let mut by_receiver: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
+        batch
+            .iter()
+            .enumerate()
+            .for_each(|(index, (_, message))| by_receiver.entry(&message.to).or_default().push(index));
+        let deliveries =
+            by_receiver.into_values().map(|indexes| self.deliver_in_order(&name.namespace, batch, indexes));
+        let mut receipts: Vec<_> = join_all(deliveries).await.into_iter().flatten().collect();
+        receipts.sort_by_key(|(index, _)| *index);
+        let failure = receipts
+            .extract_if(.., |(_, receipt)| receipt.as_ref().is_err_and(ApiError::is_temporary))
+            .last();
+        if let (Some((_, Err(error))), true) = (failure, receipts.is_empty()) {
+            return Err(error);
+        }
+        let confirmed = self.change(name, |transition| {
+            receipts
+                .iter()
+                .for_each(|(index, receipt)| transition.confirm(batch[*index].0, &batch[*index].1, receipt));
+            Ok(next_batch(transition.workflow()))
+        });
+        Ok(confirmed.await?.0)
+    }
+
+    /// Delivers messages to one workflow, up to the first one that has to be retried.
+    async fn deliver_in_order(
+        &self,
+        namespace: &str,
+        batch: &MessageBatch,
+        indexes: Vec<usize>,
+    ) -> Vec<(usize, MessageReceipt)> {
+        let mut receipts = Vec::new();
+        for index in indexes {
+            let message = batch[index].1.clone();
+            let receipt = self
+                .router
+                .workflow(&ObjectName::new(namespace, &message.to), WorkflowCall::Receive(message))
+                .await;
+            let must_retry = receipt.as_ref().is_err_and(ApiError::is_temporary);
+            receipts.push((index, receipt));
+            if must_retry {
+                break;
+            }
+        }
+        receipts
+    }
+}

@@ -1,0 +1,163 @@
+//! Queries. A worker answers them from the workflow's code, and nothing is stored.
+//!
+//! A query first waits until a worker has processed all earlier events, so that its answer includes them.
+
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use super::history::RunSnapshot;
+use super::state::{PendingQuery, WorkflowEngine, workflow_id};
+use super::waiters::WaitLimit;
+use super::workers::{is_sticky, queue_key};
+use crate::calls::{DispatchedTask, QueueKind};
+use kvorum_runtime::ReadyTask;
+use kvorum_workflow::api::details::{QueryFailedFailure, WorkflowNotReadyFailure};
+use kvorum_workflow::api::enums::{QueryRejectCondition, QueryResultType, WorkflowExecutionStatus};
+use kvorum_workflow::api::history::History;
+use kvorum_workflow::api::query::QueryRejected;
+use kvorum_workflow::api::service::{
+    PollWorkflowTaskQueueResponse, QueryWorkflowRequest, QueryWorkflowResponse,
+    RespondQueryTaskCompletedRequest,
+};
+use kvorum_workflow::api::{execution, normal_queue};
+use kvorum_workflow::machine::{WorkflowTaskId, run_id_in};
+use kvorum_workflow::token::{TokenTask, WorkerToken};
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto};
+
+fn not_ready(message: &str) -> ApiError {
+    ApiError::precondition(message).with_detail(&WorkflowNotReadyFailure {})
+}
+
+fn timed_out() -> ApiError {
+    ApiError::new(ApiCode::DeadlineExceeded, "query timed out before a worker could process it")
+}
+
+impl WorkflowEngine {
+    pub(super) async fn query(
+        &self,
+        name: &ObjectName,
+        request: QueryWorkflowRequest,
+        limit: &WaitLimit,
+    ) -> ApiResult<QueryWorkflowResponse> {
+        let run = self.find_run(name, run_id_in(&request.execution)).await?;
+        let is_rejected = match request.query_reject_condition() {
+            QueryRejectCondition::NotOpen => !run.run.is_running(),
+            QueryRejectCondition::NotCompletedCleanly => {
+                !run.run.is_running() && run.run.status() != WorkflowExecutionStatus::Completed
+            }
+            QueryRejectCondition::None | QueryRejectCondition::Unspecified => false,
+        };
+        if is_rejected {
+            let query_rejected = Some(QueryRejected { status: run.run.status().into() });
+            return Ok(QueryWorkflowResponse { query_rejected, ..Default::default() });
+        }
+        let run = self.wait_for_earlier_events(run, limit).await?;
+        let (id, (answer, answered)) = (rand::random(), oneshot::channel());
+        let query =
+            PendingQuery { run_id: run.run.id.clone(), query: request.query.unwrap_or_default(), answer };
+        self.queries.lock().insert(id, query);
+        let answer = self.ask_worker(&run, id, answered, limit).await;
+        self.queries.lock().remove(&id);
+        self.queues.set_task(&workflow_id(name), WorkflowTaskId::Query(id), None);
+        match answer? {
+            answer if answer.completed_type() == QueryResultType::Answered => {
+                Ok(QueryWorkflowResponse { query_result: answer.query_result, ..Default::default() })
+            }
+            answer => Err(ApiError::invalid(answer.error_message)
+                .with_detail(&QueryFailedFailure { failure: answer.failure })),
+        }
+    }
+
+    async fn wait_for_earlier_events(
+        &self,
+        mut run: RunSnapshot,
+        limit: &WaitLimit,
+    ) -> ApiResult<RunSnapshot> {
+        // Events that have arrived during a workflow task are processed by the following one.
+        let needed = run.run.completed_tasks + 1 + u64::from(run.run.has_buffered_events());
+        let mut changes = None;
+        loop {
+            if run.run.is_delayed {
+                return Err(not_ready("Workflow task is not scheduled yet."));
+            }
+            if run.run.failed_tasks >= 2 && run.run.is_running() {
+                return Err(not_ready("Unable to query workflow due to Workflow Task in failed state."));
+            }
+            if !run.run.is_running() && run.run.previous_started_id == 0 {
+                return Err(not_ready("Workflow execution closed before WorkflowTaskStarted event"));
+            }
+            if !run.run.has_task() || run.run.completed_tasks >= needed {
+                return Ok(run);
+            }
+            match &mut changes {
+                None => changes = Some(self.waiters.subscribe(workflow_id(&run.name), false)),
+                Some(changes) => _ = changes.next(limit).await?.first().ok_or_else(timed_out)?,
+            }
+            run = self.find_run(&run.name, &run.run.id).await?;
+        }
+    }
+
+    /// Offers the query to the worker that has the workflow in its cache, and then to all workers.
+    async fn ask_worker(
+        &self,
+        run: &RunSnapshot,
+        id: u128,
+        mut answered: oneshot::Receiver<RespondQueryTaskCompletedRequest>,
+        limit: &WaitLimit,
+    ) -> ApiResult<RespondQueryTaskCompletedRequest> {
+        const STICKY_WAIT: Duration = Duration::from_secs(5);
+        let (task, namespace) = (WorkflowTaskId::Query(id), &run.name.namespace);
+        let normal = queue_key(namespace, QueueKind::Workflow, &run.run.queue);
+        let sticky = run.run.sticky.as_ref().filter(|_| run.run.is_running()).map(|sticky| &*sticky.name);
+        for queue in self.active_sticky_queue(namespace, sticky).into_iter().chain([normal.clone()]) {
+            let wait = if is_sticky(&queue) { STICKY_WAIT } else { Duration::MAX };
+            self.queues.set_task(
+                &workflow_id(&run.name),
+                task,
+                Some(ReadyTask { task, queue, priority: u8::MAX, size_bytes: 0 }),
+            );
+            if let Some(Ok(Ok(answer))) = limit.wait(tokio::time::timeout(wait, &mut answered)).await? {
+                return Ok(answer);
+            }
+        }
+        match self.workers.list(&normal).is_empty() {
+            true => Err(ApiError::precondition("no poller seen for task queue recently, worker may be down")),
+            false => Err(timed_out()),
+        }
+    }
+
+    /// Returns the task for a query, or `None` if its caller no longer waits.
+    pub(super) async fn query_task(
+        &self,
+        name: &ObjectName,
+        id: u128,
+        is_sticky: bool,
+    ) -> ApiResult<Option<DispatchedTask>> {
+        let pending =
+            self.queries.lock().get(&id).map(|pending| (pending.run_id.clone(), pending.query.clone()));
+        let Some((run_id, query)) = pending else { return Ok(None) };
+        let run = self.find_run(name, &run_id).await?;
+        let mut task = PollWorkflowTaskQueueResponse {
+            workflow_execution: execution(&name.id, &run_id),
+            task_token: WorkerToken { workflow: name.clone(), run_id, task: TokenTask::Query(id) }.encode(),
+            workflow_type: run.run.workflow_type(),
+            workflow_execution_task_queue: normal_queue(&run.run.queue),
+            previous_started_event_id: run.run.previous_started_id,
+            attempt: 1,
+            history: Some(History::default()),
+            query: Some(query),
+            ..Default::default()
+        };
+        if !is_sticky {
+            self.add_history(&run, &mut task, false).await?;
+        }
+        Ok(Some(DispatchedTask::Workflow(Box::new(Proto(task)))))
+    }
+
+    pub(super) fn answer_query(&self, id: u128, answer: RespondQueryTaskCompletedRequest) -> ApiResult<()> {
+        let pending = self.queries.lock().remove(&id);
+        let sent = pending.and_then(|pending| pending.answer.send(answer).ok());
+        sent.ok_or_else(|| ApiError::not_found("query task not found, or already expired"))
+    }
+}

@@ -1,0 +1,218 @@
+//! Serves the calls that the API of any node sends to this engine.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::Serialize;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::polls::key_of;
+use super::state::WorkflowEngine;
+use super::waiters::{WaitLimit, stopped};
+use crate::calls::{ShardCall, WorkflowCall};
+use kvorum_rpc::v1;
+use kvorum_types::{Error, Result, codec};
+use kvorum_workflow::api::service::{
+    RespondWorkflowTaskCompletedRequest, RespondWorkflowTaskCompletedResponse,
+    SignalWorkflowExecutionRequest, StartWorkflowExecutionRequest, StartWorkflowExecutionResponse,
+};
+use kvorum_workflow::machine::{CommandRejection, WorkflowTransition, run_id_in};
+use kvorum_workflow::token::WorkerToken;
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto};
+
+/// The longest time for which a call may wait.
+const MAX_WAIT_MS: u64 = 60_000;
+
+fn encode(reply: ApiResult<impl Serialize>) -> ApiResult<Bytes> {
+    reply.map(|reply| codec::encode(&reply).into())
+}
+
+fn limit(wait_ms: u64, cancelled: &CancellationToken) -> WaitLimit {
+    WaitLimit {
+        until: Instant::now() + Duration::from_millis(wait_ms.min(MAX_WAIT_MS)),
+        cancelled: cancelled.clone(),
+    }
+}
+
+impl WorkflowEngine {
+    /// Serves an encoded call.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the sender should retry, possibly at another leader. The reply contains all other errors.
+    pub async fn serve(self: Arc<Self>, call: &[u8]) -> Result<v1::WorkflowReply> {
+        let call = codec::decode(call, "the call").map_err(|_| {
+            Error::unavailable("this node doesn't know the call for the workflow engine: upgrade all nodes")
+        })?;
+        let (cancelled, (sender, reply)) = (self.stopping.child_token(), oneshot::channel());
+        let _cancel_on_drop = cancelled.clone().drop_guard();
+        // In a task of its own, a transition completes even if the caller disconnects. Only waits are cancelled.
+        self.spawn(|engine| async move {
+            let mut is_ready = engine.is_ready.subscribe();
+            let reply = match cancelled
+                .run_until_cancelled(is_ready.wait_for(|is_ready| *is_ready))
+                .await
+                .map(drop)
+            {
+                Some(()) => engine.serve_call(call, &cancelled).await,
+                None => Err(stopped()),
+            };
+            // The caller may have disconnected.
+            let _ = sender.send(reply);
+        });
+        let reply = match reply.await.map_err(|_| Error::undetermined("the workflow engine has failed"))? {
+            Err(error) if error.code == ApiCode::Unavailable => {
+                return Err(Error::unavailable(error.message));
+            }
+            reply => reply,
+        };
+        let (first_partition, end_partition) = (self.partitions.start.into(), self.partitions.end.into());
+        Ok(v1::WorkflowReply { body: codec::encode(&reply).into(), first_partition, end_partition })
+    }
+
+    async fn serve_call(&self, call: ShardCall, cancelled: &CancellationToken) -> ApiResult<Bytes> {
+        match call {
+            ShardCall::Workflow(name, _) if !self.partitions.contains(&name.partition().into()) => {
+                Err(stopped())
+            }
+            ShardCall::Workflow(name, call) => Box::pin(self.serve_workflow(&name, *call, cancelled)).await,
+            ShardCall::Poll(poll) => encode(self.poll(&poll, &limit(poll.wait_ms, cancelled)).await),
+            ShardCall::Peek(poll) => encode(self.peek(&poll, &limit(poll.wait_ms, cancelled)).await),
+            ShardCall::CancelPoll(id) => {
+                self.polls.lock().get(&id).inspect(|poll| poll.cancel());
+                encode(Ok(()))
+            }
+            ShardCall::CloseQueue(queue) => {
+                self.workers.forget(&key_of(&queue));
+                encode(Ok(()))
+            }
+            ShardCall::DescribeQueue(queue) => encode(Ok(self.describe_queue(&queue))),
+            ShardCall::ReadNamespace(name) => encode(self.read_namespace(&name).await),
+        }
+    }
+
+    async fn serve_workflow(
+        &self,
+        name: &ObjectName,
+        call: WorkflowCall,
+        cancelled: &CancellationToken,
+    ) -> ApiResult<Bytes> {
+        match call {
+            WorkflowCall::Start(request, signal) => {
+                encode(self.start(name, &request, signal.as_deref()).await.map(Proto))
+            }
+            WorkflowCall::Signal(it) => {
+                encode(self.change_run(name, run_id_in(&it.workflow_execution), |run| run.signal(&it)).await)
+            }
+            WorkflowCall::Cancel(it) => {
+                match self.change_run(name, run_id_in(&it.workflow_execution), |run| run.cancel(&it)).await {
+                    Err(error) if error == ApiError::completed() => encode(Ok(())),
+                    cancelled => encode(cancelled),
+                }
+            }
+            WorkflowCall::Terminate(it) => encode(
+                self.change_run(name, run_id_in(&it.workflow_execution), |run| run.terminate(&it)).await,
+            ),
+            WorkflowCall::Reset(request) => encode(self.reset(name, &request).await),
+            WorkflowCall::Delete(run_id) => encode(self.delete(name, &run_id).await),
+            WorkflowCall::Describe(run_id) => encode(self.describe(name, &run_id).await.map(Proto)),
+            WorkflowCall::History(request, wait_ms) => {
+                encode(self.history(name, &request, &limit(wait_ms, cancelled)).await.map(Proto))
+            }
+            WorkflowCall::ReverseHistory(request) => {
+                encode(self.reverse_history(name, &request).await.map(Proto))
+            }
+            WorkflowCall::Query(request, wait_ms) => {
+                encode(self.query(name, request.0, &limit(wait_ms, cancelled)).await.map(Proto))
+            }
+            WorkflowCall::Update(request, wait_ms) => {
+                encode(self.update(name, &request, &limit(wait_ms, cancelled)).await.map(Proto))
+            }
+            WorkflowCall::UpdateWithStart(start, update, wait_ms) => encode(
+                self.update_with_start(name, (start.0, update.0), &limit(wait_ms, cancelled))
+                    .await
+                    .map(Proto),
+            ),
+            WorkflowCall::CompleteTask(token, request, rejection) => {
+                encode(self.complete_task(&token, &request, rejection.as_ref()).await.map(Proto))
+            }
+            WorkflowCall::FailTask(token, it) => {
+                encode(self.change_run(name, "", |run| run.report_task_failure(&token, &it)).await)
+            }
+            WorkflowCall::AnswerQuery(id, answer) => encode(self.answer_query(id, answer.0)),
+            WorkflowCall::ReportActivity(token, identity, report) => encode(
+                self.change_run(name, &token.run_id, |run| {
+                    run.report_activity(&token, &identity, report.clone())
+                })
+                .await,
+            ),
+            WorkflowCall::ReturnTask(token) => {
+                encode(self.change_run(name, "", |run| run.return_task(&token)).await)
+            }
+            WorkflowCall::ForgetStickyQueue(run_id) => {
+                encode(self.change_run(name, &run_id, |run| run.forget_sticky_queue(&run_id)).await)
+            }
+            WorkflowCall::Receive(message) => {
+                encode(self.change_run(name, "", |run| run.receive(&message)).await)
+            }
+            WorkflowCall::Prepare(operations) => encode(self.prepare(name, operations).await),
+        }
+    }
+
+    /// Applies an operation that is meant for the run `run_id`.
+    async fn change_run<T: Send>(
+        &self,
+        name: &ObjectName,
+        run_id: &str,
+        operation: impl FnMut(&mut WorkflowTransition<'_>) -> ApiResult<T> + Send,
+    ) -> ApiResult<T> {
+        match self.change(name, operation).await {
+            Ok((value, _)) => Ok(value),
+            Err(error) => Err(self.explain(name, run_id, error).await),
+        }
+    }
+
+    async fn start(
+        &self,
+        name: &ObjectName,
+        request: &StartWorkflowExecutionRequest,
+        signal: Option<&SignalWorkflowExecutionRequest>,
+    ) -> ApiResult<StartWorkflowExecutionResponse> {
+        let (mut response, run) = self.change(name, |transition| transition.start(request, signal)).await?;
+        if let Some(task) = &mut response.eager_workflow_task {
+            self.add_history(&run, task, false).await?;
+        }
+        Ok(response)
+    }
+
+    async fn complete_task(
+        &self,
+        token: &WorkerToken,
+        request: &RespondWorkflowTaskCompletedRequest,
+        rejection: Option<&CommandRejection>,
+    ) -> ApiResult<RespondWorkflowTaskCompletedResponse> {
+        let (completion, run) =
+            self.change(&token.workflow, |it| it.complete_task(token, request, rejection)).await?;
+        // The run may have been terminated because its history has reached a limit.
+        let mut response =
+            if run.run.is_running() { completion? } else { completion.map(|_| Default::default())? };
+        let added = async {
+            if let Some(task) = &mut response.workflow_task {
+                self.add_history(&run, task, true).await?;
+            }
+            for task in &mut response.activity_tasks {
+                self.add_input(&run, task).await?;
+            }
+            ApiResult::Ok(())
+        };
+        if let Err(error) = added.await {
+            tracing::debug!(%error, workflow = run.name.id, "can't read the events for a task");
+            response.workflow_task.take().inspect(|task| self.return_task(&task.task_token));
+            response.activity_tasks.drain(..).for_each(|task| self.return_task(&task.task_token));
+        }
+        Ok(response)
+    }
+}

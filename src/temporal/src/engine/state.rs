@@ -1,0 +1,181 @@
+//! The fields of an engine, and the ids of the objects that it drives.
+
+use std::collections::{HashMap, HashSet};
+use std::ops::Range;
+use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use parking_lot::Mutex;
+use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::waiters::ChangeWaiters;
+use super::workers::RecentWorkers;
+use crate::calls::DispatchedTask;
+use crate::host::ShardStore;
+use crate::namespaces::NamespaceCache;
+use crate::router::{EngineRouter, Partitions};
+use kvorum_client::Client;
+use kvorum_runtime::{BackgroundWork, DueTimes, EngineClock, ObjectLocks, OwnWrites, TaskQueues};
+use kvorum_types::codec::keyspace::{self, SAGA, WORKFLOW_CLOSED, WORKFLOW_OPEN};
+use kvorum_types::{KeyRange, Record, Result, Timestamp};
+use kvorum_workflow::ObjectName;
+use kvorum_workflow::api::history::HistoryEvent;
+use kvorum_workflow::api::query::WorkflowQuery;
+use kvorum_workflow::api::service::RespondQueryTaskCompletedRequest;
+use kvorum_workflow::machine::{Workflow, WorkflowTaskId};
+
+/// The time after which failed background work is repeated.
+const RETRY_DELAY_MS: u64 = 500;
+
+/// Returns the id under which timers, locks and queues know an object. `kind` is the kind of its main row.
+pub fn object_id(kind: u8, name: &ObjectName) -> String {
+    format!("{}{}\0{}", char::from(kind), name.namespace, name.id)
+}
+
+pub fn workflow_id(name: &ObjectName) -> String {
+    object_id(WORKFLOW_OPEN, name)
+}
+
+/// The inverse of [`object_id`].
+pub fn parse_object_id(id: &str) -> Option<(u8, ObjectName)> {
+    let (namespace, rest) = id.get(1..)?.split_once('\0')?;
+    Some((*id.as_bytes().first()?, ObjectName::new(namespace, rest)))
+}
+
+pub fn is_head(key: &[u8]) -> bool {
+    matches!(key, [SAGA, _, WORKFLOW_OPEN | WORKFLOW_CLOSED, ..])
+}
+
+pub struct CachedWorkflow {
+    pub workflow: Workflow,
+    /// The commit timestamp of the head, or `None` if the workflow has no rows.
+    pub stored_ts: Option<Timestamp>,
+    /// The timestamp at which this copy was last known to match the stored rows.
+    pub as_of: Timestamp,
+    /// When `as_of` was determined.
+    pub checked_at: Instant,
+    /// The last events of the latest run.
+    pub recent: Vec<Arc<HistoryEvent>>,
+}
+
+pub struct PendingQuery {
+    pub run_id: String,
+    pub query: WorkflowQuery,
+    pub answer: oneshot::Sender<RespondQueryTaskCompletedRequest>,
+}
+
+/// The workflow engine of one shard.
+pub struct WorkflowEngine {
+    pub(super) store: Arc<dyn ShardStore>,
+    pub(super) router: EngineRouter,
+    pub(super) namespaces: Arc<NamespaceCache>,
+    pub(super) partitions: Partitions,
+    pub(super) clock: EngineClock,
+    pub(super) timers: DueTimes,
+    pub(super) queues: TaskQueues<WorkflowTaskId, DispatchedTask>,
+    pub(super) background: BackgroundWork,
+    pub(super) own_writes: OwnWrites,
+    pub(super) workflows: ObjectLocks<CachedWorkflow>,
+    pub(super) waiters: ChangeWaiters,
+    pub(super) workers: RecentWorkers,
+    pub(super) queries: Mutex<HashMap<u128, PendingQuery>>,
+    /// The waiting polls, by id.
+    pub(super) polls: Mutex<HashMap<u128, CancellationToken>>,
+    /// The workflows whose outbox is being delivered.
+    pub(super) delivering: Mutex<HashSet<String>>,
+    /// If the clock skips waiting times: the workflows that have work to do now.
+    pub(super) busy: Mutex<HashSet<String>>,
+    /// The number of transitions in progress.
+    pub(super) transitions: AtomicUsize,
+    /// The changes of all heads. `run` takes the stream.
+    pub(super) changes: Mutex<Option<BoxStream<'static, Bytes>>>,
+    /// True once the engine knows the time, and that no backup is being restored.
+    pub(super) is_ready: watch::Sender<bool>,
+    pub(super) stopping: CancellationToken,
+    this: Weak<Self>,
+}
+
+impl WorkflowEngine {
+    /// Creates the engine for the shard with the keys `shard`. It does nothing until [`run`](Self::run) is called.
+    pub fn new(
+        store: Arc<dyn ShardStore>,
+        shard: &KeyRange,
+        client: Client,
+        namespaces: Arc<NamespaceCache>,
+        clock: EngineClock,
+    ) -> Arc<Self> {
+        let mut own = (0..=u8::MAX).filter(|partition| shard.contains(&keyspace::saga_prefix(*partition, 0)));
+        let first = own.next().map(u16::from);
+        let partitions = first.map_or(0..0, |first| first..own.next_back().map_or(first, u16::from) + 1);
+        Arc::new_cyclic(|this| Self {
+            // Subscribe before the first write, because `own_writes` expects a notification for each.
+            changes: Mutex::new(Some(store.subscribe(is_head))),
+            store,
+            router: EngineRouter::new(client),
+            namespaces,
+            partitions,
+            clock,
+            timers: DueTimes::default(),
+            queues: TaskQueues::default(),
+            background: BackgroundWork::default(),
+            own_writes: OwnWrites::default(),
+            workflows: ObjectLocks::default(),
+            waiters: ChangeWaiters::default(),
+            workers: RecentWorkers::default(),
+            queries: Mutex::default(),
+            polls: Mutex::default(),
+            delivering: Mutex::default(),
+            busy: Mutex::default(),
+            transitions: AtomicUsize::new(0),
+            is_ready: watch::Sender::new(false),
+            stopping: CancellationToken::new(),
+            this: this.clone(),
+        })
+    }
+
+    /// Stops the engine. Waiting calls end, and their senders retry at the new leader.
+    pub fn stop(&self) {
+        self.stopping.cancel();
+        self.queues.close();
+    }
+
+    /// Returns the numbers of workflows in memory, pending timers, and tasks that wait for a worker.
+    pub fn counts(&self) -> [usize; 3] {
+        [self.workflows.len(), self.timers.len(), self.queues.ready_count()]
+    }
+
+    /// Returns the partitions of this shard, beginning with `first`.
+    pub(super) fn partitions_from(&self, first: u8) -> impl Iterator<Item = u8> + use<> {
+        let Range { start, end } = self.partitions;
+        (start.max(first.into())..end).filter_map(|partition| u8::try_from(partition).ok())
+    }
+
+    /// Runs `work` in a task of its own.
+    pub(super) fn spawn<F: Future<Output = ()> + Send + 'static>(&self, work: impl FnOnce(Arc<Self>) -> F) {
+        if let Some(engine) = self.this.upgrade() {
+            kvorum_runtime::spawn(work(engine));
+        }
+    }
+
+    /// Lets the timer of an object fire again soon.
+    pub(super) fn retry_later(&self, id: &str) {
+        self.timers.set_at_most(id, self.clock.now_ms() + RETRY_DELAY_MS);
+    }
+
+    /// Reads the page that begins `range`, and removes it from `range`. Returns `None` after the last page.
+    pub(super) async fn next_page(
+        &self,
+        range: &mut Option<KeyRange>,
+        at: Timestamp,
+        max_rows: usize,
+    ) -> Result<Option<Vec<(Bytes, Record)>>> {
+        let Some(rest) = range.take() else { return Ok(None) };
+        let page = self.store.page(rest.clone(), at, max_rows).await?;
+        *range = page.next.filter(|next| rest.contains(next)).map(|next| KeyRange::new(next, rest.end));
+        Ok(Some(page.rows))
+    }
+}

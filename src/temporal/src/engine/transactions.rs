@@ -1,0 +1,34 @@
+//! Computes the rows with which a user's transaction changes a workflow.
+//!
+//! The engine applies the operations to a copy of the workflow as of the transaction's start, and commits nothing. The
+//! transaction reads the head, so it fails with a conflict if the workflow has changed since. After the commit, the engine
+//! learns of the change as it does of any write by others.
+
+use super::state::WorkflowEngine;
+use crate::calls::{PreparedWrites, TxnOperation, TxnOperations};
+use kvorum_types::ReadAt;
+use kvorum_workflow::machine::head_keys;
+use kvorum_workflow::{ApiResult, ObjectName};
+
+impl WorkflowEngine {
+    pub(super) async fn prepare(&self, name: &ObjectName, txn: TxnOperations) -> ApiResult<PreparedWrites> {
+        let mut workflow = self.load(name, ReadAt::Snapshot(txn.start_ts)).await?.workflow;
+        // With this time and this seed, a retried commit writes the same rows (rule R8).
+        let now_ms = if self.clock.skips() { self.clock.now_ms() } else { txn.start_ts.unix_ms() };
+        let mut transition = workflow.begin(now_ms, txn.seed);
+        for operation in txn.operations {
+            match operation {
+                TxnOperation::Start(request) => _ = transition.start(&request, None)?,
+                TxnOperation::Signal(request) => transition.signal(&request)?,
+                TxnOperation::CompleteActivity(token, report) => {
+                    _ = transition.report_activity(&token, "", report)?
+                }
+            }
+        }
+        transition.enforce_limits();
+        // Also write the head if the operations changed nothing, because the commit is sent to the shard of a written key.
+        let mut writes = transition.finish_with_head().writes;
+        self.add_summaries(name, &mut writes).await?;
+        Ok(PreparedWrites { reads: head_keys(name).into(), writes })
+    }
+}

@@ -1,0 +1,232 @@
+//! Sends an update to a workflow, and waits until it has reached the stage that the caller wants.
+
+use super::history::RunSnapshot;
+use super::reads::is_run;
+use super::state::{WorkflowEngine, workflow_id};
+use super::waiters::{ChangeNotice, WaitLimit};
+use kvorum_workflow::api::details::{
+    MultiOperationExecutionFailure, multi_operation_execution_failure::OperationStatus,
+};
+use kvorum_workflow::api::enums::{UpdateWorkflowExecutionLifecycleStage as Stage, WorkflowIdConflictPolicy};
+use kvorum_workflow::api::execution;
+use kvorum_workflow::api::failure::{Failure, MultiOperationExecutionAborted};
+use kvorum_workflow::api::history::history_event::Attributes;
+use kvorum_workflow::api::service::execute_multi_operation_response::{Response, response};
+use kvorum_workflow::api::service::{
+    ExecuteMultiOperationResponse, StartWorkflowExecutionRequest, UpdateWorkflowExecutionRequest,
+    UpdateWorkflowExecutionResponse,
+};
+use kvorum_workflow::api::update::{Outcome, UpdateRef, outcome};
+use kvorum_workflow::machine::{UpdateProgress, abandoned_update, run_id_in, update_id};
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName};
+
+fn failed(failure: Failure) -> Option<Outcome> {
+    Some(Outcome { value: Some(outcome::Value::Failure(failure)) })
+}
+
+fn rejection(notices: impl IntoIterator<Item = ChangeNotice>, id: &str) -> Option<Failure> {
+    notices
+        .into_iter()
+        .find_map(|notice| notice.rejections.iter().find(|(other, _)| other == id).map(|(_, it)| it.clone()))
+}
+
+/// Returns the error of an update with start. `failed_index` is 0 for the start, and 1 for the update.
+pub fn multi_operation_error(failed_index: usize, error: ApiError) -> ApiError {
+    let code = error.code;
+    let aborted = ApiError::new(ApiCode::Aborted, "Operation was aborted.")
+        .with_detail(&MultiOperationExecutionAborted {});
+    let mut errors = [error, aborted];
+    errors.rotate_left(failed_index);
+    let statuses = errors.map(|ApiError { code, message, detail }| OperationStatus {
+        code: code as i32,
+        message,
+        details: detail.into_iter().map(|detail| detail.0).collect(),
+    });
+    ApiError::new(code, "Update-with-Start could not be executed.")
+        .with_detail(&MultiOperationExecutionFailure { statuses: statuses.into() })
+}
+
+impl WorkflowEngine {
+    /// Also sends the update, unless the request has no input.
+    pub(super) async fn update(
+        &self,
+        name: &ObjectName,
+        request: &UpdateWorkflowExecutionRequest,
+        limit: &WaitLimit,
+    ) -> ApiResult<UpdateWorkflowExecutionResponse> {
+        let mut changes = self.waiters.subscribe(workflow_id(name), false);
+        let (id, mut run_id) = (update_id(request), run_id_in(&request.workflow_execution).to_owned());
+        let can_send = request.request.as_ref().is_some_and(|request| request.input.is_some());
+        let (mut must_send, mut notices) = (can_send, Vec::new());
+        loop {
+            let (progress, run) = self.update_progress(name, request, &run_id, must_send).await?;
+            (run_id, must_send) = (run.run.id.clone(), false);
+            let (stage, outcome) = match progress {
+                Some(progress) => self.update_stage(&run, &progress).await?,
+                None => match rejection(notices.drain(..).chain(changes.take()), id) {
+                    Some(failure) => (Stage::Completed, failed(failure)),
+                    // The run has closed before it received the update. Try the run that continues it, if there is one.
+                    None if can_send
+                        && (run.run.is_running() || self.is_continued(&run, request).await?) =>
+                    {
+                        (run_id, must_send) = (String::new(), true);
+                        continue;
+                    }
+                    None if can_send => {
+                        return Err(ApiError::not_found("workflow update was aborted by closing workflow"));
+                    }
+                    None => return Err(ApiError::not_found(format!("update {id:?} not found"))),
+                },
+            };
+            if (stage as i32) < request.wait_policy.map_or(0, |policy| policy.lifecycle_stage) {
+                notices = changes.next(limit).await?;
+                if !notices.is_empty() {
+                    continue;
+                }
+            }
+            let update_ref = Some(UpdateRef {
+                workflow_execution: execution(&name.id, &run_id),
+                update_id: id.to_owned(),
+            });
+            return Ok(UpdateWorkflowExecutionResponse {
+                update_ref,
+                outcome,
+                stage: stage.into(),
+                ..Default::default()
+            });
+        }
+    }
+
+    async fn is_continued(
+        &self,
+        run: &RunSnapshot,
+        request: &UpdateWorkflowExecutionRequest,
+    ) -> ApiResult<bool> {
+        let latest = self.find_run(&run.name, "").await?.run;
+        Ok(run_id_in(&request.workflow_execution).is_empty()
+            && latest.is_running()
+            && latest.first_id == run.run.first_id)
+    }
+
+    async fn update_progress(
+        &self,
+        name: &ObjectName,
+        request: &UpdateWorkflowExecutionRequest,
+        run_id: &str,
+        must_send: bool,
+    ) -> ApiResult<(Option<UpdateProgress>, RunSnapshot)> {
+        let id = update_id(request);
+        let (progress, latest) = (self.change(name, |transition| {
+            if must_send && is_run(transition.workflow().run(), run_id) {
+                transition.admit_update(request)?;
+            }
+            Ok(transition.workflow().update(id).cloned())
+        }))
+        .await?;
+        if is_run(&latest.run, run_id) {
+            return Ok((progress, latest));
+        }
+        // For earlier runs, only the history knows the updates.
+        let ((_, run), mut progress) = (self.earlier_run(name, run_id).await?, None);
+        self.visit_events(&run, &mut |event| {
+            match event.attributes {
+                Some(Attributes::WorkflowExecutionUpdateAcceptedEventAttributes(it))
+                    if it.protocol_instance_id == id =>
+                {
+                    progress = Some(UpdateProgress::Accepted(event.event_id));
+                }
+                Some(Attributes::WorkflowExecutionUpdateCompletedEventAttributes(it)) => {
+                    progress = it
+                        .meta
+                        .filter(|meta| meta.update_id == id)
+                        .map(|_| UpdateProgress::Completed(event.event_id))
+                        .or(progress.take());
+                }
+                _ => {}
+            }
+            Ok(())
+        })
+        .await?;
+        if must_send && progress.is_none() { Err(ApiError::completed()) } else { Ok((progress, run)) }
+    }
+
+    async fn update_stage(
+        &self,
+        run: &RunSnapshot,
+        progress: &UpdateProgress,
+    ) -> ApiResult<(Stage, Option<Outcome>)> {
+        Ok(match progress {
+            UpdateProgress::Admitted { .. } => (Stage::Admitted, None),
+            UpdateProgress::Accepted(_) if run.run.is_running() => (Stage::Accepted, None),
+            UpdateProgress::Accepted(_) => (Stage::Completed, failed(abandoned_update())),
+            UpdateProgress::Completed(event_id) => match self.event(run, *event_id).await?.attributes {
+                Some(Attributes::WorkflowExecutionUpdateCompletedEventAttributes(it)) => {
+                    (Stage::Completed, it.outcome)
+                }
+                _ => {
+                    return Err(ApiError::new(
+                        ApiCode::Internal,
+                        format!("event {event_id} doesn't complete an update"),
+                    ));
+                }
+            },
+        })
+    }
+
+    /// Starts a run or finds the existing one, and sends the update to it in the same transition.
+    pub(super) async fn update_with_start(
+        &self,
+        name: &ObjectName,
+        (start, mut update): (StartWorkflowExecutionRequest, UpdateWorkflowExecutionRequest),
+        limit: &WaitLimit,
+    ) -> ApiResult<ExecuteMultiOperationResponse> {
+        let mut changes = self.waiters.subscribe(workflow_id(name), false);
+        let (started, _) = (self.change(name, |transition| {
+            let workflow = transition.workflow();
+            let is_known = match workflow.update(update_id(&update)) {
+                Some(UpdateProgress::Completed(_)) => true,
+                other => other.is_some() && workflow.run().is_running(),
+            };
+            if is_known
+                && (start.workflow_id_conflict_policy() != WorkflowIdConflictPolicy::TerminateExisting
+                    || !workflow.run().is_running())
+            {
+                return Ok(transition.start_response(false));
+            }
+            let started = transition.start(&start, None).map_err(|error| multi_operation_error(0, error))?;
+            transition.admit_update(&update).map_err(|error| multi_operation_error(1, error))?;
+            Ok(started)
+        }))
+        .await?;
+        update.workflow_execution = execution(&name.id, &started.run_id);
+        // Without its input, the update isn't sent a second time if a worker has already rejected it.
+        update.request.iter_mut().for_each(|request| request.input = None);
+        let updated = match self.update(name, &update, limit).await {
+            Err(error) if error.code == ApiCode::NotFound => {
+                let aborted = || {
+                    multi_operation_error(
+                        1,
+                        ApiError::not_found("workflow update was aborted by closing workflow"),
+                    )
+                };
+                let outcome = failed(rejection(changes.take(), update_id(&update)).ok_or_else(aborted)?);
+                let update_ref = Some(UpdateRef {
+                    update_id: update_id(&update).to_owned(),
+                    workflow_execution: update.workflow_execution,
+                });
+                UpdateWorkflowExecutionResponse {
+                    update_ref,
+                    outcome,
+                    stage: Stage::Completed.into(),
+                    ..Default::default()
+                }
+            }
+            updated => updated?,
+        };
+        let responses =
+            [response::Response::StartWorkflow(started), response::Response::UpdateWorkflow(updated)];
+        Ok(ExecuteMultiOperationResponse {
+            responses: responses.map(|it| Response { response: Some(it) }).into(),
+        })
+    }
+}

@@ -1,0 +1,150 @@
+//! The table of all supported calls. Their handlers take and return encoded messages.
+
+use std::sync::{Arc, OnceLock};
+
+use bytes::{BufMut, Bytes};
+use futures::future::BoxFuture;
+use prost::Message;
+use tokio::time::Instant;
+
+use crate::host::NamespaceAccess::{self, Read, Write};
+use crate::host::TemporalCaller;
+use crate::service::{TemporalApi, TemporalCall, cluster, namespaces, workers, workflows};
+use kvorum_types::Error;
+use kvorum_workflow::{ApiError, ApiResult};
+
+/// In gRPC, each message is preceded by a compression flag and its length.
+pub const FRAME_HEADER_BYTES: usize = 5;
+
+pub struct TemporalMethod {
+    pub path: &'static str,
+    pub access: NamespaceAccess,
+    /// Returns the response with a frame header, which saves gRPC a copy.
+    handler: for<'c> fn(&'c TemporalCall, &'c [u8]) -> BoxFuture<'c, ApiResult<Bytes>>,
+}
+
+fn decode<T: Message + Default>(message: &[u8]) -> ApiResult<T> {
+    T::decode(message).map_err(|error| ApiError::invalid(format!("the request is malformed: {error}")))
+}
+
+fn encode(message: &impl Message) -> Bytes {
+    let size_bytes = message.encoded_len();
+    let mut frame = Vec::with_capacity(FRAME_HEADER_BYTES + size_bytes);
+    frame.put_u8(0);
+    frame.put_u32(size_bytes as u32);
+    message.encode_raw(&mut frame);
+    frame.into()
+}
+
+macro_rules! methods {
+    ($($service:literal { $($name:literal $access:ident $handler:path;)* })*) => {
+        &[$($(TemporalMethod {
+            path: concat!("/", $service, "/", $name),
+            access: $access,
+            handler: |call, request| Box::pin(async move { Ok(encode(&$handler(call, decode(request)?).await?)) }),
+        },)*)*]
+    };
+}
+
+/// All supported calls. The most frequent ones come first, because the table is searched in order.
+pub static METHODS: &[TemporalMethod] = methods! {
+    "temporal.api.workflowservice.v1.WorkflowService" {
+        "PollWorkflowTaskQueue" Write workers::poll_workflow_task;
+        "RespondWorkflowTaskCompleted" Write workers::complete_task;
+        "PollActivityTaskQueue" Write workers::poll_activity_task;
+        "RespondActivityTaskCompleted" Write workers::complete_activity;
+        "StartWorkflowExecution" Write workflows::start;
+        "GetWorkflowExecutionHistory" Read workflows::history;
+        "SignalWorkflowExecution" Write workflows::signal;
+        "SignalWithStartWorkflowExecution" Write workflows::signal_with_start;
+        "QueryWorkflow" Read workflows::query;
+        "UpdateWorkflowExecution" Write workflows::update;
+        "PollWorkflowExecutionUpdate" Read workflows::poll_update;
+        "ExecuteMultiOperation" Write workflows::update_with_start;
+        "DescribeWorkflowExecution" Read workflows::describe;
+        "GetWorkflowExecutionHistoryReverse" Read workflows::reverse_history;
+        "RequestCancelWorkflowExecution" Write workflows::cancel;
+        "TerminateWorkflowExecution" Write workflows::terminate;
+        "ResetWorkflowExecution" Write workflows::reset;
+        "DeleteWorkflowExecution" Write workflows::delete;
+        "RecordActivityTaskHeartbeat" Write workers::heartbeat;
+        "RecordActivityTaskHeartbeatById" Write workers::heartbeat_by_id;
+        "RespondActivityTaskCompletedById" Write workers::complete_activity_by_id;
+        "RespondActivityTaskFailed" Write workers::fail_activity;
+        "RespondActivityTaskFailedById" Write workers::fail_activity_by_id;
+        "RespondActivityTaskCanceled" Write workers::cancel_activity;
+        "RespondActivityTaskCanceledById" Write workers::cancel_activity_by_id;
+        "RespondWorkflowTaskFailed" Write workers::fail_task;
+        "RespondQueryTaskCompleted" Write workers::answer_query;
+        "ResetStickyTaskQueue" Write workers::reset_sticky_queue;
+        "ShutdownWorker" Write workers::shut_down;
+        "DescribeTaskQueue" Read workers::describe_queue;
+        "GetSystemInfo" Read cluster::system_info;
+        "GetClusterInfo" Read cluster::cluster_info;
+        "DescribeNamespace" Read namespaces::describe;
+    }
+    "grpc.health.v1.Health" {
+        "Check" Read cluster::health;
+    }
+};
+
+impl TemporalMethod {
+    /// Finds the call with a gRPC path, such as `/grpc.health.v1.Health/Check`.
+    pub fn find(path: &str) -> ApiResult<&'static Self> {
+        let name = path.rsplit('/').next().unwrap_or_default();
+        let feature = match () {
+            () if name.contains("Nexus") => ", because it has no Nexus",
+            () if ["Deployment", "Versioning", "BuildId", "Reachability"]
+                .iter()
+                .any(|word| name.contains(word)) =>
+            {
+                ", because it has no worker deployments and no versioning"
+            }
+            () if name.contains("ActivityExecution") => ", because it has no standalone activities",
+            () if name.contains("Archived") => ", because it has no archival",
+            () => "",
+        };
+        METHODS
+            .iter()
+            .find(|method| method.path == path)
+            .ok_or_else(|| ApiError::unimplemented(&format!("the call {name}{feature}")))
+    }
+}
+
+impl TemporalApi {
+    /// Makes a call on behalf of `caller`, without a connection. `name` is the last part of the call's gRPC path.
+    pub async fn call<R: Message + Default>(
+        self: &Arc<Self>,
+        caller: Arc<dyn TemporalCaller>,
+        name: &str,
+        request: &impl Message,
+    ) -> ApiResult<R> {
+        let method = METHODS.iter().find(|method| method.path.rsplit('/').next() == Some(name));
+        let method = method.ok_or_else(|| ApiError::unimplemented(name))?;
+        decode(&self.serve(caller, method, &request.encode_to_vec(), None).await?[FRAME_HEADER_BYTES..])
+    }
+
+    /// Returns the response with its frame header.
+    pub(crate) async fn serve(
+        self: &Arc<Self>,
+        caller: Arc<dyn TemporalCaller>,
+        method: &TemporalMethod,
+        request: &[u8],
+        deadline: Option<Instant>,
+    ) -> ApiResult<Bytes> {
+        let (router, access) = (self.router().await?.clone(), method.access);
+        let call =
+            TemporalCall { api: self.clone(), caller, router, access, deadline, subject: OnceLock::new() };
+        let served = self.stopping.run_until_cancelled((method.handler)(&call, request)).await;
+        let response = served
+            .unwrap_or_else(|| Err(Error::unavailable("the node is stopping: use another node").into()));
+        if let (NamespaceAccess::Admin | NamespaceAccess::Cluster, Some(namespace)) =
+            (access, call.subject.get())
+        {
+            call.caller
+                .audit(namespace, response.as_ref().err().map(|error| Error::invalid(&error.message)))
+                .await;
+        }
+        response
+    }
+}

@@ -1,0 +1,91 @@
+//! Sends calls to the engines, on this node or on others. kvorum's client finds the leaders, and retries.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+
+use crate::calls::{ShardCall, WorkflowCall};
+use kvorum_client::Client;
+use kvorum_types::codec;
+use kvorum_workflow::{ApiResult, ObjectName};
+
+/// The time limit of a call, in addition to the time for which it waits on purpose.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A range of partitions. The end of the last shard is 256.
+pub type Partitions = Range<u16>;
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub struct EngineRouter {
+    client: Client,
+    /// The first partition of each shard. Each reply corrects it, so it follows splits and merges.
+    starts: Arc<Mutex<BTreeSet<u8>>>,
+}
+
+impl EngineRouter {
+    pub fn new(client: Client) -> Self {
+        Self { client, starts: Arc::new(Mutex::new([0].into())) }
+    }
+
+    /// Returns the first partition of each known shard.
+    pub fn shards(&self) -> Vec<u8> {
+        self.starts.lock().iter().copied().collect()
+    }
+
+    pub async fn workflow<R: DeserializeOwned>(&self, name: &ObjectName, call: WorkflowCall) -> ApiResult<R> {
+        self.call(name.partition(), &ShardCall::Workflow(name.clone(), Box::new(call))).await
+    }
+
+    /// Sends a call to the shard that contains a partition. After a failure of a node, the call may arrive twice.
+    pub async fn call<R: DeserializeOwned>(&self, partition: u8, call: &ShardCall) -> ApiResult<R> {
+        decode_reply(&self.send(partition, call).await?.0)
+    }
+
+    /// Sends a call to one shard after the other, and returns their replies. `call` receives the first partition that
+    /// no reply has covered yet. The shard must ignore earlier partitions, which it can have after a merge.
+    pub async fn call_all<R: DeserializeOwned>(&self, call: impl Fn(u8) -> ShardCall) -> ApiResult<Vec<R>> {
+        let (mut replies, mut next) = (Vec::new(), Some(0));
+        while let Some(partition) = next {
+            let (reply, partitions) = self.send(partition, &call(partition)).await?;
+            replies.push(decode_reply(&reply)?);
+            next = u8::try_from(partitions.end.max(u16::from(partition) + 1)).ok();
+        }
+        Ok(replies)
+    }
+
+    async fn send(&self, partition: u8, call: &ShardCall) -> ApiResult<(bytes::Bytes, Partitions)> {
+        let client = self.client.with_deadline(CALL_TIMEOUT + Duration::from_millis(wait_ms(call)));
+        let reply = client.workflow_request(partition, codec::encode(call).into()).await?;
+        let partitions = reply.first_partition as u16..reply.end_partition as u16;
+        let mut starts = self.starts.lock();
+        starts.retain(|start| !partitions.contains(&u16::from(*start)));
+        starts.extend(
+            [partitions.start, partitions.end].into_iter().filter_map(|start| u8::try_from(start).ok()),
+        );
+        Ok((reply.body, partitions))
+    }
+}
+
+fn decode_reply<R: DeserializeOwned>(reply: &[u8]) -> ApiResult<R> {
+    let body: ApiResult<bytes::Bytes> = codec::decode(reply, "the reply of a workflow engine")?;
+    Ok(codec::decode(&body?, "the reply of a workflow engine")?)
+}
+
+fn wait_ms(call: &ShardCall) -> u64 {
+    match call {
+        ShardCall::Poll(poll) | ShardCall::Peek(poll) => poll.wait_ms,
+        ShardCall::Workflow(_, call) => match **call {
+            WorkflowCall::History(_, wait_ms)
+            | WorkflowCall::Query(_, wait_ms)
+            | WorkflowCall::Update(_, wait_ms)
+            | WorkflowCall::UpdateWithStart(_, _, wait_ms) => wait_ms,
+            _ => 0,
+        },
+        _ => 0,
+    }
+}

@@ -1,0 +1,130 @@
+//! The state of the Temporal API of a node, and the context of one call.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use tokio::sync::OnceCell;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::matching::TaskMatcher;
+use crate::calls::WorkflowCall;
+use crate::host::{NamespaceAccess, TemporalCaller, TemporalNode};
+use crate::namespaces::NamespaceCache;
+use crate::router::EngineRouter;
+use kvorum_workflow::api::common::{SearchAttributes, WorkflowExecution};
+use kvorum_workflow::namespace::Namespace;
+use kvorum_workflow::token::WorkerToken;
+use kvorum_workflow::{ApiResult, ObjectName, checks};
+
+/// A call that waits ends this long before the client's deadline, so that the client still receives the response.
+const DEADLINE_MARGIN: Duration = Duration::from_secs(1);
+
+/// The Temporal API of a node.
+pub struct TemporalApi {
+    pub(crate) node: Arc<dyn TemporalNode>,
+    pub(crate) namespaces: Arc<NamespaceCache>,
+    pub(super) matcher: Arc<TaskMatcher>,
+    pub(crate) stopping: CancellationToken,
+    router: OnceCell<EngineRouter>,
+}
+
+impl TemporalApi {
+    /// Creates the API. Waiting calls end when `stopping` is cancelled.
+    pub fn new(node: Arc<dyn TemporalNode>, stopping: CancellationToken) -> Arc<Self> {
+        Arc::new(Self {
+            node,
+            namespaces: Arc::default(),
+            matcher: Arc::default(),
+            stopping,
+            router: OnceCell::new(),
+        })
+    }
+
+    pub(crate) async fn router(&self) -> ApiResult<&EngineRouter> {
+        self.router.get_or_try_init(|| async { Ok(EngineRouter::new(self.node.client().await?)) }).await
+    }
+}
+
+pub struct TemporalCall {
+    pub api: Arc<TemporalApi>,
+    pub caller: Arc<dyn TemporalCaller>,
+    /// Use it only after [`authorize`](Self::authorize) or [`namespace`](Self::namespace).
+    pub router: EngineRouter,
+    /// The permission that the call needs.
+    pub access: NamespaceAccess,
+    /// The client's deadline.
+    pub deadline: Option<Instant>,
+    /// The namespace for which the call was authorized.
+    pub subject: OnceLock<String>,
+}
+
+impl TemporalCall {
+    /// Checks that the caller may make this call for a namespace, which doesn't have to exist.
+    pub async fn authorize(&self, namespace: &str) -> ApiResult<()> {
+        self.caller.check(self.access, namespace).await?;
+        self.subject.get_or_init(|| namespace.to_owned());
+        Ok(())
+    }
+
+    /// Checks that the caller may make this call for a namespace, and returns the namespace.
+    pub async fn namespace(&self, name: &str) -> ApiResult<Arc<Namespace>> {
+        self.authorize(name).await?;
+        self.api.namespaces.get(&self.router, name).await
+    }
+
+    /// Like [`namespace`](Self::namespace), for a call that refers to a workflow.
+    pub async fn workflow(
+        &self,
+        namespace: &str,
+        execution: &Option<WorkflowExecution>,
+    ) -> ApiResult<ObjectName> {
+        self.namespace(namespace).await?;
+        checks::require(execution.is_some(), "Execution is not set on request.")?;
+        let (id, run_id) = execution.as_ref().map_or(("", ""), |it| (&it.workflow_id, &it.run_id));
+        checks::id("WorkflowId", id)?;
+        checks::run_id(run_id)?;
+        Ok(ObjectName::new(namespace, id))
+    }
+
+    /// Like [`namespace`](Self::namespace), for a call with a task token. `namespace` may be empty.
+    pub async fn token(&self, namespace: &str, token: &[u8]) -> ApiResult<(WorkerToken, Arc<Namespace>)> {
+        if !namespace.is_empty() {
+            self.authorize(namespace).await?;
+        }
+        let token = WorkerToken::decode(token, namespace)?;
+        let namespace = self.namespace(&token.workflow.namespace).await?;
+        Ok((token, namespace))
+    }
+
+    pub async fn check_attributes(
+        &self,
+        namespace: &Namespace,
+        attributes: &mut Option<SearchAttributes>,
+    ) -> ApiResult<()> {
+        self.api.namespaces.check_attributes(&self.router, namespace, attributes).await
+    }
+
+    pub async fn send<R: DeserializeOwned>(&self, name: &ObjectName, call: WorkflowCall) -> ApiResult<R> {
+        self.router.workflow(name, call).await
+    }
+
+    /// Returns how long the call may wait for something, in milliseconds.
+    pub fn wait_ms(&self, max: Duration) -> u64 {
+        let left = self
+            .deadline
+            .map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(Instant::now()));
+        // With a short deadline, wait until the client gives up. It would otherwise repeat the call without a pause.
+        let wait = if left > 2 * DEADLINE_MARGIN { left - DEADLINE_MARGIN } else { left + DEADLINE_MARGIN };
+        wait.min(max).as_millis() as u64
+    }
+}
+
+/// Gives a request a random id if it has none, so that this node's own retries take effect at most once.
+pub fn ensure_id(what: &str, id: &mut String) -> ApiResult<()> {
+    if id.is_empty() {
+        *id = format!("{:032x}", rand::random::<u128>());
+    }
+    checks::length(what, id)
+}

@@ -1,0 +1,64 @@
+//! Calls about the server as a whole.
+
+use super::call::TemporalCall;
+use kvorum_workflow::ApiResult;
+use kvorum_workflow::api::health::{
+    HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus,
+};
+use kvorum_workflow::api::service::{self as rpc, get_system_info_response::Capabilities};
+use kvorum_workflow::namespace::CLUSTER_NAME;
+
+/// The version of Temporal's server whose behaviour kvorum follows.
+const SERVER_VERSION: &str = "1.32.0";
+
+pub async fn system_info(
+    _: &TemporalCall,
+    _: rpc::GetSystemInfoRequest,
+) -> ApiResult<rpc::GetSystemInfoResponse> {
+    let capabilities = Capabilities {
+        signal_and_query_header: true,
+        internal_error_differentiation: true,
+        activity_failure_include_heartbeat: true,
+        supports_schedules: true,
+        encoded_failure_attributes: true,
+        upsert_memo: true,
+        eager_workflow_start: true,
+        sdk_metadata: true,
+        count_group_by_execution_status: true,
+        ..Capabilities::default()
+    };
+    Ok(rpc::GetSystemInfoResponse {
+        server_version: SERVER_VERSION.to_owned(),
+        capabilities: Some(capabilities),
+    })
+}
+
+pub async fn cluster_info(
+    call: &TemporalCall,
+    _: rpc::GetClusterInfoRequest,
+) -> ApiResult<rpc::GetClusterInfoResponse> {
+    let store = concat!("kvorum ", env!("CARGO_PKG_VERSION"));
+    Ok(rpc::GetClusterInfoResponse {
+        server_version: SERVER_VERSION.to_owned(),
+        cluster_id: call.api.node.cluster_id().unwrap_or_default(),
+        cluster_name: CLUSTER_NAME.to_owned(),
+        history_shard_count: kvorum_types::codec::keyspace::SAGA_PARTITIONS as i32,
+        persistence_store: store.to_owned(),
+        visibility_store: store.to_owned(),
+        ..Default::default()
+    })
+}
+
+pub async fn health(call: &TemporalCall, request: HealthCheckRequest) -> ApiResult<HealthCheckResponse> {
+    let status = match &*request.service {
+        ""
+        | "temporal.api.workflowservice.v1.WorkflowService"
+        | "temporal.api.operatorservice.v1.OperatorService" => {
+            call.api.node.cluster_id().map_or(ServingStatus::NotServing, |_| ServingStatus::Serving)
+        }
+        _ => {
+            return Err(kvorum_workflow::ApiError::new(kvorum_workflow::ApiCode::NotFound, "unknown service"));
+        }
+    };
+    Ok(HealthCheckResponse { status: status.into() })
+}

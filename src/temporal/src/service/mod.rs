@@ -1,0 +1,16 @@
+//! The handlers of the API's calls. They check permissions, validate requests, and send them to the engines.
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+mod matching;
+
+mod call;
+
+pub mod cluster;
+pub mod namespaces;
+mod transactions;
+pub mod workers;
+pub mod workflows;
+
+pub use call::{TemporalApi, TemporalCall};
+pub use transactions::add_to_commit;

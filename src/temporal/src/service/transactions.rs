@@ -1,0 +1,114 @@
+//! Users' transactions that start a workflow, signal it, or complete one of its activities.
+//!
+//! The transaction also writes the rows of the workflow, so the user's data and the workflow change atomically.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+
+use crate::calls::{PreparedWrites, TxnOperation, TxnOperations, WorkflowCall};
+use crate::namespaces::NamespaceCache;
+use crate::router::EngineRouter;
+use kvorum_client::Client;
+use kvorum_rpc::v1::{self, workflow_operation::What};
+use kvorum_types::{Error, Result, TxnId, TxnPart};
+use kvorum_workflow::api::common::{Payload, Payloads, WorkflowType};
+use kvorum_workflow::api::{execution, normal_queue, service as rpc};
+use kvorum_workflow::machine::ActivityReport;
+use kvorum_workflow::token::WorkerToken;
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, checks};
+
+/// Adds the reads and writes of `operations` to the transaction `id`.
+///
+/// # Errors
+///
+/// `Invalid` if an operation is malformed, or if a workflow id is in use. `Denied` if the workflow has closed, doesn't
+/// exist, or no longer waits for the activity. Nothing was committed in these cases.
+pub async fn add_to_commit(
+    client: Client,
+    namespaces: &NamespaceCache,
+    operations: Vec<v1::WorkflowOperation>,
+    id: TxnId,
+    part: &mut TxnPart,
+) -> Result<()> {
+    let router = EngineRouter::new(client);
+    let mut by_workflow: BTreeMap<ObjectName, Vec<TxnOperation>> = BTreeMap::new();
+    for operation in operations {
+        let (name, operation) = convert(&router, namespaces, operation).await.map_err(to_error)?;
+        by_workflow.entry(name).or_default().push(operation);
+    }
+    for (number, (name, operations)) in (0_u128..).zip(by_workflow) {
+        let seed = id.unique ^ (u128::from(id.seen_ts.0) << 64) ^ (number << 120);
+        let call = WorkflowCall::Prepare(TxnOperations { start_ts: id.seen_ts, seed, operations });
+        let PreparedWrites { reads, writes } = router.workflow(&name, call).await.map_err(to_error)?;
+        part.reads.extend(reads);
+        part.writes.extend(writes);
+    }
+    Ok(())
+}
+
+async fn convert(
+    router: &EngineRouter,
+    namespaces: &NamespaceCache,
+    operation: v1::WorkflowOperation,
+) -> ApiResult<(ObjectName, TxnOperation)> {
+    let namespace = namespaces.get(router, &operation.namespace).await?;
+    let name = ObjectName::new(&operation.namespace, &operation.workflow_id);
+    checks::id("WorkflowId", &name.id)?;
+    let payload = |it: v1::WorkflowPayload| Payload {
+        metadata: [("encoding".to_owned(), it.encoding.into_bytes())].into(),
+        data: it.data.into(),
+        ..Payload::default()
+    };
+    let input = Payloads { payloads: operation.payloads.into_iter().map(payload).collect() };
+    let operation = match operation.what {
+        Some(What::Start(start)) => {
+            let options = rpc::StartWorkflowExecutionRequest::decode(start.options);
+            let mut request = rpc::StartWorkflowExecutionRequest {
+                workflow_id: name.id.clone(),
+                workflow_type: Some(WorkflowType { name: start.workflow_type }),
+                task_queue: normal_queue(&start.task_queue),
+                input: Some(input),
+                request_eager_execution: false,
+                ..options.map_err(|error| {
+                    ApiError::invalid(format!("the options of the workflow are malformed: {error}"))
+                })?
+            };
+            checks::start(&mut request)?;
+            namespaces.check_attributes(router, &namespace, &mut request.search_attributes).await?;
+            TxnOperation::Start(Box::new(Proto(request)))
+        }
+        Some(What::Signal(signal_name)) => {
+            let (workflow_execution, input) = (execution(&name.id, ""), Some(input));
+            let request = rpc::SignalWorkflowExecutionRequest {
+                workflow_execution,
+                signal_name,
+                input,
+                ..Default::default()
+            };
+            checks::signal(&request)?;
+            TxnOperation::Signal(Box::new(Proto(request)))
+        }
+        Some(What::CompleteActivity(token)) => {
+            let token = WorkerToken::decode(&token, &name.namespace)?;
+            checks::require(token.workflow == name, "the task token belongs to another workflow")?;
+            TxnOperation::CompleteActivity(token, ActivityReport::Completed(Some(Proto(input))))
+        }
+        None => {
+            return Err(ApiError::invalid(
+                "a workflow operation is empty: set one of start, signal, complete_activity",
+            ));
+        }
+    };
+    Ok((name, operation))
+}
+
+fn to_error(error: ApiError) -> Error {
+    let message = format!("{}; nothing was committed", error.message.trim_end_matches('.'));
+    match error.code {
+        // An earlier attempt with the same id may have committed the transaction.
+        _ if error.is_temporary() => Error::unavailable(error.message),
+        ApiCode::NotFound => Error::denied(message),
+        _ => Error::invalid(message),
+    }
+}

@@ -1,0 +1,280 @@
+//! The calls with which workers poll for tasks and report their results.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::call::TemporalCall;
+use crate::calls::{DispatchedTask, QueueKind, QueueName, QueueReport, ShardCall, TaskPoll, WorkflowCall};
+use kvorum_workflow::api::command::command::Attributes as Command;
+use kvorum_workflow::api::common::Payloads;
+use kvorum_workflow::api::enums::{QueryResultType, TaskQueueKind, TaskQueueType};
+use kvorum_workflow::api::failure::Failure;
+use kvorum_workflow::api::queue::{
+    PollerInfo, TaskQueue, TaskQueueStats, TaskQueueTypeInfo, TaskQueueVersionInfo,
+};
+use kvorum_workflow::api::{execution, service as rpc};
+use kvorum_workflow::checks::{self, require};
+use kvorum_workflow::machine::{ActivityReport, CommandRejection, run_id_in};
+use kvorum_workflow::time::timestamp;
+use kvorum_workflow::token::{self, TokenTask, WorkerToken};
+use kvorum_workflow::{ApiError, ApiResult, Proto};
+
+const LONG_POLL: Duration = Duration::from_secs(60);
+const MIN_POLL: Duration = Duration::from_secs(2);
+
+async fn poll(
+    call: &TemporalCall,
+    (namespace, kind, queue): (String, QueueKind, &Option<TaskQueue>),
+    identity: String,
+    rate_per_s: Option<f64>,
+) -> ApiResult<Option<DispatchedTask>> {
+    call.namespace(&namespace).await?;
+    if call.deadline.is_some_and(|deadline| deadline < Instant::now() + MIN_POLL) {
+        return Err(ApiError::precondition("Context timeout is too short."));
+    }
+    checks::length("Identity", &identity)?;
+    let queue = QueueName { namespace, kind, name: checks::queue(queue)?.to_owned() };
+    let until = Instant::now() + Duration::from_millis(call.wait_ms(LONG_POLL));
+    let poll = TaskPoll { id: rand::random(), queue, identities: vec![identity], wait_ms: 0, rate_per_s };
+    call.api.matcher.poll(&call.router, poll, until).await
+}
+
+pub async fn poll_workflow_task(
+    call: &TemporalCall,
+    request: rpc::PollWorkflowTaskQueueRequest,
+) -> ApiResult<rpc::PollWorkflowTaskQueueResponse> {
+    let is_sticky = request.task_queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
+    let kind = if is_sticky { QueueKind::Sticky } else { QueueKind::Workflow };
+    match poll(call, (request.namespace, kind, &request.task_queue), request.identity, None).await? {
+        Some(DispatchedTask::Workflow(task)) => Ok(task.0),
+        _ => Ok(Default::default()),
+    }
+}
+
+pub async fn poll_activity_task(
+    call: &TemporalCall,
+    request: rpc::PollActivityTaskQueueRequest,
+) -> ApiResult<rpc::PollActivityTaskQueueResponse> {
+    let rate_per_s = request
+        .task_queue_metadata
+        .and_then(|it| it.max_tasks_per_second)
+        .filter(|rate| rate.is_finite() && *rate >= 0.0);
+    match poll(
+        call,
+        (request.namespace, QueueKind::Activity, &request.task_queue),
+        request.identity,
+        rate_per_s,
+    )
+    .await?
+    {
+        Some(DispatchedTask::Activity(task)) => Ok(task.0),
+        _ => Ok(Default::default()),
+    }
+}
+
+pub async fn complete_task(
+    call: &TemporalCall,
+    mut request: rpc::RespondWorkflowTaskCompletedRequest,
+) -> ApiResult<rpc::RespondWorkflowTaskCompletedResponse> {
+    let (token, namespace) = call.token(&request.namespace, &request.task_token).await?;
+    checks::length("Identity", &request.identity)?;
+    if request.intermediate_page || request.page_number > 0 {
+        return Err(ApiError::unimplemented("the completion of a workflow task in several pages"));
+    }
+    let mut rejection = None;
+    for command in request.commands.iter_mut().filter_map(|command| command.attributes.as_mut()) {
+        let attributes = match command {
+            Command::UpsertWorkflowSearchAttributesCommandAttributes(it) => &mut it.search_attributes,
+            Command::StartChildWorkflowExecutionCommandAttributes(it) => &mut it.search_attributes,
+            Command::ContinueAsNewWorkflowExecutionCommandAttributes(it) => &mut it.search_attributes,
+            _ => continue,
+        };
+        match call.check_attributes(&namespace, attributes).await {
+            Err(error) if !error.is_temporary() => {
+                rejection = Some(CommandRejection(error.message));
+                break;
+            }
+            checked => checked?,
+        }
+    }
+    let name = token.workflow.clone();
+    call.send(&name, WorkflowCall::CompleteTask(token, Proto(request), rejection))
+        .await
+        .map(|Proto(response)| response)
+}
+
+pub async fn fail_task(
+    call: &TemporalCall,
+    request: rpc::RespondWorkflowTaskFailedRequest,
+) -> ApiResult<rpc::RespondWorkflowTaskFailedResponse> {
+    let (token, _) = call.token(&request.namespace, &request.task_token).await?;
+    checks::length("Identity", &request.identity)?;
+    call.send::<()>(&token.workflow.clone(), WorkflowCall::FailTask(token, Proto(request))).await?;
+    Ok(Default::default())
+}
+
+pub async fn answer_query(
+    call: &TemporalCall,
+    mut request: rpc::RespondQueryTaskCompletedRequest,
+) -> ApiResult<rpc::RespondQueryTaskCompletedResponse> {
+    let (token, _) = call.token(&request.namespace, &request.task_token).await?;
+    let TokenTask::Query(id) = token.task else { return Err(token::malformed()) };
+    if let Err(error) = checks::payloads(&request.query_result) {
+        request.set_completed_type(QueryResultType::Failed);
+        (request.query_result, request.error_message) = (None, error.message);
+    }
+    call.send::<()>(&token.workflow, WorkflowCall::AnswerQuery(id, Proto(request))).await?;
+    Ok(Default::default())
+}
+
+async fn report(
+    call: &TemporalCall,
+    token: WorkerToken,
+    identity: String,
+    report: ApiResult<ActivityReport>,
+) -> ApiResult<bool> {
+    checks::length("Identity", &identity)?;
+    call.send(&token.workflow.clone(), WorkflowCall::ReportActivity(token, identity, report?)).await
+}
+
+async fn token_by_id(
+    call: &TemporalCall,
+    namespace: &str,
+    [workflow_id, run_id, activity_id]: [String; 3],
+) -> ApiResult<WorkerToken> {
+    let workflow = call.workflow(namespace, &execution(&workflow_id, &run_id)).await?;
+    checks::id("ActivityId", &activity_id)?;
+    Ok(WorkerToken { workflow, run_id, task: TokenTask::ActivityId(activity_id) })
+}
+
+fn failure_report(failure: Option<Failure>, details: Option<Payloads>) -> ApiResult<ActivityReport> {
+    use kvorum_workflow::api::failure::failure::FailureInfo::ApplicationFailureInfo;
+    let is_valid = failure
+        .as_ref()
+        .is_none_or(|failure| matches!(failure.failure_info, Some(ApplicationFailureInfo(_))));
+    require(is_valid, "Failure must have ApplicationFailureInfo.")?;
+    Ok(ActivityReport::Failed(Box::new(Proto(failure.unwrap_or_default())), details.map(Proto)))
+}
+
+/// Defines the two handlers of a report about an activity: one takes a task token, and the other takes ids.
+macro_rules! activity_handlers {
+    (
+        $by_token:ident($token_request:ident) -> $token_response:ident,
+        $by_id:ident($id_request:ident) -> $id_response:ident,
+        |$request:ident| $report:expr $(, $flag:ident)?
+    ) => {
+        pub async fn $by_token(call: &TemporalCall, $request: rpc::$token_request) -> ApiResult<rpc::$token_response> {
+            let (token, _) = call.token(&$request.namespace, &$request.task_token).await?;
+            let _must_stop = report(call, token, $request.identity, $report).await?;
+            Ok(rpc::$token_response { $($flag: _must_stop,)? ..Default::default() })
+        }
+
+        pub async fn $by_id(call: &TemporalCall, $request: rpc::$id_request) -> ApiResult<rpc::$id_response> {
+            let ids = [$request.workflow_id, $request.run_id, $request.activity_id];
+            let token = token_by_id(call, &$request.namespace, ids).await?;
+            let _must_stop = report(call, token, $request.identity, $report).await?;
+            Ok(rpc::$id_response { $($flag: _must_stop,)? ..Default::default() })
+        }
+    };
+}
+
+activity_handlers! {
+    heartbeat(RecordActivityTaskHeartbeatRequest) -> RecordActivityTaskHeartbeatResponse,
+    heartbeat_by_id(RecordActivityTaskHeartbeatByIdRequest) -> RecordActivityTaskHeartbeatByIdResponse,
+    |request| Ok(ActivityReport::Heartbeat(request.details.map(Proto))), cancel_requested
+}
+
+activity_handlers! {
+    complete_activity(RespondActivityTaskCompletedRequest) -> RespondActivityTaskCompletedResponse,
+    complete_activity_by_id(RespondActivityTaskCompletedByIdRequest) -> RespondActivityTaskCompletedByIdResponse,
+    |request| Ok(ActivityReport::Completed(request.result.map(Proto)))
+}
+
+activity_handlers! {
+    fail_activity(RespondActivityTaskFailedRequest) -> RespondActivityTaskFailedResponse,
+    fail_activity_by_id(RespondActivityTaskFailedByIdRequest) -> RespondActivityTaskFailedByIdResponse,
+    |request| failure_report(request.failure, request.last_heartbeat_details)
+}
+
+activity_handlers! {
+    cancel_activity(RespondActivityTaskCanceledRequest) -> RespondActivityTaskCanceledResponse,
+    cancel_activity_by_id(RespondActivityTaskCanceledByIdRequest) -> RespondActivityTaskCanceledByIdResponse,
+    |request| Ok(ActivityReport::Canceled(request.details.map(Proto)))
+}
+
+pub async fn reset_sticky_queue(
+    call: &TemporalCall,
+    request: rpc::ResetStickyTaskQueueRequest,
+) -> ApiResult<rpc::ResetStickyTaskQueueResponse> {
+    let name = call.workflow(&request.namespace, &request.execution).await?;
+    call.send::<()>(&name, WorkflowCall::ForgetStickyQueue(run_id_in(&request.execution).to_owned())).await?;
+    Ok(Default::default())
+}
+
+pub async fn shut_down(
+    call: &TemporalCall,
+    request: rpc::ShutdownWorkerRequest,
+) -> ApiResult<rpc::ShutdownWorkerResponse> {
+    call.namespace(&request.namespace).await?;
+    let queue =
+        QueueName { namespace: request.namespace, kind: QueueKind::Sticky, name: request.sticky_task_queue };
+    call.router.call_all::<()>(|_| ShardCall::CloseQueue(queue.clone())).await?;
+    Ok(Default::default())
+}
+
+#[expect(deprecated, reason = "the CLI still uses the enhanced mode")]
+pub async fn describe_queue(
+    call: &TemporalCall,
+    request: rpc::DescribeTaskQueueRequest,
+) -> ApiResult<rpc::DescribeTaskQueueResponse> {
+    call.namespace(&request.namespace).await?;
+    let name = checks::queue(&request.task_queue)?;
+    if request.api_mode == 0 {
+        let TaskQueueTypeInfo { pollers, stats } =
+            queue_info(call, &request.namespace, name, request.task_queue_type()).await?;
+        return Ok(rpc::DescribeTaskQueueResponse {
+            pollers,
+            stats: stats.filter(|_| request.report_stats),
+            ..Default::default()
+        });
+    }
+    let mut info = TaskQueueVersionInfo::default();
+    for kind in [TaskQueueType::Workflow, TaskQueueType::Activity] {
+        if request.task_queue_types.is_empty() || request.task_queue_types.contains(&kind.into()) {
+            info.types_info.insert(kind.into(), queue_info(call, &request.namespace, name, kind).await?);
+        }
+    }
+    // The empty build id stands for workers without versioning.
+    Ok(rpc::DescribeTaskQueueResponse { versions_info: [(String::new(), info)].into(), ..Default::default() })
+}
+
+async fn queue_info(
+    call: &TemporalCall,
+    namespace: &str,
+    name: &str,
+    kind: TaskQueueType,
+) -> ApiResult<TaskQueueTypeInfo> {
+    let kind = match kind {
+        TaskQueueType::Unspecified | TaskQueueType::Workflow => QueueKind::Workflow,
+        TaskQueueType::Activity => QueueKind::Activity,
+        TaskQueueType::Nexus => return Ok(TaskQueueTypeInfo::default()),
+    };
+    let queue = QueueName { namespace: namespace.to_owned(), kind, name: name.to_owned() };
+    let reports = call.router.call_all::<QueueReport>(|_| ShardCall::DescribeQueue(queue.clone())).await?;
+    let approximate_backlog_count = reports.iter().map(|report| report.backlog as i64).sum();
+    let mut workers = BTreeMap::new();
+    for (identity, polled_ms) in reports.into_iter().flat_map(|report| report.workers) {
+        workers.entry(identity).and_modify(|last_ms| *last_ms = polled_ms.max(*last_ms)).or_insert(polled_ms);
+    }
+    let pollers = workers.into_iter().map(|(identity, ms)| PollerInfo {
+        identity,
+        last_access_time: timestamp(ms),
+        ..Default::default()
+    });
+    Ok(TaskQueueTypeInfo {
+        pollers: pollers.collect(),
+        stats: Some(TaskQueueStats { approximate_backlog_count, ..Default::default() }),
+    })
+}

@@ -1,0 +1,281 @@
+//! The calls with which clients start, change and inspect workflows.
+
+use std::time::Duration;
+
+use super::call::{TemporalCall, ensure_id};
+use crate::calls::WorkflowCall;
+use crate::engine::multi_operation_error;
+use kvorum_workflow::api::enums::{
+    UpdateWorkflowExecutionLifecycleStage as Stage, WorkflowIdConflictPolicy as Conflict,
+};
+use kvorum_workflow::api::service::{self as rpc, execute_multi_operation_request::operation::Operation};
+use kvorum_workflow::api::{execution, update};
+use kvorum_workflow::checks::{self, require};
+use kvorum_workflow::machine::run_id_in;
+use kvorum_workflow::time::duration_ms;
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto};
+
+/// The longest wait for new events, or for the next stage of an update. The client then calls again.
+const LONG_POLL: Duration = Duration::from_secs(20);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+async fn check_start(
+    call: &TemporalCall,
+    request: &mut rpc::StartWorkflowExecutionRequest,
+) -> ApiResult<ObjectName> {
+    let namespace = call.namespace(&request.namespace).await?;
+    checks::start(request)?;
+    ensure_id("RequestId", &mut request.request_id)?;
+    call.check_attributes(&namespace, &mut request.search_attributes).await?;
+    Ok(ObjectName::new(&request.namespace, &request.workflow_id))
+}
+
+pub async fn start(
+    call: &TemporalCall,
+    mut request: rpc::StartWorkflowExecutionRequest,
+) -> ApiResult<rpc::StartWorkflowExecutionResponse> {
+    let name = check_start(call, &mut request).await?;
+    call.send(&name, WorkflowCall::Start(Proto(request), None)).await.map(|Proto(response)| response)
+}
+
+pub async fn signal(
+    call: &TemporalCall,
+    mut request: rpc::SignalWorkflowExecutionRequest,
+) -> ApiResult<rpc::SignalWorkflowExecutionResponse> {
+    let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
+    checks::signal(&request)?;
+    ensure_id("RequestId", &mut request.request_id)?;
+    call.send::<()>(&name, WorkflowCall::Signal(Proto(request))).await?;
+    Ok(Default::default())
+}
+
+pub async fn signal_with_start(
+    call: &TemporalCall,
+    request: rpc::SignalWithStartWorkflowExecutionRequest,
+) -> ApiResult<rpc::SignalWithStartWorkflowExecutionResponse> {
+    let mut start = rpc::StartWorkflowExecutionRequest {
+        namespace: request.namespace,
+        workflow_id: request.workflow_id,
+        workflow_type: request.workflow_type,
+        task_queue: request.task_queue,
+        input: request.input,
+        workflow_execution_timeout: request.workflow_execution_timeout,
+        workflow_run_timeout: request.workflow_run_timeout,
+        workflow_task_timeout: request.workflow_task_timeout,
+        identity: request.identity.clone(),
+        request_id: request.request_id,
+        workflow_id_reuse_policy: request.workflow_id_reuse_policy,
+        workflow_id_conflict_policy: request.workflow_id_conflict_policy,
+        retry_policy: request.retry_policy,
+        cron_schedule: request.cron_schedule,
+        memo: request.memo,
+        search_attributes: request.search_attributes,
+        header: request.header.clone(),
+        workflow_start_delay: request.workflow_start_delay,
+        user_metadata: request.user_metadata,
+        links: request.links.clone(),
+        versioning_override: request.versioning_override,
+        priority: request.priority,
+        ..Default::default()
+    };
+    let name = check_start(call, &mut start).await?;
+    let message = "Invalid WorkflowIDConflictPolicy: WORKFLOW_ID_CONFLICT_POLICY_FAIL is not supported for this operation.";
+    require(start.workflow_id_conflict_policy() != Conflict::Fail, message)?;
+    if start.workflow_id_conflict_policy() == Conflict::Unspecified {
+        start.set_workflow_id_conflict_policy(Conflict::UseExisting);
+    }
+    let signal = rpc::SignalWorkflowExecutionRequest {
+        signal_name: request.signal_name,
+        input: request.signal_input,
+        identity: request.identity,
+        request_id: start.request_id.clone(),
+        header: request.header,
+        links: request.links,
+        ..Default::default()
+    };
+    checks::signal(&signal)?;
+    let Proto(rpc::StartWorkflowExecutionResponse { run_id, first_execution_run_id, started, .. }) =
+        call.send(&name, WorkflowCall::Start(Proto(start), Some(Proto(signal)))).await?;
+    Ok(rpc::SignalWithStartWorkflowExecutionResponse {
+        run_id,
+        first_execution_run_id,
+        started,
+        signal_link: None,
+    })
+}
+
+pub async fn cancel(
+    call: &TemporalCall,
+    request: rpc::RequestCancelWorkflowExecutionRequest,
+) -> ApiResult<rpc::RequestCancelWorkflowExecutionResponse> {
+    let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
+    call.send::<()>(&name, WorkflowCall::Cancel(Proto(request))).await?;
+    Ok(Default::default())
+}
+
+pub async fn terminate(
+    call: &TemporalCall,
+    request: rpc::TerminateWorkflowExecutionRequest,
+) -> ApiResult<rpc::TerminateWorkflowExecutionResponse> {
+    let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
+    checks::payloads(&request.details)?;
+    call.send::<()>(&name, WorkflowCall::Terminate(Proto(request))).await?;
+    Ok(Default::default())
+}
+
+pub async fn reset(
+    call: &TemporalCall,
+    request: rpc::ResetWorkflowExecutionRequest,
+) -> ApiResult<rpc::ResetWorkflowExecutionResponse> {
+    let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
+    checks::id("RequestId", &request.request_id)?;
+    if !request.post_reset_operations.is_empty() {
+        return Err(ApiError::unimplemented("operations after a reset"));
+    }
+    Ok(rpc::ResetWorkflowExecutionResponse {
+        run_id: call.send(&name, WorkflowCall::Reset(Proto(request))).await?,
+    })
+}
+
+pub async fn delete(
+    call: &TemporalCall,
+    request: rpc::DeleteWorkflowExecutionRequest,
+) -> ApiResult<rpc::DeleteWorkflowExecutionResponse> {
+    let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
+    call.send::<()>(&name, WorkflowCall::Delete(run_id_in(&request.workflow_execution).to_owned())).await?;
+    Ok(Default::default())
+}
+
+pub async fn describe(
+    call: &TemporalCall,
+    request: rpc::DescribeWorkflowExecutionRequest,
+) -> ApiResult<rpc::DescribeWorkflowExecutionResponse> {
+    let name = call.workflow(&request.namespace, &request.execution).await?;
+    call.send(&name, WorkflowCall::Describe(run_id_in(&request.execution).to_owned()))
+        .await
+        .map(|Proto(response)| response)
+}
+
+pub async fn history(
+    call: &TemporalCall,
+    request: rpc::GetWorkflowExecutionHistoryRequest,
+) -> ApiResult<rpc::GetWorkflowExecutionHistoryResponse> {
+    let name = call.workflow(&request.namespace, &request.execution).await?;
+    call.send(&name, WorkflowCall::History(Proto(request), call.wait_ms(LONG_POLL)))
+        .await
+        .map(|Proto(response)| response)
+}
+
+pub async fn reverse_history(
+    call: &TemporalCall,
+    request: rpc::GetWorkflowExecutionHistoryReverseRequest,
+) -> ApiResult<rpc::GetWorkflowExecutionHistoryReverseResponse> {
+    let name = call.workflow(&request.namespace, &request.execution).await?;
+    call.send(&name, WorkflowCall::ReverseHistory(Proto(request))).await.map(|Proto(response)| response)
+}
+
+pub async fn query(
+    call: &TemporalCall,
+    request: rpc::QueryWorkflowRequest,
+) -> ApiResult<rpc::QueryWorkflowResponse> {
+    let name = call.workflow(&request.namespace, &request.execution).await?;
+    let query =
+        request.query.as_ref().ok_or_else(|| ApiError::invalid("WorkflowQuery is not set on request."))?;
+    checks::id("QueryType", &query.query_type)?;
+    checks::payloads(&query.query_args)?;
+    call.send(&name, WorkflowCall::Query(Proto(request), call.wait_ms(QUERY_TIMEOUT)))
+        .await
+        .map(|Proto(response)| response)
+}
+
+fn check_update(request: &mut rpc::UpdateWorkflowExecutionRequest) -> ApiResult<()> {
+    let update =
+        request.request.as_mut().ok_or_else(|| ApiError::invalid("Update meta is not set on request."))?;
+    let meta = update.meta.as_mut().ok_or_else(|| ApiError::invalid("Update meta is not set on request."))?;
+    ensure_id("UpdateId", &mut meta.update_id)?;
+    let input =
+        update.input.as_ref().ok_or_else(|| ApiError::invalid("Update input is not set on request."))?;
+    checks::id("Update name", &input.name)?;
+    checks::payloads(&input.args)?;
+    let policy = request.wait_policy.get_or_insert_default();
+    match policy.lifecycle_stage() {
+        Stage::Unspecified => policy.set_lifecycle_stage(Stage::Completed),
+        Stage::Admitted => {
+            let message = "UpdateWorkflowExecution issued asynchronously and waiting on update admitted is not supported.";
+            return Err(ApiError::new(ApiCode::PermissionDenied, message));
+        }
+        Stage::Accepted | Stage::Completed => {}
+    }
+    Ok(())
+}
+
+pub async fn update(
+    call: &TemporalCall,
+    mut request: rpc::UpdateWorkflowExecutionRequest,
+) -> ApiResult<rpc::UpdateWorkflowExecutionResponse> {
+    let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
+    check_update(&mut request)?;
+    call.send(&name, WorkflowCall::Update(Proto(request), update_wait_ms(call)))
+        .await
+        .map(|Proto(response)| response)
+}
+
+/// As in Temporal, a caller with a short deadline gets its own timeout. It would otherwise call again forever.
+fn update_wait_ms(call: &TemporalCall) -> u64 {
+    (call.wait_ms(LONG_POLL) + 2_000).min(LONG_POLL.as_millis() as u64)
+}
+
+pub async fn poll_update(
+    call: &TemporalCall,
+    request: rpc::PollWorkflowExecutionUpdateRequest,
+) -> ApiResult<rpc::PollWorkflowExecutionUpdateResponse> {
+    let update::UpdateRef { workflow_execution, update_id } = request.update_ref.unwrap_or_default();
+    let name = call.workflow(&request.namespace, &workflow_execution).await?;
+    let update = update::Request {
+        meta: Some(update::Meta { update_id, identity: request.identity }),
+        ..Default::default()
+    };
+    let poll = rpc::UpdateWorkflowExecutionRequest {
+        workflow_execution,
+        wait_policy: request.wait_policy,
+        request: Some(update),
+        ..Default::default()
+    };
+    let Proto(rpc::UpdateWorkflowExecutionResponse { update_ref, outcome, stage, .. }) =
+        call.send(&name, WorkflowCall::Update(Proto(poll), update_wait_ms(call))).await?;
+    Ok(rpc::PollWorkflowExecutionUpdateResponse { update_ref, outcome, stage, ..Default::default() })
+}
+
+pub async fn update_with_start(
+    call: &TemporalCall,
+    request: rpc::ExecuteMultiOperationRequest,
+) -> ApiResult<rpc::ExecuteMultiOperationResponse> {
+    call.namespace(&request.namespace).await?;
+    let mut operations = request.operations.into_iter().map(|operation| operation.operation);
+    let (
+        Some(Some(Operation::StartWorkflow(mut start))),
+        Some(Some(Operation::UpdateWorkflow(mut update))),
+        None,
+    ) = (operations.next(), operations.next(), operations.next())
+    else {
+        return Err(ApiError::invalid("Operations have to be exactly [Start, Update]."));
+    };
+    start.namespace = request.namespace;
+    let checked = async {
+        require(start.cron_schedule.is_empty(), "CronSchedule is not allowed.")?;
+        require(!start.request_eager_execution, "RequestEagerExecution is not supported.")?;
+        require(duration_ms(&start.workflow_start_delay) == 0, "WorkflowStartDelay is not supported.")?;
+        check_start(call, &mut start).await
+    };
+    let name = checked.await.map_err(|error| multi_operation_error(0, error))?;
+    let checked = require(
+        update.workflow_execution == execution(&name.id, ""),
+        "WorkflowId is not consistent with previous operation(s).",
+    )
+    .and(require(update.first_execution_run_id.is_empty(), "FirstExecutionRunId is not allowed."))
+    .and(check_update(&mut update));
+    checked.map_err(|error| multi_operation_error(1, error))?;
+    call.send(&name, WorkflowCall::UpdateWithStart(Proto(start), Proto(update), update_wait_ms(call)))
+        .await
+        .map(|Proto(response)| response)
+}

@@ -1,0 +1,144 @@
+//! Validates the parts of requests and commands that don't depend on a workflow's state.
+
+use prost::Message;
+
+use crate::api::Duration;
+use crate::api::common::{Payloads, Priority, RetryPolicy};
+use crate::api::enums::{WorkflowIdConflictPolicy as Conflict, WorkflowIdReusePolicy as Reuse};
+use crate::api::queue::TaskQueue;
+use crate::api::service::{SignalWorkflowExecutionRequest, StartWorkflowExecutionRequest};
+use crate::calendar;
+use crate::error::{ApiError, ApiResult};
+use crate::limits::{MAX_ID_BYTES, MAX_PAYLOAD_BYTES};
+use crate::time::{duration, duration_ms, is_negative};
+
+/// Fails with `InvalidArgument` unless the condition holds.
+pub fn require(condition: bool, message: &str) -> ApiResult<()> {
+    if condition { Ok(()) } else { Err(ApiError::invalid(message)) }
+}
+
+/// Checks a required id or name.
+pub fn id(what: &str, id: &str) -> ApiResult<()> {
+    if id.is_empty() {
+        return Err(ApiError::invalid(format!("{what} is not set on request.")));
+    }
+    length(what, id)
+}
+
+pub fn length(what: &str, text: &str) -> ApiResult<()> {
+    match text.len() {
+        0..=MAX_ID_BYTES => Ok(()),
+        bytes => {
+            Err(ApiError::invalid(format!("{what} exceeds maximum allowed length ({bytes}/{MAX_ID_BYTES})")))
+        }
+    }
+}
+
+/// An empty run id stands for the current run.
+pub fn run_id(run_id: &str) -> ApiResult<()> {
+    require(run_id.is_empty() || uuid::Uuid::try_parse(run_id).is_ok(), "Invalid RunId.")
+}
+
+pub fn is_oversized(payload: Option<&impl Message>) -> bool {
+    payload.is_some_and(|payload| payload.encoded_len() > MAX_PAYLOAD_BYTES)
+}
+
+pub fn payloads(payloads: &Option<Payloads>) -> ApiResult<()> {
+    require(!is_oversized(payloads.as_ref()), "Blob data size exceeds limit.")
+}
+
+/// Returns the name of the queue.
+pub fn queue(queue: &Option<TaskQueue>) -> ApiResult<&str> {
+    let name = &queue.as_ref().ok_or_else(|| ApiError::invalid("taskQueue is not set"))?.name;
+    require(!name.is_empty(), "missing task queue name")?;
+    require(name.len() <= MAX_ID_BYTES, "taskQueue length exceeds limit")?;
+    require(!name.starts_with("/_sys/"), "task queue name cannot start with reserved prefix /_sys/")?;
+    Ok(name)
+}
+
+pub fn not_negative(what: &str, duration: &Option<Duration>) -> ApiResult<()> {
+    match is_negative(duration) {
+        true => Err(ApiError::invalid(format!("An invalid {what} is set on request: negative duration"))),
+        false => Ok(()),
+    }
+}
+
+pub fn priority(priority: &Option<Priority>) -> ApiResult<()> {
+    let Some(priority) = priority else { return Ok(()) };
+    require(priority.priority_key >= 0, "priority key can't be negative")?;
+    require(priority.fairness_key.len() <= 64, "fairness key length exceeds limit")
+}
+
+/// Fills in the defaults of a retry policy, and checks it.
+pub fn retry_policy(policy: &mut RetryPolicy) -> ApiResult<()> {
+    require(!is_negative(&policy.initial_interval), "InitialInterval cannot be negative on retry policy.")?;
+    require(!is_negative(&policy.maximum_interval), "MaximumInterval cannot be negative on retry policy.")?;
+    if duration_ms(&policy.initial_interval) == 0 {
+        policy.initial_interval = duration(1_000);
+    }
+    let initial_ms = duration_ms(&policy.initial_interval);
+    if duration_ms(&policy.maximum_interval) == 0 {
+        policy.maximum_interval = duration(100 * initial_ms);
+    }
+    if policy.backoff_coefficient == 0.0 {
+        policy.backoff_coefficient = 2.0;
+    }
+    if policy.maximum_attempts == 1 {
+        return Ok(());
+    }
+    require(policy.backoff_coefficient >= 1.0, "BackoffCoefficient cannot be less than 1 on retry policy.")?;
+    require(policy.maximum_attempts >= 0, "MaximumAttempts cannot be negative on retry policy.")?;
+    let is_ordered = duration_ms(&policy.maximum_interval) >= initial_ms;
+    require(is_ordered, "MaximumInterval cannot be less than InitialInterval on retry policy.")
+}
+
+/// Checks a request to start a workflow, and fills in its defaults. Search attributes are checked by the namespace.
+#[expect(deprecated, reason = "old SDKs still send the policy TERMINATE_IF_RUNNING")]
+pub fn start(request: &mut StartWorkflowExecutionRequest) -> ApiResult<()> {
+    id("WorkflowId", &request.workflow_id)?;
+    id("WorkflowType", request.workflow_type.as_ref().map_or("", |kind| &kind.name))?;
+    queue(&request.task_queue)?;
+    length("RequestId", &request.request_id)?;
+    length("Identity", &request.identity)?;
+    not_negative("WorkflowExecutionTimeoutSeconds", &request.workflow_execution_timeout)?;
+    not_negative("WorkflowRunTimeoutSeconds", &request.workflow_run_timeout)?;
+    not_negative("WorkflowTaskTimeoutSeconds", &request.workflow_task_timeout)?;
+    not_negative("WorkflowStartDelaySeconds", &request.workflow_start_delay)?;
+    request.retry_policy.iter_mut().try_for_each(retry_policy)?;
+    priority(&request.priority)?;
+    payloads(&request.input)?;
+    require(!is_oversized(request.memo.as_ref()), "Memo size exceeds limit.")?;
+    if !request.cron_schedule.is_empty() {
+        calendar::check_cron(&request.cron_schedule)?;
+        let has_delay = duration_ms(&request.workflow_start_delay) > 0;
+        require(!has_delay, "CronSchedule and WorkflowStartDelay may not be used together.")?;
+    }
+    if !request.completion_callbacks.is_empty() {
+        return Err(ApiError::unimplemented("completion callbacks, which belong to Nexus"));
+    }
+    if request.versioning_override.is_some() {
+        return Err(ApiError::unimplemented("worker versioning"));
+    }
+    match (request.workflow_id_reuse_policy(), request.workflow_id_conflict_policy()) {
+        (Reuse::TerminateIfRunning, Conflict::Unspecified) => {
+            request.set_workflow_id_reuse_policy(Reuse::AllowDuplicate);
+            request.set_workflow_id_conflict_policy(Conflict::TerminateExisting);
+            Ok(())
+        }
+        (Reuse::TerminateIfRunning, _) => Err(ApiError::invalid(
+            "Invalid WorkflowIDReusePolicy: WORKFLOW_ID_REUSE_POLICY_TERMINATE_IF_RUNNING cannot be used together with a \
+             WorkflowIDConflictPolicy",
+        )),
+        (Reuse::RejectDuplicate, Conflict::TerminateExisting) => Err(ApiError::invalid(
+            "Invalid WorkflowIDReusePolicy: WORKFLOW_ID_REUSE_POLICY_REJECT_DUPLICATE cannot be used together with \
+             WorkflowIdConflictPolicy WORKFLOW_ID_CONFLICT_POLICY_TERMINATE_EXISTING",
+        )),
+        _ => Ok(()),
+    }
+}
+
+pub fn signal(request: &SignalWorkflowExecutionRequest) -> ApiResult<()> {
+    id("SignalName", &request.signal_name)?;
+    length("Identity", &request.identity)?;
+    payloads(&request.input)
+}

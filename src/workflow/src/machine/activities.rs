@@ -1,0 +1,282 @@
+//! Activities: attempts, heartbeats, retries and timeouts.
+//!
+//! Retries leave no events. The event of the start is recorded together with the result, and describes the last attempt.
+
+use prost::Message;
+use serde::{Deserialize, Serialize};
+
+use super::retry::{self, server_failure, timeout_failure};
+use super::state::{ActivityPhase, PendingActivity};
+use super::tracking::start_reference;
+use super::transition::{WorkflowTransition, event_at};
+use crate::api::common::{ActivityType, Payloads};
+use crate::api::enums::{RetryState, TimeoutType};
+use crate::api::execution;
+use crate::api::failure::Failure;
+use crate::api::history::{self, history_event::Attributes as Event};
+use crate::api::service::PollActivityTaskQueueResponse;
+use crate::checks::{is_oversized, require};
+use crate::error::{ApiError, ApiResult};
+use crate::limits::MAX_LAST_FAILURE_BYTES;
+use crate::proto::{Proto, unwrapped};
+use crate::time::{duration, timestamp};
+use crate::token::{self, TokenTask, WorkerToken};
+
+/// A message from the worker that executes an activity.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub enum ActivityReport {
+    Heartbeat(Option<Proto<Payloads>>),
+    Completed(Option<Proto<Payloads>>),
+    /// Also contains the details of the last heartbeat.
+    Failed(Box<Proto<Failure>>, Option<Proto<Payloads>>),
+    Canceled(Option<Proto<Payloads>>),
+}
+
+impl ActivityReport {
+    /// Replaces an oversized report with a permanent failure.
+    fn within_limits(self) -> Self {
+        let is_too_large = |payloads: &Option<Proto<Payloads>>| is_oversized(payloads.as_deref());
+        let failure = match &self {
+            Self::Heartbeat(details) if is_too_large(details) => {
+                server_failure("Heartbeat details exceed size limit.", true)
+            }
+            Self::Completed(result) if is_too_large(result) => {
+                server_failure("Complete result exceeds size limit.", true)
+            }
+            Self::Canceled(details) if is_too_large(details) => {
+                server_failure("Cancel details exceed size limit.", true)
+            }
+            Self::Failed(failure, _) if is_oversized(Some(&failure.0)) => retry::shortened(failure, true),
+            Self::Failed(failure, details) if is_too_large(details) => failure.0.clone(),
+            _ => return self,
+        };
+        Self::Failed(Box::new(Proto(failure)), None)
+    }
+}
+
+impl WorkflowTransition<'_> {
+    /// Gives an activity to a worker. Returns `None` if it isn't ready.
+    ///
+    /// The caller must copy `input` and `header` from the event `scheduled_id` to the response.
+    pub fn start_activity(
+        &mut self,
+        scheduled_id: i64,
+        identity: &str,
+    ) -> Option<PollActivityTaskQueueResponse> {
+        self.workflow
+            .activities
+            .get(&scheduled_id)
+            .filter(|activity| activity.phase == ActivityPhase::Ready)?;
+        let activity = self.workflow.activities.get_mut(&scheduled_id)?;
+        (activity.phase, activity.identity) = (ActivityPhase::Running(self.now_ms), identity.to_owned());
+        let (activity, run, name) =
+            (self.workflow.activities.get(&scheduled_id)?, self.run(), &self.workflow.name);
+        let task = TokenTask::Activity { scheduled_id, attempt: activity.attempt };
+        Some(PollActivityTaskQueueResponse {
+            task_token: WorkerToken { workflow: name.clone(), run_id: run.id.clone(), task }.encode(),
+            workflow_namespace: name.namespace.clone(),
+            workflow_type: run.workflow_type(),
+            workflow_execution: execution(&name.id, &run.id),
+            activity_type: Some(ActivityType { name: activity.type_name.clone() }),
+            activity_id: activity.id.clone(),
+            scheduled_event_id: scheduled_id,
+            heartbeat_details: unwrapped(&activity.heartbeat_details),
+            scheduled_time: timestamp(activity.scheduled_ms),
+            current_attempt_scheduled_time: timestamp(activity.ready_ms),
+            started_time: timestamp(self.now_ms),
+            attempt: activity.attempt,
+            schedule_to_close_timeout: duration(activity.schedule_to_close_ms),
+            start_to_close_timeout: duration(activity.start_to_close_ms),
+            heartbeat_timeout: duration(activity.heartbeat_timeout_ms),
+            retry_policy: Some(activity.retry_policy.0.clone()),
+            priority: unwrapped(&activity.priority).or_else(|| unwrapped(&run.priority)),
+            ..Default::default()
+        })
+    }
+
+    /// Finds the running activity to which a token belongs. With `may_be_waiting`, an activity that is identified by its
+    /// id doesn't have to be running.
+    fn activity_of(&self, token: &WorkerToken, may_be_waiting: bool) -> ApiResult<(i64, &PendingActivity)> {
+        self.check_running(&token.run_id, "")?;
+        let activities = &self.workflow.activities;
+        let is_running = |activity: &PendingActivity| matches!(activity.phase, ActivityPhase::Running(_));
+        let found = match &token.task {
+            TokenTask::Activity { scheduled_id, attempt } => activities
+                .get_key_value(scheduled_id)
+                .filter(|(_, it)| it.attempt == *attempt && is_running(it)),
+            TokenTask::ActivityId(id) => {
+                let found = activities.iter().find(|(_, activity)| activity.id == *id);
+                let unknown = || {
+                    ApiError::not_found(format!(
+                        "cannot find pending activity with ActivityID {id}, check workflow execution history for more details"
+                    ))
+                };
+                Some(found.ok_or_else(unknown)?)
+                    .filter(|(_, activity)| may_be_waiting || is_running(activity))
+            }
+            TokenTask::Workflow(_) | TokenTask::Query(_) => return Err(token::malformed()),
+        };
+        let late = || {
+            ApiError::not_found(
+                "invalid activityID or activity already timed out or invoking workflow is completed",
+            )
+        };
+        found.map(|(id, activity)| (*id, activity)).ok_or_else(late)
+    }
+
+    /// Applies the report of a worker. Returns whether the worker should stop the activity.
+    pub fn report_activity(
+        &mut self,
+        token: &WorkerToken,
+        identity: &str,
+        report: ActivityReport,
+    ) -> ApiResult<bool> {
+        let (id, activity) = self.activity_of(token, matches!(report, ActivityReport::Completed(_)))?;
+        let (cancel_event_id, identity, now_ms) =
+            (activity.cancel_event_id, identity.to_owned(), self.now_ms);
+        match report.within_limits() {
+            ActivityReport::Heartbeat(details) => {
+                self.change_activity(id, |activity| {
+                    (activity.heartbeat_ms, activity.heartbeat_details) = (now_ms, details)
+                });
+                return Ok(cancel_event_id > 0);
+            }
+            ActivityReport::Completed(result) => {
+                self.change_activity(id, |activity| {
+                    if !matches!(activity.phase, ActivityPhase::Running(_)) {
+                        (activity.phase, activity.identity) =
+                            (ActivityPhase::Running(now_ms), identity.clone());
+                    }
+                });
+                let result = result.map(|result| result.0);
+                let completed = history::ActivityTaskCompletedEventAttributes {
+                    result,
+                    scheduled_event_id: id,
+                    identity,
+                    ..Default::default()
+                };
+                self.close_activity(id, completed.into());
+            }
+            ActivityReport::Failed(failure, details) => {
+                if details.is_some() {
+                    self.change_activity(id, |activity| {
+                        (activity.heartbeat_ms, activity.heartbeat_details) = (now_ms, details)
+                    });
+                }
+                self.fail_activity(id, failure.0, identity);
+            }
+            ActivityReport::Canceled(details) => {
+                require(
+                    cancel_event_id > 0,
+                    "unable to mark activity as canceled without activity being request canceled first",
+                )?;
+                let canceled = history::ActivityTaskCanceledEventAttributes {
+                    details: details.map(|details| details.0),
+                    latest_cancel_requested_event_id: cancel_event_id,
+                    scheduled_event_id: id,
+                    identity,
+                    ..Default::default()
+                };
+                self.close_activity(id, canceled.into());
+            }
+        }
+        Ok(true)
+    }
+
+    fn change_activity(&mut self, id: i64, change: impl FnOnce(&mut PendingActivity)) {
+        if let Some(activity) = self.workflow.activities.get_mut(&id) {
+            change(activity);
+        }
+    }
+
+    fn fail_activity(&mut self, id: i64, failure: Failure, identity: String) {
+        let Err(state) = self.retry_activity(id, &failure) else { return };
+        let failed = history::ActivityTaskFailedEventAttributes {
+            failure: Some(failure),
+            scheduled_event_id: id,
+            identity,
+            retry_state: state.into(),
+            ..Default::default()
+        };
+        self.close_activity(id, failed.into());
+    }
+
+    /// Schedules the next attempt, or returns the reason why there is none.
+    fn retry_activity(&mut self, id: i64, failure: &Failure) -> Result<(), RetryState> {
+        let now_ms = self.now_ms;
+        let activity = self.workflow.activities.get_mut(&id).ok_or(RetryState::InternalServerError)?;
+        if activity.cancel_event_id > 0 {
+            return Err(RetryState::CancelRequested);
+        }
+        let left_ms = activity.expires_ms().map(|expires_ms| expires_ms.saturating_sub(now_ms));
+        let delay_ms =
+            retry::delay_ms(Some(&activity.retry_policy), activity.attempt, Some(failure), left_ms)?;
+        let is_large = failure.encoded_len() > MAX_LAST_FAILURE_BYTES;
+        activity.last_failure =
+            Some(Proto(if is_large { retry::shortened(failure, false) } else { failure.clone() }));
+        activity.attempt = activity.attempt.saturating_add(1);
+        (activity.phase, activity.failed_ms, activity.ready_ms) =
+            (ActivityPhase::BackingOff, now_ms, now_ms + delay_ms);
+        Ok(())
+    }
+
+    fn close_activity(&mut self, id: i64, mut result: Event) {
+        let Some(activity) = self.workflow.activities.get(&id) else { return };
+        if let ActivityPhase::Running(started_ms) = activity.phase {
+            let started = history::ActivityTaskStartedEventAttributes {
+                scheduled_event_id: id,
+                identity: activity.identity.clone(),
+                attempt: activity.attempt,
+                last_failure: unwrapped(&activity.last_failure),
+                ..Default::default()
+            };
+            let started_id = self.deliver(event_at(0, started_ms, started.into()));
+            start_reference(&mut result).into_iter().for_each(|(_, field)| *field = started_id);
+        }
+        self.notify(self.event(result));
+    }
+
+    /// Handles an activity whose timeout has expired, or whose next attempt is due.
+    pub(super) fn tick_activity(&mut self, id: i64) {
+        let Some(activity) = self.workflow.activities.get(&id) else { return };
+        let Some((_, kind)) = activity.timeout().filter(|(due_ms, _)| *due_ms <= self.now_ms) else {
+            return self.change_activity(id, |activity| activity.phase = ActivityPhase::Ready);
+        };
+        let (details, cause) =
+            (unwrapped(&activity.heartbeat_details), unwrapped(&activity.last_failure).map(Box::new));
+        let message = format!("activity {kind:?} timeout");
+        let retried = match kind {
+            TimeoutType::ScheduleToStart | TimeoutType::ScheduleToClose => Err(RetryState::Timeout),
+            _ => self.retry_activity(id, &timeout_failure(&message, kind, None)),
+        };
+        let Err(state) = retried else { return };
+        let failure = match (state, kind) {
+            (RetryState::Timeout, TimeoutType::StartToClose | TimeoutType::Heartbeat) => timeout_failure(
+                "Not enough time to schedule next retry before activity ScheduleToClose timeout, giving up retrying",
+                TimeoutType::ScheduleToClose,
+                details,
+            ),
+            _ => timeout_failure(&message, kind, details),
+        };
+        let timed_out = history::ActivityTaskTimedOutEventAttributes {
+            failure: Some(Failure { cause, ..failure }),
+            scheduled_event_id: id,
+            started_event_id: 0,
+            retry_state: state.into(),
+        };
+        self.close_activity(id, timed_out.into());
+    }
+
+    /// Makes a task ready again, because it didn't reach its worker.
+    pub fn return_task(&mut self, token: &WorkerToken) -> ApiResult<()> {
+        if let TokenTask::Workflow(_) = token.task {
+            return self.return_workflow_task(token);
+        }
+        let (id, activity) = self.activity_of(token, false)?;
+        if activity.cancel_event_id > 0 {
+            return self.report_activity(token, "", ActivityReport::Canceled(None)).map(drop);
+        }
+        self.change_activity(id, |activity| activity.phase = ActivityPhase::Ready);
+        Ok(())
+    }
+}

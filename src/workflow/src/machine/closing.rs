@@ -1,0 +1,269 @@
+//! The beginning and the end of a run.
+//!
+//! A run that continues as new, is retried, or has a cron schedule is followed by a successor in the same transition.
+//! The parent is informed only when the last run of such a chain closes.
+
+use super::retry;
+use super::rows::ClosedRun;
+use super::state::{MessageBody, UpdateProgress, WorkflowRun};
+use super::tasks::SERVER_IDENTITY;
+use super::transition::WorkflowTransition;
+use crate::api::common::Payloads;
+use crate::api::enums::{
+    ContinueAsNewInitiator as Initiator, ParentClosePolicy, RetryState, TimeoutType,
+    WorkflowExecutionStatus as Status,
+};
+use crate::api::failure::Failure;
+use crate::api::history::{self, HistoryEvent, WorkflowExecutionStartedEventAttributes as StartedAttributes};
+use crate::api::{Duration, execution};
+use crate::calendar::next_cron_ms;
+use crate::limits::{
+    DEFAULT_TASK_TIMEOUT_MS, MAX_BUFFERED_BYTES, MAX_BUFFERED_EVENTS, MAX_EVENTS, MAX_HISTORY_BYTES,
+    MAX_TASK_TIMEOUT_MS,
+};
+use crate::namespace::namespace_id;
+use crate::proto::{Proto, unwrapped};
+use crate::time::{duration, duration_ms, timestamp};
+use kvorum_types::codec;
+
+/// Returns the timeouts of a run and of its workflow tasks. Neither exceeds the timeout that includes it.
+pub fn run_timeouts(execution_ms: u64, run_ms: u64, task_ms: u64) -> (Option<Duration>, Option<Duration>) {
+    let run_ms = capped(run_ms, execution_ms);
+    let task_ms = if task_ms == 0 { DEFAULT_TASK_TIMEOUT_MS } else { task_ms.min(MAX_TASK_TIMEOUT_MS) };
+    (duration(run_ms).filter(|_| run_ms > 0), duration(capped(task_ms, run_ms)))
+}
+
+/// Returns the shorter of two timeouts, where 0 means that there is none.
+pub fn capped(timeout_ms: u64, limit_ms: u64) -> u64 {
+    if timeout_ms == 0 || limit_ms == 0 { timeout_ms.max(limit_ms) } else { timeout_ms.min(limit_ms) }
+}
+
+impl WorkflowTransition<'_> {
+    /// Replaces the latest run, which must be closed, with one that has no events yet.
+    pub(super) fn replace_run(&mut self, id: String, request_id: String) {
+        self.store_events();
+        let workflow = &mut *self.workflow;
+        let run = std::mem::replace(
+            &mut workflow.head.run,
+            WorkflowRun { id, request_id, ..WorkflowRun::default() },
+        );
+        let details = workflow.details.remove(&());
+        if !run.id.is_empty() {
+            self.rows.insert(
+                workflow.name.run_key(&run.id),
+                Some(codec::encode(&ClosedRun { run, details }).into()),
+            );
+        }
+        workflow.updates.clear();
+        workflow.head.runs += 1;
+    }
+
+    /// Closes the run with the event `event`. If `successor` is given, the next run of the chain begins.
+    pub(super) fn close(
+        &mut self,
+        status: Status,
+        event: HistoryEvent,
+        successor: Option<StartedAttributes>,
+    ) {
+        if let (Some(parent), None) = (self.run().parent.clone(), &successor) {
+            let (first_run_id, event) = (self.run().first_id.clone(), Box::new(Proto(event.clone())));
+            let closed = MessageBody::ChildClosed { parent_run_id: parent.run_id, first_run_id, event };
+            self.workflow.send(self.run().last_event_id + 1, parent.workflow_id, parent.initiated_id, closed);
+        }
+        let metadata = self.workflow.details.get(&()).and_then(|details| unwrapped(&details.metadata));
+        self.end_run(status, event, 0);
+        let Some(successor) = successor else { return };
+        // Keep the request ids of the closed run. A retry of its last signal could otherwise take effect again.
+        let closed = self.workflow.head.runs;
+        self.workflow.request_ids.retain(|run| *run == closed);
+        self.replace_run(successor.original_execution_run_id.clone(), self.run().request_id.clone());
+        self.append(HistoryEvent { user_metadata: metadata, ..self.event(successor) });
+        self.schedule_task();
+    }
+
+    /// Closes the run without informing its parent. Applies the close policy to the children that were initiated after
+    /// the event `kept_id`.
+    pub(super) fn end_run(&mut self, status: Status, event: HistoryEvent, kept_id: i64) {
+        let close_id = self.append(event);
+        let workflow = &mut *self.workflow;
+        let children: Vec<_> =
+            workflow.children.range(kept_id + 1..).map(|(id, child)| (*id, child.clone())).collect();
+        for (position, (initiated_id, child)) in (close_id + 1..).zip(children) {
+            if child.close_policy != ParentClosePolicy::Abandon as i32 {
+                let terminates = child.close_policy != ParentClosePolicy::RequestCancel as i32;
+                let closed = MessageBody::ParentClosed { first_run_id: child.run_id, terminates };
+                workflow.send(position, child.workflow_id, initiated_id, closed);
+            }
+        }
+        workflow.activities.clear();
+        workflow.timers.clear();
+        workflow.children.clear();
+        workflow.buffered.clear();
+        workflow.restart.clear();
+        workflow.updates.retain(|update| !matches!(update, UpdateProgress::Admitted { .. }));
+        self.rows.insert(workflow.run().listing_key(&workflow.name), None);
+        let run = &mut workflow.head.run;
+        (run.status, run.closed_ms, run.task, run.is_delayed) = (status.into(), self.now_ms, None, false);
+        self.store_listing();
+        self.has_closed_run = true;
+    }
+
+    /// Completes `base` with the fields that a run inherits from its predecessor.
+    pub(super) fn successor(
+        &mut self,
+        initiator: Initiator,
+        delay_ms: u64,
+        base: StartedAttributes,
+    ) -> StartedAttributes {
+        let original_execution_run_id = self.new_uuid();
+        let (run, name) = (self.run(), &self.workflow.name);
+        let namespace = run.parent.as_ref().map(|_| name.namespace.clone());
+        StartedAttributes {
+            workflow_id: name.id.clone(),
+            original_execution_run_id,
+            first_execution_run_id: run.first_id.clone(),
+            continued_execution_run_id: run.id.clone(),
+            initiator: initiator.into(),
+            identity: String::new(),
+            eager_execution_accepted: false,
+            first_workflow_task_backoff: duration(delay_ms),
+            workflow_execution_timeout: duration(run.execution_timeout_ms)
+                .filter(|_| run.execution_timeout_ms > 0),
+            workflow_execution_expiration_time: run.expires_ms.and_then(timestamp),
+            parent_workflow_namespace_id: namespace.as_deref().map(namespace_id).unwrap_or_default(),
+            parent_workflow_namespace: namespace.unwrap_or_default(),
+            parent_workflow_execution: run
+                .parent
+                .as_ref()
+                .and_then(|parent| execution(&parent.workflow_id, &parent.run_id)),
+            parent_initiated_event_id: run.parent.as_ref().map_or(0, |parent| parent.initiated_id),
+            root_workflow_execution: unwrapped(&run.root),
+            priority: unwrapped(&run.priority),
+            ..base
+        }
+    }
+
+    /// Returns the next run of the cron schedule, if the workflow has one.
+    fn cron_successor(
+        &mut self,
+        outcome: Result<&Option<Payloads>, &Option<Failure>>,
+    ) -> Option<StartedAttributes> {
+        let mut base =
+            self.workflow.restart.get(&()).filter(|start| !start.cron_schedule.is_empty())?.0.clone();
+        let delay_ms = next_cron_ms(&base.cron_schedule, self.now_ms)?.saturating_sub(self.now_ms);
+        match outcome {
+            Ok(result) => (base.last_completion_result, base.continued_failure) = (result.clone(), None),
+            Err(failure) => base.continued_failure.clone_from(failure),
+        }
+        Some(self.successor(Initiator::CronSchedule, delay_ms, StartedAttributes { attempt: 1, ..base }))
+    }
+
+    /// Returns the run that follows a failure: another attempt, or else the next run of the cron schedule.
+    fn successor_of_failure(&mut self, failure: &Option<Failure>) -> (RetryState, Option<StartedAttributes>) {
+        let Some(Proto(base)) = self.workflow.restart.get(&()).cloned() else {
+            return (RetryState::RetryPolicyNotSet, None);
+        };
+        let left_ms = self.run().expires_ms.map(|expires_ms| expires_ms.saturating_sub(self.now_ms));
+        match retry::delay_ms(base.retry_policy.as_ref(), base.attempt, failure.as_ref(), left_ms) {
+            Ok(delay_ms) => {
+                let attempt = base.attempt.saturating_add(1);
+                let base = StartedAttributes { attempt, continued_failure: failure.clone(), ..base };
+                (RetryState::InProgress, Some(self.successor(Initiator::Retry, delay_ms, base)))
+            }
+            Err(state) => (state, self.cron_successor(Err(failure))),
+        }
+    }
+
+    pub(super) fn complete_run(&mut self, result: Option<Payloads>, workflow_task_completed_event_id: i64) {
+        let successor = self.cron_successor(Ok(&result));
+        let new_execution_run_id = run_id_of(&successor);
+        let completed = history::WorkflowExecutionCompletedEventAttributes {
+            result,
+            workflow_task_completed_event_id,
+            new_execution_run_id,
+        };
+        self.close(Status::Completed, self.event(completed), successor);
+    }
+
+    pub(super) fn fail_run(&mut self, failure: Option<Failure>, workflow_task_completed_event_id: i64) {
+        let (state, successor) = self.successor_of_failure(&failure);
+        let failed = history::WorkflowExecutionFailedEventAttributes {
+            failure,
+            retry_state: state.into(),
+            workflow_task_completed_event_id,
+            new_execution_run_id: run_id_of(&successor),
+        };
+        self.close(Status::Failed, self.event(failed), successor);
+    }
+
+    pub(super) fn time_out_run(&mut self) {
+        self.interrupt_task();
+        let (state, successor) =
+            match self.run().expires_ms.is_some_and(|expires_ms| expires_ms <= self.now_ms) {
+                true => (RetryState::Timeout, None),
+                false => self.successor_of_failure(&Some(retry::timeout_failure(
+                    "workflow timeout",
+                    TimeoutType::StartToClose,
+                    None,
+                ))),
+            };
+        let new_execution_run_id = run_id_of(&successor);
+        let timed_out = history::WorkflowExecutionTimedOutEventAttributes {
+            retry_state: state.into(),
+            new_execution_run_id,
+        };
+        self.close(Status::TimedOut, self.event(timed_out), successor);
+    }
+
+    /// Terminates the run on behalf of the server.
+    pub(super) fn force_terminate(&mut self, reason: &str) {
+        self.interrupt_task();
+        let (reason, identity) = (reason.to_owned(), SERVER_IDENTITY.to_owned());
+        let terminated =
+            history::WorkflowExecutionTerminatedEventAttributes { reason, identity, details: None };
+        self.close(Status::Terminated, self.event(terminated), None);
+    }
+
+    /// Applies the limits of the history and of the buffered events. Call this after each request.
+    pub fn enforce_limits(&mut self) {
+        let run = self.run();
+        if !run.is_running() {
+            return;
+        }
+        if run.last_event_id > MAX_EVENTS {
+            self.force_terminate("Workflow history count exceeds limit.");
+        } else if run.history_bytes > MAX_HISTORY_BYTES {
+            self.force_terminate("Workflow history size exceeds limit.");
+        } else if run.buffered_bytes > MAX_BUFFERED_BYTES
+            || self.workflow.buffered.len() > MAX_BUFFERED_EVENTS
+        {
+            self.interrupt_task();
+            self.schedule_task();
+        }
+    }
+
+    /// Deletes the latest run if it has the id `run_id` and is closed, and returns whether this was the case. The caller
+    /// deletes its history first.
+    pub fn delete_run(&mut self, run_id: &str) -> bool {
+        let workflow = &mut *self.workflow;
+        let is_latest = workflow.run().id == run_id && !workflow.run().is_running();
+        if is_latest {
+            self.rows.insert(workflow.run().listing_key(&workflow.name), None);
+            workflow.head.run = WorkflowRun::default();
+            workflow.details.clear();
+            workflow.updates.clear();
+            workflow.request_ids.clear();
+        }
+        is_latest
+    }
+}
+
+fn run_id_of(successor: &Option<StartedAttributes>) -> String {
+    successor.as_ref().map(|started| started.original_execution_run_id.clone()).unwrap_or_default()
+}
+
+/// Returns the delay before the first workflow task of a run that a request starts.
+pub fn first_delay_ms(cron_schedule: &str, start_delay: &Option<Duration>, now_ms: u64) -> u64 {
+    let next_ms = (!cron_schedule.is_empty()).then(|| next_cron_ms(cron_schedule, now_ms)).flatten();
+    next_ms.map_or_else(|| duration_ms(start_delay), |next_ms| next_ms.saturating_sub(now_ms))
+}

@@ -1,0 +1,515 @@
+//! The commands with which a worker completes a workflow task. Each command becomes an event.
+
+use prost::Message;
+
+use super::closing::{capped, run_timeouts};
+use super::state::ActivityPhase;
+use super::tracking::closed_activity;
+use super::transition::WorkflowTransition;
+use crate::api::command::{self, command::Attributes as Command};
+use crate::api::common::{Payload, Payloads};
+use crate::api::enums::{
+    ContinueAsNewInitiator, ParentClosePolicy, WorkflowExecutionStatus as Status,
+    WorkflowTaskFailedCause as Cause,
+};
+use crate::api::history::{self, history_event::Attributes as Event};
+use crate::api::queue::TaskQueue;
+use crate::api::{execution, normal_queue};
+use crate::calendar::check_cron;
+use crate::checks::{self, require};
+use crate::error::{ApiError, ApiResult};
+use crate::limits::{MAX_OUTBOX, MAX_PAYLOAD_BYTES, MAX_PENDING, MAX_PENDING_TIMERS, MIN_RUN_MS};
+use crate::namespace::namespace_id;
+use crate::time::{duration, duration_ms};
+
+/// Why a command makes its workflow task fail.
+#[derive(Debug)]
+pub struct BadCommand {
+    pub cause: Cause,
+    pub message: String,
+    /// Whether the run is terminated, because every later attempt would fail too.
+    pub is_fatal: bool,
+}
+
+type CommandResult<T> = Result<T, BadCommand>;
+
+pub fn bad(cause: Cause) -> impl Fn(ApiError) -> BadCommand {
+    move |error| BadCommand { cause, message: error.message, is_fatal: false }
+}
+
+fn check_size(cause: Cause, field: &str, size_bytes: Option<usize>) -> CommandResult<()> {
+    match size_bytes.is_some_and(|size_bytes| size_bytes > MAX_PAYLOAD_BYTES) {
+        true => Err(BadCommand { cause, message: format!("{field} exceeds size limit."), is_fatal: true }),
+        false => Ok(()),
+    }
+}
+
+fn size_of(message: &Option<impl Message>) -> Option<usize> {
+    message.as_ref().map(Message::encoded_len)
+}
+
+fn check_count(cause: Cause, what: &str, count: usize, limit: usize) -> CommandResult<()> {
+    if count < limit {
+        return Ok(());
+    }
+    let message =
+        format!("the number of pending {what}, {count}, has reached the per-workflow limit of {limit}");
+    Err(BadCommand { cause, message, is_fatal: false })
+}
+
+pub fn closes_run(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::CompleteWorkflowExecutionCommandAttributes(_)
+            | Command::FailWorkflowExecutionCommandAttributes(_)
+            | Command::CancelWorkflowExecutionCommandAttributes(_)
+            | Command::ContinueAsNewWorkflowExecutionCommandAttributes(_)
+    )
+}
+
+impl WorkflowTransition<'_> {
+    /// Returns the event for a command that doesn't close the run. `task_id` is the event that has completed the task.
+    pub(super) fn event_of_command(
+        &mut self,
+        command: Command,
+        task_id: i64,
+        identity: &str,
+    ) -> CommandResult<Event> {
+        match command {
+            Command::ScheduleActivityTaskCommandAttributes(it) => {
+                let cause = Cause::BadScheduleActivityAttributes;
+                check_size(cause, "ScheduleActivityTaskCommandAttributes.Input", size_of(&it.input))?;
+                check_count(
+                    Cause::PendingActivitiesLimitExceeded,
+                    "activities",
+                    self.workflow.activities.len(),
+                    MAX_PENDING,
+                )?;
+                let is_new = self.workflow.activities.values().all(|activity| activity.id != it.activity_id);
+                require(is_new, "an activity with this id is pending")
+                    .map_err(bad(Cause::ScheduleActivityDuplicateId))?;
+                self.schedule_activity(it, task_id).map_err(bad(cause))
+            }
+            Command::RequestCancelActivityTaskCommandAttributes(it) => self
+                .cancel_activity(it.scheduled_event_id, task_id, identity)
+                .map_err(bad(Cause::BadRequestCancelActivityAttributes)),
+            Command::StartTimerCommandAttributes(it) => self.start_timer(it, task_id),
+            Command::CancelTimerCommandAttributes(it) => self
+                .cancel_timer(it.timer_id, task_id, identity)
+                .map_err(bad(Cause::BadCancelTimerAttributes)),
+            Command::RecordMarkerCommandAttributes(it) => marker(it, task_id),
+            Command::StartChildWorkflowExecutionCommandAttributes(it) => {
+                let cause = Cause::BadStartChildExecutionAttributes;
+                check_size(cause, "StartChildWorkflowExecutionCommandAttributes.Input", size_of(&it.input))?;
+                check_size(cause, "StartChildWorkflowExecutionCommandAttributes.Memo", size_of(&it.memo))?;
+                let children = self.workflow.children.len();
+                check_count(
+                    Cause::PendingChildWorkflowsLimitExceeded,
+                    "child workflow executions",
+                    children,
+                    MAX_PENDING,
+                )?;
+                self.start_child(it, task_id).map_err(bad(cause))
+            }
+            Command::SignalExternalWorkflowExecutionCommandAttributes(it) => {
+                let cause = Cause::BadSignalWorkflowExecutionAttributes;
+                check_size(
+                    cause,
+                    "SignalExternalWorkflowExecutionCommandAttributes.Input",
+                    size_of(&it.input),
+                )?;
+                check_count(
+                    Cause::PendingSignalsLimitExceeded,
+                    "messages",
+                    self.workflow.outbox.len(),
+                    MAX_OUTBOX,
+                )?;
+                self.signal_external(it, task_id).map_err(bad(cause))
+            }
+            Command::RequestCancelExternalWorkflowExecutionCommandAttributes(it) => {
+                check_count(
+                    Cause::PendingRequestCancelLimitExceeded,
+                    "messages",
+                    self.workflow.outbox.len(),
+                    MAX_OUTBOX,
+                )?;
+                self.cancel_external(it, task_id)
+                    .map_err(bad(Cause::BadRequestCancelExternalWorkflowExecutionAttributes))
+            }
+            Command::UpsertWorkflowSearchAttributesCommandAttributes(it) => {
+                let (search_attributes, workflow_task_completed_event_id) = (it.search_attributes, task_id);
+                Ok(history::UpsertWorkflowSearchAttributesEventAttributes {
+                    workflow_task_completed_event_id,
+                    search_attributes,
+                }
+                .into())
+            }
+            Command::ModifyWorkflowPropertiesCommandAttributes(it) => {
+                let (upserted_memo, workflow_task_completed_event_id) = (it.upserted_memo, task_id);
+                Ok(history::WorkflowPropertiesModifiedEventAttributes {
+                    workflow_task_completed_event_id,
+                    upserted_memo,
+                }
+                .into())
+            }
+            _ => Err(bad(Cause::FeatureDisabled)(ApiError::unimplemented("Nexus operations"))),
+        }
+    }
+
+    /// Checks the size of the memo and the search attributes after an upsert.
+    pub(super) fn check_details(&self) -> CommandResult<()> {
+        let details = self.workflow.details.get(&());
+        check_size(
+            Cause::BadModifyWorkflowPropertiesAttributes,
+            "Memo",
+            details.map(|it| it.memo.encoded_len()),
+        )?;
+        check_size(
+            Cause::BadSearchAttributes,
+            "SearchAttributes",
+            details.map(|it| it.search_attributes.encoded_len()),
+        )
+    }
+
+    /// Returns the queue that a command names. The default is the queue of the run.
+    fn queue_of_command(&self, queue: Option<TaskQueue>) -> ApiResult<Option<TaskQueue>> {
+        let queue = queue.filter(|queue| !queue.name.is_empty()).or_else(|| normal_queue(&self.run().queue));
+        checks::queue(&queue).map(normal_queue)
+    }
+
+    /// Returns the name and the id of the workflow's namespace. Commands can't reach other namespaces.
+    fn own_namespace(&self, requested: &str) -> ApiResult<(String, String)> {
+        let own = &self.workflow.name.namespace;
+        require(requested.is_empty() || requested == own, "cross namespace commands are not allowed")?;
+        Ok((own.clone(), namespace_id(own)))
+    }
+
+    fn schedule_activity(
+        &self,
+        it: command::ScheduleActivityTaskCommandAttributes,
+        task_id: i64,
+    ) -> ApiResult<Event> {
+        let type_name = it.activity_type.as_ref().map_or("", |kind| &kind.name);
+        checks::id("ActivityId", &it.activity_id)?;
+        checks::id("ActivityType", type_name)?;
+        checks::priority(&it.priority)?;
+        let timeouts = [
+            it.schedule_to_close_timeout,
+            it.schedule_to_start_timeout,
+            it.start_to_close_timeout,
+            it.heartbeat_timeout,
+        ];
+        timeouts.iter().try_for_each(|timeout| checks::not_negative("activity timeout", timeout))?;
+        let [total_ms, waiting_ms, running_ms, heartbeat_ms] = timeouts.map(|timeout| duration_ms(&timeout));
+        if total_ms == 0 && running_ms == 0 {
+            return Err(ApiError::invalid(format!(
+                "a valid StartToCloseTimeout or ScheduleToCloseTimeout must be set on the activity. ActivityId={} \
+                 ActivityType={type_name}",
+                it.activity_id
+            )));
+        }
+        let total_ms = capped(total_ms, self.run().run_timeout_ms);
+        let running_ms = capped(running_ms, total_ms);
+        let mut retry_policy = it.retry_policy.unwrap_or_default();
+        checks::retry_policy(&mut retry_policy)?;
+        let scheduled = history::ActivityTaskScheduledEventAttributes {
+            activity_id: it.activity_id,
+            activity_type: it.activity_type,
+            task_queue: self.queue_of_command(it.task_queue)?,
+            header: it.header,
+            input: it.input,
+            schedule_to_close_timeout: duration(total_ms),
+            schedule_to_start_timeout: duration(capped(waiting_ms, total_ms)),
+            start_to_close_timeout: duration(running_ms),
+            heartbeat_timeout: duration(heartbeat_ms.min(running_ms)),
+            workflow_task_completed_event_id: task_id,
+            retry_policy: Some(retry_policy),
+            priority: it.priority,
+            ..Default::default()
+        };
+        Ok(scheduled.into())
+    }
+
+    fn cancel_activity(&mut self, scheduled_event_id: i64, task_id: i64, identity: &str) -> ApiResult<Event> {
+        match self.workflow.activities.get(&scheduled_event_id).map(|activity| activity.phase) {
+            Some(ActivityPhase::Running(_)) => {}
+            // No worker has the activity, so it is cancelled at once.
+            Some(ActivityPhase::Ready | ActivityPhase::BackingOff) => {
+                let metadata = [("encoding".to_owned(), b"json/plain".to_vec())].into();
+                let details = Payload {
+                    metadata,
+                    data: br#""ACTIVITY_ID_NOT_STARTED""#.to_vec(),
+                    ..Payload::default()
+                };
+                self.buffer(self.event(history::ActivityTaskCanceledEventAttributes {
+                    details: Some(Payloads { payloads: vec![details] }),
+                    latest_cancel_requested_event_id: self.run().last_event_id + 1,
+                    scheduled_event_id,
+                    identity: identity.to_owned(),
+                    ..Default::default()
+                }));
+            }
+            None => {
+                let mut buffered =
+                    self.workflow.buffered.values().filter_map(|event| event.attributes.as_ref());
+                let has_just_closed =
+                    buffered.any(|event| closed_activity(event) == Some(scheduled_event_id));
+                require(
+                    has_just_closed,
+                    "invalid history builder state for action: add-activitytask-cancel-requested-event",
+                )?;
+            }
+        }
+        Ok(history::ActivityTaskCancelRequestedEventAttributes {
+            scheduled_event_id,
+            workflow_task_completed_event_id: task_id,
+        }
+        .into())
+    }
+
+    fn start_timer(&self, it: command::StartTimerCommandAttributes, task_id: i64) -> CommandResult<Event> {
+        let (cause, timers) = (Cause::BadStartTimerAttributes, &self.workflow.timers);
+        checks::id("TimerId", &it.timer_id).map_err(bad(cause))?;
+        checks::not_negative("StartToFireTimeout", &it.start_to_fire_timeout).map_err(bad(cause))?;
+        check_count(cause, "timers", timers.len(), MAX_PENDING_TIMERS)?;
+        require(!timers.contains_key(&it.timer_id), "a timer with this id is pending")
+            .map_err(bad(Cause::StartTimerDuplicateId))?;
+        let (timer_id, start_to_fire_timeout) = (it.timer_id, it.start_to_fire_timeout.or(duration(0)));
+        Ok(history::TimerStartedEventAttributes {
+            timer_id,
+            start_to_fire_timeout,
+            workflow_task_completed_event_id: task_id,
+        }
+        .into())
+    }
+
+    fn cancel_timer(&mut self, timer_id: String, task_id: i64, identity: &str) -> ApiResult<Event> {
+        // If the timer has fired during the task, the workflow never learns of it.
+        let fired = self.workflow.buffered.iter().find_map(|(key, event)| match &event.attributes {
+            Some(Event::TimerFiredEventAttributes(fired)) if fired.timer_id == timer_id => {
+                Some((*key, fired.started_event_id))
+            }
+            _ => None,
+        });
+        let pending = self.workflow.timers.get(&timer_id).map(|timer| timer.started_id);
+        let unknown =
+            || ApiError::invalid("invalid history builder state for action: add-timer-canceled-event");
+        let started_event_id = pending.or(fired.map(|(_, started_id)| started_id)).ok_or_else(unknown)?;
+        if let Some((key, _)) = fired {
+            self.workflow.buffered.remove(&key);
+        }
+        let (workflow_task_completed_event_id, identity) = (task_id, identity.to_owned());
+        Ok(history::TimerCanceledEventAttributes {
+            timer_id,
+            started_event_id,
+            workflow_task_completed_event_id,
+            identity,
+        }
+        .into())
+    }
+
+    #[expect(deprecated, reason = "SDKs still send `namespace` and `control`")]
+    fn start_child(
+        &self,
+        mut it: command::StartChildWorkflowExecutionCommandAttributes,
+        task_id: i64,
+    ) -> ApiResult<Event> {
+        checks::id("WorkflowId", &it.workflow_id)?;
+        checks::id("WorkflowType", it.workflow_type.as_ref().map_or("", |kind| &kind.name))?;
+        checks::priority(&it.priority)?;
+        it.retry_policy.iter_mut().try_for_each(checks::retry_policy)?;
+        Some(&*it.cron_schedule).into_iter().filter(|cron| !cron.is_empty()).try_for_each(check_cron)?;
+        let timeouts = [it.workflow_execution_timeout, it.workflow_run_timeout, it.workflow_task_timeout];
+        timeouts.iter().try_for_each(|timeout| checks::not_negative("workflow timeout", timeout))?;
+        let [execution_ms, run_ms, task_ms] = timeouts.map(|timeout| duration_ms(&timeout));
+        let (workflow_run_timeout, workflow_task_timeout) = run_timeouts(execution_ms, run_ms, task_ms);
+        let (namespace, namespace_id) = self.own_namespace(&it.namespace)?;
+        let initiated = history::StartChildWorkflowExecutionInitiatedEventAttributes {
+            namespace,
+            namespace_id,
+            workflow_id: it.workflow_id,
+            workflow_type: it.workflow_type,
+            task_queue: self.queue_of_command(it.task_queue)?,
+            input: it.input,
+            workflow_execution_timeout: it.workflow_execution_timeout,
+            workflow_run_timeout,
+            workflow_task_timeout,
+            parent_close_policy: it.parent_close_policy.max(ParentClosePolicy::Terminate.into()),
+            control: it.control,
+            workflow_task_completed_event_id: task_id,
+            workflow_id_reuse_policy: it.workflow_id_reuse_policy,
+            retry_policy: it.retry_policy,
+            cron_schedule: it.cron_schedule,
+            header: it.header,
+            memo: it.memo,
+            search_attributes: it.search_attributes,
+            priority: it.priority,
+            ..Default::default()
+        };
+        Ok(initiated.into())
+    }
+
+    #[expect(deprecated, reason = "SDKs still send `namespace` and `control`")]
+    fn signal_external(
+        &self,
+        it: command::SignalExternalWorkflowExecutionCommandAttributes,
+        task_id: i64,
+    ) -> ApiResult<Event> {
+        let target = it.execution.unwrap_or_default();
+        checks::id("WorkflowId", &target.workflow_id)?;
+        checks::run_id(&target.run_id)?;
+        checks::id("SignalName", &it.signal_name)?;
+        let (namespace, namespace_id) = self.own_namespace(&it.namespace)?;
+        let initiated = history::SignalExternalWorkflowExecutionInitiatedEventAttributes {
+            workflow_task_completed_event_id: task_id,
+            namespace,
+            namespace_id,
+            workflow_execution: Some(target),
+            signal_name: it.signal_name,
+            input: it.input,
+            control: it.control,
+            child_workflow_only: it.child_workflow_only,
+            header: it.header,
+        };
+        Ok(initiated.into())
+    }
+
+    #[expect(deprecated, reason = "SDKs still send `namespace` and `control`")]
+    fn cancel_external(
+        &self,
+        it: command::RequestCancelExternalWorkflowExecutionCommandAttributes,
+        task_id: i64,
+    ) -> ApiResult<Event> {
+        checks::id("WorkflowId", &it.workflow_id)?;
+        checks::run_id(&it.run_id)?;
+        let (namespace, namespace_id) = self.own_namespace(&it.namespace)?;
+        let initiated = history::RequestCancelExternalWorkflowExecutionInitiatedEventAttributes {
+            workflow_task_completed_event_id: task_id,
+            namespace,
+            namespace_id,
+            workflow_execution: execution(&it.workflow_id, &it.run_id),
+            control: it.control,
+            child_workflow_only: it.child_workflow_only,
+            reason: it.reason,
+        };
+        Ok(initiated.into())
+    }
+
+    /// Executes a command for which [`closes_run`] is true.
+    pub(super) fn close_by_command(&mut self, command: Command, task_id: i64) -> CommandResult<()> {
+        match command {
+            Command::CompleteWorkflowExecutionCommandAttributes(it) => {
+                // Temporal reports this cause too, although no activity is involved.
+                let cause = Cause::BadScheduleActivityAttributes;
+                check_size(cause, "CompleteWorkflowExecutionCommandAttributes.Result", size_of(&it.result))?;
+                self.complete_run(it.result, task_id);
+            }
+            Command::FailWorkflowExecutionCommandAttributes(it) => {
+                let cause = Cause::BadFailWorkflowExecutionAttributes;
+                require(it.failure.is_some(), "Failure is not set on FailWorkflowExecutionCommand.")
+                    .map_err(bad(cause))?;
+                check_size(cause, "FailWorkflowExecutionCommandAttributes.Failure", size_of(&it.failure))?;
+                self.fail_run(it.failure, task_id);
+            }
+            Command::CancelWorkflowExecutionCommandAttributes(it) => {
+                let (workflow_task_completed_event_id, details) = (task_id, it.details);
+                let canceled = history::WorkflowExecutionCanceledEventAttributes {
+                    workflow_task_completed_event_id,
+                    details,
+                };
+                self.close(Status::Canceled, self.event(canceled), None);
+            }
+            Command::ContinueAsNewWorkflowExecutionCommandAttributes(it) => {
+                let cause = Cause::BadContinueAsNewAttributes;
+                check_size(
+                    cause,
+                    "ContinueAsNewWorkflowExecutionCommandAttributes.Input",
+                    size_of(&it.input),
+                )?;
+                check_size(cause, "ContinueAsNewWorkflowExecutionCommandAttributes.Memo", size_of(&it.memo))?;
+                self.continue_as_new(it, task_id).map_err(bad(cause))?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn continue_as_new(
+        &mut self,
+        mut it: command::ContinueAsNewWorkflowExecutionCommandAttributes,
+        task_id: i64,
+    ) -> ApiResult<()> {
+        let run = self.run();
+        let workflow_type =
+            it.workflow_type.filter(|kind| !kind.name.is_empty()).or_else(|| run.workflow_type());
+        checks::length("WorkflowType", workflow_type.as_ref().map_or("", |kind| &kind.name))?;
+        it.retry_policy.iter_mut().try_for_each(checks::retry_policy)?;
+        Some(&*it.cron_schedule).into_iter().filter(|cron| !cron.is_empty()).try_for_each(check_cron)?;
+        let or_current =
+            |timeout, current_ms| Some(duration_ms(timeout)).filter(|ms| *ms > 0).unwrap_or(current_ms);
+        let (workflow_run_timeout, workflow_task_timeout) = run_timeouts(
+            run.execution_timeout_ms,
+            or_current(&it.workflow_run_timeout, run.run_timeout_ms),
+            or_current(&it.workflow_task_timeout, run.task_timeout_ms),
+        );
+        let delay_ms = duration_ms(&it.backoff_start_interval)
+            .max((run.started_ms + MIN_RUN_MS).saturating_sub(self.now_ms));
+        let base = history::WorkflowExecutionStartedEventAttributes {
+            workflow_type,
+            task_queue: self.queue_of_command(it.task_queue)?,
+            input: it.input,
+            header: it.header,
+            workflow_run_timeout,
+            workflow_task_timeout,
+            attempt: 1,
+            retry_policy: it.retry_policy,
+            cron_schedule: it.cron_schedule,
+            continued_failure: it.failure,
+            last_completion_result: it.last_completion_result,
+            memo: it.memo,
+            search_attributes: it.search_attributes,
+            ..Default::default()
+        };
+        let next = self.successor(ContinueAsNewInitiator::Workflow, delay_ms, base);
+        let continued = history::WorkflowExecutionContinuedAsNewEventAttributes {
+            new_execution_run_id: next.original_execution_run_id.clone(),
+            workflow_type: next.workflow_type.clone(),
+            task_queue: next.task_queue.clone(),
+            input: next.input.clone(),
+            workflow_run_timeout,
+            workflow_task_timeout,
+            workflow_task_completed_event_id: task_id,
+            backoff_start_interval: next.first_workflow_task_backoff,
+            initiator: next.initiator,
+            last_completion_result: next.last_completion_result.clone(),
+            header: next.header.clone(),
+            memo: next.memo.clone(),
+            search_attributes: next.search_attributes.clone(),
+            ..Default::default()
+        };
+        self.close(Status::ContinuedAsNew, self.event(continued), Some(next));
+        Ok(())
+    }
+}
+
+fn marker(
+    it: command::RecordMarkerCommandAttributes,
+    workflow_task_completed_event_id: i64,
+) -> CommandResult<Event> {
+    let cause = Cause::BadRecordMarkerAttributes;
+    checks::id("MarkerName", &it.marker_name).map_err(bad(cause))?;
+    check_size(
+        cause,
+        "RecordMarkerCommandAttributes.Details",
+        Some(it.details.values().map(Message::encoded_len).sum()),
+    )?;
+    let command::RecordMarkerCommandAttributes { marker_name, details, header, failure } = it;
+    Ok(history::MarkerRecordedEventAttributes {
+        marker_name,
+        details,
+        workflow_task_completed_event_id,
+        header,
+        failure,
+    }
+    .into())
+}

@@ -1,0 +1,229 @@
+//! The result of a workflow task.
+//!
+//! The commands take effect together or not at all. If one of them is invalid, the task fails instead.
+
+use serde::{Deserialize, Serialize};
+
+use super::commands::{BadCommand, bad, closes_run};
+use super::retry::{self, server_failure};
+use super::state::{PendingWorkflowTask, StickyQueue, WorkflowTaskKind, WorkflowTaskStart};
+use super::transition::WorkflowTransition;
+use crate::api::command::command::Attributes as Command;
+use crate::api::enums::WorkflowTaskFailedCause as Cause;
+use crate::api::history::{
+    HistoryEvent, WorkflowTaskCompletedEventAttributes, WorkflowTaskFailedEventAttributes,
+};
+use crate::api::service::{
+    RespondWorkflowTaskCompletedRequest, RespondWorkflowTaskCompletedResponse,
+    RespondWorkflowTaskFailedRequest,
+};
+use crate::api::{unpack, update};
+use crate::checks::is_oversized;
+use crate::error::{ApiError, ApiResult};
+use crate::time::duration_ms;
+use crate::token::WorkerToken;
+
+/// The maximum number of activities that a worker receives in the response.
+const MAX_EAGER_ACTIVITIES: usize = 16;
+const DEFAULT_STICKY_TIMEOUT_MS: u64 = 5_000;
+
+/// The reason why a search attribute in a command is invalid. The caller checks them, because it knows the namespace.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct CommandRejection(pub String);
+
+/// The response to the worker. An error here means that the task was recorded as failed, and this must be committed.
+pub type TaskCompletion = ApiResult<RespondWorkflowTaskCompletedResponse>;
+
+impl WorkflowTransition<'_> {
+    /// Applies the result of a workflow task. This must be the first operation of the transition.
+    ///
+    /// The caller must complete the tasks in the response, as for `start_task` and `start_activity`.
+    pub fn complete_task(
+        &mut self,
+        token: &WorkerToken,
+        request: &RespondWorkflowTaskCompletedRequest,
+        rejection: Option<&CommandRejection>,
+    ) -> ApiResult<TaskCompletion> {
+        let (task, start) = self.task_of(token)?;
+        let completed = match rejection {
+            Some(CommandRejection(message)) => {
+                Err(bad(Cause::BadSearchAttributes)(ApiError::invalid(message)))
+            }
+            None => self.apply_result(&task, &start, request),
+        };
+        Ok(completed.map_err(|BadCommand { cause, message, is_fatal }| {
+            self.undo();
+            let message =
+                if message.is_empty() { format!("{cause:?}") } else { format!("{cause:?}: {message}") };
+            let (failure, identity) = (Some(server_failure(&message, false)), request.identity.clone());
+            self.fail_task(WorkflowTaskFailedEventAttributes {
+                cause: cause.into(),
+                failure,
+                identity,
+                ..Default::default()
+            });
+            if is_fatal {
+                self.force_terminate(&message);
+            }
+            self.schedule_task();
+            ApiError::invalid(message)
+        }))
+    }
+
+    fn apply_result(
+        &mut self,
+        task: &PendingWorkflowTask,
+        start: &WorkflowTaskStart,
+        request: &RespondWorkflowTaskCompletedRequest,
+    ) -> Result<RespondWorkflowTaskCompletedResponse, BadCommand> {
+        let mut response = RespondWorkflowTaskCompletedResponse::default();
+        let run_number = self.workflow.head.runs;
+        let task_id = match self.can_drop(task, request) {
+            true => {
+                response.reset_history_event_id = self.run().previous_started_id;
+                0
+            }
+            false => self.record_completion(task, start, request),
+        };
+        let run = self.run_mut();
+        (run.task, run.failed_tasks, run.sticky) = (None, 0, sticky_queue(request));
+        run.completed_tasks += 1;
+        let eager_ids = self.apply_commands(request, task_id)?;
+        if self.workflow.head.runs != run_number || !self.run().is_running() {
+            return Ok(response);
+        }
+        if !request.force_create_new_workflow_task {
+            self.reject_ignored_updates(&start.update_ids);
+        }
+        let needs_task = self.workflow.has_buffered_events() || request.force_create_new_workflow_task;
+        self.flush_buffered();
+        if needs_task {
+            self.schedule_task();
+        } else if self.has_waiting_updates() {
+            self.schedule_task_of_kind(WorkflowTaskKind::Speculative);
+        }
+        let eager_ids = eager_ids.into_iter().take(MAX_EAGER_ACTIVITIES);
+        response.activity_tasks =
+            eager_ids.filter_map(|id| self.start_activity(id, &request.identity)).collect();
+        if request.return_new_workflow_task {
+            response.workflow_task = self.start_task(&request.identity, true);
+        }
+        Ok(response)
+    }
+
+    /// Whether the task is speculative, and has had no effect except for rejections of updates.
+    fn can_drop(&self, task: &PendingWorkflowTask, request: &RespondWorkflowTaskCompletedRequest) -> bool {
+        let is_rejection = |body| unpack::<update::Rejection>(body).is_some();
+        // Older SDKs can't receive the events between the previous task and this one a second time.
+        let can_repeat_events =
+            request.capabilities.is_some_and(|it| it.discard_speculative_workflow_task_with_events);
+        task.kind == WorkflowTaskKind::Speculative
+            && request.commands.is_empty()
+            && !request.force_create_new_workflow_task
+            && !self.workflow.has_buffered_events()
+            && request.messages.iter().all(|message| message.body.as_ref().is_some_and(is_rejection))
+            && task.scheduled_id - self.run().previous_started_id - 2
+                <= if can_repeat_events { 10 } else { 0 }
+    }
+
+    #[expect(deprecated, reason = "SDKs read the build id of a task from these fields")]
+    fn record_completion(
+        &mut self,
+        task: &PendingWorkflowTask,
+        start: &WorkflowTaskStart,
+        request: &RespondWorkflowTaskCompletedRequest,
+    ) -> i64 {
+        self.record_task();
+        self.record(WorkflowTaskCompletedEventAttributes {
+            scheduled_event_id: task.scheduled_id,
+            started_event_id: start.event_id,
+            identity: request.identity.clone(),
+            binary_checksum: request.binary_checksum.clone(),
+            worker_version: request.worker_version_stamp.clone(),
+            sdk_metadata: request.sdk_metadata.clone(),
+            metering_metadata: request.metering_metadata,
+            ..Default::default()
+        })
+    }
+
+    /// Applies the commands and the messages. Returns the activities that the worker wants to execute itself.
+    fn apply_commands(
+        &mut self,
+        request: &RespondWorkflowTaskCompletedRequest,
+        task_id: i64,
+    ) -> Result<Vec<i64>, BadCommand> {
+        let bad_message = bad(Cause::BadUpdateWorkflowExecutionMessage);
+        let has_unseen_events = self.workflow.has_buffered_events();
+        let (mut messages, mut eager_ids, mut closing) =
+            (Vec::from_iter(&request.messages), Vec::new(), None);
+        for command in &request.commands {
+            match command.attributes.clone() {
+                None => {
+                    return Err(bad(Cause::Unspecified)(ApiError::invalid("a command has no attributes")));
+                }
+                Some(Command::ProtocolMessageCommandAttributes(it)) => {
+                    let unknown = || {
+                        bad_message(ApiError::invalid(format!(
+                            "ProtocolMessageCommand referenced absent message ID {}",
+                            it.message_id
+                        )))
+                    };
+                    let position = messages
+                        .iter()
+                        .position(|message| message.id == it.message_id)
+                        .ok_or_else(unknown)?;
+                    self.apply_update_message(messages.remove(position)).map_err(&bad_message)?;
+                }
+                Some(attributes) if closes_run(&attributes) => closing = closing.or(Some(attributes)),
+                Some(attributes) => {
+                    let is_eager = matches!(&attributes, Command::ScheduleActivityTaskCommandAttributes(it) if it.request_eager_execution);
+                    let event = self.event_of_command(attributes, task_id, &request.identity)?;
+                    let (user_metadata, event_group_markers) =
+                        (command.user_metadata.clone(), command.event_group_markers.clone());
+                    let id =
+                        self.append(HistoryEvent { user_metadata, event_group_markers, ..self.event(event) });
+                    eager_ids.extend(is_eager.then_some(id));
+                }
+            }
+        }
+        messages
+            .into_iter()
+            .try_for_each(|message| self.apply_update_message(message))
+            .map_err(bad_message)?;
+        self.check_details()?;
+        match closing {
+            Some(_) if has_unseen_events => {
+                Err(BadCommand { cause: Cause::UnhandledCommand, message: String::new(), is_fatal: false })
+            }
+            Some(command) => self.close_by_command(command, task_id).map(|()| Vec::new()),
+            None => Ok(eager_ids),
+        }
+    }
+
+    /// Records that the worker can't execute a workflow task, and schedules another attempt.
+    pub fn report_task_failure(
+        &mut self,
+        token: &WorkerToken,
+        request: &RespondWorkflowTaskFailedRequest,
+    ) -> ApiResult<()> {
+        self.task_of(token)?;
+        let failure = match &request.failure {
+            Some(failure) if is_oversized(Some(failure)) => Some(retry::shortened(failure, false)),
+            failure => failure.clone(),
+        };
+        let (cause, identity) = (request.cause, request.identity.clone());
+        self.fail_task(WorkflowTaskFailedEventAttributes { cause, failure, identity, ..Default::default() });
+        if request.cause() == Cause::GrpcMessageTooLarge {
+            self.force_terminate("GrpcMessageTooLarge");
+        }
+        self.schedule_task();
+        Ok(())
+    }
+}
+
+fn sticky_queue(request: &RespondWorkflowTaskCompletedRequest) -> Option<StickyQueue> {
+    let sticky = request.sticky_attributes.as_ref()?;
+    let name = crate::checks::queue(&sticky.worker_task_queue).ok()?.to_owned();
+    let timeout_ms = Some(duration_ms(&sticky.schedule_to_start_timeout)).filter(|ms| *ms > 0);
+    Some(StickyQueue { name, timeout_ms: timeout_ms.unwrap_or(DEFAULT_STICKY_TIMEOUT_MS) })
+}

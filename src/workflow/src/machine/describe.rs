@@ -1,0 +1,154 @@
+//! Describes runs in the messages of Temporal's API.
+
+use super::state::{ActivityPhase, PendingActivity, RunDetails, Workflow, WorkflowRun};
+use crate::api::common::{ActivityType, Link, WorkflowType, link};
+use crate::api::enums::{EventType, PendingActivityState, PendingWorkflowTaskState};
+use crate::api::service::DescribeWorkflowExecutionResponse;
+use crate::api::workflow::{
+    PendingActivityInfo, PendingChildExecutionInfo, PendingWorkflowTaskInfo, WorkflowExecutionConfig,
+    WorkflowExecutionExtendedInfo, WorkflowExecutionInfo,
+};
+use crate::api::{execution, normal_queue};
+use crate::keys::ObjectName;
+use crate::namespace::namespace_id;
+use crate::proto::unwrapped;
+use crate::time::{duration, timestamp};
+
+impl WorkflowRun {
+    pub fn workflow_type(&self) -> Option<WorkflowType> {
+        Some(WorkflowType { name: self.type_name.clone() })
+    }
+
+    /// Returns a link to the first event.
+    pub(super) fn link(&self, name: &ObjectName) -> Link {
+        use link::workflow_event::{EventReference, Reference};
+        let first = EventReference { event_id: 1, event_type: EventType::WorkflowExecutionStarted.into() };
+        let event = link::WorkflowEvent {
+            namespace: name.namespace.clone(),
+            workflow_id: name.id.clone(),
+            run_id: self.id.clone(),
+            reference: Some(Reference::EventRef(first)),
+        };
+        Link { variant: Some(link::Variant::WorkflowEvent(event)) }
+    }
+
+    pub(super) fn info(&self, name: &ObjectName, details: Option<&RunDetails>) -> WorkflowExecutionInfo {
+        let is_closed = !self.is_running();
+        WorkflowExecutionInfo {
+            execution: execution(&name.id, &self.id),
+            r#type: self.workflow_type(),
+            start_time: timestamp(self.started_ms),
+            execution_time: timestamp(self.execution_ms),
+            close_time: timestamp(self.closed_ms).filter(|_| is_closed),
+            execution_duration: duration(self.closed_ms.saturating_sub(self.execution_ms))
+                .filter(|_| is_closed),
+            status: self.status,
+            history_length: self.last_event_id,
+            history_size_bytes: self.history_bytes.cast_signed(),
+            state_transition_count: self.transitions.cast_signed(),
+            parent_namespace_id: self
+                .parent
+                .as_ref()
+                .map(|_| namespace_id(&name.namespace))
+                .unwrap_or_default(),
+            parent_execution: self
+                .parent
+                .as_ref()
+                .and_then(|parent| execution(&parent.workflow_id, &parent.run_id)),
+            root_execution: unwrapped(&self.root).or_else(|| execution(&name.id, &self.id)),
+            memo: Some(details.map(|details| details.memo.0.clone()).unwrap_or_default()),
+            search_attributes: details.map(|details| details.search_attributes.0.clone()),
+            task_queue: self.queue.clone(),
+            first_run_id: self.first_id.clone(),
+            priority: unwrapped(&self.priority),
+            ..Default::default()
+        }
+    }
+
+    pub(super) fn describe(
+        &self,
+        name: &ObjectName,
+        details: Option<&RunDetails>,
+    ) -> DescribeWorkflowExecutionResponse {
+        let config = WorkflowExecutionConfig {
+            task_queue: normal_queue(&self.queue),
+            workflow_execution_timeout: duration(self.execution_timeout_ms)
+                .filter(|_| self.execution_timeout_ms > 0),
+            workflow_run_timeout: duration(self.run_timeout_ms).filter(|_| self.run_timeout_ms > 0),
+            default_workflow_task_timeout: duration(self.task_timeout_ms),
+            user_metadata: details.and_then(|details| unwrapped(&details.metadata)),
+        };
+        let extended = WorkflowExecutionExtendedInfo {
+            execution_expiration_time: self.expires_ms.and_then(timestamp),
+            run_expiration_time: self.run_expires_ms().and_then(timestamp),
+            cancel_requested: self.is_cancel_requested,
+            original_start_time: timestamp(self.original_started_ms),
+            last_reset_time: timestamp(self.started_ms).filter(|_| !self.reset_request_id.is_empty()),
+            ..Default::default()
+        };
+        let task = self.task.as_ref().map(|task| PendingWorkflowTaskInfo {
+            state: task
+                .started
+                .as_ref()
+                .map_or(PendingWorkflowTaskState::Scheduled, |_| PendingWorkflowTaskState::Started)
+                .into(),
+            scheduled_time: timestamp(task.scheduled_ms),
+            original_scheduled_time: timestamp(task.scheduled_ms),
+            started_time: task.started.as_ref().and_then(|started| timestamp(started.at_ms)),
+            attempt: task.attempt,
+        });
+        DescribeWorkflowExecutionResponse {
+            execution_config: Some(config),
+            workflow_execution_info: Some(self.info(name, details)),
+            workflow_extended_info: Some(extended),
+            pending_workflow_task: task,
+            ..Default::default()
+        }
+    }
+}
+
+impl Workflow {
+    pub fn describe(&self) -> DescribeWorkflowExecutionResponse {
+        let children = self.children.iter().map(|(initiated_id, child)| PendingChildExecutionInfo {
+            workflow_id: child.workflow_id.clone(),
+            run_id: child.run_id.clone(),
+            workflow_type_name: child.type_name.clone(),
+            initiated_id: *initiated_id,
+            parent_close_policy: child.close_policy,
+        });
+        DescribeWorkflowExecutionResponse {
+            pending_activities: self.activities.values().map(activity_info).collect(),
+            pending_children: children.collect(),
+            ..self.run().describe(&self.name, self.details.get(&()))
+        }
+    }
+}
+
+fn activity_info(activity: &PendingActivity) -> PendingActivityInfo {
+    let (state, last_started_time) = match activity.phase {
+        ActivityPhase::Running(started_ms) => (PendingActivityState::Started, timestamp(started_ms)),
+        ActivityPhase::Ready | ActivityPhase::BackingOff => (PendingActivityState::Scheduled, None),
+    };
+    let (has_failed, is_backing_off) = (activity.failed_ms > 0, activity.phase == ActivityPhase::BackingOff);
+    PendingActivityInfo {
+        activity_id: activity.id.clone(),
+        activity_type: Some(ActivityType { name: activity.type_name.clone() }),
+        state: if activity.cancel_event_id > 0 { PendingActivityState::CancelRequested } else { state }
+            .into(),
+        heartbeat_details: unwrapped(&activity.heartbeat_details),
+        last_heartbeat_time: timestamp(activity.heartbeat_ms).filter(|_| activity.heartbeat_ms > 0),
+        last_started_time,
+        attempt: activity.attempt,
+        maximum_attempts: activity.retry_policy.maximum_attempts,
+        scheduled_time: timestamp(activity.ready_ms),
+        expiration_time: activity.expires_ms().and_then(timestamp),
+        last_failure: unwrapped(&activity.last_failure),
+        last_worker_identity: activity.identity.clone(),
+        current_retry_interval: duration(activity.ready_ms.saturating_sub(activity.failed_ms))
+            .filter(|_| is_backing_off),
+        last_attempt_complete_time: timestamp(activity.failed_ms).filter(|_| has_failed),
+        next_attempt_schedule_time: timestamp(activity.ready_ms).filter(|_| is_backing_off),
+        priority: unwrapped(&activity.priority),
+        ..Default::default()
+    }
+}

@@ -1,0 +1,228 @@
+//! Messages between workflows, which may be in different shards.
+//!
+//! ```text
+//! sender     stores the message in its outbox, together with the event that causes it
+//! receiver   `receive`: applies the message, unless it has done so before
+//! sender     `confirm`: removes the message, and records the outcome
+//! ```
+
+use super::state::{MessageBody, MessageKey, OutboxMessage, ParentRun};
+use super::tasks::SERVER_IDENTITY;
+use super::transition::WorkflowTransition;
+use crate::api::common::WorkflowType;
+use crate::api::enums::{
+    CancelExternalWorkflowExecutionFailedCause as CancelCause,
+    SignalExternalWorkflowExecutionFailedCause as SignalCause,
+    StartChildWorkflowExecutionFailedCause as StartCause,
+};
+use crate::api::execution;
+use crate::api::history::{self, HistoryEvent, history_event::Attributes as Event};
+use crate::error::{ApiCode, ApiError, ApiResult};
+use crate::namespace::namespace_id;
+
+/// The receiver's answer to a message. For a started child, it contains the id of the child's first run.
+pub type MessageReceipt = ApiResult<String>;
+
+impl WorkflowTransition<'_> {
+    pub fn receive(&mut self, message: &OutboxMessage) -> MessageReceipt {
+        let from = &message.from;
+        let sender = execution(&from.workflow_id, &from.run_id);
+        match &message.body {
+            MessageBody::StartChild { request, root } => {
+                if !self.is_repeated_start(request) {
+                    self.begin_chain(request, Some((from, root)))?;
+                    self.schedule_task();
+                }
+                return Ok(self.run().first_id.clone());
+            }
+            MessageBody::Signal { run_id, child_only, signal } => {
+                self.check_sender(from, *child_only)?;
+                let signal = history::WorkflowExecutionSignaledEventAttributes {
+                    identity: SERVER_IDENTITY.to_owned(),
+                    request_id: format!("{}/{}", from.run_id, from.initiated_id),
+                    external_workflow_execution: sender,
+                    ..signal.0.clone()
+                };
+                self.add_signal(run_id, signal, Vec::new())?;
+            }
+            MessageBody::Cancel { run_id, child_only, reason } => {
+                self.check_sender(from, *child_only)?;
+                self.add_cancel_request(run_id, "", self.cancel_event(from, reason))?;
+            }
+            MessageBody::ParentClosed { first_run_id, terminates } => {
+                let run = self.run();
+                let is_child =
+                    run.is_running() && (run.parent.as_ref() == Some(from) || run.first_id == *first_run_id);
+                match (is_child, terminates) {
+                    (true, true) => self.force_terminate("by parent close policy"),
+                    (true, false) => self.add_cancel_request("", "", self.cancel_event(from, ""))?,
+                    (false, _) => {}
+                }
+            }
+            MessageBody::ChildClosed { parent_run_id, first_run_id, event } => {
+                self.close_child(from, (parent_run_id, first_run_id), event);
+            }
+        }
+        Ok(String::new())
+    }
+
+    /// A workflow can't send messages to itself, and a message for a child must not reach another workflow with its id.
+    fn check_sender(&self, from: &ParentRun, child_only: bool) -> ApiResult<()> {
+        let is_parent =
+            self.run().parent.as_ref().is_some_and(|parent| parent.workflow_id == from.workflow_id);
+        match from.workflow_id == self.workflow.name.id || (child_only && !is_parent) {
+            true => Err(ApiError::not_found("workflow execution not found")),
+            false => Ok(()),
+        }
+    }
+
+    fn cancel_event(&self, from: &ParentRun, reason: &str) -> HistoryEvent {
+        self.event(history::WorkflowExecutionCancelRequestedEventAttributes {
+            cause: reason.to_owned(),
+            external_initiated_event_id: from.initiated_id,
+            external_workflow_execution: execution(&from.workflow_id, &from.run_id),
+            identity: SERVER_IDENTITY.to_owned(),
+        })
+    }
+
+    /// Records the start of a child, unless it is known already.
+    fn note_child_start(&mut self, initiated_event_id: i64, run_id: &str) {
+        let Some(child) =
+            self.workflow.children.get(&initiated_event_id).filter(|child| child.run_id.is_empty())
+        else {
+            return;
+        };
+        let namespace = self.workflow.name.namespace.clone();
+        self.deliver(self.event(history::ChildWorkflowExecutionStartedEventAttributes {
+            namespace_id: namespace_id(&namespace),
+            namespace,
+            initiated_event_id,
+            workflow_execution: execution(&child.workflow_id, run_id),
+            workflow_type: Some(WorkflowType { name: child.type_name.clone() }),
+            header: None,
+        }));
+    }
+
+    fn close_child(
+        &mut self,
+        from: &ParentRun,
+        (parent_run_id, first_run_id): (&str, &str),
+        event: &HistoryEvent,
+    ) {
+        let initiated_event_id = from.initiated_id;
+        // After a reset, the child still names the previous run as its parent.
+        let is_expected = self.workflow.children.get(&initiated_event_id).is_some_and(|child| {
+            child.run_id == first_run_id || (child.run_id.is_empty() && self.run().id == parent_run_id)
+        });
+        if !is_expected {
+            return;
+        }
+        // This message can overtake the answer to the message that has started the child.
+        self.note_child_start(initiated_event_id, first_run_id);
+        let Some(child) = self.workflow.children.get(&initiated_event_id) else { return };
+        let (namespace, started_event_id) = (self.workflow.name.namespace.clone(), child.started_id);
+        let (namespace_id, workflow_execution) =
+            (namespace_id(&namespace), execution(&from.workflow_id, &from.run_id));
+        let workflow_type = Some(WorkflowType { name: child.type_name.clone() });
+        macro_rules! closed {
+            ($kind:ident { $($field:ident: $value:expr),* }) => {
+                Event::from(history::$kind {
+                    namespace, namespace_id, workflow_execution, workflow_type, initiated_event_id, started_event_id,
+                    $($field: $value),*
+                })
+            };
+        }
+        let closed = match event.attributes.clone() {
+            Some(Event::WorkflowExecutionCompletedEventAttributes(it)) => {
+                closed!(ChildWorkflowExecutionCompletedEventAttributes { result: it.result })
+            }
+            Some(Event::WorkflowExecutionFailedEventAttributes(it)) => {
+                closed!(ChildWorkflowExecutionFailedEventAttributes {
+                    failure: it.failure,
+                    retry_state: it.retry_state
+                })
+            }
+            Some(Event::WorkflowExecutionCanceledEventAttributes(it)) => {
+                closed!(ChildWorkflowExecutionCanceledEventAttributes { details: it.details })
+            }
+            Some(Event::WorkflowExecutionTimedOutEventAttributes(it)) => {
+                closed!(ChildWorkflowExecutionTimedOutEventAttributes { retry_state: it.retry_state })
+            }
+            _ => closed!(ChildWorkflowExecutionTerminatedEventAttributes {}),
+        };
+        self.notify(self.event(closed));
+    }
+
+    /// Removes a delivered message from the outbox, and records its outcome. `message` is what was delivered.
+    pub fn confirm(&mut self, key: MessageKey, message: &OutboxMessage, receipt: &MessageReceipt) {
+        if self.workflow.outbox.get(&key).is_none_or(|stored| stored.from != message.from) {
+            return;
+        }
+        self.workflow.outbox.remove(&key);
+        if message.from.run_id != self.run().id || !self.run().is_running() {
+            return;
+        }
+        if let (MessageBody::StartChild { .. }, Ok(run_id)) = (&message.body, receipt) {
+            self.note_child_start(message.from.initiated_id, run_id);
+            self.schedule_task();
+        } else if let Some(outcome) = outcome(&self.workflow.name.namespace, message, receipt.as_ref().err())
+        {
+            self.notify(self.event(outcome));
+        }
+    }
+}
+
+/// Returns the event that tells the sender's code about the outcome of a message.
+fn outcome(namespace: &str, message: &OutboxMessage, error: Option<&ApiError>) -> Option<Event> {
+    let (namespace_id, namespace, initiated_event_id) =
+        (namespace_id(namespace), namespace.to_owned(), message.from.initiated_id);
+    macro_rules! event {
+        ($kind:ident { $($field:ident: $value:expr),* }) => {
+            Some(history::$kind { namespace, namespace_id, initiated_event_id, $($field: $value,)* ..Default::default() }.into())
+        };
+    }
+    let target = |run_id| execution(&message.to, run_id);
+    match (&message.body, error) {
+        (MessageBody::StartChild { request, .. }, _) => {
+            event!(StartChildWorkflowExecutionFailedEventAttributes {
+                workflow_id: message.to.clone(),
+                workflow_type: request.workflow_type.clone(),
+                cause: StartCause::WorkflowAlreadyExists.into()
+            })
+        }
+        (MessageBody::Signal { run_id, .. }, None) => {
+            event!(ExternalWorkflowExecutionSignaledEventAttributes { workflow_execution: target(run_id) })
+        }
+        (MessageBody::Signal { run_id, .. }, Some(error)) => {
+            let is_full = error.code == ApiCode::InvalidArgument;
+            let cause = if is_full {
+                SignalCause::SignalCountLimitExceeded
+            } else {
+                SignalCause::ExternalWorkflowExecutionNotFound
+            };
+            event!(SignalExternalWorkflowExecutionFailedEventAttributes {
+                workflow_execution: target(run_id),
+                cause: cause.into()
+            })
+        }
+        (MessageBody::Cancel { run_id, .. }, None) => {
+            let workflow_execution = target(run_id);
+            Some(
+                history::ExternalWorkflowExecutionCancelRequestedEventAttributes {
+                    initiated_event_id,
+                    namespace,
+                    namespace_id,
+                    workflow_execution,
+                }
+                .into(),
+            )
+        }
+        (MessageBody::Cancel { run_id, .. }, Some(_)) => {
+            event!(RequestCancelExternalWorkflowExecutionFailedEventAttributes {
+                workflow_execution: target(run_id),
+                cause: CancelCause::ExternalWorkflowExecutionNotFound.into()
+            })
+        }
+        (MessageBody::ParentClosed { .. } | MessageBody::ChildClosed { .. }, _) => None,
+    }
+}

@@ -1,0 +1,51 @@
+//! The state machine of a workflow.
+//!
+//! A [`Workflow`] is the state of one workflow id: its latest run, and its messages to other workflows. Each change is a
+//! [`WorkflowTransition`]. Its result is a [`WorkflowChange`], which the engine commits as one transaction.
+//!
+//! ```text
+//! workflow.begin(now_ms, seed)
+//!     .complete_task(..)      4 WorkflowTaskCompleted, 5 ActivityTaskScheduled
+//!     .finish()               writes: the head, the events 4 and 5, the pending activity
+//! ```
+//!
+//! While a worker has a workflow task, other events are *buffered*. They receive their ids when the task has ended.
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+mod retry;
+mod table;
+
+mod state;
+
+mod describe;
+mod rows;
+mod tracking;
+
+mod transition;
+
+mod tasks;
+
+mod closing;
+
+mod activities;
+mod requests;
+mod updates;
+
+mod commands;
+mod messages;
+mod reset;
+mod timers;
+
+mod completion;
+
+pub use activities::ActivityReport;
+pub use completion::{CommandRejection, TaskCompletion};
+pub use messages::MessageReceipt;
+pub use requests::run_id_in;
+pub use rows::{ClosedRun, WorkflowChange, head_keys};
+pub use state::{
+    MessageKey, OutboxMessage, ReadyWork, UpdateProgress, Workflow, WorkflowHead, WorkflowRun, WorkflowTaskId,
+};
+pub use transition::WorkflowTransition;
+pub use updates::{abandoned_update, update_id};

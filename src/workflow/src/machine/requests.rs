@@ -1,0 +1,273 @@
+//! The requests of clients: start, signal, cancel and terminate. They have passed [`checks`](crate::checks).
+
+use super::closing::{first_delay_ms, run_timeouts};
+use super::state::{ParentRun, WorkflowTaskKind};
+use super::transition::WorkflowTransition;
+use crate::api::common::{Link, WorkflowExecution};
+use crate::api::details::WorkflowExecutionAlreadyStartedFailure;
+use crate::api::enums::{
+    ContinueAsNewInitiator, WorkflowExecutionStatus as Status, WorkflowIdConflictPolicy as Conflict,
+    WorkflowIdReusePolicy as Reuse,
+};
+use crate::api::history::{self, HistoryEvent};
+use crate::api::service::{
+    RequestCancelWorkflowExecutionRequest, SignalWorkflowExecutionRequest, StartWorkflowExecutionRequest,
+    StartWorkflowExecutionResponse, TerminateWorkflowExecutionRequest,
+};
+use crate::api::{execution, normal_queue};
+use crate::checks::require;
+use crate::error::{ApiCode, ApiError, ApiResult};
+use crate::limits::MAX_SIGNALS;
+use crate::namespace::namespace_id;
+use crate::time::{duration, duration_ms, timestamp};
+
+impl WorkflowTransition<'_> {
+    /// Starts a run, or finds the existing one, as the request's policies say. If `signal` is given, the run receives it
+    /// before its first workflow task.
+    pub fn start(
+        &mut self,
+        request: &StartWorkflowExecutionRequest,
+        signal: Option<&SignalWorkflowExecutionRequest>,
+    ) -> ApiResult<StartWorkflowExecutionResponse> {
+        if self.is_repeated_start(request) {
+            return Ok(self.start_response(true));
+        }
+        if signal.is_some() && self.workflow.request_ids.contains_key(&request.request_id) {
+            return Ok(self.start_response(false));
+        }
+        if self.run().is_running() && request.workflow_id_conflict_policy() == Conflict::UseExisting {
+            match signal {
+                Some(signal) => {
+                    self.signal(signal)?;
+                    self.schedule_task_of_kind(WorkflowTaskKind::Recorded);
+                }
+                None => self.attach(request)?,
+            }
+            return Ok(self.start_response(false));
+        }
+        self.begin_chain(request, None)?;
+        signal.into_iter().try_for_each(|signal| self.signal(signal))?;
+        self.schedule_task();
+        let is_eager = request.request_eager_execution;
+        let eager_workflow_task = is_eager.then(|| self.start_task(&request.identity, false)).flatten();
+        Ok(StartWorkflowExecutionResponse { eager_workflow_task, ..self.start_response(true) })
+    }
+
+    pub(super) fn is_repeated_start(&self, request: &StartWorkflowExecutionRequest) -> bool {
+        !request.request_id.is_empty() && self.run().request_id == request.request_id
+    }
+
+    pub fn start_response(&self, started: bool) -> StartWorkflowExecutionResponse {
+        let run = self.run();
+        StartWorkflowExecutionResponse {
+            run_id: run.id.clone(),
+            first_execution_run_id: run.first_id.clone(),
+            started,
+            status: run.status,
+            link: Some(run.link(&self.workflow.name)),
+            eager_workflow_task: None,
+        }
+    }
+
+    /// Records in the history that a request has found the running workflow, if the request asks for this.
+    fn attach(&mut self, request: &StartWorkflowExecutionRequest) -> ApiResult<()> {
+        let Some(options) = request.on_conflict_options.filter(|options| options.attach_request_id) else {
+            return Ok(());
+        };
+        if !self.workflow.request_ids.contains_key(&request.request_id) {
+            self.note_request(&request.request_id)?;
+            let attached_request_id = request.request_id.clone();
+            let updated = history::WorkflowExecutionOptionsUpdatedEventAttributes {
+                attached_request_id,
+                ..Default::default()
+            };
+            let links = if options.attach_links { request.links.clone() } else { Vec::new() };
+            self.deliver(HistoryEvent { worker_may_ignore: true, links, ..self.event(updated) });
+        }
+        Ok(())
+    }
+
+    /// Applies the policies for an id that is in use, and records the first event of a new chain of runs. `parent` also
+    /// contains the root of the tree of workflows.
+    pub(super) fn begin_chain(
+        &mut self,
+        request: &StartWorkflowExecutionRequest,
+        parent: Option<(&ParentRun, &WorkflowExecution)>,
+    ) -> ApiResult<()> {
+        self.free_id(request)?;
+        let (run_id, request) = (self.new_uuid(), request.clone());
+        let execution_ms = duration_ms(&request.workflow_execution_timeout);
+        let (workflow_run_timeout, workflow_task_timeout) = run_timeouts(
+            execution_ms,
+            duration_ms(&request.workflow_run_timeout),
+            duration_ms(&request.workflow_task_timeout),
+        );
+        let delay_ms = first_delay_ms(&request.cron_schedule, &request.workflow_start_delay, self.now_ms);
+        let namespace = parent.map(|_| self.workflow.name.namespace.clone());
+        let has_cron = !request.cron_schedule.is_empty();
+        let started = history::WorkflowExecutionStartedEventAttributes {
+            workflow_id: self.workflow.name.id.clone(),
+            workflow_type: request.workflow_type,
+            task_queue: normal_queue(&request.task_queue.unwrap_or_default().name),
+            input: request.input,
+            header: request.header,
+            identity: request.identity,
+            original_execution_run_id: run_id.clone(),
+            first_execution_run_id: run_id.clone(),
+            workflow_execution_timeout: request.workflow_execution_timeout,
+            workflow_run_timeout,
+            workflow_task_timeout,
+            workflow_execution_expiration_time: timestamp(self.now_ms + delay_ms + execution_ms)
+                .filter(|_| execution_ms > 0),
+            first_workflow_task_backoff: duration(delay_ms),
+            attempt: 1,
+            retry_policy: request.retry_policy,
+            initiator: if has_cron { ContinueAsNewInitiator::CronSchedule.into() } else { 0 },
+            cron_schedule: request.cron_schedule,
+            continued_failure: request.continued_failure,
+            last_completion_result: request.last_completion_result,
+            memo: request.memo,
+            search_attributes: request.search_attributes,
+            priority: request.priority,
+            eager_execution_accepted: request.request_eager_execution && delay_ms == 0,
+            parent_workflow_namespace_id: namespace.as_deref().map(namespace_id).unwrap_or_default(),
+            parent_workflow_namespace: namespace.unwrap_or_default(),
+            parent_workflow_execution: parent
+                .and_then(|(parent, _)| execution(&parent.workflow_id, &parent.run_id)),
+            parent_initiated_event_id: parent.map_or(0, |(parent, _)| parent.initiated_id),
+            root_workflow_execution: parent.map(|(_, root)| root.clone()),
+            ..Default::default()
+        };
+        self.workflow.request_ids.clear();
+        self.replace_run(run_id, request.request_id);
+        self.append(HistoryEvent {
+            user_metadata: request.user_metadata,
+            links: request.links,
+            ..self.event(started)
+        });
+        Ok(())
+    }
+
+    fn free_id(&mut self, request: &StartWorkflowExecutionRequest) -> ApiResult<()> {
+        let (state, policy) = match (self.run().status(), request.workflow_id_reuse_policy()) {
+            (Status::Running, _) if request.workflow_id_conflict_policy() == Conflict::TerminateExisting => {
+                self.force_terminate("TerminateIfRunning WorkflowIdReusePolicy");
+                return Ok(());
+            }
+            (Status::Running, _) => ("is already running", ""),
+            (Status::Unspecified, _) => return Ok(()),
+            (_, Reuse::RejectDuplicate) => {
+                ("already finished", " Workflow Id reuse policy: reject duplicate workflow Id.")
+            }
+            (Status::Completed, Reuse::AllowDuplicateFailedOnly) => (
+                "already finished successfully",
+                " Workflow Id reuse policy: allow duplicate workflow Id if last run failed.",
+            ),
+            _ => return Ok(()),
+        };
+        let (run, id) = (self.run(), &self.workflow.name.id);
+        let message = format!("Workflow execution {state}. WorkflowId: {id}, RunId: {}.{policy}", run.id);
+        Err(ApiError::new(ApiCode::AlreadyExists, message).with_detail(
+            &WorkflowExecutionAlreadyStartedFailure {
+                start_request_id: run.request_id.clone(),
+                run_id: run.id.clone(),
+                first_execution_run_id: run.first_id.clone(),
+            },
+        ))
+    }
+
+    fn note_request(&mut self, request_id: &str) -> ApiResult<()> {
+        // The map also contains the ids of the previous run.
+        let has_room = self.workflow.request_ids.len() < 2 * MAX_SIGNALS as usize;
+        require(has_room, "exceeded workflow execution limit for request ids")?;
+        if !request_id.is_empty() {
+            self.workflow.request_ids.insert(request_id.to_owned(), self.workflow.head.runs);
+        }
+        Ok(())
+    }
+
+    pub fn signal(&mut self, request: &SignalWorkflowExecutionRequest) -> ApiResult<()> {
+        let signal = history::WorkflowExecutionSignaledEventAttributes {
+            signal_name: request.signal_name.clone(),
+            input: request.input.clone(),
+            identity: request.identity.clone(),
+            header: request.header.clone(),
+            request_id: request.request_id.clone(),
+            ..Default::default()
+        };
+        self.add_signal(run_id_in(&request.workflow_execution), signal, request.links.clone())
+    }
+
+    pub(super) fn add_signal(
+        &mut self,
+        run_id: &str,
+        signal: history::WorkflowExecutionSignaledEventAttributes,
+        links: Vec<Link>,
+    ) -> ApiResult<()> {
+        if self.workflow.request_ids.contains_key(&signal.request_id) {
+            return Ok(());
+        }
+        self.check_running(run_id, "")?;
+        require(self.run().signals < MAX_SIGNALS, "exceeded workflow execution limit for signal events")?;
+        self.note_request(&signal.request_id)?;
+        self.notify(HistoryEvent { links, ..self.event(signal) });
+        Ok(())
+    }
+
+    pub fn cancel(&mut self, request: &RequestCancelWorkflowExecutionRequest) -> ApiResult<()> {
+        let (cause, identity) = (request.reason.clone(), request.identity.clone());
+        let cancel = history::WorkflowExecutionCancelRequestedEventAttributes {
+            cause,
+            identity,
+            ..Default::default()
+        };
+        let event = HistoryEvent { links: request.links.clone(), ..self.event(cancel) };
+        self.add_cancel_request(
+            run_id_in(&request.workflow_execution),
+            &request.first_execution_run_id,
+            event,
+        )
+    }
+
+    pub(super) fn add_cancel_request(
+        &mut self,
+        run_id: &str,
+        first_run_id: &str,
+        event: HistoryEvent,
+    ) -> ApiResult<()> {
+        // The first run id selects the latest run of the chain.
+        match self.check_running(if first_run_id.is_empty() { run_id } else { "" }, first_run_id) {
+            Err(error) if error == ApiError::completed() => return Ok(()),
+            checked => checked?,
+        }
+        if !self.run().is_cancel_requested {
+            self.deliver(event);
+            self.schedule_task_of_kind(WorkflowTaskKind::Recorded);
+        }
+        Ok(())
+    }
+
+    pub fn terminate(&mut self, request: &TerminateWorkflowExecutionRequest) -> ApiResult<()> {
+        let first_run_id = &request.first_execution_run_id;
+        self.check_running(
+            if first_run_id.is_empty() { run_id_in(&request.workflow_execution) } else { "" },
+            first_run_id,
+        )?;
+        self.interrupt_task();
+        let terminated = history::WorkflowExecutionTerminatedEventAttributes {
+            reason: request.reason.clone(),
+            details: request.details.clone(),
+            identity: request.identity.clone(),
+        };
+        self.close(
+            Status::Terminated,
+            HistoryEvent { links: request.links.clone(), ..self.event(terminated) },
+            None,
+        );
+        Ok(())
+    }
+}
+
+pub fn run_id_in(execution: &Option<WorkflowExecution>) -> &str {
+    execution.as_ref().map_or("", |execution| &execution.run_id)
+}

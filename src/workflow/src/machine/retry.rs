@@ -1,0 +1,73 @@
+//! Decides whether and when a failed activity or workflow is attempted again.
+
+use crate::api::common::{Payloads, RetryPolicy};
+use crate::api::enums::{RetryState, TimeoutType};
+use crate::api::failure::failure::FailureInfo;
+use crate::api::failure::{Failure, ServerFailureInfo, TimeoutFailureInfo};
+use crate::time::duration_ms;
+
+/// Returns the delay before the next attempt, or the reason why there is none. `left_ms` is the time until the limit
+/// for all attempts.
+pub fn delay_ms(
+    policy: Option<&RetryPolicy>,
+    attempt: i32,
+    failure: Option<&Failure>,
+    left_ms: Option<u64>,
+) -> Result<u64, RetryState> {
+    let policy = policy.ok_or(RetryState::RetryPolicyNotSet)?;
+    let info = failure.and_then(|failure| failure.failure_info.as_ref());
+    if !info.is_none_or(|info| is_retryable(info, &policy.non_retryable_error_types)) {
+        return Err(RetryState::NonRetryableFailure);
+    }
+    if policy.maximum_attempts > 0 && attempt >= policy.maximum_attempts {
+        return Err(RetryState::MaximumAttemptsReached);
+    }
+    let delay_ms = match info {
+        Some(FailureInfo::ApplicationFailureInfo(info)) if info.next_retry_delay.is_some() => {
+            duration_ms(&info.next_retry_delay)
+        }
+        _ => {
+            let factor = policy.backoff_coefficient.powi(attempt.saturating_sub(1));
+            ((duration_ms(&policy.initial_interval) as f64 * factor) as u64)
+                .min(duration_ms(&policy.maximum_interval))
+        }
+    };
+    if left_ms.is_some_and(|left_ms| delay_ms >= left_ms) { Err(RetryState::Timeout) } else { Ok(delay_ms) }
+}
+
+fn is_retryable(info: &FailureInfo, excluded_types: &[String]) -> bool {
+    match info {
+        FailureInfo::TerminatedFailureInfo(_) | FailureInfo::CanceledFailureInfo(_) => false,
+        FailureInfo::ServerFailureInfo(info) => !info.non_retryable,
+        FailureInfo::ApplicationFailureInfo(info) => {
+            !info.non_retryable && !excluded_types.contains(&info.r#type)
+        }
+        FailureInfo::TimeoutFailureInfo(info) => {
+            let kind = info.timeout_type();
+            matches!(kind, TimeoutType::StartToClose | TimeoutType::Heartbeat)
+                && !excluded_types.contains(&format!("TemporalTimeout:{kind:?}"))
+        }
+        _ => true,
+    }
+}
+
+pub fn timeout_failure(
+    message: &str,
+    kind: TimeoutType,
+    last_heartbeat_details: Option<Payloads>,
+) -> Failure {
+    let info = TimeoutFailureInfo { timeout_type: kind.into(), last_heartbeat_details };
+    let failure_info = Some(FailureInfo::TimeoutFailureInfo(info));
+    Failure { message: message.to_owned(), source: "Server".to_owned(), failure_info, ..Failure::default() }
+}
+
+pub fn server_failure(message: &str, non_retryable: bool) -> Failure {
+    let failure_info = Some(FailureInfo::ServerFailureInfo(ServerFailureInfo { non_retryable }));
+    Failure { message: message.to_owned(), failure_info, ..Failure::default() }
+}
+
+/// Replaces an oversized failure with one that has only the beginning of its message as the cause.
+pub fn shortened(failure: &Failure, non_retryable: bool) -> Failure {
+    let cause = Failure { message: failure.message.chars().take(512).collect(), ..Failure::default() };
+    Failure { cause: Some(Box::new(cause)), ..server_failure("Failure exceeds size limit.", non_retryable) }
+}

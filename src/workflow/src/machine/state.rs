@@ -1,0 +1,425 @@
+//! The stored state of a workflow. Add variants only at the end of an enum, and don't change the fields of a struct.
+
+use serde::{Deserialize, Serialize};
+
+use super::table::{StoredMap, TrackedMap};
+use crate::api::common::{Memo, Payloads, Priority, RetryPolicy, SearchAttributes, WorkflowExecution};
+use crate::api::enums::{TimeoutType, WorkflowExecutionStatus};
+use crate::api::failure::Failure;
+use crate::api::history::{
+    HistoryEvent, WorkflowExecutionSignaledEventAttributes, WorkflowExecutionStartedEventAttributes,
+};
+use crate::api::sdk::UserMetadata;
+use crate::api::service::StartWorkflowExecutionRequest;
+use crate::api::update;
+use crate::keys::ObjectName;
+use crate::proto::Proto;
+
+/// The state of a workflow id. The default is the state of an id that is not in use.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct Workflow {
+    pub name: ObjectName,
+    pub head: WorkflowHead,
+    /// By the id of the event that has scheduled the activity.
+    pub(super) activities: TrackedMap<i64, PendingActivity>,
+    pub(super) timers: TrackedMap<String, PendingTimer>,
+    /// By the id of the event that has initiated the child.
+    pub(super) children: TrackedMap<i64, PendingChild>,
+    /// In the order of arrival.
+    pub(super) buffered: TrackedMap<u64, Proto<HistoryEvent>>,
+    pub(super) outbox: TrackedMap<MessageKey, OutboxMessage>,
+    pub(super) updates: TrackedMap<String, UpdateProgress>,
+    /// The ids of requests that have taken effect, each with the number of its run.
+    pub(super) request_ids: TrackedMap<String, u64>,
+    /// Absent if it would be empty.
+    pub(super) details: TrackedMap<(), RunDetails>,
+    /// Present if the run has a retry policy or a cron schedule, because its successor needs the same input.
+    pub(super) restart: TrackedMap<(), Proto<WorkflowExecutionStartedEventAttributes>>,
+}
+
+/// The part of the state that every transition reads and writes.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct WorkflowHead {
+    pub run: WorkflowRun,
+    /// The number of runs so far.
+    pub(super) runs: u64,
+    /// When a new leader must load the workflow: 0 if tasks or messages are waiting, and otherwise at its next timer.
+    pub wake_ms: Option<u64>,
+}
+
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct WorkflowRun {
+    /// Empty if there is no run.
+    pub id: String,
+    /// The first run of the chain of retries, cron runs and continuations.
+    pub first_id: String,
+    /// The request that has started the chain.
+    pub(super) request_id: String,
+    /// The request that has created this run by a reset.
+    pub(super) reset_request_id: String,
+    pub type_name: String,
+    pub queue: String,
+    pub(super) status: i32,
+    pub(super) parent: Option<ParentRun>,
+    pub(super) root: Option<Proto<WorkflowExecution>>,
+    pub(super) priority: Option<Proto<Priority>>,
+
+    pub(super) started_ms: u64,
+    pub(super) original_started_ms: u64,
+    /// The start time plus the start delay.
+    pub(super) execution_ms: u64,
+    pub closed_ms: u64,
+    /// Timeouts are 0 if there is none.
+    pub(super) execution_timeout_ms: u64,
+    pub(super) run_timeout_ms: u64,
+    pub(super) task_timeout_ms: u64,
+    /// When the whole chain of runs times out.
+    pub(super) expires_ms: Option<u64>,
+
+    pub last_event_id: i64,
+    pub(super) history_bytes: u64,
+    pub(super) buffered_bytes: usize,
+    pub(super) transitions: u64,
+    pub(super) signals: u32,
+    pub(super) is_cancel_requested: bool,
+
+    /// Whether the first workflow task still waits for `execution_ms`.
+    pub is_delayed: bool,
+    pub(super) task: Option<PendingWorkflowTask>,
+    /// The number of consecutive workflow tasks that have failed.
+    pub failed_tasks: i32,
+    pub completed_tasks: u64,
+    /// The event that has started the last completed workflow task.
+    pub previous_started_id: i64,
+    /// The queue of the worker that has the workflow in its cache.
+    pub sticky: Option<StickyQueue>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ParentRun {
+    pub workflow_id: String,
+    pub run_id: String,
+    pub initiated_id: i64,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct StickyQueue {
+    pub name: String,
+    /// After this time, a task moves to the normal queue.
+    pub timeout_ms: u64,
+}
+
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct RunDetails {
+    pub memo: Proto<Memo>,
+    pub search_attributes: Proto<SearchAttributes>,
+    pub metadata: Option<Proto<UserMetadata>>,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct PendingWorkflowTask {
+    pub kind: WorkflowTaskKind,
+    pub scheduled_id: i64,
+    pub scheduled_ms: u64,
+    pub attempt: i32,
+    pub sticky: Option<StickyQueue>,
+    pub started: Option<WorkflowTaskStart>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum WorkflowTaskKind {
+    /// The events of the task are in the history.
+    Recorded,
+    /// Follows a failed task. Its events are recorded only if it succeeds, so that failures don't fill the history.
+    Transient,
+    /// Only delivers updates. Its events are dropped if the worker rejects all of them.
+    Speculative,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct WorkflowTaskStart {
+    pub event_id: i64,
+    pub at_ms: u64,
+    pub identity: String,
+    /// Identifies the task in its token.
+    pub number: u64,
+    pub history_bytes: u64,
+    /// The updates that the worker has received with the task.
+    pub update_ids: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct PendingActivity {
+    pub id: String,
+    pub type_name: String,
+    pub queue: String,
+    pub priority: Option<Proto<Priority>>,
+    pub retry_policy: Proto<RetryPolicy>,
+    pub schedule_to_close_ms: u64,
+    pub schedule_to_start_ms: u64,
+    pub start_to_close_ms: u64,
+    pub heartbeat_timeout_ms: u64,
+
+    pub scheduled_ms: u64,
+    pub attempt: i32,
+    /// When the current attempt became ready, or will become ready.
+    pub ready_ms: u64,
+    pub phase: ActivityPhase,
+    /// The worker of the latest attempt.
+    pub identity: String,
+    pub heartbeat_ms: u64,
+    pub heartbeat_details: Option<Proto<Payloads>>,
+    pub failed_ms: u64,
+    pub last_failure: Option<Proto<Failure>>,
+    /// The event that has requested the cancellation, or 0.
+    pub cancel_event_id: i64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum ActivityPhase {
+    #[default]
+    Ready,
+    /// Contains the start time.
+    Running(u64),
+    BackingOff,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct PendingTimer {
+    pub started_id: i64,
+    pub due_ms: u64,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct PendingChild {
+    pub workflow_id: String,
+    pub type_name: String,
+    pub close_policy: i32,
+    /// The child's first run. Empty until the child has started.
+    pub run_id: String,
+    /// 0 until the event of the start has an id.
+    pub started_id: i64,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub enum UpdateProgress {
+    /// Waits for a worker. `order` increases with each update. After a reset, the worker finds the request in the
+    /// history, and `request` is `None`.
+    Admitted { order: u64, request: Option<Proto<update::Request>> },
+    /// Contains the id of the event.
+    Accepted(i64),
+    /// Contains the id of the event with the outcome.
+    Completed(i64),
+}
+
+/// The number of a run and the id of an event. Messages to the same workflow are delivered in this order.
+pub type MessageKey = (u64, i64);
+
+/// A message to another workflow of the namespace. It is delivered at least once, and takes effect at most once.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct OutboxMessage {
+    pub to: String,
+    /// The sender. `initiated_id` is the event that has caused the message, or the event that has initiated the child.
+    pub(super) from: ParentRun,
+    pub(super) body: MessageBody,
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub enum MessageBody {
+    StartChild {
+        request: Box<Proto<StartWorkflowExecutionRequest>>,
+        root: Proto<WorkflowExecution>,
+    },
+    Signal {
+        run_id: String,
+        child_only: bool,
+        signal: Box<Proto<WorkflowExecutionSignaledEventAttributes>>,
+    },
+    Cancel {
+        run_id: String,
+        child_only: bool,
+        reason: String,
+    },
+    /// `first_run_id` is empty if the parent doesn't know yet that the child has started.
+    ParentClosed {
+        first_run_id: String,
+        terminates: bool,
+    },
+    ChildClosed {
+        parent_run_id: String,
+        first_run_id: String,
+        event: Box<Proto<HistoryEvent>>,
+    },
+}
+
+/// Identifies a task among those of a workflow.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum WorkflowTaskId {
+    Workflow,
+    /// Contains the id of the event that has scheduled the activity.
+    Activity(i64),
+    /// Queries are not stored, so only the engine knows them.
+    Query(u128),
+}
+
+/// A task that waits for a worker.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ReadyWork<'w> {
+    pub queue: &'w str,
+    /// The queue to prefer while its worker is polling.
+    pub sticky_queue: Option<&'w str>,
+    /// From 1 to 5. Tasks with a lower key are dispatched first.
+    pub priority_key: u8,
+}
+
+impl WorkflowRun {
+    pub fn status(&self) -> WorkflowExecutionStatus {
+        self.status.try_into().unwrap_or_default()
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.status() == WorkflowExecutionStatus::Running
+    }
+
+    pub fn has_task(&self) -> bool {
+        self.task.is_some()
+    }
+
+    pub fn has_buffered_events(&self) -> bool {
+        self.buffered_bytes > 0
+    }
+
+    /// Whether a worker is executing a workflow task.
+    pub fn is_task_running(&self) -> bool {
+        self.task.as_ref().is_some_and(|task| task.started.is_some())
+    }
+
+    pub(super) fn run_expires_ms(&self) -> Option<u64> {
+        let own_ms = (self.run_timeout_ms > 0).then_some(self.execution_ms + self.run_timeout_ms);
+        own_ms.into_iter().chain(self.expires_ms).min()
+    }
+
+    /// Returns when the pending workflow task times out.
+    pub(super) fn task_due_ms(&self) -> Option<u64> {
+        let task = self.task.as_ref()?;
+        match &task.started {
+            Some(started) => Some(started.at_ms + self.task_timeout_ms),
+            None => task.sticky.as_ref().map(|sticky| task.scheduled_ms + sticky.timeout_ms),
+        }
+    }
+}
+
+impl PendingActivity {
+    pub fn expires_ms(&self) -> Option<u64> {
+        (self.schedule_to_close_ms > 0).then_some(self.scheduled_ms + self.schedule_to_close_ms)
+    }
+
+    /// Returns the earliest timeout of the current attempt.
+    pub fn timeout(&self) -> Option<(u64, TimeoutType)> {
+        let after =
+            |from_ms: u64, timeout_ms: u64, kind| (timeout_ms > 0).then_some((from_ms + timeout_ms, kind));
+        let [first, second] = match self.phase {
+            ActivityPhase::Running(started_ms) => [
+                after(started_ms, self.start_to_close_ms, TimeoutType::StartToClose),
+                after(started_ms.max(self.heartbeat_ms), self.heartbeat_timeout_ms, TimeoutType::Heartbeat),
+            ],
+            _ => [after(self.ready_ms, self.schedule_to_start_ms, TimeoutType::ScheduleToStart), None],
+        };
+        let total = after(self.scheduled_ms, self.schedule_to_close_ms, TimeoutType::ScheduleToClose);
+        [first, total, second].into_iter().flatten().min_by_key(|(due_ms, _)| *due_ms)
+    }
+
+    pub fn due_ms(&self) -> Option<u64> {
+        let retry_ms = (self.phase == ActivityPhase::BackingOff).then_some(self.ready_ms);
+        self.timeout().map(|(due_ms, _)| due_ms).into_iter().chain(retry_ms).min()
+    }
+}
+
+impl Workflow {
+    pub fn new(name: ObjectName) -> Self {
+        Self { name, ..Self::default() }
+    }
+
+    pub fn run(&self) -> &WorkflowRun {
+        &self.head.run
+    }
+
+    /// The position of a map in this list is part of the keys of its rows.
+    pub(super) fn maps(&mut self) -> [&mut dyn StoredMap; 9] {
+        let Self {
+            activities,
+            timers,
+            children,
+            buffered,
+            outbox,
+            updates,
+            request_ids,
+            details,
+            restart,
+            ..
+        } = self;
+        [activities, timers, children, buffered, outbox, updates, request_ids, details, restart]
+    }
+
+    /// Whether the workflow is running, or still has messages to deliver.
+    pub fn is_open(&self) -> bool {
+        self.run().is_running() || !self.outbox.is_empty()
+    }
+
+    pub(super) fn has_buffered_events(&self) -> bool {
+        !self.buffered.is_empty()
+    }
+
+    /// Whether a worker has a task of the workflow, or should take one.
+    pub fn is_busy(&self) -> bool {
+        self.run().has_task()
+            || !self.outbox.is_empty()
+            || self.activities.values().any(|activity| activity.phase != ActivityPhase::BackingOff)
+    }
+
+    pub fn outbox(&self) -> impl Iterator<Item = (&MessageKey, &OutboxMessage)> {
+        self.outbox.iter()
+    }
+
+    pub fn update(&self, id: &str) -> Option<&UpdateProgress> {
+        self.updates.get(id)
+    }
+
+    /// Returns all tasks that may be ready.
+    pub fn task_ids(&self) -> impl Iterator<Item = WorkflowTaskId> {
+        [WorkflowTaskId::Workflow]
+            .into_iter()
+            .chain(self.activities.keys().copied().map(WorkflowTaskId::Activity))
+    }
+
+    /// Returns where a task waits for a worker, or `None` if it isn't ready.
+    pub fn ready(&self, task: WorkflowTaskId) -> Option<ReadyWork<'_>> {
+        let run = self.run();
+        let key = |priority: &Option<Proto<Priority>>| {
+            priority.as_ref().map(|it| it.priority_key).filter(|key| *key > 0)
+        };
+        let (queue, sticky_queue, own_key) = match task {
+            WorkflowTaskId::Workflow => {
+                let task = run.task.as_ref().filter(|task| task.started.is_none())?;
+                (&run.queue, task.sticky.as_ref().map(|sticky| &*sticky.name), None)
+            }
+            WorkflowTaskId::Activity(id) => {
+                let activity =
+                    self.activities.get(&id).filter(|activity| activity.phase == ActivityPhase::Ready)?;
+                (&activity.queue, None, key(&activity.priority))
+            }
+            WorkflowTaskId::Query(_) => return None,
+        };
+        let priority_key = own_key.or(key(&run.priority)).unwrap_or(3).min(5) as u8;
+        Some(ReadyWork { queue, sticky_queue, priority_key })
+    }
+
+    /// Returns when the next timer fires, or the next timeout expires.
+    pub fn due_ms(&self) -> Option<u64> {
+        let run = self.run();
+        let of_run = [run.run_expires_ms(), run.task_due_ms(), run.is_delayed.then_some(run.execution_ms)];
+        let timers = self.timers.values().map(|timer| timer.due_ms);
+        let activities = self.activities.values().filter_map(PendingActivity::due_ms);
+        of_run.into_iter().flatten().chain(timers).chain(activities).min().filter(|_| run.is_running())
+    }
+}

@@ -1,0 +1,198 @@
+//! Workflow tasks: scheduling, starting, failures and timeouts. `completion` handles their results.
+//!
+//! A run has at most one workflow task at a time.
+
+use super::state::{PendingWorkflowTask, UpdateProgress, WorkflowTaskKind, WorkflowTaskStart};
+use super::transition::{WorkflowTransition, started_event};
+use crate::api::enums::{TimeoutType, WorkflowTaskFailedCause};
+use crate::api::history::history_event::Attributes as Event;
+use crate::api::history::{
+    History, HistoryEvent, WorkflowTaskFailedEventAttributes, WorkflowTaskTimedOutEventAttributes,
+};
+use crate::api::protocol::{Message, message::SequencingId};
+use crate::api::service::PollWorkflowTaskQueueResponse;
+use crate::api::{execution, normal_queue, pack};
+use crate::error::{ApiError, ApiResult};
+use crate::time::timestamp;
+use crate::token::{self, TokenTask, WorkerToken};
+
+impl WorkflowTransition<'_> {
+    /// Schedules a workflow task, unless there is one already or the run waits for its start delay.
+    pub(super) fn schedule_task(&mut self) {
+        if !self.run().is_delayed {
+            self.schedule_task_of_kind(WorkflowTaskKind::Recorded);
+        }
+    }
+
+    /// Schedules a workflow task, unless there is one already. This ends the start delay.
+    pub(super) fn schedule_task_of_kind(&mut self, kind: WorkflowTaskKind) {
+        let now_ms = self.now_ms;
+        let run = self.run_mut();
+        if run.task.is_some() || !run.is_running() {
+            return;
+        }
+        run.is_delayed = false;
+        let is_retry = run.failed_tasks > 0;
+        run.task = Some(PendingWorkflowTask {
+            kind: if is_retry { WorkflowTaskKind::Transient } else { WorkflowTaskKind::Speculative },
+            scheduled_id: run.last_event_id + 1,
+            scheduled_ms: now_ms,
+            attempt: run.failed_tasks.saturating_add(1),
+            sticky: run.sticky.clone(),
+            started: None,
+        });
+        if kind == WorkflowTaskKind::Recorded && !is_retry {
+            self.record_task();
+        }
+    }
+
+    /// Gives the pending workflow task to a worker. Returns `None` if no task is ready.
+    ///
+    /// The response's history contains only the unrecorded events. The caller must insert the recorded ones.
+    pub fn start_task(&mut self, identity: &str, is_sticky: bool) -> Option<PollWorkflowTaskQueueResponse> {
+        let task = self.run().task.as_ref().filter(|task| task.started.is_none())?;
+        if task.kind == WorkflowTaskKind::Transient && task.scheduled_id != self.run().last_event_id + 1 {
+            // New events have arrived, so this is no longer a repetition of the failed task.
+            (self.run_mut().task, self.run_mut().failed_tasks) = (None, 0);
+            self.schedule_task();
+        }
+        if !is_sticky {
+            self.run_mut().sticky = None;
+        }
+        let mut task = self.run_mut().task.take()?;
+        let is_recorded = task.kind == WorkflowTaskKind::Recorded;
+        let event_id = self.run().last_event_id + if is_recorded { 1 } else { 2 };
+        let messages = self.update_messages(event_id - 1);
+        let start = WorkflowTaskStart {
+            event_id,
+            at_ms: self.now_ms,
+            identity: identity.to_owned(),
+            // One transition can complete a task and start the next, but never starts two.
+            number: self.run().transitions,
+            history_bytes: self.run().history_bytes,
+            update_ids: messages.iter().map(|message| message.protocol_instance_id.clone()).collect(),
+        };
+        if is_recorded {
+            self.append(started_event(task.scheduled_id, &start));
+        }
+        let (workflow, run_id) = (self.workflow.name.clone(), self.run().id.clone());
+        let token = WorkerToken { workflow, run_id, task: TokenTask::Workflow(start.number) };
+        let (attempt, scheduled_time) = (task.attempt, timestamp(task.scheduled_ms));
+        task.started = Some(start);
+        self.run_mut().task = Some(task);
+        let run = self.run();
+        Some(PollWorkflowTaskQueueResponse {
+            task_token: token.encode(),
+            workflow_execution: execution(&token.workflow.id, &run.id),
+            workflow_type: run.workflow_type(),
+            workflow_execution_task_queue: normal_queue(&run.queue),
+            previous_started_event_id: run.previous_started_id,
+            started_event_id: event_id,
+            attempt,
+            scheduled_time,
+            started_time: timestamp(self.now_ms),
+            history: Some(History { events: run.unrecorded_events() }),
+            messages,
+            ..Default::default()
+        })
+    }
+
+    /// Returns a message for each update that waits for a worker. The worker handles them after the event `after_id`.
+    fn update_messages(&self, after_id: i64) -> Vec<Message> {
+        let waiting = self.workflow.updates.iter().filter_map(|(id, progress)| match progress {
+            UpdateProgress::Admitted { order, request: Some(request) } => Some((*order, id, request)),
+            _ => None,
+        });
+        let mut waiting: Vec<_> = waiting.collect();
+        waiting.sort_by_key(|(order, ..)| *order);
+        let messages = waiting.into_iter().map(|(_, id, request)| Message {
+            id: format!("{id}/request"),
+            protocol_instance_id: id.clone(),
+            sequencing_id: Some(SequencingId::EventId(after_id)),
+            body: Some(pack(&request.0)),
+        });
+        messages.collect()
+    }
+
+    /// Returns the running workflow task to which a token belongs.
+    pub(super) fn task_of(&self, token: &WorkerToken) -> ApiResult<(PendingWorkflowTask, WorkflowTaskStart)> {
+        let TokenTask::Workflow(number) = token.task else { return Err(token::malformed()) };
+        let task = self.run().task.clone().filter(|_| token.run_id == self.run().id);
+        let started =
+            task.as_ref().and_then(|task| task.started.clone()).filter(|started| started.number == number);
+        task.zip(started).ok_or_else(|| ApiError::not_found("Workflow task not found."))
+    }
+
+    /// Ends the pending workflow task without a result. Doesn't schedule the next task.
+    pub(super) fn fail_task(&mut self, failed: WorkflowTaskFailedEventAttributes) {
+        self.abort_task(|scheduled_event_id, started_event_id| {
+            WorkflowTaskFailedEventAttributes { scheduled_event_id, started_event_id, ..failed }.into()
+        });
+    }
+
+    /// Ends the running workflow task, if there is one, because the run is closing or has too many buffered events.
+    pub(super) fn interrupt_task(&mut self) {
+        if self.run().is_task_running() {
+            let cause = WorkflowTaskFailedCause::ForceCloseCommand.into();
+            let identity = SERVER_IDENTITY.to_owned();
+            self.fail_task(WorkflowTaskFailedEventAttributes { cause, identity, ..Default::default() });
+        }
+    }
+
+    /// Replaces the pending workflow task, because no worker has taken or completed it in time.
+    pub(super) fn time_out_task(&mut self) {
+        let was_started = self.run().is_task_running();
+        let kind = if was_started { TimeoutType::StartToClose } else { TimeoutType::ScheduleToStart };
+        self.abort_task(|scheduled_event_id, started_event_id| {
+            WorkflowTaskTimedOutEventAttributes {
+                scheduled_event_id,
+                started_event_id,
+                timeout_type: kind.into(),
+            }
+            .into()
+        });
+        self.schedule_task();
+    }
+
+    fn abort_task(&mut self, event: impl FnOnce(i64, i64) -> Event) {
+        if self.run().task.as_ref().is_some_and(|task| task.kind == WorkflowTaskKind::Speculative) {
+            self.record_task();
+        }
+        let Some(task) = self.run_mut().task.take() else { return };
+        if task.kind == WorkflowTaskKind::Recorded {
+            self.record(event(
+                task.scheduled_id,
+                task.started.as_ref().map_or(0, |started| started.event_id),
+            ));
+        }
+        let is_repeated = task.started.is_some() && !self.workflow.has_buffered_events();
+        let run = self.run_mut();
+        // A failure on a sticky queue doesn't count, because the worker's cache may be its cause.
+        run.failed_tasks = if is_repeated && run.sticky.is_none() { task.attempt } else { 0 };
+        run.sticky = None;
+        self.flush_buffered();
+    }
+
+    /// Adds an event that the workflow's code has to handle.
+    pub(super) fn notify(&mut self, event: HistoryEvent) {
+        self.deliver(event);
+        self.schedule_task();
+    }
+
+    /// Makes a workflow task ready again, because it didn't reach its worker.
+    pub(super) fn return_workflow_task(&mut self, token: &WorkerToken) -> ApiResult<()> {
+        self.task_of(token)?;
+        self.time_out_task();
+        Ok(())
+    }
+
+    /// Sends the following workflow tasks to the normal queue.
+    pub fn forget_sticky_queue(&mut self, run_id: &str) -> ApiResult<()> {
+        self.check_running(run_id, "")?;
+        self.run_mut().sticky = None;
+        Ok(())
+    }
+}
+
+/// The identity in events that the server causes.
+pub const SERVER_IDENTITY: &str = "history-service";

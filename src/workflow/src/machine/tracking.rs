@@ -1,0 +1,319 @@
+//! The effect of each event on the pending activities, timers, children, messages and updates.
+//!
+//! New events and the events that a reset copies take the same path. So a reset rebuilds the state from the history.
+
+use std::collections::HashMap;
+
+use super::state::{
+    MessageBody, OutboxMessage, ParentRun, PendingActivity, PendingChild, PendingTimer, RunDetails,
+    UpdateProgress, Workflow,
+};
+use crate::api::common::{Payload, WorkflowExecution};
+use crate::api::enums::WorkflowExecutionStatus;
+use crate::api::history::history_event::Attributes as Event;
+use crate::api::history::{self, HistoryEvent};
+use crate::api::service::StartWorkflowExecutionRequest;
+use crate::proto::{Proto, unwrapped};
+use crate::time::{duration_ms, unix_ms};
+
+impl Workflow {
+    /// Updates the state for an event. The id of a buffered event is 0.
+    pub(super) fn track(&mut self, event: &HistoryEvent) {
+        let Some(attributes) = &event.attributes else { return };
+        let (id, at_ms) = (event.event_id, unix_ms(&event.event_time));
+        if let Some(scheduled_id) = closed_activity(attributes) {
+            self.activities.remove(&scheduled_id);
+        }
+        if let Some(initiated_id) = closed_child(attributes) {
+            self.children.remove(&initiated_id);
+        }
+        if let Some(initiated_id) = delivered_message(attributes) {
+            self.outbox.remove(&(self.head.runs, initiated_id));
+        }
+        match attributes {
+            Event::WorkflowExecutionStartedEventAttributes(started) => self.track_start(event, started),
+            Event::WorkflowTaskCompletedEventAttributes(task) => {
+                self.head.run.previous_started_id = task.started_event_id
+            }
+            Event::WorkflowExecutionSignaledEventAttributes(_) => self.head.run.signals += 1,
+            Event::WorkflowExecutionCancelRequestedEventAttributes(_) => {
+                self.head.run.is_cancel_requested = true
+            }
+            Event::ActivityTaskScheduledEventAttributes(scheduled) => {
+                self.activities.insert(id, activity(scheduled, at_ms))
+            }
+            Event::ActivityTaskCancelRequestedEventAttributes(request) => {
+                self.activities
+                    .get_mut(&request.scheduled_event_id)
+                    .into_iter()
+                    .for_each(|it| it.cancel_event_id = id);
+            }
+            Event::TimerStartedEventAttributes(timer) => {
+                let due_ms = at_ms + duration_ms(&timer.start_to_fire_timeout);
+                self.timers.insert(timer.timer_id.clone(), PendingTimer { started_id: id, due_ms });
+            }
+            Event::TimerFiredEventAttributes(history::TimerFiredEventAttributes { timer_id, .. })
+            | Event::TimerCanceledEventAttributes(history::TimerCanceledEventAttributes {
+                timer_id, ..
+            }) => {
+                self.timers.remove(timer_id);
+            }
+            Event::UpsertWorkflowSearchAttributesEventAttributes(upsert) => self.change_details(|details| {
+                merge(
+                    &mut details.search_attributes.indexed_fields,
+                    upsert.search_attributes.iter().flat_map(|it| &it.indexed_fields),
+                );
+            }),
+            Event::WorkflowPropertiesModifiedEventAttributes(upsert) => self.change_details(|details| {
+                merge(&mut details.memo.fields, upsert.upserted_memo.iter().flat_map(|it| &it.fields));
+            }),
+            _ => {
+                self.track_messages(event, attributes);
+                self.track_updates(id, attributes);
+            }
+        }
+    }
+
+    fn track_start(
+        &mut self,
+        event: &HistoryEvent,
+        started: &history::WorkflowExecutionStartedEventAttributes,
+    ) {
+        let run = &mut self.head.run;
+        run.status = WorkflowExecutionStatus::Running.into();
+        run.first_id.clone_from(&started.first_execution_run_id);
+        run.type_name = started.workflow_type.clone().unwrap_or_default().name;
+        run.queue = started.task_queue.clone().unwrap_or_default().name;
+        run.parent =
+            started.parent_workflow_execution.clone().map(|WorkflowExecution { workflow_id, run_id }| {
+                ParentRun { workflow_id, run_id, initiated_id: started.parent_initiated_event_id }
+            });
+        run.root = started.root_workflow_execution.clone().map(Proto);
+        run.priority = started.priority.clone().map(Proto);
+        run.started_ms = unix_ms(&event.event_time);
+        run.original_started_ms = run.started_ms;
+        run.execution_ms = run.started_ms + duration_ms(&started.first_workflow_task_backoff);
+        run.is_delayed = run.execution_ms > run.started_ms;
+        run.execution_timeout_ms = duration_ms(&started.workflow_execution_timeout);
+        run.run_timeout_ms = duration_ms(&started.workflow_run_timeout);
+        run.task_timeout_ms = duration_ms(&started.workflow_task_timeout);
+        run.expires_ms = started.workflow_execution_expiration_time.map(|time| unix_ms(&Some(time)));
+        if started.retry_policy.is_some() || !started.cron_schedule.is_empty() {
+            self.restart.insert((), Proto(started.clone()));
+        }
+        self.change_details(|details| {
+            details.memo.0 = started.memo.clone().unwrap_or_default();
+            merge(
+                &mut details.search_attributes.indexed_fields,
+                started.search_attributes.iter().flat_map(|it| &it.indexed_fields),
+            );
+            details.metadata = event.user_metadata.clone().map(Proto);
+        });
+    }
+
+    fn change_details(&mut self, change: impl FnOnce(&mut RunDetails)) {
+        let mut details = self.details.remove(&()).unwrap_or_default();
+        change(&mut details);
+        if details != RunDetails::default() {
+            self.details.insert((), details);
+        }
+    }
+
+    fn track_messages(&mut self, event: &HistoryEvent, attributes: &Event) {
+        let id = event.event_id;
+        match attributes {
+            Event::StartChildWorkflowExecutionInitiatedEventAttributes(child) => {
+                self.track_child(event, child)
+            }
+            Event::ChildWorkflowExecutionStartedEventAttributes(started) => {
+                if let Some(child) = self.children.get_mut(&started.initiated_event_id) {
+                    child.run_id = started.workflow_execution.clone().unwrap_or_default().run_id;
+                    child.started_id = id;
+                }
+            }
+            Event::SignalExternalWorkflowExecutionInitiatedEventAttributes(initiated) => {
+                let WorkflowExecution { workflow_id, run_id } =
+                    initiated.workflow_execution.clone().unwrap_or_default();
+                let signal = Box::new(Proto(history::WorkflowExecutionSignaledEventAttributes {
+                    signal_name: initiated.signal_name.clone(),
+                    input: initiated.input.clone(),
+                    header: initiated.header.clone(),
+                    ..Default::default()
+                }));
+                self.send(
+                    id,
+                    workflow_id,
+                    id,
+                    MessageBody::Signal { run_id, child_only: initiated.child_workflow_only, signal },
+                );
+            }
+            Event::RequestCancelExternalWorkflowExecutionInitiatedEventAttributes(initiated) => {
+                let WorkflowExecution { workflow_id, run_id } =
+                    initiated.workflow_execution.clone().unwrap_or_default();
+                let (child_only, reason) = (initiated.child_workflow_only, initiated.reason.clone());
+                self.send(id, workflow_id, id, MessageBody::Cancel { run_id, child_only, reason });
+            }
+            _ => {}
+        }
+    }
+
+    fn track_child(
+        &mut self,
+        event: &HistoryEvent,
+        child: &history::StartChildWorkflowExecutionInitiatedEventAttributes,
+    ) {
+        let (id, child) = (event.event_id, child.clone());
+        let pending = PendingChild {
+            workflow_id: child.workflow_id.clone(),
+            type_name: child.workflow_type.clone().unwrap_or_default().name,
+            close_policy: child.parent_close_policy,
+            run_id: String::new(),
+            started_id: 0,
+        };
+        self.children.insert(id, pending);
+        let run = self.run();
+        let request = StartWorkflowExecutionRequest {
+            workflow_id: child.workflow_id.clone(),
+            request_id: format!("{}/{id}", run.id),
+            workflow_type: child.workflow_type,
+            task_queue: child.task_queue,
+            input: child.input,
+            workflow_execution_timeout: child.workflow_execution_timeout,
+            workflow_run_timeout: child.workflow_run_timeout,
+            workflow_task_timeout: child.workflow_task_timeout,
+            workflow_id_reuse_policy: child.workflow_id_reuse_policy,
+            retry_policy: child.retry_policy,
+            cron_schedule: child.cron_schedule,
+            header: child.header,
+            memo: child.memo,
+            search_attributes: child.search_attributes,
+            user_metadata: event.user_metadata.clone(),
+            priority: child.priority.or_else(|| unwrapped(&run.priority)),
+            ..Default::default()
+        };
+        let own = || Proto(WorkflowExecution { workflow_id: self.name.id.clone(), run_id: run.id.clone() });
+        let root = run.root.clone().unwrap_or_else(own);
+        self.send(
+            id,
+            child.workflow_id,
+            id,
+            MessageBody::StartChild { request: Box::new(Proto(request)), root },
+        );
+    }
+
+    /// Adds a message to the outbox. `position` orders the messages of a run.
+    pub(super) fn send(&mut self, position: i64, to: String, initiated_id: i64, body: MessageBody) {
+        let from =
+            ParentRun { workflow_id: self.name.id.clone(), run_id: self.run().id.clone(), initiated_id };
+        self.outbox.insert((self.head.runs, position), OutboxMessage { to, from, body });
+    }
+
+    fn track_updates(&mut self, event_id: i64, attributes: &Event) {
+        let (id, progress) = match attributes {
+            Event::WorkflowExecutionUpdateAdmittedEventAttributes(admitted) => {
+                let meta = admitted.request.as_ref().and_then(|request| request.meta.clone());
+                (meta.unwrap_or_default().update_id, UpdateProgress::Admitted { order: 0, request: None })
+            }
+            Event::WorkflowExecutionUpdateAcceptedEventAttributes(accepted) => {
+                (accepted.protocol_instance_id.clone(), UpdateProgress::Accepted(event_id))
+            }
+            Event::WorkflowExecutionUpdateCompletedEventAttributes(completed) => {
+                (completed.meta.clone().unwrap_or_default().update_id, UpdateProgress::Completed(event_id))
+            }
+            _ => return,
+        };
+        self.updates.insert(id, progress);
+    }
+}
+
+fn activity(scheduled: &history::ActivityTaskScheduledEventAttributes, at_ms: u64) -> PendingActivity {
+    PendingActivity {
+        id: scheduled.activity_id.clone(),
+        type_name: scheduled.activity_type.clone().unwrap_or_default().name,
+        queue: scheduled.task_queue.clone().unwrap_or_default().name,
+        priority: scheduled.priority.clone().map(Proto),
+        retry_policy: Proto(scheduled.retry_policy.clone().unwrap_or_default()),
+        schedule_to_close_ms: duration_ms(&scheduled.schedule_to_close_timeout),
+        schedule_to_start_ms: duration_ms(&scheduled.schedule_to_start_timeout),
+        start_to_close_ms: duration_ms(&scheduled.start_to_close_timeout),
+        heartbeat_timeout_ms: duration_ms(&scheduled.heartbeat_timeout),
+        scheduled_ms: at_ms,
+        ready_ms: at_ms,
+        attempt: 1,
+        ..PendingActivity::default()
+    }
+}
+
+/// Applies an upsert. The values `null` and `[]` remove a field.
+fn merge<'a>(fields: &mut HashMap<String, Payload>, upsert: impl Iterator<Item = (&'a String, &'a Payload)>) {
+    for (name, value) in upsert {
+        let is_null = value.metadata.get("encoding").is_some_and(|encoding| encoding == b"binary/null");
+        if is_null || matches!(&value.data[..], b"null" | b"[]") {
+            fields.remove(name);
+        } else {
+            fields.insert(name.clone(), value.clone());
+        }
+    }
+}
+
+/// If the event closes an activity, returns the id of the event that has scheduled it.
+pub fn closed_activity(event: &Event) -> Option<i64> {
+    match event {
+        Event::ActivityTaskCompletedEventAttributes(it) => Some(it.scheduled_event_id),
+        Event::ActivityTaskFailedEventAttributes(it) => Some(it.scheduled_event_id),
+        Event::ActivityTaskTimedOutEventAttributes(it) => Some(it.scheduled_event_id),
+        Event::ActivityTaskCanceledEventAttributes(it) => Some(it.scheduled_event_id),
+        _ => None,
+    }
+}
+
+fn closed_child(event: &Event) -> Option<i64> {
+    match event {
+        Event::StartChildWorkflowExecutionFailedEventAttributes(it) => Some(it.initiated_event_id),
+        Event::ChildWorkflowExecutionCompletedEventAttributes(it) => Some(it.initiated_event_id),
+        Event::ChildWorkflowExecutionFailedEventAttributes(it) => Some(it.initiated_event_id),
+        Event::ChildWorkflowExecutionCanceledEventAttributes(it) => Some(it.initiated_event_id),
+        Event::ChildWorkflowExecutionTimedOutEventAttributes(it) => Some(it.initiated_event_id),
+        Event::ChildWorkflowExecutionTerminatedEventAttributes(it) => Some(it.initiated_event_id),
+        _ => None,
+    }
+}
+
+fn delivered_message(event: &Event) -> Option<i64> {
+    match event {
+        Event::ChildWorkflowExecutionStartedEventAttributes(it) => Some(it.initiated_event_id),
+        Event::StartChildWorkflowExecutionFailedEventAttributes(it) => Some(it.initiated_event_id),
+        Event::ExternalWorkflowExecutionSignaledEventAttributes(it) => Some(it.initiated_event_id),
+        Event::SignalExternalWorkflowExecutionFailedEventAttributes(it) => Some(it.initiated_event_id),
+        Event::ExternalWorkflowExecutionCancelRequestedEventAttributes(it) => Some(it.initiated_event_id),
+        Event::RequestCancelExternalWorkflowExecutionFailedEventAttributes(it) => Some(it.initiated_event_id),
+        _ => None,
+    }
+}
+
+/// If the event closes an activity or a child, returns the id of the event that has scheduled or initiated it, and
+/// the field for the id of its start.
+pub fn start_reference(event: &mut Event) -> Option<(i64, &mut i64)> {
+    Some(match event {
+        Event::ActivityTaskCompletedEventAttributes(it) => (it.scheduled_event_id, &mut it.started_event_id),
+        Event::ActivityTaskFailedEventAttributes(it) => (it.scheduled_event_id, &mut it.started_event_id),
+        Event::ActivityTaskTimedOutEventAttributes(it) => (it.scheduled_event_id, &mut it.started_event_id),
+        Event::ActivityTaskCanceledEventAttributes(it) => (it.scheduled_event_id, &mut it.started_event_id),
+        Event::ChildWorkflowExecutionCompletedEventAttributes(it) => {
+            (it.initiated_event_id, &mut it.started_event_id)
+        }
+        Event::ChildWorkflowExecutionFailedEventAttributes(it) => {
+            (it.initiated_event_id, &mut it.started_event_id)
+        }
+        Event::ChildWorkflowExecutionCanceledEventAttributes(it) => {
+            (it.initiated_event_id, &mut it.started_event_id)
+        }
+        Event::ChildWorkflowExecutionTimedOutEventAttributes(it) => {
+            (it.initiated_event_id, &mut it.started_event_id)
+        }
+        Event::ChildWorkflowExecutionTerminatedEventAttributes(it) => {
+            (it.initiated_event_id, &mut it.started_event_id)
+        }
+        _ => return None,
+    })
+}

@@ -1,0 +1,331 @@
+//! A change of a workflow in progress: how events enter the history, and how the change ends.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use prost::Message;
+use xxhash_rust::xxh3::xxh3_128_with_seed;
+
+use super::rows::{RowChanges, WorkflowChange, add_history};
+use super::state::{
+    PendingWorkflowTask, Workflow, WorkflowHead, WorkflowRun, WorkflowTaskId, WorkflowTaskKind,
+    WorkflowTaskStart,
+};
+use super::tracking::start_reference;
+use crate::api::enums::{SuggestContinueAsNewReason as Reason, TaskQueueKind};
+use crate::api::failure::Failure;
+use crate::api::history::history_event::Attributes as Event;
+use crate::api::history::{
+    HistoryEvent, WorkflowTaskScheduledEventAttributes, WorkflowTaskStartedEventAttributes,
+};
+use crate::api::normal_queue;
+use crate::api::queue::TaskQueue;
+use crate::error::{ApiError, ApiResult};
+use crate::keys::ObjectName;
+use crate::limits::{SUGGESTED_EVENTS, SUGGESTED_HISTORY_BYTES};
+use crate::proto::Proto;
+use crate::time::{duration, timestamp};
+use kvorum_types::{TxnWrite, codec};
+
+/// End a transition with [`finish`](Self::finish). If it is dropped instead, all its changes are undone.
+pub struct WorkflowTransition<'w> {
+    pub(super) workflow: &'w mut Workflow,
+    pub(super) now_ms: u64,
+    seed: u128,
+    ids: u64,
+    stored_head: WorkflowHead,
+    stored_head_key: Option<Bytes>,
+    /// The events of the latest run that are not in `rows` yet.
+    pub(super) events: Vec<HistoryEvent>,
+    pub(super) rows: RowChanges,
+    pub(super) rejections: Vec<(String, Failure)>,
+    pub(super) has_closed_run: bool,
+}
+
+impl Workflow {
+    /// Begins a transition at the time `now_ms`. New run ids are derived from `seed`, which must be random.
+    pub fn begin(&mut self, now_ms: u64, seed: u128) -> WorkflowTransition<'_> {
+        WorkflowTransition {
+            stored_head: self.head.clone(),
+            stored_head_key: self.head_key(),
+            workflow: self,
+            now_ms,
+            seed,
+            ids: 0,
+            events: Vec::new(),
+            rows: RowChanges::new(),
+            rejections: Vec::new(),
+            has_closed_run: false,
+        }
+    }
+}
+
+impl Drop for WorkflowTransition<'_> {
+    fn drop(&mut self) {
+        self.undo();
+    }
+}
+
+impl WorkflowTransition<'_> {
+    pub fn workflow(&self) -> &Workflow {
+        self.workflow
+    }
+
+    pub(super) fn run(&self) -> &WorkflowRun {
+        &self.workflow.head.run
+    }
+
+    pub(super) fn run_mut(&mut self) -> &mut WorkflowRun {
+        &mut self.workflow.head.run
+    }
+
+    pub(super) fn new_uuid(&mut self) -> String {
+        self.ids += 1;
+        let random = xxh3_128_with_seed(&self.seed.to_be_bytes(), self.ids);
+        uuid::Builder::from_random_bytes(random.to_be_bytes()).into_uuid().to_string()
+    }
+
+    /// Returns to the state at the beginning of the transition.
+    pub(super) fn undo(&mut self) {
+        self.workflow.head.clone_from(&self.stored_head);
+        self.workflow.maps().into_iter().for_each(|map| map.roll_back());
+        (self.events, self.rows, self.rejections, self.has_closed_run) = Default::default();
+    }
+
+    /// Checks that a request is for the latest run, and that this run is running. Empty ids match any run.
+    pub(super) fn check_running(&self, run_id: &str, first_run_id: &str) -> ApiResult<()> {
+        let run = self.run();
+        if run.id.is_empty() || !(run_id.is_empty() || run_id == run.id) {
+            return Err(ApiError::no_run(&self.workflow.name, run_id));
+        }
+        if !run.is_running() {
+            return Err(ApiError::completed());
+        }
+        match first_run_id.is_empty() || first_run_id == run.first_id {
+            true => Ok(()),
+            false => Err(ApiError::not_found("workflow execution not found")),
+        }
+    }
+
+    pub(super) fn event(&self, attributes: impl Into<Event>) -> HistoryEvent {
+        event_at(0, self.now_ms, attributes.into())
+    }
+
+    /// Appends an event to the history, and returns its id.
+    pub(super) fn append(&mut self, mut event: HistoryEvent) -> i64 {
+        event.event_id = self.run().last_event_id + 1;
+        self.workflow.track(&event);
+        self.push(event)
+    }
+
+    pub(super) fn record(&mut self, attributes: impl Into<Event>) -> i64 {
+        self.append(self.event(attributes))
+    }
+
+    fn push(&mut self, event: HistoryEvent) -> i64 {
+        let run = self.run_mut();
+        run.last_event_id = event.event_id;
+        run.history_bytes += event.encoded_len() as u64;
+        self.events.push(event);
+        self.run().last_event_id
+    }
+
+    /// Adds an event that the workflow's code didn't cause. Returns its id, or 0 if it was buffered.
+    pub(super) fn deliver(&mut self, event: HistoryEvent) -> i64 {
+        if self.run().is_task_running() {
+            self.buffer(event);
+            return 0;
+        }
+        if self.run().task.as_ref().is_some_and(|task| task.kind == WorkflowTaskKind::Speculative) {
+            self.record_task();
+        }
+        self.append(event)
+    }
+
+    pub(super) fn buffer(&mut self, event: HistoryEvent) {
+        self.workflow.track(&event);
+        self.run_mut().buffered_bytes += event.encoded_len();
+        let next = self.workflow.buffered.keys().next_back().map_or(0, |last| last + 1);
+        self.workflow.buffered.insert(next, Proto(event));
+    }
+
+    /// Moves the buffered events to the history. As in Temporal, the results of activities and children come last.
+    pub(super) fn flush_buffered(&mut self) {
+        let (mut events, mut results) = (Vec::new(), Vec::new());
+        for Proto(mut event) in self.workflow.buffered.values().cloned() {
+            let is_result = event.attributes.as_mut().and_then(start_reference).is_some();
+            if is_result { &mut results } else { &mut events }.push(event);
+        }
+        self.workflow.buffered.clear();
+        self.run_mut().buffered_bytes = 0;
+        let mut started_ids = BTreeMap::new();
+        for mut event in events.into_iter().chain(results) {
+            let id = self.run().last_event_id + 1;
+            event.event_id = id;
+            match &mut event.attributes {
+                Some(Event::ActivityTaskStartedEventAttributes(it)) => {
+                    _ = started_ids.insert(it.scheduled_event_id, id)
+                }
+                Some(Event::ChildWorkflowExecutionStartedEventAttributes(it)) => {
+                    started_ids.insert(it.initiated_event_id, id);
+                    self.workflow
+                        .children
+                        .get_mut(&it.initiated_event_id)
+                        .into_iter()
+                        .for_each(|it| it.started_id = id);
+                }
+                other => {
+                    if let Some((first_id, started_id)) = other.as_mut().and_then(start_reference) {
+                        *started_id = started_ids.get(&first_id).copied().unwrap_or(*started_id);
+                    }
+                }
+            }
+            self.push(event);
+        }
+    }
+
+    /// Records the events of the pending workflow task, unless they are in the history already.
+    pub(super) fn record_task(&mut self) {
+        for event in self.run().unrecorded_events() {
+            self.push(event);
+        }
+        self.run_mut().task.iter_mut().for_each(|task| task.kind = WorkflowTaskKind::Recorded);
+    }
+
+    /// Converts the new events to rows, and returns them.
+    pub(super) fn store_events(&mut self) -> Vec<HistoryEvent> {
+        let events = std::mem::take(&mut self.events);
+        add_history(&mut self.rows, &self.workflow.name, &self.workflow.head.run.id, &events);
+        events
+    }
+
+    /// Adds or replaces the row under which the run is listed.
+    pub(super) fn store_listing(&mut self) {
+        let (run, name) = (self.workflow.run(), &self.workflow.name);
+        let info = run.info(name, self.workflow.details.get(&()));
+        self.rows.insert(run.listing_key(name), Some(info.encode_to_vec().into()));
+    }
+
+    /// Returns the tasks that may have become ready, or may no longer be ready.
+    pub fn changed_tasks(&self) -> Vec<WorkflowTaskId> {
+        let activities = self.workflow.activities.changed_keys().copied().map(WorkflowTaskId::Activity);
+        [WorkflowTaskId::Workflow].into_iter().chain(activities).collect()
+    }
+
+    /// Ends the transition. If the engine can't commit the change, it must load the workflow again.
+    pub fn finish(self) -> WorkflowChange {
+        self.finish_and_store(false)
+    }
+
+    /// Like [`finish`](Self::finish), but writes the head even if nothing has changed.
+    pub fn finish_with_head(self) -> WorkflowChange {
+        self.finish_and_store(true)
+    }
+
+    fn finish_and_store(mut self, must_store: bool) -> WorkflowChange {
+        let is_new = self.run().id != self.stored_head.run.id;
+        if self.run().is_running() && (is_new || self.workflow.details.changed_keys().next().is_some()) {
+            self.store_listing();
+        }
+        let (events, tasks) = (self.store_events(), self.changed_tasks());
+        let rows = std::mem::take(&mut self.rows).into_iter();
+        let mut writes: Vec<_> = rows
+            .map(|(key, value)| match value {
+                Some(value) => TxnWrite::Put { key, value },
+                None => TxnWrite::Delete { key },
+            })
+            .collect();
+        self.workflow.flush_parts(&mut writes);
+        if must_store || !writes.is_empty() || self.workflow.head != self.stored_head {
+            self.store_head(&mut writes);
+        }
+        let rejections = std::mem::take(&mut self.rejections);
+        WorkflowChange { writes, events, tasks, rejections, has_closed_run: self.has_closed_run }
+    }
+
+    fn store_head(&mut self, writes: &mut Vec<TxnWrite>) {
+        let workflow = &mut *self.workflow;
+        let is_waiting =
+            !workflow.outbox.is_empty() || workflow.task_ids().any(|task| workflow.ready(task).is_some());
+        workflow.head.wake_ms = if is_waiting { Some(0) } else { workflow.due_ms() };
+        workflow.head.run.transitions += u64::from(workflow.run().is_running() || self.has_closed_run);
+        let key = workflow.head_key();
+        writes.extend(
+            self.stored_head_key
+                .take()
+                .filter(|old| Some(old) != key.as_ref())
+                .map(|key| TxnWrite::Delete { key }),
+        );
+        writes.extend(key.map(|key| TxnWrite::Put { key, value: codec::encode(&workflow.head).into() }));
+        self.stored_head.clone_from(&workflow.head);
+    }
+}
+
+impl ApiError {
+    /// The error for a run that is not the latest one. The engine replaces it if it finds the run among the earlier ones.
+    pub fn no_run(name: &ObjectName, run_id: &str) -> Self {
+        Self::not_found(match run_id {
+            "" => format!("workflow not found for ID: {}", name.id),
+            _ => format!("workflow execution not found for workflow ID {:?} and run ID {run_id:?}", name.id),
+        })
+    }
+
+    pub fn completed() -> Self {
+        Self::not_found("workflow execution already completed")
+    }
+}
+
+pub fn event_at(event_id: i64, at_ms: u64, attributes: Event) -> HistoryEvent {
+    let event_type = attributes.event_type().into();
+    HistoryEvent {
+        event_id,
+        event_time: timestamp(at_ms),
+        event_type,
+        attributes: Some(attributes),
+        ..Default::default()
+    }
+}
+
+impl WorkflowRun {
+    /// Returns the events of a transient or speculative workflow task. Workers see them after the history.
+    pub fn unrecorded_events(&self) -> Vec<HistoryEvent> {
+        let task = self.task.as_ref().filter(|task| task.kind != WorkflowTaskKind::Recorded);
+        // Events may have arrived since a transient task was scheduled. The task then gets new ids when it starts.
+        let Some(task) = task.filter(|task| task.scheduled_id == self.last_event_id + 1) else {
+            return Vec::new();
+        };
+        let started = task.started.as_ref().map(|started| started_event(task.scheduled_id, started));
+        [self.scheduled_event(task)].into_iter().chain(started).collect()
+    }
+
+    fn scheduled_event(&self, task: &PendingWorkflowTask) -> HistoryEvent {
+        let sticky = task.sticky.as_ref().map(|sticky| TaskQueue {
+            name: sticky.name.clone(),
+            kind: TaskQueueKind::Sticky.into(),
+            normal_name: self.queue.clone(),
+        });
+        let scheduled = WorkflowTaskScheduledEventAttributes {
+            task_queue: sticky.or_else(|| normal_queue(&self.queue)),
+            start_to_close_timeout: duration(self.task_timeout_ms),
+            attempt: task.attempt,
+        };
+        event_at(task.scheduled_id, task.scheduled_ms, scheduled.into())
+    }
+}
+
+pub fn started_event(scheduled_event_id: i64, start: &WorkflowTaskStart) -> HistoryEvent {
+    let reasons = [
+        (start.history_bytes >= SUGGESTED_HISTORY_BYTES).then_some(Reason::HistorySizeTooLarge as i32),
+        (start.event_id >= SUGGESTED_EVENTS).then_some(Reason::TooManyHistoryEvents as i32),
+    ];
+    let started = WorkflowTaskStartedEventAttributes {
+        scheduled_event_id,
+        identity: start.identity.clone(),
+        request_id: start.number.to_string(),
+        history_size_bytes: start.history_bytes.cast_signed(),
+        suggest_continue_as_new: reasons.iter().any(Option::is_some),
+        suggest_continue_as_new_reasons: reasons.into_iter().flatten().collect(),
+        ..Default::default()
+    };
+    event_at(start.event_id, start.at_ms, started.into())
+}

@@ -1,0 +1,142 @@
+//! Updates: requests to a running workflow that its code can reject, and that have a result.
+//!
+//! ```text
+//! admitted --- worker accepts ---> accepted --- handler returns ---> completed
+//!     +------- worker rejects ---> forgotten, without an event
+//! ```
+
+use super::requests::run_id_in;
+use super::state::{UpdateProgress, WorkflowTaskKind};
+use super::transition::WorkflowTransition;
+use crate::api::details::{ResourceExhaustedFailure, WorkflowNotReadyFailure};
+use crate::api::enums::{ResourceExhaustedCause, ResourceExhaustedScope};
+use crate::api::failure::{ApplicationFailureInfo, Failure, failure::FailureInfo};
+use crate::api::service::UpdateWorkflowExecutionRequest;
+use crate::api::{history, protocol, unpack, update};
+use crate::error::{ApiCode, ApiError, ApiResult};
+use crate::limits::{MAX_PENDING_UPDATES, MAX_UPDATES};
+use crate::proto::Proto;
+
+pub fn update_id(request: &UpdateWorkflowExecutionRequest) -> &str {
+    request.request.as_ref().and_then(|request| request.meta.as_ref()).map_or("", |meta| &meta.update_id)
+}
+
+fn failure(kind: &str, message: &str) -> Failure {
+    let info = ApplicationFailureInfo { r#type: kind.to_owned(), non_retryable: true, ..Default::default() };
+    let failure_info = Some(FailureInfo::ApplicationFailureInfo(info));
+    Failure { message: message.to_owned(), source: "Server".to_owned(), failure_info, ..Failure::default() }
+}
+
+/// The outcome of an update whose run has closed while the handler was running.
+pub fn abandoned_update() -> Failure {
+    failure(
+        "AcceptedUpdateCompletedWorkflow",
+        "Workflow Update failed because the Workflow completed before the Update completed.",
+    )
+}
+
+impl WorkflowTransition<'_> {
+    /// Stores an update until a worker accepts or rejects it. Does nothing if the run knows the update already.
+    pub fn admit_update(&mut self, request: &UpdateWorkflowExecutionRequest) -> ApiResult<()> {
+        let (id, updates) = (update_id(request), &self.workflow.updates);
+        match self.check_running(run_id_in(&request.workflow_execution), &request.first_execution_run_id) {
+            Err(error) if error != ApiError::completed() => return Err(error),
+            _ if updates.contains_key(id) => return Ok(()),
+            checked => checked?,
+        }
+        if self.run().failed_tasks >= 2 {
+            let error = ApiError::precondition(
+                "Unable to perform workflow execution update due to Workflow Task in failed state.",
+            );
+            return Err(error.with_detail(&WorkflowNotReadyFailure {}));
+        }
+        if updates.len() >= MAX_UPDATES {
+            return Err(ApiError::precondition(format!(
+                "The limit on the total number of distinct updates in this workflow has been reached ({MAX_UPDATES}). Make \
+                 sure any duplicate updates share an Update ID so the server can deduplicate them, and consider rejecting \
+                 updates that you aren't going to process. You can also Continue-as-New to avoid this."
+            )));
+        }
+        if updates.values().filter(|update| !matches!(update, UpdateProgress::Completed(_))).count()
+            >= MAX_PENDING_UPDATES
+        {
+            let message = format!(
+                "limit on number of concurrent in-flight updates has been reached ({MAX_PENDING_UPDATES})"
+            );
+            let (cause, scope) =
+                (ResourceExhaustedCause::ConcurrentLimit.into(), ResourceExhaustedScope::Namespace.into());
+            return Err(ApiError::new(ApiCode::ResourceExhausted, message)
+                .with_detail(&ResourceExhaustedFailure { cause, scope }));
+        }
+        let admitted = UpdateProgress::Admitted {
+            order: self.run().transitions,
+            request: request.request.clone().map(Proto),
+        };
+        self.workflow.updates.insert(id.to_owned(), admitted);
+        let kind = if self.run().completed_tasks == 0 {
+            WorkflowTaskKind::Recorded
+        } else {
+            WorkflowTaskKind::Speculative
+        };
+        self.schedule_task_of_kind(kind);
+        Ok(())
+    }
+
+    pub(super) fn has_waiting_updates(&self) -> bool {
+        self.workflow
+            .updates
+            .values()
+            .any(|update| matches!(update, UpdateProgress::Admitted { request: Some(_), .. }))
+    }
+
+    /// Applies a worker's message about an update.
+    pub(super) fn apply_update_message(&mut self, message: &protocol::Message) -> ApiResult<()> {
+        let (id, body) = (&message.protocol_instance_id, message.body.clone().unwrap_or_default());
+        let wrong_state = || {
+            ApiError::invalid(format!("update {id} doesn't expect a message of the type {:?}", body.type_url))
+        };
+        match self.workflow.updates.get(id).cloned() {
+            Some(UpdateProgress::Admitted { request, .. }) => {
+                if let Some(rejection) = unpack::<update::Rejection>(&body) {
+                    self.reject_update(id, rejection.failure.unwrap_or_default());
+                    return Ok(());
+                }
+                let acceptance: update::Acceptance = unpack(&body).ok_or_else(wrong_state)?;
+                self.record(history::WorkflowExecutionUpdateAcceptedEventAttributes {
+                    protocol_instance_id: id.clone(),
+                    accepted_request_message_id: acceptance.accepted_request_message_id,
+                    accepted_request_sequencing_event_id: acceptance.accepted_request_sequencing_event_id,
+                    accepted_request: request.map(|request| request.0),
+                });
+            }
+            Some(UpdateProgress::Accepted(accepted_event_id)) => {
+                let response: update::Response = unpack(&body).ok_or_else(wrong_state)?;
+                let meta = Some(update::Meta { update_id: id.clone(), ..response.meta.unwrap_or_default() });
+                self.record(history::WorkflowExecutionUpdateCompletedEventAttributes {
+                    meta,
+                    accepted_event_id,
+                    outcome: response.outcome,
+                });
+            }
+            Some(UpdateProgress::Completed(_)) => return Err(wrong_state()),
+            None => return Err(ApiError::invalid(format!("update {id} wasn't found on the server"))),
+        }
+        Ok(())
+    }
+
+    pub(super) fn reject_update(&mut self, id: &str, failure: Failure) {
+        self.workflow.updates.remove(id);
+        self.rejections.push((id.to_owned(), failure));
+    }
+
+    /// Rejects those of the updates `ids` that the worker has ignored.
+    pub(super) fn reject_ignored_updates(&mut self, ids: &[String]) {
+        for id in ids {
+            if let Some(UpdateProgress::Admitted { .. }) = self.workflow.updates.get(id) {
+                let message = "Workflow Update is rejected because it wasn't processed by worker. Probably, Workflow Update is \
+                               not supported by the worker.";
+                self.reject_update(id, failure("UnprocessedUpdate", message));
+            }
+        }
+    }
+}
