@@ -57,3 +57,6 @@ mod indexes {}
 #[cfg(all(doctest, feature = "testing"))]
 #[doc = include_str!("../docs/SAGAS.md")]
 mod sagas {}
+#[cfg(all(doctest, feature = "testing"))]
+#[doc = include_str!("../docs/TEMPORAL.md")]
+mod temporal {}

@@ -12,7 +12,7 @@ use crate::writers::Writers;
 
 const OLD: &[(&str, &str)] = &[("KVORUM_MAX_CLUSTER_VERSION", "1")];
 const NEW: &[(&str, &str)] = &[];
-const TOO_OLD: &str = "the cluster has version 3, but this node supports only cluster versions up to 1";
+const TOO_OLD: &str = "the cluster has version 4, but this node supports only cluster versions up to 1";
 
 async fn restart_as(cluster: &mut Cluster, node: usize, release: &[(&str, &str)]) {
     cluster.terminate(node).await;
@@ -49,7 +49,7 @@ async fn new_formats_are_used_only_after_all_nodes_were_upgraded() {
     .await;
     eventually("the nodes that are not upgraded are listed", async || {
         let text = String::from_utf8(command(&cluster.nodes[0], &["cluster", "nodes"]).stdout).expect("text");
-        if text.contains("will rise to 3 when these nodes are upgraded and running: 3\n") {
+        if text.contains("will rise to 4 when these nodes are upgraded and running: 3\n") {
             Ok(())
         } else {
             Err(text)
@@ -67,7 +67,7 @@ async fn new_formats_are_used_only_after_all_nodes_were_upgraded() {
     restart_as(&mut cluster, 1, NEW).await;
     restart_as(&mut cluster, 2, NEW).await;
     eventually("the cluster version rises", async || match cluster.placement().await?.cluster_version {
-        3 => Ok(()),
+        4 => Ok(()),
         old => Err(format!("it is {old}")),
     })
     .await;

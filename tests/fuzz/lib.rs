@@ -24,7 +24,7 @@ use kvorum_types::{Operation, Result, codec};
 pub type FuzzTarget = fn(&[u8]) -> bool;
 
 /// All decoders, by name.
-pub const TARGETS: [(&str, FuzzTarget); 9] = [
+pub const TARGETS: [(&str, FuzzTarget); 10] = [
     ("requests", requests),
     ("replies", replies),
     ("queries", queries),
@@ -34,6 +34,7 @@ pub const TARGETS: [(&str, FuzzTarget); 9] = [
     ("backups", backups),
     ("records", records),
     ("etcd", etcd),
+    ("temporal", temporal),
 ];
 
 /// Messages of a session, and their conversion to commands.
@@ -217,4 +218,39 @@ fn etcd(data: &[u8]) -> bool {
             buffer.next_message().ok().flatten()
         });
     messages.into_iter().flatten().chain([Bytes::copy_from_slice(data)]).filter_map(execute).count() > 0
+}
+
+/// Temporal's API. The first byte selects a list query, a cron expression, a schedule, a task token, or the result of a
+/// workflow task.
+fn temporal(data: &[u8]) -> bool {
+    use kvorum_workflow::{api, calendar, namespace::Namespace, token::WorkerToken, visibility::ListQuery};
+    let Some((kind, data)) = data.split_first() else { return false };
+    let text = String::from_utf8_lossy(data);
+    match kind % 5 {
+        0 => ListQuery::for_runs(&text, &Namespace::default_namespace()).map(|it| it.matches_run(&Default::default())).is_ok(),
+        1 => calendar::check_cron(&text).map(|()| calendar::next_cron_ms(&text, 1_800_000_000_000)).is_ok(),
+        2 => api::schedule::ScheduleSpec::decode(data).is_ok_and(|spec| calendar::canonical_spec(spec).is_ok()),
+        3 => WorkerToken::decode(data, "").is_ok(),
+        _ => Message::decode(data).is_ok_and(|result| workflow_task_result(&result).unwrap_or(false)),
+    }
+}
+
+/// Completes the first task of a workflow, and lets its timers fire.
+fn workflow_task_result(result: &kvorum_workflow::api::service::RespondWorkflowTaskCompletedRequest) -> Option<bool> {
+    use kvorum_workflow::{ObjectName, api, machine::Workflow, token::WorkerToken};
+    let mut workflow = Workflow::new(ObjectName::new("default", "w"));
+    let start = api::service::StartWorkflowExecutionRequest { task_queue: api::normal_queue("q"), request_eager_execution: true, ..Default::default() };
+    let mut transition = workflow.begin(1_000, 1);
+    let token = WorkerToken::decode(&transition.start(&start, None).ok()?.eager_workflow_task?.task_token, "").ok()?;
+    transition.finish();
+    let mut transition = workflow.begin(2_000, 2);
+    let is_valid = transition.complete_task(&token, result, None).ok()?.is_ok();
+    transition.finish();
+    for seed in 3..8 {
+        let Some(due_ms) = workflow.due_ms() else { break };
+        let mut transition = workflow.begin(due_ms, seed);
+        transition.tick();
+        transition.finish();
+    }
+    Some(is_valid)
 }

@@ -12,6 +12,9 @@ pub use temporalio_protos::temporal::api::{
     workflowservice::v1 as service,
 };
 
+/// The encoded `FileDescriptorSet` of the API. Tests use it to find all calls.
+pub const DESCRIPTORS: &[u8] = include_bytes!(env!("TEMPORAL_DESCRIPTORS"));
+
 /// Wraps a message together with the name of its type.
 pub fn pack<T: prost::Name>(message: &T) -> Any {
     Any { type_url: format!("type.googleapis.com/{}", T::full_name()), value: message.encode_to_vec() }

@@ -189,7 +189,8 @@ impl WorkflowTransition<'_> {
         }
     }
 
-    fn fail_activity(&mut self, id: i64, failure: Failure, identity: String) {
+    fn fail_activity(&mut self, id: i64, mut failure: Failure, identity: String) {
+        retry::cut_causes(&mut failure);
         let Err(state) = self.retry_activity(id, &failure) else { return };
         let failed = history::ActivityTaskFailedEventAttributes {
             failure: Some(failure),

@@ -39,6 +39,9 @@ mod timers;
 
 mod completion;
 
+#[cfg(test)]
+mod tests;
+
 pub use activities::ActivityReport;
 pub use completion::{CommandRejection, TaskCompletion};
 pub use messages::MessageReceipt;

@@ -4,6 +4,8 @@ use crate::api::common::{Payloads, RetryPolicy};
 use crate::api::enums::{RetryState, TimeoutType};
 use crate::api::failure::failure::FailureInfo;
 use crate::api::failure::{Failure, ServerFailureInfo, TimeoutFailureInfo};
+use crate::api::history::history_event::Attributes as Event;
+use crate::api::update::outcome;
 use crate::time::duration_ms;
 
 /// Returns the delay before the next attempt, or the reason why there is none. `left_ms` is the time until the limit
@@ -70,4 +72,33 @@ pub fn server_failure(message: &str, non_retryable: bool) -> Failure {
 pub fn shortened(failure: &Failure, non_retryable: bool) -> Failure {
     let cause = Failure { message: failure.message.chars().take(512).collect(), ..Failure::default() };
     Failure { cause: Some(Box::new(cause)), ..server_failure("Failure exceeds size limit.", non_retryable) }
+}
+
+/// Drops the deepest causes of a failure. Protobuf decoders reject messages that are nested more than 100 levels deep, and an
+/// event is nested more deeply than the request that has caused it. Its history could otherwise never be read again.
+pub fn cut_causes(failure: &mut Failure) {
+    const MAX_CAUSES: usize = 80;
+    let mut cause = &mut failure.cause;
+    for _ in 0..MAX_CAUSES {
+        let Some(next) = cause else { return };
+        cause = &mut next.cause;
+    }
+    *cause = None;
+}
+
+pub fn failure_in(event: &mut Event) -> Option<&mut Failure> {
+    match event {
+        Event::WorkflowExecutionStartedEventAttributes(it) => it.continued_failure.as_mut(),
+        Event::WorkflowExecutionFailedEventAttributes(it) => it.failure.as_mut(),
+        Event::WorkflowTaskFailedEventAttributes(it) => it.failure.as_mut(),
+        Event::ActivityTaskStartedEventAttributes(it) => it.last_failure.as_mut(),
+        Event::ActivityTaskFailedEventAttributes(it) => it.failure.as_mut(),
+        Event::ActivityTaskTimedOutEventAttributes(it) => it.failure.as_mut(),
+        Event::MarkerRecordedEventAttributes(it) => it.failure.as_mut(),
+        Event::WorkflowExecutionUpdateCompletedEventAttributes(it) => match it.outcome.as_mut()?.value.as_mut()? {
+            outcome::Value::Failure(failure) => Some(failure),
+            outcome::Value::Success(_) => None,
+        },
+        _ => None,
+    }
 }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
+use super::retry::{cut_causes, failure_in};
 use super::rows::{RowChanges, WorkflowChange, add_history};
 use super::state::{
     PendingWorkflowTask, Workflow, WorkflowHead, WorkflowRun, WorkflowTaskId, WorkflowTaskKind,
@@ -275,7 +276,8 @@ impl ApiError {
     }
 }
 
-pub fn event_at(event_id: i64, at_ms: u64, attributes: Event) -> HistoryEvent {
+pub fn event_at(event_id: i64, at_ms: u64, mut attributes: Event) -> HistoryEvent {
+    failure_in(&mut attributes).into_iter().for_each(cut_causes);
     let event_type = attributes.event_type().into();
     HistoryEvent {
         event_id,

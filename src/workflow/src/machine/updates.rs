@@ -6,6 +6,7 @@
 //! ```
 
 use super::requests::run_id_in;
+use super::retry::cut_causes;
 use super::state::{UpdateProgress, WorkflowTaskKind};
 use super::transition::WorkflowTransition;
 use crate::api::details::{ResourceExhaustedFailure, WorkflowNotReadyFailure};
@@ -124,7 +125,8 @@ impl WorkflowTransition<'_> {
         Ok(())
     }
 
-    pub(super) fn reject_update(&mut self, id: &str, failure: Failure) {
+    pub(super) fn reject_update(&mut self, id: &str, mut failure: Failure) {
+        cut_causes(&mut failure);
         self.workflow.updates.remove(id);
         self.rejections.push((id.to_owned(), failure));
     }

@@ -1,0 +1,5 @@
+//! Tests of the workflow state machine.
+
+mod model;
+mod scenarios;
+mod world;
