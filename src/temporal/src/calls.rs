@@ -2,13 +2,17 @@
 //!
 //! Nodes of different versions exchange these types. Add variants only at the end, and don't change their fields.
 
+use std::collections::HashMap;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use kvorum_types::{Timestamp, TxnWrite};
 use kvorum_workflow::api::service as rpc;
 use kvorum_workflow::machine::{ActivityReport, CommandRejection, OutboxMessage};
+use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::token::WorkerToken;
+use kvorum_workflow::visibility::RunCounts;
 use kvorum_workflow::{ObjectName, Proto};
 
 /// The comment on each variant names the type of the reply, unless it is `()` or the response to the request.
@@ -27,6 +31,29 @@ pub enum ShardCall {
     DescribeQueue(QueueName),
     /// Returns `Option<Namespace>`.
     ReadNamespace(String),
+    ChangeNamespace(String, Box<NamespaceChange>),
+    /// Contains the name after which the page begins, and the size of the page. Returns a `ListPage`.
+    ListNamespaces(Bytes, usize),
+    /// Contains the first partition to read. Returns a `ListPage`.
+    List(u8, Box<ListScan>),
+    /// Contains the first partition to read. Returns a [`CountProgress`].
+    CountRuns(u8, Box<ListScan>),
+    Schedule(ObjectName, Box<ScheduleCall>),
+    Batch(ObjectName, Box<BatchCall>),
+}
+
+impl ShardCall {
+    /// Returns the partition that the receiving shard must contain, if there is one.
+    pub fn partition(&self) -> Option<u8> {
+        match self {
+            Self::Workflow(name, _) | Self::Schedule(name, _) | Self::Batch(name, _) => {
+                Some(name.partition())
+            }
+            Self::ReadNamespace(_) | Self::ChangeNamespace(..) | Self::ListNamespaces(..) => Some(0),
+            Self::List(partition, _) | Self::CountRuns(partition, _) => Some(*partition),
+            _ => None,
+        }
+    }
 }
 
 /// Calls that wait contain their time limit in milliseconds.
@@ -143,4 +170,63 @@ pub enum TxnOperation {
 pub struct PreparedWrites {
     pub reads: Vec<Bytes>,
     pub writes: Vec<TxnWrite>,
+}
+
+/// A change of a namespace. It returns the resulting `Namespace`.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum NamespaceChange {
+    Register(Namespace),
+    Update(Box<Proto<rpc::UpdateNamespaceRequest>>),
+    AddAttributes(HashMap<String, i32>),
+    RemoveAttributes(Vec<String>),
+    Delete,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub enum ListKind {
+    /// The entries are `WorkflowExecutionInfo` messages.
+    Runs,
+    /// The entries are `ScheduleListEntry` messages.
+    Schedules,
+    /// The entries are `BatchOperationInfo` messages.
+    Batches,
+}
+
+/// The request for one page of a list.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ListScan {
+    pub kind: ListKind,
+    /// With these settings, all shards interpret the query in the same way.
+    pub namespace: Namespace,
+    pub query: String,
+    /// The page begins after this position. It is empty for the first page.
+    pub after: Bytes,
+    pub max_entries: usize,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CountProgress {
+    pub counts: RunCounts,
+    /// The partition in which counting continues, and the position after which it continues there.
+    pub next: Option<(u8, Bytes)>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ScheduleCall {
+    /// Returns the conflict token as `Vec<u8>`.
+    Create(Proto<rpc::CreateScheduleRequest>, Namespace),
+    Update(Proto<rpc::UpdateScheduleRequest>, Namespace),
+    Patch(Proto<rpc::PatchScheduleRequest>),
+    Describe,
+    MatchingTimes(Proto<rpc::ListScheduleMatchingTimesRequest>),
+    Delete,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum BatchCall {
+    /// The random number tells a repetition of this call from another request with the same job id.
+    Start(Box<Proto<rpc::StartBatchOperationRequest>>, Namespace, u128),
+    Stop,
+    Describe,
+    Delete,
 }

@@ -17,6 +17,7 @@ mod host;
 mod calls;
 mod router;
 
+mod listing;
 mod namespaces;
 
 mod engine;

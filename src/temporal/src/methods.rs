@@ -7,9 +7,11 @@ use futures::future::BoxFuture;
 use prost::Message;
 use tokio::time::Instant;
 
-use crate::host::NamespaceAccess::{self, Read, Write};
+use crate::host::NamespaceAccess::{self, Admin, Cluster, Read, Write};
 use crate::host::TemporalCaller;
-use crate::service::{TemporalApi, TemporalCall, cluster, namespaces, workers, workflows};
+use crate::service::{
+    TemporalApi, TemporalCall, batches, cluster, listing, namespaces, schedules, workers, workflows,
+};
 use kvorum_types::Error;
 use kvorum_workflow::{ApiError, ApiResult};
 
@@ -82,6 +84,34 @@ pub static METHODS: &[TemporalMethod] = methods! {
         "GetSystemInfo" Read cluster::system_info;
         "GetClusterInfo" Read cluster::cluster_info;
         "DescribeNamespace" Read namespaces::describe;
+        "ListNamespaces" Read namespaces::list;
+        "RegisterNamespace" Cluster namespaces::register;
+        "UpdateNamespace" Admin namespaces::update;
+        "GetSearchAttributes" Read namespaces::built_in;
+        "ListWorkflowExecutions" Read listing::list;
+        // Its messages have the same encoding as those of the previous call.
+        "ScanWorkflowExecutions" Read listing::list;
+        "CountWorkflowExecutions" Read listing::count;
+        "ListOpenWorkflowExecutions" Read listing::list_open;
+        "ListClosedWorkflowExecutions" Read listing::list_closed;
+        "CreateSchedule" Write schedules::create;
+        "UpdateSchedule" Write schedules::update;
+        "PatchSchedule" Write schedules::patch;
+        "DeleteSchedule" Write schedules::delete;
+        "DescribeSchedule" Read schedules::describe;
+        "ListScheduleMatchingTimes" Read schedules::matching_times;
+        "ListSchedules" Read schedules::list;
+        "CountSchedules" Read schedules::count;
+        "StartBatchOperation" Write batches::start;
+        "StopBatchOperation" Write batches::stop;
+        "DescribeBatchOperation" Read batches::describe;
+        "ListBatchOperations" Read batches::list;
+    }
+    "temporal.api.operatorservice.v1.OperatorService" {
+        "AddSearchAttributes" Admin namespaces::add_attributes;
+        "RemoveSearchAttributes" Admin namespaces::remove_attributes;
+        "ListSearchAttributes" Read namespaces::list_attributes;
+        "DeleteNamespace" Cluster namespaces::delete;
     }
     "grpc.health.v1.Health" {
         "Check" Read cluster::health;

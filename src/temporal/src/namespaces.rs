@@ -56,6 +56,11 @@ impl NamespaceCache {
         Ok(namespace)
     }
 
+    /// Lets this node see a change of a namespace immediately.
+    pub(crate) fn forget(&self, name: &str) {
+        self.0.lock().remove(name);
+    }
+
     /// Checks search attributes, and adds their types. The namespace is read again before they are rejected.
     pub(crate) async fn check_attributes(
         &self,

@@ -3,7 +3,8 @@
 //! The driver handles the workflows in pages, and stores the record after each page. After a crash, the next
 //! driver repeats at most one page. This is harmless, because each request has the same id as before.
 
-use prost::Message;
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 
 use crate::api::batch::{BatchOperationInfo, BatchOperationReset};
@@ -16,6 +17,7 @@ use crate::api::history::HistoryEvent;
 use crate::api::service::start_batch_operation_request::Operation;
 use crate::api::workflow::WorkflowExecutionInfo;
 use crate::api::{details, service};
+use crate::checks;
 use crate::error::{ApiCode, ApiError, ApiResult};
 use crate::keys::ObjectName;
 use crate::namespace::{Namespace, derived_uuid};
@@ -23,9 +25,6 @@ use crate::proto::Proto;
 use crate::time::{timestamp, unix_ms};
 use crate::visibility::ListQuery;
 
-const MAX_JOB_ID_BYTES: usize = 1000;
-/// The record must fit in one row.
-const MAX_REQUEST_BYTES: usize = 900 * 1024;
 const MAX_LISTED_TARGETS: usize = 1000;
 const MAX_PAGE_TARGETS: usize = 100;
 
@@ -35,7 +34,11 @@ pub struct BatchRecord {
     /// Its workflows are always in `target_executions`.
     request: Proto<service::StartBatchOperationRequest>,
     pub started_ms: u64,
-    pub closed_ms: Option<u64>,
+    /// A random number. It tells a repeated start from another one with the same job id.
+    call_id: u128,
+    /// The next page must not begin earlier, because of the requested rate.
+    resume_ms: u64,
+    closed_ms: Option<u64>,
     has_failed: bool,
     /// The number of workflows at the start. It is `None` until the driver has counted them.
     pub total: Option<u64>,
@@ -97,24 +100,14 @@ pub fn batch_not_found(job_id: &str) -> ApiError {
     ApiError::not_found(format!("workflow not found for ID: {job_id}"))
 }
 
-pub fn check_job_id(job_id: &str) -> ApiResult<()> {
-    match job_id.len() {
-        0 => Err(ApiError::invalid("JobId is not set on request.")),
-        1..=MAX_JOB_ID_BYTES => Ok(()),
-        bytes => Err(ApiError::invalid(format!(
-            "JobId exceeds maximum allowed length ({bytes}/{MAX_JOB_ID_BYTES})"
-        ))),
-    }
-}
-
 impl BatchRecord {
     #[allow(deprecated)] // Old clients still send `executions`.
     pub fn start(
         mut request: service::StartBatchOperationRequest,
         namespace: &Namespace,
+        call_id: u128,
         now_ms: u64,
     ) -> ApiResult<Self> {
-        check_job_id(&request.job_id)?;
         let sources =
             [request.visibility_query.len(), request.executions.len(), request.target_executions.len()];
         let sources = sources.iter().filter(|length| **length > 0).count();
@@ -135,16 +128,21 @@ impl BatchRecord {
             run_id: run.run_id,
         }));
         let listed = request.target_executions.len();
-        if listed > MAX_LISTED_TARGETS || request.encoded_len() > MAX_REQUEST_BYTES {
+        if listed > MAX_LISTED_TARGETS {
             return Err(ApiError::invalid(format!(
-                "a batch operation can list at most {MAX_LISTED_TARGETS} workflows, and have at most \
-                 {MAX_REQUEST_BYTES} bytes"
+                "the batch operation lists {listed} workflows, over the limit of {MAX_LISTED_TARGETS}"
             )));
+        }
+        for target in &request.target_executions {
+            checks::id("WorkflowId", &target.business_id)?;
+            checks::run_id(&target.run_id)?;
         }
         let record = Self {
             name: ObjectName::new(&namespace.name, &request.job_id),
             request: Proto(request),
             started_ms: now_ms,
+            call_id,
+            resume_ms: now_ms,
             closed_ms: None,
             has_failed: false,
             total: (listed > 0).then_some(listed as u64),
@@ -153,17 +151,25 @@ impl BatchRecord {
             page_token: Vec::new(),
         };
         ListQuery::for_runs(&record.request.visibility_query, namespace)?;
-        record.effect(&WorkflowExecution::default()).map(|_| record)
+        match record.effect(&WorkflowExecution::default())? {
+            BatchEffect::Signal(signal) => checks::signal(&signal)?,
+            BatchEffect::Terminate(termination) => checks::payloads(&termination.details)?,
+            _ => {}
+        }
+        Ok(record)
     }
 
-    /// Returns the error for another request with the id of this operation.
-    pub fn already_exists(&self) -> ApiError {
+    /// Answers a request to start this operation again. Only a repetition of the original call succeeds.
+    pub fn check_repeated_start(&self, call_id: u128) -> ApiResult<()> {
+        if call_id == self.call_id {
+            return Ok(());
+        }
         let state = if self.closed_ms.is_some() { "already finished" } else { "is already running" };
-        ApiError::new(
+        Err(ApiError::new(
             ApiCode::AlreadyExists,
             format!("Workflow execution {state}. WorkflowId: {}.", self.name.id),
         )
-        .with_detail(&details::WorkflowExecutionAlreadyStartedFailure::default())
+        .with_detail(&details::WorkflowExecutionAlreadyStartedFailure::default()))
     }
 
     /// Returns the query that selects the workflows, or `None` if the request lists them.
@@ -208,7 +214,7 @@ impl BatchRecord {
     }
 
     /// Returns how long a page must take at least, so that the requested rate is not exceeded.
-    pub fn min_page_duration_ms(&self) -> u64 {
+    fn min_page_duration_ms(&self) -> u64 {
         const MAX_PAUSE_MS: u64 = 3_600_000;
         self.rate_per_s()
             .map_or(0, |rate| ((self.page_size() as f32 * 1000.0 / rate) as u64).min(MAX_PAUSE_MS))
@@ -277,17 +283,29 @@ impl BatchRecord {
         })
     }
 
-    /// Counts the result for one workflow. A workflow that has closed or disappeared counts as a success.
-    pub fn count(&mut self, result: &ApiResult<()>) {
-        match result {
-            Err(error) if error.code != ApiCode::NotFound => self.failed += 1,
-            _ => self.succeeded += 1,
+    /// Records the results of a page. A workflow that has closed or disappeared counts as a success.
+    /// `time_ms` is the time that the page took.
+    pub fn finish_page(&mut self, results: &[ApiResult<()>], next_token: Vec<u8>, time_ms: Range<u64>) {
+        for result in results {
+            match result {
+                Err(error) if error.code != ApiCode::NotFound => self.failed += 1,
+                _ => self.succeeded += 1,
+            }
+        }
+        self.page_token = next_token;
+        self.resume_ms = time_ms.start + self.min_page_duration_ms();
+        if self.page_token.is_empty() && self.listed_page().is_empty() {
+            self.closed_ms = Some(time_ms.end);
         }
     }
 
-    /// Ends the operation after its last page.
-    pub fn complete(&mut self, now_ms: u64) {
-        self.closed_ms.get_or_insert(now_ms);
+    pub fn is_closed(&self) -> bool {
+        self.closed_ms.is_some()
+    }
+
+    /// Returns when the next page is due. For a closed operation, returns when it is to be deleted.
+    pub fn due_ms(&self, retention_ms: u64) -> u64 {
+        self.closed_ms.map_or(self.resume_ms, |closed_ms| closed_ms + retention_ms)
     }
 
     /// Ends the operation early. Its state is then `Failed`, as in Temporal.
@@ -381,7 +399,7 @@ mod tests {
             operation: Some(operation),
             ..Default::default()
         };
-        BatchRecord::start(request, &Namespace::default_namespace(), 1000)
+        BatchRecord::start(request, &Namespace::default_namespace(), 7, 1000)
     }
 
     fn signal() -> Operation {
@@ -391,9 +409,10 @@ mod tests {
     #[test]
     fn listed_workflows_are_handled_in_pages_at_the_requested_rate() {
         let mut batch = start("", 3, signal()).unwrap();
-        assert_eq!((batch.listed_page().len(), batch.min_page_duration_ms()), (2, 1000));
-        batch.count(&Err(ApiError::not_found("closed")));
-        batch.count(&Err(ApiError::invalid("too large")));
+        assert_eq!(batch.listed_page().len(), 2);
+        let results = [Err(ApiError::not_found("closed")), Err(ApiError::invalid("too large"))];
+        batch.finish_page(&results, Vec::new(), 1000..1200);
+        assert_eq!((batch.is_closed(), batch.due_ms(0)), (false, 2000));
         assert_eq!(
             batch.listed_page(),
             [WorkflowExecution { workflow_id: "w2".to_owned(), run_id: String::new() }]

@@ -110,6 +110,12 @@ pub fn namespace_prefix(partition: u8, kind: u8, namespace: &str) -> BytesMut {
     key
 }
 
+/// Returns the range of a namespace's rows of one kind whose keys continue with something after `position`.
+pub fn listed_range(partition: u8, kind: u8, namespace: &str, position: &[u8]) -> KeyRange {
+    let all = KeyRange::prefix(namespace_prefix(partition, kind, namespace));
+    KeyRange::new([&all.start[..], position, &[0]].concat(), all.end)
+}
+
 /// Returns the first possible listing key for a time. Earlier times sort after it.
 pub fn listing_start(partition: u8, namespace: &str, is_closed: bool, time_ms: u64) -> BytesMut {
     let mut key = namespace_prefix(partition, keyspace::WORKFLOW_LISTING, namespace);

@@ -13,17 +13,17 @@ pub mod time;
 mod error;
 pub mod keys;
 
+pub mod limits;
+
 pub mod attributes;
 pub mod calendar;
+pub mod checks;
 pub mod namespace;
 pub mod visibility;
 
 pub mod batch;
 pub mod schedule;
 
-pub mod limits;
-
-pub mod checks;
 pub mod summary;
 pub mod token;
 

@@ -11,14 +11,13 @@ use crate::api::namespace::{NamespaceConfig, NamespaceInfo, namespace_info};
 use crate::api::{Duration, common, details, operator, replication, service};
 use crate::attributes::{AttributeValue, SYSTEM_ATTRIBUTES, built_in_attributes, type_name};
 use crate::error::{ApiCode, ApiError, ApiResult};
+use crate::limits::MAX_PAYLOAD_BYTES;
 use crate::time::{duration, duration_ms};
 
 /// The namespace that exists without being registered.
 pub const DEFAULT_NAMESPACE: &str = "default";
 /// The name of the only cluster in Temporal's terms.
 pub const CLUSTER_NAME: &str = "active";
-/// The maximum size of an encoded `Payloads` or `Memo` message.
-pub const MAX_BLOB_BYTES: usize = 2 * 1024 * 1024;
 
 const MAX_NAME_BYTES: usize = 255;
 /// The maximum total size of the description, the owner and the data.
@@ -40,7 +39,11 @@ pub struct Namespace {
     pub data: BTreeMap<String, String>,
     /// How long closed runs are kept.
     pub retention_ms: u64,
-    /// Deprecated namespaces are only marked as such.
+    /// A random number. It tells a repeated registration from another one with the same name.
+    pub registration_id: u128,
+    /// When the deletion of the namespace began.
+    pub deleted_ms: Option<u64>,
+    /// The state "deprecated" is only reported, and has no effect.
     is_deprecated: bool,
     /// The values are those of `IndexedValueType`.
     custom_attributes: BTreeMap<String, i32>,
@@ -88,6 +91,8 @@ impl Namespace {
             owner: String::new(),
             data: BTreeMap::new(),
             retention_ms: DEFAULT_RETENTION_MS,
+            registration_id: 0,
+            deleted_ms: None,
             is_deprecated: false,
             custom_attributes: BTreeMap::new(),
         }
@@ -190,8 +195,8 @@ impl Namespace {
                 ..Default::default()
             }),
             limits: Some(namespace_info::Limits {
-                blob_size_limit_error: MAX_BLOB_BYTES as i64,
-                memo_size_limit_error: MAX_BLOB_BYTES as i64,
+                blob_size_limit_error: MAX_PAYLOAD_BYTES as i64,
+                memo_size_limit_error: MAX_PAYLOAD_BYTES as i64,
                 ..Default::default()
             }),
             supports_schedules: true,

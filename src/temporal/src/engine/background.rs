@@ -31,7 +31,14 @@ impl WorkflowEngine {
         let work = async {
             // Fails only if the engine has been dropped.
             let _ = self.is_ready.subscribe().wait_for(|is_ready| *is_ready).await;
-            tokio::join!(self.run_timers(), self.run_matching(), self.receive_changes(), self.run_sweeps());
+            tokio::join!(
+                self.run_timers(),
+                self.run_matching(),
+                self.receive_changes(),
+                self.run_sweeps(),
+                Box::pin(self.run_records()),
+                Box::pin(self.run_retention())
+            );
         };
         self.stopping.run_until_cancelled(async { tokio::join!(take_over, work) }).await;
     }
@@ -142,6 +149,7 @@ impl WorkflowEngine {
         loop {
             sleep(SWEEP_INTERVAL).await;
             self.workflows.retain(|cached| cached.checked_at.elapsed() < MAX_CACHE_AGE);
+            self.records.locks.retain(|()| false);
             self.workers.sweep().iter().for_each(|queue| self.queues.set_limit(queue, None));
         }
     }

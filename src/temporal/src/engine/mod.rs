@@ -13,6 +13,8 @@
 //! | `workers`, `polls` | which workers are polling; giving tasks to them |
 //! | `outbox` | messages between workflows |
 //! | `changelog` | copies of the listing rows in users' keys |
+//! | `records`, `record_timers` | storing and waking `schedules`, `batches` and `namespaces` |
+//! | `listing`, `retention` | lists and counts; deleting old runs |
 //! | `background` | the takeover of a shard, timers, and changes by others |
 //! | `serve` | the calls from the API |
 
@@ -26,17 +28,23 @@ mod state;
 mod changelog;
 mod history;
 
+mod records;
 mod transition;
 
+mod batches;
+mod listing;
 mod namespaces;
 mod outbox;
 mod queries;
 mod reads;
 mod removal;
+mod schedules;
 mod transactions;
 mod updates;
 
 mod polls;
+mod record_timers;
+mod retention;
 
 mod background;
 mod serve;

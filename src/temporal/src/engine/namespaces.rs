@@ -1,20 +1,137 @@
 //! Stores the namespaces. Only the engine of the first partition receives these calls.
+//!
+//! A deleted namespace is first only marked. Its row is removed after its schedules, batch operations and runs
+//! have been deleted. Until then, the name can't be registered again.
 
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+
+use super::records::encode;
 use super::state::WorkflowEngine;
-use kvorum_types::{ReadAt, codec};
-use kvorum_workflow::ApiResult;
+use crate::calls::{BatchCall, ListKind, ListScan, NamespaceChange, ScheduleCall, ShardCall, WorkflowCall};
+use kvorum_types::codec::keyspace::{WORKFLOW_NAMESPACE, saga_prefix};
+use kvorum_types::{KeyRange, codec};
+use kvorum_workflow::api::batch::BatchOperationInfo;
+use kvorum_workflow::api::schedule::ScheduleListEntry;
+use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
 use kvorum_workflow::keys::namespace_key;
-use kvorum_workflow::namespace::{DEFAULT_NAMESPACE, Namespace};
+use kvorum_workflow::namespace::{
+    DEFAULT_NAMESPACE, Namespace, namespace_already_exists, namespace_not_found,
+};
+use kvorum_workflow::visibility::ListPage;
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName};
+
+/// Other nodes accept requests for a deleted namespace until their caches expire.
+const DELETION_DELAY_MS: u64 = 3_000;
+const CONCURRENT_DELETIONS: usize = 16;
+
+fn or_implicit(stored: Option<Namespace>, name: &str) -> Option<Namespace> {
+    stored.or_else(|| (name == DEFAULT_NAMESPACE).then(Namespace::default_namespace))
+}
 
 impl WorkflowEngine {
     pub(super) async fn read_namespace(&self, name: &str) -> ApiResult<Option<Namespace>> {
-        let (_, rows) = self.store.read(&[namespace_key(name)], ReadAt::Latest).await?;
-        let stored = rows
-            .into_iter()
-            .flatten()
-            .next()
-            .map(|row| codec::decode(&row.value, "a namespace"))
-            .transpose()?;
-        Ok(stored.or_else(|| (name == DEFAULT_NAMESPACE).then(Namespace::default_namespace)))
+        let stored = self.load_record(namespace_key(name)).await?.value;
+        Ok(or_implicit(stored, name).filter(|namespace| namespace.deleted_ms.is_none()))
+    }
+
+    /// Returns the namespaces whose names follow `after`.
+    pub(super) async fn list_namespaces(&self, after: &[u8], max_entries: usize) -> ApiResult<ListPage> {
+        let (at, mut page) = (self.store.now().await?, ListPage::new(max_entries));
+        if DEFAULT_NAMESPACE.as_bytes() > after {
+            page.insert(DEFAULT_NAMESPACE.into(), encode(&Namespace::default_namespace()));
+        }
+        let prefix = saga_prefix(0, WORKFLOW_NAMESPACE);
+        // In a key, a zero byte follows the name.
+        let start = Bytes::from([&prefix[..], after, &[1]].concat());
+        let mut range = Some(KeyRange::new(start, KeyRange::prefix(prefix).end));
+        while let Some(rows) = self.next_page(&mut range, at, max_entries + 1).await? {
+            for (_, row) in rows {
+                let namespace: Namespace = codec::decode(&row.value, "a namespace")?;
+                if !page.covers(namespace.name.as_bytes()) {
+                    return Ok(page);
+                }
+                if namespace.deleted_ms.is_none() {
+                    page.insert(namespace.name.into(), row.value);
+                }
+            }
+        }
+        Ok(page)
+    }
+
+    pub(super) async fn change_namespace(&self, name: &str, change: NamespaceChange) -> ApiResult<Namespace> {
+        let mut loaded = self.load_record(namespace_key(name)).await?;
+        let namespace = match (change, or_implicit(loaded.value.take(), name)) {
+            (NamespaceChange::Register(new), None) => new,
+            (_, None) => return Err(namespace_not_found(name)),
+            (NamespaceChange::Delete, Some(mut old)) => {
+                old.deleted_ms.get_or_insert(self.clock.now_ms());
+                old
+            }
+            (NamespaceChange::Register(_), Some(old)) if old.deleted_ms.is_some() => {
+                let message = format!("the previous namespace {name:?} is still being deleted: retry later");
+                return Err(ApiError::new(ApiCode::Unavailable, message));
+            }
+            (_, Some(old)) if old.deleted_ms.is_some() => return Err(namespace_not_found(name)),
+            (NamespaceChange::Register(new), Some(old)) if new.registration_id == old.registration_id => old,
+            (NamespaceChange::Register(_), Some(_)) => return Err(namespace_already_exists(name)),
+            (NamespaceChange::Update(request), Some(old)) => old.updated(&request)?,
+            (NamespaceChange::AddAttributes(attributes), Some(old)) => {
+                old.with_search_attributes(&attributes)?
+            }
+            (NamespaceChange::RemoveAttributes(names), Some(old)) => old.without_search_attributes(&names)?,
+        };
+        loaded.value = Some(namespace.clone());
+        self.save_record(&mut loaded).await?;
+        Ok(namespace)
+    }
+
+    /// Continues the deletion of a namespace. Does nothing for other namespaces.
+    pub(super) async fn tick_namespace(&self, name: &ObjectName) -> ApiResult<()> {
+        let mut loaded = self.load_record::<Namespace>(namespace_key(&name.namespace)).await?;
+        let Some(namespace @ Namespace { deleted_ms: Some(deleted_ms), .. }) = &loaded.value else {
+            return Ok(());
+        };
+        let due_ms = deleted_ms + DELETION_DELAY_MS;
+        if due_ms <= self.clock.now_ms() && self.delete_contents(namespace).await? == 0 {
+            loaded.value = None;
+            return self.save_record(&mut loaded).await;
+        }
+        self.wake_record(WORKFLOW_NAMESPACE, name, due_ms);
+        Ok(())
+    }
+
+    /// Deletes one page of each list, and returns the number of entries. Runs come last, because schedules and
+    /// batch operations can create them.
+    async fn delete_contents(&self, namespace: &Namespace) -> ApiResult<usize> {
+        let scan = |kind| ListScan::new(kind, namespace, "");
+        let name = |id: &str| ObjectName::new(&namespace.name, id);
+        let (schedules, _) = self.router.list::<ScheduleListEntry>(scan(ListKind::Schedules)).await?;
+        let schedules = schedules
+            .iter()
+            .map(|it| ShardCall::Schedule(name(&it.schedule_id), Box::new(ScheduleCall::Delete)));
+        let mut count = self.send_deletions(schedules.collect()).await?;
+        let (batches, _) = self.router.list::<BatchOperationInfo>(scan(ListKind::Batches)).await?;
+        let batches =
+            batches.iter().map(|it| ShardCall::Batch(name(&it.job_id), Box::new(BatchCall::Delete)));
+        count += self.send_deletions(batches.collect()).await?;
+        let (runs, _) = self.router.list::<WorkflowExecutionInfo>(scan(ListKind::Runs)).await?;
+        let runs = runs.into_iter().filter_map(|run| run.execution);
+        let runs = runs
+            .map(|it| ShardCall::Workflow(name(&it.workflow_id), Box::new(WorkflowCall::Delete(it.run_id))));
+        Ok(count + self.send_deletions(runs.collect()).await?)
+    }
+
+    /// Returns the number of calls.
+    async fn send_deletions(&self, calls: Vec<ShardCall>) -> ApiResult<usize> {
+        let count = calls.len();
+        let send = |call: ShardCall| async move {
+            match self.router.call::<()>(call.partition().unwrap_or(0), &call).await {
+                Err(error) if error.code == ApiCode::NotFound => Ok(()),
+                deleted => deleted,
+            }
+        };
+        stream::iter(calls).map(Ok).try_for_each_concurrent(CONCURRENT_DELETIONS, send).await?;
+        Ok(count)
     }
 }

@@ -74,10 +74,10 @@ impl WorkflowEngine {
     }
 
     async fn serve_call(&self, call: ShardCall, cancelled: &CancellationToken) -> ApiResult<Bytes> {
+        if call.partition().is_some_and(|partition| !self.partitions.contains(&partition.into())) {
+            return Err(stopped());
+        }
         match call {
-            ShardCall::Workflow(name, _) if !self.partitions.contains(&name.partition().into()) => {
-                Err(stopped())
-            }
             ShardCall::Workflow(name, call) => Box::pin(self.serve_workflow(&name, *call, cancelled)).await,
             ShardCall::Poll(poll) => encode(self.poll(&poll, &limit(poll.wait_ms, cancelled)).await),
             ShardCall::Peek(poll) => encode(self.peek(&poll, &limit(poll.wait_ms, cancelled)).await),
@@ -91,6 +91,14 @@ impl WorkflowEngine {
             }
             ShardCall::DescribeQueue(queue) => encode(Ok(self.describe_queue(&queue))),
             ShardCall::ReadNamespace(name) => encode(self.read_namespace(&name).await),
+            ShardCall::ChangeNamespace(name, change) => encode(self.change_namespace(&name, *change).await),
+            ShardCall::ListNamespaces(after, max_entries) => {
+                encode(self.list_namespaces(&after, max_entries).await)
+            }
+            ShardCall::List(partition, scan) => encode(self.list(partition, &scan).await),
+            ShardCall::CountRuns(partition, scan) => encode(self.count_runs(partition, &scan).await),
+            ShardCall::Schedule(name, call) => Box::pin(self.serve_schedule(&name, *call)).await,
+            ShardCall::Batch(name, call) => Box::pin(self.serve_batch(&name, *call)).await,
         }
     }
 

@@ -68,6 +68,16 @@ pub struct PendingQuery {
     pub answer: oneshot::Sender<RespondQueryTaskCompletedRequest>,
 }
 
+/// Drives schedules, batch operations and deleted namespaces. Each is known by its [`object_id`].
+#[derive(Default)]
+pub struct RecordWork {
+    pub timers: DueTimes,
+    pub background: BackgroundWork,
+    pub locks: ObjectLocks<()>,
+    /// The records for which a task already waits. Further timers for them are dropped.
+    pub queued: Mutex<HashSet<String>>,
+}
+
 /// The workflow engine of one shard.
 pub struct WorkflowEngine {
     pub(super) store: Arc<dyn ShardStore>,
@@ -80,6 +90,7 @@ pub struct WorkflowEngine {
     pub(super) background: BackgroundWork,
     pub(super) own_writes: OwnWrites,
     pub(super) workflows: ObjectLocks<CachedWorkflow>,
+    pub(super) records: RecordWork,
     pub(super) waiters: ChangeWaiters,
     pub(super) workers: RecentWorkers,
     pub(super) queries: Mutex<HashMap<u128, PendingQuery>>,
@@ -124,6 +135,7 @@ impl WorkflowEngine {
             background: BackgroundWork::default(),
             own_writes: OwnWrites::default(),
             workflows: ObjectLocks::default(),
+            records: RecordWork::default(),
             waiters: ChangeWaiters::default(),
             workers: RecentWorkers::default(),
             queries: Mutex::default(),

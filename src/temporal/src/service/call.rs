@@ -74,6 +74,12 @@ impl TemporalCall {
         self.api.namespaces.get(&self.router, name).await
     }
 
+    /// Like [`namespace`](Self::namespace), but doesn't use the cache.
+    pub async fn current_namespace(&self, name: &str) -> ApiResult<Arc<Namespace>> {
+        self.authorize(name).await?;
+        self.api.namespaces.read(&self.router, name).await
+    }
+
     /// Like [`namespace`](Self::namespace), for a call that refers to a workflow.
     pub async fn workflow(
         &self,

@@ -6,8 +6,11 @@ mod matching;
 
 mod call;
 
+pub mod batches;
 pub mod cluster;
+pub mod listing;
 pub mod namespaces;
+pub mod schedules;
 mod transactions;
 pub mod workers;
 pub mod workflows;

@@ -1,13 +1,181 @@
 //! Calls about namespaces and their search attributes.
 
 use super::call::TemporalCall;
-use kvorum_workflow::ApiResult;
-use kvorum_workflow::api::service as rpc;
+use crate::calls::{NamespaceChange, ShardCall};
+use crate::host::NamespaceAccess;
+use crate::listing::{check_page_token, page_entries};
+use kvorum_types::codec;
+use kvorum_workflow::api::{operator, service as rpc};
+use kvorum_workflow::attributes::built_in_attributes;
+use kvorum_workflow::checks::require;
+use kvorum_workflow::namespace::{
+    DEFAULT_NAMESPACE, Namespace, check_namespace_name, namespace_id, namespace_not_found,
+};
+use kvorum_workflow::summary::CHANGELOG_PREFIX;
+use kvorum_workflow::visibility::ListPage;
+use kvorum_workflow::{ApiError, ApiResult, Proto};
+
+/// The prefix is part of keys, which also contain a workflow id and a run id.
+const MAX_CHANGELOG_PREFIX_BYTES: usize = 256;
+
+/// The caller must have been authorized.
+async fn change(call: &TemporalCall, name: &str, change: NamespaceChange) -> ApiResult<Namespace> {
+    check_namespace_name(name)?;
+    let namespace =
+        call.router.call(0, &ShardCall::ChangeNamespace(name.to_owned(), Box::new(change))).await?;
+    call.api.namespaces.forget(name);
+    Ok(namespace)
+}
+
+/// A changelog prefix lets workflows write users' keys. The administrator of a namespace may not have this right.
+async fn check_changelog_prefix(
+    call: &TemporalCall,
+    namespace: &str,
+    prefix: Option<&String>,
+) -> ApiResult<()> {
+    let Some(prefix) = prefix else { return Ok(()) };
+    call.caller.check(NamespaceAccess::Cluster, namespace).await?;
+    let message = format!("{CHANGELOG_PREFIX} can have at most {MAX_CHANGELOG_PREFIX_BYTES} bytes");
+    require(prefix.len() <= MAX_CHANGELOG_PREFIX_BYTES, &message)
+}
+
+/// Returns the namespaces of one page that the caller may read, and the token for the next page.
+async fn readable_page(
+    call: &TemporalCall,
+    token: Vec<u8>,
+    page_size: i32,
+) -> ApiResult<(Vec<Namespace>, Vec<u8>)> {
+    check_page_token(&token)?;
+    let (mut namespaces, mut token) = (Vec::new(), token);
+    loop {
+        let page: ListPage =
+            call.router.call(0, &ShardCall::ListNamespaces(token.into(), page_entries(page_size))).await?;
+        for entry in page.entries() {
+            let namespace: Namespace = codec::decode(entry, "a namespace")?;
+            namespaces.extend(call.caller.may_read(&namespace.name).then_some(namespace));
+        }
+        token = page.next_token();
+        // A token is the name of a namespace, so it must not be one that is hidden from the caller.
+        match namespaces.last() {
+            _ if token.is_empty() => return Ok((namespaces, token)),
+            Some(Namespace { name, .. }) => {
+                let token = name.clone().into_bytes();
+                return Ok((namespaces, token));
+            }
+            None => {}
+        }
+    }
+}
+
+/// Returns the name of the namespace that a request gives by name or by id.
+async fn resolve(call: &TemporalCall, name: String, id: &str) -> ApiResult<String> {
+    require(!name.is_empty() || !id.is_empty(), "Namespace not set on request.")?;
+    if !name.is_empty() {
+        return Ok(name);
+    }
+    let mut token = Vec::new();
+    loop {
+        let (namespaces, next_token) = readable_page(call, token, 0).await?;
+        match namespaces.into_iter().find(|namespace| namespace_id(&namespace.name) == id) {
+            Some(namespace) => return Ok(namespace.name),
+            None if next_token.is_empty() => return Err(namespace_not_found(id)),
+            None => token = next_token,
+        }
+    }
+}
+
+pub async fn register(
+    call: &TemporalCall,
+    request: rpc::RegisterNamespaceRequest,
+) -> ApiResult<rpc::RegisterNamespaceResponse> {
+    call.authorize(&request.namespace).await?;
+    check_changelog_prefix(call, &request.namespace, request.data.get(CHANGELOG_PREFIX)).await?;
+    let mut namespace = Namespace::register(&request)?;
+    namespace.registration_id = rand::random();
+    change(call, &request.namespace, NamespaceChange::Register(namespace)).await?;
+    Ok(Default::default())
+}
 
 pub async fn describe(
     call: &TemporalCall,
     request: rpc::DescribeNamespaceRequest,
 ) -> ApiResult<rpc::DescribeNamespaceResponse> {
+    let name = resolve(call, request.namespace, &request.id).await?;
+    Ok(call.current_namespace(&name).await?.describe())
+}
+
+pub async fn list(
+    call: &TemporalCall,
+    request: rpc::ListNamespacesRequest,
+) -> ApiResult<rpc::ListNamespacesResponse> {
+    let (namespaces, next_page_token) =
+        readable_page(call, request.next_page_token, request.page_size).await?;
+    Ok(rpc::ListNamespacesResponse {
+        namespaces: namespaces.iter().map(Namespace::describe).collect(),
+        next_page_token,
+    })
+}
+
+pub async fn update(
+    call: &TemporalCall,
+    request: rpc::UpdateNamespaceRequest,
+) -> ApiResult<rpc::UpdateNamespaceResponse> {
+    let name = request.namespace.clone();
+    call.authorize(&name).await?;
+    check_changelog_prefix(
+        call,
+        &name,
+        request.update_info.as_ref().and_then(|info| info.data.get(CHANGELOG_PREFIX)),
+    )
+    .await?;
+    let rpc::DescribeNamespaceResponse { namespace_info, config, replication_config, .. } =
+        change(call, &name, NamespaceChange::Update(Box::new(Proto(request)))).await?.describe();
+    Ok(rpc::UpdateNamespaceResponse { namespace_info, config, replication_config, ..Default::default() })
+}
+
+pub async fn delete(
+    call: &TemporalCall,
+    request: operator::DeleteNamespaceRequest,
+) -> ApiResult<operator::DeleteNamespaceResponse> {
+    let name = resolve(call, request.namespace, &request.namespace_id).await?;
+    call.current_namespace(&name).await?;
+    if name == DEFAULT_NAMESPACE {
+        return Err(ApiError::precondition("the namespace default can't be deleted"));
+    }
+    change(call, &name, NamespaceChange::Delete).await?;
+    Ok(operator::DeleteNamespaceResponse { deleted_namespace: name })
+}
+
+pub async fn add_attributes(
+    call: &TemporalCall,
+    request: operator::AddSearchAttributesRequest,
+) -> ApiResult<operator::AddSearchAttributesResponse> {
     call.authorize(&request.namespace).await?;
-    Ok(call.api.namespaces.read(&call.router, &request.namespace).await?.describe())
+    change(call, &request.namespace, NamespaceChange::AddAttributes(request.search_attributes)).await?;
+    Ok(Default::default())
+}
+
+pub async fn remove_attributes(
+    call: &TemporalCall,
+    request: operator::RemoveSearchAttributesRequest,
+) -> ApiResult<operator::RemoveSearchAttributesResponse> {
+    call.authorize(&request.namespace).await?;
+    change(call, &request.namespace, NamespaceChange::RemoveAttributes(request.search_attributes)).await?;
+    Ok(Default::default())
+}
+
+pub async fn list_attributes(
+    call: &TemporalCall,
+    request: operator::ListSearchAttributesRequest,
+) -> ApiResult<operator::ListSearchAttributesResponse> {
+    Ok(call.current_namespace(&request.namespace).await?.list_search_attributes())
+}
+
+/// The request has no namespace, so the response has no custom attributes.
+pub async fn built_in(
+    _: &TemporalCall,
+    _: rpc::GetSearchAttributesRequest,
+) -> ApiResult<rpc::GetSearchAttributesResponse> {
+    let keys = built_in_attributes().map(|(name, value_type)| (name.to_owned(), value_type.into()));
+    Ok(rpc::GetSearchAttributesResponse { keys: keys.collect() })
 }

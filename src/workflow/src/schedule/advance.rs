@@ -43,15 +43,27 @@ impl ScheduleRecord {
     /// Returns when the schedule is deleted because it has nothing left to do.
     pub fn expires_ms(&self) -> Option<u64> {
         let is_busy = self.wake_ms().is_some() || !self.waiting.is_empty() || self.running.is_some();
-        let last_action_ms = self.recent_actions.back().map_or(0, |action| unix_ms(&action.actual_time));
-        let last_event_ms = last_action_ms.max(self.updated_ms.unwrap_or(self.created_ms));
+        let last_event_ms = self.last_action_ms().max(self.updated_ms.unwrap_or(self.created_ms));
         let last_event_ms = last_event_ms.max(self.handled_until_ms);
         (!is_busy && !self.definition.state.paused).then_some(last_event_ms + FINISHED_RETENTION_MS)
     }
 
-    /// Whether the end of the running workflow has an immediate effect.
-    pub fn waits_for_run(&self) -> bool {
-        self.running.is_some() && (!self.waiting.is_empty() || self.definition.policies.pause_on_failure)
+    /// Returns when the driver must next repeat its steps.
+    pub fn due_ms(&self, now_ms: u64) -> Option<u64> {
+        let effect_ms = self.next_effect().map(|_| now_ms);
+        let poll_ms = self.running.as_ref().map(|_| now_ms + self.poll_delay_ms(now_ms));
+        [effect_ms, poll_ms, self.wake_ms(), self.expires_ms()].into_iter().flatten().min()
+    }
+
+    /// Returns the time until the running workflow is polled again. It grows with the workflow's age.
+    fn poll_delay_ms(&self, now_ms: u64) -> u64 {
+        let age_ms = now_ms.saturating_sub(self.last_action_ms());
+        let is_awaited = !self.waiting.is_empty() || self.definition.policies.pause_on_failure;
+        if is_awaited { (age_ms / 4).clamp(100, 1_000) } else { age_ms.clamp(1_000, 60_000) }
+    }
+
+    fn last_action_ms(&self) -> u64 {
+        self.recent_actions.back().map_or(0, |action| unix_ms(&action.actual_time))
     }
 
     fn next_due_ms(&self) -> Option<u64> {

@@ -1,7 +1,5 @@
 //! The requests that the driver sends for a schedule, and their results.
 
-use prost::Message;
-
 use super::record::{PlannedStart, ScheduleRecord, TrackedWorkflow};
 use crate::api::common::Payloads;
 use crate::api::enums::{
@@ -17,8 +15,7 @@ use crate::proto::{Proto, unwrapped};
 use crate::time::timestamp;
 
 const MAX_RECENT_ACTIONS: usize = 10;
-/// Larger results and failures are not passed on to the next workflow, because the record must fit in a row.
-const MAX_KEPT_OUTCOME_BYTES: usize = 128 * 1024;
+
 const MAX_NOTE_CHARS: usize = 1000;
 
 #[derive(Clone, PartialEq, Debug)]
@@ -193,8 +190,7 @@ impl ScheduleRecord {
                 return;
             }
             RunProgress::Completed(result) => {
-                self.last_result =
-                    result.filter(|result| result.encoded_len() <= MAX_KEPT_OUTCOME_BYTES).map(Proto);
+                self.last_result = result.map(Proto);
                 self.last_failure = None;
                 WorkflowExecutionStatus::Completed
             }
@@ -202,9 +198,7 @@ impl ScheduleRecord {
                 let failure = *failure.unwrap_or_default();
                 let message: String = failure.message.chars().take(MAX_NOTE_CHARS).collect();
                 self.pause_after_failure(format!("paused due to workflow failure: {workflow_id}: {message}"));
-                let is_small = failure.encoded_len() <= MAX_KEPT_OUTCOME_BYTES;
-                self.last_failure =
-                    Some(Proto(if is_small { failure } else { Failure { message, ..Default::default() } }));
+                self.last_failure = Some(Proto(failure));
                 WorkflowExecutionStatus::Failed
             }
             RunProgress::TimedOut => {

@@ -20,9 +20,10 @@
 
 mod record;
 
+mod effects;
+
 mod advance;
 mod describe;
-mod effects;
 mod requests;
 
 #[cfg(test)]

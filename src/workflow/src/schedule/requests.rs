@@ -3,27 +3,30 @@
 use prost::Message;
 
 use super::record::{PendingBackfill, ScheduleDefinition, ScheduleRecord, WaitingAction};
-use crate::api::common::{Memo, RetryPolicy, SearchAttributes};
+use crate::api::common::{Memo, SearchAttributes};
 use crate::api::enums::{ScheduleOverlapPolicy, TaskQueueKind, WorkflowIdReusePolicy};
 use crate::api::schedule::{Schedule, SchedulePatch, schedule_action};
 use crate::api::workflow::NewWorkflowExecutionInfo;
 use crate::api::{details, service};
 use crate::attributes::AttributeValue;
 use crate::calendar::{ActionTime, canonical_spec};
+use crate::checks::{self, require};
 use crate::error::{ApiCode, ApiError, ApiResult};
 use crate::keys::ObjectName;
+use crate::limits::{MAX_ID_BYTES, MAX_PAYLOAD_BYTES};
 use crate::namespace::Namespace;
 use crate::proto::Proto;
 use crate::time::{duration, duration_ms, unix_ms};
 
 /// Temporal implements a schedule as a workflow whose id has this prefix. Its error messages show that id.
 const ID_PREFIX: &str = "temporal-sys-scheduler:";
-const MAX_ID_BYTES: usize = 1000;
+
 /// The length of the time that is appended to the id of each workflow.
 const ID_SUFFIX_BYTES: usize = "-2026-12-17T19:24:30Z".len();
-// The whole record must fit in one row.
-const MAX_DEFINITION_BYTES: usize = 400 * 1024;
-const MAX_MEMO_BYTES: usize = 64 * 1024;
+// The whole record is written for each action, so it must stay small.
+const MAX_DEFINITION_BYTES: usize = MAX_PAYLOAD_BYTES;
+const MAX_SPEC_BYTES: usize = 64 * 1024;
+const MAX_MEMO_BYTES: usize = 256 * 1024;
 const MAX_NOTE_BYTES: usize = 16 * 1024;
 const MAX_BACKFILLS: usize = 1000;
 const REMEMBERED_REQUESTS: usize = 16;
@@ -48,10 +51,7 @@ impl ScheduleRecord {
         now_ms: u64,
     ) -> ApiResult<Self> {
         check_schedule_id(&request.schedule_id)?;
-        if request.request_id.is_empty() {
-            return Err(ApiError::invalid("RequestId is not set on request."));
-        }
-        check_length("RequestId", request.request_id.len(), MAX_ID_BYTES)?;
+        checks::id("RequestId", &request.request_id)?;
         check_labels(&request.memo, &mut request.search_attributes, namespace)?;
         let mut record = Self {
             name: ObjectName::new(&namespace.name, &request.schedule_id),
@@ -145,7 +145,7 @@ impl ScheduleRecord {
     }
 
     fn is_repeated(&self, request_id: &str) -> ApiResult<bool> {
-        check_length("RequestId", request_id.len(), MAX_ID_BYTES)?;
+        checks::length("RequestId", request_id)?;
         Ok(self.recent_request_ids.iter().any(|known| known == request_id))
     }
 
@@ -180,7 +180,7 @@ fn definition(schedule: Schedule, namespace: &Namespace) -> ApiResult<ScheduleDe
     check_length("Schedule", schedule.encoded_len(), MAX_DEFINITION_BYTES)?;
     let spec = canonical_spec(schedule.spec.unwrap_or_default())?;
     // The structured form of a cron string is larger than its text.
-    check_length("ScheduleSpec", spec.encoded_len(), MAX_MEMO_BYTES)?;
+    check_length("ScheduleSpec", spec.encoded_len(), MAX_SPEC_BYTES)?;
     let Some(schedule_action::Action::StartWorkflow(mut workflow)) =
         schedule.action.and_then(|action| action.action)
     else {
@@ -203,37 +203,23 @@ fn definition(schedule: Schedule, namespace: &Namespace) -> ApiResult<ScheduleDe
 fn check_workflow(workflow: &mut NewWorkflowExecutionInfo) -> ApiResult<()> {
     use WorkflowIdReusePolicy::{AllowDuplicate, Unspecified};
     check_length("WorkflowId", workflow.workflow_id.len() + ID_SUFFIX_BYTES, MAX_ID_BYTES)?;
-    if workflow.workflow_type.as_ref().is_none_or(|workflow_type| workflow_type.name.is_empty()) {
-        return Err(ApiError::invalid("WorkflowType is not set on request."));
+    checks::id(
+        "WorkflowType",
+        workflow.workflow_type.as_ref().map_or("", |workflow_type| &workflow_type.name),
+    )?;
+    checks::queue(&workflow.task_queue)?;
+    workflow.task_queue.iter_mut().for_each(|queue| queue.set_kind(TaskQueueKind::Normal));
+    checks::not_negative("WorkflowExecutionTimeoutSeconds", &workflow.workflow_execution_timeout)?;
+    checks::not_negative("WorkflowRunTimeoutSeconds", &workflow.workflow_run_timeout)?;
+    checks::not_negative("WorkflowTaskTimeoutSeconds", &workflow.workflow_task_timeout)?;
+    checks::priority(&workflow.priority)?;
+    require(workflow.cron_schedule.is_empty(), "Scheduled workflow must not contain CronSchedule")?;
+    let has_default_policy = matches!(workflow.workflow_id_reuse_policy(), Unspecified | AllowDuplicate);
+    require(has_default_policy, "Scheduled workflow must not contain WorkflowIDReusePolicy")?;
+    if workflow.versioning_override.is_some() {
+        return Err(ApiError::unimplemented("worker versioning"));
     }
-    let queue = workflow.task_queue.as_mut().ok_or_else(|| ApiError::invalid("taskQueue is not set"))?;
-    if queue.name.is_empty() {
-        return Err(ApiError::invalid("missing task queue name"));
-    }
-    queue.set_kind(TaskQueueKind::Normal);
-    if !workflow.cron_schedule.is_empty() {
-        return Err(ApiError::invalid("Scheduled workflow must not contain CronSchedule"));
-    }
-    if !matches!(workflow.workflow_id_reuse_policy(), Unspecified | AllowDuplicate) {
-        return Err(ApiError::invalid("Scheduled workflow must not contain WorkflowIDReusePolicy"));
-    }
-    workflow.retry_policy.as_mut().map_or(Ok(()), complete_retry_policy)
-}
-
-fn complete_retry_policy(policy: &mut RetryPolicy) -> ApiResult<()> {
-    if duration_ms(&policy.initial_interval) == 0 {
-        policy.initial_interval = duration(1000);
-    }
-    if duration_ms(&policy.maximum_interval) == 0 {
-        policy.maximum_interval = duration(100 * duration_ms(&policy.initial_interval));
-    }
-    if policy.backoff_coefficient == 0.0 {
-        policy.backoff_coefficient = 2.0;
-    }
-    if policy.backoff_coefficient < 1.0 {
-        return Err(ApiError::invalid("BackoffCoefficient cannot be less than 1 on retry policy."));
-    }
-    Ok(())
+    workflow.retry_policy.iter_mut().try_for_each(checks::retry_policy)
 }
 
 fn check_length(what: &str, bytes: usize, max_bytes: usize) -> ApiResult<()> {

@@ -10,6 +10,7 @@
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
 mod entries;
+mod page;
 mod syntax;
 
 mod filter;
@@ -19,4 +20,5 @@ mod query;
 mod tests;
 
 pub use entries::status_name;
+pub use page::ListPage;
 pub use query::{ListQuery, RunCounts};

@@ -1,6 +1,8 @@
 //! A checked query, and the result of counting the runs that match it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
 
 use super::entries::{EXECUTION_STATUS, SCHEDULE_ID, Searchable, all_statuses, status_name};
 use super::filter::{AttributeTest, AttributeTypes, ListFilter};
@@ -12,11 +14,16 @@ use crate::api::service::count_workflow_executions_response::AggregationGroup;
 use crate::api::workflow::WorkflowExecutionInfo;
 use crate::attributes::attribute_payload;
 use crate::error::{ApiError, ApiResult};
+use crate::keys::{listed_range, listing_start};
 use crate::namespace::Namespace;
+use kvorum_types::KeyRange;
+use kvorum_types::codec::keyspace::{WORKFLOW_LISTING, saga_partition};
 
 pub struct ListQuery {
     filter: ListFilter,
     is_grouped: bool,
+    /// The only partitions that can contain matching runs, if the query names workflow ids.
+    partitions: Option<BTreeSet<u8>>,
 }
 
 impl ListQuery {
@@ -37,10 +44,12 @@ impl ListQuery {
         let syntax = syntax::parse(text).map_err(invalid)?;
         let filter = syntax.condition.map(|condition| ListFilter::new(condition, types));
         let filter = filter.transpose().map_err(invalid)?.unwrap_or(ListFilter::And(Vec::new()));
+        let ids = filter.required_values("WorkflowId");
+        let partitions = ids.map(|ids| ids.into_iter().map(saga_partition).collect());
         match &syntax.group_by[..] {
             _ if syntax.has_order_by => unsupported("'ORDER BY' clause"),
-            [] => Ok(Self { filter, is_grouped: false }),
-            [name] if name == EXECUTION_STATUS => Ok(Self { filter, is_grouped: true }),
+            [] => Ok(Self { filter, is_grouped: false, partitions }),
+            [name] if name == EXECUTION_STATUS => Ok(Self { filter, is_grouped: true, partitions }),
             [name] => unsupported(&format!("'GROUP BY' clause is not supported for search attribute {name}")),
             _ => unsupported("'GROUP BY' clause supports only a single field"),
         }
@@ -58,18 +67,22 @@ impl ListQuery {
         self.filter.evaluate(&|test| test.evaluate(entry)) == Some(true)
     }
 
-    /// If only runs with certain workflow ids can match, returns these ids.
-    pub fn workflow_ids(&self) -> Option<Vec<&str>> {
-        self.filter.required_values("WorkflowId")
+    /// Returns the listing rows of a partition that follow a position and can match.
+    pub fn listing_range(&self, partition: u8, namespace: &str, position: &[u8]) -> Option<KeyRange> {
+        if self.partitions.as_ref().is_some_and(|partitions| !partitions.contains(&partition)) {
+            return None;
+        }
+        let first_closed = listing_start(partition, namespace, true, u64::MAX).freeze();
+        let statuses = match (self.may_match(WorkflowExecutionStatus::Running), self.may_match_closed()) {
+            (true, true) => KeyRange::all(),
+            (true, false) => KeyRange::new(Vec::new(), Some(first_closed)),
+            (false, true) => KeyRange::new(first_closed, None),
+            (false, false) => return None,
+        };
+        listed_range(partition, WORKFLOW_LISTING, namespace, position).intersect(&statuses)
     }
 
-    /// Returns false if no open run can match.
-    pub fn may_match_open(&self) -> bool {
-        self.may_match(WorkflowExecutionStatus::Running)
-    }
-
-    /// Returns false if no closed run can match.
-    pub fn may_match_closed(&self) -> bool {
+    fn may_match_closed(&self) -> bool {
         use WorkflowExecutionStatus::{Paused, Running, Unspecified};
         all_statuses()
             .any(|status| !matches!(status, Unspecified | Running | Paused) && self.may_match(status))
@@ -85,20 +98,28 @@ impl ListQuery {
 }
 
 /// The number of runs with each status.
-#[derive(Default)]
-pub struct RunCounts(BTreeMap<WorkflowExecutionStatus, i64>);
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct RunCounts(BTreeMap<i32, i64>);
 
 impl RunCounts {
     pub fn add(&mut self, run: &WorkflowExecutionInfo) {
-        *self.0.entry(run.status()).or_default() += 1;
+        *self.0.entry(run.status).or_default() += 1;
+    }
+
+    pub fn merge(&mut self, other: Self) {
+        other.0.into_iter().for_each(|(status, count)| *self.0.entry(status).or_default() += count);
+    }
+
+    pub fn total(&self) -> i64 {
+        self.0.values().sum()
     }
 
     /// Returns the total, and also the groups if the query has a `GROUP BY` clause.
     pub fn response(&self, query: &ListQuery) -> CountWorkflowExecutionsResponse {
-        let groups = self.0.iter().filter(|_| query.is_grouped).map(|(status, count)| AggregationGroup {
-            group_values: vec![attribute_payload(IndexedValueType::Keyword, status_name(*status))],
-            count: *count,
+        let groups = all_statuses().filter(|_| query.is_grouped).filter_map(|status| {
+            let group_values = vec![attribute_payload(IndexedValueType::Keyword, status_name(status))];
+            Some(AggregationGroup { group_values, count: *self.0.get(&status.into())? })
         });
-        CountWorkflowExecutionsResponse { count: self.0.values().sum(), groups: groups.collect() }
+        CountWorkflowExecutionsResponse { count: self.total(), groups: groups.collect() }
     }
 }

@@ -10,6 +10,7 @@ use crate::api::execution;
 use crate::api::workflow::WorkflowExecutionInfo;
 use crate::attributes::attribute_payload;
 use crate::error::ApiResult;
+use crate::keys::ObjectName;
 use crate::namespace::Namespace;
 use crate::time::{duration, timestamp};
 
@@ -109,18 +110,25 @@ fn invalid_queries_are_explained() {
 }
 
 #[test]
-fn a_query_tells_which_runs_can_match() {
-    for (text, ids, open, closed) in [
-        ("", None, true, true),
-        ("WorkflowId = 'a' and ExecutionStatus = 'Running'", Some(vec!["a"]), true, false),
-        ("(WorkflowId in ('a', 'b') or WorkflowId = 'c') and I = 1", Some(vec!["a", "b", "c"]), true, true),
-        ("WorkflowId != 'a' and ExecutionStatus != 'Running'", None, false, true),
-        ("WorkflowId = 'a' or ExecutionStatus = 'Failed'", None, true, true),
+fn only_rows_that_can_match_are_read() {
+    for (text, expected) in [
+        ("", "a A b B"),
+        ("WorkflowId = 'a' and ExecutionStatus = 'Running'", "a"),
+        ("(WorkflowId in ('a', 'c') or WorkflowId = 'b') and I = 1", "a A b B"),
+        ("WorkflowId != 'a' and ExecutionStatus != 'Running'", "A B"),
+        ("WorkflowId = 'a' or ExecutionStatus = 'Failed'", "a A b B"),
+        ("ExecutionStatus = 'Running' and ExecutionStatus = 'Failed'", ""),
     ] {
-        let query = query(text).unwrap();
+        // Capital letters are closed runs.
+        let is_read = |run: &&str| {
+            let name = ObjectName::new("default", &run.to_lowercase());
+            let range = query(text).unwrap().listing_range(name.partition(), "default", &[]);
+            range.is_some_and(|range| range.contains(&name.listing_key("1", name.id != *run, 5000)))
+        };
         assert_eq!(
-            (query.workflow_ids(), query.may_match_open(), query.may_match_closed()),
-            (ids, open, closed)
+            Vec::from_iter(["a", "A", "b", "B"].into_iter().filter(is_read)).join(" "),
+            expected,
+            "{text}"
         );
     }
 }

@@ -1,0 +1,141 @@
+//! Drives batch operations, one page of workflows at a time.
+
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+
+use super::records::encode;
+use super::state::WorkflowEngine;
+use crate::calls::{BatchCall, ListKind, ListScan, WorkflowCall};
+use kvorum_types::codec::keyspace::WORKFLOW_BATCH;
+use kvorum_workflow::api::common::WorkflowExecution;
+use kvorum_workflow::api::service as rpc;
+use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_workflow::batch::{BatchEffect, BatchRecord, BatchResetPoint, batch_not_found};
+use kvorum_workflow::machine::run_id_in;
+use kvorum_workflow::namespace::Namespace;
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto};
+
+const CONCURRENT_WORKFLOWS: usize = 16;
+
+impl WorkflowEngine {
+    /// Takes no lock, so that a request to stop doesn't wait for the current page.
+    pub(super) async fn serve_batch(&self, name: &ObjectName, call: BatchCall) -> ApiResult<Bytes> {
+        let mut loaded = self.load_record::<BatchRecord>(name.key(WORKFLOW_BATCH)).await?;
+        let now_ms = self.clock.now_ms();
+        match (call, &mut loaded.value) {
+            (BatchCall::Start(request, namespace, call_id), None) => {
+                loaded.value = Some(BatchRecord::start(request.0, &namespace, call_id, now_ms)?);
+            }
+            (_, None) => return Err(batch_not_found(&name.id)),
+            (BatchCall::Start(_, _, call_id), Some(batch)) => batch.check_repeated_start(call_id)?,
+            (BatchCall::Stop, Some(batch)) => batch.stop(now_ms)?,
+            (BatchCall::Describe, Some(batch)) => return Ok(encode(&Proto(batch.describe()))),
+            (BatchCall::Delete, Some(_)) => loaded.value = None,
+        }
+        self.save_record(&mut loaded).await?;
+        Ok(encode(&()))
+    }
+
+    pub(super) async fn tick_batch(&self, name: &ObjectName) -> ApiResult<()> {
+        let mut loaded = self.load_record::<BatchRecord>(name.key(WORKFLOW_BATCH)).await?;
+        let Some(batch) = &mut loaded.value else { return Ok(()) };
+        let namespace = match self.namespaces.get(&self.router, &name.namespace).await {
+            Err(error) if error.code == ApiCode::NotFound => {
+                loaded.value = None;
+                return self.save_record(&mut loaded).await;
+            }
+            found => found?,
+        };
+        let due_ms = batch.due_ms(namespace.retention_ms);
+        if due_ms > self.clock.now_ms() {
+            self.wake_record(WORKFLOW_BATCH, name, due_ms);
+        } else if batch.is_closed() {
+            loaded.value = None;
+        } else {
+            match self.continue_batch(batch, &namespace).await {
+                // For example, the query uses a search attribute that has been removed.
+                Err(error) if !error.is_temporary() => {
+                    tracing::warn!(%error, job = name.id, "a batch operation has failed");
+                    batch.stop(self.clock.now_ms())?;
+                }
+                result => result?,
+            }
+        }
+        self.save_record(&mut loaded).await
+    }
+
+    /// Counts the workflows if their number is unknown, and otherwise handles one page.
+    async fn continue_batch(&self, batch: &mut BatchRecord, namespace: &Namespace) -> ApiResult<()> {
+        let began_ms = self.clock.now_ms();
+        let (runs, next_token) = match batch.query() {
+            None => (batch.listed_page(), Vec::new()),
+            Some(query) if batch.total.is_none() => {
+                batch.total = Some(self.router.count_runs(namespace, &query).await?.total().cast_unsigned());
+                return Ok(());
+            }
+            Some(query) => {
+                let scan = ListScan::new(ListKind::Runs, namespace, &query)
+                    .page(batch.page_token.clone(), batch.page_size());
+                let (runs, next_token) = self.router.list::<WorkflowExecutionInfo>(scan).await?;
+                (
+                    runs.into_iter()
+                        .filter(|run| batch.includes(run))
+                        .filter_map(|run| run.execution)
+                        .collect(),
+                    next_token,
+                )
+            }
+        };
+        let requests = stream::iter(runs).map(|run| self.perform_for_batch(batch, run));
+        let results: Vec<_> = requests.buffer_unordered(CONCURRENT_WORKFLOWS).collect().await;
+        // A damaged workflow counts as a failure. After other temporary errors, the page is repeated.
+        let must_repeat = |error: &&ApiError| error.is_temporary() && error.code != ApiCode::Internal;
+        if let Some(error) = results.iter().filter_map(|result| result.as_ref().err()).find(must_repeat) {
+            return Err(error.clone());
+        }
+        batch.finish_page(&results, next_token, began_ms..self.clock.now_ms());
+        Ok(())
+    }
+
+    async fn perform_for_batch(&self, batch: &BatchRecord, run: WorkflowExecution) -> ApiResult<()> {
+        let name = ObjectName::new(&batch.name.namespace, &run.workflow_id);
+        let call = match batch.effect(&run)? {
+            BatchEffect::Terminate(request) => WorkflowCall::Terminate(Proto(request)),
+            BatchEffect::Cancel(request) => WorkflowCall::Cancel(Proto(request)),
+            BatchEffect::Signal(request) => WorkflowCall::Signal(Proto(request)),
+            BatchEffect::Delete(request) => {
+                WorkflowCall::Delete(run_id_in(&request.workflow_execution).to_owned())
+            }
+            BatchEffect::Reset(mut request, point) => {
+                request.workflow_task_finish_event_id = self.find_reset_point(&name, run, point).await?;
+                return self
+                    .router
+                    .workflow::<String>(&name, WorkflowCall::Reset(Proto(request)))
+                    .await
+                    .map(drop);
+            }
+        };
+        self.router.workflow(&name, call).await
+    }
+
+    async fn find_reset_point(
+        &self,
+        name: &ObjectName,
+        run: WorkflowExecution,
+        point: BatchResetPoint,
+    ) -> ApiResult<i64> {
+        let mut request =
+            rpc::GetWorkflowExecutionHistoryRequest { execution: Some(run), ..Default::default() };
+        let mut event_id = None;
+        loop {
+            let Proto(rpc::GetWorkflowExecutionHistoryResponse { history, next_page_token, .. }) =
+                self.router.workflow(name, WorkflowCall::History(Proto(request.clone()), 0)).await?;
+            event_id = point.find(event_id, &history.unwrap_or_default().events);
+            if next_page_token.is_empty() || (event_id.is_some() && point != BatchResetPoint::LastTask) {
+                return event_id
+                    .ok_or_else(|| ApiError::precondition("the run has not completed a workflow task"));
+            }
+            request.next_page_token = next_page_token;
+        }
+    }
+}

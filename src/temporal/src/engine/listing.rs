@@ -1,0 +1,153 @@
+//! Reads this shard's part of a list. There is no index: a query is evaluated for each row in turn.
+//!
+//! The position of a run or a schedule in its list is the part of its key after the namespace.
+
+use bytes::{BufMut, Bytes};
+use prost::Message;
+
+use super::state::WorkflowEngine;
+use crate::calls::{CountProgress, ListKind, ListScan};
+use kvorum_types::codec::keyspace::{WORKFLOW_BATCH, WORKFLOW_LISTING, WORKFLOW_SCHEDULE};
+use kvorum_types::{Error, KeyRange, Result, Timestamp, codec};
+use kvorum_workflow::ApiResult;
+use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
+use kvorum_workflow::batch::BatchRecord;
+use kvorum_workflow::keys::{listed_range, namespace_prefix};
+use kvorum_workflow::schedule::ScheduleRecord;
+use kvorum_workflow::visibility::{ListPage, ListQuery, RunCounts};
+
+/// The number of rows after which a list leaves the rest of a partition to the next call.
+const MAX_ROWS_PER_PARTITION: usize = 256;
+/// The number of rows after which a count leaves the rest of the shard to the next call.
+const MAX_COUNTED_ROWS: usize = 50_000;
+/// Most partitions contribute only a few entries to a page, so the first read is small.
+const FIRST_READ_ROWS: usize = 16;
+const READ_ROWS: usize = 256;
+
+/// Converts a row to an entry of a list. Returns `None` if the row doesn't match the query.
+type EntryReader<'a> = dyn Fn(&[u8]) -> Result<Option<Vec<u8>>> + Sync + 'a;
+
+pub fn decode_listing(row: &[u8]) -> Result<WorkflowExecutionInfo> {
+    let mut run = WorkflowExecutionInfo::decode(row)
+        .map_err(|error| Error::corrupt(format!("the listing row of a run is damaged: {error}")))?;
+    if run.close_time.is_none() {
+        // The row of an open run is not updated for each event.
+        (run.history_length, run.history_size_bytes, run.state_transition_count) = (0, 0, 0);
+    }
+    Ok(run)
+}
+
+impl WorkflowEngine {
+    pub(super) async fn list(&self, first_partition: u8, scan: &ListScan) -> ApiResult<ListPage> {
+        let (at, mut page) = (self.store.now().await?, ListPage::new(scan.max_entries));
+        let namespace = &scan.namespace.name;
+        match scan.kind {
+            ListKind::Runs => {
+                let query = ListQuery::for_runs(&scan.query, &scan.namespace)?;
+                let read = |row: &[u8]| {
+                    decode_listing(row).map(|run| query.matches_run(&run).then(|| run.encode_to_vec()))
+                };
+                for partition in self.partitions_from(first_partition) {
+                    let range = query.listing_range(partition, namespace, &scan.after);
+                    self.fill_page(&mut page, range, namespace, at, &read).await?;
+                }
+            }
+            ListKind::Schedules => {
+                let query = ListQuery::for_schedules(&scan.query, &scan.namespace)?;
+                let read = |row: &[u8]| {
+                    let entry =
+                        codec::decode::<ScheduleRecord>(row, "a schedule")?.list_entry(self.clock.now_ms());
+                    Ok(query.matches_schedule(&entry).then(|| entry.encode_to_vec()))
+                };
+                for partition in self.partitions_from(first_partition) {
+                    let range = listed_range(partition, WORKFLOW_SCHEDULE, namespace, &scan.after);
+                    self.fill_page(&mut page, Some(range), namespace, at, &read).await?;
+                }
+            }
+            ListKind::Batches => {
+                for partition in self.partitions_from(first_partition) {
+                    self.add_batches(&mut page, partition, scan, at).await?;
+                }
+            }
+        }
+        Ok(page)
+    }
+
+    /// Adds the entries of one partition. It only reads as far as the page still reaches.
+    async fn fill_page(
+        &self,
+        page: &mut ListPage,
+        mut range: Option<KeyRange>,
+        namespace: &str,
+        at: Timestamp,
+        read: &EntryReader<'_>,
+    ) -> Result<()> {
+        let (prefix_bytes, mut rows_read) = (namespace_prefix(0, 0, namespace).len(), 0);
+        while let Some(rows) = self.next_page(&mut range, at, (2 * rows_read).max(FIRST_READ_ROWS)).await? {
+            for (key, row) in rows {
+                let position = key.slice(prefix_bytes..);
+                if !page.covers(&position) {
+                    return Ok(());
+                }
+                read(&row.value)?.into_iter().for_each(|entry| page.insert(position.clone(), entry.into()));
+                rows_read += 1;
+                if rows_read == MAX_ROWS_PER_PARTITION {
+                    page.end_at(position);
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Batch operations are listed from the newest to the oldest, so each page reads all of them.
+    async fn add_batches(
+        &self,
+        page: &mut ListPage,
+        partition: u8,
+        scan: &ListScan,
+        at: Timestamp,
+    ) -> Result<()> {
+        let mut range = Some(listed_range(partition, WORKFLOW_BATCH, &scan.namespace.name, &[]));
+        while let Some(rows) = self.next_page(&mut range, at, READ_ROWS).await? {
+            for (_, row) in rows {
+                let batch: BatchRecord = codec::decode(&row.value, "a batch operation")?;
+                let mut position = Vec::new();
+                position.put_u64(!batch.started_ms);
+                position.put_slice(batch.name.id.as_bytes());
+                if position[..] > scan.after[..] {
+                    page.insert(position.into(), batch.list_entry().encode_to_vec().into());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts matching runs. `scan.after` only applies to the first partition.
+    pub(super) async fn count_runs(&self, first_partition: u8, scan: &ListScan) -> ApiResult<CountProgress> {
+        let (query, at) = (ListQuery::for_runs(&scan.query, &scan.namespace)?, self.store.now().await?);
+        let prefix_bytes = namespace_prefix(0, WORKFLOW_LISTING, &scan.namespace.name).len();
+        let (mut counts, mut rows_read) = (RunCounts::default(), 0);
+        for partition in self.partitions_from(first_partition) {
+            let after = if partition == first_partition { &scan.after[..] } else { &[] };
+            let mut range = query.listing_range(partition, &scan.namespace.name, after);
+            while let Some(rows) = self.next_page(&mut range, at, READ_ROWS).await? {
+                for (key, row) in rows {
+                    let run = decode_listing(&row.value)?;
+                    if query.matches_run(&run) {
+                        counts.add(&run);
+                    }
+                    rows_read += 1;
+                    if rows_read == MAX_COUNTED_ROWS {
+                        return Ok(CountProgress {
+                            counts,
+                            next: Some((partition, key.slice(prefix_bytes..))),
+                        });
+                    }
+                }
+            }
+        }
+        let next = u8::try_from(self.partitions.end).ok().map(|partition| (partition, Bytes::new()));
+        Ok(CountProgress { counts, next })
+    }
+}

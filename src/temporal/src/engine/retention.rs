@@ -1,0 +1,84 @@
+//! Deletes closed runs after the retention period of their namespace.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use tokio::time::sleep;
+
+use super::listing::decode_listing;
+use super::state::WorkflowEngine;
+use kvorum_types::codec::keyspace::{WORKFLOW_LISTING, saga_prefix};
+use kvorum_types::{Error, KeyRange};
+use kvorum_workflow::keys::{listing_start, namespace_prefix};
+use kvorum_workflow::{ApiCode, ApiResult, ObjectName};
+
+const PAUSE_BETWEEN_PASSES: Duration = Duration::from_secs(60);
+const CONCURRENT_DELETIONS: usize = 32;
+
+impl WorkflowEngine {
+    pub(super) async fn run_retention(&self) {
+        loop {
+            sleep(PAUSE_BETWEEN_PASSES).await;
+            for partition in self.partitions_from(0) {
+                if let Err(error) = self.expire_partition(partition).await {
+                    tracing::debug!(%error, partition, "can't delete expired workflows; the next pass retries");
+                }
+            }
+        }
+    }
+
+    /// Visits only the namespaces that have runs in the partition.
+    async fn expire_partition(&self, partition: u8) -> ApiResult<()> {
+        let all = KeyRange::prefix(saga_prefix(partition, WORKFLOW_LISTING));
+        let at = self.store.now().await?;
+        let mut rest = Some(all.clone());
+        while let Some(rows) = self.next_page(&mut rest, at, 1).await? {
+            let Some((key, _)) = rows.first() else { continue };
+            let namespace = namespace_in(key)?;
+            let end = KeyRange::prefix(namespace_prefix(partition, WORKFLOW_LISTING, namespace)).end;
+            rest = end.clone().map(|start| KeyRange::new(start, all.end.clone()));
+            let retention_ms = match self.namespaces.get(&self.router, namespace).await {
+                // The deletion of a namespace also deletes its runs.
+                Err(error) if error.code == ApiCode::NotFound => continue,
+                found => found?.retention_ms,
+            };
+            let newest_expired =
+                listing_start(partition, namespace, true, at.unix_ms().saturating_sub(retention_ms));
+            self.expire_runs(namespace, KeyRange::new(newest_expired.freeze(), end)).await?;
+        }
+        Ok(())
+    }
+
+    async fn expire_runs(&self, namespace: &str, range: KeyRange) -> ApiResult<()> {
+        let mut range = Some(range);
+        while range.is_some() {
+            // There can be too many runs to delete them within the lifetime of one snapshot.
+            let rows = self.next_page(&mut range, self.store.now().await?, CONCURRENT_DELETIONS).await?;
+            let deletions = rows.into_iter().flatten().map(|(_, row)| self.expire_run(namespace, row.value));
+            for error in join_all(deletions).await.into_iter().filter_map(Result::err) {
+                match error.code {
+                    // A client has deleted the run in the meantime.
+                    ApiCode::NotFound => {}
+                    ApiCode::Internal => {
+                        tracing::error!(%error, namespace, "a damaged workflow can't be deleted")
+                    }
+                    _ => return Err(error),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn expire_run(&self, namespace: &str, row: Bytes) -> ApiResult<()> {
+        let run =
+            decode_listing(&row)?.execution.ok_or_else(|| Error::corrupt("a listing row names no run"))?;
+        self.delete(&ObjectName::new(namespace, &run.workflow_id), &run.run_id).await
+    }
+}
+
+fn namespace_in(listing_key: &[u8]) -> ApiResult<&str> {
+    let name = listing_key.get(3..).and_then(|rest| rest.split(|byte| *byte == 0).next());
+    let name = name.and_then(|name| str::from_utf8(name).ok());
+    Ok(name.ok_or_else(|| Error::corrupt(format!("the key {listing_key:?} contains no namespace")))?)
+}

@@ -1,0 +1,181 @@
+//! Drives schedules. [`kvorum_workflow::schedule`] makes all decisions, and describes the steps.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, timeout};
+
+use super::records::{LoadedRecord, encode};
+use super::state::{WorkflowEngine, object_id};
+use crate::calls::{ScheduleCall, WorkflowCall};
+use kvorum_types::codec::keyspace::WORKFLOW_SCHEDULE;
+use kvorum_workflow::api::enums::HistoryEventFilterType;
+use kvorum_workflow::api::service as rpc;
+use kvorum_workflow::schedule::{RunProgress, ScheduleEffect, ScheduleRecord, schedule_not_found};
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, checks};
+
+/// After this time, a schedule with more work releases its lock, so that waiting requests are served.
+const MAX_TURN: Duration = Duration::from_millis(500);
+/// The time limit of a call to a workflow. It is short, because the schedule is locked meanwhile.
+const WORKFLOW_CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+type LoadedSchedule = LoadedRecord<ScheduleRecord>;
+
+impl WorkflowEngine {
+    pub(super) async fn serve_schedule(&self, name: &ObjectName, call: ScheduleCall) -> ApiResult<Bytes> {
+        let _lock = self.records.locks.lock(&object_id(WORKFLOW_SCHEDULE, name)).await;
+        let mut loaded: LoadedSchedule = self.load_record(name.key(WORKFLOW_SCHEDULE)).await?;
+        let now_ms = self.clock.now_ms();
+        let reply = match (call, &mut loaded.value) {
+            (ScheduleCall::Create(request, namespace), None) => encode(
+                &loaded.value.insert(ScheduleRecord::create(request.0, &namespace, now_ms)?).conflict_token(),
+            ),
+            (_, None) => return Err(schedule_not_found(&name.id)),
+            (ScheduleCall::Create(request, _), Some(schedule)) => {
+                schedule.check_repeated_create(&request.request_id)?;
+                encode(&schedule.conflict_token())
+            }
+            (ScheduleCall::Update(request, namespace), Some(schedule)) => {
+                schedule.update(request.0, &namespace, now_ms)?;
+                encode(&())
+            }
+            (ScheduleCall::Patch(Proto(request)), Some(schedule)) => {
+                schedule.patch(request.patch.unwrap_or_default(), &request.request_id, now_ms)?;
+                encode(&())
+            }
+            (ScheduleCall::MatchingTimes(request), Some(schedule)) => {
+                let start_time = schedule.matching_times(&request.start_time, &request.end_time);
+                return Ok(encode(&Proto(rpc::ListScheduleMatchingTimesResponse { start_time })));
+            }
+            (ScheduleCall::Describe, Some(_)) => return self.describe_schedule(name, loaded).await,
+            (ScheduleCall::Delete, Some(_)) => {
+                loaded.value = None;
+                encode(&())
+            }
+        };
+        self.save_record(&mut loaded).await?;
+        Ok(reply)
+    }
+
+    /// Does the pending work first, because clients expect to see the effect of a trigger immediately.
+    async fn describe_schedule(&self, name: &ObjectName, mut loaded: LoadedSchedule) -> ApiResult<Bytes> {
+        if let Err(error) = self.drive_schedule(name, &mut loaded).await {
+            tracing::debug!(%error, schedule = name.id, "can't continue a schedule; describing its stored state");
+            loaded = self.load_record(name.key(WORKFLOW_SCHEDULE)).await?;
+        }
+        let schedule = loaded.value.ok_or_else(|| schedule_not_found(&name.id))?;
+        Ok(encode(&Proto(schedule.describe(self.clock.now_ms()))))
+    }
+
+    /// The caller must hold the schedule's lock.
+    pub(super) async fn tick_schedule(&self, name: &ObjectName) -> ApiResult<()> {
+        self.drive_schedule(name, &mut self.load_record(name.key(WORKFLOW_SCHEDULE)).await?).await
+    }
+
+    async fn drive_schedule(&self, name: &ObjectName, loaded: &mut LoadedSchedule) -> ApiResult<()> {
+        let began = Instant::now();
+        let Some(schedule) = &mut loaded.value else { return Ok(()) };
+        // The overlap policy needs the current state of the workflow, even if it has continued as new.
+        while let Some(progress) = self.progress_of_run(schedule).await? {
+            schedule.observe(progress);
+            if schedule.tracked_run().is_some() && began.elapsed() > MAX_TURN {
+                return self.save_record(loaded).await;
+            }
+        }
+        let now_ms = self.clock.now_ms();
+        schedule.advance(now_ms);
+        loaded.value.take_if(|schedule| schedule.expires_ms().is_some_and(|expires_ms| expires_ms <= now_ms));
+        self.save_record(loaded).await?;
+        while let Some(schedule) = &mut loaded.value
+            && let Some(effect) = schedule.next_effect()
+        {
+            self.perform_for_schedule(schedule, effect).await?;
+            self.save_record(loaded).await?;
+            if began.elapsed() > MAX_TURN {
+                break;
+            }
+        }
+        if let Some(due_ms) = loaded.value.as_ref().and_then(|schedule| schedule.due_ms(now_ms)) {
+            self.wake_record(WORKFLOW_SCHEDULE, name, due_ms);
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the schedule has no running workflow, or if its run is still open.
+    async fn progress_of_run(&self, schedule: &ScheduleRecord) -> ApiResult<Option<RunProgress>> {
+        let Some(run) = schedule.tracked_run() else { return Ok(None) };
+        let name = ObjectName::new(&schedule.name.namespace, &run.workflow_id);
+        let request = rpc::GetWorkflowExecutionHistoryRequest {
+            execution: Some(run),
+            history_event_filter_type: HistoryEventFilterType::CloseEvent.into(),
+            ..Default::default()
+        };
+        match self.call_briefly(&name, WorkflowCall::History(Proto(request), 0)).await {
+            Ok(Proto(rpc::GetWorkflowExecutionHistoryResponse { history, .. })) => {
+                Ok(history.unwrap_or_default().events.pop().and_then(RunProgress::from_event))
+            }
+            Err(error) if error.code == ApiCode::NotFound => Ok(Some(RunProgress::Deleted)),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn perform_for_schedule(
+        &self,
+        schedule: &mut ScheduleRecord,
+        effect: ScheduleEffect,
+    ) -> ApiResult<()> {
+        let call = match effect {
+            ScheduleEffect::Start(request) => return self.start_for_schedule(schedule, *request).await,
+            ScheduleEffect::Cancel(request) => WorkflowCall::Cancel(Proto(*request)),
+            ScheduleEffect::Terminate(request) => WorkflowCall::Terminate(Proto(*request)),
+        };
+        let name = ObjectName::new(
+            &schedule.name.namespace,
+            &schedule.tracked_run().unwrap_or_default().workflow_id,
+        );
+        match self.call_briefly(&name, call).await {
+            Ok(()) => {}
+            Err(error) if error.is_temporary() => return Err(error),
+            // The workflow has closed in the meantime.
+            Err(error) if error.code == ApiCode::NotFound => {}
+            Err(error) => {
+                tracing::warn!(%error, schedule = schedule.name.id, "a schedule can't stop its workflow")
+            }
+        }
+        schedule.finish_stop();
+        Ok(())
+    }
+
+    async fn start_for_schedule(
+        &self,
+        schedule: &mut ScheduleRecord,
+        mut request: rpc::StartWorkflowExecutionRequest,
+    ) -> ApiResult<()> {
+        let name = ObjectName::new(&request.namespace, &request.workflow_id);
+        let started = async {
+            checks::start(&mut request)?;
+            self.call_briefly(&name, WorkflowCall::Start(Proto(request), None)).await
+        };
+        let run_id = match started.await {
+            // If the request is a repetition, the workflow may already be in a later run.
+            Ok(Proto(rpc::StartWorkflowExecutionResponse { first_execution_run_id, .. })) => {
+                Some(first_execution_run_id)
+            }
+            Err(error) if error.is_temporary() => return Err(error),
+            Err(error) => {
+                tracing::warn!(%error, schedule = schedule.name.id, "a schedule skips an action, because its workflow can't start");
+                None
+            }
+        };
+        schedule.finish_start(run_id.as_deref(), self.clock.now_ms());
+        Ok(())
+    }
+
+    async fn call_briefly<R: DeserializeOwned>(&self, name: &ObjectName, call: WorkflowCall) -> ApiResult<R> {
+        let reply = timeout(WORKFLOW_CALL_TIMEOUT, self.router.workflow(name, call)).await;
+        reply.map_err(|_| {
+            ApiError::new(ApiCode::Unavailable, format!("the shard of workflow {:?} doesn't reply", name.id))
+        })?
+    }
+}

@@ -1,0 +1,81 @@
+//! Lists and counts runs, schedules and batch operations across all shards.
+//!
+//! Each shard reads its rows at its own timestamp, and so does each page. A run that closes between two pages
+//! moves to a later position, and can therefore appear twice.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message;
+use tokio::time::Instant;
+
+use crate::calls::{CountProgress, ListKind, ListScan, ShardCall};
+use crate::router::EngineRouter;
+use kvorum_types::Error;
+use kvorum_workflow::ApiResult;
+use kvorum_workflow::checks::require;
+use kvorum_workflow::limits::MAX_ID_BYTES;
+use kvorum_workflow::namespace::Namespace;
+use kvorum_workflow::visibility::{ListPage, RunCounts};
+
+/// If few entries match, a page is returned after this time, even if it is not full.
+const MAX_SEARCH_TIME: Duration = Duration::from_secs(3);
+const MAX_PAGE_ENTRIES: usize = 1_000;
+
+/// Returns the number of entries per page. Sizes that are not positive select the maximum.
+pub fn page_entries(requested: i32) -> usize {
+    let requested = usize::try_from(requested).ok().filter(|size| *size > 0);
+    requested.unwrap_or(MAX_PAGE_ENTRIES).min(MAX_PAGE_ENTRIES)
+}
+
+pub fn check_page_token(token: &[u8]) -> ApiResult<()> {
+    // A position contains at most a time, an id and a run id.
+    require(token.len() <= MAX_ID_BYTES + 64, "Invalid NextPageToken.")
+}
+
+impl ListScan {
+    /// Returns the request for the first page, with the maximum number of entries.
+    pub fn new(kind: ListKind, namespace: &Namespace, query: &str) -> Self {
+        let (namespace, query) = (namespace.clone(), query.to_owned());
+        Self { kind, namespace, query, after: Bytes::new(), max_entries: MAX_PAGE_ENTRIES }
+    }
+
+    pub fn page(self, token: Vec<u8>, max_entries: usize) -> Self {
+        Self { after: token.into(), max_entries, ..self }
+    }
+}
+
+impl EngineRouter {
+    /// Returns the entries of a page, and the token for the next page. `T` must fit the kind of the list.
+    pub async fn list<T: Message + Default>(&self, mut scan: ListScan) -> ApiResult<(Vec<T>, Vec<u8>)> {
+        check_page_token(&scan.after)?;
+        let (began, mut page) = (Instant::now(), ListPage::new(scan.max_entries));
+        loop {
+            let mut part = ListPage::new(scan.max_entries);
+            let shards =
+                self.call_all(|partition| ShardCall::List(partition, Box::new(scan.clone()))).await?;
+            shards.into_iter().for_each(|shard| part.merge(shard));
+            page.append(part);
+            scan = scan.page(page.next_token(), page.room());
+            if scan.after.is_empty() || scan.max_entries == 0 || began.elapsed() > MAX_SEARCH_TIME {
+                break;
+            }
+        }
+        let entries = page.entries().map(|entry| T::decode(&entry[..])).collect::<Result<_, _>>();
+        let entries =
+            entries.map_err(|error| Error::corrupt(format!("an entry of a list is damaged: {error}")))?;
+        Ok((entries, page.next_token()))
+    }
+
+    pub async fn count_runs(&self, namespace: &Namespace, query: &str) -> ApiResult<RunCounts> {
+        let (mut counts, mut next) = (RunCounts::default(), Some((0, Bytes::new())));
+        while let Some((partition, after)) = next {
+            let scan = ListScan { after, ..ListScan::new(ListKind::Runs, namespace, query) };
+            let progress: CountProgress =
+                self.call(partition, &ShardCall::CountRuns(partition, Box::new(scan))).await?;
+            counts.merge(progress.counts);
+            next = progress.next;
+        }
+        Ok(counts)
+    }
+}

@@ -1,0 +1,62 @@
+//! The calls about batch operations. The engine of the operation's shard validates their contents.
+
+use serde::de::DeserializeOwned;
+
+use super::call::TemporalCall;
+use crate::calls::{BatchCall, ListKind, ListScan, ShardCall};
+use crate::listing::page_entries;
+use kvorum_workflow::api::service as rpc;
+use kvorum_workflow::namespace::Namespace;
+use kvorum_workflow::{ApiResult, ObjectName, Proto, checks};
+
+/// Authorizes the call, and checks the job's id.
+async fn check(call: &TemporalCall, namespace: &str, job_id: &str) -> ApiResult<ObjectName> {
+    call.namespace(namespace).await?;
+    checks::id("JobId", job_id).map(|()| ObjectName::new(namespace, job_id))
+}
+
+async fn send<R: DeserializeOwned>(
+    call: &TemporalCall,
+    name: ObjectName,
+    request: BatchCall,
+) -> ApiResult<R> {
+    call.router.call(name.partition(), &ShardCall::Batch(name, Box::new(request))).await
+}
+
+pub async fn start(
+    call: &TemporalCall,
+    request: rpc::StartBatchOperationRequest,
+) -> ApiResult<rpc::StartBatchOperationResponse> {
+    let name = check(call, &request.namespace, &request.job_id).await?;
+    let namespace = Namespace::clone(&*call.current_namespace(&request.namespace).await?);
+    send::<()>(call, name, BatchCall::Start(Box::new(Proto(request)), namespace, rand::random())).await?;
+    Ok(Default::default())
+}
+
+pub async fn stop(
+    call: &TemporalCall,
+    request: rpc::StopBatchOperationRequest,
+) -> ApiResult<rpc::StopBatchOperationResponse> {
+    let name = check(call, &request.namespace, &request.job_id).await?;
+    checks::require(!request.reason.is_empty(), "Reason is not set on request.")?;
+    send::<()>(call, name, BatchCall::Stop).await?;
+    Ok(Default::default())
+}
+
+pub async fn describe(
+    call: &TemporalCall,
+    request: rpc::DescribeBatchOperationRequest,
+) -> ApiResult<rpc::DescribeBatchOperationResponse> {
+    let name = check(call, &request.namespace, &request.job_id).await?;
+    send(call, name, BatchCall::Describe).await.map(|Proto(response)| response)
+}
+
+pub async fn list(
+    call: &TemporalCall,
+    request: rpc::ListBatchOperationsRequest,
+) -> ApiResult<rpc::ListBatchOperationsResponse> {
+    let scan = ListScan::new(ListKind::Batches, &*call.namespace(&request.namespace).await?, "");
+    let (operation_info, next_page_token) =
+        call.router.list(scan.page(request.next_page_token, page_entries(request.page_size))).await?;
+    Ok(rpc::ListBatchOperationsResponse { operation_info, next_page_token })
+}

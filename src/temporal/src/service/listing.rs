@@ -1,0 +1,133 @@
+//! The calls that list and count workflows.
+
+use std::sync::Arc;
+
+use super::call::TemporalCall;
+use crate::calls::{ListKind, ListScan};
+use crate::listing::page_entries;
+use kvorum_workflow::ApiResult;
+use kvorum_workflow::api::enums::WorkflowExecutionStatus as Status;
+use kvorum_workflow::api::filter::StartTimeFilter;
+use kvorum_workflow::api::service::{
+    self as rpc, list_closed_workflow_executions_request::Filters as ClosedFilter,
+    list_open_workflow_executions_request::Filters as OpenFilter,
+};
+use kvorum_workflow::checks::require;
+use kvorum_workflow::namespace::Namespace;
+use kvorum_workflow::time::unix_ms;
+use kvorum_workflow::visibility::ListQuery;
+
+/// Authorizes the call, and checks its query. The namespace is read again before the query is rejected,
+/// because a search attribute may have just been added.
+async fn check_query(
+    call: &TemporalCall,
+    namespace: &str,
+    query: &str,
+) -> ApiResult<(Arc<Namespace>, ListQuery)> {
+    let cached = call.namespace(namespace).await?;
+    if let Ok(query) = ListQuery::for_runs(query, &cached) {
+        return Ok((cached, query));
+    }
+    let current = call.current_namespace(namespace).await?;
+    ListQuery::for_runs(query, &current).map(|query| (current, query))
+}
+
+pub async fn list(
+    call: &TemporalCall,
+    request: rpc::ListWorkflowExecutionsRequest,
+) -> ApiResult<rpc::ListWorkflowExecutionsResponse> {
+    let (namespace, _) = check_query(call, &request.namespace, &request.query).await?;
+    let scan = ListScan::new(ListKind::Runs, &namespace, &request.query);
+    let (executions, next_page_token) =
+        call.router.list(scan.page(request.next_page_token, page_entries(request.page_size))).await?;
+    Ok(rpc::ListWorkflowExecutionsResponse { executions, next_page_token })
+}
+
+pub async fn count(
+    call: &TemporalCall,
+    request: rpc::CountWorkflowExecutionsRequest,
+) -> ApiResult<rpc::CountWorkflowExecutionsResponse> {
+    let (namespace, query) = check_query(call, &request.namespace, &request.query).await?;
+    Ok(call.router.count_runs(&namespace, &request.query).await?.response(&query))
+}
+
+pub async fn list_open(
+    call: &TemporalCall,
+    request: rpc::ListOpenWorkflowExecutionsRequest,
+) -> ApiResult<rpc::ListOpenWorkflowExecutionsResponse> {
+    call.authorize(&request.namespace).await?;
+    let filter = match &request.filters {
+        None => String::new(),
+        Some(OpenFilter::ExecutionFilter(filter)) => and_equals("WorkflowId", &filter.workflow_id),
+        Some(OpenFilter::TypeFilter(filter)) => and_equals("WorkflowType", &filter.name),
+    };
+    let query = format!(
+        "ExecutionStatus = 'Running'{filter}{}",
+        and_between("StartTime", request.start_time_filter)?
+    );
+    let rpc::ListOpenWorkflowExecutionsRequest {
+        namespace,
+        maximum_page_size: page_size,
+        next_page_token,
+        ..
+    } = request;
+    let page =
+        list(call, rpc::ListWorkflowExecutionsRequest { namespace, page_size, next_page_token, query })
+            .await?;
+    Ok(rpc::ListOpenWorkflowExecutionsResponse {
+        executions: page.executions,
+        next_page_token: page.next_page_token,
+    })
+}
+
+pub async fn list_closed(
+    call: &TemporalCall,
+    request: rpc::ListClosedWorkflowExecutionsRequest,
+) -> ApiResult<rpc::ListClosedWorkflowExecutionsResponse> {
+    call.authorize(&request.namespace).await?;
+    let filter = match &request.filters {
+        None => String::new(),
+        Some(ClosedFilter::ExecutionFilter(filter)) => and_equals("WorkflowId", &filter.workflow_id),
+        Some(ClosedFilter::TypeFilter(filter)) => and_equals("WorkflowType", &filter.name),
+        Some(ClosedFilter::StatusFilter(filter)) => {
+            let is_closed = !matches!(filter.status(), Status::Unspecified | Status::Running);
+            require(is_closed, "StatusFilter must be specified and must be not Running.")?;
+            format!(" AND ExecutionStatus = {}", filter.status)
+        }
+    };
+    // Despite its name, the filter applies to the close time.
+    let query = format!(
+        "ExecutionStatus != 'Running'{filter}{}",
+        and_between("CloseTime", request.start_time_filter)?
+    );
+    let rpc::ListClosedWorkflowExecutionsRequest {
+        namespace,
+        maximum_page_size: page_size,
+        next_page_token,
+        ..
+    } = request;
+    let page =
+        list(call, rpc::ListWorkflowExecutionsRequest { namespace, page_size, next_page_token, query })
+            .await?;
+    Ok(rpc::ListClosedWorkflowExecutionsResponse {
+        executions: page.executions,
+        next_page_token: page.next_page_token,
+    })
+}
+
+fn and_equals(attribute: &str, value: &str) -> String {
+    format!(" AND {attribute} = '{}'", value.replace('\\', "\\\\").replace('\'', "''"))
+}
+
+fn and_between(attribute: &str, filter: Option<StartTimeFilter>) -> ApiResult<String> {
+    let StartTimeFilter { earliest_time, latest_time } = filter.unwrap_or_default();
+    let (earliest_ms, latest_ms) =
+        (unix_ms(&earliest_time), Some(unix_ms(&latest_time)).filter(|ms| *ms > 0).unwrap_or(u64::MAX));
+    require(
+        earliest_ms <= latest_ms,
+        "EarliestTime in StartTimeFilter should not be larger than LatestTime.",
+    )?;
+    let [earliest_ns, latest_ns] =
+        [earliest_ms, latest_ms].map(|ms| i64::try_from(ms.saturating_mul(1_000_000)).unwrap_or(i64::MAX));
+    Ok(format!(" AND {attribute} BETWEEN {earliest_ns} AND {latest_ns}"))
+}

@@ -1,0 +1,117 @@
+//! The calls about schedules. The engine of the schedule's shard validates their contents.
+
+use serde::de::DeserializeOwned;
+
+use super::call::{TemporalCall, ensure_id};
+use crate::calls::{ListKind, ListScan, ScheduleCall, ShardCall};
+use crate::listing::page_entries;
+use kvorum_workflow::api::schedule::ScheduleListEntry;
+use kvorum_workflow::api::service as rpc;
+use kvorum_workflow::namespace::Namespace;
+use kvorum_workflow::schedule::check_schedule_id;
+use kvorum_workflow::{ApiResult, ObjectName, Proto};
+
+/// Authorizes the call, and checks the schedule's id.
+async fn check(call: &TemporalCall, namespace: &str, id: &str) -> ApiResult<ObjectName> {
+    call.namespace(namespace).await?;
+    check_schedule_id(id).map(|()| ObjectName::new(namespace, id))
+}
+
+async fn send<R: DeserializeOwned>(
+    call: &TemporalCall,
+    name: ObjectName,
+    request: ScheduleCall,
+) -> ApiResult<R> {
+    call.router.call(name.partition(), &ShardCall::Schedule(name, Box::new(request))).await
+}
+
+pub async fn create(
+    call: &TemporalCall,
+    request: rpc::CreateScheduleRequest,
+) -> ApiResult<rpc::CreateScheduleResponse> {
+    let name = check(call, &request.namespace, &request.schedule_id).await?;
+    let namespace = Namespace::clone(&*call.current_namespace(&request.namespace).await?);
+    Ok(rpc::CreateScheduleResponse {
+        conflict_token: send(call, name, ScheduleCall::Create(Proto(request), namespace)).await?,
+    })
+}
+
+pub async fn update(
+    call: &TemporalCall,
+    mut request: rpc::UpdateScheduleRequest,
+) -> ApiResult<rpc::UpdateScheduleResponse> {
+    let name = check(call, &request.namespace, &request.schedule_id).await?;
+    let namespace = Namespace::clone(&*call.current_namespace(&request.namespace).await?);
+    ensure_id("RequestId", &mut request.request_id)?;
+    send::<()>(call, name, ScheduleCall::Update(Proto(request), namespace)).await?;
+    Ok(Default::default())
+}
+
+pub async fn patch(
+    call: &TemporalCall,
+    mut request: rpc::PatchScheduleRequest,
+) -> ApiResult<rpc::PatchScheduleResponse> {
+    let name = check(call, &request.namespace, &request.schedule_id).await?;
+    ensure_id("RequestId", &mut request.request_id)?;
+    send::<()>(call, name, ScheduleCall::Patch(Proto(request))).await?;
+    Ok(Default::default())
+}
+
+pub async fn describe(
+    call: &TemporalCall,
+    request: rpc::DescribeScheduleRequest,
+) -> ApiResult<rpc::DescribeScheduleResponse> {
+    let name = check(call, &request.namespace, &request.schedule_id).await?;
+    send(call, name, ScheduleCall::Describe).await.map(|Proto(response)| response)
+}
+
+pub async fn matching_times(
+    call: &TemporalCall,
+    request: rpc::ListScheduleMatchingTimesRequest,
+) -> ApiResult<rpc::ListScheduleMatchingTimesResponse> {
+    let name = check(call, &request.namespace, &request.schedule_id).await?;
+    send(call, name, ScheduleCall::MatchingTimes(Proto(request))).await.map(|Proto(response)| response)
+}
+
+pub async fn delete(
+    call: &TemporalCall,
+    request: rpc::DeleteScheduleRequest,
+) -> ApiResult<rpc::DeleteScheduleResponse> {
+    let name = check(call, &request.namespace, &request.schedule_id).await?;
+    send::<()>(call, name, ScheduleCall::Delete).await?;
+    Ok(Default::default())
+}
+
+pub async fn list(
+    call: &TemporalCall,
+    request: rpc::ListSchedulesRequest,
+) -> ApiResult<rpc::ListSchedulesResponse> {
+    let scan = ListScan::new(
+        ListKind::Schedules,
+        &*call.current_namespace(&request.namespace).await?,
+        &request.query,
+    );
+    let (schedules, next_page_token) =
+        call.router.list(scan.page(request.next_page_token, page_entries(request.maximum_page_size))).await?;
+    Ok(rpc::ListSchedulesResponse { schedules, next_page_token })
+}
+
+pub async fn count(
+    call: &TemporalCall,
+    request: rpc::CountSchedulesRequest,
+) -> ApiResult<rpc::CountSchedulesResponse> {
+    let mut scan = ListScan::new(
+        ListKind::Schedules,
+        &*call.current_namespace(&request.namespace).await?,
+        &request.query,
+    );
+    let mut count = 0;
+    loop {
+        let (schedules, next_token) = call.router.list::<ScheduleListEntry>(scan.clone()).await?;
+        count += schedules.len() as i64;
+        if next_token.is_empty() {
+            return Ok(rpc::CountSchedulesResponse { count, groups: Vec::new() });
+        }
+        scan.after = next_token.into();
+    }
+}
