@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use kvorum_types::{Timestamp, TxnWrite};
 use kvorum_workflow::api::service as rpc;
-use kvorum_workflow::machine::{ActivityReport, CommandRejection, OutboxMessage};
+use kvorum_workflow::machine::{
+    ActivityControl, ActivityReport, ActivitySelector, CommandRejection, OutboxMessage,
+};
 use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::token::WorkerToken;
 use kvorum_workflow::visibility::RunCounts;
@@ -83,7 +85,7 @@ pub enum WorkflowCall {
     CompleteTask(WorkerToken, Proto<rpc::RespondWorkflowTaskCompletedRequest>, Option<CommandRejection>),
     FailTask(WorkerToken, Proto<rpc::RespondWorkflowTaskFailedRequest>),
     AnswerQuery(u128, Proto<rpc::RespondQueryTaskCompletedRequest>),
-    /// Contains the worker's identity, and returns whether the worker should stop the activity.
+    /// Contains the worker's identity, and returns an `ActivityStatus`.
     ReportActivity(WorkerToken, String, ActivityReport),
     /// Makes a task ready again that didn't reach its worker.
     ReturnTask(WorkerToken),
@@ -93,6 +95,8 @@ pub enum WorkflowCall {
     Receive(OutboxMessage),
     /// Returns a [`PreparedWrites`].
     Prepare(TxnOperations),
+    /// Contains the run id.
+    ControlActivities(String, ActivitySelector, ActivityControl),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]

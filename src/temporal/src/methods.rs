@@ -1,6 +1,7 @@
 //! The table of all supported calls. Their handlers take and return encoded messages.
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
 use futures::future::BoxFuture;
@@ -17,6 +18,8 @@ use kvorum_workflow::{ApiError, ApiResult};
 
 /// In gRPC, each message is preceded by a compression flag and its length.
 pub const FRAME_HEADER_BYTES: usize = 5;
+
+const MAX_PERMISSION_AGE: Duration = Duration::from_millis(100);
 
 pub struct TemporalMethod {
     pub path: &'static str,
@@ -78,6 +81,9 @@ pub static METHODS: &[TemporalMethod] = methods! {
         "RespondActivityTaskCanceledById" Write workers::cancel_activity_by_id;
         "RespondWorkflowTaskFailed" Write workers::fail_task;
         "RespondQueryTaskCompleted" Write workers::answer_query;
+        "PauseActivity" Write workers::pause_activity;
+        "UnpauseActivity" Write workers::unpause_activity;
+        "ResetActivity" Write workers::reset_activity;
         "ResetStickyTaskQueue" Write workers::reset_sticky_queue;
         "ShutdownWorker" Write workers::shut_down;
         "DescribeTaskQueue" Read workers::describe_queue;
@@ -165,9 +171,17 @@ impl TemporalApi {
         let (router, access) = (self.router().await?.clone(), method.access);
         let call =
             TemporalCall { api: self.clone(), caller, router, access, deadline, subject: OnceLock::new() };
+        let began = Instant::now();
         let served = self.stopping.run_until_cancelled((method.handler)(&call, request)).await;
         let response = served
             .unwrap_or_else(|| Err(Error::unavailable("the node is stopping: use another node").into()));
+        if let Some(namespace) =
+            call.subject.get().filter(|_| access == Read || method.path.contains("/Poll"))
+            && began.elapsed() > MAX_PERMISSION_AGE
+        {
+            // The caller may have lost its permission while the call was waiting.
+            call.caller.check(access, namespace).await?;
+        }
         if let (NamespaceAccess::Admin | NamespaceAccess::Cluster, Some(namespace)) =
             (access, call.subject.get())
         {

@@ -26,7 +26,11 @@ async fn waiting_polls_receive_the_tasks_of_both_halves_of_a_split_shard() {
     let split_and_continue = async {
         cluster.split(&client, 0, None).await;
         let router = kvorum::Client::connect(cluster.endpoints()).await.expect("connected");
-        assert_eq!(router.saga_shard_starts().await.expect("a map").len(), 2, "the split divides the workflows");
+        assert_eq!(
+            router.saga_shard_starts().await.expect("a map").len(),
+            2,
+            "the split divides the workflows"
+        );
         join_all(activities.into_iter().map(|task| complete_activity(&temporal, task.task_token))).await;
     };
     tokio::join!(join_all(ids.iter().map(|_| temporal.run_task(finish()))), split_and_continue);
@@ -37,10 +41,17 @@ async fn waiting_polls_receive_the_tasks_of_both_halves_of_a_split_shard() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restored_workflow_continues_with_its_largest_payload() {
-    let input = Some(Payloads { payloads: vec![Payload { data: vec![7; 2 * 1024 * 1024 - 16], ..Payload::default() }] });
+    let input = Some(Payloads {
+        payloads: vec![Payload { data: vec![7; 2 * 1024 * 1024 - 16], ..Payload::default() }],
+    });
     let backups = tempfile::tempdir().expect("a directory");
     let backup = |cluster: &Cluster, action: &str| {
-        success(kvorum().args(["--endpoints", &cluster.endpoints().join(","), "backup", action]).arg(backups.path()).output())
+        success(
+            kvorum()
+                .args(["--endpoints", &cluster.endpoints().join(","), "backup", action])
+                .arg(backups.path())
+                .output(),
+        )
     };
     let old = Cluster::start_with(1, 1, &[WITH_TEMPORAL]).await;
     let temporal = TemporalConnection::new(&old.nodes[0].temporal);

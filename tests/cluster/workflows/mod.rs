@@ -30,7 +30,10 @@ struct TemporalConnection {
 
 impl TemporalConnection {
     fn new(address: &str) -> Self {
-        Self { channel: Channel::from_shared(format!("http://{address}")).expect("an address").connect_lazy(), token: None }
+        Self {
+            channel: Channel::from_shared(format!("http://{address}")).expect("an address").connect_lazy(),
+            token: None,
+        }
     }
 
     async fn send(&self, path: &str, message: Vec<u8>, timeout: Duration) -> Result<bytes::Bytes, Status> {
@@ -68,15 +71,25 @@ impl TemporalConnection {
     }
 
     async fn workflow_task(&self) -> rpc::PollWorkflowTaskQueueResponse {
-        let request = rpc::PollWorkflowTaskQueueRequest { namespace: "default".to_owned(), task_queue: normal_queue(QUEUE), ..Default::default() };
-        let task: rpc::PollWorkflowTaskQueueResponse = self.call("PollWorkflowTaskQueue", request).await.expect("polled");
+        let request = rpc::PollWorkflowTaskQueueRequest {
+            namespace: "default".to_owned(),
+            task_queue: normal_queue(QUEUE),
+            ..Default::default()
+        };
+        let task: rpc::PollWorkflowTaskQueueResponse =
+            self.call("PollWorkflowTaskQueue", request).await.expect("polled");
         assert!(!task.task_token.is_empty(), "no workflow task has arrived");
         task
     }
 
     async fn activity_task(&self) -> rpc::PollActivityTaskQueueResponse {
-        let request = rpc::PollActivityTaskQueueRequest { namespace: "default".to_owned(), task_queue: normal_queue(QUEUE), ..Default::default() };
-        let task: rpc::PollActivityTaskQueueResponse = self.call("PollActivityTaskQueue", request).await.expect("polled");
+        let request = rpc::PollActivityTaskQueueRequest {
+            namespace: "default".to_owned(),
+            task_queue: normal_queue(QUEUE),
+            ..Default::default()
+        };
+        let task: rpc::PollActivityTaskQueueResponse =
+            self.call("PollActivityTaskQueue", request).await.expect("polled");
         assert!(!task.task_token.is_empty(), "no activity has arrived");
         task
     }
@@ -85,7 +98,11 @@ impl TemporalConnection {
     async fn run_task(&self, command: impl Into<Attributes>) -> rpc::PollWorkflowTaskQueueResponse {
         let task = self.workflow_task().await;
         let commands = vec![Command { attributes: Some(command.into()), ..Command::default() }];
-        let request = rpc::RespondWorkflowTaskCompletedRequest { task_token: task.task_token.clone(), commands, ..Default::default() };
+        let request = rpc::RespondWorkflowTaskCompletedRequest {
+            task_token: task.task_token.clone(),
+            commands,
+            ..Default::default()
+        };
         self.call::<()>("RespondWorkflowTaskCompleted", request).await.expect("completed");
         task
     }
@@ -97,12 +114,18 @@ impl TemporalConnection {
             history_event_filter_type: filter.into(),
             ..Default::default()
         };
-        let response: Result<rpc::GetWorkflowExecutionHistoryResponse, _> = self.call("GetWorkflowExecutionHistory", request).await;
+        let response: Result<rpc::GetWorkflowExecutionHistoryResponse, _> =
+            self.call("GetWorkflowExecutionHistory", request).await;
         response.map(|response| response.history.unwrap_or_default().events).map_err(|status| status.code())
     }
 
     async fn count_events(&self, id: &str, kind: EventType) -> Result<usize, Code> {
-        Ok(self.history(id, HistoryEventFilterType::AllEvent).await?.iter().filter(|event| event.event_type() == kind).count())
+        Ok(self
+            .history(id, HistoryEventFilterType::AllEvent)
+            .await?
+            .iter()
+            .filter(|event| event.event_type() == kind)
+            .count())
     }
 }
 
@@ -112,7 +135,12 @@ fn seconds(seconds: i64) -> Option<api::Duration> {
 
 fn activity() -> command::ScheduleActivityTaskCommandAttributes {
     let (activity_id, activity_type) = ("a".to_owned(), Some(ActivityType { name: "type".to_owned() }));
-    command::ScheduleActivityTaskCommandAttributes { activity_id, activity_type, start_to_close_timeout: seconds(600), ..Default::default() }
+    command::ScheduleActivityTaskCommandAttributes {
+        activity_id,
+        activity_type,
+        start_to_close_timeout: seconds(600),
+        ..Default::default()
+    }
 }
 
 fn finish() -> command::CompleteWorkflowExecutionCommandAttributes {
@@ -125,13 +153,25 @@ async fn the_store_for_tests_skips_a_month_while_a_client_waits() {
     let store = kvorum::testing::TestStore::open().await.expect("opened");
     let temporal = TemporalConnection::new(&store.serve_temporal().await.expect("a port").to_string());
     temporal.start("nap").await;
-    temporal.run_task(command::StartTimerCommandAttributes { timer_id: "t".to_owned(), start_to_fire_timeout: seconds(MONTH_S) }).await;
+    temporal
+        .run_task(command::StartTimerCommandAttributes {
+            timer_id: "t".to_owned(),
+            start_to_fire_timeout: seconds(MONTH_S),
+        })
+        .await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(temporal.count_events("nap", EventType::TimerFired).await, Ok(0), "nobody waits yet");
-    let (closed, task) = tokio::join!(temporal.history("nap", HistoryEventFilterType::CloseEvent), temporal.run_task(finish()));
+    let (closed, task) = tokio::join!(
+        temporal.history("nap", HistoryEventFilterType::CloseEvent),
+        temporal.run_task(finish())
+    );
     let time_s = |event: &HistoryEvent| event.event_time.expect("a time").seconds;
     let started_s = time_s(&task.history.expect("events").events[0]);
     assert!(time_s(&closed.expect("closed")[0]) >= started_s + MONTH_S);
-    assert_eq!(temporal.count_events("nap", EventType::WorkflowTaskTimedOut).await, Ok(0), "no time is skipped during tasks");
+    assert_eq!(
+        temporal.count_events("nap", EventType::WorkflowTaskTimedOut).await,
+        Ok(0),
+        "no time is skipped during tasks"
+    );
     store.close().await.expect("closed");
 }

@@ -16,7 +16,10 @@ use crate::support::{WITH_TEMPORAL, eventually};
 
 async fn connect(cluster: &SecureCluster, user: Option<(&str, &str)>) -> TemporalConnection {
     let connector = Connector::new(Some(cluster.certificates.only_ca())).expect("valid files");
-    let channel = connector.connect(&Connector::endpoint(&cluster.nodes[0].temporal).expect("an address")).await.expect("connected");
+    let channel = connector
+        .connect(&Connector::endpoint(&cluster.nodes[0].temporal).expect("an address"))
+        .await
+        .expect("connected");
     let token = user.map(|(name, grants)| {
         cluster.create_user(name, grants);
         cluster.token(name, "1h")
@@ -29,8 +32,16 @@ async fn start() -> SecureCluster {
     let cluster = SecureCluster::start_with(1, 1, &[WITH_TEMPORAL]).await;
     cluster.run("role create probe");
     eventually("grants for namespaces are allowed", async || {
-        let output = cluster.command("root").args("role grant probe read namespace x".split(' ')).output().expect("started");
-        output.status.success().then_some(()).ok_or_else(|| String::from_utf8_lossy(&output.stderr).into_owned())
+        let output = cluster
+            .command("root")
+            .args("role grant probe read namespace x".split(' '))
+            .output()
+            .expect("started");
+        output
+            .status
+            .success()
+            .then_some(())
+            .ok_or_else(|| String::from_utf8_lossy(&output.stderr).into_owned())
     })
     .await;
     cluster
@@ -41,15 +52,24 @@ async fn every_call_needs_credentials_and_the_right_role() {
     let cluster = start().await;
     let anonymous = connect(&cluster, None).await;
     // Each user may do more than the previous one.
-    let grants = ["admin namespace other", "read namespace default", "write namespace default", "admin namespace default", "admin cluster"];
+    let grants = [
+        "admin namespace other",
+        "read namespace default",
+        "write namespace default",
+        "admin namespace default",
+        "admin cluster",
+    ];
     let mut users = Vec::new();
     for (number, grants) in grants.into_iter().enumerate() {
         users.push(connect(&cluster, Some((&format!("user{number}"), grants))).await);
     }
     let (calls, mut problems) = (coverage::all_calls(), Vec::new());
     for method in METHODS {
-        let mut request = calls.iter().find(|(path, _)| path == method.path).map(|(_, it)| DynamicMessage::new(it.input()));
-        let has_namespace = request.as_mut().is_some_and(|it| it.try_set_field_by_name("namespace", Value::String("default".into())).is_ok());
+        let mut request =
+            calls.iter().find(|(path, _)| path == method.path).map(|(_, it)| DynamicMessage::new(it.input()));
+        let has_namespace = request
+            .as_mut()
+            .is_some_and(|it| it.try_set_field_by_name("namespace", Value::String("default".into())).is_ok());
         let lowest = match method.access {
             _ if !has_namespace => 0,
             NamespaceAccess::Read => 1,
@@ -59,7 +79,9 @@ async fn every_call_needs_credentials_and_the_right_role() {
         };
         let request = request.map(|request| request.encode_to_vec()).unwrap_or_default();
         let code = async |user: &TemporalConnection| {
-            user.send(method.path, request.clone(), Duration::from_secs(60)).await.map_or_else(|status| status.code(), |_| Code::Ok)
+            user.send(method.path, request.clone(), Duration::from_secs(60))
+                .await
+                .map_or_else(|status| status.code(), |_| Code::Ok)
         };
         if code(&anonymous).await != Code::Unauthenticated {
             problems.push(format!("{} works without credentials", method.path));
@@ -72,7 +94,9 @@ async fn every_call_needs_credentials_and_the_right_role() {
         }
     }
     assert!(problems.is_empty(), "{problems:#?}");
-    let is_audited = |entry: &serde_json::Value| entry.to_string().contains("RegisterNamespace") && entry["user"] == "user4";
+    let is_audited = |entry: &serde_json::Value| {
+        entry.to_string().contains("RegisterNamespace") && entry["user"] == "user4"
+    };
     assert!(cluster.audit_entries().iter().any(is_audited));
 }
 
@@ -89,8 +113,15 @@ async fn tokens_and_transactions_do_not_bypass_the_permissions() {
     started("owner").await.expect("committed");
     let task_token = owner.workflow_task().await.task_token;
     for (namespace, expected) in [("", Code::PermissionDenied), ("other", Code::InvalidArgument)] {
-        let request = rpc::RespondWorkflowTaskCompletedRequest { task_token: task_token.clone(), namespace: namespace.into(), ..Default::default() };
-        assert_eq!(stranger.call::<()>("RespondWorkflowTaskCompleted", request).await.map_err(|it| it.code()), Err(expected));
+        let request = rpc::RespondWorkflowTaskCompletedRequest {
+            task_token: task_token.clone(),
+            namespace: namespace.into(),
+            ..Default::default()
+        };
+        assert_eq!(
+            stranger.call::<()>("RespondWorkflowTaskCompleted", request).await.map_err(|it| it.code()),
+            Err(expected)
+        );
     }
     assert_denied(cluster.client("owner").await.workflow_request(0, "call".into()).await, "the cluster");
     let listed: rpc::ListNamespacesResponse = stranger.call("ListNamespaces", ()).await.expect("listed");

@@ -31,28 +31,41 @@ async fn counter(client: &Client, key: &str) -> i64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_and_workflows_change_together_or_not_at_all() {
     let cluster = Cluster::start_with(3, 3, &[WITH_TEMPORAL]).await;
-    let (client, temporal) = (cluster.client().await.with_deadline(PATIENCE), TemporalConnection::new(&cluster.nodes[0].temporal));
-    let (start, signal) = (WorkflowAction::start("order", "type", QUEUE).json("17"), WorkflowAction::signal("order", "paid"));
+    let (client, temporal) =
+        (cluster.client().await.with_deadline(PATIENCE), TemporalConnection::new(&cluster.nodes[0].temporal));
+    let (start, signal) =
+        (WorkflowAction::start("order", "type", QUEUE).json("17"), WorkflowAction::signal("order", "paid"));
     assert_eq!(count_with(&client, "signals", &signal).await, Err(ErrorKind::Denied));
-    let partly_invalid = client.transact(async |txn| txn.workflow(start.clone()).and(txn.workflow(WorkflowAction::signal("other", "s"))));
+    let partly_invalid = client.transact(async |txn| {
+        txn.workflow(start.clone()).and(txn.workflow(WorkflowAction::signal("other", "s")))
+    });
     assert_eq!(partly_invalid.await.map(drop).map_err(|error| error.kind), Err(ErrorKind::Denied));
-    assert_eq!(temporal.count_events("order", EventType::WorkflowExecutionStarted).await, Err(Code::NotFound));
+    assert_eq!(
+        temporal.count_events("order", EventType::WorkflowExecutionStarted).await,
+        Err(Code::NotFound)
+    );
 
     let starts = join_all([(); 4].map(|()| count_with(&client, "starts", &start))).await;
     assert_eq!(starts.iter().filter(|it| **it == Err(ErrorKind::Invalid)).count(), 3, "{starts:?}");
     let task = temporal.run_task(activity()).await;
-    let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) = &task.history.expect("events").events[0].attributes else {
+    let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) =
+        &task.history.expect("events").events[0].attributes
+    else {
         panic!("the first event is not the start")
     };
     assert_eq!(started.input.as_ref().expect("an input").payloads[0].data, b"17");
 
-    let complete = WorkflowAction::complete_activity("order", temporal.activity_task().await.task_token).json("true");
+    let complete =
+        WorkflowAction::complete_activity("order", temporal.activity_task().await.task_token).json("true");
     let completions = join_all([(); 4].map(|()| count_with(&client, "completions", &complete))).await;
     assert_eq!(completions.iter().filter(|it| **it == Err(ErrorKind::Denied)).count(), 3, "{completions:?}");
     temporal.run_task(finish()).await;
     assert_eq!(count_with(&client, "signals", &signal).await, Err(ErrorKind::Denied));
     assert_eq!(temporal.count_events("order", EventType::ActivityTaskCompleted).await, Ok(1));
-    assert_eq!(join_all(["starts", "completions", "signals"].map(|key| counter(&client, key))).await, [1, 1, 0]);
+    assert_eq!(
+        join_all(["starts", "completions", "signals"].map(|key| counter(&client, key))).await,
+        [1, 1, 0]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -67,7 +80,11 @@ async fn each_committed_signal_is_recorded_once_while_nodes_are_killed() {
     let writers = join_all(ids.iter().chain(&ids).map(async |id| {
         for _ in 0..400 {
             let _unknown = count_with(&client, id, &WorkflowAction::signal(id, "s")).await;
-            if stop.run_until_cancelled(tokio::time::sleep(std::time::Duration::from_millis(50))).await.is_none() {
+            if stop
+                .run_until_cancelled(tokio::time::sleep(std::time::Duration::from_millis(50)))
+                .await
+                .is_none()
+            {
                 break;
             }
         }
@@ -84,9 +101,12 @@ async fn each_committed_signal_is_recorded_once_while_nodes_are_killed() {
     tokio::join!(writers, faults);
     for id in &ids {
         eventually("the signals match the counter", async || {
-            let signals = temporal.count_events(id, EventType::WorkflowExecutionSignaled).await.expect("a history");
+            let signals =
+                temporal.count_events(id, EventType::WorkflowExecutionSignaled).await.expect("a history");
             let count = counter(&client.with_deadline(PATIENCE), id).await;
-            (count > 0 && signals as i64 == count).then_some(()).ok_or(format!("{signals} signals, but {count} commits"))
+            (count > 0 && signals as i64 == count)
+                .then_some(())
+                .ok_or(format!("{signals} signals, but {count} commits"))
         })
         .await;
     }
@@ -98,7 +118,8 @@ async fn the_changelog_has_the_start_the_end_and_the_deletion_of_each_run() {
     let (client, temporal) = (cluster.client().await, TemporalConnection::new(&cluster.nodes[1].temporal));
     let data = [("kvorum.changelog_prefix".to_owned(), "runs/".to_owned())].into();
     let update_info = Some(UpdateNamespaceInfo { data, ..Default::default() });
-    let update = rpc::UpdateNamespaceRequest { namespace: "default".to_owned(), update_info, ..Default::default() };
+    let update =
+        rpc::UpdateNamespaceRequest { namespace: "default".to_owned(), update_info, ..Default::default() };
     temporal.call::<()>("UpdateNamespace", update).await.expect("updated");
     let ids = ["a", "b", "c", "d", "e"];
     for id in ids {
@@ -106,16 +127,23 @@ async fn the_changelog_has_the_start_the_end_and_the_deletion_of_each_run() {
         temporal.run_task(finish()).await;
         temporal.history(id, HistoryEventFilterType::CloseEvent).await.expect("closed");
         let workflow_execution = kvorum_temporal::api::execution(id, "");
-        let delete = rpc::DeleteWorkflowExecutionRequest { namespace: "default".to_owned(), workflow_execution };
+        let delete =
+            rpc::DeleteWorkflowExecutionRequest { namespace: "default".to_owned(), workflow_execution };
         temporal.call::<()>("DeleteWorkflowExecution", delete).await.expect("deleted");
     }
-    let mut changes = client.subscribe(SubscribeOptions::prefix("runs/").since(Since::Oldest)).await.expect("subscribed");
+    let mut changes =
+        client.subscribe(SubscribeOptions::prefix("runs/").since(Since::Oldest)).await.expect("subscribed");
     let mut statuses: BTreeMap<_, Vec<String>> = BTreeMap::new();
     while statuses.values().flatten().count() < 3 * ids.len() {
-        let delivery = tokio::time::timeout(PATIENCE, changes.next()).await.expect("in time").expect("open").expect("an event");
+        let delivery = tokio::time::timeout(PATIENCE, changes.next())
+            .await
+            .expect("in time")
+            .expect("open")
+            .expect("an event");
         let ChangeEvent::Changes(transaction) = delivery.event else { continue };
         for change in transaction.changes {
-            let summary = change.value.map(|value| serde_json::from_slice::<serde_json::Value>(&value).expect("JSON"));
+            let summary =
+                change.value.map(|value| serde_json::from_slice::<serde_json::Value>(&value).expect("JSON"));
             statuses.entry(change.key).or_default().push(summary.unwrap_or_default()["status"].to_string());
         }
     }

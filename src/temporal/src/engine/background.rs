@@ -47,7 +47,7 @@ impl WorkflowEngine {
     async fn take_over(&self) -> Result<()> {
         self.store.wait_for_restore().await;
         let at = self.store.now().await?;
-        self.clock.note(at);
+        self.note_time(at);
         self.is_ready.send_replace(true);
         for partition in self.partitions_from(0) {
             let mut range = Some(KeyRange::prefix(saga_prefix(partition, WORKFLOW_OPEN)));

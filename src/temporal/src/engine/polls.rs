@@ -85,7 +85,7 @@ impl WorkflowEngine {
         let dispatched = match task {
             WorkflowTaskId::Query(query) => {
                 match self.query_task(&name, query, is_sticky(&poller.queue)).await {
-                    // If the worker has gone, the query times out.
+                    // If the worker has gone, the query is offered again after some seconds.
                     Ok(Some(task)) => return drop(poller.send.send(task)),
                     other => other.map(drop),
                 }

@@ -9,9 +9,8 @@ use tokio::sync::oneshot;
 use super::history::RunSnapshot;
 use super::state::{PendingQuery, WorkflowEngine, workflow_id};
 use super::waiters::WaitLimit;
-use super::workers::{is_sticky, queue_key};
+use super::workers::queue_key;
 use crate::calls::{DispatchedTask, QueueKind};
-use kvorum_runtime::ReadyTask;
 use kvorum_workflow::api::details::{QueryFailedFailure, WorkflowNotReadyFailure};
 use kvorum_workflow::api::enums::{QueryRejectCondition, QueryResultType, WorkflowExecutionStatus};
 use kvorum_workflow::api::history::History;
@@ -31,6 +30,10 @@ fn not_ready(message: &str) -> ApiError {
 
 fn timed_out() -> ApiError {
     ApiError::new(ApiCode::DeadlineExceeded, "query timed out before a worker could process it")
+}
+
+fn normal_queue_of(run: &RunSnapshot) -> String {
+    queue_key(&run.name.namespace, QueueKind::Workflow, &run.run.queue)
 }
 
 impl WorkflowEngine {
@@ -54,8 +57,12 @@ impl WorkflowEngine {
         }
         let run = self.wait_for_earlier_events(run, limit).await?;
         let (id, (answer, answered)) = (rand::random(), oneshot::channel());
-        let query =
-            PendingQuery { run_id: run.run.id.clone(), query: request.query.unwrap_or_default(), answer };
+        let query = PendingQuery {
+            run_id: run.run.id.clone(),
+            query: request.query.unwrap_or_default(),
+            normal_queue: normal_queue_of(&run),
+            answer,
+        };
         self.queries.lock().insert(id, query);
         let answer = self.ask_worker(&run, id, answered, limit).await;
         self.queries.lock().remove(&id);
@@ -106,22 +113,19 @@ impl WorkflowEngine {
         mut answered: oneshot::Receiver<RespondQueryTaskCompletedRequest>,
         limit: &WaitLimit,
     ) -> ApiResult<RespondQueryTaskCompletedRequest> {
-        const STICKY_WAIT: Duration = Duration::from_secs(5);
-        let (task, namespace) = (WorkflowTaskId::Query(id), &run.name.namespace);
-        let normal = queue_key(namespace, QueueKind::Workflow, &run.run.queue);
+        // Queries change nothing, so one that may have been lost can simply be sent again.
+        const REPEAT_AFTER: Duration = Duration::from_secs(5);
         let sticky = run.run.sticky.as_ref().filter(|_| run.run.is_running()).map(|sticky| &*sticky.name);
-        for queue in self.active_sticky_queue(namespace, sticky).into_iter().chain([normal.clone()]) {
-            let wait = if is_sticky(&queue) { STICKY_WAIT } else { Duration::MAX };
-            self.queues.set_task(
-                &workflow_id(&run.name),
-                task,
-                Some(ReadyTask { task, queue, priority: u8::MAX, size_bytes: 0 }),
-            );
-            if let Some(Ok(Ok(answer))) = limit.wait(tokio::time::timeout(wait, &mut answered)).await? {
-                return Ok(answer);
+        let mut sticky_queue = self.active_sticky_queue(&run.name.namespace, sticky);
+        loop {
+            self.offer_query(&run.name, id, sticky_queue.take());
+            match limit.wait(tokio::time::timeout(REPEAT_AFTER, &mut answered)).await? {
+                Some(Ok(answer)) => return answer.map_err(|_| timed_out()),
+                Some(Err(_)) => {}
+                None => break,
             }
         }
-        match self.workers.list(&normal).is_empty() {
+        match self.workers.list(&normal_queue_of(run)).is_empty() {
             true => Err(ApiError::precondition("no poller seen for task queue recently, worker may be down")),
             false => Err(timed_out()),
         }

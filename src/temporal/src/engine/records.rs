@@ -27,7 +27,7 @@ pub fn encode(reply: &impl Serialize) -> Bytes {
 impl WorkflowEngine {
     pub(super) async fn load_record<T: DeserializeOwned>(&self, key: Bytes) -> ApiResult<LoadedRecord<T>> {
         let (as_of, rows) = self.store.read(std::slice::from_ref(&key), ReadAt::Latest).await?;
-        self.clock.note(as_of);
+        self.note_time(as_of);
         let stored = rows.into_iter().flatten().next().map(|row| row.value);
         let value = stored.as_ref().map(|row| codec::decode(row, "a schedule, batch operation or namespace"));
         Ok(LoadedRecord { value: value.transpose()?, key, stored, as_of })

@@ -157,15 +157,17 @@ impl WorkflowEngine {
                 })
                 .await,
             ),
-            WorkflowCall::ReturnTask(token) => {
-                encode(self.change_run(name, "", |run| run.return_task(&token)).await)
-            }
+            WorkflowCall::ReturnTask(token) => encode(self.take_back(&token).await),
             WorkflowCall::ForgetStickyQueue(run_id) => {
                 encode(self.change_run(name, &run_id, |run| run.forget_sticky_queue(&run_id)).await)
             }
             WorkflowCall::Receive(message) => {
                 encode(self.change_run(name, "", |run| run.receive(&message)).await)
             }
+            WorkflowCall::ControlActivities(run_id, selector, control) => encode(
+                self.change_run(name, &run_id, |run| run.control_activities(&run_id, &selector, control))
+                    .await,
+            ),
             WorkflowCall::Prepare(operations) => encode(self.prepare(name, operations).await),
         }
     }
@@ -204,9 +206,7 @@ impl WorkflowEngine {
     ) -> ApiResult<RespondWorkflowTaskCompletedResponse> {
         let (completion, run) =
             self.change(&token.workflow, |it| it.complete_task(token, request, rejection)).await?;
-        // The run may have been terminated because its history has reached a limit.
-        let mut response =
-            if run.run.is_running() { completion? } else { completion.map(|_| Default::default())? };
+        let mut response = completion?;
         let added = async {
             if let Some(task) = &mut response.workflow_task {
                 self.add_history(&run, task, true).await?;

@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Weak};
+use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -19,7 +20,7 @@ use crate::host::ShardStore;
 use crate::namespaces::NamespaceCache;
 use crate::router::{EngineRouter, Partitions};
 use kvorum_client::Client;
-use kvorum_runtime::{BackgroundWork, DueTimes, EngineClock, ObjectLocks, OwnWrites, TaskQueues};
+use kvorum_runtime::{BackgroundWork, DueTimes, EngineClock, ObjectLocks, OwnWrites, ReadyTask, TaskQueues};
 use kvorum_types::codec::keyspace::{self, SAGA, WORKFLOW_CLOSED, WORKFLOW_OPEN};
 use kvorum_types::{KeyRange, Record, Result, Timestamp};
 use kvorum_workflow::ObjectName;
@@ -65,6 +66,8 @@ pub struct CachedWorkflow {
 pub struct PendingQuery {
     pub run_id: String,
     pub query: WorkflowQuery,
+    /// The key of the workflow's queue.
+    pub normal_queue: String,
     pub answer: oneshot::Sender<RespondQueryTaskCompletedRequest>,
 }
 
@@ -170,6 +173,30 @@ impl WorkflowEngine {
     pub(super) fn spawn<F: Future<Output = ()> + Send + 'static>(&self, work: impl FnOnce(Arc<Self>) -> F) {
         if let Some(engine) = self.this.upgrade() {
             kvorum_runtime::spawn(work(engine));
+        }
+    }
+
+    /// Advances the clock towards the time of a new timestamp.
+    ///
+    /// After the oracle has had a new leader, timestamps are some seconds ahead of the real time. The clock never goes
+    /// back, so it would stay ahead forever, and workers would see times in the future. It therefore prefers this node's
+    /// time, as long as this is only slightly earlier.
+    pub(super) fn note_time(&self, ts: Timestamp) {
+        const MAX_LEAD_MS: u64 = 10_000;
+        let local_ms = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64);
+        self.clock.advance_to(local_ms.clamp(ts.unix_ms().saturating_sub(MAX_LEAD_MS), ts.unix_ms()));
+    }
+
+    /// Offers a query to the workers of a queue. Does nothing if its caller no longer waits.
+    pub(super) fn offer_query(&self, name: &ObjectName, id: u128, sticky_queue: Option<String>) {
+        let (task, queries) = (WorkflowTaskId::Query(id), self.queries.lock());
+        if let Some(query) = queries.get(&id) {
+            let queue = sticky_queue.unwrap_or_else(|| query.normal_queue.clone());
+            self.queues.set_task(
+                &workflow_id(name),
+                task,
+                Some(ReadyTask { task, queue, priority: u8::MAX, size_bytes: 0 }),
+            );
         }
     }
 

@@ -25,7 +25,7 @@ impl WorkflowEngine {
                 }
             }
         }
-        transition.enforce_limits();
+        transition.enforce_limits().map_or(Ok(()), Err)?;
         // Also write the head if the operations changed nothing, because the commit is sent to the shard of a written key.
         let mut writes = transition.finish_with_head().writes;
         self.add_summaries(name, &mut writes).await?;

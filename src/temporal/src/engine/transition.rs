@@ -139,11 +139,11 @@ impl WorkflowEngine {
             Some(cached) => self.check(cached).await?,
             None => self.load_and_register(id, name).await?,
         };
-        let mut handovers = Handovers::new();
+        let (mut handovers, mut exceeded) = (Handovers::new(), None);
         let change = {
             let mut transition = cached.workflow.begin(self.clock.now_ms(), rand::random());
             operation(&mut transition).map(|()| {
-                transition.enforce_limits();
+                exceeded = transition.enforce_limits();
                 self.hand_over(&mut transition, &mut handovers);
                 transition.finish()
             })
@@ -166,7 +166,7 @@ impl WorkflowEngine {
         for (task, poller) in handovers {
             self.send_task(&run, task, poller).await;
         }
-        Ok(run)
+        exceeded.map_or(Ok(run), Err)
     }
 
     /// Gives ready tasks to waiting workers as part of the transition. This saves a commit for each task.
@@ -196,7 +196,7 @@ impl WorkflowEngine {
         let checked_at = Instant::now();
         let committed = self.store.commit(cached.as_of, head_keys(name).into(), writes).await;
         let commit_ts = committed.inspect_err(|_| (0..heads).for_each(|_| self.own_writes.failed(id)))?;
-        self.clock.note(commit_ts);
+        self.note_time(commit_ts);
         (cached.stored_ts, cached.as_of, cached.checked_at) = (Some(commit_ts), commit_ts, checked_at);
         Ok(())
     }
@@ -264,7 +264,7 @@ impl WorkflowEngine {
 
     async fn load_and_register(&self, id: &str, name: &ObjectName) -> Result<CachedWorkflow> {
         let cached = self.load(name, ReadAt::Latest).await?;
-        self.clock.note(cached.as_of);
+        self.note_time(cached.as_of);
         // Queued tasks that are no longer ready are dropped when a worker takes them.
         self.register(id, &cached.workflow, &Vec::from_iter(cached.workflow.task_ids()));
         Ok(cached)
@@ -315,16 +315,20 @@ impl WorkflowEngine {
     /// Makes a task ready again in the background, because it didn't reach its worker.
     pub(super) fn return_task(&self, token: &[u8]) {
         let Ok(token) = WorkerToken::decode(token, "") else { return };
-        if !matches!(token.task, TokenTask::Query(_)) {
-            self.spawn(|engine| async move {
-                if let Err(error) =
-                    engine.change(&token.workflow, |transition| transition.return_task(&token)).await
-                {
-                    // No retry is needed: the task is attempted again after its timeout.
-                    tracing::debug!(%error, "can't return a task that didn't reach its worker");
-                }
-            });
+        self.spawn(|engine| async move {
+            if let Err(error) = engine.take_back(&token).await {
+                // No retry is needed: the task is attempted again after its timeout.
+                tracing::debug!(%error, "can't return a task that didn't reach its worker");
+            }
+        });
+    }
+
+    pub(super) async fn take_back(&self, token: &WorkerToken) -> ApiResult<()> {
+        match token.task {
+            TokenTask::Query(id) => self.offer_query(&token.workflow, id, None),
+            _ => self.change(&token.workflow, |transition| transition.return_task(token)).await?.0,
         }
+        Ok(())
     }
 }
 

@@ -21,6 +21,8 @@ pub async fn system_info(
         activity_failure_include_heartbeat: true,
         supports_schedules: true,
         encoded_failure_attributes: true,
+        // Only with this capability do workers report their build ids. Polls that ask for versioning are rejected.
+        build_id_based_versioning: true,
         upsert_memo: true,
         eager_workflow_start: true,
         sdk_metadata: true,
@@ -57,7 +59,10 @@ pub async fn health(call: &TemporalCall, request: HealthCheckRequest) -> ApiResu
             call.api.node.cluster_id().map_or(ServingStatus::NotServing, |_| ServingStatus::Serving)
         }
         _ => {
-            return Err(kvorum_workflow::ApiError::new(kvorum_workflow::ApiCode::NotFound, "unknown service"));
+            return Err(kvorum_workflow::ApiError::new(
+                kvorum_workflow::ApiCode::NotFound,
+                "unknown service",
+            ));
         }
     };
     Ok(HealthCheckResponse { status: status.into() })

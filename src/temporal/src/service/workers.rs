@@ -8,15 +8,18 @@ use tokio::time::Instant;
 use super::call::TemporalCall;
 use crate::calls::{DispatchedTask, QueueKind, QueueName, QueueReport, ShardCall, TaskPoll, WorkflowCall};
 use kvorum_workflow::api::command::command::Attributes as Command;
-use kvorum_workflow::api::common::Payloads;
-use kvorum_workflow::api::enums::{QueryResultType, TaskQueueKind, TaskQueueType};
+use kvorum_workflow::api::common::{Payloads, WorkerVersionCapabilities, WorkflowExecution};
+use kvorum_workflow::api::deployment::WorkerDeploymentOptions;
+use kvorum_workflow::api::enums::{QueryResultType, TaskQueueKind, TaskQueueType, WorkerVersioningMode};
 use kvorum_workflow::api::failure::Failure;
 use kvorum_workflow::api::queue::{
     PollerInfo, TaskQueue, TaskQueueStats, TaskQueueTypeInfo, TaskQueueVersionInfo,
 };
 use kvorum_workflow::api::{execution, service as rpc};
 use kvorum_workflow::checks::{self, require};
-use kvorum_workflow::machine::{ActivityReport, CommandRejection, run_id_in};
+use kvorum_workflow::machine::{
+    ActivityControl, ActivityReport, ActivitySelector, ActivityStatus, CommandRejection, run_id_in,
+};
 use kvorum_workflow::time::timestamp;
 use kvorum_workflow::token::{self, TokenTask, WorkerToken};
 use kvorum_workflow::{ApiError, ApiResult, Proto};
@@ -41,10 +44,24 @@ async fn poll(
     call.api.matcher.poll(&call.router, poll, until).await
 }
 
+/// Rejects workers that rely on versioning. They would otherwise receive the tasks of other versions.
+fn check_unversioned(
+    capabilities: &Option<WorkerVersionCapabilities>,
+    deployment: &Option<WorkerDeploymentOptions>,
+) -> ApiResult<()> {
+    let is_versioned = capabilities.as_ref().is_some_and(|it| it.use_versioning)
+        || deployment
+            .as_ref()
+            .is_some_and(|it| it.worker_versioning_mode() == WorkerVersioningMode::Versioned);
+    if is_versioned { Err(ApiError::unimplemented("workers that use versioning")) } else { Ok(()) }
+}
+
+#[expect(deprecated, reason = "workers with a build id still send `worker_version_capabilities`")]
 pub async fn poll_workflow_task(
     call: &TemporalCall,
     request: rpc::PollWorkflowTaskQueueRequest,
 ) -> ApiResult<rpc::PollWorkflowTaskQueueResponse> {
+    check_unversioned(&request.worker_version_capabilities, &request.deployment_options)?;
     let is_sticky = request.task_queue.as_ref().is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
     let kind = if is_sticky { QueueKind::Sticky } else { QueueKind::Workflow };
     match poll(call, (request.namespace, kind, &request.task_queue), request.identity, None).await? {
@@ -53,10 +70,12 @@ pub async fn poll_workflow_task(
     }
 }
 
+#[expect(deprecated, reason = "workers with a build id still send `worker_version_capabilities`")]
 pub async fn poll_activity_task(
     call: &TemporalCall,
     request: rpc::PollActivityTaskQueueRequest,
 ) -> ApiResult<rpc::PollActivityTaskQueueResponse> {
+    check_unversioned(&request.worker_version_capabilities, &request.deployment_options)?;
     let rate_per_s = request
         .task_queue_metadata
         .and_then(|it| it.max_tasks_per_second)
@@ -134,7 +153,7 @@ async fn report(
     token: WorkerToken,
     identity: String,
     report: ApiResult<ActivityReport>,
-) -> ApiResult<bool> {
+) -> ApiResult<ActivityStatus> {
     checks::length("Identity", &identity)?;
     call.send(&token.workflow.clone(), WorkflowCall::ReportActivity(token, identity, report?)).await
 }
@@ -163,19 +182,19 @@ macro_rules! activity_handlers {
     (
         $by_token:ident($token_request:ident) -> $token_response:ident,
         $by_id:ident($id_request:ident) -> $id_response:ident,
-        |$request:ident| $report:expr $(, $flag:ident)?
+        |$request:ident| $report:expr $(, $field:ident: $flag:ident)*
     ) => {
         pub async fn $by_token(call: &TemporalCall, $request: rpc::$token_request) -> ApiResult<rpc::$token_response> {
             let (token, _) = call.token(&$request.namespace, &$request.task_token).await?;
-            let _must_stop = report(call, token, $request.identity, $report).await?;
-            Ok(rpc::$token_response { $($flag: _must_stop,)? ..Default::default() })
+            let _status = report(call, token, $request.identity, $report).await?;
+            Ok(rpc::$token_response { $($field: _status.$flag,)* ..Default::default() })
         }
 
         pub async fn $by_id(call: &TemporalCall, $request: rpc::$id_request) -> ApiResult<rpc::$id_response> {
             let ids = [$request.workflow_id, $request.run_id, $request.activity_id];
             let token = token_by_id(call, &$request.namespace, ids).await?;
-            let _must_stop = report(call, token, $request.identity, $report).await?;
-            Ok(rpc::$id_response { $($flag: _must_stop,)? ..Default::default() })
+            let _status = report(call, token, $request.identity, $report).await?;
+            Ok(rpc::$id_response { $($field: _status.$flag,)* ..Default::default() })
         }
     };
 }
@@ -183,7 +202,8 @@ macro_rules! activity_handlers {
 activity_handlers! {
     heartbeat(RecordActivityTaskHeartbeatRequest) -> RecordActivityTaskHeartbeatResponse,
     heartbeat_by_id(RecordActivityTaskHeartbeatByIdRequest) -> RecordActivityTaskHeartbeatByIdResponse,
-    |request| Ok(ActivityReport::Heartbeat(request.details.map(Proto))), cancel_requested
+    |request| Ok(ActivityReport::Heartbeat(request.details.map(Proto))),
+    cancel_requested: is_cancel_requested, activity_paused: is_paused, activity_reset: is_reset
 }
 
 activity_handlers! {
@@ -202,6 +222,77 @@ activity_handlers! {
     cancel_activity(RespondActivityTaskCanceledRequest) -> RespondActivityTaskCanceledResponse,
     cancel_activity_by_id(RespondActivityTaskCanceledByIdRequest) -> RespondActivityTaskCanceledByIdResponse,
     |request| Ok(ActivityReport::Canceled(request.details.map(Proto)))
+}
+
+async fn control(
+    call: &TemporalCall,
+    (namespace, execution): (&str, &Option<WorkflowExecution>),
+    selector: Option<ActivitySelector>,
+    control: ActivityControl,
+) -> ApiResult<()> {
+    let name = call.workflow(namespace, execution).await?;
+    let selector = selector
+        .ok_or_else(|| ApiError::invalid("Either Activity.Id or Activity.Type should be set on request."))?;
+    call.send(&name, WorkflowCall::ControlActivities(run_id_in(execution).to_owned(), selector, control))
+        .await
+}
+
+pub async fn pause_activity(
+    call: &TemporalCall,
+    request: rpc::PauseActivityRequest,
+) -> ApiResult<rpc::PauseActivityResponse> {
+    use rpc::pause_activity_request::Activity;
+    let selector = request.activity.map(|activity| match activity {
+        Activity::Id(id) => ActivitySelector::Id(id),
+        Activity::Type(name) => ActivitySelector::Type(name),
+    });
+    let pause = ActivityControl { is_paused: Some(true), ..ActivityControl::default() };
+    control(call, (&request.namespace, &request.execution), selector, pause)
+        .await
+        .map(|()| Default::default())
+}
+
+pub async fn unpause_activity(
+    call: &TemporalCall,
+    request: rpc::UnpauseActivityRequest,
+) -> ApiResult<rpc::UnpauseActivityResponse> {
+    use rpc::unpause_activity_request::Activity;
+    let selector = request.activity.and_then(|activity| match activity {
+        Activity::Id(id) => Some(ActivitySelector::Id(id)),
+        Activity::Type(name) => Some(ActivitySelector::Type(name)),
+        Activity::UnpauseAll(all) => all.then_some(ActivitySelector::All),
+    });
+    let unpause = ActivityControl {
+        is_paused: Some(false),
+        resets_attempts: request.reset_attempts,
+        resets_heartbeat: request.reset_heartbeat,
+        stops_worker: false,
+    };
+    control(call, (&request.namespace, &request.execution), selector, unpause)
+        .await
+        .map(|()| Default::default())
+}
+
+pub async fn reset_activity(
+    call: &TemporalCall,
+    request: rpc::ResetActivityRequest,
+) -> ApiResult<rpc::ResetActivityResponse> {
+    use rpc::reset_activity_request::Activity;
+    let selector = request.activity.and_then(|activity| match activity {
+        Activity::Id(id) => Some(ActivitySelector::Id(id)),
+        Activity::Type(name) => Some(ActivitySelector::Type(name)),
+        Activity::MatchAll(all) => all.then_some(ActivitySelector::All),
+    });
+    let is_paused = (!request.keep_paused).then_some(false);
+    let reset = ActivityControl {
+        is_paused,
+        resets_attempts: true,
+        resets_heartbeat: request.reset_heartbeat,
+        stops_worker: true,
+    };
+    control(call, (&request.namespace, &request.execution), selector, reset)
+        .await
+        .map(|()| Default::default())
 }
 
 pub async fn reset_sticky_queue(

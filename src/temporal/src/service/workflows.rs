@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::call::{TemporalCall, ensure_id};
 use crate::calls::WorkflowCall;
 use crate::engine::multi_operation_error;
+use kvorum_workflow::api::details::PermissionDeniedFailure;
 use kvorum_workflow::api::enums::{
     UpdateWorkflowExecutionLifecycleStage as Stage, WorkflowIdConflictPolicy as Conflict,
 };
@@ -202,7 +203,8 @@ fn check_update(request: &mut rpc::UpdateWorkflowExecutionRequest) -> ApiResult<
         Stage::Unspecified => policy.set_lifecycle_stage(Stage::Completed),
         Stage::Admitted => {
             let message = "UpdateWorkflowExecution issued asynchronously and waiting on update admitted is not supported.";
-            return Err(ApiError::new(ApiCode::PermissionDenied, message));
+            return Err(ApiError::new(ApiCode::PermissionDenied, message)
+                .with_detail(&PermissionDeniedFailure::default()));
         }
         Stage::Accepted | Stage::Completed => {}
     }

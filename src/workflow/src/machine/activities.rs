@@ -32,6 +32,31 @@ pub enum ActivityReport {
     Canceled(Option<Proto<Payloads>>),
 }
 
+/// The reasons for a worker to stop an activity.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ActivityStatus {
+    pub is_cancel_requested: bool,
+    pub is_paused: bool,
+    pub is_reset: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ActivitySelector {
+    Id(String),
+    Type(String),
+    All,
+}
+
+/// An operator's change of pending activities.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ActivityControl {
+    pub is_paused: Option<bool>,
+    pub resets_attempts: bool,
+    pub resets_heartbeat: bool,
+    /// Whether the worker of a running attempt learns that the activity was reset.
+    pub stops_worker: bool,
+}
+
 impl ActivityReport {
     /// Replaces an oversized report with a permanent failure.
     fn within_limits(self) -> Self {
@@ -124,22 +149,27 @@ impl WorkflowTransition<'_> {
         found.map(|(id, activity)| (*id, activity)).ok_or_else(late)
     }
 
-    /// Applies the report of a worker. Returns whether the worker should stop the activity.
+    /// Applies the report of a worker. Only the result of a heartbeat has a meaning.
     pub fn report_activity(
         &mut self,
         token: &WorkerToken,
         identity: &str,
         report: ActivityReport,
-    ) -> ApiResult<bool> {
+    ) -> ApiResult<ActivityStatus> {
         let (id, activity) = self.activity_of(token, matches!(report, ActivityReport::Completed(_)))?;
         let (cancel_event_id, identity, now_ms) =
             (activity.cancel_event_id, identity.to_owned(), self.now_ms);
+        let status = ActivityStatus {
+            is_cancel_requested: cancel_event_id > 0,
+            is_paused: activity.is_paused,
+            is_reset: activity.is_reset,
+        };
         match report.within_limits() {
             ActivityReport::Heartbeat(details) => {
                 self.change_activity(id, |activity| {
                     (activity.heartbeat_ms, activity.heartbeat_details) = (now_ms, details)
                 });
-                return Ok(cancel_event_id > 0);
+                return Ok(status);
             }
             ActivityReport::Completed(result) => {
                 self.change_activity(id, |activity| {
@@ -180,7 +210,43 @@ impl WorkflowTransition<'_> {
                 self.close_activity(id, canceled.into());
             }
         }
-        Ok(true)
+        Ok(status)
+    }
+
+    /// Pauses, unpauses or resets activities. Those that wait for their next attempt become ready unless they are paused.
+    pub fn control_activities(
+        &mut self,
+        run_id: &str,
+        selector: &ActivitySelector,
+        control: ActivityControl,
+    ) -> ApiResult<()> {
+        self.check_running(run_id, "")?;
+        let selected = self.workflow.activities.iter().filter(|(_, activity)| match selector {
+            ActivitySelector::Id(id) => activity.id == *id,
+            ActivitySelector::Type(name) => activity.type_name == *name,
+            ActivitySelector::All => true,
+        });
+        let (ids, now_ms) = (Vec::from_iter(selected.map(|(id, _)| *id)), self.now_ms);
+        if ids.is_empty() {
+            return Err(ApiError::not_found("activity not found"));
+        }
+        for id in ids {
+            self.change_activity(id, |activity| {
+                let is_running = matches!(activity.phase, ActivityPhase::Running(_));
+                activity.is_paused = control.is_paused.unwrap_or(activity.is_paused);
+                activity.is_reset |= is_running && control.stops_worker;
+                activity.heartbeat_details.take_if(|_| control.resets_heartbeat);
+                if control.resets_attempts {
+                    activity.attempt = 1;
+                }
+                if !is_running {
+                    activity.phase =
+                        if activity.is_paused { ActivityPhase::BackingOff } else { ActivityPhase::Ready };
+                    activity.ready_ms = now_ms;
+                }
+            });
+        }
+        Ok(())
     }
 
     fn change_activity(&mut self, id: i64, change: impl FnOnce(&mut PendingActivity)) {
@@ -215,7 +281,7 @@ impl WorkflowTransition<'_> {
         let is_large = failure.encoded_len() > MAX_LAST_FAILURE_BYTES;
         activity.last_failure =
             Some(Proto(if is_large { retry::shortened(failure, false) } else { failure.clone() }));
-        activity.attempt = activity.attempt.saturating_add(1);
+        (activity.attempt, activity.is_reset) = (activity.attempt.saturating_add(1), false);
         (activity.phase, activity.failed_ms, activity.ready_ms) =
             (ActivityPhase::BackingOff, now_ms, now_ms + delay_ms);
         Ok(())
@@ -277,7 +343,10 @@ impl WorkflowTransition<'_> {
         if activity.cancel_event_id > 0 {
             return self.report_activity(token, "", ActivityReport::Canceled(None)).map(drop);
         }
-        self.change_activity(id, |activity| activity.phase = ActivityPhase::Ready);
+        self.change_activity(id, |activity| {
+            activity.phase =
+                if activity.is_paused { ActivityPhase::BackingOff } else { ActivityPhase::Ready };
+        });
         Ok(())
     }
 }

@@ -17,6 +17,7 @@ use crate::api::failure::Failure;
 use crate::api::history::{self, HistoryEvent, WorkflowExecutionStartedEventAttributes as StartedAttributes};
 use crate::api::{Duration, execution};
 use crate::calendar::next_cron_ms;
+use crate::error::ApiError;
 use crate::limits::{
     DEFAULT_TASK_TIMEOUT_MS, MAX_BUFFERED_BYTES, MAX_BUFFERED_EVENTS, MAX_EVENTS, MAX_HISTORY_BYTES,
     MAX_TASK_TIMEOUT_MS,
@@ -225,21 +226,23 @@ impl WorkflowTransition<'_> {
     }
 
     /// Applies the limits of the history and of the buffered events. Call this after each request.
-    pub fn enforce_limits(&mut self) {
-        let run = self.run();
-        if !run.is_running() {
-            return;
-        }
-        if run.last_event_id > MAX_EVENTS {
-            self.force_terminate("Workflow history count exceeds limit.");
+    ///
+    /// If this terminates the run, the result is the error for the caller of the request.
+    pub fn enforce_limits(&mut self) -> Option<ApiError> {
+        let run = Some(self.run()).filter(|run| run.is_running())?;
+        let reason = if run.last_event_id > MAX_EVENTS {
+            "Workflow history count exceeds limit."
         } else if run.history_bytes > MAX_HISTORY_BYTES {
-            self.force_terminate("Workflow history size exceeds limit.");
-        } else if run.buffered_bytes > MAX_BUFFERED_BYTES
-            || self.workflow.buffered.len() > MAX_BUFFERED_EVENTS
-        {
-            self.interrupt_task();
-            self.schedule_task();
-        }
+            "Workflow history size exceeds limit."
+        } else {
+            if run.buffered_bytes > MAX_BUFFERED_BYTES || self.workflow.buffered.len() > MAX_BUFFERED_EVENTS {
+                self.interrupt_task();
+                self.schedule_task();
+            }
+            return None;
+        };
+        self.force_terminate(reason);
+        Some(ApiError::invalid(reason))
     }
 
     /// Deletes the latest run if it has the id `run_id` and is closed, and returns whether this was the case. The caller

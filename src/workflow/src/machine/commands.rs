@@ -480,7 +480,7 @@ impl WorkflowTransition<'_> {
             workflow_task_timeout,
             workflow_task_completed_event_id: task_id,
             backoff_start_interval: next.first_workflow_task_backoff,
-            initiator: next.initiator,
+            initiator: it.initiator,
             last_completion_result: next.last_completion_result.clone(),
             header: next.header.clone(),
             memo: next.memo.clone(),

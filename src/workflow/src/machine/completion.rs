@@ -8,7 +8,8 @@ use super::commands::{BadCommand, bad, closes_run};
 use super::retry::{self, server_failure};
 use super::state::{PendingWorkflowTask, StickyQueue, WorkflowTaskKind, WorkflowTaskStart};
 use super::transition::WorkflowTransition;
-use crate::api::command::command::Attributes as Command;
+use crate::api::command::{self, command::Attributes as Command};
+use crate::api::common::WorkerVersionStamp;
 use crate::api::enums::WorkflowTaskFailedCause as Cause;
 use crate::api::history::{
     HistoryEvent, WorkflowTaskCompletedEventAttributes, WorkflowTaskFailedEventAttributes,
@@ -18,7 +19,7 @@ use crate::api::service::{
     RespondWorkflowTaskFailedRequest,
 };
 use crate::api::{unpack, update};
-use crate::checks::is_oversized;
+use crate::checks::{self, is_oversized, require};
 use crate::error::{ApiError, ApiResult};
 use crate::time::duration_ms;
 use crate::token::WorkerToken;
@@ -45,6 +46,12 @@ impl WorkflowTransition<'_> {
         rejection: Option<&CommandRejection>,
     ) -> ApiResult<TaskCompletion> {
         let (task, start) = self.task_of(token)?;
+        let is_early_close = |command: &command::Command| command.attributes.as_ref().is_some_and(closes_run);
+        let is_ordered = !request.commands.iter().rev().skip(1).any(is_early_close);
+        require(
+            is_ordered,
+            "invalid command sequence: a command that closes the workflow must be the last command.",
+        )?;
         let completed = match rejection {
             Some(CommandRejection(message)) => {
                 Err(bad(Cause::BadSearchAttributes)(ApiError::invalid(message)))
@@ -139,7 +146,10 @@ impl WorkflowTransition<'_> {
             started_event_id: start.event_id,
             identity: request.identity.clone(),
             binary_checksum: request.binary_checksum.clone(),
-            worker_version: request.worker_version_stamp.clone(),
+            worker_version: request.worker_version_stamp.clone().or_else(|| {
+                let build_id = request.deployment_options.as_ref()?.build_id.clone();
+                (!build_id.is_empty()).then_some(WorkerVersionStamp { build_id, use_versioning: false })
+            }),
             sdk_metadata: request.sdk_metadata.clone(),
             metering_metadata: request.metering_metadata,
             ..Default::default()
@@ -174,7 +184,7 @@ impl WorkflowTransition<'_> {
                         .ok_or_else(unknown)?;
                     self.apply_update_message(messages.remove(position)).map_err(&bad_message)?;
                 }
-                Some(attributes) if closes_run(&attributes) => closing = closing.or(Some(attributes)),
+                Some(attributes) if closes_run(&attributes) => closing = Some(attributes),
                 Some(attributes) => {
                     let is_eager = matches!(&attributes, Command::ScheduleActivityTaskCommandAttributes(it) if it.request_eager_execution);
                     let event = self.event_of_command(attributes, task_id, &request.identity)?;
@@ -223,7 +233,7 @@ impl WorkflowTransition<'_> {
 
 fn sticky_queue(request: &RespondWorkflowTaskCompletedRequest) -> Option<StickyQueue> {
     let sticky = request.sticky_attributes.as_ref()?;
-    let name = crate::checks::queue(&sticky.worker_task_queue).ok()?.to_owned();
+    let name = checks::queue(&sticky.worker_task_queue).ok()?.to_owned();
     let timeout_ms = Some(duration_ms(&sticky.schedule_to_start_timeout)).filter(|ms| *ms > 0);
     Some(StickyQueue { name, timeout_ms: timeout_ms.unwrap_or(DEFAULT_STICKY_TIMEOUT_MS) })
 }

@@ -126,6 +126,10 @@ impl Workflow {
 
 fn activity_info(activity: &PendingActivity) -> PendingActivityInfo {
     let (state, last_started_time) = match activity.phase {
+        ActivityPhase::Running(started_ms) if activity.is_paused => {
+            (PendingActivityState::PauseRequested, timestamp(started_ms))
+        }
+        ActivityPhase::BackingOff if activity.is_paused => (PendingActivityState::Paused, None),
         ActivityPhase::Running(started_ms) => (PendingActivityState::Started, timestamp(started_ms)),
         ActivityPhase::Ready | ActivityPhase::BackingOff => (PendingActivityState::Scheduled, None),
     };
@@ -139,6 +143,7 @@ fn activity_info(activity: &PendingActivity) -> PendingActivityInfo {
         last_heartbeat_time: timestamp(activity.heartbeat_ms).filter(|_| activity.heartbeat_ms > 0),
         last_started_time,
         attempt: activity.attempt,
+        paused: activity.is_paused,
         maximum_attempts: activity.retry_policy.maximum_attempts,
         scheduled_time: timestamp(activity.ready_ms),
         expiration_time: activity.expires_ms().and_then(timestamp),

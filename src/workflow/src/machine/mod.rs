@@ -42,7 +42,7 @@ mod completion;
 #[cfg(test)]
 mod tests;
 
-pub use activities::ActivityReport;
+pub use activities::{ActivityControl, ActivityReport, ActivitySelector, ActivityStatus};
 pub use completion::{CommandRejection, TaskCompletion};
 pub use messages::MessageReceipt;
 pub use requests::run_id_in;

@@ -173,6 +173,10 @@ pub struct PendingActivity {
     pub last_failure: Option<Proto<Failure>>,
     /// The event that has requested the cancellation, or 0.
     pub cancel_event_id: i64,
+    /// A paused activity stays in the phase `BackingOff` once its running attempt has ended.
+    pub is_paused: bool,
+    /// Whether an operator has reset the activity during the running attempt.
+    pub is_reset: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -205,7 +209,7 @@ pub struct PendingChild {
 pub enum UpdateProgress {
     /// Waits for a worker. `order` increases with each update. After a reset, the worker finds the request in the
     /// history, and `request` is `None`.
-    Admitted { order: u64, request: Option<Proto<update::Request>> },
+    Admitted { order: u64, request: Option<Box<Proto<update::Request>>> },
     /// Contains the id of the event.
     Accepted(i64),
     /// Contains the id of the event with the outcome.
@@ -323,6 +327,7 @@ impl PendingActivity {
                 after(started_ms, self.start_to_close_ms, TimeoutType::StartToClose),
                 after(started_ms.max(self.heartbeat_ms), self.heartbeat_timeout_ms, TimeoutType::Heartbeat),
             ],
+            _ if self.is_paused => [None, None],
             _ => [after(self.ready_ms, self.schedule_to_start_ms, TimeoutType::ScheduleToStart), None],
         };
         let total = after(self.scheduled_ms, self.schedule_to_close_ms, TimeoutType::ScheduleToClose);
@@ -330,7 +335,7 @@ impl PendingActivity {
     }
 
     pub fn due_ms(&self) -> Option<u64> {
-        let retry_ms = (self.phase == ActivityPhase::BackingOff).then_some(self.ready_ms);
+        let retry_ms = (self.phase == ActivityPhase::BackingOff && !self.is_paused).then_some(self.ready_ms);
         self.timeout().map(|(due_ms, _)| due_ms).into_iter().chain(retry_ms).min()
     }
 }

@@ -83,7 +83,8 @@ impl WorkflowTransition<'_> {
     pub(super) fn new_uuid(&mut self) -> String {
         self.ids += 1;
         let random = xxh3_128_with_seed(&self.seed.to_be_bytes(), self.ids);
-        uuid::Builder::from_random_bytes(random.to_be_bytes()).into_uuid().to_string()
+        let [bytes @ .., _, _, _, _, _, _] = random.to_be_bytes();
+        uuid::Builder::from_unix_timestamp_millis(self.now_ms, &bytes).into_uuid().to_string()
     }
 
     /// Returns to the state at the beginning of the transition.

@@ -71,7 +71,7 @@ impl WorkflowTransition<'_> {
         }
         let admitted = UpdateProgress::Admitted {
             order: self.run().transitions,
-            request: request.request.clone().map(Proto),
+            request: request.request.clone().map(Proto).map(Box::new),
         };
         self.workflow.updates.insert(id.to_owned(), admitted);
         let kind = if self.run().completed_tasks == 0 {
