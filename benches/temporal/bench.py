@@ -4,6 +4,7 @@ import argparse
 import asyncio
 import json
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -163,6 +164,8 @@ async def main():
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=4)
     parser.add_argument("--gate", action="store_true")
+    # Stop the servers after SIGTERM, too.
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
     passed = await run(parser.parse_args())
     sys.stdout.flush()
     # The SDK's native threads can abort the process while the interpreter shuts down.

@@ -28,6 +28,8 @@ use tonic::transport::{Channel, Endpoint};
 pub const PATIENCE: Duration = Duration::from_secs(120);
 /// An environment variable that makes a node serve etcd's API at [`Process::etcd`].
 pub const WITH_ETCD: (&str, &str) = ("KVORUM_ETCD", "");
+/// An environment variable that makes a node serve Temporal's API at [`Process::temporal`].
+pub const WITH_TEMPORAL: (&str, &str) = ("KVORUM_TEMPORAL", "");
 const POLL: Duration = Duration::from_millis(50);
 /// The maximum duration of a call to one node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -106,10 +108,13 @@ pub struct Process {
     /// The address of etcd's API. It is used if the node was started with [`WITH_ETCD`], also after a restart.
     pub etcd: String,
     serves_etcd: bool,
+    /// The address of Temporal's API. It is used if the node was started with [`WITH_TEMPORAL`], also after a restart.
+    pub temporal: String,
+    serves_temporal: bool,
     /// The value of `--join`. If this is empty, `--join` is omitted.
     pub join: Vec<String>,
     log: PathBuf,
-    _reservations: [UdpSocket; 3],
+    _reservations: [UdpSocket; 4],
     child: Option<Child>,
 }
 
@@ -117,14 +122,17 @@ impl Process {
     /// Creates a node on free ports, without starting it.
     pub fn new(dir: &Path, name: &str) -> Self {
         let ((grpc, grpc_reservation), (http, http_reservation)) = (reserve_address(), reserve_address());
-        let (etcd, etcd_reservation) = reserve_address();
+        let ((etcd, etcd_reservation), (temporal, temporal_reservation)) =
+            (reserve_address(), reserve_address());
         Self {
             data: dir.join(name),
             grpc,
             http,
-            _reservations: [grpc_reservation, http_reservation, etcd_reservation],
+            _reservations: [grpc_reservation, http_reservation, etcd_reservation, temporal_reservation],
             etcd,
             serves_etcd: false,
+            temporal,
+            serves_temporal: false,
             join: Vec::new(),
             log: dir.join(format!("{name}.log")),
             child: None,
@@ -148,9 +156,14 @@ impl Process {
         let log = OpenOptions::new().create(true).append(true).open(&self.log).expect("a log file");
         command.arg("serve").arg("--data").arg(&self.data);
         command.args(["--listen", &self.grpc, "--http", &self.http]);
-        self.serves_etcd |= command.get_envs().any(|(name, value)| name == WITH_ETCD.0 && value.is_some());
-        if self.serves_etcd {
-            command.env(WITH_ETCD.0, &self.etcd);
+        for (variable, is_served, address) in [
+            (WITH_ETCD.0, &mut self.serves_etcd, &self.etcd),
+            (WITH_TEMPORAL.0, &mut self.serves_temporal, &self.temporal),
+        ] {
+            *is_served |= command.get_envs().any(|(name, value)| name == variable && value.is_some());
+            if *is_served {
+                command.env(variable, address);
+            }
         }
         if !self.join.is_empty() {
             command.arg("--join").arg(self.join.join(","));

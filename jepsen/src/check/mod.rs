@@ -19,6 +19,7 @@ mod result;
 pub mod saga;
 mod set;
 mod show;
+mod temporal;
 mod write_skew;
 
 pub use append::AppendChecker;
@@ -33,6 +34,7 @@ pub use register::RegisterChecker;
 pub use result::{Anomaly, CheckResult, Validity};
 pub use saga::SagaChecker;
 pub use set::SetChecker;
+pub use temporal::TemporalChecker;
 pub use write_skew::WriteSkewChecker;
 
 use crate::history::History;
@@ -79,7 +81,7 @@ impl Default for CheckOptions {
     }
 }
 
-pub const WORKLOADS: [&str; 12] = [
+pub const WORKLOADS: [&str; 13] = [
     "register",
     "append",
     "set",
@@ -92,6 +94,7 @@ pub const WORKLOADS: [&str; 12] = [
     "index",
     "saga",
     "etcd",
+    "temporal",
 ];
 
 /// Returns the checker of a workload with default options, or `None` if the workload is unknown.
@@ -114,6 +117,7 @@ pub fn with_options(workload: &str, options: CheckOptions) -> Option<Box<dyn Che
         "index" => Box::new(IndexChecker::new(options)),
         "saga" => Box::new(SagaChecker::new(options)),
         "etcd" => Box::new(EtcdChecker::new(options)),
+        "temporal" => Box::new(TemporalChecker::new(options)),
         _ => return None,
     })
 }

@@ -194,7 +194,7 @@ fn bad_value(f: Function, value: &Form) -> String {
         Function::Query => "a map with group and at-least, or a list of [name number]",
         Function::Dump => "nil, or a map with rows, stored and computed",
         Function::Cancel => "nil, or 1 or 0",
-        Function::Signal => "nil",
+        Function::Signal => "nil, or a number",
         Function::Lock | Function::Lease => "nil, or a map from names to numbers",
         Function::Start
         | Function::Await
@@ -237,7 +237,9 @@ fn value_from_form(f: Function, form: &Form) -> Option<OpValue> {
         (Function::Query, Form::Map(_)) => OpValue::Query(query_from_form(form)?),
         (Function::Query, Form::List(found)) => OpValue::Results(results_from_form(found)?),
         (Function::Dump, Form::Map(_)) => OpValue::Dump(contents_from_form(form)?),
-        (Function::Cancel | Function::Inspect, Form::Int(_)) => OpValue::Int(int_of(form)?),
+        (Function::Start | Function::Signal | Function::Cancel | Function::Inspect, Form::Int(_)) => {
+            OpValue::Int(int_of(form)?)
+        }
         (
             Function::Start
             | Function::Await

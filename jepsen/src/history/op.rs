@@ -42,7 +42,7 @@ impl OpType {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Function {
-    /// Reads a register, set or counter, all bank balances, or all rows.
+    /// Reads a register, set or counter, all bank balances, all rows, or the state of a workflow.
     Read,
     /// Writes a register, or the opening balances of a bank.
     Write,
@@ -62,11 +62,11 @@ pub enum Function {
     Query,
     /// Reads the stored contents of an index and computes what they should be. The key is the index name.
     Dump,
-    /// Starts a saga. The key is the saga ID.
+    /// Starts a saga or a workflow. The key is its ID.
     Start,
     /// Requests the cancellation of a saga. The key is the saga ID.
     Cancel,
-    /// Sends a signal to a saga. The key is the saga ID.
+    /// Sends a signal to a saga or a workflow. The key is its ID.
     Signal,
     /// Waits for a saga to finish. The key is the saga ID.
     Await,

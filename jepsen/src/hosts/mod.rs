@@ -32,6 +32,7 @@ pub use network::Partition;
 pub use node::Crash;
 pub use placement::ReplicaMove;
 pub use tools::{Availability, Capabilities, HarnessError, Result};
+pub(crate) use tools::{IoContext, run as run_program};
 
 use clock::FakeClock;
 use disk::Disk;
@@ -113,6 +114,7 @@ impl TestCluster {
             command.extend(["--data".into(), disk.data().to_string_lossy().into_owned()]);
             command.extend(["--join".into(), addresses.join(","), "--stop-on-stdin-eof".into()]);
             command.extend(["--insecure".into(), "--etcd".into(), network.etcd_address(at)]);
+            command.extend(["--temporal".into(), network.temporal_address(at)]);
             let mut environment = settings.environment.clone();
             environment.extend(clock.iter().flat_map(FakeClock::environment));
             let log = logs.join(format!("{}.log", at + 1));
@@ -139,6 +141,16 @@ impl TestCluster {
     /// Returns the addresses of the nodes' etcd API.
     pub fn etcd_addresses(&self) -> Vec<String> {
         (0..self.len()).map(|node| self.network.lock().etcd_address(node)).collect()
+    }
+
+    /// Returns the addresses of the nodes' Temporal API.
+    pub fn temporal_addresses(&self) -> Vec<String> {
+        (0..self.len()).map(|node| self.network.lock().temporal_address(node)).collect()
+    }
+
+    /// Returns the directory for the results of the run.
+    pub fn directory(&self) -> &Path {
+        &self.settings.directory
     }
 
     pub fn is_empty(&self) -> bool {

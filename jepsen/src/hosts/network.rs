@@ -10,6 +10,7 @@ use super::{PREFIX, cleanup};
 /// The nodes' gRPC port in their namespaces.
 const PORT: u16 = 7400;
 const ETCD_PORT: u16 = 2379;
+const TEMPORAL_PORT: u16 = 7233;
 /// The first port that nodes may use on the loopback device. All nodes use ports below 30,000. By default,
 /// Linux uses only ports from 32,768 for outgoing connections, so no connection can take the port of a node
 /// that is down.
@@ -24,7 +25,7 @@ pub type Partition = BTreeSet<(usize, usize)>;
 pub enum NodeNetwork {
     /// A network namespace for each node. A bridge connects all namespaces and the harness.
     Namespaces(Namespaces),
-    /// Ports of the loopback device. Each node has two. Partitions are not supported.
+    /// Ports of the loopback device. Each node has three. Partitions are not supported.
     Loopback { addresses: Vec<String> },
 }
 
@@ -68,7 +69,7 @@ impl NodeNetwork {
         // Keep all listeners open until the end, so that no port is chosen twice.
         let mut listeners = Vec::new();
         for attempt in 0.. {
-            if listeners.len() == 2 * nodes {
+            if listeners.len() == 3 * nodes {
                 break;
             }
             if attempt > 1000 {
@@ -88,7 +89,7 @@ impl NodeNetwork {
     pub fn address(&self, node: usize) -> String {
         match self {
             Self::Namespaces(namespaces) => format!("{}:{PORT}", namespaces.host(node)),
-            Self::Loopback { addresses } => addresses[2 * node].clone(),
+            Self::Loopback { addresses } => addresses[3 * node].clone(),
         }
     }
 
@@ -96,7 +97,15 @@ impl NodeNetwork {
     pub fn etcd_address(&self, node: usize) -> String {
         match self {
             Self::Namespaces(namespaces) => format!("{}:{ETCD_PORT}", namespaces.host(node)),
-            Self::Loopback { addresses } => addresses[2 * node + 1].clone(),
+            Self::Loopback { addresses } => addresses[3 * node + 1].clone(),
+        }
+    }
+
+    /// Returns the address of a node's Temporal API.
+    pub fn temporal_address(&self, node: usize) -> String {
+        match self {
+            Self::Namespaces(namespaces) => format!("{}:{TEMPORAL_PORT}", namespaces.host(node)),
+            Self::Loopback { addresses } => addresses[3 * node + 2].clone(),
         }
     }
 

@@ -162,7 +162,11 @@ impl TestRun {
         cluster.bootstrap(BOOTSTRAP_TIMEOUT).await?;
         let recorder = Arc::new(self.recorder()?);
         let workload: Arc<dyn Workload> = Arc::from(self.parameters.workload.make());
-        workload.connect(&cluster, Duration::from_millis(self.parameters.deadline_ms));
+        workload.connect(
+            &cluster,
+            Duration::from_millis(self.parameters.deadline_ms),
+            self.parameters.seed,
+        )?;
         let load = ClientLoad::new(&self.parameters, &cluster, &workload, &recorder);
         load.open().await?;
         let mut subscribers = Subscribers::start(&self.parameters, &cluster, &workload, &recorder);

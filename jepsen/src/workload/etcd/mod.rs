@@ -17,7 +17,7 @@ use tokio::sync::{Mutex, Semaphore};
 use super::register::RegisterWorkload;
 use super::{RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest, bucket_key};
 use crate::history::{Function, OpValue};
-use crate::hosts::TestCluster;
+use crate::hosts::{HarnessError, TestCluster};
 use connection::{EtcdNodes, equals, put};
 use watches::RegisterWatcher;
 
@@ -91,8 +91,9 @@ async fn register(nodes: &EtcdNodes, key: &str, value: &OpValue) -> Result<Reque
 }
 
 impl Workload for EtcdWorkload {
-    fn connect(&self, cluster: &TestCluster, deadline: Duration) {
+    fn connect(&self, cluster: &TestCluster, deadline: Duration, _: u64) -> Result<(), HarnessError> {
         self.nodes.get_or_init(|| EtcdNodes::new(&cluster.etcd_addresses(), deadline));
+        Ok(())
     }
 
     fn next(&self, rng: &mut SmallRng) -> WorkloadRequest {

@@ -1,0 +1,175 @@
+//! The checker of the `temporal` workload.
+
+use std::collections::BTreeMap;
+
+use super::result::Findings;
+use super::{CheckOptions, CheckResult, Checker};
+use crate::history::{ClientCall, Function, History, OpType, OpValue};
+
+const LOST_START: &str = "lost-start";
+const DUPLICATE_START: &str = "duplicate-start";
+const HISTORY_SHRANK: &str = "history-shrank";
+const WRONG_RESULT: &str = "wrong-result";
+const WRONG_CHILD: &str = "wrong-child";
+const LOST_SIGNAL: &str = "lost-signal";
+const DUPLICATE_SIGNAL: &str = "duplicate-signal";
+const UNEXPECTED_SIGNAL: &str = "unexpected-signal";
+const REPLAY_FAILED: &str = "replay-failed";
+
+/// Checks that each workflow runs exactly once, to its end.
+///
+/// - `lost-start`: a read has not found a workflow whose start was acknowledged before.
+/// - `duplicate-start`: two requests have both created the same workflow.
+/// - `history-shrank`: a read has found fewer events than an earlier read.
+/// - `wrong-result`: a workflow has failed, or has returned another value than its activities and its child produce.
+/// - `wrong-child`: the child has not run exactly once, or its signal has not reached the parent exactly once.
+/// - `lost-signal`: a workflow has completed without an acknowledged signal.
+/// - `duplicate-signal`: a workflow has received a signal twice.
+/// - `unexpected-signal`: a workflow has received a signal that failed, or that was not sent to it.
+/// - `replay-failed`: the SDK's replayer has rejected the history of a workflow or its child.
+///
+/// If a workflow never closes, its final read fails, and the run reports `final-read-failed`.
+#[derive(Clone, Debug)]
+pub struct TemporalChecker {
+    options: CheckOptions,
+}
+
+impl TemporalChecker {
+    pub fn new(options: CheckOptions) -> Self {
+        Self { options }
+    }
+}
+
+impl Checker for TemporalChecker {
+    fn name(&self) -> &'static str {
+        "temporal"
+    }
+
+    fn anomalies(&self) -> &'static [&'static str] {
+        &[
+            LOST_START,
+            DUPLICATE_START,
+            HISTORY_SHRANK,
+            WRONG_RESULT,
+            WRONG_CHILD,
+            LOST_SIGNAL,
+            DUPLICATE_SIGNAL,
+            UNEXPECTED_SIGNAL,
+            REPLAY_FAILED,
+        ]
+    }
+
+    fn check(&self, history: &History) -> CheckResult {
+        let mut findings = Findings::new(history, self.anomalies());
+        findings.require_successes(history);
+        let mut workflows: BTreeMap<&str, Vec<ClientCall<'_>>> = BTreeMap::new();
+        history.calls().for_each(|call| workflows.entry(call.key()).or_default().push(call));
+        let (mut completed, mut signals, mut kills) = (0, 0, 0);
+        for (id, calls) in &workflows {
+            check_starts_and_reads(calls, &mut findings);
+            match successful(calls, Function::Read).find(|read| *read.argument() == OpValue::Int(1)) {
+                Some(end) if field(end, "events") == 0 => {}
+                Some(end) => {
+                    check_result(calls, end, &mut findings);
+                    signals += check_signals(calls, end, &mut findings);
+                    completed += 1;
+                    kills = kills.max(field(end, "worker-kills").unsigned_abs());
+                }
+                None => findings.caveat(format!("The workflow {id} has no final read.")),
+            }
+        }
+        findings.require("a closed workflow", completed, self.options.min_ok.div_ceil(4));
+        findings.require("a received signal", signals, 1);
+        findings.require("a killed worker", kills, 1);
+        findings.finish()
+    }
+}
+
+fn successful<'a, 'b>(calls: &'b [ClientCall<'a>], f: Function) -> impl Iterator<Item = &'b ClientCall<'a>> {
+    calls.iter().filter(move |call| call.f() == f && call.is_ok())
+}
+
+/// Returns a field of a read's response, or 0 if the field is missing.
+fn field(read: &ClientCall<'_>, name: &str) -> i64 {
+    match read.response() {
+        Some(OpValue::Map(fields)) => fields.get(name).copied().unwrap_or_default(),
+        _ => 0,
+    }
+}
+
+fn report(findings: &mut Findings, name: &'static str, calls: &[&ClientCall<'_>], what: &str) {
+    let indexes = calls.iter().flat_map(|call| call.indexes()).collect();
+    findings.anomaly(name, || (indexes, format!("The workflow {} {what}.", calls[0].key())));
+}
+
+fn check_starts_and_reads(calls: &[ClientCall<'_>], findings: &mut Findings) {
+    let has_created = |start: &&ClientCall<'_>| start.response() == Some(&OpValue::Int(1));
+    let creations: Vec<_> = successful(calls, Function::Start).filter(has_created).collect();
+    if creations.len() > 1 {
+        report(findings, DUPLICATE_START, &creations, "was created more than once");
+    }
+    for read in successful(calls, Function::Read) {
+        let before = |f| successful(calls, f).filter(|earlier| earlier.end < read.start);
+        let events = field(read, "events");
+        if let Some(start) = before(Function::Start).next().filter(|_| events == 0) {
+            report(findings, LOST_START, &[start, read], "was not found after its start");
+        }
+        if let Some(earlier) = before(Function::Read).find(|earlier| field(earlier, "events") > events) {
+            let what = format!("had {} events, and later only {events}", field(earlier, "events"));
+            report(findings, HISTORY_SHRANK, &[earlier, read], &what);
+        }
+    }
+}
+
+/// `end` is the final read.
+fn check_result(calls: &[ClientCall<'_>], end: &ClientCall<'_>, findings: &mut Findings) {
+    let input = calls.iter().find_map(|call| match (call.f(), call.argument()) {
+        (Function::Start, OpValue::Int(input)) => Some(*input),
+        _ => None,
+    });
+    let (value, expected) = (field(end, "value"), input.map(|input| 8 * input + 4));
+    if Some(value) != expected {
+        report(
+            findings,
+            WRONG_RESULT,
+            &[end],
+            &format!("has returned {value}, but should return {expected:?}"),
+        );
+    }
+    let (runs, reports) = (field(end, "child-runs"), field(end, "reports"));
+    if (runs, reports) != (1, 1) {
+        let what = format!("has had {runs} runs of its child, and {reports} signals from them");
+        report(findings, WRONG_CHILD, &[end], &what);
+    }
+    if field(end, "replay-failures") > 0 {
+        report(findings, REPLAY_FAILED, &[end], "or its child can't be replayed: see temporal.log");
+    }
+}
+
+/// Returns the number of signals that the workflow has received from clients. `end` is the final read.
+fn check_signals(calls: &[ClientCall<'_>], end: &ClientCall<'_>, findings: &mut Findings) -> u64 {
+    let Some(OpValue::Map(fields)) = end.response() else { return 0 };
+    let mut received: BTreeMap<&str, i64> =
+        fields.iter().filter_map(|(name, count)| Some((name.strip_prefix("signal-")?, *count))).collect();
+    let total = received.len() as u64;
+    for signal in calls {
+        let (Function::Signal, OpValue::Int(number)) = (signal.f(), signal.argument()) else { continue };
+        let count = received.remove(number.to_string().as_str()).unwrap_or_default();
+        let anomaly = match (signal.outcome(), count) {
+            (OpType::Ok, 0) => LOST_SIGNAL,
+            (OpType::Fail, 1..) => UNEXPECTED_SIGNAL,
+            (_, 2..) => DUPLICATE_SIGNAL,
+            _ => continue,
+        };
+        report(findings, anomaly, &[signal, end], &format!("has received the signal {number} {count} times"));
+    }
+    for number in received.keys() {
+        report(
+            findings,
+            UNEXPECTED_SIGNAL,
+            &[end],
+            &format!("has received the signal {number}, which was not sent"),
+        );
+    }
+    total
+}

@@ -1,0 +1,94 @@
+//! The `temporal` workload: workflows with activities, a timer, signals and a child, through Temporal's Python SDK.
+//!
+//! `program.py` contains the workflows and the client. It also runs the workers, and kills one every few seconds.
+
+mod program;
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use kvorum::Client;
+use kvorum_types::codec::keyspace;
+use rand::RngExt;
+use rand::rngs::SmallRng;
+
+use super::{RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest};
+use crate::history::{Function, OpValue};
+use crate::hosts::{Result, TestCluster};
+use program::SdkProgram;
+
+/// Requests that need an existing workflow choose among this many of the newest workflows.
+const RECENT: i64 = 12;
+
+#[derive(Default)]
+pub struct TemporalWorkload {
+    program: OnceLock<SdkProgram>,
+    started: AtomicI64,
+    signals: AtomicI64,
+}
+
+fn request(workflow: i64, f: Function, value: OpValue) -> WorkloadRequest {
+    WorkloadRequest::with_key(format!("w{workflow}"), f, value)
+}
+
+/// The input of a workflow is its number.
+fn start(workflow: i64) -> WorkloadRequest {
+    request(workflow, Function::Start, OpValue::Int(workflow))
+}
+
+impl TemporalWorkload {
+    fn newest(&self) -> i64 {
+        self.started.load(Ordering::Relaxed)
+    }
+}
+
+impl Workload for TemporalWorkload {
+    fn connect(&self, cluster: &TestCluster, deadline: Duration, seed: u64) -> Result<()> {
+        let program = SdkProgram::start(cluster, deadline, seed)?;
+        self.program.get_or_init(|| program);
+        Ok(())
+    }
+
+    fn next(&self, rng: &mut SmallRng) -> WorkloadRequest {
+        let recent = (self.newest() - rng.random_range(0..RECENT)).max(0);
+        match rng.random_range(0..100) {
+            0..15 => start(self.started.fetch_add(1, Ordering::Relaxed) + 1),
+            15..20 => start(recent),
+            20..45 => {
+                request(recent, Function::Signal, OpValue::Int(self.signals.fetch_add(1, Ordering::Relaxed)))
+            }
+            _ => request(recent, Function::Read, OpValue::Nil),
+        }
+    }
+
+    fn perform<'a>(
+        &'a self,
+        _: &'a Client,
+        request: &'a WorkloadRequest,
+        _: WorkloadReadLevel,
+    ) -> BoxFuture<'a, RequestOutcome> {
+        Box::pin(async {
+            match self.program.get() {
+                Some(program) => program.execute(request).await,
+                None => RequestOutcome::Fail("the workload is not connected".into()),
+            }
+        })
+    }
+
+    fn final_reads(&self) -> Vec<WorkloadRequest> {
+        // The number 1 marks a final read, which waits until the workflow is closed.
+        (0..=self.newest()).map(|workflow| request(workflow, Function::Read, OpValue::Int(1))).collect()
+    }
+
+    fn hot_key(&self) -> String {
+        format!("w{}", self.newest())
+    }
+
+    fn fault_target(&self) -> Bytes {
+        // All partitions contain open workflows, so any of them will do.
+        keyspace::saga_prefix(keyspace::saga_partition(&self.hot_key()), keyspace::WORKFLOW_OPEN).freeze()
+    }
+}

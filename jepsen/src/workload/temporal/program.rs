@@ -1,0 +1,144 @@
+//! Installs and runs `program.py`, and exchanges requests and responses with it.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader, Lines, Write};
+use std::path::{Path, PathBuf};
+use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde_json::json;
+use tokio::sync::oneshot;
+
+use crate::history::OpValue;
+use crate::hosts::{HarnessError, IoContext, Result, TestCluster, run_program};
+use crate::workload::{RequestOutcome, WorkloadRequest};
+
+const SOURCE: &str = include_str!("program.py");
+const SDK: &str = "temporalio==1.38.0";
+
+/// The requests that wait for a response, by their IDs.
+type PendingRequests = Arc<Mutex<HashMap<u64, oneshot::Sender<SdkOutcome>>>>;
+
+#[derive(Deserialize)]
+struct SdkResponse {
+    id: u64,
+    outcome: SdkOutcome,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum SdkOutcome {
+    Ok(SdkValue),
+    Fail(String),
+    Info(String),
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum SdkValue {
+    Int(i64),
+    Map(BTreeMap<String, i64>),
+}
+
+/// The running program. It is killed when this value is dropped, and its workers then exit.
+pub struct SdkProgram {
+    child: Child,
+    input: Mutex<ChildStdin>,
+    pending: PendingRequests,
+    next_id: AtomicU64,
+    deadline: Duration,
+}
+
+impl SdkProgram {
+    /// Starts the program, and blocks until its first workflow has completed.
+    pub fn start(cluster: &TestCluster, deadline: Duration, seed: u64) -> Result<Self> {
+        let [script, log] = ["temporal.py", "temporal.log"].map(|name| cluster.directory().join(name));
+        fs::write(&script, SOURCE).context(|| format!("write {}", script.display()))?;
+        let errors = File::create(&log).context(|| format!("create {}", log.display()))?;
+        let mut command = Command::new(install()?);
+        command.arg(&script).arg(seed.to_string()).args(cluster.temporal_addresses());
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(errors);
+        let mut child = command.spawn().context(|| format!("start {}", script.display()))?;
+        let not_ready = || HarnessError::Other(format!("the first workflow failed: see {}", log.display()));
+        let (input, output) = child.stdin.take().zip(child.stdout.take()).ok_or_else(not_ready)?;
+        let program = Self {
+            child,
+            input: input.into(),
+            pending: Arc::default(),
+            next_id: AtomicU64::new(0),
+            deadline,
+        };
+        let mut lines = BufReader::new(output).lines();
+        lines.next().ok_or_else(not_ready)?.context(|| format!("read the output of {}", script.display()))?;
+        let pending = Arc::clone(&program.pending);
+        std::thread::spawn(move || deliver(lines, &pending));
+        Ok(program)
+    }
+
+    pub async fn execute(&self, request: &WorkloadRequest) -> RequestOutcome {
+        let (id, (sender, response)) = (self.next_id.fetch_add(1, Ordering::Relaxed), oneshot::channel());
+        self.pending.lock().insert(id, sender);
+        let value = if let OpValue::Int(number) = request.value { Some(number) } else { None };
+        let deadline_ms = self.deadline.as_millis();
+        let line =
+            json!({"id": id, "f": request.f, "key": request.key, "value": value, "deadline_ms": deadline_ms});
+        let sent = self.input.lock().write_all(format!("{line}\n").as_bytes());
+        if let Err(error) = sent {
+            return RequestOutcome::Fail(format!("the Python program has exited: {error}"));
+        }
+        match response.await {
+            Ok(SdkOutcome::Ok(SdkValue::Int(number))) => RequestOutcome::Ok(OpValue::Int(number), None),
+            Ok(SdkOutcome::Ok(SdkValue::Map(fields))) => RequestOutcome::Ok(OpValue::Map(fields), None),
+            Ok(SdkOutcome::Fail(why)) => RequestOutcome::Fail(why),
+            Ok(SdkOutcome::Info(why)) => RequestOutcome::abandoned(request, &why),
+            Err(_) => RequestOutcome::abandoned(request, "the Python program has exited"),
+        }
+    }
+}
+
+impl Drop for SdkProgram {
+    fn drop(&mut self) {
+        // These calls fail if the process has already ended.
+        let _ = (self.child.kill(), self.child.wait());
+    }
+}
+
+/// Passes each response to its request, until the program exits.
+fn deliver(lines: Lines<BufReader<ChildStdout>>, pending: &PendingRequests) {
+    for line in lines.map_while(std::io::Result::ok) {
+        match serde_json::from_str::<SdkResponse>(&line) {
+            // The client may have abandoned the request.
+            Ok(response) => drop(pending.lock().remove(&response.id).map(|to| to.send(response.outcome))),
+            Err(error) => eprintln!("temporal: the response {line:?} is invalid: {error}"),
+        }
+    }
+    pending.lock().clear();
+}
+
+/// Returns a Python interpreter that has the SDK. The first call installs the SDK next to this program.
+fn install() -> Result<PathBuf> {
+    let own = std::env::current_exe().context(|| "find this program".into())?;
+    let directory = own.parent().unwrap_or(Path::new(".")).join("python/jepsen");
+    fs::create_dir_all(&directory).context(|| format!("create {}", directory.display()))?;
+    let lock = File::create(directory.join("lock")).and_then(|file| file.lock().map(|()| file));
+    let _lock = lock.context(|| format!("lock {}", directory.display()))?;
+    let (venv, marker) = (directory.join("venv"), directory.join("installed"));
+    let python = venv.join("bin/python");
+    if !(python.exists() && fs::read_to_string(&marker).is_ok_and(|installed| installed == SDK)) {
+        let pip = ["-m", "pip", "install", "--quiet", "--disable-pip-version-check", SDK];
+        run_program("python3", &["-m", "venv", "--clear", &venv.to_string_lossy()])
+            .and_then(|_| run_program(&python.to_string_lossy(), &pip))
+            .map_err(|error| {
+                HarnessError::Other(format!(
+                    "this workload needs Python with the module venv (run scripts/setup), and {SDK} from PyPI: {error}"
+                ))
+            })?;
+        fs::write(&marker, SDK).context(|| format!("write {}", marker.display()))?;
+    }
+    Ok(python)
+}
