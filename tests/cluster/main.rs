@@ -9,6 +9,7 @@ mod bad_commits;
 mod bad_input;
 mod changes;
 mod comparison;
+mod console;
 mod crash;
 mod documents;
 mod etcd;

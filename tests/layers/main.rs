@@ -46,7 +46,10 @@ fn collect(directory: &Path, extension: &str, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).expect("a directory") {
         let path = entry.expect("a directory entry").path();
         if path.is_dir() {
-            if path.file_name().is_some_and(|name| name != "target" && name != "generated") {
+            if path
+                .file_name()
+                .is_some_and(|name| name != "target" && name != "generated" && name != "node_modules")
+            {
                 collect(&path, extension, found);
             }
         } else if path.extension().is_some_and(|actual| actual == extension) {

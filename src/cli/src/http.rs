@@ -9,6 +9,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use kvorum_console::Console;
 use kvorum_rpc::v1::GetStatusReply;
 use kvorum_server::gateway::{self, StatusSource};
 use kvorum_server::node::{NodeConfig, NodeHandle, check_exposure};
@@ -101,6 +102,10 @@ impl StartingNode {
 impl StatusSource for StartingNode {
     fn status(&self) -> BoxFuture<'_, Result<GetStatusReply>> {
         Box::pin(async { Ok(self.started()?.status()) })
+    }
+
+    fn console(&self) -> Result<&Console> {
+        Ok(self.started()?.console())
     }
 
     fn authorize<'a>(

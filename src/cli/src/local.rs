@@ -279,13 +279,13 @@ fn announce(context: &CliContext, cluster: &ClusterFile, path: &Path) -> Result<
         return print_line(json!({ "event": "ready", "cluster": cluster, "endpoints": endpoints }));
     }
     let certificates = path.parent().and_then(certificates_in);
-    let mut table = output::table(&["NODE", "PID", "GRPC", "HTTP", "LOG"]);
+    let mut table = output::table(&["NODE", "PID", "GRPC", "CONSOLE", "LOG"]);
     for node in &cluster.nodes {
         table.add_row([
             node.id.to_string(),
             node.pid.to_string(),
             node.grpc.clone(),
-            format!("{}://{}/status", if certificates.is_some() { "https" } else { "http" }, node.http),
+            format!("{}://{}/", if certificates.is_some() { "https" } else { "http" }, node.http),
             node.log.display().to_string(),
         ]);
     }

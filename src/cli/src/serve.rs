@@ -59,7 +59,7 @@ pub struct Args {
     /// The gRPC address at which clients and other nodes reach this node. [default: the address of --listen]
     #[arg(long, env = "KVORUM_ADVERTISE", value_name = "HOST:PORT")]
     advertise: Option<String>,
-    /// The HTTP address for health checks, metrics and status, or `none` to disable HTTP. [default:
+    /// The HTTP address for the console, health checks and metrics, or `none` to disable HTTP. [default:
     /// 127.0.0.1:7480]
     #[arg(long, env = "KVORUM_HTTP", value_name = "HOST:PORT")]
     http: Option<String>,

@@ -1,6 +1,7 @@
 //! Tests of clusters with TLS: certificates, users, permissions, quotas and the audit log.
 
 mod certificates;
+mod console;
 mod isolation;
 mod quotas;
 mod requests;
@@ -204,7 +205,9 @@ impl SecureCluster {
             .add(CertificateDer::from_pem_file(self.certificates.path("ca.crt")).expect("a certificate"))
             .expect("a CA");
         let (client, url) = (http_client(roots), format!("https://{address}{path}"));
-        let request = body.map_or(client.get(&url), |body| client.post(&url).body(body));
+        let request = body.map_or(client.get(&url), |body| {
+            client.post(&url).header("content-type", "application/json").body(body)
+        });
         let reply = token.into_iter().fold(request, |request, token| request.bearer_auth(token)).send().await;
         let reply = reply.expect("a reply");
         (reply.status().as_u16(), reply.text().await.expect("a body"))

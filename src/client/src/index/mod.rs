@@ -267,7 +267,9 @@ impl Client {
         Ok(changed.unwrap_or(unchanged))
     }
 
-    async fn index_progress(&self, id: u64, version: u32) -> Result<IndexProgress> {
+    /// Returns the progress of a version without its lag, which would need a request to each of the indexed shards.
+    #[doc(hidden)]
+    pub async fn index_progress(&self, id: u64, version: u32) -> Result<IndexProgress> {
         match self.index_version_request((id, version), RequestKind::Progress(true), None).await? {
             ReplyKind::Progress(progress) => Ok(progress),
             other => Err(unexpected_reply_kind(&other)),

@@ -1,4 +1,4 @@
-//! The HTTP endpoints of a node, for load balancers and monitoring.
+//! The HTTP endpoints of a node, for load balancers, monitoring and the console.
 //!
 //! | Path | Reply |
 //! | --- | --- |
@@ -6,11 +6,13 @@
 //! | `/readyz` | 200 if the node can serve requests, otherwise 503 and the reasons |
 //! | `/metrics` | metrics in Prometheus format |
 //! | `/status` | the node's status as JSON |
+//! | `/`, `/api/v1/…` | the [console](kvorum_console) and its API |
 //!
 //! A node is ready if it is a member of a cluster, and each of its replicas is running and knows its leader.
 //!
-//! With TLS, all paths need the permission to read the cluster's status. For health checks without credentials,
-//! [`serve_probes`] provides the first two paths on a separate port.
+//! With TLS, the first four paths need the permission to read the cluster's status. The console checks its own
+//! requests. For health checks without credentials, [`serve_probes`]
+//! provides the first two paths on a separate port.
 
 mod gauges;
 mod help;
@@ -32,6 +34,7 @@ use serde_json::json;
 use tokio::net::TcpListener;
 
 use self::listener::{HttpListener, HttpPeer};
+use kvorum_console::Console;
 use kvorum_rpc::v1::GetStatusReply;
 use kvorum_tls::{Acceptor, RemotePeer};
 use kvorum_types::{Error, ErrorKind, Result};
@@ -43,6 +46,9 @@ pub use status::{not_ready_reasons, status_json};
 pub trait StatusSource: Send + Sync + 'static {
     /// Returns the node's current status, or `Unavailable` while the node starts.
     fn status(&self) -> BoxFuture<'_, Result<GetStatusReply>>;
+
+    /// Returns the node's console, or `Unavailable` while the node starts.
+    fn console(&self) -> Result<&Console>;
 
     /// Checks that the sender of a request for `path` may use it. `authorization` is the header of this name. Called
     /// only if the listener uses TLS.
@@ -79,7 +85,8 @@ pub async fn serve(
     if tls.is_some() {
         router = router.layer(middleware::from_fn_with_state(gateway.clone(), authorize));
     }
-    run(HttpListener::new(listener, tls), router.with_state(gateway), shutdown).await
+    // The layer above doesn't apply to a fallback that is added after it.
+    run(HttpListener::new(listener, tls), router.fallback(console).with_state(gateway), shutdown).await
 }
 
 /// Serves `/healthz` and `/readyz` without TLS and credentials. The replies have only a status code.
@@ -120,7 +127,7 @@ fn routes() -> [(&'static str, MethodRouter<Gateway>); 4] {
     ]
 }
 
-/// Returns all paths that [`serve`] provides.
+/// Returns all paths that [`serve`] provides, except those of the console.
 pub fn paths() -> Vec<&'static str> {
     routes().into_iter().map(|(path, _)| path).collect()
 }
@@ -144,6 +151,17 @@ async fn authorize(
                 .into_response()
         }
         Err(error) => error_response(StatusCode::FORBIDDEN, &error),
+    }
+}
+
+async fn console(
+    State(gateway): State<Gateway>,
+    ConnectInfo(HttpPeer(peer)): ConnectInfo<HttpPeer>,
+    request: Request,
+) -> Response {
+    match gateway.source.console() {
+        Ok(console) => console.handle(&peer, request).await,
+        Err(error) => error_response(StatusCode::SERVICE_UNAVAILABLE, &error),
     }
 }
 
@@ -194,6 +212,10 @@ mod tests {
             Box::pin(async { self.0.clone() })
         }
 
+        fn console(&self) -> Result<&Console> {
+            Err(Error::unavailable("there is no console"))
+        }
+
         fn authorize(&self, _: &RemotePeer, _: Option<&str>, _: &str) -> BoxFuture<'static, Result<()>> {
             panic!("credentials must not be checked without TLS")
         }
@@ -241,6 +263,6 @@ mod tests {
         assert!(get_path(FixedStatus(Ok(serving(0))), "/metrics").await.0.contains("200"));
         let (_, body) = get_path(FixedStatus(Ok(serving(3))), "/status").await;
         assert!(body.contains("\"state\":\"serving\"") && body.contains("\"leader\":3"), "{body}");
-        assert!(get_path(FixedStatus(Ok(serving(3))), "/nothing").await.0.contains("404"));
+        assert!(get_path(FixedStatus(Ok(serving(3))), "/").await.1.contains("there is no console"));
     }
 }

@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 use super::core::NodeCore;
 use super::system_cache::SystemCache;
 use kvorum_client::ConsumerStatus;
+use kvorum_console::{LagHistory, LagSource, now_unix_ms};
 use kvorum_raft::AlignedTimer;
 use kvorum_types::Result;
 
@@ -35,7 +36,9 @@ pub async fn run(core: Weak<NodeCore>, stopping: CancellationToken) {
             }
         };
         let names: HashSet<String> = consumers.iter().map(|consumer| consumer.record.name.clone()).collect();
-        consumers.iter().for_each(report);
+        if let Ok(member) = core.member() {
+            consumers.iter().for_each(|consumer| report(member.lag(), consumer));
+        }
         reported.difference(&names).for_each(|name| set(name, f64::NAN, f64::NAN));
         reported = names;
     }
@@ -57,7 +60,7 @@ async fn consumers(core: &Arc<NodeCore>, has_consumers: &SystemCache<bool>) -> R
     }
 }
 
-fn report(consumer: &ConsumerStatus) {
+fn report(history: &LagHistory, consumer: &ConsumerStatus) {
     let seconds = consumer.lag_ms.map_or(f64::NAN, |ms| ms as f64 / 1000.0);
     let entries = match consumer.truncated {
         // The consumer has missed changes that are no longer in the changelog.
@@ -65,6 +68,7 @@ fn report(consumer: &ConsumerStatus) {
         false => consumer.lag_entries.map_or(f64::NAN, |entries| entries as f64),
     };
     set(&consumer.record.name, seconds, entries);
+    history.record(LagSource::Consumer(consumer.record.name.clone()), now_unix_ms(), seconds, entries);
 }
 
 fn set(name: &str, seconds: f64, entries: f64) {

@@ -18,6 +18,7 @@ use super::dispatch::Dispatcher;
 use super::overload::ConcurrencyLimit;
 use super::request_kind::{self, RequestKind};
 use super::wait_times::WaitTimes;
+use kvorum_console::{TrafficClass, TrafficRecorder, now_unix_ms};
 use kvorum_rpc::trace::{self, TRACE_TARGET};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
@@ -35,6 +36,7 @@ pub struct RequestGate {
     quotas: Quotas,
     lookup: NameLookup,
     audit: AuditLog,
+    traffic: Arc<TrafficRecorder>,
     writes: ConcurrencyLimit,
     slow_request: Duration,
     trace_ratio: f64,
@@ -47,6 +49,7 @@ impl RequestGate {
         rules: Arc<RulesCache>,
         lookup: NameLookup,
         audit: AuditLog,
+        traffic: Arc<TrafficRecorder>,
         config: &NodeConfig,
     ) -> Self {
         Self {
@@ -55,6 +58,7 @@ impl RequestGate {
             quotas: Quotas::default(),
             lookup,
             audit,
+            traffic,
             writes: ConcurrencyLimit::new("writes", config.max_requests),
             slow_request: config.slow_request,
             trace_ratio: config.trace_ratio,
@@ -74,6 +78,7 @@ impl RequestGate {
     pub async fn call(&self, caller: &Caller, request: Request) -> Reply {
         let (began, kind, is_wait) =
             (Instant::now(), RequestKind::of(&request), request_kind::is_wait(&request));
+        let class = request_kind::traffic_class(&request);
         let delegated = delegated_caller(caller, &request);
         let caller = delegated.as_ref().unwrap_or(caller);
         let (span, waits) = (self.span(&request, kind, is_wait), WaitTimes::default());
@@ -87,6 +92,14 @@ impl RequestGate {
         };
         let took = began.elapsed();
         kind.record(took, result.as_ref().err());
+        match &result {
+            Err(error) if error.overloaded => {
+                self.traffic.record(now_unix_ms(), TrafficClass::Rejected, took)
+            }
+            Err(error) if error.kind == ErrorKind::Moved => {}
+            _ if is_wait => {}
+            _ => self.traffic.record(now_unix_ms(), class, took),
+        }
         if took >= self.slow_request && !is_wait {
             self.log_slow(caller, kind, took, &waits, result.as_ref().err());
         }

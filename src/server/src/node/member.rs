@@ -12,6 +12,7 @@ use super::closed_timestamps::ClosedTimestamps;
 use super::replicas::LocalReplicas;
 use super::stall_detector::NodeHealth;
 use super::timestamps::Timestamps;
+use kvorum_console::{LagHistory, TrafficRecorder};
 use kvorum_raft::Host;
 use kvorum_types::{
     ClusterId, Error, ErrorKind, NodeId, NodeRecord, Operation, Outcome, RequestId, Result, ShardId,
@@ -30,6 +31,9 @@ pub struct Member {
     /// Held while replicas are created or removed, and while files with old data are deleted.
     replica_changes: tokio::sync::Mutex<()>,
     is_removed: AtomicBool,
+    started: Instant,
+    traffic: Arc<TrafficRecorder>,
+    lag: Arc<LagHistory>,
 }
 
 impl Member {
@@ -46,6 +50,9 @@ impl Member {
             health,
             replica_changes: tokio::sync::Mutex::default(),
             is_removed: AtomicBool::new(false),
+            started: Instant::now(),
+            traffic: Arc::default(),
+            lag: Arc::default(),
         }
     }
 
@@ -133,6 +140,20 @@ impl Member {
 
     pub fn health(&self) -> &Arc<NodeHealth> {
         &self.health
+    }
+
+    pub fn uptime(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    /// The recent requests of this node, for the console.
+    pub fn traffic(&self) -> &Arc<TrafficRecorder> {
+        &self.traffic
+    }
+
+    /// The lag of consumers and indexes that this node has measured recently, for the console.
+    pub fn lag(&self) -> &Arc<LagHistory> {
+        &self.lag
     }
 
     /// Records that this node was removed from the cluster.

@@ -83,6 +83,7 @@ mod gc;
 mod leadership_transfer;
 mod registrar;
 mod running_member;
+mod samples;
 
 // The lifecycle of a node.
 mod bootstrap;
@@ -98,6 +99,7 @@ mod authentication;
 mod consumer_lag;
 mod services;
 
+mod console;
 mod etcd;
 mod temporal;
 

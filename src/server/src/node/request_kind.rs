@@ -3,6 +3,7 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use kvorum_console::TrafficClass;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::v1::{
     backup_request, consumer_request, index_catalogue_request, index_version_request, saga_catalogue_request,
@@ -93,6 +94,15 @@ pub fn is_wait(request: &Request) -> bool {
 pub fn is_write(request: &Request) -> bool {
     use Request::{Add, Batch, Commit, CompareAndSwap, Delete, Put};
     matches!(request, Put(_) | Delete(_) | CompareAndSwap(_) | Add(_) | Batch(_) | Commit(_))
+}
+
+/// Returns the class under which the console counts a request.
+pub fn traffic_class(request: &Request) -> TrafficClass {
+    match request {
+        Request::Get(_) | Request::GetMany(_) | Request::ScanPage(_) => TrafficClass::Read,
+        _ if is_write(request) => TrafficClass::Write,
+        _ => TrafficClass::Other,
+    }
 }
 
 /// Returns the action and its target for the audit log, or `None` if the request is not an administrative action.

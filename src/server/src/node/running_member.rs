@@ -25,7 +25,8 @@ use super::sequencer::Admission;
 use super::timestamps::Timestamps;
 use super::txn::{self, TxnRouter};
 use super::{
-    cluster_map, etcd_record, gc, index, leadership_transfer, leases, reads, registrar, saga, stall_detector,
+    cluster_map, etcd_record, gc, index, leadership_transfer, leases, reads, registrar, saga, samples,
+    stall_detector,
 };
 use kvorum_client::Dialer;
 use kvorum_core::shard;
@@ -95,7 +96,14 @@ impl RunningMember {
         let router = TxnRouter::new(Arc::downgrade(&member), stopping.clone());
         let dispatcher = Arc::new(Dispatcher::new(member.clone(), router.clone(), config.skips_saga_waits));
         let (rules, lookup) = (RulesCache::new(member.clone()), NameLookup::new(client.clone()));
-        let gate = Arc::new(RequestGate::new(dispatcher.clone(), rules, lookup, security.audit, config));
+        let gate = Arc::new(RequestGate::new(
+            dispatcher.clone(),
+            rules,
+            lookup,
+            security.audit,
+            member.traffic().clone(),
+            config,
+        ));
         let context = replica_context(&member, gc_watermarks.clone(), config);
         let replicas = ReplicaManager::new(&member, oracle.clone(), context);
         let placement = Placement::new(&member, replicas.clone(), router.clone(), config);
@@ -139,7 +147,13 @@ impl RunningMember {
     pub fn start_engines(&self, stopping: &CancellationToken) {
         let client = Arc::downgrade(&self.client);
         let (indexes, projectors) = (self.dispatcher.indexes().clone(), self.dispatcher.projectors().clone());
-        task::spawn(index::run(client.clone(), indexes, projectors, stopping.clone()));
+        task::spawn(index::run(
+            client.clone(),
+            indexes,
+            projectors,
+            self.member.lag().clone(),
+            stopping.clone(),
+        ));
         task::spawn(leases::run(client.clone(), self.dispatcher.leases().clone(), stopping.clone()));
         task::spawn(saga::run(client, self.dispatcher.sagas().clone(), stopping.clone()));
     }
@@ -212,6 +226,7 @@ impl RunningMember {
             }
             read_index::CALL => reads::answer_read_indexes(self.member.replicas(), body).await,
             reads::CLOSED_TIMESTAMP_CALL => reads::answer_closed_timestamp_request(&self.member, body).await,
+            samples::CALL => samples::answer(&self.member, body),
             kind if placement::is_call(kind) => self.placement.answer(&self.member, kind, body).await,
             unknown => Err(Error::invalid(format!(
                 "this node (version {}) does not support call {unknown}: upgrade all nodes to the same \

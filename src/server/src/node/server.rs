@@ -14,6 +14,7 @@ use tonic_health::ServingStatus;
 use super::authentication::{self, AuthenticatingService, Rejection, RouteRule};
 use super::config::NodeConfig;
 use super::connections::{self, FileBudget};
+use super::console::ConsoleHost;
 use super::consumer_lag;
 use super::core::NodeCore;
 use super::identity;
@@ -24,6 +25,7 @@ use super::services::{
 };
 use super::{etcd, status, store, temporal};
 use kvorum_client::Client;
+use kvorum_console::Console;
 use kvorum_core::access::AccessLevel;
 use kvorum_raft::{AlignedTimer, task};
 use kvorum_rpc::internal::v1::node_server::NodeServer;
@@ -51,6 +53,7 @@ const MAX_STREAMS: u32 = 1024;
 /// node stops in the background. Acknowledged writes are not lost in either case.
 pub struct Node {
     core: Arc<NodeCore>,
+    access: Arc<AccessService>,
     addr: SocketAddr,
     etcd_addr: Option<SocketAddr>,
     temporal_addr: Option<SocketAddr>,
@@ -79,8 +82,9 @@ impl Node {
             let files = FileBudget::raise_limit();
             let core = open(config, advertised, files).await?;
             core.start().await?;
-            let server = task::spawn(serve_all(core.clone(), listener, [etcd, temporal], files.connections));
-            Ok(Self { core, addr, etcd_addr, temporal_addr, server: Some(server) })
+            let access = Arc::new(AccessService::new(core.clone()));
+            let server = task::spawn(serve_all(core.clone(), access.clone(), listener, [etcd, temporal], files.connections));
+            Ok(Self { core, access, addr, etcd_addr, temporal_addr, server: Some(server) })
         })
     }
 
@@ -116,7 +120,8 @@ impl Node {
 
     /// Returns a handle for the HTTP endpoints.
     pub fn handle(&self) -> NodeHandle {
-        NodeHandle(self.core.clone())
+        let host = ConsoleHost { core: self.core.clone(), access: self.access.clone() };
+        NodeHandle { core: self.core.clone(), console: Console::new(Arc::new(host)) }
     }
 
     /// Returns a client that calls this node without a network connection.
@@ -160,12 +165,20 @@ impl Node {
 }
 
 /// The parts of a node that its HTTP endpoints need.
-pub struct NodeHandle(Arc<NodeCore>);
+pub struct NodeHandle {
+    core: Arc<NodeCore>,
+    console: Console,
+}
 
 impl NodeHandle {
     /// The current status of the node and its replicas.
     pub fn status(&self) -> v1::GetStatusReply {
-        self.0.status()
+        self.core.status()
+    }
+
+    /// The web console of the node.
+    pub fn console(&self) -> &Console {
+        &self.console
     }
 
     /// Checks that the sender of an HTTP request for `path` may read the status of the cluster. `authorization` is
@@ -176,7 +189,7 @@ impl NodeHandle {
     /// `Denied` if the credentials or the permission are missing. `Unavailable` if they can't be checked now.
     pub async fn authorize(&self, peer: &RemotePeer, authorization: Option<&str>, path: &str) -> Result<()> {
         let route = (path, RouteRule::Cluster(AccessLevel::Read));
-        authentication::admit(&self.0, peer, authorization, route)
+        authentication::admit(&self.core, peer, authorization, route)
             .await
             .map(drop)
             .map_err(Rejection::into_error)
@@ -210,12 +223,12 @@ pub(super) async fn open(config: NodeConfig, grpc_addr: String, files: FileBudge
 
 async fn serve_all(
     core: Arc<NodeCore>,
+    access: Arc<AccessService>,
     listener: TcpListener,
     [etcd, temporal]: [Option<(TcpListener, SocketAddr)>; 2],
     max_connections: usize,
 ) -> Result<()> {
-    let (access, connections) =
-        (Arc::new(AccessService::new(core.clone())), Arc::new(Semaphore::new(max_connections)));
+    let connections = Arc::new(Semaphore::new(max_connections));
     let etcd = etcd.map(|listener| etcd::serve(core.clone(), access.clone(), listener, connections.clone()));
     let temporal = temporal.map(|(listener, _)| temporal::serve(core.clone(), listener, connections.clone()));
     let (grpc, etcd, temporal) = tokio::join!(

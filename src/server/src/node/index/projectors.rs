@@ -20,6 +20,7 @@ use crate::node::internal_client::InternalClient;
 use crate::node::leader_tasks::{LeaderTask, LeaderTasks};
 use crate::node::system_cache::SystemCache;
 use kvorum_client::Client;
+use kvorum_console::{LagHistory, LagSource, now_unix_ms};
 use kvorum_core::index::{IndexDefinition, checkpoint_key};
 use kvorum_raft::{AlignedTimer, task};
 use kvorum_rpc::v1;
@@ -237,11 +238,13 @@ pub async fn run(
     client: Weak<InternalClient>,
     store: IndexStore,
     projectors: Arc<Projectors>,
+    history: Arc<LagHistory>,
     stopping: CancellationToken,
 ) {
     let mut every = AlignedTimer::new(SYNC_INTERVAL);
     let catalogue = SystemCache::default();
-    let measuring = measure_lags(client.clone(), store.clone(), projectors.clone(), stopping.clone());
+    let measuring =
+        measure_lags(client.clone(), store.clone(), projectors.clone(), history, stopping.clone());
     let _measuring = AbortOnDropHandle::new(task::spawn(measuring));
     loop {
         tokio::select! {
@@ -310,6 +313,7 @@ async fn measure_lags(
     client: Weak<InternalClient>,
     store: IndexStore,
     projectors: Arc<Projectors>,
+    history: Arc<LagHistory>,
     stopping: CancellationToken,
 ) {
     let mut every = AlignedTimer::new(LAG_INTERVAL);
@@ -325,14 +329,16 @@ async fn measure_lags(
         }
         let (Ok(client), Ok(now)) = (client.get().await, store.now().await) else { continue };
         let client = client.with_deadline(LAG_TIMEOUT);
-        let measures =
-            lags_to_measure.iter().map(|(definition, status)| measure_lag(&client, now, definition, status));
+        let measures = lags_to_measure
+            .iter()
+            .map(|(definition, status)| measure_lag(&client, &history, now, definition, status));
         futures::future::join_all(measures).await;
     }
 }
 
 async fn measure_lag(
     client: &Client,
+    history: &LagHistory,
     now: Timestamp,
     definition: &IndexDefinition,
     status: &ProjectorStatus,
@@ -346,6 +352,8 @@ async fn measure_lag(
     let entries =
         client.count_changes_after(&rows, status.watermark).await.map_or(f64::NAN, |entries| entries as f64);
     set_lag(definition, seconds, entries);
+    let source = LagSource::Index(definition.name().to_owned(), definition.version());
+    history.record(source, now_unix_ms(), seconds, entries);
 }
 
 fn reset_lag_metrics(definition: &IndexDefinition) {

@@ -44,12 +44,15 @@ pub const CHECKSUM: u32 = 18;
 pub const DIVERGED: u32 = 19;
 /// Tells a node to store a new cluster version.
 pub const STORE_VERSION: u32 = 20;
+/// Like [`GET_PLACEMENT`], but returns the driver's last survey instead of making a new one. The body contains the time
+/// of the survey that the caller already has.
+pub const LAST_SURVEY: u32 = 31;
 
 const REMOVAL_VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether this is the ID of a call about placement.
 pub const fn is_call(kind: u32) -> bool {
-    matches!(kind, REPORT..=STORE_VERSION)
+    matches!(kind, REPORT..=STORE_VERSION | LAST_SURVEY)
 }
 
 /// The request of [`REPORT`].

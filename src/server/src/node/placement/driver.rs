@@ -20,6 +20,7 @@ use crate::node::replica::Replica;
 use crate::node::system_cache::SystemCache;
 use crate::node::system_records::SystemRecords;
 use crate::node::txn::TxnRouter;
+use kvorum_console::now_unix_ms;
 use kvorum_core::placement::{
     self, ClusterPicture, OperatorState, PlacementAction, PlacementDecision, PlacementNode, PlacementShard,
 };
@@ -58,10 +59,20 @@ pub struct PlacementDriver {
     replies: Mutex<LastReplies>,
     record: SystemCache<Option<PlacementRecord>>,
     version: SystemCache<ClusterVersion>,
+    last_survey: Mutex<Option<Arc<KeptSurvey>>>,
     /// Held from a survey until the resulting orders are sent, so that no move is planned twice.
     planning: tokio::sync::Mutex<()>,
     /// Notified when an operator has changed something.
     pub(super) changed: tokio::sync::Notify,
+}
+
+/// A survey that is kept for the console, so that the console doesn't cause additional surveys.
+pub struct KeptSurvey {
+    pub unix_ms: u64,
+    pub survey: Survey,
+    pub record: PlacementRecord,
+    term: Option<LeaderToken>,
+    made: Instant,
 }
 
 /// The time at which each node last replied in the current leader term. If a node has not replied yet, this
@@ -94,6 +105,7 @@ impl PlacementDriver {
             replies: Mutex::new(replies),
             record: SystemCache::default(),
             version: SystemCache::default(),
+            last_survey: Mutex::default(),
             planning: tokio::sync::Mutex::default(),
             changed: tokio::sync::Notify::new(),
         }
@@ -155,7 +167,24 @@ impl PlacementDriver {
         }
         send_corrections(member, corrections);
         self.carry_out(member, &records, &survey, decisions).await?;
-        Ok(if has_work { INTERVAL } else { idle_interval(&survey.picture, record.policy.grace_ms) })
+        let interval =
+            if has_work { INTERVAL } else { idle_interval(&survey.picture, record.policy.grace_ms) };
+        self.keep_survey(&system, survey, record);
+        Ok(interval)
+    }
+
+    /// Replaces the last survey.
+    pub fn keep_survey(&self, system: &Replica, survey: Survey, record: PlacementRecord) -> Arc<KeptSurvey> {
+        let term = system.group().leadership().token();
+        let kept = KeptSurvey { unix_ms: now_unix_ms(), survey, record, term, made: Instant::now() };
+        self.last_survey.lock().insert(Arc::new(kept)).clone()
+    }
+
+    /// Returns the last survey, unless it is from another leader term, or the next one is overdue.
+    pub fn last_survey(&self, system: &Replica) -> Option<Arc<KeptSurvey>> {
+        let term = system.group().leadership().token();
+        let last = self.last_survey.lock().clone();
+        last.filter(|last| last.term == term && last.made.elapsed() < MAX_INTERVAL + INTERVAL)
     }
 
     /// Prevents other tasks from planning moves until the guard is dropped.

@@ -33,7 +33,7 @@ use bytes::Bytes;
 use tokio::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-pub use calls::{CHANGE_PLACEMENT, GET_PLACEMENT, is_call};
+pub use calls::{CHANGE_PLACEMENT, GET_PLACEMENT, LAST_SURVEY, is_call};
 pub use driver::PlacementDriver;
 pub use record::set_replicas;
 
@@ -145,6 +145,7 @@ impl Placement {
             calls::DIVERGED => comparison::answer_diverged(member, body).await,
             calls::STORE_VERSION => version::answer_store(member, body).await,
             calls::GET_PLACEMENT => self.driver.answer_get().await,
+            calls::LAST_SURVEY => self.driver.answer_last_survey(body).await,
             calls::CHANGE_PLACEMENT => self.driver.answer_change(body).await,
             unknown => Err(Error::invalid(format!("{unknown} is not a call about placement"))),
         }

@@ -18,7 +18,7 @@ use kvorum_core::placement::{
 };
 use kvorum_rpc::v1::change_placement_request::What;
 use kvorum_rpc::{convert, v1};
-use kvorum_types::codec::keyspace;
+use kvorum_types::codec::{self, keyspace};
 use kvorum_types::limits::MAX_SHARDS;
 use kvorum_types::{ClusterVersion, Error, ErrorKind, NodeId, Result};
 
@@ -37,6 +37,23 @@ impl PlacementDriver {
         let record = read_record(&records).await?;
         let survey = self.survey(&member, &record).await?;
         Ok(placement_to_proto(&survey, &record).encode_to_vec().into())
+    }
+
+    /// Returns the time of the last survey and an encoded [`v1::GetPlacementReply`], or `None` if the caller already
+    /// has this survey.
+    pub async fn answer_last_survey(&self, body: &[u8]) -> Result<Bytes> {
+        let known_unix_ms: u64 = codec::decode(body, "a request for the last survey")?;
+        let member = self.member()?;
+        let system = system(&member)?;
+        let last = match self.last_survey(&system) {
+            Some(last) => last,
+            None => {
+                let record = read_record(&self.records(&member, &system, Instant::now() + TIMEOUT)).await?;
+                self.keep_survey(&system, self.survey(&member, &record).await?, record)
+            }
+        };
+        let encoded = || Bytes::from(placement_to_proto(&last.survey, &last.record).encode_to_vec());
+        Ok(codec::encode(&(last.unix_ms != known_unix_ms).then(|| (last.unix_ms, encoded()))).into())
     }
 
     /// Carries out an encoded [`v1::ChangePlacementRequest`], and returns the encoded reply.

@@ -1,0 +1,80 @@
+//! Long polls for the changes under a prefix.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::request::ApiRequest;
+use crate::text::{PREVIEW_BYTES, key_text, payload_json};
+use kvorum_client::{ChangeEvent, ChangeStream, Since, SubscribeOptions};
+use kvorum_types::{Result, Timestamp};
+
+const MAX_CHANGES: usize = 200;
+const MAX_WAIT_MS: u64 = 30_000;
+/// After the first change, the poll waits this long for more, so that a busy prefix needs fewer requests.
+const LINGER: Duration = Duration::from_millis(200);
+
+struct ChangePage {
+    changes: Vec<Value>,
+    /// The number of changes that are missing, because the last transaction didn't fit.
+    omitted: usize,
+    next_ts: Timestamp,
+}
+
+impl ChangePage {
+    /// Adds the next event of the stream. Cancelling this future loses no event.
+    async fn receive(&mut self, stream: &mut ChangeStream) -> Result<()> {
+        match stream.next().await?.event {
+            ChangeEvent::Changes(transaction) => {
+                let room = 2 * MAX_CHANGES - self.changes.len();
+                self.omitted += transaction.changes.len().saturating_sub(room);
+                self.changes.extend(transaction.changes.iter().take(room).map(|change| {
+                    json!({
+                        "key": key_text(&change.key),
+                        "commit_ts": transaction.commit_ts.0,
+                        "value": change.value.as_ref().map(|value| payload_json(value, PREVIEW_BYTES)),
+                    })
+                }));
+                self.next_ts = transaction.commit_ts;
+            }
+            ChangeEvent::Progress(ts) => self.next_ts = self.next_ts.max(ts),
+            ChangeEvent::Row(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Receives events until the page has `count` changes, or until `time` has passed.
+    async fn fill(&mut self, stream: &mut ChangeStream, count: usize, time: Duration) -> Result<()> {
+        let receive = async {
+            while self.changes.len() < count {
+                self.receive(stream).await?;
+            }
+            Ok(())
+        };
+        tokio::time::timeout(time, receive).await.unwrap_or(Ok(()))
+    }
+}
+
+pub async fn poll(request: &ApiRequest) -> Result<Value> {
+    let wait = Duration::from_millis(request.number("wait_ms", 500..=MAX_WAIT_MS, 10_000)?);
+    let (client, prefix) = (request.caller.client().await?, request.key("prefix")?);
+    let after_ts = match request.timestamp("after_ts")? {
+        Some(ts) => ts,
+        None => client.timestamp().await?,
+    };
+    let mut stream = client.subscribe(SubscribeOptions::prefix(prefix).since(Since::Timestamp(after_ts)))?;
+    let mut page = ChangePage { changes: Vec::new(), omitted: 0, next_ts: after_ts };
+    let first = page.fill(&mut stream, 1, wait);
+    request.cluster.node.stopping().run_until_cancelled(first).await.transpose()?;
+    if !page.changes.is_empty() {
+        page.fill(&mut stream, MAX_CHANGES, LINGER).await?;
+    }
+    // The token may have expired in the meantime.
+    request.caller.check_valid().await?;
+    Ok(json!({
+        "has_more": page.changes.len() >= MAX_CHANGES,
+        "changes": page.changes,
+        "omitted": page.omitted,
+        "next_ts": page.next_ts.0,
+    }))
+}

@@ -1,0 +1,154 @@
+//! The state of the cluster, cached so that all open consoles of a node share the cost of collecting it.
+//!
+//! Nothing is collected unless a request needs it. The state of the shards comes from the survey that the placement
+//! driver makes anyway, every 2 to 8 seconds.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::clock::now_unix_ms;
+use crate::lag::{LagPoint, LagSource};
+use crate::node::{ConsoleNode, NodeSample, ReplicaSample, SampleRequest};
+use crate::traffic::INTERVAL_MS;
+use kvorum_rpc::v1;
+use kvorum_types::{Error, ErrorKind, NodeRecord, Result};
+
+/// The length of the traffic history that is cached. Longer histories are only needed when a page is opened.
+pub const RECENT_S: u64 = 10;
+const SAMPLES_MAX_AGE: Duration = Duration::from_millis(500);
+const PLACEMENT_MAX_AGE: Duration = Duration::from_millis(1500);
+/// Replicas are not sampled at exactly the same time, so smaller differences between them are normal.
+const MIN_LAG_ENTRIES: u64 = 100;
+
+/// The replies of all nodes to a [`SampleRequest`].
+pub struct ClusterSample {
+    pub unix_ms: u64,
+    pub nodes: Vec<(NodeRecord, Result<NodeSample>)>,
+}
+
+impl ClusterSample {
+    pub fn replies(&self) -> impl Iterator<Item = &NodeSample> {
+        self.nodes.iter().filter_map(|(_, sample)| sample.as_ref().ok())
+    }
+
+    /// Returns the nodes that have not replied. A node with an older version replies with another error.
+    pub fn unreachable(&self) -> impl Iterator<Item = &NodeRecord> {
+        let is_down = |error: &Error| error.kind == ErrorKind::Unavailable;
+        self.nodes.iter().filter(move |(_, sample)| sample.as_ref().is_err_and(is_down)).map(|(node, _)| node)
+    }
+}
+
+/// A survey of the placement driver, with the progress of the replicas shortly afterwards.
+pub struct ShardSurvey {
+    pub unix_ms: u64,
+    pub placement: v1::GetPlacementReply,
+    /// The replicas that don't hibernate, by node and shard.
+    pub replicas: BTreeMap<u64, BTreeMap<u64, ReplicaSample>>,
+}
+
+impl ShardSurvey {
+    pub fn replica(&self, node: u64, shard: u64) -> Option<&ReplicaSample> {
+        self.replicas.get(&node)?.get(&shard)
+    }
+
+    /// Returns the number of log entries by which a replica is behind its leader, or 0 if it keeps up.
+    pub fn lag_entries(&self, shard: &v1::PlacedShard, node: u64) -> u64 {
+        let replicas = self.replica(shard.leader, shard.id).zip(self.replica(node, shard.id));
+        let lag =
+            replicas.map(|(leader, replica)| leader.applied_index.saturating_sub(replica.applied_index));
+        lag.filter(|entries| *entries >= MIN_LAG_ENTRIES).unwrap_or_default()
+    }
+}
+
+#[derive(Clone, Default)]
+pub struct CachedSurvey {
+    pub survey: Option<Arc<ShardSurvey>>,
+    /// Why the last refresh has failed.
+    pub error: Option<Error>,
+    checked: Option<Instant>,
+}
+
+pub struct ClusterCache {
+    pub node: Arc<dyn ConsoleNode>,
+    recent: tokio::sync::Mutex<Option<(Instant, Arc<ClusterSample>)>>,
+    survey: Mutex<CachedSurvey>,
+    refreshing: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl ClusterCache {
+    pub fn new(node: Arc<dyn ConsoleNode>) -> Arc<Self> {
+        Arc::new(Self { node, recent: None.into(), survey: Mutex::default(), refreshing: Arc::default() })
+    }
+
+    async fn sample(&self, request: SampleRequest) -> Result<ClusterSample> {
+        let (unix_ms, (_, nodes)) = (now_unix_ms(), self.node.members()?);
+        let samples = join_all(nodes.iter().map(|node| self.node.sample(node.id, request))).await;
+        Ok(ClusterSample { unix_ms, nodes: nodes.into_iter().zip(samples).collect() })
+    }
+
+    /// Returns the state of all nodes, with their requests of at least the last `seconds`.
+    pub async fn traffic(&self, seconds: u64) -> Result<Arc<ClusterSample>> {
+        let request = |seconds: u64| {
+            SampleRequest::Traffic(now_unix_ms().saturating_sub(seconds * 1000 + 2 * INTERVAL_MS))
+        };
+        if seconds > RECENT_S {
+            return self.sample(request(seconds)).await.map(Arc::new);
+        }
+        let mut recent = self.recent.lock().await;
+        if let Some((_, sample)) = recent.as_ref().filter(|(time, _)| time.elapsed() < SAMPLES_MAX_AGE) {
+            return Ok(sample.clone());
+        }
+        let sample = Arc::new(self.sample(request(RECENT_S)).await?);
+        *recent = Some((Instant::now(), sample.clone()));
+        Ok(sample)
+    }
+
+    /// Returns the lag of all consumers and indexes in the last `seconds`, oldest first.
+    pub async fn lag(&self, seconds: u64) -> Result<BTreeMap<LagSource, Vec<LagPoint>>> {
+        let sample = self.sample(SampleRequest::Lag(now_unix_ms().saturating_sub(seconds * 1000))).await?;
+        let mut all: BTreeMap<LagSource, Vec<LagPoint>> = BTreeMap::new();
+        for (source, points) in sample.replies().flat_map(|sample| &sample.lag) {
+            all.entry(source.clone()).or_default().extend(points);
+        }
+        all.values_mut().for_each(|points| points.sort_by_key(|point| point.unix_ms));
+        Ok(all)
+    }
+
+    /// Returns the state of the shards. A refresh can take seconds while the system shard has no leader, so it runs in
+    /// the background. If it takes longer than `patience`, this returns the previous state.
+    pub async fn survey(self: &Arc<Self>, patience: Duration) -> CachedSurvey {
+        if self.survey.lock().checked.is_none_or(|time| time.elapsed() >= PLACEMENT_MAX_AGE) {
+            if let Ok(guard) = self.refreshing.clone().try_lock_owned() {
+                let cache = self.clone();
+                tokio::spawn(async move {
+                    cache.refresh_survey().await;
+                    drop(guard);
+                });
+            }
+            drop(tokio::time::timeout(patience, self.refreshing.lock()).await);
+        }
+        self.survey.lock().clone()
+    }
+
+    async fn refresh_survey(&self) {
+        let known_unix_ms = self.survey.lock().survey.as_ref().map_or(0, |survey| survey.unix_ms);
+        let newer = self.newer_survey(known_unix_ms).await;
+        let mut cached = self.survey.lock();
+        (cached.checked, cached.error) = (Some(Instant::now()), newer.as_ref().err().cloned());
+        if let Ok(Some(survey)) = newer {
+            cached.survey = Some(Arc::new(survey));
+        }
+    }
+
+    async fn newer_survey(&self, known_unix_ms: u64) -> Result<Option<ShardSurvey>> {
+        let Some((unix_ms, placement)) = self.node.placement(known_unix_ms).await? else { return Ok(None) };
+        let nodes = self.sample(SampleRequest::Replicas).await?.nodes.into_iter();
+        let replicas = nodes.filter_map(|(node, sample)| Some((node.id.0, sample.ok()?.replicas))).collect();
+        Ok(Some(ShardSurvey { unix_ms, placement, replicas }))
+    }
+}

@@ -1,0 +1,50 @@
+//! The named consumers of the changelog, with their lag.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use crate::clock::HISTORY_S;
+use crate::lag::{LagPoint, LagSource};
+use crate::request::ApiRequest;
+use crate::text::{key_text, non_zero};
+use kvorum_client::Client;
+use kvorum_rpc::v1;
+use kvorum_types::Result;
+
+/// The default length of a history of lag. It includes at least one measurement.
+pub const RECENT_LAG_S: u64 = 30;
+
+/// Returns the consumers that the client may read. Unlike `Client::consumers`, this doesn't count their changes in
+/// every shard.
+pub async fn records(client: &Client) -> Result<Vec<v1::ConsumerRecord>> {
+    client.consumer_request(v1::consumer_request::What::List(true)).await
+}
+
+pub async fn list(request: &ApiRequest) -> Result<Value> {
+    let seconds = request.number("seconds", 1..=HISTORY_S, RECENT_LAG_S)?;
+    let records = records(&request.caller.client().await?).await?;
+    let lag = request.cluster.lag(seconds).await?;
+    let consumer = |record: &v1::ConsumerRecord| {
+        let range = |range: &v1::KeyRange| json!({ "start": key_text(&range.start), "end": range.end.as_deref().map(key_text) });
+        json!({
+            "name": record.name,
+            "ranges": record.ranges.iter().map(range).collect::<Value>(),
+            "done_ts": non_zero(record.done_ts),
+            "lag": lag_json(&lag, &LagSource::Consumer(record.name.clone())),
+        })
+    };
+    Ok(json!({ "consumers": records.iter().map(consumer).collect::<Value>() }))
+}
+
+pub fn lag_json(lag: &BTreeMap<LagSource, Vec<LagPoint>>, source: &LagSource) -> Value {
+    let point = |point: &LagPoint| {
+        json!({
+            "unix_ms": point.unix_ms,
+            "lag_ms": point.lag_ms,
+            "changes": point.changes.is_finite().then_some(point.changes as u64),
+            "is_truncated": point.changes.is_infinite(),
+        })
+    };
+    lag.get(source).into_iter().flatten().map(point).collect()
+}

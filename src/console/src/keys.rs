@@ -1,0 +1,153 @@
+//! Lists, reads and changes keys.
+
+use bytes::Bytes;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::request::ApiRequest;
+use crate::text::{PREVIEW_BYTES, key_text, parse_key, payload_json};
+use kvorum_client::{CasResult, Client, ScanOptions};
+use kvorum_core::access::AccessLevel;
+use kvorum_types::{Error, ErrorKind, Expect, KeyRange, Record, Result, Timestamp, key_after};
+
+const MAX_VERSIONS: usize = 20;
+/// The maximum size of the rows that one scan reads. A list may need several scans.
+const SCAN_BYTES: u64 = 64 * 1024;
+
+fn record_json(record: &Record, max_bytes: usize) -> Value {
+    json!({
+        "version": record.version,
+        "commit_ts": record.commit_ts.0,
+        "create_ts": record.create_ts.0,
+        "has_lease": record.lease != 0,
+        "value": payload_json(&record.value, max_bytes),
+    })
+}
+
+async fn read_ts(request: &ApiRequest, client: &Client) -> Result<Timestamp> {
+    match request.timestamp("at_ts")? {
+        Some(ts) => Ok(ts),
+        None => client.timestamp().await,
+    }
+}
+
+/// Returns the beginning of `key` up to and including the first delimiter after the prefix.
+fn folder_of(key: &Bytes, prefix_bytes: usize, delimiter: &[u8]) -> Option<Bytes> {
+    if delimiter.is_empty() {
+        return None;
+    }
+    let position = key.get(prefix_bytes..)?.windows(delimiter.len()).position(|part| part == delimiter)?;
+    Some(key.slice(..prefix_bytes + position + delimiter.len()))
+}
+
+pub async fn list(request: &ApiRequest) -> Result<Value> {
+    let (prefix, delimiter) = (request.key("prefix")?, request.key("delimiter")?);
+    let limit = request.number("limit", 1..=200, 50)? as usize;
+    let client = request.caller.client().await?;
+    let at_ts = read_ts(request, &client).await?;
+    let range = KeyRange::prefix(prefix.clone());
+    // The first key that has not been listed, or `None` at the end.
+    let mut next = Some(request.key("from")?.max(prefix.clone()));
+    let mut entries = Vec::new();
+    while let Some(start) = next.clone().filter(|_| entries.len() < limit) {
+        let options = ScanOptions { start, end: range.end.clone(), ..ScanOptions::all() };
+        let mut scan =
+            client.scan(options.at(at_ts).limit_rows((limit - entries.len()) as u64).limit_bytes(SCAN_BYTES));
+        while let Some(row) = scan.next().await.transpose()? {
+            if next.as_ref().is_none_or(|next| row.key < next) {
+                continue;
+            }
+            let (key, record);
+            (key, record, next) = match folder_of(&row.key, prefix.len(), &delimiter) {
+                Some(folder) => (key_text(&folder), None, KeyRange::prefix(folder).end),
+                None => (
+                    key_text(&row.key),
+                    Some(record_json(&row.record, PREVIEW_BYTES)),
+                    Some(key_after(&row.key)),
+                ),
+            };
+            entries.push(json!({ "key": key, "record": record }));
+        }
+        next = next.filter(|next| scan.more() && range.contains(next));
+    }
+    Ok(json!({ "at_ts": at_ts.0, "entries": entries, "next": next.as_deref().map(key_text) }))
+}
+
+/// Returns a key with its earlier versions, back to its creation or to the oldest version that is still stored.
+pub async fn get(request: &ApiRequest) -> Result<Value> {
+    let (key, client) = (request.key("key")?, request.caller.client().await?);
+    let at_ts = read_ts(request, &client).await?;
+    let record = client.get_at(&key, at_ts).await?;
+    let (mut versions, mut next) = (Vec::new(), record.clone());
+    while let Some(version) = next.take() {
+        versions.push(record_json(&version, PREVIEW_BYTES));
+        if version.version > 1 && versions.len() < MAX_VERSIONS {
+            next = match client.get_at(&key, version.commit_ts.prev()).await {
+                Err(error) if error.kind == ErrorKind::TooOld => None,
+                earlier => earlier?,
+            };
+        }
+    }
+    Ok(json!({
+        "key": key_text(&key),
+        "at_ts": at_ts.0,
+        "record": record.map(|record| record_json(&record, usize::MAX)),
+        "versions": versions,
+        "can_write": request.caller.permissions().allows_key(AccessLevel::Write, &key),
+    }))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct KeyWriteBody {
+    key: String,
+    /// `null` deletes the key. With `deserialize_with`, the field is required, so omitting it can't delete anything.
+    #[serde(deserialize_with = "Option::deserialize")]
+    value: Option<String>,
+    /// The commit timestamp of the version to replace, or 0 if the key must not exist.
+    expected_commit_ts: u64,
+}
+
+pub async fn write(request: &ApiRequest) -> Result<Value> {
+    let body: KeyWriteBody = request.json()?;
+    let (key, client) = (parse_key(&body.key)?, request.caller.client().await?);
+    let action = if body.value.is_some() { "console.put" } else { "console.delete" };
+    let expect = match body.expected_commit_ts {
+        0 => Expect::Absent,
+        ts => Expect::CommitTs(Timestamp(ts)),
+    };
+    let write = async {
+        match client.compare_and_swap(&key, expect, body.value.map(Bytes::from)).await? {
+            CasResult::Written(written) => Ok(json!({ "commit_ts": written.commit_ts.0 })),
+            CasResult::Deleted { commit_ts } => Ok(json!({ "commit_ts": commit_ts.0 })),
+            CasResult::Mismatch { .. } => Err(Error::new(
+                ErrorKind::Conflict,
+                format!(
+                    "the key {:?} has changed since it was read. Nothing was done: read it again",
+                    body.key
+                ),
+            )),
+        }
+    };
+    request.caller.audited(action, &key_text(&key), Box::pin(write)).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_folder_ends_with_the_first_delimiter_after_the_prefix() {
+        let key = Bytes::from("shop/order/1/line");
+        assert_eq!(folder_of(&key, 5, b"/").unwrap(), "shop/order/");
+        assert_eq!(folder_of(&key, 4, b"/").unwrap(), "shop/");
+        assert_eq!((folder_of(&key, 13, b"/"), folder_of(&key, 0, b"")), (None, None));
+    }
+
+    #[test]
+    fn a_deletion_must_be_explicit() {
+        let parse = |json| serde_json::from_str::<KeyWriteBody>(json).map(|body| body.value).ok();
+        assert_eq!(parse(r#"{"key":"a","expected_commit_ts":1,"value":null}"#), Some(None));
+        assert_eq!(parse(r#"{"key":"a","expected_commit_ts":1}"#), None);
+    }
+}

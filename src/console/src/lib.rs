@@ -1,0 +1,58 @@
+//! The web console, and the HTTP API from which it gets its data. docs/CONSOLE.md describes both.
+//!
+//! ```text
+//! origin      rejects requests that another website has made the browser send
+//! assets      serves the page, which is built from `web/`
+//! endpoints   finds the handler and the required grant
+//! the node    authenticates the caller, and provides a client with the caller's permissions
+//! ```
+//!
+//! Keys, indexes and sagas are read through the client library, so the console grants no additional access. The
+//! state of the cluster comes from [samples](NodeSample) of all nodes, which all open consoles of a node share.
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+// The measurements of a node.
+mod clock;
+mod lag;
+mod traffic;
+
+mod node;
+
+mod cluster;
+
+// Requests and replies.
+mod assets;
+mod origin;
+mod text;
+
+mod request;
+
+// The handlers.
+mod changes;
+mod consumers;
+mod indexes;
+mod keys;
+mod sagas;
+mod session;
+mod shards;
+mod workflow_events;
+
+mod problems;
+mod workflows;
+
+mod overview;
+
+mod endpoints;
+
+mod service;
+
+pub use assets::asset_paths;
+pub use clock::now_unix_ms;
+pub use endpoints::endpoint_rules;
+pub use lag::{LagHistory, LagSource};
+pub use node::{
+    ConsoleCaller, ConsoleNode, ConsoleRefusal, ConsoleRule, NodeSample, ReplicaSample, SampleRequest,
+};
+pub use service::Console;
+pub use traffic::{TrafficClass, TrafficRecorder};

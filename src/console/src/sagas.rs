@@ -1,0 +1,248 @@
+//! Searches, shows and controls sagas.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::node::ConsoleCaller;
+use crate::request::ApiRequest;
+use crate::text::{non_empty, non_zero, payload_json};
+use kvorum_core::access::AccessLevel::{Admin, Read, Write};
+use kvorum_core::access::{GrantScope, Permissions};
+use kvorum_rpc::v1;
+use kvorum_types::{Error, Result};
+
+/// The maximum number of sagas that one search examines. Sagas are not stored in the order of their start times, so a
+/// search must read all sagas that match its filter.
+const MAX_EXAMINED: usize = 50_000;
+const ACTIONS: [&str; 5] = ["retry", "resume", "pause", "cancel", "terminate"];
+
+/// Calls `visit` for up to `max` sagas that match `filter`, and that the caller may read. Returns whether there are
+/// more.
+pub async fn for_each(
+    caller: &dyn ConsoleCaller,
+    filter: v1::SagaFilter,
+    max: usize,
+    mut visit: impl FnMut(v1::SagaView) + Send,
+) -> Result<bool> {
+    let client = caller.client().await?;
+    let filters: Vec<v1::SagaFilter> = if caller.permissions().allows_all(Read, GrantScope::Saga) {
+        vec![filter.clone()]
+    } else {
+        // Such a user must filter by name, and can't filter by attributes.
+        let names: BTreeSet<String> = match non_empty(&filter.name) {
+            Some(name) => [name.to_owned()].into(),
+            None => {
+                client.saga_definitions("").await?.into_iter().map(|definition| definition.name).collect()
+            }
+        };
+        let by_name = |name| v1::SagaFilter { name, status: filter.status.clone(), ..Default::default() };
+        names.into_iter().map(by_name).collect()
+    };
+    let mut examined = 0;
+    for mut list in filters.into_iter().map(|filter| client.sagas(filter)).collect::<Vec<_>>() {
+        while let Some(saga) = list.next().await? {
+            examined += 1;
+            if examined > max {
+                return Ok(true);
+            }
+            if filter.attributes.iter().all(|(name, value)| saga.attributes.get(name) == Some(value)) {
+                visit(saga);
+            }
+        }
+    }
+    Ok(false)
+}
+
+fn parse_filter(request: &ApiRequest) -> Result<v1::SagaFilter> {
+    let attribute = non_empty(request.text("attribute")).map(|text| {
+        let pair = text.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
+        pair.ok_or_else(|| Error::invalid(format!("invalid attribute {text:?}: give NAME=VALUE")))
+    });
+    Ok(v1::SagaFilter {
+        status: request.text("status").to_owned(),
+        name: request.text("name").to_owned(),
+        attributes: attribute.transpose()?.into_iter().collect(),
+        ..Default::default()
+    })
+}
+
+/// Parses the start time and the ID of the last saga of the previous page.
+fn parse_page(text: &str) -> Result<(u64, String)> {
+    let position =
+        text.split_once(':').and_then(|(unix_ms, id)| Some((unix_ms.parse().ok()?, id.to_owned())));
+    position
+        .ok_or_else(|| Error::invalid(format!("invalid page {text:?}: give `next_page` of the last reply")))
+}
+
+pub async fn list(request: &ApiRequest) -> Result<Value> {
+    let limit = request.number("limit", 1..=200, 50)? as usize;
+    let before = non_empty(request.text("page")).map(parse_page).transpose()?;
+    let (search, mut newest) = (request.text("search"), BTreeMap::new());
+    let (mut matches, mut has_more) = (0, false);
+    let is_partial = for_each(&*request.caller, parse_filter(request)?, MAX_EXAMINED, |saga| {
+        if saga.id.contains(search) {
+            matches += 1;
+            let position = (saga.created_unix_ms, saga.id.clone());
+            if before.as_ref().is_none_or(|before| position < *before) {
+                newest.insert(position, saga);
+                has_more |= newest.len() > limit && newest.pop_first().is_some();
+            }
+        }
+    })
+    .await?;
+    let last = newest.keys().next().filter(|_| has_more);
+    Ok(json!({
+        "sagas": newest.values().rev().map(summary_json).collect::<Value>(),
+        "matches": matches,
+        "is_partial": is_partial,
+        "next_page": last.map(|(unix_ms, id)| format!("{unix_ms}:{id}")),
+    }))
+}
+
+fn summary_json(saga: &v1::SagaView) -> Value {
+    json!({
+        "id": saga.id,
+        "name": saga.name,
+        "version": saga.version,
+        "status": saga.status,
+        "reason": non_empty(&saga.reason),
+        "started_unix_ms": saga.created_unix_ms,
+        "closed_unix_ms": non_zero(saga.closed_unix_ms),
+        "active_steps": saga.active_steps,
+        "attributes": saga.attributes,
+        "parent": non_empty(&saga.parent),
+    })
+}
+
+fn task_json(task: &v1::SagaTaskView) -> Value {
+    json!({
+        "status": task.status,
+        "attempts": task.attempts,
+        "worker": non_empty(&task.worker),
+        "error": task.failure.as_ref().map(|failure| &failure.message),
+        "due_unix_ms": non_zero(task.due_unix_ms),
+        "is_outcome_unknown": task.outcome_unknown,
+    })
+}
+
+fn step_json(step: &v1::SagaStepView) -> Value {
+    json!({
+        "name": step.name,
+        "kind": step.step_type,
+        "stage": step.stage,
+        "is_pivot": step.is_pivot,
+        "action": step.action.as_ref().map(task_json),
+        "compensation": step.compensation.as_ref().map(task_json),
+        "check": step.check.as_ref().map(task_json),
+        "output": step.output.as_ref().map(|output| payload_json(output, usize::MAX)),
+    })
+}
+
+/// Returns the actions that fit the saga's state, and that the caller may use.
+fn offered_actions(saga: &v1::SagaView, permissions: &Permissions) -> Vec<&'static str> {
+    let has_status = |task: &Option<v1::SagaTaskView>, statuses: &[&str]| {
+        task.as_ref().is_some_and(|task| statuses.contains(&task.status.as_str()))
+    };
+    let is_paused = saga.status == "paused";
+    let retriable: &[&str] = if is_paused { &["backoff", "failed"] } else { &["backoff"] };
+    let mut tasks = saga.steps.iter().flat_map(|step| [&step.action, &step.compensation, &step.check]);
+    let can_retry = tasks.any(|task| has_status(task, retriable));
+    let is_past_pivot = saga.steps.iter().any(|step| step.is_pivot && has_status(&step.action, &["done"]));
+    let fits = |action: &str| match action {
+        "retry" => can_retry,
+        "resume" => is_paused,
+        "pause" => !is_paused,
+        "cancel" => !is_past_pivot && saga.status != "compensating",
+        _ => true,
+    };
+    let is_allowed = |action: &str| {
+        permissions.allows(if action == "cancel" { Write } else { Admin }, GrantScope::Saga, &saga.name)
+    };
+    ACTIONS
+        .into_iter()
+        .filter(|action| saga.closed_unix_ms == 0 && fits(action) && is_allowed(action))
+        .collect()
+}
+
+pub async fn get(request: &ApiRequest) -> Result<Value> {
+    let (id, client) = (request.text("id"), request.caller.client().await?);
+    let saga = client.saga(id).await?;
+    let (history, next) = client.saga_history(id, request.number("history_from", 0..=u64::MAX, 0)?).await?;
+    let entry = |entry: &v1::SagaHistoryEntry| {
+        json!({
+            "number": entry.number,
+            "unix_ms": entry.at_unix_ms,
+            "event": entry.event,
+            "step": non_empty(&entry.step),
+            "task": non_empty(&entry.kind),
+            "attempt": non_zero(entry.attempt.into()),
+            "detail": non_empty(&entry.detail),
+        })
+    };
+    Ok(json!({
+        "saga": summary_json(&saga),
+        "now_unix_ms": saga.now_unix_ms,
+        "input": payload_json(saga.input.as_deref().unwrap_or_default(), usize::MAX),
+        "steps": saga.steps.iter().map(step_json).collect::<Value>(),
+        "history": history.iter().map(entry).collect::<Value>(),
+        "history_next": next,
+        "actions": offered_actions(&saga, request.caller.permissions()),
+    }))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SagaActionBody {
+    id: String,
+    action: String,
+    #[serde(default)]
+    reason: String,
+}
+
+pub async fn control(request: &ApiRequest) -> Result<Value> {
+    let SagaActionBody { id, action, reason } = request.json()?;
+    if !ACTIONS.contains(&action.as_str()) {
+        return Err(Error::invalid(format!(
+            "unknown action {action:?}; expected one of: {}",
+            ACTIONS.join(", ")
+        )));
+    }
+    let (target, client) = (format!("{action} {id}"), request.caller.client().await?);
+    let send = async {
+        let reply = client.send_control(v1::SagaControl { id, action, reason, ..Default::default() }).await?;
+        Ok(json!({ "changed": !reply.no_change }))
+    };
+    request.caller.audited("console.saga", &target, Box::pin(send)).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_core::access::Grant;
+
+    #[test]
+    fn actions_depend_on_the_state_and_on_the_grants() {
+        let step = |is_pivot, status: &str| v1::SagaStepView {
+            is_pivot,
+            action: Some(v1::SagaTaskView { status: status.into(), ..Default::default() }),
+            ..Default::default()
+        };
+        let saga = |status: &str, steps| v1::SagaView {
+            name: "trip".into(),
+            status: status.into(),
+            steps,
+            ..Default::default()
+        };
+        let with =
+            |level| Permissions::new(vec![Grant::new(level, GrantScope::Saga, "trip".into()).unwrap()]);
+        let running = saga("running", vec![step(true, "running")]);
+        assert_eq!(offered_actions(&running, &with(Admin)), ["pause", "cancel", "terminate"]);
+        assert_eq!(offered_actions(&running, &with(Write)), ["cancel"]);
+        assert!(offered_actions(&running, &with(Read)).is_empty());
+        let failed = saga("paused", vec![step(true, "done"), step(false, "failed")]);
+        assert_eq!(offered_actions(&failed, &with(Admin)), ["retry", "resume", "terminate"]);
+        assert!(offered_actions(&v1::SagaView { closed_unix_ms: 1, ..failed }, &with(Admin)).is_empty());
+    }
+}

@@ -1,0 +1,141 @@
+//! Handles the HTTP requests for the console.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::request::Parts;
+use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use serde_json::{Value, json};
+
+use crate::cluster::ClusterCache;
+use crate::endpoints::{ApiEndpoint, ENDPOINTS};
+use crate::node::{ConsoleNode, ConsoleRefusal, ConsoleRule};
+use crate::request::{ApiRequest, parse_query};
+use crate::{assets, origin};
+use kvorum_tls::RemotePeer;
+use kvorum_types::{Error, ErrorKind, Result, limits};
+
+/// Escapes make a value longer in JSON.
+const MAX_BODY_BYTES: usize = 2 * limits::MAX_VALUE_BYTES;
+/// Anyone can send a login, so its limit is lower.
+const MAX_LOGIN_BYTES: usize = 16 * 1024;
+const BODY_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The page may only load its own files, and may only connect to its own node. Trusted Types forbid all functions that
+/// parse text as HTML, so stored data can never become markup.
+const SECURITY_HEADERS: [(&str, &str); 5] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
+         form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'",
+    ),
+    ("cross-origin-opener-policy", "same-origin"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("referrer-policy", "same-origin"),
+    ("x-content-type-options", "nosniff"),
+];
+
+/// The console of a node. Cheap to clone.
+#[derive(Clone)]
+pub struct Console(Arc<ClusterCache>);
+
+impl Console {
+    /// Creates a console. It does no work until it receives requests.
+    pub fn new(node: Arc<dyn ConsoleNode>) -> Self {
+        Self(ClusterCache::new(node))
+    }
+
+    /// Replies to a request for a static file or for the API.
+    pub async fn handle(&self, peer: &RemotePeer, request: Request) -> Response {
+        let (head, body) = request.into_parts();
+        let is_read = matches!(head.method, Method::GET | Method::HEAD);
+        let mut response = match assets::serve(head.uri.path(), &head.headers).filter(|_| is_read) {
+            Some(asset) => asset,
+            None => {
+                ([(header::CACHE_CONTROL, "no-store")], self.api(peer, &head, body).await).into_response()
+            }
+        };
+        let headers = SECURITY_HEADERS
+            .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
+        response.headers_mut().extend(headers);
+        response
+    }
+
+    async fn api(&self, peer: &RemotePeer, head: &Parts, body: Body) -> Response {
+        let (method, path) = (&head.method, head.uri.path());
+        let Some(endpoint) = ENDPOINTS.iter().find(|known| known.method == method && known.path == path)
+        else {
+            let error =
+                Error::invalid(format!("there is no endpoint {method} {path}: see /api/v1/openapi.json"));
+            return error_response(StatusCode::NOT_FOUND, &error);
+        };
+        match self.call(endpoint, peer, head, body).await {
+            Ok(Value::Null) => StatusCode::NO_CONTENT.into_response(),
+            Ok(reply) => Json(reply).into_response(),
+            Err(ConsoleRefusal::Unauthenticated(error)) => {
+                ([(header::WWW_AUTHENTICATE, "Bearer")], error_response(StatusCode::UNAUTHORIZED, &error))
+                    .into_response()
+            }
+            Err(ConsoleRefusal::Other(error)) => error_response(status_of(error.kind), &error),
+        }
+    }
+
+    async fn call(
+        &self,
+        endpoint: &ApiEndpoint,
+        peer: &RemotePeer,
+        head: &Parts,
+        body: Body,
+    ) -> Result<Value, ConsoleRefusal> {
+        let node = &self.0.node;
+        origin::check(&head.method, &head.headers, node.uses_tls(), &node.record().grpc_addr)?;
+        let authorization =
+            head.headers.get(header::AUTHORIZATION).map(|value| value.to_str().unwrap_or_default());
+        let caller = node.admit(peer, authorization, endpoint.path, endpoint.rule).await?;
+        let parameters = parse_query(head.uri.query().unwrap_or_default(), endpoint.parameters)?;
+        let body = match endpoint.rule {
+            _ if endpoint.method == Method::GET => Bytes::new(),
+            ConsoleRule::Login => read_body(body, MAX_LOGIN_BYTES).await?,
+            ConsoleRule::AnyGrant | ConsoleRule::ReadCluster => {
+                let body = read_body(body, MAX_BODY_BYTES).await?;
+                // The token may have become invalid while the body was arriving.
+                caller.check_valid().await?;
+                body
+            }
+        };
+        Ok((endpoint.handler)(&ApiRequest { cluster: self.0.clone(), caller, parameters, body }).await?)
+    }
+}
+
+async fn read_body(body: Body, max_bytes: usize) -> Result<Bytes> {
+    let read = tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, max_bytes)).await;
+    let late =
+        |_| Error::invalid(format!("the request has not arrived within {BODY_TIMEOUT:?}. Nothing was done"));
+    read.map_err(late)?.map_err(|error| {
+        Error::invalid(format!(
+            "can't read the request, which may have at most {max_bytes} bytes: {error}. Nothing was done"
+        ))
+    })
+}
+
+fn status_of(kind: ErrorKind) -> StatusCode {
+    match kind {
+        ErrorKind::Invalid => StatusCode::BAD_REQUEST,
+        ErrorKind::Denied => StatusCode::FORBIDDEN,
+        ErrorKind::Conflict => StatusCode::CONFLICT,
+        ErrorKind::TooOld => StatusCode::GONE,
+        ErrorKind::Unavailable | ErrorKind::Moved => StatusCode::SERVICE_UNAVAILABLE,
+        ErrorKind::Undetermined => StatusCode::GATEWAY_TIMEOUT,
+        _ => StatusCode::INTERNAL_SERVER_ERROR,
+    }
+}
+
+fn error_response(status: StatusCode, error: &Error) -> Response {
+    (status, Json(json!({ "error": { "kind": error.kind.name(), "message": error.message } })))
+        .into_response()
+}

@@ -1,0 +1,50 @@
+//! Logins, and what the current user may see.
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::request::ApiRequest;
+use crate::text::key_text;
+use kvorum_core::access::{AccessLevel, GrantScope};
+use kvorum_rpc::v1;
+use kvorum_types::{KeyRange, Result};
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct LoginBody {
+    user: String,
+    password: String,
+}
+
+pub async fn log_in(request: &ApiRequest) -> Result<Value> {
+    let LoginBody { user, password } = request.json()?;
+    let reply = request.caller.log_in(v1::LoginRequest { user, password, lifetime_s: 0 }).await?;
+    Ok(json!({ "token": reply.token, "lifetime_s": reply.lifetime_s }))
+}
+
+pub async fn get(request: &ApiRequest) -> Result<Value> {
+    let permissions = request.caller.permissions();
+    let can_read = |scope| permissions.allows_any(AccessLevel::Read, scope);
+    let prefixes = |level| -> Vec<String> {
+        if permissions.allows_range(level, &KeyRange::all()) {
+            return vec![String::new()];
+        }
+        let grants = permissions
+            .grants()
+            .iter()
+            .filter(|grant| grant.scope == GrantScope::Keys && grant.level >= level);
+        grants.map(|grant| key_text(&grant.target)).collect()
+    };
+    Ok(json!({
+        "user": request.caller.user(),
+        "readable_prefixes": prefixes(AccessLevel::Read),
+        "writable_prefixes": prefixes(AccessLevel::Write),
+        "can_read": {
+            "cluster": can_read(GrantScope::Cluster),
+            "consumers": can_read(GrantScope::Consumer),
+            "indexes": can_read(GrantScope::Index),
+            "sagas": can_read(GrantScope::Saga),
+            "workflows": can_read(GrantScope::Namespace),
+        },
+    }))
+}

@@ -1,0 +1,85 @@
+//! The shards with their replicas, and the decisions of the placement driver.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::cluster::ShardSurvey;
+use crate::request::ApiRequest;
+use crate::text::{key_text, non_empty, non_zero};
+use kvorum_rpc::v1;
+use kvorum_types::codec::keyspace;
+use kvorum_types::{Error, Result, Timestamp};
+
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Returns `null` if the caller already has the latest survey.
+pub async fn list(request: &ApiRequest) -> Result<Value> {
+    let known_unix_ms = request.number("known_unix_ms", 0..=u64::MAX, 0)?;
+    let cached = request.cluster.survey(PATIENCE).await;
+    if let Some(error) = cached.error {
+        return Err(error);
+    }
+    let survey = cached
+        .survey
+        .ok_or_else(|| Error::unavailable("the leader of the system shard has not replied yet: retry"))?;
+    if survey.unix_ms == known_unix_ms {
+        return Ok(Value::Null);
+    }
+    let placement = &survey.placement;
+    let event = |event: &v1::PlacementEvent| {
+        let step = event.step.clone().unwrap_or_default();
+        json!({ "unix_ms": Timestamp(event.ts).unix_ms(), "shard": step.shard, "action": step.action, "reason": step.reason })
+    };
+    Ok(json!({
+        "surveyed_unix_ms": survey.unix_ms,
+        "nodes": placement.nodes.iter().filter_map(|placed| Some(placed.node.as_ref()?.id)).collect::<Value>(),
+        "shards": placement.shards.iter().map(|shard| shard_json(&survey, shard)).collect::<Value>(),
+        "events": placement.events.iter().rev().map(event).collect::<Value>(),
+    }))
+}
+
+fn shard_json(survey: &ShardSurvey, shard: &v1::PlacedShard) -> Value {
+    let is_down = |node| {
+        let mut nodes = survey.placement.nodes.iter();
+        nodes.any(|placed| {
+            placed.down_ms.is_some() && placed.node.as_ref().is_some_and(|record| record.id == node)
+        })
+    };
+    let replica = |&node: &u64| {
+        let lag_entries = survey.lag_entries(shard, node);
+        let state = match survey.replica(node, shard.id) {
+            _ if is_down(node) => "unreachable",
+            Some(replica) if replica.fault.is_some() => "stopped",
+            _ if shard.learners.contains(&node) => "joining",
+            _ if lag_entries > 0 => "lagging",
+            _ => "ok",
+        };
+        json!({ "node": node, "state": state, "lag_entries": lag_entries })
+    };
+    let (keyspace, start) = split_keyspace(&shard.start);
+    json!({
+        "id": shard.id,
+        "keyspace": keyspace,
+        "start": start,
+        "leader": non_zero(shard.leader),
+        "replicas": shard.voters.iter().chain(&shard.learners).map(replica).collect::<Value>(),
+        "size_bytes": shard.size_bytes,
+        "requests_per_s": shard.requests_per_s,
+        "is_changing": survey.placement.moving.contains(&shard.id),
+        "error": non_empty(&shard.last_error),
+    })
+}
+
+/// Returns the name of an internal key's keyspace, and the rest of the key.
+fn split_keyspace(key: &[u8]) -> (&'static str, String) {
+    let (first, rest) = key.split_first().unwrap_or((&keyspace::SYSTEM, &[]));
+    let name = match *first {
+        keyspace::SYSTEM => "system",
+        keyspace::USER => "keys",
+        keyspace::INDEX => "indexes",
+        keyspace::SAGA => "sagas",
+        _ => "internal",
+    };
+    (name, key_text(rest))
+}

@@ -1,0 +1,48 @@
+// Logs in to a cluster with TLS as a user with few permissions, and as a user who may write.
+
+import assert from "node:assert/strict";
+import { checkAccessibility, controls, kvorum, unusedEndpoints, withPage } from "./browser.js";
+
+await withPage(async (page) => {
+  const { button, field, group, heading, link, section, text } = controls(page);
+  async function logIn(user, password = process.env.CONSOLE_PASSWORD) {
+    await field("User").fill(user);
+    await field("Password").fill(password);
+    await button("Log in").click();
+  }
+
+  await page.goto("/");
+  await logIn("reader", "wrong password");
+  await page.getByRole("alert").waitFor();
+  await checkAccessibility(page);
+  await logIn("reader");
+  await link("order/1").click();
+  await group("Value").getByText("tea").waitFor();
+  assert.deepEqual(await section("").allInnerTexts(), ["Data"]);
+  assert.equal((await button("Edit").count()) + (await button("Delete").count()), 0);
+  await page.goto("/#/key?key=salary/1");
+  await text("no read permission").waitFor();
+  await page.goto("/#/overview");
+  await heading("Page not available").waitFor();
+  assert.deepEqual(await page.context().cookies(), []);
+
+  await button("Log out").click();
+  await heading("Log in").waitFor();
+  assert.equal(await page.evaluate(() => sessionStorage.length + localStorage.length), 0);
+  await logIn("writer");
+  await heading("Nodes").waitFor();
+  await section("Data").click();
+  await button("New key").click();
+  await field("Key").fill("order/2");
+  await button("Continue").click();
+  await field("New value").fill("coffee");
+  await button("Save").click();
+  await text("The value was saved").waitFor();
+  assert.equal(kvorum("get", "order/2"), "coffee");
+
+  // An open page ends its session when the user is dropped.
+  await section("Overview").click();
+  kvorum("user", "drop", "writer");
+  await heading("Log in").waitFor();
+  assert(!unusedEndpoints.has("post /api/v1/login"));
+});

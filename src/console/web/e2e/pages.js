@@ -1,0 +1,234 @@
+// Uses every page of the console, on a cluster without TLS that has the data of tests/cluster/console/shop.rs.
+
+import assert from "node:assert/strict";
+import {
+  checkAccessibility,
+  controls,
+  killNode,
+  kvorum,
+  nodes,
+  sleep,
+  splitAt,
+  unusedEndpoints,
+  withPage,
+} from "./browser.js";
+
+async function overview(page) {
+  const { row, text } = controls(page);
+  await page.goto("/");
+  for (const node of nodes)
+    await row("Nodes", node.grpc).filter({ hasText: node.zone }).getByText("serving").waitFor();
+  await text("1 saga is paused").waitFor();
+  await text("kvorum index dead-letters by_city").waitFor();
+  await page.getByRole("img", { name: /^Requests per second.*Writes: now .*, at most [1-9]/ }).waitFor();
+  await page.getByRole("img", { name: /^Latency.*p99: now [\d.]+ m?s/ }).waitFor();
+  await checkAccessibility(page);
+}
+
+async function keyboardAndTheme(page) {
+  const { button, heading } = controls(page);
+  await page.reload();
+  await heading("Nodes").waitFor();
+  for (let press = 0; press < 4; press++) await page.keyboard.press("Tab");
+  await page.keyboard.press("Enter");
+  await heading("Keyspace").waitFor();
+  await page.locator("main:focus").waitFor();
+  const background = () => page.evaluate(() => getComputedStyle(document.body).backgroundColor);
+  const light = await background();
+  await button("Switch to the dark theme").click();
+  await page.locator("html[data-theme=dark]").waitFor();
+  assert.notEqual(await background(), light);
+  await button("Switch to the light theme").click();
+}
+
+async function shards(page) {
+  const { row, section } = controls(page);
+  await section("Shards").click();
+  await row("Shards", "(system)").waitFor();
+  const rows = await row("Shards", "").count();
+  await splitAt("customer/050");
+  await row("Decisions", "an operator has requested it").waitFor();
+  await row("Shards", "customer/050").waitFor();
+  assert.equal(await row("Shards", "").count(), rows + 1);
+  await checkAccessibility(page);
+  await page.locator(".keyspace .leader rect").first().click();
+  await row("Shards", "customer/050").waitFor({ state: "detached" });
+}
+
+async function data(page) {
+  const { button, field, group, link, row, section, text } = controls(page);
+  await section("Data").click();
+  await link("customer/").click();
+  await link("customer/049").waitFor();
+  await link("Next page").click();
+  await link("customer/050").waitFor();
+  assert.equal(await link("customer/049").count(), 0);
+
+  await field("Prefix").fill("note/");
+  await button("Browse").click();
+  await text("There are no keys with this prefix").waitFor();
+  await button("Live changes").click();
+  await text("Waiting for changes").waitFor();
+  // Stored data must never be interpreted as HTML, and large numbers must keep their digits.
+  const key = "note/<img src=x onerror=alert(1)>";
+  kvorum("put", key, '{"id":89490200001234567891,"text":"<script>alert(2)</script>"}');
+  await row("Changes", "<script>alert(2)</script>").waitFor();
+  await checkAccessibility(page);
+  await link(key).click();
+  assert.equal(
+    await group("Value").innerText(),
+    '{\n  "id": 89490200001234567891,\n  "text": "<script>alert(2)</script>"\n}',
+  );
+
+  await button("Edit").click();
+  await field("New value").fill("from the console");
+  kvorum("put", key, "from somebody else");
+  await button("Save").click();
+  await text("has changed since it was read").waitFor();
+  await checkAccessibility(page);
+  await button("Read").click();
+  await link("Version 2").waitFor();
+  await button("Edit").click();
+  await field("New value").fill("from the console");
+  await button("Save").click();
+  await link("Version 3").waitFor();
+  assert.equal(kvorum("get", key), "from the console");
+  await link("Version 1").click();
+  await group("Value").getByText("89490200001234567891").waitFor();
+  assert.equal(await button("Edit").count(), 0);
+  await checkAccessibility(page);
+  await link("Show the current version").click();
+  await button("Delete").click();
+  await button("Delete key").click();
+  await text("The key doesn't exist").waitFor();
+}
+
+async function consumersAndIndexes(page) {
+  const { button, field, group, link, row, section, text } = controls(page);
+  await section("Consumers").click();
+  await link("warehouse").click();
+  await page.getByRole("img", { name: /^Unprocessed changes of warehouse.*now [1-9]/ }).waitFor();
+  await checkAccessibility(page);
+
+  await section("Indexes").click();
+  await row("Indexes", "by_city").getByText("value on").waitFor();
+  await field("Where").fill("city = ");
+  await button("Run query").click();
+  await page.getByRole("alert").waitFor();
+  await field("Where").fill('city = "Oslo"');
+  await button("Run query").click();
+  await row("Results", "customer/002").waitFor();
+  assert.equal(await row("Results", '"Oslo"').count(), 20);
+  assert.match(await group("Plan").innerText(), /Oslo/);
+  await text("1 row could not be indexed").waitFor();
+  await page.getByRole("img", { name: /^Lag of by_city/ }).waitFor();
+  await checkAccessibility(page);
+}
+
+/** An operator notices a paused saga, finds the cause, corrects the data, and retries the saga. */
+async function failedSaga(page) {
+  const { button, field, link, row, section, text } = controls(page);
+  await section("Overview").click();
+  await link("Show sagas").click();
+  await row("Sagas", "order-1017").getByText("paused").waitFor();
+  await checkAccessibility(page);
+  await link("order-1017").click();
+  const shipment = page.getByRole("listitem").filter({ hasText: "shipment" });
+  await shipment.getByText("3 attempts").waitFor();
+  await shipment.getByText("customer/017 has no postcode").waitFor();
+  assert.equal(await shipment.locator(".span.bad").count(), 3);
+  await checkAccessibility(page);
+
+  await page.goto("/#/key?key=customer/017");
+  await button("Edit").click();
+  await field("New value").fill('{"name":"Lena Novak","city":"Vienna","postcode":"1010"}');
+  await button("Save").click();
+  await text("The value was saved").waitFor();
+  await page.goBack();
+  await button("Retry").click();
+  await row("History", "closed").getByText("completed").waitFor();
+  assert.equal(JSON.parse(kvorum("--output", "json", "saga", "show", "order-1017")).status, "completed");
+}
+
+async function otherSagaActions(page) {
+  const { button, field, heading, link, row, section, text } = controls(page);
+  await section("Sagas").click();
+  await field("ID contains").fill("return-");
+  await button("Search").click();
+  await text(/^1 saga$/).waitFor();
+  await link("return-1").click();
+  await button("Pause").click();
+  await button("Resume").click();
+  await button("Pause").waitFor();
+  await button("Cancel").click();
+  await field("Reason").fill("the customer keeps the goods");
+  await checkAccessibility(page);
+  await button("Cancel saga").click();
+  await row("History", "closed").getByText("cancelled").waitFor();
+  await heading("label (compensation)").waitFor();
+  await row("History", "the customer keeps the goods").first().waitFor();
+}
+
+async function workflows(page) {
+  const { button, field, group, link, row, section, text } = controls(page);
+  await section("Workflows").click();
+  await field("ID starts with").fill("invoice-");
+  await field("Status").selectOption("Running");
+  await text("No workflows were found").waitFor();
+  await field("ID starts with").fill("subscription-");
+  await field("Query").fill('WorkflowType = "Subscription"');
+  await button("Search").click();
+  await row("Workflows", "subscription-42").getByText("running").waitFor();
+  await checkAccessibility(page);
+  await link("subscription-42").click();
+  const step = (name) => page.getByRole("listitem").filter({ hasText: name });
+  await step("charge-card").getByText("the card has expired").waitFor();
+  await step("renewal").getByText("waiting").waitFor();
+  await step("send-welcome").getByText("Result").click();
+  assert.equal(await group("Result").innerText(), '"sent"');
+  await checkAccessibility(page);
+  await button("Cancel").click();
+  await button("Cancel workflow").click();
+  await row("History", "cancel requested").waitFor();
+  await button("Terminate").click();
+  await field("Reason").fill("no worker will clean up");
+  await button("Terminate workflow").click();
+  await row("History", "terminated").getByText("no worker will clean up").waitFor();
+  await button("Terminate").waitFor({ state: "detached" });
+}
+
+async function hiddenPage(page) {
+  const { heading, section } = controls(page);
+  await section("Overview").click();
+  await heading("Nodes").waitFor();
+  let requests = 0;
+  const setHidden = (value) => {
+    Object.defineProperty(document, "hidden", { value, configurable: true });
+    document.dispatchEvent(new Event("visibilitychange"));
+  };
+  await page.evaluate(setHidden, true);
+  page.on("request", (request) => (requests += request.url().includes("/overview")));
+  await sleep(3500);
+  // One request may have been on its way.
+  assert(requests <= 1, `a hidden page has sent ${requests} requests`);
+  await Promise.all([page.waitForRequest(/overview/), page.evaluate(setHidden, false)]);
+}
+
+async function failedNode(page) {
+  const { row, section, text } = controls(page);
+  console.log(`the overview has shown the killed node after ${await killNode(page)} ms`);
+  await text("shards have a replica on an unreachable node").waitFor();
+  await checkAccessibility(page);
+  await section("Shards").click();
+  await row("Shards", "(system)").getByText("unreachable").waitFor();
+}
+
+await withPage(async (page) => {
+  const steps = [overview, keyboardAndTheme, shards, data, consumersAndIndexes, failedSaga, otherSagaActions];
+  for (const step of [...steps, workflows, hiddenPage, failedNode]) {
+    await step(page);
+    console.log(`${step.name}: ok after ${Math.round(performance.now() / 1000)} s`);
+  }
+  // login.js uses this endpoint.
+  assert.deepEqual([...unusedEndpoints], ["post /api/v1/login"]);
+});

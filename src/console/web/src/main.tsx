@@ -1,0 +1,175 @@
+// The frame of the console: login, navigation and theme.
+
+import "uplot/dist/uPlot.min.css";
+import "./style.css";
+
+import { type ComponentType, render } from "preact";
+import { useEffect, useRef, useState } from "preact/hooks";
+import { ApiError, SESSION_CHANGED, call, hasToken, setToken } from "./api";
+import { Alert, Field, Page, Show } from "./components";
+import { type Route, link, onFields, useAction, useData, useEvent, useRoute } from "./hooks";
+import { ConsumersPage } from "./pages/consumers";
+import { DataPage } from "./pages/data";
+import { IndexesPage } from "./pages/indexes";
+import { KeyPage } from "./pages/key";
+import { OverviewPage } from "./pages/overview";
+import { SagaPage } from "./pages/saga";
+import { SagasPage } from "./pages/sagas";
+import { ShardsPage } from "./pages/shards";
+import { WorkflowPage } from "./pages/workflow";
+import { WorkflowsPage } from "./pages/workflows";
+import type { Session } from "./schema";
+
+interface Section {
+  title: string;
+  isVisible(session: Session): boolean;
+  /** The navigation links to the first page. */
+  pages: Record<string, ComponentType<{ query: Route["query"]; session: Session }>>;
+}
+
+const SECTIONS: Section[] = [
+  { title: "Overview", isVisible: (user) => user.can_read.cluster, pages: { overview: OverviewPage } },
+  { title: "Shards", isVisible: (user) => user.can_read.cluster, pages: { shards: ShardsPage } },
+  {
+    title: "Data",
+    isVisible: (user) => user.readable_prefixes.length > 0,
+    pages: { data: DataPage, key: KeyPage },
+  },
+  { title: "Consumers", isVisible: (user) => user.can_read.consumers, pages: { consumers: ConsumersPage } },
+  { title: "Indexes", isVisible: (user) => user.can_read.indexes, pages: { indexes: IndexesPage } },
+  { title: "Sagas", isVisible: (user) => user.can_read.sagas, pages: { sagas: SagasPage, saga: SagaPage } },
+  {
+    title: "Workflows",
+    isVisible: (user) => user.can_read.workflows,
+    pages: { workflows: WorkflowsPage, workflow: WorkflowPage },
+  },
+];
+
+const THEME = "kvorum.theme";
+const prefersDark = matchMedia("(prefers-color-scheme: dark)");
+
+/** The console follows the system's theme until the user chooses the other one. */
+function ThemeButton() {
+  const current = () => localStorage.getItem(THEME) ?? (prefersDark.matches ? "dark" : "light");
+  const [theme, setTheme] = useState(current);
+  useEvent(prefersDark, "change", () => setTheme(current()));
+  useEffect(() => void (document.documentElement.dataset.theme = theme), [theme]);
+  const other = theme === "dark" ? "light" : "dark";
+  const toggle = () => {
+    if (prefersDark.matches === (other === "dark")) localStorage.removeItem(THEME);
+    else localStorage.setItem(THEME, other);
+    setTheme(other);
+  };
+  return (
+    <button
+      class="quiet"
+      aria-label={`Switch to the ${other} theme`}
+      title={`Switch to the ${other} theme`}
+      onClick={toggle}
+    >
+      <svg viewBox="0 0 16 16" width="16" height="16" aria-hidden="true">
+        <circle cx="8" cy="8" r="6.5" fill="none" stroke="currentColor" stroke-width="1.5" />
+        <path d="M8 1.5a6.5 6.5 0 0 1 0 13z" fill="currentColor" />
+      </svg>
+    </button>
+  );
+}
+
+function LoginPage() {
+  const action = useAction();
+  const logIn = onFields(({ user = "", password = "" }) =>
+    action.run(async () => {
+      setToken((await call("POST login", { user, password })).token);
+      return "";
+    }),
+  );
+  return (
+    <div class="login">
+      <Page title="Log in">
+        <form class="card stack" onSubmit={logIn}>
+          <p class="muted">Use the name and password of a user of this cluster.</p>
+          <Field label="User" name="user" autocomplete="username" required />
+          <Field label="Password" name="password" type="password" autocomplete="current-password" required />
+          <Alert message={action.error} />
+          <button class="primary">Log in</button>
+        </form>
+      </Page>
+    </div>
+  );
+}
+
+/** Returns the current session, or `null` if the user must log in. */
+function loadSession(signal: AbortSignal): Promise<Session | null> {
+  return call("GET session", {}, signal).catch((error) => {
+    if (error instanceof ApiError && error.status === 401) return null;
+    throw error;
+  });
+}
+
+function App() {
+  const route = useRoute();
+  const [logins, setLogins] = useState(0);
+  useEvent(window, SESSION_CHANGED, () => setLogins((count) => count + 1));
+  const loaded = useData(loadSession, [logins]);
+  const session = loaded.data;
+  const sections = SECTIONS.filter((section) => session && section.isVisible(session));
+  const firstPage = (section?: Section) => Object.keys(section?.pages ?? {})[0] ?? "";
+  const page = route.page || firstPage(sections[0]);
+  const section = sections.find(({ pages }) => Object.hasOwn(pages, page));
+  const Content = section?.pages[page];
+
+  // Screen readers continue on the new page, as they would after loading a document.
+  const main = useRef<HTMLElement>(null);
+  const shownPage = useRef(route.page);
+  useEffect(() => {
+    if (shownPage.current !== route.page) {
+      main.current?.focus({ preventScroll: true });
+      scrollTo(0, 0);
+    }
+    shownPage.current = route.page;
+  }, [route.page]);
+
+  const content = (session: Session | null) => {
+    if (!session) return <LoginPage />;
+    if (Content) return <Content query={route.query} session={session} />;
+    return (
+      <Page title="Page not available">
+        <p class="notice plain">This page doesn't exist, or your roles don't allow you to see it.</p>
+      </Page>
+    );
+  };
+  return (
+    <>
+      <header>
+        <button class="skip" onClick={() => main.current?.focus()}>
+          Skip to the content
+        </button>
+        <a class="brand" href="#/">
+          <img src="icon.svg" alt="" width="24" height="24" /> kvorum
+        </a>
+        <nav aria-label="Sections">
+          {sections.map((other) => (
+            <a href={link(firstPage(other))} aria-current={other === section ? "page" : undefined}>
+              {other.title}
+            </a>
+          ))}
+        </nav>
+        <div class="buttons account">
+          {session && <span class="muted">{session.user ?? "No TLS: full access"}</span>}
+          {hasToken() && <button onClick={() => setToken(null)}>Log out</button>}
+          <ThemeButton />
+        </div>
+      </header>
+      <main ref={main} tabIndex={-1}>
+        <Show loaded={loaded}>{content}</Show>
+        {loaded.error && (
+          <div>
+            <button onClick={loaded.reload}>Try again</button>
+          </div>
+        )}
+      </main>
+    </>
+  );
+}
+
+render(<App />, document.getElementById("app")!);

@@ -1,0 +1,133 @@
+// Query indexes: their definitions, their lag, and a query box.
+
+import { call } from "../api";
+import { LagCharts } from "../chart";
+import { Alert, Badge, Card, type Column, Field, Page, Pager, Show, Table } from "../components";
+import { count, plural, preciseTime, timestampToUnixMs } from "../format";
+import { type Route, link, navigate, onFields, useData } from "../hooks";
+import type { Index, QueryResult } from "../schema";
+import { LAG_COLUMNS, useLagHistories } from "./consumers";
+
+function definitionOf({ kind, on, measure, covering }: Index): string {
+  const parts = [`${kind} on ${on.join(", ")}`, measure && `measure ${measure}`];
+  return [...parts, covering.length > 0 && `covering ${covering.join(", ")}`].filter(Boolean).join("; ");
+}
+
+const INDEX_COLUMNS: Column<Index>[] = [
+  { title: "Index", cell: ({ name }) => <a href={link("indexes", { index: name })}>{name}</a> },
+  { title: "Version", kind: "number", cell: (index) => `${index.version}${index.is_active ? "" : " (new)"}` },
+  { title: "State", cell: (index) => <Badge state={index.state} /> },
+  {
+    title: "Prefix",
+    cell: ({ prefix }) => (
+      <a class="key" href={link("data", { prefix })}>
+        {prefix || "all keys"}
+      </a>
+    ),
+  },
+  { title: "Definition", kind: "wide", cell: (index) => <code>{definitionOf(index)}</code> },
+  ...LAG_COLUMNS,
+  { title: "Missing rows", kind: "number", cell: (index) => count(index.dead_letters) },
+];
+
+function resultColumns({ items }: QueryResult): Column<QueryResult["items"][number]>[] {
+  const cells = (items[0]?.cells ?? []).map(({ name }, position) => ({
+    title: name,
+    cell: (item: QueryResult["items"][number]) => <code>{item.cells[position]?.json}</code>,
+  }));
+  if (items[0]?.key == null) return cells;
+  return [
+    {
+      title: "Key",
+      cell: ({ key }) => (
+        <a class="key" href={link("key", { key })}>
+          {key}
+        </a>
+      ),
+    },
+    ...cells,
+  ];
+}
+
+function Results({ result, query }: { result: QueryResult; query: Route["query"] }) {
+  return (
+    <>
+      <Alert message={result.halted && `The results are out of date: ${result.halted}`} />
+      {result.dead_letters > 0 && (
+        <p class="notice warn">
+          {plural(result.dead_letters, "row")} could not be indexed, so the results may be incomplete.
+        </p>
+      )}
+      <h3>Plan</h3>
+      <pre role="group" aria-label="Plan" tabIndex={0}>
+        {result.plan.join("\n")}
+      </pre>
+      <h3>Results as of {preciseTime(timestampToUnixMs(result.watermark_ts))}</h3>
+      <Table
+        label="Results"
+        columns={resultColumns(result)}
+        rows={result.items}
+        empty="No rows match the query."
+      />
+      <Pager
+        first={query.page && link("indexes", { ...query, page: null })}
+        next={result.next_page !== null && link("indexes", { ...query, page: result.next_page })}
+      />
+    </>
+  );
+}
+
+function QueryBox({ index, query }: { index: Index; query: Route["query"] }) {
+  const { where, order, group_by, aggregates, page, run } = query;
+  const request = { index: index.name, where, order, group_by, aggregates, page };
+  const loaded = useData(async (signal) => (run ? call("GET query", request, signal) : null), [request, run]);
+  const submit = onFields((fields) => {
+    navigate("indexes", { index: index.name, ...fields, run: 1 });
+    loaded.reload();
+  });
+  return (
+    <Card title={`Query ${index.name}`}>
+      <form class="toolbar" onSubmit={submit}>
+        <Field label="Where" name="where" initial={where} placeholder={'team = "blue" and score > 10'} grow />
+        <Field label="Order" name="order" initial={order} size={12} />
+        <Field label="Group by" name="group_by" initial={group_by} size={12} />
+        <Field label="Aggregates" name="aggregates" initial={aggregates} size={12} />
+        <button class="primary">Run query</button>
+      </form>
+      <Show loaded={loaded}>{(result) => result && <Results result={result} query={query} />}</Show>
+    </Card>
+  );
+}
+
+export function IndexesPage({ query }: { query: Route["query"] }) {
+  const loaded = useLagHistories(
+    async (seconds, signal) => (await call("GET indexes", { seconds }, signal)).indexes,
+  );
+  const indexes = loaded.data?.items ?? [];
+  const selected = indexes.find(({ name }) => name === query.index) ?? indexes[0];
+  return (
+    <Page title="Indexes">
+      {indexes.map(({ name, version, error }) => (
+        <Alert message={error && `Index ${name}, version ${version}: ${error}`} />
+      ))}
+      <Card title="Definitions">
+        <Show loaded={loaded}>
+          {({ items }) => (
+            <Table
+              label="Indexes"
+              columns={INDEX_COLUMNS}
+              rows={items}
+              empty="There are no indexes. To create one, run: kvorum index create"
+            />
+          )}
+        </Show>
+      </Card>
+      {selected && <QueryBox key={selected.name} index={selected} query={query} />}
+      {selected && (
+        <Card title={`Lag of ${selected.name}`}>
+          <LagCharts name={selected.name} points={selected.lag} />
+        </Card>
+      )}
+    </Page>
+  );
+}

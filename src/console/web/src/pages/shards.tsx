@@ -1,0 +1,203 @@
+// The keyspace as a bar, the shards as a table, and the decisions of the placement driver.
+
+import { useMemo, useState } from "preact/hooks";
+import { call } from "../api";
+import { PALETTE } from "../chart";
+import { Badge, Card, Choice, type Column, Field, Page, Pager, Show, Table } from "../components";
+import { bytes, count, plural, time } from "../format";
+import { type Route, link, navigate, onFields, useData } from "../hooks";
+import type { Replica, Shard, Shards } from "../schema";
+
+const POLL_MS = 2000;
+const PAGE_SHARDS = 25;
+const SHOWN_EVENTS = 20;
+
+async function loadShards(signal: AbortSignal, previous?: Shards): Promise<Shards> {
+  return (await call("GET shards", { known_unix_ms: previous?.surveyed_unix_ms }, signal)) ?? previous!;
+}
+
+function stateOf(shard: Shard): string {
+  if (shard.leader === null) return "no leader";
+  const unhealthy = shard.replicas.find(({ state }) => state !== "ok" && state !== "joining");
+  return shard.is_changing ? "changing" : unhealthy || shard.error ? "degraded" : "ok";
+}
+
+const STATE_TONES = { ok: "good", changing: "busy", degraded: "warn", "no leader": "bad" } as const;
+const toneOfShard = (shard: Shard) => STATE_TONES[stateOf(shard) as keyof typeof STATE_TONES];
+
+function startOf({ keyspace, start }: Shard): string {
+  return keyspace === "keys" && start !== "" ? start : `(${keyspace}) ${start}`.trim();
+}
+
+function Keyspace({ data: { shards, nodes } }: { data: Shards }) {
+  const [hovered, setHovered] = useState<number>();
+  const colour = (node: number | null) =>
+    node === null ? "transparent" : PALETTE[nodes.indexOf(node) % PALETTE.length];
+  const maxBytes = Math.max(...shards.map((shard) => shard.size_bytes));
+  const maxLoad = Math.max(...shards.map((shard) => shard.requests_per_s ?? 0));
+  const bars = useMemo(() => {
+    const width = shards.length > 150 ? 1 : 0.94;
+    const heat = (value: number, max: number) => 0.1 + 0.9 * Math.sqrt(value / (max || 1));
+    const bar = (label: string, draw: (shard: Shard) => object) => (
+      <>
+        <span>{label}</span>
+        <svg viewBox={`0 0 ${shards.length} 1`} preserveAspectRatio="none" class={label.toLowerCase()}>
+          {shards.map((shard, x) => (
+            <rect x={x} width={width} height="1" data-position={x} {...draw(shard)} />
+          ))}
+        </svg>
+      </>
+    );
+    return [
+      bar("Leader", (shard) => ({ fill: colour(shard.leader) })),
+      bar("Size", (shard) => ({ fill: PALETTE[3], opacity: heat(shard.size_bytes, maxBytes) })),
+      bar("Load", (shard) => ({ fill: PALETTE[4], opacity: heat(shard.requests_per_s ?? 0, maxLoad) })),
+      bar("State", (shard) => ({ class: toneOfShard(shard) })),
+    ];
+  }, [shards]);
+  const positionAt = (event: Event) => Number((event.target as SVGElement).dataset.position);
+  const shard = hovered === undefined ? undefined : shards[hovered];
+  const select = (event: Event) => {
+    const selected = shards[positionAt(event)];
+    if (selected) navigate("shards", { search: selected.id });
+  };
+  const leaders = nodes.map((node) => ({
+    node,
+    led: shards.filter((shard) => shard.leader === node).length,
+  }));
+  return (
+    <>
+      <div
+        class="keyspace"
+        role="img"
+        aria-label={`${plural(shards.length, "shard")} in key order. The table below has the same data.`}
+        onPointerOver={(event) => setHovered(positionAt(event))}
+        onPointerLeave={() => setHovered(undefined)}
+        onClick={select}
+      >
+        {bars}
+      </div>
+      <div class="legend">
+        {leaders.map(({ node, led }) => (
+          <span>
+            <i style={{ background: colour(node) }} /> Node {node} leads {count(led)}
+          </span>
+        ))}
+        <span>
+          <i style={{ background: PALETTE[3] }} /> Up to {bytes(maxBytes)}
+        </span>
+        <span>
+          <i style={{ background: PALETTE[4] }} /> Up to {count(maxLoad)} requests/s
+        </span>
+      </div>
+      <p class="muted preview">
+        {shard
+          ? `Shard ${shard.id}: ${stateOf(shard)}, ${bytes(shard.size_bytes)}, ${count(shard.requests_per_s)} requests/s, starts at ${startOf(shard)}`
+          : "Point at a shard to see its figures."}
+      </p>
+    </>
+  );
+}
+
+function ReplicaBadge({ replica: { node, state, lag_entries } }: { replica: Replica }) {
+  const detail = state === "lagging" ? `${count(lag_entries)} entries behind` : state;
+  return <Badge state={state === "ok" ? "" : state}>{state === "ok" ? node : `${node}: ${detail}`}</Badge>;
+}
+
+const SHARD_COLUMNS: Column<Shard>[] = [
+  { title: "Shard", cell: (shard) => <strong>{shard.id}</strong> },
+  { title: "Starts at", kind: "wide", cell: (shard) => <code class="preview">{startOf(shard)}</code> },
+  {
+    title: "State",
+    cell: (shard) => (
+      <>
+        <Badge state={stateOf(shard)} tone={toneOfShard(shard)} /> {shard.error}
+      </>
+    ),
+  },
+  { title: "Leader", kind: "number", cell: (shard) => shard.leader ?? "–" },
+  {
+    title: "Replicas",
+    cell: (shard) =>
+      shard.replicas.map((replica) => (
+        <>
+          <ReplicaBadge replica={replica} />{" "}
+        </>
+      )),
+  },
+  { title: "Size", kind: "number", cell: (shard) => bytes(shard.size_bytes) },
+  { title: "Requests/s", kind: "number", cell: (shard) => count(shard.requests_per_s) },
+];
+
+/** Shards with a higher rank come first. Shards with the same rank are in key order. */
+const ORDERS: { value: string; label: string; rank: (shard: Shard) => number }[] = [
+  { value: "", label: "Problems first", rank: (shard) => Object.keys(STATE_TONES).indexOf(stateOf(shard)) },
+  { value: "key", label: "By key", rank: () => 0 },
+  { value: "size", label: "Largest first", rank: (shard) => shard.size_bytes },
+  { value: "load", label: "Busiest first", rank: (shard) => shard.requests_per_s ?? 0 },
+];
+
+function ShardTable({ shards, query }: { shards: Shard[]; query: Route["query"] }) {
+  const { search = "", order = "" } = query;
+  const { rank } = ORDERS.find(({ value }) => value === order) ?? ORDERS[0]!;
+  const byId = shards.filter((shard) => `${shard.id}` === search);
+  const found = byId.length > 0 ? byId : shards.filter((shard) => startOf(shard).includes(search));
+  const skip = Number(query.skip) || 0;
+  const rows = found.sort((a, b) => rank(b) - rank(a)).slice(skip, skip + PAGE_SHARDS);
+  return (
+    <Card title="All shards" aside={plural(found.length, "shard")}>
+      <form class="toolbar" onSubmit={onFields((fields) => navigate("shards", fields))}>
+        <Field label="ID or start key" name="search" initial={search} grow />
+        <Choice
+          label="Order"
+          name="order"
+          initial={order}
+          options={ORDERS.map(({ value, label }) => [value, label])}
+        />
+        <button>Search</button>
+      </form>
+      <Table label="Shards" columns={SHARD_COLUMNS} rows={rows} empty="No shard matches the search." />
+      <Pager
+        first={skip > 0 && link("shards", { search, order })}
+        next={
+          skip + PAGE_SHARDS < found.length && link("shards", { search, order, skip: skip + PAGE_SHARDS })
+        }
+      />
+    </Card>
+  );
+}
+
+const EVENT_COLUMNS: Column<Shards["events"][number]>[] = [
+  { title: "Time", cell: (event) => time(event.unix_ms) },
+  {
+    title: "Shard",
+    cell: (event) => <a href={link("shards", { search: event.shard })}>Shard {event.shard}</a>,
+  },
+  { title: "Action", cell: (event) => event.action },
+  { title: "Reason", kind: "wide", cell: (event) => event.reason },
+];
+
+export function ShardsPage({ query }: { query: Route["query"] }) {
+  return (
+    <Page title="Shards">
+      <Show loaded={useData(loadShards, [], POLL_MS)}>
+        {(data) => (
+          <>
+            <Card title="Keyspace" aside={`As of ${time(data.surveyed_unix_ms)}`}>
+              <Keyspace data={data} />
+            </Card>
+            <ShardTable shards={data.shards} query={query} />
+            <Card title="Splits, merges and moves">
+              <Table
+                label="Decisions"
+                columns={EVENT_COLUMNS}
+                rows={data.events.slice(0, SHOWN_EVENTS)}
+                empty="No shard has been split, merged or moved yet."
+              />
+            </Card>
+          </>
+        )}
+      </Show>
+    </Page>
+  );
+}

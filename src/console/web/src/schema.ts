@@ -1,0 +1,486 @@
+// The HTTP API. The pages are type-checked against these types, and the build generates the OpenAPI description from
+// them. The browser tests check every reply of the server against that description.
+
+/**
+ * The data of kvorum's console. With TLS, requests need a token or a client certificate, and have the permissions of
+ * this user. Names that end with `_ts` are timestamps of the cluster, and names that end with `unix_ms` are
+ * milliseconds since 1970.
+ */
+export interface Endpoints {
+  /** Verifies a password, and returns a token for the header `authorization: Bearer TOKEN`. Needs TLS. */
+  "POST login": { body: { user: string; password: string }; reply: { token: string; lifetime_s: number } };
+  /** Returns the current user, and what this user may see. */
+  "GET session": { reply: Session };
+  /** Returns the nodes, the traffic, and the problems of nodes and shards. Needs the grant `read cluster`. */
+  "GET overview": {
+    query: {
+      /** The length of the traffic history, from 0 to 900. The default is 10. */
+      seconds?: number;
+    };
+    reply: Overview;
+  };
+  /** Returns the problems of the consumers, indexes and sagas that the user may read. */
+  "GET problems": { reply: { problems: Problem[] } };
+  /** Returns all shards, as of the placement driver's last survey. Needs the grant `read cluster`. */
+  "GET shards": {
+    query: {
+      /** `surveyed_unix_ms` of the last reply. */
+      known_unix_ms?: number;
+    };
+    reply: Shards;
+    /** There has been no survey since `known_unix_ms`. */
+    unchanged: null;
+  };
+  /** Lists keys in order, with the beginning of each value. */
+  "GET keys": {
+    query: {
+      prefix?: Key;
+      /** Keys that contain this text after the prefix are combined into folders. */
+      delimiter?: Key;
+      /** `next` of the last reply. */
+      from?: Key;
+      /** The timestamp at which to read. The default is now. */
+      at_ts?: number;
+      /** From 1 to 200. The default is 50. */
+      limit?: number;
+    };
+    reply: KeyPage;
+  };
+  /** Returns the value of a key, and its earlier versions. */
+  "GET key": {
+    query: {
+      key: Key;
+      /** The timestamp at which to read. The default is now. */
+      at_ts?: number;
+    };
+    reply: KeyDetails;
+  };
+  /** Writes or deletes a key, unless it has changed since it was read. */
+  "POST key": {
+    body: {
+      key: Key;
+      /** `null` deletes the key. */
+      value: string | null;
+      /** `commit_ts` of the current version, or 0 if the key must not exist. */
+      expected_commit_ts: number;
+    };
+    reply: { commit_ts: number };
+  };
+  /** Waits for changes to the keys with a prefix, and returns them in commit order. */
+  "GET changes": {
+    query: {
+      prefix?: Key;
+      /** `next_ts` of the last reply. The default is now. */
+      after_ts?: number;
+      /** How long to wait for the first change, from 500 to 30000. The default is 10000. */
+      wait_ms?: number;
+    };
+    reply: ChangePage;
+  };
+  /** Lists the named consumers of the changelog. */
+  "GET consumers": {
+    query: {
+      /** The length of the lag history, from 1 to 900. The default is 30. */
+      seconds?: number;
+    };
+    reply: { consumers: Consumer[] };
+  };
+  /** Lists the versions of all query indexes. */
+  "GET indexes": {
+    query: {
+      /** The length of the lag history, from 1 to 900. The default is 30. */
+      seconds?: number;
+    };
+    reply: { indexes: Index[] };
+  };
+  /** Queries an index. The parameters have the same syntax as the options of `kvorum query`. */
+  "GET query": {
+    query: {
+      index: string;
+      where?: string;
+      order?: string;
+      group_by?: string;
+      aggregates?: string;
+      /** From 1 to 200. The default is 50. */
+      limit?: number;
+      /** `next_page` of the last reply. */
+      page?: string;
+    };
+    reply: QueryResult;
+  };
+  /** Lists sagas, newest first. */
+  "GET sagas": {
+    query: {
+      /** A part of the ID. */
+      search?: string;
+      /** A status, `open` or `closed`. */
+      status?: string;
+      /** The name of the definition. */
+      name?: string;
+      /** `NAME=VALUE`. */
+      attribute?: string;
+      /** From 1 to 200. The default is 50. */
+      limit?: number;
+      /** `next_page` of the last reply. */
+      page?: string;
+    };
+    reply: SagaPage;
+  };
+  /** Returns a saga with its steps and a page of its history. */
+  "GET saga": {
+    query: {
+      id: string;
+      /** `history_next` of the last reply. */
+      history_from?: number;
+    };
+    reply: SagaDetails;
+  };
+  /** Changes the state of a saga. `cancel` needs the grant `write saga`, and the other actions need `admin saga`. */
+  "POST saga": { body: { id: string; action: SagaAction; reason?: string }; reply: { changed: boolean } };
+  /** Lists the runs of Temporal workflows. */
+  "GET workflows": {
+    query: {
+      /** The default is `default`, or else the first namespace that the user may read. */
+      namespace?: string;
+      /** A query in the language of `temporal workflow list`. */
+      query?: string;
+      /** From 1 to 200. The default is 50. */
+      limit?: number;
+      /** `next_page` of the last reply. */
+      page?: string;
+    };
+    reply: WorkflowPage;
+  };
+  /** Returns a run of a workflow with a page of its history. */
+  "GET workflow": {
+    query: {
+      namespace: string;
+      id: string;
+      /** The default is the latest run. */
+      run?: string;
+      /** `event_count` of the last reply. If the history still has this length, the reply contains no events. */
+      known_events?: number;
+      /** `next_page` of the last reply. */
+      page?: string;
+    };
+    reply: WorkflowDetails;
+  };
+  /** Cancels or terminates a workflow. Needs the grant `write namespace`. */
+  "POST workflow": {
+    body: { namespace: string; id: string; run?: string; action: WorkflowAction; reason?: string };
+    reply: {};
+  };
+}
+
+/** After an error of the kind `undetermined`, a change may have taken effect. */
+export interface ErrorReply {
+  error: { kind: string; message: string };
+}
+
+/** A key as text. `\\` is a backslash, and `\xNN` is any byte. */
+export type Key = string;
+
+/** A value, or its beginning. */
+export interface Payload {
+  encoding: "text" | "hex";
+  data: string;
+  /** The size of the whole value. */
+  size_bytes: number;
+  is_truncated: boolean;
+}
+
+export interface Session {
+  /** `null` if the node doesn't use TLS. Everyone then has full access. */
+  user: string | null;
+  readable_prefixes: Key[];
+  writable_prefixes: Key[];
+  can_read: { cluster: boolean; consumers: boolean; indexes: boolean; sagas: boolean; workflows: boolean };
+}
+
+export interface Overview {
+  cluster_id: string;
+  /** The node that has replied. */
+  served_by: number;
+  nodes: ClusterNode[];
+  /** The number of shards. */
+  shards: number | null;
+  /** The requests of all reachable nodes in intervals of two seconds, oldest first. */
+  traffic: TrafficPoint[];
+  problems: Problem[];
+}
+
+/** A node. Figures are `null` if they are unknown. */
+export interface ClusterNode {
+  id: number;
+  address: string;
+  zone: string | null;
+  version: string;
+  /** The state is `unknown` if the node runs a version without a console. */
+  state: "serving" | "not ready" | "draining" | "decommissioning" | "unreachable" | "unknown";
+  uptime_s: number | null;
+  requests_per_s: number | null;
+  p99_ms: number | null;
+  replicas: number | null;
+  /** The number of shards that the node leads. */
+  leaders: number | null;
+  store_bytes: number | null;
+  capacity_bytes: number | null;
+}
+
+export interface TrafficPoint {
+  /** The end of the interval. */
+  unix_ms: number;
+  reads_per_s: number;
+  writes_per_s: number;
+  /** Requests for sagas, indexes, leases, changes and timestamps. */
+  other_per_s: number;
+  p50_ms: number | null;
+  p99_ms: number | null;
+}
+
+export interface Problem {
+  severity: "critical" | "warning";
+  topic: "nodes" | "shards" | "consumers" | "indexes" | "sagas";
+  message: string;
+  /** A command that shows more. */
+  command: string;
+  /** A section of kvorum's documentation. */
+  document: string;
+}
+
+export interface Shards {
+  surveyed_unix_ms: number;
+  nodes: number[];
+  /** In key order. Each shard ends where the next one starts. */
+  shards: Shard[];
+  /** The recent decisions of the placement driver, newest first. */
+  events: { unix_ms: number; shard: number; action: string; reason: string }[];
+}
+
+export interface Shard {
+  id: number;
+  /** The kind of data at the start of the shard. */
+  keyspace: "system" | "keys" | "indexes" | "sagas" | "internal";
+  start: Key;
+  leader: number | null;
+  replicas: Replica[];
+  size_bytes: number;
+  requests_per_s: number | null;
+  /** Whether the shard is being moved, split or merged. */
+  is_changing: boolean;
+  /** Why the last move, split or merge has failed. */
+  error: string | null;
+}
+
+export interface Replica {
+  node: number;
+  state: "ok" | "lagging" | "joining" | "stopped" | "unreachable";
+  /** The number of log entries by which the replica is behind its leader. A lag below 100 is reported as 0. */
+  lag_entries: number;
+}
+
+export interface KeyVersion {
+  version: number;
+  commit_ts: number;
+  create_ts: number;
+  has_lease: boolean;
+  value: Payload;
+}
+
+export interface KeyPage {
+  at_ts: number;
+  /** `record` is `null` for a folder. */
+  entries: { key: Key; record: KeyVersion | null }[];
+  next: Key | null;
+}
+
+export interface KeyDetails {
+  key: Key;
+  at_ts: number;
+  /** `null` if the key doesn't exist at `at_ts`. */
+  record: KeyVersion | null;
+  /** Up to 20 versions that are still stored, newest first, with the beginning of each value. */
+  versions: KeyVersion[];
+  can_write: boolean;
+}
+
+export interface Change {
+  key: Key;
+  commit_ts: number;
+  /** The beginning of the new value, or `null` if the key was deleted. */
+  value: Payload | null;
+}
+
+export interface ChangePage {
+  changes: Change[];
+  /** The number of changes that are missing, because the last transaction is too large for a reply. */
+  omitted: number;
+  /** Whether the reply is full, so that further changes may be waiting. */
+  has_more: boolean;
+  next_ts: number;
+}
+
+export interface LagPoint {
+  unix_ms: number;
+  lag_ms: number;
+  /** The approximate number of unprocessed changes, or `null` if it is unknown. */
+  changes: number | null;
+  /** Whether unprocessed changes have been deleted from the changelog. */
+  is_truncated: boolean;
+}
+
+export interface Consumer {
+  name: string;
+  ranges: { start: Key; end: Key | null }[];
+  /** The consumer has acknowledged all changes up to this timestamp. */
+  done_ts: number | null;
+  lag: LagPoint[];
+}
+
+export interface Index {
+  name: string;
+  version: number;
+  /** Whether queries use this version. Otherwise, it is being built. */
+  is_active: boolean;
+  kind: string;
+  prefix: Key;
+  on: string[];
+  measure: string | null;
+  covering: string[];
+  state: string;
+  error: string | null;
+  /** The number of rows that could not be indexed. */
+  dead_letters: number;
+  lag: LagPoint[];
+}
+
+export interface QueryResult {
+  /** Rows or groups. Each cell contains JSON as text, so that large numbers keep all of their digits. */
+  items: { key: Key | null; cells: { name: string; json: string }[] }[];
+  plan: string[];
+  /** The results include all changes up to this timestamp. */
+  watermark_ts: number;
+  /** Why the index has halted. */
+  halted: string | null;
+  dead_letters: number;
+  next_page: string | null;
+}
+
+export type SagaAction = "retry" | "resume" | "pause" | "cancel" | "terminate";
+
+export interface Saga {
+  id: string;
+  name: string;
+  version: number;
+  status: "running" | "paused" | "compensating" | "completed" | "compensated" | "cancelled" | "terminated";
+  reason: string | null;
+  started_unix_ms: number;
+  closed_unix_ms: number | null;
+  active_steps: string[];
+  attributes: { [name: string]: string };
+  parent: string | null;
+}
+
+export interface SagaPage {
+  sagas: Saga[];
+  /** The number of matching sagas on all pages. */
+  matches: number;
+  /** Whether the search has stopped after 50,000 sagas. Filter by status, name or attribute to find the others. */
+  is_partial: boolean;
+  next_page: string | null;
+}
+
+export interface SagaTask {
+  status: string;
+  attempts: number;
+  worker: string | null;
+  /** Why the last unsuccessful attempt has failed. */
+  error: string | null;
+  /** When the lease of a running task ends, or when the next attempt is due. */
+  due_unix_ms: number | null;
+  is_outcome_unknown: boolean;
+}
+
+export interface SagaStep {
+  name: string;
+  kind: string;
+  /** Steps of the same stage run in parallel. */
+  stage: number;
+  is_pivot: boolean;
+  action: SagaTask | null;
+  compensation: SagaTask | null;
+  check: SagaTask | null;
+  output: Payload | null;
+}
+
+export interface SagaEvent {
+  number: number;
+  unix_ms: number;
+  event: string;
+  step: string | null;
+  task: "action" | "compensation" | "check" | null;
+  attempt: number | null;
+  detail: string | null;
+}
+
+export interface SagaDetails {
+  saga: Saga;
+  now_unix_ms: number;
+  input: Payload;
+  steps: SagaStep[];
+  history: SagaEvent[];
+  history_next: number | null;
+  /** The actions that fit the saga's state, and that the user may use. */
+  actions: SagaAction[];
+}
+
+export type WorkflowAction = "cancel" | "terminate";
+
+/** A run of a Temporal workflow. */
+export interface Workflow {
+  id: string;
+  run: string;
+  type: string;
+  status: string;
+  task_queue: string;
+  started_unix_ms: number;
+  closed_unix_ms: number | null;
+  parent: { id: string; run: string } | null;
+}
+
+export interface WorkflowPage {
+  namespace: string;
+  /** Up to 100 namespaces that the user may read. */
+  namespaces: string[];
+  workflows: Workflow[];
+  next_page: string | null;
+}
+
+export interface WorkflowEvent {
+  id: number;
+  unix_ms: number;
+  /** Temporal's event type, such as `timer fired`. */
+  event: string;
+  /** The ID of the event with which the activity, timer or child began. */
+  began_with: number | null;
+  /** The type of an activity or a child, the ID of a timer, or the name of a signal or a marker. */
+  name: string | null;
+  /** The ID of an activity, a child or the next run, the name of a worker, or a reason. */
+  detail: string | null;
+  attempt: number | null;
+  /** The first 4 KiB of up to ten inputs or results. */
+  payloads: Payload[];
+  error: string | null;
+}
+
+export interface WorkflowDetails {
+  workflow: Workflow;
+  now_unix_ms: number;
+  pending_activities: { id: string; state: string; attempt: number; error: string | null }[];
+  /** The length of the whole history. */
+  event_count: number;
+  events: WorkflowEvent[];
+  next_page: string | null;
+  /** The actions that fit the workflow's state, and that the user may use. */
+  actions: WorkflowAction[];
+}
