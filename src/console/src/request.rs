@@ -44,8 +44,9 @@ impl ApiRequest {
     }
 
     pub fn page_token(&self) -> Result<Vec<u8>> {
-        hex::decode(self.text("page"))
-            .map_err(|error| Error::invalid(format!("invalid page ({error}): give `next_page` of the last reply")))
+        hex::decode(self.text("page")).map_err(|error| {
+            Error::invalid(format!("invalid page ({error}): give `next_page` of the last reply"))
+        })
     }
 
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {

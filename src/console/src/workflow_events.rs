@@ -44,10 +44,16 @@ impl<'a> EventSummary<'a> {
             WorkflowExecutionStartedEventAttributes(event) => Self::named(None, "", &event.input),
             WorkflowExecutionCompletedEventAttributes(event) => Self::ended(0, &event.result, &None),
             WorkflowExecutionFailedEventAttributes(event) => Self::ended(0, &None, &event.failure),
-            WorkflowExecutionTerminatedEventAttributes(event) => Self::named(None, &event.reason, &event.details),
+            WorkflowExecutionTerminatedEventAttributes(event) => {
+                Self::named(None, &event.reason, &event.details)
+            }
             WorkflowExecutionCancelRequestedEventAttributes(event) => Self::named(None, &event.cause, &None),
-            WorkflowExecutionContinuedAsNewEventAttributes(event) => Self::named(None, &event.new_execution_run_id, &event.input),
-            WorkflowExecutionSignaledEventAttributes(event) => Self::named(Some(&event.signal_name), "", &event.input),
+            WorkflowExecutionContinuedAsNewEventAttributes(event) => {
+                Self::named(None, &event.new_execution_run_id, &event.input)
+            }
+            WorkflowExecutionSignaledEventAttributes(event) => {
+                Self::named(Some(&event.signal_name), "", &event.input)
+            }
             WorkflowTaskFailedEventAttributes(event) => Self::ended(0, &None, &event.failure),
             MarkerRecordedEventAttributes(event) => Self::named(Some(&event.marker_name), "", &None),
             _ => return None,
@@ -57,30 +63,52 @@ impl<'a> EventSummary<'a> {
     fn of_step(attributes: &'a Attributes) -> Option<Self> {
         use Attributes::*;
         Some(match attributes {
-            ActivityTaskScheduledEventAttributes(event) => {
-                Self::named(event.activity_type.as_ref().map(|kind| &kind.name), &event.activity_id, &event.input)
-            }
+            ActivityTaskScheduledEventAttributes(event) => Self::named(
+                event.activity_type.as_ref().map(|kind| &kind.name),
+                &event.activity_id,
+                &event.input,
+            ),
             ActivityTaskStartedEventAttributes(event) => Self {
                 attempt: event.attempt,
                 detail: &event.identity,
                 ..Self::ended(event.scheduled_event_id, &None, &event.last_failure)
             },
-            ActivityTaskCompletedEventAttributes(event) => Self::ended(event.scheduled_event_id, &event.result, &None),
-            ActivityTaskFailedEventAttributes(event) => Self::ended(event.scheduled_event_id, &None, &event.failure),
-            ActivityTaskTimedOutEventAttributes(event) => Self::ended(event.scheduled_event_id, &None, &event.failure),
+            ActivityTaskCompletedEventAttributes(event) => {
+                Self::ended(event.scheduled_event_id, &event.result, &None)
+            }
+            ActivityTaskFailedEventAttributes(event) => {
+                Self::ended(event.scheduled_event_id, &None, &event.failure)
+            }
+            ActivityTaskTimedOutEventAttributes(event) => {
+                Self::ended(event.scheduled_event_id, &None, &event.failure)
+            }
             ActivityTaskCanceledEventAttributes(event) => Self::ended(event.scheduled_event_id, &None, &None),
             TimerStartedEventAttributes(event) => Self::named(Some(&event.timer_id), "", &None),
             TimerFiredEventAttributes(event) => Self::ended(event.started_event_id, &None, &None),
             TimerCanceledEventAttributes(event) => Self::ended(event.started_event_id, &None, &None),
-            StartChildWorkflowExecutionInitiatedEventAttributes(event) => {
-                Self::named(event.workflow_type.as_ref().map(|kind| &kind.name), &event.workflow_id, &event.input)
+            StartChildWorkflowExecutionInitiatedEventAttributes(event) => Self::named(
+                event.workflow_type.as_ref().map(|kind| &kind.name),
+                &event.workflow_id,
+                &event.input,
+            ),
+            StartChildWorkflowExecutionFailedEventAttributes(event) => {
+                Self::ended(event.initiated_event_id, &None, &None)
             }
-            StartChildWorkflowExecutionFailedEventAttributes(event) => Self::ended(event.initiated_event_id, &None, &None),
-            ChildWorkflowExecutionCompletedEventAttributes(event) => Self::ended(event.initiated_event_id, &event.result, &None),
-            ChildWorkflowExecutionFailedEventAttributes(event) => Self::ended(event.initiated_event_id, &None, &event.failure),
-            ChildWorkflowExecutionCanceledEventAttributes(event) => Self::ended(event.initiated_event_id, &None, &None),
-            ChildWorkflowExecutionTimedOutEventAttributes(event) => Self::ended(event.initiated_event_id, &None, &None),
-            ChildWorkflowExecutionTerminatedEventAttributes(event) => Self::ended(event.initiated_event_id, &None, &None),
+            ChildWorkflowExecutionCompletedEventAttributes(event) => {
+                Self::ended(event.initiated_event_id, &event.result, &None)
+            }
+            ChildWorkflowExecutionFailedEventAttributes(event) => {
+                Self::ended(event.initiated_event_id, &None, &event.failure)
+            }
+            ChildWorkflowExecutionCanceledEventAttributes(event) => {
+                Self::ended(event.initiated_event_id, &None, &None)
+            }
+            ChildWorkflowExecutionTimedOutEventAttributes(event) => {
+                Self::ended(event.initiated_event_id, &None, &None)
+            }
+            ChildWorkflowExecutionTerminatedEventAttributes(event) => {
+                Self::ended(event.initiated_event_id, &None, &None)
+            }
             _ => return None,
         })
     }

@@ -19,9 +19,14 @@ use kvorum_workflow::{ApiCode, ApiError};
 const PAGE_EVENTS: i32 = 500;
 const MAX_NAMESPACES: i32 = 100;
 
-async fn call<R: Message + Default>(request: &ApiRequest, name: &str, message: impl Message) -> Result<R, ApiError> {
+async fn call<R: Message + Default>(
+    request: &ApiRequest,
+    name: &str,
+    message: impl Message,
+) -> Result<R, ApiError> {
     let reply = request.caller.call_temporal(name, &message.encode_to_vec()).await?;
-    R::decode(reply).map_err(|error| Error::corrupt(format!("can't decode the reply of {name}: {error}")).into())
+    R::decode(reply)
+        .map_err(|error| Error::corrupt(format!("can't decode the reply of {name}: {error}")).into())
 }
 
 /// Converts an error. A temporary error has the kind `temporary`.
@@ -60,9 +65,11 @@ fn summary_json(info: &WorkflowExecutionInfo) -> Value {
 pub async fn list(request: &ApiRequest) -> Result<Value> {
     let all = service::ListNamespacesRequest { page_size: MAX_NAMESPACES, ..Default::default() };
     let readable: service::ListNamespacesResponse = read(request, "ListNamespaces", all).await?;
-    let names: Vec<String> = readable.namespaces.into_iter().filter_map(|one| Some(one.namespace_info?.name)).collect();
+    let names: Vec<String> =
+        readable.namespaces.into_iter().filter_map(|one| Some(one.namespace_info?.name)).collect();
     let preferred = names.iter().find(|name| *name == DEFAULT_NAMESPACE).or(names.first());
-    let namespace = non_empty(request.text("namespace")).or(preferred.map(String::as_str)).unwrap_or(DEFAULT_NAMESPACE);
+    let namespace =
+        non_empty(request.text("namespace")).or(preferred.map(String::as_str)).unwrap_or(DEFAULT_NAMESPACE);
     let list = service::ListWorkflowExecutionsRequest {
         namespace: namespace.to_owned(),
         page_size: request.number("limit", 1..=200, 50)? as i32,
@@ -93,7 +100,8 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
         namespace: namespace.to_owned(),
         execution: execution(request.text("id"), request.text("run")),
     };
-    let described: service::DescribeWorkflowExecutionResponse = read(request, "DescribeWorkflowExecution", describe).await?;
+    let described: service::DescribeWorkflowExecutionResponse =
+        read(request, "DescribeWorkflowExecution", describe).await?;
     let info = described.workflow_execution_info.unwrap_or_default();
     let mut page = service::GetWorkflowExecutionHistoryResponse::default();
     if request.number("known_events", 0..=u64::MAX, 0)? != info.history_length.unsigned_abs() {
@@ -138,14 +146,28 @@ pub async fn control(request: &ApiRequest) -> Result<Value> {
     let send = async {
         let sent = match action.as_str() {
             "cancel" => {
-                let cancel = service::RequestCancelWorkflowExecutionRequest { namespace, workflow_execution, identity, reason, ..Default::default() };
+                let cancel = service::RequestCancelWorkflowExecutionRequest {
+                    namespace,
+                    workflow_execution,
+                    identity,
+                    reason,
+                    ..Default::default()
+                };
                 call(request, "RequestCancelWorkflowExecution", cancel).await
             }
             "terminate" => {
-                let terminate = service::TerminateWorkflowExecutionRequest { namespace, workflow_execution, identity, reason, ..Default::default() };
+                let terminate = service::TerminateWorkflowExecutionRequest {
+                    namespace,
+                    workflow_execution,
+                    identity,
+                    reason,
+                    ..Default::default()
+                };
                 call(request, "TerminateWorkflowExecution", terminate).await
             }
-            _ => Err(ApiError::invalid(format!("unknown action {action:?}; expected one of: cancel, terminate"))),
+            _ => Err(ApiError::invalid(format!(
+                "unknown action {action:?}; expected one of: cancel, terminate"
+            ))),
         };
         sent.map(|()| json!({})).map_err(|error| to_error(error, ErrorKind::Undetermined))
     };

@@ -149,9 +149,19 @@ impl TemporalApi {
         name: &str,
         request: &impl Message,
     ) -> ApiResult<R> {
+        decode(&self.call_encoded(caller, name, &request.encode_to_vec()).await?)
+    }
+
+    /// Like [`call`](Self::call), with encoded messages.
+    pub async fn call_encoded(
+        self: &Arc<Self>,
+        caller: Arc<dyn TemporalCaller>,
+        name: &str,
+        request: &[u8],
+    ) -> ApiResult<Bytes> {
         let method = METHODS.iter().find(|method| method.path.rsplit('/').next() == Some(name));
         let method = method.ok_or_else(|| ApiError::unimplemented(name))?;
-        decode(&self.serve(caller, method, &request.encode_to_vec(), None).await?[FRAME_HEADER_BYTES..])
+        Ok(self.serve(caller, method, request, None).await?.slice(FRAME_HEADER_BYTES..))
     }
 
     /// Returns the response with its frame header.

@@ -29,7 +29,10 @@ async fn start_cluster(shards: u32) -> Cluster {
     }
     let cluster = Cluster::bootstrap(nodes.into(), dir, machine, shards).await;
     let dialer = GrpcDialer::new(None, None).expect("no files are needed");
-    workflows::start_subscription(&dialer.connect(&cluster.nodes[0].temporal, PATIENCE).await.expect("connected")).await;
+    workflows::start_subscription(
+        &dialer.connect(&cluster.nodes[0].temporal, PATIENCE).await.expect("connected"),
+    )
+    .await;
     cluster
 }
 

@@ -2,7 +2,9 @@
 
 use kvorum::client::AuthenticatedChannel;
 use kvorum_workflow::api::command::command::Attributes;
-use kvorum_workflow::api::command::{Command, ScheduleActivityTaskCommandAttributes, StartTimerCommandAttributes};
+use kvorum_workflow::api::command::{
+    Command, ScheduleActivityTaskCommandAttributes, StartTimerCommandAttributes,
+};
 use kvorum_workflow::api::common::{ActivityType, Payload, Payloads, RetryPolicy, WorkflowType};
 use kvorum_workflow::api::enums::CommandType;
 use kvorum_workflow::api::failure::Failure;
@@ -28,7 +30,9 @@ async fn call<R: Message + Default>(channel: &AuthenticatedChannel, name: &str, 
         let mut grpc = tonic::client::Grpc::new(channel.clone());
         grpc.ready().await.expect("a connection");
         let request = tonic::Request::new(request.encode_to_vec().into());
-        grpc.unary(request, path.parse().expect("a path"), RawCodec).await.map_err(|status| status.to_string())
+        grpc.unary(request, path.parse().expect("a path"), RawCodec)
+            .await
+            .map_err(|status| status.to_string())
     });
     R::decode(reply.await.into_inner()).expect("a valid reply")
 }
@@ -56,7 +60,8 @@ fn activity(name: &str) -> Command {
 }
 
 fn timer(name: &str) -> Command {
-    let attributes = StartTimerCommandAttributes { timer_id: name.into(), start_to_fire_timeout: duration(HOUR_MS) };
+    let attributes =
+        StartTimerCommandAttributes { timer_id: name.into(), start_to_fire_timeout: duration(HOUR_MS) };
     Command {
         command_type: CommandType::StartTimer.into(),
         attributes: Some(Attributes::StartTimerCommandAttributes(attributes)),
@@ -65,7 +70,8 @@ fn timer(name: &str) -> Command {
 }
 
 async fn take_activity(channel: &AuthenticatedChannel, name: &str) -> Vec<u8> {
-    let poll = request!(PollActivityTaskQueueRequest, task_queue: normal_queue(name), identity: "worker-1".into());
+    let poll =
+        request!(PollActivityTaskQueueRequest, task_queue: normal_queue(name), identity: "worker-1".into());
     call::<service::PollActivityTaskQueueResponse>(channel, "PollActivityTaskQueue", poll).await.task_token
 }
 
@@ -85,11 +91,13 @@ pub async fn start_subscription(channel: &AuthenticatedChannel) {
     let poll = request!(PollWorkflowTaskQueueRequest, task_queue: normal_queue("shop"));
     let task: service::PollWorkflowTaskQueueResponse = call(channel, "PollWorkflowTaskQueue", poll).await;
     let commands = vec![activity("send-welcome"), activity("charge-card"), timer("renewal")];
-    let complete = request!(RespondWorkflowTaskCompletedRequest, task_token: task.task_token, commands: commands);
+    let complete =
+        request!(RespondWorkflowTaskCompletedRequest, task_token: task.task_token, commands: commands);
     call::<()>(channel, "RespondWorkflowTaskCompleted", complete).await;
 
     let token = take_activity(channel, "send-welcome").await;
-    let complete = request!(RespondActivityTaskCompletedRequest, task_token: token, result: payloads(r#""sent""#));
+    let complete =
+        request!(RespondActivityTaskCompletedRequest, task_token: token, result: payloads(r#""sent""#));
     call::<()>(channel, "RespondActivityTaskCompleted", complete).await;
     let failure = Failure { message: "the card has expired".into(), ..Failure::default() };
     let token = take_activity(channel, "charge-card").await;

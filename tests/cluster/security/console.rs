@@ -13,9 +13,15 @@ use crate::support::{PATIENCE, WITH_TEMPORAL};
 
 /// Each user has a role of the same name. `other` has the highest level, but for other objects.
 const USERS: [(&str, &str); 4] = [
-    ("other", "admin keys other/, admin index other, admin consumer other, admin saga other, admin namespace other"),
+    (
+        "other",
+        "admin keys other/, admin index other, admin consumer other, admin saga other, admin namespace other",
+    ),
     ("monitor", "read cluster"),
-    ("reader", "read keys order/, read index orders, read consumer billing, read saga trip, read namespace default"),
+    (
+        "reader",
+        "read keys order/, read index orders, read consumer billing, read saga trip, read namespace default",
+    ),
     ("operator", "write keys order/, admin saga trip, write namespace default"),
 ];
 
@@ -56,7 +62,12 @@ fn calls() -> Vec<(&'static str, String, &'static str, Vec<(&'static str, Outcom
         ("GET sagas", "name=trip".into(), "reader", refused(&["other", "monitor"])),
         ("GET saga", "id=trip-1".into(), "reader", refused(&["other", "monitor"])),
         ("GET workflows", "namespace=default".into(), "reader", refused(&["other", "monitor"])),
-        ("GET workflow", "namespace=default&id=subscription-42".into(), "reader", refused(&["other", "monitor"])),
+        (
+            "GET workflow",
+            "namespace=default&id=subscription-42".into(),
+            "reader",
+            refused(&["other", "monitor"]),
+        ),
         ("POST workflow", cancel.to_string(), "operator", refused(&["other", "monitor", "reader"])),
         ("POST saga", resume.to_string(), "operator", refused(&["other", "monitor", "reader"])),
     ]

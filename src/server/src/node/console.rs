@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use prost::Message;
 use serde_json::Value;
@@ -14,11 +15,13 @@ use super::authentication::{self, Rejection, RouteRule};
 use super::caller::{Caller, Principal};
 use super::core::NodeCore;
 use super::services::AccessService;
+use super::temporal::AdmittedTemporalCall;
 use super::{placement, samples};
 use kvorum_client::Client;
 use kvorum_console::{ConsoleCaller, ConsoleNode, ConsoleRefusal, ConsoleRule, NodeSample, SampleRequest};
 use kvorum_core::access::{AccessLevel, Permissions};
 use kvorum_rpc::v1;
+use kvorum_temporal::{ApiResult, TemporalApi};
 use kvorum_tls::RemotePeer;
 use kvorum_types::{ClusterId, Error, NodeId, NodeRecord, Result, codec};
 
@@ -29,6 +32,7 @@ pub struct ConsoleHost {
     pub core: Arc<NodeCore>,
     /// Shared with the gRPC port, so that failed logins on both ports count together.
     pub access: Arc<AccessService>,
+    pub temporal: Arc<TemporalApi>,
 }
 
 #[tonic::async_trait]
@@ -56,6 +60,8 @@ impl ConsoleNode for ConsoleHost {
         Ok(Arc::new(AdmittedConsoleCall {
             core: self.core.clone(),
             access: self.access.clone(),
+            temporal: self.temporal.clone(),
+            path,
             caller,
             user,
         }))
@@ -85,7 +91,7 @@ impl ConsoleNode for ConsoleHost {
     async fn placement(&self, known_unix_ms: u64) -> Result<Option<(u64, v1::GetPlacementReply)>> {
         let body = codec::encode(&known_unix_ms).into();
         let reply = self.core.member()?.call_system_leader(placement::LAST_SURVEY, body).await?;
-        let newer: Option<(u64, bytes::Bytes)> = codec::decode(&reply, "the last survey")?;
+        let newer: Option<(u64, Bytes)> = codec::decode(&reply, "the last survey")?;
         let Some((unix_ms, survey)) = newer else { return Ok(None) };
         let survey = v1::GetPlacementReply::decode(survey)
             .map_err(|error| Error::corrupt(format!("can't decode the last survey: {error}")))?;
@@ -100,6 +106,8 @@ impl ConsoleNode for ConsoleHost {
 struct AdmittedConsoleCall {
     core: Arc<NodeCore>,
     access: Arc<AccessService>,
+    temporal: Arc<TemporalApi>,
+    path: &'static str,
     caller: Caller,
     user: Arc<UserRights>,
 }
@@ -116,6 +124,12 @@ impl ConsoleCaller for AdmittedConsoleCall {
 
     async fn client(&self) -> Result<Client> {
         self.caller.clone().scope(self.core.client_for_caller()).await
+    }
+
+    async fn call_temporal(&self, name: &str, request: &[u8]) -> ApiResult<Bytes> {
+        let (core, caller, user) = (self.core.clone(), self.caller.clone(), self.user.clone());
+        let caller = AdmittedTemporalCall { core, caller, user, path: self.path, _permit: None };
+        self.temporal.call_encoded(Arc::new(caller), name, request).await
     }
 
     async fn check_valid(&self) -> Result<()> {

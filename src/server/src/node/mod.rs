@@ -99,9 +99,10 @@ mod authentication;
 mod consumer_lag;
 mod services;
 
-mod console;
 mod etcd;
 mod temporal;
+
+mod console;
 
 mod server;
 

@@ -83,7 +83,13 @@ impl Node {
             let core = open(config, advertised, files).await?;
             core.start().await?;
             let access = Arc::new(AccessService::new(core.clone()));
-            let server = task::spawn(serve_all(core.clone(), access.clone(), listener, [etcd, temporal], files.connections));
+            let server = task::spawn(serve_all(
+                core.clone(),
+                access.clone(),
+                listener,
+                [etcd, temporal],
+                files.connections,
+            ));
             Ok(Self { core, access, addr, etcd_addr, temporal_addr, server: Some(server) })
         })
     }
@@ -120,7 +126,11 @@ impl Node {
 
     /// Returns a handle for the HTTP endpoints.
     pub fn handle(&self) -> NodeHandle {
-        let host = ConsoleHost { core: self.core.clone(), access: self.access.clone() };
+        let host = ConsoleHost {
+            core: self.core.clone(),
+            access: self.access.clone(),
+            temporal: temporal::api(&self.core),
+        };
         NodeHandle { core: self.core.clone(), console: Console::new(Arc::new(host)) }
     }
 

@@ -57,7 +57,10 @@ pub async fn health(call: &TemporalCall, request: HealthCheckRequest) -> ApiResu
             call.api.node.cluster_id().map_or(ServingStatus::NotServing, |_| ServingStatus::Serving)
         }
         _ => {
-            return Err(kvorum_workflow::ApiError::new(kvorum_workflow::ApiCode::NotFound, "unknown service"));
+            return Err(kvorum_workflow::ApiError::new(
+                kvorum_workflow::ApiCode::NotFound,
+                "unknown service",
+            ));
         }
     };
     Ok(HealthCheckResponse { status: status.into() })
