@@ -10,7 +10,7 @@ use crate::consumers::{self, RECENT_LAG_S};
 use crate::indexes::{self, ListedIndex};
 use crate::lag::{LagPoint, LagSource};
 use crate::request::ApiRequest;
-use crate::sagas;
+use crate::sagas::NewestSagas;
 use crate::text::non_empty;
 use crate::traffic::TrafficClass;
 use kvorum_core::access::{AccessLevel, GrantScope};
@@ -172,8 +172,9 @@ fn of_index(index: &ListedIndex, last: Option<&LagPoint>) -> Option<ConsoleProbl
 }
 
 async fn of_sagas(request: &ApiRequest) -> Result<Option<ConsoleProblem>> {
-    let (filter, mut count) = (v1::SagaFilter { status: "paused".into(), ..Default::default() }, 0);
-    let has_more = sagas::for_each(&*request.caller, filter, MAX_PAUSED_SAGAS, |_| count += 1).await?;
+    let filter = v1::SagaFilter { status: "paused".into(), ..Default::default() };
+    let paused = NewestSagas::find(&*request.caller, filter, None, MAX_PAUSED_SAGAS).await?;
+    let (count, has_more) = (paused.sagas.len(), paused.has_more);
     let message = match count {
         0 => return Ok(None),
         1 => "1 saga is paused, and needs an operator.".to_owned(),

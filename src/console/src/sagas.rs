@@ -1,6 +1,7 @@
 //! Searches, shows and controls sagas.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -8,51 +9,81 @@ use serde_json::{Value, json};
 use crate::node::ConsoleCaller;
 use crate::request::ApiRequest;
 use crate::text::{non_empty, non_zero, payload_json};
+use kvorum_client::SagaList;
 use kvorum_core::access::AccessLevel::{Admin, Read, Write};
 use kvorum_core::access::{GrantScope, Permissions};
 use kvorum_rpc::v1;
 use kvorum_types::{Error, Result};
 
-/// The maximum number of sagas that one search examines. Sagas are not stored in the order of their start times, so a
-/// search must read all sagas that match its filter.
-const MAX_EXAMINED: usize = 50_000;
+/// Sagas are not stored in the order of their start times, so a search must examine all sagas that match its filter.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 const ACTIONS: [&str; 5] = ["retry", "resume", "pause", "cancel", "terminate"];
 
-/// Calls `visit` for up to `max` sagas that match `filter`, and that the caller may read. Returns whether there are
-/// more.
-pub async fn for_each(
-    caller: &dyn ConsoleCaller,
-    filter: v1::SagaFilter,
-    max: usize,
-    mut visit: impl FnMut(v1::SagaView) + Send,
-) -> Result<bool> {
-    let client = caller.client().await?;
-    let filters: Vec<v1::SagaFilter> = if caller.permissions().allows_all(Read, GrantScope::Saga) {
-        vec![filter.clone()]
-    } else {
-        // Such a user must filter by name, and can't filter by attributes.
-        let names: BTreeSet<String> = match non_empty(&filter.name) {
-            Some(name) => [name.to_owned()].into(),
-            None => {
-                client.saga_definitions("").await?.into_iter().map(|definition| definition.name).collect()
-            }
+/// The newest sagas that match a filter, by their start times and IDs.
+pub struct NewestSagas {
+    pub sagas: BTreeMap<(u64, String), v1::SagaView>,
+    /// Whether there are older ones.
+    pub has_more: bool,
+    /// Whether the search ran out of time.
+    is_partial: bool,
+}
+
+impl NewestSagas {
+    /// Finds up to `limit` sagas that the caller may read, and that are older than the saga at the position `before`.
+    pub async fn find(
+        caller: &dyn ConsoleCaller,
+        filter: v1::SagaFilter,
+        before: Option<(u64, String)>,
+        limit: usize,
+    ) -> Result<Self> {
+        let filter = v1::SagaFilter {
+            to_unix_ms: before.as_ref().map(|(unix_ms, _)| unix_ms.saturating_add(1)),
+            ..filter
         };
-        let by_name = |name| v1::SagaFilter { name, status: filter.status.clone(), ..Default::default() };
-        names.into_iter().map(by_name).collect()
-    };
-    let mut examined = 0;
-    for mut list in filters.into_iter().map(|filter| client.sagas(filter)).collect::<Vec<_>>() {
-        while let Some(saga) = list.next().await? {
-            examined += 1;
-            if examined > max {
-                return Ok(true);
+        let lists = lists(caller, &filter).await?;
+        let mut found = Self { sagas: BTreeMap::new(), has_more: false, is_partial: false };
+        let search = async {
+            for mut list in lists {
+                while let Some(saga) = list.next().await? {
+                    let position = (saga.created_unix_ms, saga.id.clone());
+                    // Nodes with an older version ignore `id_contains`.
+                    if saga.id.contains(&filter.id_contains)
+                        && filter
+                            .attributes
+                            .iter()
+                            .all(|(name, value)| saga.attributes.get(name) == Some(value))
+                        && before.as_ref().is_none_or(|before| position < *before)
+                    {
+                        found.sagas.insert(position, saga);
+                    }
+                    if found.sagas.len() > limit
+                        && let Some(((unix_ms, _), _)) = found.sagas.pop_first()
+                    {
+                        found.has_more = true;
+                        list.skip_older_than(unix_ms);
+                    }
+                }
             }
-            if filter.attributes.iter().all(|(name, value)| saga.attributes.get(name) == Some(value)) {
-                visit(saga);
-            }
-        }
+            Ok::<_, Error>(())
+        };
+        let is_partial = tokio::time::timeout(SEARCH_TIMEOUT, search).await.ok().transpose()?.is_none();
+        Ok(Self { is_partial, ..found })
     }
-    Ok(false)
+}
+
+/// A user who may not read all sagas must list them by name, and can't filter them by attributes.
+async fn lists(caller: &dyn ConsoleCaller, filter: &v1::SagaFilter) -> Result<Vec<SagaList>> {
+    let client = caller.client().await?;
+    if caller.permissions().allows_all(Read, GrantScope::Saga) {
+        return Ok(vec![client.sagas(filter.clone())]);
+    }
+    let names: BTreeSet<String> = match non_empty(&filter.name) {
+        Some(name) => [name.to_owned()].into(),
+        None => client.saga_definitions("").await?.into_iter().map(|definition| definition.name).collect(),
+    };
+    let by_name =
+        |name| client.sagas(v1::SagaFilter { name, attributes: Default::default(), ..filter.clone() });
+    Ok(names.into_iter().map(by_name).collect())
 }
 
 fn parse_filter(request: &ApiRequest) -> Result<v1::SagaFilter> {
@@ -63,6 +94,7 @@ fn parse_filter(request: &ApiRequest) -> Result<v1::SagaFilter> {
     Ok(v1::SagaFilter {
         status: request.text("status").to_owned(),
         name: request.text("name").to_owned(),
+        id_contains: request.text("search").to_owned(),
         attributes: attribute.transpose()?.into_iter().collect(),
         ..Default::default()
     })
@@ -79,24 +111,11 @@ fn parse_page(text: &str) -> Result<(u64, String)> {
 pub async fn list(request: &ApiRequest) -> Result<Value> {
     let limit = request.number("limit", 1..=200, 50)? as usize;
     let before = non_empty(request.text("page")).map(parse_page).transpose()?;
-    let (search, mut newest) = (request.text("search"), BTreeMap::new());
-    let (mut matches, mut has_more) = (0, false);
-    let is_partial = for_each(&*request.caller, parse_filter(request)?, MAX_EXAMINED, |saga| {
-        if saga.id.contains(search) {
-            matches += 1;
-            let position = (saga.created_unix_ms, saga.id.clone());
-            if before.as_ref().is_none_or(|before| position < *before) {
-                newest.insert(position, saga);
-                has_more |= newest.len() > limit && newest.pop_first().is_some();
-            }
-        }
-    })
-    .await?;
-    let last = newest.keys().next().filter(|_| has_more);
+    let found = NewestSagas::find(&*request.caller, parse_filter(request)?, before, limit).await?;
+    let last = found.sagas.keys().next().filter(|_| found.has_more);
     Ok(json!({
-        "sagas": newest.values().rev().map(summary_json).collect::<Value>(),
-        "matches": matches,
-        "is_partial": is_partial,
+        "sagas": found.sagas.values().rev().map(summary_json).collect::<Value>(),
+        "is_partial": found.is_partial,
         "next_page": last.map(|(unix_ms, id)| format!("{unix_ms}:{id}")),
     }))
 }

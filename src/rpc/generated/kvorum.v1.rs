@@ -545,6 +545,9 @@ pub struct SagaFilter {
     /// Only sagas that were started before this time, in milliseconds since 1970.
     #[prost(uint64, optional, tag = "6")]
     pub to_unix_ms: ::core::option::Option<u64>,
+    /// Only sagas whose id contains this text.
+    #[prost(string, tag = "7")]
+    pub id_contains: ::prost::alloc::string::String,
 }
 /// An operator's command for a saga.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use kvorum::client::{Batch, SagaStart};
+use kvorum::client::{Batch, SagaFilter, SagaStart};
 use serde_json::{Value, json};
 
 use crate::security::http_client;
@@ -131,5 +131,8 @@ async fn pages_contain_each_key_change_and_saga_exactly_once() {
     let mut listed = api.all("sagas?limit=4", ("sagas", "id"), ("next_page", "page")).await;
     listed.sort();
     assert_eq!(listed, Vec::from_iter(ids));
-    assert_eq!(api.get("sagas?search=:2&limit=1").await["matches"], 6);
+    assert_eq!(api.all("sagas?search=:2&limit=4", ("sagas", "id"), ("next_page", "page")).await.len(), 6);
+    // The console checks this condition again, so test the node's filter separately.
+    let filter = SagaFilter { id_contains: ":2".into(), ..SagaFilter::default() };
+    assert_eq!(client.sagas(filter).all().await.expect("listed").len(), 6);
 }

@@ -432,7 +432,7 @@ async fn list(context: &CliContext, client: &Client, args: ListArgs) -> Result<E
         active_step: args.at.unwrap_or_default(),
         attributes: args.attributes.into_iter().collect(),
         from_unix_ms,
-        to_unix_ms: None,
+        ..SagaFilter::default()
     };
     let mut sagas = client.sagas(filter);
     let mut out = stdout();

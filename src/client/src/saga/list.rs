@@ -57,6 +57,12 @@ impl SagaList {
         }
     }
 
+    /// Omits the sagas that were started before `unix_ms` from the pages that have not been read yet. Nodes skip such
+    /// sagas much faster than they return them.
+    pub fn skip_older_than(&mut self, unix_ms: u64) {
+        self.filter.from_unix_ms = self.filter.from_unix_ms.max(unix_ms);
+    }
+
     /// Returns the `count` sagas that were started last, newest first. This reads all sagas that match the
     /// filter, but keeps only `count` of them in memory.
     ///
@@ -71,7 +77,7 @@ impl SagaList {
             newest.add(saga);
             // Sagas that are older than all kept sagas can't be in the result. Exclude them from the
             // following pages.
-            self.filter.from_unix_ms = self.filter.from_unix_ms.max(newest.oldest_unix_ms());
+            self.skip_older_than(newest.oldest_unix_ms());
         }
         Ok(newest.sagas.into_values().rev().collect())
     }

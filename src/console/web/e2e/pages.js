@@ -151,11 +151,12 @@ async function failedSaga(page) {
 }
 
 async function otherSagaActions(page) {
-  const { button, field, heading, link, row, section, text } = controls(page);
+  const { button, field, heading, link, row, section } = controls(page);
   await section("Sagas").click();
+  await link("order-1017").waitFor();
   await field("ID contains").fill("return-");
   await button("Search").click();
-  await text(/^1 saga$/).waitFor();
+  await link("order-1017").waitFor({ state: "detached" });
   await link("return-1").click();
   await button("Pause").click();
   await button("Resume").click();

@@ -383,9 +383,7 @@ export interface Saga {
 
 export interface SagaPage {
   sagas: Saga[];
-  /** The number of matching sagas on all pages. */
-  matches: number;
-  /** Whether the search has stopped after 50,000 sagas. Filter by status, name or attribute to find the others. */
+  /** Whether the search has stopped after five seconds. Filter by status, name or attribute to find the others. */
   is_partial: boolean;
   next_page: string | null;
 }

@@ -247,19 +247,18 @@ fn by_attribute_keys(id: &str, state: &SagaState) -> Vec<Bytes> {
     state.attributes.iter().map(key).collect()
 }
 
-/// Extracts the saga id from the key of a row that lists a saga by status. `prefix_bytes` is the length of
-/// the key up to and including the status.
-pub fn id_from_status_key(key: &[u8], prefix_bytes: usize) -> Option<String> {
-    let suffix = key.get(prefix_bytes..)?;
-    let name_end = suffix.iter().position(|byte| *byte == 0)?;
-    let id = suffix.get(name_end + 1 + 8..)?;
-    String::from_utf8(id.to_vec()).ok()
+/// Extracts the start time and the saga id from the key of a row that lists a saga by status.
+pub fn decode_status_key(key: &[u8]) -> Option<(u64, &str)> {
+    // The name follows the keyspace, the partition, the kind of row and the status.
+    let name_bytes = key.get(4..)?.iter().position(|byte| *byte == 0)?;
+    decode_attribute_key(key, 4 + name_bytes + 1)
 }
 
-/// Extracts the saga id from the key of a row that lists a saga by attribute. `prefix_bytes` is the length of
-/// the key up to and including the zero byte after the attribute's value.
-pub fn id_from_attribute_key(key: &[u8], prefix_bytes: usize) -> Option<String> {
-    String::from_utf8(key.get(prefix_bytes + 8..)?.to_vec()).ok()
+/// Extracts the start time and the saga id from the key of a row that lists a saga by attribute. `prefix_bytes` is
+/// the length of the key up to and including the zero byte after the attribute's value.
+pub fn decode_attribute_key(key: &[u8], prefix_bytes: usize) -> Option<(u64, &str)> {
+    let (created_ms, id) = key.get(prefix_bytes..)?.split_first_chunk()?;
+    Some((u64::from_be_bytes(*created_ms), str::from_utf8(id).ok()?))
 }
 
 /// Returns the key prefix of the rows that list the closed sagas by expiry time.

@@ -2,7 +2,7 @@
 
 import { call } from "../api";
 import { Badge, Card, Choice, type Column, Field, Page, Pager, Show, Table } from "../components";
-import { capitalised, duration, plural, time } from "../format";
+import { capitalised, duration, time } from "../format";
 import { type Route, link, navigate, onFields, useData } from "../hooks";
 import type { Saga } from "../schema";
 
@@ -55,14 +55,14 @@ export function SagasPage({ query }: { query: Route["query"] }) {
         <Field label="Attribute" name="attribute" initial={attribute} placeholder="name=value" size={16} />
         <button class="primary">Search</button>
       </form>
-      <Card title="Newest first" aside={loaded.data && plural(loaded.data.matches, "saga")}>
+      <Card title="Newest first">
         <Show loaded={loaded}>
           {({ sagas, is_partial, next_page }) => (
             <>
               {is_partial && (
                 <p class="notice warn">
-                  The search has stopped after 50,000 sagas, so some are missing. Filter by status, definition
-                  or attribute.
+                  The search has stopped after five seconds, so some sagas may be missing. Filter by status,
+                  definition or attribute.
                 </p>
               )}
               <Table label="Sagas" columns={COLUMNS} rows={sagas} empty="No sagas were found." />

@@ -14,7 +14,7 @@ use crate::node::internal_rows::InternalRows;
 use kvorum_client::Client;
 use kvorum_core::saga::{
     Definition, SagaState, SagaStatus, by_attribute_prefix, by_status_prefix, check_name, closed_key,
-    decode_history, history_key, id_from_attribute_key, id_from_key, id_from_status_key, open_key,
+    decode_attribute_key, decode_history, decode_status_key, history_key, id_from_key, open_key,
     payload_step,
 };
 use kvorum_rpc::v1;
@@ -211,16 +211,16 @@ impl SagaReader<'_> {
             let found =
                 self.rows.page(range.clone(), Direction::Forward, snapshot, rows, self.deadline).await?;
             *budget = budget.saturating_sub(found.rows.len());
-            let id_of = |key: &Bytes| {
-                let id = match index {
-                    SagaIndex::Status => id_from_status_key(key, prefix_bytes),
-                    SagaIndex::StatusAndName | SagaIndex::Attribute => {
-                        id_from_attribute_key(key, prefix_bytes)
-                    }
+            let mut ids = Vec::new();
+            for (key, _) in &found.rows {
+                let listed = match index {
+                    SagaIndex::Status => decode_status_key(key),
+                    SagaIndex::Attribute => decode_attribute_key(key, prefix_bytes),
                 };
-                id.ok_or_else(|| Error::corrupt("a row of a saga index has a malformed key"))
-            };
-            let ids: Vec<String> = found.rows.iter().map(|(key, _)| id_of(key)).collect::<Result<_>>()?;
+                let (created_ms, id) =
+                    listed.ok_or_else(|| Error::corrupt("a row of a saga index has a malformed key"))?;
+                ids.extend(filter.matches_key(created_ms, id).then_some(id));
+            }
             let keys: Vec<Bytes> = ids.iter().flat_map(|id| [open_key(id), closed_key(id)]).collect();
             let (_, records) = self.rows.read(&keys, snapshot, self.deadline).await?;
             for (id, records) in ids.iter().zip(records.chunks(2)) {
@@ -289,7 +289,6 @@ pub(super) async fn read_payloads(
 #[derive(Clone, Copy)]
 enum SagaIndex {
     Status,
-    StatusAndName,
     Attribute,
 }
 
@@ -325,11 +324,25 @@ impl ListFilter {
         if let Some((attribute, value)) = self.request.attributes.iter().min() {
             return vec![(by_attribute_prefix(partition, attribute, value), SagaIndex::Attribute)];
         }
-        let (name, index) = match self.request.name.as_str() {
-            "" => (None, SagaIndex::Status),
-            name => (Some(name), SagaIndex::StatusAndName),
-        };
-        self.statuses.iter().map(|status| (by_status_prefix(partition, *status, name), index)).collect()
+        let name = Some(self.request.name.as_str()).filter(|name| !name.is_empty());
+        if name.is_none() && self.request.status.is_empty() {
+            return vec![(
+                keyspace::saga_prefix(partition, keyspace::SAGA_BY_STATUS).freeze(),
+                SagaIndex::Status,
+            )];
+        }
+        self.statuses
+            .iter()
+            .map(|status| (by_status_prefix(partition, *status, name), SagaIndex::Status))
+            .collect()
+    }
+
+    /// Checks the conditions for which the key of an index row is enough. This is much cheaper than reading the saga.
+    fn matches_key(&self, created_ms: u64, id: &str) -> bool {
+        let request = &self.request;
+        created_ms >= request.from_unix_ms
+            && request.to_unix_ms.is_none_or(|to_ms| created_ms < to_ms)
+            && id.contains(&request.id_contains)
     }
 
     fn matches(&self, definition: &Definition, state: &SagaState) -> bool {
@@ -337,8 +350,6 @@ impl ListFilter {
         self.statuses.contains(&state.status())
             && (request.name.is_empty() || request.name == state.name)
             && request.attributes.iter().all(|(name, value)| state.attributes.get(name) == Some(value))
-            && state.created_ms >= request.from_unix_ms
-            && request.to_unix_ms.is_none_or(|to_ms| state.created_ms < to_ms)
             && (request.active_step.is_empty()
                 || open_steps(definition, state).contains(&request.active_step))
     }
