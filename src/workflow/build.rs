@@ -2,6 +2,9 @@
 
 fn main() -> Result<(), std::env::VarError> {
     println!("cargo::rerun-if-env-changed=DEP_TEMPORALIO_PROTOS_DESCRIPTOR_PATH");
-    println!("cargo::rustc-env=TEMPORAL_DESCRIPTORS={}", std::env::var("DEP_TEMPORALIO_PROTOS_DESCRIPTOR_PATH")?);
+    println!(
+        "cargo::rustc-env=TEMPORAL_DESCRIPTORS={}",
+        std::env::var("DEP_TEMPORALIO_PROTOS_DESCRIPTOR_PATH")?
+    );
     Ok(())
 }

@@ -227,21 +227,33 @@ fn temporal(data: &[u8]) -> bool {
     let Some((kind, data)) = data.split_first() else { return false };
     let text = String::from_utf8_lossy(data);
     match kind % 5 {
-        0 => ListQuery::for_runs(&text, &Namespace::default_namespace()).map(|it| it.matches_run(&Default::default())).is_ok(),
+        0 => ListQuery::for_runs(&text, &Namespace::default_namespace())
+            .map(|it| it.matches_run(&Default::default()))
+            .is_ok(),
         1 => calendar::check_cron(&text).map(|()| calendar::next_cron_ms(&text, 1_800_000_000_000)).is_ok(),
-        2 => api::schedule::ScheduleSpec::decode(data).is_ok_and(|spec| calendar::canonical_spec(spec).is_ok()),
+        2 => {
+            api::schedule::ScheduleSpec::decode(data).is_ok_and(|spec| calendar::canonical_spec(spec).is_ok())
+        }
         3 => WorkerToken::decode(data, "").is_ok(),
         _ => Message::decode(data).is_ok_and(|result| workflow_task_result(&result).unwrap_or(false)),
     }
 }
 
 /// Completes the first task of a workflow, and lets its timers fire.
-fn workflow_task_result(result: &kvorum_workflow::api::service::RespondWorkflowTaskCompletedRequest) -> Option<bool> {
+fn workflow_task_result(
+    result: &kvorum_workflow::api::service::RespondWorkflowTaskCompletedRequest,
+) -> Option<bool> {
     use kvorum_workflow::{ObjectName, api, machine::Workflow, token::WorkerToken};
     let mut workflow = Workflow::new(ObjectName::new("default", "w"));
-    let start = api::service::StartWorkflowExecutionRequest { task_queue: api::normal_queue("q"), request_eager_execution: true, ..Default::default() };
+    let start = api::service::StartWorkflowExecutionRequest {
+        task_queue: api::normal_queue("q"),
+        request_eager_execution: true,
+        ..Default::default()
+    };
     let mut transition = workflow.begin(1_000, 1);
-    let token = WorkerToken::decode(&transition.start(&start, None).ok()?.eager_workflow_task?.task_token, "").ok()?;
+    let token =
+        WorkerToken::decode(&transition.start(&start, None).ok()?.eager_workflow_task?.task_token, "")
+            .ok()?;
     transition.finish();
     let mut transition = workflow.begin(2_000, 2);
     let is_valid = transition.complete_task(&token, result, None).ok()?.is_ok();

@@ -21,7 +21,7 @@ use kvorum_types::{Error, ErrorKind, NodeRecord, Result};
 /// The length of the traffic history that is cached. Longer histories are only needed when a page is opened.
 pub const RECENT_S: u64 = 10;
 const SAMPLES_MAX_AGE: Duration = Duration::from_millis(500);
-const PLACEMENT_MAX_AGE: Duration = Duration::from_millis(1500);
+const SURVEY_MAX_AGE: Duration = Duration::from_millis(1500);
 /// Replicas are not sampled at exactly the same time, so smaller differences between them are normal.
 const MIN_LAG_ENTRIES: u64 = 100;
 
@@ -73,6 +73,14 @@ pub struct CachedSurvey {
     checked: Option<Instant>,
 }
 
+impl CachedSurvey {
+    fn is_due(&self, age_per_shard: Duration) -> bool {
+        let survey = self.survey.as_ref().filter(|_| self.error.is_none());
+        let shards = survey.map_or(0, |survey| survey.placement.shards.len() as u32);
+        self.checked.is_none_or(|time| time.elapsed() >= SURVEY_MAX_AGE.max(age_per_shard * shards))
+    }
+}
+
 pub struct ClusterCache {
     pub node: Arc<dyn ConsoleNode>,
     recent: tokio::sync::Mutex<Option<(Instant, Arc<ClusterSample>)>>,
@@ -121,8 +129,10 @@ impl ClusterCache {
 
     /// Returns the state of the shards. A refresh can take seconds while the system shard has no leader, so it runs in
     /// the background. If it takes longer than `patience`, this returns the previous state.
-    pub async fn survey(self: &Arc<Self>, patience: Duration) -> CachedSurvey {
-        if self.survey.lock().checked.is_none_or(|time| time.elapsed() >= PLACEMENT_MAX_AGE) {
+    ///
+    /// The cost of a refresh grows with the number of shards, so the state may be `age_per_shard` older for each one.
+    pub async fn survey(self: &Arc<Self>, patience: Duration, age_per_shard: Duration) -> CachedSurvey {
+        if self.survey.lock().is_due(age_per_shard) {
             if let Ok(guard) = self.refreshing.clone().try_lock_owned() {
                 let cache = self.clone();
                 tokio::spawn(async move {

@@ -2,20 +2,24 @@
 
 use axum::http::Method;
 use futures::future::BoxFuture;
-use serde_json::Value;
+use serde::Serialize;
 
 use crate::node::ConsoleRule::{self, AnyGrant, Login, ReadCluster};
 use crate::request::ApiRequest;
 use crate::{changes, consumers, indexes, keys, overview, problems, sagas, session, shards, workflows};
-use kvorum_types::Result;
+use kvorum_types::{Error, Result};
 
 pub struct ApiEndpoint {
     pub method: Method,
     pub path: &'static str,
     pub parameters: &'static [&'static str],
     pub rule: ConsoleRule,
-    /// If the handler returns `null`, the reply has the status 204 and no body.
-    pub handler: fn(&ApiRequest) -> BoxFuture<'_, Result<Value>>,
+    /// Returns JSON. If that is `null`, the reply has the status 204 and no body.
+    pub handler: fn(&ApiRequest) -> BoxFuture<'_, Result<Vec<u8>>>,
+}
+
+fn to_json(reply: impl Serialize) -> Result<Vec<u8>> {
+    serde_json::to_vec(&reply).map_err(|error| Error::corrupt(format!("can't encode the reply: {error}")))
 }
 
 macro_rules! endpoints {
@@ -25,7 +29,7 @@ macro_rules! endpoints {
             path: concat!("/api/v1/", $path),
             parameters: &[$($parameter),*],
             rule: $rule,
-            handler: |request| Box::pin($handler(request)),
+            handler: |request| Box::pin(async move { to_json($handler(request).await?) }),
         }),*]
     };
 }
@@ -68,7 +72,7 @@ mod tests {
     /// The browser tests check the replies against the same description.
     #[test]
     fn the_openapi_description_has_the_same_endpoints_and_parameters() {
-        let description: Value = serde_json::from_slice(crate::assets::OPENAPI).unwrap();
+        let description: serde_json::Value = serde_json::from_slice(crate::assets::OPENAPI).unwrap();
         let mut described = BTreeMap::new();
         for (path, operations) in description["paths"].as_object().unwrap() {
             for (method, operation) in operations.as_object().unwrap() {

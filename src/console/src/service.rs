@@ -10,7 +10,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::cluster::ClusterCache;
 use crate::endpoints::{ApiEndpoint, ENDPOINTS};
@@ -75,8 +75,8 @@ impl Console {
             return error_response(StatusCode::NOT_FOUND, &error);
         };
         match self.call(endpoint, peer, head, body).await {
-            Ok(Value::Null) => StatusCode::NO_CONTENT.into_response(),
-            Ok(reply) => Json(reply).into_response(),
+            Ok(json) if json == b"null" => StatusCode::NO_CONTENT.into_response(),
+            Ok(json) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),
             Err(ConsoleRefusal::Unauthenticated(error)) => {
                 ([(header::WWW_AUTHENTICATE, "Bearer")], error_response(StatusCode::UNAUTHORIZED, &error))
                     .into_response()
@@ -91,7 +91,7 @@ impl Console {
         peer: &RemotePeer,
         head: &Parts,
         body: Body,
-    ) -> Result<Value, ConsoleRefusal> {
+    ) -> Result<Vec<u8>, ConsoleRefusal> {
         let node = &self.0.node;
         origin::check(&head.method, &head.headers, node.uses_tls(), &node.record().grpc_addr)?;
         let authorization =

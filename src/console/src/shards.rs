@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::cluster::ShardSurvey;
@@ -12,11 +13,41 @@ use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, Result, Timestamp};
 
 const PATIENCE: Duration = Duration::from_secs(5);
+const AGE_PER_SHARD: Duration = Duration::from_millis(4);
 
-/// Returns `null` if the caller already has the latest survey.
-pub async fn list(request: &ApiRequest) -> Result<Value> {
+/// Unlike the other replies, this one can be large. Serialising structs is several times faster than building a `Value`.
+#[derive(Serialize)]
+pub struct ShardsBody {
+    surveyed_unix_ms: u64,
+    nodes: Vec<u64>,
+    shards: Vec<ShardBody>,
+    events: Value,
+}
+
+#[derive(Serialize)]
+struct ShardBody {
+    id: u64,
+    keyspace: &'static str,
+    start: String,
+    leader: Option<u64>,
+    replicas: Vec<ReplicaBody>,
+    size_bytes: u64,
+    requests_per_s: Option<u64>,
+    is_changing: bool,
+    error: Option<String>,
+}
+
+#[derive(Serialize)]
+struct ReplicaBody {
+    node: u64,
+    state: &'static str,
+    lag_entries: u64,
+}
+
+/// Returns `None` if the caller already has the latest survey.
+pub async fn list(request: &ApiRequest) -> Result<Option<ShardsBody>> {
     let known_unix_ms = request.number("known_unix_ms", 0..=u64::MAX, 0)?;
-    let cached = request.cluster.survey(PATIENCE).await;
+    let cached = request.cluster.survey(PATIENCE, AGE_PER_SHARD).await;
     if let Some(error) = cached.error {
         return Err(error);
     }
@@ -24,22 +55,22 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
         .survey
         .ok_or_else(|| Error::unavailable("the leader of the system shard has not replied yet: retry"))?;
     if survey.unix_ms == known_unix_ms {
-        return Ok(Value::Null);
+        return Ok(None);
     }
     let placement = &survey.placement;
     let event = |event: &v1::PlacementEvent| {
         let step = event.step.clone().unwrap_or_default();
         json!({ "unix_ms": Timestamp(event.ts).unix_ms(), "shard": step.shard, "action": step.action, "reason": step.reason })
     };
-    Ok(json!({
-        "surveyed_unix_ms": survey.unix_ms,
-        "nodes": placement.nodes.iter().filter_map(|placed| Some(placed.node.as_ref()?.id)).collect::<Value>(),
-        "shards": placement.shards.iter().map(|shard| shard_json(&survey, shard)).collect::<Value>(),
-        "events": placement.events.iter().rev().map(event).collect::<Value>(),
+    Ok(Some(ShardsBody {
+        surveyed_unix_ms: survey.unix_ms,
+        nodes: placement.nodes.iter().filter_map(|placed| Some(placed.node.as_ref()?.id)).collect(),
+        shards: placement.shards.iter().map(|shard| shard_body(&survey, shard)).collect(),
+        events: placement.events.iter().rev().map(event).collect(),
     }))
 }
 
-fn shard_json(survey: &ShardSurvey, shard: &v1::PlacedShard) -> Value {
+fn shard_body(survey: &ShardSurvey, shard: &v1::PlacedShard) -> ShardBody {
     let is_down = |node| {
         let mut nodes = survey.placement.nodes.iter();
         nodes.any(|placed| {
@@ -55,20 +86,20 @@ fn shard_json(survey: &ShardSurvey, shard: &v1::PlacedShard) -> Value {
             _ if lag_entries > 0 => "lagging",
             _ => "ok",
         };
-        json!({ "node": node, "state": state, "lag_entries": lag_entries })
+        ReplicaBody { node, state, lag_entries }
     };
     let (keyspace, start) = split_keyspace(&shard.start);
-    json!({
-        "id": shard.id,
-        "keyspace": keyspace,
-        "start": start,
-        "leader": non_zero(shard.leader),
-        "replicas": shard.voters.iter().chain(&shard.learners).map(replica).collect::<Value>(),
-        "size_bytes": shard.size_bytes,
-        "requests_per_s": shard.requests_per_s,
-        "is_changing": survey.placement.moving.contains(&shard.id),
-        "error": non_empty(&shard.last_error),
-    })
+    ShardBody {
+        id: shard.id,
+        keyspace,
+        start,
+        leader: non_zero(shard.leader),
+        replicas: shard.voters.iter().chain(&shard.learners).map(replica).collect(),
+        size_bytes: shard.size_bytes,
+        requests_per_s: shard.requests_per_s,
+        is_changing: survey.placement.moving.contains(&shard.id),
+        error: non_empty(&shard.last_error).map(str::to_owned),
+    }
 }
 
 /// Returns the name of an internal key's keyspace, and the rest of the key.

@@ -22,7 +22,8 @@ pub fn answer(member: &Member, body: &[u8]) -> Result<Bytes> {
         }
         SampleRequest::Lag(since_unix_ms) => sample.lag = member.lag().since(since_unix_ms),
         SampleRequest::Replicas => {
-            sample.replicas = member.host().groups().iter().filter_map(|group| progress(group)).collect()
+            sample.replicas =
+                member.host().active_groups().iter().filter_map(|group| progress(group)).collect()
         }
     }
     Ok(codec::encode(&sample).into())

@@ -95,10 +95,12 @@ pub fn failure_in(event: &mut Event) -> Option<&mut Failure> {
         Event::ActivityTaskFailedEventAttributes(it) => it.failure.as_mut(),
         Event::ActivityTaskTimedOutEventAttributes(it) => it.failure.as_mut(),
         Event::MarkerRecordedEventAttributes(it) => it.failure.as_mut(),
-        Event::WorkflowExecutionUpdateCompletedEventAttributes(it) => match it.outcome.as_mut()?.value.as_mut()? {
-            outcome::Value::Failure(failure) => Some(failure),
-            outcome::Value::Success(_) => None,
-        },
+        Event::WorkflowExecutionUpdateCompletedEventAttributes(it) => {
+            match it.outcome.as_mut()?.value.as_mut()? {
+                outcome::Value::Failure(failure) => Some(failure),
+                outcome::Value::Success(_) => None,
+            }
+        }
         _ => None,
     }
 }

@@ -7,7 +7,7 @@ import { bytes, count, duration } from "../format";
 import { extendHistory, link, missingSeconds, useData } from "../hooks";
 import type { ClusterNode, Overview, Problem } from "../schema";
 
-const POLL_MS = 1000;
+const POLL_MS = 1500;
 /** The search for paused sagas is more expensive than the rest of the page. */
 const APPLICATIONS_POLL_MS = 60_000;
 const REPOSITORY = "https://github.com/kvorum/kvorum/blob/main/";

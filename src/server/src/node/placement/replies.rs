@@ -9,12 +9,18 @@ use kvorum_rpc::{convert, v1};
 use kvorum_types::NodeId;
 
 pub fn placement_to_proto(survey: &Survey, record: &PlacementRecord) -> v1::GetPlacementReply {
+    let next = plan(&survey.picture, &record.policy).iter().map(step_to_proto).collect();
+    v1::GetPlacementReply { next, ..survey_to_proto(survey, record) }
+}
+
+/// Like [`placement_to_proto`], but doesn't plan the next steps.
+pub fn survey_to_proto(survey: &Survey, record: &PlacementRecord) -> v1::GetPlacementReply {
     let changing = survey.picture.shards.iter().filter(|shard| shard.is_changing);
     v1::GetPlacementReply {
         nodes: placed_nodes(survey),
         settings: Some(settings_to_proto(&record.policy)),
         events: record.events.iter().map(event_to_proto).collect(),
-        next: plan(&survey.picture, &record.policy).iter().map(step_to_proto).collect(),
+        next: Vec::new(),
         moving: changing.map(|shard| shard.id.0).collect(),
         shards: placed_shards(survey),
         cluster_version: survey.picture.version.0,

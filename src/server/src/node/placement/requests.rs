@@ -7,7 +7,7 @@ use tokio::time::{Duration, Instant};
 use super::calls::PlacementOrder;
 use super::driver::{PlacementDriver, change_record, read_record, send_order, system};
 use super::record::{PlacementEvent, PlacementRecord};
-use super::replies::{placement_to_proto, step_to_proto};
+use super::replies::{placement_to_proto, step_to_proto, survey_to_proto};
 use super::survey::Survey;
 use super::version;
 use crate::node::member::Member;
@@ -52,7 +52,7 @@ impl PlacementDriver {
                 self.keep_survey(&system, self.survey(&member, &record).await?, record)
             }
         };
-        let encoded = || Bytes::from(placement_to_proto(&last.survey, &last.record).encode_to_vec());
+        let encoded = || Bytes::from(survey_to_proto(&last.survey, &last.record).encode_to_vec());
         Ok(codec::encode(&(last.unix_ms != known_unix_ms).then(|| (last.unix_ms, encoded()))).into())
     }
 

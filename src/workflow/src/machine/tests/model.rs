@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 
-use super::world::{WorkflowWorld, activity, answer, child, continue_as_new, finish, start_request, timer, token};
+use super::world::{
+    WorkflowWorld, activity, answer, child, continue_as_new, finish, start_request, timer, token,
+};
 use crate::api::command::{self, command::Attributes};
 use crate::api::history::{HistoryEvent, history_event::Attributes as Event};
 use crate::api::service::{self as rpc, PollWorkflowTaskQueueResponse};
@@ -29,7 +31,10 @@ fn random_command(world: &WorkflowWorld, choice: u8) -> Attributes {
         4..=6 => timer(&id, 3_000),
         7 | 8 => child(&id),
         9 => command::CancelTimerCommandAttributes { timer_id: id }.into(),
-        10 | 11 => command::RequestCancelActivityTaskCommandAttributes { scheduled_event_id: some_activity(world, choice) }.into(),
+        10 | 11 => command::RequestCancelActivityTaskCommandAttributes {
+            scheduled_event_id: some_activity(world, choice),
+        }
+        .into(),
         12 => continue_as_new(),
         13 => finish(),
         _ => command::RecordMarkerCommandAttributes { marker_name: id, ..Default::default() }.into(),
@@ -48,18 +53,30 @@ impl WorkflowActors {
         match kind % 20 {
             0..=3 => self.task = world.take_task().unwrap_or_else(|| self.task.clone()),
             4..=7 if has_task => self.complete(world, a, b),
-            8 if has_task => _ = world.apply(|it| it.report_task_failure(&token(&self.task.task_token), &Default::default())),
+            8 if has_task => {
+                _ = world
+                    .apply(|it| it.report_task_failure(&token(&self.task.task_token), &Default::default()))
+            }
             9 | 10 => self.activities.extend(world.take_activity(some_activity(world, a))),
             11 | 12 if !self.activities.is_empty() => {
-                let reports = [ActivityReport::Completed(None), ActivityReport::Failed(Box::default(), None), ActivityReport::Canceled(None)];
+                let reports = [
+                    ActivityReport::Completed(None),
+                    ActivityReport::Failed(Box::default(), None),
+                    ActivityReport::Canceled(None),
+                ];
                 let token = self.activities.swap_remove(usize::from(a) % self.activities.len());
                 _ = world.apply(|it| it.report_activity(&token, "", reports[usize::from(b) % 3].clone()));
             }
-            13 if world.signal(&step.to_string()).is_ok() => self.signals.push((world.workflow.run().id.clone(), step.to_string())),
+            13 if world.signal(&step.to_string()).is_ok() => {
+                self.signals.push((world.workflow.run().id.clone(), step.to_string()))
+            }
             14 => _ = world.update(&(a % 4).to_string()),
             15 => world.pass(u64::from(a) * 50),
             16 => {
-                let Some((key, message)) = world.workflow.outbox().next().map(|(key, it)| (*key, it.clone())) else { return };
+                let Some((key, message)) = world.workflow.outbox().next().map(|(key, it)| (*key, it.clone()))
+                else {
+                    return;
+                };
                 _ = world.apply(|it| {
                     it.confirm(key, &message, &Ok(format!("run-{step}")));
                     Ok(())
@@ -67,25 +84,35 @@ impl WorkflowActors {
             }
             17 => _ = world.apply(|it| it.start(&start_request(), None)),
             18 if a < 100 => _ = world.reset(i64::from(b) % world.workflow.run().last_event_id + 1),
-            19 if a < 30 => _ = world.apply(|it| it.terminate(&rpc::TerminateWorkflowExecutionRequest::default())),
+            19 if a < 30 => {
+                _ = world.apply(|it| it.terminate(&rpc::TerminateWorkflowExecutionRequest::default()))
+            }
             _ => {}
         }
     }
 
     fn complete(&self, world: &mut WorkflowWorld, a: u8, b: u8) {
-        let commands = [a, b].into_iter().take(usize::from(a ^ b) % 3).map(|choice| random_command(world, choice)).collect();
+        let commands = [a, b]
+            .into_iter()
+            .take(usize::from(a ^ b) % 3)
+            .map(|choice| random_command(world, choice))
+            .collect();
         let updates = self.task.messages.iter().map(|message| &message.protocol_instance_id);
         let messages = updates.flat_map(|id| match b % 3 {
             0 => vec![answer(id, &update::Rejection::default())],
             1 => vec![answer(id, &update::Acceptance::default())],
             _ => vec![answer(id, &update::Acceptance::default()), answer(id, &update::Response::default())],
         });
-        let (run_id, seen) = (world.workflow.run().id.clone(), self.task.history.clone().unwrap_or_default().events);
+        let (run_id, seen) =
+            (world.workflow.run().id.clone(), self.task.history.clone().unwrap_or_default().events);
         if let Ok(Ok(response)) = world.complete(&self.task.task_token, commands, messages.collect())
             && response.reset_history_event_id == 0
         {
             let history = world.history_of(&run_id);
-            assert!(seen.iter().all(|event| history.contains(event)), "the worker has seen other events than were recorded");
+            assert!(
+                seen.iter().all(|event| history.contains(event)),
+                "the worker has seen other events than were recorded"
+            );
         }
     }
 }
@@ -96,23 +123,38 @@ fn check_history(history: &[HistoryEvent]) {
         assert_eq!(event.event_id, id);
         let mut attributes = event.attributes.clone().expect("attributes");
         let ended = match &attributes {
-            Event::WorkflowTaskCompletedEventAttributes(it) => Some((it.scheduled_event_id, it.started_event_id)),
-            Event::WorkflowTaskFailedEventAttributes(it) => Some((it.scheduled_event_id, it.started_event_id)),
-            Event::WorkflowTaskTimedOutEventAttributes(it) => Some((it.scheduled_event_id, it.started_event_id)),
+            Event::WorkflowTaskCompletedEventAttributes(it) => {
+                Some((it.scheduled_event_id, it.started_event_id))
+            }
+            Event::WorkflowTaskFailedEventAttributes(it) => {
+                Some((it.scheduled_event_id, it.started_event_id))
+            }
+            Event::WorkflowTaskTimedOutEventAttributes(it) => {
+                Some((it.scheduled_event_id, it.started_event_id))
+            }
             _ => None,
         };
         match (ended, &attributes) {
-            (Some(ids), _) => assert_eq!(Some(ids), scheduled.take().zip(started.take()), "event {id} ends another task"),
+            (Some(ids), _) => {
+                assert_eq!(Some(ids), scheduled.take().zip(started.take()), "event {id} ends another task")
+            }
             _ if started.is_some() => panic!("event {id} was recorded during a workflow task"),
-            (_, Event::WorkflowTaskScheduledEventAttributes(_)) => assert_eq!(scheduled.replace(id), None, "two tasks at once"),
+            (_, Event::WorkflowTaskScheduledEventAttributes(_)) => {
+                assert_eq!(scheduled.replace(id), None, "two tasks at once")
+            }
             (_, Event::WorkflowTaskStartedEventAttributes(_)) => started = Some(id),
             _ => {}
         }
         let is_completed = matches!(attributes, Event::ActivityTaskCompletedEventAttributes(_));
         if let Some((first_id, started_id)) = start_reference(&mut attributes) {
             assert!(closed.insert(first_id), "event {id} is a second result");
-            match history.get((*started_id as usize).wrapping_sub(1)).and_then(|event| event.attributes.as_ref()) {
-                Some(Event::ActivityTaskStartedEventAttributes(it)) => assert_eq!(it.scheduled_event_id, first_id),
+            match history
+                .get((*started_id as usize).wrapping_sub(1))
+                .and_then(|event| event.attributes.as_ref())
+            {
+                Some(Event::ActivityTaskStartedEventAttributes(it)) => {
+                    assert_eq!(it.scheduled_event_id, first_id)
+                }
                 other => assert!(other.is_none() && !is_completed, "event {id} refers to a wrong start"),
             }
         }

@@ -10,7 +10,11 @@ fn outbox(world: &WorkflowWorld) -> Vec<(MessageKey, OutboxMessage)> {
     world.workflow.outbox().map(|(key, message)| (*key, message.clone())).collect()
 }
 
-fn confirm(world: &mut WorkflowWorld, (key, message): &(MessageKey, OutboxMessage), receipt: &MessageReceipt) {
+fn confirm(
+    world: &mut WorkflowWorld,
+    (key, message): &(MessageKey, OutboxMessage),
+    receipt: &MessageReceipt,
+) {
     let confirmed = world.apply(|it| {
         it.confirm(*key, message, receipt);
         Ok(())
@@ -26,7 +30,10 @@ fn a_signal_during_the_last_task_prevents_the_completion() {
     let completion = world.complete(&task, vec![timer("t", 1), finish()], Vec::new()).expect("a valid token");
     assert_eq!(completion, Err(ApiError::invalid("UnhandledCommand")));
     assert_eq!(world.events_from(3), "TaskStarted TaskFailed Signaled TaskScheduled");
-    assert_eq!(world.complete(&task, vec![finish()], Vec::new()).map_err(|error| error.code), Err(ApiCode::NotFound));
+    assert_eq!(
+        world.complete(&task, vec![finish()], Vec::new()).map_err(|error| error.code),
+        Err(ApiCode::NotFound)
+    );
 }
 
 #[test]
@@ -63,9 +70,13 @@ fn only_the_current_attempt_can_complete_an_activity() {
     assert_eq!(world.take_activity(5), None, "the next attempt is delayed");
     world.pass(1_000);
     let second = world.take_activity(5).expect("ready");
-    let mut complete = |token| world.apply(|it| it.report_activity(token, "", ActivityReport::Completed(None))).is_ok();
+    let mut complete =
+        |token| world.apply(|it| it.report_activity(token, "", ActivityReport::Completed(None))).is_ok();
     assert_eq!([complete(&first), complete(&second), complete(&second)], [false, true, false]);
-    assert_eq!(world.events_from(5), "ActivityTaskScheduled ActivityTaskStarted ActivityTaskCompleted TaskScheduled");
+    assert_eq!(
+        world.events_from(5),
+        "ActivityTaskScheduled ActivityTaskStarted ActivityTaskCompleted TaskScheduled"
+    );
 }
 
 #[test]
@@ -75,7 +86,8 @@ fn a_rejected_update_leaves_no_events() {
     world.update("u").expect("admitted");
     let task = world.take_task().expect("ready");
     assert_eq!((task.started_event_id, task.messages.len()), (6, 1));
-    let response = world.complete(&task.task_token, Vec::new(), vec![answer("u", &update::Rejection::default())]);
+    let response =
+        world.complete(&task.task_token, Vec::new(), vec![answer("u", &update::Rejection::default())]);
     assert_eq!(response.expect("a valid token").expect("valid messages").reset_history_event_id, 3);
     assert_eq!((world.events_from(4).as_str(), world.workflow.update("u")), ("TaskCompleted", None));
 }
@@ -115,8 +127,13 @@ fn repeated_and_overtaking_messages_between_parent_and_child_take_effect_once() 
 fn a_closed_parent_terminates_its_child_but_no_other_workflow_with_this_id() {
     let mut parent = WorkflowWorld::started("parent");
     parent.run_task(vec![child("child"), finish()]);
-    for (mut receiver, survives) in [(WorkflowWorld::new("child"), false), (WorkflowWorld::started("child"), true)] {
-        let receipts: Vec<_> = outbox(&parent).iter().map(|(_, message)| receiver.apply(|it| it.receive(message)).is_ok()).collect();
+    for (mut receiver, survives) in
+        [(WorkflowWorld::new("child"), false), (WorkflowWorld::started("child"), true)]
+    {
+        let receipts: Vec<_> = outbox(&parent)
+            .iter()
+            .map(|(_, message)| receiver.apply(|it| it.receive(message)).is_ok())
+            .collect();
         assert_eq!((receipts, receiver.workflow.run().is_running()), (vec![!survives, true], survives));
     }
 }
@@ -132,13 +149,17 @@ fn a_reset_restores_pending_work_and_keeps_buffered_signals() {
     world.signal("buffered").expect("buffered");
     assert_eq!(world.reset(6).map_err(|error| error.code), Err(ApiCode::InvalidArgument));
     world.reset(10).expect("valid").expect("a new run");
-    assert_eq!(world.events_from(7), "TimerFired TaskScheduled TaskStarted TaskFailed Signaled Signaled TaskScheduled");
+    assert_eq!(
+        world.events_from(7),
+        "TimerFired TaskScheduled TaskStarted TaskFailed Signaled Signaled TaskScheduled"
+    );
     assert!(world.take_activity(5).is_some());
 }
 
 #[test]
 fn a_failure_with_the_most_causes_that_a_request_can_have_leaves_a_readable_history() {
-    let failure = (0..96).fold(Failure::default(), |cause, _| Failure { cause: Some(Box::new(cause)), ..Failure::default() });
+    let failure = (0..96)
+        .fold(Failure::default(), |cause, _| Failure { cause: Some(Box::new(cause)), ..Failure::default() });
     let failure = Some(Failure { cause: Some(Box::new(failure)), ..Failure::default() });
     let mut world = WorkflowWorld::started("w");
     world.run_task(vec![command::FailWorkflowExecutionCommandAttributes { failure }.into()]);

@@ -27,7 +27,12 @@ pub struct WorkflowWorld {
 impl WorkflowWorld {
     pub fn new(id: &str) -> Self {
         let seed = id.bytes().fold(0, |seed, byte| seed * 256 + u128::from(byte)) << 64;
-        Self { workflow: Workflow::new(ObjectName::new("default", id)), rows: BTreeMap::new(), now_ms: 1_000_000, seed }
+        Self {
+            workflow: Workflow::new(ObjectName::new("default", id)),
+            rows: BTreeMap::new(),
+            now_ms: 1_000_000,
+            seed,
+        }
     }
 
     /// Returns a world whose workflow has just been started.
@@ -37,7 +42,10 @@ impl WorkflowWorld {
         world
     }
 
-    pub fn apply<T>(&mut self, operation: impl FnOnce(&mut WorkflowTransition<'_>) -> ApiResult<T>) -> ApiResult<T> {
+    pub fn apply<T>(
+        &mut self,
+        operation: impl FnOnce(&mut WorkflowTransition<'_>) -> ApiResult<T>,
+    ) -> ApiResult<T> {
         self.seed += 1;
         let mut transition = self.workflow.begin(self.now_ms, self.seed);
         let result = operation(&mut transition);
@@ -56,11 +64,18 @@ impl WorkflowWorld {
         for write in writes {
             match write {
                 TxnWrite::Put { key, value } => drop(self.rows.insert(key, value)),
-                other => assert!(self.rows.remove(other.key()).is_some() || other.key()[2] == WORKFLOW_LISTING, "deletes a missing row"),
+                other => assert!(
+                    self.rows.remove(other.key()).is_some() || other.key()[2] == WORKFLOW_LISTING,
+                    "deletes a missing row"
+                ),
             }
         }
         let loaded = self.load();
-        assert!(loaded == self.workflow || self.rows.is_empty(), "stored: {loaded:?}\nin memory: {:?}", self.workflow);
+        assert!(
+            loaded == self.workflow || self.rows.is_empty(),
+            "stored: {loaded:?}\nin memory: {:?}",
+            self.workflow
+        );
         result
     }
 
@@ -68,7 +83,8 @@ impl WorkflowWorld {
         let mut workflow = Workflow::new(self.workflow.name.clone());
         let heads: Vec<_> = head_keys(&workflow.name).iter().filter_map(|key| self.rows.get(key)).collect();
         assert!(heads.len() <= 1, "the workflow is both open and closed");
-        workflow.head = heads.first().map(|head| WorkflowHead::decode(head).expect("a head")).unwrap_or_default();
+        workflow.head =
+            heads.first().map(|head| WorkflowHead::decode(head).expect("a head")).unwrap_or_default();
         let range = workflow.parts_range();
         for (key, value) in self.rows.iter().filter(|(key, _)| range.contains(key)) {
             workflow.load_part(key, value).expect("a part");
@@ -111,8 +127,14 @@ impl WorkflowWorld {
         task.map(|task| token(&task.task_token))
     }
 
-    pub fn complete(&mut self, task: &[u8], commands: Vec<Attributes>, messages: Vec<protocol::Message>) -> ApiResult<TaskCompletion> {
-        let commands = commands.into_iter().map(|it| Command { attributes: Some(it), ..Command::default() }).collect();
+    pub fn complete(
+        &mut self,
+        task: &[u8],
+        commands: Vec<Attributes>,
+        messages: Vec<protocol::Message>,
+    ) -> ApiResult<TaskCompletion> {
+        let commands =
+            commands.into_iter().map(|it| Command { attributes: Some(it), ..Command::default() }).collect();
         let request = rpc::RespondWorkflowTaskCompletedRequest { commands, messages, ..Default::default() };
         self.apply(|it| it.complete_task(&token(task), &request, None))
     }
@@ -124,18 +146,31 @@ impl WorkflowWorld {
     }
 
     pub fn signal(&mut self, request_id: &str) -> ApiResult<()> {
-        let request = rpc::SignalWorkflowExecutionRequest { request_id: request_id.to_owned(), ..Default::default() };
+        let request =
+            rpc::SignalWorkflowExecutionRequest { request_id: request_id.to_owned(), ..Default::default() };
         self.apply(|it| it.signal(&request))
     }
 
     pub fn update(&mut self, id: &str) -> ApiResult<()> {
-        let request = update::Request { meta: Some(update::Meta { update_id: id.to_owned(), ..Default::default() }), ..Default::default() };
-        self.apply(|it| it.admit_update(&rpc::UpdateWorkflowExecutionRequest { request: Some(request), ..Default::default() }))
+        let request = update::Request {
+            meta: Some(update::Meta { update_id: id.to_owned(), ..Default::default() }),
+            ..Default::default()
+        };
+        self.apply(|it| {
+            it.admit_update(&rpc::UpdateWorkflowExecutionRequest {
+                request: Some(request),
+                ..Default::default()
+            })
+        })
     }
 
     pub fn reset(&mut self, event_id: i64) -> ApiResult<Option<String>> {
         let request_id = format!("reset-{}", self.seed);
-        let request = rpc::ResetWorkflowExecutionRequest { workflow_task_finish_event_id: event_id, request_id, ..Default::default() };
+        let request = rpc::ResetWorkflowExecutionRequest {
+            workflow_task_finish_event_id: event_id,
+            request_id,
+            ..Default::default()
+        };
         let base = self.workflow.run().clone();
         let mut events = self.history_of(&base.id);
         events.retain(|event| WorkflowTransition::is_needed_for_reset(&request, event));
@@ -149,7 +184,11 @@ pub fn token(token: &[u8]) -> WorkerToken {
 
 pub fn start_request() -> rpc::StartWorkflowExecutionRequest {
     let workflow_type = Some(WorkflowType { name: "type".to_owned() });
-    rpc::StartWorkflowExecutionRequest { workflow_type, task_queue: normal_queue("queue"), ..Default::default() }
+    rpc::StartWorkflowExecutionRequest {
+        workflow_type,
+        task_queue: normal_queue("queue"),
+        ..Default::default()
+    }
 }
 
 pub fn activity(id: &str) -> Attributes {
@@ -163,12 +202,21 @@ pub fn activity(id: &str) -> Attributes {
 }
 
 pub fn timer(id: &str, delay_ms: u64) -> Attributes {
-    command::StartTimerCommandAttributes { timer_id: id.to_owned(), start_to_fire_timeout: duration(delay_ms) }.into()
+    command::StartTimerCommandAttributes {
+        timer_id: id.to_owned(),
+        start_to_fire_timeout: duration(delay_ms),
+    }
+    .into()
 }
 
 pub fn child(id: &str) -> Attributes {
     let workflow_type = start_request().workflow_type;
-    command::StartChildWorkflowExecutionCommandAttributes { workflow_id: id.to_owned(), workflow_type, ..Default::default() }.into()
+    command::StartChildWorkflowExecutionCommandAttributes {
+        workflow_id: id.to_owned(),
+        workflow_type,
+        ..Default::default()
+    }
+    .into()
 }
 
 pub fn finish() -> Attributes {
@@ -180,5 +228,9 @@ pub fn continue_as_new() -> Attributes {
 }
 
 pub fn answer(update_id: &str, body: &impl prost::Name) -> protocol::Message {
-    protocol::Message { protocol_instance_id: update_id.to_owned(), body: Some(pack(body)), ..Default::default() }
+    protocol::Message {
+        protocol_instance_id: update_id.to_owned(),
+        body: Some(pack(body)),
+        ..Default::default()
+    }
 }
