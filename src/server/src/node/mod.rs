@@ -83,6 +83,7 @@ mod gc;
 mod leadership_transfer;
 mod registrar;
 mod running_member;
+mod samples;
 
 // The lifecycle of a node.
 mod bootstrap;
@@ -100,6 +101,8 @@ mod services;
 
 mod etcd;
 mod temporal;
+
+mod console;
 
 mod server;
 

@@ -1,0 +1,116 @@
+//! The shards with their replicas, and the decisions of the placement driver.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::cluster::ShardSurvey;
+use crate::request::ApiRequest;
+use crate::text::{key_text, non_empty, non_zero};
+use kvorum_rpc::v1;
+use kvorum_types::codec::keyspace;
+use kvorum_types::{Error, Result, Timestamp};
+
+const PATIENCE: Duration = Duration::from_secs(5);
+const AGE_PER_SHARD: Duration = Duration::from_millis(4);
+
+/// Unlike the other replies, this one can be large. Serialising structs is several times faster than building a `Value`.
+#[derive(Serialize)]
+pub struct ShardsBody {
+    surveyed_unix_ms: u64,
+    nodes: Vec<u64>,
+    shards: Vec<ShardBody>,
+    events: Value,
+}
+
+#[derive(Serialize)]
+struct ShardBody {
+    id: u64,
+    keyspace: &'static str,
+    start: String,
+    leader: Option<u64>,
+    replicas: Vec<ReplicaBody>,
+    size_bytes: u64,
+    requests_per_s: Option<u64>,
+    is_changing: bool,
+    error: Option<String>,
+}
+
+#[derive(Serialize)]
+struct ReplicaBody {
+    node: u64,
+    state: &'static str,
+    lag_entries: u64,
+}
+
+/// Returns `None` if the caller already has the latest survey.
+pub async fn list(request: &ApiRequest) -> Result<Option<ShardsBody>> {
+    let known_unix_ms = request.number("known_unix_ms", 0..=u64::MAX, 0)?;
+    let cached = request.cluster.survey(PATIENCE, AGE_PER_SHARD).await;
+    if let Some(error) = cached.error {
+        return Err(error);
+    }
+    let survey = cached
+        .survey
+        .ok_or_else(|| Error::unavailable("the leader of the system shard has not replied yet: retry"))?;
+    if survey.unix_ms == known_unix_ms {
+        return Ok(None);
+    }
+    let placement = &survey.placement;
+    let event = |event: &v1::PlacementEvent| {
+        let step = event.step.clone().unwrap_or_default();
+        json!({ "unix_ms": Timestamp(event.ts).unix_ms(), "shard": step.shard, "action": step.action, "reason": step.reason })
+    };
+    Ok(Some(ShardsBody {
+        surveyed_unix_ms: survey.unix_ms,
+        nodes: placement.nodes.iter().filter_map(|placed| Some(placed.node.as_ref()?.id)).collect(),
+        shards: placement.shards.iter().map(|shard| shard_body(&survey, shard)).collect(),
+        events: placement.events.iter().rev().map(event).collect(),
+    }))
+}
+
+fn shard_body(survey: &ShardSurvey, shard: &v1::PlacedShard) -> ShardBody {
+    let is_down = |node| {
+        let mut nodes = survey.placement.nodes.iter();
+        nodes.any(|placed| {
+            placed.down_ms.is_some() && placed.node.as_ref().is_some_and(|record| record.id == node)
+        })
+    };
+    let replica = |&node: &u64| {
+        let lag_entries = survey.lag_entries(shard, node);
+        let state = match survey.replica(node, shard.id) {
+            _ if is_down(node) => "unreachable",
+            Some(replica) if replica.fault.is_some() => "stopped",
+            _ if shard.learners.contains(&node) => "joining",
+            _ if lag_entries > 0 => "lagging",
+            _ => "ok",
+        };
+        ReplicaBody { node, state, lag_entries }
+    };
+    let (keyspace, start) = split_keyspace(&shard.start);
+    ShardBody {
+        id: shard.id,
+        keyspace,
+        start,
+        leader: non_zero(shard.leader),
+        replicas: shard.voters.iter().chain(&shard.learners).map(replica).collect(),
+        size_bytes: shard.size_bytes,
+        requests_per_s: shard.requests_per_s,
+        is_changing: survey.placement.moving.contains(&shard.id),
+        error: non_empty(&shard.last_error).map(str::to_owned),
+    }
+}
+
+/// Returns the name of an internal key's keyspace, and the rest of the key.
+fn split_keyspace(key: &[u8]) -> (&'static str, String) {
+    let (first, rest) = key.split_first().unwrap_or((&keyspace::SYSTEM, &[]));
+    let name = match *first {
+        keyspace::SYSTEM => "system",
+        keyspace::USER => "keys",
+        keyspace::INDEX => "indexes",
+        keyspace::SAGA => "sagas",
+        _ => "internal",
+    };
+    (name, key_text(rest))
+}
