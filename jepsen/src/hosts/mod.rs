@@ -40,7 +40,6 @@ use manifest::CleanupManifest;
 use network::NodeNetwork;
 use node::NodeHarness;
 use process::CommandLine;
-use tools::IoContext;
 
 /// The names of all network namespaces and network links begin with this prefix and the harness's process ID.
 const PREFIX: &str = "kvj";

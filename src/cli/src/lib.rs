@@ -101,7 +101,7 @@ struct Cli {
 #[derive(Subcommand, Debug)]
 enum Command {
     /// Run a node.
-    Serve(serve::Args),
+    Serve(Box<serve::Args>),
     /// Bootstrap a cluster, add and remove nodes, or run a development cluster on this machine.
     Cluster(cluster::Args),
     /// Show the nodes, the shards and their leaders.
@@ -220,7 +220,7 @@ fn build_runtime(serves: bool) -> std::io::Result<tokio::runtime::Runtime> {
 
 async fn run(command: Command, context: &CliContext) -> Result<Exit, CliError> {
     match command {
-        Command::Serve(args) => serve::run(context, args).await,
+        Command::Serve(args) => serve::run(context, *args).await,
         Command::Cluster(args) => cluster::run(context, args).await,
         Command::Status(args) => status::run(context, args).await,
         Command::Put(args) => put::run(context, args).await,

@@ -93,7 +93,7 @@ impl Client {
         let key = keyspace::saga_prefix(partition, keyspace::WORKFLOW_OPEN).freeze();
         match self.saga_request_at(&key, saga_request::What::Workflow(call)).await? {
             saga_reply::What::Workflow(reply) => Ok(reply),
-            _ => Err(Error::corrupt("the reply to a call for a workflow engine has another type")),
+            _ => Err(Error::corrupt("the workflow engine's reply has an unexpected type")),
         }
     }
 }

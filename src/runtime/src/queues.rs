@@ -57,6 +57,9 @@ pub enum PollResult<T, M> {
     Full,
 }
 
+/// A task, and the worker that receives it.
+type TaskMatch<T, M> = (QueuedTaskId<T>, Poller<M>);
+
 /// The sort key of a ready task: higher priorities come first, then lower serial numbers.
 type DispatchOrder = (Reverse<u8>, u64);
 
@@ -367,7 +370,7 @@ impl<T: Copy + Eq + Hash, M> TaskQueues<T, M> {
 
     /// Pairs ready tasks with waiting workers. If a rate limit delays further tasks, also returns the time
     /// after which this method must be called again.
-    fn match_pollers(&self) -> (Vec<(QueuedTaskId<T>, Poller<M>)>, Option<Duration>) {
+    fn match_pollers(&self) -> (Vec<TaskMatch<T, M>>, Option<Duration>) {
         let mut inner = self.inner.lock();
         let inner = &mut *inner;
         let now = Instant::now();
@@ -399,7 +402,7 @@ impl<T: Copy + Eq + Hash, M> TaskQueues<T, M> {
     }
 
     /// Waits until ready tasks can be paired with waiting workers, and returns the pairs.
-    pub async fn next_matches(&self) -> Vec<(QueuedTaskId<T>, Poller<M>)> {
+    pub async fn next_matches(&self) -> Vec<TaskMatch<T, M>> {
         loop {
             match self.match_pollers() {
                 (pairs, _) if !pairs.is_empty() => return pairs,

@@ -117,7 +117,8 @@ pub struct QueueName {
 pub struct TaskPoll {
     pub id: u128,
     pub queue: QueueName,
-    /// A poll has one worker. A peek has all workers that wait at the sending node.
+    /// For a poll, the polling worker. For a peek (a wait that takes no task), all workers waiting on the sending
+    /// node.
     pub identities: Vec<String>,
     pub wait_ms: u64,
     /// The maximum number of tasks per second that this shard may dispatch from the queue.
@@ -228,7 +229,7 @@ pub enum ScheduleCall {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum BatchCall {
-    /// The random number tells a repetition of this call from another request with the same job id.
+    /// The random number distinguishes a retry of this call from a new request with the same job id.
     Start(Box<Proto<rpc::StartBatchOperationRequest>>, Namespace, u128),
     Stop,
     Describe,

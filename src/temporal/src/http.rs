@@ -57,16 +57,44 @@ impl TemporalApi {
             |_| ApiError::new(ApiCode::DeadlineExceeded, "the request has not arrived within a minute");
         let (frame, mut memory) = timeout(REQUEST_TIMEOUT, read_frame(body)).await.map_err(late)??;
         let request = unframe(frame, text("grpc-encoding"))?;
-        memory.merge(reserve(request.len().saturating_sub(memory.num_permits()))?);
+        reserve(&mut memory, request.len())?;
+        check_field_count(&request)?;
         self.serve(caller, method, &request, deadline).await
     }
 }
 
-fn reserve(size_bytes: usize) -> ApiResult<SemaphorePermit<'static>> {
-    let reserved = REQUEST_MEMORY.try_acquire_many(size_bytes as u32);
-    reserved.map_err(|_| {
+type RequestPermit = Option<SemaphorePermit<'static>>;
+
+/// Reserves memory for a request that has grown to `size_bytes`. Small requests need none, so that large ones can't block them.
+fn reserve(permit: &mut RequestPermit, size_bytes: usize) -> ApiResult<()> {
+    const SMALL_BYTES: usize = 8 * 1024;
+    let reserved_bytes = SMALL_BYTES + permit.as_ref().map_or(0, SemaphorePermit::num_permits);
+    let Some(more_bytes) = size_bytes.checked_sub(reserved_bytes) else { return Ok(()) };
+    let exhausted = |_| {
         ApiError::new(ApiCode::ResourceExhausted, "the node has no memory for more requests: retry later")
-    })
+    };
+    let more = REQUEST_MEMORY.try_acquire_many(more_bytes as u32).map_err(exhausted)?;
+    match permit {
+        Some(permit) => permit.merge(more),
+        None => *permit = Some(more),
+    }
+    Ok(())
+}
+
+/// Limits the number of commands, messages and links in a request. Each needs much more memory than its encoding.
+fn check_field_count(mut request: &[u8]) -> ApiResult<()> {
+    use prost::encoding::{DecodeContext, decode_key, skip_field};
+    const MAX_FIELDS: usize = 60_000;
+    for _ in 0..=MAX_FIELDS {
+        // The handler reports malformed requests.
+        if decode_key(&mut request)
+            .and_then(|(tag, kind)| skip_field(kind, tag, &mut request, DecodeContext::default()))
+            .is_err()
+        {
+            return Ok(());
+        }
+    }
+    Err(ApiError::invalid(format!("the request has more than {MAX_FIELDS} commands or other elements")))
 }
 
 /// SDKs recognise this error by the beginning of its text.
@@ -77,12 +105,12 @@ fn too_large(size_bytes: usize) -> ApiError {
     )
 }
 
-async fn read_frame(mut body: Body) -> ApiResult<(Bytes, SemaphorePermit<'static>)> {
-    let (mut frame, mut memory) = (BytesMut::new(), reserve(0)?);
+async fn read_frame(mut body: Body) -> ApiResult<(Bytes, RequestPermit)> {
+    let (mut frame, mut memory) = (BytesMut::new(), None);
     while let Some(part) = body.frame().await {
         let part = part.map_err(|status| ApiError::new(ApiCode::Unavailable, status.message()))?;
         let Some(data) = part.data_ref() else { continue };
-        memory.merge(reserve(data.len())?);
+        reserve(&mut memory, frame.len() + data.len())?;
         frame.extend_from_slice(data);
         let announced_bytes =
             frame.get(1..FRAME_HEADER_BYTES).map_or(0, |mut length| length.get_u32() as usize);
@@ -180,6 +208,12 @@ mod tests {
         for malformed in [Bytes::new(), frame(0, b"abc").slice(..7), frame(1, b"abc")] {
             assert_eq!(code(malformed, Some("gzip")), Err(ApiCode::InvalidArgument));
         }
+    }
+
+    #[test]
+    fn the_number_of_fields_in_a_request_is_limited() {
+        let results = [60_000, 60_001].map(|count| check_field_count(&[0x12, 0].repeat(count)).is_ok());
+        assert_eq!(results, [true, false]);
     }
 
     #[test]

@@ -34,7 +34,7 @@ pub struct BatchRecord {
     /// Its workflows are always in `target_executions`.
     request: Proto<service::StartBatchOperationRequest>,
     pub started_ms: u64,
-    /// A random number. It tells a repeated start from another one with the same job id.
+    /// A random number that distinguishes a retried start request from a new one with the same job id.
     call_id: u128,
     /// The next page must not begin earlier, because of the requested rate.
     resume_ms: u64,
@@ -213,7 +213,7 @@ impl BatchRecord {
         self.rate_per_s().map_or(MAX_PAGE_TARGETS, |rate| (rate as usize).clamp(1, MAX_PAGE_TARGETS))
     }
 
-    /// Returns how long a page must take at least, so that the requested rate is not exceeded.
+    /// Returns the minimum time per page that stays within the requested rate.
     fn min_page_duration_ms(&self) -> u64 {
         const MAX_PAUSE_MS: u64 = 3_600_000;
         self.rate_per_s()

@@ -14,7 +14,7 @@
 //! | schedule, batch | its id | its state |
 //! | namespace | nothing | its settings |
 //!
-//! An id that other parts follow is preceded by its length, because it may contain any character.
+//! Ids may contain any character, so an id is length-prefixed unless it is the last part of the key.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -110,7 +110,7 @@ pub fn namespace_prefix(partition: u8, kind: u8, namespace: &str) -> BytesMut {
     key
 }
 
-/// Returns the range of a namespace's rows of one kind whose keys continue with something after `position`.
+/// Returns the range of a namespace's rows of one kind whose key suffix sorts after `position`.
 pub fn listed_range(partition: u8, kind: u8, namespace: &str, position: &[u8]) -> KeyRange {
     let all = KeyRange::prefix(namespace_prefix(partition, kind, namespace));
     KeyRange::new([&all.start[..], position, &[0]].concat(), all.end)

@@ -12,9 +12,9 @@ pub const MAX_ID_BYTES: usize = 1_000;
 pub const MAX_EVENTS: i64 = 50 * 1024;
 /// A run with a larger history is terminated.
 pub const MAX_HISTORY_BYTES: u64 = 50 * MIB as u64;
-/// From this number of events, workflow tasks suggest to continue as new.
+/// Workflow tasks suggest continue-as-new once the history has this many events.
 pub const SUGGESTED_EVENTS: i64 = 4 * 1024;
-/// From this size of the history, workflow tasks suggest to continue as new.
+/// Workflow tasks suggest continue-as-new once the history reaches this size.
 pub const SUGGESTED_HISTORY_BYTES: u64 = 4 * MIB as u64;
 /// The maximum number of pending activities, and of pending children.
 pub const MAX_PENDING: usize = 2_000;
@@ -38,3 +38,6 @@ pub const DEFAULT_TASK_TIMEOUT_MS: u64 = 10_000;
 pub const MAX_TASK_TIMEOUT_MS: u64 = 120_000;
 /// The minimum time from the start of a run to the first task of its successor. It slows down endless loops.
 pub const MIN_RUN_MS: u64 = 1_000;
+/// The maximum total size of the heartbeat details of a run's activities, and of its waiting updates. Temporal has a similar
+/// limit for the whole state of a run.
+pub const MAX_PENDING_BYTES: usize = 8 * MIB;

@@ -39,7 +39,7 @@ pub struct Namespace {
     pub data: BTreeMap<String, String>,
     /// How long closed runs are kept.
     pub retention_ms: u64,
-    /// A random number. It tells a repeated registration from another one with the same name.
+    /// A random number that distinguishes a retried registration from a new one with the same name.
     pub registration_id: u128,
     /// When the deletion of the namespace began.
     pub deleted_ms: Option<u64>,

@@ -10,7 +10,7 @@ use kvorum_types::codec;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct WorkerToken {
     pub workflow: ObjectName,
-    /// If the token was derived from a request by id, an empty run id stands for the current run.
+    /// In a token built from a `...ById` request, an empty run id means the current run.
     pub run_id: String,
     pub task: TokenTask,
 }
@@ -18,11 +18,12 @@ pub struct WorkerToken {
 /// Workers keep tokens during upgrades, so add new variants only at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TokenTask {
-    /// Contains a number that differs for all workflow tasks of the run.
+    /// Contains a number that uniquely identifies the workflow task within its run.
     Workflow(u64),
     Activity {
         scheduled_id: i64,
-        attempt: i32,
+        /// Unlike the number of the attempt, this number is never reset.
+        start: u64,
     },
     /// The current attempt of the activity with this id.
     ActivityId(String),

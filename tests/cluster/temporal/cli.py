@@ -159,7 +159,6 @@ async def batch_commands(t):
         await t.finish(handle.id, handle)
     await prints(f"batch describe --job-id {job} --output json", "BATCH_OPERATION_STATE_COMPLETED")
     await prints("batch list", job)
-    await run("worker list")
 
 
 async def program():

@@ -99,6 +99,10 @@ async fn python_programs_have_the_same_results_and_events_as_with_temporal() {
 #[tokio::test(flavor = "multi_thread")]
 async fn bad_input_has_the_same_errors_and_effects_as_with_temporal() {
     let intended = [
+        // Only the messages differ: kvorum treats a deleted schedule like one that has never existed.
+        "invalid_schedules: delete twice",
+        "invalid_schedules: describe twice",
+        "invalid_schedules: patch twice",
         // kvorum answers UNIMPLEMENTED.
         "outside_the_scope: ListArchivedWorkflowExecutions",
         "outside_the_scope: ListNexusEndpoints",

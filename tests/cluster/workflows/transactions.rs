@@ -132,7 +132,7 @@ async fn the_changelog_has_the_start_the_end_and_the_deletion_of_each_run() {
         temporal.call::<()>("DeleteWorkflowExecution", delete).await.expect("deleted");
     }
     let mut changes =
-        client.subscribe(SubscribeOptions::prefix("runs/").since(Since::Oldest)).await.expect("subscribed");
+        client.subscribe(SubscribeOptions::prefix("runs/").since(Since::Oldest)).expect("subscribed");
     let mut statuses: BTreeMap<_, Vec<String>> = BTreeMap::new();
     while statuses.values().flatten().count() < 3 * ids.len() {
         let delivery = tokio::time::timeout(PATIENCE, changes.next())

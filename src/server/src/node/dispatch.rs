@@ -135,7 +135,7 @@ impl Dispatcher {
             ValidatedRequest::Commit { id_unique, start_ts, part, sagas } => {
                 let id = RequestId { seen_ts: start_ts, unique: id_unique };
                 match sagas.is_empty() {
-                    true => Box::pin(self.commit(id, part, deadline)),
+                    true => Box::pin(self.commit(id, part, TxnCommit::normalise, deadline)),
                     false => Box::pin(self.commit_with_sagas(id, part, sagas, deadline)),
                 }
             }
@@ -194,13 +194,19 @@ impl Dispatcher {
     }
 
     /// Commits a transaction. This node must lead the shard of the smallest key that the transaction writes.
-    async fn commit(&self, id: TxnId, part: TxnPart, deadline: Instant) -> Result<Reply> {
+    async fn commit(
+        &self,
+        id: TxnId,
+        part: TxnPart,
+        normalise: fn(TxnCommit) -> Result<TxnCommit>,
+        deadline: Instant,
+    ) -> Result<Reply> {
         if id.seen_ts == Timestamp::ZERO {
             return Err(Error::invalid(
                 "start_ts is 0: get a timestamp from the store, read at it, and use it to commit",
             ));
         }
-        let mut commit = TxnCommit { id, part }.normalise()?;
+        let mut commit = normalise(TxnCommit { id, part })?;
         self.check_coordinates(&commit).await?;
         if commit.part.writes.iter().any(|write| write.lease().is_some()) {
             commit = Box::pin(leases::attach(&self.client(deadline)?, commit)).await?;
@@ -256,11 +262,14 @@ impl Dispatcher {
         read_timestamp(self.member.timestamps(), id.seen_ts).await?;
         let client = self.client(deadline)?;
         let workflows = std::mem::take(&mut sagas.workflows);
+        // The request was within the limits for users. The rows of its workflows may exceed them.
+        let normalise =
+            if workflows.is_empty() { TxnCommit::normalise } else { TxnCommit::normalise_internal };
         kvorum_temporal::add_to_commit(client.clone(), self.sagas.namespaces(), workflows, id, &mut part)
             .await?;
         let (definitions, clock) = (self.sagas.definitions(), self.sagas.clock());
         saga::add_to_commit(&client, definitions, clock, sagas, id.seen_ts, &mut part).await?;
-        self.commit(id, part, deadline).await
+        self.commit(id, part, normalise, deadline).await
     }
 
     async fn get(&self, key: Bytes, at: ReadAt, deadline: Instant) -> Result<Reply> {

@@ -1,4 +1,4 @@
-//! Reads events, from memory if they are recent, and completes tasks with the events that their workers need.
+//! Reads events, from memory if they are recent, and adds to each task the events that its worker needs.
 
 use std::sync::Arc;
 
@@ -39,6 +39,9 @@ pub struct HistoryCursor {
 
 impl HistoryCursor {
     pub fn decode(token: &[u8]) -> ApiResult<Option<Self>> {
+        // Decoded events can be a thousand times larger than their encoding.
+        const MAX_TOKEN_BYTES: usize = 8 * 1024;
+        checks::require(token.len() <= MAX_TOKEN_BYTES, "Invalid NextPageToken.")?;
         let is_valid = |cursor: &Self| cursor.next_id >= 1 && checks::run_id(&cursor.run_id).is_ok();
         match token {
             [] => Ok(None),

@@ -73,7 +73,7 @@ impl WorkflowEngine {
         Ok(page)
     }
 
-    /// Adds the entries of one partition. It only reads as far as the page still reaches.
+    /// Adds the entries of one partition. Stops reading once further rows would fall beyond the end of the page.
     async fn fill_page(
         &self,
         page: &mut ListPage,

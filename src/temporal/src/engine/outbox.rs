@@ -37,7 +37,7 @@ impl WorkflowEngine {
                 }
             }
             engine.delivering.lock().remove(&id);
-            // A message may have been added while the workflow was still marked.
+            // A message may have been added while the workflow was still in `delivering`.
             engine.timers.set_at_most(&id, 0);
         });
     }

@@ -45,7 +45,7 @@ impl WorkflowEngine {
     /// `Unavailable` if the sender should retry, possibly at another leader. The reply contains all other errors.
     pub async fn serve(self: Arc<Self>, call: &[u8]) -> Result<v1::WorkflowReply> {
         let call = codec::decode(call, "the call").map_err(|_| {
-            Error::unavailable("this node doesn't know the call for the workflow engine: upgrade all nodes")
+            Error::unavailable("this node doesn't recognize the workflow engine call: upgrade all nodes")
         })?;
         let (cancelled, (sender, reply)) = (self.stopping.child_token(), oneshot::channel());
         let _cancel_on_drop = cancelled.clone().drop_guard();

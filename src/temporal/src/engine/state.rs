@@ -101,7 +101,7 @@ pub struct WorkflowEngine {
     pub(super) polls: Mutex<HashMap<u128, CancellationToken>>,
     /// The workflows whose outbox is being delivered.
     pub(super) delivering: Mutex<HashSet<String>>,
-    /// If the clock skips waiting times: the workflows that have work to do now.
+    /// The workflows that have work to do now. Only tracked when time skipping is enabled.
     pub(super) busy: Mutex<HashSet<String>>,
     /// The number of transitions in progress.
     pub(super) transitions: AtomicUsize,
@@ -178,9 +178,9 @@ impl WorkflowEngine {
 
     /// Advances the clock towards the time of a new timestamp.
     ///
-    /// After the oracle has had a new leader, timestamps are some seconds ahead of the real time. The clock never goes
-    /// back, so it would stay ahead forever, and workers would see times in the future. It therefore prefers this node's
-    /// time, as long as this is only slightly earlier.
+    /// After the timestamp oracle changes leader, timestamps are a few seconds ahead of real time. The clock never
+    /// goes back, so it would stay ahead forever, and workers would see times in the future. It therefore prefers this
+    /// node's time, as long as this is only slightly earlier.
     pub(super) fn note_time(&self, ts: Timestamp) {
         const MAX_LEAD_MS: u64 = 10_000;
         let local_ms = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64);

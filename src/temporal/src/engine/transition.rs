@@ -30,7 +30,8 @@ use kvorum_workflow::machine::{
 use kvorum_workflow::token::{TokenTask, WorkerToken};
 use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto};
 
-/// An older copy is checked before it is used, because a transaction with an old start timestamp may be rejected.
+/// A cached workflow older than this is revalidated before use, because a transaction with an old start timestamp may
+/// be rejected.
 pub const MAX_CACHE_AGE: Duration = Duration::from_secs(30);
 /// Above this number, workflows are removed from memory after each transition, unless they have many events.
 const MAX_CACHED: usize = 4_096;
@@ -151,7 +152,7 @@ impl WorkflowEngine {
         let mut change = match change {
             Ok(change) if !change.writes.is_empty() => change,
             unchanged => {
-                // Without a commit, nothing has shown that the result is based on the current state.
+                // Nothing was committed, so the result may be based on stale state.
                 let cached =
                     slot.insert(if cached.checked_at < began { self.check(cached).await? } else { cached });
                 self.register(id, &cached.workflow, &unchanged?.tasks);
@@ -295,7 +296,8 @@ impl WorkflowEngine {
         Ok(())
     }
 
-    /// Completes a started task, and sends it to its worker. If this fails, the task becomes ready again.
+    /// Adds the required events to a started task, and sends it to its worker. If this fails, the task becomes ready
+    /// again.
     pub(super) async fn send_task(
         &self,
         run: &RunSnapshot,

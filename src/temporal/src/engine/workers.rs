@@ -14,7 +14,7 @@ const GRACE: Duration = Duration::from_secs(5);
 const LISTED: Duration = Duration::from_secs(5 * 60);
 const MAX_WORKERS_PER_QUEUE: usize = 1_000;
 
-/// Returns the name under which the engine's queues know a queue.
+/// Returns the key that identifies a queue in the engine's `TaskQueues`.
 pub fn queue_key(namespace: &str, kind: QueueKind, name: &str) -> String {
     format!("{}{namespace}\0{name}", kind as u8)
 }

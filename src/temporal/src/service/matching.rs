@@ -16,7 +16,7 @@ use crate::router::EngineRouter;
 use kvorum_workflow::token::WorkerToken;
 use kvorum_workflow::{ApiError, ApiResult};
 
-/// The longest wait at a shard. After this time, a leader that was cut off no longer holds a poll.
+/// The longest wait at a shard. This limits how long a poll can be stuck on a partitioned leader.
 const SHARD_WAIT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
@@ -109,7 +109,7 @@ impl TaskMatcher {
             return Ok(None);
         };
         let reply = router.call::<PollReply>(shard, &ShardCall::Poll(poll.clone())).await;
-        // If the shard has tasks but gave none, its rate limit is reached. A peek waits until this has changed.
+        // A shard that has tasks but returned none is rate-limited. A peek waits until it can dispatch again.
         self.end_call(
             &poll.queue,
             shard,

@@ -184,12 +184,14 @@ macro_rules! activity_handlers {
         $by_id:ident($id_request:ident) -> $id_response:ident,
         |$request:ident| $report:expr $(, $field:ident: $flag:ident)*
     ) => {
+        #[allow(clippy::needless_update, reason = "only some responses have further fields")]
         pub async fn $by_token(call: &TemporalCall, $request: rpc::$token_request) -> ApiResult<rpc::$token_response> {
             let (token, _) = call.token(&$request.namespace, &$request.task_token).await?;
             let _status = report(call, token, $request.identity, $report).await?;
             Ok(rpc::$token_response { $($field: _status.$flag,)* ..Default::default() })
         }
 
+        #[allow(clippy::needless_update, reason = "only some responses have further fields")]
         pub async fn $by_id(call: &TemporalCall, $request: rpc::$id_request) -> ApiResult<rpc::$id_response> {
             let ids = [$request.workflow_id, $request.run_id, $request.activity_id];
             let token = token_by_id(call, &$request.namespace, ids).await?;

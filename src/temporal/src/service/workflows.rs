@@ -222,7 +222,7 @@ pub async fn update(
         .map(|Proto(response)| response)
 }
 
-/// As in Temporal, a caller with a short deadline gets its own timeout. It would otherwise call again forever.
+/// As in Temporal, waits past a short deadline, so that the caller times out instead of retrying forever.
 fn update_wait_ms(call: &TemporalCall) -> u64 {
     (call.wait_ms(LONG_POLL) + 2_000).min(LONG_POLL.as_millis() as u64)
 }

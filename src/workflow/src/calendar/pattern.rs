@@ -58,7 +58,7 @@ pub(super) struct CalendarPattern {
     /// `None` matches all years.
     years: Option<FieldValues>,
     days_of_week: FieldValues,
-    /// Whether a date matches if only one of the two fields for days does, as in the traditional cron.
+    /// Whether matching either the day of the month or the day of the week is enough, as in traditional cron.
     pub(super) matches_either_day: bool,
 }
 
@@ -185,7 +185,7 @@ fn offset_s(zone: Tz, at_s: i64) -> Option<i64> {
     Some(zone.offset_from_utc_datetime(&naive(at_s)?).fix().local_minus_utc().into())
 }
 
-/// Returns the first instant with another offset than `from_s`, if it is at most a day later.
+/// Returns the first instant within a day after `from_s` at which the UTC offset changes.
 fn change_within_a_day(zone: Tz, from_s: i64) -> Option<i64> {
     let offset = offset_s(zone, from_s);
     let (mut unchanged_s, mut changed_s) = (from_s, from_s + DAY_S);

@@ -1,6 +1,6 @@
 //! Activities: attempts, heartbeats, retries and timeouts.
 //!
-//! Retries leave no events. The event of the start is recorded together with the result, and describes the last attempt.
+//! Retries add no events. `ActivityTaskStarted` is recorded together with the result, and describes the last attempt.
 
 use prost::Message;
 use serde::{Deserialize, Serialize};
@@ -17,7 +17,7 @@ use crate::api::history::{self, history_event::Attributes as Event};
 use crate::api::service::PollActivityTaskQueueResponse;
 use crate::checks::{is_oversized, require};
 use crate::error::{ApiError, ApiResult};
-use crate::limits::MAX_LAST_FAILURE_BYTES;
+use crate::limits::{MAX_LAST_FAILURE_BYTES, MAX_PENDING_BYTES};
 use crate::proto::{Proto, unwrapped};
 use crate::time::{duration, timestamp};
 use crate::token::{self, TokenTask, WorkerToken};
@@ -59,10 +59,18 @@ pub struct ActivityControl {
 
 impl ActivityReport {
     /// Replaces an oversized report with a permanent failure.
-    fn within_limits(self) -> Self {
+    fn within_limits(self, other_heartbeats_bytes: impl Fn() -> usize) -> Self {
         let is_too_large = |payloads: &Option<Proto<Payloads>>| is_oversized(payloads.as_deref());
+        // Small details skip the sum over all activities.
+        let is_too_much = |details: &Option<Proto<Payloads>>| match details
+            .as_deref()
+            .map_or(0, Message::encoded_len)
+        {
+            0..=1_024 => false,
+            size_bytes => is_too_large(details) || size_bytes + other_heartbeats_bytes() > MAX_PENDING_BYTES,
+        };
         let failure = match &self {
-            Self::Heartbeat(details) if is_too_large(details) => {
+            Self::Heartbeat(details) if is_too_much(details) => {
                 server_failure("Heartbeat details exceed size limit.", true)
             }
             Self::Completed(result) if is_too_large(result) => {
@@ -72,7 +80,7 @@ impl ActivityReport {
                 server_failure("Cancel details exceed size limit.", true)
             }
             Self::Failed(failure, _) if is_oversized(Some(&failure.0)) => retry::shortened(failure, true),
-            Self::Failed(failure, details) if is_too_large(details) => failure.0.clone(),
+            Self::Failed(failure, details) if is_too_much(details) => failure.0.clone(),
             _ => return self,
         };
         Self::Failed(Box::new(Proto(failure)), None)
@@ -93,10 +101,11 @@ impl WorkflowTransition<'_> {
             .get(&scheduled_id)
             .filter(|activity| activity.phase == ActivityPhase::Ready)?;
         let activity = self.workflow.activities.get_mut(&scheduled_id)?;
+        activity.starts += 1;
         (activity.phase, activity.identity) = (ActivityPhase::Running(self.now_ms), identity.to_owned());
         let (activity, run, name) =
             (self.workflow.activities.get(&scheduled_id)?, self.run(), &self.workflow.name);
-        let task = TokenTask::Activity { scheduled_id, attempt: activity.attempt };
+        let task = TokenTask::Activity { scheduled_id, start: activity.starts };
         Some(PollActivityTaskQueueResponse {
             task_token: WorkerToken { workflow: name.clone(), run_id: run.id.clone(), task }.encode(),
             workflow_namespace: name.namespace.clone(),
@@ -126,9 +135,9 @@ impl WorkflowTransition<'_> {
         let activities = &self.workflow.activities;
         let is_running = |activity: &PendingActivity| matches!(activity.phase, ActivityPhase::Running(_));
         let found = match &token.task {
-            TokenTask::Activity { scheduled_id, attempt } => activities
-                .get_key_value(scheduled_id)
-                .filter(|(_, it)| it.attempt == *attempt && is_running(it)),
+            TokenTask::Activity { scheduled_id, start } => {
+                activities.get_key_value(scheduled_id).filter(|(_, it)| it.starts == *start && is_running(it))
+            }
             TokenTask::ActivityId(id) => {
                 let found = activities.iter().find(|(_, activity)| activity.id == *id);
                 let unknown = || {
@@ -149,7 +158,7 @@ impl WorkflowTransition<'_> {
         found.map(|(id, activity)| (*id, activity)).ok_or_else(late)
     }
 
-    /// Applies the report of a worker. Only the result of a heartbeat has a meaning.
+    /// Applies a worker's report. The return value is only meaningful for heartbeats.
     pub fn report_activity(
         &mut self,
         token: &WorkerToken,
@@ -164,7 +173,10 @@ impl WorkflowTransition<'_> {
             is_paused: activity.is_paused,
             is_reset: activity.is_reset,
         };
-        match report.within_limits() {
+        let others = || self.workflow.activities.iter().filter(|(other, _)| **other != id);
+        let others_bytes =
+            || others().filter_map(|(_, it)| it.heartbeat_details.as_deref()).map(Message::encoded_len).sum();
+        match report.within_limits(others_bytes) {
             ActivityReport::Heartbeat(details) => {
                 self.change_activity(id, |activity| {
                     (activity.heartbeat_ms, activity.heartbeat_details) = (now_ms, details)

@@ -27,7 +27,7 @@ use crate::proto::{Proto, unwrapped};
 use crate::time::{duration, duration_ms, timestamp};
 use kvorum_types::codec;
 
-/// Returns the timeouts of a run and of its workflow tasks. Neither exceeds the timeout that includes it.
+/// Returns the timeouts of a run and of its workflow tasks. Each is capped by its enclosing timeout.
 pub fn run_timeouts(execution_ms: u64, run_ms: u64, task_ms: u64) -> (Option<Duration>, Option<Duration>) {
     let run_ms = capped(run_ms, execution_ms);
     let task_ms = if task_ms == 0 { DEFAULT_TASK_TIMEOUT_MS } else { task_ms.min(MAX_TASK_TIMEOUT_MS) };
@@ -72,7 +72,7 @@ impl WorkflowTransition<'_> {
             self.workflow.send(self.run().last_event_id + 1, parent.workflow_id, parent.initiated_id, closed);
         }
         let metadata = self.workflow.details.get(&()).and_then(|details| unwrapped(&details.metadata));
-        self.end_run(status, event, 0);
+        self.end_run(status, event, &[]);
         let Some(successor) = successor else { return };
         // Keep the request ids of the closed run. A retry of its last signal could otherwise take effect again.
         let closed = self.workflow.head.runs;
@@ -82,13 +82,17 @@ impl WorkflowTransition<'_> {
         self.schedule_task();
     }
 
-    /// Closes the run without informing its parent. Applies the close policy to the children that were initiated after
-    /// the event `kept_id`.
-    pub(super) fn end_run(&mut self, status: Status, event: HistoryEvent, kept_id: i64) {
+    /// Closes the run without informing its parent. Applies the close policy to all children, except for those whose first
+    /// run is in `kept_runs`.
+    pub(super) fn end_run(&mut self, status: Status, event: HistoryEvent, kept_runs: &[&str]) {
         let close_id = self.append(event);
         let workflow = &mut *self.workflow;
-        let children: Vec<_> =
-            workflow.children.range(kept_id + 1..).map(|(id, child)| (*id, child.clone())).collect();
+        let children: Vec<_> = workflow
+            .children
+            .iter()
+            .filter(|(_, child)| !kept_runs.contains(&&*child.run_id))
+            .map(|(id, child)| (*id, child.clone()))
+            .collect();
         for (position, (initiated_id, child)) in (close_id + 1..).zip(children) {
             if child.close_policy != ParentClosePolicy::Abandon as i32 {
                 let terminates = child.close_policy != ParentClosePolicy::RequestCancel as i32;

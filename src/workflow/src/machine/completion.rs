@@ -38,7 +38,8 @@ pub type TaskCompletion = ApiResult<RespondWorkflowTaskCompletedResponse>;
 impl WorkflowTransition<'_> {
     /// Applies the result of a workflow task. This must be the first operation of the transition.
     ///
-    /// The caller must complete the tasks in the response, as for `start_task` and `start_activity`.
+    /// The caller must fill in the missing fields of the tasks in the response, as described for `start_task` and
+    /// `start_activity`.
     pub fn complete_task(
         &mut self,
         token: &WorkerToken,

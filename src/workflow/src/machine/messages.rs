@@ -117,7 +117,7 @@ impl WorkflowTransition<'_> {
         if !is_expected {
             return;
         }
-        // This message can overtake the answer to the message that has started the child.
+        // This message can arrive before the reply to the message that started the child.
         self.note_child_start(initiated_event_id, first_run_id);
         let Some(child) = self.workflow.children.get(&initiated_event_id) else { return };
         let (namespace, started_event_id) = (self.workflow.name.namespace.clone(), child.started_id);

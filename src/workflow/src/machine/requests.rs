@@ -1,5 +1,7 @@
 //! The requests of clients: start, signal, cancel and terminate. They have passed [`checks`](crate::checks).
 
+use xxhash_rust::xxh3::xxh3_128;
+
 use super::closing::{first_delay_ms, run_timeouts};
 use super::state::{ParentRun, WorkflowTaskKind};
 use super::transition::WorkflowTransition;
@@ -32,7 +34,7 @@ impl WorkflowTransition<'_> {
         if self.is_repeated_start(request) {
             return Ok(self.start_response(true));
         }
-        if signal.is_some() && self.workflow.request_ids.contains_key(&request.request_id) {
+        if signal.is_some() && self.knows_request(&request.request_id) {
             return Ok(self.start_response(false));
         }
         if self.run().is_running() && request.workflow_id_conflict_policy() == Conflict::UseExisting {
@@ -74,7 +76,7 @@ impl WorkflowTransition<'_> {
         let Some(options) = request.on_conflict_options.filter(|options| options.attach_request_id) else {
             return Ok(());
         };
-        if !self.workflow.request_ids.contains_key(&request.request_id) {
+        if !self.knows_request(&request.request_id) {
             self.note_request(&request.request_id)?;
             let attached_request_id = request.request_id.clone();
             let updated = history::WorkflowExecutionOptionsUpdatedEventAttributes {
@@ -176,12 +178,16 @@ impl WorkflowTransition<'_> {
         ))
     }
 
+    fn knows_request(&self, request_id: &str) -> bool {
+        self.workflow.request_ids.contains_key(&xxh3_128(request_id.as_bytes()))
+    }
+
     fn note_request(&mut self, request_id: &str) -> ApiResult<()> {
         // The map also contains the ids of the previous run.
         let has_room = self.workflow.request_ids.len() < 2 * MAX_SIGNALS as usize;
         require(has_room, "exceeded workflow execution limit for request ids")?;
         if !request_id.is_empty() {
-            self.workflow.request_ids.insert(request_id.to_owned(), self.workflow.head.runs);
+            self.workflow.request_ids.insert(xxh3_128(request_id.as_bytes()), self.workflow.head.runs);
         }
         Ok(())
     }
@@ -204,7 +210,7 @@ impl WorkflowTransition<'_> {
         signal: history::WorkflowExecutionSignaledEventAttributes,
         links: Vec<Link>,
     ) -> ApiResult<()> {
-        if self.workflow.request_ids.contains_key(&signal.request_id) {
+        if self.knows_request(&signal.request_id) {
             return Ok(());
         }
         self.check_running(run_id, "")?;

@@ -7,6 +7,7 @@
 
 use super::state::WorkflowRun;
 use super::tasks::SERVER_IDENTITY;
+use super::tracking::closed_child;
 use super::transition::WorkflowTransition;
 use crate::api::enums::{
     ResetReapplyExcludeType as Exclude, ResetReapplyType, UpdateAdmittedEventOrigin,
@@ -20,7 +21,9 @@ use crate::error::{ApiError, ApiResult};
 impl WorkflowTransition<'_> {
     /// Whether a reset needs this event of the base run.
     pub fn is_needed_for_reset(request: &ResetWorkflowExecutionRequest, event: &HistoryEvent) -> bool {
-        event.event_id < request.workflow_task_finish_event_id || reapplied(request, event).is_some()
+        event.event_id < request.workflow_task_finish_event_id
+            || reapplied(request, event).is_some()
+            || event.attributes.as_ref().and_then(closed_child).is_some()
     }
 
     /// Terminates the latest run if it is running, and creates a run from `events`. These are the events of the run
@@ -55,9 +58,11 @@ impl WorkflowTransition<'_> {
             let (reason, identity) = (request.reason.clone(), "history-resetter".to_owned());
             let terminated =
                 history::WorkflowExecutionTerminatedEventAttributes { reason, identity, details: None };
-            // The new run takes over the parent, and the children from before the reset point.
-            let kept_id = if is_latest { scheduled_event_id } else { 0 };
-            self.end_run(Status::Terminated, self.event(terminated), kept_id);
+            match self.run().first_id == base.first_id {
+                // The new run takes over the parent, and the children that have started before the reset point.
+                true => self.end_run(Status::Terminated, self.event(terminated), &started_children(kept)),
+                false => self.close(Status::Terminated, self.event(terminated), None),
+            }
         }
         let new_run_id = self.new_uuid();
         self.replace_run(new_run_id.clone(), self.run().request_id.clone());
@@ -83,16 +88,22 @@ impl WorkflowTransition<'_> {
             new_run_id: new_run_id.clone(),
             ..Default::default()
         });
-        later
-            .iter()
-            .chain(&buffered)
-            .filter_map(|event| reapplied(request, event))
-            .for_each(|event| _ = self.record(event));
+        for event in later.iter().chain(&buffered) {
+            if let Some(event) = reapplied(request, event).or_else(|| self.result_of_kept_child(event)) {
+                self.record(event);
+            }
+        }
         self.schedule_task();
         Ok(Some(new_run_id))
     }
 
-    /// Lets the timeouts of the run and of its activities begin now.
+    /// A child sends its result only once. So if the new run waits for the child, it needs a copy of this event.
+    fn result_of_kept_child(&self, event: &HistoryEvent) -> Option<Event> {
+        let child = self.workflow.children.get(&closed_child(event.attributes.as_ref()?)?)?;
+        event.attributes.clone().filter(|_| child.started_id > 0)
+    }
+
+    /// Restarts the timeouts of the run and its activities from the current time.
     fn restart_clocks(&mut self, request_id: &str) {
         let now_ms = self.now_ms;
         let run = self.run_mut();
@@ -146,4 +157,13 @@ fn reapplied(request: &ResetWorkflowExecutionRequest, event: &HistoryEvent) -> O
         }
         _ => None,
     }
+}
+
+/// Returns the first run of each child that the events start.
+fn started_children(events: &[HistoryEvent]) -> Vec<&str> {
+    let children = events.iter().filter_map(|event| match event.attributes.as_ref()? {
+        Event::ChildWorkflowExecutionStartedEventAttributes(it) => it.workflow_execution.as_ref(),
+        _ => None,
+    });
+    children.map(|child| &*child.run_id).collect()
 }

@@ -68,14 +68,15 @@ pub fn server_failure(message: &str, non_retryable: bool) -> Failure {
     Failure { message: message.to_owned(), failure_info, ..Failure::default() }
 }
 
-/// Replaces an oversized failure with one that has only the beginning of its message as the cause.
+/// Replaces an oversized failure with a size-limit failure whose cause is the truncated original message.
 pub fn shortened(failure: &Failure, non_retryable: bool) -> Failure {
     let cause = Failure { message: failure.message.chars().take(512).collect(), ..Failure::default() };
     Failure { cause: Some(Box::new(cause)), ..server_failure("Failure exceeds size limit.", non_retryable) }
 }
 
 /// Drops the deepest causes of a failure. Protobuf decoders reject messages that are nested more than 100 levels deep, and an
-/// event is nested more deeply than the request that has caused it. Its history could otherwise never be read again.
+/// event is nested more deeply than the request that has caused it. Without this limit, the history could become
+/// permanently unreadable.
 pub fn cut_causes(failure: &mut Failure) {
     const MAX_CAUSES: usize = 80;
     let mut cause = &mut failure.cause;

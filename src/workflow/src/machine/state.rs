@@ -29,8 +29,8 @@ pub struct Workflow {
     pub(super) buffered: TrackedMap<u64, Proto<HistoryEvent>>,
     pub(super) outbox: TrackedMap<MessageKey, OutboxMessage>,
     pub(super) updates: TrackedMap<String, UpdateProgress>,
-    /// The ids of requests that have taken effect, each with the number of its run.
-    pub(super) request_ids: TrackedMap<String, u64>,
+    /// The hashed ids of requests that have taken effect, each with the number of its run.
+    pub(super) request_ids: TrackedMap<u128, u64>,
     /// Absent if it would be empty.
     pub(super) details: TrackedMap<(), RunDetails>,
     /// Present if the run has a retry policy or a cron schedule, because its successor needs the same input.
@@ -89,7 +89,7 @@ pub struct WorkflowRun {
     /// The number of consecutive workflow tasks that have failed.
     pub failed_tasks: i32,
     pub completed_tasks: u64,
-    /// The event that has started the last completed workflow task.
+    /// The id of the `WorkflowTaskStarted` event of the last completed workflow task.
     pub previous_started_id: i64,
     /// The queue of the worker that has the workflow in its cache.
     pub sticky: Option<StickyQueue>,
@@ -161,6 +161,8 @@ pub struct PendingActivity {
     pub heartbeat_timeout_ms: u64,
 
     pub scheduled_ms: u64,
+    /// How often the activity has been given to a worker.
+    pub starts: u64,
     pub attempt: i32,
     /// When the current attempt became ready, or will become ready.
     pub ready_ms: u64,
@@ -201,7 +203,7 @@ pub struct PendingChild {
     pub close_policy: i32,
     /// The child's first run. Empty until the child has started.
     pub run_id: String,
-    /// 0 until the event of the start has an id.
+    /// The id of the child's started event, or 0 until that event has an id.
     pub started_id: i64,
 }
 
@@ -216,7 +218,7 @@ pub enum UpdateProgress {
     Completed(i64),
 }
 
-/// The number of a run and the id of an event. Messages to the same workflow are delivered in this order.
+/// A run number and an event id. Messages to the same workflow are delivered in this order.
 pub type MessageKey = (u64, i64);
 
 /// A message to another workflow of the namespace. It is delivered at least once, and takes effect at most once.

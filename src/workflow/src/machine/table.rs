@@ -1,4 +1,4 @@
-//! A map that remembers its changes. With it, a transition costs time only for the entries that it changes.
+//! A map that tracks its changes, so that a transition's cost depends only on the entries it modifies.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;

@@ -267,7 +267,8 @@ pub fn closed_activity(event: &Event) -> Option<i64> {
     }
 }
 
-fn closed_child(event: &Event) -> Option<i64> {
+/// If the event closes a child, returns the id of the event that has initiated it.
+pub fn closed_child(event: &Event) -> Option<i64> {
     match event {
         Event::StartChildWorkflowExecutionFailedEventAttributes(it) => Some(it.initiated_event_id),
         Event::ChildWorkflowExecutionCompletedEventAttributes(it) => Some(it.initiated_event_id),

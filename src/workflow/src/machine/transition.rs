@@ -264,7 +264,7 @@ impl WorkflowTransition<'_> {
 }
 
 impl ApiError {
-    /// The error for a run that is not the latest one. The engine replaces it if it finds the run among the earlier ones.
+    /// The error for a run that is not the latest. The engine substitutes another error if it is an earlier run.
     pub fn no_run(name: &ObjectName, run_id: &str) -> Self {
         Self::not_found(match run_id {
             "" => format!("workflow not found for ID: {}", name.id),

@@ -5,6 +5,8 @@
 //!     +------- worker rejects ---> forgotten, without an event
 //! ```
 
+use prost::Message;
+
 use super::requests::run_id_in;
 use super::retry::cut_causes;
 use super::state::{UpdateProgress, WorkflowTaskKind};
@@ -15,7 +17,7 @@ use crate::api::failure::{ApplicationFailureInfo, Failure, failure::FailureInfo}
 use crate::api::service::UpdateWorkflowExecutionRequest;
 use crate::api::{history, protocol, unpack, update};
 use crate::error::{ApiCode, ApiError, ApiResult};
-use crate::limits::{MAX_PENDING_UPDATES, MAX_UPDATES};
+use crate::limits::{MAX_PENDING_BYTES, MAX_PENDING_UPDATES, MAX_UPDATES};
 use crate::proto::Proto;
 
 pub fn update_id(request: &UpdateWorkflowExecutionRequest) -> &str {
@@ -58,11 +60,17 @@ impl WorkflowTransition<'_> {
                  updates that you aren't going to process. You can also Continue-as-New to avoid this."
             )));
         }
-        if updates.values().filter(|update| !matches!(update, UpdateProgress::Completed(_))).count()
-            >= MAX_PENDING_UPDATES
+        let waiting_bytes = updates.values().map(|update| match update {
+            UpdateProgress::Admitted { request: Some(request), .. } => request.encoded_len(),
+            _ => 0,
+        });
+        let is_full = waiting_bytes.sum::<usize>() + request.encoded_len() > MAX_PENDING_BYTES;
+        if is_full
+            || updates.values().filter(|update| !matches!(update, UpdateProgress::Completed(_))).count()
+                >= MAX_PENDING_UPDATES
         {
             let message = format!(
-                "limit on number of concurrent in-flight updates has been reached ({MAX_PENDING_UPDATES})"
+                "limit on number of concurrent in-flight updates has been reached ({MAX_PENDING_UPDATES} updates, or {MAX_PENDING_BYTES} bytes)"
             );
             let (cause, scope) =
                 (ResourceExhaustedCause::ConcurrentLimit.into(), ResourceExhaustedScope::Namespace.into());
@@ -131,7 +139,7 @@ impl WorkflowTransition<'_> {
         self.rejections.push((id.to_owned(), failure));
     }
 
-    /// Rejects those of the updates `ids` that the worker has ignored.
+    /// Rejects each update in `ids` that the worker ignored.
     pub(super) fn reject_ignored_updates(&mut self, ids: &[String]) {
         for id in ids {
             if let Some(UpdateProgress::Admitted { .. }) = self.workflow.updates.get(id) {

@@ -48,7 +48,7 @@ impl ScheduleRecord {
         (!is_busy && !self.definition.state.paused).then_some(last_event_ms + FINISHED_RETENTION_MS)
     }
 
-    /// Returns when the driver must next repeat its steps.
+    /// Returns the time at which the driver must next process the schedule.
     pub fn due_ms(&self, now_ms: u64) -> Option<u64> {
         let effect_ms = self.next_effect().map(|_| now_ms);
         let poll_ms = self.running.as_ref().map(|_| now_ms + self.poll_delay_ms(now_ms));

@@ -132,7 +132,7 @@ impl ScheduleRecord {
             if notes.is_empty() {
                 continue;
             }
-            // The times that have passed during a pause are not made up for.
+            // Actions missed while the schedule was paused are skipped.
             if !self.is_active() {
                 self.handled_until_ms = self.handled_until_ms.max(now_ms);
             }

@@ -67,7 +67,7 @@ impl ListFilter {
         result
     }
 
-    /// Returns a list of strings if the filter only matches entries in which the attribute is one of them.
+    /// If the filter restricts the attribute to a fixed set of strings, returns those strings.
     pub(super) fn required_values(&self, name: &str) -> Option<Vec<&str>> {
         match self {
             Self::And(parts) => {

@@ -1,12 +1,13 @@
 //! Races and retries that tests with real workers can't produce on purpose.
 
 use super::world::{WorkflowWorld, activity, answer, child, continue_as_new, finish, timer};
+use crate::api::common::{Payload, Payloads};
 use crate::api::failure::Failure;
 use crate::api::{command, update};
 use crate::machine::{
     ActivityControl, ActivityReport, ActivitySelector, MessageKey, MessageReceipt, OutboxMessage,
 };
-use crate::{ApiCode, ApiError};
+use crate::{ApiCode, ApiError, Proto};
 
 fn outbox(world: &WorkflowWorld) -> Vec<(MessageKey, OutboxMessage)> {
     world.workflow.outbox().map(|(key, message)| (*key, message.clone())).collect()
@@ -189,4 +190,34 @@ fn a_paused_activity_is_not_attempted_again_until_it_is_unpaused() {
     assert_eq!(world.take_activity(5), None);
     set_paused(&mut world, false);
     assert!(world.take_activity(5).is_some());
+}
+
+#[test]
+fn a_reset_keeps_a_started_child_and_its_result() {
+    let (mut parent, mut offspring) = (WorkflowWorld::started("parent"), WorkflowWorld::new("child"));
+    parent.run_task(vec![child("child")]);
+    let start = outbox(&parent).remove(0);
+    confirm(&mut parent, &start, &offspring.apply(|it| it.receive(&start.1)));
+    parent.run_task(Vec::new());
+    parent.reset(9).expect("valid");
+    assert_eq!(outbox(&parent), [], "the child is not terminated");
+    offspring.run_task(vec![finish()]);
+    parent.apply(|it| it.receive(&outbox(&offspring)[0].1)).expect("received");
+    parent.reset(9).expect("valid");
+    assert_eq!(parent.events_from(9), "TaskFailed ChildCompleted TaskScheduled");
+}
+
+#[test]
+fn the_heartbeats_of_all_activities_together_are_limited() {
+    let mut world = WorkflowWorld::started("w");
+    world.run_task(["a", "b", "c", "d", "e"].map(activity).into());
+    let details = Payloads { payloads: vec![Payload { data: vec![0; 2_000_000], ..Payload::default() }] };
+    for id in 5..10 {
+        let (token, heartbeat) = (
+            world.take_activity(id).expect("ready"),
+            ActivityReport::Heartbeat(Some(Proto(details.clone()))),
+        );
+        world.apply(|it| it.report_activity(&token, "", heartbeat)).expect("running");
+    }
+    assert_eq!(world.events_from(10), "ActivityTaskStarted ActivityTaskFailed TaskScheduled");
 }
