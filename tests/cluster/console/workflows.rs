@@ -8,6 +8,7 @@ use kvorum_workflow::api::command::{
 use kvorum_workflow::api::common::{ActivityType, Payload, Payloads, RetryPolicy, WorkflowType};
 use kvorum_workflow::api::enums::CommandType;
 use kvorum_workflow::api::failure::Failure;
+use kvorum_workflow::api::failure::failure::FailureInfo;
 use kvorum_workflow::api::{normal_queue, service};
 use kvorum_workflow::time::duration;
 use prost::Message;
@@ -99,7 +100,8 @@ pub async fn start_subscription(channel: &AuthenticatedChannel) {
     let complete =
         request!(RespondActivityTaskCompletedRequest, task_token: token, result: payloads(r#""sent""#));
     call::<()>(channel, "RespondActivityTaskCompleted", complete).await;
-    let failure = Failure { message: "the card has expired".into(), ..Failure::default() };
+    let failure_info = Some(FailureInfo::ApplicationFailureInfo(Default::default()));
+    let failure = Failure { message: "the card has expired".into(), failure_info, ..Failure::default() };
     let token = take_activity(channel, "charge-card").await;
     let fail = request!(RespondActivityTaskFailedRequest, task_token: token, failure: Some(failure));
     call::<()>(channel, "RespondActivityTaskFailed", fail).await;
