@@ -25,9 +25,11 @@ const PAGES = {
   sagas: ["sagas", "table[aria-label=Sagas]"],
   "sagas, search": ["sagas?search=9999", "table[aria-label=Sagas]"],
   saga: ["saga?id=order-1017", "table[aria-label=History]"],
+  workflows: ["workflows", "table[aria-label=Workflows]"],
+  workflow: ["workflow?id=subscription-42", "table[aria-label=History]"],
 };
-/** The other pages send no requests after they have loaded. */
-const POLLING_PAGES = ["overview", "shards", "consumers", "indexes", "saga"];
+/** The other pages send no requests after they have loaded, unless the user turns on live changes. */
+const POLLING_PAGES = ["overview", "shards", "consumers", "indexes", "saga", "workflow"];
 
 const ticksPerS = Number(execFileSync("getconf", ["CLK_TCK"]));
 
