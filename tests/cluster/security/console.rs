@@ -32,8 +32,10 @@ enum Outcome {
     Omits(&'static str),
 }
 
-/// Returns the method and path of each request, its query or body, the user who may make it, and the wrong users.
-fn calls() -> Vec<(&'static str, String, &'static str, Vec<(&'static str, Outcome)>)> {
+/// The method and path of a request, its query or body, the user who may make it, and the wrong users.
+type Call = (&'static str, String, &'static str, Vec<(&'static str, Outcome)>);
+
+fn calls() -> Vec<Call> {
     use Outcome::{Omits, Refused};
     let refused = |users: &[&'static str]| users.iter().map(|user| (*user, Refused)).collect::<Vec<_>>();
     let list = |text| vec![("monitor", Refused), ("other", Omits(text))];

@@ -82,8 +82,9 @@ mod gate;
 mod gc;
 mod leadership_transfer;
 mod registrar;
-mod running_member;
 mod samples;
+
+mod running_member;
 
 // The lifecycle of a node.
 mod bootstrap;
