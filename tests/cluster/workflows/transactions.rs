@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use futures::StreamExt;
 use futures::future::join_all;
 use kvorum::client::{ChangeEvent, Since, SubscribeOptions, WorkflowAction};
 use kvorum::{Client, ErrorKind};
@@ -135,11 +134,8 @@ async fn the_changelog_has_the_start_the_end_and_the_deletion_of_each_run() {
         client.subscribe(SubscribeOptions::prefix("runs/").since(Since::Oldest)).expect("subscribed");
     let mut statuses: BTreeMap<_, Vec<String>> = BTreeMap::new();
     while statuses.values().flatten().count() < 3 * ids.len() {
-        let delivery = tokio::time::timeout(PATIENCE, changes.next())
-            .await
-            .expect("in time")
-            .expect("open")
-            .expect("an event");
+        let delivery =
+            tokio::time::timeout(PATIENCE, changes.next()).await.expect("in time").expect("an event");
         let ChangeEvent::Changes(transaction) = delivery.event else { continue };
         for change in transaction.changes {
             let summary =
