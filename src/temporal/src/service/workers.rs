@@ -13,7 +13,7 @@ use kvorum_workflow::api::deployment::WorkerDeploymentOptions;
 use kvorum_workflow::api::enums::{QueryResultType, TaskQueueKind, TaskQueueType, WorkerVersioningMode};
 use kvorum_workflow::api::failure::Failure;
 use kvorum_workflow::api::queue::{
-    PollerInfo, TaskQueue, TaskQueueStats, TaskQueueTypeInfo, TaskQueueVersionInfo,
+    PollerInfo, TaskQueue, TaskQueueStats, TaskQueueStatus, TaskQueueTypeInfo, TaskQueueVersionInfo,
 };
 use kvorum_workflow::api::{execution, service as rpc};
 use kvorum_workflow::checks::{self, require};
@@ -327,8 +327,15 @@ pub async fn describe_queue(
     if request.api_mode == 0 {
         let TaskQueueTypeInfo { pollers, stats } =
             queue_info(call, &request.namespace, name, request.task_queue_type()).await?;
+        let backlog_count_hint = stats.as_ref().map_or(0, |stats| stats.approximate_backlog_count);
+        let status = TaskQueueStatus {
+            backlog_count_hint,
+            task_id_block: Some(Default::default()),
+            ..Default::default()
+        };
         return Ok(rpc::DescribeTaskQueueResponse {
             pollers,
+            task_queue_status: request.include_task_queue_status.then_some(status),
             stats: stats.filter(|_| request.report_stats),
             ..Default::default()
         });

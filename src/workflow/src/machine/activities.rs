@@ -206,6 +206,8 @@ impl WorkflowTransition<'_> {
                     });
                 }
                 self.fail_activity(id, failure.0, identity);
+                // The report may have been an oversized heartbeat, whose worker must now stop.
+                return Ok(ActivityStatus { is_cancel_requested: true, ..status });
             }
             ActivityReport::Canceled(details) => {
                 require(
