@@ -40,7 +40,7 @@ impl<T> ObjectLocks<T> {
         let is_kept = |slot: &AsyncMutex<Option<T>>| {
             slot.try_lock().is_ok_and(|object| object.as_ref().is_some_and(&keep))
         };
-        // Whoever holds or awaits a lock also has a reference to it.
+        // Each task that holds or awaits a lock also has a reference to it.
         self.0.lock().retain(|_, slot| Arc::strong_count(slot) > 1 || is_kept(slot));
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::history::RunSnapshot;
-use super::state::{PendingQuery, WorkflowEngine, workflow_id};
+use super::state::{WaitingQuery, WorkflowEngine, workflow_id};
 use super::waiters::WaitLimit;
 use super::workers::queue_key;
 use crate::calls::{DispatchedTask, QueueKind};
@@ -57,7 +57,7 @@ impl WorkflowEngine {
         }
         let run = self.wait_for_earlier_events(run, limit).await?;
         let (id, (answer, answered)) = (rand::random(), oneshot::channel());
-        let query = PendingQuery {
+        let query = WaitingQuery {
             run_id: run.run.id.clone(),
             query: request.query.unwrap_or_default(),
             normal_queue: normal_queue_of(&run),

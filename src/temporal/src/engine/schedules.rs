@@ -12,7 +12,7 @@ use crate::calls::{ScheduleCall, WorkflowCall};
 use kvorum_types::codec::keyspace::WORKFLOW_SCHEDULE;
 use kvorum_workflow::api::enums::HistoryEventFilterType;
 use kvorum_workflow::api::service as rpc;
-use kvorum_workflow::schedule::{RunProgress, ScheduleEffect, ScheduleRecord, schedule_not_found};
+use kvorum_workflow::schedule::{ScheduleEffect, ScheduleRecord, ScheduledRunProgress, schedule_not_found};
 use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto, checks};
 
 /// After this time, a schedule with more work releases its lock, so that waiting requests are served.
@@ -103,7 +103,7 @@ impl WorkflowEngine {
     }
 
     /// Returns `None` if the schedule has no running workflow, or if its run is still open.
-    async fn progress_of_run(&self, schedule: &ScheduleRecord) -> ApiResult<Option<RunProgress>> {
+    async fn progress_of_run(&self, schedule: &ScheduleRecord) -> ApiResult<Option<ScheduledRunProgress>> {
         let Some(run) = schedule.tracked_run() else { return Ok(None) };
         let name = ObjectName::new(&schedule.name.namespace, &run.workflow_id);
         let request = rpc::GetWorkflowExecutionHistoryRequest {
@@ -113,9 +113,9 @@ impl WorkflowEngine {
         };
         match self.call_briefly(&name, WorkflowCall::History(Proto(request), 0)).await {
             Ok(Proto(rpc::GetWorkflowExecutionHistoryResponse { history, .. })) => {
-                Ok(history.unwrap_or_default().events.pop().and_then(RunProgress::from_event))
+                Ok(history.unwrap_or_default().events.pop().and_then(ScheduledRunProgress::from_event))
             }
-            Err(error) if error.code == ApiCode::NotFound => Ok(Some(RunProgress::Deleted)),
+            Err(error) if error.code == ApiCode::NotFound => Ok(Some(ScheduledRunProgress::Deleted)),
             Err(error) => Err(error),
         }
     }

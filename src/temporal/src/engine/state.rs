@@ -63,7 +63,7 @@ pub struct CachedWorkflow {
     pub recent: Vec<Arc<HistoryEvent>>,
 }
 
-pub struct PendingQuery {
+pub struct WaitingQuery {
     pub run_id: String,
     pub query: WorkflowQuery,
     /// The key of the workflow's queue.
@@ -96,7 +96,7 @@ pub struct WorkflowEngine {
     pub(super) records: RecordWork,
     pub(super) waiters: ChangeWaiters,
     pub(super) workers: RecentWorkers,
-    pub(super) queries: Mutex<HashMap<u128, PendingQuery>>,
+    pub(super) queries: Mutex<HashMap<u128, WaitingQuery>>,
     /// The waiting polls, by id.
     pub(super) polls: Mutex<HashMap<u128, CancellationToken>>,
     /// The workflows whose outbox is being delivered.

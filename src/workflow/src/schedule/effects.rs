@@ -30,7 +30,7 @@ pub enum ScheduleEffect {
 
 /// What has become of a run that is no longer open.
 #[derive(Clone, PartialEq, Debug)]
-pub enum RunProgress {
+pub enum ScheduledRunProgress {
     /// The workflow goes on in the run with this id.
     Continued(String),
     Completed(Option<Payloads>),
@@ -41,7 +41,7 @@ pub enum RunProgress {
     Deleted,
 }
 
-impl RunProgress {
+impl ScheduledRunProgress {
     /// Returns `None` if the event doesn't close a run.
     pub fn from_event(event: HistoryEvent) -> Option<Self> {
         let (next_run_id, progress) = match event.attributes? {
@@ -180,33 +180,35 @@ impl ScheduleRecord {
     }
 
     /// Records what has become of [`tracked_run`](Self::tracked_run).
-    pub fn observe(&mut self, progress: RunProgress) {
+    pub fn observe(&mut self, progress: ScheduledRunProgress) {
         let Some(running) = self.running.take() else { return };
         let workflow_id = &running.workflow_id;
         let status = match progress {
-            RunProgress::Continued(run_id) => {
+            ScheduledRunProgress::Continued(run_id) => {
                 // A request to cancel doesn't carry over to the next run.
                 self.running = Some(TrackedWorkflow { run_id, stopped_for: None, ..running });
                 return;
             }
-            RunProgress::Completed(result) => {
+            ScheduledRunProgress::Completed(result) => {
                 self.last_result = result.map(Proto);
                 self.last_failure = None;
                 WorkflowExecutionStatus::Completed
             }
-            RunProgress::Failed(failure) => {
+            ScheduledRunProgress::Failed(failure) => {
                 let failure = *failure.unwrap_or_default();
                 let message: String = failure.message.chars().take(MAX_NOTE_CHARS).collect();
                 self.pause_after_failure(format!("paused due to workflow failure: {workflow_id}: {message}"));
                 self.last_failure = Some(Proto(failure));
                 WorkflowExecutionStatus::Failed
             }
-            RunProgress::TimedOut => {
+            ScheduledRunProgress::TimedOut => {
                 self.pause_after_failure(format!("paused due to workflow timeout: {workflow_id}"));
                 WorkflowExecutionStatus::TimedOut
             }
-            RunProgress::Canceled => WorkflowExecutionStatus::Canceled,
-            RunProgress::Terminated | RunProgress::Deleted => WorkflowExecutionStatus::Terminated,
+            ScheduledRunProgress::Canceled => WorkflowExecutionStatus::Canceled,
+            ScheduledRunProgress::Terminated | ScheduledRunProgress::Deleted => {
+                WorkflowExecutionStatus::Terminated
+            }
         };
         let first_run = execution(workflow_id, &running.first_run_id);
         if let Some(action) =

@@ -29,6 +29,6 @@ mod requests;
 #[cfg(test)]
 mod tests;
 
-pub use effects::{RunProgress, ScheduleEffect};
+pub use effects::{ScheduleEffect, ScheduledRunProgress};
 pub use record::ScheduleRecord;
 pub use requests::{check_schedule_id, schedule_not_found};

@@ -86,7 +86,7 @@ fn each_overlap_policy_handles_two_actions_that_are_due_during_a_run() {
         assert_eq!(run(&mut record, 10), ["00:10"]);
         assert_eq!([run(&mut record, 20), run(&mut record, 30)].concat(), during, "{policy:?}");
         for expected in [after_first, after_second] {
-            record.observe(RunProgress::Completed(None));
+            record.observe(ScheduledRunProgress::Completed(None));
             assert_eq!(run(&mut record, 31), expected, "{policy:?}");
         }
         assert_eq!(info(&record).overlap_skipped, skipped, "{policy:?}");
@@ -124,11 +124,11 @@ fn a_failure_pauses_the_schedule_and_is_passed_on_with_the_last_result() {
     let result = Payloads { payloads: vec![Payload { data: vec![1], ..Default::default() }] };
     let failure = Failure { message: "broken".to_owned(), ..Default::default() };
     run(&mut record, 10);
-    record.observe(RunProgress::Continued("next".to_owned()));
+    record.observe(ScheduledRunProgress::Continued("next".to_owned()));
     assert_eq!(record.tracked_run().unwrap().run_id, "next");
-    record.observe(RunProgress::Completed(Some(result.clone())));
+    record.observe(ScheduledRunProgress::Completed(Some(result.clone())));
     run(&mut record, 20);
-    record.observe(RunProgress::Failed(Some(Box::new(failure.clone()))));
+    record.observe(ScheduledRunProgress::Failed(Some(Box::new(failure.clone()))));
     assert_eq!(run(&mut record, 45), NOTHING);
     assert_eq!(
         record.definition.state.notes,
@@ -166,7 +166,7 @@ fn a_backfill_that_exceeds_the_buffer_runs_completely_and_in_order() {
     record.patch(SchedulePatch { backfill_request, ..Default::default() }, "", 0).unwrap();
     for number in 1..=1200 {
         assert_eq!(run(&mut record, 0), [format!("{:02}:{}0", number / 6 % 60, number % 6)]);
-        record.observe(RunProgress::Completed(None));
+        record.observe(ScheduledRunProgress::Completed(None));
     }
     assert_eq!(run(&mut record, 0), NOTHING);
 }

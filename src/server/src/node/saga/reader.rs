@@ -121,7 +121,7 @@ impl SagaReader<'_> {
     ///
     /// `Invalid` if the filter or the position is invalid. Errors from reads are passed on.
     pub async fn list(&self, start_key: &Bytes, request: v1::SagaListPage) -> Result<v1::SagaPage> {
-        let filter = ListFilter::new(request.filter.unwrap_or_default())?;
+        let filter = SagaListFilter::new(request.filter.unwrap_or_default())?;
         let at = match request.at_ts {
             0 => self.rows.now().await?,
             at => Timestamp(at),
@@ -200,7 +200,7 @@ impl SagaReader<'_> {
     async fn list_range(
         &self,
         (mut range, prefix_bytes, index): (KeyRange, usize, SagaIndex),
-        filter: &ListFilter,
+        filter: &SagaListFilter,
         at: Timestamp,
         (limit, budget): (usize, &mut usize),
         page: &mut v1::SagaPage,
@@ -292,12 +292,12 @@ enum SagaIndex {
     Attribute,
 }
 
-struct ListFilter {
+struct SagaListFilter {
     statuses: Vec<SagaStatus>,
     request: v1::SagaFilter,
 }
 
-impl ListFilter {
+impl SagaListFilter {
     fn new(request: v1::SagaFilter) -> Result<Self> {
         use SagaStatus::{Cancelled, Compensated, Compensating, Completed, Paused, Running, Terminated};
         let statuses = match request.status.as_str() {
