@@ -3,7 +3,7 @@
 use futures::future::join_all;
 use kvorum_temporal::api::command::ScheduleActivityTaskCommandAttributes;
 use kvorum_temporal::api::common::{Payload, Payloads};
-use kvorum_temporal::api::enums::EventType;
+use kvorum_temporal::api::enums::{EventType, HistoryEventFilterType};
 use kvorum_temporal::api::service as rpc;
 
 use super::{TemporalConnection, activity, finish};
@@ -67,5 +67,6 @@ async fn a_restored_workflow_continues_with_its_largest_payload() {
     assert!(task.input == input);
     complete_activity(&temporal, task.task_token).await;
     temporal.run_task(finish()).await;
-    assert_eq!(temporal.count_events("w", EventType::WorkflowExecutionCompleted).await, Ok(1));
+    let closed = temporal.history("w", HistoryEventFilterType::CloseEvent).await.expect("closed");
+    assert_eq!(closed[0].event_type(), EventType::WorkflowExecutionCompleted);
 }

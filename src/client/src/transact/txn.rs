@@ -200,8 +200,8 @@ impl Txn {
         let has_lease = |write: &v1::Write| matches!(write.write, Some(v1::write::Write::LeasedPut(_)));
         let id = match started {
             Some(seen) => RequestId { seen_ts: seen, unique: shared.observed.unique() },
-            // Leases are read at the start timestamp, so it must be later than their grants.
-            None if commit.writes.iter().any(has_lease) => {
+            // Leases are read at the start timestamp, so it must be later than their grants. Workflows are read then, too.
+            None if commit.writes.iter().any(has_lease) || !commit.workflow_operations.is_empty() => {
                 RequestId { seen_ts: self.inner.start_ts().await?, unique: shared.observed.unique() }
             }
             // The commit checks whether the data that was read has changed since the start timestamp. Nothing

@@ -7,12 +7,29 @@
 use super::state::WorkflowEngine;
 use crate::calls::{PreparedWrites, TxnOperation, TxnOperations};
 use kvorum_types::ReadAt;
-use kvorum_workflow::machine::head_keys;
-use kvorum_workflow::{ApiResult, ObjectName};
+use kvorum_workflow::machine::{Workflow, head_keys};
+use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName};
 
 impl WorkflowEngine {
     pub(super) async fn prepare(&self, name: &ObjectName, txn: TxnOperations) -> ApiResult<PreparedWrites> {
-        let mut workflow = self.load(name, ReadAt::Snapshot(txn.start_ts)).await?.workflow;
+        let stored = self.load(name, ReadAt::Snapshot(txn.start_ts)).await?;
+        let error = match self.writes_of(stored.workflow, txn).await {
+            Err(error) if !error.is_temporary() => error,
+            prepared => return prepared,
+        };
+        // The operations may be valid by now. For example, the activity may have started after the transaction.
+        let (_, heads) = self.store.read(&head_keys(name), ReadAt::Latest).await?;
+        match heads.into_iter().flatten().next().map(|head| head.commit_ts) == stored.stored_ts {
+            true => Err(error),
+            false => Err(ApiError::new(
+                ApiCode::Aborted,
+                format!("the workflow {:?} has changed since the transaction's start", name.id),
+            )),
+        }
+    }
+
+    async fn writes_of(&self, mut workflow: Workflow, txn: TxnOperations) -> ApiResult<PreparedWrites> {
+        let name = &workflow.name.clone();
         // With this time and this seed, a retried commit writes the same rows (rule R8).
         let now_ms = if self.clock.skips() { self.clock.now_ms() } else { txn.start_ts.unix_ms() };
         let mut transition = workflow.begin(now_ms, txn.seed);

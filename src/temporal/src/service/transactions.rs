@@ -11,7 +11,7 @@ use crate::namespaces::NamespaceCache;
 use crate::router::EngineRouter;
 use kvorum_client::Client;
 use kvorum_rpc::v1::{self, workflow_operation::What};
-use kvorum_types::{Error, Result, TxnId, TxnPart};
+use kvorum_types::{Conflict, ConflictReason, Error, Result, TxnId, TxnPart};
 use kvorum_workflow::api::common::{Payload, Payloads, WorkflowType};
 use kvorum_workflow::api::{execution, normal_queue, service as rpc};
 use kvorum_workflow::machine::ActivityReport;
@@ -106,6 +106,10 @@ async fn convert(
 fn to_error(error: ApiError) -> Error {
     let message = format!("{}; nothing was committed", error.message.trim_end_matches('.'));
     match error.code {
+        ApiCode::Aborted => Error::conflict(
+            message,
+            Conflict { reason: ConflictReason::Changed, key: None, ts: None, is_final: false },
+        ),
         // An earlier attempt with the same id may have committed the transaction.
         _ if error.is_temporary() => Error::unavailable(error.message),
         ApiCode::NotFound => Error::denied(message),
