@@ -106,9 +106,10 @@ async fn convert(
 fn to_error(error: ApiError) -> Error {
     let message = format!("{}; nothing was committed", error.message.trim_end_matches('.'));
     match error.code {
+        // The operations are invalid at the start timestamp, so no attempt with this id can have been committed.
         ApiCode::Aborted => Error::conflict(
             message,
-            Conflict { reason: ConflictReason::Changed, key: None, ts: None, is_final: false },
+            Conflict { reason: ConflictReason::Changed, key: None, ts: None, is_final: true },
         ),
         // An earlier attempt with the same id may have committed the transaction.
         _ if error.is_temporary() => Error::unavailable(error.message),
