@@ -46,7 +46,7 @@ impl<M> Poller<M> {
 /// The tasks that a waiting poll receives.
 pub struct PolledTasks<M> {
     id: PollId,
-    /// Closed when the engine stops. After [`Pollers::end`], also closed when all dispatches to this poll
+    /// Closed when the engine stops. After the poll has ended, also closed when all dispatches to this poll
     /// have ended.
     pub tasks: mpsc::UnboundedReceiver<M>,
 }

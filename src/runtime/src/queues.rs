@@ -293,7 +293,7 @@ impl<T: Copy + Eq + Hash, M> TaskQueues<T, M> {
     /// Returns a receiver that resolves when a task can be taken from a queue. It fails when the engine
     /// stops.
     ///
-    /// A queue has at most [`MAX_POLLERS`] watchers. When this limit is reached, the oldest watcher is
+    /// A queue has at most 4,096 watchers. When this limit is reached, the oldest watcher is
     /// dropped, because its worker may have disconnected unnoticed.
     pub fn watch(&self, queue: &str) -> oneshot::Receiver<()> {
         let (send, receive) = oneshot::channel();
