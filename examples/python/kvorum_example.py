@@ -14,7 +14,7 @@ from grpc_tools import protoc
 # Generate the stubs into a temporary directory. Your own program should generate them once, when it is built.
 PROTO = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "proto")
 stubs = tempfile.TemporaryDirectory()
-FILES = ["kvorum/v1/kv.proto", "kvorum/v1/index_types.proto", "kvorum/v1/saga_types.proto"]
+FILES = [f"kvorum/v1/{name}.proto" for name in ("kv", "index_types", "saga_types", "workflow_types")]
 if protoc.main(["", f"-I{PROTO}", f"--python_out={stubs.name}", f"--grpc_python_out={stubs.name}", *FILES]):
     sys.exit("can't generate the gRPC stubs")
 sys.path.insert(0, stubs.name)

@@ -22,7 +22,7 @@ from grpc_tools import protoc
 # Generate the stubs into a temporary directory. Your own program should generate them once, when it is built.
 PROTO = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "proto")
 stubs = tempfile.TemporaryDirectory()
-FILES = [f"kvorum/v1/{name}.proto" for name in ("kv", "index_types", "saga_types", "saga")]
+FILES = [f"kvorum/v1/{name}.proto" for name in ("kv", "index_types", "saga_types", "workflow_types", "saga")]
 if protoc.main(["", f"-I{PROTO}", f"--python_out={stubs.name}", f"--grpc_python_out={stubs.name}", *FILES]):
     sys.exit("can't generate the gRPC stubs")
 sys.path.insert(0, stubs.name)
