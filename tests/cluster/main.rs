@@ -15,6 +15,7 @@ mod documents;
 mod etcd;
 mod examples;
 mod hibernation;
+mod hostile;
 mod indexes;
 mod leases;
 mod ledger;
