@@ -219,16 +219,19 @@ fn etcd(data: &[u8]) -> bool {
     };
     let kvs = ["\0", "a", "b"].map(kv).into();
     let execute = |message: Bytes| {
+        semantics::count_operations(&message).ok()?;
         let txn = pb::TxnRequest::decode(message).ok().filter(|txn| semantics::check_txn(txn).is_ok())?;
-        let branch = semantics::choose(&txn, &kvs);
-        drop((semantics::compared_ranges(&txn), branch.needed_ranges()));
-        branch.execute(&kvs, &vec![pb::RangeResponse::default(); branch.historical_reads().len()], 3).ok()
+        let mut cost = semantics::TxnCost::new(1024 * 1024);
+        let branch = semantics::choose(&txn, &kvs, &mut cost).ok()?;
+        drop((semantics::accessed_keys(&txn), semantics::compared_ranges(&txn), branch.needed_ranges()));
+        let historical = vec![pb::RangeResponse::default(); branch.historical_reads().len()];
+        branch.execute(&kvs, &historical, 3, &mut cost).ok()
     };
     let messages =
         [WireFormat::Grpc, WireFormat::json("/etcdserverpb.KV/Txn").expect("a method")].map(|format| {
             let mut buffer = RequestBuffer::new(format);
             buffer.extend(data);
-            buffer.next_message().ok().flatten()
+            buffer.next_message().ok()??.into_protobuf().ok()
         });
     messages.into_iter().flatten().chain([Bytes::copy_from_slice(data)]).filter_map(execute).count() > 0
 }

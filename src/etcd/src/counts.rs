@@ -36,6 +36,11 @@ impl KeyCounts {
         let mut entries = self.0.lock();
         entries.retain(|entry| Some(entry) != known.as_ref());
         entries.truncate(MAX_ENTRIES - 1);
+        // Copy the keys, so that they don't keep the buffer of the request in memory.
+        let range = KeyRange::new(
+            Bytes::copy_from_slice(&range.start),
+            range.end.as_deref().map(Bytes::copy_from_slice),
+        );
         entries.push_front((range, at, count));
         Ok(count)
     }

@@ -7,6 +7,9 @@ use kvorum_types::{Error, ErrorKind};
 /// The metadata that contains kvorum's own description of an error.
 pub const DETAILS: &str = "kvorum-error";
 
+/// A parser's error may quote the request, so it is shortened to this length.
+const MAX_QUOTED_CHARS: usize = 500;
+
 macro_rules! errors {
     ($($name:ident: $code:ident $text:literal,)*) => {
         $(pub fn $name() -> Status {
@@ -45,6 +48,19 @@ errors! {
     permission_not_granted: FailedPrecondition "permission is not granted to the role",
 }
 
+pub fn malformed(reason: impl std::fmt::Display) -> Status {
+    Status::invalid_argument(format!(
+        "kvorum: the request is malformed: {reason:.MAX_QUOTED_CHARS$}",
+        reason = reason.to_string()
+    ))
+}
+
+/// Returns the error for a failure after a write. It must not claim that nothing was done.
+pub fn after_commit(status: &Status) -> Status {
+    let reason = details(status).split(". Nothing was done").next().unwrap_or_default();
+    with_details(timed_out(), &format!("the transaction was executed, but its response is lost: {reason}"))
+}
+
 /// Converts an error of kvorum.
 pub fn to_status(error: Error) -> Status {
     let status = match error.kind {
@@ -65,6 +81,11 @@ pub fn with_details(mut status: Status, details: &str) -> Status {
         status.metadata_mut().insert(DETAILS, value);
     }
     status
+}
+
+/// Returns kvorum's own description of an error.
+pub fn details(status: &Status) -> &str {
+    status.metadata().get(DETAILS).and_then(|details| details.to_str().ok()).unwrap_or(status.message())
 }
 
 /// Converts the errors of kvorum in a result.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -14,6 +15,8 @@ use kvorum_client::Record;
 use kvorum_types::Timestamp;
 
 const MAX_KEYS: usize = 256;
+/// The values of a batch count for the node until its callers have received them, so only few batches run at once.
+const CONCURRENT_BATCHES: usize = 2;
 /// After this time, the callers read their keys separately. So an unavailable shard only briefly delays the others.
 const TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -55,14 +58,16 @@ impl GetBatcher {
             let batches = std::iter::from_fn(|| {
                 (!gets.is_empty()).then(|| self.read(gets.split_off(gets.len().saturating_sub(MAX_KEYS))))
             });
-            futures::future::join_all(batches.collect::<Vec<_>>()).await;
+            let reads = futures::stream::iter(batches).for_each_concurrent(CONCURRENT_BATCHES, |read| read);
+            // After a timeout, the callers notice that their senders were dropped.
+            let _ = tokio::time::timeout(TIMEOUT, reads).await;
         }
     }
 
     async fn read(&self, batch: Vec<QueuedGet>) {
         let (keys, senders): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
         let read = async { self.node.client().await?.get_many(keys).await };
-        if let Ok(Ok(found)) = tokio::time::timeout(TIMEOUT, read).await {
+        if let Ok(found) = read.await {
             for (sender, record) in senders.into_iter().zip(found.records) {
                 // The caller may have given up.
                 let _ = sender.send((record, found.at_ts));

@@ -15,12 +15,13 @@ use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use tonic::{Code, Status};
 
-use crate::budget::{BudgetShare, MemoryBudget};
 use crate::call::{EtcdApi, EtcdCall, MessageStream};
+use crate::errors::OrStatus;
 use crate::methods::{EtcdMethod, METHODS, MethodHandler};
 use crate::node::EtcdRule;
-use crate::wire::{RequestBuffer, WireFormat};
+use crate::wire::{RawRequest, RequestBuffer, WireFormat};
 use crate::{cluster, errors};
+use kvorum_memory::{Purpose, REQUEST_COPIES, Reservation};
 
 /// The time within which a request must arrive.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -28,6 +29,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_IDLE_BYTES: usize = 1024;
 /// The maximum size of a login. It is small, because anyone can send one.
 const MAX_LOGIN_BYTES: usize = 16 * 1024;
+/// The maximum size of a request in a `Watch` or `LeaseKeepAlive` stream. It has room for two keys.
+const MAX_STREAMED_BYTES: usize = 32 * 1024;
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
@@ -64,11 +67,15 @@ impl EtcdApi {
     async fn serve_json(self: Arc<Self>, head: &Parts, body: Body) -> Result<Response<Body>, Status> {
         let (status, json) = match head.uri.path() {
             "/version" => {
-                self.admit(head, "/version", EtcdRule::AnyGrant).await?;
+                self.admit(head, "/version", EtcdRule::AnyGrant, WireFormat::Grpc).await?;
                 (StatusCode::OK, json!({ "etcdserver": cluster::VERSION, "etcdcluster": cluster::VERSION }))
             }
             "/health" => {
-                match cluster::check_health(&self.admit(head, "/health", EtcdRule::AnyGrant).await?).await {
+                match cluster::check_health(
+                    &self.admit(head, "/health", EtcdRule::AnyGrant, WireFormat::Grpc).await?,
+                )
+                .await
+                {
                     Some(_) => (StatusCode::OK, json!({ "health": "true", "reason": "" })),
                     None => (
                         StatusCode::SERVICE_UNAVAILABLE,
@@ -96,13 +103,14 @@ impl EtcdApi {
         head: &Parts,
         path: &'static str,
         rule: EtcdRule,
+        format: WireFormat,
     ) -> Result<EtcdCall, Status> {
         let token = head.headers.get("token").or_else(|| head.headers.get(header::AUTHORIZATION));
         let token = token.map(|token| token.to_str().unwrap_or_default().trim_start_matches("Bearer "));
         let caller =
             self.node.admit(&head.extensions, token.filter(|token| !token.is_empty()), path, rule).await?;
         let requires_leader = head.headers.get("hasleader").is_some_and(|value| value == "true");
-        Ok(EtcdCall { api: self, caller, requires_leader })
+        Ok(EtcdCall::new(self, caller, format, requires_leader))
     }
 
     async fn serve(
@@ -112,18 +120,23 @@ impl EtcdApi {
         method: &'static EtcdMethod,
         format: WireFormat,
     ) -> Result<Response<Body>, Status> {
-        let call = self.admit(head, method.grpc_path, method.rule).await?;
-        let (stopping, memory) = (call.api.stopping.clone(), call.api.requests.share());
-        let max_bytes = if method.rule == EtcdRule::Login { MAX_LOGIN_BYTES } else { usize::MAX };
-        let mut requests =
-            RequestReader { body, buffer: RequestBuffer::new(format.clone()), memory, max_bytes };
-        let api = call.api.clone();
+        let is_grpc = matches!(format, WireFormat::Grpc);
+        let call = self.admit(head, method.grpc_path, method.rule, format.clone()).await?;
+        let (stopping, memory) = (call.api.stopping.clone(), call.memory.reservation(Purpose::Requests));
+        let max_bytes = match (method.rule, method.handler) {
+            (EtcdRule::Login, _) => MAX_LOGIN_BYTES,
+            (_, MethodHandler::Duplex(_)) => MAX_STREAMED_BYTES,
+            _ => usize::MAX,
+        };
+        let requests = RequestReader { body, buffer: RequestBuffer::new(format), memory, max_bytes };
         let responses = match method.handler {
             MethodHandler::Unary(handler) => {
                 let request = requests.only_message(&call).await?;
-                return unary_response(&format, handler(call, request).await?, &api.responses);
+                return Ok(unary_response(is_grpc, handler(call, request).await?));
             }
-            MethodHandler::Responses(handler) => handler(call.clone(), requests.only_message(&call).await?)?,
+            MethodHandler::Responses(handler) => {
+                handler(call.clone(), requests.only_message(&call).await?).await?
+            }
             MethodHandler::Duplex(handler) => handler(call, requests.into_stream()),
             MethodHandler::Unsupported(advice) => {
                 return Err(Status::unimplemented(format!("kvorum: this call is not supported: {advice}")));
@@ -133,25 +146,30 @@ impl EtcdApi {
             responses.map(Some).chain(futures::stream::iter([None])).take_until(stopping.cancelled_owned());
         // If the node stops, the stream ends without the `None` that marks its regular end.
         let responses = responses.chain(futures::stream::iter([Some(Err(errors::stopped()))]));
-        Ok(streamed_response(format, responses.boxed(), api.responses.clone()))
+        Ok(streamed_response(is_grpc, responses.boxed()))
     }
 }
 
 struct RequestReader {
     body: Body,
     buffer: RequestBuffer,
-    memory: BudgetShare,
+    /// The memory for `buffer`, which grows by doubling.
+    memory: Reservation,
     max_bytes: usize,
 }
 
 impl RequestReader {
-    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+    async fn next(&mut self) -> Result<Option<RawRequest>, Status> {
         let mut deadline = None;
         loop {
-            if let Some(message) = self.buffer.next_message()? {
-                return Ok(Some(message));
+            let message = self.buffer.next_message()?;
+            if message.as_ref().map_or(self.buffer.size_bytes(), RawRequest::size_bytes) > self.max_bytes {
+                return Err(errors::too_large());
             }
-            self.memory.resize(self.buffer.size_bytes())?;
+            if message.is_some() {
+                return Ok(message);
+            }
+            self.memory.shrink_to(2 * self.buffer.size_bytes());
             // A stream may be idle, but a part of a large message must not occupy memory forever.
             let frame = if self.buffer.size_bytes() > MAX_IDLE_BYTES {
                 let deadline = *deadline.get_or_insert_with(|| Instant::now() + REQUEST_TIMEOUT);
@@ -161,17 +179,14 @@ impl RequestReader {
             };
             let Some(frame) = frame else { return self.buffer.finish().map(|()| None) };
             if let Some(data) = frame?.data_ref() {
-                self.memory.grow(data.len())?;
+                self.memory.grow(2 * data.len()).or_status()?;
                 self.buffer.extend(data);
-            }
-            if self.buffer.size_bytes() > self.max_bytes {
-                return Err(errors::too_large());
             }
         }
     }
 
     /// Reads the request of a call that has only one. An empty body stands for a request with default values.
-    async fn only_message(&mut self, call: &EtcdCall) -> Result<Bytes, Status> {
+    async fn only_message(mut self, call: &EtcdCall) -> Result<Bytes, Status> {
         let read = async {
             let message = self.next().await?.unwrap_or_default();
             // Read to the end. Otherwise, the stream would be reset after the response.
@@ -184,12 +199,24 @@ impl RequestReader {
         };
         let message = tokio::time::timeout(REQUEST_TIMEOUT, read).await.map_err(|_| late())??;
         // The caller may have lost its permissions while the request was arriving.
-        call.caller.check_valid().await.map_err(errors::to_status)?;
+        call.caller.check_valid().await.or_status()?;
+        let Self { mut memory, .. } = self;
+        let (kept_bytes, parsing_bytes) = (REQUEST_COPIES * message.size_bytes(), message.parsing_bytes);
+        memory.resize(kept_bytes.max(2 * message.size_bytes() + parsing_bytes)).or_status()?;
+        let parse = move || Ok((message.into_protobuf()?, memory));
+        let (message, mut memory) = call.work(parsing_bytes, parse).await?;
+        memory.shrink_to(kept_bytes);
+        call.memory.keep(memory);
         Ok(message)
     }
 
     fn into_stream(self) -> MessageStream<Bytes> {
-        let next = |mut reader: Self| async { Ok(reader.next().await?.map(|message| (message, reader))) };
+        let next = |mut reader: Self| async {
+            let Some(message) = reader.next().await? else { return Ok(None) };
+            // Many requests may have arrived at once.
+            tokio::task::consume_budget().await;
+            Ok(Some((message.into_protobuf()?, reader)))
+        };
         futures::stream::try_unfold(self, next).boxed()
     }
 }
@@ -210,18 +237,12 @@ fn json_response(status: StatusCode, json: Bytes) -> Response<Body> {
     response
 }
 
-fn unary_response(
-    format: &WireFormat,
-    frame: Bytes,
-    memory: &MemoryBudget,
-) -> Result<Response<Body>, Status> {
-    // The response stays in memory until the client reads it.
-    let frame = memory.track(format.response(frame)?);
-    if let WireFormat::Json(_) = format {
-        return Ok(json_response(StatusCode::OK, frame));
+fn unary_response(is_grpc: bool, response: Bytes) -> Response<Body> {
+    if !is_grpc {
+        return json_response(StatusCode::OK, response);
     }
-    let frames = [Frame::data(frame), Frame::trailers(success())].map(Ok::<_, Infallible>);
-    Ok(with_type(Body::new(StreamBody::new(futures::stream::iter(frames))), GRPC))
+    let frames = [Frame::data(response), Frame::trailers(success())].map(Ok::<_, Infallible>);
+    with_type(Body::new(StreamBody::new(futures::stream::iter(frames))), GRPC)
 }
 
 fn success() -> HeaderMap {
@@ -230,16 +251,13 @@ fn success() -> HeaderMap {
 
 /// Sends responses up to the first error or the first `None`. In JSON, each of them is a line.
 fn streamed_response(
-    format: WireFormat,
+    is_grpc: bool,
     mut responses: futures::stream::BoxStream<'static, Option<Result<Bytes, Status>>>,
-    memory: MemoryBudget,
 ) -> Response<Body> {
-    let is_grpc = matches!(format, WireFormat::Grpc);
     let frames = async_stream::stream! {
         while let Some(Some(response)) = responses.next().await {
-            match response.and_then(|frame| format.response(frame)) {
-                Ok(frame) if is_grpc => yield Frame::data(memory.track(frame)),
-                Ok(json) => yield Frame::data(memory.track([br#"{"result":"#, &json[..], b"}\n"].concat().into())),
+            match response {
+                Ok(response) => yield Frame::data(response),
                 Err(status) if is_grpc => return yield Frame::trailers(status.into_http::<()>().into_parts().0.headers),
                 Err(status) => return yield Frame::data(format!("{}\n", json!({ "error": error_json(&status) })).into()),
             }

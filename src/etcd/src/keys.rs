@@ -60,3 +60,14 @@ impl KeyPrefix {
 pub fn memory_bytes(kv: &KeyValue) -> usize {
     size_of::<KeyValue>() + kv.key.len() + kv.value.len()
 }
+
+/// Copies a key and its value. They are often slices of a much larger page, which they would keep in memory.
+pub fn detached(kv: &KeyValue) -> KeyValue {
+    let mut value = Bytes::from([&kv.key[..], &kv.value].concat());
+    KeyValue { key: value.split_to(kv.key.len()), value, ..kv.clone() }
+}
+
+/// Returns the later of two ends of ranges. `None` is later than all keys.
+pub fn later_end<'a>(a: &'a Option<Bytes>, b: &'a Option<Bytes>) -> &'a Option<Bytes> {
+    if a.is_none() || (b.is_some() && a >= b) { a } else { b }
+}

@@ -3,10 +3,11 @@
 use futures::StreamExt;
 use tonic::Status;
 
-use crate::call::{EtcdCall, MessageStream};
+use crate::call::{EtcdCall, MEMORY_PATIENCE, MessageStream};
 use crate::errors::{self, OrStatus};
 use crate::pb;
 use kvorum_client::Lease;
+use kvorum_memory::Purpose;
 use kvorum_rpc::v1::lease_request::What;
 use kvorum_types::{Timestamp, limits};
 
@@ -14,6 +15,10 @@ use kvorum_types::{Timestamp, limits};
 const MIN_TTL_S: i64 = 2;
 /// The number of requests of a keep-alive stream that are handled concurrently.
 const CONCURRENT_RENEWALS: usize = 64;
+/// The size of a lease in the response of `LeaseLeases`.
+const LISTED_LEASE_BYTES: usize = 16;
+/// The memory for a renewal in progress.
+const RENEWAL_BYTES: usize = 8 * 1024;
 
 async fn send(
     call: &EtcdCall,
@@ -61,7 +66,9 @@ pub fn keep_alive(
         async move {
             let id = request?.id;
             call.caller.check_valid().await.or_status()?;
-            let (lease, header) = send(&call, id, What::KeepAlive(true)).await?;
+            let memory = call.memory.reserve_within(Purpose::Streams, RENEWAL_BYTES, MEMORY_PATIENCE).await;
+            let _memory = memory.or_status()?;
+            let (lease, header) = Box::pin(send(&call, id, What::KeepAlive(true))).await?;
             Ok(pb::LeaseKeepAliveResponse { header, id, ttl: lease.map_or(0, |lease| seconds(lease.ttl_ms)) })
         }
     };
@@ -76,6 +83,7 @@ pub async fn time_to_live(
     let missing =
         pb::LeaseTimeToLiveResponse { header, id: request.id, ttl: -1, granted_ttl: 0, keys: Vec::new() };
     let Some(lease) = lease else { return Ok(missing) };
+    call.reserve_response(lease.keys.iter().map(|key| size_of_val(key) + key.len()).sum())?;
     let keys = lease.keys.iter().filter_map(|key| call.prefix().strip(key)).collect();
     Ok(pb::LeaseTimeToLiveResponse {
         ttl: seconds(lease.remaining_ms),
@@ -87,6 +95,7 @@ pub async fn time_to_live(
 
 pub async fn leases(call: &EtcdCall, _: pb::LeaseLeasesRequest) -> Result<pb::LeaseLeasesResponse, Status> {
     let reply = call.client().lease_request(0, What::List(true)).await.or_status()?;
+    call.reserve_response(reply.leases.len() * LISTED_LEASE_BYTES)?;
     let leases = reply.leases.iter().map(|lease| pb::LeaseStatus { id: lease.id.cast_signed() }).collect();
     Ok(pb::LeaseLeasesResponse { header: call.header(Timestamp(reply.ts)), leases })
 }

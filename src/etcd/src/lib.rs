@@ -17,13 +17,20 @@ pub mod pb;
 
 mod errors;
 mod keys;
-pub mod semantics;
 
-mod budget;
-mod counts;
+mod json;
 mod node;
 mod range_index;
+mod range_set;
+mod revision;
+mod turns;
 
+pub mod semantics;
+mod window;
+
+pub mod wire;
+
+mod counts;
 mod gets;
 mod hub;
 
@@ -32,14 +39,16 @@ mod call;
 mod auth;
 mod lease;
 mod range;
-mod txn;
 mod watch;
+
+mod snapshot;
+
+mod txn;
 
 mod cluster;
 mod locks;
 
 mod methods;
-pub mod wire;
 
 mod http;
 

@@ -9,14 +9,14 @@
 //! job/c1   created at 15   waits for job/3f
 //! ```
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use futures::StreamExt;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use crate::call::{EtcdCall, MessageStream};
+use crate::errors::OrStatus;
+use crate::keys::selected;
 use crate::pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::pb::event::EventType;
 use crate::pb::range_request::{SortOrder, SortTarget};
@@ -25,6 +25,7 @@ use crate::pb::response_op::Response;
 use crate::pb::watch_create_request::FilterType;
 use crate::pb::watch_request::RequestUnion;
 use crate::pb::{self, KeyValue, LeaderKey, RangeRequest, ResponseHeader, TxnRequest, WatchCreateRequest};
+use crate::revision::timestamp;
 use crate::{errors, lease, range, txn, watch};
 
 /// The time to live of the lease for a contender without one.
@@ -36,9 +37,11 @@ fn contenders(name: &[u8]) -> RangeRequest {
     RangeRequest { key, range_end, ..RangeRequest::default() }
 }
 
+/// Returns the request for the oldest or the newest contender, without its value.
 fn by_age(name: &[u8], order: SortOrder) -> RangeRequest {
     RangeRequest {
         limit: 1,
+        keys_only: true,
         sort_order: order.into(),
         sort_target: SortTarget::Create.into(),
         ..contenders(name)
@@ -102,7 +105,7 @@ async fn acquire(
     let (call, abandoned) = (call.clone(), CancellationToken::new());
     let _on_drop = abandoned.clone().drop_guard();
     // Run in a separate task, which can clean up after the call was cancelled.
-    let contend = tokio::spawn(async move {
+    let contend = tokio::spawn(kvorum_memory::inherit(async move {
         let (own, is_new) = enqueue(&call, name, lease, value).await?;
         match abandoned
             .run_until_cancelled(wait_for_turn(&call, &own))
@@ -118,7 +121,7 @@ async fn acquire(
                 Err(status)
             }
         }
-    });
+    }));
     contend.await.map_err(|_| errors::stopped())?.map_err(unknown)
 }
 
@@ -131,7 +134,9 @@ async fn enqueue(
     value: Option<Bytes>,
 ) -> Result<(LeaderKey, bool), Status> {
     let request = contenders(&name);
-    call.check_read(&crate::keys::selected(&request.key, &request.range_end)).await?;
+    let keys = call.prefix().stored_range(&selected(&request.key, &request.range_end));
+    kvorum_rpc::validate::non_empty_range(&keys).or_status()?;
+    call.caller.check_keys(&[], &[keys]).await.or_status()?;
     let lease = match lease {
         0 => lease::grant(call, pb::LeaseGrantRequest { ttl: DEFAULT_TTL_S, id: 0 }).await?.id,
         lease => lease,
@@ -154,17 +159,15 @@ async fn enqueue(
 
 async fn wait_for_turn(call: &EtcdCall, own: &LeaderKey) -> Result<Option<ResponseHeader>, Status> {
     loop {
-        let before = RangeRequest {
-            max_create_revision: own.rev - 1,
-            keys_only: true,
-            ..by_age(&own.name, SortOrder::Descend)
-        };
-        let response = txn::txn(call, if_created(own, Request::RequestRange(before))).await?;
-        let header = response.header;
-        if !response.succeeded {
+        let before =
+            RangeRequest { max_create_revision: own.rev - 1, ..by_age(&own.name, SortOrder::Descend) };
+        let pb::RangeResponse { header, mut kvs, .. } = range::range(call, before).await?;
+        // If the caller's key still exists, it also existed at the revision of `header`.
+        let own_key = RangeRequest { key: own.key.clone(), keys_only: true, ..RangeRequest::default() };
+        if range::range(call, own_key).await?.kvs.pop().is_none_or(|kv| kv.create_revision != own.rev) {
             return Err(Status::unknown("mutex: session is expired"));
         }
-        let Some(before) = first_key(response) else { return Ok(header) };
+        let Some(before) = kvs.pop() else { return Ok(header) };
         let (start_revision, filters) = (revision(header) + 1, vec![FilterType::Noput.into()]);
         let deletion =
             |key| WatchCreateRequest { key, start_revision, filters: filters.clone(), ..Default::default() };
@@ -217,49 +220,50 @@ pub async fn resign(call: &EtcdCall, request: pb::ResignRequest) -> Result<pb::R
 }
 
 pub async fn leader(call: &EtcdCall, request: pb::LeaderRequest) -> Result<pb::LeaderResponse, Status> {
-    let mut oldest = range::range(call, by_age(&request.name, SortOrder::Ascend)).await?;
-    let kv = oldest.kvs.pop().ok_or_else(|| Status::unknown("election: no leader"))?;
-    Ok(pb::LeaderResponse { header: oldest.header, kv: Some(kv) })
+    let found = leader_at(call, &request.name, 0).await?;
+    if found.kv.is_some() { Ok(found) } else { Err(Status::unknown("election: no leader")) }
 }
 
-/// Reports each new leader, and each new value of the leader.
+/// Returns the oldest candidate at a revision, or now if it is 0. Reads the value of no other candidate.
+async fn leader_at(call: &EtcdCall, name: &[u8], at: i64) -> Result<pb::LeaderResponse, Status> {
+    let mut oldest =
+        range::range(call, RangeRequest { revision: at, ..by_age(name, SortOrder::Ascend) }).await?;
+    let header = if at > 0 { call.header(timestamp(at)) } else { oldest.header };
+    let Some(KeyValue { key, .. }) = oldest.kvs.pop() else {
+        return Ok(pb::LeaderResponse { header, kv: None });
+    };
+    let with_value = RangeRequest { key, revision: revision(header), ..RangeRequest::default() };
+    Ok(pb::LeaderResponse { header, kv: range::range(call, with_value).await?.kvs.pop() })
+}
+
+/// Reports each new leader, and each new value of the leader. While there is a leader, only its key is watched.
 pub fn observe(call: EtcdCall, request: pb::LeaderRequest) -> MessageStream<pb::LeaderResponse> {
     Box::pin(async_stream::try_stream! {
-        let all = contenders(&request.name);
-        let found = range::range(&call, all.clone()).await?;
-        let mut candidates: BTreeMap<Bytes, KeyValue> = found.kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
-        let mut reported = None;
-        if let Some(kv) = new_leader(&candidates, &mut reported) {
-            yield pb::LeaderResponse { header: found.header, kv: Some(kv) };
-        }
-        let start_revision = revision(found.header) + 1;
-        let changes = WatchCreateRequest { key: all.key, range_end: all.range_end, start_revision, ..Default::default() };
-        let mut responses = watch_all(&call, vec![changes]);
-        while let Some(response) = responses.next().await.transpose()? {
-            if response.canceled {
-                Err(Status::unknown("etcdserver: the watch for the election was cancelled"))?;
+        let mut at = 0;
+        loop {
+            let found = leader_at(&call, &request.name, at).await?;
+            let (start_revision, has_leader) = (revision(found.header) + 1, found.kv.is_some());
+            let RangeRequest { key, range_end, .. } = match &found.kv {
+                Some(kv) => RangeRequest { key: Bytes::copy_from_slice(&kv.key), ..RangeRequest::default() },
+                None => contenders(&request.name),
+            };
+            if has_leader {
+                yield found;
             }
-            let revision_of = |event: &pb::Event| event.kv.as_ref().map(|kv| kv.mod_revision);
-            for events in response.events.chunk_by(|a, b| revision_of(a) == revision_of(b)) {
-                for (kind, kv) in events.iter().filter_map(|event| Some((event.r#type(), event.kv.as_ref()?))) {
-                    match kind {
-                        EventType::Put => candidates.insert(kv.key.clone(), kv.clone()),
-                        EventType::Delete => candidates.remove(&kv.key),
-                    };
+            let changes = WatchCreateRequest { key, range_end, start_revision, fragment: true, ..Default::default() };
+            let mut responses = watch_all(&call, vec![changes]);
+            at = 'changes: loop {
+                let response = responses.next().await.transpose()?.filter(|response| !response.canceled);
+                let events = response.ok_or_else(|| Status::unknown("etcdserver: the watch for the election was cancelled"))?.events;
+                // The events stay in memory until the last of them has been reported.
+                let _memory = call.take_response_memory();
+                for (kind, kv) in events.into_iter().filter_map(|event| Some((event.r#type(), event.kv?))) {
+                    if kind == EventType::Delete || !has_leader {
+                        break 'changes kv.mod_revision;
+                    }
+                    yield pb::LeaderResponse { header: call.header(timestamp(kv.mod_revision)), kv: Some(kv) };
                 }
-                if let Some(kv) = new_leader(&candidates, &mut reported) {
-                    yield pb::LeaderResponse { header: response.header, kv: Some(kv) };
-                }
-            }
+            };
         }
     })
-}
-
-/// Returns the oldest candidate, unless it is the one in `reported`.
-fn new_leader(candidates: &BTreeMap<Bytes, KeyValue>, reported: &mut Option<KeyValue>) -> Option<KeyValue> {
-    let leader = candidates
-        .values()
-        .min_by_key(|kv| kv.create_revision)
-        .filter(|kv| Some(*kv) != reported.as_ref())?;
-    Some(reported.insert(leader.clone()).clone())
 }

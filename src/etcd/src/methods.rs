@@ -1,23 +1,27 @@
 //! The table of all calls. Their handlers take and return encoded messages, so that gRPC and JSON can share them.
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use prost::Message;
 use tonic::Status;
 
 use crate::call::{EtcdCall, MessageStream};
+use crate::errors::{self, OrStatus};
 use crate::node::EtcdRule::{self, Admin, AnyGrant, Login, Operator, Waiting};
-use crate::{auth, cluster, lease, locks, range, txn, watch};
+use crate::{auth, cluster, lease, locks, pb, range, semantics, txn, watch};
+use kvorum_memory::Purpose;
 
-/// In gRPC, each message is preceded by a compression flag and its length.
-pub const FRAME_HEADER_BYTES: usize = 5;
+/// The memory for an operation of a transaction, from its decoding to its execution.
+const TXN_OPERATION_BYTES: usize = 1536;
 
-/// Requests are encoded messages. Responses also have a frame header, which saves gRPC a copy.
+type HandlerFuture<T> = BoxFuture<'static, Result<T, Status>>;
+
+/// Requests are protobuf messages. Responses are in the format of the call, ready to be sent.
 #[derive(Clone, Copy)]
 pub enum MethodHandler {
-    Unary(fn(EtcdCall, Bytes) -> BoxFuture<'static, Result<Bytes, Status>>),
-    Responses(fn(EtcdCall, Bytes) -> Result<MessageStream<Bytes>, Status>),
+    Unary(fn(EtcdCall, Bytes) -> HandlerFuture<Bytes>),
+    Responses(fn(EtcdCall, Bytes) -> HandlerFuture<MessageStream<Bytes>>),
     Duplex(fn(EtcdCall, MessageStream<Bytes>) -> MessageStream<Bytes>),
     /// Contains the reason, and what to do instead.
     Unsupported(&'static str),
@@ -31,26 +35,39 @@ pub struct EtcdMethod {
     pub(crate) handler: MethodHandler,
 }
 
-fn decode<T: Message + Default>(message: Bytes) -> Result<T, Status> {
-    T::decode(message)
-        .map_err(|error| Status::invalid_argument(format!("kvorum: the request is malformed: {error}")))
+async fn decode<T: Message + Default + 'static>(call: &EtcdCall, message: Bytes) -> Result<T, Status> {
+    call.work(message.len(), || T::decode(message).map_err(errors::malformed)).await
 }
 
-fn encode(message: &impl Message) -> Result<Bytes, Status> {
-    let size_bytes = message.encoded_len();
-    let length = u32::try_from(size_bytes)
-        .map_err(|_| Status::resource_exhausted("kvorum: the response is too large"))?;
-    let mut frame = Vec::with_capacity(FRAME_HEADER_BYTES + size_bytes);
-    frame.put_u8(0);
-    frame.put_u32(length);
-    message.encode(&mut frame).map_err(|error| Status::internal(error.to_string()))?;
-    Ok(frame.into())
+/// Decodes a transaction. It is the only request with a list of messages, which need far more memory than their encoding.
+async fn decode_txn(call: &EtcdCall, message: Bytes) -> Result<pb::TxnRequest, Status> {
+    let memory = call.memory.clone();
+    call.work(8 * message.len(), move || {
+        let size_bytes = semantics::count_operations(&message)? * TXN_OPERATION_BYTES;
+        memory.keep(memory.reserve(Purpose::Requests, size_bytes).or_status()?);
+        pb::TxnRequest::decode(message).map_err(errors::malformed)
+    })
+    .await
+}
+
+fn encode_all<T: Message + 'static>(call: EtcdCall, mut responses: MessageStream<T>) -> MessageStream<Bytes> {
+    Box::pin(async_stream::try_stream! {
+        while let Some(response) = responses.next().await {
+            yield call.encode(response?).await?;
+        }
+    })
 }
 
 macro_rules! unary {
     ($handler:path) => {
+        unary!($handler, decode)
+    };
+    ($handler:path, $decode:path) => {
         MethodHandler::Unary(|call, request| {
-            Box::pin(async move { encode(&$handler(&call, decode(request)?).await?) })
+            Box::pin(async move {
+                let response = $handler(&call, $decode(&call, request).await?).await?;
+                call.encode(response).await
+            })
         })
     };
 }
@@ -58,15 +75,20 @@ macro_rules! unary {
 macro_rules! responses {
     ($handler:path) => {
         MethodHandler::Responses(|call, request| {
-            Ok($handler(call, decode(request)?).map(|one| encode(&one?)).boxed())
+            Box::pin(async move {
+                let responses = $handler(call.clone(), decode(&call, request).await?);
+                Ok(encode_all(call, responses))
+            })
         })
     };
 }
 
+// The requests of these streams are small.
 macro_rules! duplex {
     ($handler:path) => {
         MethodHandler::Duplex(|call, requests| {
-            $handler(call, requests.map(|request| decode(request?)).boxed()).map(|one| encode(&one?)).boxed()
+            let requests = requests.map(|request| Message::decode(request?).map_err(errors::malformed));
+            encode_all(call.clone(), $handler(call, requests.boxed()))
         })
     };
 }
@@ -94,7 +116,7 @@ const fn method(
 pub static METHODS: &[EtcdMethod] = &[
     method("/etcdserverpb.KV/Range", &["/kv/range"], AnyGrant, unary!(range::range)),
     method("/etcdserverpb.KV/Put", &["/kv/put"], AnyGrant, unary!(txn::put)),
-    method("/etcdserverpb.KV/Txn", &["/kv/txn"], AnyGrant, unary!(txn::txn)),
+    method("/etcdserverpb.KV/Txn", &["/kv/txn"], AnyGrant, unary!(txn::txn, decode_txn)),
     method("/etcdserverpb.KV/DeleteRange", &["/kv/deleterange"], AnyGrant, unary!(txn::delete_range)),
     method("/etcdserverpb.KV/RangeStream", &[], AnyGrant, responses!(range::range_stream)),
     method("/etcdserverpb.KV/Compact", &["/kv/compaction"], Operator, unary!(range::compact)),
@@ -142,3 +164,18 @@ pub static METHODS: &[EtcdMethod] = &[
     method("/etcdserverpb.Auth/RoleGrantPermission", &["/auth/role/grant"], Admin, unary!(auth::role_grant_permission)),
     method("/etcdserverpb.Auth/RoleRevokePermission", &["/auth/role/revoke"], Admin, unary!(auth::role_revoke_permission)),
 ];
+
+#[cfg(test)]
+mod tests {
+    use prost_reflect::DescriptorPool;
+
+    use super::*;
+    use crate::wire::WireFormat;
+
+    #[test]
+    fn every_method_of_the_protos_is_in_the_table() {
+        let pool = DescriptorPool::decode(pb::DESCRIPTORS).expect("descriptors");
+        assert_eq!(pool.services().map(|service| service.methods().len()).sum::<usize>(), METHODS.len());
+        assert!(METHODS.iter().all(|method| WireFormat::json(method.grpc_path).is_some()));
+    }
+}

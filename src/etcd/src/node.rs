@@ -8,6 +8,7 @@ use tonic::Status;
 use tonic::codegen::http::Extensions;
 
 use kvorum_client::Client;
+use kvorum_memory::MemoryAccount;
 use kvorum_rpc::v1;
 use kvorum_types::{KeyRange, Result, Timestamp};
 
@@ -58,6 +59,9 @@ pub trait EtcdNode: Send + Sync + 'static {
 
     fn status(&self) -> v1::GetStatusReply;
 
+    /// Returns the account for the memory that belongs to no caller.
+    fn node_memory(&self) -> MemoryAccount;
+
     /// Whether callers are authenticated.
     fn has_users(&self) -> bool;
 }
@@ -72,8 +76,8 @@ pub trait EtcdCaller: Send + Sync {
     /// token doesn't matter during a call, because etcd's clients wouldn't open their streams again.
     async fn check_valid(&self) -> Result<()>;
 
-    /// Like [`check_valid`](Self::check_valid), and also checks that the caller may read these stored keys.
-    async fn check_read(&self, range: &KeyRange) -> Result<()>;
+    /// Like [`check_valid`](Self::check_valid), and also checks that the caller may read and write these stored keys.
+    async fn check_keys(&self, reads: &[KeyRange], writes: &[KeyRange]) -> Result<()>;
 
     /// Raises the compacted revision.
     async fn compact(&self, revision: i64) -> Result<()>;

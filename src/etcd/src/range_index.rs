@@ -1,68 +1,128 @@
-//! Finds the ranges that contain a key.
+//! Finds the ranges that contain at least one of several keys.
 //!
-//! All keys of a range begin with the common prefix of its start and its end. The ranges are grouped by this prefix,
-//! so a search needs one lookup for each distinct prefix length:
+//! The index is an interval tree: a search tree by the start of the ranges, in which each node knows the greatest end
+//! below it. Random priorities keep it balanced (a treap).
 //!
 //! ```text
-//! "pod/a/".."pod/a0"   group "pod/a"        the key "pod/a/1" is searched in the groups "", "pod/a", "pod/a/1"
-//! "a".."z"             group ""
+//!                 f..h (ends by z)
+//!                /                \
+//!      a..c (ends by c)      m..z (ends by z)         a search for "g" skips a..c, because c <= g
 //! ```
+//!
+//! A search visits each range at most once, however many of the keys it contains.
 
-use std::collections::{BTreeMap, HashMap};
-use std::hash::Hash;
+use std::hash::{BuildHasher, Hash, RandomState};
 
 use bytes::Bytes;
 
+use crate::keys::later_end;
 use kvorum_types::KeyRange;
 
 pub struct RangeIndex<Id> {
-    groups: HashMap<Bytes, HashMap<Id, KeyRange>>,
-    /// The number of groups for each length of the prefix.
-    lengths: BTreeMap<usize, usize>,
+    root: IntervalTree<Id>,
+    priorities: RandomState,
+}
+
+type IntervalTree<Id> = Option<Box<IntervalNode<Id>>>;
+
+struct IntervalNode<Id> {
+    id: Id,
+    range: KeyRange,
+    priority: u64,
+    /// The greatest end in this subtree.
+    max_end: Option<Bytes>,
+    left: IntervalTree<Id>,
+    right: IntervalTree<Id>,
 }
 
 impl<Id> Default for RangeIndex<Id> {
     fn default() -> Self {
-        Self { groups: HashMap::new(), lengths: BTreeMap::new() }
+        Self { root: None, priorities: RandomState::new() }
     }
 }
 
-fn group_of(range: &KeyRange) -> Bytes {
-    let end = range.end.as_deref().unwrap_or_default();
-    range.start.slice(..range.start.iter().zip(end).take_while(|(a, b)| a == b).count())
-}
-
-impl<Id: Copy + Eq + Hash> RangeIndex<Id> {
+impl<Id: Copy + Ord + Hash> RangeIndex<Id> {
+    /// Adds a range. An id may have several ranges, if their starts differ.
     pub fn insert(&mut self, id: Id, range: &KeyRange) {
-        let prefix = group_of(range);
-        if !self.groups.contains_key(&prefix) {
-            *self.lengths.entry(prefix.len()).or_default() += 1;
-        }
-        self.groups.entry(prefix).or_default().insert(id, range.clone());
+        let (priority, max_end) = (self.priorities.hash_one((id, &range.start)), range.end.clone());
+        let node = IntervalNode { id, range: range.clone(), priority, max_end, left: None, right: None };
+        let (before, after) = split(self.root.take(), &|node| node.position() < (&range.start, id));
+        self.root = join(join(before, Some(Box::new(node))), after);
     }
 
     pub fn remove(&mut self, id: Id, range: &KeyRange) {
-        let prefix = group_of(range);
-        let Some(group) = self.groups.get_mut(&prefix) else { return };
-        group.remove(&id);
-        if group.is_empty() {
-            self.groups.remove(&prefix);
-            self.lengths.entry(prefix.len()).and_modify(|count| *count -= 1);
-            self.lengths.retain(|_, count| *count > 0);
-        }
+        let (before, rest) = split(self.root.take(), &|node| node.position() < (&range.start, id));
+        let (_, after) = split(rest, &|node| node.position() == (&range.start, id));
+        self.root = join(before, after);
     }
 
-    pub fn containing<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = Id> + 'a {
-        let groups =
-            self.lengths.range(..=key.len()).filter_map(|(length, _)| self.groups.get(&key[..*length]));
-        groups.flatten().filter(|(_, range)| range.contains(key)).map(|(id, _)| *id)
+    /// Calls `found` for each range that contains the key of an item. The items must be sorted by key. Returns the
+    /// number of ranges that were examined.
+    pub fn search<T>(&self, items: &[T], key: fn(&T) -> &[u8], mut found: impl FnMut(Id)) -> usize {
+        search(&self.root, items, key, &mut found)
     }
+}
+
+impl<Id: Copy> IntervalNode<Id> {
+    fn position(&self) -> (&Bytes, Id) {
+        (&self.range.start, self.id)
+    }
+
+    fn updated(mut self: Box<Self>) -> IntervalTree<Id> {
+        let ends = [&self.left, &self.right].into_iter().flatten().map(|child| &child.max_end);
+        self.max_end = ends.fold(&self.range.end, later_end).clone();
+        Some(self)
+    }
+}
+
+fn split<Id: Copy>(
+    tree: IntervalTree<Id>,
+    is_before: &impl Fn(&IntervalNode<Id>) -> bool,
+) -> (IntervalTree<Id>, IntervalTree<Id>) {
+    let Some(mut node) = tree else { return (None, None) };
+    if is_before(&node) {
+        let (before, after) = split(node.right.take(), is_before);
+        node.right = before;
+        (node.updated(), after)
+    } else {
+        let (before, after) = split(node.left.take(), is_before);
+        node.left = after;
+        (before, node.updated())
+    }
+}
+
+fn join<Id: Copy>(before: IntervalTree<Id>, after: IntervalTree<Id>) -> IntervalTree<Id> {
+    match (before, after) {
+        (Some(mut before), Some(after)) if before.priority > after.priority => {
+            before.right = join(before.right.take(), Some(after));
+            before.updated()
+        }
+        (Some(before), Some(mut after)) => {
+            after.left = join(Some(before), after.left.take());
+            after.updated()
+        }
+        (before, after) => before.or(after),
+    }
+}
+
+fn search<Id: Copy, T>(
+    tree: &IntervalTree<Id>,
+    items: &[T],
+    key: fn(&T) -> &[u8],
+    found: &mut impl FnMut(Id),
+) -> usize {
+    let Some(node) = tree.as_ref().filter(|_| !items.is_empty()) else { return 0 };
+    let is_before_end = |item: &T| node.max_end.as_ref().is_none_or(|end| key(item) < &end[..]);
+    let items = &items[..items.partition_point(is_before_end)];
+    let from_start = &items[items.partition_point(|item| key(item) < &node.range.start[..])..];
+    if from_start.first().is_some_and(|item| node.range.contains(key(item))) {
+        found(node.id);
+    }
+    1 + search(&node.left, items, key, found) + search(&node.right, from_start, key, found)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use proptest::prelude::*;
 
     use super::*;
@@ -73,21 +133,36 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_search_finds_exactly_the_ranges_that_contain_the_key(
+        fn a_search_finds_each_range_that_contains_a_key_once(
             ranges in proptest::collection::vec((key(), proptest::option::of(key()), any::<bool>()), 0..20),
-            key in key(),
+            keys in proptest::collection::btree_set(key(), 0..4),
         ) {
             let ranges: Vec<_> = ranges.into_iter().map(|(start, end, kept)| (KeyRange::new(start, end), kept)).collect();
             let mut index = RangeIndex::default();
             ranges.iter().enumerate().for_each(|(id, (range, _))| index.insert(id, range));
-            let mut expected = BTreeSet::new();
+            let (mut expected, mut found) = (Vec::new(), Vec::new());
             for (id, (range, is_kept)) in ranges.iter().enumerate() {
                 match is_kept {
-                    true => expected.extend(range.contains(&key).then_some(id)),
+                    true => expected.extend(keys.iter().any(|key| range.contains(key)).then_some(id)),
                     false => index.remove(id, range),
                 }
             }
-            prop_assert_eq!(index.containing(&key).collect::<BTreeSet<_>>(), expected);
+            index.search(&Vec::from_iter(keys), |key| key, |id| found.push(id));
+            found.sort_unstable();
+            prop_assert_eq!(found, expected);
+        }
+    }
+
+    #[test]
+    fn a_search_examines_no_range_twice_and_few_that_do_not_match() {
+        let mut index = RangeIndex::default();
+        for id in 0..10_000 {
+            index.insert(id, &KeyRange::new(Bytes::from(format!("a{id}")), Some("c".into())));
+        }
+        let keys: Vec<Bytes> = (0..1000).map(|number| format!("b{number:03}").into()).collect();
+        assert_eq!(index.search(&keys, |key| key, drop), 10_000);
+        for key in ["a", "d"] {
+            assert!(index.search(&[key], |key| key.as_bytes(), drop) < 100);
         }
     }
 }

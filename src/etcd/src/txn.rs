@@ -7,28 +7,30 @@
 //! | everything else | a transaction, which is repeated after conflicts |
 //!
 //! If a transaction has a put, the ranges that only its response needs are also read afterwards, at its timestamp. So the
-//! contenders for a lock, which each put a key and read all the others, don't conflict.
+//! contenders for a lock, which each put a key and read all the others, don't conflict. These ranges are also read
+//! before the commit, so that a response over the budget is refused before anything is written.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt};
 use tonic::Status;
 
-use crate::budget::BudgetShare;
 use crate::call::EtcdCall;
 use crate::errors::{self, OrStatus, to_status};
-use crate::keys::{KeyPrefix, is_single, memory_bytes, selected};
+use crate::keys::{KeyPrefix, is_single};
 use crate::pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::pb::request_op::Request;
 use crate::pb::response_op::Response;
-use crate::pb::{self, Compare, RangeResponse, RequestOp, TxnRequest, TxnResponse};
-use crate::range;
-use crate::semantics::{self, ChosenBranch, KeyValues, NeededRange};
-use kvorum_client::{Batch, Expect, Record, Row, ScanOptions, Txn};
+use crate::pb::{self, Compare, RequestOp, TxnRequest, TxnResponse};
+use crate::semantics::{self, ChosenBranch, KeyValues, NeededRange, TxnCost};
+use crate::snapshot::{AttemptError, TxnSnapshot, work_bytes};
+use kvorum_client::{Batch, Expect, ScanOptions, Txn};
 use kvorum_rpc::v1::lease_request::What;
-use kvorum_types::limits::KEYS_PER_READ;
+use kvorum_rpc::validate;
 use kvorum_types::{Error, ErrorKind, KeyRange, Timestamp, limits};
 
-/// The memory for the response of a batch is not reserved in advance, so it must be small.
+/// The maximum number of keys that a branch of a batch reads. They are read after the commit, so they must always fit
+/// into a response.
 const MAX_BATCH_READS: usize = 4;
 
 impl From<Request> for RequestOp {
@@ -77,13 +79,36 @@ async fn alone(
 }
 
 pub async fn txn(call: &EtcdCall, request: TxnRequest) -> Result<TxnResponse, Status> {
-    semantics::check_txn(&request)?;
-    call.api.responses.check_available()?;
+    let (operations, request) = (operation_count(&request), Arc::new(request));
+    let (checked, prefix) = (request.clone(), call.prefix().clone());
+    let [reads, writes] = call.work(work_bytes(operations, 0), move || check(&prefix, &checked)).await?;
+    call.caller.check_keys(&reads, &writes).await.or_status()?;
+    drop((reads, writes));
     let (response, at) = match as_batch(call.prefix(), &request) {
         Some(batch) => run_batch(call, &request, batch).await?,
-        None => Box::pin(run_transaction(call, &request)).await?,
+        None => Box::pin(run_transaction(call, &request, operations)).await?,
     };
     Ok(TxnResponse { header: call.header(at), ..response })
+}
+
+fn operation_count(txn: &TxnRequest) -> usize {
+    let count = |operation: &RequestOp| match &operation.request {
+        Some(Request::RequestTxn(nested)) => 1 + operation_count(nested),
+        _ => 1,
+    };
+    txn.compare.len() + txn.success.iter().chain(&txn.failure).map(count).sum::<usize>()
+}
+
+/// Checks a transaction, and returns the stored keys that any of its branches may read and write.
+fn check(prefix: &KeyPrefix, request: &TxnRequest) -> Result<[Vec<KeyRange>; 2], Status> {
+    semantics::check_txn(request)?;
+    let semantics::AccessedKeys { mut reads, mut writes } = semantics::accessed_keys(request);
+    for range in reads.iter_mut().chain(&mut writes) {
+        *range = prefix.stored_range(range);
+        if is_single(range) { validate::key(&range.start) } else { validate::non_empty_range(range) }
+            .or_status()?;
+    }
+    Ok([reads, writes])
 }
 
 fn is_plain(put: &pb::PutRequest) -> bool {
@@ -92,26 +117,27 @@ fn is_plain(put: &pb::PutRequest) -> bool {
 
 /// Returns the conditions and writes of a transaction as a batch, if a batch can express them.
 fn as_batch(prefix: &KeyPrefix, request: &TxnRequest) -> Option<Batch> {
-    let (mut batch, mut has_writes, mut reads) = (Batch::new(), false, 0);
+    let (mut batch, mut has_writes) = (Batch::new(), false);
     for compare in &request.compare {
         batch = batch.when(prefix.stored(&compare.key), expectation(compare)?);
     }
     for (operations, is_success) in [(&request.success, true), (&request.failure, false)] {
+        let mut reads = 0;
         for operation in operations {
             batch = match operation.request.as_ref()? {
                 Request::RequestRange(read) if read.range_end.is_empty() && read.revision <= 0 => {
-                    // After the batch, it would be too late to reject the key.
-                    kvorum_rpc::validate::key(&prefix.stored(&read.key)).ok()?;
                     reads += 1;
                     continue;
                 }
                 Request::RequestPut(put) if is_plain(put) => {
+                    reads += usize::from(put.prev_kv);
                     match (prefix.stored(&put.key), put.value.clone()) {
                         (key, value) if is_success => batch.then_put(key, value),
                         (key, value) => batch.otherwise_put(key, value),
                     }
                 }
                 Request::RequestDeleteRange(delete) if delete.range_end.is_empty() => {
+                    reads += 1;
                     match prefix.stored(&delete.key) {
                         key if is_success => batch.then_delete(key),
                         key => batch.otherwise_delete(key),
@@ -121,8 +147,11 @@ fn as_batch(prefix: &KeyPrefix, request: &TxnRequest) -> Option<Batch> {
             };
             has_writes = true;
         }
+        if reads > MAX_BATCH_READS {
+            return None;
+        }
     }
-    (has_writes && reads <= MAX_BATCH_READS).then_some(batch)
+    has_writes.then_some(batch)
 }
 
 fn expectation(compare: &Compare) -> Option<Expect> {
@@ -149,85 +178,66 @@ async fn run_batch(
     request: &TxnRequest,
     batch: Batch,
 ) -> Result<(TxnResponse, Timestamp), Status> {
-    for operation in request.success.iter().chain(&request.failure) {
-        if let Some(Request::RequestRange(read)) = &operation.request {
-            call.check_read(&selected(&read.key, &read.range_end)).await?;
-        }
-    }
     let outcome = call.client().batch(batch).await.or_status()?;
     let (at, mut kvs) = (outcome.commit_ts, KeyValues::new());
-    let branch = ChosenBranch::new(request, outcome.succeeded, &kvs);
-    let keys: Vec<Bytes> =
-        branch.needed_ranges().iter().map(|one| call.prefix().stored(&one.range.start)).collect();
-    for keys in keys.chunks(KEYS_PER_READ) {
-        // The batch may have written, so the error must not claim that nothing was done.
-        let read = call.client().get_many_at(keys, at.prev()).await;
-        let read = read.map_err(|error| errors::with_details(errors::timed_out(), &error.message))?;
-        add_records(call.prefix(), &mut kvs, keys, read.records);
-    }
-    Ok((branch.execute(&kvs, &[], at.0.cast_signed())?.response, at))
+    let respond = async {
+        let mut cost = TxnCost::new(usize::MAX);
+        let branch = ChosenBranch::new(request, outcome.succeeded, &kvs, &mut cost)?;
+        let keys: Vec<Bytes> =
+            branch.needed_ranges().iter().map(|one| call.prefix().stored(&one.range.start)).collect();
+        if !keys.is_empty() {
+            let records = call.client().get_many_at(&keys, at.prev()).await.or_status()?.records;
+            let found = keys.iter().zip(records).filter_map(|(key, record)| Some((key, record?)));
+            kvs.extend(
+                found
+                    .map(|(key, record)| call.prefix().key_value(key, record))
+                    .map(|kv| (kv.key.clone(), kv)),
+            );
+        }
+        let response = branch.execute(&kvs, &[], at.0.cast_signed(), &mut cost)?.response;
+        call.overdraw_response(cost.response_bytes)?;
+        Ok((response, at))
+    };
+    respond.await.map_err(|status| errors::after_commit(&status))
 }
 
-fn add_records(prefix: &KeyPrefix, kvs: &mut KeyValues, keys: &[Bytes], records: Vec<Option<Record>>) {
-    let found = keys.iter().zip(records).filter_map(|(key, record)| Some(prefix.key_value(key, record?)));
-    kvs.extend(found.map(|kv| (kv.key.clone(), kv)));
-}
-
-enum AttemptError {
-    Store(Error),
-    Rejected(Status),
-}
-
-impl From<Error> for AttemptError {
-    fn from(error: Error) -> Self {
-        Self::Store(error)
-    }
-}
-
-impl From<Status> for AttemptError {
-    fn from(status: Status) -> Self {
-        Self::Rejected(status)
-    }
-}
-
-/// What an attempt of a transaction has read.
-struct TxnSnapshot {
-    kvs: KeyValues,
-    /// The stored keys that were read one by one.
-    single_keys: Vec<Bytes>,
-    historical: Vec<RangeResponse>,
-    /// The ranges that are read after the commit.
+/// A transaction that is ready to be committed.
+struct PreparedTxn {
+    branch: Arc<ChosenBranch>,
+    snapshot: TxnSnapshot,
+    /// The ranges that are read again after the commit.
     deferred: Vec<NeededRange>,
-    memory: BudgetShare,
 }
 
-async fn run_transaction(call: &EtcdCall, request: &TxnRequest) -> Result<(TxnResponse, Timestamp), Status> {
+async fn run_transaction(
+    call: &EtcdCall,
+    request: &Arc<TxnRequest>,
+    operations: usize,
+) -> Result<(TxnResponse, Timestamp), Status> {
     let leases = parking_lot::Mutex::new(Vec::new());
-    let committed = match call.client().try_transact(|txn| attempt(call, request, txn, &leases)).await {
+    let prepare = |txn| attempt(call, (request.clone(), operations), txn, &leases);
+    let committed = match call.client().try_transact(prepare).await {
         Ok(committed) => committed,
-        Err(AttemptError::Rejected(status)) => return Err(status),
         Err(AttemptError::Store(error)) if error.kind == ErrorKind::Invalid => {
             return Err(explain(call, error, leases.into_inner()).await);
         }
-        Err(AttemptError::Store(error)) => return Err(to_status(error)),
+        Err(error) => return Err(error.into_status()),
     };
-    let ((branch, mut snapshot), at) = (committed.value, committed.commit_ts);
+    let (PreparedTxn { branch, snapshot, deferred }, at) = (committed.value, committed.commit_ts);
     let respond = async {
-        let deferred = std::mem::take(&mut snapshot.deferred);
+        let roll_back = |snapshot: &mut TxnSnapshot| {
+            snapshot.roll_back();
+            Ok(())
+        };
+        let (mut snapshot, ()) = snapshot.work(call, roll_back).await?;
         snapshot.scan(call, &deferred, |options| call.client().scan(options.at(at.prev()))).await?;
-        semantics::check_cost(&deferred, &snapshot.kvs)?;
         // Execute the operations again, because their responses contain the commit timestamp.
-        let response = branch.execute(&snapshot.kvs, &snapshot.historical, at.0.cast_signed())?.response;
-        if !deferred.is_empty() {
-            snapshot.memory.grow(prost::Message::encoded_len(&response))?;
-        }
-        Ok((response, at))
+        let execute = move |snapshot: &mut TxnSnapshot| snapshot.execute(&branch, at.0.cast_signed());
+        let (snapshot, effects) = snapshot.work(call, execute).await?;
+        call.overdraw_response(snapshot.cost.response_bytes)?;
+        Ok((effects.response, at))
     };
-    // The transaction has been committed, so the error must not claim that nothing was done.
-    respond.await.map_err(|error| match error {
-        AttemptError::Store(error) => errors::with_details(errors::timed_out(), &error.message),
-        AttemptError::Rejected(status) => errors::with_details(errors::timed_out(), status.message()),
-    })
+    respond.await.map_err(|error: AttemptError| errors::after_commit(&error.into_status()))
 }
 
 /// Returns etcd's error if a commit was rejected because one of its leases doesn't exist.
@@ -245,108 +255,65 @@ async fn explain(call: &EtcdCall, error: Error, leases: Vec<u64>) -> Status {
 }
 
 /// Reads the keys, and buffers the writes in `txn`. Stores the leases of these writes in `leases`.
-async fn attempt<'a>(
+async fn attempt(
     call: &EtcdCall,
-    request: &'a TxnRequest,
+    (request, operations): (Arc<TxnRequest>, usize),
     txn: Txn,
     leases: &parking_lot::Mutex<Vec<u64>>,
-) -> Result<(ChosenBranch<'a>, TxnSnapshot), AttemptError> {
-    let memory = call.api.responses.share();
-    let (kvs, single_keys) = (KeyValues::new(), Vec::new());
-    let mut snapshot = TxnSnapshot { kvs, single_keys, historical: Vec::new(), deferred: Vec::new(), memory };
-    snapshot.read(call, &txn, semantics::compared_ranges(request)).await?;
-    let branch = semantics::choose(request, &snapshot.kvs);
-    let (mut needed, has_put) = (branch.needed_ranges(), branch.has_put());
-    snapshot.deferred =
+) -> Result<PreparedTxn, AttemptError> {
+    let mut snapshot = TxnSnapshot::new(call, operations);
+    snapshot.read(call, &txn, semantics::compared_ranges(&request)).await?;
+    let choose = move |snapshot: &mut TxnSnapshot| {
+        let branch = semantics::choose(&request, &snapshot.kvs, &mut snapshot.cost)?;
+        Ok((branch.needed_ranges(), branch.has_put(), Arc::new(branch)))
+    };
+    let (mut snapshot, (mut needed, has_put, branch)) = snapshot.work(call, choose).await?;
+    let deferred: Vec<_> =
         needed.extract_if(.., |one| has_put && one.is_for_response && !is_single(&one.range)).collect();
-    for one in snapshot.deferred.iter().filter(|one| !one.range.is_empty()) {
-        // After the commit, it would be too late to reject the range.
-        kvorum_rpc::validate::non_empty_range(&call.prefix().stored_range(&one.range))?;
-        call.check_read(&one.range).await?;
-    }
     snapshot.read(call, &txn, needed).await?;
     for read in branch.historical_reads() {
-        snapshot.historical.push(range::collect(call, read.clone(), &mut snapshot.memory).await?);
+        snapshot.read_historical(call, read).await?;
     }
-    let revision = txn.start_ts().await?.0.cast_signed() + 1;
-    let effects = branch.execute(&snapshot.kvs, &snapshot.historical, revision)?;
-    // The operations can return the same keys many times.
-    snapshot.memory.grow(prost::Message::encoded_len(&effects.response))?;
-    if effects.writes.len() > limits::MAX_TXN_KEYS {
-        return Err(too_many_writes(effects.writes.len()).into());
-    }
-    let mut used = Vec::new();
-    for (key, kv) in effects.writes {
-        let key = call.prefix().stored(&key);
+    let start = txn.start_ts().await?;
+    snapshot.set_savepoint();
+    snapshot.scan(call, &deferred, |options: ScanOptions| call.client().scan(options.at(start))).await?;
+    let (chosen, own_call) = (branch.clone(), call.clone());
+    let execute = move |snapshot: &mut TxnSnapshot| {
+        let writes = snapshot.execute(&chosen, start.0.cast_signed() + 1)?.writes;
+        own_call.reserve_response(snapshot.cost.response_bytes)?;
+        let advice = "delete smaller ranges, or use `kvorum delete --prefix`";
+        semantics::check_budget(
+            "keys that a transaction changes",
+            writes.len(),
+            limits::MAX_TXN_KEYS,
+            advice,
+        )?;
+        buffer_writes(own_call.prefix(), &txn, writes).or_status()
+    };
+    let (snapshot, used) = snapshot.work(call, execute).await?;
+    *leases.lock() = used;
+    Ok(PreparedTxn { branch, snapshot, deferred })
+}
+
+/// Returns the leases of the writes.
+fn buffer_writes(
+    prefix: &KeyPrefix,
+    txn: &Txn,
+    writes: Vec<(Bytes, Option<pb::KeyValue>)>,
+) -> Result<Vec<u64>, Error> {
+    let mut leases = Vec::new();
+    for (key, kv) in writes {
+        let key = prefix.stored(&key);
         match kv {
             None => txn.delete(key)?,
             Some(kv) if kv.lease == 0 => txn.put(key, kv.value)?,
             Some(kv) => {
-                used.push(kv.lease.cast_unsigned());
+                leases.push(kv.lease.cast_unsigned());
                 txn.put_with_lease(key, kv.value, kv.lease.cast_unsigned())?;
             }
         }
     }
-    used.sort_unstable();
-    used.dedup();
-    *leases.lock() = used;
-    Ok((branch, snapshot))
-}
-
-fn too_many_writes(count: usize) -> Status {
-    Status::invalid_argument(format!(
-        "kvorum: the request would change {count} keys, but the limit is {}. Nothing was done: delete smaller ranges, or \
-         use `kvorum delete --prefix`",
-        limits::MAX_TXN_KEYS
-    ))
-}
-
-impl TxnSnapshot {
-    async fn read(
-        &mut self,
-        call: &EtcdCall,
-        txn: &Txn,
-        needed: Vec<NeededRange>,
-    ) -> Result<(), AttemptError> {
-        let prefix = call.prefix();
-        let (single, ranges): (Vec<_>, Vec<_>) = needed.into_iter().partition(|one| is_single(&one.range));
-        let mut keys: Vec<Bytes> = single.iter().map(|one| prefix.stored(&one.range.start)).collect();
-        keys.sort_unstable();
-        keys.dedup();
-        keys.retain(|key| self.single_keys.binary_search(key).is_err());
-        for keys in keys.chunks(KEYS_PER_READ) {
-            let records = txn.get_many(keys).await?;
-            self.memory.grow(records.iter().flatten().map(|record| record.value.len()).sum())?;
-            add_records(prefix, &mut self.kvs, keys, records);
-        }
-        self.single_keys = keys;
-        self.scan(call, &ranges, |options| txn.scan(options)).await?;
-        Ok(semantics::check_cost(&ranges, &self.kvs)?)
-    }
-
-    async fn scan<S: Stream<Item = Result<Row, Error>> + Unpin>(
-        &mut self,
-        call: &EtcdCall,
-        ranges: &[NeededRange],
-        scan: impl Fn(ScanOptions) -> S,
-    ) -> Result<(), AttemptError> {
-        let prefix = call.prefix();
-        for with_values in [true, false] {
-            let wanted = ranges.iter().filter(|one| one.with_values == with_values && !one.range.is_empty());
-            for range in KeyRange::merge(wanted.map(|one| one.range.clone()).collect()) {
-                let KeyRange { start, end } = prefix.stored_range(&range);
-                let mut rows =
-                    scan(ScanOptions { start, end, keys_only: !with_values, ..ScanOptions::all() });
-                while let Some(row) = rows.next().await.transpose()? {
-                    let kv = prefix.key_value(&row.key, row.record);
-                    if with_values || !self.kvs.contains_key(&kv.key) {
-                        // The map, its copy during the execution, and the response each need an entry.
-                        self.memory.grow(memory_bytes(&kv) + 3 * size_of::<pb::KeyValue>())?;
-                        self.kvs.insert(kv.key.clone(), kv);
-                    }
-                }
-            }
-        }
-        Ok(())
-    }
+    leases.sort_unstable();
+    leases.dedup();
+    Ok(leases)
 }

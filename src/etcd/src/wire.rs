@@ -2,20 +2,27 @@
 
 use std::sync::LazyLock;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
-use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MethodDescriptor, SerializeOptions};
+use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MethodDescriptor};
 use tonic::Status;
 
-use crate::errors;
-use crate::methods::FRAME_HEADER_BYTES;
+use crate::errors::{self, OrStatus};
+use crate::json;
 use crate::pb::DESCRIPTORS;
+use crate::semantics::check_budget;
+use kvorum_memory::{FRAME_HEADER_BYTES, Reservation};
 
 /// etcd's limits for a request, and for a gRPC message.
 const MAX_REQUEST_BYTES: usize = 1536 * 1024;
 const MAX_MESSAGE_BYTES: usize = 2 * 1024 * 1024;
 /// Base64 needs four characters for three bytes.
 const MAX_JSON_BYTES: usize = 3 * 1024 * 1024;
+/// The memory for parsing an object or a list, and for each further element of it.
+const JSON_CONTAINER_BYTES: usize = 768;
+const JSON_ELEMENT_BYTES: usize = 128;
+/// The maximum memory for the objects, lists and elements of a request.
+const MAX_JSON_STRUCTURE_BYTES: usize = 32 * 1024 * 1024;
 
 #[derive(Clone)]
 pub enum WireFormat {
@@ -36,18 +43,54 @@ impl WireFormat {
             .map(Self::Json)
     }
 
-    /// Converts a response, which has a frame header.
-    pub fn response(&self, frame: Bytes) -> Result<Bytes, Status> {
-        let Self::Json(method) = self else { return Ok(frame) };
-        let failed = |error: &dyn std::fmt::Display| {
-            Status::internal(format!("can't convert the response to JSON: {error}"))
+    /// Encodes a response as a gRPC frame, or as JSON. In a stream, the JSON is a line with the field `result`. If the
+    /// JSON doesn't fit into `memory`, the reservation grows first.
+    pub(crate) fn encode(&self, response: impl Message, memory: &mut Reservation) -> Result<Bytes, Status> {
+        let size_bytes = response.encoded_len();
+        let length = u32::try_from(size_bytes)
+            .map_err(|_| Status::resource_exhausted("kvorum: the response is too large"))?;
+        let mut frame = Vec::with_capacity(FRAME_HEADER_BYTES + size_bytes);
+        frame.put_u8(0);
+        frame.put_u32(length);
+        response.encode(&mut frame).map_err(|error| Status::internal(error.to_string()))?;
+        drop(response);
+        let Self::Json(method) = self else { return Ok(frame.into()) };
+        let failed = |error| Status::internal(format!("can't convert the response to JSON: {error}"));
+        let (output, message) = (method.output(), &frame[FRAME_HEADER_BYTES..]);
+        let (before, after) = if method.is_server_streaming() { (r#"{"result":"#, "}\n") } else { ("", "") };
+        let json_bytes = before.len() + json::size_bytes(&output, message).map_err(failed)? + after.len();
+        if memory.size_bytes() > 0 {
+            memory.resize(frame.len() + json_bytes).or_status()?;
+        }
+        let mut text = Vec::with_capacity(json_bytes);
+        text.put_slice(before.as_bytes());
+        json::write_message(&output, message, &mut text).map_err(failed)?;
+        text.put_slice(after.as_bytes());
+        Ok(text.into())
+    }
+}
+
+/// A complete request, as it has arrived.
+#[derive(Default)]
+pub struct RawRequest {
+    data: Bytes,
+    /// The method, if the request is JSON.
+    json_method: Option<MethodDescriptor>,
+    /// The memory that [`into_protobuf`](Self::into_protobuf) needs.
+    pub parsing_bytes: usize,
+}
+
+impl RawRequest {
+    pub fn size_bytes(&self) -> usize {
+        self.data.len()
+    }
+
+    pub fn into_protobuf(self) -> Result<Bytes, Status> {
+        let message = match &self.json_method {
+            Some(method) => from_json(method, &self.data)?,
+            None => self.data,
         };
-        let message = DynamicMessage::decode(method.output(), frame.slice(FRAME_HEADER_BYTES..))
-            .map_err(|e| failed(&e))?;
-        let mut json = serde_json::Serializer::new(Vec::new());
-        let options = SerializeOptions::new().use_proto_field_name(true);
-        message.serialize_with_options(&mut json, &options).map_err(|error| failed(&error))?;
-        Ok(json.into_inner().into())
+        if message.len() > MAX_REQUEST_BYTES { Err(errors::too_large()) } else { Ok(message) }
     }
 }
 
@@ -65,21 +108,27 @@ struct JsonScan {
     depth: usize,
     in_string: bool,
     is_escaped: bool,
+    /// The memory for the objects, lists and elements so far.
+    structure_bytes: usize,
 }
 
 impl JsonScan {
-    /// Continues the search, and returns the length of the first object once it is complete. Parsing an incomplete
+    /// Continues the search, and returns its result once the first object is complete. Parsing an incomplete
     /// object again after each read would take quadratic time.
-    fn find_end(&mut self, data: &[u8]) -> Option<usize> {
+    fn find_end(&mut self, data: &[u8]) -> Option<Self> {
         for byte in &data[self.position..] {
             self.position += 1;
             match byte {
                 _ if self.is_escaped => self.is_escaped = false,
                 b'\\' if self.in_string => self.is_escaped = true,
                 b'"' => self.in_string = !self.in_string,
-                b'{' if !self.in_string => self.depth += 1,
+                b',' if !self.in_string => self.structure_bytes += JSON_ELEMENT_BYTES,
+                b'[' | b'{' if !self.in_string => {
+                    self.structure_bytes += JSON_CONTAINER_BYTES;
+                    self.depth += usize::from(*byte == b'{');
+                }
                 b'}' if !self.in_string && self.depth > 1 => self.depth -= 1,
-                b'}' if !self.in_string => return Some(std::mem::take(self).position),
+                b'}' if !self.in_string => return Some(std::mem::take(self)),
                 _ => {}
             }
         }
@@ -101,19 +150,31 @@ impl RequestBuffer {
     }
 
     /// Removes the next message, or returns `None` if it is not complete yet.
-    pub fn next_message(&mut self) -> Result<Option<Bytes>, Status> {
-        let message = match &self.format {
-            WireFormat::Grpc => self.next_frame()?,
-            WireFormat::Json(method) => match self.json.find_end(&self.data) {
-                Some(end) => Some(from_json(method, &self.data.split_to(end))?),
-                None if self.data.len() > MAX_JSON_BYTES => return Err(errors::too_large()),
-                None => None,
-            },
+    pub fn next_message(&mut self) -> Result<Option<RawRequest>, Status> {
+        let request = match &self.format {
+            WireFormat::Grpc => self.next_frame()?.map(|data| RawRequest { data, ..RawRequest::default() }),
+            WireFormat::Json(method) => self.next_json(method.clone())?,
         };
-        match message {
-            Some(message) if message.len() > MAX_REQUEST_BYTES => Err(errors::too_large()),
-            message => Ok(message),
+        if self.data.is_empty() {
+            // An idle stream must not keep the memory of its largest message.
+            self.data = BytesMut::new();
         }
+        Ok(request)
+    }
+
+    fn next_json(&mut self, method: MethodDescriptor) -> Result<Option<RawRequest>, Status> {
+        let complete = self.json.find_end(&self.data);
+        let JsonScan { position, structure_bytes, .. } = *complete.as_ref().unwrap_or(&self.json);
+        if position > MAX_JSON_BYTES {
+            return Err(errors::too_large());
+        }
+        let advice = "send fewer elements in one request";
+        check_budget("bytes for parsing JSON", structure_bytes, MAX_JSON_STRUCTURE_BYTES, advice)?;
+        Ok(complete.map(|_| RawRequest {
+            data: self.data.split_to(position).freeze(),
+            json_method: Some(method),
+            parsing_bytes: structure_bytes + 3 * position,
+        }))
     }
 
     fn next_frame(&mut self) -> Result<Option<Bytes>, Status> {
@@ -133,12 +194,7 @@ impl RequestBuffer {
             return Ok(None);
         }
         self.data.advance(FRAME_HEADER_BYTES);
-        let message = self.data.split_to(length).freeze();
-        if self.data.is_empty() {
-            // An idle stream must not keep the memory of its largest message.
-            self.data = BytesMut::new();
-        }
-        Ok(Some(message))
+        Ok(Some(self.data.split_to(length).freeze()))
     }
 
     /// Checks that the body has not ended within a message.
@@ -161,20 +217,20 @@ fn from_json(method: &MethodDescriptor, json: &[u8]) -> Result<Bytes, Status> {
         &options,
     )
     .map(|message| message.encode_to_vec().into())
-    .map_err(|error| Status::invalid_argument(format!("kvorum: invalid {}: {error}", method.input().name())))
+    .map_err(|error| errors::malformed(format_args!("invalid {}: {error}", method.input().name())))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::methods::METHODS;
     use crate::pb::PutRequest;
 
     #[test]
-    fn every_method_of_the_protos_is_in_the_table() {
-        let pool = DescriptorPool::decode(DESCRIPTORS).expect("descriptors");
-        assert_eq!(pool.services().map(|service| service.methods().len()).sum::<usize>(), METHODS.len());
-        assert!(METHODS.iter().all(|method| WireFormat::json(method.grpc_path).is_some()));
+    fn json_with_too_many_elements_is_refused_before_it_is_parsed() {
+        let mut buffer = RequestBuffer::new(WireFormat::json("/etcdserverpb.KV/Txn").expect("a method"));
+        buffer.extend(format!(r#"{{"success":[{}{{}}]}}"#, "{},".repeat(100_000)).as_bytes());
+        let error = buffer.next_message().err().expect("refused");
+        assert!(error.message().contains("bytes for parsing JSON"), "{error}");
     }
 
     #[test]
@@ -185,9 +241,8 @@ mod tests {
         let mut puts = Vec::new();
         for byte in body {
             buffer.extend(&[*byte]);
-            puts.extend(
-                buffer.next_message().expect("valid").map(|put| PutRequest::decode(put).expect("a put")),
-            );
+            let put = buffer.next_message().expect("valid").map(|put| put.into_protobuf().expect("valid"));
+            puts.extend(put.map(|put| PutRequest::decode(put).expect("a put")));
         }
         buffer.finish().expect("complete");
         assert_eq!(

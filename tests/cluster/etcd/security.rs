@@ -149,6 +149,16 @@ async fn every_method_needs_credentials_and_the_right_role() {
         }
     }
     assert!(problems.is_empty(), "{}", problems.join("\n"));
+    // The permissions are checked for the branch that is not executed, too.
+    let put =
+        pb::request_op::Request::RequestPut(pb::PutRequest { key: "other/key".into(), ..Default::default() });
+    let unused = pb::TxnRequest { failure: vec![put.into()], ..Default::default() };
+    let txn = pb::TxnRequest {
+        failure: vec![pb::request_op::Request::RequestTxn(unused).into()],
+        ..Default::default()
+    };
+    let denied = send(&channel, "/etcdserverpb.KV/Txn", &app, txn.encode_to_vec()).await;
+    assert_eq!(denied.expect_err("denied").code(), Code::PermissionDenied);
     for path in ["/health", "/version"] {
         for (token, code) in [(None, 401), (Some(&*without_grants), 403), (Some(&*app), 200)] {
             assert_eq!(cluster.https(&cluster.nodes[0].etcd, path, token, None).await.0, code, "{path}");
@@ -234,12 +244,9 @@ async fn etcdctl_logs_in_and_a_watch_ends_when_its_permission_is_revoked() {
         }
     })
     .await;
-    assert!(
-        cluster
-            .audit_entries()
-            .iter()
-            .any(|entry| entry["user"] == "ada" && entry["action"] == "/etcdserverpb.Watch/Watch")
-    );
+    cluster
+        .audit_entry(|entry| entry["user"] == "ada" && entry["action"] == "/etcdserverpb.Watch/Watch")
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -11,7 +11,8 @@ use crate::pb::compare::{CompareResult, CompareTarget};
 use crate::pb::range_request::{SortOrder, SortTarget};
 use crate::pb::request_op::Request;
 use crate::pb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
-use kvorum_types::{KeyRange, limits};
+use crate::range_set::RangeSet;
+use kvorum_types::KeyRange;
 
 /// The maximum length of each list in a transaction. For a nested transaction, the limit is reduced by the length of its parent's longest list.
 const MAX_OPERATIONS: usize = 128;
@@ -36,11 +37,6 @@ pub fn check_put(put: &PutRequest) -> Result<(), Status> {
     if put.ignore_lease && put.lease != 0 {
         return Err(errors::lease_provided());
     }
-    if put.value.len() > limits::MAX_VALUE_BYTES {
-        let details =
-            format!("the value has {} bytes, but the limit is {}", put.value.len(), limits::MAX_VALUE_BYTES);
-        return Err(errors::with_details(errors::too_large(), &details));
-    }
     Ok(())
 }
 
@@ -52,24 +48,63 @@ pub fn check_txn(txn: &TxnRequest) -> Result<(), Status> {
     check_nested(txn, MAX_OPERATIONS).map(drop)
 }
 
+/// The keys that a transaction may read and write, in any of its branches. The ranges are not empty.
+#[derive(Default)]
+pub struct AccessedKeys {
+    pub reads: Vec<KeyRange>,
+    pub writes: Vec<KeyRange>,
+}
+
+pub fn accessed_keys(txn: &TxnRequest) -> AccessedKeys {
+    let mut keys = AccessedKeys::default();
+    keys.add(txn);
+    keys.reads.retain(|range| !range.is_empty());
+    keys.writes.retain(|range| !range.is_empty());
+    keys
+}
+
+impl AccessedKeys {
+    fn add(&mut self, txn: &TxnRequest) {
+        self.reads.extend(txn.compare.iter().map(|compare| selected(&compare.key, &compare.range_end)));
+        for request in txn.success.iter().chain(&txn.failure).filter_map(|one| one.request.as_ref()) {
+            match request {
+                Request::RequestRange(read) => self.reads.push(selected(&read.key, &read.range_end)),
+                Request::RequestPut(put) => self.writes.push(selected(&put.key, &Bytes::new())),
+                Request::RequestDeleteRange(delete) => {
+                    self.writes.push(selected(&delete.key, &delete.range_end))
+                }
+                Request::RequestTxn(nested) => self.add(nested),
+            }
+        }
+    }
+}
+
 /// The keys that operations may put, and the ranges that they may delete.
 #[derive(Default)]
 struct PossibleWrites {
     puts: BTreeSet<Bytes>,
-    deletes: Vec<KeyRange>,
+    deletes: RangeSet,
 }
 
 impl PossibleWrites {
-    fn deletes_puts_of(&self, other: &Self) -> bool {
-        let has_put = |range: &KeyRange| {
-            other.puts.range::<Bytes, _>(&range.start..).next().is_some_and(|key| range.contains(key))
-        };
-        self.deletes.iter().any(has_put)
+    /// Makes `self` the larger set, and returns the smaller one. Only the smaller set is iterated, so each write is
+    /// visited a logarithmic number of times, however the transaction is nested.
+    fn keep_larger(&mut self, other: Self) -> Self {
+        let size = |writes: &Self| writes.puts.len() + writes.deletes.range_count();
+        if size(&other) > size(self) { std::mem::replace(self, other) } else { other }
     }
 
-    fn add(&mut self, other: Self) {
-        self.puts.extend(other.puts);
-        self.deletes.extend(other.deletes);
+    fn overlaps(&self, smaller: &Self) -> bool {
+        let has_put = |range: KeyRange| {
+            self.puts.range::<Bytes, _>(&range.start..).next().is_some_and(|key| range.contains(key))
+        };
+        smaller.puts.iter().any(|key| self.puts.contains(key) || self.deletes.contains(key))
+            || smaller.deletes.ranges().any(has_put)
+    }
+
+    fn add(&mut self, smaller: Self) {
+        self.puts.extend(smaller.puts);
+        smaller.deletes.ranges().for_each(|range| self.deletes.insert(range));
     }
 }
 
@@ -86,7 +121,8 @@ fn check_nested(txn: &TxnRequest, max_operations: usize) -> Result<PossibleWrite
     }
     // Only one branch is executed, so both may write the same key.
     let mut writes = check_branch(&txn.success, left)?;
-    writes.add(check_branch(&txn.failure, left)?);
+    let smaller = writes.keep_larger(check_branch(&txn.failure, left)?);
+    writes.add(smaller);
     Ok(writes)
 }
 
@@ -102,14 +138,15 @@ fn check_branch(operations: &[RequestOp], max_nested: usize) -> Result<PossibleW
             }
             Request::RequestDeleteRange(delete) => {
                 check_delete(delete)?;
-                own.deletes.push(selected(&delete.key, &delete.range_end));
+                own.deletes.insert(selected(&delete.key, &delete.range_end));
             }
             Request::RequestTxn(nested) => own = check_nested(nested, max_nested)?,
         }
-        if !own.puts.is_disjoint(&all.puts) || own.deletes_puts_of(&all) || all.deletes_puts_of(&own) {
+        let smaller = all.keep_larger(own);
+        if all.overlaps(&smaller) {
             return Err(errors::duplicate_key());
         }
-        all.add(own);
+        all.add(smaller);
     }
     Ok(all)
 }

@@ -1,9 +1,17 @@
 //! etcd's rules for ranges and transactions, as pure functions.
 
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
 mod check;
+mod cost;
 mod range;
+
 mod txn;
 
-pub use check::{check_delete, check_put, check_range, check_txn};
+#[cfg(test)]
+mod tests;
+
+pub use check::{AccessedKeys, accessed_keys, check_delete, check_put, check_range, check_txn};
+pub use cost::{MAX_TXN_OPERATIONS, TxnCost, check_budget, check_response, count_operations};
 pub use range::RangeCollector;
-pub use txn::{ChosenBranch, KeyValues, NeededRange, TxnEffects, check_cost, choose, compared_ranges};
+pub use txn::{ChosenBranch, KeyValues, NeededRange, TxnEffects, choose, compared_ranges};

@@ -1,6 +1,7 @@
 //! Filters, sorts and limits the keys of a range.
 
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
@@ -8,24 +9,23 @@ use crate::keys::memory_bytes;
 use crate::pb::range_request::{SortOrder, SortTarget};
 use crate::pb::{KeyValue, RangeRequest, RangeResponse};
 
-/// With a limit, surplus keys are discarded when there are this many of them.
-const MAX_SURPLUS: usize = 256;
-
-/// Builds the response to a range request from its keys, which must be added in ascending order.
+/// Builds the response to a range request from its keys, which must be added in ascending order. It holds
+/// only the keys that may be in the response, and keeps them sorted, so that no single call takes long.
 pub struct RangeCollector<'a> {
     request: &'a RangeRequest,
+    /// The keys, if the response is in key order.
     kvs: Vec<KeyValue>,
+    /// The keys, if the response is in another order.
+    sorted: BTreeSet<SortedKey>,
     size_bytes: usize,
     /// The number of all keys, and of those that pass the filters.
     seen: usize,
     matching: usize,
-    /// The number of keys that [`take_ready`](Self::take_ready) has returned.
-    taken: usize,
 }
 
 impl<'a> RangeCollector<'a> {
     pub fn new(request: &'a RangeRequest) -> Self {
-        Self { request, kvs: Vec::new(), size_bytes: 0, seen: 0, matching: 0, taken: 0 }
+        Self { request, kvs: Vec::new(), sorted: BTreeSet::new(), size_bytes: 0, seen: 0, matching: 0 }
     }
 
     fn limit(&self) -> usize {
@@ -42,7 +42,7 @@ impl<'a> RangeCollector<'a> {
         ] != [0; 4]
     }
 
-    fn is_in_key_order(&self) -> bool {
+    pub fn is_in_key_order(&self) -> bool {
         self.request.sort_target() == SortTarget::Key && self.request.sort_order() != SortOrder::Descend
     }
 
@@ -71,7 +71,8 @@ impl<'a> RangeCollector<'a> {
         self.size_bytes
     }
 
-    pub fn add(&mut self, kv: KeyValue) {
+    /// Adds the next key. `keep` is called to clone or copy it if it may be in the response.
+    pub fn add(&mut self, kv: &KeyValue, keep: fn(&KeyValue) -> KeyValue) {
         let is_needed = self.needs_more();
         self.seen += 1;
         let within = |revision, min, max| (min == 0 || revision >= min) && (max == 0 || revision <= max);
@@ -82,43 +83,67 @@ impl<'a> RangeCollector<'a> {
             return;
         }
         self.matching += 1;
-        self.size_bytes += memory_bytes(&kv);
-        self.kvs.push(kv);
-        if self.kvs.len() >= self.limit().saturating_add(self.limit().max(MAX_SURPLUS)) {
-            self.sort_and_truncate();
-            self.size_bytes = self.kvs.iter().map(memory_bytes).sum();
+        let kv = KeyValue {
+            value: if self.needs_values() { kv.value.clone() } else { Bytes::new() },
+            ..kv.clone()
+        };
+        if self.is_in_key_order() {
+            if self.matching <= self.limit() {
+                self.size_bytes += memory_bytes(&kv);
+                self.kvs.push(keep(&kv));
+            }
+            return;
         }
-    }
-
-    fn sort_and_truncate(&mut self) {
-        let (target, order) = (self.request.sort_target(), self.request.sort_order());
-        if !self.is_in_key_order() {
-            self.kvs.sort_by(|a, b| match order {
-                SortOrder::Descend => compare(target, b, a),
-                SortOrder::None | SortOrder::Ascend => compare(target, a, b),
-            });
+        let is_descending = self.request.sort_order() == SortOrder::Descend;
+        let new = SortedKey { kv, target: self.request.sort_target(), is_descending };
+        if self.sorted.len() >= self.limit() {
+            if self.sorted.last().is_some_and(|last| *last < new) {
+                return;
+            }
+            self.size_bytes -= self.sorted.pop_last().map_or(0, |last| memory_bytes(&last.kv));
         }
-        self.kvs.truncate(self.limit() - self.taken);
+        self.size_bytes += memory_bytes(&new.kv);
+        self.sorted.insert(SortedKey { kv: keep(&new.kv), ..new });
     }
 
     /// Removes the keys whose position in the response is already certain.
     pub fn take_ready(&mut self) -> Vec<KeyValue> {
-        if self.is_in_key_order() { self.take_all() } else { Vec::new() }
-    }
-
-    fn take_all(&mut self) -> Vec<KeyValue> {
-        self.sort_and_truncate();
-        if self.request.keys_only {
-            self.kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+        if self.is_in_key_order() {
+            self.size_bytes = 0;
         }
-        (self.taken, self.size_bytes) = (self.taken + self.kvs.len(), 0);
         std::mem::take(&mut self.kvs)
     }
 
     /// Returns the response, without a header. `others` is the number of keys in the range that were not added.
     pub fn finish(mut self, others: u64) -> RangeResponse {
         let count = (self.seen as u64 + others).cast_signed();
-        RangeResponse { header: None, kvs: self.take_all(), more: self.matching > self.limit(), count }
+        let (more, keys_only) = (self.matching > self.limit(), self.request.keys_only);
+        let returned =
+            |SortedKey { kv, .. }| if keys_only { KeyValue { value: Bytes::new(), ..kv } } else { kv };
+        self.kvs.extend(self.sorted.into_iter().map(returned));
+        RangeResponse { header: None, kvs: self.kvs, more, count }
+    }
+}
+
+/// A key that is ordered by its position in the response.
+#[derive(PartialEq, Eq)]
+struct SortedKey {
+    kv: KeyValue,
+    target: SortTarget,
+    is_descending: bool,
+}
+
+impl Ord for SortedKey {
+    fn cmp(&self, other: &Self) -> Ordering {
+        let order = compare(self.target, &self.kv, &other.kv);
+        (if self.is_descending { order.reverse() } else { order })
+            .then_with(|| self.kv.key.cmp(&other.kv.key))
+    }
+}
+
+impl PartialOrd for SortedKey {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
     }
 }
 
@@ -152,7 +177,8 @@ mod tests {
             let mut all: Vec<KeyValue> = revisions.iter().copied().enumerate().map(kv).collect();
             let (mut collector, mut kvs) = (RangeCollector::new(&request), Vec::new());
             for kv in &all {
-                collector.add(kv.clone());
+                collector.add(kv, KeyValue::clone);
+                prop_assert!(limit == 0 || collector.size_bytes() <= limit as usize * memory_bytes(kv));
                 kvs.extend(collector.take_ready());
             }
             let response = collector.finish(0);

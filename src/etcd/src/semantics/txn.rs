@@ -7,14 +7,17 @@
 //! As in etcd, all comparisons see the state before the transaction, even those of nested transactions.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 use bytes::Bytes;
 use tonic::Status;
 
+use super::cost::TxnCost;
 use super::range::RangeCollector;
 use crate::errors;
-use crate::keys::selected;
+use crate::keys::{memory_bytes, selected};
 use crate::pb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::pb::range_request::SortTarget;
 use crate::pb::request_op::Request;
 use crate::pb::response_op::Response;
 use crate::pb::{
@@ -22,14 +25,15 @@ use crate::pb::{
 };
 use kvorum_types::KeyRange;
 
-/// The maximum number of keys in the responses of a transaction.
-const MAX_RETURNED_KEYS: usize = 1_000_000;
-/// The maximum total number of keys in the ranges of a transaction's comparisons, or of its operations.
-const MAX_VISITED_KEYS: usize = 4_000_000;
+/// The size of the response to an operation, without its keys.
+const OPERATION_BYTES: usize = size_of::<pb::ResponseOp>();
+/// Sorting compares a key with about this many others.
+const SORT_COMPARISONS: usize = 16;
 
 pub type KeyValues = BTreeMap<Bytes, KeyValue>;
 
 /// Keys that must be read.
+#[derive(Clone)]
 pub struct NeededRange {
     pub range: KeyRange,
     pub with_values: bool,
@@ -37,19 +41,10 @@ pub struct NeededRange {
     pub is_for_response: bool,
 }
 
-/// Checks that a transaction doesn't need too much time for these ranges. Their keys must be in `kvs`.
-pub fn check_cost(ranges: &[NeededRange], kvs: &KeyValues) -> Result<(), Status> {
-    match ranges.iter().flat_map(|one| within(kvs, &one.range)).nth(MAX_VISITED_KEYS) {
-        None => Ok(()),
-        Some(_) => Err(Status::invalid_argument(format!(
-            "kvorum: the ranges of the transaction have more than {MAX_VISITED_KEYS} keys in total: use fewer or smaller \
-             ranges"
-        ))),
-    }
-}
-
-fn within<'a>(kvs: &'a KeyValues, range: &'a KeyRange) -> impl Iterator<Item = &'a KeyValue> {
-    kvs.range::<Bytes, _>(&range.start..).take_while(|(key, _)| range.contains(key)).map(|(_, kv)| kv)
+/// The start of the range must not be after its end.
+fn within<'a>(kvs: &'a KeyValues, range: &KeyRange) -> impl Iterator<Item = &'a KeyValue> + use<'a> {
+    let end = range.end.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
+    kvs.range::<Bytes, _>((Bound::Included(&range.start), end)).map(|(_, kv)| kv)
 }
 
 fn requests(operations: &[RequestOp]) -> impl Iterator<Item = &Request> {
@@ -72,13 +67,18 @@ pub fn compared_ranges(txn: &TxnRequest) -> Vec<NeededRange> {
     ranges
 }
 
-fn holds(compare: &Compare, kvs: &KeyValues) -> bool {
-    let range = selected(&compare.key, &compare.range_end);
-    let mut found = within(kvs, &range).peekable();
-    match found.peek() {
-        Some(_) => found.all(|kv| holds_for(compare, kv)),
-        None => compare.target() != CompareTarget::Value && holds_for(compare, &KeyValue::default()),
+fn holds(compare: &Compare, kvs: &KeyValues, cost: &mut TxnCost) -> Result<bool, Status> {
+    let operand_bytes =
+        if let Some(TargetUnion::Value(value)) = &compare.target_union { value.len() } else { 0 };
+    let mut is_empty = true;
+    for kv in within(kvs, &selected(&compare.key, &compare.range_end)) {
+        cost.examine(1, operand_bytes.min(kv.value.len()))?;
+        if !holds_for(compare, kv) {
+            return Ok(false);
+        }
+        is_empty = false;
     }
+    Ok(!is_empty || (compare.target() != CompareTarget::Value && holds_for(compare, &KeyValue::default())))
 }
 
 fn holds_for(compare: &Compare, kv: &KeyValue) -> bool {
@@ -112,21 +112,25 @@ impl Compare {
 }
 
 /// The operations that a transaction executes.
-pub struct ChosenBranch<'a> {
+pub struct ChosenBranch {
     succeeded: bool,
-    operations: Vec<ChosenOperation<'a>>,
+    operations: Vec<ChosenOperation>,
 }
 
-enum ChosenOperation<'a> {
-    Range(&'a RangeRequest),
-    Put(&'a pb::PutRequest),
-    Delete(&'a pb::DeleteRangeRequest),
-    Txn(ChosenBranch<'a>),
+enum ChosenOperation {
+    Range(RangeRequest),
+    Put(pb::PutRequest),
+    Delete(pb::DeleteRangeRequest),
+    Txn(ChosenBranch),
 }
 
 /// Evaluates the comparisons. `kvs` must contain the keys of [`compared_ranges`].
-pub fn choose<'a>(txn: &'a TxnRequest, kvs: &KeyValues) -> ChosenBranch<'a> {
-    ChosenBranch::new(txn, txn.compare.iter().all(|compare| holds(compare, kvs)), kvs)
+pub fn choose(txn: &TxnRequest, kvs: &KeyValues, cost: &mut TxnCost) -> Result<ChosenBranch, Status> {
+    let mut succeeded = true;
+    for compare in &txn.compare {
+        succeeded = succeeded && holds(compare, kvs, cost)?;
+    }
+    ChosenBranch::new(txn, succeeded, kvs, cost)
 }
 
 /// The result of a transaction.
@@ -137,20 +141,27 @@ pub struct TxnEffects {
     pub writes: Vec<(Bytes, Option<KeyValue>)>,
 }
 
-impl<'a> ChosenBranch<'a> {
+impl ChosenBranch {
     /// Selects a branch of `txn`. `kvs` is needed only for nested transactions.
-    pub fn new(txn: &'a TxnRequest, succeeded: bool, kvs: &KeyValues) -> Self {
-        let chosen = |request: &'a Request| match request {
-            Request::RequestRange(range) => ChosenOperation::Range(range),
-            Request::RequestPut(put) => ChosenOperation::Put(put),
-            Request::RequestDeleteRange(delete) => ChosenOperation::Delete(delete),
-            Request::RequestTxn(nested) => ChosenOperation::Txn(choose(nested, kvs)),
+    pub fn new(
+        txn: &TxnRequest,
+        succeeded: bool,
+        kvs: &KeyValues,
+        cost: &mut TxnCost,
+    ) -> Result<Self, Status> {
+        let chosen = |request: &Request| {
+            Ok(match request {
+                Request::RequestRange(range) => ChosenOperation::Range(range.clone()),
+                Request::RequestPut(put) => ChosenOperation::Put(put.clone()),
+                Request::RequestDeleteRange(delete) => ChosenOperation::Delete(delete.clone()),
+                Request::RequestTxn(nested) => ChosenOperation::Txn(choose(nested, kvs, cost)?),
+            })
         };
         let branch = if succeeded { &txn.success } else { &txn.failure };
-        Self { succeeded, operations: requests(branch).map(chosen).collect() }
+        Ok(Self { succeeded, operations: requests(branch).map(chosen).collect::<Result<_, Status>>()? })
     }
 
-    fn visit(&self, visitor: &mut impl FnMut(&ChosenOperation<'a>)) {
+    fn visit<'a>(&'a self, visitor: &mut impl FnMut(&'a ChosenOperation)) {
         for operation in &self.operations {
             match operation {
                 ChosenOperation::Txn(nested) => nested.visit(visitor),
@@ -168,7 +179,7 @@ impl<'a> ChosenBranch<'a> {
                     (selected(&read.key, &read.range_end), RangeCollector::new(read).needs_values())
                 }
                 ChosenOperation::Put(put) if put.prev_kv || put.ignore_value || put.ignore_lease => {
-                    (selected(&put.key, &Bytes::new()), true)
+                    (selected(&put.key, &Bytes::new()), put.prev_kv || put.ignore_value)
                 }
                 ChosenOperation::Delete(delete) => (selected(&delete.key, &delete.range_end), delete.prev_kv),
                 _ => return,
@@ -188,10 +199,10 @@ impl<'a> ChosenBranch<'a> {
 
     /// Returns the reads at earlier revisions. The caller executes them, and passes their responses to
     /// [`execute`](Self::execute).
-    pub fn historical_reads(&self) -> Vec<&'a RangeRequest> {
+    pub fn historical_reads(&self) -> Vec<&RangeRequest> {
         let mut reads = Vec::new();
         self.visit(&mut |operation| match operation {
-            ChosenOperation::Range(read) if read.revision > 0 => reads.push(*read),
+            ChosenOperation::Range(read) if read.revision > 0 => reads.push(read),
             _ => {}
         });
         reads
@@ -204,10 +215,11 @@ impl<'a> ChosenBranch<'a> {
         kvs: &KeyValues,
         historical: &[RangeResponse],
         revision: i64,
+        cost: &mut TxnCost,
     ) -> Result<TxnEffects, Status> {
         let (kvs, historical) = (kvs.clone(), historical.iter());
         let mut draft =
-            TxnDraft { kvs, historical, revision, writes: Vec::new(), returned: 0, unchanged: revision - 1 };
+            TxnDraft { kvs, historical, revision, writes: Vec::new(), cost, unchanged: revision - 1 };
         let mut response = draft.run(self)?;
         if draft.writes.is_empty() {
             // Without writes, all operations have the revision of the transaction.
@@ -241,7 +253,7 @@ struct TxnDraft<'a> {
     /// The revision of the operations before the first write.
     unchanged: i64,
     writes: Vec<(Bytes, Option<KeyValue>)>,
-    returned: usize,
+    cost: &'a mut TxnCost,
 }
 
 impl TxnDraft<'_> {
@@ -249,13 +261,14 @@ impl TxnDraft<'_> {
         header_at(if self.writes.is_empty() { self.unchanged } else { self.revision })
     }
 
-    fn run(&mut self, branch: &ChosenBranch<'_>) -> Result<pb::TxnResponse, Status> {
-        let mut responses = Vec::new();
+    fn run(&mut self, branch: &ChosenBranch) -> Result<pb::TxnResponse, Status> {
+        self.cost.add_to_response(branch.operations.len() * OPERATION_BYTES)?;
+        let mut responses = Vec::with_capacity(branch.operations.len());
         for operation in &branch.operations {
             let response = match operation {
                 ChosenOperation::Range(read) => Response::ResponseRange(self.range(read)?),
                 ChosenOperation::Put(put) => Response::ResponsePut(self.put(put)?),
-                ChosenOperation::Delete(delete) => Response::ResponseDeleteRange(self.delete(delete)),
+                ChosenOperation::Delete(delete) => Response::ResponseDeleteRange(self.delete(delete)?),
                 ChosenOperation::Txn(nested) => Response::ResponseTxn(self.run(nested)?),
             };
             responses.push(pb::ResponseOp { response: Some(response) });
@@ -264,22 +277,25 @@ impl TxnDraft<'_> {
     }
 
     fn range(&mut self, read: &RangeRequest) -> Result<RangeResponse, Status> {
-        let response = if read.revision > 0 {
-            self.historical
-                .next()
-                .cloned()
-                .ok_or_else(|| Status::internal("a read at a revision is missing"))?
-        } else {
-            let mut collector = RangeCollector::new(read);
-            within(&self.kvs, &selected(&read.key, &read.range_end)).for_each(|kv| collector.add(kv.clone()));
-            collector.finish(0)
-        };
-        self.returned += response.kvs.len();
-        if self.returned > MAX_RETURNED_KEYS {
-            return Err(Status::invalid_argument(format!(
-                "kvorum: the transaction returns more than {MAX_RETURNED_KEYS} keys: read them outside of a transaction"
-            )));
+        if read.revision > 0 {
+            let response =
+                self.historical.next().ok_or_else(|| Status::internal("a read at a revision is missing"))?;
+            self.cost.add_to_response(response.kvs.iter().map(memory_bytes).sum())?;
+            return Ok(RangeResponse { header: self.header(), ..response.clone() });
         }
+        let mut collector = RangeCollector::new(read);
+        for kv in within(&self.kvs, &selected(&read.key, &read.range_end)) {
+            let compared_bytes = match read.sort_target() {
+                _ if collector.is_in_key_order() => 0,
+                SortTarget::Value => kv.key.len() + kv.value.len(),
+                _ => kv.key.len(),
+            };
+            self.cost.examine(1, compared_bytes * SORT_COMPARISONS)?;
+            collector.add(kv, KeyValue::clone);
+        }
+        let mut response = collector.finish(0);
+        response.kvs.shrink_to_fit();
+        response.kvs.iter().try_for_each(|kv| self.cost.add_to_response(memory_bytes(kv)))?;
         Ok(RangeResponse { header: self.header(), ..response })
     }
 
@@ -297,21 +313,22 @@ impl TxnDraft<'_> {
         };
         self.writes.push((put.key.clone(), Some(new.clone())));
         self.kvs.insert(put.key.clone(), new);
-        Ok(pb::PutResponse { header: self.header(), prev_kv: old.filter(|_| put.prev_kv) })
+        let prev_kv = old.filter(|_| put.prev_kv);
+        self.cost.add_to_response(prev_kv.as_ref().map_or(0, memory_bytes))?;
+        Ok(pb::PutResponse { header: self.header(), prev_kv })
     }
 
-    fn delete(&mut self, delete: &pb::DeleteRangeRequest) -> pb::DeleteRangeResponse {
+    fn delete(&mut self, delete: &pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse, Status> {
         let found: Vec<KeyValue> =
             within(&self.kvs, &selected(&delete.key, &delete.range_end)).cloned().collect();
         for kv in &found {
+            self.cost.examine(1, 0)?;
+            self.cost.add_to_response(if delete.prev_kv { memory_bytes(kv) } else { 0 })?;
             self.kvs.remove(&kv.key);
             self.writes.push((kv.key.clone(), None));
         }
         let deleted = found.len() as i64;
-        pb::DeleteRangeResponse {
-            header: self.header(),
-            deleted,
-            prev_kvs: if delete.prev_kv { found } else { Vec::new() },
-        }
+        let prev_kvs = if delete.prev_kv { found } else { Vec::new() };
+        Ok(pb::DeleteRangeResponse { header: self.header(), deleted, prev_kvs })
     }
 }

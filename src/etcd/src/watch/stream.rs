@@ -1,36 +1,42 @@
 //! The state of a watch stream.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::sync::Arc;
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use tokio::sync::{Notify, watch as channel};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
-use super::watcher::{EtcdWatcher, read_previous};
-use crate::budget::BudgetShare;
+use super::catch_up::{self, ReservedRevisions};
+use super::watcher::{EtcdWatcher, FRAGMENT_BYTES, UnsentEvents};
+use super::watchers::StreamWatchers;
 use crate::call::{EtcdCall, MessageStream};
 use crate::errors::{self, OrStatus};
-use crate::hub::{HubDelivery, RevisionBatch, StreamId, WatchHub, event_key, timestamp};
 use crate::keys::selected;
 use crate::pb::watch_request::RequestUnion;
 use crate::pb::{WatchCreateRequest, WatchRequest, WatchResponse};
-use crate::range_index::RangeIndex;
+use crate::revision::{RevisionBatch, RevisionEvents, event_bytes, lacks_previous, timestamp};
+use crate::turns::LIGHT_WORK_BYTES;
+use crate::window::HubDelivery;
+use kvorum_memory::Purpose;
 use kvorum_types::{Error, ErrorKind, KeyRange};
 
 /// The interval of progress notifications. It is the interval that Kubernetes configures for etcd.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The node counts as cut off from the cluster if the hub makes no progress for this time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// The memory for a watcher, without its keys.
+/// Any stream ends with an error if it can't receive events for this time.
+const MAX_SILENCE: Duration = Duration::from_secs(60);
+/// The memory for a watcher and its pending responses, without its keys.
 const WATCHER_BYTES: usize = 1024;
-/// Limits the work that a stream does at a time: watchers times revisions must not exceed this number.
-const MAX_DUE_REVISIONS: usize = 1024 * 1024;
+/// The memory for a stream without watchers, including the references to one batch of revisions.
+const STREAM_BYTES: usize = 8 * 1024;
+/// The maximum number of watchers in a stream. It limits the work that the stream does at a time.
+const MAX_WATCHERS: usize = 32 * 1024;
 /// The id in responses that are not for a particular watcher.
 const NO_WATCHER: i64 = -1;
 
@@ -38,6 +44,7 @@ pub fn watch(call: EtcdCall, requests: MessageStream<WatchRequest>) -> MessageSt
     let requires_leader = call.requires_leader;
     let responses = async_stream::try_stream! {
         let mut stream = WatchStream::new(call, requests);
+        let _memory = stream.call.memory.reserve(Purpose::Streams, STREAM_BYTES).or_status()?;
         timeout(STALL_TIMEOUT, stream.position.wait_for(|position| *position > 0).map(drop))
             .await
             .map_err(|_| errors::no_leader())?;
@@ -48,42 +55,56 @@ pub fn watch(call: EtcdCall, requests: MessageStream<WatchRequest>) -> MessageSt
     // After these two errors, etcd's client for Go would give up all watchers of the stream, instead of resuming them.
     let resumable = move |status: Status| match status.message() {
         text if text == errors::no_leader().message() && !requires_leader => errors::timed_out(),
-        text if text == errors::too_many_requests().message() => errors::timed_out(),
+        text if text == errors::too_many_requests().message() => interrupted(&format!(
+            "its responses were not read, or the node has no memory for them ({})",
+            errors::details(&status)
+        )),
         _ => status,
     };
     responses.map_err(resumable).boxed()
 }
 
+/// Returns the error with which a stream ends if it can't continue. etcd's clients resume their watchers after it.
+fn interrupted(reason: &str) -> Status {
+    let reason = reason.replace(" Nothing was done:", "");
+    Status::unavailable(format!(
+        "kvorum: the watch stream was cancelled, because {reason}. Resume it after the last event"
+    ))
+}
+
+/// Revisions that are being delivered. They don't keep the hub's events in memory.
+type DueRevisions = Arc<[(i64, Weak<RevisionEvents>)]>;
+
 enum PendingResponse {
     Response(WatchResponse),
     /// The events are selected only when they are sent, so that the watchers of a stream share them.
-    Events(i64, RevisionBatch),
+    Events(i64, DueRevisions),
+    /// The selected events of a watcher, up to a revision.
+    Unsent(i64, i64, UnsentEvents),
+    /// Follows the events of a step, and keeps its revisions until they have been sent.
+    EndOfStep(BTreeSet<i64>, ReservedRevisions),
 }
 
 /// A running step of catching up.
 struct CatchUpStep {
     watchers: BTreeSet<i64>,
     after: i64,
-    task: AbortOnDropHandle<kvorum_types::Result<(RevisionBatch, i64)>>,
+    task: AbortOnDropHandle<kvorum_types::Result<ReservedRevisions>>,
 }
 
 struct WatchStream {
     call: EtcdCall,
-    hub: Arc<WatchHub>,
-    id: StreamId,
     wake: Arc<Notify>,
     position: channel::Receiver<i64>,
     /// Never ends: a client that has closed its side still receives events.
     requests: MessageStream<WatchRequest>,
-    watchers: HashMap<i64, EtcdWatcher>,
-    index: RangeIndex<i64>,
-    /// The watchers that are not attached to the hub.
-    behind: BTreeSet<i64>,
+    watchers: StreamWatchers,
     step: Option<CatchUpStep>,
+    /// The time of the first of the steps that have failed in a row.
+    failing_since: Option<Instant>,
     next_watcher: i64,
+    /// Has at most a few entries for each watcher.
     outbox: VecDeque<PendingResponse>,
-    /// The memory of the previous values that were read for the responses in the outbox.
-    previous_values: BudgetShare,
     /// The revisions that the responses to the oldest and to the newest progress request must reach.
     requested_progress: Option<(i64, i64)>,
     notify_at: Instant,
@@ -91,31 +112,17 @@ struct WatchStream {
     last_progress: (i64, Instant),
 }
 
-impl Drop for WatchStream {
-    fn drop(&mut self) {
-        for (id, watcher) in &self.watchers {
-            self.hub.detach(self.id, *id, &watcher.range);
-        }
-        self.hub.leave(self.id);
-        metrics::gauge!("kvorum_etcd_watchers").decrement(self.watchers.len() as f64);
-    }
-}
-
 impl WatchStream {
     fn new(call: EtcdCall, requests: MessageStream<WatchRequest>) -> Self {
-        let (hub, wake) = (call.api.hub.clone(), Arc::new(Notify::new()));
+        let wake = Arc::new(Notify::new());
         Self {
-            id: hub.join(wake.clone()),
-            position: hub.watch_position(),
-            previous_values: call.api.responses.share(),
+            watchers: StreamWatchers::new(call.api.hub.clone(), wake.clone()),
+            position: call.api.hub.watch_position(),
             call,
-            hub,
             wake,
             requests: requests.chain(futures::stream::pending()).boxed(),
-            watchers: HashMap::new(),
-            index: RangeIndex::default(),
-            behind: BTreeSet::new(),
             step: None,
+            failing_since: None,
             next_watcher: 0,
             outbox: VecDeque::new(),
             requested_progress: None,
@@ -126,9 +133,14 @@ impl WatchStream {
 
     async fn next(&mut self) -> Result<WatchResponse, Status> {
         loop {
+            tokio::task::consume_budget().await;
             match self.outbox.pop_front() {
                 Some(PendingResponse::Response(response)) => return Ok(response),
-                Some(PendingResponse::Events(id, revisions)) => self.send_events(id, &revisions).await?,
+                Some(PendingResponse::Events(id, revisions)) => self.select_events(id, revisions).await?,
+                Some(PendingResponse::Unsent(id, revision, events)) => {
+                    self.send(id, revision, events).await?
+                }
+                Some(PendingResponse::EndOfStep(ids, step)) => self.end_step(&ids, step.found.through),
                 None => self.work().await?,
             }
         }
@@ -137,14 +149,15 @@ impl WatchStream {
     /// Takes the next events from the hub, and handles a request or a finished step. Waits if there is nothing to do.
     async fn work(&mut self) -> Result<(), Status> {
         self.position.mark_unchanged();
-        self.previous_values.resize(0)?;
-        match self.hub.take(self.id, self.max_revisions()) {
+        drop(self.call.take_response_memory());
+        self.outbox.shrink_to(self.watchers.by_id.len() + 2);
+        match self.watchers.take() {
             HubDelivery::Revisions(revisions) => {
                 self.deliver(&revisions, None);
                 self.wake.notify_one();
             }
-            HubDelivery::Behind(after) => self.fall_behind(after),
-            HubDelivery::UpToDate(position) => self.report_progress(position).await?,
+            HubDelivery::Behind(_) => self.wake.notify_one(),
+            HubDelivery::UpToDate(position) => self.report_progress(position)?,
         }
         self.start_step();
         let step = async {
@@ -156,7 +169,7 @@ impl WatchStream {
         tokio::select! {
             biased;
             () = self.call.api.stopping.cancelled() => return Err(errors::stopped()),
-            finished = step => self.finish_step(finished.map_err(|_| errors::stopped())?),
+            finished = step => self.finish_step(finished.map_err(|_| errors::stopped())?)?,
             Some(request) = self.requests.next() => self.handle(request?).await?,
             () = std::future::ready(()), if !self.outbox.is_empty() => {}
             () = self.wake.notified() => {}
@@ -164,10 +177,6 @@ impl WatchStream {
             () = sleep_until(self.notify_at) => {}
         }
         Ok(())
-    }
-
-    fn max_revisions(&self) -> usize {
-        MAX_DUE_REVISIONS.div_ceil(self.watchers.len().max(1))
     }
 
     async fn handle(&mut self, request: WatchRequest) -> Result<(), Status> {
@@ -181,7 +190,7 @@ impl WatchStream {
                 let now = now(&self.call).await?;
                 // Keep an earlier target. Otherwise, frequent requests could postpone the response forever.
                 self.requested_progress.get_or_insert((now, now)).1 = now;
-                self.hub.request_progress(now);
+                self.call.api.hub.request_progress(now);
             }
             None => {}
         }
@@ -196,7 +205,7 @@ impl WatchStream {
         // Copy the keys, so that they don't keep the buffer of the request in memory.
         let [key, end] = [&mut request.key, &mut request.range_end]
             .map(|key| Bytes::copy_from_slice(&std::mem::take(key)));
-        let (range, mut memory) = (selected(&key, &end), self.call.api.watchers.share());
+        let (range, mut memory) = (selected(&key, &end), self.call.memory.reservation(Purpose::Streams));
         let (compacted, now) = match request.start_revision {
             ..=0 => (0, now(&self.call).await?),
             _ => {
@@ -206,9 +215,9 @@ impl WatchStream {
         };
         let mut created = self.response(NO_WATCHER, now);
         created.created = true;
-        let problem = match memory.grow(WATCHER_BYTES + key.len() + end.len()) {
+        let problem = match memory.grow(WATCHER_BYTES + 2 * key.len() + end.len()) {
             Ok(()) => self.problem(&request, &range).await?,
-            Err(status) => Some(status.message().to_owned()),
+            Err(error) => Some(format!("kvorum: {}", error.message)),
         };
         if let Some(cancel_reason) = problem {
             self.respond(WatchResponse { canceled: true, cancel_reason, ..created });
@@ -217,15 +226,12 @@ impl WatchStream {
         let id = if request.watch_id == 0 { self.new_id() } else { request.watch_id };
         self.respond(WatchResponse { watch_id: id, ..created });
         let after = if request.start_revision <= 0 { now } else { request.start_revision - 1 };
-        self.index.insert(id, &range);
-        self.watchers
-            .insert(id, EtcdWatcher { range, after, request, compacted, was_active: false, _memory: memory });
-        metrics::gauge!("kvorum_etcd_watchers").increment(1);
+        let watcher = EtcdWatcher { range, after, request, compacted, was_active: false, _memory: memory };
+        self.watchers.insert(id, watcher);
         if after + 1 < compacted {
             self.cancel_compacted(id, compacted);
         } else {
-            self.behind.insert(id);
-            self.attach([id]);
+            self.watchers.attach(&BTreeSet::from([id]));
         }
         Ok(())
     }
@@ -239,7 +245,13 @@ impl WatchStream {
         if range.is_empty() {
             return Ok(Some("mvcc: watcher range is empty".into()));
         }
-        if request.watch_id != 0 && self.watchers.contains_key(&request.watch_id) {
+        if self.watchers.by_id.len() >= MAX_WATCHERS {
+            return Ok(Some(format!(
+                "kvorum: the stream has {MAX_WATCHERS} watchers, which is the limit. The watcher was not created: use \
+                 another stream"
+            )));
+        }
+        if request.watch_id != 0 && self.watchers.by_id.contains_key(&request.watch_id) {
             return Ok(Some("mvcc: duplicate watch ID provided on the WatchStream".into()));
         }
         match kvorum_rpc::validate::non_empty_range(&self.call.prefix().stored_range(range)) {
@@ -249,7 +261,7 @@ impl WatchStream {
     }
 
     fn new_id(&mut self) -> i64 {
-        while self.watchers.contains_key(&self.next_watcher) {
+        while self.watchers.by_id.contains_key(&self.next_watcher) {
             self.next_watcher += 1;
         }
         self.next_watcher += 1;
@@ -265,13 +277,11 @@ impl WatchStream {
     }
 
     fn cancel(&mut self, id: i64, response: WatchResponse) {
-        let Some(watcher) = self.watchers.remove(&id) else { return };
-        self.hub.detach(self.id, id, &watcher.range);
-        self.index.remove(id, &watcher.range);
-        self.behind.remove(&id);
+        if !self.watchers.remove(id) {
+            return;
+        }
         // The client may use the id again before the step has finished.
         self.step.iter_mut().for_each(|step| _ = step.watchers.remove(&id));
-        metrics::gauge!("kvorum_etcd_watchers").decrement(1);
         self.respond(WatchResponse { watch_id: id, canceled: true, ..response });
     }
 
@@ -279,63 +289,87 @@ impl WatchStream {
         self.cancel(id, WatchResponse { compact_revision, ..self.response(id, 0) });
     }
 
-    /// Distributes revisions to the attached watchers, or to the watchers of a step.
-    fn deliver(&mut self, revisions: &RevisionBatch, of_step: Option<&BTreeSet<i64>>) {
-        let mut due: BTreeMap<i64, RevisionBatch> = BTreeMap::new();
-        for revision in revisions {
-            for id in revision.events.iter().flat_map(|event| self.index.containing(event_key(event))) {
-                if of_step.map_or_else(|| !self.behind.contains(&id), |ids| ids.contains(&id))
-                    && let Some(watcher) =
-                        self.watchers.get_mut(&id).filter(|watcher| watcher.after < revision.revision)
-                {
-                    watcher.after = revision.revision;
-                    due.entry(id).or_default().push(revision.clone());
-                }
-            }
-        }
-        self.outbox.extend(due.into_iter().map(|(id, revisions)| PendingResponse::Events(id, revisions)));
+    fn cancel_because(&mut self, id: i64, cancel_reason: String) {
+        self.cancel(id, WatchResponse { cancel_reason, ..self.response(id, 0) });
     }
 
-    /// Puts the responses with the events at the front of the outbox.
-    async fn send_events(&mut self, id: i64, revisions: &RevisionBatch) -> Result<(), Status> {
-        let Some(range) = self.watchers.get(&id).map(|watcher| watcher.range.clone()) else { return Ok(()) };
-        if let Some(cancel_reason) = denial(&self.call, &range).await? {
-            self.cancel(id, WatchResponse { cancel_reason, ..self.response(id, 0) });
+    /// Distributes revisions to the attached watchers, or to the watchers of a step.
+    fn deliver(&mut self, revisions: &RevisionBatch, of_step: Option<&BTreeSet<i64>>) {
+        let due = self.watchers.due(revisions, of_step);
+        let revisions: DueRevisions =
+            revisions.iter().map(|one| (one.revision, Arc::downgrade(one))).collect();
+        self.outbox.extend(due.into_iter().map(|id| PendingResponse::Events(id, revisions.clone())));
+    }
+
+    /// Selects the events for the next response of a watcher, and puts them at the front of the outbox. If they have left
+    /// the hub's window, the watcher falls behind.
+    async fn select_events(&mut self, id: i64, revisions: DueRevisions) -> Result<(), Status> {
+        let Some(watcher) = self.watchers.by_id.get(&id) else { return Ok(()) };
+        if let Some(cancel_reason) = denial(&self.call, &watcher.range).await? {
+            self.cancel_because(id, cancel_reason);
             return Ok(());
         }
-        let empty = self.response(id, revisions.last().map_or(0, |last| last.revision));
-        let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(()) };
-        let mut events = watcher.events(revisions);
-        self.previous_values.resize(0)?;
-        match read_previous(&self.call, &mut events, &mut self.previous_values).await {
-            Err(status) if status.code() == Code::ResourceExhausted => {
-                let cancel_reason = "kvorum: the node has no memory for the previous values of the next events: retry \
-                                     later, or watch without prev_kv";
-                self.cancel(
-                    id,
-                    WatchResponse { cancel_reason: cancel_reason.into(), ..self.response(id, 0) },
-                );
-                return Ok(());
-            }
-            result => result?,
+        let due = &revisions[revisions.partition_point(|(revision, _)| *revision <= watcher.after)..];
+        let (count, size_bytes, examined) = measure(watcher, due);
+        if examined * size_of::<crate::pb::Event>() > LIGHT_WORK_BYTES {
+            tokio::task::yield_now().await;
         }
-        for (from_end, events) in watcher.fragments(events).into_iter().rev().enumerate() {
-            watcher.was_active = true;
-            self.outbox.push_front(PendingResponse::Response(WatchResponse {
-                events,
-                fragment: from_end > 0,
-                ..empty.clone()
-            }));
+        if let Some(PendingResponse::EndOfStep(_, step)) = self.outbox.back_mut() {
+            let spare_bytes = step.memory.size_bytes().saturating_sub(step.found.size_bytes);
+            self.call.add_response_memory(step.memory.split_off(spare_bytes));
+        }
+        self.call.wait_for_response_memory(size_bytes).await?;
+        let memory = self.call.take_response_memory();
+        let Some(found) = due[..count].iter().map(|(_, one)| one.upgrade()).collect::<Option<Vec<_>>>()
+        else {
+            self.watchers.behind.insert(id);
+            return Ok(());
+        };
+        let events: VecDeque<_> = found.iter().flat_map(|revision| watcher.events(revision)).collect();
+        let through = found.last().map_or(watcher.after, |last| last.revision);
+        let revision = events.back().and_then(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);
+        if count < due.len() {
+            self.outbox.push_front(PendingResponse::Events(id, revisions.clone()));
+        }
+        if let Some(revision) = revision {
+            self.outbox.push_front(PendingResponse::Unsent(id, revision, UnsentEvents::new(events, memory)));
+        }
+        self.watchers.by_id.entry(id).and_modify(|watcher| watcher.after = through);
+        Ok(())
+    }
+
+    /// Puts the next response with these events at the front of the outbox.
+    async fn send(&mut self, id: i64, revision: i64, mut unsent: UnsentEvents) -> Result<(), Status> {
+        let Some(watcher) = self.watchers.by_id.get_mut(&id) else { return Ok(()) };
+        watcher.was_active = true;
+        match unsent.next_response(&self.call, watcher.request.fragment).await? {
+            Ok(events) => {
+                let response =
+                    WatchResponse { events, fragment: !unsent.is_empty(), ..self.response(id, revision) };
+                if response.fragment {
+                    self.outbox.push_front(PendingResponse::Unsent(id, revision, unsent));
+                }
+                self.outbox.push_front(PendingResponse::Response(response));
+            }
+            Err(size_bytes) => {
+                let reason = format!(
+                    "kvorum: the events of revision {revision} exceed the budget for bytes in a response: they need at \
+                     least {size_bytes}, but the limit is {}. None of them was sent: watch with `fragment`, or without \
+                     `prev_kv`",
+                    self.call.api.max_response_bytes
+                );
+                self.cancel_because(id, reason);
+            }
         }
         Ok(())
     }
 
     /// Sends the progress notifications that are due. The attached watchers have all events up to `position`.
-    async fn report_progress(&mut self, position: i64) -> Result<(), Status> {
+    fn report_progress(&mut self, position: i64) -> Result<(), Status> {
         // A notification must not be older than a watcher's start. Its client would resume the watch too early.
-        if self.behind.is_empty()
+        if self.watchers.behind.is_empty()
             && self.requested_progress.is_some_and(|(oldest, _)| position >= oldest)
-            && self.watchers.values().all(|watcher| watcher.after <= position)
+            && self.watchers.by_id.values().all(|watcher| watcher.after <= position)
         {
             let newest = self.requested_progress.map(|(_, newest)| (newest, newest));
             self.requested_progress = newest.filter(|(newest, _)| *newest > position);
@@ -346,18 +380,20 @@ impl WatchStream {
             self.last_progress = (position, now);
         } else if self.call.requires_leader && now >= self.last_progress.1 + STALL_TIMEOUT {
             return Err(errors::no_leader());
+        } else if now >= self.last_progress.1 + MAX_SILENCE {
+            return Err(interrupted("the node can't read the changelog"));
         }
         if now < self.notify_at {
             return Ok(());
         }
         self.notify_at = now + PROGRESS_INTERVAL;
         let empty = self.response(NO_WATCHER, position);
-        for (id, watcher) in &mut self.watchers {
+        for (id, watcher) in &mut self.watchers.by_id {
             let is_idle = !std::mem::take(&mut watcher.was_active);
             if is_idle
                 && watcher.request.progress_notify
                 && watcher.after <= position
-                && !self.behind.contains(id)
+                && !self.watchers.behind.contains(id)
             {
                 self.outbox
                     .push_back(PendingResponse::Response(WatchResponse { watch_id: *id, ..empty.clone() }));
@@ -366,68 +402,72 @@ impl WatchStream {
         Ok(())
     }
 
-    fn fall_behind(&mut self, after: i64) {
-        for (id, watcher) in &mut self.watchers {
-            if self.behind.insert(*id) {
-                self.hub.detach(self.id, *id, &watcher.range);
-                watcher.after = watcher.after.max(after);
-            }
-        }
-        self.attach(self.behind.clone());
-        self.wake.notify_one();
-    }
-
-    /// Attaches those of the watchers whose next events are in the hub's window.
-    fn attach(&mut self, ids: impl IntoIterator<Item = i64>) {
-        let watchers =
-            ids.into_iter().filter_map(|id| self.watchers.get(&id).map(|one| (id, &one.range, one.after)));
-        for id in self.hub.attach(self.id, watchers) {
-            self.behind.remove(&id);
-            self.step.iter_mut().for_each(|step| _ = step.watchers.remove(&id));
-        }
-    }
-
     fn start_step(&mut self) {
         if self.step.is_some() {
             return;
         }
-        let behind = || self.behind.iter().filter_map(|id| self.watchers.get(id));
-        let Some(after) = behind().map(|watcher| watcher.after).min() else { return };
-        let (hub, ranges) =
-            (self.hub.clone(), KeyRange::merge(behind().map(|one| one.range.clone()).collect()));
-        let max_revisions = self.max_revisions();
-        let task = tokio::spawn(async move {
-            let caught_up = hub.catch_up(ranges, after, max_revisions).await;
-            if caught_up.as_ref().is_err_and(|error| error.kind != ErrorKind::TooOld) {
-                sleep(RETRY_PAUSE).await;
-            }
-            caught_up
-        });
-        self.step =
-            Some(CatchUpStep { watchers: self.behind.clone(), after, task: AbortOnDropHandle::new(task) });
+        let Some((keys, after)) = self.watchers.backlog() else { return };
+        let task =
+            tokio::spawn(catch_up::step(self.call.clone(), keys, after, self.watchers.max_revisions()));
+        let (watchers, task) = (self.watchers.behind.clone(), AbortOnDropHandle::new(task));
+        self.step = Some(CatchUpStep { watchers, after, task });
     }
 
-    fn finish_step(&mut self, result: kvorum_types::Result<(RevisionBatch, i64)>) {
-        let Some(step) = self.step.take() else { return };
+    fn finish_step(&mut self, result: kvorum_types::Result<ReservedRevisions>) -> Result<(), Status> {
+        let Some(mut step) = self.step.take() else { return Ok(()) };
+        step.watchers.retain(|id| self.watchers.behind.contains(id));
+        let failing_since = self.failing_since.take().unwrap_or_else(Instant::now);
         match result {
-            Ok((revisions, through)) => {
-                self.deliver(&revisions, Some(&step.watchers));
-                for id in &step.watchers {
-                    self.watchers.entry(*id).and_modify(|watcher| watcher.after = watcher.after.max(through));
-                }
-                self.attach(step.watchers);
+            Ok(reserved) => {
+                self.deliver(&reserved.found.revisions, Some(&step.watchers));
+                self.outbox.push_back(PendingResponse::EndOfStep(step.watchers, reserved));
             }
             Err(Error { kind: ErrorKind::TooOld, oldest, .. }) => {
                 let oldest = oldest.map_or(0, |oldest| oldest.0.cast_signed()).max(step.after + 1);
                 for id in step.watchers {
-                    if self.watchers.get(&id).is_some_and(|watcher| watcher.after < oldest) {
+                    if self.watchers.by_id.get(&id).is_some_and(|watcher| watcher.after < oldest) {
                         self.cancel_compacted(id, oldest + 1);
                     }
                 }
             }
-            Err(error) => tracing::debug!(%error, "a watch can't catch up; retrying"),
+            Err(error) if error.overloaded => return Err(errors::to_status(error)),
+            Err(error) if error.kind != ErrorKind::Unavailable => {
+                let reason =
+                    format!("kvorum: can't read the events after revision {}: {}", step.after, error.message);
+                step.watchers.into_iter().for_each(|id| self.cancel_because(id, reason.clone()));
+            }
+            Err(error) if failing_since.elapsed() >= MAX_SILENCE => return Err(interrupted(&error.message)),
+            Err(_) => self.failing_since = Some(failing_since),
+        }
+        Ok(())
+    }
+
+    fn end_step(&mut self, ids: &BTreeSet<i64>, through: i64) {
+        for id in ids {
+            self.watchers.by_id.entry(*id).and_modify(|watcher| watcher.after = watcher.after.max(through));
+        }
+        self.watchers.attach(ids);
+    }
+}
+
+/// Returns how many of the revisions go into a watcher's next response, the size of its events in them, and the number
+/// of events that were examined. A large revision, or one with previous values of unknown size, has its own response.
+fn measure(watcher: &EtcdWatcher, revisions: &[(i64, Weak<RevisionEvents>)]) -> (usize, usize, usize) {
+    let (mut size_bytes, mut examined) = (0, 0);
+    for (nth, (_, revision)) in revisions.iter().enumerate() {
+        let Some(revision) = revision.upgrade() else { return (nth.max(1), size_bytes, examined) };
+        let (mut more_bytes, mut is_alone) = (0, false);
+        for event in watcher.events(&revision) {
+            (more_bytes, is_alone) = (more_bytes + event_bytes(&event), is_alone || lacks_previous(&event));
+        }
+        examined += 1 + revision.within(&watcher.range).len();
+        match (is_alone || size_bytes + more_bytes > FRAGMENT_BYTES, size_bytes) {
+            (true, 0) => return (nth + 1, more_bytes, examined),
+            (true, _) => return (nth, size_bytes, examined),
+            (false, _) => size_bytes += more_bytes,
         }
     }
+    (revisions.len(), size_bytes, examined)
 }
 
 async fn now(call: &EtcdCall) -> Result<i64, Status> {

@@ -1,24 +1,24 @@
 //! One watcher of a stream, and its responses.
 
-use std::sync::Arc;
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use prost::Message;
 use tonic::Status;
 
-use crate::budget::BudgetShare;
-use crate::call::EtcdCall;
-use crate::errors;
-use crate::hub::{RevisionEvents, event_key, lacks_previous, timestamp};
-use crate::keys::memory_bytes;
+use crate::call::{EtcdCall, MEMORY_PATIENCE};
+use crate::errors::{self, OrStatus};
+use crate::keys::detached;
 use crate::pb::event::EventType;
 use crate::pb::watch_create_request::FilterType;
 use crate::pb::{Event, WatchCreateRequest};
+use crate::revision::{RevisionEvents, event_bytes, event_key, lacks_previous, timestamp};
+use kvorum_memory::{Purpose, Reservation};
 use kvorum_types::limits::KEYS_PER_READ;
 use kvorum_types::{ErrorKind, KeyRange};
 
 /// The maximum size of a fragment, unless it has only one event. This is etcd's limit for requests.
-const FRAGMENT_BYTES: usize = 1536 * 1024;
+pub const FRAGMENT_BYTES: usize = 1536 * 1024;
 
 pub struct EtcdWatcher {
     pub range: KeyRange,
@@ -29,39 +29,17 @@ pub struct EtcdWatcher {
     pub compacted: i64,
     /// Whether the watcher has received events since the last periodic progress notification.
     pub was_active: bool,
-    pub _memory: BudgetShare,
+    pub _memory: Reservation,
 }
 
 impl EtcdWatcher {
-    /// Returns the watcher's events in these revisions.
-    pub fn events(&self, revisions: &[Arc<RevisionEvents>]) -> Vec<Event> {
-        let mut events = Vec::new();
-        for revision in revisions {
-            let has_previous = self.request.prev_kv && revision.revision > self.compacted;
-            events.extend(revision.within(&self.range).filter(|event| self.wants(event)).map(|event| {
-                let prev_kv = event.prev_kv.as_ref().filter(|_| has_previous).cloned();
-                Event { r#type: event.r#type, kv: event.kv.clone(), prev_kv }
-            }));
-        }
-        events
-    }
-
-    /// Divides events into responses. There is more than one only if the watcher has requested fragments.
-    pub fn fragments(&self, events: Vec<Event>) -> Vec<Vec<Event>> {
-        let (mut fragments, mut fragment, mut size_bytes) = (Vec::new(), Vec::new(), 0);
-        for event in events {
-            if self.request.fragment
-                && !fragment.is_empty()
-                && size_bytes + event.encoded_len() > FRAGMENT_BYTES
-            {
-                fragments.push(std::mem::take(&mut fragment));
-                size_bytes = 0;
-            }
-            size_bytes += event.encoded_len();
-            fragment.push(event);
-        }
-        fragments.extend((!fragment.is_empty()).then_some(fragment));
-        fragments
+    /// Returns the watcher's events in a revision. They share their keys and values with it.
+    pub fn events<'a>(&'a self, revision: &'a RevisionEvents) -> impl Iterator<Item = Event> + 'a {
+        let has_previous = self.request.prev_kv && revision.revision > self.compacted;
+        revision.within(&self.range).iter().filter(|event| self.wants(event)).map(move |event| {
+            let prev_kv = event.prev_kv.as_ref().filter(|_| has_previous).cloned();
+            Event { r#type: event.r#type, kv: event.kv.clone(), prev_kv }
+        })
     }
 
     fn wants(&self, event: &Event) -> bool {
@@ -73,30 +51,73 @@ impl EtcdWatcher {
     }
 }
 
-/// Reads the previous values that the changelog has omitted, and adds their size to `memory`.
-pub async fn read_previous(
-    call: &EtcdCall,
-    events: &mut [Event],
-    memory: &mut BudgetShare,
-) -> Result<(), Status> {
-    let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-    let mut lacking: Vec<&mut Event> = events.iter_mut().filter(|event| lacks_previous(event)).collect();
-    let of_revisions = lacking.chunk_by_mut(|a, b| revision(a) == revision(b));
-    let chunks: Vec<_> = of_revisions.flat_map(|events| events.chunks_mut(KEYS_PER_READ)).collect();
-    for events in chunks {
+/// The events that a watcher receives in one response, or in the fragments of one response.
+pub struct UnsentEvents {
+    events: VecDeque<Event>,
+    /// The size of `events`.
+    size_bytes: usize,
+    /// The memory for `events` and their encoding. Each response takes its part.
+    memory: Reservation,
+}
+
+impl UnsentEvents {
+    pub fn new(events: VecDeque<Event>, memory: Reservation) -> Self {
+        Self { size_bytes: events.iter().map(event_bytes).sum(), events, memory }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.events.is_empty()
+    }
+
+    /// Removes the events of the next response, and passes their memory to the call. Returns their size instead if they
+    /// exceed the budget for a response.
+    pub async fn next_response(
+        &mut self,
+        call: &EtcdCall,
+        allows_fragments: bool,
+    ) -> Result<Result<Vec<Event>, usize>, Status> {
+        let (mut count, mut size_bytes, mut encoded_bytes) = (0, 0, 0);
+        while count < self.events.len() {
+            if lacks_previous(&self.events[count]) {
+                self.read_previous(call, count).await?;
+            }
+            encoded_bytes += self.events[count].encoded_len();
+            if allows_fragments && count > 0 && encoded_bytes > FRAGMENT_BYTES {
+                break;
+            }
+            (size_bytes, count) = (size_bytes + event_bytes(&self.events[count]), count + 1);
+            if size_bytes > call.api.max_response_bytes {
+                return Ok(Err(size_bytes));
+            }
+        }
+        self.size_bytes -= size_bytes;
+        call.add_response_memory(self.memory.split_off(call.encoding_bytes(size_bytes)));
+        Ok(Ok(self.events.drain(..count).collect()))
+    }
+
+    /// Reads some of the previous values that the changelog has omitted, beginning with that of the event `first`.
+    async fn read_previous(&mut self, call: &EtcdCall, first: usize) -> Result<(), Status> {
+        let revision_of = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+        let revision = revision_of(&self.events[first]);
+        let events = self.events.range_mut(first..).take_while(|event| revision_of(event) == revision);
+        let events: Vec<_> = events.filter(|event| lacks_previous(event)).take(KEYS_PER_READ).collect();
         let stored = |event: &&mut Event| call.prefix().stored(&Bytes::copy_from_slice(event_key(event)));
         let keys: Vec<Bytes> = events.iter().map(stored).collect();
-        let records = match call.client().get_many_at(&keys, timestamp(revision(events[0]) - 1)).await {
+        let records = match call.client().get_many_at(&keys, timestamp(revision - 1)).await {
             Ok(found) => found.records,
             // As in etcd, an event has no previous value after a compaction.
             Err(error) if error.kind == ErrorKind::TooOld => vec![None; keys.len()],
-            // Only a lack of memory cancels the watcher. Clients resume after other errors.
+            // Clients resume after this error.
             Err(error) => return Err(errors::with_details(errors::timed_out(), &error.message)),
         };
-        for ((event, key), record) in events.iter_mut().zip(&keys).zip(records) {
-            event.prev_kv = record.map(|record| call.prefix().key_value(key, record));
-            memory.grow(event.prev_kv.as_ref().map_or(0, memory_bytes))?;
+        let read_bytes = records.iter().flatten().map(|record| record.value.len()).sum::<usize>();
+        self.size_bytes += read_bytes + keys.iter().map(Bytes::len).sum::<usize>();
+        let missing_bytes = call.encoding_bytes(self.size_bytes).saturating_sub(self.memory.size_bytes());
+        let more = call.memory.reserve_within(Purpose::Responses, missing_bytes, MEMORY_PATIENCE).await;
+        self.memory.merge(more.or_status()?);
+        for ((event, key), record) in events.into_iter().zip(&keys).zip(records) {
+            event.prev_kv = record.map(|record| detached(&call.prefix().key_value(key, record)));
         }
+        Ok(())
     }
-    Ok(())
 }

@@ -1,0 +1,94 @@
+//! The events of one revision, converted from the changelog.
+
+use std::sync::Arc;
+
+use crate::keys::{KeyPrefix, detached, memory_bytes};
+use crate::pb::event::EventType;
+use crate::pb::{Event, KeyValue};
+use kvorum_client::{BeforeImage, Changes, Record};
+use kvorum_types::{KeyRange, Timestamp};
+
+/// The memory for a revision without events, including its place in the hub's window.
+const REVISION_BYTES: usize = 128;
+
+pub type RevisionBatch = Vec<Arc<RevisionEvents>>;
+
+/// The events of one revision, in key order, with their previous values. If the previous values are large, the
+/// changelog omits some of them: see [`lacks_previous`].
+pub struct RevisionEvents {
+    pub revision: i64,
+    pub events: Vec<Event>,
+    pub size_bytes: usize,
+}
+
+pub fn event_key(event: &Event) -> &[u8] {
+    event.kv.as_ref().map_or(&[], |kv| &kv.key)
+}
+
+/// Estimates the memory for an event.
+pub fn event_bytes(event: &Event) -> usize {
+    size_of::<Event>() + event.kv.iter().chain(&event.prev_kv).map(memory_bytes).sum::<usize>()
+}
+
+/// Whether the key existed before the event, but its previous value has not been read.
+pub fn lacks_previous(event: &Event) -> bool {
+    event.prev_kv.as_ref().is_some_and(|previous| previous.version == 0)
+}
+
+/// Converts a revision. Negative revisions become 0.
+pub fn timestamp(revision: i64) -> Timestamp {
+    Timestamp(revision.try_into().unwrap_or_default())
+}
+
+impl RevisionEvents {
+    pub fn new(revision: i64, events: Vec<Event>) -> Self {
+        Self { revision, size_bytes: REVISION_BYTES + events.iter().map(event_bytes).sum::<usize>(), events }
+    }
+
+    pub fn from_changes(prefix: &KeyPrefix, Changes { commit_ts, changes }: Changes) -> Self {
+        let mut events = Vec::with_capacity(changes.len());
+        for change in changes {
+            let prev_kv = match (change.before, change.replaced) {
+                (BeforeImage::Absent | BeforeImage::NotRequested, _) => None,
+                (BeforeImage::Value(value), Some(old)) => {
+                    let (commit_ts, create_ts) = (old.commit_ts, old.create_ts);
+                    let record =
+                        Record { value, commit_ts, create_ts, version: old.version, lease: old.lease };
+                    Some(prefix.key_value(&change.key, record))
+                }
+                // A node with an older release sends no metadata.
+                (BeforeImage::TooLarge | BeforeImage::Value(_), _) => Some(KeyValue::default()),
+            };
+            let kind = match (&change.value, &prev_kv) {
+                (Some(_), _) => EventType::Put,
+                (None, Some(_)) => EventType::Delete,
+                // kvorum's transactions can delete keys that don't exist.
+                (None, None) => continue,
+            };
+            let (create_ts, version, lease) = (change.create_ts, change.version, change.lease);
+            let record =
+                Record { value: change.value.unwrap_or_default(), commit_ts, create_ts, version, lease };
+            events.push(Event {
+                r#type: kind.into(),
+                kv: Some(prefix.key_value(&change.key, record)),
+                prev_kv,
+            });
+        }
+        Self::new(commit_ts.0.cast_signed(), events)
+    }
+
+    pub fn within(&self, range: &KeyRange) -> &[Event] {
+        let rest = &self.events[self.events.partition_point(|event| event_key(event) < range.start)..];
+        &rest[..rest.partition_point(|event| range.contains(event_key(event)))]
+    }
+
+    /// Returns a copy that shares no memory with the page of the changelog.
+    pub fn detached(&self) -> Self {
+        let copy = |event: &Event| Event {
+            r#type: event.r#type,
+            kv: event.kv.as_ref().map(detached),
+            prev_kv: event.prev_kv.as_ref().map(detached),
+        };
+        Self { events: self.events.iter().map(copy).collect(), ..*self }
+    }
+}

@@ -1,0 +1,105 @@
+//! The budgets of one request. Each of them is checked before the work is done.
+
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use tonic::Status;
+
+use crate::errors;
+
+/// The maximum number of comparisons and operations in a transaction, over all branches and nested transactions.
+pub const MAX_TXN_OPERATIONS: usize = 16 * 1024;
+/// The maximum number of keys that a transaction reads or examines. A key counts once for each use.
+const MAX_EXAMINED_KEYS: usize = 1_000_000;
+/// The maximum size of the keys and values that a transaction reads or compares. A key counts once for each use.
+const MAX_EXAMINED_BYTES: usize = 256 * 1024 * 1024;
+/// prost's limit for nested messages.
+const MAX_DEPTH: usize = 100;
+
+/// The work that a transaction has done, and the size of its response.
+#[derive(Clone, Copy, Debug)]
+pub struct TxnCost {
+    pub examined_keys: usize,
+    examined_bytes: usize,
+    pub response_bytes: usize,
+    max_response_bytes: usize,
+}
+
+impl TxnCost {
+    pub fn new(max_response_bytes: usize) -> Self {
+        Self { examined_keys: 0, examined_bytes: 0, response_bytes: 0, max_response_bytes }
+    }
+
+    pub fn examine(&mut self, keys: usize, size_bytes: usize) -> Result<(), Status> {
+        const ADVICE: &str = "use fewer or smaller ranges, or read them outside of a transaction";
+        self.examined_keys += keys;
+        self.examined_bytes += size_bytes;
+        check_budget("keys that a transaction examines", self.examined_keys, MAX_EXAMINED_KEYS, ADVICE)?;
+        check_budget("bytes that a transaction examines", self.examined_bytes, MAX_EXAMINED_BYTES, ADVICE)
+    }
+
+    pub fn add_to_response(&mut self, size_bytes: usize) -> Result<(), Status> {
+        self.response_bytes += size_bytes;
+        check_response(self.response_bytes, self.max_response_bytes)
+    }
+}
+
+pub fn check_response(size_bytes: usize, max_bytes: usize) -> Result<(), Status> {
+    let advice = "request fewer keys at a time, omit prev_kv, or use RangeStream without sorting";
+    check_budget("bytes in a response", size_bytes, max_bytes, advice)
+}
+
+pub fn check_budget(budget: &str, amount: usize, limit: usize, advice: &str) -> Result<(), Status> {
+    if amount <= limit {
+        return Ok(());
+    }
+    Err(Status::invalid_argument(format!(
+        "kvorum: the request exceeds the budget for {budget}: it needs at least {amount}, but the limit is {limit}. \
+         Nothing was done: {advice}"
+    )))
+}
+
+/// Counts the comparisons and operations of an encoded `TxnRequest`. Two bytes of it can need more than a hundred
+/// after decoding, so the limit is checked first.
+pub fn count_operations(txn: &[u8]) -> Result<usize, Status> {
+    let mut count = 0;
+    count_in_txn(txn, 0, &mut count)?;
+    Ok(count)
+}
+
+fn count_in_txn(txn: &[u8], depth: usize, count: &mut usize) -> Result<(), Status> {
+    if depth > MAX_DEPTH {
+        return Err(errors::malformed("it is nested too deeply"));
+    }
+    for_each_message(txn, |field, element| {
+        *count += usize::from(field <= 3);
+        let advice = "split it into several transactions";
+        check_budget("operations in a transaction", *count, MAX_TXN_OPERATIONS, advice)?;
+        match field {
+            // `success` and `failure` contain operations, whose field 4 is `request_txn`.
+            2 | 3 => for_each_message(element, |field, nested| match field {
+                4 => count_in_txn(nested, depth + 2, count),
+                _ => Ok(()),
+            }),
+            _ => Ok(()),
+        }
+    })
+}
+
+/// Visits the fields that have a length, with their numbers.
+fn for_each_message(
+    mut message: &[u8],
+    mut visit: impl FnMut(u32, &[u8]) -> Result<(), Status>,
+) -> Result<(), Status> {
+    while !message.is_empty() {
+        match decode_key(&mut message).map_err(errors::malformed)? {
+            (field, WireType::LengthDelimited) => {
+                let length = decode_varint(&mut message).map_err(errors::malformed)?;
+                let content = message.split_off(..usize::try_from(length).unwrap_or(usize::MAX));
+                visit(field, content.ok_or_else(|| errors::malformed("a field is incomplete"))?)?;
+            }
+            (field, kind) => {
+                skip_field(kind, field, &mut message, DecodeContext::default()).map_err(errors::malformed)?;
+            }
+        }
+    }
+    Ok(())
+}

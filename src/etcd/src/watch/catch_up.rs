@@ -1,0 +1,48 @@
+//! One step of catching up, for all watchers of a stream that are behind.
+
+use std::time::Duration;
+
+use crate::call::{EtcdCall, MEMORY_PATIENCE};
+use crate::hub::CaughtUp;
+use crate::range_set::RangeSet;
+use kvorum_memory::{Purpose, Reservation};
+use kvorum_types::{ErrorKind, Result};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// Revisions from the changelog. They count towards the memory of the caller.
+pub struct ReservedRevisions {
+    pub found: CaughtUp,
+    /// The memory for the revisions, and for one response with all of them. Without the second part, streams that each
+    /// hold revisions could use up the caller's share, and none could send them.
+    pub memory: Reservation,
+}
+
+/// Reads the next revisions. This must run outside of the call: the pages then count for the node, and a caller
+/// without memory can't keep other callers waiting for their turn.
+pub async fn step(
+    call: EtcdCall,
+    keys: RangeSet,
+    after: i64,
+    max_revisions: usize,
+) -> Result<ReservedRevisions> {
+    let mut memory = call.memory.reservation(Purpose::Streams);
+    loop {
+        let accept = |found: CaughtUp| {
+            let needed_bytes = found.size_bytes + call.encoding_bytes(found.size_bytes);
+            memory.resize(needed_bytes).map(|()| found).map_err(|_| needed_bytes)
+        };
+        match call.api.hub.catch_up(&call.memory, (&keys, after, max_revisions), accept).await {
+            Ok(Ok(found)) => return Ok(ReservedRevisions { found, memory }),
+            Ok(Err(needed_bytes)) => {
+                memory.shrink_to(0);
+                memory.grow_within(needed_bytes, MEMORY_PATIENCE).await?;
+            }
+            Err(error) if error.kind == ErrorKind::Unavailable => {
+                tokio::time::sleep(RETRY_PAUSE).await;
+                return Err(error);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+}

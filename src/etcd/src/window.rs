@@ -1,0 +1,217 @@
+//! The newest revisions, and the position of each watch stream in them. This module does no I/O.
+//!
+//! ```text
+//! changelog -> window  [ 41  42  43  44  45 ]
+//!              stream A:          ^                  continues at 43
+//!              stream B:                             has all its events, and is woken by the next one
+//!              stream C: ^ 37                        37 has left the window, so C must catch up from the changelog
+//! ```
+//!
+//! The window knows only which keys a stream may need, in a few ranges, and not its watchers. So neither the memory for
+//! a stream nor the work for a revision depends on the number of watchers, or on how far a stream lags.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+
+use tokio::sync::Notify;
+
+use crate::range_index::RangeIndex;
+use crate::range_set::RangeSet;
+use crate::revision::{RevisionBatch, RevisionEvents, event_key};
+
+/// The size of the revisions that a stream receives at a time.
+pub const BATCH_BYTES: usize = 1024 * 1024;
+/// The maximum number of ranges for a stream.
+pub const MAX_STREAM_RANGES: usize = 128;
+/// A stream that has ignored this many revisions is removed from the index until it is up to date again.
+const MAX_IGNORED_REVISIONS: usize = 64;
+
+pub type StreamId = u64;
+
+struct StreamCursor {
+    /// Contains the keys of all attached watchers, and possibly more.
+    keys: RangeSet,
+    is_indexed: bool,
+    /// The first revision that the stream has to examine, or `None` if it is up to date.
+    next: Option<i64>,
+    ignored_revisions: usize,
+    wake: Arc<Notify>,
+}
+
+impl StreamCursor {
+    fn set_indexed(&mut self, id: StreamId, index: &mut RangeIndex<StreamId>, is_indexed: bool) {
+        match (std::mem::replace(&mut self.is_indexed, is_indexed), is_indexed) {
+            (false, true) => self.keys.ranges().for_each(|range| index.insert(id, &range)),
+            (true, false) => self.keys.ranges().for_each(|range| index.remove(id, &range)),
+            _ => {}
+        }
+    }
+}
+
+/// The reply when a stream asks for its next revisions.
+pub enum HubDelivery {
+    /// Consecutive revisions. Some of them may have no events for the stream.
+    Revisions(RevisionBatch),
+    /// The stream has received all events up to this revision.
+    UpToDate(i64),
+    /// The stream has received all events up to this revision, but the following ones have left the window.
+    Behind(i64),
+}
+
+#[derive(Default)]
+pub struct RevisionWindow {
+    /// All revisions with events after `start`, up to and including `position`.
+    revisions: VecDeque<Arc<RevisionEvents>>,
+    pub size_bytes: usize,
+    pub start: i64,
+    pub position: i64,
+    index: RangeIndex<StreamId>,
+    streams: HashMap<StreamId, StreamCursor>,
+    last_stream: StreamId,
+}
+
+impl RevisionWindow {
+    /// Adds a stream. `wake` is notified when the stream has work.
+    pub fn join(&mut self, wake: Arc<Notify>) -> StreamId {
+        self.last_stream += 1;
+        let cursor = StreamCursor {
+            keys: RangeSet::default(),
+            is_indexed: true,
+            next: None,
+            ignored_revisions: 0,
+            wake,
+        };
+        self.streams.insert(self.last_stream, cursor);
+        self.last_stream
+    }
+
+    pub fn leave(&mut self, stream: StreamId) {
+        if let Some(mut cursor) = self.streams.remove(&stream) {
+            cursor.set_indexed(stream, &mut self.index, false);
+        }
+    }
+
+    pub fn has_streams(&self) -> bool {
+        !self.streams.is_empty()
+    }
+
+    /// Replaces the keys of a stream, and lets it examine the revisions after `after`. Returns false, and does nothing,
+    /// if some of these revisions have left the window.
+    pub fn attach(&mut self, stream: StreamId, keys: &RangeSet, after: i64) -> bool {
+        let Some(cursor) = self.streams.get_mut(&stream).filter(|_| after >= self.start) else {
+            return false;
+        };
+        if cursor.keys != *keys {
+            // The next call of `take` adds the stream to the index again.
+            cursor.set_indexed(stream, &mut self.index, false);
+            cursor.keys = keys.clone();
+        }
+        let next = after.min(self.position) + 1;
+        cursor.next = Some(cursor.next.map_or(next, |earlier| earlier.min(next)));
+        cursor.wake.notify_one();
+        true
+    }
+
+    /// Returns the next revisions for a stream.
+    pub fn take(&mut self, stream: StreamId, max_revisions: usize) -> HubDelivery {
+        let Some(cursor) = self.streams.get_mut(&stream) else { return HubDelivery::UpToDate(0) };
+        let Some(next) = cursor.next.take() else { return HubDelivery::UpToDate(self.position) };
+        cursor.ignored_revisions = 0;
+        if next <= self.start {
+            cursor.set_indexed(stream, &mut self.index, false);
+            cursor.keys = RangeSet::default();
+            return HubDelivery::Behind(next - 1);
+        }
+        let (mut batch, mut size_bytes) = (Vec::new(), 0);
+        for revision in self.revisions.range(self.revisions.partition_point(|one| one.revision < next)..) {
+            if size_bytes >= BATCH_BYTES || batch.len() >= max_revisions {
+                cursor.next = Some(revision.revision);
+                return HubDelivery::Revisions(batch);
+            }
+            size_bytes += revision.size_bytes;
+            batch.push(revision.clone());
+        }
+        cursor.set_indexed(stream, &mut self.index, true);
+        if batch.is_empty() { HubDelivery::UpToDate(self.position) } else { HubDelivery::Revisions(batch) }
+    }
+
+    /// Continues after `revision`. The streams have missed the revisions in between, and must catch up.
+    pub fn restart_at(&mut self, revision: i64) {
+        for cursor in self.streams.values_mut() {
+            cursor.next.get_or_insert(self.position + 1);
+            cursor.wake.notify_one();
+        }
+        (self.revisions, self.size_bytes) = (VecDeque::new(), 0);
+        self.position = self.position.max(revision);
+        self.start = self.position;
+    }
+
+    /// Adds the next revision, and wakes the streams that may need it. Returns the number of ranges that were examined.
+    pub fn publish(&mut self, new: RevisionEvents) -> usize {
+        let mut found = Vec::new();
+        let examined = self.index.search(&new.events, event_key, |stream| found.push(stream));
+        found.sort_unstable();
+        found.dedup();
+        for stream in found {
+            let Some(cursor) = self.streams.get_mut(&stream) else { continue };
+            if cursor.next.is_none() {
+                cursor.next = Some(new.revision);
+                cursor.wake.notify_one();
+            }
+            cursor.ignored_revisions += 1;
+            if cursor.ignored_revisions > MAX_IGNORED_REVISIONS {
+                cursor.set_indexed(stream, &mut self.index, false);
+            }
+        }
+        self.position = self.position.max(new.revision);
+        self.size_bytes += new.size_bytes;
+        self.revisions.push_back(Arc::new(new));
+        examined
+    }
+
+    /// Removes the oldest revisions until the window has at most this size. Returns them, so that the caller can free
+    /// them without holding a lock.
+    pub fn shrink_to(&mut self, max_bytes: usize) -> RevisionBatch {
+        let mut removed = Vec::new();
+        while self.size_bytes > max_bytes
+            && let Some(oldest) = self.revisions.pop_front()
+        {
+            self.size_bytes -= oldest.size_bytes;
+            self.start = oldest.revision;
+            removed.push(oldest);
+        }
+        removed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pb::{Event, KeyValue};
+    use kvorum_types::KeyRange;
+
+    fn revision(number: i64) -> RevisionEvents {
+        let kv = Some(KeyValue { key: "a/1".into(), ..Default::default() });
+        RevisionEvents::new(number, vec![Event { kv, ..Default::default() }])
+    }
+
+    #[test]
+    fn streams_that_are_not_read_cause_no_work_and_miss_no_revision() {
+        let (mut window, mut keys) = (RevisionWindow::default(), RangeSet::default());
+        keys.insert(KeyRange::prefix("a/"));
+        let streams: Vec<StreamId> = (0..200).map(|_| window.join(Arc::default())).collect();
+        for stream in &streams {
+            assert!(window.attach(*stream, &keys, 0));
+            assert!(matches!(window.take(*stream, 1), HubDelivery::UpToDate(0)));
+        }
+        let examined: Vec<usize> = (1..=100).map(|number| window.publish(revision(number))).collect();
+        assert_eq!((examined[0], examined[99]), (200, 0));
+
+        assert!(matches!(window.take(streams[0], 1000), HubDelivery::Revisions(all) if all.len() == 100));
+        assert_eq!(window.publish(revision(101)), 1);
+        window.shrink_to(revision(0).size_bytes);
+        assert!(matches!(window.take(streams[0], 1000), HubDelivery::Revisions(all) if all.len() == 1));
+        assert!(matches!(window.take(streams[1], 1000), HubDelivery::Behind(0)));
+        assert!(!window.attach(streams[1], &keys, 99) && window.attach(streams[1], &keys, 100));
+    }
+}
