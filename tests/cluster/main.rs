@@ -13,6 +13,7 @@ mod console;
 mod crash;
 mod documents;
 mod etcd;
+mod evaluation;
 mod examples;
 mod hibernation;
 mod hostile;

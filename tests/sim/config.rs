@@ -2,6 +2,8 @@
 //! widely: some are slow, some have many crashes, and others have none. A bug that only occurs under special
 //! conditions is then detected in some of the runs.
 
+use kvorum_core::shard::CommandBudget;
+
 use crate::rng::Rng;
 
 /// The parameters of a run. All chances are percentages.
@@ -64,6 +66,10 @@ pub struct SimConfig {
     pub split: usize,
     /// The average number of merge steps per 1,000 steps of the simulation.
     pub merge: usize,
+    /// The chance that an entry is not appended to the log, although later entries of the same leader may be.
+    pub rejected_proposals: usize,
+    /// The budget with which each command begins.
+    pub budget: CommandBudget,
 }
 
 impl SimConfig {
@@ -209,6 +215,8 @@ impl SimConfig {
             no_faults: false,
             split: 0,
             merge: 0,
+            rejected_proposals: 0,
+            budget: CommandBudget::SMALL,
         }
     }
 
@@ -226,6 +234,20 @@ impl SimConfig {
             3 if rng.percent(50) => Self { merge, ..self },
             _ => self,
         }
+    }
+
+    /// Gives some runs rejected proposals, and tiny budgets. Commands are then evaluated several times, ranges are
+    /// searched while other commands write, and each command releases only one lock.
+    pub fn with_budgets(self, rng: &mut Rng) -> Self {
+        let usual = self.budget;
+        let budget = CommandBudget {
+            read_rows: rng.pick(&[usual.read_rows, usual.read_rows, usual.read_rows, 3]),
+            range_rows: rng.pick(&[usual.range_rows, usual.range_rows, 0]),
+            release_bytes: rng.pick(&[usual.release_bytes, usual.release_bytes, usual.release_bytes, 0]),
+            ..usual
+        };
+        let rejected_proposals = if self.no_faults { 0 } else { rng.pick(&[0, 0, 0, 10]) };
+        Self { budget, rejected_proposals, ..self }
     }
 
     /// Splits shards while transactions read ranges, so that shards must divide the locks on these ranges.

@@ -13,6 +13,7 @@ mod history;
 mod merge;
 mod message;
 mod oracle;
+mod replica;
 mod rng;
 mod shard;
 mod simulation;

@@ -3,27 +3,29 @@
 use kvorum_types::{KeyRange, Operation, RequestId, ShardId, codec, limits};
 
 use crate::message::{ReplyTo, SimMessage};
-use crate::shard::{QueuedCommand, SimShard};
+use crate::shard::{QueuedCommand, ShardOutput, SimShard};
 use crate::simulation::{NO_TASK, Simulation};
 
 impl Simulation {
-    /// Gives the replica of a shard the rows of all shards that its next log entry may absorb. On a real node,
-    /// all shards store their rows together. Returns the shards that own these rows.
-    pub fn lend_rows(&mut self, shard: usize, replica: usize) -> Vec<usize> {
-        let mut lenders = Vec::new();
-        for id in self.shards[shard].next_absorbed(replica) {
-            let has_replica = |other: &SimShard| other.id() == id && other.replicas[replica].exists;
-            let Some(lender) = self.shards.iter().position(has_replica) else { continue };
-            if let Ok([lender, shard]) = self.shards.get_disjoint_mut([lender, shard]) {
+    /// Executes a step that uses the rows of a replica. Meanwhile, the replica also has the rows of the frozen shards
+    /// that it may absorb. On a real node, all shards store their rows together.
+    pub fn with_node_rows(
+        &mut self,
+        (shard, replica): (usize, usize),
+        run: impl FnOnce(&mut SimShard, &mut Vec<ShardOutput>) -> kvorum_types::Result<()>,
+    ) -> Result<(), String> {
+        let id = self.shards[shard].id();
+        let may_be_absorbed = |lender: &usize| {
+            let lender = &self.shards[*lender].replicas[replica];
+            lender.exists && lender.state.frozen.as_ref().is_some_and(|frozen| frozen.into == id)
+        };
+        let lenders: Vec<usize> = (0..self.shards.len()).filter(may_be_absorbed).collect();
+        for lender in &lenders {
+            if let Ok([lender, shard]) = self.shards.get_disjoint_mut([*lender, shard]) {
                 lender.replicas[replica].lend_rows(&mut shard.replicas[replica]);
             }
-            lenders.push(lender);
         }
-        lenders
-    }
-
-    /// Gives the rows back to the shards that were not absorbed.
-    pub fn take_back_rows(&mut self, shard: usize, replica: usize, lenders: Vec<usize>) {
+        self.with_output(shard, run)?;
         for lender in lenders {
             if let Ok([lender, shard]) = self.shards.get_disjoint_mut([lender, shard])
                 && lender.replicas[replica].exists
@@ -31,6 +33,7 @@ impl Simulation {
                 lender.replicas[replica].take_back_rows(&mut shard.replicas[replica]);
             }
         }
+        Ok(())
     }
 
     /// Executes the next step to merge the shard `right` into its left neighbour: freezes it, or lets the
@@ -47,7 +50,7 @@ impl Simulation {
                 return;
             }
             let operation = Operation::Freeze { into: self.shards[left].id() };
-            return self.shards[right].submit(QueuedCommand { id, operation, from });
+            return self.shards[right].submit(QueuedCommand::new(id, operation, from));
         };
         // All replicas must have applied the freeze.
         if states().all(|state| state.frozen.as_ref() == Some(&frozen)) {
@@ -76,7 +79,7 @@ impl Simulation {
             let id = RequestId { seen_ts: self.oracle.before(0), unique: 0 };
             let operation = Operation::Unfreeze { frozen_at: frozen.at };
             let from = ReplyTo { task: NO_TASK, token: 0 };
-            self.shards[shard].submit(QueuedCommand { id, operation, from });
+            self.shards[shard].submit(QueuedCommand::new(id, operation, from));
         }
     }
 

@@ -19,11 +19,11 @@ use super::context::CliContext;
 use super::exit::{CliError, Exit};
 use super::output::{self, OutputFormat, print_line};
 use super::reads::ReadArgs;
-use kvorum_client::{Client, ScanOptions};
+use kvorum_client::{CasResult, Client, ScanOptions};
 use kvorum_types::Error;
 use kvorum_types::Result;
 use kvorum_types::limits::MAX_VALUE_BYTES;
-use kvorum_types::{NodeId, ReadAt, ReadInfo};
+use kvorum_types::{Expect, NodeId, ReadAt, ReadInfo};
 
 /// The largest latency that the histogram can record, in microseconds. The smallest is 1 us. The histogram
 /// keeps three significant digits of each latency.
@@ -34,6 +34,7 @@ const LOAD_IN_FLIGHT: usize = 256;
 const EXAMPLES: &str = "\
 Examples:
   kvorum bench put --clients 64 --value-bytes 256 --seconds 10
+  kvorum bench add --keys 1 --clients 2048 --prefix hot/
   kvorum --output json bench get --clients 256 --keys 100000
   kvorum bench get --level bounded --policy nearest --zone eu-1
   kvorum bench empty --clients 64                 the transport alone, without storage or consensus
@@ -47,6 +48,11 @@ served.";
 enum BenchLoad {
     /// Write values.
     Put,
+    /// Add 1 to counters. Their keys must not have other values.
+    Add,
+    /// Write values if the key still has the version that this client has seen last. An operation counts whether or
+    /// not its condition holds.
+    Cas,
     /// Read single keys.
     Get,
     /// Read ranges of rows in key order. --rows sets their size.
@@ -187,13 +193,13 @@ impl BenchRun {
 
     async fn run_client(&self, seed: u64, end: Instant) -> Result<BenchStats> {
         let mut random = SmallRng::seed_from_u64(seed);
-        let mut stats = BenchStats::new()?;
+        let (mut stats, mut version) = (BenchStats::new()?, 0);
         loop {
             let started = Instant::now();
             if started >= end {
                 return Ok(stats);
             }
-            match self.run_operation(&mut random).await {
+            match self.run_operation(&mut random, &mut version).await {
                 Ok(served) => {
                     let us = u64::try_from(started.elapsed().as_micros()).unwrap_or(MAX_LATENCY_US);
                     stats.latencies.saturating_record(us);
@@ -213,19 +219,32 @@ impl BenchRun {
     }
 
     /// Runs one operation. Returns the [`ReadInfo`] of a read, and `None` for all other operations.
-    async fn run_operation(&self, random: &mut SmallRng) -> Result<Option<ReadInfo>> {
+    /// `version` is the version number that this client has seen in its last compare-and-swap.
+    async fn run_operation(&self, random: &mut SmallRng, version: &mut u64) -> Result<Option<ReadInfo>> {
         let key = self.key(random.random_range(0..self.keys));
         let is_put = match self.load {
             BenchLoad::Put => true,
             BenchLoad::Mixed => random.random(),
-            BenchLoad::Get | BenchLoad::Scan | BenchLoad::Empty => false,
+            BenchLoad::Add | BenchLoad::Cas | BenchLoad::Get | BenchLoad::Scan | BenchLoad::Empty => false,
         };
         match self.load {
             BenchLoad::Empty => self.client.empty(self.value(random)).await.map(|()| None),
+            BenchLoad::Add => self.client.add(key, 1).await.map(|_| None),
+            BenchLoad::Cas => self.swap(key, self.value(random), version).await.map(|()| None),
             BenchLoad::Scan => self.scan(key).await,
             _ if is_put => self.client.put(key, self.value(random)).await.map(|_| None),
             _ => Ok(self.client.read(key, self.at).await?.read_info),
         }
+    }
+
+    async fn swap(&self, key: String, value: Bytes, version: &mut u64) -> Result<()> {
+        let expect = if *version == 0 { Expect::Absent } else { Expect::Version(*version) };
+        *version = match self.client.compare_and_swap(key, expect, Some(value)).await? {
+            CasResult::Written(written) => written.version,
+            CasResult::Mismatch { current: Some(current), .. } => current.version,
+            CasResult::Mismatch { current: None, .. } | CasResult::Deleted { .. } => 0,
+        };
+        Ok(())
     }
 
     async fn scan(&self, start: String) -> Result<Option<ReadInfo>> {

@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::counter;
-use kvorum_types::{BatchResult, BatchStep, Condition, Record, Refusal, Timestamp, limits};
+use kvorum_types::{
+    BatchResult, BatchStep, BudgetExcess, BudgetKind, Condition, Record, Refusal, Timestamp, limits,
+};
 
 /// A batch in progress. Contains the records of its keys, as changed by the steps that were already executed.
 pub struct BatchDraft {
@@ -31,6 +33,13 @@ impl BatchDraft {
 
     fn record(&self, key: &Bytes) -> Option<&Record> {
         self.keys.get(key).and_then(|drafted| drafted.record.as_ref())
+    }
+
+    /// Returns the value with which the batch began, unless a step has written the key. A caller can pass records
+    /// with empty values to [`new`](Self::new), and add each value here before a step reads it.
+    pub fn stored_value_mut(&mut self, key: &Bytes) -> Option<&mut Bytes> {
+        let drafted = self.keys.get_mut(key).filter(|drafted| !drafted.is_written)?;
+        drafted.record.as_mut().map(|record| &mut record.value)
     }
 
     /// Returns whether all conditions are met.
@@ -63,9 +72,8 @@ impl BatchDraft {
                 let record = self.record(key).map(|record| Record { lease: 0, ..record.clone() });
                 self.read_bytes += record.as_ref().map_or(0, |record| key.len() + record.value.len());
                 if self.read_bytes > limits::MAX_BATCH_RESULT_BYTES {
-                    return Err(Refusal::ResultTooLarge {
-                        limit_bytes: limits::MAX_BATCH_RESULT_BYTES as u64,
-                    });
+                    let (kind, amount) = (BudgetKind::ReturnedBytes, self.read_bytes as u64);
+                    return Err(Refusal::OverBudget(BudgetExcess { kind, amount }));
                 }
                 Ok(BatchResult::Get { record })
             }

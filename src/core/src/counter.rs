@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use kvorum_types::Refusal;
+use kvorum_types::{Refusal, limits};
 
 /// Returns the value of a counter after adding `delta`. `held` is the current value of `key`. A missing key
 /// counts as 0.
@@ -23,7 +23,11 @@ pub fn text(value: i64) -> Bytes {
     value.to_string().into()
 }
 
-/// Parses a counter: decimal digits with an optional sign, and nothing else.
+/// Parses a counter: decimal digits with an optional sign, and nothing else. With leading zeros, it may have up to
+/// [`limits::MAX_INLINE_VALUE_BYTES`].
 pub fn parse(value: &[u8]) -> Option<i64> {
+    if value.len() > limits::MAX_INLINE_VALUE_BYTES {
+        return None;
+    }
     std::str::from_utf8(value).ok()?.parse().ok()
 }

@@ -8,10 +8,10 @@ use openraft::errors::ClientWriteError;
 use openraft::raft::ClientWriteResult;
 use openraft::type_config::alias::OneshotReceiverOf;
 
-use super::TypeConfig;
-use kvorum_types::{NodeId, Outcome};
+use super::{ApplyResponse, TypeConfig};
+use kvorum_types::NodeId;
 
-/// The reason why a proposal returned no outcomes.
+/// The reason why a proposal has failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ProposeError {
     /// The entry is not in the log and never will be, so the proposal can safely be repeated on any replica.
@@ -54,13 +54,13 @@ impl Proposal {
 }
 
 impl Future for Proposal {
-    type Output = Result<Vec<Outcome>, ProposeError>;
+    type Output = Result<ApplyResponse, ProposeError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut self.0 {
             ProposalState::Waiting(completion) => {
                 Pin::new(completion).poll(context).map(|result| match result {
-                    Ok(result) => outcomes_of(result),
+                    Ok(result) => response_of(result),
                     Err(_) => Err(unknown("the replica stopped before the proposal was applied")),
                 })
             }
@@ -81,9 +81,9 @@ pub(super) fn unknown(reason: impl Into<String>) -> ProposeError {
 /// replica is not the leader. The entry will never be committed. After any other error, the outcome is
 /// unknown. For example, `LogEntryDiscarded` means that this replica discarded the entry, but another
 /// replica's copy may still be committed.
-fn outcomes_of(result: ClientWriteResult<TypeConfig>) -> Result<Vec<Outcome>, ProposeError> {
+fn response_of(result: ClientWriteResult<TypeConfig>) -> Result<ApplyResponse, ProposeError> {
     match result {
-        Ok(response) => Ok(response.data.0),
+        Ok(response) => Ok(response.data),
         Err(ClientWriteError::ForwardToLeader(forward)) => {
             Err(ProposeError::NotLeader { leader: forward.leader_id })
         }
@@ -103,9 +103,9 @@ mod tests {
     #[test]
     fn only_a_rejection_before_the_append_is_definite() {
         let forward = ForwardToLeader { leader_id: Some(NodeId(2)), ..ForwardToLeader::empty() };
-        let certain = outcomes_of(Err(ClientWriteError::ForwardToLeader(forward.clone())));
+        let certain = response_of(Err(ClientWriteError::ForwardToLeader(forward.clone())));
         assert_eq!(certain, Err(ProposeError::NotLeader { leader: Some(NodeId(2)) }));
-        let discarded = outcomes_of(Err(ClientWriteError::LogEntryDiscarded(forward)));
+        let discarded = response_of(Err(ClientWriteError::LogEntryDiscarded(forward)));
         assert!(matches!(discarded, Err(ProposeError::Unknown { .. })), "{discarded:?}");
     }
 }

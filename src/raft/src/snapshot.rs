@@ -69,6 +69,9 @@ pub const fn family_number(family: Family) -> Option<u32> {
         Family::Lock => Some(3),
         Family::Txn => Some(4),
         Family::Changelog => Some(5),
+        Family::Request => Some(6),
+        Family::Value => Some(7),
+        Family::Garbage => Some(8),
         Family::Group => None,
     }
 }

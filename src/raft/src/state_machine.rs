@@ -28,7 +28,7 @@ use super::snapshot::{self, SnapshotData, SnapshotSource};
 use super::{ApplyResponse, TypeConfig};
 use crate::task;
 use kvorum_core::shard::{self, AppliedEntry, ShardState};
-use kvorum_storage::engine::{Durability, Family, Overlay, SharedEngine, View, WriteBatch};
+use kvorum_storage::engine::{Durability, Family, SharedEngine, View, WriteBatch};
 use kvorum_types::codec;
 use kvorum_types::{Epoch, Error, KeyRange, Moved, NodeId, Result, ShardId, Timestamp};
 
@@ -36,6 +36,8 @@ use kvorum_types::{Epoch, Error, KeyRange, Moved, NodeId, Result, ShardId, Times
 const CHUNK_ENTRIES: usize = 256;
 /// No more entries are added to a batch once it has this size in bytes.
 const CHUNK_BYTES: u64 = 4 * 1024 * 1024;
+/// A batch of this size is applied on a thread for blocking work.
+const BLOCKING_BYTES: u64 = 256 * 1024;
 
 pub type GroupSnapshot = openraft::Snapshot<LeaderId, NodeId, EmptyNode, SnapshotData>;
 
@@ -213,6 +215,7 @@ fn progress_of(applied: &AppliedRecord) -> ApplyProgress {
     ApplyProgress { index: applied.index(), closed: applied.state.closed }
 }
 
+#[derive(Clone)]
 pub struct ReplicaStateMachine {
     replica: Arc<ReplicaData>,
     writer: Arc<LogWriter>,
@@ -225,9 +228,9 @@ pub struct ReplicaStateMachine {
     row_write_lock: Arc<RowWriteLock>,
     /// Whether to reject entries that don't directly follow the last applied one.
     without_gaps: bool,
-    /// Cancelled when the state machine is dropped. After that, nothing writes the replica's rows.
+    /// Cancelled when the state machine and its clones are dropped. After that, nothing writes the replica's rows.
     dropped: CancellationToken,
-    _dropped_guard: DropGuard,
+    _dropped_guard: Arc<DropGuard>,
 }
 
 impl ReplicaStateMachine {
@@ -249,7 +252,7 @@ impl ReplicaStateMachine {
             fence: Arc::default(),
             row_write_lock: Arc::default(),
             without_gaps: true,
-            _dropped_guard: dropped.clone().drop_guard(),
+            _dropped_guard: Arc::new(dropped.clone().drop_guard()),
             dropped,
         })
     }
@@ -295,23 +298,23 @@ impl ReplicaStateMachine {
         let mut state = ShardState::clone(&current.state);
         let mut answers = Vec::with_capacity(entries.len());
         let (mut new_shards, mut absorbed) = (Vec::new(), Vec::new());
-        let view = self.replica.engine.view();
-        let mut overlay = Overlay::new(view.as_ref());
+        let mut batch = WriteBatch::new();
         for (entry, responder) in entries {
-            let result = self.apply_entry(&mut applied, &mut state, &mut overlay, entry)?;
+            let result = self.apply_entry(&mut applied, &mut state, &mut batch, entry)?;
             if let Some(responder) = responder {
-                answers.push((responder, ApplyResponse(result.outcomes)));
+                answers.push((
+                    responder,
+                    if result.is_ignored { ApplyResponse::Ignored } else { ApplyResponse::Applied },
+                ));
             }
             new_shards.extend(result.new_shards);
             absorbed.extend(result.absorbed);
         }
         applied.state = Arc::new(state);
-        let mut batch = overlay.into_batch();
         applied.put(&mut batch);
-        let new_shards = self.put_new_shards(view.as_ref(), &mut batch, new_shards)?;
-        self.absorb(view.as_ref(), &mut batch, &absorbed)?;
+        let new_shards = self.put_new_shards(&mut batch, new_shards)?;
+        self.absorb(&mut batch, &absorbed)?;
         let changes = self.replica.subscribers.changes(&batch);
-        drop(view);
         // If the left neighbour has absorbed this replica, drop the entries: the replica will be stopped
         // soon, and a frozen shard refuses all commands anyway.
         let Some(permission) = self.fence.enter() else { return Ok(()) };
@@ -334,24 +337,19 @@ impl ReplicaStateMachine {
                 let _ = subscriber.send(key);
             }
         }
-        for (responder, outcomes) in answers {
-            responder.send(outcomes);
+        for (responder, response) in answers {
+            responder.send(response);
         }
         Ok(())
     }
 
     /// Creates this node's replicas of shards that were split off. A replica may already exist if the node
     /// was asked to create an empty one. This replica then receives its data in a snapshot.
-    fn put_new_shards(
-        &self,
-        view: &dyn View,
-        batch: &mut WriteBatch,
-        states: Vec<ShardState>,
-    ) -> Result<Vec<NewShard>> {
+    fn put_new_shards(&self, batch: &mut WriteBatch, states: Vec<ShardState>) -> Result<Vec<NewShard>> {
         let mut created = Vec::new();
         for state in states {
             let id = state.descriptor.id;
-            if view.get(Family::Group, &keys::record(id, RecordKind::Replica))?.is_none() {
+            if self.replica.engine.get(Family::Group, &keys::record(id, RecordKind::Replica))?.is_none() {
                 tracing::info!(shard = %self.replica.group, new = %id, "split the shard");
                 bootstrap::put_group(batch, state);
                 // The new replica has the same wrong rows.
@@ -366,11 +364,12 @@ impl ReplicaStateMachine {
 
     /// Takes over the rows of absorbed shards: prevents this node's replicas of these shards from writing,
     /// and adds the deletion of their records to `batch`.
-    fn absorb(&self, view: &dyn View, batch: &mut WriteBatch, shards: &[ShardId]) -> Result<()> {
+    fn absorb(&self, batch: &mut WriteBatch, shards: &[ShardId]) -> Result<()> {
         for shard in shards {
+            let view = self.replica.engine.view();
             // The merge began only after all replicas of the absorbed shard were frozen. Without this replica,
             // rows would be missing.
-            let applied = AppliedRecord::read(view, *shard)?;
+            let applied = AppliedRecord::read(view.as_ref(), *shard)?;
             let frozen = applied.and_then(|applied| applied.state.frozen.clone());
             if frozen.is_none_or(|frozen| frozen.into != self.replica.group) {
                 return Err(Error::corrupt(format!(
@@ -394,7 +393,7 @@ impl ReplicaStateMachine {
         &self,
         applied: &mut AppliedRecord,
         state: &mut ShardState,
-        overlay: &mut Overlay<'_>,
+        batch: &mut WriteBatch,
         entry: LogEntry,
     ) -> Result<AppliedEntry> {
         if let Some(last) = applied.last_log_id
@@ -412,9 +411,10 @@ impl ReplicaStateMachine {
             EntryPayload::Normal(payload) => {
                 // An entry that can't be decoded must stop the replica. Skipping it would make the replicas
                 // diverge.
-                let what = format!("entry {} of group {}", entry.log_id, self.replica.group);
-                let decoded: shard::ShardEntry = codec::decode(&payload.0, &what)?;
-                shard::apply(state, overlay, &decoded)
+                shard::apply(state, batch, &payload.0).map_err(|error| {
+                    let (id, group) = (entry.log_id, self.replica.group);
+                    Error::corrupt(format!("can't apply entry {id} of group {group}: {error}"))
+                })
             }
             EntryPayload::Membership(membership) => {
                 let replicas: Vec<NodeId> = membership.voter_ids().collect();
@@ -483,7 +483,9 @@ impl ReplicaStateMachine {
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     match task::spawn_blocking(work).await {
         Ok(result) => result,
-        Err(error) => Err(Error::unavailable(format!("installing a snapshot was interrupted: {error}"))),
+        Err(error) => {
+            Err(Error::unavailable(format!("writing the rows of a replica was interrupted: {error}")))
+        }
     }
 }
 
@@ -519,7 +521,10 @@ impl RaftStateMachine<TypeConfig> for ReplicaStateMachine {
                     Some(None) | None => break,
                 }
             }
-            self.replica.apply_timer.measure(|| self.apply_chunk(chunk)).map_err(io::Error::other)?;
+            let machine = self.clone();
+            let apply = move || machine.replica.apply_timer.measure(|| machine.apply_chunk(chunk));
+            let applied = if bytes < BLOCKING_BYTES { apply() } else { blocking(apply).await };
+            applied.map_err(io::Error::other)?;
             if let Some(error) = failed {
                 return Err(error);
             }

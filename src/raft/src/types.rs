@@ -6,7 +6,7 @@ use bytes::Bytes;
 use openraft::impls::EmptyNode;
 use serde::{Deserialize, Serialize};
 
-use kvorum_types::{NodeId, Outcome};
+use kvorum_types::NodeId;
 
 /// The payload of a Raft entry: an encoded `ShardEntry`. The leader encodes it once. openraft reads each
 /// entry several times, so the bytes are reference-counted instead of copied.
@@ -25,13 +25,17 @@ impl fmt::Debug for Payload {
     }
 }
 
-/// The outcomes of an applied entry, one for each command in its batch.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct ApplyResponse(pub Vec<Outcome>);
+/// What applying an entry has done. It is the same on all replicas.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ApplyResponse {
+    Applied,
+    /// The entry had no effect, because it was evaluated on another state.
+    Ignored,
+}
 
 impl fmt::Display for ApplyResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} outcomes", self.0.len())
+        fmt::Debug::fmt(self, f)
     }
 }
 

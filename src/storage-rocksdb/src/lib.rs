@@ -72,8 +72,10 @@ impl RocksEngine {
             .map(|(family, options)| ColumnFamilyDescriptor::new(family.name(), options));
         let db =
             DB::open_cf_descriptors(&db_options, path, families).map_err(|error| open_error(path, &error))?;
-        if let Some(history) = db.cf_handle(Family::History.name()) {
-            db.set_options_cf(history, &options::HISTORY_OPTIONS)
+        for family in
+            [Family::History, Family::Request].iter().filter_map(|family| db.cf_handle(family.name()))
+        {
+            db.set_options_cf(family, &options::HISTORY_OPTIONS)
                 .map_err(|error| engine_error("configure", &error))?;
         }
         let staging_dir = staging::directory(path);

@@ -16,10 +16,10 @@ const TABLE_FORMAT: i32 = 5;
 /// more, the filter has at least 10 bits for each row.
 const MEMTABLE_FILTER_SHARE: f64 = 0.015;
 
-/// Options of [`Family::History`] that are set after the database has been opened, because the C interface of
+/// Options of [`Family::History`] and [`Family::Request`] that are set after the database has been opened, because the C interface of
 /// RocksDB 7.8 has no functions to set them in [`Options`].
 ///
-/// This family contains overwritten versions. Usually, a whole file is deleted once all of its versions are
+/// These families describe overwritten versions. Usually, a whole file is deleted once all of its versions are
 /// old enough. But if one shard on this node has to keep older versions than the others, only some rows of a
 /// file can be deleted. Only a compaction can do this, so files are compacted when they are an hour old.
 pub(super) const HISTORY_OPTIONS: [(&str, &str); 1] = [("periodic_compaction_seconds", "3600")];
@@ -104,6 +104,10 @@ impl RocksOptions {
             options.set_memtable_whole_key_filtering(true);
             options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_SHARE);
         }
+        if family == Family::Value {
+            // Without a filter, a search would read a large block in each level.
+            blocks.set_bloom_filter(10.0, false);
+        }
         options.set_block_based_table_factory(&blocks);
         options.set_level_compaction_dynamic_level_bytes(true);
         options.set_write_buffer_size(self.write_buffer_bytes / 4);
@@ -127,6 +131,8 @@ impl RocksOptions {
                 options.set_write_buffer_size(4 * MIB);
                 options.set_level_zero_file_num_compaction_trigger(2);
             }
+            // These rows consist mostly of random numbers.
+            Family::Request => options.set_compression_type(DBCompressionType::None),
             _ => {
                 options.set_compression_type(DBCompressionType::Lz4);
                 options.set_bottommost_compression_type(DBCompressionType::Lz4);

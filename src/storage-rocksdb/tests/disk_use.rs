@@ -1,8 +1,8 @@
 //! Tests that garbage collection keeps the disk usage constant while keys are overwritten.
 
 use bytes::Bytes;
-use kvorum_core::shard::{self, ShardCommand, ShardEntry, ShardState, apply};
-use kvorum_storage::engine::{Durability, Engine, Family, Overlay};
+use kvorum_core::shard::{self, CommandResult, Evaluator, ShardCommand, ShardState, apply};
+use kvorum_storage::engine::{Durability, Engine, Family, WriteBatch};
 use kvorum_storage::mvcc::GcWatermarks;
 use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
 use kvorum_types::{Direction, Epoch, KeyRange, Operation, RequestId, ShardDescriptor, ShardId, Timestamp};
@@ -33,7 +33,7 @@ fn rounds(collect: bool) -> Vec<(u64, usize)> {
         epoch: Epoch(1),
         replicas: Vec::new(),
     });
-    let mut sizes = Vec::new();
+    let (mut evaluator, mut sizes) = (Evaluator::default(), Vec::new());
     for round in 0..ROUNDS {
         let mut timestamp = Timestamp::from_ms((round + 1) * 11 * 60_000);
         let mut operations: Vec<Operation> = Vec::new();
@@ -49,14 +49,18 @@ fn rounds(collect: bool) -> Vec<(u64, usize)> {
             let seen = timestamp;
             timestamp = timestamp.plus(1);
             let id = RequestId { seen_ts: seen, unique: u128::from(seen.0) };
-            ShardCommand { id, timestamp, operation }
+            ShardCommand::new(id, timestamp, operation)
         });
-        let entry = ShardEntry::Commands(commands.collect());
-        let view = engine.view();
-        let mut overlay = Overlay::new(view.as_ref());
-        apply(&mut state, &mut overlay, &entry).expect("applies");
-        let batch = overlay.into_batch();
-        drop(view);
+        let mut batch = WriteBatch::new();
+        let commands: Vec<_> = commands.collect();
+        for commands in commands.chunks(100) {
+            let evaluated =
+                evaluator.evaluate(1, (&state, &*engine.view()), commands, &|_, execute| execute());
+            let evaluated = evaluated.expect("evaluates");
+            assert!(evaluated.results.iter().all(|result| matches!(result, CommandResult::Outcome(_))));
+            apply(&mut state, &mut batch, &evaluated.entry.expect("an entry").encode()).expect("applies");
+            engine.write(std::mem::take(&mut batch), Durability::Buffered).expect("writes");
+        }
         engine.write(batch, Durability::Synced).expect("writes");
         gc_watermarks.publish(state.descriptor.id, state.retention());
         engine.compact_all().expect("compacts");

@@ -12,7 +12,7 @@ use goldenscript::{ArgumentConsumer, Runner};
 
 use kvorum_storage::changelog_row::{self, ChangelogValue};
 use kvorum_storage::engine::{BatchEntry, Durability, Engine, Family, MemoryEngine, View, WriteBatch};
-use kvorum_storage::mvcc::VersionRow;
+use kvorum_storage::mvcc::{self, VersionRow};
 use kvorum_types::{Direction, KeyRange, RequestId, Timestamp};
 
 pub type ScriptResult<T> = Result<T, Box<dyn Error>>;
@@ -124,7 +124,7 @@ pub fn show_row(row: &VersionRow) -> String {
     match &version.value {
         Some(value) => format!(
             "{} @{} created {} v{} by {}.{}",
-            show(value),
+            row.inline_value().map_or_else(|| format!("{} bytes", value.size_bytes()), |value| show(value)),
             version.commit_ts,
             version.create_ts,
             version.number,
@@ -153,6 +153,12 @@ pub fn show_batch(entries: &[BatchEntry]) -> String {
                 let totals = ChangelogValue::decode(value).expect("a row of the changelog").totals;
                 format!("log {} @{commit_ts} row {}", show(&changed), totals.entries)
             }
+            BatchEntry::Put(Family::Request, key, _) => {
+                format!(
+                    "remember the writer of {}",
+                    show(mvcc::mixed_key(Family::Request, key).expect("a key"))
+                )
+            }
             BatchEntry::Put(family, key, value) => {
                 format!("write {} {} = {}", family.name(), show(key), show_stored(*family, value))
             }
@@ -164,10 +170,12 @@ pub fn show_batch(entries: &[BatchEntry]) -> String {
     out
 }
 
-/// Formats all rows of a shard, except for the changelog.
+/// Formats all rows of a shard, except for those of `changelog` and `request`.
 pub fn dump(view: &dyn View) -> String {
     let mut out = String::new();
-    for family in Family::SHARD_DATA.into_iter().filter(|family| *family != Family::Changelog) {
+    for family in
+        Family::SHARD_DATA.into_iter().filter(|family| !matches!(family, Family::Changelog | Family::Request))
+    {
         for row in view.scan(family, &KeyRange::all(), Direction::Forward) {
             let (key, value) = row.expect("a row");
             writeln!(out, "{} {} = {}", family.name(), show(&key), show_stored(family, &value))

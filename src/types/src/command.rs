@@ -5,16 +5,18 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{KeyRange, Lock, Record, ShardDescriptor, ShardId, Timestamp, TxnCommand, TxnOutcome, TxnWrite};
+use super::{
+    BudgetExcess, KeyRange, Lock, Record, ShardDescriptor, ShardId, Timestamp, TxnCommand, TxnOutcome,
+    TxnWrite,
+};
 
 /// The id of a request. Commands with the same id take effect only once, so a request can be retried (rule R8
 /// in docs/ARCHITECTURE.md).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RequestId {
     /// The newest oracle timestamp that the client had received when it created the id. It never comes from
-    /// the client's own clock. All effects of the request have later commit timestamps. A replica can
-    /// therefore find out whether an earlier attempt took effect by reading only the versions after this
-    /// timestamp.
+    /// the client's own clock. All effects of the request have later commit timestamps. If a key has not
+    /// changed since this timestamp, no earlier attempt can have written it.
     pub seen_ts: Timestamp,
     /// A number that distinguishes requests with the same `seen_ts`. It contains random bits, so that clients
     /// don't choose the same number.
@@ -102,6 +104,11 @@ pub enum BatchStep {
 }
 
 impl BatchStep {
+    /// Returns whether the step only reads its key.
+    pub fn is_get(&self) -> bool {
+        matches!(self, Self::Get { .. })
+    }
+
     /// Returns the key that the step reads or writes.
     pub fn key(&self) -> &Bytes {
         match self {
@@ -216,6 +223,14 @@ impl Operation {
         }
     }
 
+    /// Returns the length of [`keys`](Self::keys).
+    pub fn key_count(&self) -> usize {
+        match self {
+            Self::Put { .. } | Self::Delete { .. } | Self::CompareAndSwap { .. } | Self::Add { .. } => 1,
+            _ => self.keys().len(),
+        }
+    }
+
     /// Returns the ranges that the operation changes in addition to [`keys`](Self::keys): ranges in which it
     /// releases locks, and ranges that it moves to another shard.
     pub fn spans(&self) -> Vec<KeyRange> {
@@ -249,11 +264,27 @@ impl Operation {
         }
     }
 
+    /// Returns the ranges that the operation checks for changes, because its transaction has read them.
+    pub fn read_ranges(&self) -> &[KeyRange] {
+        use TxnCommand::{Commit, CommitPrimary, Prepare};
+        match self {
+            Self::Txn(Commit { part, .. } | Prepare { part, .. } | CommitPrimary { part, .. }) => {
+                &part.ranges
+            }
+            _ => &[],
+        }
+    }
+
     /// Returns whether the operation ends a transaction in this shard. The transaction's locks are then
     /// released, and commands that wait for them can continue.
     pub fn ends_txn(&self) -> bool {
         use TxnCommand::{Abort, Decide, Finish};
         matches!(self, Self::Txn(Decide { .. } | Abort { .. } | Finish { .. }))
+    }
+
+    /// Returns whether the operation is a batch without writes in either branch.
+    pub fn is_read_only(&self) -> bool {
+        matches!(self, Self::Batch { then, otherwise, .. } if then.iter().chain(otherwise).all(BatchStep::is_get))
     }
 
     /// Returns the size of all keys and values in bytes, which counts towards the limits.
@@ -364,7 +395,7 @@ pub enum Outcome {
         /// The shard's current safe point.
         safe_point: Timestamp,
     },
-    /// The command was refused and had no effect. All replicas refuse it for the same reason.
+    /// The command was refused and had no effect.
     Refused(Refusal),
     /// The outcome of [`Split`](Operation::Split).
     Split {
@@ -385,7 +416,7 @@ pub enum Outcome {
     },
 }
 
-/// The reason why a command was refused. It is the same on all replicas.
+/// The reason why a command was refused.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Refusal {
     /// A key is outside the shard's range: the request was sent to the wrong shard.
@@ -417,19 +448,15 @@ pub enum Refusal {
         /// The timestamp that had not been issued.
         seen_ts: Timestamp,
     },
-    /// The batch read more than [`MAX_BATCH_RESULT_BYTES`](super::limits::MAX_BATCH_RESULT_BYTES). Nothing
-    /// was written.
-    ResultTooLarge {
-        /// The limit, in bytes of keys and values.
-        limit_bytes: u64,
-    },
+    /// The command would read, write or return too much.
+    OverBudget(BudgetExcess),
     /// A transaction holds a conflicting lock (rule R9). This refusal is not recorded: the command is retried
     /// when the lock is released.
     Locked(Lock),
-    /// The log entry that contains the command was rejected, because its timestamps are not above those of
-    /// earlier entries.
+    /// The batch that contains the command was rejected, because its timestamps are not above those of
+    /// earlier log entries.
     StaleTimestamp {
-        /// The highest timestamp applied before the entry.
+        /// The highest timestamp in the log.
         closed: Timestamp,
     },
     /// The shard can't be split at this key: it is already the first key of the shard, or the rows around it

@@ -153,7 +153,7 @@ pub struct Error {
     /// Where to send the request instead. Set only for [`ErrorKind::Moved`].
     pub moved: Option<Box<Moved>>,
     /// Why a commit had no effect. Set for [`ErrorKind::Conflict`], and for [`ErrorKind::Invalid`] if an
-    /// addition failed.
+    /// addition failed or the commit exceeded a budget.
     pub conflict: Option<Box<Conflict>>,
     /// Whether the node is overloaded. Set only for [`ErrorKind::Unavailable`]. Retry at another node, and
     /// send fewer requests to this one.

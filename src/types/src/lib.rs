@@ -1,6 +1,7 @@
 //! The types that all other crates of kvorum share: ids, keys, limits, errors, timestamps and commands, and
 //! their storage formats ([`codec`]).
 
+mod budget;
 pub mod bugs;
 mod change;
 pub mod codec;
@@ -17,6 +18,7 @@ mod txn;
 pub mod value;
 mod version;
 
+pub use budget::{BudgetExcess, BudgetKind};
 pub use change::{BeforeImage, Change, Changes, ReplacedVersion};
 pub use command::{
     BatchResult, BatchStep, Condition, Expect, MergeObstacle, Operation, Outcome, Refusal, RequestId,

@@ -3,14 +3,23 @@
 /// The maximum length of a key in bytes.
 pub const MAX_KEY_BYTES: usize = 4 * 1024;
 /// The maximum size of a value in bytes.
-pub const MAX_VALUE_BYTES: usize = 1024 * 1024;
+pub const MAX_VALUE_BYTES: usize = 2 * 1024 * 1024;
 /// The maximum size of a batch, in bytes of keys and values.
 pub const MAX_BATCH_BYTES: usize = 16 * 1024 * 1024;
 /// The maximum number of conditions and steps in a batch.
 pub const MAX_BATCH_STEPS: usize = 10_000;
-/// The maximum size of the rows that a batch reads, in bytes of keys and values. The outcome is stored for
-/// retries, and must fit in a reply.
+/// The maximum size of the rows that a batch returns, in bytes of keys and values. They must fit in a reply.
 pub const MAX_BATCH_RESULT_BYTES: usize = MAX_BATCH_BYTES;
+/// The maximum size of the rows that one command writes on a shard, in bytes. A key is stored in up to six rows,
+/// and each replaced value of up to [`MAX_INLINE_VALUE_BYTES`] is written again, as an old version.
+pub const MAX_COMMAND_WRITE_BYTES: usize = 48 * 1024 * 1024;
+/// The maximum number of rows that one command reads on a shard. The ranges that a transaction has read don't
+/// count: if they are long, they are searched before the command is evaluated.
+pub const MAX_COMMAND_READ_ROWS: usize = 1_000_000;
+/// The maximum size of the rows that one command reads on a shard, in bytes.
+pub const MAX_COMMAND_READ_BYTES: usize = 512 * 1024 * 1024;
+/// Larger values are stored apart from their versions. Overwriting or deleting them neither reads nor copies them.
+pub const MAX_INLINE_VALUE_BYTES: usize = 2 * 1024;
 /// The maximum number of keys in a `get_many` request.
 pub const MAX_GET_KEYS: usize = 10_000;
 /// The maximum size of the rows that a `get_many` request reads, in bytes of keys and values. The reply must
@@ -26,7 +35,14 @@ pub const MAX_PAGE_BYTES: usize = 1024 * 1024;
 /// The maximum time that a request for changes waits for new changes, in milliseconds.
 pub const MAX_CHANGES_WAIT_MS: u64 = 10_000;
 /// The maximum total size of the before-images that a page of changes contains for one transaction, in bytes.
-pub const MAX_BEFORE_IMAGE_BYTES: usize = 2 * 1024 * 1024;
+pub const MAX_BEFORE_IMAGE_BYTES: usize = MAX_VALUE_BYTES;
+/// An upper bound for the size of an encoded change without its key and values, in bytes.
+pub const CHANGE_OVERHEAD_BYTES: usize = 128;
+/// The maximum size of a page of changes, in bytes: the largest transaction with its before-images.
+pub const MAX_CHANGES_PAGE_BYTES: usize =
+    MAX_TXN_BYTES + MAX_BEFORE_IMAGE_BYTES + MAX_TXN_KEYS * CHANGE_OVERHEAD_BYTES + 256 * 1024;
+// A message also has room for the small replies that a session sends together with the page.
+const _: () = assert!(MAX_CHANGES_PAGE_BYTES + 512 * 1024 <= MAX_MESSAGE_BYTES);
 /// The maximum number of ranges and prefixes in a changelog subscription.
 pub const MAX_SUBSCRIBED_RANGES: usize = 100;
 /// The maximum length of a name, for example of a consumer, a projection, an index or an index field.
@@ -61,7 +77,7 @@ pub const MAX_INTERNAL_TXN_KEYS: usize = 4 * MAX_TXN_KEYS + 2;
 /// The maximum size of an internal transaction, in bytes of keys and values.
 pub const MAX_INTERNAL_TXN_BYTES: usize = 2 * MAX_TXN_BYTES;
 /// The maximum size of a value that a node writes for its own use. An event of a workflow can have more than 4 MiB.
-pub const MAX_INTERNAL_VALUE_BYTES: usize = 8 * MAX_VALUE_BYTES;
+pub const MAX_INTERNAL_VALUE_BYTES: usize = 8 * 1024 * 1024;
 /// The maximum number of keys in a parallel commit, the faster protocol for transactions over several shards.
 /// Transactions with more keys, and transactions that read ranges or add to counters, need one more round
 /// trip. The limit exists because a node that recovers a parallel commit may have to check each of its keys.

@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{KeyRange, Refusal, RequestId, Timestamp, key_after};
+use super::{BudgetExcess, KeyRange, Refusal, RequestId, Timestamp, key_after};
 
 /// The id of a transaction. Its `seen_ts` is the start timestamp.
 pub type TxnId = RequestId;
@@ -219,8 +219,8 @@ pub enum TxnCommand {
     },
     /// Releases the locks in a range. If the transaction was committed, their staged values become versions.
     Finish {
-        /// The range in which to release locks. If the shard holds only a part of this range, it releases the
-        /// locks there, and returns that part in the outcome (rule R10).
+        /// The range in which to release locks. If the shard holds only a part of this range (rule R10), or if
+        /// one command can't write all values, the outcome contains the part that was finished.
         span: KeyRange,
         /// The decision about the transaction.
         decision: Decision,
@@ -249,8 +249,7 @@ pub enum TxnCommand {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PreparedShards {
     /// A lower bound for the timestamps of all attempts to commit the transaction. This is usually the
-    /// largest prepare timestamp. To find an earlier attempt, the shard of the primary key searches only the
-    /// versions after this timestamp.
+    /// largest prepare timestamp.
     pub after: Timestamp,
     /// The ranges in which the participants hold locks. The COMMITTED record stores them, so that any node
     /// can finish the transaction.
@@ -327,6 +326,8 @@ pub enum AbortReason {
     /// The transaction took too long. It was rolled back by a node that found its expired lock, or by its
     /// coordinator shortly before the client's deadline.
     RolledBack,
+    /// The transaction would read or write too much in one shard.
+    OverBudget(BudgetExcess),
 }
 
 /// A lock that blocks a read or a command, and the transaction that holds it.
@@ -382,7 +383,7 @@ pub enum TxnOutcome {
     NotPrepared,
     /// The locks in a range have been released.
     Finished {
-        /// The part of the requested range that this shard holds.
+        /// The part of the requested range in which the transaction holds no more locks.
         covered: KeyRange,
     },
     /// The transaction record has been deleted.

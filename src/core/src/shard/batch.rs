@@ -1,16 +1,17 @@
 //! Conditional batches, which execute all steps of one branch or nothing.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use bytes::Bytes;
 
-use super::apply::CommandContext;
+use super::command::{CommandContext, outcome_too_costly};
 use super::lock::{self, Access};
-use super::outcome;
+use super::{outcome, single};
 use crate::batch::BatchDraft;
 use kvorum_storage::engine::{Overlay, View};
 use kvorum_storage::mvcc::{self, Version, VersionRow};
-use kvorum_types::{BatchStep, Condition, Outcome, Record, Refusal, Result};
+use kvorum_types::{BatchResult, BatchStep, BudgetKind, Condition, Outcome, Record, Refusal, Result};
 
 #[derive(Clone, Copy)]
 pub(super) struct BatchBody<'c> {
@@ -30,7 +31,11 @@ impl BatchBody<'_> {
     /// Returns whether any step in either branch writes. The outcome of such a batch is recorded, even if the
     /// first attempt only reads. Otherwise, a retry could choose the other branch, and write after all.
     fn writes(&self) -> bool {
-        self.then.iter().chain(self.otherwise).any(|step| !matches!(step, BatchStep::Get { .. }))
+        !self.then.iter().chain(self.otherwise).all(BatchStep::is_get)
+    }
+
+    fn steps(&self, succeeded: bool) -> &[BatchStep] {
+        if succeeded { self.then } else { self.otherwise }
     }
 }
 
@@ -41,89 +46,134 @@ pub(super) fn run(
     context: CommandContext<'_>,
     body: BatchBody<'_>,
 ) -> Result<Outcome> {
-    let Some(routing_key) = body.routing_key().filter(|_| body.writes()) else {
-        // The outcome of a read-only batch is not recorded, to save disk space: a retry can execute the batch
-        // again.
-        return Ok(match execute_steps(overlay, context, body)? {
-            Ok((_, outcome)) => outcome,
-            Err(refusal) => Outcome::Refused(refusal),
-        });
-    };
-    if let Some(first) = outcome::recorded(&*overlay, routing_key, context)? {
-        return Ok(first);
+    // The outcome of a read-only batch is not recorded: a retry can execute the batch again.
+    let routing_key = body.routing_key().filter(|_| body.writes());
+    match routing_key.map(|key| outcome::recorded(&*overlay, key, context)).transpose()?.flatten() {
+        Some(Outcome::Batch { commit_ts, succeeded, .. }) => {
+            return repeat(&*overlay, CommandContext { timestamp: commit_ts, ..context }, body, succeeded);
+        }
+        Some(first) => return Ok(first),
+        None => {}
     }
-    let (versions, done) = match execute_steps(overlay, context, body)? {
-        Ok(drafted) => drafted,
+    let outcome = match execute(overlay, context, body)? {
+        Ok(outcome) => outcome,
         // This refusal is not recorded, because the command is retried when the lock is released (rule R9 in
         // docs/ARCHITECTURE.md).
         Err(locked @ Refusal::Locked(_)) => return Ok(Outcome::Refused(locked)),
-        Err(refusal) => return Ok(outcome::record(overlay, routing_key, context, Outcome::Refused(refusal))),
+        Err(refusal) => Outcome::Refused(refusal),
     };
-    for NewVersion { key, stored, version } in versions {
-        mvcc::write(overlay, &key, stored, &version)?;
-    }
-    Ok(outcome::record(overlay, routing_key, context, done))
+    Ok(match routing_key {
+        Some(key) => outcome::record(overlay, key, context, outcome),
+        None => outcome,
+    })
 }
 
-/// A version that the batch writes, and the version that it replaces.
-struct NewVersion {
-    key: Bytes,
-    stored: Option<VersionRow>,
-    version: Version,
-}
-
-/// Executes the steps without writing. Returns the new versions and the outcome of the batch, or the reason
-/// for a refusal. The keys of the conditions are checked for locks before they are read. The keys of the
-/// chosen branch are checked before its first step.
-fn execute_steps(
+/// Computes the results of an earlier attempt again, from the versions before its timestamp.
+fn repeat(
     view: &dyn View,
+    first: CommandContext<'_>,
+    body: BatchBody<'_>,
+    succeeded: bool,
+) -> Result<Outcome> {
+    if first.support.excess.is_some() {
+        return Err(outcome_too_costly());
+    }
+    let steps = body.steps(succeeded);
+    let mut stored = StoredVersions::new();
+    for step in steps {
+        read_once(&mut stored, step.key(), |key| mvcc::at(view, key, first.timestamp.prev()))?;
+    }
+    Ok(match draft_steps(view, first, &stored, steps)? {
+        Ok((_, results)) => Outcome::Batch { commit_ts: first.timestamp, succeeded, results },
+        // The client has used the same id for another batch.
+        Err(refusal) => Outcome::Refused(refusal),
+    })
+}
+
+/// Chooses a branch, and executes it. The keys of the conditions are checked for locks before they are read. The
+/// keys of the chosen branch are checked before its first step.
+fn execute(
+    overlay: &mut Overlay<'_>,
     context: CommandContext<'_>,
     body: BatchBody<'_>,
-) -> Result<Result<(Vec<NewVersion>, Outcome), Refusal>> {
+) -> Result<Result<Outcome, Refusal>> {
+    if let Some(excess) = context.support.excess {
+        return Ok(Err(Refusal::OverBudget(excess)));
+    }
+    let view = &*overlay;
+    let current = |key: &Bytes| mvcc::current(view, key, context.safe_point);
     for condition in body.conditions {
         if let Some(lock) = lock::find_conflict(view, context, Access::Read(&condition.key))? {
             return Ok(Err(Refusal::Locked(lock)));
         }
     }
-    let read = |stored: &mut StoredVersions, key: &Bytes| -> Result<()> {
-        if !stored.contains_key(key) {
-            stored.insert(key.clone(), mvcc::current(view, key, context.safe_point)?);
-        }
-        Ok(())
-    };
-    let mut stored = StoredVersions::new();
-    body.conditions.iter().try_for_each(|condition| read(&mut stored, &condition.key))?;
-    let succeeded = BatchDraft::new(context.timestamp, records(&stored)).matches(body.conditions);
-    let steps = if succeeded { body.then } else { body.otherwise };
+    let (mut stored, mut succeeded) = (StoredVersions::new(), true);
+    for Condition { key, expect } in body.conditions {
+        succeeded = succeeded && single::matches(view, key, read_once(&mut stored, key, current)?, expect)?;
+    }
+    let steps = body.steps(succeeded);
     for step in steps {
-        let access = match step {
-            BatchStep::Get { key } => Access::Read(key),
-            _ => Access::Write(step.key()),
-        };
+        let access = if step.is_get() { Access::Read(step.key()) } else { Access::Write(step.key()) };
         if let Some(lock) = lock::find_conflict(view, context, access)? {
             return Ok(Err(Refusal::Locked(lock)));
         }
+        read_once(&mut stored, step.key(), current)?;
     }
-    steps.iter().try_for_each(|step| read(&mut stored, step.key()))?;
-    let mut draft = BatchDraft::new(context.timestamp, records(&stored));
-    let results = match steps.iter().map(|step| draft.execute(step)).collect::<Result<Vec<_>, Refusal>>() {
-        Ok(results) => results,
+    let (draft, results) = match draft_steps(view, context, &stored, steps)? {
+        Ok(drafted) => drafted,
         Err(refusal) => return Ok(Err(refusal)),
     };
-    let versions = draft.written().filter_map(|(key, record)| {
-        let stored = stored.remove(&key).flatten();
-        let version = new_version(context, stored.as_ref(), record)?;
-        Some(NewVersion { key, stored, version })
-    });
-    let versions = versions.collect();
-    Ok(Ok((versions, Outcome::Batch { commit_ts: context.timestamp, succeeded, results })))
+    for (key, record) in draft.written() {
+        let previous = stored.remove(&key).flatten();
+        if let Some(version) = new_version(context, previous.as_ref(), record) {
+            mvcc::write(overlay, &key, previous, &version)?;
+        }
+    }
+    Ok(Ok(Outcome::Batch { commit_ts: context.timestamp, succeeded, results }))
 }
 
-/// The current versions of the keys in a batch.
+/// The versions of the keys in a batch, before the batch.
 type StoredVersions = BTreeMap<Bytes, Option<VersionRow>>;
 
-fn records(stored: &StoredVersions) -> impl Iterator<Item = (Bytes, Option<Record>)> {
-    stored.iter().map(|(key, row)| (key.clone(), row.as_ref().and_then(|row| row.version.record())))
+fn read_once<'s>(
+    stored: &'s mut StoredVersions,
+    key: &Bytes,
+    read: impl FnOnce(&Bytes) -> Result<Option<VersionRow>>,
+) -> Result<Option<&'s VersionRow>> {
+    Ok(match stored.entry(key.clone()) {
+        Entry::Occupied(known) => known.into_mut().as_ref(),
+        Entry::Vacant(unknown) => unknown.insert(read(key)?).as_ref(),
+    })
+}
+
+/// Executes the steps without writing. A large value is read only if a step returns it.
+fn draft_steps(
+    view: &dyn View,
+    context: CommandContext<'_>,
+    stored: &StoredVersions,
+    steps: &[BatchStep],
+) -> Result<Result<(BatchDraft, Vec<BatchResult>), Refusal>> {
+    let record = |row: &VersionRow| {
+        Some(Record { value: row.inline_value().cloned().unwrap_or_default(), ..row.record_without_value()? })
+    };
+    let records = stored.iter().map(|(key, row)| (key.clone(), row.as_ref().and_then(record)));
+    let mut draft = BatchDraft::new(context.timestamp, records);
+    let mut results = Vec::with_capacity(steps.len());
+    for step in steps {
+        if let BatchStep::Get { key } = step
+            && let (Some(value), Some(Some(row))) = (draft.stored_value_mut(key), stored.get(key))
+        {
+            context.support.meter.count(BudgetKind::ReturnedBytes, row.value_bytes())?;
+            if value.len() != row.value_bytes() {
+                *value = row.load(view, key)?.value.unwrap_or_default();
+            }
+        }
+        match draft.execute(step) {
+            Ok(result) => results.push(result),
+            Err(refusal) => return Ok(Err(refusal)),
+        }
+    }
+    Ok(Ok((draft, results)))
 }
 
 /// Returns the version to write for a key with a new record. Returns `None` if the key did not exist before

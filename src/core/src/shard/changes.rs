@@ -19,26 +19,24 @@ use kvorum_storage::mvcc::{self, VersionRow};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
-    BeforeImage, Change, Changes, Direction, Error, KeyRange, Record, ReplacedVersion, Result, Timestamp,
+    BeforeImage, Change, Changes, Direction, Error, KeyRange, Record, ReplacedVersion, Result, Timestamp, limits,
 };
 
-/// Adds a changelog row for every version that the current log entry wrote, except for index and saga rows.
-/// `first` is the position of the entry's first write in the overlay's batch.
+/// Adds a changelog row for every version in the overlay's batch, except for index and saga rows.
 ///
 /// # Errors
 ///
 /// `Corrupt` if a version in the batch is malformed.
-pub(super) fn write_rows(state: &mut ShardState, overlay: &mut Overlay<'_>, first: usize) -> Result<()> {
+pub(super) fn write_rows(state: &mut ShardState, overlay: &mut Overlay<'_>) -> Result<()> {
     let shard = state.descriptor.id;
     let written = overlay.batch().entries().len();
-    for position in first..written {
+    for position in 0..written {
         let (row, value_bytes) = match &overlay.batch().entries()[position] {
             BatchEntry::Put(Family::Current, key, version) if is_logged(key) => {
                 state.changes.entries += 1;
-                state.changes.size_bytes += (key.len() + version.len()) as u64;
-                let version = VersionRow::decode(version.clone())?.version;
-                let value_bytes = version.value.map_or(0, |value| value.len());
-                (changelog_row::key(shard, version.commit_ts, key), value_bytes)
+                let row = VersionRow::decode(version.clone())?;
+                state.changes.size_bytes += (key.len() + row.stored_bytes()) as u64;
+                (changelog_row::key(shard, row.version.commit_ts, key), row.value_bytes())
             }
             _ => continue,
         };
@@ -118,8 +116,8 @@ pub struct ChangesRequest {
     pub up_to: Timestamp,
     /// Whether each change contains the previous value of its key.
     pub before_images: bool,
-    /// The size at which the page ends, in bytes of keys, new values and previous values. The transaction
-    /// that reaches this size is still included.
+    /// The maximum size of the page without its previous values, in bytes of encoded changes. Only a page with a
+    /// single transaction can be larger. The page also ends when its previous values reach this size.
     pub max_bytes: usize,
     /// The number of changelog rows at which the page ends. Rows of keys outside `range` count as well. The
     /// transaction that reaches this number is still included.
@@ -139,51 +137,110 @@ pub struct ChangesPage {
     pub through: Timestamp,
 }
 
-/// Reads a page of changes. `state` must have been read before `view` was created. Otherwise, the lock counts
-/// in `state` might be 0 although `view` still contains locks, and these locks would be ignored.
+/// The changed keys of a page. It shows whether there are changes, and how much memory their values need,
+/// before any value is read.
+#[derive(Debug)]
+pub struct ChangesOutline {
+    transactions: Vec<(Timestamp, Vec<Bytes>)>,
+    /// The size of the encoded changes without previous values.
+    size_bytes: usize,
+    /// As in [`ChangesPage::through`].
+    pub through: Timestamp,
+}
+
+/// Reads a page of changes: see [`ChangesOutline::new`] and [`ChangesOutline::read_values`].
 ///
 /// # Errors
 ///
 /// Errors of the storage engine; `Corrupt` if rows are invalid.
 pub fn changes_page(view: &dyn View, state: &ShardState, request: &ChangesRequest) -> Result<ChangesPage> {
-    let mut through = request.up_to;
-    let oldest = lock::oldest_write_lock(view, state.counts, &request.range)?;
-    if let Some(oldest) = oldest.filter(|_| !bugs::on(Bug::ChangesPastLocks)) {
-        through = through.min(oldest.prev());
-    }
-    // If the consumer started from a snapshot, `after` can be above a lock's prepare timestamp. No change is
-    // missed: if the lock's transaction was committed at or below `after`, the snapshot contains its changes.
-    // If it is committed above `after`, a later page contains them.
-    let mut page = ChangesPage { transactions: Vec::new(), through: through.max(request.after) };
-    let (mut rows, mut size_bytes) = (0, 0);
-    let mut completed = 0;
-    let mut last = request.after;
-    let mut values = MissingValues { view, last_changes: HashMap::new() };
-    for row in ChangelogRows::new(view, state, request.after, page.through) {
-        let (row, value) = row?;
-        let (commit_ts, key) = changelog_row::parse_key(&row)?;
-        if commit_ts != last {
-            size_bytes += add_before_images(view, request, &mut page.transactions[completed..])?;
-            completed = page.transactions.len();
-            if rows >= request.max_rows || size_bytes >= request.max_bytes {
-                page.through = last;
+    ChangesOutline::new(view, state, request)?.read_values(view, request)
+}
+
+impl ChangesOutline {
+    /// Reads the changed keys. `state` must have been read before `view` was created. Otherwise, the lock counts
+    /// in `state` might be 0 although `view` still contains locks, and these locks would be ignored.
+    ///
+    /// # Errors
+    ///
+    /// Errors of the storage engine; `Corrupt` if rows are invalid.
+    pub fn new(view: &dyn View, state: &ShardState, request: &ChangesRequest) -> Result<Self> {
+        let mut through = request.up_to;
+        let oldest = lock::oldest_write_lock(view, state.counts, &request.range)?;
+        if let Some(oldest) = oldest.filter(|_| !bugs::on(Bug::ChangesPastLocks)) {
+            through = through.min(oldest.prev());
+        }
+        // If the consumer started from a snapshot, `after` can be above a lock's prepare timestamp. No change is
+        // missed: if the lock's transaction was committed at or below `after`, the snapshot contains its changes.
+        // If it is committed above `after`, a later page contains them.
+        let mut outline = Self { transactions: Vec::new(), size_bytes: 0, through: through.max(request.after) };
+        // The timestamp of the last row, and the end and size of the page without the transaction of that row.
+        let (mut last, mut complete) = (request.after, (request.after, 0));
+        for (rows, row) in ChangelogRows::new(view, state, request.after, outline.through).enumerate() {
+            let (row, value) = row?;
+            let (commit_ts, key) = changelog_row::parse_key(&row)?;
+            if commit_ts != last {
+                if rows >= request.max_rows || outline.size_bytes >= request.max_bytes {
+                    outline.through = last;
+                    break;
+                }
+                (complete, last) = ((last, outline.size_bytes), commit_ts);
+            }
+            if !request.range.contains(&key) {
+                continue;
+            }
+            let value_bytes = ChangelogValue::decode(&value)?.value_bytes as usize;
+            outline.size_bytes += key.len() + value_bytes + limits::CHANGE_OVERHEAD_BYTES;
+            match outline.transactions.last_mut() {
+                Some((ts, keys)) if *ts == commit_ts => keys.push(key),
+                _ => outline.transactions.push((commit_ts, vec![key])),
+            }
+            if outline.size_bytes > request.max_bytes && outline.transactions.len() > 1 {
+                outline.transactions.pop();
+                (outline.through, outline.size_bytes) = complete;
                 break;
             }
         }
-        rows += 1;
-        last = commit_ts;
-        if !request.range.contains(&key) {
-            continue;
-        }
-        size_bytes += key.len() + ChangelogValue::decode(&value)?.value_bytes as usize;
-        if page.transactions.last().is_none_or(|transaction| transaction.commit_ts != commit_ts) {
-            page.transactions.push(Changes { commit_ts, changes: Vec::new() });
-        }
-        values.add(&mut page.transactions, key)?;
+        Ok(outline)
     }
-    add_before_images(view, request, &mut page.transactions[completed..])?;
-    values.read_rest(&mut page.transactions)?;
-    Ok(page)
+
+    /// Whether the page has no changes.
+    pub fn is_empty(&self) -> bool {
+        self.transactions.is_empty()
+    }
+
+    /// Returns an upper bound for the [encoded size](Changes::encoded_bytes) of the page, in bytes.
+    pub fn max_page_bytes(&self, request: &ChangesRequest) -> usize {
+        match self.transactions.len() {
+            _ if !request.before_images => self.size_bytes,
+            0 => 0,
+            1 => self.size_bytes + request.max_before_bytes,
+            _ => request.max_bytes.saturating_add(self.size_bytes + request.max_before_bytes),
+        }
+    }
+
+    /// Reads the values of the changes. `view` and `request` must be those of [`new`](Self::new).
+    ///
+    /// # Errors
+    ///
+    /// Errors of the storage engine; `Corrupt` if rows are invalid.
+    pub fn read_values(self, view: &dyn View, request: &ChangesRequest) -> Result<ChangesPage> {
+        let mut page = ChangesPage { transactions: Vec::new(), through: self.through };
+        let mut values = MissingValues { view, last_changes: HashMap::new() };
+        let mut before_bytes = 0;
+        for (commit_ts, keys) in self.transactions {
+            let index = page.transactions.len();
+            if index > 0 && before_bytes >= request.max_bytes {
+                page.through = commit_ts.prev();
+                break;
+            }
+            page.transactions.push(Changes { commit_ts, changes: Vec::with_capacity(keys.len()) });
+            keys.into_iter().try_for_each(|key| values.add(&mut page.transactions, key))?;
+            before_bytes += add_before_images(view, request, &mut page.transactions[index..])?;
+        }
+        values.read_rest(&mut page.transactions)?;
+        Ok(page)
+    }
 }
 
 /// Reads the new values of the changes in a page.
@@ -216,7 +273,7 @@ impl MissingValues<'_> {
         });
         if let Some(previous) = self.last_changes.insert(key.clone(), place) {
             let version = mvcc::superseded_at(self.view, &key, commit_ts)?;
-            set_value(transactions, previous, version)?;
+            set_value(self.view, transactions, previous, version)?;
         }
         Ok(())
     }
@@ -225,26 +282,28 @@ impl MissingValues<'_> {
     fn read_rest(self, transactions: &mut [Changes]) -> Result<()> {
         for (key, place) in self.last_changes {
             let version = mvcc::committed_at(self.view, &key, transactions[place.0].commit_ts)?;
-            set_value(transactions, place, version)?;
+            set_value(self.view, transactions, place, version)?;
         }
         Ok(())
     }
 }
 
 fn set_value(
+    view: &dyn View,
     transactions: &mut [Changes],
     (transaction, change): (usize, usize),
     version: Option<VersionRow>,
 ) -> Result<()> {
     let Changes { commit_ts, changes } = &mut transactions[transaction];
     let change = &mut changes[change];
-    let Some(VersionRow { version, .. }) = version.filter(|row| row.version.commit_ts == *commit_ts) else {
+    let Some(row) = version.filter(|row| row.version.commit_ts == *commit_ts) else {
         return Err(Error::corrupt(format!(
             "the changelog contains a change of key {} at {commit_ts}, but this version does not exist: \
              rebuild this replica",
             hex::encode(&change.key)
         )));
     };
+    let version = row.load(view, &change.key)?;
     change.lease = version.lease.unwrap_or_default();
     (change.value, change.create_ts, change.version) = (version.value, version.create_ts, version.number);
     Ok(())
@@ -273,16 +332,16 @@ fn add_before_images_to(view: &dyn View, transaction: &mut Changes, max_bytes: u
     let mut size_bytes = 0;
     for change in &mut transaction.changes {
         let superseded = mvcc::superseded_at(view, &change.key, transaction.commit_ts)?;
-        let record = superseded.and_then(|row| row.version.record());
+        let record = superseded.as_ref().and_then(VersionRow::record_without_value);
         change.replaced = record.as_ref().map(|&Record { commit_ts, create_ts, version, lease, .. }| {
             ReplacedVersion { commit_ts, create_ts, version, lease }
         });
-        change.before = match record.map(|record| record.value) {
+        change.before = match superseded {
             None => BeforeImage::Absent,
-            Some(value) if size_bytes + value.len() > max_bytes => BeforeImage::TooLarge,
-            Some(value) => {
-                size_bytes += value.len();
-                BeforeImage::Value(value)
+            Some(row) if size_bytes + row.value_bytes() > max_bytes => BeforeImage::TooLarge,
+            Some(row) => {
+                size_bytes += row.value_bytes();
+                row.load(view, &change.key)?.value.map_or(BeforeImage::Absent, BeforeImage::Value)
             }
         };
     }

@@ -4,38 +4,10 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{PageRequest, ResolvedTxns, ShardState, TxnCounts, gc, scan_page};
-use kvorum_storage::engine::{BatchEntry, Family, View};
-use kvorum_storage::mvcc::ShardRows;
+use kvorum_storage::engine::{Family, View};
+use kvorum_storage::mvcc::{self, ShardRows, VersionRow};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Direction, KeyRange, Result, Timestamp, limits};
-
-/// Returns the running checksum after a log entry. It covers the previous checksum, the new closed timestamp,
-/// and the writes in order. It is the same on all replicas at the same log index, no matter how the entries
-/// were grouped into write batches.
-pub(super) fn chain(before: u64, closed: Timestamp, written: &[BatchEntry]) -> u64 {
-    let mut hash = Xxh3::with_seed(before);
-    hash.update(&closed.0.to_le_bytes());
-    for entry in written {
-        match entry {
-            BatchEntry::Put(family, key, value) => {
-                update(&mut hash, b'p', *family);
-                update_bytes(&mut hash, key);
-                update_bytes(&mut hash, value);
-            }
-            BatchEntry::Delete(family, key) => {
-                update(&mut hash, b'd', *family);
-                update_bytes(&mut hash, key);
-            }
-            BatchEntry::DeleteRange(family, range) => {
-                update(&mut hash, b'r', *family);
-                update_bytes(&mut hash, &range.start);
-                hash.update(&[u8::from(range.end.is_some())]);
-                update_bytes(&mut hash, range.end.as_deref().unwrap_or_default());
-            }
-        }
-    }
-    hash.digest()
-}
 
 /// The checksum of all rows of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -56,7 +28,10 @@ pub struct RowsChecksum {
 pub fn checksum_rows(view: &dyn View, state: &ShardState) -> Result<RowsChecksum> {
     let mut hash = Xxh3::new();
     let mut rows = 0;
-    for family in Family::SHARD_DATA {
+    // Each node deletes large values at its own pace. They are hashed together with their versions instead.
+    for family in
+        Family::SHARD_DATA.into_iter().filter(|family| !matches!(family, Family::Value | Family::Garbage))
+    {
         let of_shard = ShardRows::new(family, state.stored_range());
         for row in of_shard.scan(view) {
             let (key, value) = row?;
@@ -66,6 +41,13 @@ pub fn checksum_rows(view: &dyn View, state: &ShardState) -> Result<RowsChecksum
             update(&mut hash, b'p', family);
             update_bytes(&mut hash, &key);
             update_bytes(&mut hash, &value);
+            if matches!(family, Family::Current | Family::History) {
+                let row = VersionRow::decode(value)?;
+                if row.inline_value().is_none() {
+                    let version = row.load(view, mvcc::mixed_key(family, &key).unwrap_or(&key))?;
+                    hash.update(version.value.as_deref().unwrap_or_default());
+                }
+            }
             rows += 1;
         }
     }

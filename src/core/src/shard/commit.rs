@@ -3,10 +3,9 @@
 
 use bytes::Bytes;
 
-use super::apply::{CommandContext, TxnExecution};
+use super::command::TxnExecution;
 use super::record::{self, TxnRow};
 use super::{finish, outcome, validate};
-use kvorum_storage::engine::View;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{AbortReason, Outcome, PreparedShards, Refusal, Result, TxnOutcome, TxnPart, TxnWrite};
 
@@ -24,14 +23,15 @@ pub(super) fn commit(
     others: Option<&PreparedShards>,
 ) -> Result<Outcome> {
     let context = exec.context();
-    if let Some(known) = find_earlier_attempt(&*exec.overlay, context, primary, part, others)? {
+    let first_written = part.writes.first().map(TxnWrite::key);
+    if let Some(known) = record::find_result(&*exec.overlay, context, first_written, [primary])? {
         return Ok(Outcome::Txn(known));
     }
     if let Some(refusal) = context.too_old() {
         return Ok(Outcome::Refused(refusal));
     }
     // Check for changes before locks: if the data has changed, waiting for a lock would not help.
-    if let Some(reason) = validate::find_change(&*exec.overlay, context, part)? {
+    if let Some(reason) = validate::find_abort_reason(&*exec.overlay, context, part)? {
         return record_abort(exec, primary, reason);
     }
     if let Some(blocking) = validate::find_lock(&*exec.overlay, context, part)? {
@@ -50,7 +50,7 @@ pub(super) fn commit(
     }
     let committed = Outcome::Txn(TxnOutcome::Committed { commit_ts });
     if let Some(PreparedShards { spans, .. }) = others {
-        // There is no COMMITTED record yet. Otherwise, `find_earlier_attempt` would have returned its
+        // There is no COMMITTED record yet. Otherwise, `find_result` would have returned its
         // outcome.
         record::put(exec, primary, None, &TxnRow::Committed { commit_ts, spans: spans.clone() });
     } else if staged.is_empty() {
@@ -58,29 +58,6 @@ pub(super) fn commit(
         return Ok(outcome::record(exec.overlay, primary, context, committed));
     }
     Ok(committed)
-}
-
-/// Returns the result of an earlier attempt (rule R8).
-///
-/// The first written key may be a counter with many versions since the start of the transaction. To find a
-/// version of this transaction quickly, only the versions after `PreparedShards::after` are searched. This is
-/// sufficient, because every attempt to commit the transaction has a later timestamp.
-fn find_earlier_attempt(
-    view: &dyn View,
-    context: CommandContext<'_>,
-    primary: &Bytes,
-    part: &TxnPart,
-    others: Option<&PreparedShards>,
-) -> Result<Option<TxnOutcome>> {
-    let first_written = part.writes.first().map(TxnWrite::key);
-    let (Some(others), Some(key)) = (others, first_written) else {
-        return record::find_result(view, context, first_written, [primary]);
-    };
-    let after = others.after.max(context.safe_point);
-    if let Some(commit_ts) = record::version_commit_ts(view, key, context.id, after)? {
-        return Ok(Some(TxnOutcome::Committed { commit_ts }));
-    }
-    record::find_result(view, context, None, [primary])
 }
 
 fn record_abort(exec: &mut TxnExecution<'_, '_>, primary: &Bytes, reason: AbortReason) -> Result<Outcome> {

@@ -2,12 +2,20 @@
 
 use bytes::Bytes;
 
-use super::apply::CommandContext;
+use super::command::CommandContext;
 use super::outcome;
 use super::single::{self, KeyCheck};
 use crate::counter::{parse, sum, text};
 use kvorum_storage::engine::Overlay;
+use kvorum_storage::mvcc::VersionRow;
 use kvorum_types::{Outcome, Refusal, Result};
+
+/// Returns the value of a counter with the version `row` after adding `delta`. A large value is not read, because
+/// it can't be a counter.
+pub(super) fn stored_sum(key: &Bytes, row: Option<&VersionRow>, delta: i64) -> Result<i64, Refusal> {
+    let row = row.filter(|row| row.version.value.is_some());
+    sum(key, row.map(|row| row.inline_value().map_or(&[][..], |value| value)), delta)
+}
 
 /// Adds to a counter. A missing key counts as 0. If the value is not a number or the sum overflows, this
 /// outcome is recorded, so that retries return it too.
@@ -23,7 +31,7 @@ pub(super) fn add(
             // An earlier command with the same id has written the version `first`. If this version doesn't
             // contain a number, the client has reused the id of a command that was not an addition. Return
             // the outcome of that command.
-            let sum = first.version.value.as_deref().and_then(parse);
+            let sum = first.inline_value().and_then(|value| parse(value));
             return Ok(sum.map_or_else(
                 || outcome::of_version(&first.version),
                 |value| Outcome::Added { commit_ts, value },
@@ -33,8 +41,7 @@ pub(super) fn add(
         KeyCheck::Locked(lock) => return Ok(Outcome::Refused(Refusal::Locked(lock))),
         KeyCheck::Ready(current) => current,
     };
-    let held = current.as_ref().and_then(|row| row.version.value.as_deref());
-    match sum(key, held, delta) {
+    match stored_sum(key, current.as_ref(), delta) {
         Ok(value) => {
             single::write(overlay, context, key, current, Some(&text(value)))?;
             Ok(Outcome::Added { commit_ts: context.timestamp, value })

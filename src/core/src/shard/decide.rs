@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::apply::TxnExecution;
+use super::command::TxnExecution;
 use super::record::{self, TxnRow};
 use super::{finish, lock};
 use kvorum_types::{AbortReason, Decision, KeyRange, Outcome, Result, Timestamp, TxnOutcome, key_after};

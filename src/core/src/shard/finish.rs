@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::apply::TxnExecution;
+use super::command::TxnExecution;
 use super::lock::{self, LockKind, StoredLock};
 use super::record::{self, TxnRow};
 use kvorum_storage::mvcc::{self, Version};
@@ -20,9 +20,12 @@ pub(super) fn finish(
     span: &KeyRange,
     decision: Decision,
 ) -> Result<Outcome> {
-    let covered = exec.range.intersect(span);
-    if let Some(covered) = &covered {
+    let mut covered = exec.range.intersect(span);
+    if let Some(covered) = &mut covered {
         let released = release(exec, covered, decision)?;
+        if let Some(rest) = &released.rest {
+            covered.end = Some(rest.clone());
+        }
         record_decision(exec, covered, released, decision)?;
     }
     let covered = covered.unwrap_or_else(|| KeyRange::new(span.start.clone(), Some(span.start.clone())));
@@ -35,6 +38,8 @@ pub(super) struct ReleasedLocks {
     /// The key of the first released lock. For a range lock, this is the start of the range.
     first: Option<Bytes>,
     wrote: bool,
+    /// The first key that is still locked, if the command has reached its limit.
+    rest: Option<Bytes>,
 }
 
 impl ReleasedLocks {
@@ -43,6 +48,9 @@ impl ReleasedLocks {
     }
 }
 
+/// Releases the transaction's locks in `span`, in the order of their keys. The staged values of a committed
+/// transaction must be written, but may not fit into one log entry. The command then stops after a key, and a `Finish`
+/// command continues there.
 pub(super) fn release(
     exec: &mut TxnExecution<'_, '_>,
     span: &KeyRange,
@@ -53,10 +61,20 @@ pub(super) fn release(
         return Ok(released);
     }
     let locks = lock::own_locks_in(&*exec.overlay, span, exec.context.id)?;
-    if let Decision::Committed { commit_ts } = decision {
-        record_separate_reads(exec, &locks, commit_ts)?;
-    }
+    let has_several_prepares = has_several_prepares(&locks, exec.context.range_since);
+    let mut previous = None;
     for held in locks {
+        if let Decision::Committed { commit_ts } = decision {
+            if previous.replace(held.key.clone()).is_some_and(|previous| previous != held.key)
+                && exec.is_full()
+            {
+                released.rest = Some(held.key);
+                break;
+            }
+            if has_several_prepares && !held.is_write() {
+                record_commit(exec, &held.key, commit_ts)?;
+            }
+        }
         lock::remove(exec, &held);
         if let (LockKind::Write { value, lease }, Decision::Committed { commit_ts }) = (&held.kind, decision)
         {
@@ -74,24 +92,12 @@ pub(super) fn release(
     Ok(released)
 }
 
-/// Records the commit at each key that was only read, if the locks may come from several `Prepare` commands.
-/// This is possible after a merge. A command that has locked keys only for reading leaves no version that
-/// proves the commit. If this command is repeated later, it finds the record instead. Locks from before the
-/// last split or merge may always come from several commands.
-fn record_separate_reads(
-    exec: &mut TxnExecution<'_, '_>,
-    locks: &[StoredLock],
-    commit_ts: Timestamp,
-) -> Result<()> {
-    let range_since = exec.context.range_since;
-    let is_separate =
-        |held: &StoredLock| held.prepare_ts < range_since || held.prepare_ts != locks[0].prepare_ts;
-    if locks.iter().any(is_separate) {
-        for held in locks.iter().filter(|held| !held.is_write()) {
-            record_commit(exec, &held.key, commit_ts)?;
-        }
-    }
-    Ok(())
+/// Returns whether the locks may come from several `Prepare` commands. This is possible after a merge. The commit
+/// is then recorded at each key that was only read, because a command that has locked keys only for reading leaves
+/// no version that proves the commit. If this command is repeated later, it finds the record instead. Locks from
+/// before the last split or merge may always come from several commands.
+fn has_several_prepares(locks: &[StoredLock], range_since: Timestamp) -> bool {
+    locks.iter().any(|held| held.prepare_ts < range_since || held.prepare_ts != locks[0].prepare_ts)
 }
 
 /// Records at a key that the transaction was committed.
@@ -149,5 +155,6 @@ pub(super) fn write_version(
         Some(value) => Version { lease, ..Version::put(previous.as_ref(), commit_ts, id, value.clone()) },
         None => Version::tombstone(commit_ts, id),
     };
-    mvcc::write(exec.overlay, key, previous, &version)
+    mvcc::write(exec.overlay, key, previous, &version)?;
+    exec.check_written()
 }

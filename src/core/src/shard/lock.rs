@@ -22,7 +22,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use super::TxnCounts;
-use super::apply::{CommandContext, TxnExecution};
+use super::command::{CommandContext, TxnExecution};
 use kvorum_storage::engine::{Family, Overlay, View};
 use kvorum_storage::mvcc;
 use kvorum_types::bugs::{self, Bug};
@@ -148,7 +148,11 @@ fn row_of(held: &StoredLock) -> Bytes {
     }
 }
 
-fn decode(row: &Bytes, value: &[u8]) -> Result<StoredLock> {
+pub(super) fn is_range_row(mut row: &[u8]) -> bool {
+    ordered::take_bytes(&mut row).is_some() && row.first() == Some(&RANGE_LOCK)
+}
+
+pub(super) fn decode(row: &Bytes, value: &[u8]) -> Result<StoredLock> {
     let (LockValue { txn, primary, prepare_ts, staged, others }, used) =
         codec::decode_prefix(value, "a lock")?;
     let malformed = || Error::corrupt(format!("the row {} is not a lock", hex::encode(row)));
@@ -317,14 +321,8 @@ pub(super) fn find_conflict(
                 found = first_conflict(rows(view, &readers, Direction::Forward), context, |_| true)?;
             }
             if found.is_none() && counts.range_locks > 0 && !bugs::on(Bug::RangeLocksIgnored) {
-                // Any range lock that starts at or before the key may cover it. Checking all of them is
-                // cheap, because there are only a few locks at a time.
-                let before = KeyRange { start: context.range.start.clone(), end: Some(key_after(key)) };
-                let covers_key = |held: &StoredLock| match &held.kind {
-                    LockKind::Range { end } => end.as_ref().is_none_or(|end| key < end),
-                    _ => false,
-                };
-                found = first_conflict(scan(view, &before, Direction::Forward), context, covers_key)?;
+                let mut covering = context.support.range_locks.covering(key);
+                found = covering.find(|held| context.ignore_locks_of != Some(held.txn)).cloned();
             }
             found
         }
@@ -362,6 +360,8 @@ pub(super) fn acquire_all(exec: &mut TxnExecution<'_, '_>, mut part: Vec<StoredL
         first.others = Some(others);
     }
     for held in part {
+        // Each lock contains the primary key, so the rows can be much larger than the request.
+        exec.check_written()?;
         if bugs::on(Bug::OneLockPerKey) {
             let readers = KeyRange::prefix(row_of_kind(&held.key, READ_LOCK).freeze());
             let others = rows(&*exec.overlay, &readers, Direction::Forward).collect::<Result<Vec<_>>>()?;
@@ -399,7 +399,11 @@ pub(super) fn count(view: &dyn View, range: &KeyRange) -> Result<TxnCounts> {
 /// Divides each range lock that contains the key `at` into two locks: one ends at `at`, and the other one
 /// begins there. `before` is the part of the shard before `at`.
 pub(super) fn split_range_locks(overlay: &mut Overlay<'_>, before: &KeyRange, at: &Bytes) -> Result<()> {
-    let locks = scan(&*overlay, before, Direction::Forward).collect::<Result<Vec<_>>>()?;
+    let is_affected =
+        |held: &StoredLock| held.others.is_some() || matches!(held.kind, LockKind::Range { .. });
+    let locks =
+        scan(&*overlay, before, Direction::Forward).filter(|held| held.as_ref().map_or(true, is_affected));
+    let locks = locks.collect::<Result<Vec<_>>>()?;
     let mut divided = HashSet::new();
     for held in &locks {
         let LockKind::Range { end } = &held.kind else { continue };

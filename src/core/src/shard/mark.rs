@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-use super::apply::TxnExecution;
+use super::command::TxnExecution;
 use super::lock;
 use super::record;
 use kvorum_types::bugs::{self, Bug};

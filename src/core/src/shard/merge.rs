@@ -89,7 +89,6 @@ pub(super) fn absorb(
     state.safe_point = state.safe_point.max(neighbour.safe_point);
     state.truncated = state.truncated.max(neighbour.truncated);
     state.inherited.retain(|changelog| changelog.through > state.truncated);
-    state.checksum ^= neighbour.checksum;
     state.end_since = neighbour.end_since;
     state.range_since = timestamp;
     let ShardDescriptor { range: own, epoch, .. } = &mut state.descriptor;

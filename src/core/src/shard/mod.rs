@@ -1,19 +1,21 @@
 //! The replicated state machine of a shard: MVCC data, transaction locks and the changelog.
 //!
-//! [`apply`] is a pure function of the state, the stored rows and a log entry. The same log therefore
-//! produces the same state on every replica, byte for byte. The server decides which replica may serve a read
-//! and when; this module defines what the read returns.
+//! The leader's [`Evaluator`] turns commands into rows, and each replica writes these rows with [`apply`]. Both are
+//! pure. The same log produces the same state on every replica, byte for byte. The server decides which replica may
+//! serve a read and when; this module defines what the read returns.
 //!
 //! ```text
-//! log entry: [put a=1 @10, prepare txn 7 (writes b=2, primary b) @11]
-//!   apply        current  a -> 1 @10            a new version
-//!                lock     b -> 2, txn 7 @11     a staged value
-//!   outcomes     Put { commit_ts: 10, .. }, Txn(Prepared { prepare_ts: 11 })
+//! commands     put a=1 @10, prepare txn 7 (writes b=2, primary b) @11
+//! log entry    current  a -> 1 @10            a new version
+//!              lock     b -> 2, txn 7 @11     a staged value
+//! outcomes     Put { commit_ts: 10, .. }, Txn(Prepared { prepare_ts: 11 })
 //! ```
 //!
 //! | Files | Content |
 //! | --- | --- |
-//! | `apply` | the entry point: checks timestamps and ranges, and dispatches commands |
+//! | `evaluate`, `apply` | the entry points for the leader, and for all replicas |
+//! | `budget`, `search`, `range_locks` | limits for the work of a command, and how commands stay within them |
+//! | `command` | checks the range and the age of a command, and dispatches it |
 //! | `single`, `counter`, `batch` | commands without a transaction |
 //! | `commit`, `prepare`, `decide`, `mark`, `finish` | the commands of the commit protocol |
 //! | `lock`, `record`, `validate` | locks, transaction records, and the validation of transactions |
@@ -24,11 +26,14 @@
 
 mod apply;
 mod batch;
+mod budget;
 mod changes;
 mod checksum;
+mod command;
 mod commit;
 mod counter;
 mod decide;
+mod evaluate;
 mod finish;
 mod gc;
 mod lock;
@@ -36,8 +41,10 @@ mod mark;
 mod merge;
 mod outcome;
 mod prepare;
+mod range_locks;
 mod read;
 mod record;
+mod search;
 mod single;
 mod split;
 mod state;
@@ -47,16 +54,19 @@ mod validate;
 #[cfg(test)]
 mod tests;
 
-pub use apply::{AppliedEntry, apply};
-pub use changes::{ChangesPage, ChangesRequest, changes_page, count_changes_after, truncation_point};
+pub use apply::{AppliedEntry, ShardEntry, StateChange, apply};
+pub use budget::CommandBudget;
+pub use changes::{ChangesOutline, ChangesPage, ChangesRequest, changes_page, count_changes_after, truncation_point};
 pub use checksum::{RowsChecksum, checksum_at, checksum_rows};
+pub use evaluate::{CommandGuard, CommandResult, EvaluatedBatch, Evaluator, ShardCommand};
 pub use gc::may_drop;
 pub use read::{
     KeyRead, MAX_EXAMINED_ROWS, MAX_PAGE_LOCKS, PageRead, PageRequest, ResolvedTxns, ScanPage, TxnVisibility,
     check_readable, read_key, scan_page,
 };
+pub use search::RangeSearch;
 pub use split::{middle_key, middle_of_sample};
-pub use state::{FrozenShard, ShardCommand, ShardEntry, ShardState, TxnCounts};
+pub use state::{FrozenShard, ShardState, StateVersion, TxnCounts};
 pub use status::{
     CommittedRecords, UnfinishedTxn, expired_locks, locked_at, resolved_ts, txn_status, unfinished_txns,
 };

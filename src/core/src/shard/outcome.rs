@@ -5,17 +5,18 @@
 //! - If a single-key command wrote its key, the version contains the request id. The outcome can be derived
 //!   from this version.
 //! - All other outcomes are recorded in a row of the family `txn`: a failed condition, the deletion of a
-//!   missing key, a refusal that depends on stored values, and every batch that may write.
+//!   missing key, a refusal that depends on stored values, and every batch that may write. This row contains
+//!   no values. A retry reads them again, at the timestamp of the first attempt.
 //! - A batch without writes leaves nothing, because a retry can simply read again.
 //! - A command that was blocked by a lock leaves nothing, because it is retried when the lock is released
 //!   (rule R9).
 //!
-//! The cost is low. A put reads the current version anyway, and searches the history only if the key has been
+//! The cost is low. A put reads the current version anyway, and one more row only if the key has been
 //! written since the client's last contact with the store. Delete, compare-and-swap and add also look for a
 //! recorded outcome, which usually does not exist, so the bloom filter answers from memory. A batch that may
 //! write looks only for a recorded outcome.
 
-use super::apply::CommandContext;
+use super::command::CommandContext;
 use super::record::{self, TxnRow};
 use kvorum_storage::engine::{Overlay, View};
 use kvorum_storage::mvcc::Version;
@@ -32,18 +33,26 @@ pub(super) fn recorded(
     Ok(row.map(TxnRow::outcome))
 }
 
+/// Records an outcome without its values, and returns it.
 pub(super) fn record(
     overlay: &mut Overlay<'_>,
     routing_key: &[u8],
     context: CommandContext<'_>,
     outcome: Outcome,
 ) -> Outcome {
-    record::put_outcome(overlay, routing_key, context.id, outcome.clone());
+    let without_values = match outcome {
+        Outcome::NotMatched { commit_ts, .. } => Outcome::NotMatched { commit_ts, current: None },
+        Outcome::Batch { commit_ts, succeeded, .. } => {
+            Outcome::Batch { commit_ts, succeeded, results: Vec::new() }
+        }
+        ref outcome => outcome.clone(),
+    };
+    record::put_outcome(overlay, routing_key, context.id, without_values);
     outcome
 }
 
 /// Returns the outcome of the single-key command that wrote `version`.
-pub(super) fn of_version(version: &Version) -> Outcome {
+pub(super) fn of_version<V>(version: &Version<V>) -> Outcome {
     let commit_ts = version.commit_ts;
     match version.value {
         Some(_) => Outcome::Put { commit_ts, version: version.number, create_ts: version.create_ts },

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::apply::TxnExecution;
+use super::command::TxnExecution;
 use super::lock::{self, LockKind, StoredLock};
 use super::record::{self, TxnRow};
 use super::validate::{self, StagedWrites};
@@ -48,7 +48,7 @@ pub(super) fn prepare(exec: &mut TxnExecution<'_, '_>, body: PrepareBody<'_>) ->
     if let Some(refusal) = context.too_old() {
         return Ok(Outcome::Refused(refusal));
     }
-    if let Some(reason) = validate::find_change(&*exec.overlay, context, part)? {
+    if let Some(reason) = validate::find_abort_reason(&*exec.overlay, context, part)? {
         return record_abort(exec, body, reason);
     }
     if let Some(blocking) = validate::find_lock(&*exec.overlay, context, part)? {

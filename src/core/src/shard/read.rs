@@ -116,11 +116,8 @@ pub fn read_key(
         at => mvcc::at(view, key, at)?,
     };
     let held = if counts.write_locks() > 0 { lock::write_lock(view, key)? } else { None };
-    Ok(match held.map_or(LockEffect::Ignored, |held| lock_effect(held, at, resolved)) {
-        LockEffect::Ignored => KeyRead::Value(row.and_then(|row| row.version.record())),
-        LockEffect::Unresolved(lock) => KeyRead::Locked(lock),
-        LockEffect::Committed(staged) => KeyRead::Value(staged.into_record(row.as_ref())),
-    })
+    let effect = held.map_or(LockEffect::Ignored, |held| lock_effect(held, at, resolved));
+    effect.read(row, |row| Ok(row.load(view, key)?.record()))
 }
 
 enum LockEffect {
@@ -129,6 +126,22 @@ enum LockEffect {
     Unresolved(Lock),
     /// The transaction is committed at or below the read timestamp, so its staged value is visible.
     Committed(StagedValue),
+}
+
+impl LockEffect {
+    /// Returns the result of reading a key with this lock and the version `row`. Calls `load` only if the result is
+    /// this version.
+    fn read(
+        self,
+        row: Option<VersionRow>,
+        load: impl FnOnce(VersionRow) -> Result<Option<Record>>,
+    ) -> Result<KeyRead> {
+        Ok(match self {
+            Self::Ignored => KeyRead::Value(row.map(load).transpose()?.flatten()),
+            Self::Unresolved(lock) => KeyRead::Locked(lock),
+            Self::Committed(staged) => KeyRead::Value(staged.into_record(row.as_ref())),
+        })
+    }
 }
 
 /// A committed value that has not been written as a version yet.
@@ -271,7 +284,7 @@ pub(super) fn scan_page_examining(
     let (mut rows, mut bytes, mut examined) = (0, 0, 0);
     let mut last = None;
     for found in examine(view, counts, request, resolved) {
-        let (key, seen) = found?;
+        let (key, row, effect) = found?;
         let full = rows > 0 && (rows >= max_rows || bytes >= max_bytes);
         if full || examined >= max_examined || locks.len() >= MAX_PAGE_LOCKS {
             // A forward scan continues at `key`, the first key that was not examined. A reverse scan
@@ -283,7 +296,10 @@ pub(super) fn scan_page_examining(
             break;
         }
         examined += 1;
-        match seen {
+        let load = |row: VersionRow| {
+            Ok(if request.keys_only { row.record_without_value() } else { row.load(view, &key)?.record() })
+        };
+        match effect.read(row, load)? {
             KeyRead::Value(Some(mut record)) => {
                 if request.keys_only {
                     record.value = Bytes::new();
@@ -311,20 +327,21 @@ pub(super) fn scan_page_examining(
     Ok(if locks.is_empty() { PageRead::Page(page) } else { PageRead::Locked(locks) })
 }
 
-/// Returns the keys of the page's range that have a version or a write lock, with the result of reading each
-/// of them.
+/// A key with its version at the read timestamp, and the effect of its lock.
+type ExaminedKey = (Bytes, Option<VersionRow>, LockEffect);
+
+/// Returns the keys of the page's range that have a version or a write lock.
 fn examine<'v>(
     view: &'v dyn View,
     counts: TxnCounts,
     request: &PageRequest,
     resolved: &'v ResolvedTxns,
-) -> Box<dyn Iterator<Item = Result<(Bytes, KeyRead)>> + 'v> {
+) -> Box<dyn Iterator<Item = Result<ExaminedKey>> + 'v> {
     let (at, direction) = (request.at, request.direction);
     let versions = mvcc::scan(view, &request.range, direction, at)
         .map(|found| found.map(|found| (found.key, found.row)));
     if counts.write_locks() == 0 || request.range.is_empty() {
-        let read = |row: Option<VersionRow>| KeyRead::Value(row.and_then(|row| row.version.record()));
-        return Box::new(versions.map(move |found| found.map(|(key, row)| (key, read(row)))));
+        return Box::new(versions.map(|found| found.map(|(key, row)| (key, row, LockEffect::Ignored))));
     }
     let locks = lock::scan(view, &request.range, direction).filter_map(move |held| match held {
         Ok(held) => {
@@ -351,7 +368,7 @@ where
     V: Iterator<Item = Result<(Bytes, Option<VersionRow>)>>,
     L: Iterator<Item = Result<(Bytes, LockEffect)>>,
 {
-    type Item = Result<(Bytes, KeyRead)>;
+    type Item = Result<ExaminedKey>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let order = match (self.versions.peek(), self.locks.peek()) {
@@ -369,20 +386,13 @@ where
     }
 }
 
-/// Returns the result of reading a key, given its version and its write lock. At least one of the two exists.
+/// Combines the version and the write lock of a key. At least one of the two exists.
 fn combine(
     version: Option<Result<(Bytes, Option<VersionRow>)>>,
     lock: Option<Result<(Bytes, LockEffect)>>,
-) -> Result<Option<(Bytes, KeyRead)>> {
+) -> Result<Option<ExaminedKey>> {
     let (version, lock) = (version.transpose()?, lock.transpose()?);
     let (locked_key, effect) = lock.map_or((None, LockEffect::Ignored), |(key, effect)| (Some(key), effect));
     let (key, row) = version.map_or((locked_key, None), |(key, row)| (Some(key), row));
-    Ok(key.map(|key| {
-        let seen = match effect {
-            LockEffect::Ignored => KeyRead::Value(row.and_then(|row| row.version.record())),
-            LockEffect::Unresolved(lock) => KeyRead::Locked(lock),
-            LockEffect::Committed(staged) => KeyRead::Value(staged.into_record(row.as_ref())),
-        };
-        (key, seen)
-    }))
+    Ok(key.map(|key| (key, row, effect)))
 }

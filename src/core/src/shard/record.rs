@@ -8,7 +8,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
-use super::apply::{CommandContext, TxnExecution};
+use super::command::{CommandContext, TxnExecution};
 use super::gc;
 use kvorum_storage::engine::{Family, Overlay, View};
 use kvorum_storage::mvcc;
@@ -82,7 +82,7 @@ pub(super) fn decode(value: &[u8]) -> Result<TxnRow> {
 }
 
 /// Returns the row of the request `id` at `key`, or `None` if there is no such row. A row that garbage
-/// collection may remove also counts as absent, because other replicas may have removed it already.
+/// collection may remove also counts as absent, so that results don't depend on which replica leads.
 pub(super) fn get(
     view: &dyn View,
     key: &[u8],

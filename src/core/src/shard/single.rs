@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 
-use super::apply::CommandContext;
+use super::command::{CommandContext, outcome_too_costly};
 use super::lock::{self, Access};
 use super::outcome;
 use kvorum_storage::engine::{Overlay, View};
 use kvorum_storage::mvcc::{self, Version, VersionRow};
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{Expect, Lock, Outcome, Record, Refusal, Result};
+use kvorum_types::{BudgetKind, Expect, Lock, Outcome, Record, Refusal, Result, Timestamp};
 
 /// The result of checking a key before a single-key command writes it.
 pub(super) enum KeyCheck {
@@ -78,20 +78,58 @@ pub(super) fn compare_and_swap(
 ) -> Result<Outcome> {
     let current = match check_key(&*overlay, context, key)? {
         KeyCheck::Duplicate(first) => return Ok(outcome::of_version(&first.version)),
+        KeyCheck::Recorded(Outcome::NotMatched { .. }) if context.support.excess.is_some() => {
+            return Err(outcome_too_costly());
+        }
+        KeyCheck::Recorded(Outcome::NotMatched { commit_ts, .. }) => {
+            let then = mvcc::at(&*overlay, key, commit_ts)?;
+            return not_matched(&*overlay, context, key, then, commit_ts);
+        }
         KeyCheck::Recorded(first) => return Ok(first),
         KeyCheck::Locked(lock) => return Ok(Outcome::Refused(Refusal::Locked(lock))),
         KeyCheck::Ready(current) => current,
     };
-    let record = current.as_ref().and_then(|row| row.version.record());
-    if !expect.matches(record.as_ref()) {
-        let current = record.map(|record| Record { lease: 0, ..record });
-        let not_matched = Outcome::NotMatched { commit_ts: context.timestamp, current };
+    if let Some(excess) = context.support.excess {
+        return Ok(outcome::record(overlay, key, context, Outcome::Refused(Refusal::OverBudget(excess))));
+    }
+    if !matches(&*overlay, key, current.as_ref(), expect)? {
+        let not_matched = not_matched(&*overlay, context, key, current, context.timestamp)?;
         if bugs::on(Bug::RefusalNotRecorded) {
             return Ok(not_matched);
         }
         return Ok(outcome::record(overlay, key, context, not_matched));
     }
     write(overlay, context, key, current, value)
+}
+
+/// Returns whether the version `row` of a key is in the expected state. Reads a large value only if it has the
+/// expected size.
+pub(super) fn matches(
+    view: &dyn View,
+    key: &[u8],
+    row: Option<&VersionRow>,
+    expect: &Expect,
+) -> Result<bool> {
+    Ok(match (expect, row) {
+        (Expect::Value(value), Some(row)) => {
+            row.value_bytes() == value.len() && row.load(view, key)?.value.as_ref() == Some(value)
+        }
+        _ => expect.matches(row.and_then(VersionRow::record_without_value).as_ref()),
+    })
+}
+
+/// Returns the outcome of a compare-and-swap that found the version `row`.
+fn not_matched(
+    view: &dyn View,
+    context: CommandContext<'_>,
+    key: &[u8],
+    row: Option<VersionRow>,
+    commit_ts: Timestamp,
+) -> Result<Outcome> {
+    let Some(row) = row else { return Ok(Outcome::NotMatched { commit_ts, current: None }) };
+    context.support.meter.count(BudgetKind::ReturnedBytes, row.value_bytes())?;
+    let current = row.load(view, key)?.record().map(|record| Record { lease: 0, ..record });
+    Ok(Outcome::NotMatched { commit_ts, current })
 }
 
 pub(super) fn write(

@@ -17,9 +17,10 @@
 
 use bytes::Bytes;
 
-use super::{ShardState, TxnCounts, checksum, lock};
+use super::{ShardState, TxnCounts, lock};
 use kvorum_storage::changelog_row::InheritedChangelog;
 use kvorum_storage::engine::{Family, Overlay, View};
+use kvorum_storage::mvcc::VersionRow;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Direction, Epoch, KeyRange, Refusal, Result, ShardDescriptor, ShardId, Timestamp};
@@ -57,7 +58,7 @@ pub(super) fn split(
     let replicas = state.descriptor.replicas.clone();
     let new = ShardState {
         closed: if bugs::on(Bug::SplitForgetsClosedTimestamp) { Timestamp::ZERO } else { timestamp },
-        checksum: checksum::chain(state.checksum ^ child.0, timestamp, &[]),
+        checksum: child.0 ^ timestamp.0,
         safe_point: state.safe_point,
         truncated: state.truncated,
         counts,
@@ -102,7 +103,7 @@ pub fn middle_key(view: &dyn View, range: &KeyRange) -> Result<Option<Bytes>> {
             .filter(|at| previous.as_ref().is_some_and(|previous| previous < at))
             .filter(|_| keys.last().is_none_or(|(_, before)| total_bytes - before >= distance_bytes));
         keys.extend(split_key.map(|at| (at, total_bytes)));
-        total_bytes += (key.len() + value.len()) as u64;
+        total_bytes += (key.len() + VersionRow::decode(value)?.stored_bytes()) as u64;
         previous = Some(key);
         if keys.len() == MAX_SPLIT_KEYS {
             // Keep every second key, and continue with larger distances.

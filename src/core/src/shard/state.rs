@@ -1,35 +1,20 @@
-//! The log entries of a shard, and the state of a replica apart from its rows.
+//! The state of a replica apart from its rows.
 
 use serde::{Deserialize, Serialize};
 
 use kvorum_storage::changelog_row::{ChangelogTotals, InheritedChangelog};
 use kvorum_storage::mvcc::{GcWatermark, ShardRetention};
-use kvorum_types::{KeyRange, Operation, RequestId, ShardDescriptor, ShardId, Timestamp, limits};
+use kvorum_types::{Epoch, KeyRange, ShardDescriptor, ShardId, Timestamp, limits};
 
-/// An operation with its request id and timestamp.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ShardCommand {
-    /// The request id, by which retries are recognised (rule R8).
-    pub id: RequestId,
-    /// The timestamp of the command. The leader requests it from the timestamp oracle after it has received
-    /// the command.
-    pub timestamp: Timestamp,
-    /// The operation.
-    pub operation: Operation,
-}
-
-/// The payload of a Raft log entry.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum ShardEntry {
-    /// A batch of commands from the sequencer. Their timestamps are strictly increasing, and above those of
-    /// all earlier entries.
-    Commands(Vec<ShardCommand>),
-    /// Raises the highest timestamp that the oracle may allocate. Only the system shard stores this ceiling.
-    /// The entry itself has no timestamp, and does not pass through the sequencer.
-    RaiseCeiling {
-        /// The new ceiling. It is ignored if it is not above the current one.
-        ceiling: Timestamp,
-    },
+/// Identifies a [`ShardState`] among all states that its shard has or might have had.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct StateVersion {
+    /// Identifies the last entry with commands, because no timestamp is issued twice.
+    pub closed: Timestamp,
+    /// With `replicas_changing`, this covers the changes of the Raft membership, which are not commands.
+    pub epoch: Epoch,
+    /// See [`ShardState::replicas_changing`].
+    pub replicas_changing: bool,
 }
 
 /// The numbers of locks and transaction records. If a number is 0, commands and reads don't search for rows
@@ -60,9 +45,9 @@ impl TxnCounts {
 pub struct ShardState {
     /// The authoritative descriptor of the shard. All other copies may be out of date.
     pub descriptor: ShardDescriptor,
-    /// The timestamp of the last applied command. No further command will receive a timestamp at or below it.
+    /// The last timestamp of the last applied entry. No further command will receive a timestamp at or below it.
     pub closed: Timestamp,
-    /// The running checksum of all writes. It is the same on all replicas at the same log index.
+    /// The running checksum of all applied entries. It is the same on all replicas at the same log index.
     pub checksum: u64,
     /// The highest timestamp that the oracle may allocate. Only the system shard stores it; it is zero
     /// elsewhere.
@@ -117,6 +102,15 @@ impl FrozenShard {
 }
 
 impl ShardState {
+    /// Returns the version of this state.
+    pub fn version(&self) -> StateVersion {
+        StateVersion {
+            closed: self.closed,
+            epoch: self.descriptor.epoch,
+            replicas_changing: self.replicas_changing,
+        }
+    }
+
     /// Returns the range of the rows that a replica stores. This is the range of the shard, unless the shard
     /// is frozen.
     pub fn stored_range(&self) -> &KeyRange {

@@ -3,22 +3,29 @@
 
 use bytes::Bytes;
 
-use super::apply::CommandContext;
+use super::budget::Interruption;
+use super::command::{CommandContext, CommandSupport};
+use super::counter::stored_sum;
 use super::lock::{self, Access};
+use super::search::{SearchStep, search_rows};
 use crate::counter;
 use kvorum_storage::engine::View;
 use kvorum_storage::mvcc;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{AbortReason, Lock, Result, TxnId, TxnPart, TxnWrite};
 
-/// Returns a key that the transaction has read and that has changed since its start timestamp. Deletions are
-/// found as well. Their tombstones have not been garbage-collected, because the safe point is not newer than
-/// the start timestamp: older transactions have already been refused (rule R7).
-pub(super) fn find_change(
+/// Returns why the transaction must be aborted regardless of locks: it has exceeded its budget, or a key that it has
+/// read has changed since its start timestamp. Deletions are found as well. Their tombstones have not been
+/// garbage-collected, because the safe point is not newer than the start timestamp: older transactions have already
+/// been refused (rule R7).
+pub(super) fn find_abort_reason(
     view: &dyn View,
     context: CommandContext<'_>,
     part: &TxnPart,
 ) -> Result<Option<AbortReason>> {
+    if let Some(excess) = context.support.excess {
+        return Ok(Some(AbortReason::OverBudget(excess)));
+    }
     let start_ts = context.id.seen_ts;
     for key in &part.reads {
         if let Some(row) = mvcc::current(view, key, context.safe_point)?
@@ -27,12 +34,19 @@ pub(super) fn find_change(
             return Ok(Some(AbortReason::Changed { key: key.clone(), commit_ts: row.version.commit_ts }));
         }
     }
-    for range in &part.ranges {
-        if let Some((key, commit_ts)) = mvcc::newer_in(view, range, start_ts)? {
-            return Ok(Some(AbortReason::Changed { key, commit_ts }));
-        }
+    if part.ranges.is_empty() {
+        return Ok(None);
     }
-    Ok(None)
+    let CommandSupport { meter, search, .. } = context.support;
+    let step = match search {
+        Some(search) => search.result(),
+        None => Some(search_rows(view, &part.ranges, &Bytes::new(), start_ts, meter.budget().range_rows)?),
+    };
+    match step {
+        Some(SearchStep::Changed(change)) => Ok(Some(change)),
+        Some(SearchStep::Unchanged) => Ok(None),
+        Some(SearchStep::Paused(_)) | None => Err(meter.interrupt(Interruption::NeedsSearch)),
+    }
 }
 
 /// A lock that blocks the commit or the prepare of another transaction.
@@ -93,8 +107,7 @@ pub(super) fn stage_writes(
             TxnWrite::Delete { .. } => None,
             TxnWrite::Add { key, delta } => {
                 let held = mvcc::current(view, key, context.safe_point)?;
-                let held = held.as_ref().and_then(|row| row.version.value.as_deref());
-                match counter::sum(key, held, *delta) {
+                match stored_sum(key, held.as_ref(), *delta) {
                     Ok(sum) => Some(counter::text(sum)),
                     Err(refusal) => return Ok(Err(AbortReason::Counter(Box::new(refusal)))),
                 }

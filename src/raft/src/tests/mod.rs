@@ -17,26 +17,44 @@ use openraft::storage::RaftStateMachine;
 
 use super::state_machine::ReplicaStateMachine;
 use super::{LeaderId, LogEntry, LogId, LogWriter, MemorySegments, Payload, SegmentDirectory, SegmentLog};
-use kvorum_core::shard::{self, ShardCommand};
-use kvorum_storage::engine::{Engine, Family, KeyValue};
-use kvorum_storage::mvcc::ShardRows;
-use kvorum_types::codec;
-use kvorum_types::{Epoch, KeyRange, NodeId, Operation, RequestId, ShardDescriptor, ShardId, Timestamp};
+use kvorum_core::shard::{ShardEntry, StateChange, StateVersion};
+use kvorum_storage::engine::{Engine, Family, KeyValue, WriteBatch};
+use kvorum_storage::mvcc::{self, ShardRows, Version};
+use kvorum_types::{Epoch, KeyRange, NodeId, RequestId, ShardDescriptor, ShardId, Timestamp};
 
 fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(LeaderId { term, node_id: NodeId(1) }, index)
 }
 
+/// Returns an entry that overwrites a key. It can follow any entry of this function with the previous index. The
+/// first entry of a new group has index 2.
 fn put_entry(term: u64, index: u64, key: &str, value: &str) -> LogEntry {
-    let command = ShardCommand {
-        id: RequestId { seen_ts: Timestamp::from_ms(index), unique: u128::from(index * 1000 + term) },
-        timestamp: Timestamp::from_ms(index + 1),
-        operation: Operation::Put {
-            key: Bytes::copy_from_slice(key.as_bytes()),
-            value: Bytes::copy_from_slice(value.as_bytes()),
+    let closed = |index: u64| if index < 2 { Timestamp::ZERO } else { Timestamp::from_ms(index + 1) };
+    let id = RequestId { seen_ts: Timestamp::from_ms(index), unique: u128::from(index * 1000 + term) };
+    let (key, value) = (Bytes::copy_from_slice(key.as_bytes()), Bytes::copy_from_slice(value.as_bytes()));
+    let mut rows = WriteBatch::new();
+    // One row in a family that is sorted by key, and one in a family that mixes the rows of all shards.
+    let history_row = [&closed(index).0.to_be_bytes()[..], &key].concat();
+    rows.put(Family::History, history_row, value.clone());
+    mvcc::overwrite(
+        &mut rows,
+        &key,
+        &Version { number: index, ..Version::put(None, closed(index), id, Bytes::new()) },
+    );
+    let change = StateChange {
+        base: StateVersion {
+            closed: closed(index.saturating_sub(1)),
+            epoch: Epoch(1),
+            replicas_changing: false,
         },
+        closed: closed(index),
+        counts: Default::default(),
+        changes: Default::default(),
+        state: None,
+        new_shards: Vec::new(),
+        absorbed: Vec::new(),
     };
-    let payload = Payload(codec::encode(&shard::ShardEntry::Commands(vec![command])).into());
+    let payload = Payload(ShardEntry::Writes(Box::new(change), rows).encode());
     LogEntry { log_id: log_id(term, index), payload: EntryPayload::Normal(payload) }
 }
 

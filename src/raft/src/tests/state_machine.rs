@@ -62,7 +62,7 @@ async fn progress_is_published() {
     let counts = replica.state().counts;
     let look = shard::read_key(view.as_ref(), counts, b"b", Timestamp::MAX, &shard::ResolvedTxns::new());
     let record = look.and_then(shard::KeyRead::unlocked).expect("reads").expect("is there");
-    assert_eq!(record.version, 599);
+    assert_eq!(record.version, 600);
 }
 
 #[tokio::test]

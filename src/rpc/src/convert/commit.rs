@@ -8,8 +8,8 @@ use super::request::{SagaPart, to_user_key};
 use crate::{v1, validate};
 use kvorum_types::codec::keyspace::{strip_user, user_key, user_range};
 use kvorum_types::{
-    AbortReason, Conflict, ConflictReason, Error, KeyRange, Lock, Outcome, Refusal, Result, Timestamp,
-    TxnOutcome, TxnPart, TxnWrite,
+    AbortReason, Conflict, ConflictReason, Error, ErrorKind, KeyRange, Lock, Outcome, Refusal, Result,
+    Timestamp, TxnOutcome, TxnPart, TxnWrite,
 };
 
 /// Validates a commit. Sorts its keys and merges its ranges, as [`TxnPart`] requires.
@@ -127,6 +127,10 @@ pub fn abort_to_error(reason: &AbortReason) -> Error {
             };
             let error = refusal_to_error(refusal);
             Error::conflict(error.message, conflict(ConflictReason::Counter, key, None, true))
+        }
+        AbortReason::OverBudget(excess) => {
+            let details = conflict(ConflictReason::Other, None, None, true);
+            Error { kind: ErrorKind::Invalid, ..Error::conflict(super::error::over_budget(*excess), details) }
         }
         AbortReason::RolledBack => Error::conflict(
             "the transaction took too long and was rolled back: nothing was written; retry with a new \

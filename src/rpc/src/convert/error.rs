@@ -10,7 +10,8 @@ use super::{descriptor_from_proto, descriptor_to_proto};
 use crate::v1;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
-    Conflict, ConflictReason, Error, ErrorKind, LeaderHint, MergeObstacle, Moved, NodeId, Refusal, Timestamp,
+    BudgetExcess, BudgetKind, Conflict, ConflictReason, Error, ErrorKind, LeaderHint, MergeObstacle, Moved,
+    NodeId, Refusal, Timestamp,
 };
 
 /// The trailing metadata entry with the kind of an error.
@@ -49,6 +50,21 @@ pub fn printable_internal(key: &Bytes) -> String {
     }
 }
 
+/// Returns the message for a command that exceeds a budget.
+pub(super) fn over_budget(BudgetExcess { kind, amount }: BudgetExcess) -> String {
+    let (budget, advice) = match kind {
+        BudgetKind::ReadRows => ("rows read", "use fewer keys in one request"),
+        BudgetKind::ReadBytes => ("bytes read", "use fewer keys in one request"),
+        BudgetKind::WrittenBytes => ("bytes written", "write fewer keys in one request, or use shorter keys"),
+        BudgetKind::ReturnedBytes => ("bytes returned", "read fewer keys in one batch, or use a scan"),
+    };
+    format!(
+        "the request exceeds the budget for {budget}: it needs at least {amount}, and the limit is {}. Nothing \
+         was done: {advice}",
+        kind.limit()
+    )
+}
+
 pub fn refusal_to_error(refusal: &Refusal) -> Error {
     match refusal {
         Refusal::OutOfRange => Error::moved(
@@ -82,10 +98,7 @@ pub fn refusal_to_error(refusal: &Refusal) -> Error {
             "the request id has seen_ts {seen}, which was not yet assigned when the request arrived: use the \
              newest timestamp of any reply, never the time of a clock"
         )),
-        Refusal::ResultTooLarge { limit_bytes } => Error::invalid(format!(
-            "the results of the batch exceed {limit_bytes} bytes: nothing was written; read fewer keys in \
-             one batch"
-        )),
+        Refusal::OverBudget(excess) => Error::invalid(over_budget(*excess)),
         Refusal::Locked(lock) => locked(lock, false),
         Refusal::StaleTimestamp { closed } => Error::unavailable(format!(
             "a newer leader has already applied timestamp {closed}, so the command was rejected: nothing was \

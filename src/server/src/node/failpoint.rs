@@ -3,6 +3,7 @@
 //! - `KVORUM_FAILPOINT=NAME:N` aborts the process when it reaches the failpoint `NAME` for the N-th time.
 //!   Without `:N`, it aborts the first time.
 //! - `KVORUM_DELAY=primary:MS:PERCENT` delays randomly chosen commands of transactions; see [`delay`].
+//! - `KVORUM_PANIC_KEY=SUFFIX` panics in each command that writes a key with this suffix; see [`after_evaluation`].
 
 #[cfg(debug_assertions)]
 use std::sync::OnceLock;
@@ -10,7 +11,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use kvorum_core::txn::TxnAction;
-use kvorum_types::TxnCommand;
+use kvorum_types::{Operation, TxnCommand};
 
 /// Aborts the process if the failpoint of `action` is selected. Transaction coordinators and recoveries must
 /// call this function before they execute an action.
@@ -55,6 +56,20 @@ pub fn reached(name: &str) {
 
 #[cfg(not(debug_assertions))]
 pub fn reached(_: &str) {}
+
+/// Panics if an operation writes the selected key. The leader calls this when it has computed the rows of a command,
+/// to simulate a bug in its evaluation.
+#[cfg(debug_assertions)]
+pub fn after_evaluation(operation: &Operation) {
+    static SUFFIX: OnceLock<Option<String>> = OnceLock::new();
+    if let Some(suffix) = SUFFIX.get_or_init(|| std::env::var("KVORUM_PANIC_KEY").ok()) {
+        let is_selected = operation.written_keys().iter().any(|key| key.ends_with(suffix.as_bytes()));
+        assert!(!is_selected, "a command has reached the failpoint KVORUM_PANIC_KEY");
+    }
+}
+
+#[cfg(not(debug_assertions))]
+pub fn after_evaluation(_: &Operation) {}
 
 /// Returns the delay to inject before an action, to simulate a process that is paused between two messages.
 ///

@@ -23,9 +23,9 @@ use super::config::ChangelogRetention;
 use super::member::Member;
 use super::replica::Replica;
 use kvorum_core::shard;
-use kvorum_raft::{AlignedTimer, task};
-use kvorum_storage::engine::{Durability, Family, SharedEngine, WriteBatch};
-use kvorum_storage::mvcc::GcWatermarks;
+use kvorum_raft::{AlignedTimer, Host, task};
+use kvorum_storage::engine::{Durability, Family, GcPolicy, SharedEngine, WriteBatch};
+use kvorum_storage::mvcc::{self, GcWatermarks};
 use kvorum_types::{Error, KeyRange, Operation, RequestId, Result, ShardId, Timestamp, limits};
 
 /// The maximum interval of garbage collection. The interval is shorter if the changelog retention is short.
@@ -167,18 +167,40 @@ async fn publish_all(
             ranges.iter().try_for_each(|range| engine.delete_files_in_range(family, range))
         };
         delete(Family::Changelog, gc_watermarks.deletable_changes())?;
+        let delete_versions = |ranges: Vec<KeyRange>| {
+            delete(Family::History, ranges.clone()).and_then(|()| delete(Family::Request, ranges))
+        };
         // First delete the versions that no shard needs, whatever it applies in the meantime. Only the rest
         // requires that nothing is applied, so that writes are delayed as little as possible.
-        delete(Family::History, gc_watermarks.deletable_versions(|_| Timestamp::MAX))?;
-        host.while_rows_are_unchanged(|| {
-            delete(Family::History, gc_watermarks.deletable_versions(last_applied))
-        })
-        .unwrap_or(Ok(()))
+        delete_versions(gc_watermarks.deletable_versions(|_| Timestamp::MAX))?;
+        host.while_rows_are_unchanged(|| delete_versions(gc_watermarks.deletable_versions(last_applied)))
+            .unwrap_or(Ok(()))?;
+        delete_values(&host, &engine, &gc_watermarks)
     };
     match task::spawn_blocking(delete_files).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::warn!(%error, "can't delete files with old data; retrying"),
+        Ok(Err(error)) => tracing::warn!(%error, "can't delete old data; retrying"),
         Err(error) => tracing::debug!(%error, "the thread that deletes files with old data failed"),
+    }
+    Ok(())
+}
+
+/// Deletes the large values of versions that no shard needs any more.
+fn delete_values(host: &Host, engine: &SharedEngine, gc_watermarks: &GcWatermarks) -> Result<()> {
+    let Some(may_drop) = gc_watermarks.filter_for(Family::History) else { return Ok(()) };
+    let mut rest = Some(gc_watermarks.garbage_range());
+    while let Some(range) = rest {
+        let batch;
+        (batch, rest) = mvcc::delete_values(&*engine.view(), &range, &may_drop)?;
+        // A snapshot that is being installed may have delivered the row of `garbage`, but not its value yet. The value
+        // would then never be deleted. The next round continues instead.
+        if !batch.is_empty() {
+            let Some(written) = host.while_rows_are_unchanged(|| engine.write(batch, Durability::Buffered))
+            else {
+                return Ok(());
+            };
+            written?;
+        }
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use kvorum_types::{ClusterId, Error, NodeId, Result, StoreId};
 
-const DATA_FORMAT: u32 = 6;
+const DATA_FORMAT: u32 = 7;
 const FILE_NAME: &str = "node.json";
 
 /// The cluster of a node, and the node's ID in it.
@@ -90,9 +90,15 @@ fn parse(text: &str, path: &Path) -> Result<Identity> {
     let damaged = |why: String| Error::corrupt(format!("{} is damaged: {why}", path.display()));
     let stored: IdentityFile = serde_json::from_str(text).map_err(|error| damaged(error.to_string()))?;
     if stored.format != DATA_FORMAT {
+        let advice = if stored.format < DATA_FORMAT {
+            "To move the data, create a backup with the version that wrote it, and restore the backup into a new \
+             cluster"
+        } else {
+            "Start the version that wrote it, or a newer one"
+        };
         return Err(Error::corrupt(format!(
-            "{} has data format {}, but this version ({}) supports only format {DATA_FORMAT}: start the \
-             version that wrote it ({}) or a newer one",
+            "{} has data format {}, but this version ({}) supports only format {DATA_FORMAT}. It was \
+             written by version {}. Nothing was changed. {advice}",
             path.display(),
             stored.format,
             env!("CARGO_PKG_VERSION"),

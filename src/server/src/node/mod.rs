@@ -1,18 +1,20 @@
 //! A node of a cluster. A write passes through these modules:
 //!
 //! ```text
-//! services      receives the request over gRPC, and authenticates the caller
+//! grpc          admits the call, and receives its request
+//! services      decodes the request, and forwards it if necessary
 //! gate          checks the permissions and the quotas of the caller
 //! dispatch      validates it, and finds the replica that contains the key
 //! replica       waits for locks, and retries
-//! sequencer     collects concurrent writes into a batch with timestamps from the oracle
-//! kvorum_raft   replicates and applies the batch
+//! sequencer     collects concurrent writes into a batch with timestamps from the oracle, and evaluates it
+//! kvorum_raft   replicates and applies its rows
 //! ```
 
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
 // Configuration, and everything that a node needs before it belongs to a cluster.
 mod caller;
+mod memory_plan;
 
 mod audit;
 mod calls;
@@ -23,7 +25,9 @@ mod failpoint;
 mod identity;
 mod initial_shards;
 mod peer_client;
+mod reply_memory;
 mod request_kind;
+mod responses;
 mod security;
 mod stall_detector;
 mod store;
@@ -97,10 +101,14 @@ mod core;
 
 // The gRPC services.
 mod authentication;
+
+mod admission;
 mod consumer_lag;
+
 mod services;
 
 mod etcd;
+mod grpc;
 mod temporal;
 
 mod console;
@@ -110,6 +118,8 @@ mod server;
 mod embedded;
 
 pub use config::{ChangelogRetention, NodeConfig};
+pub(crate) use connections::configure_socket;
 pub use embedded::Embedded;
+pub use memory_plan::{check_memory_mib, default_memory_mib};
 pub use security::check_exposure;
 pub use server::{Node, NodeHandle};

@@ -12,7 +12,6 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -20,7 +19,6 @@ use super::timestamps::MAX_COUNT;
 use kvorum_core::oracle::{CEILING_AHEAD_MS, Oracle, PhysicalClock, PhysicalMs};
 use kvorum_core::shard::ShardEntry;
 use kvorum_raft::{AlignedTimer, Group, LeaderToken, Leadership, ProposeError, task};
-use kvorum_types::codec;
 use kvorum_types::{Error, Moved, Result, Timestamp};
 
 /// How often the leader checks whether it must raise the ceiling, which is the limit for allocated
@@ -175,7 +173,7 @@ impl OracleServer {
         let failed = |error: ProposeError| {
             Error::unavailable(format!("can't raise the timestamp ceiling ({error}): retry"))
         };
-        let body = Bytes::from(codec::encode(&ShardEntry::RaiseCeiling { ceiling }));
+        let body = ShardEntry::RaiseCeiling { ceiling }.encode();
         self.group.propose_in_background(token, body).await.await.map_err(failed)?;
         if let Some(term) = self.term.lock().as_mut().filter(|term| term.token == token) {
             term.oracle.raise_ceiling(ceiling);

@@ -12,7 +12,7 @@ use super::closed_timestamps::{ClosedTimestampTracker, ClosedTimestamps};
 use super::lock_queue::{LockQueue, LockWaiter};
 use super::read_index::ReadIndexes;
 use super::recent_keys::RecentKeys;
-use super::sequencer::{Admission, Sequencer};
+use super::sequencer::{RowAllowance, Sequencer};
 use super::timestamps::Timestamps;
 use super::wait_times::{WaitCause, WaitTimer};
 use kvorum_core::shard;
@@ -51,7 +51,7 @@ pub struct Replica {
 #[derive(Clone)]
 pub struct ReplicaContext {
     pub timestamps: Timestamps,
-    pub admission: Admission,
+    pub rows: RowAllowance,
     /// Protects versions from garbage collection while they are read.
     pub gc_watermarks: Arc<GcWatermarks>,
     pub read_indexes: Arc<ReadIndexes>,
@@ -73,14 +73,12 @@ enum LockWait<'a> {
 impl Replica {
     /// Starts a replica on a running Raft group.
     pub fn start(group: Arc<Group>, context: ReplicaContext) -> Self {
-        let ReplicaContext { timestamps, admission, gc_watermarks, read_indexes, closed_timestamps, resolve } =
+        let ReplicaContext { timestamps, rows, gc_watermarks, read_indexes, closed_timestamps, resolve } =
             context;
         let hint = resolve.clone();
         let locks = Arc::new(LockQueue::default());
         let sequencer =
-            Sequencer::start(group.clone(), timestamps.clone(), admission, locks.clone(), move |node| {
-                hint(node)
-            });
+            Sequencer::start(group.clone(), timestamps.clone(), rows, locks.clone(), move |node| hint(node));
         Self {
             group,
             sequencer,
@@ -152,7 +150,7 @@ impl Replica {
         }
         loop {
             let timer = WaitTimer::start(WaitCause::Replication);
-            let outcome = self.sequencer.execute(id, operation.clone(), deadline).await?;
+            let outcome = self.sequencer.execute(id, &operation, deadline).await?;
             drop(timer);
             match outcome {
                 Outcome::Refused(Refusal::Locked(lock)) => {

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::read_index::ReadIndexes;
 use super::replica::{Replica, ReplicaContext};
-use super::sequencer::Admission;
+use super::sequencer::RowAllowance;
 use super::timestamps::{TimestampSource, Timestamps};
 use kvorum_core::shard;
 use kvorum_raft::{Host, HostConfig, MemorySegments, SegmentLog, StoredVersion, Timing};
@@ -48,7 +48,7 @@ impl SingleReplica {
         let oracle = CountingOracle(AtomicU64::new(Timestamp::from_ms(1_000_000_000).0));
         let context = ReplicaContext {
             timestamps: Timestamps::start(Arc::new(oracle)),
-            admission: Admission::new(1024 * 1024),
+            rows: RowAllowance::new(1024 * 1024),
             gc_watermarks: GcWatermarks::new(shard::may_drop),
             read_indexes: Arc::new(ReadIndexes::new(&host)),
             closed_timestamps: Arc::default(),

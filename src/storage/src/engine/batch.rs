@@ -1,9 +1,16 @@
 //! Write batches, which are applied atomically.
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
 use super::Family;
-use kvorum_types::KeyRange;
+use kvorum_types::{Error, KeyRange, Result};
+
+const PUT: u8 = 1;
+const DELETE: u8 = 2;
+const DELETE_RANGE: u8 = 3;
+/// Deletes a range that has no end.
+const DELETE_FROM: u8 = 4;
+const WRITE_HEADER_BYTES: usize = 2 + 4 + 4;
 
 /// A write in a batch. Later writes override earlier ones.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -46,6 +53,69 @@ impl WriteBatch {
         self.entries.extend(other.entries);
     }
 
+    /// Removes all writes except for the first `length`.
+    pub fn truncate(&mut self, length: usize) {
+        for entry in self.entries.drain(length.min(self.entries.len())..) {
+            self.size_bytes -= match entry {
+                BatchEntry::Put(_, key, value) => key.len() + value.len(),
+                BatchEntry::Delete(_, key) => key.len(),
+                BatchEntry::DeleteRange(..) => 0,
+            };
+        }
+    }
+
+    /// Returns an upper limit for the size of the encoding, unless the batch deletes ranges.
+    pub fn encoded_bytes(&self) -> usize {
+        self.size_bytes + self.entries.len() * WRITE_HEADER_BYTES
+    }
+
+    /// Appends the writes to `buffer`. Each write consists of a byte for its kind, a byte for its family, and one or
+    /// two strings, each with a length of four bytes.
+    pub fn encode_into(&self, buffer: &mut Vec<u8>) {
+        buffer.reserve_exact(self.encoded_bytes());
+        for entry in &self.entries {
+            let (kind, family, first, second) = match entry {
+                BatchEntry::Put(family, key, value) => (PUT, family, key, Some(value)),
+                BatchEntry::Delete(family, key) => (DELETE, family, key, None),
+                BatchEntry::DeleteRange(family, KeyRange { start, end }) => {
+                    (if end.is_some() { DELETE_RANGE } else { DELETE_FROM }, family, start, end.as_ref())
+                }
+            };
+            buffer.extend_from_slice(&[kind, *family as u8]);
+            for string in [first].into_iter().chain(second) {
+                // Keys and values are much shorter than 4 GiB.
+                buffer.extend_from_slice(&(string.len() as u32).to_le_bytes());
+                buffer.extend_from_slice(string);
+            }
+        }
+    }
+
+    /// Adds the writes that [`encode_into`](Self::encode_into) has encoded. They share the memory of `encoded`.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if the encoding is malformed. The batch may then contain some of the writes.
+    pub fn append_encoded(&mut self, mut encoded: Bytes) -> Result<()> {
+        while !encoded.is_empty() {
+            self.take_write(&mut encoded).ok_or_else(|| Error::corrupt("an encoded write is malformed"))?;
+        }
+        Ok(())
+    }
+
+    fn take_write(&mut self, encoded: &mut Bytes) -> Option<()> {
+        let (kind, family) = (encoded.try_get_u8().ok()?, encoded.try_get_u8().ok()?);
+        let family = *Family::ALL.get(usize::from(family))?;
+        let first = take_string(encoded)?;
+        match kind {
+            PUT => self.put(family, first, take_string(encoded)?),
+            DELETE => self.delete(family, first),
+            DELETE_RANGE => self.delete_range(family, KeyRange::new(first, Some(take_string(encoded)?))),
+            DELETE_FROM => self.delete_range(family, KeyRange::new(first, None)),
+            _ => return None,
+        }
+        Some(())
+    }
+
     pub fn entries(&self) -> &[BatchEntry] {
         &self.entries
     }
@@ -59,11 +129,44 @@ impl WriteBatch {
     }
 }
 
+fn take_string(encoded: &mut Bytes) -> Option<Bytes> {
+    let length = encoded.try_get_u32_le().ok()? as usize;
+    (length <= encoded.len()).then(|| encoded.split_to(length))
+}
+
 impl IntoIterator for WriteBatch {
     type Item = BatchEntry;
     type IntoIter = std::vec::IntoIter<BatchEntry>;
 
     fn into_iter(self) -> Self::IntoIter {
         self.entries.into_iter()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_round_trip_and_truncated_writes_are_rejected() {
+        let mut batch = WriteBatch::new();
+        for family in Family::ALL {
+            batch.put(family, family.name(), "");
+        }
+        batch.delete(Family::Lock, "");
+        batch.delete_range(Family::Txn, KeyRange::all());
+        batch.delete_range(Family::Txn, KeyRange::new("a", Some("b".into())));
+        let mut encoded = Vec::new();
+        batch.encode_into(&mut encoded);
+        let encoded = Bytes::from(encoded);
+        let mut decoded = WriteBatch::new();
+        decoded.append_encoded(encoded.clone()).expect("decodes");
+        assert_eq!(decoded, batch);
+        for missing in 1..12 {
+            let truncated = encoded.slice(..encoded.len() - missing);
+            assert!(WriteBatch::new().append_encoded(truncated).is_err(), "{missing} bytes are missing");
+        }
+        decoded.truncate(1);
+        assert_eq!((decoded.entries().len(), decoded.size_bytes()), (1, "group".len()));
     }
 }

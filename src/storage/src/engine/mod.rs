@@ -17,7 +17,7 @@ use bytes::Bytes;
 pub use batch::{BatchEntry, WriteBatch};
 pub use gc::{GcFilter, GcPause, GcPolicy, GcState};
 pub use memory::MemoryEngine;
-pub use overlay::Overlay;
+pub use overlay::{Layered, Overlay, WrittenRows};
 
 use kvorum_types::{Direction, Error, KeyRange, Result};
 
@@ -38,15 +38,39 @@ pub enum Family {
     Txn,
     /// The changes that each shard has written, in commit order.
     Changelog,
+    /// Leads from the id of a recent request to the superseded version that it wrote.
+    Request,
+    /// Large values. Their versions contain only their size.
+    Value,
+    /// Lists the large values whose versions were superseded, ordered like [`History`](Self::History).
+    Garbage,
 }
 
 impl Family {
-    pub const ALL: [Family; 6] =
-        [Self::Group, Self::Current, Self::History, Self::Lock, Self::Txn, Self::Changelog];
+    /// All families. Log entries identify a family by its position, so add new families at the end.
+    pub const ALL: [Family; 9] = [
+        Self::Group,
+        Self::Current,
+        Self::History,
+        Self::Lock,
+        Self::Txn,
+        Self::Changelog,
+        Self::Request,
+        Self::Value,
+        Self::Garbage,
+    ];
 
     /// The families that store the data of shards. A Raft snapshot contains rows of these families.
-    pub const SHARD_DATA: [Family; 5] =
-        [Self::Current, Self::History, Self::Lock, Self::Txn, Self::Changelog];
+    pub const SHARD_DATA: [Family; 8] = [
+        Self::Current,
+        Self::History,
+        Self::Lock,
+        Self::Txn,
+        Self::Changelog,
+        Self::Request,
+        Self::Value,
+        Self::Garbage,
+    ];
 
     /// The name on disk.
     pub const fn name(self) -> &'static str {
@@ -57,6 +81,9 @@ impl Family {
             Self::Lock => "lock",
             Self::Txn => "txn",
             Self::Changelog => "changelog",
+            Self::Request => "request",
+            Self::Value => "value",
+            Self::Garbage => "garbage",
         }
     }
 }

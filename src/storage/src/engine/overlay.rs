@@ -1,28 +1,83 @@
-//! A view combined with pending writes. The state machine uses it to read its own writes while it applies a
-//! batch.
+//! Views combined with writes that the engine doesn't have yet. A leader evaluates commands on them, so that
+//! each command sees the writes of the commands before it.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Family, RowIter, View, WriteBatch};
+use super::{BatchEntry, Family, RowIter, View, WriteBatch};
 use kvorum_types::{Direction, KeyRange, Result};
+
+/// The rows that an [`Overlay`] has written. A deleted row has no value.
+#[derive(Default)]
+pub struct WrittenRows([BTreeMap<Bytes, Option<Bytes>>; Family::ALL.len()]);
+
+impl WrittenRows {
+    fn insert(&mut self, family: Family, key: Bytes, value: Option<Bytes>) {
+        self.0[family as usize].insert(key, value);
+    }
+
+    fn get(&self, family: Family, key: &[u8]) -> Option<&Option<Bytes>> {
+        self.0[family as usize].get(key)
+    }
+
+    /// Merges the written rows of a range into `base`, which is a scan of this range.
+    fn merge_into<'a>(
+        &self,
+        base: RowIter<'a>,
+        family: Family,
+        range: &KeyRange,
+        direction: Direction,
+    ) -> RowIter<'a> {
+        let rows = self.0[family as usize].range(range.start.clone()..);
+        let rows = rows.take_while(|(key, _)| range.contains(key));
+        let mut written: Vec<_> = rows.map(|(key, value)| (key.clone(), value.clone())).collect();
+        if written.is_empty() {
+            return base;
+        }
+        if direction == Direction::Reverse {
+            written.reverse();
+        }
+        Box::new(OverlayIter { base: base.peekable(), written: written.into_iter().peekable(), direction })
+    }
+}
+
+/// A view with the writes of several earlier overlays on top.
+pub struct Layered<'v> {
+    pub base: &'v dyn View,
+    /// The writes, oldest first.
+    pub layers: Vec<&'v WrittenRows>,
+}
+
+impl View for Layered<'_> {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
+        match self.layers.iter().rev().find_map(|layer| layer.get(family, key)) {
+            Some(written) => Ok(written.clone()),
+            None => self.base.get(family, key),
+        }
+    }
+
+    fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
+        let base = self.base.scan(family, range, direction);
+        self.layers.iter().fold(base, |below, layer| layer.merge_into(below, family, range, direction))
+    }
+}
 
 /// A view that includes the writes made through it. The writes are collected in a batch.
 pub struct Overlay<'v> {
     base: &'v dyn View,
-    written: BTreeMap<Family, BTreeMap<Bytes, Option<Bytes>>>,
+    written: WrittenRows,
     batch: WriteBatch,
 }
 
 impl<'v> Overlay<'v> {
     pub fn new(base: &'v dyn View) -> Self {
-        Self { base, written: BTreeMap::new(), batch: WriteBatch::new() }
+        Self { base, written: WrittenRows::default(), batch: WriteBatch::new() }
     }
 
     pub fn put(&mut self, family: Family, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         let (key, value) = (key.into(), value.into());
-        self.written.entry(family).or_default().insert(key.clone(), Some(value.clone()));
+        self.written.insert(family, key.clone(), Some(value.clone()));
         self.batch.put(family, key, value);
     }
 
@@ -33,8 +88,27 @@ impl<'v> Overlay<'v> {
 
     pub fn delete(&mut self, family: Family, key: impl Into<Bytes>) {
         let key = key.into();
-        self.written.entry(family).or_default().insert(key.clone(), None);
+        self.written.insert(family, key.clone(), None);
         self.batch.delete(family, key);
+    }
+
+    /// Undoes all writes except for the first `length`.
+    pub fn roll_back(&mut self, length: usize) {
+        if length >= self.batch.entries().len() {
+            return;
+        }
+        self.batch.truncate(length);
+        self.written = WrittenRows::default();
+        for entry in self.batch.entries() {
+            match entry {
+                BatchEntry::Put(family, key, value) => {
+                    self.written.insert(*family, key.clone(), Some(value.clone()));
+                }
+                BatchEntry::Delete(family, key) => self.written.insert(*family, key.clone(), None),
+                // An overlay has no method that deletes a range.
+                BatchEntry::DeleteRange(..) => {}
+            }
+        }
     }
 
     pub fn batch(&self) -> &WriteBatch {
@@ -44,36 +118,22 @@ impl<'v> Overlay<'v> {
     pub fn into_batch(self) -> WriteBatch {
         self.batch
     }
+
+    pub fn into_parts(self) -> (WriteBatch, WrittenRows) {
+        (self.batch, self.written)
+    }
 }
 
 impl View for Overlay<'_> {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
-        if let Some(written) = self.written.get(&family).and_then(|rows| rows.get(key)) {
-            return Ok(written.clone());
+        match self.written.get(family, key) {
+            Some(written) => Ok(written.clone()),
+            None => self.base.get(family, key),
         }
-        self.base.get(family, key)
     }
 
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
-        let mut written: Vec<(Bytes, Option<Bytes>)> = match self.written.get(&family) {
-            Some(rows) => rows
-                .range(range.start.clone()..)
-                .take_while(|(key, _)| range.contains(key))
-                .map(|(key, value)| (key.clone(), value.clone()))
-                .collect(),
-            None => Vec::new(),
-        };
-        if written.is_empty() {
-            return self.base.scan(family, range, direction);
-        }
-        if direction == Direction::Reverse {
-            written.reverse();
-        }
-        Box::new(OverlayIter {
-            base: self.base.scan(family, range, direction).peekable(),
-            written: written.into_iter().peekable(),
-            direction,
-        })
+        self.written.merge_into(self.base.scan(family, range, direction), family, range, direction)
     }
 }
 

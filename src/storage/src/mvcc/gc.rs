@@ -4,17 +4,23 @@
 //! were superseded at or before the safe point, and tombstones that were written at or before it.
 //!
 //! Each replica deletes these rows when its engine compacts, so one replica may still have a row that another
-//! has deleted. All replicas must compute the same results. The state machine therefore treats these rows as
+//! has deleted. Results must not depend on which replica leads. The state machine therefore treats these rows as
 //! missing, even if they still exist.
+//!
+//! A compaction can't tell from the row of a large value whether its version has been superseded. The family
+//! `garbage` lists these values, and each node deletes them with [`delete_values`].
 
 use bytes::Bytes;
 
-use super::family::history_entry;
+use super::family::{decode_ts, history_entry, value_key};
 use super::row;
-use crate::engine::Family;
-use kvorum_types::{Result, Timestamp};
+use crate::engine::{Family, GcFilter, View, WriteBatch};
+use kvorum_types::{Direction, KeyRange, Result, Timestamp};
 
-/// Returns whether a row of `current` or `history` may be deleted. Always false for other families.
+/// The number of rows of `garbage` that one call of [`delete_values`] reads.
+const GARBAGE_PAGE_ROWS: usize = 1024;
+
+/// Returns whether a row of `current`, `history` or `request` may be deleted. Always false for other families.
 ///
 /// # Errors
 ///
@@ -22,9 +28,35 @@ use kvorum_types::{Result, Timestamp};
 pub fn may_drop_version(family: Family, key: &[u8], value: &[u8], safe_point: Timestamp) -> Result<bool> {
     Ok(match family {
         Family::Current => row::tombstone_ts(value)?.is_some_and(|removed_at| removed_at <= safe_point),
-        Family::History => history_entry(key).is_some_and(|(superseded_at, _)| superseded_at <= safe_point),
+        Family::History | Family::Request => history_entry(key).is_some_and(|(ts, _)| ts <= safe_point),
         _ => false,
     })
+}
+
+/// Returns a batch that deletes the large values that no version needs any more, for the first rows of `garbage`
+/// in `range`. Also returns the rest of the range, if it has more rows. `may_drop` is the filter for `history`.
+///
+/// # Errors
+///
+/// Errors of the engine, and `Corrupt` if a row is malformed.
+pub fn delete_values(
+    view: &dyn View,
+    range: &KeyRange,
+    may_drop: &GcFilter,
+) -> Result<(WriteBatch, Option<KeyRange>)> {
+    let mut batch = WriteBatch::new();
+    for (number, row) in view.scan(Family::Garbage, range, Direction::Forward).enumerate() {
+        // The row has the same key as the superseded version in `history`.
+        let (row, commit_ts) = row?;
+        if number == GARBAGE_PAGE_ROWS {
+            return Ok((batch, Some(KeyRange::new(row, range.end.clone()))));
+        }
+        if let Some((_, key)) = history_entry(&row).filter(|_| may_drop(&row, &[])) {
+            batch.delete(Family::Value, value_key(key, decode_ts(&commit_ts)?));
+            batch.delete(Family::Garbage, row);
+        }
+    }
+    Ok((batch, None))
 }
 
 /// Returns `found`, or `None` if other replicas may already have deleted this row. The row must come from the

@@ -131,7 +131,7 @@ impl GcWatermarks {
         deletable
     }
 
-    /// Returns the ranges of old versions that no shard on this node needs, and no read in progress.
+    /// Returns the ranges of `history` and `request` that no shard on this node needs, and no read in progress.
     ///
     /// `last_applied` must return the timestamp of the last command that a shard has applied on this node. No
     /// shard may change its rows until the caller has deleted the ranges.
@@ -141,6 +141,12 @@ impl GcWatermarks {
             return Vec::new();
         }
         known.unneeded_versions(last_applied, known.first_read())
+    }
+
+    /// Returns the range of `garbage` in which values may have become deletable.
+    pub fn garbage_range(&self) -> KeyRange {
+        let newest = self.known.lock().shards.values().map(|shard| shard.watermark.safe_point).max();
+        superseded_between(Timestamp::ZERO, newest.unwrap_or_default())
     }
 
     /// Protects the versions that a read at `at` needs, until the guard is dropped. Call this before creating
@@ -258,7 +264,7 @@ impl GcPolicy for GcWatermarks {
     /// The filter remains valid until the compaction ends: watermarks never decrease, and
     /// [`protect`](GcWatermarks::protect) rejects new reads below the watermark of their shard.
     fn filter_for(&self, family: Family) -> Option<GcFilter> {
-        if !matches!(family, Family::Current | Family::History | Family::Txn | Family::Changelog) {
+        if matches!(family, Family::Group | Family::Lock | Family::Value | Family::Garbage) {
             return None;
         }
         let mut watermarks: Vec<(KeyRange, Timestamp)> = {
@@ -277,10 +283,7 @@ impl GcPolicy for GcWatermarks {
         watermarks.sort_by(|a, b| a.0.start.cmp(&b.0.start));
         let may_drop = self.may_drop;
         Some(Box::new(move |row, value| {
-            let key = match family {
-                Family::History | Family::Changelog => mixed_key(family, row).unwrap_or(row),
-                _ => row,
-            };
+            let key = mixed_key(family, row).unwrap_or(row);
             let place = watermarks.partition_point(|(range, _)| range.start <= key);
             match place.checked_sub(1).map(|place| &watermarks[place]) {
                 Some((range, watermark)) if range.contains(key) => may_drop(family, row, value, *watermark),

@@ -26,6 +26,17 @@
 //! the id of the request that deleted the key, by which a retry of this request is recognised (rule R8 in
 //! docs/ARCHITECTURE.md).
 //!
+//! A retry must find the version that its first attempt wrote, even if the key has been written often since. When a
+//! version of a recent request is superseded, a row of `request` therefore leads from the request's id to the version.
+//!
+//! A large value is written only once, to the family `value`. Its version contains only its size. So deleting a key,
+//! checking its version, or listing keys costs the same for all values:
+//!
+//! ```text
+//! put k=LARGE at 10      current k → size@10    value k/10 → LARGE
+//! delete k at 20         current k → †@20       history 20/k → size@10    garbage 20/k → 10
+//! ```
+//!
 //! Two kinds of rows may be removed (`gc`): versions that were superseded at or before the safe point, and
 //! tombstones that were written at or before it. Each replica does this when its engine compacts
 //! (`gc_watermarks`). Reads below the safe point are rejected by higher layers, and writes don't depend on
@@ -44,9 +55,9 @@ mod write;
 #[cfg(test)]
 mod tests;
 
-pub use family::{ShardRows, family_range};
-pub use gc::may_drop_version;
+pub use family::{ShardRows, approximate_bytes, family_range, mixed_key};
+pub use gc::{delete_values, may_drop_version};
 pub use gc_watermarks::{GcWatermark, GcWatermarks, MayDrop, ProtectedRead, ShardRetention};
-pub use read::{ScannedKey, at, committed_at, current, latest, newer_in, scan, superseded_at, written_by};
-pub use row::{Version, VersionRow, is_tombstone};
+pub use read::{ScannedKey, at, committed_at, current, latest, scan, superseded_at, written_by};
+pub use row::{StoredValue, Version, VersionRow, is_tombstone};
 pub use write::{overwrite, write};

@@ -1,8 +1,9 @@
-//! Reads the versions of keys: the latest version, or the version at a timestamp.
+//! Reads the versions of keys: the latest version, or the version at a timestamp. These functions don't read large
+//! values: see [`VersionRow::load`].
 
 use bytes::Bytes;
 
-use super::family::history_key;
+use super::family::{decode_ts, history_key, request_key};
 use super::{VersionRow, family_range, gc};
 use crate::engine::{Family, RowIter, View};
 use kvorum_types::bugs::{self, Bug};
@@ -75,9 +76,8 @@ pub fn superseded_at(view: &dyn View, key: &[u8], ts: Timestamp) -> Result<Optio
 /// Returns the version of `key` that the request `id` wrote, if any (rule R8 in docs/ARCHITECTURE.md).
 /// `newest` is the latest version.
 ///
-/// All effects of a request have commit timestamps above `id.seen_ts`. This function therefore only searches
-/// the versions after that timestamp, starting with the newest one, and reads one row for each of them.
-/// Versions superseded at or before the safe point are not found, because they may have been removed.
+/// Reads at most two rows, however often the key has been written. A superseded version may not be found if the
+/// request is too old to be retried (rule R7).
 pub fn written_by(
     view: &dyn View,
     key: &[u8],
@@ -85,40 +85,20 @@ pub fn written_by(
     id: RequestId,
     safe_point: Timestamp,
 ) -> Result<Option<VersionRow>> {
+    // All effects of a request have commit timestamps above `id.seen_ts`.
+    let newest = newest.filter(|row| row.version.commit_ts > id.seen_ts && !bugs::on(Bug::RetryAppliedTwice));
     let Some(newest) = newest else { return Ok(None) };
-    if newest.version.commit_ts <= id.seen_ts || bugs::on(Bug::RetryAppliedTwice) {
+    if newest.version.id == id {
+        return Ok(Some(newest.clone()));
+    }
+    // Other replicas may already have deleted the row for this request.
+    if id.seen_ts < safe_point {
         return Ok(None);
     }
-    let mut row = newest.clone();
-    while row.version.commit_ts > id.seen_ts {
-        if row.version.id == id {
-            return Ok(Some(row));
-        }
-        if row.version.commit_ts <= safe_point {
-            return Ok(None);
-        }
-        match superseded_at(view, key, row.version.commit_ts)? {
-            Some(older) => row = older,
-            None => return Ok(None),
-        }
+    match view.get(Family::Request, &request_key(key, id))? {
+        Some(value) => superseded_at(view, key, decode_ts(&value)?),
+        None => Ok(None),
     }
-    Ok(None)
-}
-
-/// Searches a range for the first key that was written or deleted after `ts`. Returns this key and the commit
-/// timestamp of its latest version. `ts` must not be below the safe point.
-pub fn newer_in(view: &dyn View, range: &KeyRange, ts: Timestamp) -> Result<Option<(Bytes, Timestamp)>> {
-    if range.is_empty() {
-        return Ok(None);
-    }
-    for row in view.scan(Family::Current, &family_range(Family::Current, range), Direction::Forward) {
-        let (key, raw) = row?;
-        let commit_ts = VersionRow::decode(raw)?.version.commit_ts;
-        if commit_ts > ts {
-            return Ok(Some((key, commit_ts)));
-        }
-    }
-    Ok(None)
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]

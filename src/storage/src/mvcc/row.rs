@@ -4,23 +4,26 @@
 //! | bytes | content |
 //! | --- | --- |
 //! | 1 | row format, 2 |
-//! | 1 | flags: 1 = tombstone, 2 = the header is followed by a lease |
+//! | 1 | flags: 1 = tombstone, 2 = the header is followed by a lease, 4 = the value is stored separately |
 //! | 8 | commit timestamp |
 //! | 8, 16 | id of the request that wrote the version: `seen_ts`, `unique` |
 //! | 8 | create timestamp, 0 for a tombstone |
 //! | 8 | version number, 0 for a tombstone |
 //! | 8, 1 | skip pointer: commit timestamp of an earlier version, and how many versions earlier |
 //! | 8 | lease, only if its flag is set |
-//! | rest | value, empty for a tombstone |
+//! | rest | value, empty for a tombstone; for a separate value, its size (4 bytes) |
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::family::value_key;
+use crate::engine::{Family, View};
 use kvorum_types::codec::ordered::{take_u64, take_u128};
-use kvorum_types::{Error, Record, RequestId, Result, Timestamp};
+use kvorum_types::{Error, Record, RequestId, Result, Timestamp, limits};
 
 const FORMAT: u8 = 2;
 const TOMBSTONE: u8 = 1;
 const LEASE: u8 = 2;
+const SEPARATE: u8 = 4;
 const HEADER_BYTES: usize = 2 + 8 + 8 + 16 + 8 + 8 + 9;
 
 /// The maximum number of versions that a skip pointer goes back.
@@ -28,7 +31,7 @@ const MAX_SKIP: u8 = 64;
 
 /// A version of a key: a value, or a tombstone if the key was deleted.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Version {
+pub struct Version<V = Bytes> {
     pub commit_ts: Timestamp,
     /// The id of the request that wrote this version (rule R8).
     pub id: RequestId,
@@ -39,7 +42,34 @@ pub struct Version {
     /// The id of the lease with which the key expires.
     pub lease: Option<u64>,
     /// The value, or `None` for a tombstone.
-    pub value: Option<Bytes>,
+    pub value: Option<V>,
+}
+
+/// The value in the row of a version.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum StoredValue {
+    Inline(Bytes),
+    /// The value is larger than [`limits::MAX_INLINE_VALUE_BYTES`], and has its own row in [`Family::Value`].
+    Separate {
+        size_bytes: u32,
+    },
+}
+
+impl StoredValue {
+    pub fn size_bytes(&self) -> usize {
+        match self {
+            Self::Inline(value) => value.len(),
+            Self::Separate { size_bytes } => *size_bytes as usize,
+        }
+    }
+}
+
+impl<V> Version<V> {
+    /// Returns this version with another value.
+    pub fn with_value<W>(&self, value: Option<W>) -> Version<W> {
+        let Self { commit_ts, id, create_ts, number, lease, .. } = *self;
+        Version { commit_ts, id, create_ts, number, lease, value }
+    }
 }
 
 impl Version {
@@ -67,12 +97,20 @@ impl Version {
         })
     }
 
+    /// Returns the value if it is too large for the row of the version.
+    pub(super) fn separate_value(&self) -> Option<&Bytes> {
+        self.value.as_ref().filter(|value| value.len() > limits::MAX_INLINE_VALUE_BYTES)
+    }
+
     pub(super) fn encode(&self, skip: SkipPointer) -> Bytes {
-        let value = self.value.as_deref().unwrap_or_default();
+        // Values are much shorter than 4 GiB.
+        let size = self.separate_value().map(|value| (value.len() as u32).to_be_bytes());
+        let value = size.as_ref().map_or(self.value.as_deref().unwrap_or_default(), |size| size);
         let mut buffer = BytesMut::with_capacity(HEADER_BYTES + 8 + value.len());
         buffer.put_u8(FORMAT);
         let tombstone = if self.value.is_none() { TOMBSTONE } else { 0 };
-        buffer.put_u8(tombstone | if self.lease.is_some() { LEASE } else { 0 });
+        let separate = if size.is_some() { SEPARATE } else { 0 };
+        buffer.put_u8(tombstone | separate | if self.lease.is_some() { LEASE } else { 0 });
         buffer.put_u64(self.commit_ts.0);
         buffer.put_u64(self.id.seen_ts.0);
         buffer.put_u128(self.id.unique);
@@ -118,8 +156,8 @@ impl SkipPointer {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VersionRow {
-    /// The decoded version. Its value is a slice of the row.
-    pub version: Version,
+    /// The decoded version. An inline value is a slice of the row.
+    pub version: Version<StoredValue>,
     pub(super) skip: SkipPointer,
     /// The encoded row. When the version is superseded, these bytes are written to `history` unchanged.
     pub(super) raw: Bytes,
@@ -150,6 +188,53 @@ impl VersionRow {
         })?;
         Ok(Self { version, skip, raw })
     }
+
+    /// Returns the version with its value. `key` is the key of the version, and `view` the view from which the row
+    /// was read.
+    ///
+    /// # Errors
+    ///
+    /// Errors of the engine, and `Corrupt` if a separate value is missing or has another size.
+    pub fn load(&self, view: &dyn View, key: &[u8]) -> Result<Version> {
+        let commit_ts = self.version.commit_ts;
+        let value = match &self.version.value {
+            None => None,
+            Some(StoredValue::Inline(value)) => Some(value.clone()),
+            Some(separate) => {
+                let value = view.get(Family::Value, &value_key(key, commit_ts))?;
+                Some(value.filter(|value| value.len() == separate.size_bytes()).ok_or_else(|| {
+                    Error::corrupt(format!(
+                        "the value that was written to key {} at {commit_ts} is missing: rebuild this replica",
+                        hex::encode(key)
+                    ))
+                })?)
+            }
+        };
+        Ok(self.version.with_value(value))
+    }
+
+    /// Returns the record with an empty value, or `None` for a tombstone.
+    pub fn record_without_value(&self) -> Option<Record> {
+        self.version.with_value(self.version.value.as_ref().map(|_| Bytes::new())).record()
+    }
+
+    /// Returns the value if it is in the row.
+    pub fn inline_value(&self) -> Option<&Bytes> {
+        match &self.version.value {
+            Some(StoredValue::Inline(value)) => Some(value),
+            Some(StoredValue::Separate { .. }) | None => None,
+        }
+    }
+
+    /// Returns the size of the value in bytes, or 0 for a tombstone.
+    pub fn value_bytes(&self) -> usize {
+        self.version.value.as_ref().map_or(0, StoredValue::size_bytes)
+    }
+
+    /// Returns the size of the row and of its separate value, in bytes.
+    pub fn stored_bytes(&self) -> usize {
+        self.raw.len() + if self.inline_value().is_some() { 0 } else { self.value_bytes() }
+    }
 }
 
 /// Returns whether an encoded row is a tombstone, without decoding the rest.
@@ -172,11 +257,11 @@ pub(super) fn tombstone_ts(raw: &[u8]) -> Result<Option<Timestamp>> {
     }
 }
 
-fn decode_body(raw: &Bytes) -> Option<(Version, SkipPointer)> {
+fn decode_body(raw: &Bytes) -> Option<(Version<StoredValue>, SkipPointer)> {
     let mut input = &raw[1..];
     let (&flags, rest) = input.split_first()?;
     input = rest;
-    if flags & !(TOMBSTONE | LEASE) != 0 {
+    if flags & !(TOMBSTONE | LEASE | SEPARATE) != 0 {
         return None;
     }
     let commit_ts = Timestamp(take_u64(&mut input)?);
@@ -187,10 +272,10 @@ fn decode_body(raw: &Bytes) -> Option<(Version, SkipPointer)> {
     let (&steps, rest) = input.split_first()?;
     input = rest;
     let lease = if flags & LEASE == 0 { None } else { Some(take_u64(&mut input)?) };
-    let value = raw.slice(raw.len() - input.len()..);
-    let value = match flags & TOMBSTONE {
-        0 => Some(value),
-        _ if value.is_empty() => None,
+    let value = match flags & (TOMBSTONE | SEPARATE) {
+        0 => Some(StoredValue::Inline(raw.slice(raw.len() - input.len()..))),
+        SEPARATE => Some(StoredValue::Separate { size_bytes: u32::from_be_bytes(input.try_into().ok()?) }),
+        TOMBSTONE if input.is_empty() => None,
         _ => return None,
     };
     Some((Version { commit_ts, id, create_ts, number, lease, value }, SkipPointer { to, steps }))

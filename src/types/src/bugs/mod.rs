@@ -55,6 +55,17 @@ pub enum Bug {
     SplitForgetsClosedTimestamp,
     /// A shard still serves its keys while another shard absorbs it.
     MergeWithoutFreeze,
+    /// A leader releases the outcomes of a log entry before the entry is committed.
+    OutcomeReleasedEarly,
+    /// A leader that is elected again still evaluates commands on the pending entries of its earlier term.
+    PendingKeptInNewTerm,
+    /// A replica applies an entry although it was evaluated on another state.
+    EntryAppliedOnWrongState,
+    /// The first attempt of a command doesn't look for other attempts, although it can arrive after its own retry
+    /// (rule R8).
+    FirstAttemptTrusted,
+    /// A leader doesn't notice writes to a range while the range is searched for changes.
+    SearchMissesLaterWrites,
     /// A replica acknowledges votes and log entries before they are synced.
     AcknowledgeBeforeSync,
     /// A leader serves reads even if its lease has expired. A restarted replica votes immediately, even if a
@@ -80,7 +91,7 @@ pub enum Bug {
 
 impl Bug {
     /// The bugs in state machines, which the simulation detects.
-    pub const IN_STATE_MACHINES: [Bug; 21] = [
+    pub const IN_STATE_MACHINES: [Bug; 26] = [
         Self::ReadLocksIgnored,
         Self::RangeLocksIgnored,
         Self::OneLockPerKey,
@@ -102,6 +113,11 @@ impl Bug {
         Self::SplitKeepsRangeLocks,
         Self::SplitForgetsClosedTimestamp,
         Self::MergeWithoutFreeze,
+        Self::OutcomeReleasedEarly,
+        Self::PendingKeptInNewTerm,
+        Self::EntryAppliedOnWrongState,
+        Self::FirstAttemptTrusted,
+        Self::SearchMissesLaterWrites,
     ];
 
     /// The bugs that only tests with real nodes detect. Most of them are in a node's drivers, which carry out

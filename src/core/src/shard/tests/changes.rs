@@ -119,14 +119,14 @@ impl ChangelogModel {
         self.now = Timestamp(self.now.0 + 7 + std::mem::take(&mut self.jump));
         let timestamp = self.now;
         let fresh = RequestId { seen_ts: timestamp.prev(), unique: u128::from(timestamp.0) };
-        let command = ShardCommand { id: id.unwrap_or(fresh), timestamp, operation };
+        let command = ShardCommand::new(id.unwrap_or(fresh), timestamp, operation);
         let batch = {
             let view = self.engine.view();
             let mut overlay = Overlay::new(view.as_ref());
-            let mut applied =
-                apply(&mut self.state, &mut overlay, &ShardEntry::Commands(vec![command])).expect("applies");
-            self.new_shards = std::mem::take(&mut applied.new_shards);
-            (overlay.into_batch(), applied.outcomes.into_iter().next().expect("an outcome"))
+            let (mut outcomes, applied) =
+                execute(&mut self.state, &mut overlay, &[command]).expect("executes");
+            self.new_shards = applied.new_shards;
+            (overlay.into_batch(), outcomes.remove(0))
         };
         self.engine.write(batch.0, Durability::Buffered).expect("writes");
         (timestamp, batch.1)

@@ -1,5 +1,6 @@
 //! Tests of the shard's state machine: golden scripts, and comparisons with simple models.
 
+mod budgets;
 mod changes;
 mod history;
 mod model;
@@ -11,13 +12,13 @@ mod transactions;
 use bytes::Bytes;
 
 use super::{
-    AppliedEntry, KeyRead, ResolvedTxns, RowsChecksum, ShardCommand, ShardEntry, ShardState, TxnCounts,
-    apply, checksum_at, read_key,
+    AppliedEntry, CommandResult, Evaluator, KeyRead, ResolvedTxns, RowsChecksum, ShardCommand, ShardEntry,
+    ShardState, TxnCounts, apply, checksum_at, read_key,
 };
-use kvorum_storage::engine::{Engine, MemoryEngine, Overlay};
+use kvorum_storage::engine::{BatchEntry, Engine, MemoryEngine, Overlay, WriteBatch};
 use kvorum_types::{
-    BatchStep, Decision, Epoch, KeyRange, Operation, Outcome, Refusal, RequestId, ShardDescriptor, ShardId,
-    Timestamp, TxnCommand, TxnOutcome, TxnPart, TxnWrite, limits,
+    BatchStep, BudgetExcess, BudgetKind, Decision, Epoch, KeyRange, Operation, Outcome, Refusal, RequestId,
+    Result, ShardDescriptor, ShardId, Timestamp, TxnCommand, TxnOutcome, TxnPart, TxnWrite, limits,
 };
 
 fn new_state() -> ShardState {
@@ -29,6 +30,41 @@ fn new_state() -> ShardState {
     })
 }
 
+/// Applies an entry, and adds its rows to `overlay`.
+fn apply_to(state: &mut ShardState, overlay: &mut Overlay<'_>, entry: &ShardEntry) -> Result<AppliedEntry> {
+    let mut batch = WriteBatch::new();
+    let applied = apply(state, &mut batch, &entry.encode())?;
+    assert!(!applied.is_ignored);
+    for write in batch {
+        match write {
+            BatchEntry::Put(family, key, value) => overlay.put(family, key, value),
+            BatchEntry::Delete(family, key) => overlay.delete(family, key),
+            BatchEntry::DeleteRange(..) => panic!("an entry deletes a range"),
+        }
+    }
+    Ok(applied)
+}
+
+/// Evaluates commands, and applies their entry.
+fn execute(
+    state: &mut ShardState,
+    overlay: &mut Overlay<'_>,
+    commands: &[ShardCommand],
+) -> Result<(Vec<Outcome>, AppliedEntry)> {
+    let batch = Evaluator::default().evaluate(1, (state, overlay), commands, &|_, execute| execute())?;
+    let applied = batch.entry.map(|entry| apply_to(state, overlay, &entry)).transpose()?;
+    let outcomes = batch.results.into_iter().map(|result| match result {
+        CommandResult::Outcome(outcome) => Ok(outcome),
+        CommandResult::Failed(error) => Err(error),
+        other => panic!("the command has no outcome: {other:?}"),
+    });
+    Ok((outcomes.collect::<Result<_>>()?, applied.unwrap_or_default()))
+}
+
+fn execute_one(state: &mut ShardState, overlay: &mut Overlay<'_>, command: ShardCommand) -> Outcome {
+    execute(state, overlay, &[command]).expect("executes").0.remove(0)
+}
+
 #[test]
 fn a_batch_that_reads_too_much_is_refused() {
     let engine = MemoryEngine::new();
@@ -37,9 +73,8 @@ fn a_batch_that_reads_too_much_is_refused() {
     let mut state = new_state();
     let mut run = |operation: Operation, timestamp: u64| {
         let id = RequestId { seen_ts: Timestamp(timestamp - 1), unique: 0 };
-        let command = ShardCommand { id, timestamp: Timestamp(timestamp), operation };
-        let applied = apply(&mut state, &mut overlay, &ShardEntry::Commands(vec![command])).expect("applies");
-        applied.outcomes.into_iter().next().expect("one outcome")
+        let command = ShardCommand::new(id, Timestamp(timestamp), operation);
+        execute_one(&mut state, &mut overlay, command)
     };
     let (key, value) = (Bytes::from("k"), Bytes::from(vec![7; limits::MAX_VALUE_BYTES - 1]));
     run(Operation::Put { key: key.clone(), value }, 10);
@@ -51,8 +86,12 @@ fn a_batch_that_reads_too_much_is_refused() {
         then.extend((0..count).map(|_| BatchStep::Get { key: key.clone() }));
         run(Operation::Batch { conditions: Vec::new(), then, otherwise: Vec::new() }, timestamp)
     };
-    let limit_bytes = limits::MAX_BATCH_RESULT_BYTES as u64;
-    assert_eq!(gets(max_values + 1, 20), Outcome::Refused(Refusal::ResultTooLarge { limit_bytes }));
+    let (kind, amount) =
+        (BudgetKind::ReturnedBytes, ((max_values + 1) * (limits::MAX_VALUE_BYTES - 1)) as u64);
+    assert_eq!(
+        gets(max_values + 1, 20),
+        Outcome::Refused(Refusal::OverBudget(BudgetExcess { kind, amount }))
+    );
     assert!(
         matches!(gets(max_values, 30), Outcome::Batch { results, .. } if results.len() == max_values + 1)
     );
@@ -70,8 +109,8 @@ fn later_commands_do_not_change_the_checksum_at_a_timestamp() {
     let mut state = new_state();
     let mut run = |operation: Operation, timestamp: u64| -> [RowsChecksum; 2] {
         let id = RequestId { seen_ts: Timestamp(timestamp - 1), unique: 0 };
-        let command = ShardCommand { id, timestamp: Timestamp(timestamp), operation };
-        apply(&mut state, &mut overlay, &ShardEntry::Commands(vec![command])).expect("applies");
+        let command = ShardCommand::new(id, Timestamp(timestamp), operation);
+        execute_one(&mut state, &mut overlay, command);
         [20, 60].map(|at| checksum_at(&overlay, KeyRange::all(), Timestamp(at), || ()).expect("reads"))
     };
     let put =
@@ -106,13 +145,9 @@ fn a_finish_of_another_commit_with_the_same_id_writes_nothing() {
     let mut overlay = Overlay::new(view.as_ref());
     let mut state = new_state();
     let mut run = |unique: u128, operation: Operation, timestamp: u64| {
-        let command = ShardCommand {
-            id: RequestId { seen_ts: Timestamp(1), unique },
-            timestamp: Timestamp(timestamp),
-            operation,
-        };
-        let applied = apply(&mut state, &mut overlay, &ShardEntry::Commands(vec![command])).expect("applies");
-        applied.outcomes.into_iter().next().expect("one outcome")
+        let command =
+            ShardCommand::new(RequestId { seen_ts: Timestamp(1), unique }, Timestamp(timestamp), operation);
+        execute_one(&mut state, &mut overlay, command)
     };
     let key = Bytes::from("k");
     run(1, Operation::Put { key: key.clone(), value: "kept".into() }, 20);

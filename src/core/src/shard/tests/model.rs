@@ -145,7 +145,9 @@ fn key() -> impl Strategy<Value = Bytes> {
 }
 
 fn value() -> impl Strategy<Value = Bytes> {
-    prop_oneof![Just(""), Just("1"), Just("-7"), Just("9223372036854775807"), Just("x")].prop_map(Bytes::from)
+    let small = prop_oneof![Just(""), Just("1"), Just("-7"), Just("9223372036854775807"), Just("x")];
+    let large = (b'x'..=b'y').prop_map(|byte| Bytes::from(vec![byte; limits::MAX_INLINE_VALUE_BYTES + 1]));
+    prop_oneof![5 => small.prop_map(Bytes::from), 2 => large]
 }
 
 fn delta() -> impl Strategy<Value = i64> {
@@ -213,10 +215,9 @@ fn entries(sources: &[(CommandSource, u64, bool, bool)]) -> Vec<(Vec<ShardComman
     for (source, rise, ends_entry, ends_batch) in sources {
         let before = timestamp;
         timestamp = timestamp.plus(*rise);
-        let new = |operation: Operation, behind: u64| ShardCommand {
-            id: RequestId { seen_ts: Timestamp(before.0 - behind), unique: u128::from(timestamp.0) },
-            timestamp,
-            operation,
+        let new = |operation: Operation, behind: u64| {
+            let id = RequestId { seen_ts: Timestamp(before.0 - behind), unique: u128::from(timestamp.0) };
+            ShardCommand::new(id, timestamp, operation)
         };
         let command = match source {
             CommandSource::New { operation, behind } => new(operation.clone(), *behind),
@@ -252,8 +253,7 @@ fn apply_all(
         let view = engine.view();
         let mut overlay = Overlay::new(view.as_ref());
         for (commands, _) in &rest[..count] {
-            let entry = ShardEntry::Commands(commands.clone());
-            outcomes.extend(shard::apply(&mut state, &mut overlay, &entry).expect("applies").outcomes);
+            outcomes.extend(execute(&mut state, &mut overlay, commands).expect("executes").0);
         }
         let batch = overlay.into_batch();
         drop(view);
@@ -307,7 +307,9 @@ proptest! {
         let commands = entries.iter().flat_map(|(commands, _)| commands);
         for (command, outcome) in commands.zip(&outcomes) {
             prop_assert_eq!(&model.apply(command), outcome, "{:?}", command);
-            prop_assert_eq!(state.closed.max(command.timestamp), state.closed);
+            // Commands that change nothing have no entry.
+            let has_written = matches!(outcome, Outcome::Put { commit_ts, .. } if *commit_ts == command.timestamp);
+            prop_assert!(!has_written || command.timestamp <= state.closed);
         }
         prop_assert_eq!(outcomes.len(), model.past.len());
         for (ts, keys) in &model.past {
@@ -340,11 +342,10 @@ proptest! {
         let mut overlay = Overlay::new(view.as_ref());
         let first = entries.iter().flat_map(|(commands, _)| commands);
         for (command, outcome) in first.zip(outcomes) {
-            let again = ShardCommand { timestamp: state.closed.plus(1), ..command.clone() };
-            let entry = ShardEntry::Commands(vec![again]);
-            let answered = shard::apply(&mut state, &mut overlay, &entry).expect("applies").outcomes;
+            let again = ShardCommand { timestamp: Timestamp(1000), ..command.clone() };
+            let answered = execute_one(&mut state, &mut overlay, again);
             if !only_reads(&command.operation) {
-                prop_assert_eq!(answered, vec![outcome]);
+                prop_assert_eq!(answered, outcome);
             }
         }
         prop_assert!(overlay.batch().is_empty());

@@ -33,20 +33,24 @@ impl ShardScript {
         }
     }
 
-    /// Applies a log entry. Returns its outcomes, and also its writes if `raw` is set.
-    fn apply(&mut self, entry: &ShardEntry, raw: bool) -> ScriptResult<String> {
-        let (state, batch, applied) =
-            self.engines.on_each(|engine| -> Result<(ShardState, WriteBatch, AppliedEntry)> {
+    /// Runs `step`, which applies a log entry. Returns its outcomes, and also its writes if `raw` is set.
+    fn apply(
+        &mut self,
+        step: impl Fn(&mut ShardState, &mut Overlay<'_>) -> Result<Vec<Outcome>>,
+        raw: bool,
+    ) -> ScriptResult<String> {
+        let (state, batch, outcomes) =
+            self.engines.on_each(|engine| -> Result<(ShardState, WriteBatch, _)> {
                 let view = engine.view();
                 let mut overlay = Overlay::new(view.as_ref());
                 let mut state = self.state.clone();
-                let applied = shard::apply(&mut state, &mut overlay, entry)?;
-                Ok((state, overlay.into_batch(), applied))
+                let outcomes = step(&mut state, &mut overlay)?;
+                Ok((state, overlay.into_batch(), outcomes))
             })?;
         self.engines.write(&batch);
         self.state = state;
         let mut out = String::new();
-        for outcome in applied.outcomes {
+        for outcome in outcomes {
             writeln!(out, "{outcome:?}")?;
         }
         if raw {
@@ -66,7 +70,7 @@ impl ShardScript {
                 RequestId { seen_ts: self.state.closed, unique: 1000 + self.next_unique }
             }
         };
-        Ok(ShardCommand { id, timestamp, operation: operation(name, args)? })
+        Ok(ShardCommand::new(id, timestamp, operation(name, args)?))
     }
 
     /// Runs `get KEY [at=N]`.
@@ -226,7 +230,8 @@ impl Runner for ShardScript {
             }
             "raise" => {
                 let ceiling = testing::timestamp(args.next_pos().ok_or("no ceiling")?)?;
-                self.apply(&ShardEntry::RaiseCeiling { ceiling }, raw)?
+                let entry = ShardEntry::RaiseCeiling { ceiling };
+                self.apply(|state, overlay| apply_to(state, overlay, &entry).map(|_| Vec::new()), raw)?
             }
             "outcomes" => self.recorded_outcomes()?,
             name => {
@@ -236,7 +241,7 @@ impl Runner for ShardScript {
                     return Ok(String::new());
                 }
                 let commands = std::mem::take(&mut self.waiting);
-                self.apply(&ShardEntry::Commands(commands), raw)?
+                self.apply(|state, overlay| Ok(execute(state, overlay, &commands)?.0), raw)?
             }
         };
         args.reject_next()?;

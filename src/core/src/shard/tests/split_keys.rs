@@ -3,16 +3,18 @@
 use bytes::Bytes;
 
 use crate::shard::{middle_key, middle_of_sample};
-use kvorum_storage::engine::{Durability, Engine, Family, MemoryEngine, WriteBatch};
-use kvorum_types::KeyRange;
+use kvorum_storage::engine::{Durability, Engine, MemoryEngine, WriteBatch};
+use kvorum_storage::mvcc::{self, Version};
 use kvorum_types::codec::keyspace::{self, INDEX_ENTRY, index_prefix, user_key};
+use kvorum_types::{KeyRange, RequestId, Timestamp};
 
 /// Returns the middle key of a shard with these rows. Each row is a key and the size of its value.
 fn middle(rows: impl IntoIterator<Item = (Bytes, usize)>) -> Option<Bytes> {
     let engine = MemoryEngine::new();
     let mut batch = WriteBatch::new();
     for (key, bytes) in rows {
-        batch.put(Family::Current, key, vec![0; bytes]);
+        let id = RequestId { seen_ts: Timestamp::ZERO, unique: 0 };
+        mvcc::overwrite(&mut batch, &key, &Version::put(None, Timestamp(1), id, vec![0; bytes].into()));
     }
     engine.write(batch, Durability::Buffered).expect("written");
     middle_key(engine.view().as_ref(), &KeyRange::all()).expect("read")

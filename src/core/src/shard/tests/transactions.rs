@@ -85,13 +85,12 @@ impl TxnScript {
     }
 
     fn apply(&mut self, shard: usize, command: ShardCommand) -> ScriptResult<Outcome> {
-        let entry = ShardEntry::Commands(vec![command]);
-        let (state, batch, mut applied) =
-            self.engines.on_each(|engine| -> Result<(ShardState, WriteBatch, AppliedEntry)> {
+        let (state, batch, (mut outcomes, mut applied)) =
+            self.engines.on_each(|engine| -> Result<(ShardState, WriteBatch, _)> {
                 let view = engine.view();
                 let mut overlay = Overlay::new(view.as_ref());
                 let mut state = self.states[shard].clone();
-                let applied = shard::apply(&mut state, &mut overlay, &entry)?;
+                let applied = execute(&mut state, &mut overlay, std::slice::from_ref(&command))?;
                 Ok((state, overlay.into_batch(), applied))
             })?;
         self.engines.write(&batch);
@@ -104,7 +103,7 @@ impl TxnScript {
             self.states.retain(|state| state.descriptor.id != absorbed);
         }
         self.check_counts(shard);
-        Ok(applied.outcomes.pop().ok_or("no outcome")?)
+        Ok(outcomes.pop().ok_or("no outcome")?)
     }
 
     fn check_counts(&self, shard: usize) {
@@ -138,8 +137,7 @@ impl TxnScript {
     ) -> ScriptResult<Outcome> {
         let timestamp = self.tick(args)?;
         let id = self.txn(txn)?.id;
-        let outcome =
-            self.apply(shard, ShardCommand { id, timestamp, operation: Operation::Txn(command) })?;
+        let outcome = self.apply(shard, ShardCommand::new(id, timestamp, Operation::Txn(command)))?;
         match &outcome {
             Outcome::Txn(TxnOutcome::Prepared { prepare_ts }) => {
                 let prepared = &mut self.txn(txn)?.prepared;
@@ -441,7 +439,7 @@ impl TxnScript {
         };
         let mut out = String::new();
         for shard in shards {
-            let outcome = self.apply(shard, ShardCommand { id, timestamp, operation: operation.clone() })?;
+            let outcome = self.apply(shard, ShardCommand::new(id, timestamp, operation.clone()))?;
             out += &self.show(&outcome);
         }
         Ok(out)
@@ -468,7 +466,7 @@ impl TxnScript {
         };
         self.next_unique += 1;
         let id = RequestId { seen_ts: timestamp.prev(), unique: self.next_unique };
-        let outcome = self.apply(shard, ShardCommand { id, timestamp, operation })?;
+        let outcome = self.apply(shard, ShardCommand::new(id, timestamp, operation))?;
         Ok(self.show(&outcome))
     }
 

@@ -30,10 +30,10 @@ async fn a_proposal_under_another_leadership_is_definitely_rejected() {
     let (group, token) = cluster.leader(None).await;
     let mut stale = token;
     stale.0.term += 1;
-    let refused = group.propose(stale, put(1, "a", 1)).await.await;
+    let refused = group.propose(stale, put(&group, 1, "a", 1)).await.await;
     assert!(matches!(refused, Err(ProposeError::NotLeader { .. })), "{refused:?}");
     let follower = cluster.nodes.keys().find(|id| **id != group.node()).expect("a follower");
-    let refused = cluster.group(*follower).propose(token, put(1, "a", 1)).await.await;
+    let refused = cluster.group(*follower).propose(token, put(&group, 1, "a", 1)).await.await;
     assert!(matches!(refused, Err(ProposeError::NotLeader { .. })), "{refused:?}");
     let error = cluster.group(*follower).ensure_leader().await.expect_err("it follows");
     assert_eq!(error.kind, ErrorKind::Moved, "{error}");

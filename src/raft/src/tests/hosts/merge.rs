@@ -5,15 +5,6 @@ use super::*;
 use kvorum_storage::engine::{Durability, Family, WriteBatch};
 use kvorum_types::{Outcome, Refusal};
 
-/// Proposes an operation, and returns its outcome.
-async fn execute(group: &Group, token: LeaderToken, timestamp: u64, operation: Operation) -> Outcome {
-    let id = RequestId { seen_ts: Timestamp::ZERO, unique: u128::from(timestamp) };
-    let command = ShardCommand { id, timestamp: Timestamp(timestamp), operation };
-    let body = codec::encode(&shard::ShardEntry::Commands(vec![command])).into();
-    let outcomes = group.propose(token, body).await.await.expect("applied");
-    outcomes.into_iter().next().expect("an outcome")
-}
-
 /// A shard that was split in two, with replicas on all nodes.
 struct NeighbouringShards {
     left: Arc<Group>,
@@ -33,7 +24,7 @@ async fn split_shard(cluster: &Cluster) -> NeighbouringShards {
 
 /// Splits a shard that has used the timestamps up to 599.
 async fn split_group(cluster: &Cluster, left: Arc<Group>, left_token: LeaderToken) -> NeighbouringShards {
-    left.propose(left_token, split(600, SPLIT_KEY, CHILD)).await.await.expect("applied");
+    split(&left, left_token, 600).await;
     let (a, b, c) = tokio::join!(cluster.open_child(1), cluster.open_child(2), cluster.open_child(3));
     let rights = vec![a, b, c];
     let (right, right_token) = leader_among(&rights).await;
@@ -111,12 +102,7 @@ async fn all_replicas_merge_two_shards() {
     shards.absorb(1103, state).await;
     // The Raft core of the absorbed shard still runs for a moment. It must not write its state again.
     let unfreeze = Operation::Unfreeze { frozen_at: Timestamp(1101) };
-    let late = ShardCommand {
-        id: RequestId { seen_ts: Timestamp::ZERO, unique: 1104 },
-        timestamp: Timestamp(1104),
-        operation: unfreeze,
-    };
-    let body = codec::encode(&shard::ShardEntry::Commands(vec![late])).into();
+    let body = entry(&shards.right, 1104, unfreeze);
     let proposal = shards.right.propose(shards.right_token, body).await;
     for id in 1..=3 {
         remove_absorbed(&cluster, id).await;

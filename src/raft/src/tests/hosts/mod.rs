@@ -19,17 +19,17 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
-    FrameStream, Group, Host, HostConfig, LeaderToken, Leadership, MAX_MESSAGE_BYTES, MemorySegments,
-    Proposal, SegmentDirectory, Timing, task,
+    ApplyResponse, FrameStream, Group, Host, HostConfig, LeaderToken, Leadership, MAX_MESSAGE_BYTES,
+    MemorySegments, Proposal, SegmentDirectory, Timing, task,
 };
-use kvorum_core::shard::{self, ShardCommand};
+use kvorum_core::shard::{self, CommandResult, Evaluator, ShardCommand};
 use kvorum_rpc::internal::v1;
 use kvorum_rpc::internal::v1::node_server::{Node, NodeServer};
 use kvorum_storage::engine::{MemoryEngine, SharedEngine};
 use kvorum_types::codec;
 use kvorum_types::{
-    ClusterId, Epoch, KeyRange, NodeId, NodeRecord, Operation, RequestId, ShardDescriptor, ShardId, StoreId,
-    Timestamp,
+    ClusterId, Epoch, KeyRange, NodeId, NodeRecord, Operation, Outcome, RequestId, ShardDescriptor, ShardId,
+    StoreId, Timestamp,
 };
 
 const SHARD: ShardId = ShardId(5);
@@ -226,35 +226,60 @@ fn descriptor(replicas: Vec<NodeId>) -> ShardDescriptor {
     ShardDescriptor { id: SHARD, range: KeyRange::all(), epoch: Epoch(1), replicas }
 }
 
-/// Returns an encoded entry that puts one key. Each entry of a group needs a higher timestamp than the
-/// previous one.
-fn put(timestamp: u64, key: &str, value_bytes: usize) -> Bytes {
-    let command = ShardCommand {
-        id: RequestId { seen_ts: Timestamp::ZERO, unique: u128::from(timestamp) },
-        timestamp: Timestamp(timestamp),
-        operation: Operation::Put {
-            key: Bytes::copy_from_slice(key.as_bytes()),
-            value: Bytes::from(vec![b'v'; value_bytes]),
-        },
-    };
-    codec::encode(&shard::ShardEntry::Commands(vec![command])).into()
+/// Evaluates an operation on a replica, and returns its outcome and its encoded entry, if it has one. Each entry of a
+/// group needs a higher timestamp than the previous one.
+fn evaluate(
+    evaluator: &mut Evaluator,
+    group: &Group,
+    timestamp: u64,
+    operation: Operation,
+) -> (Outcome, Option<Bytes>) {
+    let id = RequestId { seen_ts: Timestamp::ZERO, unique: u128::from(timestamp) };
+    let (state, commands) = (group.state(), [ShardCommand::new(id, Timestamp(timestamp), operation)]);
+    let batch = evaluator.evaluate(1, (&state, &*group.engine().view()), &commands, &|_, execute| execute());
+    let mut batch = batch.expect("evaluates");
+    let CommandResult::Outcome(outcome) = batch.results.remove(0) else { panic!("no outcome") };
+    (outcome, batch.entry.map(|entry| entry.encode()))
 }
 
-/// Proposes a put for each timestamp, without waiting until the entries are applied.
-async fn propose_puts(group: &Group, token: LeaderToken, timestamps: std::ops::Range<u64>) -> Vec<Proposal> {
-    let mut proposals = Vec::new();
-    for timestamp in timestamps {
-        let key = format!("key{:04}", timestamp % 500);
-        proposals.push(group.propose(token, put(timestamp, &key, 100)).await);
+/// Returns the encoded entry of an operation. No other entry of the group may be in flight.
+fn entry(group: &Group, timestamp: u64, operation: Operation) -> Bytes {
+    let (outcome, entry) = evaluate(&mut Evaluator::default(), group, timestamp, operation);
+    entry.unwrap_or_else(|| panic!("the operation changes nothing: {outcome:?}"))
+}
+
+fn put_operation(key: &str, value_bytes: usize) -> Operation {
+    Operation::Put {
+        key: Bytes::copy_from_slice(key.as_bytes()),
+        value: Bytes::from(vec![b'v'; value_bytes]),
     }
-    proposals
 }
 
-/// Proposes a put for each timestamp, and waits until all entries are applied.
+/// Returns an encoded entry that puts one key.
+fn put(group: &Group, timestamp: u64, key: &str, value_bytes: usize) -> Bytes {
+    entry(group, timestamp, put_operation(key, value_bytes))
+}
+
+/// Evaluates an operation, proposes its entry if it has one, and returns its outcome.
+async fn execute(group: &Group, token: LeaderToken, timestamp: u64, operation: Operation) -> Outcome {
+    let (outcome, entry) = evaluate(&mut Evaluator::default(), group, timestamp, operation);
+    if let Some(entry) = entry {
+        assert_eq!(group.propose(token, entry).await.await, Ok(ApplyResponse::Applied));
+    }
+    outcome
+}
+
+/// Proposes a put for each timestamp without waiting in between, and then waits until all entries are applied.
 async fn propose_all(group: &Group, token: LeaderToken, timestamps: std::ops::Range<u64>) {
-    for proposal in propose_puts(group, token, timestamps).await {
-        let outcomes = proposal.await.expect("applied");
-        assert!(matches!(outcomes[..], [kvorum_types::Outcome::Put { .. }]), "{outcomes:?}");
+    let (mut evaluator, mut proposals) = (Evaluator::default(), Vec::new());
+    for timestamp in timestamps {
+        let put = put_operation(&format!("key{:04}", timestamp % 500), 100);
+        let (outcome, entry) = evaluate(&mut evaluator, group, timestamp, put);
+        assert!(matches!(outcome, Outcome::Put { .. }), "{outcome:?}");
+        proposals.push(group.propose(token, entry.expect("an entry")).await);
+    }
+    for proposal in proposals {
+        assert_eq!(proposal.await, Ok(ApplyResponse::Applied));
     }
 }
 

@@ -41,7 +41,7 @@ async fn a_partitioned_leader_serves_no_requests_after_another_was_elected() {
         cluster.host(old.node()).faults().block(*other);
         cluster.host(*other).faults().block(old.node());
     }
-    let lost = old.propose(token, put(11, "lost", 1)).await;
+    let lost = old.propose(token, put(&old, 11, "lost", 1)).await;
     let (new, new_token) = cluster.leader(Some(old.node())).await;
     // The lease of the old leader must expire before another leader can be elected.
     assert_eq!(old.core().lease_point(old.env()), None);
@@ -72,7 +72,10 @@ async fn requests_fail_without_a_quorum_and_succeed_when_it_returns() {
     }
     eventually("reads to fail", async || leader.ensure_leader().await.is_err()).await;
     eventually("writes to be rejected", async || {
-        matches!(leader.propose(token, put(11, "a", 1)).await.await, Err(ProposeError::NotLeader { .. }))
+        matches!(
+            leader.propose(token, put(&leader, 11, "a", 1)).await.await,
+            Err(ProposeError::NotLeader { .. })
+        )
     })
     .await;
     for node in cluster.nodes.values() {
@@ -133,7 +136,7 @@ async fn a_replica_catches_up_from_a_snapshot_while_writes_continue() {
     let (group, token) = cluster.leader(None).await;
     // The snapshot is so large that the log is purged several times while it is sent.
     for n in 1..201 {
-        let proposal = group.propose(token, put(n, &format!("large{n}"), VALUE_BYTES)).await;
+        let proposal = group.propose(token, put(&group, n, &format!("large{n}"), VALUE_BYTES)).await;
         proposal.await.expect("applied");
     }
     eventually("the log to be purged", async || group.status().first_log_index > 100).await;
@@ -175,7 +178,7 @@ async fn a_stopped_core_is_restarted() {
         .wait_for(|leadership| matches!(leadership, Leadership::Stopped { .. }))
         .await
         .expect("the group lives");
-    let late = group.propose(token, put(51, "late", 1)).await.await;
+    let late = group.propose(token, put(&group, 51, "late", 1)).await.await;
     assert!(late.is_err(), "{late:?}");
     eventually("the core to run again", async || group.status().restarts == 1).await;
     assert!(!group.status().fault.is_empty());
@@ -194,7 +197,7 @@ async fn a_replica_whose_disk_failed_a_sync_stays_stopped() {
     let (group, token) = cluster.leader(None).await;
     propose_all(&group, token, 1..11).await;
     engine.fail_next_sync();
-    let lost = group.propose(token, put(11, "lost", 1)).await.await;
+    let lost = group.propose(token, put(&group, 11, "lost", 1)).await.await;
     assert!(matches!(lost, Err(ProposeError::Unknown { .. })), "{lost:?}");
     // The disk works again. The entry can be read, but it may not have been synced, so the replica must not
     // run again. Wait until an attempt to restart the replica has failed. At first, the fault also contains

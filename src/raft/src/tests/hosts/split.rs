@@ -7,22 +7,22 @@ use kvorum_types::{Outcome, Refusal};
 pub(super) const CHILD: ShardId = ShardId(6);
 pub(super) const SPLIT_KEY: &str = "\u{1}key0250";
 
-pub(super) fn split(timestamp: u64, at: &'static str, child: ShardId) -> Bytes {
-    let command = ShardCommand {
-        id: RequestId { seen_ts: Timestamp::ZERO, unique: u128::from(timestamp) },
-        timestamp: Timestamp(timestamp),
-        operation: Operation::Split { at: at.into(), child, by_operator: true },
-    };
-    codec::encode(&shard::ShardEntry::Commands(vec![command])).into()
+/// Splits the shard at [`SPLIT_KEY`].
+pub(super) async fn split(group: &Group, token: LeaderToken, timestamp: u64) {
+    let split = Operation::Split { at: SPLIT_KEY.into(), child: CHILD, by_operator: true };
+    let outcome = execute(group, token, timestamp, split).await;
+    assert!(matches!(outcome, Outcome::Split { .. }), "{outcome:?}");
 }
 
 /// Proposes a put of a user key for each timestamp, and waits until all entries are applied.
 pub(super) async fn put_users(group: &Group, token: LeaderToken, timestamps: std::ops::Range<u64>) {
     for timestamp in timestamps {
         let key = format!("\u{1}key{:04}", timestamp % 500);
-        let outcomes = group.propose(token, put(timestamp, &key, 100)).await.await.expect("applied");
-        let is_moved = matches!(outcomes[..], [Outcome::Refused(Refusal::OutOfRange)]);
-        assert!(matches!(outcomes[..], [Outcome::Put { .. }]) || is_moved, "{outcomes:?}");
+        let outcome = execute(group, token, timestamp, put_operation(&key, 100)).await;
+        assert!(
+            matches!(outcome, Outcome::Put { .. } | Outcome::Refused(Refusal::OutOfRange)),
+            "{outcome:?}"
+        );
     }
 }
 
@@ -69,8 +69,7 @@ async fn all_replicas_of_a_shard_split_and_the_new_shard_elects_a_leader() {
     cluster.create_group().await;
     let (leader, token) = cluster.leader(None).await;
     put_users(&leader, token, 1..600).await;
-    let outcomes = leader.propose(token, split(600, SPLIT_KEY, CHILD)).await.await.expect("applied");
-    assert!(matches!(outcomes[..], [Outcome::Split { .. }]), "{outcomes:?}");
+    split(&leader, token, 600).await;
     let began = std::time::Instant::now();
     let (a, b, c) = tokio::join!(cluster.open_child(1), cluster.open_child(2), cluster.open_child(3));
     let children = [a, b, c];
@@ -98,7 +97,7 @@ async fn the_first_replica_on_a_node_votes_before_it_has_data() {
     put_users(&leader, token, 1..100).await;
     let down = (1..=3).find(|id| node(*id) != leader.node()).expect("a follower");
     cluster.stop_node(node(down)).await;
-    leader.propose(token, split(100, SPLIT_KEY, CHILD)).await.await.expect("applied");
+    split(&leader, token, 100).await;
     let running: Vec<u64> = (1..=3).filter(|id| *id != down).collect();
     let children = vec![cluster.open_child(running[0]).await, cluster.open_child(running[1]).await];
     let (child, child_token) = leader_among(&children).await;
@@ -132,7 +131,7 @@ async fn a_node_that_was_down_during_a_split_receives_both_shards() {
     put_users(&leader, token, 1..600).await;
     let down = (1..=3).find(|id| node(*id) != leader.node()).expect("a follower");
     cluster.stop_node(node(down)).await;
-    leader.propose(token, split(600, SPLIT_KEY, CHILD)).await.await.expect("applied");
+    split(&leader, token, 600).await;
     let running: Vec<u64> = (1..=3).filter(|id| *id != down).collect();
     let mut children = vec![cluster.open_child(running[0]).await, cluster.open_child(running[1]).await];
     let (child, child_token) = leader_among(&children).await;

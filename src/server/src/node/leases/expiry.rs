@@ -62,8 +62,11 @@ impl KeeperTasks {
         let read = task::spawn_blocking(move || {
             let view = replica.view()?;
             let rows = mvcc::scan(&*view, &range, Direction::Forward, Timestamp::MAX);
-            let existing = |row: mvcc::ScannedKey| Some((row.key, row.row?.version.value?));
-            rows.filter_map(|row| row.map(existing).transpose()).take(max_rows).collect()
+            let existing = |mvcc::ScannedKey { key, row }| {
+                let version = row.map(|row| row.load(&*view, &key)).transpose()?;
+                Ok(version.and_then(|version| Some((key, version.value?))))
+            };
+            rows.filter_map(|row| row.and_then(existing).transpose()).take(max_rows).collect()
         });
         read.await
             .map_err(|error| Error::unavailable(format!("reading the leases was interrupted: {error}")))?

@@ -12,7 +12,7 @@ use crate::node::candidates::{Candidates, TimeLimit};
 use crate::node::member::Member;
 use kvorum_core::placement::{FailedChange, PlacementAction};
 use kvorum_raft::Vote;
-use kvorum_storage::engine::Family;
+use kvorum_storage::mvcc;
 use kvorum_types::codec;
 use kvorum_types::{ClusterVersion, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId};
 
@@ -156,7 +156,7 @@ pub async fn report(
         let now = member.timestamps().newest_seen();
         let replica = member.replicas().of(group.id());
         let load = replica.map(|replica| changes.load(&replica)).unwrap_or_default();
-        let size_bytes = group.engine().approximate_bytes(Family::Current, &descriptor.range);
+        let size_bytes = mvcc::approximate_bytes(&**group.engine(), &descriptor.range);
         LedShard {
             size_bytes,
             old_bytes: disk.old_bytes(&state, store_bytes),

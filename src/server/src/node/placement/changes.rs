@@ -16,7 +16,7 @@ use crate::node::member::Member;
 use crate::node::replica::Replica;
 use kvorum_core::placement::{FailedChange, MAX_BUSY_PERCENT, MAX_READS_PER_S, PlacementAction};
 use kvorum_raft::{Group, task};
-use kvorum_storage::engine::Family;
+use kvorum_storage::mvcc;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec;
 use kvorum_types::{Error, NodeId, Result, ShardId};
@@ -206,7 +206,7 @@ impl ReplicaChanges {
         let group = replica.group();
         let Some(at) = at else {
             let range = group.state().descriptor.range.clone();
-            let size_bytes = group.engine().approximate_bytes(Family::Current, &range);
+            let size_bytes = mvcc::approximate_bytes(&**group.engine(), &range);
             self.unsplittable.lock().insert(group.id(), size_bytes);
             let problem = format!("shard {} has no key at which it can be split", group.id());
             if by_operator {

@@ -19,6 +19,7 @@
 //! `local` reads one replica and [`ReplicaReader`] resolves the locks, `closed_timestamp_updates` requests
 //! closed timestamps from the leaders, and `changes` reads the changelog.
 
+mod batch;
 mod changes;
 mod closed_timestamp_updates;
 mod local;

@@ -29,8 +29,8 @@ fn rows_round_trip_and_slice_their_value() {
     for version in [version(Some("value"), None), version(Some(""), Some(9)), version(None, None)] {
         let raw = version.encode(SkipPointer::default());
         let row = VersionRow::decode(raw.clone()).expect("decodes");
-        assert_eq!(row.version, version);
-        if let Some(value) = row.version.value {
+        assert_eq!(row.version.with_value(row.inline_value().cloned()), version);
+        if let Some(value) = row.inline_value() {
             assert_eq!(value.as_ptr_range().end, raw.as_ptr_range().end, "the value is a slice of the row");
         }
     }
@@ -44,7 +44,7 @@ fn malformed_rows_are_rejected() {
     }
     let longer: Bytes = [&raw[..], b"x"].concat().into();
     assert_eq!(VersionRow::decode(longer).expect_err("a tombstone with a value").kind, ErrorKind::Corrupt);
-    for (place, byte, says) in [(0, 3, "row format 3"), (1, 4, "malformed")] {
+    for (place, byte, says) in [(0, 3, "row format 3"), (1, 4, "malformed"), (1, 8, "malformed")] {
         let mut raw = raw.to_vec();
         raw[place] = byte;
         let error = VersionRow::decode(raw.into()).expect_err("unknown");
@@ -86,7 +86,7 @@ fn skip_pointers_shorten_reads_of_old_snapshots() {
     for ts in 1..=VERSIONS {
         let counting = CountingView { view: &overlay, reads: Cell::new(0) };
         let found = at(&counting, &key, Timestamp(ts)).expect("reads").expect("exists");
-        assert_eq!(found.version.value, Some(value(ts)));
+        assert_eq!(found.inline_value(), Some(&value(ts)));
         let limit = 2 + 64 + (VERSIONS - ts) / 64;
         assert!(
             u64::from(counting.reads.get()) <= limit,

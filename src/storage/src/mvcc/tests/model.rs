@@ -85,16 +85,23 @@ fn model_scan(model: &Model, range: &KeyRange, direction: Direction, ts: Timesta
     rows
 }
 
+fn record_of(view: &dyn View, key: &[u8], row: mvcc::VersionRow) -> Option<Record> {
+    row.load(view, key).expect("reads").record()
+}
+
 fn agree(view: &dyn View, model: &Model, at: impl Iterator<Item = u64>, range: &KeyRange) {
     for (key, versions) in model {
         let newest = mvcc::current(view, key, Timestamp::ZERO).expect("reads");
-        let latest = mvcc::latest(view, key).expect("reads").and_then(|row| row.version.record());
+        let latest = mvcc::latest(view, key).expect("reads").and_then(|row| record_of(view, key, row));
         assert_eq!(latest, versions.last().and_then(|version| version.2.clone()));
         for (commit_ts, id, record) in versions {
             let written = mvcc::written_by(view, key, newest.as_ref(), *id, Timestamp::ZERO)
                 .expect("reads")
                 .expect("was written");
-            assert_eq!((written.version.commit_ts, &written.version.record()), (*commit_ts, record));
+            assert_eq!(
+                (written.version.commit_ts, &record_of(view, key, written.clone())),
+                (*commit_ts, record)
+            );
         }
         let nobody = RequestId { seen_ts: Timestamp::ZERO, unique: 0 };
         assert_eq!(
@@ -104,13 +111,13 @@ fn agree(view: &dyn View, model: &Model, at: impl Iterator<Item = u64>, range: &
     }
     for ts in at.map(Timestamp) {
         for key in model.keys() {
-            let read = mvcc::at(view, key, ts).expect("reads").and_then(|row| row.version.record());
+            let read = mvcc::at(view, key, ts).expect("reads").and_then(|row| record_of(view, key, row));
             assert_eq!(read, model_at(model, key, ts), "{key:?} at {ts}");
         }
         for direction in [Direction::Forward, Direction::Reverse] {
             let rows: Vec<_> = mvcc::scan(view, range, direction, ts)
                 .map(|found| found.expect("reads"))
-                .filter_map(|found| Some((found.key, found.row?.version.record()?)))
+                .filter_map(|found| Some((found.key.clone(), record_of(view, &found.key, found.row?)?)))
                 .collect();
             assert_eq!(rows, model_scan(model, range, direction, ts), "{direction:?} at {ts}");
         }
@@ -153,7 +160,7 @@ proptest! {
         let mut row = BytesMut::new();
         ordered::put_bytes(&mut row, &key);
         row.put_u64(ts);
-        for family in [Family::Lock, Family::Txn] {
+        for family in [Family::Lock, Family::Txn, Family::Value] {
             prop_assert_eq!(family_range(family, &range).contains(&row), range.contains(&key));
         }
         let history = ShardRows::new(Family::History, &range);

@@ -125,7 +125,7 @@ impl HistoryModel {
 
     /// Applies a command on both replicas, which must return the same outcome.
     fn apply(&mut self, shard: usize, id: RequestId, operation: Operation) -> Outcome {
-        let command = ShardCommand { id, timestamp: self.tick(), operation };
+        let command = ShardCommand::new(id, self.tick(), operation);
         let outcome = self.compacting.apply(shard, &command);
         assert_eq!(outcome, self.keeping.apply(shard, &command), "{command:?}");
         assert_eq!(self.compacting.states, self.keeping.states, "{command:?}");

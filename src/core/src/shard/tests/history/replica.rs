@@ -26,12 +26,11 @@ impl ModelReplica {
     pub(super) fn apply(&mut self, shard: usize, command: &ShardCommand) -> Outcome {
         let view = self.engine.view();
         let mut overlay = Overlay::new(view.as_ref());
-        let entry = ShardEntry::Commands(vec![command.clone()]);
-        let applied = shard::apply(&mut self.states[shard], &mut overlay, &entry).expect("applies");
+        let outcome = execute_one(&mut self.states[shard], &mut overlay, command.clone());
         let batch = overlay.into_batch();
         drop(view);
         self.engine.write(batch, Durability::Buffered).expect("writes");
-        applied.outcomes.into_iter().next().expect("one outcome")
+        outcome
     }
 
     pub(super) fn compact(&self) {

@@ -1,7 +1,9 @@
 //! The simulation: shards, clients, coordinators and recoveries, the network between them, and a scheduler
 //! that randomly selects the next step.
 
-use std::collections::BTreeMap;
+mod drain;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kvorum_storage::mvcc::Version;
@@ -13,14 +15,13 @@ use crate::driver::TxnDriver;
 use crate::history::OperationRecord;
 use crate::message::{QueryReply, ReplyTo, SimMessage};
 use crate::oracle::SimOracle;
+use crate::replica::NewReplica;
 use crate::rng::Rng;
-use crate::shard::{NewReplica, QueuedCommand, ShardOutput, SimShard};
+use crate::shard::{QueuedCommand, ShardOutput, SimShard};
 
 /// The maximum number of steps with faults. After this number, the run only finishes the operations in
 /// progress.
 const MAX_STEPS: u64 = 8_000;
-/// The maximum number of attempts to finish all operations at the end of a run.
-const MAX_ROUNDS: usize = 60;
 /// Nodes reject requests that are older than this, because they may no longer recognise a retry.
 const MAX_LIFETIME_MS: u64 = limits::MAX_COMMAND_AGE_MS + 1_000;
 /// No more splits are requested when there are this many shards.
@@ -37,6 +38,8 @@ pub enum SimTask {
 struct InTransit {
     message: SimMessage,
     slow: bool,
+    /// Whether this is the first command that was sent with its id.
+    is_first_attempt: bool,
 }
 
 pub struct Simulation {
@@ -50,6 +53,7 @@ pub struct Simulation {
     keys: Vec<Bytes>,
     pub tasks: Vec<SimTask>,
     network: Vec<InTransit>,
+    sent_ids: BTreeSet<RequestId>,
     pub history: Vec<OperationRecord>,
     /// All committed versions, in log order.
     pub versions: BTreeMap<Bytes, Vec<Version>>,
@@ -62,7 +66,7 @@ pub struct Simulation {
 impl Simulation {
     pub fn new(seed: u64, traced: bool) -> Self {
         let mut rng = Rng::new(seed);
-        let config = SimConfig::draw(&mut rng).with_splits(&mut Rng::new(!seed));
+        let config = SimConfig::draw(&mut rng).with_splits(&mut Rng::new(!seed)).with_budgets(&mut rng);
         let keys: Vec<Bytes> = (0..config.keys).map(|n| Bytes::from(vec![1, b'a' + n as u8])).collect();
         let mut shard_ranges = Vec::new();
         let mut start = Bytes::from_static(&[1]);
@@ -86,6 +90,7 @@ impl Simulation {
             keys,
             tasks: Vec::new(),
             network: Vec::new(),
+            sent_ids: BTreeSet::new(),
             history: Vec::new(),
             versions: BTreeMap::new(),
             draining: false,
@@ -123,11 +128,13 @@ impl Simulation {
     }
 
     pub fn send(&mut self, message: SimMessage) {
+        let is_first_attempt =
+            matches!(&message, SimMessage::Command { id, .. } if self.sent_ids.insert(*id));
         if !self.draining && self.rng.percent(self.config.lost) {
             return;
         }
         let slow = !self.draining && self.rng.percent(self.config.slow);
-        self.network.push(InTransit { message, slow });
+        self.network.push(InTransit { message, slow, is_first_attempt });
     }
 
     // ---- the run ----
@@ -218,7 +225,10 @@ impl Simulation {
             return Ok(());
         }
         match what {
-            0..20 => self.shards[shard].request_timestamps(),
+            0..20 => {
+                self.shards[shard].request_timestamps();
+                self.with_output(shard, |shard, _| shard.search())?;
+            }
             20..40 => {
                 if self.rng.percent(self.config.oracle_progress) {
                     self.assign_timestamps(shard);
@@ -229,11 +239,11 @@ impl Simulation {
                     self.shards[shard].receive_timestamps();
                 }
             }
-            55..68 => self.shards[shard].propose(),
-            68..70 => self.with_output(shard, |shard, output| {
-                shard.propose_orphan(output);
-                Ok(())
-            })?,
+            55..68 => {
+                let is_rejected = self.rng.percent(self.config.rejected_proposals);
+                self.propose(shard, is_rejected)?;
+            }
+            68..70 => self.propose_orphan(shard)?,
             70..88 => {
                 if self.rng.percent(self.config.leader_applies) {
                     let leader = self.shards[shard].leader;
@@ -256,10 +266,17 @@ impl Simulation {
     }
 
     fn apply(&mut self, shard: usize, replica: usize) -> Result<(), String> {
-        let lenders = self.lend_rows(shard, replica);
-        self.with_output(shard, |shard, output| shard.apply(replica, output))?;
-        self.take_back_rows(shard, replica, lenders);
-        Ok(())
+        self.with_node_rows((shard, replica), |shard, output| shard.apply(replica, output))
+    }
+
+    fn propose(&mut self, shard: usize, is_rejected: bool) -> Result<(), String> {
+        self.with_node_rows((shard, self.shards[shard].leader), |shard, output| {
+            shard.propose(is_rejected, output)
+        })
+    }
+
+    fn propose_orphan(&mut self, shard: usize) -> Result<(), String> {
+        self.with_node_rows((shard, self.shards[shard].leader), SimShard::propose_orphan)
     }
 
     fn serve(&mut self, shard: usize) -> Result<(), String> {
@@ -286,13 +303,13 @@ impl Simulation {
                     self.send(SimMessage::Closed { shard: at, ts, entries })
                 }
                 ShardOutput::Written(written) => {
-                    self.versions.entry(written.key).or_default().push(written.row.version);
+                    self.versions.entry(written.key).or_default().push(written.version);
                 }
                 ShardOutput::Split(new) => self.add_replica(at, new)?,
                 ShardOutput::Absorbed { replica, shard } => self.remove_replica(at, replica, shard)?,
-                ShardOutput::Applied { command, outcome } => self.note(|| {
+                ShardOutput::Evaluated { command, result } => self.note(|| {
                     let (id, ts) = (command.id.unique, command.timestamp);
-                    format!("shard {at} applies @{ts} X{id} {:?} -> {outcome:?}", command.operation)
+                    format!("shard {at} evaluates @{ts} X{id} {:?} -> {result:?}", command.operation)
                 }),
             }
         }
@@ -315,16 +332,20 @@ impl Simulation {
         if self.network[at].slow && !self.draining && !self.rng.percent(3) {
             return Ok(());
         }
-        let message = self.network.swap_remove(at).message;
+        let in_transit = self.network.swap_remove(at);
         if !self.draining && self.rng.percent(self.config.duplicate) {
             let slow = self.rng.percent(50);
-            self.network.push(InTransit { message: message.clone(), slow });
+            self.network.push(InTransit {
+                message: in_transit.message.clone(),
+                slow,
+                is_first_attempt: false,
+            });
         }
-        self.deliver(message);
+        self.deliver(in_transit);
         Ok(())
     }
 
-    fn deliver(&mut self, message: SimMessage) {
+    fn deliver(&mut self, InTransit { message, is_first_attempt, .. }: InTransit) {
         match message {
             SimMessage::Command { shard, from, .. } if self.shards[shard].is_absorbed => {
                 self.send_to(from, SimMessage::Rejected { to: from });
@@ -333,7 +354,8 @@ impl Simulation {
                 self.send(SimMessage::Reply { to: query.from, reply: QueryReply::Failed });
             }
             SimMessage::Command { shard, id, operation, from } => {
-                self.shards[shard].submit(QueuedCommand { id, operation, from });
+                let (budget, command) = (self.config.budget, QueuedCommand::new(id, operation, from));
+                self.shards[shard].submit(QueuedCommand { budget, is_first_attempt, ..command });
             }
             SimMessage::Query { shard, query } => self.shards[shard].query(query),
             SimMessage::Closed { shard, ts, entries } => self.shards[shard].receive_closed(ts, entries),
@@ -401,9 +423,15 @@ impl Simulation {
             return Ok(());
         }
         let replica = self.rng.below(2);
-        self.note(|| format!("replica {replica} leads shard {shard}"));
+        let uncommitted = self.shards[shard].uncommitted();
+        let kept = self.rng.below(uncommitted + 1);
+        self.note(|| {
+            format!(
+                "replica {replica} leads shard {shard}, and keeps {kept} of {uncommitted} uncommitted entries"
+            )
+        });
         self.with_output(shard, |shard, output| {
-            shard.elect(replica, output);
+            shard.elect(replica, kept, output);
             Ok(())
         })
     }
@@ -479,11 +507,11 @@ impl Simulation {
             let shard = self.shard_of(&at);
             let id = RequestId { seen_ts: self.oracle.before(0), unique: 0 };
             let from = ReplyTo { task: NO_TASK, token: 0 };
-            self.shards[shard].submit(QueuedCommand {
+            self.shards[shard].submit(QueuedCommand::new(
                 id,
-                operation: Operation::Split { at, child, by_operator: true },
+                Operation::Split { at, child, by_operator: true },
                 from,
-            });
+            ));
         }
     }
 
@@ -512,108 +540,10 @@ impl Simulation {
         let safe_point = self.oracle.before(limits::RETENTION_MS);
         let id = RequestId { seen_ts: safe_point, unique: 0 };
         let from = ReplyTo { task: NO_TASK, token: 0 };
-        self.shards[shard].submit(QueuedCommand {
+        self.shards[shard].submit(QueuedCommand::new(
             id,
-            operation: Operation::AdvanceSafePoint { safe_point, truncated: safe_point },
+            Operation::AdvanceSafePoint { safe_point, truncated: safe_point },
             from,
-        });
+        ));
     }
-
-    // ---- the end ----
-
-    /// Finishes everything that is in progress: no more messages are lost, locks expire, and clients time
-    /// out.
-    fn drain(&mut self) -> Result<(), String> {
-        self.draining = true;
-        self.note(|| "finishing the operations in progress".into());
-        if self.config.no_faults {
-            self.settle()?;
-            if self.clients().count() > 0 {
-                return Err("deadlock: operations wait for each other".into());
-            }
-        }
-        if self.rng.percent(self.config.long_pause) {
-            self.sleep()?;
-        }
-        for _ in 0..MAX_ROUNDS {
-            self.settle()?;
-            if self.clients().count() == 0 && self.shards.iter().all(is_idle) {
-                return Ok(());
-            }
-            self.oracle.pass(limits::LOCK_TTL_MS + 1);
-            let now = self.oracle.allocate(1).first;
-            for shard in 0..self.shards.len() {
-                self.find_recoveries(shard, now);
-            }
-            for task in 0..self.tasks.len() {
-                self.time_out(task, true);
-            }
-        }
-        Err("stuck: locks, records or operations remain after recovery".into())
-    }
-
-    /// Stops all coordinators and recoveries, advances the clock by more than the maximum lifetime of a
-    /// transaction, and then collects garbage.
-    fn sleep(&mut self) -> Result<(), String> {
-        for task in 0..self.tasks.len() {
-            self.stop_driver(task);
-        }
-        self.settle()?;
-        self.oracle.pass(MAX_LIFETIME_MS);
-        self.oracle.allocate(1);
-        for shard in 0..self.shards.len() {
-            self.raise_safe_point(shard);
-        }
-        self.settle()?;
-        for shard in &mut self.shards {
-            shard.replicas[0].compact();
-        }
-        Ok(())
-    }
-
-    /// Runs until nothing is in progress.
-    fn settle(&mut self) -> Result<(), String> {
-        for _ in 0..1_000 {
-            self.now += 1;
-            let mut quiet = !self.unfreeze_all() && self.network.is_empty();
-            for in_transit in std::mem::take(&mut self.network) {
-                self.deliver(in_transit.message);
-            }
-            for shard in 0..self.shards.len() {
-                quiet &= !self.shards[shard].busy();
-                self.shards[shard].request_timestamps();
-                self.assign_timestamps(shard);
-                self.shards[shard].receive_timestamps();
-                self.shards[shard].propose();
-                self.with_output(shard, |shard, output| {
-                    shard.propose_orphan(output);
-                    Ok(())
-                })?;
-                self.apply(shard, 0)?;
-                self.apply(shard, 1)?;
-                if self.shards[shard].needs_closed() {
-                    let ts = self.oracle.allocate(1).first;
-                    self.shards[shard].publish(ts);
-                }
-                self.serve(shard)?;
-            }
-            if quiet && self.network.is_empty() {
-                return Ok(());
-            }
-        }
-        Err("livelock: messages are still being exchanged".into())
-    }
-}
-
-/// Returns whether a shard has no locks and no COMMITTED records.
-fn is_idle(shard: &SimShard) -> bool {
-    if shard.is_absorbed {
-        return true;
-    }
-    shard.replicas.iter().all(|replica| {
-        let range = &replica.state.descriptor.range;
-        let records =
-            || kvorum_core::shard::unfinished_txns(replica.view(), range, 1, |_| false).expect("records");
-        replica.state.counts.locks == 0 && records().unfinished.is_empty()
-    })
 }

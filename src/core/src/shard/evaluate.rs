@@ -1,0 +1,313 @@
+//! The evaluator of a shard's leader: turns batches of commands into log entries.
+//!
+//! A command is evaluated once, before anything is in the log. If it is too expensive or fails, it is undone, and
+//! affects neither the other commands nor the other replicas.
+//!
+//! The leader doesn't wait for an entry before it evaluates the next batch. It reads the rows of its *pending*
+//! entries on top of the applied rows:
+//!
+//! ```text
+//! applied rows     a=1                      state @10
+//! pending entry    a=2                      state @10 → @11
+//! add a 5          reads a=2, writes a=7    state @11 → @12
+//! ```
+//!
+//! A pending entry may never be committed. So the driver must follow two rules:
+//!
+//! - It releases an outcome only when the batch's entry and all earlier ones have been applied, and were not ignored.
+//!   If a batch has no entry, it also confirms that it still leads.
+//! - If an entry is not applied, it waits until no later one is in flight, and then calls [`Evaluator::reset`].
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::budget::{CommandBudget, CommandMeter, Interruption};
+use super::command::{self, CommandSupport, ShardChanges};
+use super::range_locks::RangeLocks;
+use super::search::{ActiveSearches, RangeSearch};
+use super::{ShardEntry, ShardState, StateChange, changes};
+use kvorum_storage::engine::{BatchEntry, Family, Layered, Overlay, View, WrittenRows};
+use kvorum_types::bugs::{self, Bug};
+use kvorum_types::{
+    BudgetExcess, BudgetKind, Error, Operation, Outcome, Refusal, RequestId, Result, Timestamp,
+};
+
+/// Once the small commands of a batch have read or written this much, the remaining ones are deferred. The same
+/// applies to the other commands, so that neither kind can use up the share of the other.
+const BATCH_SHARE_BYTES: usize = 4 * 1024 * 1024;
+/// Reading a row counts towards `BATCH_SHARE_BYTES` with this amount.
+const ROW_COST_BYTES: usize = 256;
+/// The size of a changelog row without its key.
+const CHANGELOG_ROW_BYTES: usize = 48;
+
+/// An operation with its request id and timestamp.
+#[derive(Clone, Debug)]
+pub struct ShardCommand {
+    /// The request id, by which retries are recognised (rule R8).
+    pub id: RequestId,
+    /// The timestamp of the command. The leader requests it from the timestamp oracle after it has received
+    /// the command.
+    pub timestamp: Timestamp,
+    /// The operation.
+    pub operation: Operation,
+    /// The work that this attempt may do.
+    pub budget: CommandBudget,
+    /// The search of the command's ranges, after [`CommandResult::NeedsSearch`].
+    pub search: Option<Arc<RangeSearch>>,
+}
+
+impl ShardCommand {
+    /// Creates a command with the largest budget.
+    pub fn new(id: RequestId, timestamp: Timestamp, operation: Operation) -> Self {
+        Self { id, timestamp, operation, budget: CommandBudget::LARGEST, search: None }
+    }
+}
+
+/// The result of an attempt to evaluate a command. Only an attempt with an outcome can have an effect.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum CommandResult {
+    /// The command was executed or refused.
+    Outcome(Outcome),
+    /// Submit the command again with [`CommandBudget::larger`].
+    NeedsLargerBudget,
+    /// The command's ranges are too long. If it had no [`RangeSearch`], submit it again with one. Otherwise, read
+    /// all pages of the search first. Like an outcome, this result must wait for earlier entries.
+    NeedsSearch,
+    /// The batch was full. Submit the command again.
+    Deferred,
+    /// The evaluation has failed.
+    Failed(Error),
+}
+
+/// The result of evaluating a batch of commands.
+#[derive(Debug)]
+pub struct EvaluatedBatch {
+    /// The entry to propose, or `None` if the commands change nothing.
+    pub entry: Option<ShardEntry>,
+    /// One result for each command.
+    pub results: Vec<CommandResult>,
+    /// The number of stored rows that the commands have read.
+    pub read_rows: usize,
+    /// The first error of the storage engine, if there was one.
+    pub engine_error: Option<Error>,
+}
+
+/// Calls its second argument, which executes the command at the given position in the batch. With such a function,
+/// a driver can turn panics into errors.
+pub type CommandGuard<'a> = &'a dyn Fn(usize, &mut dyn FnMut() -> Result<Outcome>) -> Result<Outcome>;
+
+/// The leader's state between two batches.
+#[derive(Default)]
+pub struct Evaluator {
+    term: u64,
+    /// The rows of the entries that may not have been applied yet, with their closed timestamps. Oldest first.
+    pending: VecDeque<(Timestamp, WrittenRows)>,
+    /// The state after the last entry.
+    head: Option<ShardState>,
+    caches: LeaderCaches,
+}
+
+/// Information that is only valid if the evaluator has seen all writes since it was collected.
+#[derive(Default)]
+struct LeaderCaches {
+    /// `None` until the locks are needed.
+    range_locks: Option<RangeLocks>,
+    searches: ActiveSearches,
+}
+
+impl Evaluator {
+    /// Forgets all pending entries.
+    pub fn reset(&mut self) {
+        *self = Self { term: self.term, ..Self::default() };
+    }
+
+    /// Frees the memory of the entries that the replica has applied.
+    pub fn forget_applied(&mut self, applied: &ShardState) {
+        self.pending.retain(|(closed, _)| *closed > applied.closed);
+    }
+
+    /// Evaluates a batch of commands. Its entry is pending from now on.
+    ///
+    /// `term` is the leader's term, in which it must have applied an entry. `applied` is the state of its replica,
+    /// and `view` must have been created after this state was read.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if the new rows are malformed. Nothing is pending for this batch then, but call
+    /// [`reset`](Self::reset). The errors of single commands are in the results.
+    pub fn evaluate(
+        &mut self,
+        term: u64,
+        (applied, view): (&ShardState, &dyn View),
+        commands: &[ShardCommand],
+        guard: CommandGuard<'_>,
+    ) -> Result<EvaluatedBatch> {
+        let base = self.base_state(term, applied);
+        let Some(closed) = last_timestamp(&base, commands) else {
+            let refused = Outcome::Refused(Refusal::StaleTimestamp { closed: base.closed });
+            let results = vec![CommandResult::Outcome(refused); commands.len()];
+            return Ok(EvaluatedBatch { entry: None, results, read_rows: 0, engine_error: None });
+        };
+        let layered = Layered { base: view, layers: self.pending.iter().map(|(_, rows)| rows).collect() };
+        let meter = CommandMeter::new(&layered);
+        let mut batch = BatchEvaluation {
+            overlay: Overlay::new(&meter),
+            meter: &meter,
+            state: base.clone(),
+            shards: ShardChanges::default(),
+            caches: &mut self.caches,
+            work_bytes: [0; 2],
+            read_rows: 0,
+        };
+        let run = |(position, command)| batch.run(command, &|execute| guard(position, execute));
+        let results = commands.iter().enumerate().map(run).collect();
+        let BatchEvaluation { mut overlay, mut state, shards, read_rows, .. } = batch;
+        changes::write_rows(&mut state, &mut overlay)?;
+        let (rows, written) = overlay.into_parts();
+        let engine_error = meter.engine_error.take();
+        let entry = (!rows.is_empty() || state != base).then(|| {
+            state.closed = closed;
+            let change = state_change(&base, &state, shards);
+            self.pending.push_back((closed, written));
+            self.head = Some(state);
+            ShardEntry::Writes(Box::new(change), rows)
+        });
+        Ok(EvaluatedBatch { entry, results, read_rows, engine_error })
+    }
+
+    /// Returns the state on which the next batch is evaluated.
+    fn base_state(&mut self, term: u64, applied: &ShardState) -> ShardState {
+        if std::mem::replace(&mut self.term, term) != term && !bugs::on(Bug::PendingKeptInNewTerm) {
+            self.reset();
+        }
+        self.forget_applied(applied);
+        match &self.head {
+            Some(head) if !self.pending.is_empty() => return head.clone(),
+            Some(head) if head.closed == applied.closed => {}
+            _ => self.caches = LeaderCaches::default(),
+        }
+        // The applied state also has the changes that don't pass through the evaluator, such as new replicas.
+        self.head.insert(applied.clone()).clone()
+    }
+}
+
+/// Returns the timestamp of the last command, or `None` if a timestamp is not above the previous one. All timestamps
+/// of a batch are assigned together, so if one of them is wrong, none can be trusted.
+fn last_timestamp(state: &ShardState, commands: &[ShardCommand]) -> Option<Timestamp> {
+    let next = |last, command: &ShardCommand| (command.timestamp > last).then_some(command.timestamp);
+    commands.iter().try_fold(state.closed, next)
+}
+
+fn state_change(base: &ShardState, new: &ShardState, shards: ShardChanges) -> StateChange {
+    let ShardState { closed, counts, changes, .. } = *new;
+    let has_other_changes = *new != ShardState { closed, counts, changes, ..base.clone() };
+    let state = has_other_changes.then(|| new.clone());
+    let ShardChanges { new_shards, absorbed } = shards;
+    StateChange { base: base.version(), closed, counts, changes, state, new_shards, absorbed }
+}
+
+type SingleGuard<'a> = &'a dyn Fn(&mut dyn FnMut() -> Result<Outcome>) -> Result<Outcome>;
+
+/// A batch during its evaluation.
+struct BatchEvaluation<'a> {
+    overlay: Overlay<'a>,
+    meter: &'a CommandMeter<'a>,
+    state: ShardState,
+    shards: ShardChanges,
+    caches: &'a mut LeaderCaches,
+    /// The work of the large commands, and of the small ones.
+    work_bytes: [usize; 2],
+    read_rows: usize,
+}
+
+impl BatchEvaluation<'_> {
+    fn run(&mut self, command: &ShardCommand, guard: SingleGuard<'_>) -> CommandResult {
+        let lane = usize::from(command.budget.is_small());
+        if self.work_bytes[lane] >= BATCH_SHARE_BYTES {
+            return CommandResult::Deferred;
+        }
+        let result = self.attempt(command, None, guard);
+        let [rows, read, written] = [BudgetKind::ReadRows, BudgetKind::ReadBytes, BudgetKind::WrittenBytes]
+            .map(|kind| self.meter.used(kind));
+        self.work_bytes[lane] += written.max(read + rows * ROW_COST_BYTES);
+        self.read_rows += rows;
+        let result = match (result, self.meter.interruption()) {
+            (Err(_), Some(Interruption::NeedsSearch)) => return CommandResult::NeedsSearch,
+            (Err(_), Some(_)) if !command.budget.is_largest() => return CommandResult::NeedsLargerBudget,
+            (Err(_), Some(Interruption::OverBudget(excess))) => self.attempt(command, Some(excess), guard),
+            (result, _) => result,
+        };
+        result.map_or_else(CommandResult::Failed, CommandResult::Outcome)
+    }
+
+    /// Executes a command, or refuses it because of `excess`. After an error, nothing has changed.
+    fn attempt(
+        &mut self,
+        command: &ShardCommand,
+        excess: Option<BudgetExcess>,
+        guard: SingleGuard<'_>,
+    ) -> Result<Outcome> {
+        let (first, counts) = (self.overlay.batch().entries().len(), self.state.counts);
+        // Other commands change only the counts.
+        let saved =
+            command::changes_shard(&command.operation).then(|| (self.state.clone(), self.shards.clone()));
+        let result = guard(&mut || self.execute(command, excess)).and_then(|outcome| {
+            self.update_caches(first, &outcome).inspect_err(|_| *self.caches = LeaderCaches::default())?;
+            Ok(outcome)
+        });
+        if result.is_err() {
+            self.overlay.roll_back(first);
+            self.state.counts = counts;
+            if let Some(saved) = saved {
+                (self.state, self.shards) = saved;
+            }
+        }
+        result
+    }
+
+    fn execute(&mut self, command: &ShardCommand, excess: Option<BudgetExcess>) -> Result<Outcome> {
+        let ShardCommand { operation, budget, search, .. } = command;
+        self.meter.start(budget.unlimited());
+        let range_locks = match &mut self.caches.range_locks {
+            Some(known) => known,
+            unknown if self.state.counts.range_locks == 0 => unknown.insert(RangeLocks::default()),
+            unknown => unknown.insert(RangeLocks::load(&self.overlay, self.state.stored_range())?),
+        };
+        if let Some(search) = search {
+            self.caches.searches.register(search);
+        }
+        let is_limited = excess.is_none() && (!budget.is_largest() || command::may_refuse(operation));
+        self.meter.start(if is_limited { *budget } else { budget.unlimited() });
+        let support = CommandSupport { meter: self.meter, range_locks, search: search.as_deref(), excess };
+        let (first, before_bytes) =
+            (self.overlay.batch().entries().len(), self.overlay.batch().encoded_bytes());
+        let outcome =
+            command::execute(&mut self.state, &mut self.overlay, &mut self.shards, command, support)?;
+        let batch = self.overlay.batch();
+        let changelog_bytes = batch.entries()[first..].iter().map(|entry| match entry {
+            BatchEntry::Put(Family::Current, key, _) => key.len() + CHANGELOG_ROW_BYTES,
+            _ => 0,
+        });
+        let written_bytes = batch.encoded_bytes() - before_bytes + changelog_bytes.sum::<usize>();
+        self.meter.count(BudgetKind::WrittenBytes, written_bytes)?;
+        Ok(outcome)
+    }
+
+    /// `first` is the position of the command's first write.
+    fn update_caches(&mut self, first: usize, outcome: &Outcome) -> Result<()> {
+        if matches!(outcome, Outcome::Split { .. } | Outcome::Frozen { .. } | Outcome::Absorbed { .. }) {
+            // Another shard has or had some of the keys.
+            *self.caches = LeaderCaches::default();
+        }
+        let written = &self.overlay.batch().entries()[first..];
+        if let Some(range_locks) = &mut self.caches.range_locks {
+            range_locks.update(written)?;
+        }
+        for entry in written {
+            if let BatchEntry::Put(Family::Current, key, raw) = entry {
+                self.caches.searches.on_write(key, raw)?;
+            }
+        }
+        Ok(())
+    }
+}

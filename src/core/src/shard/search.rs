@@ -1,0 +1,146 @@
+//! Searching long ranges for changes, outside of the sequencer.
+//!
+//! A transaction can only be committed if nothing has changed in the ranges that it has read. Such a range may have
+//! millions of rows, and other commands must not wait while they are read. So the work is divided:
+//!
+//! ```text
+//! evaluator    registers the search ─── checks each key that a later command writes ─── uses the result
+//! driver                            waits for earlier entries ─── reads the ranges in pages ─┘
+//! ```
+//!
+//! Each write is either in the rows that the driver reads, or is seen by the evaluator.
+
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use kvorum_storage::engine::{Family, View};
+use kvorum_storage::mvcc::VersionRow;
+use kvorum_types::bugs::{self, Bug};
+use kvorum_types::{AbortReason, Direction, KeyRange, Result, Timestamp};
+
+/// A search for a key that has changed since the start of a transaction.
+#[derive(Debug)]
+pub struct RangeSearch {
+    /// Sorted, and without overlaps.
+    ranges: Vec<KeyRange>,
+    start_ts: Timestamp,
+    progress: Mutex<SearchProgress>,
+}
+
+#[derive(Debug, Default)]
+struct SearchProgress {
+    /// All keys before this one have been read.
+    next: Bytes,
+    is_complete: bool,
+    change: Option<AbortReason>,
+}
+
+/// The result of [`search_rows`].
+pub(super) enum SearchStep {
+    Changed(AbortReason),
+    Unchanged,
+    /// The limit was reached. The search continues at this key.
+    Paused(Bytes),
+}
+
+/// Searches the keys from `from` on for one that was written or deleted after `start_ts`. Reads at most `max_rows`
+/// rows. `start_ts` must not be below the safe point, because tombstones might then be missing.
+pub(super) fn search_rows(
+    view: &dyn View,
+    ranges: &[KeyRange],
+    from: &Bytes,
+    start_ts: Timestamp,
+    max_rows: usize,
+) -> Result<SearchStep> {
+    let rest = KeyRange::new(from.clone(), None);
+    let ranges = ranges.iter().filter_map(|range| range.intersect(&rest));
+    let rows = ranges.flat_map(|range| view.scan(Family::Current, &range, Direction::Forward));
+    for (number, row) in rows.enumerate() {
+        let (key, raw) = row?;
+        if number == max_rows {
+            return Ok(SearchStep::Paused(key));
+        }
+        let commit_ts = VersionRow::decode(raw)?.version.commit_ts;
+        if commit_ts > start_ts {
+            return Ok(SearchStep::Changed(AbortReason::Changed { key, commit_ts }));
+        }
+    }
+    Ok(SearchStep::Unchanged)
+}
+
+impl RangeSearch {
+    /// Creates a search of the ranges that a transaction has read at `start_ts`. Pass it to the evaluator with the
+    /// transaction's command. The evaluator stops checking writes for it when it is dropped.
+    pub fn new(ranges: &[KeyRange], start_ts: Timestamp) -> Arc<Self> {
+        Arc::new(Self { ranges: ranges.to_vec(), start_ts, progress: Mutex::default() })
+    }
+
+    /// Reads the next `max_rows` rows, and returns whether the search is complete. `view` must contain all entries
+    /// up to the one with which the evaluator has asked for the search. Each page may use another view.
+    ///
+    /// # Errors
+    ///
+    /// Errors of the storage engine; `Corrupt` if a row is malformed.
+    pub fn read_page(&self, view: &dyn View, max_rows: usize) -> Result<bool> {
+        let next = self.progress.lock().next.clone();
+        let step = search_rows(view, &self.ranges, &next, self.start_ts, max_rows)?;
+        let mut progress = self.progress.lock();
+        match step {
+            SearchStep::Changed(change) => progress.change = Some(change),
+            SearchStep::Unchanged => progress.is_complete = true,
+            SearchStep::Paused(next) => progress.next = next,
+        }
+        Ok(progress.is_complete || progress.change.is_some())
+    }
+
+    /// Returns the result, or `None` if the search is not complete.
+    pub(super) fn result(&self) -> Option<SearchStep> {
+        let progress = self.progress.lock();
+        progress
+            .change
+            .clone()
+            .map(SearchStep::Changed)
+            .or(progress.is_complete.then_some(SearchStep::Unchanged))
+    }
+
+    fn on_write(&self, key: &Bytes, raw: &Bytes) -> Result<()> {
+        let after = self.ranges.partition_point(|range| range.start <= key);
+        if after.checked_sub(1).is_some_and(|place| self.ranges[place].contains(key)) {
+            let commit_ts = VersionRow::decode(raw.clone())?.version.commit_ts;
+            if commit_ts > self.start_ts {
+                self.progress
+                    .lock()
+                    .change
+                    .get_or_insert(AbortReason::Changed { key: key.clone(), commit_ts });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The searches for which an evaluator checks all writes. The driver limits their number.
+#[derive(Default)]
+pub(super) struct ActiveSearches(Vec<Weak<RangeSearch>>);
+
+impl ActiveSearches {
+    /// Adds a search unless it is already active. A new search starts from the beginning, because nobody has
+    /// checked the writes since its earlier pages.
+    pub fn register(&mut self, search: &Arc<RangeSearch>) {
+        self.0.retain(|known| known.strong_count() > 0);
+        let search_ref = Arc::downgrade(search);
+        if !self.0.iter().any(|known| known.ptr_eq(&search_ref)) {
+            *search.progress.lock() = SearchProgress::default();
+            self.0.push(search_ref);
+        }
+    }
+
+    /// Checks a new row of [`Family::Current`].
+    pub fn on_write(&self, key: &Bytes, raw: &Bytes) -> Result<()> {
+        if bugs::on(Bug::SearchMissesLaterWrites) {
+            return Ok(());
+        }
+        self.0.iter().filter_map(Weak::upgrade).try_for_each(|search| search.on_write(key, raw))
+    }
+}

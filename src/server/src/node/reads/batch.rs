@@ -1,0 +1,67 @@
+//! Batches without writes. They are reads at one timestamp, and never reach the sequencer.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::ReplicaReader;
+use kvorum_core::batch::BatchDraft;
+use kvorum_types::{
+    BatchStep, BudgetExcess, BudgetKind, Condition, Error, Outcome, ReadAt, Record, Refusal, Result,
+    Timestamp,
+};
+
+impl ReplicaReader<'_> {
+    /// Executes a batch whose steps are all gets.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`get_many`](Self::get_many).
+    pub async fn batch(
+        &self,
+        conditions: &[Condition],
+        then: &[BatchStep],
+        otherwise: &[BatchStep],
+    ) -> Result<Outcome> {
+        let commit_ts = self.replica.read_timestamp(Timestamp::ZERO).await?;
+        let mut records = BTreeMap::new();
+        let keys = conditions.iter().map(|condition| &condition.key).collect();
+        if let Some(refusal) = self.read_missing(keys, commit_ts, &mut records).await? {
+            return Ok(Outcome::Refused(refusal));
+        }
+        let succeeded = BatchDraft::new(commit_ts, records.clone()).matches(conditions);
+        let steps = if succeeded { then } else { otherwise };
+        if let Some(refusal) =
+            self.read_missing(steps.iter().map(BatchStep::key).collect(), commit_ts, &mut records).await?
+        {
+            return Ok(Outcome::Refused(refusal));
+        }
+        let mut draft = BatchDraft::new(commit_ts, records);
+        let results = steps.iter().map(|step| draft.execute(step)).collect::<Result<_, Refusal>>();
+        Ok(results.map_or_else(Outcome::Refused, |results| Outcome::Batch { commit_ts, succeeded, results }))
+    }
+
+    /// Adds the keys that `records` doesn't have yet. Stops with a refusal if their records are too large.
+    async fn read_missing(
+        &self,
+        keys: BTreeSet<&Bytes>,
+        at: Timestamp,
+        records: &mut BTreeMap<Bytes, Option<Record>>,
+    ) -> Result<Option<Refusal>> {
+        let keys: Vec<Bytes> = keys.into_iter().filter(|key| !records.contains_key(*key)).cloned().collect();
+        let (mut rest, mut size_bytes) = (&keys[..], 0);
+        while !rest.is_empty() {
+            let page = self.get_many(rest, ReadAt::Snapshot(at)).await?.value;
+            let read = rest.split_off(..page.len()).filter(|read| !read.is_empty());
+            let read =
+                read.ok_or_else(|| Error::corrupt("a read has returned the wrong number of records"))?;
+            size_bytes += page.iter().flatten().map(|record| record.value.len()).sum::<usize>();
+            let kind = BudgetKind::ReturnedBytes;
+            if size_bytes > kind.limit() {
+                return Ok(Some(Refusal::OverBudget(BudgetExcess { kind, amount: size_bytes as u64 })));
+            }
+            records.extend(read.iter().cloned().zip(page));
+        }
+        Ok(None)
+    }
+}

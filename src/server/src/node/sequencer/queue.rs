@@ -1,0 +1,162 @@
+//! The commands that wait for the next batch.
+//!
+//! Commands with the small budget have their own queue, and each batch takes commands from both queues. So a small
+//! command waits for about one large command, however many of them are queued.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::time::Instant;
+
+use kvorum_core::shard::{CommandResult, ShardCommand};
+use kvorum_types::{Error, Result};
+
+pub const MAX_BATCH_COMMANDS: usize = 1024;
+/// A batch takes no more commands from a queue once their requests have this size.
+const MAX_REQUESTS_BYTES: usize = 2 * 1024 * 1024;
+/// A batch takes no more large commands once their budgets for written rows have this size.
+const MAX_BUDGETS_BYTES: usize = 16 * 1024 * 1024;
+
+pub struct QueuedCommand {
+    pub command: ShardCommand,
+    pub caller: CommandCaller,
+}
+
+/// The caller that waits for the result of a command.
+pub struct CommandCaller {
+    deadline: Instant,
+    result: oneshot::Sender<Result<CommandResult>>,
+    /// Set by the sequencer when it adds the command to a batch, or by the caller when it gives up. The
+    /// command is executed only if the sequencer sets the flag first.
+    claimed: Arc<AtomicBool>,
+    /// The command's part of the node's `RowAllowance`.
+    _rows: Option<OwnedSemaphorePermit>,
+}
+
+impl QueuedCommand {
+    pub fn new(
+        command: ShardCommand,
+        deadline: Instant,
+        result: oneshot::Sender<Result<CommandResult>>,
+        claimed: Arc<AtomicBool>,
+        rows: Option<OwnedSemaphorePermit>,
+    ) -> Self {
+        Self { command, caller: CommandCaller { deadline, result, claimed, _rows: rows } }
+    }
+}
+
+impl CommandCaller {
+    fn is_gone(&self, now: Instant) -> bool {
+        self.deadline <= now || self.result.is_closed()
+    }
+
+    pub fn reply(self, result: Result<CommandResult>) {
+        // An error means that the caller has already given up.
+        let _ = self.result.send(result);
+    }
+}
+
+pub fn fail_all(callers: impl IntoIterator<Item = CommandCaller>, error: &Error) {
+    for caller in callers {
+        caller.reply(Err(error.clone()));
+    }
+}
+
+#[derive(Default)]
+pub struct WaitingCommands {
+    small: VecDeque<QueuedCommand>,
+    large: VecDeque<QueuedCommand>,
+}
+
+impl WaitingCommands {
+    pub fn len(&self) -> usize {
+        self.small.len() + self.large.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    fn queue_of(&mut self, queued: &QueuedCommand) -> &mut VecDeque<QueuedCommand> {
+        if queued.command.budget.is_small() { &mut self.small } else { &mut self.large }
+    }
+
+    pub fn push(&mut self, queued: QueuedCommand) {
+        self.queue_of(&queued).push_back(queued);
+    }
+
+    /// Puts commands back that didn't fit into their batch. They come first in the next one.
+    pub fn put_back(&mut self, deferred: Vec<QueuedCommand>) {
+        for queued in deferred.into_iter().rev() {
+            queued.caller.claimed.store(false, Ordering::Release);
+            self.queue_of(&queued).push_front(queued);
+        }
+    }
+
+    /// Drops the commands whose callers have given up. The callers return the error themselves.
+    pub fn drop_abandoned(&mut self, now: Instant) {
+        self.small.retain(|queued| !queued.caller.is_gone(now));
+        self.large.retain(|queued| !queued.caller.is_gone(now));
+    }
+
+    pub fn fail_all(&mut self, error: &Error) {
+        fail_all(self.small.drain(..).chain(self.large.drain(..)).map(|queued| queued.caller), error);
+    }
+
+    /// Removes and claims the commands for the next batch.
+    pub fn take_batch(&mut self, now: Instant) -> (Vec<ShardCommand>, Vec<CommandCaller>) {
+        let capacity = self.len().min(MAX_BATCH_COMMANDS);
+        let (mut commands, mut callers) = (Vec::with_capacity(capacity), Vec::with_capacity(capacity));
+        for queue in [&mut self.small, &mut self.large] {
+            let (first, mut requests_bytes, mut budgets_bytes) = (commands.len(), 0, 0);
+            while commands.len() - first < MAX_BATCH_COMMANDS
+                && requests_bytes < MAX_REQUESTS_BYTES
+                && budgets_bytes < MAX_BUDGETS_BYTES
+                && let Some(QueuedCommand { command, caller }) = queue.pop_front()
+            {
+                if caller.is_gone(now) || caller.claimed.swap(true, Ordering::AcqRel) {
+                    continue;
+                }
+                requests_bytes += command.operation.size_bytes();
+                budgets_bytes += if command.budget.is_small() { 0 } else { command.budget.written_bytes };
+                commands.push(command);
+                callers.push(caller);
+            }
+        }
+        (commands, callers)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use kvorum_core::shard::CommandBudget;
+    use kvorum_types::{Operation, RequestId, Timestamp};
+
+    #[test]
+    fn a_small_command_does_not_wait_for_all_earlier_large_ones() {
+        let (mut waiting, mut receivers, now) = (WaitingCommands::default(), Vec::new(), Instant::now());
+        let budgets = std::iter::repeat_n(CommandBudget::LARGEST, 100).chain([CommandBudget::SMALL]);
+        for (budget, unique) in budgets.zip(0..) {
+            let id = RequestId { seen_ts: Timestamp::ZERO, unique };
+            let command = ShardCommand::new(id, Timestamp::ZERO, Operation::Delete { key: "a".into() });
+            let (result, receiver) = oneshot::channel();
+            let deadline = now + Duration::from_secs(1);
+            waiting.push(QueuedCommand::new(
+                ShardCommand { budget, ..command },
+                deadline,
+                result,
+                Arc::default(),
+                None,
+            ));
+            receivers.push(receiver);
+        }
+        drop(receivers.remove(0));
+        let (commands, _) = waiting.take_batch(now);
+        assert_eq!(commands.iter().map(|command| command.id.unique).collect::<Vec<_>>(), [100, 1]);
+    }
+}
