@@ -1,6 +1,6 @@
-//! Deterministic simulation of transactions. The real state machines (shard, oracle, coordinator, recovery
+//! Deterministic simulation of transactions. The real state machines (evaluator, shard, oracle, coordinator, recovery
 //! and lock resolver) run in a simulated cluster with lagging followers, crashes, lost and duplicate
-//! messages, leader changes and jumping clocks. Each seed is one run, whose history is checked for strict
+//! messages, leader changes that discard entries in flight, and jumping clocks. Each seed is one run, whose history is checked for strict
 //! serializability.
 //!
 //! `scripts/sim` runs any number of seeds; `SEED=n scripts/sim` prints every step of one run.
@@ -31,21 +31,21 @@ const SEEDS: u64 = 25_000;
 const REGRESSIONS: &[(u64, Bug)] = &[
     // A commit that was blocked by a lock was reported as aborted, although a copy of it was still in
     // transit.
-    (30, Bug::GiveUpWithoutMarker),
+    (6, Bug::GiveUpWithoutMarker),
 ];
 /// The first seed that detects each bug that is hard to find. These seeds are tried first, only to save time. If a
 /// seed no longer detects its bug, `every_injected_bug_is_detected` searches all seeds, and prints the new one.
 #[cfg(feature = "sim-bugs")]
 const DETECTING_SEEDS: &[(Bug, u64)] = &[
-    (Bug::RangeLocksIgnored, 328),
-    (Bug::OneLockPerKey, 380),
-    (Bug::FinishBeforeCommitted, 111),
-    (Bug::ForgetEarly, 2793),
-    (Bug::LatestReadDoesNotWait, 1101),
-    (Bug::RefusalNotRecorded, 3272),
-    (Bug::ReadOnlyFinishNotRecorded, 4369),
+    (Bug::OneLockPerKey, 355),
+    (Bug::NoRollbackMarker, 1521),
+    (Bug::ForgetEarly, 308),
+    (Bug::LatestReadDoesNotWait, 118),
+    (Bug::RefusalNotRecorded, 1106),
+    (Bug::ReadOnlyFinishNotRecorded, 7096),
     (Bug::WaitForYoungerTxns, 244),
-    (Bug::SplitKeepsRangeLocks, 6517),
+    (Bug::SplitKeepsRangeLocks, 7560),
+    (Bug::SearchMissesLaterWrites, 801),
 ];
 
 fn run(seed: u64, traced: bool) -> (Result<(), String>, Simulation) {
