@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use kvorum::types::KeyRange;
-use kvorum::types::limits::MAX_VALUE_BYTES;
 use kvorum::{Client, ErrorKind};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
@@ -22,9 +21,11 @@ use crate::support::{Cluster, PATIENCE, Process, eventually};
 /// The number of stored values of 1 MiB each. All of them together are more than a node may keep in memory
 /// for one reader.
 const VALUES: u32 = 200;
+const VALUE_BYTES: usize = 1024 * 1024;
 /// How much the memory of a node may grow. The node needs some memory for pages and messages in flight, and
 /// the allocator keeps a reserve.
 const MAX_GROWTH_MIB: u64 = 100;
+const MIN_MEMORY: (&str, &str) = ("KVORUM_MEMORY_MIB", "512");
 
 fn key(n: u32) -> String {
     format!("{:02x}/{n:05}", n * 256 / VALUES)
@@ -33,7 +34,7 @@ fn key(n: u32) -> String {
 /// Writes the values to all shards. The values are random, so RocksDB can't compress them.
 async fn fill(client: &Client) {
     let written = stream::iter(0..VALUES).map(|n| async move {
-        let mut value = vec![0; MAX_VALUE_BYTES];
+        let mut value = vec![0; VALUE_BYTES];
         rand::RngExt::fill(&mut rand::rng(), &mut value[..]);
         client.put(key(n), value).await.expect("written");
     });
@@ -70,11 +71,11 @@ async fn scan_all(node: &Process) -> (u32, usize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_readers_use_bounded_memory() {
     // Other clusters would slow the node down, and a slower node needs more memory.
-    let cluster = Cluster::start_exclusive(1, 8).await;
+    let cluster = Cluster::start_exclusive_with(1, 8, &[MIN_MEMORY]).await;
     let node = &cluster.nodes[0];
     let client = cluster.client().await;
     fill(&client).await;
-    let all = (VALUES, VALUES as usize * MAX_VALUE_BYTES);
+    let all = (VALUES, VALUES as usize * VALUE_BYTES);
     // First read everything, to fill the node's block cache. The cache has its own limit, and must not count
     // as growth.
     assert_eq!(scan_all(node).await, all);
@@ -176,22 +177,20 @@ async fn many_keys_at_once(node: &Process, client: &Client) {
     let few: Vec<String> = (0..10).map(|n| key(n * 20)).collect();
     let got = client.get_many(&few).await.expect("10 MiB are within the limit");
     assert!(
-        got.records
-            .iter()
-            .all(|record| record.as_ref().is_some_and(|one| one.value.len() == MAX_VALUE_BYTES))
+        got.records.iter().all(|record| record.as_ref().is_some_and(|one| one.value.len() == VALUE_BYTES))
     );
 }
 
 /// If writes arrive faster than the disk can store them, they wait at the client and not in the node.
 #[tokio::test(flavor = "multi_thread")]
 async fn large_writes_wait_at_the_client() {
-    let cluster = Cluster::start(1, 8).await;
+    let cluster = Cluster::start_with(1, 8, &[MIN_MEMORY]).await;
     let node = &cluster.nodes[0];
     let client = cluster.client().await;
     let put = |n: u32| v1::Step {
         step: Some(v1::step::Step::Put(v1::PutStep {
             key: key(n).into(),
-            value: vec![n as u8; MAX_VALUE_BYTES - 64].into(),
+            value: vec![n as u8; VALUE_BYTES - 64].into(),
         })),
     };
     // Each batch has 15 MiB, and a condition that isn't met. The node writes the batch to its log, but
@@ -243,7 +242,8 @@ async fn a_node_serves_with_ten_thousand_connections() {
     if count < CONNECTIONS {
         println!("the hard limit of open files is {hard_limit}: only {count} connections are opened");
     }
-    let cluster = Cluster::start(3, 8).await;
+    // The number of connections depends on the memory limit.
+    let cluster = Cluster::start_with(3, 8, &[("KVORUM_MEMORY_MIB", "4096")]).await;
     let node = &cluster.nodes[0];
     let client = cluster.client().await;
     assert_others_are_served(&client, "before").await;

@@ -307,6 +307,11 @@ impl Cluster {
         Self::start_with_permit(nodes, shards, &[], lock_machine().await).await
     }
 
+    /// Like [`start_exclusive`](Self::start_exclusive), with environment variables for the nodes.
+    pub async fn start_exclusive_with(nodes: usize, shards: u32, environment: &[(&str, &str)]) -> Self {
+        Self::start_with_permit(nodes, shards, environment, lock_machine().await).await
+    }
+
     /// Starts a single node without `--join`, which bootstraps itself.
     pub async fn start_single() -> Self {
         let machine = share_machine().await;

@@ -9,11 +9,10 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use kvorum_console::Console;
 use kvorum_rpc::v1::GetStatusReply;
 use kvorum_server::gateway::{self, StatusSource};
 use kvorum_server::node::{NodeConfig, NodeHandle, check_exposure};
-use kvorum_tls::{Acceptor, RemotePeer};
+use kvorum_tls::Acceptor;
 use kvorum_types::{Error, Result};
 
 /// How often the metrics recorder merges the samples of its histograms, which would otherwise use more and
@@ -104,17 +103,8 @@ impl StatusSource for StartingNode {
         Box::pin(async { Ok(self.started()?.status()) })
     }
 
-    fn console(&self) -> Result<&Console> {
-        Ok(self.started()?.console())
-    }
-
-    fn authorize<'a>(
-        &'a self,
-        peer: &'a RemotePeer,
-        authorization: Option<&'a str>,
-        path: &'a str,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.started()?.authorize(peer, authorization, path).await })
+    fn node(&self) -> Result<&NodeHandle> {
+        self.started()
     }
 }
 

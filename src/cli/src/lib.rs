@@ -4,6 +4,7 @@
 mod access;
 mod add;
 mod admin;
+mod allocator;
 mod backup;
 mod bench;
 mod cas;
@@ -169,6 +170,9 @@ pub fn main() -> ExitCode {
         Err(error) => return CliError::from(error).report(cli.global.output),
     };
     let serves = matches!(cli.command, Command::Serve(_));
+    if serves {
+        allocator::restart_with_settings();
+    }
     let runtime = match build_runtime(serves) {
         Ok(runtime) => runtime,
         Err(error) => {

@@ -12,7 +12,7 @@ use super::context::{CliContext, TlsArgs, check_address};
 use super::exit::{CliError, Exit, file_error};
 use super::http::HttpListeners;
 use kvorum_client::TlsFiles;
-use kvorum_server::node::{ChangelogRetention, Node, NodeConfig};
+use kvorum_server::node::{ChangelogRetention, Node, NodeConfig, check_memory_mib, default_memory_mib};
 use kvorum_types::{ClusterVersion, Error, Result};
 
 const DEFAULT_DATA: &str = "./kvorum-data";
@@ -40,7 +40,7 @@ loopback addresses, unless you add --insecure.
 
 Flags take precedence over environment variables (KVORUM_DATA, KVORUM_LISTEN, ...), which take precedence \
 over the configuration file. The file is in TOML, with these keys: data, listen, advertise, http, join, \
-zone, changelog_retention, changelog_mib, compare_interval, cache_mib, max_disk_mib, snapshot_mib_per_s, \
+zone, changelog_retention, changelog_mib, compare_interval, memory_mib, max_disk_mib, snapshot_mib_per_s, \
 max_cluster_version, tls_ca, tls_cert, tls_key, insecure, audit_log, probes, max_requests, slow_request, \
 trace_ratio, etcd, etcd_prefix, temporal.
 
@@ -90,10 +90,10 @@ pub struct Args {
     /// How often to compare the replicas of each shard. Replicas with wrong data are replaced. [default: 1day]
     #[arg(long, env = "KVORUM_COMPARE_INTERVAL", value_name = "TIME", value_parser = humantime::parse_duration)]
     compare_interval: Option<Duration>,
-    /// The size of the cache for data that is read from disk, in MiB. A larger cache makes reads faster if the
-    /// node has more data than this. [default: 96]
-    #[arg(long, env = "KVORUM_CACHE_MIB", value_name = "MIB")]
-    cache_mib: Option<u64>,
+    /// The memory limit of the node in MiB, for its caches and for the calls on all ports. At least 512. [default: a
+    /// quarter of the machine's memory, or three quarters of the limit of the process's cgroup]
+    #[arg(long, env = "KVORUM_MEMORY_MIB", value_name = "MIB")]
+    memory_mib: Option<u64>,
     /// The disk capacity of this node in MiB, used only for placing replicas. Writes to existing
     /// replicas are not limited. [default: all free space]
     #[arg(long, env = "KVORUM_MAX_DISK_MIB", value_name = "MIB")]
@@ -155,7 +155,7 @@ struct ConfigFile {
     changelog_mib: Option<u64>,
     #[serde(default, deserialize_with = "duration")]
     compare_interval: Option<Duration>,
-    cache_mib: Option<u64>,
+    memory_mib: Option<u64>,
     max_disk_mib: Option<u64>,
     snapshot_mib_per_s: Option<u64>,
     max_cluster_version: Option<u32>,
@@ -186,7 +186,7 @@ struct ServeSettings {
     zone: String,
     changelog: ChangelogRetention,
     compare_interval: Duration,
-    cache_mib: Option<u64>,
+    memory_mib: Option<u64>,
     max_disk_mib: Option<u64>,
     snapshot_mib_per_s: Option<u64>,
     max_cluster_version: ClusterVersion,
@@ -224,7 +224,7 @@ impl ServeSettings {
                 .compare_interval
                 .or(file.compare_interval)
                 .unwrap_or_else(|| NodeConfig::new("").compare_interval),
-            cache_mib: args.cache_mib.or(file.cache_mib),
+            memory_mib: args.memory_mib.or(file.memory_mib),
             max_disk_mib: args.max_disk_mib.or(file.max_disk_mib),
             snapshot_mib_per_s: args.snapshot_mib_per_s.or(file.snapshot_mib_per_s),
             max_cluster_version: args
@@ -253,7 +253,7 @@ impl ServeSettings {
         self.advertise.iter().try_for_each(|address| check_address(address, "--advertise"))?;
         check_retention(self.changelog)?;
         check_minimum("--compare-interval", self.compare_interval, MIN_COMPARE_INTERVAL)?;
-        check_not_zero("--cache-mib", self.cache_mib)?;
+        self.memory_mib.map_or(Ok(()), check_memory_mib)?;
         check_not_zero("--max-disk-mib", self.max_disk_mib)?;
         check_not_zero("--snapshot-mib-per-s", self.snapshot_mib_per_s)?;
         check_not_zero("--max-requests", self.max_requests.map(u64::from))?;
@@ -277,10 +277,8 @@ impl ServeSettings {
         config.timing.hibernate_after = self.hibernate_after.unwrap_or(config.timing.hibernate_after);
         config.timing.snapshot_bytes_per_s =
             self.snapshot_mib_per_s.map_or(config.timing.snapshot_bytes_per_s, mib_to_bytes);
-        if let Some(mib) = self.cache_mib {
-            config.block_cache_bytes = usize::try_from(mib_to_bytes(mib)).unwrap_or(usize::MAX);
-        }
         NodeConfig {
+            memory_mib: self.memory_mib.unwrap_or_else(default_memory_mib),
             max_disk_bytes: self.max_disk_mib.map(mib_to_bytes),
             max_cluster_version: self.max_cluster_version,
             listen: self.listen,
@@ -370,9 +368,9 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let (http, probes) = (settings.http.clone(), settings.probes.clone());
     let mut config = settings.node_config();
     let listeners = HttpListeners::start(&mut config, http.as_deref(), probes.as_deref(), &stop).await?;
-    let (http, tls) = (config.http_addr.clone(), config.tls.is_some());
+    let (http, tls, memory_mib) = (config.http_addr.clone(), config.tls.is_some(), config.memory_mib);
     let node = Node::start(config).await?;
-    tracing::info!(grpc = %node.grpc_addr(), %http, etcd = node.etcd_addr().map(display), temporal = node.temporal_addr().map(display), tls, "the node has started");
+    tracing::info!(grpc = %node.grpc_addr(), %http, etcd = node.etcd_addr().map(display), temporal = node.temporal_addr().map(display), tls, memory_mib, "the node has started");
     listeners.set_node(node.handle());
     let failed = tokio::select! {
         () = stop.cancelled() => None,
@@ -467,16 +465,16 @@ mod tests {
     }
 
     #[test]
-    fn the_cache_size_is_passed_to_the_node() {
-        let cache_bytes = |cache_mib| {
+    fn the_memory_limit_is_passed_to_the_node() {
+        let limit_mib = |memory_mib| {
             let settings = ServeSettings::new(
-                &Args { cache_mib, ..Args::default() },
+                &Args { memory_mib, ..Args::default() },
                 TlsArgs::default(),
                 ConfigFile::default(),
             );
-            settings.expect("valid").node_config().block_cache_bytes
+            settings.expect("valid").node_config().memory_mib
         };
-        assert_eq!((cache_bytes(Some(2)), cache_bytes(None)), (2 << 20, 96 << 20));
+        assert_eq!((limit_mib(Some(600)), limit_mib(None)), (600, default_memory_mib()));
     }
 
     #[test]
@@ -489,7 +487,7 @@ mod tests {
             ("compare_interval = \"0s\"", "0s, but the minimum is 1s"),
             ("trace_ratio = 2.0", "--trace-ratio is 2"),
             ("tls_cert = \"node.crt\"", "--tls-ca"),
-            ("cache_mib = 0", "--cache-mib is 0"),
+            ("memory_mib = 100", "--memory-mib is 100, but the minimum is 512"),
             ("max_disk_mib = 0", "--max-disk-mib is 0"),
             ("snapshot_mib_per_s = 0", "--snapshot-mib-per-s is 0"),
             ("max_cluster_version = 99", "--max-cluster-version is 99"),

@@ -315,7 +315,7 @@ impl Stream for Scan {
 
 impl ScanCursor {
     fn fetch(self: Box<Self>) -> AbortOnDropHandle<Result<FetchedPage>> {
-        AbortOnDropHandle::new(tokio::spawn(async move { self.page().await }))
+        AbortOnDropHandle::new(tokio::spawn(kvorum_memory::inherit(self.page())))
     }
 
     async fn page(mut self: Box<Self>) -> Result<FetchedPage> {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
@@ -17,6 +17,7 @@ use crate::endpoints::{ApiEndpoint, ENDPOINTS};
 use crate::node::{ConsoleNode, ConsoleRefusal, ConsoleRule};
 use crate::request::{ApiRequest, parse_query};
 use crate::{assets, origin};
+use kvorum_memory::REQUEST_COPIES;
 use kvorum_tls::RemotePeer;
 use kvorum_types::{Error, ErrorKind, Result, limits};
 
@@ -113,6 +114,8 @@ impl Console {
 }
 
 async fn read_body(body: Body, max_bytes: usize) -> Result<Bytes> {
+    let announced_bytes = body.size_hint().upper().and_then(|size_bytes| usize::try_from(size_bytes).ok());
+    kvorum_memory::charge(REQUEST_COPIES * announced_bytes.unwrap_or(max_bytes).min(max_bytes))?;
     let read = tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, max_bytes)).await;
     let late =
         |_| Error::invalid(format!("the request has not arrived within {BODY_TIMEOUT:?}. Nothing was done"));

@@ -18,6 +18,7 @@ use super::group::ReadPoint;
 use super::hibernation::Hibernation;
 use super::keys::RecordKind;
 use super::leadership::leading_token;
+use super::log_cache::LogCacheBudget;
 use super::log_reader::Log;
 use super::log_store::{DEFAULT_CACHE_BYTES, LogStore};
 use super::log_writer::LogWriter;
@@ -44,6 +45,7 @@ const SEARCH_BYTES: u64 = 2 * 1024 * 1024;
 pub(super) struct Env {
     pub engine: SharedEngine,
     pub writer: Arc<LogWriter>,
+    pub log_caches: LogCacheBudget,
     pub transport: Arc<Transport>,
     pub snapshot_sender: Arc<SnapshotSender>,
     pub node_id: NodeId,
@@ -128,6 +130,7 @@ impl RaftCore {
             })??;
             let machine = machine.connect(&env.new_shards, &env.absorbed, &env.row_write_lock);
             let (replica, log) = (machine.replica(), log_store.log());
+            log.cache_budget.get_or_init(|| env.log_caches.clone());
             let machine_dropped = machine.dropped();
             let vote_guard = VoteGuard::new(
                 log.state.lock().vote.is_some() && !bugs::on(Bug::LeaseReadWithoutGuards),

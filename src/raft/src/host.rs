@@ -103,6 +103,7 @@ impl Host {
             let env = Arc::new(Env {
                 engine,
                 writer,
+                log_caches: super::log_cache::LogCacheBudget::new(timing.log_caches_bytes),
                 transport,
                 snapshot_sender,
                 node_id,

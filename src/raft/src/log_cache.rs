@@ -2,8 +2,24 @@
 //! Replication and the state machine rarely have to read entries from disk.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use super::entry::{LogEntry, counted_bytes};
+
+/// The memory for the log caches of all groups on a node. Each open log holds a clone, and gets an equal part.
+#[derive(Clone)]
+pub(super) struct LogCacheBudget(Arc<u64>);
+
+impl LogCacheBudget {
+    pub(super) fn new(size_bytes: u64) -> Self {
+        Self(Arc::new(size_bytes))
+    }
+
+    pub(super) fn part_bytes(&self) -> u64 {
+        // One clone belongs to the node.
+        *self.0 / (Arc::strong_count(&self.0) as u64 - 1).max(1)
+    }
+}
 
 struct CachedEntry {
     entry: LogEntry,
@@ -52,7 +68,12 @@ impl LogCache {
     /// the oldest entries that are on disk.
     pub(super) fn flushed(&mut self, sequence: u64) {
         self.flushed = self.flushed.max(sequence);
-        while self.bytes > self.limit_bytes
+        self.shrink_to(self.limit_bytes);
+    }
+
+    /// Evicts the oldest entries that are on disk, until the cache has at most `size_bytes`.
+    pub(super) fn shrink_to(&mut self, size_bytes: u64) {
+        while self.bytes > size_bytes
             && self.entries.front().is_some_and(|cached| cached.sequence <= self.flushed)
         {
             self.pop_front();
@@ -94,6 +115,15 @@ mod tests {
         let leader = LeaderId { term: 1, node_id: NodeId(1) };
         let payload = EntryPayload::Normal(Payload(Bytes::from(vec![0; 68])));
         LogEntry { log_id: LogId::new(leader, index), payload }
+    }
+
+    #[test]
+    fn the_budget_is_divided_between_the_open_logs() {
+        let budget = LogCacheBudget::new(1200);
+        let mut logs = vec![budget.clone(); 4];
+        assert_eq!(budget.part_bytes(), 300);
+        logs.pop();
+        assert_eq!(budget.part_bytes(), 400);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use futures::Stream;
 use openraft::OptionalSend;
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use super::TypeConfig;
 use super::entry::{self, LogEntry, LogId};
-use super::log_cache::LogCache;
+use super::log_cache::{LogCache, LogCacheBudget};
 use super::records::{AppliedRecord, Vote};
 use super::segments::{LogChange, LogSummary, SegmentLog};
 use kvorum_storage::engine::{Durability, SharedEngine, WriteBatch};
@@ -52,6 +52,8 @@ pub struct Log {
     pub(super) engine: SharedEngine,
     segments: Arc<SegmentLog>,
     pub(super) state: Mutex<LogState>,
+    /// If set, limits the cache in addition to its own size.
+    pub(super) cache_budget: OnceLock<LogCacheBudget>,
 }
 
 impl Log {
@@ -89,7 +91,13 @@ impl Log {
             vote,
             cache: LogCache::new(cache_bytes),
         };
-        let log = Arc::new(Self { group, engine, segments, state: Mutex::new(state) });
+        let log = Arc::new(Self {
+            group,
+            engine,
+            segments,
+            state: Mutex::new(state),
+            cache_budget: OnceLock::new(),
+        });
         if let Some(applied) = applied.and_then(|applied| applied.last_log_id) {
             log.repair(applied)?;
         }
@@ -183,7 +191,9 @@ impl Log {
     }
 
     pub(super) fn flushed(&self, sequence: u64) {
-        self.state.lock().cache.flushed(sequence);
+        let cache = &mut self.state.lock().cache;
+        cache.flushed(sequence);
+        cache.shrink_to(self.cache_budget.get().map_or(u64::MAX, LogCacheBudget::part_bytes));
     }
 
     /// Removes the entries up to and including `upto` from memory. The caller must then remove the entries

@@ -44,6 +44,8 @@ pub struct Timing {
     pub snapshot_stall: Duration,
     /// The maximum total rate at which this node sends snapshots, in bytes per second.
     pub snapshot_bytes_per_s: u64,
+    /// The total size of the log caches of all replicas on the node, in bytes.
+    pub log_caches_bytes: u64,
 }
 
 impl Default for Timing {
@@ -65,6 +67,7 @@ impl Default for Timing {
             reconnect_max: Duration::from_secs(1),
             snapshot_stall: Duration::from_secs(30),
             snapshot_bytes_per_s: 64 * 1024 * 1024,
+            log_caches_bytes: 64 * 1024 * 1024,
         }
     }
 }

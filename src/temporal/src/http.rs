@@ -5,28 +5,26 @@ use std::io::Read;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::Bytes;
 use http_body::Frame;
-use http_body_util::{BodyExt, StreamBody};
+use http_body_util::StreamBody;
 use prost::Message;
-use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response, header};
 use tonic::{Code, Status};
 
-use crate::methods::{FRAME_HEADER_BYTES, TemporalMethod};
+use crate::methods::TemporalMethod;
 use crate::service::TemporalApi;
+use kvorum_memory::{CallMemory, DecodeCosts, MessageReader, REQUEST_COPIES, ReceiveError};
+use kvorum_types::Error;
 use kvorum_workflow::api::RpcStatus;
 use kvorum_workflow::limits::MAX_REQUEST_BYTES;
 use kvorum_workflow::{ApiCode, ApiError, ApiResult};
 
-/// The time within which a request must arrive.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// A larger message is decompressed on a thread for blocking work.
+const MAX_INLINE_BYTES: usize = 32 * 1024;
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
-
-/// The memory for the requests of all calls in progress, in bytes.
-static REQUEST_MEMORY: Semaphore = Semaphore::const_new(256 * 1024 * 1024);
 
 impl TemporalApi {
     /// Handles an HTTP/2 request.
@@ -53,32 +51,51 @@ impl TemporalApi {
         let deadline = text("grpc-timeout").and_then(parse_timeout).map(|timeout| Instant::now() + timeout);
         let method = TemporalMethod::find(head.uri.path())?;
         let caller = self.node.admit(&head.extensions, text("authorization"), method.path).await?;
-        let late =
-            |_| ApiError::new(ApiCode::DeadlineExceeded, "the request has not arrived within a minute");
-        let (frame, mut memory) = timeout(REQUEST_TIMEOUT, read_frame(body)).await.map_err(late)??;
-        let request = unframe(frame, text("grpc-encoding"))?;
-        reserve(&mut memory, request.len())?;
-        check_field_count(&request)?;
+        let request = receive(body, text("grpc-encoding"), method.path).await?;
         self.serve(caller, method, &request, deadline).await
     }
 }
 
-type RequestPermit = Option<SemaphorePermit<'static>>;
-
-/// Reserves memory for a request that has grown to `size_bytes`. Small requests need none, so that large ones can't block them.
-fn reserve(permit: &mut RequestPermit, size_bytes: usize) -> ApiResult<()> {
-    const SMALL_BYTES: usize = 8 * 1024;
-    let reserved_bytes = SMALL_BYTES + permit.as_ref().map_or(0, SemaphorePermit::num_permits);
-    let Some(more_bytes) = size_bytes.checked_sub(reserved_bytes) else { return Ok(()) };
-    let exhausted = |_| {
-        ApiError::new(ApiCode::ResourceExhausted, "the node has no memory for more requests: retry later")
-    };
-    let more = REQUEST_MEMORY.try_acquire_many(more_bytes as u32).map_err(exhausted)?;
-    match permit {
-        Some(permit) => permit.merge(more),
-        None => *permit = Some(more),
+/// Receives a request, and reserves the memory for decoding and executing it until the call ends.
+async fn receive(body: Body, encoding: Option<&str>, path: &str) -> ApiResult<Bytes> {
+    static COSTS: LazyLock<kvorum_types::Result<DecodeCosts>> =
+        LazyLock::new(|| DecodeCosts::new(&[include_bytes!(env!("TEMPORAL_DESCRIPTORS"))]));
+    let call = CallMemory::current();
+    let received = MessageReader::new(body, MAX_REQUEST_BYTES).only_message(&call).await;
+    let received = received.map_err(|error| match error {
+        ReceiveError::TooLarge(size_bytes) => too_large(size_bytes),
+        ReceiveError::Refused(error) => refused(error),
+        ReceiveError::Late => ApiError::new(ApiCode::DeadlineExceeded, "the request has not arrived in time"),
+        ReceiveError::Malformed => malformed(),
+        ReceiveError::Body(status) => ApiError::new(ApiCode::Unavailable, status.message()),
+    })?;
+    let (is_compressed, mut request, mut memory) =
+        (received.is_compressed(), received.message(), received.memory);
+    if is_compressed {
+        let size_bytes = inflated_bytes(&request, encoding)?;
+        memory.grow(REQUEST_COPIES * size_bytes).map_err(refused)?;
+        (request, memory) = if size_bytes.max(request.len()) <= MAX_INLINE_BYTES {
+            (inflate(&request, size_bytes)?, memory)
+        } else {
+            let inflated =
+                tokio::task::spawn_blocking(move || ApiResult::Ok((inflate(&request, size_bytes)?, memory)));
+            inflated.await.map_err(|error| ApiError::new(ApiCode::Unavailable, error.to_string()))??
+        };
     }
-    Ok(())
+    check_field_count(&request)?;
+    if let Some(cost) = COSTS.as_ref().map_err(Error::clone)?.request(path) {
+        memory.grow(cost.decoded_bytes(&request)?).map_err(refused)?;
+    }
+    call.keep(memory);
+    Ok(request)
+}
+
+fn refused(error: Error) -> ApiError {
+    if error.overloaded { ApiError::new(ApiCode::ResourceExhausted, error.message) } else { error.into() }
+}
+
+fn malformed() -> ApiError {
+    ApiError::invalid("the request must consist of one gRPC message")
 }
 
 /// Limits the number of commands, messages and links in a request. Each needs much more memory than its encoding.
@@ -105,43 +122,25 @@ fn too_large(size_bytes: usize) -> ApiError {
     )
 }
 
-async fn read_frame(mut body: Body) -> ApiResult<(Bytes, RequestPermit)> {
-    let (mut frame, mut memory) = (BytesMut::new(), None);
-    while let Some(part) = body.frame().await {
-        let part = part.map_err(|status| ApiError::new(ApiCode::Unavailable, status.message()))?;
-        let Some(data) = part.data_ref() else { continue };
-        reserve(&mut memory, frame.len() + data.len())?;
-        frame.extend_from_slice(data);
-        let announced_bytes =
-            frame.get(1..FRAME_HEADER_BYTES).map_or(0, |mut length| length.get_u32() as usize);
-        match announced_bytes.max(frame.len().saturating_sub(FRAME_HEADER_BYTES)) {
-            size_bytes if size_bytes > MAX_REQUEST_BYTES => return Err(too_large(size_bytes)),
-            _ => {}
-        }
+/// Returns the size that a compressed message announces in its last four bytes.
+fn inflated_bytes(compressed: &[u8], encoding: Option<&str>) -> ApiResult<usize> {
+    match (encoding, compressed.last_chunk().map(|size| u32::from_le_bytes(*size) as usize)) {
+        (Some("gzip"), Some(size_bytes @ 0..=MAX_REQUEST_BYTES)) => Ok(size_bytes),
+        (Some("gzip"), Some(size_bytes)) => Err(too_large(size_bytes)),
+        (Some("gzip") | None, _) => Err(malformed()),
+        (Some(other), _) => Err(ApiError::unimplemented(&format!("the compression {other:?}"))),
     }
-    Ok((frame.freeze(), memory))
 }
 
-fn unframe(mut frame: Bytes, encoding: Option<&str>) -> ApiResult<Bytes> {
-    let header = frame.try_get_u8().and_then(|flag| Ok((flag, frame.try_get_u32()? as usize)));
-    match (header, encoding) {
-        (Ok((0, length)), _) if length == frame.len() => Ok(frame),
-        (Ok((1, length)), Some("gzip")) if length == frame.len() => {
-            let mut message = Vec::new();
-            let read = flate2::read::GzDecoder::new(&frame[..])
-                .take(MAX_REQUEST_BYTES as u64 + 1)
-                .read_to_end(&mut message);
-            match read
-                .map_err(|error| ApiError::invalid(format!("the compressed request is damaged: {error}")))?
-            {
-                0..=MAX_REQUEST_BYTES => Ok(message.into()),
-                size_bytes => Err(too_large(size_bytes)),
-            }
-        }
-        (Ok((1, _)), Some(other)) if other != "gzip" => {
-            Err(ApiError::unimplemented(&format!("the compression {other:?}")))
-        }
-        _ => Err(ApiError::invalid("the request must consist of one gRPC message")),
+fn inflate(compressed: &[u8], size_bytes: usize) -> ApiResult<Bytes> {
+    let damaged =
+        |why: &dyn std::fmt::Display| ApiError::invalid(format!("the compressed request is damaged: {why}"));
+    let mut message = Vec::with_capacity(size_bytes + 1);
+    let read = flate2::read::GzDecoder::new(compressed).take(size_bytes as u64 + 1).read_to_end(&mut message);
+    if read.map_err(|error| damaged(&error))? == size_bytes {
+        Ok(message.into())
+    } else {
+        Err(damaged(&"its size is wrong"))
     }
 }
 
@@ -197,7 +196,14 @@ mod tests {
 
     #[test]
     fn a_request_is_one_plain_or_compressed_message() {
-        let code = |frame, encoding| unframe(frame, encoding).map_err(|error| error.code);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
+        let code = |frame: Bytes, encoding| {
+            let body = Body::new(http_body_util::Full::new(frame));
+            runtime.block_on(receive(body, encoding, "")).map_err(|error| error.code)
+        };
+        let mut understated = gzip(&[0; 1000]);
+        understated.splice(understated.len() - 4.., [1, 0, 0, 0]);
+        assert_eq!(code(frame(1, &understated), Some("gzip")), Err(ApiCode::InvalidArgument));
         assert_eq!(code(frame(0, b"abc"), None), Ok("abc".into()));
         assert_eq!(code(frame(1, &gzip(b"abc")), Some("gzip")), Ok("abc".into()));
         assert_eq!(

@@ -2,14 +2,19 @@
 
 /// Registers the help texts with the installed metrics recorder.
 pub fn register() {
-    for (name, help) in GAUGES {
+    for &(name, help) in GAUGES {
         metrics::describe_gauge!(name, help);
     }
-    for (name, help) in COUNTERS {
+    for &(name, help) in COUNTERS {
         metrics::describe_counter!(name, help);
     }
     // Prometheus can't see the increase from a missing counter to its first value, so alerts need the zero.
-    for name in ["kvorum_audit_errors_total", "kvorum_denied_requests_total", "kvorum_txn_recoveries_total"] {
+    for name in [
+        "kvorum_audit_errors_total",
+        "kvorum_command_panics_total",
+        "kvorum_denied_requests_total",
+        "kvorum_txn_recoveries_total",
+    ] {
         metrics::counter!(name).increment(0);
     }
     metrics::describe_histogram!(
@@ -22,7 +27,7 @@ pub fn register() {
     );
 }
 
-const GAUGES: [(&str, &str); 30] = [
+const GAUGES: &[(&str, &str)] = &[
     ("kvorum_leases", "Number of leases. Only the leader of the system shard reports them."),
     ("kvorum_workflows_in_memory", "Number of Temporal workflows that this node has in memory."),
     ("kvorum_workflow_timers", "Number of workflows and schedules that wait for a time."),
@@ -37,6 +42,9 @@ const GAUGES: [(&str, &str); 30] = [
     ),
     ("kvorum_ready", "1 if the node can serve requests, otherwise 0."),
     ("kvorum_uptime_seconds", "Time since the node started."),
+    ("kvorum_memory_limit_bytes", "Memory limit of the node."),
+    ("kvorum_memory_budget_bytes", "Size of each part of the memory limit."),
+    ("kvorum_memory_used_bytes", "Memory that calls and connections have reserved, by purpose."),
     ("kvorum_store_bytes", "Size of the node's database."),
     ("kvorum_async_tasks", "Number of asynchronous tasks in the node's process."),
     ("kvorum_replicas", "Number of replicas on this node."),
@@ -70,7 +78,7 @@ const GAUGES: [(&str, &str); 30] = [
     ("kvorum_saga_tasks_ready", "Number of saga tasks that wait for a worker."),
 ];
 
-const COUNTERS: [(&str, &str); 12] = [
+const COUNTERS: &[(&str, &str)] = &[
     ("kvorum_temporal_calls_total", "Number of calls of the Temporal API, by gRPC code."),
     ("kvorum_etcd_calls_total", "Number of calls of the etcd API, by gRPC code."),
     ("kvorum_requests_total", "Number of requests by kind and outcome."),
@@ -79,6 +87,12 @@ const COUNTERS: [(&str, &str); 12] = [
         "Number of requests that took longer than the threshold for slow requests.",
     ),
     ("kvorum_denied_requests_total", "Number of requests with wrong credentials or without a permission."),
+    (
+        "kvorum_unread_responses_total",
+        "Number of calls that were cancelled because their clients did not read.",
+    ),
+    ("kvorum_command_rows_read_total", "Number of stored rows that this node has read to evaluate commands."),
+    ("kvorum_command_panics_total", "Number of commands that failed because of a bug in their evaluation."),
     ("kvorum_audit_errors_total", "Number of failures to write to the audit log."),
     ("kvorum_reads_total", "Number of reads by consistency level and role of the replica."),
     ("kvorum_internal_reads_total", "Number of reads by sagas and indexes."),

@@ -42,8 +42,9 @@ impl Listener for HttpListener {
                 if let Some(Err(error)) = self.tls.as_ref().map(Acceptor::reload) {
                     tracing::debug!(%error, "using the previous certificates for HTTP");
                 }
-                if let Err(error) = SockRef::from(&stream).set_tcp_keepalive(&KEEP_ALIVE) {
-                    tracing::debug!(%error, "can't enable TCP keepalive");
+                let keep_alive = SockRef::from(&stream).set_tcp_keepalive(&KEEP_ALIVE);
+                if let Err(error) = keep_alive.and_then(|()| crate::node::configure_socket(&stream)) {
+                    tracing::debug!(%error, "can't set the options of a socket");
                 }
                 let stream = ServerStream::new(stream, addr, self.tls.as_ref(), HttpVersion::Http1);
                 self.open.push(Arc::downgrade(stream.peer()));

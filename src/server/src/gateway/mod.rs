@@ -34,9 +34,9 @@ use serde_json::json;
 use tokio::net::TcpListener;
 
 use self::listener::{HttpListener, HttpPeer};
-use kvorum_console::Console;
+use crate::node::NodeHandle;
 use kvorum_rpc::v1::GetStatusReply;
-use kvorum_tls::{Acceptor, RemotePeer};
+use kvorum_tls::Acceptor;
 use kvorum_types::{Error, ErrorKind, Result};
 
 pub use status::{not_ready_reasons, status_json};
@@ -47,17 +47,8 @@ pub trait StatusSource: Send + Sync + 'static {
     /// Returns the node's current status, or `Unavailable` while the node starts.
     fn status(&self) -> BoxFuture<'_, Result<GetStatusReply>>;
 
-    /// Returns the node's console, or `Unavailable` while the node starts.
-    fn console(&self) -> Result<&Console>;
-
-    /// Checks that the sender of a request for `path` may use it. `authorization` is the header of this name. Called
-    /// only if the listener uses TLS.
-    fn authorize<'a>(
-        &'a self,
-        peer: &'a RemotePeer,
-        authorization: Option<&'a str>,
-        path: &'a str,
-    ) -> BoxFuture<'a, Result<()>>;
+    /// Returns the node, or `Unavailable` while it starts.
+    fn node(&self) -> Result<&NodeHandle>;
 }
 
 #[derive(Clone)]
@@ -86,7 +77,9 @@ pub async fn serve(
         router = router.layer(middleware::from_fn_with_state(gateway.clone(), authorize));
     }
     // The layer above doesn't apply to a fallback that is added after it.
-    run(HttpListener::new(listener, tls), router.fallback(console).with_state(gateway), shutdown).await
+    let router =
+        router.fallback(console).layer(middleware::from_fn_with_state(gateway.clone(), limit_memory));
+    run(HttpListener::new(listener, tls), router.with_state(gateway), shutdown).await
 }
 
 /// Serves `/healthz` and `/readyz` without TLS and credentials. The replies have only a status code.
@@ -132,6 +125,11 @@ pub fn paths() -> Vec<&'static str> {
     routes().into_iter().map(|(path, _)| path).collect()
 }
 
+async fn limit_memory(State(gateway): State<Gateway>, request: Request, next: Next) -> Response {
+    let Ok(node) = gateway.source.node() else { return next.run(request).await };
+    node.serve(async { next.run(request).await.map(tonic::body::Body::new) }).await.map(axum::body::Body::new)
+}
+
 async fn authorize(
     State(gateway): State<Gateway>,
     ConnectInfo(HttpPeer(peer)): ConnectInfo<HttpPeer>,
@@ -141,7 +139,8 @@ async fn authorize(
     let (head, body) = request.into_parts();
     let authorization =
         head.headers.get(header::AUTHORIZATION).map(|value| value.to_str().unwrap_or_default());
-    match gateway.source.authorize(&peer, authorization, head.uri.path()).await {
+    let authorized = async { gateway.source.node()?.authorize(&peer, authorization, head.uri.path()).await };
+    match authorized.await {
         Ok(()) => next.run(Request::from_parts(head, body)).await,
         Err(error) if error.kind != ErrorKind::Denied => {
             error_response(StatusCode::SERVICE_UNAVAILABLE, &error)
@@ -159,8 +158,8 @@ async fn console(
     ConnectInfo(HttpPeer(peer)): ConnectInfo<HttpPeer>,
     request: Request,
 ) -> Response {
-    match gateway.source.console() {
-        Ok(console) => console.handle(&peer, request).await,
+    match gateway.source.node() {
+        Ok(node) => node.console().handle(&peer, request).await,
         Err(error) => error_response(StatusCode::SERVICE_UNAVAILABLE, &error),
     }
 }
@@ -212,12 +211,8 @@ mod tests {
             Box::pin(async { self.0.clone() })
         }
 
-        fn console(&self) -> Result<&Console> {
+        fn node(&self) -> Result<&NodeHandle> {
             Err(Error::unavailable("there is no console"))
-        }
-
-        fn authorize(&self, _: &RemotePeer, _: Option<&str>, _: &str) -> BoxFuture<'static, Result<()>> {
-            panic!("credentials must not be checked without TLS")
         }
     }
 

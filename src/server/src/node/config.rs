@@ -57,7 +57,7 @@ pub struct NodeConfig {
     pub insecure: bool,
     /// The file of the audit log. The default is `audit.log` in the data directory.
     pub audit_log: Option<PathBuf>,
-    /// The maximum number of writes in progress, and also of gRPC calls outside of sessions. Further requests are
+    /// The maximum number of writes in progress, and also of calls for data outside of sessions. Further requests are
     /// rejected with a recommended pause.
     pub max_requests: u32,
     /// Requests that take at least this long are logged, with the reason.
@@ -65,10 +65,8 @@ pub struct NodeConfig {
     /// The share of requests for which the node starts a trace, from 0 to 1. Requests that are already part of a
     /// trace are always traced. Has no effect unless the process exports traces.
     pub trace_ratio: f64,
-    /// The maximum total size of the commands that are queued on this node, in bytes.
-    pub admission_bytes: usize,
-    /// The size of the cache for blocks read from disk, in bytes.
-    pub block_cache_bytes: usize,
+    /// The memory limit of the node in MiB, at least 512. Its caches and the calls on all ports draw from it.
+    pub memory_mib: u64,
     /// How long the changelog and old versions are kept.
     pub changelog: ChangelogRetention,
     /// How often the replicas of each shard are compared.
@@ -107,8 +105,7 @@ impl NodeConfig {
             max_requests: 16 * 1024,
             slow_request: Duration::from_secs(1),
             trace_ratio: 0.0,
-            admission_bytes: 128 * 1024 * 1024,
-            block_cache_bytes: 96 * 1024 * 1024,
+            memory_mib: 1024,
             changelog: ChangelogRetention::default(),
             compare_interval: Duration::from_secs(24 * 3600),
             max_disk_bytes: None,

@@ -22,10 +22,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::transport::server::Connected;
 
+use super::memory_plan::CONNECTION_BYTES;
+use kvorum_memory::{MemoryAccount, MemoryLimit, Purpose, Reservation};
 use kvorum_tls::{Acceptor, HttpVersion, RemotePeer, ServerStream};
 use kvorum_types::Result;
 
-/// The maximum number of connections. The actual limit is lower if the process can open only a few files.
+/// The maximum number of connections. The actual limit is lower if the process can open only a few files, or has little
+/// memory.
 const MAX_CONNECTIONS: usize = 16 * 1024;
 /// The limit on open files that a node requests from the operating system.
 const TARGET_FILES: u64 = 64 * 1024;
@@ -33,6 +36,9 @@ const TARGET_FILES: u64 = 64 * 1024;
 const MAX_STORE_FILES: usize = 1024;
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 const PREFACE_BYTES: usize = 24;
+/// A connection is closed if its client accepts no data for this time.
+#[cfg(target_os = "linux")]
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -80,36 +86,71 @@ impl FileBudget {
     }
 }
 
+/// The connections that a node can still accept, on all gRPC ports together.
+#[derive(Clone)]
+pub struct ConnectionSlots {
+    permits: Arc<Semaphore>,
+    memory: Arc<MemoryLimit>,
+}
+
+impl ConnectionSlots {
+    pub fn new(count: usize, memory: Arc<MemoryLimit>) -> Self {
+        Self { permits: Arc::new(Semaphore::new(count)), memory }
+    }
+
+    fn take(&self) -> Option<ConnectionSlot> {
+        let _permit = self.permits.clone().try_acquire_owned().ok()?;
+        let mut buffers = self.memory.node_account().reservation(Purpose::Connections);
+        buffers.force_size(CONNECTION_BYTES);
+        Some(ConnectionSlot { _permit, _buffers: buffers, account: self.memory.connection_account() })
+    }
+}
+
+struct ConnectionSlot {
+    _permit: OwnedSemaphorePermit,
+    _buffers: Reservation,
+    account: MemoryAccount,
+}
+
+/// Sets the options of an accepted socket. The operating system closes it if its client accepts no more data. That
+/// frees the pieces of responses that the HTTP server has already taken.
+pub fn configure_socket(stream: &TcpStream) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    socket2::SockRef::from(stream).set_tcp_user_timeout(Some(WRITE_TIMEOUT))?;
+    stream.set_nodelay(true)
+}
+
 /// An accepted connection. It counts towards the maximum number of connections until it is dropped.
 pub struct IncomingConnection {
     stream: ServerStream,
-    _permit: OwnedSemaphorePermit,
+    slot: ConnectionSlot,
     /// The number of bytes of the HTTP/2 preface that are still missing, and the deadline for receiving them.
     /// `None` when the preface is complete.
     preface: Option<(usize, Pin<Box<Sleep>>)>,
 }
 
-/// Returns a stream of accepted connections. Each open connection holds one of the `permits`. The stream never
+/// Returns a stream of accepted connections. Each open connection holds one of the `slots`. The stream never
 /// ends.
 pub fn incoming(
     listener: TcpListener,
     tls: Option<Acceptor>,
     version: HttpVersion,
-    permits: Arc<Semaphore>,
+    slots: ConnectionSlots,
 ) -> impl Stream<Item = io::Result<IncomingConnection>> {
     async_stream::stream! {
         let mut last_warning: Option<Instant> = None;
         loop {
             let reason = match listener.accept().await {
-                Ok(accepted) => match permits.clone().try_acquire_owned() {
-                    Ok(permit) => {
-                        yield connection(accepted, (tls.as_ref(), version), permit, PREFACE_TIMEOUT);
+                Ok(accepted) => match slots.take() {
+                    Some(slot) => {
+                        yield connection(accepted, (tls.as_ref(), version), slot, PREFACE_TIMEOUT);
                         continue;
                     }
                     // Dropping `stream` closes the connection, so that the client can immediately try another
                     // node.
-                    Err(_) => format!(
-                        "the limit of connections is reached ({MAX_CONNECTIONS}, or less with a low `ulimit -n`)"
+                    None => format!(
+                        "the limit of connections is reached ({MAX_CONNECTIONS}, or less with a low `ulimit -n` or \
+                         --memory-mib)"
                     ),
                 },
                 Err(error) if is_connection_error(&error) => continue,
@@ -133,13 +174,13 @@ pub fn incoming(
 fn connection(
     (stream, addr): (TcpStream, SocketAddr),
     (tls, version): (Option<&Acceptor>, HttpVersion),
-    permit: OwnedSemaphorePermit,
+    slot: ConnectionSlot,
     preface_timeout: Duration,
 ) -> io::Result<IncomingConnection> {
-    stream.set_nodelay(true)?;
+    configure_socket(&stream)?;
     let stream = ServerStream::new(stream, addr, tls, version);
     let preface = Some((PREFACE_BYTES, Box::pin(sleep(preface_timeout))));
-    Ok(IncomingConnection { stream, _permit: permit, preface })
+    Ok(IncomingConnection { stream, slot, preface })
 }
 
 /// Whether an error of `accept` affects only one connection, for example because the client has already
@@ -153,6 +194,8 @@ fn is_connection_error(error: &io::Error) -> bool {
 #[derive(Clone)]
 pub struct ConnectionInfo {
     pub peer: Arc<RemotePeer>,
+    /// Without TLS, the memory of the calls counts towards this account.
+    pub account: MemoryAccount,
     /// For each user of the connection, a value that is dropped when the connection is closed.
     attached: Arc<Mutex<HashMap<String, Box<dyn Send>>>>,
 }
@@ -177,7 +220,11 @@ impl Connected for IncomingConnection {
     type ConnectInfo = ConnectionInfo;
 
     fn connect_info(&self) -> ConnectionInfo {
-        ConnectionInfo { peer: self.stream.peer().clone(), attached: Arc::default() }
+        ConnectionInfo {
+            peer: self.stream.peer().clone(),
+            account: self.slot.account.clone(),
+            attached: Arc::default(),
+        }
     }
 }
 
@@ -248,6 +295,10 @@ mod tests {
 
     use super::*;
 
+    fn two_slots() -> ConnectionSlots {
+        ConnectionSlots::new(2, Arc::new(MemoryLimit::new(1 << 30)))
+    }
+
     #[test]
     fn files_are_distributed_between_store_and_connections() {
         let distribute = |files| {
@@ -264,8 +315,7 @@ mod tests {
     async fn connections_over_the_limit_are_closed_until_others_end() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let addr = listener.local_addr().expect("bound");
-        let mut accepted =
-            Box::pin(incoming(listener, None, HttpVersion::Http2, Arc::new(Semaphore::new(2))));
+        let mut accepted = Box::pin(incoming(listener, None, HttpVersion::Http2, two_slots()));
         let mut clients = Vec::new();
         let mut connections = Vec::new();
         for _ in 0..2 {
@@ -287,21 +337,21 @@ mod tests {
     async fn a_connection_without_a_preface_times_out() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let addr = listener.local_addr().expect("bound");
-        let permits = Arc::new(Semaphore::new(2));
+        let slots = two_slots();
         let mut client = TcpStream::connect(addr).await.expect("connected");
         let accepted = listener.accept().await.expect("accepted");
-        let permit = permits.clone().try_acquire_owned().expect("a permit");
+        let permit = slots.take().expect("a slot");
         let mut silent = connection(accepted, (None, HttpVersion::Http2), permit, Duration::from_millis(1))
             .expect("a connection");
         client.write_all(&[1; PREFACE_BYTES - 1]).await.expect("written");
         let error = silent.read_exact(&mut [0; PREFACE_BYTES]).await.expect_err("one byte is missing");
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         drop(silent);
-        assert_eq!(permits.available_permits(), 2, "the permit is returned");
+        assert_eq!(slots.permits.available_permits(), 2, "the permit is returned");
 
         let mut client = TcpStream::connect(addr).await.expect("connected");
         let accepted = listener.accept().await.expect("accepted");
-        let permit = permits.clone().try_acquire_owned().expect("a permit");
+        let permit = slots.take().expect("a slot");
         let mut active =
             connection(accepted, (None, HttpVersion::Http2), permit, PREFACE_TIMEOUT).expect("a connection");
         client.write_all(&[1; PREFACE_BYTES]).await.expect("written");

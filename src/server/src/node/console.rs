@@ -10,10 +10,12 @@ use prost::Message;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use super::access::{UserRights, lacks};
-use super::authentication::{self, Rejection, RouteRule};
-use super::caller::{Caller, Principal};
+use super::access::{QuotaPermit, UserRights, lacks};
+use super::admission::{self, AdmittedCall, CallOrigin, CallRoute};
+use super::authentication::{Rejection, RouteRule};
+use super::caller::Caller;
 use super::core::NodeCore;
+use super::overload::CallClass;
 use super::services::AccessService;
 use super::temporal::AdmittedTemporalCall;
 use super::{placement, samples};
@@ -44,19 +46,17 @@ impl ConsoleNode for ConsoleHost {
         path: &'static str,
         rule: ConsoleRule,
     ) -> Result<Arc<dyn ConsoleCaller>, ConsoleRefusal> {
-        let route_rule = match rule {
-            ConsoleRule::Login => RouteRule::Login,
-            ConsoleRule::AnyGrant => RouteRule::AnyGrant,
-            ConsoleRule::ReadCluster => RouteRule::Cluster(AccessLevel::Read),
+        let (rule, class) = match rule {
+            ConsoleRule::Login => (RouteRule::Login, CallClass::Login),
+            ConsoleRule::AnyGrant => (RouteRule::AnyGrant, CallClass::Other),
+            ConsoleRule::ReadCluster => (RouteRule::Cluster(AccessLevel::Read), CallClass::Other),
         };
-        let admitted = authentication::admit(&self.core, peer, authorization, (path, route_rule)).await;
-        let (caller, user) = admitted.map_err(|rejection| match rejection {
+        let origin = CallOrigin { peer, connection: None, authorization };
+        let admitted = admission::admit(&self.core, origin, CallRoute { path, rule, class }).await;
+        let AdmittedCall { caller, user, permit } = admitted.map_err(|rejection| match rejection {
             Rejection::Unauthenticated(error) => ConsoleRefusal::Unauthenticated(error),
             Rejection::Other(error) => ConsoleRefusal::Other(error),
         })?;
-        if let Principal::User { .. } = caller.principal {
-            self.core.gate()?.quotas().count_request(&user)?;
-        }
         Ok(Arc::new(AdmittedConsoleCall {
             core: self.core.clone(),
             access: self.access.clone(),
@@ -64,6 +64,7 @@ impl ConsoleNode for ConsoleHost {
             path,
             caller,
             user,
+            _permit: permit,
         }))
     }
 
@@ -110,6 +111,7 @@ struct AdmittedConsoleCall {
     path: &'static str,
     caller: Caller,
     user: Arc<UserRights>,
+    _permit: Option<QuotaPermit>,
 }
 
 #[tonic::async_trait]

@@ -13,7 +13,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
@@ -25,11 +25,15 @@ use super::gate::RequestGate;
 use super::identity::{self, Identity, Membership};
 use super::link::{LocalNode, NodeDialer};
 use super::member::Member;
+use super::memory_plan::MemoryPlan;
+use super::overload::CallLimits;
+use super::responses::OpenResponses;
 use super::running_member::{MemberNetwork, RunningMember};
 use super::security::NodeSecurity;
 use super::store::OpenStore;
 use super::{foreign_cluster, peer_client, placement, registration, status};
 use kvorum_client::{Client, GrpcDialer};
+use kvorum_memory::MemoryLimit;
 use kvorum_raft::{self as raft, SegmentDirectory, task};
 use kvorum_rpc::{convert, internal::v1 as internal, v1};
 use kvorum_storage::engine::{Durability, Family, SharedEngine, WriteBatch};
@@ -37,8 +41,6 @@ use kvorum_types::{ClusterId, ClusterVersion, Error, ErrorKind, KeyRange, NodeId
 
 /// How long `init` waits for the new shards to elect their leaders.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
-/// The maximum total size of all session requests that a node processes at the same time, in KiB.
-const MAX_SESSION_KIB: usize = 256 * 1024;
 const SETTINGS_RETRY_DELAY: Duration = Duration::from_millis(50);
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -60,8 +62,9 @@ pub struct NodeCore {
     member: watch::Sender<Option<Arc<RunningMember>>>,
     /// Held while this node bootstraps or joins a cluster.
     membership_change: tokio::sync::Mutex<()>,
-    /// Limits the memory for the requests of sessions. Has one permit for each available KiB.
-    session_memory: Arc<Semaphore>,
+    memory: Arc<MemoryLimit>,
+    call_limits: CallLimits,
+    responses: OpenResponses,
     started: Instant,
     stopping: CancellationToken,
 }
@@ -77,6 +80,9 @@ impl NodeCore {
         own: NodeRecord,
     ) -> Arc<Self> {
         Arc::new(Self {
+            memory: Arc::new(MemoryLimit::new(MemoryPlan::new(config.memory_mib).calls_bytes)),
+            call_limits: CallLimits::new(config.max_requests),
+            responses: OpenResponses::default(),
             config,
             security,
             engine: store.engine,
@@ -86,7 +92,6 @@ impl NodeCore {
             own,
             member: watch::Sender::new(None),
             membership_change: tokio::sync::Mutex::new(()),
-            session_memory: Arc::new(Semaphore::new(MAX_SESSION_KIB)),
             started: Instant::now(),
             stopping: CancellationToken::new(),
         })
@@ -193,9 +198,17 @@ impl NodeCore {
         }
     }
 
-    /// Reserves `kib` KiB of memory for a request of a session. Waits until this amount is available.
-    pub async fn reserve_session_memory(&self, kib: usize) -> Option<OwnedSemaphorePermit> {
-        self.session_memory.clone().acquire_many_owned(kib.min(MAX_SESSION_KIB) as u32).await.ok()
+    /// The memory for the calls on all ports.
+    pub fn memory(&self) -> &Arc<MemoryLimit> {
+        &self.memory
+    }
+
+    pub fn call_limits(&self) -> &CallLimits {
+        &self.call_limits
+    }
+
+    pub fn responses(&self) -> &OpenResponses {
+        &self.responses
     }
 
     /// A token that is cancelled when the node starts to shut down.
@@ -361,8 +374,9 @@ impl NodeCore {
         let peers = peers.into_iter().filter(|peer| peer.id != record.id).collect();
         let node: Weak<dyn LocalNode> = Arc::<Self>::downgrade(self);
         let others = GrpcDialer::new(self.config.tls.clone(), None)?;
-        let dialer = Arc::new(NodeDialer::new(node, self.own.grpc_addr.clone(), others));
-        let network = MemberNetwork { dialer, security: self.security.clone() };
+        let dialer = Arc::new(NodeDialer::new(node, self.own.grpc_addr.clone(), others, self.memory.clone()));
+        let caches = kvorum_runtime::CacheBudget::new(self.memory.node_account());
+        let network = MemberNetwork { dialer, security: self.security.clone(), caches };
         let (engine, log, cluster) = (self.engine.clone(), self.log.clone(), membership.cluster_id);
         let running =
             RunningMember::start(engine, log, cluster, record, peers, &self.config, network).await?;

@@ -93,7 +93,7 @@ impl Embedded {
         let served = super::temporal::serve(
             self.core.clone(),
             listener,
-            Arc::new(tokio::sync::Semaphore::new(MAX_CONNECTIONS)),
+            super::connections::ConnectionSlots::new(MAX_CONNECTIONS, self.core.memory().clone()),
         );
         // Don't wait for workers to disconnect when the store is closed.
         kvorum_raft::task::spawn(self.core.stopping().clone().run_until_cancelled_owned(async {

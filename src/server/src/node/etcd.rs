@@ -7,18 +7,17 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::codegen::http::Extensions;
-use tonic::transport::Server;
 
 use super::access::{self, QuotaPermit};
-use super::authentication::{self, MAX_LOGINS, Rejection, RouteRule};
+use super::admission::{self, CallOrigin, CallRoute};
+use super::authentication::{Rejection, RouteRule};
 use super::caller::{Caller, Principal};
-use super::connections::{self, ConnectionInfo};
+use super::connections::{self, ConnectionSlots};
 use super::core::NodeCore;
 use super::etcd_record::{self, EtcdRecordCall};
-use super::overload::ConcurrencyLimit;
+use super::overload::CallClass;
 use super::services::AccessService;
 use kvorum_client::Client;
 use kvorum_core::access::AccessLevel;
@@ -30,8 +29,6 @@ use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
 
 /// The maximum number of concurrent calls in one connection. Kubernetes opens a stream for each watch.
 const MAX_STREAMS: u32 = 16 * 1024;
-/// The maximum number of streams and waiting locks in all connections.
-const MAX_WAITS: u32 = 64 * 1024;
 const KEEP_ALIVE: Duration = Duration::from_secs(20);
 const ADVERTISE_PAUSE: Duration = Duration::from_millis(200);
 
@@ -40,27 +37,20 @@ pub async fn serve(
     core: Arc<NodeCore>,
     access: Arc<AccessService>,
     (listener, addr): (TcpListener, SocketAddr),
-    connections: Arc<Semaphore>,
+    connections: ConnectionSlots,
 ) -> Result<()> {
     let stopping = core.stopping().clone();
     task::spawn(stopping.clone().run_until_cancelled_owned(advertise(core.clone(), addr)));
     let incoming =
         connections::incoming(listener, core.security().acceptor.clone(), HttpVersion::Both, connections);
-    let (prefix, max_calls) = (core.config().etcd_prefix.clone(), core.config().max_requests);
-    let (calls, logins) =
-        (ConcurrencyLimit::new("etcd calls", max_calls), ConcurrencyLimit::new("logins", MAX_LOGINS));
-    let waits = ConcurrencyLimit::new("etcd streams and waiting locks", MAX_WAITS);
-    let api =
-        EtcdApi::new(Arc::new(EtcdHost { core, access, calls, waits, logins }), prefix, stopping.clone());
-    let service =
-        tower::service_fn(move |request| api.clone().handle(request).map(Ok::<_, Infallible>).boxed());
-    Server::builder()
+    let host = EtcdHost { core: core.clone(), access };
+    let api = EtcdApi::new(Arc::new(host), core.config().etcd_prefix.clone(), stopping.clone());
+    let service = tower::service_fn(move |request| {
+        let (core, handler) = (core.clone(), api.clone().handle(request));
+        async move { Ok::<_, Infallible>(admission::serve(&core, handler).await) }.boxed()
+    });
+    admission::grpc_server(MAX_STREAMS, KEEP_ALIVE)
         .accept_http1(true)
-        .max_concurrent_streams(MAX_STREAMS)
-        .http2_keepalive_interval(Some(KEEP_ALIVE))
-        .http2_keepalive_timeout(Some(KEEP_ALIVE))
-        .initial_stream_window_size(1024 * 1024)
-        .initial_connection_window_size(4 * 1024 * 1024)
         .serve_with_incoming_shutdown(service, incoming, stopping.cancelled_owned())
         .await
         .map_err(|error| Error::unavailable(format!("the server for the etcd API failed: {error}")))
@@ -89,10 +79,6 @@ async fn advertise(core: Arc<NodeCore>, addr: SocketAddr) {
 struct EtcdHost {
     core: Arc<NodeCore>,
     access: Arc<AccessService>,
-    calls: ConcurrencyLimit,
-    /// Calls that may never end have their own limit, so that they can't block the others.
-    waits: ConcurrencyLimit,
-    logins: ConcurrencyLimit,
 }
 
 #[tonic::async_trait]
@@ -104,34 +90,32 @@ impl EtcdNode for EtcdHost {
         path: &'static str,
         rule: EtcdRule,
     ) -> Result<Arc<dyn EtcdCaller>, Status> {
-        let connection = connection.get::<ConnectionInfo>().ok_or_else(kvorum_etcd::invalid_token)?;
-        let (rule, limit) = match rule {
-            EtcdRule::Login => (RouteRule::Login, &self.logins),
-            EtcdRule::AnyGrant => (RouteRule::AnyGrant, &self.calls),
-            EtcdRule::Waiting => (RouteRule::AnyGrant, &self.waits),
-            EtcdRule::Operator => (RouteRule::Cluster(AccessLevel::Write), &self.calls),
-            EtcdRule::Admin => (RouteRule::Cluster(AccessLevel::Admin), &self.calls),
+        let (rule, class) = match rule {
+            EtcdRule::Login => (RouteRule::Login, CallClass::Login),
+            EtcdRule::AnyGrant => (RouteRule::AnyGrant, CallClass::Data),
+            EtcdRule::Waiting => (RouteRule::AnyGrant, CallClass::Waiting),
+            EtcdRule::Operator => (RouteRule::Cluster(AccessLevel::Write), CallClass::Data),
+            EtcdRule::Admin => (RouteRule::Cluster(AccessLevel::Admin), CallClass::Data),
         };
-        let authorization = token.map(|token| format!("Bearer {token}"));
-        let admitted =
-            authentication::admit(&self.core, &connection.peer, authorization.as_deref(), (path, rule)).await;
-        let (mut caller, user) = admitted.map_err(|rejection| match rejection {
+        let refused = |rejection| match rejection {
             Rejection::Unauthenticated(error) => {
                 kvorum_etcd::with_details(kvorum_etcd::invalid_token(), &error.message)
             }
             Rejection::Other(error) => to_status(error),
-        })?;
-        if let Principal::User { token, .. } = &mut caller.principal {
-            let gate = self.core.gate().map_err(to_status)?;
-            connection.attach_once(&user.name, || gate.quotas().open_connection(&user)).map_err(to_status)?;
-            gate.quotas().count_request(&user).map_err(to_status)?;
-            token.iter_mut().for_each(|token| token.expires_unix_s = u64::MAX);
+        };
+        let authorization = token.map(|token| format!("Bearer {token}"));
+        let origin = CallOrigin::of(connection, authorization.as_deref()).map_err(refused)?;
+        let admitted =
+            admission::admit(&self.core, origin, CallRoute { path, rule, class }).await.map_err(refused)?;
+        let mut caller = admitted.caller;
+        if let Principal::User { token: Some(token), .. } = &mut caller.principal {
+            token.expires_unix_s = u64::MAX;
         }
         let client = match rule {
             RouteRule::Login => self.core.client_without_rights().await,
             _ => caller.clone().scope(self.core.client_for_caller()).await,
         };
-        let (client, _permit) = (client.map_err(to_status)?, limit.admit().map_err(to_status)?);
+        let (client, _permit) = (client.map_err(to_status)?, admitted.permit);
         let (core, access) = (self.core.clone(), self.access.clone());
         Ok(Arc::new(AdmittedEtcdCall { core, access, caller, path, rule, client, _permit }))
     }
@@ -153,6 +137,10 @@ impl EtcdNode for EtcdHost {
         self.core.status()
     }
 
+    fn node_memory(&self) -> kvorum_memory::MemoryAccount {
+        self.core.memory().node_account().clone()
+    }
+
     fn has_users(&self) -> bool {
         self.core.security().uses_tls()
     }
@@ -165,20 +153,22 @@ struct AdmittedEtcdCall {
     path: &'static str,
     rule: RouteRule,
     client: Client,
-    _permit: QuotaPermit,
+    _permit: Option<QuotaPermit>,
 }
 
 impl AdmittedEtcdCall {
     /// Checks the caller's current rights, and writes a denial to the audit log.
-    async fn check(&self, range: Option<&KeyRange>) -> Result<()> {
+    async fn check(&self, reads: &[KeyRange], writes: &[KeyRange]) -> Result<()> {
         if !matches!(self.caller.principal, Principal::User { .. }) {
             return Ok(());
         }
-        let checked = self.core.rights(&self.caller.principal).await.and_then(|user| match range {
-            Some(range) if !user.permissions.allows_range(AccessLevel::Read, range) => {
-                Err(access::lacks(&user, AccessLevel::Read, "the requested keys"))
+        let checked = self.core.rights(&self.caller.principal).await.and_then(|user| {
+            for (level, ranges) in [(AccessLevel::Read, reads), (AccessLevel::Write, writes)] {
+                if !ranges.iter().all(|range| user.permissions.allows_range(level, range)) {
+                    return Err(access::lacks(&user, level, "the requested keys"));
+                }
             }
-            _ => self.rule.check(&self.caller.principal, &user),
+            self.rule.check(&self.caller.principal, &user)
         });
         checked.map_err(|error| match error.kind {
             ErrorKind::Denied => self.core.security().audit.denied(&self.caller, self.path, error),
@@ -194,11 +184,11 @@ impl EtcdCaller for AdmittedEtcdCall {
     }
 
     async fn check_valid(&self) -> Result<()> {
-        self.check(None).await
+        self.check(&[], &[]).await
     }
 
-    async fn check_read(&self, range: &KeyRange) -> Result<()> {
-        self.check(Some(range)).await
+    async fn check_keys(&self, reads: &[KeyRange], writes: &[KeyRange]) -> Result<()> {
+        self.check(reads, writes).await
     }
 
     async fn compact(&self, revision: i64) -> Result<()> {

@@ -1,7 +1,7 @@
 //! Admits requests to the [`Dispatcher`]. Every request for data passes through here, on the node that executes it.
 //!
 //! ```text
-//! find the user -> quotas -> permissions -> overload -> dispatcher -> filter the reply -> audit log, metrics
+//! find the user -> quotas -> permissions -> overload -> memory -> dispatcher -> filter the reply -> audit log, metrics
 //! ```
 
 use std::sync::Arc;
@@ -16,19 +16,19 @@ use super::caller::{Caller, Principal};
 use super::config::NodeConfig;
 use super::dispatch::Dispatcher;
 use super::overload::ConcurrencyLimit;
+use super::reply_memory::{ReplyForecast, ReplyMemory};
 use super::request_kind::{self, RequestKind};
 use super::wait_times::WaitTimes;
 use kvorum_console::{TrafficClass, TrafficRecorder, now_unix_ms};
+use kvorum_memory::CallMemory;
 use kvorum_rpc::trace::{self, TRACE_TARGET};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::{convert, v1};
-use kvorum_types::{Error, ErrorKind, Result, limits};
+use kvorum_types::{Error, ErrorKind, Result};
 
 /// The minimum time between two log lines about slow requests. All of them are counted in the metrics.
 const SLOW_LOG_INTERVAL: Duration = Duration::from_millis(100);
-/// The memory that a request needs in addition to its own size and its results.
-const REQUEST_OVERHEAD_BYTES: usize = 4 * 1024;
 
 pub struct RequestGate {
     dispatcher: Arc<Dispatcher>,
@@ -74,19 +74,20 @@ impl RequestGate {
         &self.quotas
     }
 
-    /// Handles a request. Errors are returned as replies.
-    pub async fn call(&self, caller: &Caller, request: Request) -> Reply {
+    /// Handles a request. Errors are returned as replies. Afterwards, `memory` covers the reply.
+    pub async fn call(&self, caller: &Caller, request: Request, memory: &mut ReplyMemory) -> Reply {
         let (began, kind, is_wait) =
             (Instant::now(), RequestKind::of(&request), request_kind::is_wait(&request));
         let class = request_kind::traffic_class(&request);
-        let delegated = delegated_caller(caller, &request);
+        let delegated = delegated_user(caller, &request)
+            .map(|user| Caller { principal: Principal::named(user), addr: None });
         let caller = delegated.as_ref().unwrap_or(caller);
         let (span, waits) = (self.span(&request, kind, is_wait), WaitTimes::default());
         let result = match caller.principal {
-            Principal::Node => waits.clone().scope(self.dispatcher.call(request)).instrument(span).await,
-            Principal::Anonymous => waits.clone().scope(self.execute(request)).instrument(span).await,
+            Principal::Node => waits.clone().scope(self.dispatch(request, memory)).instrument(span).await,
+            Principal::Anonymous => waits.clone().scope(self.execute(request, memory)).instrument(span).await,
             Principal::Root | Principal::User { .. } => {
-                let call = Box::pin(self.call_as_user(caller, delegated.is_some(), request));
+                let call = Box::pin(self.call_as_user(caller, delegated.is_some(), request, memory));
                 waits.clone().scope(call).instrument(span).await
             }
         };
@@ -106,7 +107,13 @@ impl RequestGate {
         result.unwrap_or_else(|error| Reply::Error(convert::error_to_proto(&error)))
     }
 
-    async fn call_as_user(&self, caller: &Caller, is_delegated: bool, mut request: Request) -> Result<Reply> {
+    async fn call_as_user(
+        &self,
+        caller: &Caller,
+        is_delegated: bool,
+        mut request: Request,
+        memory: &mut ReplyMemory,
+    ) -> Result<Reply> {
         let kind = RequestKind::of(&request).name;
         let action = request_kind::administrative_action(&request);
         let denied =
@@ -115,8 +122,11 @@ impl RequestGate {
         // The node that has received a delegated request has already counted it.
         if !is_delegated {
             self.quotas.count_request(&user)?;
+            // The quota may have changed since the session was admitted.
+            if let Some(account) = CallMemory::current().account() {
+                account.set_quota(user.memory_quota_bytes());
+            }
         }
-        let _memory = self.quotas.reserve_memory(&user, || memory_bytes(&request))?;
         self.authorize(&user, &request).await.map_err(denied)?;
         if let Request::Lease(lease) = &mut request
             && !user.permissions.is_unrestricted()
@@ -129,9 +139,9 @@ impl RequestGate {
             Request::Consumer(v1::ConsumerRequest { what: Some(v1::consumer_request::What::List(_)), .. })
         );
         let result = match &action {
-            None => self.execute(request).await,
+            None => self.execute(request, memory).await,
             Some((action, target)) => {
-                Box::pin(self.audit.record(caller, (action, target), self.execute(request))).await
+                Box::pin(self.audit.record(caller, (action, target), self.execute(request, memory))).await
             }
         };
         // The user may have lost the permission while the request was waiting.
@@ -153,9 +163,24 @@ impl RequestGate {
 
     /// Executes a client's request. Rejects a write if too many are in progress: a longer queue would only add
     /// latency. The dispatcher has its own limits for reads.
-    async fn execute(&self, request: Request) -> Result<Reply> {
+    async fn execute(&self, request: Request, memory: &mut ReplyMemory) -> Result<Reply> {
         let _permit = request_kind::is_write(&request).then(|| self.writes.admit()).transpose()?;
-        self.dispatcher.call(request).await
+        self.dispatch(request, memory).await
+    }
+
+    async fn dispatch(&self, mut request: Request, memory: &mut ReplyMemory) -> Result<Reply> {
+        let mut forecast = ReplyForecast::of(&request);
+        // Most values are small, so a get reserves nothing in advance. If there is no memory for its value, it waits
+        // for enough, and reads again.
+        let mut again = matches!(request, Request::Get(_)).then(|| request.clone());
+        loop {
+            memory.reserve(forecast).await?;
+            let reply = self.dispatcher.call(request).await.inspect_err(|_| memory.release())?;
+            match (memory.settle(forecast, reply), again.take()) {
+                (Err(_), Some(get)) => (request, forecast) = (get, ReplyForecast::PAGE),
+                (settled, _) => return settled,
+            }
+        }
     }
 
     /// Returns the span of a request. It is disabled unless the caller traces the request, or it is sampled here.
@@ -201,25 +226,7 @@ impl RequestGate {
 }
 
 /// Returns the user for whom a node has forwarded a request, if any.
-fn delegated_caller(caller: &Caller, request: &Request) -> Option<Caller> {
-    let user = &convert::raw_header(request)?.on_behalf_of;
-    (matches!(caller.principal, Principal::Node) && !user.is_empty())
-        .then(|| Caller { principal: Principal::named(user), addr: None })
-}
-
-/// Estimates the memory for a request and its reply.
-fn memory_bytes(request: &Request) -> usize {
-    let returns_page = match request {
-        _ if request_kind::is_wait(request) => false,
-        Request::GetMany(get) => get.keys.len() > 1,
-        Request::Lease(lease) => {
-            use v1::lease_request::What::{GetWithKeys, List};
-            matches!(lease.what, Some(List(_) | GetWithKeys(true)))
-        }
-        Request::ScanPage(_) | Request::ChangesPage(_) | Request::IndexVersion(_) | Request::Backup(_) => {
-            true
-        }
-        _ => false,
-    };
-    request.encoded_len() + REQUEST_OVERHEAD_BYTES + usize::from(returns_page) * limits::MAX_PAGE_BYTES
+pub fn delegated_user<'a>(caller: &Caller, request: &'a Request) -> Option<&'a str> {
+    let user = convert::raw_header(request)?.on_behalf_of.as_str();
+    (matches!(caller.principal, Principal::Node) && !user.is_empty()).then_some(user)
 }

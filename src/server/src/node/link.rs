@@ -1,4 +1,5 @@
-//! The dialer of a node's internal client. It calls this node directly, and all other nodes over gRPC.
+//! The dialer of a node's internal client. It calls this node directly, and all other nodes over gRPC. The
+//! replies count towards the memory of the call that has asked for them.
 
 use std::sync::{Arc, Weak};
 
@@ -6,10 +7,14 @@ use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::caller::Caller;
-use super::cluster_map;
+use super::reply_memory::{ReplyForecast, ReplyMemory};
 use super::running_member::RunningMember;
+use super::{cluster_map, gate};
 use kvorum_client::{Dialer, GrpcDialer, Link, LinkError};
-use kvorum_rpc::v1;
+use kvorum_memory::{CallMemory, MemoryLimit};
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_rpc::{convert, v1};
 use kvorum_types::{Error, Result};
 
 /// The node that a [`NodeDialer`] calls directly.
@@ -26,12 +31,18 @@ pub struct NodeDialer {
     node: Weak<dyn LocalNode>,
     own_addr: String,
     others: GrpcDialer,
+    memory: Arc<MemoryLimit>,
 }
 
 impl NodeDialer {
     /// Creates a dialer for a node with the advertised address `own_addr`.
-    pub fn new(node: Weak<dyn LocalNode>, own_addr: String, others: GrpcDialer) -> Self {
-        Self { node, own_addr, others }
+    pub fn new(
+        node: Weak<dyn LocalNode>,
+        own_addr: String,
+        others: GrpcDialer,
+        memory: Arc<MemoryLimit>,
+    ) -> Self {
+        Self { node, own_addr, others, memory }
     }
 }
 
@@ -42,9 +53,9 @@ fn stopped() -> Error {
 impl Dialer for NodeDialer {
     fn link(&self, addr: &str) -> Arc<dyn Link> {
         if addr == self.own_addr {
-            Arc::new(InProcessLink { node: self.node.clone() })
+            Arc::new(InProcessLink { node: self.node.clone(), memory: self.memory.clone() })
         } else {
-            self.others.link(addr)
+            Arc::new(RemoteLink { link: self.others.link(addr), memory: self.memory.clone() })
         }
     }
 
@@ -68,22 +79,52 @@ impl Dialer for NodeDialer {
     }
 }
 
+/// Returns the memory for the reply to a request of the current task. The request may wait for it for half of its time.
+fn reply_memory(limit: &MemoryLimit, request: &Request, deadline: Instant) -> ReplyMemory {
+    let patience = deadline.saturating_duration_since(Instant::now()) / 2;
+    match (CallMemory::current().account(), gate::delegated_user(&Caller::THIS_NODE, request)) {
+        (Some(account), _) => ReplyMemory::new(account, patience),
+        (None, Some(user)) => ReplyMemory::new(&limit.user_account(user), patience),
+        (None, None) => ReplyMemory::new(limit.node_account(), patience),
+    }
+}
+
 struct InProcessLink {
     node: Weak<dyn LocalNode>,
+    memory: Arc<MemoryLimit>,
 }
 
 impl Link for InProcessLink {
-    fn call(
-        &self,
-        request: v1::session_request::Request,
-        _deadline: Instant,
-    ) -> BoxFuture<'static, Result<v1::session_reply::Reply, LinkError>> {
-        let node = self.node.clone();
+    fn call(&self, request: Request, deadline: Instant) -> BoxFuture<'static, Result<Reply, LinkError>> {
+        let (node, mut memory) = (self.node.clone(), reply_memory(&self.memory, &request, deadline));
         Box::pin(async move {
             let not_sent = |error: Error| LinkError::NotSent(error.message);
             let running =
                 node.upgrade().ok_or_else(stopped).and_then(|node| node.running()).map_err(not_sent)?;
-            Ok(running.gate().call(&Caller::THIS_NODE, request).await)
+            let mut reply = running.gate().call(&Caller::THIS_NODE, request, &mut memory).await;
+            memory.hand_over(&mut reply);
+            Ok(reply)
+        })
+    }
+}
+
+struct RemoteLink {
+    link: Arc<dyn Link>,
+    memory: Arc<MemoryLimit>,
+}
+
+impl Link for RemoteLink {
+    fn call(&self, request: Request, deadline: Instant) -> BoxFuture<'static, Result<Reply, LinkError>> {
+        let (link, mut memory) = (self.link.clone(), reply_memory(&self.memory, &request, deadline));
+        Box::pin(async move {
+            let forecast = ReplyForecast::of(&request);
+            let reply = match memory.reserve(forecast).await {
+                Ok(()) => memory.settle(forecast, link.call(request, deadline).await?),
+                Err(error) => Err(error),
+            };
+            let mut reply = reply.unwrap_or_else(|error| Reply::Error(convert::error_to_proto(&error)));
+            memory.hand_over(&mut reply);
+            Ok(reply)
         })
     }
 }

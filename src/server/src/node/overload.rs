@@ -22,6 +22,51 @@ const MIN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(3);
 const RETRY_SPACING: Duration = Duration::from_micros(500);
 
+/// The maximum number of logins in progress, including those whose request has not arrived yet.
+const MAX_LOGINS: u32 = 1024;
+const MAX_WAITING_CALLS: u32 = 64 * 1024;
+
+/// Which limit counts a call.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CallClass {
+    Data,
+    Login,
+    /// Streams, polls and locks. They may never end, and so have their own limit.
+    Waiting,
+    /// Calls that only the memory and the quotas limit.
+    Other,
+    /// Like `Other`, but not counted as a request either. The requests of a session are counted one by one, and clients
+    /// need the shard map to retry.
+    Routing,
+}
+
+/// The limits for the calls in progress on all ports.
+pub struct CallLimits {
+    data: ConcurrencyLimit,
+    logins: ConcurrencyLimit,
+    waiting: ConcurrencyLimit,
+}
+
+impl CallLimits {
+    pub fn new(max_data_calls: u32) -> Self {
+        Self {
+            data: ConcurrencyLimit::new("calls", max_data_calls),
+            logins: ConcurrencyLimit::new("logins", MAX_LOGINS),
+            waiting: ConcurrencyLimit::new("streams and waiting calls", MAX_WAITING_CALLS),
+        }
+    }
+
+    /// See [`ConcurrencyLimit::admit`].
+    pub fn admit(&self, class: CallClass) -> Result<Option<QuotaPermit>> {
+        match class {
+            CallClass::Data => self.data.admit().map(Some),
+            CallClass::Login => self.logins.admit().map(Some),
+            CallClass::Waiting => self.waiting.admit().map(Some),
+            CallClass::Other | CallClass::Routing => Ok(None),
+        }
+    }
+}
+
 pub struct ConcurrencyLimit {
     /// What is limited, for error messages.
     what: &'static str,

@@ -15,13 +15,14 @@ use super::dispatch::Dispatcher;
 use super::gate::RequestGate;
 use super::internal_client::InternalClient;
 use super::member::Member;
+use super::memory_plan::MemoryPlan;
 use super::oracle_client::OracleClient;
 use super::placement::{self, Placement};
 use super::read_index::{self, ReadIndexes};
 use super::replica::{AddressResolver, ReplicaContext};
 use super::replica_manager::ReplicaManager;
 use super::security::NodeSecurity;
-use super::sequencer::Admission;
+use super::sequencer::RowAllowance;
 use super::timestamps::Timestamps;
 use super::txn::{self, TxnRouter};
 use super::{
@@ -30,7 +31,9 @@ use super::{
 };
 use kvorum_client::Dialer;
 use kvorum_core::shard;
-use kvorum_raft::{ELECTION_INTERVAL, Group, Host, HostConfig, SegmentDirectory, StoredVersion, task};
+use kvorum_raft::{
+    ELECTION_INTERVAL, Group, Host, HostConfig, SegmentDirectory, StoredVersion, Timing, task,
+};
 use kvorum_storage::engine::SharedEngine;
 use kvorum_storage::mvcc::GcWatermarks;
 use kvorum_types::{ClusterId, Error, LeaderHint, NodeId, NodeRecord, Result, ShardId};
@@ -44,6 +47,8 @@ pub struct MemberNetwork {
     /// Connects the node's internal clients to this node and to its peers.
     pub dialer: Arc<dyn Dialer>,
     pub security: NodeSecurity,
+    /// The memory for the sagas and workflows of all shards.
+    pub caches: kvorum_runtime::CacheBudget,
 }
 
 pub struct RunningMember {
@@ -71,18 +76,19 @@ impl RunningMember {
         record: NodeRecord,
         peers: Vec<NodeRecord>,
         config: &NodeConfig,
-        MemberNetwork { dialer, security }: MemberNetwork,
+        MemberNetwork { dialer, security, caches }: MemberNetwork,
     ) -> Result<Arc<Self>> {
         let version = Arc::new(StoredVersion::open(engine.clone(), config.max_cluster_version)?);
         let gc_watermarks = GcWatermarks::new(shard::may_drop);
         engine.set_gc_policy(gc_watermarks.clone());
+        let log_caches_bytes = MemoryPlan::new(config.memory_mib).log_caches_bytes as u64;
         let host = Host::start(HostConfig {
             engine: engine.clone(),
             log,
             cluster,
             node: record.clone(),
             peers,
-            timing: config.timing.clone(),
+            timing: Timing { log_caches_bytes, ..config.timing.clone() },
             version,
             connector: security.connector,
         })
@@ -94,7 +100,8 @@ impl RunningMember {
         let member = Arc::new(Member::new(cluster, record, host, timestamps));
         let stopping = CancellationToken::new();
         let router = TxnRouter::new(Arc::downgrade(&member), stopping.clone());
-        let dispatcher = Arc::new(Dispatcher::new(member.clone(), router.clone(), config.skips_saga_waits));
+        let dispatcher =
+            Arc::new(Dispatcher::new(member.clone(), router.clone(), caches, config.skips_saga_waits));
         let (rules, lookup) = (RulesCache::new(member.clone()), NameLookup::new(client.clone()));
         let gate = Arc::new(RequestGate::new(
             dispatcher.clone(),
@@ -272,7 +279,7 @@ async fn elect(group: &Group) {
 fn replica_context(member: &Member, gc_watermarks: Arc<GcWatermarks>, config: &NodeConfig) -> ReplicaContext {
     ReplicaContext {
         timestamps: member.timestamps().clone(),
-        admission: Admission::new(config.admission_bytes),
+        rows: RowAllowance::new(MemoryPlan::new(config.memory_mib).limit_bytes / 16),
         gc_watermarks,
         read_indexes: Arc::new(ReadIndexes::new(member.host())),
         closed_timestamps: member.closed_timestamps().clone(),

@@ -6,18 +6,22 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, OptionFuture};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
-use tonic::transport::Server;
+use tonic::body::Body;
+use tonic::codegen::http::Response;
 use tonic_health::ServingStatus;
 
-use super::authentication::{self, AuthenticatingService, Rejection, RouteRule};
+use super::admission::{self, CallOrigin, CallRoute};
+use super::authentication::{Rejection, RouteRule};
 use super::config::NodeConfig;
-use super::connections::{self, FileBudget};
+use super::connections::{self, ConnectionSlots, FileBudget};
 use super::console::ConsoleHost;
 use super::consumer_lag;
 use super::core::NodeCore;
+use super::grpc::{GrpcEntrance, MAX_METADATA_REQUEST_BYTES};
 use super::identity;
+use super::memory_plan::{MemoryPlan, check_memory_mib};
+use super::overload::CallClass;
 use super::security::{NodeSecurity, check_exposure};
 use super::services::{
     AccessService, ChangelogService, ClusterService, IndexService, KvService, LeaseService, PeerService,
@@ -46,6 +50,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum number of concurrent HTTP/2 streams in one connection.
 const MAX_STREAMS: u32 = 1024;
+const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
 /// A running node.
 ///
@@ -198,11 +203,14 @@ impl NodeHandle {
     ///
     /// `Denied` if the credentials or the permission are missing. `Unavailable` if they can't be checked now.
     pub async fn authorize(&self, peer: &RemotePeer, authorization: Option<&str>, path: &str) -> Result<()> {
-        let route = (path, RouteRule::Cluster(AccessLevel::Read));
-        authentication::admit(&self.core, peer, authorization, route)
-            .await
-            .map(drop)
-            .map_err(Rejection::into_error)
+        let route = CallRoute { path, rule: RouteRule::Cluster(AccessLevel::Read), class: CallClass::Other };
+        let origin = CallOrigin { peer, connection: None, authorization };
+        admission::admit(&self.core, origin, route).await.map(drop).map_err(Rejection::into_error)
+    }
+
+    /// Runs the handler of an HTTP request, and sends its response, within the node's memory limit.
+    pub async fn serve(&self, handler: impl Future<Output = Response<Body>>) -> Response<Body> {
+        admission::serve(&self.core, handler).await
     }
 }
 
@@ -217,6 +225,7 @@ impl Drop for Node {
 
 /// Opens the data directory of a node with the advertised address `grpc_addr`.
 pub(super) async fn open(config: NodeConfig, grpc_addr: String, files: FileBudget) -> Result<Arc<NodeCore>> {
+    check_memory_mib(config.memory_mib)?;
     let identity = identity::open(&config.data_dir)?;
     let security = NodeSecurity::open(&config, &grpc_addr)?;
     let store = store::open(&config, files.store_files).await?;
@@ -228,7 +237,9 @@ pub(super) async fn open(config: NodeConfig, grpc_addr: String, files: FileBudge
         zone: config.zone.clone(),
         version: env!("CARGO_PKG_VERSION").to_string(),
     };
-    Ok(NodeCore::new(config, security, store, identity, own))
+    let core = NodeCore::new(config, security, store, identity, own);
+    task::spawn(admission::watch_memory(Arc::downgrade(&core)));
+    Ok(core)
 }
 
 async fn serve_all(
@@ -238,7 +249,8 @@ async fn serve_all(
     [etcd, temporal]: [Option<(TcpListener, SocketAddr)>; 2],
     max_connections: usize,
 ) -> Result<()> {
-    let connections = Arc::new(Semaphore::new(max_connections));
+    let max_connections = max_connections.min(MemoryPlan::new(core.config().memory_mib).max_connections());
+    let connections = ConnectionSlots::new(max_connections, core.memory().clone());
     let etcd = etcd.map(|listener| etcd::serve(core.clone(), access.clone(), listener, connections.clone()));
     let temporal = temporal.map(|(listener, _)| temporal::serve(core.clone(), listener, connections.clone()));
     let (grpc, etcd, temporal) = tokio::join!(
@@ -253,7 +265,7 @@ async fn serve(
     core: Arc<NodeCore>,
     access: Arc<AccessService>,
     listener: TcpListener,
-    connections: Arc<Semaphore>,
+    connections: ConnectionSlots,
 ) -> Result<()> {
     let (health, health_service) = tonic_health::server::health_reporter();
     task::spawn(report_health(core.clone(), health));
@@ -263,7 +275,8 @@ async fn serve(
         .register_encoded_file_descriptor_set(DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()
-        .map_err(|error| Error::corrupt(format!("can't start the gRPC reflection service: {error}")))?;
+        .map_err(|error| Error::corrupt(format!("can't start the gRPC reflection service: {error}")))?
+        .max_decoding_message_size(MAX_METADATA_REQUEST_BYTES);
     let kv = KvServer::new(KvService(core.clone()))
         .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
         .max_encoding_message_size(limits::MAX_MESSAGE_BYTES);
@@ -288,13 +301,8 @@ async fn serve(
     let incoming =
         connections::incoming(listener, core.security().acceptor.clone(), HttpVersion::Http2, connections);
     let stopping = core.stopping().clone();
-    Server::builder()
-        .max_concurrent_streams(MAX_STREAMS)
-        .http2_keepalive_interval(Some(Duration::from_secs(10)))
-        .http2_keepalive_timeout(Some(Duration::from_secs(10)))
-        .initial_stream_window_size(1024 * 1024)
-        .initial_connection_window_size(4 * 1024 * 1024)
-        .layer(AuthenticatingService::layer(core))
+    admission::grpc_server(MAX_STREAMS, KEEP_ALIVE)
+        .layer(GrpcEntrance::layer(core))
         .add_service(health_service)
         .add_service(reflection)
         .add_service(kv)

@@ -45,8 +45,10 @@ async fn open_engine(
     use kvorum_raft::task;
     use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
 
+    let plan = super::memory_plan::MemoryPlan::new(config.memory_mib);
     let options = RocksOptions {
-        block_cache_bytes: config.block_cache_bytes,
+        block_cache_bytes: plan.block_cache_bytes,
+        write_buffer_bytes: plan.write_buffer_bytes,
         max_open_files,
         ..RocksOptions::default()
     };

@@ -6,16 +6,15 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 use tonic::codegen::http::Extensions;
-use tonic::transport::Server;
 
 use super::access::{self, QuotaPermit, UserRights};
-use super::authentication::{self, Rejection, RouteRule};
+use super::admission::{self, AdmittedCall, CallOrigin, CallRoute};
+use super::authentication::{Rejection, RouteRule};
 use super::caller::{Caller, Principal};
-use super::connections::{self, ConnectionInfo};
+use super::connections::{self, ConnectionSlots};
 use super::core::NodeCore;
-use super::overload::ConcurrencyLimit;
+use super::overload::CallClass;
 use super::status;
 use kvorum_client::Client;
 use kvorum_core::access::{AccessLevel, GrantScope};
@@ -28,36 +27,30 @@ use kvorum_types::{Error, Result};
 
 /// The maximum number of concurrent calls in one connection. Each poll and each wait for a result is a call.
 const MAX_STREAMS: u32 = 16 * 1024;
-/// The maximum number of concurrent calls in all connections.
-const MAX_CALLS: u32 = 64 * 1024;
 const KEEP_ALIVE: Duration = Duration::from_secs(20);
 
 pub fn api(core: &Arc<NodeCore>) -> Arc<TemporalApi> {
-    let host = TemporalHost { core: core.clone(), calls: ConcurrencyLimit::new("Temporal calls", MAX_CALLS) };
+    let host = TemporalHost { core: core.clone() };
     TemporalApi::new(Arc::new(host), core.stopping().clone())
 }
 
 /// Serves the Temporal API until the node stops. The connections count towards the same limit as those of the gRPC port.
-pub async fn serve(core: Arc<NodeCore>, listener: TcpListener, connections: Arc<Semaphore>) -> Result<()> {
+pub async fn serve(core: Arc<NodeCore>, listener: TcpListener, connections: ConnectionSlots) -> Result<()> {
     let incoming =
         connections::incoming(listener, core.security().acceptor.clone(), HttpVersion::Http2, connections);
-    let api = api(&core);
-    let service =
-        tower::service_fn(move |request| api.clone().handle(request).map(Ok::<_, Infallible>).boxed());
-    Server::builder()
-        .max_concurrent_streams(MAX_STREAMS)
-        .http2_keepalive_interval(Some(KEEP_ALIVE))
-        .http2_keepalive_timeout(Some(KEEP_ALIVE))
-        .initial_stream_window_size(1024 * 1024)
-        .initial_connection_window_size(4 * 1024 * 1024)
-        .serve_with_incoming_shutdown(service, incoming, core.stopping().clone().cancelled_owned())
+    let (api, stopping) = (api(&core), core.stopping().clone());
+    let service = tower::service_fn(move |request| {
+        let (core, handler) = (core.clone(), api.clone().handle(request));
+        async move { Ok::<_, Infallible>(admission::serve(&core, handler).await) }.boxed()
+    });
+    admission::grpc_server(MAX_STREAMS, KEEP_ALIVE)
+        .serve_with_incoming_shutdown(service, incoming, stopping.cancelled_owned())
         .await
         .map_err(|error| Error::unavailable(format!("the server for the Temporal API failed: {error}")))
 }
 
 struct TemporalHost {
     core: Arc<NodeCore>,
-    calls: ConcurrencyLimit,
 }
 
 #[tonic::async_trait]
@@ -68,24 +61,17 @@ impl TemporalNode for TemporalHost {
         authorization: Option<&str>,
         path: &'static str,
     ) -> ApiResult<Arc<dyn TemporalCaller>> {
-        let unauthenticated = |message| ApiError::new(ApiCode::Unauthenticated, message);
-        let connection = connection
-            .get::<ConnectionInfo>()
-            .ok_or_else(|| unauthenticated("the connection is unknown".to_owned()))?;
-        let admitted =
-            authentication::admit(&self.core, &connection.peer, authorization, (path, RouteRule::AnyGrant))
-                .await;
-        let (caller, user) = admitted.map_err(|rejection| match rejection {
-            Rejection::Unauthenticated(error) => unauthenticated(error.message),
+        let refused = |rejection| match rejection {
+            Rejection::Unauthenticated(error) => ApiError::new(ApiCode::Unauthenticated, error.message),
+            Rejection::Other(error) if error.overloaded => {
+                ApiError::new(ApiCode::ResourceExhausted, error.message)
+            }
             Rejection::Other(error) => error.into(),
-        })?;
-        let exhausted = |error: Error| ApiError::new(ApiCode::ResourceExhausted, error.message);
-        if let Principal::User { .. } = caller.principal {
-            let gate = self.core.gate()?;
-            connection.attach_once(&user.name, || gate.quotas().open_connection(&user)).map_err(exhausted)?;
-            gate.quotas().count_request(&user).map_err(exhausted)?;
-        }
-        let permit = Some(self.calls.admit().map_err(exhausted)?);
+        };
+        let origin = CallOrigin::of(connection, authorization).map_err(refused)?;
+        let route = CallRoute { path, rule: RouteRule::AnyGrant, class: CallClass::Waiting };
+        let AdmittedCall { caller, user, permit } =
+            admission::admit(&self.core, origin, route).await.map_err(refused)?;
         Ok(Arc::new(AdmittedTemporalCall { core: self.core.clone(), caller, user, path, _permit: permit }))
     }
 

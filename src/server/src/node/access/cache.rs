@@ -41,6 +41,11 @@ pub struct UserRights {
 }
 
 impl UserRights {
+    /// Returns the user's quota for memory, or 0 if there is none.
+    pub fn memory_quota_bytes(&self) -> usize {
+        usize::try_from(u64::from(self.record.quota.memory_mib) << 20).unwrap_or(usize::MAX)
+    }
+
     pub fn root() -> Arc<Self> {
         static ROOT: LazyLock<Arc<UserRights>> = LazyLock::new(|| {
             let permissions = Permissions::unrestricted();

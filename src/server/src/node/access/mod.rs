@@ -5,7 +5,7 @@
 //! | `record` | the record with all users and roles, on the leader of the system shard |
 //! | `cache` | this node's copy of that record, which is never older than a second |
 //! | `tokens`, `login` | signing tokens; checking passwords, and slowing down guesses |
-//! | `quotas` | the connections, request rate and memory of each user |
+//! | `quotas` | the connections and the request rate of each user |
 //! | `lookup` | finding the index or the kind of saga to which a request refers |
 //! | `check`, `check_sagas` | the permissions that each request needs |
 //! | `filter` | removing what a user may not see from replies |

@@ -1,4 +1,5 @@
-//! Enforces the quotas of users. Each node counts separately.
+//! Enforces the quotas of users. Each node counts separately. The quota for memory is enforced by the user's
+//! [`MemoryAccount`](kvorum_memory::MemoryAccount).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,12 +15,10 @@ use kvorum_types::Result;
 /// The burst allowance: how much unused request quota an idle user can accumulate.
 const BURST: Duration = Duration::from_secs(1);
 const CONNECTION_RETRY_PAUSE: Duration = Duration::from_secs(1);
-const MEMORY_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 #[derive(Default)]
 struct UserUsage {
     connections: Arc<AtomicU64>,
-    memory_bytes: Arc<AtomicU64>,
     rate: Mutex<RateLimiter>,
 }
 
@@ -48,10 +47,6 @@ impl QuotaPermit {
         let before = used.fetch_add(amount, Ordering::Relaxed);
         let permit = Self(used.clone(), amount);
         (before == 0 || before + amount <= limit).then_some(permit)
-    }
-
-    pub fn amount(&self) -> u64 {
-        self.1
     }
 }
 
@@ -89,24 +84,6 @@ impl Quotas {
             limit => {
                 let admitted = self.usage(user).rate.lock().admit(limit, Instant::now());
                 admitted.map_err(|pause| exceeded(user, &format!("{limit} requests per second"), pause))
-            }
-        }
-    }
-
-    /// Reserves memory for a request. Returns `None` if the user's memory is unlimited.
-    pub fn reserve_memory(
-        &self,
-        user: &UserRights,
-        size_bytes: impl FnOnce() -> usize,
-    ) -> Result<Option<QuotaPermit>> {
-        match user.record.quota.memory_mib {
-            0 => Ok(None),
-            mib => {
-                QuotaPermit::take(&self.usage(user).memory_bytes, size_bytes() as u64, u64::from(mib) << 20)
-                    .map(Some)
-                    .ok_or_else(|| {
-                        exceeded(user, &format!("{mib} MiB for requests in progress"), MEMORY_RETRY_PAUSE)
-                    })
             }
         }
     }

@@ -12,8 +12,6 @@ use futures::Stream;
 use prost::Message;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::session;
-use crate::node::caller::Caller;
 use crate::node::core::NodeCore;
 use kvorum_client::{Client, ScanOptions};
 use kvorum_rpc::v1::kv_server::Kv;
@@ -159,10 +157,9 @@ impl Kv for KvService {
 
     async fn session(
         &self,
-        request: Request<Streaming<v1::SessionRequests>>,
+        _: Request<Streaming<v1::SessionRequests>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        let caller = Caller::current().map_err(|error| convert::error_to_status(&error))?;
-        Ok(Response::new(Box::pin(session::serve(self.0.clone(), caller, request.into_inner()))))
+        Err(Status::internal("sessions are served by `StreamingCalls`, which reserves their memory"))
     }
 }
 

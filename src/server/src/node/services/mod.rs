@@ -1,6 +1,8 @@
 //! The gRPC services of a node. They validate requests, and pass them to the node or to its internal client,
 //! which can reach all other nodes.
 
+mod wire;
+
 mod access;
 mod changelog;
 mod cluster;
@@ -10,6 +12,8 @@ mod leases;
 mod peer;
 mod saga;
 mod session;
+
+mod streams;
 
 /// Returns how many items fit into a message of `limit_bytes`, starting with the first item. The first item
 /// always counts as fitting, even if it is too large.
@@ -30,6 +34,8 @@ pub use kv::KvService;
 pub use leases::LeaseService;
 pub use peer::PeerService;
 pub use saga::SagaService;
+pub use streams::StreamingCalls;
+pub use wire::{SESSION_PATH, receive_status, request_cost};
 
 #[cfg(test)]
 mod tests {

@@ -1,337 +1,336 @@
 //! Sessions: many concurrent requests over one stream.
 //!
-//! The memory for sessions is limited:
+//! ```text
+//! header -> reserve for the message -> receive -> reserve for decoding -> decode -> one call for each request
+//! ```
 //!
-//! - Each session has limits for the number and the total size of its requests in progress.
-//! - Each session has a limit for the total size of the replies that are being prepared, and another limit
-//!   for the replies that the client has not read yet.
-//! - Each node has a limit for the total size of the requests in progress of all sessions.
-//!
-//! If a client sends requests faster than the node can process them, or reads the replies too slowly, its
-//! session stops receiving messages until earlier requests have ended. A request counts towards the limit of
-//! the node only until it has been processed. A client that reads its replies slowly can therefore only block
-//! its own session.
+//! All memory of a session counts towards the account of its caller. If the caller has used up its share, or has too
+//! many requests in progress, the session stops receiving messages until earlier requests have ended and their replies
+//! have been read. A client that reads slowly can therefore only block itself.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
+use bytes::Bytes;
 use futures::stream::FuturesUnordered;
-use futures::{Stream, StreamExt};
+use futures::{FutureExt, Stream, StreamExt};
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::task::TaskTracker;
-use tonic::{Status, Streaming};
+use tonic::Status;
+use tonic::body::Body;
 
+use super::wire::{self, SESSION_PATH};
+use crate::node::admission::STREAM_WINDOW_BYTES;
 use crate::node::caller::Caller;
 use crate::node::core::NodeCore;
-use crate::node::request_kind;
+use crate::node::reply_memory::{REQUEST_OVERHEAD_BYTES, ReplyMemory};
+use crate::node::{gate, request_kind};
+use kvorum_memory::{CallMemory, MemoryAccount, MessageReader, Purpose, REQUEST_COPIES, Reservation};
 use kvorum_raft::task;
-use kvorum_rpc::v1::index_version_request::What as IndexWhat;
-use kvorum_rpc::v1::saga_request::What as SagaWhat;
+use kvorum_rpc::convert;
+use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
-use kvorum_rpc::v1::step::Step;
-use kvorum_rpc::v1::{SessionReplies, SessionReply, SessionRequest, SessionRequests, session_reply};
-use kvorum_rpc::{convert, v1};
-use kvorum_types::Error;
+use kvorum_rpc::v1::{SessionReplies, SessionReply, SessionRequest, SessionRequests};
+use kvorum_types::{Error, Result, limits};
 
 const MAX_IN_FLIGHT: usize = 1024;
 /// The maximum number of a session's requests that wait for events, including those whose replies are unread.
 /// It is higher than the node's limit for waiting requests, so that the node rejects excess requests before
 /// the session has to delay them.
 const MAX_WAITING: usize = 16 * 1024;
-/// The maximum total size of a session's concurrent requests, in KiB. A larger request is processed alone.
-const MAX_REQUEST_KIB: usize = 32 * 1024;
-/// The maximum total size of a session's unread replies, in KiB. A larger reply is sent alone.
-const MAX_REPLY_KIB: usize = 8 * 1024;
-/// The maximum total size of the large replies that a session prepares concurrently, in MiB. The sizes are
-/// estimates.
-const MAX_RESULT_MIB: usize = 64;
-/// The estimated size of a page of a scan, of changes or of a read of many keys, in MiB.
-const PAGE_MIB: usize = 4;
-/// The maximum estimated size of the results of a batch, in MiB.
-const MAX_BATCH_MIB: usize = 16;
-/// Memory is reserved for a page of new changes only if the page is larger than this.
-const MAX_UNRESERVED_BYTES: usize = 4 * 1024;
 const MAX_BATCH_REPLIES: usize = 256;
+/// The maximum size of a message with several replies. A larger reply is sent alone.
+const MAX_BATCH_BYTES: usize = 256 * 1024;
+/// A session ends if it has to wait longer than this for the memory for a message.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
+/// A message whose structs need more memory than this is decoded on a thread for blocking work.
+const MAX_INLINE_DECODED_BYTES: usize = 2 * 1024 * 1024;
 
-/// The caller of a session, and the limits for its requests.
 struct ServedSession {
+    core: Arc<NodeCore>,
     caller: Caller,
+    call: CallMemory,
+    account: MemoryAccount,
     in_flight_slots: Arc<Semaphore>,
     waiting_slots: Arc<Semaphore>,
-    request_kib: Arc<Semaphore>,
-    reply_kib: Arc<Semaphore>,
-    result_mib: Semaphore,
+    tasks: TaskTracker,
+    /// Unbounded, because the slots already limit the number of replies. A full channel would block the tasks that
+    /// execute the requests. If a task is blocked while one of its writes is first in the queue for a lock, all other
+    /// writes in this queue wait, too.
+    replies: mpsc::UnboundedSender<PendingReply>,
 }
 
-/// The permits that a request holds. Each permit counts towards a limit of the session or of the node.
-struct RequestPermits {
-    /// Counts the request towards `MAX_IN_FLIGHT` until its reply is sent. A request that only waits for an
-    /// event counts towards `MAX_WAITING` instead.
-    _slot: OwnedSemaphorePermit,
-    /// Counts the size of the request towards `MAX_REQUEST_KIB` until the request has been processed. `None`
-    /// for small requests.
-    request_kib: Option<OwnedSemaphorePermit>,
-    /// Reserves memory for the message that contained the request, within the limit of the node. Held until
-    /// the request has been processed.
-    node_memory: Option<Arc<OwnedSemaphorePermit>>,
-    /// Counts the size of the reply towards `MAX_REPLY_KIB` until the reply is sent. `None` for small
-    /// replies, and until the reply is ready.
-    reply_kib: Option<OwnedSemaphorePermit>,
+/// A request that may start.
+struct StartedRequest {
+    request: SessionRequest,
+    /// Counts the request towards `MAX_IN_FLIGHT` or `MAX_WAITING` until its reply is sent.
+    slot: OwnedSemaphorePermit,
+    memory: Reservation,
+    /// The memory for the message. Its buffer exists until all of its requests have ended.
+    message_memory: Arc<OnceLock<Reservation>>,
+    quota: Result<()>,
 }
 
-impl ServedSession {
-    fn new(caller: Caller) -> Self {
-        Self {
-            caller,
-            in_flight_slots: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
-            waiting_slots: Arc::new(Semaphore::new(MAX_WAITING)),
-            request_kib: Arc::new(Semaphore::new(MAX_REQUEST_KIB)),
-            reply_kib: Arc::new(Semaphore::new(MAX_REPLY_KIB)),
-            result_mib: Semaphore::new(MAX_RESULT_MIB),
-        }
-    }
-
-    fn slots(&self, request: &SessionRequest) -> &Arc<Semaphore> {
-        if is_wait(request) { &self.waiting_slots } else { &self.in_flight_slots }
-    }
-
-    /// Takes the permits for a request if they are available now.
-    fn try_take(&self, request: &SessionRequest) -> Option<RequestPermits> {
-        let slot = self.slots(request).clone().try_acquire_owned().ok()?;
-        let request_kib = match size_kib(request, MAX_REQUEST_KIB) {
-            0 => None,
-            kib => Some(self.request_kib.clone().try_acquire_many_owned(kib).ok()?),
-        };
-        Some(RequestPermits { _slot: slot, request_kib, node_memory: None, reply_kib: None })
-    }
-
-    /// Waits for the permits for a request. Never returns `None`, since the semaphores are not closed.
-    async fn take(&self, request: &SessionRequest) -> Option<RequestPermits> {
-        let slot = self.slots(request).clone().acquire_owned().await.ok()?;
-        let request_kib = match size_kib(request, MAX_REQUEST_KIB) {
-            0 => None,
-            kib => Some(self.request_kib.clone().acquire_many_owned(kib).await.ok()?),
-        };
-        Some(RequestPermits { _slot: slot, request_kib, node_memory: None, reply_kib: None })
-    }
-
-    /// The estimated size of the reply to a request, in MiB. 0 for requests whose replies are usually small.
-    fn result_mib(&self, request: &Request) -> u32 {
-        let mib = match request {
-            Request::ScanPage(_) | Request::Backup(_) => PAGE_MIB,
-            // Requests without `up_to_ts` count changes or wait for new changes, so their replies are usually
-            // small.
-            Request::ChangesPage(page) => usize::from(page.up_to_ts != 0) * PAGE_MIB,
-            Request::IndexVersion(request) => {
-                usize::from(matches!(request.what, Some(IndexWhat::Query(_) | IndexWhat::Dump(_)))) * PAGE_MIB
-            }
-            Request::Saga(request) => {
-                let is_large =
-                    matches!(request.what, Some(SagaWhat::Get(_) | SagaWhat::List(_) | SagaWhat::History(_)));
-                usize::from(is_large) * PAGE_MIB
-            }
-            Request::GetMany(many) => many.keys.len().min(PAGE_MIB),
-            Request::Batch(batch) => {
-                let is_get = |step: &&v1::Step| matches!(step.step, Some(Step::Get(_)));
-                let gets = |steps: &[v1::Step]| steps.iter().filter(is_get).count();
-                gets(&batch.then).max(gets(&batch.otherwise)).min(MAX_BATCH_MIB)
-            }
-            // Most other replies are small. But if unread replies already use more than half of their limit,
-            // assume that this reply is large too.
-            _ => usize::from(self.reply_kib.available_permits() < MAX_REPLY_KIB / 2) * PAGE_MIB,
-        };
-        mib as u32
-    }
+struct PendingReply {
+    reply: SessionReply,
+    _held: (OwnedSemaphorePermit, Reservation, ReplyMemory),
 }
 
-/// Whether a request only waits for an event, and uses no resources in the meantime.
-fn is_wait(request: &SessionRequest) -> bool {
-    request.request.as_ref().is_some_and(request_kind::is_wait)
-}
-
-/// If the request waits for new changes, and its reply contains them, returns the timestamp after which these
-/// changes begin. Otherwise, returns `None`.
-fn awaited_changes(request: &Request) -> Option<u64> {
-    match request {
-        Request::ChangesPage(page) if page.up_to_ts == 0 && page.new_changes => Some(page.after_ts),
-        _ => None,
-    }
-}
-
-/// The size of a message in KiB, rounded down, at most `max`.
-fn size_kib(message: &impl Message, max: usize) -> u32 {
-    u32::try_from((message.encoded_len() / 1024).min(max)).unwrap_or(u32::MAX)
-}
-
-type PendingReply = (SessionReply, RequestPermits);
-
-/// Serves a session. The session ends when the client closes it, the connection breaks, or the node stops. If
-/// a message can't be read, the session first sends the replies to all earlier requests, and then ends with
-/// the error as its status.
+/// Serves a session, and returns the encoded messages with its replies. The session ends when the client closes it, the
+/// connection breaks, or the node stops. If a message can't be read, the session first sends the replies to all earlier
+/// requests, and then ends with the error as its status.
 pub fn serve(
     core: Arc<NodeCore>,
     caller: Caller,
-    requests: Streaming<SessionRequests>,
-) -> impl Stream<Item = Result<SessionReplies, Status>> + Send + 'static {
-    // The channel is unbounded, because the permits already limit the number of replies. A full channel would
-    // block the tasks that execute the requests. If a task is blocked while one of its writes is first in the
-    // queue for a lock, all other writes in this queue wait, too.
-    let (replies, mut ready) = mpsc::unbounded_channel::<PendingReply>();
-    let reader = task::spawn(read_requests(core, caller, requests, replies));
+    requests: Body,
+) -> impl Stream<Item = Result<Bytes, Status>> + Send + 'static {
+    let (replies, mut ready) = mpsc::unbounded_channel();
+    let call = CallMemory::current();
+    let session = Arc::new(ServedSession {
+        account: call.account().unwrap_or(core.memory().node_account()).clone(),
+        core,
+        caller,
+        call,
+        in_flight_slots: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
+        waiting_slots: Arc::new(Semaphore::new(MAX_WAITING)),
+        tasks: TaskTracker::new(),
+        replies,
+    });
+    let reader = task::spawn(session.run(MessageReader::new(requests, limits::MAX_MESSAGE_BYTES)));
     async_stream::stream! {
-        let mut batch = Vec::new();
-        while ready.recv_many(&mut batch, MAX_BATCH_REPLIES).await > 0 {
-            // The replies are sent now, so release their permits.
-            let replies = batch.drain(..).map(|(reply, _permits)| reply).collect();
-            yield Ok(SessionReplies { replies });
+        let mut next = None;
+        while let Some(first) = if next.is_some() { next.take() } else { ready.recv().await } {
+            yield encode_batch(first, &mut ready, &mut next);
         }
-        if let Ok(Some(status)) = reader.await {
+        if let Ok(Err(status)) = reader.await {
             yield Err(status);
         }
     }
 }
 
-/// Reads the session's messages, and starts the requests in them. Returns an error status if a message can't
-/// be read.
-async fn read_requests(
-    core: Arc<NodeCore>,
-    caller: Caller,
-    mut requests: Streaming<SessionRequests>,
-    replies: mpsc::UnboundedSender<PendingReply>,
-) -> Option<Status> {
-    let session = Arc::new(ServedSession::new(caller));
-    let tasks = TaskTracker::new();
-    // A stopping node rejects new requests until the earlier ones have ended. If it stopped reading, the client would
-    // wait for the slowest earlier request before it retries the new ones on another node.
-    let mut drained = std::pin::pin!(async {
-        core.stopping().cancelled().await;
-        tasks.close();
-        tasks.wait().await;
-    });
-    loop {
-        let message = tokio::select! {
-            () = &mut drained => return None,
-            () = replies.closed() => return None,
-            message = requests.next() => message?,
+/// Encodes a reply together with others that are ready. A reply that doesn't fit is stored in `next`.
+fn encode_batch(
+    first: PendingReply,
+    ready: &mut mpsc::UnboundedReceiver<PendingReply>,
+    next: &mut Option<PendingReply>,
+) -> Result<Bytes, Status> {
+    let mut size_bytes = first.reply.encoded_len();
+    let mut batch = vec![first];
+    while batch.len() < MAX_BATCH_REPLIES
+        && let Ok(pending) = ready.try_recv()
+    {
+        size_bytes += pending.reply.encoded_len();
+        if size_bytes > MAX_BATCH_BYTES {
+            *next = Some(pending);
+            break;
+        }
+        batch.push(pending);
+    }
+    let replies = batch.iter_mut().map(|pending| std::mem::take(&mut pending.reply)).collect();
+    wire::encode(&SessionReplies { replies })
+}
+
+fn status(error: Error) -> Status {
+    convert::error_to_status(&error)
+}
+
+impl ServedSession {
+    /// Reads the session's messages, and starts the requests in them.
+    async fn run(self: Arc<Self>, mut messages: MessageReader<Body>) -> Result<(), Status> {
+        // A stopping node rejects new requests until the earlier ones have ended. If it stopped reading, the client
+        // would wait for the slowest earlier request before it retries the new ones on another node.
+        let drained = async {
+            self.core.stopping().cancelled().await;
+            self.tasks.close();
+            self.tasks.wait().await;
         };
-        let message = match message {
-            Ok(message) => message,
-            Err(status) => {
-                tracing::debug!(%status, "a session ended with an error");
-                return Some(status);
+        let read = async {
+            while let Some((message, memory)) = self.receive(&mut messages).await? {
+                self.start_all(message, memory).await?;
             }
+            Ok(())
         };
-        let node_memory = tokio::select! {
-            () = &mut drained => return None,
-            () = replies.closed() => return None,
-            room = core.reserve_session_memory(message.encoded_len() / 1024 + 1) => Arc::new(room?),
+        tokio::select! {
+            biased;
+            () = drained => Ok(()),
+            () = self.replies.closed() => Ok(()),
+            ended = read => ended.inspect_err(|status| tracing::debug!(%status, "a session ended with an error")),
+        }
+    }
+
+    /// Receives and decodes a message, and reserves the memory for all of its requests.
+    async fn receive(
+        &self,
+        messages: &mut MessageReader<Body>,
+    ) -> Result<Option<(SessionRequests, Reservation)>, Status> {
+        let failed = |error| wire::receive_status(error, limits::MAX_MESSAGE_BYTES);
+        let Some(header) = messages.header().await.map_err(failed)? else { return Ok(None) };
+        let size_bytes = MessageReader::<Body>::message_bytes(header);
+        let mut memory = self.account.reservation(Purpose::Requests);
+        self.grow(&mut memory, REQUEST_COPIES * size_bytes, 0).await?;
+        let mut received = messages.message(header, memory).await.map_err(failed)?;
+        let decoded_bytes =
+            wire::request_cost(SESSION_PATH)?.decoded_bytes(&received.message()).map_err(status)?;
+        self.grow(&mut received.memory, decoded_bytes, size_bytes).await?;
+        let (frame, mut memory) = (received.frame, received.memory);
+        let message: SessionRequests;
+        (message, memory) = if decoded_bytes <= MAX_INLINE_DECODED_BYTES {
+            (wire::decode(frame)?, memory)
+        } else {
+            let decoded = task::spawn_blocking(move || Ok::<_, Status>((wire::decode(frame)?, memory)));
+            decoded.await.map_err(|error| Status::internal(format!("decoding was aborted: {error}")))??
         };
-        let mut admitted = Vec::with_capacity(message.requests.len());
+        self.grow(&mut memory, message.requests.len() * REQUEST_OVERHEAD_BYTES, size_bytes + decoded_bytes)
+            .await?;
+        Ok(Some((message, memory)))
+    }
+
+    /// Reserves `more_bytes`. While it waits, it keeps only the `allocated_bytes`, so that sessions don't wait for each
+    /// other's unused memory.
+    async fn grow(
+        &self,
+        memory: &mut Reservation,
+        more_bytes: usize,
+        allocated_bytes: usize,
+    ) -> Result<(), Status> {
+        match memory.grow(more_bytes) {
+            Err(error) if error.overloaded => {
+                let missing_bytes = memory.size_bytes() + more_bytes - allocated_bytes;
+                memory.shrink_to(allocated_bytes);
+                let _window = self.reserve_window()?;
+                Box::pin(memory.grow_within(missing_bytes, MEMORY_TIMEOUT)).await.map_err(status)
+            }
+            grown => grown.map_err(status),
+        }
+    }
+
+    /// Reserves memory for the data that arrives while the session doesn't read.
+    fn reserve_window(&self) -> Result<Reservation, Status> {
+        let (mut memory, size_bytes) =
+            (self.account.reservation(Purpose::Connections), STREAM_WINDOW_BYTES as usize);
+        match memory.overdraw(size_bytes) {
+            Ok(()) => Ok(memory),
+            Err(error) => {
+                self.call.reserve_for_read(size_bytes, Duration::ZERO).now_or_never().unwrap_or(Err(error))
+            }
+        }
+        .map_err(status)
+    }
+
+    /// Starts the requests of a message, as soon as there are slots for them.
+    async fn start_all(
+        self: &Arc<Self>,
+        message: SessionRequests,
+        mut memory: Reservation,
+    ) -> Result<(), Status> {
+        let (message_memory, mut started) = (Arc::new(OnceLock::new()), Vec::new());
         for request in message.requests {
-            let mut permits = match session.try_take(&request) {
-                Some(permits) => permits,
-                None => {
-                    // Start the admitted requests first. Otherwise they would never release their permits,
-                    // and this wait could last forever.
-                    start(&core, &session, &tasks, &replies, std::mem::take(&mut admitted));
-                    tokio::select! {
-                        () = &mut drained => return None,
-                        () = replies.closed() => return None,
-                        permits = session.take(&request) => permits?,
-                    }
+            let is_wait = request.request.as_ref().is_some_and(request_kind::is_wait);
+            let slots = if is_wait { &self.waiting_slots } else { &self.in_flight_slots };
+            let slot = match slots.clone().try_acquire_owned() {
+                Ok(slot) => slot,
+                Err(_) => {
+                    // Start the earlier requests first. Otherwise they would never release their slots.
+                    self.start(std::mem::take(&mut started));
+                    let _window = self.reserve_window()?;
+                    slots
+                        .clone()
+                        .acquire_owned()
+                        .await
+                        .map_err(|_| Status::internal("the session is closed"))?
                 }
             };
-            // A request that only waits for an event does not count towards the node's memory limit.
-            permits.node_memory = (!is_wait(&request)).then(|| node_memory.clone());
-            admitted.push((request, permits));
+            let quota = memory.check_quota();
+            let memory =
+                memory.split_off((REQUEST_COPIES - 1) * request.encoded_len() + REQUEST_OVERHEAD_BYTES);
+            started.push(StartedRequest {
+                request,
+                slot,
+                memory,
+                message_memory: message_memory.clone(),
+                quota,
+            });
         }
-        start(&core, &session, &tasks, &replies, admitted);
+        message_memory.get_or_init(|| memory);
+        self.start(started);
+        Ok(())
+    }
+
+    /// Processes requests in a single task. A separate task for each request would often cost more than the request
+    /// itself.
+    fn start(self: &Arc<Self>, requests: Vec<StartedRequest>) {
+        if requests.is_empty() {
+            return;
+        }
+        let (session, running) = (self.clone(), self.tasks.token());
+        task::spawn(async move {
+            let _running = running;
+            let mut in_flight: FuturesUnordered<_> =
+                requests.into_iter().map(|it| session.process(it)).collect();
+            let send_all = async {
+                while let Some(pending) = in_flight.next().await
+                    && session.replies.send(pending).is_ok()
+                {}
+            };
+            // If the caller has disconnected, stop the requests that are still in progress.
+            tokio::select! {
+                () = session.replies.closed() => {}
+                () = send_all => {}
+            }
+        });
+    }
+
+    async fn process(&self, started: StartedRequest) -> PendingReply {
+        let StartedRequest {
+            request: SessionRequest { call, request },
+            slot,
+            mut memory,
+            message_memory,
+            quota,
+        } = started;
+        let overhead = memory.split_off(REQUEST_OVERHEAD_BYTES);
+        let delegated = request.as_ref().and_then(|request| gate::delegated_user(&self.caller, request));
+        let account = delegated.map(|user| self.core.memory().user_account(user));
+        let mut reply_memory =
+            ReplyMemory::new(account.as_ref().unwrap_or(&self.account), patience(request.as_ref()));
+        let admitted = quota.and_then(|()| {
+            // A request that a node has forwarded counts for its user.
+            if let Some(account) = account {
+                let size_bytes = memory.size_bytes();
+                memory = account.reservation(Purpose::Requests);
+                memory.grow(size_bytes)?;
+            }
+            let call = CallMemory::unopened();
+            call.open(memory);
+            Ok((call, self.core.gate()?, request.ok_or_else(unknown_request)?))
+        });
+        let reply = match admitted {
+            Ok((call, gate, request)) => {
+                call.scope(gate.call(&self.caller, request, &mut reply_memory)).await
+            }
+            Err(error) => Reply::Error(convert::error_to_proto(&error)),
+        };
+        drop(message_memory);
+        PendingReply {
+            reply: SessionReply { call, reply: Some(reply) },
+            _held: (slot, overhead, reply_memory),
+        }
     }
 }
 
-/// Processes the requests of one message in a single task. A separate task for each request would often cost
-/// more than the request itself.
-fn start(
-    core: &Arc<NodeCore>,
-    session: &Arc<ServedSession>,
-    tasks: &TaskTracker,
-    replies: &mpsc::UnboundedSender<PendingReply>,
-    admitted: Vec<(SessionRequest, RequestPermits)>,
-) {
-    if admitted.is_empty() {
-        return;
-    }
-    let (core, session, replies) = (core.clone(), session.clone(), replies.clone());
-    let running = tasks.token();
-    task::spawn(async move {
-        let _running = running;
-        let mut in_flight: FuturesUnordered<_> = admitted
-            .into_iter()
-            .map(|(request, permits)| process(&core, &session, request, permits))
-            .collect();
-        loop {
-            let pending = tokio::select! {
-                // The caller has disconnected, so stop the requests that are still waiting.
-                () = replies.closed() => return,
-                pending = in_flight.next() => pending,
-            };
-            let Some(pending) = pending else { return };
-            if replies.send(pending).is_err() {
-                // The caller has disconnected. Returning also stops the requests that are still in progress.
-                return;
-            }
-        }
-    });
-}
-
-async fn process(
-    core: &NodeCore,
-    session: &ServedSession,
-    request: SessionRequest,
-    mut permits: RequestPermits,
-) -> PendingReply {
-    let SessionRequest { call, request } = request;
-    let mut result_permit = None;
-    let reply = match (core.gate(), request) {
-        (Err(error), _) => error_reply(&error),
-        (Ok(_), None) => error_reply(&Error::invalid(
-            "the session request is empty, or of a type that this node doesn't support: set one of its \
-             fields, or use a node with a newer version",
-        )),
-        (Ok(gate), Some(request)) => {
-            let mib = session.result_mib(&request);
-            if mib > 0 {
-                result_permit = session.result_mib.acquire_many(mib).await.ok();
-            }
-            let awaited_after = awaited_changes(&request);
-            let mut reply = gate.call(&session.caller, request).await;
-            if let (Some(after_ts), session_reply::Reply::ChangesPage(page)) = (awaited_after, &mut reply)
-                && page.encoded_len() > MAX_UNRESERVED_BYTES
-            {
-                let mib = page.encoded_len().div_ceil(1024 * 1024).min(MAX_RESULT_MIB);
-                result_permit = session.result_mib.try_acquire_many(mib as u32).ok();
-                if result_permit.is_none() {
-                    // There is not enough memory for the changes now, so reply without them. The client
-                    // requests them again, and that request waits for the memory.
-                    page.transactions = Vec::new();
-                    page.through_ts = after_ts;
-                }
-            }
-            reply
-        }
+/// Returns how long a request may wait for memory. The client must get the refusal before its deadline.
+fn patience(request: Option<&Request>) -> Duration {
+    let deadline_ms = match request.and_then(convert::raw_header).map_or(0, |header| header.deadline_ms) {
+        0 => limits::DEFAULT_DEADLINE_MS,
+        deadline_ms => limits::MAX_DEADLINE_MS.min(deadline_ms.into()),
     };
-    permits.request_kib = None;
-    permits.node_memory = None;
-    let reply = SessionReply { call, reply: Some(reply) };
-    let reply_kib = size_kib(&reply, MAX_REPLY_KIB);
-    if reply_kib > 0 {
-        permits.reply_kib = session.reply_kib.clone().acquire_many_owned(reply_kib).await.ok();
-    }
-    drop(result_permit);
-    (reply, permits)
+    Duration::from_millis(deadline_ms * 4 / 5)
 }
 
-fn error_reply(error: &Error) -> session_reply::Reply {
-    let error: v1::Error = convert::error_to_proto(error);
-    session_reply::Reply::Error(error)
+fn unknown_request() -> Error {
+    Error::invalid(
+        "the session request is empty, or of a type that this node doesn't support: set one of its fields, or use a \
+         node with a newer version",
+    )
 }

@@ -1,0 +1,440 @@
+//! The pool of memory for calls, and how it is shared between accounts.
+//!
+//! An account can have half of the memory that the other accounts leave. The top of the pool is kept for small
+//! reservations, so that small calls pass even if many accounts have used up their shares:
+//!
+//! ```text
+//! 0                                      13/16               15/16                      1
+//! |------------ any reservation ------------|-- small ones only --|-- of idle accounts only --|
+//! ```
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+use crate::reservation::Reservation;
+use kvorum_types::Error;
+
+/// The maximum size of a small reservation.
+const SMALL_BYTES: usize = 128 * 1024;
+/// An account that uses no more than this is idle.
+const IDLE_BYTES: usize = 256 * 1024;
+/// The memory is short for this time after a reservation has been refused.
+const SHORTAGE_TIME: Duration = Duration::from_secs(2);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// What memory is reserved for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Purpose {
+    /// The buffers of connections.
+    Connections,
+    /// Requests, from their arrival until they have been executed.
+    Requests,
+    /// The data that calls have read.
+    Results,
+    /// Encoded responses that have not been sent yet.
+    Responses,
+    /// The state and the queues of long-lived streams.
+    Streams,
+    /// Sagas and workflows that engines keep in memory.
+    Caches,
+}
+
+impl Purpose {
+    /// All purposes.
+    pub const ALL: [Self; 6] =
+        [Self::Connections, Self::Requests, Self::Results, Self::Responses, Self::Streams, Self::Caches];
+
+    /// Returns the label in the metrics.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Connections => "connections",
+            Self::Requests => "requests",
+            Self::Results => "results",
+            Self::Responses => "responses",
+            Self::Streams => "streams",
+            Self::Caches => "caches",
+        }
+    }
+}
+
+/// Which limits apply to a reservation.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Claim {
+    Normal,
+    /// Held only while a read runs. An idle account gets it as if it were small.
+    Brief,
+    /// May exceed the account's quota, and its share by an eighth of the pool.
+    Overdraft,
+}
+
+/// A request for more memory.
+#[derive(Clone, Copy)]
+pub(crate) struct Demand {
+    pub purpose: Purpose,
+    pub claim: Claim,
+    pub more_bytes: usize,
+    /// The size of the reservation that grows.
+    pub held_bytes: usize,
+    /// The size of the other reservations of the same call, as far as they are known.
+    pub call_bytes: usize,
+}
+
+impl Demand {
+    fn is_small(&self) -> bool {
+        self.held_bytes.saturating_add(self.more_bytes) <= SMALL_BYTES
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Shortfall {
+    /// The reservation would not fit even into an empty pool.
+    TooLarge,
+    Quota,
+    Share,
+}
+
+struct MemoryPool {
+    size_bytes: usize,
+    used_bytes: AtomicUsize,
+    /// The part of `used_bytes` that belongs to the node's own account.
+    node_bytes: AtomicUsize,
+    purpose_bytes: [AtomicUsize; Purpose::ALL.len()],
+    /// Held while a large reservation is checked and made. Small ones can only exceed a limit slightly.
+    deciding: Mutex<()>,
+    refused_at: Mutex<Option<Instant>>,
+    waiters: AtomicUsize,
+    released: Notify,
+}
+
+/// The memory for all calls of a node.
+pub struct MemoryLimit {
+    node: MemoryAccount,
+    users: Mutex<HashMap<String, MemoryAccount>>,
+}
+
+impl MemoryLimit {
+    /// Creates a pool of `size_bytes`.
+    pub fn new(size_bytes: usize) -> Self {
+        let pool = MemoryPool {
+            size_bytes,
+            used_bytes: AtomicUsize::new(0),
+            node_bytes: AtomicUsize::new(0),
+            purpose_bytes: Default::default(),
+            deciding: Mutex::default(),
+            refused_at: Mutex::default(),
+            waiters: AtomicUsize::new(0),
+            released: Notify::new(),
+        };
+        Self { node: MemoryAccount::new(Arc::new(pool), AccountOwner::Node), users: Mutex::default() }
+    }
+
+    /// Returns the account for the node's own work. Its reservations always succeed, and leave less for the others.
+    pub fn node_account(&self) -> &MemoryAccount {
+        &self.node
+    }
+
+    /// Returns the account of a user.
+    pub fn user_account(&self, name: &str) -> MemoryAccount {
+        let mut users = self.users.lock();
+        if let Some(account) = users.get(name) {
+            return account.clone();
+        }
+        let account = MemoryAccount::new(self.node.0.pool.clone(), AccountOwner::User(name.to_owned()));
+        users.insert(name.to_owned(), account.clone());
+        account
+    }
+
+    /// Creates an account for a connection.
+    pub fn connection_account(&self) -> MemoryAccount {
+        MemoryAccount::new(self.node.0.pool.clone(), AccountOwner::Connection)
+    }
+
+    /// Returns the number of bytes that are reserved for a purpose.
+    pub fn used_bytes(&self, purpose: Purpose) -> usize {
+        self.node.0.pool.purpose_bytes[purpose as usize].load(Relaxed)
+    }
+}
+
+enum AccountOwner {
+    Node,
+    User(String),
+    Connection,
+}
+
+struct AccountState {
+    pool: Arc<MemoryPool>,
+    owner: AccountOwner,
+    used_bytes: AtomicUsize,
+    /// 0 if there is no quota.
+    quota_bytes: AtomicUsize,
+    /// The queues for large and for small reservations. Only the first waiter of a queue watches the pool.
+    queues: [tokio::sync::Mutex<()>; 2],
+}
+
+/// The memory that one user or connection has reserved. Clones refer to the same account.
+#[derive(Clone)]
+pub struct MemoryAccount(Arc<AccountState>);
+
+impl MemoryAccount {
+    fn new(pool: Arc<MemoryPool>, owner: AccountOwner) -> Self {
+        let (used_bytes, quota_bytes, queues) = Default::default();
+        Self(Arc::new(AccountState { pool, owner, used_bytes, quota_bytes, queues }))
+    }
+
+    /// Returns an empty reservation.
+    pub fn reservation(&self, purpose: Purpose) -> Reservation {
+        Reservation::new(Some(self.clone()), purpose)
+    }
+
+    /// Sets the quota, or removes it if `quota_bytes` is 0. A call gets no memory while the account's other calls
+    /// use at least this much.
+    pub fn set_quota(&self, quota_bytes: usize) {
+        self.0.quota_bytes.store(quota_bytes, Relaxed);
+    }
+
+    /// Returns a number that no other existing account has.
+    pub fn id(&self) -> usize {
+        Arc::as_ptr(&self.0).addr()
+    }
+
+    /// Returns the most that an account can ever reserve.
+    pub fn max_bytes(&self) -> usize {
+        self.0.pool.size_bytes / 2
+    }
+
+    /// Whether any account of the node has been refused memory recently.
+    pub fn is_memory_short(&self) -> bool {
+        self.0.pool.refused_at.lock().is_some_and(|at| at.elapsed() < SHORTAGE_TIME)
+    }
+
+    pub(crate) fn add(&self, purpose: Purpose, size_bytes: usize) {
+        self.counters(purpose).for_each(|counter| _ = counter.fetch_add(size_bytes, SeqCst));
+    }
+
+    pub(crate) fn subtract(&self, purpose: Purpose, size_bytes: usize) {
+        self.counters(purpose).for_each(|counter| _ = counter.fetch_sub(size_bytes, SeqCst));
+        if self.0.pool.waiters.load(SeqCst) > 0 {
+            self.0.pool.released.notify_waiters();
+        }
+    }
+
+    pub(crate) fn relabel(&self, from: Purpose, to: Purpose, size_bytes: usize) {
+        self.0.pool.purpose_bytes[from as usize].fetch_sub(size_bytes, Relaxed);
+        self.0.pool.purpose_bytes[to as usize].fetch_add(size_bytes, Relaxed);
+    }
+
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
+    fn counters(&self, purpose: Purpose) -> impl Iterator<Item = &AtomicUsize> {
+        let AccountState { pool, owner, used_bytes, .. } = &*self.0;
+        let own = if matches!(owner, AccountOwner::Node) { &pool.node_bytes } else { used_bytes };
+        [own, &pool.used_bytes, &pool.purpose_bytes[purpose as usize]].into_iter()
+    }
+
+    pub(crate) fn try_add(&self, demand: Demand) -> Result<(), Shortfall> {
+        let _deciding = (!demand.is_small()).then(|| self.0.pool.deciding.lock());
+        let checked = self.check(demand);
+        match checked {
+            Ok(()) => self.add(demand.purpose, demand.more_bytes),
+            Err(Shortfall::Share) => *self.0.pool.refused_at.lock() = Some(Instant::now()),
+            Err(Shortfall::Quota | Shortfall::TooLarge) => {}
+        }
+        checked
+    }
+
+    fn check(&self, demand: Demand) -> Result<(), Shortfall> {
+        let (pool, Demand { claim, more_bytes, held_bytes, .. }) = (&self.0.pool, demand);
+        if matches!(self.0.owner, AccountOwner::Node) || more_bytes == 0 {
+            return Ok(());
+        }
+        if held_bytes.saturating_add(more_bytes) > self.max_bytes() {
+            return Err(Shortfall::TooLarge);
+        }
+        let (own_bytes, all_bytes) = (self.0.used_bytes.load(SeqCst), pool.used_bytes.load(SeqCst));
+        let fits_below = |sixteenths| all_bytes + more_bytes <= pool.size_bytes / 16 * sixteenths;
+        let share_bytes = pool.size_bytes.saturating_sub(all_bytes.saturating_sub(own_bytes)) / 2;
+        if claim == Claim::Overdraft
+            && fits_below(13)
+            && own_bytes + more_bytes <= share_bytes + pool.size_bytes / 8
+        {
+            return Ok(());
+        }
+        self.check_quota(demand)?;
+        let fits = match (demand.is_small(), own_bytes <= IDLE_BYTES) {
+            // The node's own work must not block these either.
+            (true, true) => all_bytes + more_bytes <= pool.size_bytes + pool.node_bytes.load(Relaxed),
+            (true, false) => fits_below(15) && own_bytes + more_bytes <= share_bytes + pool.size_bytes / 32,
+            (false, true) if claim == Claim::Brief => fits_below(15),
+            (false, _) => fits_below(13) && own_bytes + more_bytes <= share_bytes,
+        };
+        if fits { Ok(()) } else { Err(Shortfall::Share) }
+    }
+
+    pub(crate) fn check_quota(&self, demand: Demand) -> Result<(), Shortfall> {
+        let other_bytes =
+            self.0.used_bytes.load(SeqCst).saturating_sub(demand.held_bytes + demand.call_bytes);
+        match self.0.quota_bytes.load(Relaxed) {
+            quota_bytes @ 1.. if other_bytes >= quota_bytes => Err(Shortfall::Quota),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that a brief reservation can be kept. Otherwise, idle accounts could fill the part for small ones.
+    pub(crate) fn check_kept(&self, demand: Demand) -> Result<(), Shortfall> {
+        let is_full = self.0.pool.used_bytes.load(SeqCst) > self.0.pool.size_bytes / 16 * 14;
+        let is_exempt = demand.is_small() || matches!(self.0.owner, AccountOwner::Node);
+        if is_full && !is_exempt { Err(Shortfall::Share) } else { Ok(()) }
+    }
+
+    /// Like `try_add`, but waits for up to `patience`. The waiters of an account are served in order. A brief claim
+    /// doesn't wait for the quota.
+    pub(crate) async fn add_within(&self, demand: Demand, patience: Duration) -> Result<(), Shortfall> {
+        let (pool, queue) = (&self.0.pool, &self.0.queues[usize::from(demand.is_small())]);
+        let is_final = |result: &Result<(), Shortfall>| match result {
+            Ok(()) | Err(Shortfall::TooLarge) => true,
+            Err(Shortfall::Quota) => demand.claim == Claim::Brief,
+            Err(Shortfall::Share) => false,
+        };
+        let is_first = queue.try_lock().is_ok();
+        let mut result =
+            if is_first { self.try_add(demand) } else { self.check(demand).and(Err(Shortfall::Share)) };
+        if is_final(&result) {
+            return result;
+        }
+        let deadline = Instant::now() + patience;
+        let wait = async {
+            let (_turn, _waiter) = (queue.lock().await, PoolWaiter::new(pool));
+            loop {
+                let released = pool.released.notified();
+                result = self.try_add(demand);
+                if is_final(&result) {
+                    return;
+                }
+                // Each refusal shows again that the memory is short.
+                let _ = tokio::time::timeout(RECHECK_INTERVAL, released).await;
+            }
+        };
+        // After a timeout, `result` is the last refusal.
+        let _ = Box::pin(timeout_at(deadline, wait)).await;
+        result
+    }
+
+    pub(crate) fn explain(&self, shortfall: Shortfall, demand: Demand) -> Error {
+        let needed_kib = demand.held_bytes.saturating_add(demand.more_bytes).div_ceil(1024);
+        let owner = match &self.0.owner {
+            AccountOwner::User(name) => format!("user {name}"),
+            AccountOwner::Node | AccountOwner::Connection => "this connection".to_owned(),
+        };
+        let message = match shortfall {
+            Shortfall::TooLarge => {
+                return Error::invalid(format!(
+                    "the call needs {} MiB of memory, but the budget of a call is {} MiB on this node. Nothing was \
+                     done: send or read fewer keys at once, or raise --memory-mib",
+                    needed_kib.div_ceil(1024),
+                    self.max_bytes() >> 20
+                ));
+            }
+            Shortfall::Quota => format!(
+                "{owner} has reached the quota of {} MiB for requests in progress on this node. Nothing was done: \
+                 retry later, or raise the quota with `kvorum user set-quota`",
+                self.0.quota_bytes.load(Relaxed) >> 20
+            ),
+            Shortfall::Share => format!(
+                "the node has no memory for this call: it needs {needed_kib} KiB, {owner} uses {} MiB, and all \
+                 calls use {} of {} MiB. Nothing was done: retry later, with fewer calls at once",
+                self.0.used_bytes.load(Relaxed) >> 20,
+                self.0.pool.used_bytes.load(Relaxed) >> 20,
+                self.0.pool.size_bytes >> 20
+            ),
+        };
+        Error::overloaded(message).retry_after(RETRY_PAUSE)
+    }
+}
+
+/// Counts a task that must be woken when memory is returned.
+struct PoolWaiter<'a>(&'a MemoryPool);
+
+impl<'a> PoolWaiter<'a> {
+    fn new(pool: &'a MemoryPool) -> Self {
+        pool.waiters.fetch_add(1, SeqCst);
+        Self(pool)
+    }
+}
+
+impl Drop for PoolWaiter<'_> {
+    fn drop(&mut self) {
+        self.0.waiters.fetch_sub(1, SeqCst);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_types::ErrorKind;
+
+    const MIB: usize = 1 << 20;
+
+    /// Reserves pieces of `piece_bytes` until one is refused.
+    fn fill(account: &MemoryAccount, piece_bytes: usize) -> Vec<Reservation> {
+        let piece = || {
+            let mut piece = account.reservation(Purpose::Results);
+            piece.grow(piece_bytes).ok().map(|()| piece)
+        };
+        std::iter::from_fn(piece).collect()
+    }
+
+    #[test]
+    fn an_account_gets_half_of_what_the_others_leave() {
+        let limit = MemoryLimit::new(256 * MIB);
+        let held = ["a", "b", "c"].map(|user| fill(&limit.user_account(user), MIB));
+        assert_eq!(held.each_ref().map(Vec::len), [128, 64, 16]);
+        assert_eq!(limit.used_bytes(Purpose::Results), 208 * MIB);
+        drop(held);
+        assert_eq!(limit.used_bytes(Purpose::Results), 0);
+    }
+
+    #[test]
+    fn small_calls_pass_when_many_accounts_have_used_up_their_shares() {
+        let limit = MemoryLimit::new(256 * MIB);
+        let accounts: Vec<_> = (0..30).map(|_| limit.connection_account()).collect();
+        let _held =
+            [MIB, 16 * 1024].map(|piece| accounts.iter().map(|it| fill(it, piece)).collect::<Vec<_>>());
+        let mut other = limit.connection_account().reservation(Purpose::Requests);
+        other.grow(64 * 1024).expect("a small call");
+        let error = other.grow(MIB).expect_err("a large call");
+        assert!(error.overloaded && error.retry_after_ms > 0, "{error}");
+        limit.node_account().reservation(Purpose::Results).grow(64 * MIB).expect("the node's own work");
+    }
+
+    #[test]
+    fn a_call_that_can_never_fit_is_invalid() {
+        let mut memory = MemoryLimit::new(256 * MIB).user_account("a").reservation(Purpose::Requests);
+        assert_eq!(memory.grow(129 * MIB).map_err(|error| error.kind), Err(ErrorKind::Invalid));
+    }
+
+    #[test]
+    fn a_call_above_the_quota_runs_alone() {
+        let account = MemoryLimit::new(256 * MIB).user_account("a");
+        account.set_quota(MIB);
+        assert_eq!(fill(&account, 20 * MIB).len(), 1);
+    }
+
+    #[tokio::test]
+    async fn a_waiter_gets_the_memory_that_is_returned() {
+        let account = MemoryLimit::new(256 * MIB).user_account("a");
+        let (held, mut waiter) = (fill(&account, MIB), account.reservation(Purpose::Results));
+        waiter.grow_within(MIB, Duration::ZERO).await.expect_err("the share is used up");
+        let (grown, ()) =
+            tokio::join!(biased; waiter.grow_within(MIB, Duration::from_secs(60)), async { drop(held) });
+        grown.expect("the memory was returned");
+    }
+}

@@ -1,0 +1,205 @@
+//! The memory of the call that the current task is handling.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::account::{Claim, MemoryAccount, Purpose};
+use crate::reservation::Reservation;
+use kvorum_types::Result;
+
+tokio::task_local! {
+    static CURRENT: CallMemory;
+}
+
+/// Adds `size_bytes` to the current call, until its response or the next message of its stream has been encoded.
+///
+/// # Errors
+///
+/// The errors of [`Reservation::grow`].
+pub fn charge(size_bytes: usize) -> Result<()> {
+    CallMemory::current().charge(size_bytes)
+}
+
+/// Makes a separate reservation on the account of the current call.
+///
+/// # Errors
+///
+/// The errors of [`Reservation::grow`].
+pub fn reserve(purpose: Purpose, size_bytes: usize) -> Result<Reservation> {
+    CallMemory::current().reserve(purpose, size_bytes)
+}
+
+/// Makes a future part of the current call, even if it runs in another task.
+pub fn inherit<F: Future>(future: F) -> impl Future<Output = F::Output> {
+    CallMemory::current().scope(future)
+}
+
+struct CallLedger {
+    /// Held until the call ends.
+    request: Reservation,
+    /// Held until the next message of the response has been encoded.
+    charged: Reservation,
+}
+
+type OpenedCall = (MemoryAccount, Mutex<CallLedger>);
+
+/// The memory of one call. Clones refer to the same call. The default value stands for work outside of any call: its
+/// reservations succeed and have no effect.
+#[derive(Clone, Default)]
+pub struct CallMemory(Option<Arc<OnceLock<OpenedCall>>>);
+
+/// The amount that had been charged to a call at some time; see [`CallMemory::mark`].
+#[derive(Clone, Copy, Debug)]
+pub struct ChargeMark(usize);
+
+impl CallMemory {
+    /// Creates a call whose caller is not known yet. It has no limit until it is [opened](Self::open).
+    pub fn unopened() -> Self {
+        Self(Some(Arc::default()))
+    }
+
+    /// Assigns the call to the account of `request`, and keeps this reservation until the call ends.
+    pub fn open(&self, request: Reservation) {
+        let (Some(state), Some(account)) = (&self.0, request.account()) else { return };
+        state.get_or_init(|| {
+            let [request, charged] = [Purpose::Requests, Purpose::Results].map(|it| account.reservation(it));
+            (account.clone(), Mutex::new(CallLedger { request, charged }))
+        });
+        self.keep(request);
+    }
+
+    /// Returns the call that this task is handling.
+    pub fn current() -> Self {
+        CURRENT.try_with(Self::clone).unwrap_or_default()
+    }
+
+    /// Runs a future as part of this call.
+    pub fn scope<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(self, future)
+    }
+
+    /// Runs a function as part of this call, for example on a thread for blocking work.
+    pub fn enter<T>(&self, run: impl FnOnce() -> T) -> T {
+        CURRENT.sync_scope(self.clone(), run)
+    }
+
+    /// Returns the account of the caller, or `None` outside of a call.
+    pub fn account(&self) -> Option<&MemoryAccount> {
+        self.0.as_ref()?.get().map(|(account, _)| account)
+    }
+
+    fn with_ledger<T>(&self, change: impl FnOnce(&mut CallLedger) -> T) -> Option<T> {
+        self.0.as_ref()?.get().map(|(_, ledger)| change(&mut ledger.lock()))
+    }
+
+    fn size_bytes(&self) -> usize {
+        self.with_ledger(|ledger| ledger.request.size_bytes() + ledger.charged.size_bytes()).unwrap_or(0)
+    }
+
+    /// Returns an empty reservation on the caller's account.
+    pub fn reservation(&self, purpose: Purpose) -> Reservation {
+        Reservation::new(self.account().cloned(), purpose)
+    }
+
+    /// See [`charge`].
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Reservation::grow`].
+    pub fn charge(&self, size_bytes: usize) -> Result<()> {
+        let claim = |ledger: &mut CallLedger| {
+            ledger.charged.claim(Claim::Normal, size_bytes, ledger.request.size_bytes())
+        };
+        self.with_ledger(claim).unwrap_or(Ok(()))
+    }
+
+    /// Turns a reservation into a [`charge`].
+    pub fn charge_reserved(&self, memory: Reservation) {
+        self.with_ledger(|ledger| ledger.charged.merge(memory));
+    }
+
+    /// Keeps a reservation until the call ends.
+    pub fn keep(&self, memory: Reservation) {
+        self.with_ledger(|ledger| ledger.request.merge(memory));
+    }
+
+    /// Returns the amount that has been charged so far, for [`release_to`](Self::release_to).
+    pub fn mark(&self) -> ChargeMark {
+        ChargeMark(self.with_ledger(|ledger| ledger.charged.size_bytes()).unwrap_or(0))
+    }
+
+    /// Returns the memory that has been charged since `mark`, for example after one page of a loop.
+    pub fn release_to(&self, mark: ChargeMark) {
+        self.with_ledger(|ledger| ledger.charged.shrink_to(mark.0));
+    }
+
+    /// Returns all memory that has been charged.
+    pub fn release_charges(&self) {
+        self.release_to(ChargeMark(0));
+    }
+
+    /// See [`reserve`].
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Reservation::grow`].
+    pub fn reserve(&self, purpose: Purpose, size_bytes: usize) -> Result<Reservation> {
+        let mut memory = self.reservation(purpose);
+        memory.claim(Claim::Normal, size_bytes, self.size_bytes()).map(|()| memory)
+    }
+
+    /// Like [`reserve`](Self::reserve), but waits for the memory for up to `patience`.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Reservation::grow`].
+    pub async fn reserve_within(
+        &self,
+        purpose: Purpose,
+        size_bytes: usize,
+        patience: Duration,
+    ) -> Result<Reservation> {
+        let mut memory = self.reservation(purpose);
+        memory.claim_within(Claim::Normal, size_bytes, self.size_bytes(), patience).await.map(|()| memory)
+    }
+
+    /// Reserves memory for the largest possible result of a read, and waits for it for up to `patience`. An account
+    /// that uses little memory gets it even if large reservations are refused. So call
+    /// [`Reservation::keep_result`] as soon as the read has ended.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Reservation::grow`].
+    pub async fn reserve_for_read(&self, max_bytes: usize, patience: Duration) -> Result<Reservation> {
+        let mut memory = self.reservation(Purpose::Results);
+        memory.claim_within(Claim::Brief, max_bytes, self.size_bytes(), patience).await.map(|()| memory)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::MemoryLimit;
+
+    #[tokio::test]
+    async fn charges_count_for_the_call_in_whose_scope_they_are_made() {
+        let (limit, call) = (MemoryLimit::new(1 << 30), CallMemory::unopened());
+        charge(1 << 40).expect("there is no limit outside of a call");
+        call.open(limit.user_account("a").reservation(Purpose::Requests));
+        let handler = async {
+            charge(1000).expect("fits");
+            let mark = CallMemory::current().mark();
+            tokio::spawn(inherit(async { charge(500) })).await.expect("ran").expect("fits");
+            assert_eq!(limit.used_bytes(Purpose::Results), 1500);
+            CallMemory::current().release_to(mark);
+            assert_eq!(limit.used_bytes(Purpose::Results), 1000);
+            reserve(Purpose::Responses, 3).expect("fits").attach("abc".into())
+        };
+        let response = call.scope(handler).await;
+        assert_eq!([Purpose::Results, Purpose::Responses].map(|it| limit.used_bytes(it)), [0, 3]);
+        drop(response);
+        assert_eq!(limit.used_bytes(Purpose::Responses), 0);
+    }
+}

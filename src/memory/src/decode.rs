@@ -1,0 +1,248 @@
+//! Estimates the memory for decoding a protobuf message, without decoding it.
+//!
+//! An element of a repeated field can have two bytes on the wire, and several hundred in memory. So the estimate walks
+//! the wire format, and adds the size of the generated struct for each element.
+
+use std::collections::HashMap;
+
+use prost::Message;
+use prost::encoding::{WireType, decode_key, decode_varint};
+use prost_types::field_descriptor_proto::{Label, Type};
+use prost_types::{DescriptorProto, FileDescriptorSet};
+
+use kvorum_types::{Error, Result};
+
+/// The maximum number of fields in a message, including nested ones. It limits the time for decoding.
+const MAX_FIELDS: usize = 500_000;
+/// prost's limit for nested messages.
+const MAX_DEPTH: usize = 100;
+/// A vector has up to twice the room that it needs, and handlers convert its elements into their own types.
+const ELEMENT_COPIES: usize = 3;
+/// The size of a string, a `Bytes` or a vector, without its contents.
+const HANDLE_BYTES: usize = 32;
+const SCALAR_BYTES: usize = 8;
+
+#[derive(Clone, Copy)]
+enum FieldContent {
+    Scalar,
+    Text,
+    /// The position of the message type in [`DecodeCosts::types`].
+    Message(usize),
+}
+
+struct FieldShape {
+    number: u32,
+    content: FieldContent,
+    is_repeated: bool,
+    oneof: Option<i32>,
+}
+
+struct MessageShape {
+    /// Sorted by number.
+    fields: Vec<FieldShape>,
+    struct_bytes: usize,
+}
+
+/// The shapes of all messages in a set of `.proto` files.
+#[derive(Default)]
+pub struct DecodeCosts {
+    types: Vec<MessageShape>,
+    /// The request type of each method, by gRPC path.
+    requests: HashMap<String, usize>,
+}
+
+/// Estimates the memory for messages of one type.
+#[derive(Clone, Copy)]
+pub struct MessageCost<'a> {
+    types: &'a [MessageShape],
+    position: usize,
+}
+
+impl DecodeCosts {
+    /// Reads encoded `FileDescriptorSet`s.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if one of them can't be decoded.
+    pub fn new(descriptor_sets: &[&[u8]]) -> Result<Self> {
+        let mut set = FileDescriptorSet::default();
+        for encoded in descriptor_sets {
+            set.merge(*encoded).map_err(|error| Error::corrupt(format!("invalid descriptors: {error}")))?;
+        }
+        let mut messages = Vec::new();
+        for file in &set.file {
+            collect(&format!(".{}", file.package()), &file.message_type, &mut messages);
+        }
+        let positions: HashMap<&str, usize> = messages.iter().map(|(name, _)| &**name).zip(0..).collect();
+        let mut costs = Self::default();
+        costs.types.extend(messages.iter().map(|(_, message)| shape(message, &positions)));
+        for position in 0..costs.types.len() {
+            costs.measure(position);
+        }
+        for (file, service) in set.file.iter().flat_map(|file| file.service.iter().map(move |it| (file, it)))
+        {
+            costs.requests.extend(service.method.iter().filter_map(|method| {
+                let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                Some((path, *positions.get(method.input_type())?))
+            }));
+        }
+        Ok(costs)
+    }
+
+    /// Returns the estimator for the requests of a method, such as `/kvorum.v1.Kv/Put`.
+    pub fn request(&self, grpc_path: &str) -> Option<MessageCost<'_>> {
+        self.requests.get(grpc_path).map(|&position| MessageCost { types: &self.types, position })
+    }
+
+    /// Computes the size of a generated struct, which contains its nested messages unless they are repeated.
+    fn measure(&mut self, position: usize) -> usize {
+        if self.types[position].struct_bytes == 0 {
+            // A message that contains itself is boxed.
+            self.types[position].struct_bytes = SCALAR_BYTES;
+            let (mut plain_bytes, mut oneof_bytes) = (SCALAR_BYTES, HashMap::new());
+            for nth in 0..self.types[position].fields.len() {
+                let FieldShape { content, is_repeated, oneof, .. } = self.types[position].fields[nth];
+                let size_bytes = match content {
+                    FieldContent::Scalar if !is_repeated => SCALAR_BYTES,
+                    FieldContent::Message(nested) if !is_repeated => self.measure(nested),
+                    _ => HANDLE_BYTES,
+                };
+                match oneof.map(|oneof| oneof_bytes.entry(oneof).or_insert(0)) {
+                    Some(largest) => *largest = (size_bytes + SCALAR_BYTES).max(*largest),
+                    None => plain_bytes += size_bytes,
+                }
+            }
+            self.types[position].struct_bytes = plain_bytes + oneof_bytes.values().sum::<usize>();
+        }
+        self.types[position].struct_bytes
+    }
+}
+
+fn collect<'a>(prefix: &str, messages: &'a [DescriptorProto], all: &mut Vec<(String, &'a DescriptorProto)>) {
+    for message in messages {
+        let name = format!("{prefix}.{}", message.name());
+        collect(&name, &message.nested_type, all);
+        all.push((name, message));
+    }
+}
+
+fn shape(message: &DescriptorProto, positions: &HashMap<&str, usize>) -> MessageShape {
+    let fields = message.field.iter().map(|field| FieldShape {
+        number: field.number().unsigned_abs(),
+        content: match (field.r#type(), positions.get(field.type_name())) {
+            (Type::Message, Some(&position)) => FieldContent::Message(position),
+            (Type::Message | Type::String | Type::Bytes, _) => FieldContent::Text,
+            _ => FieldContent::Scalar,
+        },
+        is_repeated: field.label() == Label::Repeated,
+        oneof: field.oneof_index,
+    });
+    let mut fields: Vec<FieldShape> = fields.collect();
+    fields.sort_by_key(|field| field.number);
+    MessageShape { fields, struct_bytes: 0 }
+}
+
+#[derive(Default)]
+struct WireTally {
+    fields: usize,
+    size_bytes: usize,
+}
+
+impl MessageCost<'_> {
+    /// Returns the memory for the structs and vectors of the decoded message. The contents of its strings and bytes are
+    /// not included. A malformed message is counted up to the fault, where its decoding will fail.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the message has too many fields.
+    pub fn decoded_bytes(self, message: &[u8]) -> Result<usize> {
+        let mut tally = WireTally::default();
+        self.walk(message, 0, &mut tally);
+        if tally.fields > MAX_FIELDS {
+            return Err(Error::invalid(format!(
+                "the message of {} bytes exceeds the budget of {MAX_FIELDS} fields and elements. Nothing was done: \
+                 split it into several messages",
+                message.len()
+            )));
+        }
+        Ok(tally.size_bytes)
+    }
+
+    /// Returns `None` at the first fault, and after too many fields.
+    fn walk(self, mut rest: &[u8], depth: usize, tally: &mut WireTally) -> Option<()> {
+        let fields = &self.types[self.position].fields;
+        while !rest.is_empty() {
+            tally.fields += 1;
+            if tally.fields > MAX_FIELDS || depth > MAX_DEPTH {
+                return None;
+            }
+            let (number, wire_type) = decode_key(&mut rest).ok()?;
+            let length = match wire_type {
+                WireType::Varint => decode_varint(&mut rest).ok().map(|_| 0)?,
+                WireType::SixtyFourBit => 8,
+                WireType::ThirtyTwoBit => 4,
+                WireType::LengthDelimited => usize::try_from(decode_varint(&mut rest).ok()?).ok()?,
+                // The decoder skips unknown groups. Counting their fields only makes the estimate larger.
+                WireType::StartGroup | WireType::EndGroup => 0,
+            };
+            let data = rest.split_off(..length)?;
+            let Ok(nth) = fields.binary_search_by_key(&number, |field| field.number) else { continue };
+            let copies = if fields[nth].is_repeated { ELEMENT_COPIES } else { 0 };
+            match fields[nth].content {
+                // Each byte of a packed field can be an element.
+                FieldContent::Scalar => tally.size_bytes += copies * SCALAR_BYTES * length.max(1),
+                FieldContent::Text => tally.size_bytes += copies * HANDLE_BYTES,
+                FieldContent::Message(position) => {
+                    // A single message may be boxed.
+                    tally.size_bytes += copies.max(1) * self.types[position].struct_bytes;
+                    // A fault in an unknown group doesn't stop the decoder, so it must not stop the count.
+                    Self { position, ..self }.walk(data, depth + 1, tally);
+                }
+            }
+        }
+        Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost_types::{
+        FieldDescriptorProto, FileDescriptorProto, MethodDescriptorProto, ServiceDescriptorProto,
+    };
+
+    use super::*;
+
+    /// `message Tree { repeated Tree children = 1; bytes value = 2; }`
+    fn costs() -> DecodeCosts {
+        let field = |number, kind: Type, label: Label| FieldDescriptorProto {
+            number: Some(number),
+            r#type: Some(kind.into()),
+            label: Some(label.into()),
+            type_name: Some(".test.Tree".into()),
+            ..Default::default()
+        };
+        let field = vec![field(1, Type::Message, Label::Repeated), field(2, Type::Bytes, Label::Optional)];
+        let (name, input_type) = (Some("Put".into()), Some(".test.Tree".into()));
+        let method = vec![MethodDescriptorProto { name, input_type, ..Default::default() }];
+        let file = FileDescriptorProto {
+            package: Some("test".into()),
+            message_type: vec![DescriptorProto { name: Some("Tree".into()), field, ..Default::default() }],
+            service: vec![ServiceDescriptorProto { name: Some("Trees".into()), method, options: None }],
+            ..Default::default()
+        };
+        DecodeCosts::new(&[&FileDescriptorSet { file: vec![file] }.encode_to_vec()]).expect("valid")
+    }
+
+    #[test]
+    fn elements_cost_their_structs_and_values_cost_nothing() {
+        let costs = costs();
+        let cost =
+            |message: &[u8]| costs.request("/test.Trees/Put").expect("known").decoded_bytes(message).ok();
+        let element_bytes = ELEMENT_COPIES * (SCALAR_BYTES + 2 * HANDLE_BYTES);
+        assert_eq!(cost(&[0x0a, 0].repeat(1000)), Some(1000 * element_bytes));
+        assert_eq!(cost(&[0x0a, 4, 0x0a, 0, 0x0a, 0]), Some(3 * element_bytes));
+        assert_eq!(cost(&[0x12, 4, 0x0a, 0, 0x0a, 0]), Some(0), "a value that looks like a message");
+        assert_eq!(cost(&[0x1b, 0x0a, 1, 0xff, 0x1c, 0x0a, 0]), Some(2 * element_bytes), "after a group");
+        assert_eq!(cost(&[0x0a, 0].repeat(MAX_FIELDS + 1)), None);
+    }
+}

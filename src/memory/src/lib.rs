@@ -1,0 +1,23 @@
+//! The memory that the calls of a node share. Memory is reserved before it is allocated.
+//!
+//! ```text
+//! MemoryLimit        one for each node
+//!   MemoryAccount    one for each user; without TLS, one for each connection
+//!     CallMemory     one for each call, in a task-local scope
+//!     Reservation    an amount that is returned when the value is dropped
+//! ```
+//!
+//! Handlers of calls use [`charge`] and [`reserve`]. Outside of a call, both succeed and have no effect.
+//! [`MessageReader`] and [`DecodeCosts`] reserve the memory for receiving and decoding a request.
+
+mod account;
+mod call;
+mod decode;
+mod receive;
+mod reservation;
+
+pub use account::{MemoryAccount, MemoryLimit, Purpose};
+pub use call::{CallMemory, ChargeMark, charge, inherit, reserve};
+pub use decode::{DecodeCosts, MessageCost};
+pub use receive::{FRAME_HEADER_BYTES, MessageReader, REQUEST_COPIES, ReceiveError, ReceivedMessage};
+pub use reservation::Reservation;

@@ -1,0 +1,191 @@
+//! An amount of memory that counts towards an account.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::account::{Claim, Demand, MemoryAccount, Purpose, Shortfall};
+use kvorum_types::Result;
+
+/// Reserved memory. It is returned when this value is dropped.
+#[must_use]
+pub struct Reservation {
+    /// `None` outside of a call. Such a reservation has no limit, and is not counted.
+    account: Option<MemoryAccount>,
+    purpose: Purpose,
+    size_bytes: usize,
+}
+
+impl Reservation {
+    pub(crate) fn new(account: Option<MemoryAccount>, purpose: Purpose) -> Self {
+        Self { account, purpose, size_bytes: 0 }
+    }
+
+    /// Returns the reserved amount.
+    pub fn size_bytes(&self) -> usize {
+        self.size_bytes
+    }
+
+    /// Reserves `more_bytes` in addition.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable`, with a recommended pause, if the account has used up its share. `Invalid` if the reservation
+    /// would be larger than any share. Both messages say that nothing was done.
+    pub fn grow(&mut self, more_bytes: usize) -> Result<()> {
+        self.claim(Claim::Normal, more_bytes, 0)
+    }
+
+    /// Like [`grow`](Self::grow), but waits for the memory for up to `patience`.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`grow`](Self::grow).
+    pub async fn grow_within(&mut self, more_bytes: usize, patience: Duration) -> Result<()> {
+        self.claim_within(Claim::Normal, more_bytes, 0, patience).await
+    }
+
+    /// Like [`grow`](Self::grow), but may exceed the account's share. This is for the results of changes that have
+    /// already taken effect.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`grow`](Self::grow), if the account is far above its share, or the pool is nearly used up.
+    pub fn overdraw(&mut self, more_bytes: usize) -> Result<()> {
+        self.claim(Claim::Overdraft, more_bytes, 0)
+    }
+
+    /// Grows or shrinks the reservation.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`grow`](Self::grow). Shrinking never fails.
+    pub fn resize(&mut self, size_bytes: usize) -> Result<()> {
+        self.shrink_to(size_bytes);
+        self.grow(size_bytes - self.size_bytes)
+    }
+
+    /// Changes a reservation from [`reserve_for_read`](crate::CallMemory::reserve_for_read) to the actual size of the
+    /// result.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`grow`](Self::grow). A large result is also refused if the pool is nearly used up.
+    pub fn keep_result(&mut self, size_bytes: usize) -> Result<()> {
+        self.resize(size_bytes)?;
+        self.check(MemoryAccount::check_kept)
+    }
+
+    /// Checks that the account's other reservations are below its quota.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable`, with a recommended pause.
+    pub fn check_quota(&self) -> Result<()> {
+        self.check(MemoryAccount::check_quota)
+    }
+
+    fn check(&self, check: fn(&MemoryAccount, Demand) -> Result<(), Shortfall>) -> Result<()> {
+        let (Some(account), demand) = (&self.account, self.demand(Claim::Normal, 0, 0)) else {
+            return Ok(());
+        };
+        check(account, demand).map_err(|shortfall| account.explain(shortfall, demand))
+    }
+
+    /// Sets the size without checking any limit. This is only for memory that is already allocated.
+    pub fn force_size(&mut self, size_bytes: usize) {
+        self.shrink_to(size_bytes);
+        if let Some(account) = self.account.as_ref().filter(|_| size_bytes > self.size_bytes) {
+            account.add(self.purpose, size_bytes - self.size_bytes);
+        }
+        self.size_bytes = size_bytes;
+    }
+
+    /// Returns all memory above `size_bytes`.
+    pub fn shrink_to(&mut self, size_bytes: usize) {
+        if size_bytes < self.size_bytes {
+            if let Some(account) = &self.account {
+                account.subtract(self.purpose, self.size_bytes - size_bytes);
+            }
+            self.size_bytes = size_bytes;
+        }
+    }
+
+    /// Moves up to `size_bytes` into a new reservation.
+    pub fn split_off(&mut self, size_bytes: usize) -> Self {
+        let size_bytes = size_bytes.min(self.size_bytes);
+        self.size_bytes -= size_bytes;
+        Self { account: self.account.clone(), purpose: self.purpose, size_bytes }
+    }
+
+    /// Takes over the memory of another reservation, without checking any limit.
+    pub fn merge(&mut self, mut other: Self) {
+        match (&self.account, &other.account) {
+            (Some(own), Some(account)) if own.is_same(account) => {
+                if other.purpose != self.purpose {
+                    own.relabel(other.purpose, self.purpose, other.size_bytes);
+                }
+                self.size_bytes += std::mem::take(&mut other.size_bytes);
+            }
+            _ => self.force_size(self.size_bytes + other.size_bytes),
+        }
+    }
+
+    /// Keeps the memory reserved until the returned bytes and all their clones and slices are dropped.
+    pub fn attach(self, data: Bytes) -> Bytes {
+        match self.account {
+            Some(_) => Bytes::from_owner(ReservedBytes { data, _memory: self }),
+            None => data,
+        }
+    }
+
+    pub(crate) fn account(&self) -> Option<&MemoryAccount> {
+        self.account.as_ref()
+    }
+
+    fn demand(&self, claim: Claim, more_bytes: usize, call_bytes: usize) -> Demand {
+        Demand { purpose: self.purpose, claim, more_bytes, held_bytes: self.size_bytes, call_bytes }
+    }
+
+    pub(crate) fn claim(&mut self, claim: Claim, more_bytes: usize, call_bytes: usize) -> Result<()> {
+        if let Some(account) = self.account.as_ref().filter(|_| more_bytes > 0) {
+            let demand = self.demand(claim, more_bytes, call_bytes);
+            account.try_add(demand).map_err(|shortfall| account.explain(shortfall, demand))?;
+        }
+        self.size_bytes += more_bytes;
+        Ok(())
+    }
+
+    pub(crate) async fn claim_within(
+        &mut self,
+        claim: Claim,
+        more_bytes: usize,
+        call_bytes: usize,
+        patience: Duration,
+    ) -> Result<()> {
+        if let Some(account) = self.account.as_ref().filter(|_| more_bytes > 0) {
+            let demand = self.demand(claim, more_bytes, call_bytes);
+            let added = account.add_within(demand, patience).await;
+            added.map_err(|shortfall| account.explain(shortfall, demand))?;
+        }
+        self.size_bytes += more_bytes;
+        Ok(())
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.shrink_to(0);
+    }
+}
+
+struct ReservedBytes {
+    data: Bytes,
+    _memory: Reservation,
+}
+
+impl AsRef<[u8]> for ReservedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}

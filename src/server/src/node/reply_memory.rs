@@ -1,0 +1,264 @@
+//! Reserves the memory for the reply to a request: for the largest possible reply before the request runs, and for the
+//! actual reply afterwards. Each byte counts twice, because encoding copies it.
+//!
+//! If there is no memory for a reply, it is dropped. A read then fails as overloaded. A change has taken effect by
+//! then, so it may exceed its caller's share, and beyond that fails as undetermined.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use kvorum_memory::{CallMemory, MemoryAccount, Purpose, Reservation};
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_rpc::v1::{
+    self, backup_request, before_image, consumer_request, index_catalogue_request, index_version_request,
+    lease_request, saga_catalogue_request, saga_request, step, step_result,
+};
+use kvorum_types::{Error, Result, limits};
+
+/// The memory for a request in addition to its data. It includes a reply of up to `SMALL_REPLY_BYTES`.
+pub const REQUEST_OVERHEAD_BYTES: usize = 4 * 1024;
+const SMALL_REPLY_BYTES: usize = 1024;
+const REPLY_COPIES: usize = 2;
+/// The memory for a key or a value in addition to its bytes.
+const ITEM_OVERHEAD_BYTES: usize = 128;
+/// A page ends with the value that reaches its limit.
+const PAGE_BYTES: usize = REPLY_COPIES * (limits::MAX_PAGE_BYTES + limits::MAX_VALUE_BYTES) + 64 * 1024;
+
+/// What is known about the reply to a request before it runs.
+#[derive(Clone, Copy)]
+pub struct ReplyForecast {
+    /// The memory to reserve in advance. It is 0 if the reply is usually small.
+    reserved_bytes: usize,
+    is_read: bool,
+    /// For a request that waits for new changes: the timestamp after which they begin.
+    awaited_after_ts: Option<u64>,
+}
+
+impl ReplyForecast {
+    /// The forecast for any read of up to a page.
+    pub const PAGE: Self = Self::read(PAGE_BYTES);
+    const CHANGE: Self = Self { reserved_bytes: 0, is_read: false, awaited_after_ts: None };
+
+    const fn read(reserved_bytes: usize) -> Self {
+        Self { reserved_bytes, is_read: true, awaited_after_ts: None }
+    }
+
+    pub fn of(request: &Request) -> Self {
+        use index_version_request::What::{DeadLettersFrom, Dump, Query};
+        use saga_request::What::{Get, History, List, Schedules, Wait};
+        let page_if = |is_page| if is_page { Self::PAGE } else { Self::CHANGE };
+        let read_if = |is_read| Self { is_read, ..Self::CHANGE };
+        match request {
+            Request::Get(_) => Self::read(0),
+            Request::GetMany(_) | Request::ScanPage(_) => Self::PAGE,
+            Request::Batch(batch) => Self::of_batch(batch),
+            Request::ChangesPage(page) if page.count_only => Self::read(0),
+            Request::ChangesPage(page) if page.up_to_ts == 0 => {
+                Self { awaited_after_ts: Some(page.after_ts), ..Self::read(0) }
+            }
+            Request::ChangesPage(_) => Self::read(limits::MAX_MESSAGE_BYTES),
+            Request::IndexVersion(it) => {
+                page_if(matches!(it.what, Some(Query(_) | Dump(_) | DeadLettersFrom(_))))
+            }
+            Request::Saga(it) if matches!(it.what, Some(Wait(_))) => Self::read(0),
+            Request::Saga(it) => {
+                page_if(matches!(it.what, Some(Get(_) | List(_) | History(_) | Schedules(_))))
+            }
+            Request::Backup(it) => page_if(matches!(it.what, Some(backup_request::What::Read(_)))),
+            Request::Lease(it) => page_if(matches!(
+                it.what,
+                Some(lease_request::What::List(_) | lease_request::What::GetWithKeys(true))
+            )),
+            Request::Consumer(it) => read_if(matches!(it.what, Some(consumer_request::What::List(_)))),
+            Request::IndexCatalogue(it) => {
+                use index_catalogue_request::What::{Find, List};
+                read_if(matches!(it.what, Some(Find(_) | List(_))))
+            }
+            Request::SagaCatalogue(it) => {
+                use saga_catalogue_request::What::{Find, Queues};
+                read_if(matches!(it.what, Some(Find(_) | Queues(_))))
+            }
+            _ => Self::CHANGE,
+        }
+    }
+
+    fn of_batch(batch: &v1::BatchRequest) -> Self {
+        let gets = |steps: &[v1::Step]| {
+            steps.iter().filter(|it| matches!(it.step, Some(step::Step::Get(_)))).count()
+        };
+        let (then, otherwise) = (gets(&batch.then), gets(&batch.otherwise));
+        let value_bytes = then.max(otherwise).saturating_mul(limits::MAX_VALUE_BYTES);
+        Self {
+            reserved_bytes: REPLY_COPIES * value_bytes.min(limits::MAX_BATCH_RESULT_BYTES),
+            is_read: then + otherwise == batch.then.len() + batch.otherwise.len(),
+            awaited_after_ts: None,
+        }
+    }
+}
+
+/// The memory for one reply.
+pub struct ReplyMemory {
+    reserved: Reservation,
+    /// How long the request may wait for the memory.
+    patience: Duration,
+}
+
+impl ReplyMemory {
+    pub fn new(account: &MemoryAccount, patience: Duration) -> Self {
+        Self { reserved: account.reservation(Purpose::Results), patience }
+    }
+
+    /// Waits for the memory that the request needs in advance.
+    pub async fn reserve(&mut self, forecast: ReplyForecast) -> Result<()> {
+        if forecast.reserved_bytes > 0 {
+            let call = CallMemory::current();
+            let reserved = Box::pin(call.reserve_for_read(forecast.reserved_bytes, self.patience)).await?;
+            if call.account().is_some() {
+                self.reserved.merge(reserved);
+            }
+        }
+        Ok(())
+    }
+
+    pub fn release(&mut self) {
+        self.reserved.shrink_to(0);
+    }
+
+    /// Reserves the actual size of a reply, or drops the reply.
+    pub fn settle(&mut self, forecast: ReplyForecast, mut reply: Reply) -> Result<Reply> {
+        let encoded_bytes = reply.encoded_len();
+        if encoded_bytes <= SMALL_REPLY_BYTES {
+            self.release();
+            return Ok(reply);
+        }
+        let mut size_bytes = REPLY_COPIES * encoded_bytes;
+        visit_items(&mut reply, &mut |_| size_bytes += ITEM_OVERHEAD_BYTES);
+        let has_no_effect = forecast.is_read || matches!(&reply, Reply::CompareAndSwap(it) if !it.swapped);
+        let reserved = if has_no_effect {
+            self.reserved.keep_result(size_bytes)
+        } else {
+            self.reserved.shrink_to(size_bytes);
+            self.reserved
+                .overdraw(size_bytes - self.reserved.size_bytes())
+                .map_err(|_| dropped(encoded_bytes))
+        };
+        let Err(error) = reserved else { return Ok(reply) };
+        self.release();
+        match (forecast.awaited_after_ts, reply) {
+            // The client sees that there are changes, and asks for them with a request that waits for the memory.
+            (Some(through_ts), Reply::ChangesPage(page)) => {
+                Ok(Reply::ChangesPage(Box::new(v1::ChangesPageReply {
+                    transactions: Vec::new(),
+                    through_ts,
+                    ..*page
+                })))
+            }
+            _ => Err(error),
+        }
+    }
+
+    /// Passes the memory on to the code that has called the node's internal client. Each key and value keeps its part
+    /// until it is dropped. The memory for replies without keys is charged to the current call.
+    pub fn hand_over(mut self, reply: &mut Reply) {
+        if self.reserved.size_bytes() == 0 {
+            return;
+        }
+        let mut has_items = false;
+        visit_items(reply, &mut |item| {
+            has_items = true;
+            let part = self.reserved.split_off(REPLY_COPIES * item.len() + ITEM_OVERHEAD_BYTES);
+            *item = part.attach(std::mem::take(item));
+        });
+        if !has_items {
+            CallMemory::current().charge_reserved(self.reserved);
+        }
+    }
+}
+
+fn dropped(size_bytes: usize) -> Error {
+    Error::undetermined(format!(
+        "the request was executed, but the node has no memory for its reply of {size_bytes} bytes. Read earlier \
+         replies, and make fewer calls at once"
+    ))
+}
+
+/// Visits all keys and values in a reply that are not empty.
+fn visit_items(reply: &mut Reply, visit: &mut dyn FnMut(&mut Bytes)) {
+    fn value(record: &mut Option<v1::Record>) -> Option<&mut Bytes> {
+        record.as_mut().map(|record| &mut record.value)
+    }
+    let mut visit =
+        |item: Option<&mut Bytes>| item.filter(|item| !item.is_empty()).into_iter().for_each(&mut *visit);
+    match reply {
+        Reply::Get(get) => visit(value(&mut get.record)),
+        Reply::CompareAndSwap(swap) => visit(value(&mut swap.current)),
+        Reply::GetMany(many) => many.records.iter_mut().for_each(|it| visit(value(&mut it.record))),
+        Reply::Batch(batch) => {
+            for result in &mut batch.results {
+                if let Some(step_result::Result::Got(got)) = &mut result.result {
+                    visit(value(&mut got.record));
+                }
+            }
+        }
+        Reply::ScanPage(page) => {
+            for row in &mut page.rows {
+                visit(Some(&mut row.key));
+                visit(value(&mut row.record));
+            }
+        }
+        Reply::ChangesPage(page) => {
+            for change in page.transactions.iter_mut().flat_map(|transaction| &mut transaction.changes) {
+                visit(Some(&mut change.key));
+                visit(change.value.as_mut());
+                visit(value(&mut change.replaced));
+                if let Some(before_image::Image::Value(before)) =
+                    change.before.as_mut().and_then(|it| it.image.as_mut())
+                {
+                    visit(Some(before));
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_memory::MemoryLimit;
+    use kvorum_types::ErrorKind;
+
+    fn record(size_bytes: usize) -> Option<v1::Record> {
+        Some(v1::Record { value: vec![0; size_bytes].into(), ..Default::default() })
+    }
+
+    #[test]
+    fn a_value_keeps_its_memory_until_it_is_dropped() {
+        let limit = MemoryLimit::new(1 << 20);
+        let mut memory = ReplyMemory::new(&limit.connection_account(), Duration::ZERO);
+        let get = Reply::Get(v1::GetReply { record: record(5000), read_info: None });
+        let mut reply = memory.settle(ReplyForecast::read(0), get).expect("fits");
+        memory.hand_over(&mut reply);
+        assert_eq!(limit.used_bytes(Purpose::Results), REPLY_COPIES * 5000 + ITEM_OVERHEAD_BYTES);
+        drop(reply);
+        assert_eq!(limit.used_bytes(Purpose::Results), 0);
+    }
+
+    #[test]
+    fn only_a_request_without_effect_is_reported_as_not_done() {
+        let account = MemoryLimit::new(1 << 20).connection_account();
+        let mut others = account.reservation(Purpose::Responses);
+        others.force_size(1 << 20);
+        let got = step_result::Result::Got(v1::MaybeRecord { record: record(100_000) });
+        let reply =
+            v1::BatchReply { results: vec![v1::StepResult { result: Some(got) }], ..Default::default() };
+        let kinds = [ReplyForecast::read(0), ReplyForecast::CHANGE].map(|forecast| {
+            let settled =
+                ReplyMemory::new(&account, Duration::ZERO).settle(forecast, Reply::Batch(reply.clone()));
+            settled.expect_err("no memory").kind
+        });
+        assert_eq!(kinds, [ErrorKind::Unavailable, ErrorKind::Undetermined]);
+    }
+}

@@ -1,0 +1,202 @@
+//! Sends the responses of all ports, counts their memory, and cancels those that their clients don't read.
+//!
+//! The HTTP server asks for the next part of a response only when it has room for it. So a stream that isn't read is
+//! paused. The server can't give back a part that it has taken, so it gets large messages in small pieces. The rest
+//! stays here, where it can be dropped together with the call.
+
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use bytes::{Buf, Bytes};
+use http_body::{Body as HttpBody, Frame, SizeHint};
+use parking_lot::Mutex;
+use tonic::body::Body;
+use tonic::{Code, Status};
+
+use kvorum_memory::{CallMemory, MemoryAccount, Purpose};
+use kvorum_rpc::convert;
+use kvorum_types::Error;
+
+const PIECE_BYTES: usize = 64 * 1024;
+/// A response is cancelled if its client reads nothing for this time.
+const UNREAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same, while other calls get no memory.
+const SHORTAGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The responses that a node is sending.
+#[derive(Default)]
+pub struct OpenResponses(Mutex<Vec<Weak<Mutex<ResponseState>>>>);
+
+enum ResponseState {
+    Open(OpenResponse),
+    /// Cancelled after this time without progress. The client has not been told yet.
+    Cancelled(Duration),
+    Ended,
+}
+
+struct OpenResponse {
+    source: Body,
+    /// The part of a large message that the server has not taken yet.
+    rest: Bytes,
+    call: CallMemory,
+    account: MemoryAccount,
+    /// When the server took the last piece, unless it has asked for more since.
+    unread_since: Option<Instant>,
+}
+
+impl OpenResponses {
+    /// Wraps the body of a response. It is polled as part of `call`, and its memory counts towards `account`.
+    pub fn send(&self, source: Body, call: CallMemory, account: MemoryAccount, is_grpc: bool) -> Body {
+        if source.is_end_stream() {
+            return source;
+        }
+        let open = OpenResponse { source, rest: Bytes::new(), call, account, unread_since: None };
+        let state = Arc::new(Mutex::new(ResponseState::Open(open)));
+        let mut all = self.0.lock();
+        if all.len() == all.capacity() {
+            // Keep room for as many again, so that this costs constant time for each response.
+            all.retain(|state| state.strong_count() > 0);
+            let count = all.len();
+            all.reserve(count);
+        }
+        all.push(Arc::downgrade(&state));
+        Body::new(CountedBody { state, is_grpc })
+    }
+
+    /// Cancels the responses that have not been read for too long. Returns their number.
+    pub fn cancel_unread(&self, now: Instant, is_memory_short: bool) -> u64 {
+        let timeout = if is_memory_short { SHORTAGE_TIMEOUT } else { UNREAD_TIMEOUT };
+        let all: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
+        let mut count = 0;
+        // A response that is locked is being polled.
+        for mut state in all.iter().filter_map(|state| state.try_lock()) {
+            if let ResponseState::Open(OpenResponse { unread_since: Some(since), .. }) = *state
+                && now.saturating_duration_since(since) >= timeout
+            {
+                *state = ResponseState::Cancelled(timeout);
+                count += 1;
+            }
+        }
+        count
+    }
+}
+
+impl OpenResponse {
+    fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        self.unread_since = None;
+        if self.rest.is_empty() {
+            let frame = ready!(self.call.enter(|| Pin::new(&mut self.source).poll_frame(context)));
+            let data = match frame.map(|frame| frame.map(Frame::into_data)) {
+                Some(Ok(Ok(data))) => self.count(data),
+                Some(Ok(Err(trailers))) => return Poll::Ready(Some(Ok(trailers))),
+                Some(Err(status)) => return Poll::Ready(Some(Err(status))),
+                None => return Poll::Ready(None),
+            };
+            self.call.release_charges();
+            if data.len() <= PIECE_BYTES {
+                return self.hand_out(data);
+            }
+            self.rest = data;
+        }
+        let piece = Bytes::copy_from_slice(&self.rest[..self.rest.len().min(PIECE_BYTES)]);
+        self.rest.advance(piece.len());
+        if self.rest.is_empty() {
+            // An empty slice still refers to the whole message.
+            self.rest = Bytes::new();
+        }
+        self.hand_out(self.count(piece))
+    }
+
+    fn hand_out(&mut self, piece: Bytes) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        self.unread_since = Some(Instant::now());
+        Poll::Ready(Some(Ok(Frame::data(piece))))
+    }
+
+    /// Counts data until it is dropped. It replaces the results for which the call had reserved memory.
+    fn count(&self, data: Bytes) -> Bytes {
+        let mut memory = self.account.reservation(Purpose::Responses);
+        memory.force_size(data.len());
+        memory.attach(data)
+    }
+}
+
+struct CountedBody {
+    state: Arc<Mutex<ResponseState>>,
+    is_grpc: bool,
+}
+
+impl HttpBody for CountedBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let mut state = self.state.lock();
+        match &mut *state {
+            ResponseState::Open(open) => open.poll_piece(context),
+            ResponseState::Cancelled(timeout) => {
+                let status = cancelled(*timeout);
+                *state = ResponseState::Ended;
+                Poll::Ready(Some(if self.is_grpc { Ok(trailers(status)) } else { Err(status) }))
+            }
+            ResponseState::Ended => Poll::Ready(None),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        matches!(&*self.state.lock(), ResponseState::Open(open) if open.rest.is_empty() && open.source.is_end_stream())
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &*self.state.lock() {
+            ResponseState::Open(open) if open.rest.is_empty() => open.source.size_hint(),
+            _ => SizeHint::new(),
+        }
+    }
+}
+
+/// Returns the frame that ends a gRPC response with a status.
+pub fn trailers(status: Status) -> Frame<Bytes> {
+    let mut headers = status.into_http::<()>().into_parts().0.headers;
+    headers.remove("content-type");
+    Frame::trailers(headers)
+}
+
+fn cancelled(timeout: Duration) -> Status {
+    let status = convert::error_to_status(&Error::undetermined(format!(
+        "the node cancelled this call, because the client has not read its response for {} s. Changes that the call \
+         has requested may have taken effect. Read responses as they arrive, and resume streams after the last \
+         complete message",
+        timeout.as_secs()
+    )));
+    Status::with_metadata(Code::ResourceExhausted, status.message(), status.metadata().clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::{BodyExt, Full};
+
+    use super::*;
+    use kvorum_memory::MemoryLimit;
+
+    #[tokio::test]
+    async fn an_unread_response_is_cancelled_and_its_memory_is_returned() {
+        let (limit, responses) = (MemoryLimit::new(1 << 30), OpenResponses::default());
+        let source = Body::new(Full::new(Bytes::from(vec![0; 1 << 20])));
+        let mut body = responses.send(source, CallMemory::default(), limit.connection_account(), true);
+        assert_eq!(responses.cancel_unread(Instant::now() + UNREAD_TIMEOUT, true), 0, "nothing was sent yet");
+        let piece = body.frame().await;
+        assert_eq!(limit.used_bytes(Purpose::Responses), (1 << 20) + PIECE_BYTES);
+        let later = Instant::now() + SHORTAGE_TIMEOUT;
+        assert_eq!([false, true].map(|is_short| responses.cancel_unread(later, is_short)), [0, 1]);
+        drop(piece);
+        assert_eq!(limit.used_bytes(Purpose::Responses), 0);
+        let trailers = body.frame().await.expect("a frame").expect("no error").into_trailers();
+        let status = Status::from_header_map(&trailers.expect("trailers")).expect("a status");
+        assert!(status.message().contains("has not read its response for 10 s"), "{status}");
+    }
+}
