@@ -98,8 +98,8 @@ fn invalid_keys_and_values_are_rejected_before_anything_is_sent() {
     assert!(rejected(&["--hex", "get", "0"]).contains("hexadecimal"));
     assert!(rejected(&["put", "key", "@/no/such/file"]).contains("/no/such/file"));
     let big = tempfile::NamedTempFile::new().expect("a temporary file");
-    std::fs::write(big.path(), vec![0; 1024 * 1024 + 1]).expect("written");
-    assert!(rejected(&["put", "key", &format!("@{}", big.path().display())]).contains("1048576"));
+    std::fs::write(big.path(), vec![0; 2 * 1024 * 1024 + 1]).expect("written");
+    assert!(rejected(&["put", "key", &format!("@{}", big.path().display())]).contains("2097152"));
 }
 
 #[test]
@@ -237,7 +237,7 @@ fn values_are_read_from_standard_input() {
         .expect("the command runs");
     let mut stdin = child.stdin.take().expect("piped");
     // The value is too large. The command can detect this only if it reads the value from standard input.
-    let _ = stdin.write_all(&vec![b'x'; 1024 * 1024 + 100]);
+    let _ = stdin.write_all(&vec![b'x'; 2 * 1024 * 1024 + 100]);
     drop(stdin);
     let output = child.wait_with_output().expect("the command ends");
     assert_eq!(output.status.code(), Some(2), "{}", String::from_utf8_lossy(&output.stderr));

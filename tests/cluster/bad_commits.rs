@@ -61,7 +61,7 @@ fn cases(start_ts: u64) -> Vec<(&'static str, v1::CommitRequest, Vec<&'static st
         (
             "a large value",
             with_writes(vec![put("k", vec![0; MAX_VALUE_BYTES + 1])]),
-            vec!["1048577", "1048576"],
+            vec!["2097153", "2097152"],
         ),
         ("a reversed range", range("b", "a"), vec!["reversed"]),
         ("an empty range", range("a", "a"), vec!["empty"]),

@@ -95,7 +95,7 @@ async fn too_large_keys_and_values_are_rejected() {
     }
 
     let big = zeros(MAX_VALUE_BYTES + 1);
-    let words = ["\"k\"", "1048577", "1048576"];
+    let words = ["\"k\"", "2097153", "2097152"];
     assert_rejected("a large value", kv.put(put("k", big.clone())).await, Invalid, &words);
     session.assert_rejected("a large value", Request::Put(put("k", big.clone())), Invalid, &words).await;
     assert_rejected(

@@ -25,7 +25,7 @@ Examples:
 pub struct Args {
     /// The key: 1 to 4,096 bytes.
     key: OsString,
-    /// The value, at most 1 MiB; `-` reads standard input, `@FILE` reads a file, `@@TEXT` is the literal
+    /// The value, at most 2 MiB; `-` reads standard input, `@FILE` reads a file, `@@TEXT` is the literal
     /// `@TEXT`.
     #[arg(allow_hyphen_values = true)]
     value: OsString,

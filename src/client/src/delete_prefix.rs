@@ -7,15 +7,17 @@ use kvorum_types::{Error, ErrorKind, Result};
 
 /// The maximum number of keys that are read and deleted at a time.
 const PAGE_KEYS: u64 = 1000;
+/// The maximum total size of these keys.
+const PAGE_KEY_BYTES: u64 = 1024 * 1024;
 
 impl Client {
     /// Deletes all keys that begin with `prefix`, and returns the number of deleted keys. An empty prefix
     /// deletes every key.
     ///
-    /// **This is not a transaction**: it reads up to 1,000 keys at a time and deletes them in one batch for
-    /// each shard, so readers see the keys disappear gradually. This keeps memory use bounded and doesn't
-    /// block other writes. To delete a few keys atomically, scan and delete them in
-    /// [`transact`](Self::transact).
+    /// **This is not a transaction**: it reads up to 1,000 keys or 1 MiB of keys at a time, without their
+    /// values, and deletes them in one batch for each shard. So readers see the keys disappear gradually. This
+    /// keeps memory use bounded and doesn't block other writes. To delete a few keys atomically, scan and
+    /// delete them in [`transact`](Self::transact).
     ///
     /// Concurrent writes have these effects:
     /// - A key that existed when the call began is deleted, even if its value has changed since.
@@ -73,7 +75,7 @@ impl Client {
         progress: &mut impl FnMut(u64),
     ) -> Result<()> {
         options.key_range()?;
-        let mut options = options.keys_only().limit_rows(PAGE_KEYS);
+        let mut options = options.keys_only().limit_rows(PAGE_KEYS).limit_bytes(PAGE_KEY_BYTES);
         let began = self.timestamp().await?;
         loop {
             // Read each page at a new timestamp. If all pages were read at one timestamp, the versions at
@@ -151,6 +153,17 @@ mod tests {
         assert_eq!(client.delete_prefix("user/").await.expect("nothing there"), 0);
         assert_eq!(client.delete_prefix("").await.expect("over three shards"), 5);
         assert_eq!(client.delete_prefix([b'x'; 5000]).await.expect_err("too long").kind, ErrorKind::Invalid);
+    }
+
+    #[tokio::test]
+    async fn long_keys_are_deleted_in_smaller_steps() {
+        let cluster = FakeCluster::start().await;
+        let client = cluster.client().await;
+        cluster.state.lock().page_rows = 700;
+        fill(&client, &"b".repeat(4092), 300).await;
+        let mut progress = Vec::new();
+        client.delete_prefix_with("b", |deleted| progress.push(deleted)).await.expect("deleted");
+        assert_eq!(progress, [256, 300]);
     }
 
     #[tokio::test(flavor = "multi_thread")]

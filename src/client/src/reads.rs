@@ -137,6 +137,52 @@ impl Client {
         self.get_many_as_of(keys, at).await
     }
 
+    /// Reads the first of `keys` at the timestamp `at`, until their values exceed `max_bytes`. Returns at least one
+    /// record, unless `keys` is empty. Only a single record can be larger than `max_bytes`.
+    #[doc(hidden)]
+    pub async fn get_first_at(
+        &self,
+        keys: &[Bytes],
+        at: Timestamp,
+        max_bytes: usize,
+    ) -> Result<Vec<Option<Record>>> {
+        /// Each shard returns a page, and only the page of the first shard is certainly needed.
+        const CONCURRENT_SHARDS: usize = 4;
+        let (at, until) = (snapshot_level(at)?, self.deadline.until()?);
+        let reading = ReadRouting { policy: self.policy, prefer: None, route: None, is_long_poll: false };
+        let value_bytes = |record: &Option<Record>| record.as_ref().map_or(0, |record| record.value.len());
+        let (mut found, mut read_bytes) = (vec![None; keys.len()], 0);
+        while read_bytes <= max_bytes {
+            let left: Vec<usize> = (0..keys.len()).filter(|index| found[*index].is_none()).collect();
+            if left.is_empty() {
+                break;
+            }
+            let mut groups = self.shared.group_by_shard(keys, &left);
+            groups.sort_unstable_by_key(|group| group[0]);
+            groups.truncate(CONCURRENT_SHARDS);
+            let reads =
+                groups.iter().map(|group| self.shared.get_from_shard(keys, group, at, reading, until));
+            for (group, reply) in groups.iter().zip(futures::future::try_join_all(reads).await?) {
+                for (index, entry) in group.iter().zip(reply.into_iter().flat_map(|reply| reply.records)) {
+                    let record = entry.record.map(convert::record_from_proto);
+                    read_bytes += value_bytes(&record);
+                    found[*index] = Some(record);
+                }
+            }
+            if found[0].is_none() {
+                // The shard of the first key was split. Forget the other records, so that the key is read again.
+                (found, read_bytes) = (vec![None; keys.len()], 0);
+            }
+        }
+        let mut size_bytes = 0;
+        let fitting =
+            found.into_iter().map_while(|record| record).enumerate().take_while(|(index, record)| {
+                size_bytes += value_bytes(record);
+                *index == 0 || size_bytes <= max_bytes
+            });
+        Ok(fitting.map(|(_, record)| record).collect())
+    }
+
     /// Reads several keys at any read level. The limits and errors of [`get_many`](Self::get_many) apply.
     pub(super) async fn get_many_as_of<K: AsRef<[u8]>>(
         &self,

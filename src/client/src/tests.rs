@@ -467,11 +467,11 @@ async fn large_batches_and_values_are_accepted() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
     let value = Bytes::from(vec![7; limits::MAX_VALUE_BYTES]);
-    let batch = (0..15).fold(Batch::new(), |batch, n| batch.then_put(format!("b{n}"), value.clone()));
-    client.batch(batch).await.expect("15 MiB");
-    assert_eq!(client.get("b14").await.expect("get").expect("there").value, value);
-    let batch = (0..17).fold(Batch::new(), |batch, n| batch.then_put(format!("b{n}"), value.clone()));
-    assert_eq!(client.batch(batch).await.expect_err("17 MiB").kind, ErrorKind::Invalid);
+    let batch = (0..7).fold(Batch::new(), |batch, n| batch.then_put(format!("b{n}"), value.clone()));
+    client.batch(batch).await.expect("14 MiB");
+    assert_eq!(client.get("b6").await.expect("get").expect("there").value, value);
+    let batch = (0..9).fold(Batch::new(), |batch, n| batch.then_put(format!("b{n}"), value.clone()));
+    assert_eq!(client.batch(batch).await.expect_err("18 MiB").kind, ErrorKind::Invalid);
 }
 
 #[tokio::test]
@@ -479,14 +479,14 @@ async fn many_large_values_are_sent_concurrently() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await.with_read_policy(ReadPolicy::Leader);
     let value = Bytes::from(vec![7; limits::MAX_VALUE_BYTES]);
-    let puts = join_all((0..60).map(|n| client.put(format!("b{n}"), value.clone()))).await;
+    let puts = join_all((0..30).map(|n| client.put(format!("b{n}"), value.clone()))).await;
     assert!(puts.iter().all(Result::is_ok));
-    for got in join_all((0..60).map(|n| client.get(format!("b{n}")))).await {
+    for got in join_all((0..30).map(|n| client.get(format!("b{n}")))).await {
         assert_eq!(got.expect("get").expect("there").value, value);
     }
-    let error = client.get_many((0..60).map(|n| format!("b{n}"))).await.expect_err("60 MiB in one reply");
+    let error = client.get_many((0..30).map(|n| format!("b{n}"))).await.expect_err("60 MiB in one reply");
     assert!(error.kind == ErrorKind::Invalid && error.message.contains("several calls"), "{error}");
-    let values = client.get_many((0..15).map(|n| format!("b{n}"))).await.expect("within the limit");
+    let values = client.get_many((0..7).map(|n| format!("b{n}"))).await.expect("within the limit");
     assert!(values.records.iter().all(|got| got.as_ref().is_some_and(|got| got.value == value)));
     assert_eq!(cluster.state.lock().sessions, 1, "no message was too large for the stream");
 }

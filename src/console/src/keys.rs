@@ -78,6 +78,8 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
     let (key, client) = (request.key("key")?, request.caller.client().await?);
     let at_ts = read_ts(request, &client).await?;
     let record = client.get_at(&key, at_ts).await?;
+    // With escapes, the value can be six times as long in JSON.
+    kvorum_memory::charge(7 * record.as_ref().map_or(0, |record| record.value.len()))?;
     let (mut versions, mut next) = (Vec::new(), record.clone());
     while let Some(version) = next.take() {
         versions.push(record_json(&version, PREVIEW_BYTES));

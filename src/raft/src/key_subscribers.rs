@@ -40,7 +40,8 @@ impl KeySubscribers {
                     // If a row can't be decoded, report that its key was written, not that it was deleted.
                     // The subscriber gets the error when it reads the row.
                     let is_deleted = mvcc::is_tombstone(row).unwrap_or(false);
-                    Some(KeyChange { key: key.clone(), is_deleted })
+                    // A copy doesn't keep the whole log entry in memory while the change waits.
+                    Some(KeyChange { key: Bytes::copy_from_slice(key), is_deleted })
                 }
                 _ => None,
             });

@@ -1030,7 +1030,7 @@ pub struct PutRequest {
     /// 1 to 4,096 bytes.
     #[prost(bytes = "bytes", tag = "2")]
     pub key: ::prost::bytes::Bytes,
-    /// At most 1 MiB.
+    /// At most 2 MiB.
     #[prost(bytes = "bytes", tag = "3")]
     pub value: ::prost::bytes::Bytes,
 }
@@ -1337,7 +1337,7 @@ pub struct PutStep {
     /// 1 to 4,096 bytes.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// At most 1 MiB.
+    /// At most 2 MiB.
     #[prost(bytes = "bytes", tag = "2")]
     pub value: ::prost::bytes::Bytes,
 }
@@ -2043,7 +2043,7 @@ pub struct SagaRequest {
     pub place: ::prost::bytes::Bytes,
     #[prost(
         oneof = "saga_request::What",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21"
     )]
     pub what: ::core::option::Option<saga_request::What>,
 }
@@ -2092,6 +2092,9 @@ pub mod saga_request {
         /// A call for the workflow engine of the shard. Only nodes send it.
         #[prost(bytes, tag = "20")]
         Workflow(::prost::bytes::Bytes),
+        /// Starts the saga for a run of a schedule. Only nodes send it.
+        #[prost(message, tag = "21")]
+        StartRun(super::SagaStart),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

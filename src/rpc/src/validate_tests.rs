@@ -26,7 +26,7 @@ fn keys_and_values_have_limits() {
     assert_invalid(key(b""), &["empty", "4096"]);
     assert_invalid(key(&[b'x'; limits::MAX_KEY_BYTES + 1]), &["4097", "4096", "\"xxx"]);
     assert!(value(b"k", &vec![0; limits::MAX_VALUE_BYTES]).is_ok());
-    assert_invalid(value(b"k", &vec![0; limits::MAX_VALUE_BYTES + 1]), &["\"k\"", "1048577", "1048576"]);
+    assert_invalid(value(b"k", &vec![0; limits::MAX_VALUE_BYTES + 1]), &["\"k\"", "2097153", "2097152"]);
     assert_invalid(keys(&[]), &["10000"]);
     assert_invalid(keys(&vec![Bytes::from("k"); 10_001]), &["10001", "10000"]);
     assert_invalid(keys(&[Bytes::from("k"), Bytes::new()]), &["empty"]);
@@ -95,10 +95,10 @@ fn batches_have_steps_and_limits() {
     assert_invalid(batch(&batch_of(vec![])), &["no steps"]);
     assert!(batch(&batch_of(vec![put("k", 1); 10_000])).is_ok());
     assert_invalid(batch(&batch_of(vec![put("k", 1); 10_001])), &["10001", "10000"]);
-    assert!(batch(&batch_of(vec![put("k", limits::MAX_VALUE_BYTES - 1); 16])).is_ok());
-    assert_invalid(batch(&batch_of(vec![put("k", limits::MAX_VALUE_BYTES); 16])), &["16777232", "16777216"]);
+    assert!(batch(&batch_of(vec![put("k", limits::MAX_VALUE_BYTES - 1); 8])).is_ok());
+    assert_invalid(batch(&batch_of(vec![put("k", limits::MAX_VALUE_BYTES); 8])), &["16777224", "16777216"]);
     assert_invalid(batch(&batch_of(vec![put("", 1)])), &["empty"]);
-    assert_invalid(batch(&batch_of(vec![put("k", limits::MAX_VALUE_BYTES + 1)])), &["1048577"]);
+    assert_invalid(batch(&batch_of(vec![put("k", limits::MAX_VALUE_BYTES + 1)])), &["2097153"]);
     assert_invalid(batch(&batch_of(vec![v1::Step { step: None }])), &["step"]);
     let condition = v1::Condition { key: "k".into(), expect: None };
     let odd = v1::BatchRequest { conditions: vec![condition], then: vec![put("k", 1)], ..Default::default() };
@@ -115,7 +115,7 @@ fn invalid_expectations_are_rejected() {
     assert_invalid(expect_bytes(b"k", expect(Expect::Absent(false)).as_ref()), &["present: true"]);
     assert_invalid(expect_bytes(b"k", expect(Expect::CommitTs(u64::MAX)).as_ref()), &["commit_ts"]);
     let large = vec![0; limits::MAX_VALUE_BYTES + 1];
-    assert_invalid(expect_bytes(b"k", expect(Expect::Value(large.into())).as_ref()), &["1048577"]);
+    assert_invalid(expect_bytes(b"k", expect(Expect::Value(large.into())).as_ref()), &["2097153"]);
 }
 
 fn write(write: v1::write::Write) -> v1::Write {
@@ -144,7 +144,7 @@ fn transactions_have_a_start_and_writes() {
     assert_invalid(commit(&txn(vec![v1::Write { write: None }])), &["empty", "put, delete, add"]);
     assert_invalid(commit(&txn(vec![delete("")])), &["empty"]);
     let large = v1::PutStep { key: "k".into(), value: vec![0; limits::MAX_VALUE_BYTES + 1].into() };
-    assert_invalid(commit(&txn(vec![write(v1::write::Write::Put(large))])), &["1048577"]);
+    assert_invalid(commit(&txn(vec![write(v1::write::Write::Put(large))])), &["2097153"]);
 }
 
 #[test]
@@ -180,8 +180,8 @@ fn transactions_have_limits() {
         };
         txn(many(count).into_iter().map(put).collect())
     };
-    assert!(commit(&puts(16)).is_ok());
-    let one_more = v1::CommitRequest { read_keys: vec!["r".into()], ..puts(16) };
+    assert!(commit(&puts(8)).is_ok());
+    let one_more = v1::CommitRequest { read_keys: vec!["r".into()], ..puts(8) };
     assert_invalid(commit(&one_more), &["16777217", "16777216"]);
 }
 

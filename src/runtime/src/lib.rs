@@ -8,7 +8,9 @@
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
 mod background;
+mod cache_budget;
 mod clock;
+mod compute;
 mod locks;
 mod own_writes;
 mod pollers;
@@ -17,7 +19,9 @@ mod queues;
 mod timers;
 
 pub use background::{BackgroundWork, spawn};
+pub use cache_budget::{CacheBudget, CacheTicket};
 pub use clock::EngineClock;
+pub use compute::ComputeTurns;
 pub use locks::{LockedObject, ObjectLocks};
 pub use own_writes::OwnWrites;
 pub use pollers::{PolledTasks, Poller};

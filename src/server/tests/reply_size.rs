@@ -6,6 +6,7 @@ use tonic::transport::Channel;
 
 use kvorum_client::IndexSpec;
 use kvorum_rpc::v1;
+use kvorum_rpc::v1::changelog_client::ChangelogClient;
 use kvorum_rpc::v1::index_client::IndexClient;
 use kvorum_rpc::v1::kv_client::KvClient;
 use kvorum_server::node::{Node, NodeConfig};
@@ -13,7 +14,7 @@ use kvorum_types::limits;
 
 const ROWS: usize = 6;
 
-/// Starts an in-memory node that contains `ROWS` rows of almost 1 MiB each.
+/// Starts an in-memory node that contains `ROWS` rows of almost 2 MiB each.
 async fn node_and_channel() -> (Node, Channel, Vec<bytes::Bytes>) {
     let directory = tempfile::tempdir().expect("a directory");
     let config =
@@ -35,7 +36,7 @@ async fn large_replies_can_be_read_in_parts_below_4_mib() {
     let (node, channel, keys) = node_and_channel().await;
     let mut kv = KvClient::new(channel.clone());
     let whole = v1::GetManyRequest { keys: keys.clone(), ..Default::default() };
-    kv.get_many(whole).await.expect_err("the library rejects a message of 6 MiB");
+    kv.get_many(whole).await.expect_err("the library rejects a message of 12 MiB");
 
     let (mut left, mut at_ts, mut replies) = (keys.clone(), 0, 0);
     while !left.is_empty() {
@@ -47,7 +48,7 @@ async fn large_replies_can_be_read_in_parts_below_4_mib() {
         left.drain(..reply.records.len());
         (at_ts, replies) = (reply.at_ts, replies + 1);
     }
-    assert_eq!(replies, 2);
+    assert_eq!(replies, ROWS);
 
     let client = node.client().await.expect("a client");
     let spec = IndexSpec::new("by_team", kvorum_client::IndexKind::Value).prefix("row/").on("$.team");
@@ -68,5 +69,31 @@ async fn large_replies_can_be_read_in_parts_below_4_mib() {
         }
     }
     assert_eq!(found, ROWS);
+    node.shutdown().await.expect("stopped");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_change_of_one_key_fits_into_4_mib() {
+    let (node, channel, keys) = node_and_channel().await;
+    let client = node.client().await.expect("a client");
+    let start = client.timestamp().await.expect("a timestamp");
+    for (key, size_bytes) in [(&keys[0], limits::MAX_VALUE_BYTES), (&keys[1], 1), (&keys[2], 1536 * 1024)] {
+        client.put(key, vec![0; size_bytes]).await.expect("put");
+    }
+    let from = Some(v1::subscribe_request::From::AfterTs(start.0));
+    let request = v1::SubscribeRequest { from, before_images: true, ..Default::default() };
+    let mut replies =
+        ChangelogClient::new(channel).subscribe(request).await.expect("subscribed").into_inner();
+    let mut is_omitted = Vec::new();
+    while is_omitted.len() < 3 {
+        for event in replies.message().await.expect("a message that fits").expect("no end").events {
+            if let Some(v1::change_event::Event::Changes(mut changes)) = event.event {
+                let before = changes.changes.remove(0).before.and_then(|before| before.image);
+                is_omitted.push(matches!(before, Some(v1::before_image::Image::TooLarge(_))));
+            }
+        }
+    }
+    assert_eq!(is_omitted, [true, false, false]);
+    drop(replies);
     node.shutdown().await.expect("stopped");
 }

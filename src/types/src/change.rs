@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::Timestamp;
+use super::{Timestamp, limits};
 
 /// The value that a key had before a change.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -76,5 +76,10 @@ impl Changes {
     /// Returns the size of all keys, new values and previous values, in bytes.
     pub fn size_bytes(&self) -> usize {
         self.changes.iter().map(Change::size_bytes).sum()
+    }
+
+    /// Returns an upper bound for the size of the changes in a message, in bytes.
+    pub fn encoded_bytes(&self) -> usize {
+        self.size_bytes() + self.changes.len() * limits::CHANGE_OVERHEAD_BYTES
     }
 }

@@ -113,7 +113,7 @@ async fn a_bad_row_halts_an_index_or_becomes_a_dead_letter() {
     assert_eq!(keys(&client, "skips", "", after).await, ["a", "c"]);
     let error = client.query("halts").at_least(after).page().await.expect_err("the index has halted");
     assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
-    assert!(error.message.contains("halted") && error.message.contains('b'), "{error}");
+    assert!(error.message.contains("halted") && error.message.contains(r#"row "b""#), "{error}");
     let page = client.query("halts").page().await.expect("queried");
     assert!(page.watermark < bad && page.items.len() == 1 && page.halted.is_some(), "{page:?}");
     let status = client.index("halts").await.expect("read").expect("the index exists");

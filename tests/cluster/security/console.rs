@@ -146,7 +146,6 @@ async fn every_endpoint_needs_credentials_and_the_right_role() {
     let invalid = json!({ "namespace": "", "id": "", "action": "unknown" }).to_string();
     assert_eq!(send(&cluster, "POST workflow", &invalid, Some(&tokens["reader"])).await.0, 403);
 
-    let entries = cluster.audit_entries();
     for (user, outcome) in [("other", "denied"), ("operator", "ok")] {
         let is_logged = |entry: &Value| {
             entry["action"] == "console.saga"
@@ -154,6 +153,6 @@ async fn every_endpoint_needs_credentials_and_the_right_role() {
                 && entry["user"] == user
                 && entry["outcome"] == outcome
         };
-        assert!(entries.iter().any(is_logged), "{user}");
+        cluster.audit_entry(is_logged).await;
     }
 }

@@ -215,7 +215,21 @@ impl SecureCluster {
 
     /// Returns the entries of the audit logs of all nodes.
     pub fn audit_entries(&self) -> Vec<Value> {
-        self.nodes.iter().flat_map(|node| json_lines(&node.data.join("audit.log"))).collect()
+        let files = ["audit.log", "audit-excess.log", "audit-denied.log"];
+        self.nodes
+            .iter()
+            .flat_map(|node| files.map(|file| json_lines(&node.data.join(file))))
+            .flatten()
+            .collect()
+    }
+
+    /// Waits until an audit log has a matching entry. A denial is written after its reply has been sent.
+    pub async fn audit_entry(&self, is_match: impl Fn(&Value) -> bool) -> Value {
+        crate::support::eventually("the audit log has the entry", async || {
+            let entries = self.audit_entries();
+            entries.iter().find(|entry| is_match(entry)).cloned().ok_or_else(|| format!("{entries:?}"))
+        })
+        .await
     }
 }
 

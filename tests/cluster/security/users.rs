@@ -124,7 +124,8 @@ async fn the_audit_log_shows_who_did_what_and_who_was_denied() {
     assert_denied(ada.put("salary/1", "1").await, "salary/1");
     assert_denied(cluster.builder().credentials(password("ada", "wrong horse")).connect().await, "wrong");
     assert_denied(cluster.builder().connect().await, "no credentials");
-    // This returns only when its entry, and therefore all earlier ones, are on disk.
+    // Denials are written in order, after their replies. An action returns only when its entry is on disk.
+    cluster.audit_entry(|entry| entry["action"] == "/kvorum.v1.Cluster/GetMap").await;
     ada.create_index(super::requests::orders_index("by_item")).await.expect("allowed");
 
     let entries = cluster.audit_entries();
@@ -139,10 +140,10 @@ async fn the_audit_log_shows_who_did_what_and_who_was_denied() {
         r#"root|role.grant|ada write keys "order/"|ok"#,
         "root|user.create|ada ada|ok",
         "ada|login||ok",
+        "ada|index.create|by_item|ok",
         "ada|put||denied",
         "ada|login||denied",
         "-|/kvorum.v1.Cluster/GetMap||denied",
-        "ada|index.create|by_item|ok",
     ];
     assert_eq!(summaries, expected);
     assert_eq!(entries[0]["action"], "cluster.init");

@@ -189,7 +189,7 @@ impl Client {
             progress_target: progress_receiver,
             future_target: Timestamp::ZERO,
         };
-        let task = tokio::spawn(subscriber.run(options.since));
+        let task = tokio::spawn(kvorum_memory::inherit(subscriber.run(options.since)));
         Ok(ChangeStream {
             events: VecDeque::new(),
             batches,
@@ -239,7 +239,7 @@ impl ChangeStream {
     /// - `TooOld` if the changelog no longer contains all changes after the stream's position, or if the
     ///   initial scan took so long that the rows at its timestamp were garbage-collected. Start again with
     ///   [`Since::Scan`]. [`oldest`](Error::oldest) is set only in the first case.
-    /// - `Invalid` if the starting point is in the future.
+    /// - `Invalid` if the starting point is in the future, or if a node can't send the next transaction.
     ///
     /// After an error, the stream has ended, and further calls fail with `Unavailable`.
     pub async fn next(&mut self) -> Result<Delivery> {

@@ -22,6 +22,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -42,7 +43,7 @@ use kvorum_types::{Epoch, Error, ErrorKind, KeyRange, ReadAt, Result, Timestamp,
 
 /// The maximum total size of buffered changes, in bytes. The changes of a shard are buffered until the other
 /// shards have caught up. Each shard may use an equal part.
-const BUFFER_BYTES: usize = 32 * 1024 * 1024;
+const BUFFER_BYTES: usize = 16 * 1024 * 1024;
 /// The maximum number of shards that are read concurrently.
 const SHARDS_AT_A_TIME: usize = 16;
 /// The minimum pause between two rounds. Changes committed during the pause are read together.
@@ -194,8 +195,11 @@ impl Subscriber {
             let share = BUFFER_BYTES / merger.ranges().len().max(1);
             let wanted = merger.next_requests(share).into_iter().filter(|request| request.after < target);
             let requests = self.split_by_shard(wanted);
+            let up_to = AtomicU64::new(read_ahead_limit(merger, target).0);
             let mut pages = futures::stream::iter(requests)
-                .map(|request| self.fetch_page(request, target))
+                .map(|request| (request, Timestamp(up_to.load(Ordering::Relaxed))))
+                .filter(|(request, up_to)| std::future::ready(request.after < *up_to))
+                .map(|(request, up_to)| self.fetch_page(request, up_to))
                 .buffer_unordered(SHARDS_AT_A_TIME);
             let before = merger.watermark();
             let (mut advanced, mut failed) = (false, None);
@@ -204,6 +208,7 @@ impl Subscriber {
                     Ok(page) => {
                         let is_locked = page.after == page.through;
                         advanced |= merger.accept(page)?.advanced && !is_locked;
+                        up_to.store(read_ahead_limit(merger, target).0, Ordering::Relaxed);
                     }
                     Err(error) if is_transient(&error) => failed = Some(error),
                     Err(error) => return Err(error.into()),
@@ -238,7 +243,7 @@ impl Subscriber {
                 && size_bytes < MAX_BATCH_BYTES
                 && let Some(changes) = merger.next()
             {
-                size_bytes += changes.size_bytes();
+                size_bytes += changes.encoded_bytes();
                 let position = CursorState::Streaming { after: changes.commit_ts };
                 batch.push(self.delivery(ChangeEvent::Changes(changes), position));
             }
@@ -418,6 +423,16 @@ impl Subscriber {
         }
         self.send(batch).await
     }
+}
+
+/// Returns the timestamp up to which to request changes. If the buffer is full, the other shards only have to catch up
+/// until one buffered page can be delivered. Otherwise, a page of every shard would be buffered.
+fn read_ahead_limit(merger: &ChangelogMerger, target: Timestamp) -> Timestamp {
+    if merger.buffered() <= BUFFER_BYTES {
+        return target;
+    }
+    let buffering = merger.ranges().iter().filter(|range| range.buffered > 0);
+    buffering.map(|range| range.position).fold(target, Timestamp::min)
 }
 
 /// A long poll at one shard. Returns the range of the poll, a page of changes, and the timestamp up to which

@@ -1,7 +1,6 @@
 //! Queries of secondary indexes.
 
 use bytes::Bytes;
-use futures::stream::{StreamExt, TryStreamExt};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
@@ -9,11 +8,8 @@ use super::{DeadLetter, ReplyKind, RequestKind, unexpected_reply_kind};
 use crate::Client;
 use crate::request::ReadRouting;
 use kvorum_rpc::v1;
-use kvorum_types::limits::KEYS_PER_READ;
+use kvorum_types::limits::PORTABLE_REPLY_BYTES;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp, value};
-
-/// The maximum number of concurrent requests for rows.
-const CONCURRENT_READS: usize = 16;
 
 /// A builder for queries of an index. Created by [`Client::query`].
 ///
@@ -213,7 +209,7 @@ impl IndexQuery {
         self
     }
 
-    /// Also returns the rows' values, as of the page's watermark.
+    /// Also returns the rows' values, as of the page's watermark. A page then contains at most 3 MiB of values.
     #[must_use]
     pub fn with_rows(mut self) -> Self {
         self.request.with_rows = true;
@@ -244,8 +240,8 @@ impl IndexQuery {
                  determine the timestamp",
             ));
         }
-        let active = self.active_version().await?;
-        let mut page = match self.page_of(active).await {
+        let mut active = self.active_version().await?;
+        let page = match self.page_of(active).await {
             // The cached version may have been replaced, so retry with the current one.
             Err(error) if error.kind == ErrorKind::TooOld => {
                 self.client.shared.indexes.lock().remove(&self.name);
@@ -253,14 +249,12 @@ impl IndexQuery {
                 if current == active {
                     return Err(error);
                 }
+                active = current;
                 self.page_of(current).await?
             }
             result => result?,
         };
-        if self.request.with_rows {
-            self.read_rows(&mut page).await?;
-        }
-        Ok(page)
+        if self.request.with_rows { self.add_rows(active, page).await } else { Ok(page) }
     }
 
     /// Executes the query and fetches further pages until there are at least `max_items` results or no more
@@ -330,19 +324,24 @@ impl IndexQuery {
         }
     }
 
-    /// Reads the values of the rows at the page's watermark.
-    async fn read_rows(&self, page: &mut QueryPage) -> Result<()> {
-        let watermark = page.watermark;
+    /// Adds the values of the rows at the page's watermark. If they are too large, returns a shorter page.
+    async fn add_rows(&self, id: (u64, u32), mut page: QueryPage) -> Result<QueryPage> {
         let keys: Vec<Bytes> = page.items.iter().filter_map(|item| item.key.clone()).collect();
-        let chunks: Vec<Vec<Bytes>> = keys.chunks(KEYS_PER_READ).map(<[Bytes]>::to_vec).collect();
-        let reads =
-            chunks.into_iter().map(|keys| async move { self.client.get_many_at(keys, watermark).await });
-        let read: Vec<_> = futures::stream::iter(reads).buffered(CONCURRENT_READS).try_collect().await?;
-        let mut records = read.into_iter().flat_map(|values| values.records);
-        for item in page.items.iter_mut().filter(|item| item.key.is_some()) {
-            item.value = records.next().flatten().map(|record| record.value);
+        let records = self.client.get_first_at(&keys, page.watermark, PORTABLE_REPLY_BYTES).await?;
+        if records.len() < keys.len() {
+            // Repeat the query at the same timestamp with a lower limit, to get the token for the rest.
+            let mut shorter = self.clone().limit(records.len() as u32).at_least(Timestamp::ZERO);
+            if shorter.request.page_token.is_empty() {
+                let request = &mut shorter.request;
+                (request.read_ts, request.watermark) = (page.read_ts.0, page.watermark.0);
+                request.max_staleness_ms = None;
+            }
+            page = shorter.page_of(id).await?;
         }
-        Ok(())
+        for (item, record) in page.items.iter_mut().filter(|item| item.key.is_some()).zip(records) {
+            item.value = record.map(|record| record.value);
+        }
+        Ok(page)
     }
 }
 

@@ -71,10 +71,15 @@ impl SagaList {
     /// As for [`next`](Self::next).
     pub async fn newest(mut self, count: usize) -> Result<Vec<SagaView>> {
         let mut newest = Newest { count, sagas: BTreeMap::new() };
+        let mut largest_bytes = 0;
         while count > 0
             && let Some(saga) = self.next().await?
         {
+            // On a node, reserve memory as if all kept sagas had the size of the largest one.
+            let reserved_bytes = largest_bytes * newest.sagas.len();
+            largest_bytes = largest_bytes.max(size_of::<SagaView>() + prost::Message::encoded_len(&saga));
             newest.add(saga);
+            kvorum_memory::charge(largest_bytes * newest.sagas.len() - reserved_bytes)?;
             // Sagas that are older than all kept sagas can't be in the result. Exclude them from the
             // following pages.
             self.skip_older_than(newest.oldest_unix_ms());

@@ -284,6 +284,7 @@ impl Client {
         let (mut all, mut next) = (Vec::new(), Some(keyspace::saga_range().start));
         while let Some(key) = next.take() {
             let page = schedules(self.saga_request_at(&key, RequestKind::Schedules(true)).await?)?;
+            kvorum_memory::charge(2 * prost::Message::encoded_len(&page))?;
             all.extend(page.schedules);
             next = Some(page.next).filter(|next| !next.is_empty());
         }
@@ -400,6 +401,7 @@ fn has_effect(what: &RequestKind) -> bool {
         | RequestKind::Report(_)
         | RequestKind::ChildClosed(_)
         | RequestKind::StartChild(_)
+        | RequestKind::StartRun(_)
         | RequestKind::PutSchedule(_)
         | RequestKind::DropSchedule(_)
         | RequestKind::Workflow(_)

@@ -384,8 +384,8 @@ mod tests {
         assert!(error.kind == ErrorKind::Invalid && error.message.contains("10001"), "{error}");
         let mut buffer = TxnBuffer::default();
         let value = Bytes::from(vec![0; limits::MAX_VALUE_BYTES]);
-        for n in 0..15 {
-            buffer.write(format!("{n}").as_bytes(), BufferedWrite::Put(value.clone())).expect("15 MiB");
+        for n in 0..7 {
+            buffer.write(format!("{n}").as_bytes(), BufferedWrite::Put(value.clone())).expect("14 MiB");
         }
         for _ in 0..20 {
             buffer.write(b"0", BufferedWrite::Put(value.clone())).expect("replaces the earlier value");

@@ -15,7 +15,7 @@ pub const ROOT_USER: &str = "root";
 pub const NODE_USER: &str = "node";
 
 /// The maximum size of the encoded record.
-const MAX_RULES_BYTES: usize = limits::MAX_VALUE_BYTES;
+const MAX_RULES_BYTES: usize = limits::MAX_VALUE_BYTES / 2;
 /// The number of changes whose ids are kept, to recognise retries.
 const REMEMBERED_CHANGES: usize = 64;
 

@@ -16,6 +16,12 @@ use super::datum::describe_number;
 use super::number::is_json_number;
 use super::{Datum, Number};
 
+/// The maximum memory for a parsed value. A value that consists of tiny objects needs 100 times its own size.
+const MAX_PARSED_BYTES: usize = 64 * 1024 * 1024;
+/// The memory for a parsed object without its members, and for a member or an item of an array.
+const OBJECT_BYTES: usize = 640;
+const ITEM_BYTES: usize = 128;
+
 pub(super) struct JsonDocument {
     /// The parsed value. Each number is replaced by the index of its text in `numbers`.
     value: Value,
@@ -27,8 +33,10 @@ impl JsonDocument {
     ///
     /// # Errors
     ///
-    /// Returns the message of the parser, with the position in `text`.
+    /// Returns the message of the parser, with the position in `text`. Also fails if the parsed value would need
+    /// too much memory.
     pub(super) fn parse(text: &[u8]) -> Result<Self, String> {
+        check_parsed_size(text)?;
         let (replaced, numbers) = replace_numbers(text);
         let value = serde_json::from_slice(&replaced).map_err(|error| {
             // This error contains a position in the replaced text. Parse the original text to get the
@@ -62,6 +70,22 @@ impl JsonDocument {
         let expected = "a number with an absolute value from 10^-32767 to 10^32767";
         Number::parse(text).map(Datum::Number).ok_or_else(|| (describe_number(text), expected))
     }
+}
+
+fn check_parsed_size(text: &[u8]) -> Result<(), String> {
+    if text.len() * (OBJECT_BYTES + ITEM_BYTES) <= MAX_PARSED_BYTES {
+        return Ok(());
+    }
+    let (mut objects, mut items, mut at) = (0, 0, 0);
+    while let Some(byte) = text.get(at) {
+        objects += usize::from(*byte == b'{');
+        items += usize::from(matches!(byte, b'{' | b'[' | b','));
+        at += if *byte == b'"' { string_length(&text[at..]) } else { 1 };
+    }
+    if objects * OBJECT_BYTES + items * ITEM_BYTES <= MAX_PARSED_BYTES {
+        return Ok(());
+    }
+    Err(format!("it is too complex to parse in 64 MiB: it has {items} elements, including {objects} objects"))
 }
 
 /// Replaces each number by its index in the returned list. Invalid numbers are kept, so that the parser
@@ -101,4 +125,17 @@ fn string_length(text: &[u8]) -> usize {
         is_end
     });
     end.map_or(text.len(), |end| end + 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_that_needs_too_much_memory_is_not_parsed() {
+        let array = |item: &str, count| format!("[{}]", vec![item; count].join(","));
+        let error = JsonDocument::parse(array(r#"{"":0}"#, 290_000).as_bytes()).err().expect("too complex");
+        assert!(error.contains("290000 objects"), "{error}");
+        assert!(JsonDocument::parse(array(r#""{[,{[,{[,{[,{[,{[,{[,{[,{[,{[,""#, 50_000).as_bytes()).is_ok());
+    }
 }

@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
-use super::{DeltaBatch, IndexDefinition, IndexFormat, RowErrorPolicy, delta};
+use super::{DeltaBatch, IndexDefinition, IndexFormat, RowError, RowErrorPolicy, delta};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{BeforeImage, Change, Changes, Error, KeyRange, Result, Timestamp, TxnWrite};
 
@@ -163,6 +163,19 @@ pub struct ProjectionStep {
     /// The checkpoint after this step.
     checkpoint: IndexCheckpoint,
     size_bytes: usize,
+    staged: StagedChanges,
+}
+
+/// The effects of a transaction's first changes. They are kept apart, so that all changes are added or none.
+#[derive(Clone, Debug, Default)]
+struct StagedChanges {
+    batch: DeltaBatch,
+    /// For each row: its key, whether it had a dead letter, and the reason if it needs one now.
+    letters: Vec<(Bytes, bool, Option<String>)>,
+    size_bytes: usize,
+    count: u64,
+    /// The first row that halts the index.
+    halted_by: Option<RowError>,
 }
 
 impl ProjectionStep {
@@ -174,6 +187,7 @@ impl ProjectionStep {
             dead_letters: BTreeMap::new(),
             checkpoint,
             size_bytes: 0,
+            staged: StagedChanges::default(),
         }
     }
 
@@ -194,7 +208,8 @@ impl ProjectionStep {
             lease: 0,
             replaced: None,
         };
-        if self.add(std::slice::from_ref(&change), at, Timestamp::ZERO)? {
+        self.stage(&change)?;
+        if self.add(at, Timestamp::ZERO)? {
             self.checkpoint.scanned_rows += 1;
             self.checkpoint.cursor = cursor;
         }
@@ -209,9 +224,39 @@ impl ProjectionStep {
     /// `Invalid` if a previous value is missing, or if the total change to a group's sum in this step
     /// overflows. In both cases, the step remains unchanged.
     pub fn add_changes(&mut self, changes: &Changes, cursor: Bytes) -> Result<()> {
-        if self.add(&changes.changes, changes.commit_ts, changes.commit_ts)? {
-            self.checkpoint.changed_rows += changes.changes.len() as u64;
-            self.checkpoint.watermark = changes.commit_ts;
+        changes.changes.iter().try_for_each(|change| self.stage(change))?;
+        self.add_staged(changes.commit_ts, cursor)
+    }
+
+    /// Computes the index rows for one change of a transaction, and keeps them for [`add_staged`](Self::add_staged).
+    /// Unlike [`add_changes`](Self::add_changes), this doesn't need all values of the transaction in memory.
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`add_changes`](Self::add_changes). All staged changes are then discarded.
+    pub fn stage(&mut self, change: &Change) -> Result<()> {
+        let staged = self.try_stage(change);
+        if staged.is_err() {
+            self.staged = StagedChanges::default();
+        }
+        staged
+    }
+
+    /// Returns the approximate size of the keys and values that the staged changes write.
+    pub fn staged_bytes(&self) -> usize {
+        self.staged.size_bytes
+    }
+
+    /// Adds the staged changes as the transaction at `commit_ts`, like [`add_changes`](Self::add_changes).
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`add_changes`](Self::add_changes).
+    pub fn add_staged(&mut self, commit_ts: Timestamp, cursor: Bytes) -> Result<()> {
+        let count = self.staged.count;
+        if self.add(commit_ts, commit_ts)? {
+            self.checkpoint.changed_rows += count;
+            self.checkpoint.watermark = commit_ts;
             self.checkpoint.cursor = cursor;
         }
         Ok(())
@@ -315,46 +360,51 @@ impl ProjectionStep {
         Ok((writes, self.checkpoint))
     }
 
-    /// Adds all changes, or none of them if the index has already halted or if one of the changes causes it
+    fn try_stage(&mut self, change: &Change) -> Result<()> {
+        if self.is_halted() || self.staged.halted_by.is_some() {
+            return Ok(());
+        }
+        let (before, after) = (previous_value(change)?, change.value.as_deref());
+        let delta = match self.checkpoint.skip_keys.contains(&change.key) {
+            true => delta(&self.definition.with_dead_letters(), &change.key, before, after),
+            false => delta(&self.definition, &change.key, before, after),
+        };
+        let delta = match delta {
+            Ok(delta) => delta,
+            Err(error) => {
+                self.staged.halted_by = Some(error);
+                return Ok(());
+            }
+        };
+        if self.definition.spec().on_error != RowErrorPolicy::Skip {
+            let reason = delta.rejected.as_ref().map(RowError::reason);
+            self.staged.letters.push((change.key.clone(), delta.rejected_before, reason));
+        }
+        self.staged.size_bytes += delta.size_bytes();
+        self.staged.count += 1;
+        self.staged.batch.add(delta)
+    }
+
+    /// Adds all staged changes, or none of them if the index has already halted or if one of the changes causes it
     /// to halt. Returns whether the changes were added. New dead letters contain the timestamp `letter_ts`.
     /// If the index halts, its state contains the timestamp `halt_ts`.
-    fn add(&mut self, changes: &[Change], letter_ts: Timestamp, halt_ts: Timestamp) -> Result<bool> {
+    fn add(&mut self, letter_ts: Timestamp, halt_ts: Timestamp) -> Result<bool> {
+        let StagedChanges { batch, letters, size_bytes, halted_by, .. } = std::mem::take(&mut self.staged);
+        if let Some(error) = halted_by {
+            self.halt(error.key.clone(), halt_ts, error.reason());
+        }
         if self.is_halted() {
             return Ok(false);
-        }
-        // Collect the changes in a separate batch, so that either all of them are added or none.
-        let mut batch = DeltaBatch::default();
-        let (mut letters, mut size_bytes) = (Vec::new(), 0);
-        for change in changes {
-            let before = previous_value(change)?;
-            let is_skipped = self.checkpoint.skip_keys.contains(&change.key);
-            let after = change.value.as_deref();
-            let delta = match is_skipped {
-                true => delta(&self.definition.with_dead_letters(), &change.key, before, after),
-                false => delta(&self.definition, &change.key, before, after),
-            };
-            let delta = match delta {
-                Ok(delta) => delta,
-                Err(error) => {
-                    self.halt(error.key.clone(), halt_ts, error.reason());
-                    return Ok(false);
-                }
-            };
-            if self.definition.spec().on_error != RowErrorPolicy::Skip {
-                let letter = delta
-                    .rejected
-                    .as_ref()
-                    .map(|error| DeadLetter { commit_ts: letter_ts, reason: error.reason() });
-                letters.push((change.key.clone(), delta.rejected_before, letter));
-            }
-            size_bytes += delta.size_bytes();
-            batch.add(delta)?;
         }
         self.batch.join(batch)?;
         self.size_bytes += size_bytes;
         self.checkpoint.skip_keys.clear();
-        for (key, had_letter, letter) in letters {
-            self.set_dead_letter(key, had_letter, letter);
+        for (key, had_letter, reason) in letters {
+            self.set_dead_letter(
+                key,
+                had_letter,
+                reason.map(|reason| DeadLetter { commit_ts: letter_ts, reason }),
+            );
         }
         Ok(true)
     }

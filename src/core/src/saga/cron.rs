@@ -25,6 +25,8 @@ use kvorum_types::{Error, Result};
 
 /// An upper limit for the difference between local time and UTC, in seconds.
 const MAX_UTC_OFFSET_S: i64 = 16 * 60 * 60;
+/// The maximum length of an expression, and of the name of a time zone.
+const MAX_TEXT_BYTES: usize = 1024;
 
 pub(super) struct CronTimes {
     cron: Cron,
@@ -38,6 +40,13 @@ impl CronTimes {
     ///
     /// `Invalid` if the expression or the time zone is malformed.
     pub(super) fn new(expression: &str, time_zone: &str) -> Result<Self> {
+        let size_bytes = expression.len().max(time_zone.len());
+        if size_bytes > MAX_TEXT_BYTES {
+            return Err(Error::invalid(format!(
+                "the cron expression or the time zone has {size_bytes} bytes, but the limit is {MAX_TEXT_BYTES}; \
+                 use ranges and steps instead of lists"
+            )));
+        }
         let zone = match time_zone {
             "" => Tz::UTC,
             name => Tz::from_str(name).map_err(|_| {

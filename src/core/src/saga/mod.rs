@@ -28,6 +28,7 @@
 //! | `advance`, `compensate` | the automatic transitions after an event |
 //! | `children` | the messages between a parent saga and its child sagas |
 //! | `control` | the requests of clients: cancel, pause, retry, ... |
+//! | `reserved_ids` | the ids of child sagas and scheduled runs, which clients can't use |
 //! | `rows` | the rows that store a saga |
 //! | `schedule`, `cron` | sagas that start at regular times (only on nodes) |
 
@@ -40,6 +41,7 @@ mod control;
 mod cron;
 mod definition;
 mod event;
+mod reserved_ids;
 mod result;
 mod rows;
 #[cfg(feature = "server")]
@@ -57,6 +59,7 @@ pub use event::{
     Failure, HistoryEntry, HistoryEntryKind, SagaChange, SagaEvent, Signal, TaskRef, TaskToken,
     TransitionError,
 };
+pub use reserved_ids::{check_not_reserved, child_id};
 pub use result::check_payload;
 pub use rows::*;
 #[cfg(feature = "server")]

@@ -146,7 +146,7 @@ pub struct Schedule {
     pub last_id: Option<String>,
     /// The number of runs that were started.
     pub runs: u64,
-    /// The number of runs that were skipped because the previous one had not ended.
+    /// The number of runs that were skipped, because the previous one had not ended or their saga was invalid.
     pub skipped: u64,
     /// The ids of the last requests to start a run immediately. [`trigger`](Self::trigger) ignores a request
     /// if its id is in this list.
@@ -268,6 +268,20 @@ impl Schedule {
         let id = format!("{name}@{}", utc(now_ms).to_rfc3339_opts(SecondsFormat::Millis, true));
         self.starting = Some(ScheduledRun { id, due_ms: now_ms, cancels: None });
         Ok(())
+    }
+
+    /// Records that another saga has the id of the run that is being started. The run gets a new id.
+    pub fn run_collided(&mut self, id: &str) {
+        if let Some(run) = self.starting.as_mut().filter(|run| run.id == id) {
+            run.id.push('~');
+        }
+    }
+
+    /// Records that the saga `id` can't be started. The run is skipped, and doesn't delay later runs.
+    pub fn run_failed(&mut self, id: &str) {
+        if self.starting.take_if(|run| run.id == id).is_some() {
+            self.skipped += 1;
+        }
     }
 
     /// Records that the saga `id` was started. Has no effect if the run in `starting` has another id.

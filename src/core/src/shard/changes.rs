@@ -19,7 +19,8 @@ use kvorum_storage::mvcc::{self, VersionRow};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
-    BeforeImage, Change, Changes, Direction, Error, KeyRange, Record, ReplacedVersion, Result, Timestamp, limits,
+    BeforeImage, Change, Changes, Direction, Error, KeyRange, Record, ReplacedVersion, Result, Timestamp,
+    limits,
 };
 
 /// Adds a changelog row for every version in the overlay's batch, except for index and saga rows.
@@ -173,7 +174,8 @@ impl ChangesOutline {
         // If the consumer started from a snapshot, `after` can be above a lock's prepare timestamp. No change is
         // missed: if the lock's transaction was committed at or below `after`, the snapshot contains its changes.
         // If it is committed above `after`, a later page contains them.
-        let mut outline = Self { transactions: Vec::new(), size_bytes: 0, through: through.max(request.after) };
+        let mut outline =
+            Self { transactions: Vec::new(), size_bytes: 0, through: through.max(request.after) };
         // The timestamp of the last row, and the end and size of the page without the transaction of that row.
         let (mut last, mut complete) = (request.after, (request.after, 0));
         for (rows, row) in ChangelogRows::new(view, state, request.after, outline.through).enumerate() {

@@ -56,7 +56,9 @@ mod tests;
 
 pub use apply::{AppliedEntry, ShardEntry, StateChange, apply};
 pub use budget::CommandBudget;
-pub use changes::{ChangesOutline, ChangesPage, ChangesRequest, changes_page, count_changes_after, truncation_point};
+pub use changes::{
+    ChangesOutline, ChangesPage, ChangesRequest, changes_page, count_changes_after, truncation_point,
+};
 pub use checksum::{RowsChecksum, checksum_at, checksum_rows};
 pub use evaluate::{CommandGuard, CommandResult, EvaluatedBatch, Evaluator, ShardCommand};
 pub use gc::may_drop;

@@ -318,7 +318,7 @@ mod tests {
         let ranges = vec![range("\x01b", "\x01c"); limits::MAX_TXN_RANGES + 1];
         refused(TxnPart { ranges, ..good() }, "limit of 1000");
         let value = Bytes::from(vec![0; limits::MAX_VALUE_BYTES + 1]);
-        refused(TxnPart { writes: vec![TxnWrite::Put { key: "\x01a".into(), value }], ..good() }, "1048576");
+        refused(TxnPart { writes: vec![TxnWrite::Put { key: "\x01a".into(), value }], ..good() }, "2097152");
         let value = Bytes::from(vec![0; limits::MAX_VALUE_BYTES]);
         let put = |n: u32| TxnWrite::Put { key: format!("\x01{n}").into(), value: value.clone() };
         refused(TxnPart { writes: (0..17).map(put).collect(), ..good() }, "limit of 16777216");

@@ -139,3 +139,39 @@ pub fn subscribed_ranges(ranges: Vec<v1::KeyRange>, prefixes: Vec<Bytes>) -> Res
     let named: Vec<KeyRange> = named.chain(prefixes.into_iter().map(KeyRange::prefix)).collect();
     validate::subscribed_ranges(&named)
 }
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+
+    #[test]
+    fn the_overhead_of_a_change_is_an_upper_bound() {
+        let (ts, value) = (Timestamp(u64::MAX), Bytes::from(vec![0; limits::MAX_VALUE_BYTES]));
+        let change = Change {
+            key: vec![0; limits::MAX_KEY_BYTES].into(),
+            value: Some(value.clone()),
+            create_ts: ts,
+            version: u64::MAX,
+            before: BeforeImage::Value(value),
+            lease: u64::MAX,
+            replaced: Some(ReplacedVersion {
+                commit_ts: ts,
+                create_ts: ts,
+                version: u64::MAX,
+                lease: u64::MAX,
+            }),
+        };
+        let changes = Changes { commit_ts: ts, changes: vec![change] };
+        let page = v1::ChangesPageReply {
+            transactions: vec![changes_to_proto(changes.clone())],
+            ..Default::default()
+        };
+        assert!(
+            page.encoded_len() <= changes.encoded_bytes(),
+            "{}",
+            page.encoded_len() - changes.size_bytes()
+        );
+    }
+}

@@ -123,22 +123,30 @@ impl InternalRows {
         at: ReadAt,
         deadline: Instant,
     ) -> Result<(Timestamp, Vec<Option<Record>>)> {
-        count_read();
-        let mut at = at;
-        let mut read_ts = Timestamp::ZERO;
-        let mut records = Vec::with_capacity(keys.len());
-        while let Some(first) = keys.get(records.len()) {
-            let replica = self.containing(first)?;
-            let range = replica.group().state().descriptor.range.clone();
-            let remaining = keys.get(records.len()..).unwrap_or_default();
-            let in_shard = remaining.iter().take(MAX_KEYS).take_while(|key| range.contains(key)).count();
-            let request = remaining.get(..in_shard.max(1)).unwrap_or_default();
-            let response = self.reads(&replica, deadline).get_many(request, at).await?;
-            read_ts = response.at;
-            at = ReadAt::Snapshot(read_ts);
-            records.extend(response.value);
+        let (mut read_ts, mut records) = self.read_first(keys, at, deadline).await?;
+        while records.len() < keys.len() {
+            let (at, more) =
+                self.read_first(&keys[records.len()..], ReadAt::Snapshot(read_ts), deadline).await?;
+            read_ts = at;
+            records.extend(more);
         }
         Ok((read_ts, records))
+    }
+
+    /// Like [`read`](Self::read), but returns only the first records: at least one, and about 1 MiB at most.
+    pub async fn read_first(
+        &self,
+        keys: &[Bytes],
+        at: ReadAt,
+        deadline: Instant,
+    ) -> Result<(Timestamp, Vec<Option<Record>>)> {
+        count_read();
+        let Some(first) = keys.first() else { return Ok((Timestamp::ZERO, Vec::new())) };
+        let replica = self.containing(first)?;
+        let range = replica.group().state().descriptor.range.clone();
+        let in_shard = keys.iter().take(MAX_KEYS).take_while(|key| range.contains(key)).count();
+        let response = self.reads(&replica, deadline).get_many(&keys[..in_shard.max(1)], at).await?;
+        Ok((response.at, response.value))
     }
 
     /// Reads a page of rows from the first shard of a range, or from its last shard in the reverse direction.

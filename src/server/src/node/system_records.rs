@@ -68,7 +68,7 @@ impl SystemRecords<'_> {
     ///
     /// # Errors
     ///
-    /// The errors of [`find`](Self::find).
+    /// `Invalid` if the records don't fit into a reply. Otherwise, the errors of [`find`](Self::find).
     pub async fn list<T: DeserializeOwned>(&self, range: &KeyRange, what: &str) -> Result<Vec<(Bytes, T)>> {
         let mut request = PageRequest {
             range: range.clone(),
@@ -79,11 +79,20 @@ impl SystemRecords<'_> {
             max_bytes: limits::MAX_PAGE_BYTES,
         };
         let mut at = ReadAt::Latest;
-        let mut records = Vec::new();
+        let (mut records, mut size_bytes) = (Vec::new(), 0);
         loop {
             let response = self.reads.page(request.clone(), at).await?;
             at = ReadAt::Snapshot(response.at);
             for (key, record) in response.value.rows {
+                size_bytes += key.len() + record.value.len();
+                if size_bytes > limits::MAX_GET_BYTES {
+                    return Err(Error::invalid(format!(
+                        "the list has more than {} bytes, which is the limit for a reply; request {what} by its name",
+                        limits::MAX_GET_BYTES
+                    )));
+                }
+                // The decoded record, and its copy in the reply.
+                kvorum_memory::charge(2 * (key.len() + record.value.len()))?;
                 records.push((key.slice(range.start.len()..), codec::decode(&record.value, what)?));
             }
             match response.value.next {

@@ -126,22 +126,27 @@ impl WorkflowEngine {
 
     /// Handles the changes of heads that this engine did not make. They come from users' transactions, and from the
     /// previous leader, whose last transitions may be committed after the takeover.
-    async fn receive_changes(&self) {
+    async fn receive_changes(self: &Arc<Self>) {
         let Some(mut changes) = self.changes.lock().take() else { return };
         while let Some(key) = changes.next().await {
             match ObjectName::from_key(&key).map(|name| workflow_id(&name)) {
                 Ok(id) if self.own_writes.arrived(&id) => {}
                 // The tick finds that the copy in memory is outdated, and reads the workflow again.
-                Ok(id) => self.spawn(|engine| async move {
-                    if let Err(error) = engine.tick(&id).await {
-                        tracing::debug!(%error, id, "can't read a changed workflow; retrying");
-                        engine.retry_later(&id);
-                    }
-                    engine.waiters.notify(&id, &ChangeNotice { is_closing: true, ..ChangeNotice::default() });
-                }),
+                Ok(id) => {
+                    let engine = self.clone();
+                    self.background.spawn(async move { engine.read_changed(&id).await }).await;
+                }
                 Err(error) => tracing::error!(%error, "the head of a workflow has a malformed key"),
             }
         }
+    }
+
+    async fn read_changed(&self, id: &str) {
+        if let Err(error) = self.tick(id).await {
+            tracing::debug!(%error, id, "can't read a changed workflow; retrying");
+            self.retry_later(id);
+        }
+        self.waiters.notify(id, &ChangeNotice { is_closing: true, ..ChangeNotice::default() });
     }
 
     /// Removes unused workflows and stopped workers from memory.

@@ -2,13 +2,16 @@
 //!
 //! The position of a run or a schedule in its list is the part of its key after the namespace.
 
+use std::time::{Duration, Instant};
+
 use bytes::{BufMut, Bytes};
 use prost::Message;
 
 use super::state::WorkflowEngine;
 use crate::calls::{CountProgress, ListKind, ListScan};
+use kvorum_runtime::ComputeTurns;
 use kvorum_types::codec::keyspace::{WORKFLOW_BATCH, WORKFLOW_LISTING, WORKFLOW_SCHEDULE};
-use kvorum_types::{Error, KeyRange, Result, Timestamp, codec};
+use kvorum_types::{Error, KeyRange, Record, Result, Timestamp, codec};
 use kvorum_workflow::ApiResult;
 use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
 use kvorum_workflow::batch::BatchRecord;
@@ -23,6 +26,33 @@ const MAX_COUNTED_ROWS: usize = 50_000;
 /// Most partitions contribute only a few entries to a page, so the first read is small.
 const FIRST_READ_ROWS: usize = 16;
 const READ_ROWS: usize = 256;
+
+/// Rows are evaluated on a thread of the async runtime only for this time after each read.
+const MAX_INLINE_TIME: Duration = Duration::from_millis(1);
+/// After this time, a list or a count leaves the remaining rows to the next call.
+const MAX_CALL_TIME: Duration = Duration::from_secs(1);
+/// A query can have thousands of conditions, and the entry of a schedule needs a search for its next times.
+static EVALUATIONS: ComputeTurns = ComputeTurns::new();
+
+/// Calls `visit` for each row, until it returns false. Returns whether it has always returned true. If `is_slow` is
+/// true, even a single row may take long.
+async fn visit_rows(
+    rows: Vec<(Bytes, Record)>,
+    is_slow: bool,
+    mut visit: impl FnMut(Bytes, Record) -> Result<bool> + Send,
+) -> Result<bool> {
+    let began = Instant::now();
+    for (key, row) in rows {
+        let continues = match is_slow || began.elapsed() > MAX_INLINE_TIME {
+            true => EVALUATIONS.run(|| visit(key, row)).await?,
+            false => visit(key, row)?,
+        };
+        if !continues {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
 
 /// Converts a row to an entry of a list. Returns `None` if the row doesn't match the query.
 type EntryReader<'a> = dyn Fn(&[u8]) -> Result<Option<Vec<u8>>> + Sync + 'a;
@@ -40,7 +70,7 @@ pub fn decode_listing(row: &[u8]) -> Result<WorkflowExecutionInfo> {
 impl WorkflowEngine {
     pub(super) async fn list(&self, first_partition: u8, scan: &ListScan) -> ApiResult<ListPage> {
         let (at, mut page) = (self.store.now().await?, ListPage::new(scan.max_entries));
-        let namespace = &scan.namespace.name;
+        let (namespace, until) = (&scan.namespace.name, Instant::now() + MAX_CALL_TIME);
         match scan.kind {
             ListKind::Runs => {
                 let query = ListQuery::for_runs(&scan.query, &scan.namespace)?;
@@ -49,7 +79,7 @@ impl WorkflowEngine {
                 };
                 for partition in self.partitions_from(first_partition) {
                     let range = query.listing_range(partition, namespace, &scan.after);
-                    self.fill_page(&mut page, range, namespace, at, &read).await?;
+                    self.fill_page(&mut page, range, scan, (at, until), &read).await?;
                 }
             }
             ListKind::Schedules => {
@@ -61,7 +91,7 @@ impl WorkflowEngine {
                 };
                 for partition in self.partitions_from(first_partition) {
                     let range = listed_range(partition, WORKFLOW_SCHEDULE, namespace, &scan.after);
-                    self.fill_page(&mut page, Some(range), namespace, at, &read).await?;
+                    self.fill_page(&mut page, Some(range), scan, (at, until), &read).await?;
                 }
             }
             ListKind::Batches => {
@@ -78,23 +108,28 @@ impl WorkflowEngine {
         &self,
         page: &mut ListPage,
         mut range: Option<KeyRange>,
-        namespace: &str,
-        at: Timestamp,
+        scan: &ListScan,
+        (at, until): (Timestamp, Instant),
         read: &EntryReader<'_>,
     ) -> Result<()> {
-        let (prefix_bytes, mut rows_read) = (namespace_prefix(0, 0, namespace).len(), 0);
+        let (prefix_bytes, mut rows_read) = (namespace_prefix(0, 0, &scan.namespace.name).len(), 0);
         while let Some(rows) = self.next_page(&mut range, at, (2 * rows_read).max(FIRST_READ_ROWS)).await? {
-            for (key, row) in rows {
+            let visit = |key: Bytes, row: Record| {
                 let position = key.slice(prefix_bytes..);
                 if !page.covers(&position) {
-                    return Ok(());
+                    return Ok(false);
                 }
                 read(&row.value)?.into_iter().for_each(|entry| page.insert(position.clone(), entry.into()));
                 rows_read += 1;
-                if rows_read == MAX_ROWS_PER_PARTITION {
+                let is_last = rows_read == MAX_ROWS_PER_PARTITION
+                    || (rows_read >= FIRST_READ_ROWS && Instant::now() > until);
+                if is_last {
                     page.end_at(position);
-                    return Ok(());
                 }
+                Ok(!is_last)
+            };
+            if !visit_rows(rows, matches!(scan.kind, ListKind::Schedules), visit).await? {
+                break;
             }
         }
         Ok(())
@@ -128,22 +163,22 @@ impl WorkflowEngine {
         let (query, at) = (ListQuery::for_runs(&scan.query, &scan.namespace)?, self.store.now().await?);
         let prefix_bytes = namespace_prefix(0, WORKFLOW_LISTING, &scan.namespace.name).len();
         let (mut counts, mut rows_read) = (RunCounts::default(), 0);
+        let until = Instant::now() + MAX_CALL_TIME;
         for partition in self.partitions_from(first_partition) {
             let after = if partition == first_partition { &scan.after[..] } else { &[] };
             let mut range = query.listing_range(partition, &scan.namespace.name, after);
             while let Some(rows) = self.next_page(&mut range, at, READ_ROWS).await? {
-                for (key, row) in rows {
+                let mut last = Bytes::new();
+                let visit = |key: Bytes, row: Record| {
                     let run = decode_listing(&row.value)?;
                     if query.matches_run(&run) {
                         counts.add(&run);
                     }
-                    rows_read += 1;
-                    if rows_read == MAX_COUNTED_ROWS {
-                        return Ok(CountProgress {
-                            counts,
-                            next: Some((partition, key.slice(prefix_bytes..))),
-                        });
-                    }
+                    (rows_read, last) = (rows_read + 1, key);
+                    Ok(rows_read < MAX_COUNTED_ROWS && Instant::now() < until)
+                };
+                if !visit_rows(rows, false, visit).await? {
+                    return Ok(CountProgress { counts, next: Some((partition, last.slice(prefix_bytes..))) });
                 }
             }
         }

@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout};
 use super::records::{LoadedRecord, encode};
 use super::state::{WorkflowEngine, object_id};
 use crate::calls::{ScheduleCall, WorkflowCall};
+use kvorum_runtime::ComputeTurns;
 use kvorum_types::codec::keyspace::WORKFLOW_SCHEDULE;
 use kvorum_workflow::api::enums::HistoryEventFilterType;
 use kvorum_workflow::api::service as rpc;
@@ -20,41 +21,61 @@ const MAX_TURN: Duration = Duration::from_millis(500);
 /// The time limit of a call to a workflow. It is short, because the schedule is locked meanwhile.
 const WORKFLOW_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The search for the next times of a schedule can take 100,000 steps. The searches of requests don't delay actions.
+static REQUEST_SEARCHES: ComputeTurns = ComputeTurns::new();
+static ACTION_SEARCHES: ComputeTurns = ComputeTurns::new();
+
 type LoadedSchedule = LoadedRecord<ScheduleRecord>;
+
+/// Applies a call to a schedule in memory, and returns the reply.
+fn apply_call(
+    name: &ObjectName,
+    call: ScheduleCall,
+    loaded: &mut LoadedSchedule,
+    now_ms: u64,
+) -> ApiResult<Bytes> {
+    Ok(match (call, &mut loaded.value) {
+        (ScheduleCall::Create(request, namespace), None) => encode(
+            &loaded.value.insert(ScheduleRecord::create(request.0, &namespace, now_ms)?).conflict_token(),
+        ),
+        (_, None) => return Err(schedule_not_found(&name.id)),
+        (ScheduleCall::Create(request, _), Some(schedule)) => {
+            schedule.check_repeated_create(&request.request_id)?;
+            encode(&schedule.conflict_token())
+        }
+        (ScheduleCall::Update(request, namespace), Some(schedule)) => {
+            schedule.update(request.0, &namespace, now_ms)?;
+            encode(&())
+        }
+        (ScheduleCall::Patch(Proto(request)), Some(schedule)) => {
+            schedule.patch(request.patch.unwrap_or_default(), &request.request_id, now_ms)?;
+            encode(&())
+        }
+        (ScheduleCall::MatchingTimes(request), Some(schedule)) => {
+            let start_time = schedule.matching_times(&request.start_time, &request.end_time);
+            encode(&Proto(rpc::ListScheduleMatchingTimesResponse { start_time }))
+        }
+        (ScheduleCall::Describe, Some(schedule)) => encode(&Proto(schedule.describe(now_ms))),
+        (ScheduleCall::Delete, Some(_)) => {
+            loaded.value = None;
+            encode(&())
+        }
+    })
+}
 
 impl WorkflowEngine {
     pub(super) async fn serve_schedule(&self, name: &ObjectName, call: ScheduleCall) -> ApiResult<Bytes> {
         let _lock = self.records.locks.lock(&object_id(WORKFLOW_SCHEDULE, name)).await;
         let mut loaded: LoadedSchedule = self.load_record(name.key(WORKFLOW_SCHEDULE)).await?;
         let now_ms = self.clock.now_ms();
-        let reply = match (call, &mut loaded.value) {
-            (ScheduleCall::Create(request, namespace), None) => encode(
-                &loaded.value.insert(ScheduleRecord::create(request.0, &namespace, now_ms)?).conflict_token(),
-            ),
-            (_, None) => return Err(schedule_not_found(&name.id)),
-            (ScheduleCall::Create(request, _), Some(schedule)) => {
-                schedule.check_repeated_create(&request.request_id)?;
-                encode(&schedule.conflict_token())
-            }
-            (ScheduleCall::Update(request, namespace), Some(schedule)) => {
-                schedule.update(request.0, &namespace, now_ms)?;
-                encode(&())
-            }
-            (ScheduleCall::Patch(Proto(request)), Some(schedule)) => {
-                schedule.patch(request.patch.unwrap_or_default(), &request.request_id, now_ms)?;
-                encode(&())
-            }
-            (ScheduleCall::MatchingTimes(request), Some(schedule)) => {
-                let start_time = schedule.matching_times(&request.start_time, &request.end_time);
-                return Ok(encode(&Proto(rpc::ListScheduleMatchingTimesResponse { start_time })));
-            }
-            (ScheduleCall::Describe, Some(_)) => return self.describe_schedule(name, loaded).await,
-            (ScheduleCall::Delete, Some(_)) => {
-                loaded.value = None;
-                encode(&())
-            }
-        };
-        self.save_record(&mut loaded).await?;
+        if matches!(call, ScheduleCall::Describe) {
+            return self.describe_schedule(name, loaded).await;
+        }
+        let is_read = matches!(call, ScheduleCall::MatchingTimes(_));
+        let reply = REQUEST_SEARCHES.run(|| apply_call(name, call, &mut loaded, now_ms)).await?;
+        if !is_read {
+            self.save_record(&mut loaded).await?;
+        }
         Ok(reply)
     }
 
@@ -64,8 +85,9 @@ impl WorkflowEngine {
             tracing::debug!(%error, schedule = name.id, "can't continue a schedule; describing its stored state");
             loaded = self.load_record(name.key(WORKFLOW_SCHEDULE)).await?;
         }
-        let schedule = loaded.value.ok_or_else(|| schedule_not_found(&name.id))?;
-        Ok(encode(&Proto(schedule.describe(self.clock.now_ms()))))
+        REQUEST_SEARCHES
+            .run(|| apply_call(name, ScheduleCall::Describe, &mut loaded, self.clock.now_ms()))
+            .await
     }
 
     /// The caller must hold the schedule's lock.
@@ -84,8 +106,13 @@ impl WorkflowEngine {
             }
         }
         let now_ms = self.clock.now_ms();
-        schedule.advance(now_ms);
-        loaded.value.take_if(|schedule| schedule.expires_ms().is_some_and(|expires_ms| expires_ms <= now_ms));
+        let advance = || {
+            schedule.advance(now_ms);
+            schedule.expires_ms()
+        };
+        if ACTION_SEARCHES.run(advance).await.is_some_and(|expires_ms| expires_ms <= now_ms) {
+            loaded.value = None;
+        }
         self.save_record(loaded).await?;
         while let Some(schedule) = &mut loaded.value
             && let Some(effect) = schedule.next_effect()
@@ -96,7 +123,7 @@ impl WorkflowEngine {
                 break;
             }
         }
-        if let Some(due_ms) = loaded.value.as_ref().and_then(|schedule| schedule.due_ms(now_ms)) {
+        if let Some(due_ms) = ACTION_SEARCHES.run(|| loaded.value.as_ref()?.due_ms(now_ms)).await {
             self.wake_record(WORKFLOW_SCHEDULE, name, due_ms);
         }
         Ok(())

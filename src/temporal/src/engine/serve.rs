@@ -95,8 +95,13 @@ impl WorkflowEngine {
             ShardCall::ListNamespaces(after, max_entries) => {
                 encode(self.list_namespaces(&after, max_entries).await)
             }
-            ShardCall::List(partition, scan) => encode(self.list(partition, &scan).await),
-            ShardCall::CountRuns(partition, scan) => encode(self.count_runs(partition, &scan).await),
+            // These calls only read, so they end when the caller has gone.
+            ShardCall::List(partition, scan) => {
+                encode(cancelled.run_until_cancelled(self.list(partition, &scan)).await.ok_or_else(stopped)?)
+            }
+            ShardCall::CountRuns(partition, scan) => encode(
+                cancelled.run_until_cancelled(self.count_runs(partition, &scan)).await.ok_or_else(stopped)?,
+            ),
             ShardCall::Schedule(name, call) => Box::pin(self.serve_schedule(&name, *call)).await,
             ShardCall::Batch(name, call) => Box::pin(self.serve_batch(&name, *call)).await,
         }

@@ -20,7 +20,10 @@ use crate::host::ShardStore;
 use crate::namespaces::NamespaceCache;
 use crate::router::{EngineRouter, Partitions};
 use kvorum_client::Client;
-use kvorum_runtime::{BackgroundWork, DueTimes, EngineClock, ObjectLocks, OwnWrites, ReadyTask, TaskQueues};
+use kvorum_runtime::{
+    BackgroundWork, CacheBudget, CacheTicket, DueTimes, EngineClock, ObjectLocks, OwnWrites, ReadyTask,
+    TaskQueues,
+};
 use kvorum_types::codec::keyspace::{self, SAGA, WORKFLOW_CLOSED, WORKFLOW_OPEN};
 use kvorum_types::{KeyRange, Record, Result, Timestamp};
 use kvorum_workflow::ObjectName;
@@ -61,6 +64,37 @@ pub struct CachedWorkflow {
     pub checked_at: Instant,
     /// The last events of the latest run.
     pub recent: Vec<Arc<HistoryEvent>>,
+    pub memory: WorkflowMemory,
+}
+
+/// Estimates the memory of a workflow from the sizes of its rows.
+pub struct WorkflowMemory {
+    /// The sizes of the parts. The head has the empty key.
+    row_bytes: HashMap<Bytes, usize>,
+    size_bytes: usize,
+    ticket: CacheTicket,
+}
+
+impl WorkflowMemory {
+    pub fn new(ticket: CacheTicket) -> Self {
+        Self { row_bytes: HashMap::new(), size_bytes: 0, ticket }
+    }
+
+    /// Records the value of the head or of a part. `None` stands for a deleted row.
+    pub fn set_row(&mut self, key: &[u8], value: Option<&Bytes>) {
+        let key = if is_head(key) { &[] } else { key };
+        self.size_bytes -= self.row_bytes.remove(key).unwrap_or(0);
+        if let Some(value) = value {
+            let size_bytes = 2 * (key.len() + value.len());
+            self.row_bytes.insert(Bytes::copy_from_slice(key), size_bytes);
+            self.size_bytes += size_bytes;
+        }
+    }
+
+    /// Whether the node's budget for caches has room for the workflow.
+    pub fn fits(&mut self) -> bool {
+        self.ticket.resize(self.size_bytes)
+    }
 }
 
 pub struct WaitingQuery {
@@ -86,6 +120,7 @@ pub struct WorkflowEngine {
     pub(super) store: Arc<dyn ShardStore>,
     pub(super) router: EngineRouter,
     pub(super) namespaces: Arc<NamespaceCache>,
+    pub(super) caches: CacheBudget,
     pub(super) partitions: Partitions,
     pub(super) clock: EngineClock,
     pub(super) timers: DueTimes,
@@ -120,6 +155,7 @@ impl WorkflowEngine {
         shard: &KeyRange,
         client: Client,
         namespaces: Arc<NamespaceCache>,
+        caches: CacheBudget,
         clock: EngineClock,
     ) -> Arc<Self> {
         let mut own = (0..=u8::MAX).filter(|partition| shard.contains(&keyspace::saga_prefix(*partition, 0)));
@@ -131,6 +167,7 @@ impl WorkflowEngine {
             store,
             router: EngineRouter::new(client),
             namespaces,
+            caches,
             partitions,
             clock,
             timers: DueTimes::default(),

@@ -17,12 +17,12 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::history::RunSnapshot;
-use super::state::{CachedWorkflow, WorkflowEngine, is_head, workflow_id};
+use super::state::{CachedWorkflow, WorkflowEngine, WorkflowMemory, is_head, workflow_id};
 use super::waiters::ChangeNotice;
 use super::workers::{is_sticky, queue_key};
 use crate::calls::{DispatchedTask, QueueKind};
 use kvorum_runtime::{Poller, ReadyTask};
-use kvorum_types::{ReadAt, Result, Timestamp};
+use kvorum_types::{ReadAt, Result, Timestamp, TxnWrite};
 use kvorum_workflow::api::history::HistoryEvent;
 use kvorum_workflow::machine::{
     Workflow, WorkflowChange, WorkflowHead, WorkflowTaskId, WorkflowTransition, head_keys,
@@ -110,11 +110,12 @@ impl WorkflowEngine {
                 // The transaction may have been committed. Read the workflow later, to register its tasks and timers.
                 self.retry_later(&id);
             }
-            let is_kept = |it: &CachedWorkflow| {
+            let is_kept = |it: &mut CachedWorkflow| {
                 it.workflow.is_open()
+                    && it.memory.fits()
                     && (self.workflows.len() <= MAX_CACHED || it.workflow.run().last_event_id > MANY_EVENTS)
             };
-            if !slot.as_ref().is_some_and(is_kept) {
+            if !slot.as_mut().is_some_and(is_kept) {
                 self.workflows.evict(&id);
             }
             result.map_err(|error| match error.code {
@@ -192,6 +193,11 @@ impl WorkflowEngine {
     ) -> ApiResult<()> {
         let (name, mut writes) = (&cached.workflow.name, std::mem::take(&mut change.writes));
         self.add_summaries(name, &mut writes).await?;
+        let parts = cached.workflow.parts_range();
+        for write in writes.iter().filter(|write| is_head(write.key()) || parts.contains(write.key())) {
+            let value = if let TxnWrite::Put { value, .. } = write { Some(value) } else { None };
+            cached.memory.set_row(write.key(), value);
+        }
         let heads = writes.iter().filter(|write| is_head(write.key())).count();
         (0..heads).for_each(|_| self.own_writes.begin(id));
         let checked_at = Instant::now();
@@ -275,9 +281,11 @@ impl WorkflowEngine {
         let checked_at = Instant::now();
         let (as_of, heads) = self.store.read(&head_keys(name), at).await?;
         let (head, mut workflow) = (heads.into_iter().flatten().next(), Workflow::new(name.clone()));
+        let mut memory = WorkflowMemory::new(self.caches.ticket());
         if let Some(head) = &head {
+            memory.set_row(&[], Some(&head.value));
             workflow.head = WorkflowHead::decode(&head.value)?;
-            self.load_parts(&mut workflow, as_of).await?;
+            self.load_parts(&mut workflow, &mut memory, as_of).await?;
         }
         Ok(CachedWorkflow {
             workflow,
@@ -285,12 +293,19 @@ impl WorkflowEngine {
             as_of,
             checked_at,
             recent: Vec::new(),
+            memory,
         })
     }
 
-    async fn load_parts(&self, workflow: &mut Workflow, at: Timestamp) -> Result<()> {
+    async fn load_parts(
+        &self,
+        workflow: &mut Workflow,
+        memory: &mut WorkflowMemory,
+        at: Timestamp,
+    ) -> Result<()> {
         let mut range = Some(workflow.parts_range());
         while let Some(rows) = self.next_page(&mut range, at, 1_000).await? {
+            rows.iter().for_each(|(key, row)| memory.set_row(key, Some(&row.value)));
             rows.iter().try_for_each(|(key, row)| workflow.load_part(key, &row.value))?;
         }
         Ok(())

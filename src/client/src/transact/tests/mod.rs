@@ -324,7 +324,7 @@ async fn transactions_over_the_limits_are_rejected_by_the_client() {
         .expect_err("10,001 keys");
     let bytes = client
         .transact(|txn| async move {
-            for n in 0..16 {
+            for n in 0..8 {
                 // The limit is enforced even if the closure ignores this error.
                 let _refused = txn.put(format!("k{n}"), vec![0; limits::MAX_VALUE_BYTES]);
             }

@@ -79,3 +79,23 @@ fn a_trigger_request_starts_exactly_one_run() {
     schedule.trigger("s", 2, 70).expect("a new request");
     assert_eq!(schedule.starting.map(|run| run.id).as_deref(), Some("s@1970-01-01T00:00:00.070Z"));
 }
+
+#[test]
+fn a_run_whose_id_is_in_use_gets_another_one() {
+    let mut schedule = hourly(OverlapPolicy::Skip);
+    schedule.advance("s", HOUR_MS, false).expect("a valid schedule");
+    schedule.run_collided("s@1970-01-01T01:00:00Z");
+    let (id, _) = due(&mut schedule, HOUR_MS, false).expect("the run is still due");
+    assert_eq!((id.as_str(), schedule.runs), ("s@1970-01-01T01:00:00Z~", 1));
+    assert!(crate::saga::check_not_reserved(&id).is_err());
+    schedule.advance("s", 2 * HOUR_MS, false).expect("a valid schedule");
+    schedule.run_failed("s@1970-01-01T02:00:00Z");
+    assert_eq!((schedule.starting, schedule.last_id, schedule.skipped), (None, Some(id), 1));
+}
+
+#[test]
+fn long_expressions_are_rejected_before_they_are_parsed() {
+    let cron = format!("{}1 * * * *", "1,".repeat(1000));
+    let error = ScheduleSpec { cron, ..hourly(OverlapPolicy::Skip).spec }.check().expect_err("too long");
+    assert!(error.kind == ErrorKind::Invalid && error.message.contains("1024"), "{error}");
+}

@@ -75,6 +75,7 @@ impl RequestCheck<'_> {
             }
             What::ChildClosed(_)
             | What::StartChild(_)
+            | What::StartRun(_)
             | What::CheckLease(_)
             | What::CheckId(_)
             | What::Workflow(_) => self.unrestricted(),

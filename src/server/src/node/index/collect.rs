@@ -1,5 +1,6 @@
 //! Combines changes into steps. The projector of an index writes each step in one transaction.
 
+use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
@@ -7,6 +8,7 @@ use super::feed::ProjectorStream;
 use kvorum_client::{ChangeEvent, Client, Delivery};
 use kvorum_core::changelog::CursorState;
 use kvorum_core::index::{IndexCheckpoint, IndexDefinition, ProjectionStep};
+use kvorum_runtime::ComputeTurns;
 use kvorum_types::{BeforeImage, Changes, ErrorKind, Result, Timestamp, limits};
 
 /// The projector combines changes into one transaction until the transaction exceeds this number of index
@@ -18,6 +20,21 @@ pub(super) const MAX_STEP_BYTES: usize = 1024 * 1024;
 /// contains no other changes.
 const LARGE_TXN_CHANGES: usize = 1_000;
 const LARGE_TXN_BYTES: usize = 512 * 1024;
+/// The maximum size of a step's index rows. A tenth of the limit is left for overhead that isn't counted.
+const MAX_WRITTEN_BYTES: usize = limits::MAX_INTERNAL_TXN_BYTES / 10 * 9;
+/// Values of up to this total size are parsed on a thread of the async runtime.
+const MAX_INLINE_BYTES: usize = 32 * 1024;
+/// Larger values are parsed one at a time on each node, because a parsed value can need 64 MiB.
+static PARSING: ComputeTurns = ComputeTurns::new();
+
+/// Runs `work`, which parses values of `size_bytes` in total.
+pub(super) async fn parse<T>(size_bytes: usize, work: impl FnOnce() -> T) -> T {
+    if size_bytes <= MAX_INLINE_BYTES { work() } else { PARSING.run(work).await }
+}
+
+fn lacks_before_images(changes: &Changes) -> bool {
+    changes.changes.iter().any(|change| change.before == BeforeImage::TooLarge)
+}
 
 /// Collects the events for one step.
 pub(super) struct StepCollector<'a> {
@@ -44,7 +61,9 @@ impl StepCollector<'_> {
         while let Some(delivery) = next {
             let is_large = match &delivery.event {
                 ChangeEvent::Changes(changes) => {
-                    changes.changes.len() > LARGE_TXN_CHANGES || changes.size_bytes() > LARGE_TXN_BYTES
+                    changes.changes.len() > LARGE_TXN_CHANGES
+                        || changes.size_bytes() > LARGE_TXN_BYTES
+                        || lacks_before_images(changes)
                 }
                 ChangeEvent::Row(_) | ChangeEvent::Progress(_) => false,
             };
@@ -107,12 +126,15 @@ impl StepCollector<'_> {
                     CursorState::Scanning { at, .. } => *at,
                     CursorState::Streaming { after } => *after,
                 };
-                step.add_row(&row.key, &row.record.value, at, cursor.encode())
+                let value = &row.record.value;
+                parse(value.len(), || step.add_row(&row.key, value, at, cursor.encode())).await
             }
-            ChangeEvent::Changes(changes) => {
-                let complete = self.load_before_images(changes).await?;
-                step.add_changes(complete.as_ref().unwrap_or(changes), cursor.encode())
+            ChangeEvent::Changes(changes)
+                if changes.size_bytes() > MAX_INLINE_BYTES || lacks_before_images(changes) =>
+            {
+                self.add_in_parts(step, changes, cursor.encode()).await
             }
+            ChangeEvent::Changes(changes) => step.add_changes(changes, cursor.encode()),
             ChangeEvent::Progress(ts) => {
                 step.advance_watermark(*ts, cursor.encode());
                 Ok(())
@@ -124,9 +146,8 @@ impl StepCollector<'_> {
     /// `changes` are the changes of the user transaction. `step` must contain only the index rows for them.
     fn check_size(&self, step: &mut ProjectionStep, changes: &Changes) {
         let (rows, size_bytes) = (step.len(), step.size_bytes());
-        // `rows` includes the new checkpoint. One more key is needed to read the old checkpoint. A tenth of
-        // the bytes is left for overhead that isn't counted.
-        if rows < limits::MAX_INTERNAL_TXN_KEYS && size_bytes <= limits::MAX_INTERNAL_TXN_BYTES / 10 * 9 {
+        // `rows` includes the new checkpoint. One more key is needed to read the old checkpoint.
+        if rows < limits::MAX_INTERNAL_TXN_KEYS && size_bytes <= MAX_WRITTEN_BYTES {
             return;
         }
         *step = ProjectionStep::new(self.definition.clone(), self.from.clone());
@@ -135,7 +156,7 @@ impl StepCollector<'_> {
             key,
             changes.commit_ts,
             format!(
-                "its transaction with {} changes would write {rows} rows and about {size_bytes} bytes to the \
+                "its transaction with {} changes would write at least {rows} rows and {size_bytes} bytes to the \
                  index, but one transaction is limited to {} rows and {} bytes; rebuild the index with fewer \
                  covering fields",
                 changes.changes.len(),
@@ -145,19 +166,24 @@ impl StepCollector<'_> {
         );
     }
 
-    /// Returns a copy of `changes` with all previous values, or `None` if `changes` already has all of them.
-    /// Events omit previous values that are too large, so this method reads them.
-    async fn load_before_images(&self, changes: &Changes) -> Result<Option<Changes>> {
-        if !changes.changes.iter().any(|change| change.before == BeforeImage::TooLarge) {
-            return Ok(None);
+    /// Adds a transaction, with only about 1 MiB of its previous values in memory at a time. Events omit previous
+    /// values that are too large, so this method reads them.
+    async fn add_in_parts(&self, step: &mut ProjectionStep, changes: &Changes, cursor: Bytes) -> Result<()> {
+        let mut left = changes.changes.iter().peekable();
+        // If the index rows are too large, `check_size` discards the step. So the remaining changes are not needed.
+        while left.peek().is_some() && step.staged_bytes() <= MAX_WRITTEN_BYTES {
+            let (mut part, mut size_bytes) = (Vec::new(), 0);
+            while let Some(change) = left.next_if(|_| size_bytes < MAX_STEP_BYTES) {
+                let mut change = change.clone();
+                if change.before == BeforeImage::TooLarge {
+                    let before = self.client.value_before(changes.commit_ts, &change).await?;
+                    change.before = before.map_or(BeforeImage::Absent, BeforeImage::Value);
+                }
+                size_bytes += change.size_bytes();
+                part.push(change);
+            }
+            parse(size_bytes, || part.iter().try_for_each(|change| step.stage(change))).await?;
         }
-        let mut complete = changes.clone();
-        for change in complete.changes.iter_mut().filter(|change| change.before == BeforeImage::TooLarge) {
-            change.before = match self.client.value_before(changes.commit_ts, change).await? {
-                Some(value) => BeforeImage::Value(value),
-                None => BeforeImage::Absent,
-            };
-        }
-        Ok(Some(complete))
+        step.add_staged(changes.commit_ts, cursor)
     }
 }

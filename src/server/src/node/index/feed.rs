@@ -140,7 +140,7 @@ async fn publish(
         let (mut batch, mut size_bytes, mut next) = (Vec::new(), 0, Some(first));
         while let Some(delivery) = next {
             let event_bytes = match &delivery.event {
-                ChangeEvent::Changes(changes) => changes.size_bytes(),
+                ChangeEvent::Changes(changes) => changes.encoded_bytes(),
                 ChangeEvent::Row(_) | ChangeEvent::Progress(_) => 0,
             };
             if event_bytes > MAX_SHARED_TXN_BYTES {

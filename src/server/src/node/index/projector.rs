@@ -22,7 +22,7 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::collect::{MAX_STEP_BYTES, StepCollector};
+use super::collect::{MAX_STEP_BYTES, StepCollector, parse};
 use super::feed::{ChangeFeeds, ProjectorStream, subscribe_options};
 use super::store::IndexStore;
 use super::wire;
@@ -488,10 +488,11 @@ impl Projector {
                 DeadLetter::decode(&record.value)?;
                 let key = key.slice(prefix_bytes..);
                 let row = self.client.get_at(&key, watermark).await?;
-                step.retry_dead_letter(&key, row.as_ref().map(|row| &row.value))?;
+                let value = row.map(|row| row.value);
+                let size_bytes = value.as_ref().map_or(0, Bytes::len);
+                parse(size_bytes, || step.retry_dead_letter(&key, value.as_ref())).await?;
                 if step.size_bytes() > MAX_STEP_BYTES {
-                    let next = ProjectionStep::new(self.definition.clone(), current.checkpoint.clone());
-                    self.write(current, std::mem::replace(&mut step, next)).await?;
+                    self.write(current, step).await?;
                     step = ProjectionStep::new(self.definition.clone(), current.checkpoint.clone());
                 }
             }

@@ -233,6 +233,9 @@ impl KeeperCall<'_> {
         let mut rest = with_keys.then(|| KeyRange::prefix(keyspace::attachment(self.id, b"")));
         while let Some(range) = rest {
             let (attachments, next) = self.rows.attachments(&range, at).await?;
+            kvorum_memory::charge(
+                attachments.iter().map(|one| 2 * one.key.len() + size_of::<Bytes>()).sum(),
+            )?;
             lease.keys.extend(attachments.into_iter().filter(|one| one.is_current).map(|one| one.key));
             if lease.keys.iter().map(|key: &Bytes| key.len() + 3).sum::<usize>() > limits::MAX_GET_BYTES {
                 return Err(Error::invalid(format!(
@@ -249,13 +252,16 @@ impl KeeperCall<'_> {
     async fn list(&self) -> Result<v1::LeaseReply> {
         let at = self.keeper.rows.now().await?;
         let within: Duration = self.rows.deadline.saturating_duration_since(Instant::now());
-        let mut leases = Vec::new();
-        for (key, row) in
-            self.keeper.rows.all(&keyspace::lease_records(), ReadAt::Snapshot(at), within).await?
-        {
-            let record = decode(&row.value)?;
-            let id = keyspace::lease_of_record(&key).filter(|_| self.may_use(&record));
-            leases.extend(id.and_then(|id| self.running(id, &record)));
+        let range = keyspace::lease_records();
+        let (mut leases, mut from) = (Vec::new(), Some(range.start.clone()));
+        while let Some(rows) = self.keeper.rows.next(&range, &mut from, ReadAt::Snapshot(at), within).await? {
+            let listed = leases.len();
+            for (key, row) in rows {
+                let record = decode(&row.value)?;
+                let id = keyspace::lease_of_record(&key).filter(|_| self.may_use(&record));
+                leases.extend(id.and_then(|id| self.running(id, &record)));
+            }
+            kvorum_memory::charge((leases.len() - listed) * 2 * size_of::<v1::Lease>())?;
         }
         Ok(v1::LeaseReply { leases, ts: at.0 })
     }

@@ -1,14 +1,12 @@
 //! Reads the rows of leases, and commits the transactions that delete them.
 
 use bytes::Bytes;
-use futures::future::try_join_all;
 use tokio::time::Instant;
 
 use crate::node::internal_rows::InternalRows;
 use kvorum_client::Client;
 use kvorum_core::lease::LeaseRecord;
 use kvorum_types::codec::{self, keyspace};
-use kvorum_types::limits::KEYS_PER_READ;
 use kvorum_types::{
     Direction, Error, ErrorKind, KeyRange, ReadAt, Result, Timestamp, TxnPart, TxnWrite, limits,
 };
@@ -16,7 +14,8 @@ use kvorum_types::{
 /// The limits for the keys that one transaction deletes. The size limit may be exceeded slightly.
 const MAX_KEYS: usize = limits::MAX_TXN_KEYS;
 const MAX_KEY_BYTES: usize = 4 * 1024 * 1024;
-const CONCURRENT_READS: usize = 4;
+/// The number of keys whose leases are requested at once. With large values, the reply contains fewer.
+const CHECKED_KEYS: usize = 256;
 
 pub fn decode(value: &[u8]) -> Result<LeaseRecord> {
     codec::decode(value, "a lease")
@@ -92,11 +91,8 @@ impl LeaseRows<'_> {
         // Large values take long to read. Leave half of the time for the caller's transaction.
         let until = Instant::now() + self.deadline.saturating_duration_since(Instant::now()) / 2;
         let mut checked = 0;
-        for group in found.chunks_mut(KEYS_PER_READ * CONCURRENT_READS) {
-            checked += group.len();
-            let reads: Vec<_> =
-                group.chunks_mut(KEYS_PER_READ).map(|chunk| self.check_current(chunk, at)).collect();
-            try_join_all(reads).await?;
+        while checked < found.len() {
+            checked += self.check_first(&mut found[checked..], at).await?;
             if Instant::now() >= until {
                 break;
             }
@@ -106,14 +102,14 @@ impl LeaseRows<'_> {
         Ok((found, unchecked.or(next)))
     }
 
-    async fn check_current(&self, attachments: &mut [Attachment], at: Timestamp) -> Result<()> {
-        let keys: Vec<Bytes> = attachments.iter().map(|attachment| attachment.key.clone()).collect();
-        for (attachment, record) in
-            attachments.iter_mut().zip(self.client.get_many_at(keys, at).await?.records)
-        {
-            attachment.is_current = record.is_some_and(|record| record.lease == attachment.lease);
+    /// Finds out whether the first attachments are current. Returns how many were checked.
+    async fn check_first(&self, attachments: &mut [Attachment], at: Timestamp) -> Result<usize> {
+        let keys: Vec<Bytes> = attachments.iter().take(CHECKED_KEYS).map(|first| first.key.clone()).collect();
+        let records = self.client.get_first_at(&keys, at, limits::MAX_VALUE_BYTES - 1).await?;
+        for (attachment, record) in attachments.iter_mut().zip(&records) {
+            attachment.is_current = record.as_ref().is_some_and(|record| record.lease == attachment.lease);
         }
-        Ok(())
+        Ok(records.len())
     }
 
     /// Deletes a lease and its keys. Returns the timestamp from which they no longer exist.

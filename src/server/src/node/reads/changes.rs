@@ -7,7 +7,8 @@ use tokio::time::Instant;
 
 use super::local::{ReadSource, ReadTimestamp, aborted_error};
 use crate::node::replica::Replica;
-use kvorum_core::shard::{self, ChangesPage, ChangesRequest, ShardState};
+use kvorum_core::shard::{self, ChangesOutline, ChangesPage, ChangesRequest, ShardState};
+use kvorum_memory::{CallMemory, Purpose};
 use kvorum_raft::{Leadership, task};
 use kvorum_storage::engine::View;
 use kvorum_types::{Error, KeyRange, Result, Timestamp, limits};
@@ -21,6 +22,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// Limits how many waiting requests read changes at the same time, and therefore the memory for their pages.
 static WAITING_READS: Semaphore = Semaphore::const_new(16);
 
+/// The maximum size of the page in the reply to a waiting request. A page with several transactions always fits.
+const MAX_WAKING_PAGE_BYTES: usize = 2 * limits::MAX_PAGE_BYTES + limits::MAX_BEFORE_IMAGE_BYTES;
+
 /// The contents of the reply to a request that has waited for changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WaitContent {
@@ -33,8 +37,8 @@ pub enum WaitContent {
 /// The result of waiting for changes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChangesWait {
-    /// The changes after the requested position. Empty with [`WaitContent::Timestamp`], and if there were no
-    /// new changes before the timeout.
+    /// The changes after the requested position. Empty with [`WaitContent::Timestamp`], if the changes are too
+    /// large, and if there were no new changes before the timeout.
     pub page: ChangesPage,
     /// New changes can be read up to this timestamp. `None` if there were no new changes before the timeout.
     pub available: Option<Timestamp>,
@@ -61,8 +65,14 @@ impl Replica {
             self.read_timestamp(up_to).await?;
         }
         let ready = self.wait_readable_at(ReadTimestamp { at: up_to, confirm: false }, deadline).await?;
-        let request = request(range, (after, up_to), WaitContent::Changes { before_images });
-        Ok((self.read_changes(request).await?, ready))
+        let (request, range) =
+            (request(range, (after, up_to), WaitContent::Changes { before_images }), range.clone());
+        let read = move |state: &ShardState, view: &dyn View| {
+            let outline = ChangesOutline::new(view, state, &request)?;
+            check_page_size(outline.max_page_bytes(&request), outline.through)?;
+            outline.read_values(view, &request)
+        };
+        Ok((self.read_changelog(move |shard| shard.covers(&range), after, read).await?, ready))
     }
 
     /// Returns the approximate number of changes in this shard with timestamps above `after`. Changes that
@@ -113,16 +123,17 @@ impl Replica {
             if let Some(up_to) = detector.next_read(closed_before, counters, closed_after, at_end) {
                 checked_at = Instant::now();
                 let request = request(range, (detector.unchanged_through, up_to), content);
-                let page = {
+                let (page, has_changes) = {
                     // Can't fail: the semaphore is never closed.
                     let _reading = WAITING_READS.acquire().await;
-                    self.read_changes(request).await?
+                    self.read_new_changes(request, content).await?
                 };
-                if !page.transactions.is_empty() {
+                if has_changes {
                     let available = Some(page.through);
-                    let page = match content {
-                        WaitContent::Timestamp => empty_page(detector.unchanged_through),
-                        WaitContent::Changes { .. } => page,
+                    let page = if page.transactions.is_empty() {
+                        empty_page(detector.unchanged_through)
+                    } else {
+                        page
                     };
                     return Ok(ChangesWait { page, available });
                 }
@@ -146,10 +157,25 @@ impl Replica {
         }
     }
 
-    async fn read_changes(&self, request: ChangesRequest) -> Result<ChangesPage> {
-        let range = request.range.clone();
-        let after = request.after;
-        let read = move |state: &ShardState, view: &dyn View| shard::changes_page(view, state, &request);
+    /// Returns a page for a waiting request, and whether its time range has changes. One change can wake thousands of
+    /// requests. So the page is empty if it is large, or if the caller has no memory for it. The caller then requests
+    /// the changes separately, and waits for the memory.
+    async fn read_new_changes(
+        &self,
+        request: ChangesRequest,
+        content: WaitContent,
+    ) -> Result<(ChangesPage, bool)> {
+        let (range, after, call) = (request.range.clone(), request.after, CallMemory::current());
+        let read = move |state: &ShardState, view: &dyn View| {
+            let outline = ChangesOutline::new(view, state, &request)?;
+            let (max_bytes, has_changes) = (outline.max_page_bytes(&request), !outline.is_empty());
+            let is_wanted =
+                has_changes && content != WaitContent::Timestamp && max_bytes <= MAX_WAKING_PAGE_BYTES;
+            match is_wanted.then(|| call.reserve(Purpose::Results, max_bytes)) {
+                Some(Ok(_memory)) => Ok((outline.read_values(view, &request)?, true)),
+                None | Some(Err(_)) => Ok((empty_page(outline.through), has_changes)),
+            }
+        };
         self.read_changelog(move |shard| shard.covers(&range), after, read).await
     }
 
@@ -253,6 +279,19 @@ fn request(range: &KeyRange, (after, up_to): (Timestamp, Timestamp), content: Wa
     }
 }
 
+/// Fails permanently if a page doesn't fit into a message. Sending it would break the session, and the subscriber
+/// would retry for ever. The limits of transactions prevent such pages.
+fn check_page_size(size_bytes: usize, through: Timestamp) -> Result<()> {
+    if size_bytes <= limits::MAX_CHANGES_PAGE_BYTES {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "the changes up to {through} need {size_bytes} bytes, but a page is limited to {}; subscribe to fewer \
+         keys, or start again with a scan",
+        limits::MAX_CHANGES_PAGE_BYTES
+    )))
+}
+
 fn empty_page(through: Timestamp) -> ChangesPage {
     ChangesPage { transactions: Vec::new(), through }
 }
@@ -313,6 +352,13 @@ mod tests {
         let ((found, _), second) = tokio::join!(next_changes(replica, first), store.put("b"));
         assert_eq!(found, [second]);
         store.stop().await;
+    }
+
+    #[test]
+    fn a_page_that_fits_into_no_message_is_a_permanent_error() {
+        assert_eq!(check_page_size(limits::MAX_CHANGES_PAGE_BYTES, ts(1)), Ok(()));
+        let error = check_page_size(limits::MAX_MESSAGE_BYTES, ts(1)).expect_err("too large");
+        assert_eq!(error.kind, kvorum_types::ErrorKind::Invalid);
     }
 
     #[test]

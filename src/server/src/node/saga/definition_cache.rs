@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -14,14 +15,17 @@ use kvorum_types::{Error, Result};
 
 /// How long the cache keeps the number of a definition's newest version.
 const NEWEST_TTL: Duration = Duration::from_secs(1);
-/// When the cache has this number of definitions, it is cleared.
+/// When the cache has this number of definitions, or this number of bytes of their JSON, it is cleared.
 const MAX_CACHED: usize = 4_096;
+const MAX_CACHED_BYTES: usize = 4 * 1024 * 1024;
 
 #[derive(Default)]
 pub struct DefinitionCache {
     /// The cached definitions, by name and version. They don't expire, because a version of a definition
     /// never changes.
     versions: Mutex<HashMap<(String, u32), Arc<Definition>>>,
+    /// Only changed while `versions` is locked.
+    size_bytes: AtomicUsize,
     /// For each name, the number of the newest version, and when this number was read.
     newest: Mutex<HashMap<String, (u32, Instant)>>,
 }
@@ -50,10 +54,13 @@ impl DefinitionCache {
         }
         let wanted = if version == 0 { newest.unwrap_or_default() } else { version };
         let found = reply.definitions.into_iter().find(|definition| definition.version == wanted);
+        let added_bytes = found.as_ref().map_or(0, |found| found.json.len());
         let definition = found.map(|found| Definition::from_json(&found.json).map(Arc::new)).transpose()?;
         if let Some(definition) = &definition {
             let mut versions = self.versions.lock();
-            if versions.len() >= MAX_CACHED {
+            let size_bytes = self.size_bytes.fetch_add(added_bytes, Ordering::Relaxed);
+            if versions.len() >= MAX_CACHED || size_bytes >= MAX_CACHED_BYTES {
+                self.size_bytes.store(added_bytes, Ordering::Relaxed);
                 versions.clear();
             }
             versions.insert((name.to_owned(), wanted), definition.clone());

@@ -21,9 +21,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use super::cached::{CachedSaga, LockedSaga};
 use super::definition_cache::DefinitionCache;
 use super::queues::{SagaPoller, SagaTaskId, ready_tasks};
-use super::transition::CachedSaga;
 use super::{restore, schedules};
 use crate::node::internal_rows::InternalRows;
 use crate::node::replica::Replica;
@@ -34,7 +34,7 @@ use kvorum_core::saga::{
 use kvorum_raft::{KeyChange, task};
 use kvorum_rpc::v1;
 use kvorum_runtime::{
-    BackgroundWork, DueTimes, EngineClock, LockedObject, ObjectLocks, OwnWrites, PollResult, TaskQueues,
+    BackgroundWork, CacheBudget, DueTimes, EngineClock, ObjectLocks, OwnWrites, PollResult, TaskQueues,
 };
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind, KeyRange, ReadAt, Result, limits};
@@ -70,6 +70,7 @@ pub struct SagaEngine {
     pub(super) rows: InternalRows,
     pub(super) client: Client,
     pub(super) definitions: Arc<DefinitionCache>,
+    pub(super) caches: CacheBudget,
     pub(super) clock: EngineClock,
     pub(super) queues: TaskQueues<TaskRef, v1::SagaTask>,
     pub(super) timers: DueTimes,
@@ -94,6 +95,7 @@ impl SagaEngine {
         rows: InternalRows,
         client: Client,
         definitions: Arc<DefinitionCache>,
+        caches: CacheBudget,
         clock: EngineClock,
         replica: Arc<Replica>,
     ) -> Arc<Self> {
@@ -101,6 +103,7 @@ impl SagaEngine {
             rows,
             client,
             definitions,
+            caches,
             clock,
             queues: TaskQueues::default(),
             timers: DueTimes::default(),
@@ -172,14 +175,16 @@ impl SagaEngine {
                     }
                 }
             }
-            if let Some(committed) = part(partition, keyspace::SAGA_COMMITTED_STEP) {
-                for (key, _) in self.rows.all(&committed, latest, TRANSITION_TIMEOUT).await? {
-                    self.timers.set(&id_from_key(&key)?, Some(0));
-                }
-            }
-            if let Some(schedules) = part(partition, keyspace::SAGA_SCHEDULE) {
-                for (key, _) in self.rows.all(&schedules, latest, TRANSITION_TIMEOUT).await? {
-                    self.wake_schedule(&id_from_key(&key)?);
+            for kind in [keyspace::SAGA_COMMITTED_STEP, keyspace::SAGA_SCHEDULE] {
+                let Some(range) = part(partition, kind) else { continue };
+                let mut from = Some(range.start.clone());
+                while let Some(rows) = self.rows.next(&range, &mut from, latest, TRANSITION_TIMEOUT).await? {
+                    for (key, _) in rows {
+                        match is_schedule_key(&key) {
+                            true => self.wake_schedule(&id_from_key(&key)?),
+                            false => self.timers.set(&id_from_key(&key)?, Some(0)),
+                        }
+                    }
                 }
             }
         }
@@ -454,8 +459,8 @@ impl SagaEngine {
 
     /// Locks a saga until the returned guard is dropped. Until then, this engine applies no other events to
     /// the saga. The guard contains `None` if the saga isn't in memory.
-    pub(super) async fn lock(&self, id: &str) -> LockedObject<CachedSaga> {
-        self.sagas.lock(id).await
+    pub(super) async fn lock(&self, id: &str) -> LockedSaga {
+        LockedSaga(self.sagas.lock(id).await)
     }
 
     /// Removes a saga from memory if it has ended, or if it has no running task, no ready task, and no timer

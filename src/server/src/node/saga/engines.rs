@@ -22,7 +22,7 @@ use crate::node::system_cache::SystemCache;
 use kvorum_client::Client;
 use kvorum_raft::{AlignedTimer, LeaderToken, task};
 use kvorum_rpc::v1::saga_catalogue_request::What;
-use kvorum_runtime::EngineClock;
+use kvorum_runtime::{CacheBudget, EngineClock};
 use kvorum_temporal::{NamespaceCache, WorkflowEngine};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, KeyRange, Result, ShardId};
@@ -50,6 +50,7 @@ pub struct SagaEngines {
     rows: InternalRows,
     client: tokio::sync::OnceCell<Client>,
     definitions: Arc<DefinitionCache>,
+    caches: CacheBudget,
     clock: EngineClock,
     /// In tests, sagas and workflows skip time independently of each other.
     workflow_clock: EngineClock,
@@ -66,11 +67,12 @@ pub struct SagaEngines {
 impl SagaEngines {
     /// Creates an empty set of engines. If `skips_waits` is true, the clock jumps to the next timer when all
     /// sagas are waiting.
-    pub fn new(rows: InternalRows, skips_waits: bool) -> Self {
+    pub fn new(rows: InternalRows, caches: CacheBudget, skips_waits: bool) -> Self {
         Self {
             rows,
             client: tokio::sync::OnceCell::new(),
             definitions: Arc::default(),
+            caches,
             clock: EngineClock::new(skips_waits),
             workflow_clock: EngineClock::new(skips_waits),
             namespaces: Arc::default(),
@@ -148,6 +150,7 @@ impl SagaEngines {
                 self.rows.clone(),
                 client.clone(),
                 self.definitions.clone(),
+                self.caches.clone(),
                 self.clock.clone(),
                 replica.clone(),
             );
@@ -162,7 +165,14 @@ impl SagaEngines {
                 replica: replica.clone(),
             });
             let (namespaces, clock) = (self.namespaces.clone(), self.workflow_clock.clone());
-            let workflows = WorkflowEngine::new(store, &engine.range(), client.clone(), namespaces, clock);
+            let workflows = WorkflowEngine::new(
+                store,
+                &engine.range(),
+                client.clone(),
+                namespaces,
+                self.caches.clone(),
+                clock,
+            );
             let workflow_task = task::spawn(workflows.clone().run());
             (Arc::new(ShardEngines { sagas: engine, workflows }), vec![task, retention_task, workflow_task])
         })

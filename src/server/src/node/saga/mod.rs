@@ -19,6 +19,7 @@
 //! | `workflow_store` | the rows of Temporal workflows, whose engine runs next to the saga engine |
 //! | `engines` | starting and stopping both engines as the node gains and loses leadership |
 //! | `engine` | one shard: takeover, background work, tasks for workers |
+//! | `cached` | the copy of a saga in memory |
 //! | `transition` | applying one event to a saga |
 //! | `start` | starting a saga |
 //! | `transactions` | users' transactions that start sagas or complete steps |
@@ -31,6 +32,7 @@
 //! | `reader` | reading sagas, on any replica |
 //! | `wire` | conversions to protobuf |
 
+mod cached;
 mod catalogue;
 mod definition_cache;
 mod engine;
@@ -58,7 +60,9 @@ use tokio::time::{Duration, Instant};
 
 use self::engine::SagaEngine;
 use self::transition::EventReply;
-use kvorum_core::saga::{ParentSaga, SagaEvent, Signal, TaskToken, check_id, check_name, check_payload};
+use kvorum_core::saga::{
+    ParentSaga, SagaEvent, Signal, TaskToken, check_id, check_name, check_not_reserved, check_payload,
+};
 use kvorum_raft::task;
 use kvorum_rpc::convert::failure_from_proto;
 use kvorum_rpc::v1;
@@ -179,7 +183,11 @@ impl EngineRequest {
 
 fn engine_request(what: What) -> Result<EngineRequest> {
     Ok(match what {
-        What::Start(start) => EngineRequest::Start(start, None),
+        What::Start(start) => {
+            check_not_reserved(&start.id)?;
+            EngineRequest::Start(start, None)
+        }
+        What::StartRun(start) => EngineRequest::Start(start, None),
         What::Report(mut end) => {
             let next = end.next.take();
             if let Some(next) = &next {
@@ -313,7 +321,9 @@ fn event_from_signal(signal: v1::SagaSignal) -> Result<(String, SagaEvent)> {
     check_name("the signal", &signal.name)?;
     check_payload("the signal", signal.payload.len())?;
     let id = parse_request_id("signal_id", &signal.signal_id)?;
-    Ok((signal.id, SagaEvent::Signal(Signal { id, name: signal.name, payload: signal.payload })))
+    // A copy doesn't keep the whole message of the request in memory while the signal waits.
+    let payload = Bytes::copy_from_slice(&signal.payload);
+    Ok((signal.id, SagaEvent::Signal(Signal { id, name: signal.name, payload })))
 }
 
 /// Converts a request id to a number. Returns a random number if `id` is empty. Error messages contain

@@ -14,11 +14,11 @@
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::cached::CachedSaga;
 use super::engine::{SagaEngine, TRANSITION_TIMEOUT};
-use super::transition::CachedSaga;
 use kvorum_core::saga::{
     Definition, OutboxEntry, ParentSaga, SagaEvent, SagaMessage, SagaOutcome, SagaState, StepKind, TaskRef,
-    TaskToken, check_id,
+    TaskToken, check_id, child_id,
 };
 use kvorum_raft::task;
 use kvorum_rpc::v1;
@@ -66,12 +66,6 @@ fn children_of(definition: &Definition, state: &SagaState) -> Vec<(TaskRef, Stri
         StepKind::Task(_) | StepKind::Sleep { .. } | StepKind::Signal { .. } => None,
     });
     child.collect()
-}
-
-/// Returns the id of a child saga. The id contains the parent's start time, because a later saga may have the
-/// same id as the parent. It also contains the fencing token, because the step may be started again.
-fn child_id(parent: &str, created_ms: u64, token: TaskToken) -> String {
-    format!("{parent}/{created_ms:x}/{}/{}", token.task.step, token.fence)
 }
 
 impl SagaEngine {

@@ -1,8 +1,10 @@
 //! Reads of sagas, their history and schedules. Any replica can serve them.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use prost::Message;
 use tokio::time::{Duration, Instant};
 
 use super::definition_cache::DefinitionCache;
@@ -25,11 +27,26 @@ use kvorum_types::{Direction, Error, KeyRange, ReadAt, Result, Timestamp, limits
 /// The maximum number of history rows that are read for a page. Each row can contain several entries.
 const HISTORY_ROWS: usize = 500;
 const LIST_ROWS: usize = 500;
-/// The maximum number of sagas that are examined for one page of a list. If few of them match the filter, the
-/// page is short or empty.
+/// The maximum number of sagas that are examined for one page of a list, and the maximum size of their states. If few
+/// of them match the filter, the page is short or empty.
 const MAX_EXAMINED: usize = 10_000;
+const MAX_EXAMINED_BYTES: usize = 16 * 1024 * 1024;
 /// The maximum number of schedules in a page. It is small because a schedule can have a large input.
 const SCHEDULE_ROWS: usize = 20;
+
+/// What a page of a list may still use.
+struct ListBudget {
+    sagas: usize,
+    page_bytes: usize,
+    examined: usize,
+    examined_bytes: usize,
+}
+
+impl ListBudget {
+    fn is_spent(&self) -> bool {
+        [self.sagas, self.page_bytes, self.examined, self.examined_bytes].contains(&0)
+    }
+}
 
 /// Reads sagas from this node's replicas.
 pub struct SagaReader<'a> {
@@ -131,9 +148,13 @@ impl SagaReader<'_> {
         let whole = shard.intersect(&keyspace::saga_range()).ok_or_else(|| {
             Error::invalid("the page position is invalid; start without one, and continue with `next`")
         })?;
-        let limit = (request.limit as usize).clamp(1, limits::MAX_PAGE_ROWS);
         let mut page = v1::SagaPage { at_ts: at.0, ..v1::SagaPage::default() };
-        let mut budget = MAX_EXAMINED;
+        let mut budget = ListBudget {
+            sagas: (request.limit as usize).clamp(1, limits::MAX_PAGE_ROWS),
+            page_bytes: limits::MAX_PAGE_BYTES,
+            examined: MAX_EXAMINED,
+            examined_bytes: MAX_EXAMINED_BYTES,
+        };
         let first = whole.start.get(1).copied().unwrap_or_default();
         let first = start_key.get(1).copied().unwrap_or_default().max(first);
         for partition in first..=u8::MAX {
@@ -145,9 +166,8 @@ impl SagaReader<'_> {
                     continue;
                 }
                 range.start = range.start.max(start_key.clone());
-                if let Some(next) = self
-                    .list_range((range, prefix_bytes, index), &filter, at, (limit, &mut budget), &mut page)
-                    .await?
+                if let Some(next) =
+                    self.list_range((range, prefix_bytes, index), &filter, at, &mut budget, &mut page).await?
                 {
                     page.next = next;
                     return Ok(page);
@@ -184,7 +204,9 @@ impl SagaReader<'_> {
                 let schedule = schedules::decode(&record.value)?;
                 reply.schedules.push(schedules::to_proto(&id_from_key(&key)?, &schedule));
             }
-            if let Some(next) = page.next.filter(|next| range.contains(next)) {
+            let is_full = reply.encoded_len() >= limits::MAX_PAGE_BYTES;
+            let rest = range.end.clone().filter(|end| is_full && keyspace::saga_range().contains(end));
+            if let Some(next) = page.next.filter(|next| range.contains(next)).or(rest) {
                 reply.next = next;
                 return Ok(reply);
             }
@@ -195,54 +217,77 @@ impl SagaReader<'_> {
     }
 
     /// Adds the matching sagas from a range of index rows to `page`. Returns the key at which the next page
-    /// starts, or `None` if the whole range has been read and `page` is not full. `budget` is the number of
-    /// sagas that may still be examined.
+    /// starts, or `None` if the whole range has been read and `budget` is not spent.
     async fn list_range(
         &self,
         (mut range, prefix_bytes, index): (KeyRange, usize, SagaIndex),
         filter: &SagaListFilter,
         at: Timestamp,
-        (limit, budget): (usize, &mut usize),
+        budget: &mut ListBudget,
         page: &mut v1::SagaPage,
     ) -> Result<Option<Bytes>> {
         loop {
-            let snapshot = ReadAt::Snapshot(at);
-            let rows = LIST_ROWS.min(limit - page.sagas.len());
+            let (snapshot, rows) = (ReadAt::Snapshot(at), LIST_ROWS.min(budget.sagas).min(budget.examined));
             let found =
                 self.rows.page(range.clone(), Direction::Forward, snapshot, rows, self.deadline).await?;
-            *budget = budget.saturating_sub(found.rows.len());
-            let mut ids = Vec::new();
+            let mut listed = Vec::new();
             for (key, _) in &found.rows {
-                let listed = match index {
+                let decoded = match index {
                     SagaIndex::Status => decode_status_key(key),
                     SagaIndex::Attribute => decode_attribute_key(key, prefix_bytes),
                 };
                 let (created_ms, id) =
-                    listed.ok_or_else(|| Error::corrupt("a row of a saga index has a malformed key"))?;
-                ids.extend(filter.matches_key(created_ms, id).then_some(id));
+                    decoded.ok_or_else(|| Error::corrupt("a row of a saga index has a malformed key"))?;
+                listed.extend(filter.matches_key(created_ms, id).then_some((key, id)));
             }
-            let keys: Vec<Bytes> = ids.iter().flat_map(|id| [open_key(id), closed_key(id)]).collect();
-            let (_, records) = self.rows.read(&keys, snapshot, self.deadline).await?;
-            for (id, records) in ids.iter().zip(records.chunks(2)) {
-                let record = records.iter().flatten().next().ok_or_else(|| {
-                    Error::corrupt(format!(
-                        "the index has an entry for saga {id:?}, but the saga doesn't exist; the data is \
-                         damaged"
-                    ))
-                })?;
-                let state = SagaState::decode(&record.value)?;
-                let definition = self.definitions.get(self.client, &state.name, state.version).await?;
-                if filter.matches(&definition, &state) {
-                    page.sagas.push(summary_to_proto(id, &definition, &state, self.clock.now_ms()));
-                }
+            if let Some(next) = self.add_matching(&listed, filter, at, budget, page).await? {
+                return Ok(Some(next));
             }
+            budget.examined = budget.examined.saturating_sub(found.rows.len());
             match found.next {
-                Some(next) if page.sagas.len() >= limit || *budget == 0 => return Ok(Some(next)),
+                next if budget.is_spent() => return Ok(next.or(range.end)),
                 Some(next) => range.start = next,
-                None if page.sagas.len() >= limit => return Ok(range.end),
                 None => return Ok(None),
             }
         }
+    }
+
+    /// Reads sagas, given by the keys of their index rows and their ids, and adds the matching ones to `page`. If
+    /// `budget` doesn't suffice for all of them, returns the key of the first remaining one.
+    async fn add_matching(
+        &self,
+        listed: &[(&Bytes, &str)],
+        filter: &SagaListFilter,
+        at: Timestamp,
+        budget: &mut ListBudget,
+        page: &mut v1::SagaPage,
+    ) -> Result<Option<Bytes>> {
+        let keys: Vec<Bytes> = listed.iter().flat_map(|(_, id)| [open_key(id), closed_key(id)]).collect();
+        let mut records = VecDeque::new();
+        for (nth, (index_key, id)) in listed.iter().enumerate() {
+            if budget.is_spent() {
+                return Ok(Some((*index_key).clone()));
+            }
+            while records.len() < 2 {
+                let rest = &keys[2 * nth + records.len()..];
+                records.extend(self.rows.read_first(rest, ReadAt::Snapshot(at), self.deadline).await?.1);
+            }
+            let record = records.drain(..2).flatten().next().ok_or_else(|| {
+                Error::corrupt(format!(
+                    "the index has an entry for saga {id:?}, but the saga doesn't exist; the data is damaged"
+                ))
+            })?;
+            budget.examined_bytes = budget.examined_bytes.saturating_sub(record.value.len());
+            let state = SagaState::decode(&record.value)?;
+            let definition = self.definitions.get(self.client, &state.name, state.version).await?;
+            if filter.matches(&definition, &state) {
+                let summary = summary_to_proto(id, &definition, &state, self.clock.now_ms());
+                budget.page_bytes = budget.page_bytes.saturating_sub(summary.encoded_len());
+                budget.sagas -= 1;
+                page.sagas.push(summary);
+            }
+        }
+        Ok(None)
     }
 }
 

@@ -16,6 +16,7 @@ use super::engine::{SagaEngine, TRANSITION_TIMEOUT};
 use kvorum_core::saga::{OverlapPolicy, Schedule, ScheduleSpec, ScheduledRun, check_name};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_request::What;
+use kvorum_runtime::ComputeTurns;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, ErrorKind, ReadAt, Result, TxnWrite, limits};
 
@@ -84,8 +85,25 @@ fn spec_from_proto(request: &v1::SagaSchedule) -> Result<ScheduleSpec> {
         overlap: OverlapPolicy::from_name(&request.overlap)?,
         is_paused: request.paused,
     };
-    spec.check()?;
     Ok(spec)
+}
+
+/// The origin of a change of a schedule.
+#[derive(Clone, Copy)]
+enum ScheduleChanger {
+    Client,
+    Engine,
+}
+
+impl ScheduleChanger {
+    /// Runs work that may search for the next time of a cron expression. If the expression never matches, the search
+    /// covers thousands of years. So searches run one at a time, and the engine doesn't wait for those of clients.
+    async fn search<T>(self, deadline: Instant, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        static TURNS: [ComputeTurns; 2] = [ComputeTurns::new(), ComputeTurns::new()];
+        tokio::time::timeout_at(deadline, TURNS[self as usize].run(work)).await.map_err(|_| {
+            Error::overloaded("the node is processing too many schedules. Nothing was changed: retry later")
+        })?
+    }
 }
 
 /// Marks a schedule as busy while this guard exists.
@@ -113,6 +131,7 @@ impl SagaEngine {
         deadline: Instant,
     ) -> Result<v1::SagaSchedules> {
         let spec = spec_from_proto(&request)?;
+        ScheduleChanger::Client.search(deadline, || spec.check()).await?;
         self.definitions.get(&self.client, &spec.saga, spec.version).await?;
         let change = |old: Option<Schedule>, now_ms| match old {
             None => Schedule::new(spec.clone(), now_ms).map(Some),
@@ -121,7 +140,8 @@ impl SagaEngine {
                 Ok(Some(schedule))
             }
         };
-        let (existed, schedule) = self.change_schedule(&request.name, change, deadline).await?;
+        let (existed, schedule) =
+            self.change_schedule(&request.name, ScheduleChanger::Client, change, deadline).await?;
         let schedules = schedule.iter().map(|schedule| to_proto(&request.name, schedule)).collect();
         Ok(v1::SagaSchedules { schedules, existed, ..v1::SagaSchedules::default() })
     }
@@ -133,7 +153,8 @@ impl SagaEngine {
     /// Errors from reads and commits are passed on.
     pub async fn drop_schedule(&self, name: &str, deadline: Instant) -> Result<v1::SagaSchedules> {
         check_name("the schedule", name)?;
-        let (existed, _) = self.change_schedule(name, |_, _| Ok(None), deadline).await?;
+        let (existed, _) =
+            self.change_schedule(name, ScheduleChanger::Client, |_, _| Ok(None), deadline).await?;
         Ok(v1::SagaSchedules { existed, ..v1::SagaSchedules::default() })
     }
 
@@ -160,7 +181,8 @@ impl SagaEngine {
             schedule.trigger(name, request, now_ms)?;
             Ok(Some(schedule))
         };
-        let (existed, schedule) = self.change_schedule(name, trigger, deadline).await?;
+        let (existed, schedule) =
+            self.change_schedule(name, ScheduleChanger::Client, trigger, deadline).await?;
         self.wake_schedule(name);
         let schedules = schedule.iter().map(|schedule| to_proto(name, schedule)).collect();
         Ok(v1::SagaSchedules { schedules, existed, ..v1::SagaSchedules::default() })
@@ -214,7 +236,7 @@ impl SagaEngine {
                 Ok(Some(schedule))
             }
         };
-        let (_, schedule) = self.change_schedule(name, due, deadline).await?;
+        let (_, schedule) = self.change_schedule(name, ScheduleChanger::Engine, due, deadline).await?;
         let Some(Schedule { starting: Some(run), spec, .. }) = schedule else { return Ok(()) };
         self.start_run(name, run, &spec, deadline).await
     }
@@ -241,30 +263,53 @@ impl SagaEngine {
             attributes: spec.attributes.clone().into_iter().collect(),
             priority: u32::from(spec.priority),
         };
-        match self.client.saga_request(&run.id, What::Start(start)).await {
+        let record = match self.client.saga_request(&run.id, What::StartRun(start)).await {
             Err(error) if error.kind == ErrorKind::Invalid => {
-                let id = run.id.as_str();
-                tracing::error!(schedule = name, id, %error, "skipped a scheduled run that can't be started");
+                self.explain_rejection(name, &run, &error).await?
             }
-            started => drop(started?),
-        }
-        let started = |old: Option<Schedule>, _| {
+            started => started.map(|_| Schedule::run_started)?,
+        };
+        let recorded = |old: Option<Schedule>, _| {
             Ok(old.map(|mut schedule| {
-                schedule.run_started(&run.id);
+                record(&mut schedule, &run.id);
                 schedule
             }))
         };
-        self.change_schedule(name, started, deadline).await.map(drop)
+        self.change_schedule(name, ScheduleChanger::Engine, recorded, deadline).await.map(drop)
+    }
+
+    /// Finds out why the saga of a run was not started. Returns the function that records this in the schedule.
+    async fn explain_rejection(
+        &self,
+        name: &str,
+        run: &ScheduledRun,
+        error: &Error,
+    ) -> Result<fn(&mut Schedule, &str)> {
+        let id = run.id.as_str();
+        Ok(match self.find_saga(id).await? {
+            // An earlier attempt has started the run, and the schedule was changed afterwards.
+            Some(saga) if saga.created_unix_ms >= run.due_ms => Schedule::run_started,
+            // Clients can't use the id, but a restored backup can contain it.
+            Some(_) => Schedule::run_collided,
+            None => {
+                tracing::error!(schedule = name, id, %error, "skipped a scheduled run that can't be started");
+                Schedule::run_failed
+            }
+        })
+    }
+
+    async fn find_saga(&self, id: &str) -> Result<Option<v1::SagaView>> {
+        match self.client.with_deadline(TRANSITION_TIMEOUT).saga(id).await {
+            Ok(saga) => Ok(Some(saga)),
+            // The saga has been deleted, or was never started.
+            Err(error) if error.kind == ErrorKind::Invalid => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 
     async fn is_saga_open(&self, id: Option<&str>) -> Result<bool> {
         let Some(id) = id else { return Ok(false) };
-        match self.client.with_deadline(TRANSITION_TIMEOUT).saga(id).await {
-            Ok(saga) => Ok(saga.closed_unix_ms == 0),
-            // The saga has been deleted, or was never started.
-            Err(error) if error.kind == ErrorKind::Invalid => Ok(false),
-            Err(error) => Err(error),
-        }
+        Ok(self.find_saga(id).await?.is_some_and(|saga| saga.closed_unix_ms == 0))
     }
 
     /// Applies `change` to a schedule, and tries again after conflicts. Returns whether the schedule existed,
@@ -272,6 +317,7 @@ impl SagaEngine {
     async fn change_schedule(
         &self,
         name: &str,
+        changer: ScheduleChanger,
         change: impl Fn(Option<Schedule>, u64) -> Result<Option<Schedule>>,
         deadline: Instant,
     ) -> Result<(bool, Option<Schedule>)> {
@@ -279,7 +325,7 @@ impl SagaEngine {
         for _ in 0..MAX_CONFLICT_RETRIES {
             let (as_of, found) = self.rows.read(std::slice::from_ref(&key), ReadAt::Latest, deadline).await?;
             let old = found.into_iter().flatten().next().map(|record| decode(&record.value)).transpose()?;
-            let new = change(old.clone(), self.clock.now_ms())?;
+            let new = changer.search(deadline, || change(old.clone(), self.clock.now_ms())).await?;
             let write = match &new {
                 _ if new == old => None,
                 Some(new) => Some(TxnWrite::Put { key: key.clone(), value: codec::encode(new).into() }),

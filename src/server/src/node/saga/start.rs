@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::cached::CachedSaga;
 use super::engine::SagaEngine;
 use super::reader::read_state;
-use super::transition::{CachedSaga, MAX_CONFLICT_RETRIES, Transition, no_saga};
+use super::transition::{MAX_CONFLICT_RETRIES, Transition, no_saga};
 use super::wire::Payloads;
 use kvorum_core::saga::{
     Definition, ParentSaga, SagaState, StartOptions, closed_key, open_key, start, start_writes,
@@ -91,12 +92,14 @@ impl SagaEngine {
             let saga = CachedSaga {
                 state: transition.state,
                 definition: definition.clone(),
-                payloads: Payloads { input: request.input.clone(), ..Payloads::default() },
+                // A copy doesn't keep the whole message of the request in memory.
+                payloads: Payloads { input: request.input.to_vec().into(), ..Payloads::default() },
                 stored_ts: committed,
                 as_of: committed,
                 checked_at: Instant::now(),
                 committed_steps: Vec::new(),
                 started_by_txn: false,
+                memory: Some(self.caches.ticket()),
             };
             self.notify(id, &saga, transition.dispatched);
             *cached = Some(saga);

@@ -21,9 +21,9 @@ use super::start::{check_start, start_options};
 use crate::node::internal_rows::InternalRows;
 use kvorum_client::Client;
 use kvorum_core::saga::{
-    CommittedStep, Definition, Failure, SagaState, TaskKind, TaskRef, TaskToken, check_id, check_payload,
-    closed_key, committed_start_key, committed_step_key, lease_fence, lease_key, open_key, start,
-    start_writes, task_definition,
+    CommittedStep, Definition, Failure, SagaState, TaskKind, TaskRef, TaskToken, check_id,
+    check_not_reserved, check_payload, closed_key, committed_start_key, committed_step_key, lease_fence,
+    lease_key, open_key, start, start_writes, task_definition,
 };
 use kvorum_rpc::convert::{SagaPart, failure_to_proto};
 use kvorum_rpc::v1;
@@ -53,6 +53,7 @@ pub async fn add_to_commit(
     clock.note(start_ts);
     for request in &sagas.starts {
         check_start(request)?;
+        check_not_reserved(&request.id)?;
         let definition = definitions.get(client, &request.name, request.version).await?;
         let id = request.id.as_str();
         // Use `start_ts` as the time, so that a retried commit writes exactly the same rows (rule R8).

@@ -17,12 +17,12 @@
 //!     +-- conflict:         read the saga again and start over
 //! ```
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::cached::CachedSaga;
 use super::engine::{SagaEngine, TRANSITION_TIMEOUT};
 use super::injected_bugs;
 use super::queues::{SagaPoller, SagaTaskId, ready_tasks};
@@ -43,23 +43,6 @@ const MAX_CACHE_AGE: Duration = Duration::from_secs(30);
 /// The maximum number of attempts to commit a transition. An attempt fails if another writer has changed the
 /// saga.
 pub(super) const MAX_CONFLICT_RETRIES: usize = 20;
-
-pub(super) struct CachedSaga {
-    pub(super) state: SagaState,
-    pub(super) definition: Arc<Definition>,
-    pub(super) payloads: Payloads,
-    /// The commit timestamp of the state row.
-    pub(super) stored_ts: Timestamp,
-    /// The timestamp at which this copy in memory was last known to match the saga's stored rows.
-    pub(super) as_of: Timestamp,
-    /// The time on this node's clock at which `as_of` was determined.
-    pub(super) checked_at: Instant,
-    /// Records of steps that workers have completed with their own transactions, each with its key. Contains
-    /// only records that are not part of `state` yet.
-    pub(super) committed_steps: Vec<(Bytes, CommittedStep)>,
-    /// Whether the saga was started by a user's transaction, and no engine has processed it yet.
-    pub(super) started_by_txn: bool,
-}
 
 /// The reply to an event.
 #[derive(Debug, Default)]
@@ -222,7 +205,9 @@ impl SagaEngine {
         let mut before = None;
         for _ in 0..MAX_CONFLICT_RETRIES {
             let mut was_read = false;
-            if cached.as_ref().is_none_or(|cached| cached.checked_at.elapsed() > MAX_CACHE_AGE) {
+            let is_unusable =
+                |saga: &CachedSaga| saga.memory.is_none() || saga.checked_at.elapsed() > MAX_CACHE_AGE;
+            if cached.as_ref().is_none_or(is_unusable) {
                 before = cached.take().map(|cached| cached.state).or(before);
                 *cached = match self.load(id, before.as_ref(), deadline).await {
                     Ok(read) => read,
@@ -364,7 +349,10 @@ impl SagaEngine {
         let reads = transition_reads(id, &saga.definition, &saga.state);
         let committed =
             self.commit(id, saga.as_of, (reads, writes), &mut transition.dispatched, deadline).await?;
-        saga.payloads.outputs.extend(transition.change.outputs);
+        // A copy doesn't keep the whole message of the request in memory.
+        let outputs =
+            transition.change.outputs.iter().map(|(step, output)| (*step, Bytes::copy_from_slice(output)));
+        saga.payloads.outputs.extend(outputs);
         saga.state = transition.state;
         (saga.stored_ts, saga.as_of, saga.checked_at) = (committed, committed, Instant::now());
         (saga.committed_steps, saga.started_by_txn) = (Vec::new(), false);
@@ -475,6 +463,7 @@ impl SagaEngine {
             checked_at,
             committed_steps,
             started_by_txn,
+            memory: Some(self.caches.ticket()),
         }))
     }
 

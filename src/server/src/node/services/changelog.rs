@@ -17,8 +17,10 @@ use kvorum_rpc::{convert, v1, validate};
 use kvorum_types::{BeforeImage, Changes, Error, Result, limits};
 
 const MAX_MESSAGE_EVENTS: usize = 512;
-/// A message is sent as soon as its events reach this size.
+/// The maximum size of a message with several events. A larger event is sent alone.
 const MAX_MESSAGE_BYTES: usize = 256 * 1024;
+/// Events of up to this size fit into 4 MiB, the default limit of gRPC libraries for messages.
+const PORTABLE_EVENT_BYTES: usize = 4 * 1024 * 1024 - 16 * 1024;
 
 const MAX_STREAMS: usize = 1024;
 
@@ -183,7 +185,12 @@ fn reply_stream(
                     if let ChangeEvent::Changes(changes) = &mut delivery.event {
                         omit_large_before_images(changes);
                     }
-                    size_bytes += event_bytes(&delivery.event);
+                    let added_bytes = event_bytes(&delivery.event);
+                    if !events.is_empty() && size_bytes + added_bytes > MAX_MESSAGE_BYTES {
+                        size_bytes = 0;
+                        yield Ok(v1::SubscribeReply { events: std::mem::take(&mut events) });
+                    }
+                    size_bytes += added_bytes;
                     events.push(event_to_proto(delivery));
                     if events.len() < MAX_MESSAGE_EVENTS && size_bytes < MAX_MESSAGE_BYTES {
                         continue;
@@ -207,9 +214,15 @@ fn reply_stream(
 
 /// Omits some of the previous values in a transaction if all of them together are too large for one message.
 /// Each shard limits the size of the previous values in its part of the transaction, but the parts of several
-/// shards can exceed the limit together.
+/// shards can exceed the limit together. If a transaction fits into the default limit of gRPC libraries without
+/// its previous values, it also fits with those that remain.
 fn omit_large_before_images(changes: &mut Changes) {
-    let mut left = limits::MAX_BEFORE_IMAGE_BYTES;
+    let before_bytes = changes.changes.iter().map(|change| match &change.before {
+        BeforeImage::Value(value) => value.len(),
+        BeforeImage::NotRequested | BeforeImage::Absent | BeforeImage::TooLarge => 0,
+    });
+    let room = PORTABLE_EVENT_BYTES.checked_sub(changes.encoded_bytes() - before_bytes.sum::<usize>());
+    let mut left = room.unwrap_or(usize::MAX).min(limits::MAX_BEFORE_IMAGE_BYTES);
     for change in &mut changes.changes {
         if let BeforeImage::Value(value) = &change.before {
             match left.checked_sub(value.len()) {
@@ -223,7 +236,7 @@ fn omit_large_before_images(changes: &mut Changes) {
 fn event_bytes(event: &ChangeEvent) -> usize {
     match event {
         ChangeEvent::Row(row) => row.key.len() + row.record.value.len(),
-        ChangeEvent::Changes(changes) => changes.size_bytes(),
+        ChangeEvent::Changes(changes) => changes.encoded_bytes(),
         ChangeEvent::Progress(_) => 0,
     }
 }

@@ -6,18 +6,23 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::Stream;
 use prost::Message;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::node::core::NodeCore;
 use crate::node::{cluster_map, placement};
 use kvorum_core::shard::{self, PageRequest, ResolvedTxns, TxnCounts};
+use kvorum_memory::Purpose;
 use kvorum_raft::{AppliedRecord, Group, task};
 use kvorum_rpc::v1::cluster_server::Cluster;
 use kvorum_rpc::{convert, v1};
 use kvorum_storage::engine::View;
 use kvorum_types::{Direction, Error, KeyRange, Result, ShardId, Timestamp, limits};
+
+/// A checksum reads a whole shard, and a scan needs a thread until its caller has read all rows.
+static CHECKSUMS: Semaphore = Semaphore::const_new(1);
+static REPLICA_SCANS: Semaphore = Semaphore::const_new(4);
 
 pub struct ClusterService(pub Arc<NodeCore>);
 
@@ -70,7 +75,13 @@ impl Cluster for ClusterService {
             async {
                 let mut replicas = Vec::new();
                 for group in groups(&self.0, wanted)? {
-                    let summed = task::spawn_blocking(move || checksum(&group)).await;
+                    // Can't fail: the semaphore is never closed.
+                    let turn = CHECKSUMS.acquire().await;
+                    let summed = task::spawn_blocking(move || {
+                        let _turn = turn;
+                        checksum(&group)
+                    });
+                    let summed = summed.await;
                     replicas.push(summed.map_err(|error| {
                         Error::unavailable(format!("the checksum was aborted: {error}"))
                     })??);
@@ -117,9 +128,17 @@ impl Cluster for ClusterService {
             .await
             .and_then(|mut groups| groups.pop().ok_or_else(|| Error::invalid("no such replica")))
             .map_err(|error| convert::error_to_status(&error))?;
-        // Buffer at most two messages, so that rows don't pile up in memory if the client reads slowly.
-        let (rows, stream) = mpsc::channel(2);
-        task::spawn_blocking(move || scan_replica(&group, &rows));
+        // Can't fail: the semaphore is never closed.
+        let turn = REPLICA_SCANS.acquire().await;
+        // One page is buffered while the next one is read, so rows don't pile up if the client reads slowly.
+        let memory =
+            kvorum_memory::reserve(Purpose::Streams, 2 * (limits::MAX_PAGE_BYTES + limits::MAX_VALUE_BYTES))
+                .map_err(|error| convert::error_to_status(&error))?;
+        let (rows, stream) = mpsc::channel(1);
+        task::spawn_blocking(move || {
+            let _held = (turn, memory);
+            scan_replica(&group, &rows);
+        });
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 }

@@ -1,0 +1,40 @@
+//! Runs long computations without blocking the other tasks of the async runtime.
+
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::sync::Semaphore;
+
+/// Lets the computations of one kind run one at a time, in the order of their arrival.
+pub struct ComputeTurns(Semaphore);
+
+impl ComputeTurns {
+    #[expect(clippy::new_without_default, reason = "only used for statics, which need a const function")]
+    pub const fn new() -> Self {
+        Self(Semaphore::const_new(1))
+    }
+
+    /// Waits for a turn, and runs `work`. Meanwhile, another thread takes over the other tasks of this thread.
+    pub async fn run<T>(&self, work: impl FnOnce() -> T) -> T {
+        // Can't fail: the semaphore is never closed.
+        let _turn = self.0.acquire().await;
+        match Handle::current().runtime_flavor() {
+            RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
+            _ => work(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn other_tasks_run_during_a_computation() {
+        static TURNS: ComputeTurns = ComputeTurns::new();
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let work = move || {
+            tokio::spawn(async move { sender.send(()) });
+            receiver.recv()
+        };
+        tokio::spawn(TURNS.run(work)).await.expect("no panic").expect("the other task has run");
+    }
+}

@@ -1,0 +1,98 @@
+//! Limits how many bytes a caller can add to a file of the audit log.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Instant;
+
+/// The maximum number of callers with a budget of their own. Further callers share one.
+const MAX_CALLERS: usize = 4096;
+/// The maximum number of callers that a summary names.
+const MAX_SUMMARY_CALLERS: usize = 16;
+const OTHERS: &str = "others";
+
+/// A number of bytes that can be written at once, and the rate at which it grows back.
+#[derive(Clone, Copy)]
+pub(super) struct ByteRate {
+    pub(super) burst_bytes: u32,
+    pub(super) bytes_per_s: u32,
+}
+
+/// A token bucket.
+struct ByteBucket {
+    left_bytes: f64,
+    at: Instant,
+}
+
+impl ByteBucket {
+    fn full(rate: ByteRate, now: Instant) -> Self {
+        Self { left_bytes: rate.burst_bytes.into(), at: now }
+    }
+
+    /// Returns the bytes that are left.
+    fn refill(&mut self, rate: ByteRate, now: Instant) -> f64 {
+        let added = now.saturating_duration_since(self.at).as_secs_f64() * f64::from(rate.bytes_per_s);
+        *self =
+            Self { left_bytes: (self.left_bytes + added).min(rate.burst_bytes.into()), at: now.max(self.at) };
+        self.left_bytes
+    }
+}
+
+/// The budgets for one file: one for each caller, and one for all callers together.
+pub(super) struct AuditBudgets {
+    caller_rate: ByteRate,
+    total_rate: ByteRate,
+    callers: HashMap<String, ByteBucket>,
+    total: ByteBucket,
+    /// The number of entries over budget since the last summary, by caller.
+    refused: BTreeMap<String, u64>,
+}
+
+impl AuditBudgets {
+    pub(super) fn new(caller_rate: ByteRate, total_rate: ByteRate) -> Self {
+        let total = ByteBucket::full(total_rate, Instant::now());
+        Self { caller_rate, total_rate, callers: HashMap::new(), total, refused: BTreeMap::new() }
+    }
+
+    /// Takes the size of an entry from the budgets. If they don't suffice, counts the entry and returns false.
+    pub(super) fn take(&mut self, caller: &str, size_bytes: usize, now: Instant) -> bool {
+        let (rate, size_bytes) = (self.caller_rate, size_bytes as f64);
+        let has_own = self.callers.len() < MAX_CALLERS || self.callers.contains_key(caller);
+        let name = if has_own { caller } else { OTHERS };
+        let own = self.callers.entry(name.to_owned()).or_insert_with(|| ByteBucket::full(rate, now));
+        if own.refill(rate, now).min(self.total.refill(self.total_rate, now)) >= size_bytes {
+            own.left_bytes -= size_bytes;
+            self.total.left_bytes -= size_bytes;
+            return true;
+        }
+        let is_named = self.refused.len() < MAX_SUMMARY_CALLERS || self.refused.contains_key(caller);
+        *self.refused.entry(if is_named { caller } else { OTHERS }.to_owned()).or_default() += 1;
+        false
+    }
+
+    /// Returns the number of entries over budget since the last call, by caller. Also forgets idle callers.
+    pub(super) fn summarise(&mut self, now: Instant) -> BTreeMap<String, u64> {
+        let rate = self.caller_rate;
+        self.callers.retain(|_, bucket| bucket.refill(rate, now) < rate.burst_bytes.into());
+        std::mem::take(&mut self.refused)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn a_caller_uses_only_its_own_budget_and_many_callers_only_the_total() {
+        let rate = |burst_bytes, bytes_per_s| ByteRate { burst_bytes, bytes_per_s };
+        let (mut budgets, now) = (AuditBudgets::new(rate(100, 10), rate(1000, 20)), Instant::now());
+        assert_eq!((0..50).filter(|_| budgets.take("eve", 10, now)).count(), 10);
+        assert!(budgets.take("ada", 10, now));
+        assert_eq!(budgets.summarise(now), BTreeMap::from([("eve".to_owned(), 40)]));
+        assert_eq!((0..10_000).filter(|n| budgets.take(&n.to_string(), 10, now)).count(), 89);
+        assert_eq!(budgets.callers.len(), MAX_CALLERS + 1);
+        let later = now + Duration::from_secs(60);
+        assert_eq!(budgets.summarise(later).len(), MAX_SUMMARY_CALLERS + 1);
+        assert!(budgets.callers.is_empty() && budgets.take("eve", 10, later));
+    }
+}
