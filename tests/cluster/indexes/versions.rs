@@ -235,3 +235,28 @@ async fn invalid_index_requests_are_rejected() {
         short_client.query("x").at_least(future).page().await.expect_err("the timestamp is in the future");
     assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_rows_are_returned_in_pages_and_deleted_in_bulk() {
+    const ROWS: usize = 12;
+    let cluster = Cluster::start(1, 2).await;
+    let client = cluster.client().await;
+    create(&client, vec![IndexSpec::new("x", "value").on("$.team")]).await;
+    wait_ready(&client, "x").await;
+    let value = format!(r#"{{"team": 1, "text": "{}"}}"#, "x".repeat(1_400_000));
+    let mut written = Timestamp::ZERO;
+    for n in 0..ROWS {
+        written = put(&client, &format!("row/{n:02}"), &value).await;
+    }
+    let query = client.query("x").with_rows().at_least(written);
+    assert_eq!(query.page().await.expect("queried").items.len(), 2, "a page has at most 3 MiB of rows");
+    let all = query.all(100).await.expect("queried").items;
+    assert!(all.len() == ROWS && all.iter().all(|item| item.value.as_deref() == Some(value.as_bytes())));
+    // The changelog contains only one of the previous values. The projector reads the others one by one.
+    let delete = |txn: kvorum::client::Txn| async move {
+        (1..ROWS).try_for_each(|n| txn.delete(format!("row/{n:02}")))
+    };
+    client.transact(delete).await.expect("deleted");
+    let now = client.timestamp().await.expect("a timestamp");
+    assert_eq!(keys(&client, "x", "", now).await, ["row/00"]);
+}

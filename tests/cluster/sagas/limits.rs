@@ -270,3 +270,69 @@ async fn repeated_requests_take_effect_once() {
     );
     worker.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_cannot_take_the_ids_of_scheduled_runs_and_children() {
+    let store = TestStore::open().await.expect("a store");
+    let client = store.client();
+    let saga = Saga::define("toy", 1).step(Step::activity("one"));
+    client.define_saga(&saga.check().expect("a definition")).await.expect("defined");
+    for id in ["nightly@2099-01-01T00:00:00Z", "nightly@2099-01-01T00:00:00.123Z", "trip/1a2b3c4d5e6/0/1"] {
+        let alone = client.start_saga(SagaStart::new("toy", id)).await.expect_err("reserved");
+        let in_txn = client.transact(|txn| async move { txn.start_saga(SagaStart::new("toy", id)) }).await;
+        for error in [alone, in_txn.expect_err("reserved")] {
+            assert!(error.kind == ErrorKind::Invalid && error.message.contains("reserved"), "{error}");
+        }
+    }
+    store.close().await.expect("closed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_schedules_are_listed_in_pages() {
+    const SCHEDULES: usize = 90;
+    let cluster = Cluster::start(1, 1).await;
+    let client = cluster.client().await;
+    let saga = Saga::define("toy", 1).step(Step::activity("one"));
+    client.define_saga(&saga.check().expect("a definition")).await.expect("defined");
+    for n in 0..SCHEDULES {
+        let start = Some(SagaStart::new("toy", "").input(vec![b'x'; 256 * KIB]));
+        let schedule = v1::SagaSchedule {
+            name: format!("s{n}"),
+            cron: "0 0 1 1 *".into(),
+            start,
+            paused: true,
+            ..Default::default()
+        };
+        client.put_saga_schedule(schedule).await.expect("stored");
+    }
+    assert_eq!(client.saga_schedules().await.expect("more than fits into a message").len(), SCHEDULES);
+}
+
+/// The inputs exceed the node's budget for cached sagas, so some of them are read again for each event.
+#[tokio::test(flavor = "multi_thread")]
+async fn running_sagas_need_not_fit_into_the_cache() {
+    const SAGAS: usize = 150;
+    let cluster = Cluster::start_with(1, 1, &[("KVORUM_MEMORY_MIB", "512")]).await;
+    let client = cluster.client().await;
+    let saga = Saga::define("large", 1).step(Step::activity("one")).step(Step::activity("two"));
+    client.define_saga(&saga.check().expect("a definition")).await.expect("defined");
+    for n in 0..SAGAS {
+        client
+            .start_saga(SagaStart::new("large", n.to_string()).input(vec![b'x'; 256 * KIB]))
+            .await
+            .expect("started");
+    }
+    for _step in 0..2 {
+        let mut tokens = Vec::new();
+        while tokens.len() < SAGAS {
+            for task in client.poll_saga_tasks("large", "w", 256).await.expect("polled") {
+                assert_eq!(task.input.len(), 256 * KIB);
+                tokens.push(task.token);
+            }
+        }
+        for token in tokens {
+            client.complete_saga_task(&token, "").await.expect("done");
+        }
+    }
+    assert_eq!(client.saga("0").await.expect("found").status, "completed");
+}

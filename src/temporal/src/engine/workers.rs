@@ -1,6 +1,7 @@
 //! The workers that have recently polled each queue.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -13,6 +14,10 @@ const GRACE: Duration = Duration::from_secs(5);
 /// For this time, a worker is listed in the description of its queue.
 const LISTED: Duration = Duration::from_secs(5 * 60);
 const MAX_WORKERS_PER_QUEUE: usize = 1_000;
+/// The memory for the recent queues and workers of a shard. Beyond half of it, new workers are not listed. Beyond all
+/// of it, new queues are not remembered: they still work, but are not sticky and have no rate limit.
+const MAX_RECENT_BYTES: usize = 8 * 1024 * 1024;
+const ENTRY_OVERHEAD_BYTES: usize = 128;
 
 /// Returns the key that identifies a queue in the engine's `TaskQueues`.
 pub fn queue_key(namespace: &str, kind: QueueKind, name: &str) -> String {
@@ -30,46 +35,68 @@ struct PolledQueue {
 }
 
 #[derive(Default)]
-pub struct RecentWorkers(Mutex<HashMap<String, PolledQueue>>);
+pub struct RecentWorkers {
+    queues: Mutex<HashMap<String, PolledQueue>>,
+    /// The size of `queues` at the last sweep, plus all entries added since. Only changed while `queues` is locked.
+    size_bytes: AtomicUsize,
+}
 
 impl RecentWorkers {
     /// Returns whether the poll changes the rate limit of its queue.
     pub fn note(&self, key: &str, poll: &TaskPoll) -> bool {
-        let (now, mut queues) = (Instant::now(), self.0.lock());
+        let (now, mut queues) = (Instant::now(), self.queues.lock());
+        if !queues.contains_key(key) && !self.add_entry(key, MAX_RECENT_BYTES) {
+            return false;
+        }
         let new = || PolledQueue { active_until: now, rate_per_s: None, workers: HashMap::new() };
         let queue = queues.entry(key.to_owned()).or_insert_with(new);
         queue.active_until = queue.active_until.max(now + Duration::from_millis(poll.wait_ms) + GRACE);
         for identity in &poll.identities {
-            if queue.workers.len() < MAX_WORKERS_PER_QUEUE || queue.workers.contains_key(identity) {
+            if queue.workers.contains_key(identity)
+                || (queue.workers.len() < MAX_WORKERS_PER_QUEUE
+                    && self.add_entry(identity, MAX_RECENT_BYTES / 2))
+            {
                 queue.workers.insert(identity.clone(), now);
             }
         }
         std::mem::replace(&mut queue.rate_per_s, poll.rate_per_s) != poll.rate_per_s
     }
 
+    /// Counts a new entry, unless the total has reached `max_bytes`.
+    fn add_entry(&self, name: &str, max_bytes: usize) -> bool {
+        let has_room = self.size_bytes.load(Ordering::Relaxed) < max_bytes;
+        if has_room {
+            self.size_bytes.fetch_add(name.len() + ENTRY_OVERHEAD_BYTES, Ordering::Relaxed);
+        }
+        has_room
+    }
+
     pub fn is_active(&self, key: &str) -> bool {
-        self.0.lock().get(key).is_some_and(|queue| Instant::now() < queue.active_until)
+        self.queues.lock().get(key).is_some_and(|queue| Instant::now() < queue.active_until)
     }
 
     pub fn forget(&self, key: &str) {
-        self.0.lock().remove(key);
+        self.queues.lock().remove(key);
     }
 
     /// Returns each worker of a queue with the time since its last poll.
     pub fn list(&self, key: &str) -> Vec<(String, Duration)> {
-        let queues = self.0.lock();
+        let queues = self.queues.lock();
         let workers = queues.get(key).into_iter().flat_map(|queue| &queue.workers);
         workers.map(|(identity, polled_at)| (identity.clone(), polled_at.elapsed())).collect()
     }
 
     /// Forgets workers that have stopped. Returns the queues whose rate limit ends because they have no workers left.
     pub fn sweep(&self) -> Vec<String> {
-        let mut queues = self.0.lock();
+        let mut queues = self.queues.lock();
         queues
             .values_mut()
             .for_each(|queue| queue.workers.retain(|_, polled_at| polled_at.elapsed() < LISTED));
         let unused =
             queues.extract_if(|_, queue| queue.workers.is_empty() && queue.active_until < Instant::now());
-        unused.filter(|(_, queue)| queue.rate_per_s.is_some()).map(|(key, _)| key).collect()
+        let unlimited = unused.filter(|(_, queue)| queue.rate_per_s.is_some()).map(|(key, _)| key).collect();
+        let names = queues.iter().flat_map(|(key, queue)| queue.workers.keys().chain([key]));
+        self.size_bytes.store(names.map(|name| name.len() + ENTRY_OVERHEAD_BYTES).sum(), Ordering::Relaxed);
+        unlimited
     }
 }

@@ -460,3 +460,27 @@ fn before_images_over_the_limit_are_left_out() {
         [&BeforeImage::Value(value(1)), &BeforeImage::Value(value(1)), &BeforeImage::TooLarge]
     );
 }
+
+#[test]
+fn a_page_ends_before_a_transaction_that_does_not_fit() {
+    let mut model = ChangelogModel::new();
+    let after = model.state.closed;
+    for size_bytes in [1, 1, 1, 1, 1, 1000, 1] {
+        model.apply(None, Operation::Put { key: "\x01a".into(), value: vec![0; size_bytes].into() });
+    }
+    let mut request = ChangesRequest {
+        range: KeyRange::all(),
+        after,
+        up_to: model.state.closed,
+        before_images: true,
+        // Enough for three small changes with their overhead.
+        max_bytes: 400,
+        max_rows: usize::MAX,
+        max_before_bytes: 1000,
+    };
+    for expected in [3, 2, 1, 1, 0] {
+        let page = model.page(model.engine.view().as_ref(), &request);
+        assert_eq!(page.transactions.len(), expected);
+        request.after = page.through;
+    }
+}
