@@ -13,8 +13,9 @@ use crate::pb::DESCRIPTORS;
 use crate::semantics::check_budget;
 use kvorum_memory::{FRAME_HEADER_BYTES, Reservation};
 
-/// etcd's limits for a request, and for a gRPC message.
-const MAX_REQUEST_BYTES: usize = 1536 * 1024;
+/// etcd's limit for a request. Its 1.5 MiB include a header of at least 16 bytes, which etcd adds.
+const MAX_REQUEST_BYTES: usize = 1536 * 1024 - 16;
+/// etcd's limit for a gRPC message.
 const MAX_MESSAGE_BYTES: usize = 2 * 1024 * 1024;
 /// Base64 needs four characters for three bytes.
 const MAX_JSON_BYTES: usize = 3 * 1024 * 1024;
