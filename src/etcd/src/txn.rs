@@ -202,7 +202,7 @@ async fn run_batch(
 }
 
 /// A transaction that is ready to be committed.
-struct PreparedTxn {
+struct EvaluatedEtcdTxn {
     branch: Arc<ChosenBranch>,
     snapshot: TxnSnapshot,
     /// The ranges that are read again after the commit.
@@ -223,7 +223,7 @@ async fn run_transaction(
         }
         Err(error) => return Err(error.into_status()),
     };
-    let (PreparedTxn { branch, snapshot, deferred }, at) = (committed.value, committed.commit_ts);
+    let (EvaluatedEtcdTxn { branch, snapshot, deferred }, at) = (committed.value, committed.commit_ts);
     let respond = async {
         let roll_back = |snapshot: &mut TxnSnapshot| {
             snapshot.roll_back();
@@ -260,7 +260,7 @@ async fn attempt(
     (request, operations): (Arc<TxnRequest>, usize),
     txn: Txn,
     leases: &parking_lot::Mutex<Vec<u64>>,
-) -> Result<PreparedTxn, AttemptError> {
+) -> Result<EvaluatedEtcdTxn, AttemptError> {
     let mut snapshot = TxnSnapshot::new(call, operations);
     snapshot.read(call, &txn, semantics::compared_ranges(&request)).await?;
     let choose = move |snapshot: &mut TxnSnapshot| {
@@ -292,7 +292,7 @@ async fn attempt(
     };
     let (snapshot, used) = snapshot.work(call, execute).await?;
     *leases.lock() = used;
-    Ok(PreparedTxn { branch, snapshot, deferred })
+    Ok(EvaluatedEtcdTxn { branch, snapshot, deferred })
 }
 
 /// Returns the leases of the writes.

@@ -83,10 +83,14 @@ async fn a_running_etcd_is_copied_and_followed_until_the_switch_over() {
     );
     assert_eq!(contents(&mut target).await, contents(&mut source).await);
 
-    source.put("large", vec![0; 1_200_000], None).await.expect("written");
-    let rejected = import(&cluster, &etcd, &["--no-follow", "--prefix", "copy/"]).output().expect("started");
+    source.put("large", vec![0; 1_500_000], None).await.expect("written");
+    success(import(&cluster, &etcd, &["--no-follow", "--prefix", "copy/"]).output());
+    assert_eq!(target.get("copy/large", None).await.expect("read").kvs()[0].value().len(), 1_500_000);
+
+    source.put(vec![b'k'; 5000], "value", None).await.expect("written");
+    let rejected = import(&cluster, &etcd, &["--no-follow", "--prefix", "other/"]).output().expect("started");
     assert!(
-        rejected.status.code() == Some(2) && String::from_utf8_lossy(&rejected.stderr).contains("copy/large"),
+        rejected.status.code() == Some(2) && String::from_utf8_lossy(&rejected.stderr).contains("4096"),
         "{rejected:?}"
     );
 }

@@ -7,7 +7,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use kvorum::client::Batch;
 
 use super::{connect, next_events, next_response, revision};
-use crate::support::{Cluster, Process, WITH_ETCD, eventually};
+use crate::support::{Cluster, PATIENCE, Process, WITH_ETCD, eventually};
 
 fn everything(start_revision: i64) -> Option<WatchOptions> {
     Some(WatchOptions::new().with_all_keys().with_start_revision(start_revision))
@@ -120,7 +120,8 @@ async fn ten_thousand_watchers_receive_a_million_keys_although_another_watcher_r
     // The slow watcher has its own connection, because it uses up the connection's flow control window.
     let mut slow =
         connect(address).await.watch("p/", Some(WatchOptions::new().with_prefix())).await.expect("watching");
-    assert!(next_response(&mut slow).await.created());
+    let created = next_response(&mut slow).await;
+    assert!(created.created());
     let (mut etcd, mut checks) = (connect(address).await, tokio::task::JoinSet::new());
     for first in 0..STREAMS {
         let options =
@@ -148,9 +149,22 @@ async fn ten_thousand_watchers_receive_a_million_keys_although_another_watcher_r
     println!("peak memory before the slow watcher catches up: {peak_mib} MiB");
     assert!(peak_mib < MAX_MEMORY_MIB, "{peak_mib} MiB");
 
-    let (mut count, mut last) = (0, (0, Vec::new()));
+    let (mut count, mut last) = (0, (revision(created.header()), Vec::new()));
+    let mut was_cancelled = false;
     while count < PREFIXES * KEYS_PER_PREFIX {
-        for kv in next_events(&mut slow, 1).await.iter().filter_map(|event| event.kv()) {
+        let response = match tokio::time::timeout(PATIENCE, slow.message()).await.expect("a response in time")
+        {
+            // The node cancels the stream if the writes have taken more than a minute.
+            Err(error) if !was_cancelled && error.to_string().contains("has not read its response") => {
+                was_cancelled = true;
+                let rest = WatchOptions::new().with_prefix().with_start_revision(last.0 + 1);
+                slow = etcd.watch("p/", Some(rest)).await.expect("watching");
+                continue;
+            }
+            result => result.expect("no error").expect("the stream is open"),
+        };
+        assert!(!response.canceled(), "{response:?}");
+        for kv in response.events().iter().filter_map(|event| event.kv()) {
             let position = (kv.mod_revision(), kv.key().to_vec());
             assert!(position > last, "{position:?} follows {last:?}");
             (count, last) = (count + 1, position);
