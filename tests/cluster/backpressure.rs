@@ -71,7 +71,7 @@ async fn scan_all(node: &Process) -> (u32, usize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_readers_use_bounded_memory() {
     // Other clusters would slow the node down, and a slower node needs more memory.
-    let cluster = Cluster::start_exclusive_with(1, 8, &[MIN_MEMORY]).await;
+    let cluster = Cluster::start_exclusive(1, 8, &[MIN_MEMORY]).await;
     let node = &cluster.nodes[0];
     let client = cluster.client().await;
     fill(&client).await;
@@ -225,6 +225,32 @@ async fn large_writes_wait_at_the_client() {
         }
     }
     check_growth("600 MiB of writes in one session", node, before, 500);
+}
+
+/// Without TLS, each connection has its own share of the memory. All of them together stay within the limit, on the
+/// leaders and on the followers.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_largest_transactions_of_many_clients_stay_within_the_memory_limit() {
+    let cluster = Cluster::start_with(3, 8, &[MIN_MEMORY]).await;
+    let mut value = vec![0; VALUE_BYTES - 64];
+    rand::RngExt::fill(&mut rand::rng(), &mut value[..]);
+    let (cluster, value) = (&cluster, &Bytes::from(value));
+    let commits = (0..12).map(|writer: u32| async move {
+        let client = cluster.client().await.with_deadline(Duration::from_secs(120));
+        client
+            .transact(|txn| async move {
+                (0..16).try_for_each(|n| txn.put(format!("{}/{n}", key(writer * 16)), value.clone()))
+            })
+            .await
+            .expect("committed");
+    });
+    let client = cluster.client().await;
+    tokio::join!(futures::future::join_all(commits), assert_others_are_served(&client, "transactions"));
+    for node in &cluster.nodes {
+        let peak_mib = Memory::of(node).peak_mib;
+        println!("peak: {peak_mib} MiB");
+        assert!(peak_mib <= 512, "a node has used {peak_mib} MiB");
+    }
 }
 
 /// Opens 10,000 connections. Half of them send nothing, and the others speak HTTP/2 but make no request. The

@@ -303,12 +303,7 @@ impl Cluster {
     }
 
     /// Like [`start`](Self::start), but no other cluster runs in this process at the same time.
-    pub async fn start_exclusive(nodes: usize, shards: u32) -> Self {
-        Self::start_with_permit(nodes, shards, &[], lock_machine().await).await
-    }
-
-    /// Like [`start_exclusive`](Self::start_exclusive), with environment variables for the nodes.
-    pub async fn start_exclusive_with(nodes: usize, shards: u32, environment: &[(&str, &str)]) -> Self {
+    pub async fn start_exclusive(nodes: usize, shards: u32, environment: &[(&str, &str)]) -> Self {
         Self::start_with_permit(nodes, shards, environment, lock_machine().await).await
     }
 

@@ -209,6 +209,11 @@ impl MemoryAccount {
         self.0.pool.size_bytes / 2
     }
 
+    /// Whether the account has only a few small calls in progress. The node's own account always counts as idle.
+    pub fn is_idle(&self) -> bool {
+        self.0.used_bytes.load(Relaxed) <= IDLE_BYTES
+    }
+
     /// Whether any account of the node has been refused memory recently.
     pub fn is_memory_short(&self) -> bool {
         self.0.pool.refused_at.lock().is_some_and(|at| at.elapsed() < SHORTAGE_TIME)

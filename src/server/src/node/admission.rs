@@ -108,13 +108,12 @@ pub async fn admit(
                 gate.quotas().count_request(&user)?;
             }
         }
-        let permit = core.call_limits().admit(route.class)?;
         let mut memory = account(core, &caller, &user, &origin).reservation(Purpose::Requests);
         if route.rule != RouteRule::Nodes {
             memory.grow(CALL_BYTES)?;
         }
         CallMemory::current().open(memory);
-        Ok(permit)
+        core.call_limits().admit(route.class)
     };
     let permit = limits().map_err(Rejection::Other)?;
     Ok(AdmittedCall { caller, user, permit })

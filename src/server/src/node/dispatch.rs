@@ -73,7 +73,7 @@ pub struct Dispatcher {
 impl Dispatcher {
     /// Creates the dispatcher of a member. `skips_waits` is for tests; see
     /// [`skips_saga_waits`](super::config::NodeConfig::skips_saga_waits).
-    pub fn new(member: Arc<Member>, router: TxnRouter, skips_waits: bool) -> Self {
+    pub fn new(member: Arc<Member>, router: TxnRouter, caches: kvorum_runtime::CacheBudget, skips_waits: bool) -> Self {
         let (reads, waits) = (AtomicU32::new(0), AtomicU32::new(0));
         let rows = InternalRows::new(
             member.replicas().clone(),
@@ -81,7 +81,7 @@ impl Dispatcher {
             router.clone(),
             member.closed_timestamps().clone(),
         );
-        let sagas = Arc::new(saga::SagaEngines::new(rows.clone(), skips_waits));
+        let sagas = Arc::new(saga::SagaEngines::new(rows.clone(), caches, skips_waits));
         let leases = Arc::new(LeaseKeeper::new(rows.clone()));
         let indexes = index::IndexStore::new(rows);
         Self { member, router, indexes, projectors: Arc::default(), sagas, leases, reads, waits }
@@ -182,6 +182,12 @@ impl Dispatcher {
         deadline: Instant,
     ) -> Result<Reply> {
         let replica = self.replica_for(&operation.keys())?;
+        if let Operation::Batch { conditions, then, otherwise } = &operation
+            && operation.is_read_only()
+        {
+            let (_guard, reads) = (self.begin_read()?, self.reads(&replica, deadline));
+            return convert::write_reply(kind, Box::pin(reads.batch(conditions, then, otherwise)).await?);
+        }
         let id = match id {
             Some(id) => id,
             None => {
@@ -499,7 +505,7 @@ impl Dispatcher {
     fn begin<'a>(&self, count: &'a AtomicU32, limit: u32, what: &str) -> Result<InFlightGuard<'a>> {
         let before = count.fetch_add(1, Ordering::Relaxed);
         let guard = InFlightGuard(count);
-        if before >= limit {
+        if before >= limit && !super::overload::may_exceed(limit, before.into()) {
             return Err(Error::overloaded(format!(
                 "node {} is overloaded: it already has {limit} {what}. Retry on another replica, or later",
                 self.member.record().id

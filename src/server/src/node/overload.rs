@@ -9,12 +9,13 @@
 //! ```
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 use super::access::QuotaPermit;
+use kvorum_memory::{CallMemory, MemoryAccount};
 use kvorum_types::{Error, Result};
 
 const MIN_PAUSE: Duration = Duration::from_millis(50);
@@ -67,6 +68,13 @@ impl CallLimits {
     }
 }
 
+/// Whether the current call may exceed a limit of `limit` calls, of which `in_progress` are in use. Callers with few
+/// calls get an eighth more, so that one caller who uses up a limit doesn't lock out the others.
+pub fn may_exceed(limit: u32, in_progress: u64) -> bool {
+    in_progress < u64::from(limit) + u64::from(limit / 8)
+        && CallMemory::current().account().is_some_and(MemoryAccount::is_idle)
+}
+
 pub struct ConcurrencyLimit {
     /// What is limited, for error messages.
     what: &'static str,
@@ -87,7 +95,10 @@ impl ConcurrencyLimit {
     ///
     /// `Unavailable`, with a recommended pause, if the limit is reached.
     pub fn admit(&self) -> Result<QuotaPermit> {
-        QuotaPermit::take(&self.in_progress, 1, self.limit.into()).ok_or_else(|| {
+        let take = |limit| QuotaPermit::take(&self.in_progress, 1, limit);
+        let exceed =
+            || may_exceed(self.limit, self.in_progress.load(Ordering::Relaxed)).then(|| take(u64::MAX))?;
+        take(self.limit.into()).or_else(exceed).ok_or_else(|| {
             let Self { what, limit, .. } = self;
             Error::overloaded(format!(
                 "the node already has {limit} {what} in progress. Nothing was done: retry later"
@@ -106,6 +117,21 @@ impl ConcurrencyLimit {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_caller_who_uses_up_a_limit_does_not_lock_out_the_others() {
+        let (memory, limit) = (kvorum_memory::MemoryLimit::new(1 << 30), ConcurrencyLimit::new("writes", 80));
+        let admit_all = |user, used_bytes| {
+            let (call, mut used) = (
+                CallMemory::unopened(),
+                memory.user_account(user).reservation(kvorum_memory::Purpose::Requests),
+            );
+            used.force_size(used_bytes);
+            call.open(used);
+            call.enter(|| std::iter::from_fn(|| limit.admit().ok()).collect::<Vec<_>>())
+        };
+        assert_eq!([admit_all("busy", 1 << 20), admit_all("idle", 1)].each_ref().map(Vec::len), [80, 10]);
+    }
 
     #[test]
     fn pauses_grow_with_the_number_of_rejections_and_shrink_afterwards() {

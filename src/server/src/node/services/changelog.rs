@@ -5,10 +5,11 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures::Stream;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Request, Response, Status};
 
+use crate::node::access::QuotaPermit;
 use crate::node::core::NodeCore;
+use crate::node::overload::ConcurrencyLimit;
 use kvorum_client::{ChangeEvent, ChangeStream, Client, Cursor, Delivery, Since, SubscribeOptions};
 use kvorum_rpc::v1::changelog_server::Changelog;
 use kvorum_rpc::v1::consumer_request::What;
@@ -22,16 +23,16 @@ const MAX_MESSAGE_BYTES: usize = 256 * 1024;
 /// Events of up to this size fit into 4 MiB, the default limit of gRPC libraries for messages.
 const PORTABLE_EVENT_BYTES: usize = 4 * 1024 * 1024 - 16 * 1024;
 
-const MAX_STREAMS: usize = 1024;
+const MAX_STREAMS: u32 = 1024;
 
 pub struct ChangelogService {
     core: Arc<NodeCore>,
-    streams: Arc<Semaphore>,
+    streams: ConcurrencyLimit,
 }
 
 impl ChangelogService {
     pub fn new(core: Arc<NodeCore>) -> Self {
-        Self { core, streams: Arc::new(Semaphore::new(MAX_STREAMS)) }
+        Self { core, streams: ConcurrencyLimit::new("change streams", MAX_STREAMS) }
     }
 
     /// Validates the header, and returns a client with the caller's permissions and deadline.
@@ -117,12 +118,7 @@ impl Changelog for ChangelogService {
         &self,
         request: Request<v1::SubscribeRequest>,
     ) -> Result<Response<SubscribeReplyStream>, Status> {
-        let permit = self.streams.clone().try_acquire_owned().map_err(|_| {
-            status(Error::overloaded(format!(
-                "this node already has {MAX_STREAMS} open change streams, which is the limit; subscribe at \
-                 another node"
-            )))
-        })?;
+        let permit = self.streams.admit().map_err(status)?;
         let changes = self.start_subscription(request.into_inner()).await.map_err(status)?;
         Ok(Response::new(Box::pin(reply_stream(changes, permit, self.core.stopping().clone()))))
     }
@@ -160,7 +156,7 @@ impl Changelog for ChangelogService {
 /// that events don't pile up in memory if the client reads slowly.
 fn reply_stream(
     mut changes: ChangeStream,
-    permit: OwnedSemaphorePermit,
+    permit: QuotaPermit,
     stopping: tokio_util::sync::CancellationToken,
 ) -> impl Stream<Item = Result<v1::SubscribeReply, Status>> + Send {
     async_stream::stream! {
