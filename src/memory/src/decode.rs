@@ -21,11 +21,14 @@ const ELEMENT_COPIES: usize = 3;
 /// The size of a string, a `Bytes` or a vector, without its contents.
 const HANDLE_BYTES: usize = 32;
 const SCALAR_BYTES: usize = 8;
+/// An error message may quote a string before it is shortened, and an escaped character needs up to six bytes.
+const QUOTED_COPIES: usize = 6;
 
 #[derive(Clone, Copy)]
 enum FieldContent {
     Scalar,
     Text,
+    Binary,
     /// The position of the message type in [`DecodeCosts::types`].
     Message(usize),
 }
@@ -131,7 +134,8 @@ fn shape(message: &DescriptorProto, positions: &HashMap<&str, usize>) -> Message
         number: field.number().unsigned_abs(),
         content: match (field.r#type(), positions.get(field.type_name())) {
             (Type::Message, Some(&position)) => FieldContent::Message(position),
-            (Type::Message | Type::String | Type::Bytes, _) => FieldContent::Text,
+            (Type::String, _) => FieldContent::Text,
+            (Type::Message | Type::Bytes, _) => FieldContent::Binary,
             _ => FieldContent::Scalar,
         },
         is_repeated: field.label() == Label::Repeated,
@@ -149,8 +153,10 @@ struct WireTally {
 }
 
 impl MessageCost<'_> {
-    /// Returns the memory for the structs and vectors of the decoded message. The contents of its strings and bytes are
-    /// not included. A malformed message is counted up to the fault, where its decoding will fail.
+    /// Returns the memory for the structs and vectors of the decoded message. It includes room to quote the strings in an
+    /// error, but not the contents of the strings and bytes themselves.
+    ///
+    /// A malformed message is counted up to the fault, where its decoding will fail.
     ///
     /// # Errors
     ///
@@ -191,7 +197,8 @@ impl MessageCost<'_> {
             match fields[nth].content {
                 // Each byte of a packed field can be an element.
                 FieldContent::Scalar => tally.size_bytes += copies * SCALAR_BYTES * length.max(1),
-                FieldContent::Text => tally.size_bytes += copies * HANDLE_BYTES,
+                FieldContent::Text => tally.size_bytes += copies * HANDLE_BYTES + QUOTED_COPIES * length,
+                FieldContent::Binary => tally.size_bytes += copies * HANDLE_BYTES,
                 FieldContent::Message(position) => {
                     // A single message may be boxed.
                     tally.size_bytes += copies.max(1) * self.types[position].struct_bytes;

@@ -160,9 +160,12 @@ fn parse_timeout(text: &str) -> Option<Duration> {
 }
 
 fn to_status(ApiError { code, message, detail }: ApiError) -> Status {
+    const MAX_DETAIL_BYTES: usize = 8 * 1024;
     let grpc_code = Code::from(code as i32);
     // Clients reject large headers. The text of a failed query comes from a worker, and can have any length.
     let message: String = message.chars().take(2_000).collect();
+    // A detail can repeat a part of the request, such as the name of an unknown namespace.
+    let detail = detail.filter(|detail| detail.0.encoded_len() <= MAX_DETAIL_BYTES);
     let Some(detail) = detail else { return Status::new(grpc_code, message) };
     let details = RpcStatus { code: code as i32, message: message.clone(), details: vec![detail.0] };
     Status::with_details(grpc_code, message, details.encode_to_vec().into())

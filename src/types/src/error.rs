@@ -182,12 +182,24 @@ impl fmt::Debug for Error {
     }
 }
 
+/// Removes the middle of a message that quotes long input. Otherwise, the message would not fit into the headers of a
+/// reply. The end is kept, because it says what to do.
+fn shortened(message: String) -> String {
+    const KEPT_BYTES: usize = 2 * 1024;
+    if message.len() <= 2 * KEPT_BYTES + 64 {
+        return message;
+    }
+    let boundary = |at: usize| (0..=at).rev().find(|at| message.is_char_boundary(*at)).unwrap_or_default();
+    let (head, tail) = (boundary(KEPT_BYTES), boundary(message.len() - KEPT_BYTES));
+    format!("{}... ({} bytes omitted) ...{}", &message[..head], tail - head, &message[tail..])
+}
+
 impl Error {
-    /// Creates an error of the given kind.
+    /// Creates an error of the given kind. A message of more than about 4 KiB is shortened.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self {
             kind,
-            message: message.into(),
+            message: shortened(message.into()),
             moved: None,
             conflict: None,
             overloaded: false,

@@ -32,7 +32,8 @@ macro_rules! random_id {
                 match u128::from_str_radix(text, 16) {
                     Ok(id) if text.len() == 32 => Ok(Self(id)),
                     _ => Err(Error::invalid(format!(
-                        "{text:?} is not a {} id: it must be 32 hexadecimal digits",
+                        "{:?} is not a {} id: it must be 32 hexadecimal digits",
+                        text.chars().take(64).collect::<String>(),
                         $what
                     ))),
                 }

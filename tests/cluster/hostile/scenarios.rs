@@ -101,14 +101,18 @@ async fn many_writers_of_one_key_do_not_block_other_keys() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_nested_transaction_with_many_puts_and_counts_blocks_no_thread() {
     let mut attacker = Attacker::start(1).await;
-    let nested = |operation| {
-        format!("success*20{{request_txn{{success*42{{request_txn{{success*42{{{operation}}}}}}}}}}}")
-    };
-    let puts = nested("request_put{key:r/#}");
-    let counts = nested("request_range{key:r/ range_end:r0 count_only:true}");
-    // Eight requests would occupy all threads of the runtime on most machines.
-    for options in ["as reader, fails: permission denied", "may fail: limit"] {
-        attacker.run(&format!("attack etcd:KV/Txn, copies 8, {options} | {puts} {counts}")).await;
+    // The first transaction has 1.3 MB. The second one is just within the budget for operations.
+    for (outer, error_of_reader) in [(20, "budget"), (4, "permission denied")] {
+        let nested = |operation| {
+            format!(
+                "success*{outer}{{request_txn{{success*42{{request_txn{{success*42{{{operation}}}}}}}}}}}"
+            )
+        };
+        let puts = nested("request_put{key:r/#}");
+        let counts = nested("request_range{key:r/ range_end:r0 count_only:true}");
+        for options in [&format!("as reader, fails: {error_of_reader}"), "may fail: budget"] {
+            attacker.run(&format!("attack etcd:KV/Txn, copies 4, {options} | {puts} {counts}")).await;
+        }
     }
     attacker.target.finish().await;
 }

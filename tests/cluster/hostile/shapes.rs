@@ -30,7 +30,7 @@ pub struct Shape {
 /// Builds the shapes of the calls of one port.
 #[derive(Default)]
 pub struct Shapes {
-    /// The fields that have been filled, each with the field that contains it. Many calls share large message types,
+    /// The fields that have been filled, each with the name of its parent. Many calls share large message types,
     /// and the number of paths to a field is too large to try them all.
     filled: BTreeSet<(String, String)>,
     /// Repetitions of a pattern. All requests share them, so building a request costs almost nothing.
@@ -83,7 +83,7 @@ impl Shapes {
         found: &mut Vec<Vec<FieldDescriptor>>,
     ) {
         for field in message.fields() {
-            let parent = path.last().map_or("", FieldDescriptor::full_name);
+            let parent = path.last().map_or("", FieldDescriptor::name);
             if !self.filled.insert((parent.to_owned(), field.full_name().to_owned())) {
                 continue;
             }
