@@ -159,11 +159,7 @@ impl SagaEngines {
             }
             let task = task::spawn(engine.clone().run());
             let retention_task = task::spawn(retention::run(engine.clone(), RETENTION_INTERVAL));
-            let store = Arc::new(WorkflowStore {
-                rows: self.rows.clone(),
-                client: client.clone(),
-                replica: replica.clone(),
-            });
+            let store = Arc::new(WorkflowStore::new(self.rows.clone(), client.clone(), replica.clone()));
             let (namespaces, clock) = (self.namespaces.clone(), self.workflow_clock.clone());
             let workflows = WorkflowEngine::new(
                 store,

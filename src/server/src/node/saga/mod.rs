@@ -63,6 +63,7 @@ use self::transition::EventReply;
 use kvorum_core::saga::{
     ParentSaga, SagaEvent, Signal, TaskToken, check_id, check_name, check_not_reserved, check_payload,
 };
+use kvorum_memory::CallMemory;
 use kvorum_raft::task;
 use kvorum_rpc::convert::failure_from_proto;
 use kvorum_rpc::v1;
@@ -117,6 +118,10 @@ pub async fn serve(
             let to_read = (left / 10).min(READ_TIMEOUT);
             let until = now + Duration::from_millis(wait.wait_ms).min(left - to_read);
             engine.wait_for_end(valid_id(&wait.id)?, until).await?;
+            // The end of one saga can wake thousands of requests.
+            let (call, patience) =
+                (CallMemory::current(), deadline.saturating_duration_since(Instant::now()));
+            let _memory = call.reserve_for_read(limits::MAX_SAGA_BYTES, patience).await?;
             Reply::View(reader()?.view(&wait.id, true).await?)
         }
         What::Workflow(call) => Reply::Workflow(engines.workflow_engine_for(&shard_key)?.serve(&call).await?),

@@ -359,6 +359,17 @@ impl SagaListFilter {
         if !request.name.is_empty() {
             check_name("the saga", &request.name)?;
         }
+        if request.attributes.len() > limits::MAX_SAGA_ATTRIBUTES
+            || request.id_contains.len() > limits::MAX_SAGA_ID_BYTES
+        {
+            return Err(Error::invalid(format!(
+                "the filter has {} attributes, and {} bytes in id_contains; no saga can match more than {} and {}",
+                request.attributes.len(),
+                request.id_contains.len(),
+                limits::MAX_SAGA_ATTRIBUTES,
+                limits::MAX_SAGA_ID_BYTES
+            )));
+        }
         request.attributes.iter().try_for_each(|(name, value)| check_attribute(name, value))?;
         Ok(Self { statuses, request })
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::restore;
@@ -16,11 +17,20 @@ use kvorum_temporal::{ShardStore, StoredPage};
 use kvorum_types::{Direction, KeyRange, ReadAt, Record, Result, Timestamp, TxnWrite};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// A page of a history can have several MiB, and thousands of calls may want one at the same time.
+const MAX_CONCURRENT_PAGES: usize = 8;
 
 pub struct WorkflowStore {
-    pub rows: InternalRows,
-    pub client: Client,
-    pub replica: Arc<Replica>,
+    rows: InternalRows,
+    client: Client,
+    replica: Arc<Replica>,
+    pages: Semaphore,
+}
+
+impl WorkflowStore {
+    pub fn new(rows: InternalRows, client: Client, replica: Arc<Replica>) -> Self {
+        Self { rows, client, replica, pages: Semaphore::new(MAX_CONCURRENT_PAGES) }
+    }
 }
 
 #[tonic::async_trait]
@@ -34,6 +44,8 @@ impl ShardStore for WorkflowStore {
     }
 
     async fn page(&self, range: KeyRange, at: Timestamp, max_rows: usize) -> Result<StoredPage> {
+        // Can't fail: the semaphore is never closed.
+        let _turn = self.pages.acquire().await;
         let page = self
             .rows
             .page(range, Direction::Forward, ReadAt::Snapshot(at), max_rows, Instant::now() + TIMEOUT)
