@@ -42,7 +42,7 @@ use kvorum_types::{ClusterId, Error, LeaderHint, NodeId, NodeRecord, Result, Sha
 /// no longer waits for the reply.
 const ALLOCATE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How a member connects to other nodes.
+/// What a member shares with the rest of its node: connections to other nodes, and memory.
 pub struct MemberNetwork {
     /// Connects the node's internal clients to this node and to its peers.
     pub dialer: Arc<dyn Dialer>,
