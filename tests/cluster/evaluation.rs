@@ -17,7 +17,8 @@ async fn a_panic_fails_only_its_command() {
     let client = cluster.client().await;
     // Concurrent commands share their batches with the ones that panic.
     let rounds = (0..ROUNDS).map(|_| async {
-        let (before, failed, after) = tokio::join!(client.add("n", 1), client.add("n/panic", 1), client.add("n", 1));
+        let (before, failed, after) =
+            tokio::join!(client.add("n", 1), client.add("n/panic", 1), client.add("n", 1));
         before.and(after).expect("added");
         let error = failed.expect_err("the evaluation panics");
         assert_eq!(error.kind, ErrorKind::Corrupt, "{error}");
@@ -34,7 +35,10 @@ async fn a_panic_fails_only_its_command() {
     }
     cluster.wait_serving().await;
     client.add("n", 1).await.expect("added");
-    assert_eq!((counter(&client, "n").await, counter(&client, "n/panic").await), (Some(2 * ROUNDS + 1), None));
+    assert_eq!(
+        (counter(&client, "n").await, counter(&client, "n/panic").await),
+        (Some(2 * ROUNDS + 1), None)
+    );
     cluster.assert_equal_replicas().await;
 }
 
@@ -44,7 +48,8 @@ async fn a_transaction_that_has_read_a_long_range_notices_changes_in_it() {
     let cluster = Cluster::start_single().await;
     let client = cluster.client().await;
     let fill = |part: usize| {
-        let batch = (0..KEYS / 4).fold(Batch::new(), |batch, n| batch.then_put(format!("row/{part}/{n}"), ""));
+        let batch =
+            (0..KEYS / 4).fold(Batch::new(), |batch, n| batch.then_put(format!("row/{part}/{n}"), ""));
         client.batch(batch)
     };
     futures::stream::iter(0..4).then(fill).try_collect::<Vec<_>>().await.expect("written");

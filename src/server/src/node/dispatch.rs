@@ -73,7 +73,12 @@ pub struct Dispatcher {
 impl Dispatcher {
     /// Creates the dispatcher of a member. `skips_waits` is for tests; see
     /// [`skips_saga_waits`](super::config::NodeConfig::skips_saga_waits).
-    pub fn new(member: Arc<Member>, router: TxnRouter, caches: kvorum_runtime::CacheBudget, skips_waits: bool) -> Self {
+    pub fn new(
+        member: Arc<Member>,
+        router: TxnRouter,
+        caches: kvorum_runtime::CacheBudget,
+        skips_waits: bool,
+    ) -> Self {
         let (reads, waits) = (AtomicU32::new(0), AtomicU32::new(0));
         let rows = InternalRows::new(
             member.replicas().clone(),

@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
     ApplyResponse, FrameStream, Group, Host, HostConfig, LeaderToken, Leadership, MAX_MESSAGE_BYTES,
-    MemorySegments, Proposal, SegmentDirectory, Timing, task,
+    MemorySegments, SegmentDirectory, Timing, task,
 };
 use kvorum_core::shard::{self, CommandResult, Evaluator, ShardCommand};
 use kvorum_rpc::internal::v1;
