@@ -208,6 +208,12 @@ fn visit_items(reply: &mut Reply, visit: &mut dyn FnMut(&mut Bytes)) {
                 visit(value(&mut row.record));
             }
         }
+        Reply::IndexVersion(reply) => {
+            // A stream keeps the rest of such a page while it waits for its client.
+            if let Some(v1::index_version_reply::What::DeadLetters(page)) = &mut reply.what {
+                page.letters.iter_mut().for_each(|letter| visit(Some(&mut letter.key)));
+            }
+        }
         Reply::ChangesPage(page) => {
             for change in page.transactions.iter_mut().flat_map(|transaction| &mut transaction.changes) {
                 visit(Some(&mut change.key));
