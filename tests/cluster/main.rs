@@ -22,6 +22,7 @@ mod leases;
 mod ledger;
 mod merges;
 mod observability;
+mod old_store;
 mod operators;
 mod placement;
 mod raw;

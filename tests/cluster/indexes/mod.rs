@@ -6,7 +6,6 @@ mod consistency;
 mod ensure;
 mod large;
 mod read_your_writes;
-mod upgrade;
 mod versions;
 
 use std::collections::BTreeMap;
