@@ -9,10 +9,11 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use kvorum_console::Console;
 use kvorum_rpc::v1::GetStatusReply;
-use kvorum_server::gateway::{self, StatusSource};
+use kvorum_server::gateway::{self, HttpHandler, StatusSource};
 use kvorum_server::node::{NodeConfig, NodeHandle, check_exposure};
-use kvorum_tls::Acceptor;
+use kvorum_tls::{Acceptor, RemotePeer};
 use kvorum_types::{Error, Result};
 
 /// How often the metrics recorder merges the samples of its histograms, which would otherwise use more and
@@ -103,8 +104,24 @@ impl StatusSource for StartingNode {
         Box::pin(async { Ok(self.started()?.status()) })
     }
 
-    fn node(&self) -> Result<&NodeHandle> {
-        self.started()
+    fn console(&self) -> Result<&Console> {
+        Ok(self.started()?.console())
+    }
+
+    fn authorize<'a>(
+        &'a self,
+        peer: &'a RemotePeer,
+        authorization: Option<&'a str>,
+        path: &'a str,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.started()?.authorize(peer, authorization, path).await })
+    }
+
+    fn limit_memory<'a>(&'a self, handler: HttpHandler<'a>) -> HttpHandler<'a> {
+        match self.started() {
+            Ok(node) => Box::pin(node.serve(handler)),
+            Err(_) => handler,
+        }
     }
 }
 

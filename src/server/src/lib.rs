@@ -3,6 +3,7 @@
 
 pub mod gateway;
 pub mod node;
+mod socket;
 pub mod testing;
 
 pub use node::Embedded;

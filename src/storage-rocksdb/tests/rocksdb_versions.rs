@@ -12,6 +12,9 @@ use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
 use kvorum_types::{Direction, KeyRange};
 
 const ROWS: u32 = 500;
+/// The families that have rows in the stored databases. The other families are created when a database is opened.
+const FAMILIES: [Family; 6] =
+    [Family::Group, Family::Current, Family::History, Family::Lock, Family::Txn, Family::Changelog];
 
 fn row(number: u32) -> (Bytes, Bytes) {
     (format!("key {number:05}").into(), format!("value {number} ").repeat(5).into())
@@ -23,7 +26,7 @@ fn write(engine: &RocksEngine) {
     let write_rows = |numbers: std::ops::Range<u32>| {
         let mut batch = WriteBatch::new();
         for (key, value) in numbers.map(row) {
-            for family in Family::ALL {
+            for family in FAMILIES {
                 batch.put(family, key.clone(), value.clone());
             }
         }
@@ -43,7 +46,7 @@ fn write(engine: &RocksEngine) {
 
 /// Verifies all rows. Then deletes the rows of one family, compacts the database, and checks the result.
 fn verify(engine: &RocksEngine) {
-    for family in Family::ALL {
+    for family in FAMILIES {
         let rows: Vec<_> = engine
             .view()
             .scan(family, &KeyRange::all(), Direction::Forward)

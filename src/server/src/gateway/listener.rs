@@ -43,7 +43,7 @@ impl Listener for HttpListener {
                     tracing::debug!(%error, "using the previous certificates for HTTP");
                 }
                 let keep_alive = SockRef::from(&stream).set_tcp_keepalive(&KEEP_ALIVE);
-                if let Err(error) = keep_alive.and_then(|()| crate::node::configure_socket(&stream)) {
+                if let Err(error) = keep_alive.and_then(|()| crate::socket::configure(&stream)) {
                     tracing::debug!(%error, "can't set the options of a socket");
                 }
                 let stream = ServerStream::new(stream, addr, self.tls.as_ref(), HttpVersion::Http1);

@@ -34,9 +34,9 @@ use serde_json::json;
 use tokio::net::TcpListener;
 
 use self::listener::{HttpListener, HttpPeer};
-use crate::node::NodeHandle;
+use kvorum_console::Console;
 use kvorum_rpc::v1::GetStatusReply;
-use kvorum_tls::Acceptor;
+use kvorum_tls::{Acceptor, RemotePeer};
 use kvorum_types::{Error, ErrorKind, Result};
 
 pub use status::{not_ready_reasons, status_json};
@@ -47,9 +47,24 @@ pub trait StatusSource: Send + Sync + 'static {
     /// Returns the node's current status, or `Unavailable` while the node starts.
     fn status(&self) -> BoxFuture<'_, Result<GetStatusReply>>;
 
-    /// Returns the node, or `Unavailable` while it starts.
-    fn node(&self) -> Result<&NodeHandle>;
+    /// Returns the node's console, or `Unavailable` while the node starts.
+    fn console(&self) -> Result<&Console>;
+
+    /// Checks that the sender of a request for `path` may use it. `authorization` is the header of this name. Called
+    /// only if the listener uses TLS.
+    fn authorize<'a>(
+        &'a self,
+        peer: &'a RemotePeer,
+        authorization: Option<&'a str>,
+        path: &'a str,
+    ) -> BoxFuture<'a, Result<()>>;
+
+    /// Runs the handler of a request, and sends its response, within the node's memory limit.
+    fn limit_memory<'a>(&'a self, handler: HttpHandler<'a>) -> HttpHandler<'a>;
 }
+
+/// The future that handles an HTTP request.
+pub type HttpHandler<'a> = BoxFuture<'a, Response<tonic::body::Body>>;
 
 #[derive(Clone)]
 struct Gateway {
@@ -126,8 +141,8 @@ pub fn paths() -> Vec<&'static str> {
 }
 
 async fn limit_memory(State(gateway): State<Gateway>, request: Request, next: Next) -> Response {
-    let Ok(node) = gateway.source.node() else { return next.run(request).await };
-    node.serve(async { next.run(request).await.map(tonic::body::Body::new) }).await.map(axum::body::Body::new)
+    let handler = Box::pin(async { next.run(request).await.map(tonic::body::Body::new) });
+    gateway.source.limit_memory(handler).await.map(axum::body::Body::new)
 }
 
 async fn authorize(
@@ -139,8 +154,7 @@ async fn authorize(
     let (head, body) = request.into_parts();
     let authorization =
         head.headers.get(header::AUTHORIZATION).map(|value| value.to_str().unwrap_or_default());
-    let authorized = async { gateway.source.node()?.authorize(&peer, authorization, head.uri.path()).await };
-    match authorized.await {
+    match gateway.source.authorize(&peer, authorization, head.uri.path()).await {
         Ok(()) => next.run(Request::from_parts(head, body)).await,
         Err(error) if error.kind != ErrorKind::Denied => {
             error_response(StatusCode::SERVICE_UNAVAILABLE, &error)
@@ -158,8 +172,8 @@ async fn console(
     ConnectInfo(HttpPeer(peer)): ConnectInfo<HttpPeer>,
     request: Request,
 ) -> Response {
-    match gateway.source.node() {
-        Ok(node) => node.console().handle(&peer, request).await,
+    match gateway.source.console() {
+        Ok(console) => console.handle(&peer, request).await,
         Err(error) => error_response(StatusCode::SERVICE_UNAVAILABLE, &error),
     }
 }
@@ -211,8 +225,16 @@ mod tests {
             Box::pin(async { self.0.clone() })
         }
 
-        fn node(&self) -> Result<&NodeHandle> {
+        fn console(&self) -> Result<&Console> {
             Err(Error::unavailable("there is no console"))
+        }
+
+        fn authorize(&self, _: &RemotePeer, _: Option<&str>, _: &str) -> BoxFuture<'static, Result<()>> {
+            panic!("credentials must not be checked without TLS")
+        }
+
+        fn limit_memory<'a>(&'a self, handler: HttpHandler<'a>) -> HttpHandler<'a> {
+            handler
         }
     }
 

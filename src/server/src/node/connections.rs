@@ -36,9 +36,6 @@ const TARGET_FILES: u64 = 64 * 1024;
 const MAX_STORE_FILES: usize = 1024;
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 const PREFACE_BYTES: usize = 24;
-/// A connection is closed if its client accepts no data for this time.
-#[cfg(target_os = "linux")]
-const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -112,14 +109,6 @@ struct ConnectionSlot {
     account: MemoryAccount,
 }
 
-/// Sets the options of an accepted socket. The operating system closes it if its client accepts no more data. That
-/// frees the pieces of responses that the HTTP server has already taken.
-pub fn configure_socket(stream: &TcpStream) -> io::Result<()> {
-    #[cfg(target_os = "linux")]
-    socket2::SockRef::from(stream).set_tcp_user_timeout(Some(WRITE_TIMEOUT))?;
-    stream.set_nodelay(true)
-}
-
 /// An accepted connection. It counts towards the maximum number of connections until it is dropped.
 pub struct IncomingConnection {
     stream: ServerStream,
@@ -177,7 +166,7 @@ fn connection(
     slot: ConnectionSlot,
     preface_timeout: Duration,
 ) -> io::Result<IncomingConnection> {
-    configure_socket(&stream)?;
+    crate::socket::configure(&stream)?;
     let stream = ServerStream::new(stream, addr, tls, version);
     let preface = Some((PREFACE_BYTES, Box::pin(sleep(preface_timeout))));
     Ok(IncomingConnection { stream, slot, preface })

@@ -375,8 +375,7 @@ impl NodeCore {
         let node: Weak<dyn LocalNode> = Arc::<Self>::downgrade(self);
         let others = GrpcDialer::new(self.config.tls.clone(), None)?;
         let dialer = Arc::new(NodeDialer::new(node, self.own.grpc_addr.clone(), others, self.memory.clone()));
-        let caches = kvorum_runtime::CacheBudget::new(self.memory.node_account());
-        let network = MemberNetwork { dialer, security: self.security.clone(), caches };
+        let network = MemberNetwork { dialer, security: self.security.clone(), memory: self.memory.clone() };
         let (engine, log, cluster) = (self.engine.clone(), self.log.clone(), membership.cluster_id);
         let running =
             RunningMember::start(engine, log, cluster, record, peers, &self.config, network).await?;

@@ -76,7 +76,7 @@ impl Dispatcher {
     pub fn new(
         member: Arc<Member>,
         router: TxnRouter,
-        caches: kvorum_runtime::CacheBudget,
+        memory: &kvorum_memory::MemoryLimit,
         skips_waits: bool,
     ) -> Self {
         let (reads, waits) = (AtomicU32::new(0), AtomicU32::new(0));
@@ -86,10 +86,12 @@ impl Dispatcher {
             router.clone(),
             member.closed_timestamps().clone(),
         );
+        let caches = kvorum_runtime::CacheBudget::new(memory.node_account());
+        let projectors = Arc::new(index::Projectors::new(memory.connection_account()));
         let sagas = Arc::new(saga::SagaEngines::new(rows.clone(), caches, skips_waits));
         let leases = Arc::new(LeaseKeeper::new(rows.clone()));
         let indexes = index::IndexStore::new(rows);
-        Self { member, router, indexes, projectors: Arc::default(), sagas, leases, reads, waits }
+        Self { member, router, indexes, projectors, sagas, leases, reads, waits }
     }
 
     pub fn indexes(&self) -> &index::IndexStore {

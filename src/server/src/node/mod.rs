@@ -118,7 +118,6 @@ mod server;
 mod embedded;
 
 pub use config::{ChangelogRetention, NodeConfig};
-pub(crate) use connections::configure_socket;
 pub use embedded::Embedded;
 pub use memory_plan::{check_memory_mib, default_memory_mib};
 pub use security::check_exposure;

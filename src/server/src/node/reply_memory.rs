@@ -49,10 +49,14 @@ impl ReplyForecast {
         use index_version_request::What::{DeadLettersFrom, Dump, Query};
         use saga_request::What::{Get, History, List, Schedules, Wait};
         let page_if = |is_page| if is_page { Self::PAGE } else { Self::CHANGE };
-        let read_if = |is_read| Self { is_read, ..Self::CHANGE };
         match request {
             Request::Get(_) => Self::read(0),
-            Request::GetMany(_) | Request::ScanPage(_) => Self::PAGE,
+            // With less, concurrent requests could each hold a part of the memory, and none could keep its reply.
+            Request::GetMany(many) => {
+                let value_bytes = many.keys.len().saturating_mul(limits::MAX_VALUE_BYTES);
+                Self::read(REPLY_COPIES * value_bytes.min(limits::MAX_GET_BYTES) + 64 * 1024)
+            }
+            Request::ScanPage(_) => Self::PAGE,
             Request::Batch(batch) => Self::of_batch(batch),
             Request::ChangesPage(page) if page.count_only => Self::read(0),
             Request::ChangesPage(page) if page.up_to_ts == 0 => {
@@ -71,15 +75,19 @@ impl ReplyForecast {
                 it.what,
                 Some(lease_request::What::List(_) | lease_request::What::GetWithKeys(true))
             )),
-            Request::Consumer(it) => read_if(matches!(it.what, Some(consumer_request::What::List(_)))),
-            Request::IndexCatalogue(it) => {
-                use index_catalogue_request::What::{Find, List};
-                read_if(matches!(it.what, Some(Find(_) | List(_))))
-            }
-            Request::SagaCatalogue(it) => {
-                use saga_catalogue_request::What::{Find, Queues};
-                read_if(matches!(it.what, Some(Find(_) | Queues(_))))
-            }
+            Request::Consumer(it) => page_if(matches!(it.what, Some(consumer_request::What::List(_)))),
+            Request::IndexCatalogue(it) => match it.what {
+                Some(index_catalogue_request::What::Find(_)) => Self::read(0),
+                Some(index_catalogue_request::What::List(_)) => Self::PAGE,
+                _ => Self::CHANGE,
+            },
+            Request::SagaCatalogue(it) => match &it.what {
+                Some(saga_catalogue_request::What::Find(name)) if !name.is_empty() => Self::read(0),
+                Some(saga_catalogue_request::What::Find(_) | saga_catalogue_request::What::Queues(_)) => {
+                    Self::PAGE
+                }
+                _ => Self::CHANGE,
+            },
             _ => Self::CHANGE,
         }
     }

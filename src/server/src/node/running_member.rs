@@ -47,8 +47,8 @@ pub struct MemberNetwork {
     /// Connects the node's internal clients to this node and to its peers.
     pub dialer: Arc<dyn Dialer>,
     pub security: NodeSecurity,
-    /// The memory for the sagas and workflows of all shards.
-    pub caches: kvorum_runtime::CacheBudget,
+    /// The memory from which the caches of sagas and the subscriptions of indexes draw.
+    pub memory: Arc<kvorum_memory::MemoryLimit>,
 }
 
 pub struct RunningMember {
@@ -76,7 +76,7 @@ impl RunningMember {
         record: NodeRecord,
         peers: Vec<NodeRecord>,
         config: &NodeConfig,
-        MemberNetwork { dialer, security, caches }: MemberNetwork,
+        MemberNetwork { dialer, security, memory }: MemberNetwork,
     ) -> Result<Arc<Self>> {
         let version = Arc::new(StoredVersion::open(engine.clone(), config.max_cluster_version)?);
         let gc_watermarks = GcWatermarks::new(shard::may_drop);
@@ -101,7 +101,7 @@ impl RunningMember {
         let stopping = CancellationToken::new();
         let router = TxnRouter::new(Arc::downgrade(&member), stopping.clone());
         let dispatcher =
-            Arc::new(Dispatcher::new(member.clone(), router.clone(), caches, config.skips_saga_waits));
+            Arc::new(Dispatcher::new(member.clone(), router.clone(), &memory, config.skips_saga_waits));
         let (rules, lookup) = (RulesCache::new(member.clone()), NameLookup::new(client.clone()));
         let gate = Arc::new(RequestGate::new(
             dispatcher.clone(),

@@ -91,8 +91,10 @@ impl SystemRecords<'_> {
                         limits::MAX_GET_BYTES
                     )));
                 }
-                // The decoded record, and its copy in the reply.
-                kvorum_memory::charge(2 * (key.len() + record.value.len()))?;
+                // The decoded record, and its copy in the reply. The memory for one page was reserved in advance.
+                if size_bytes > limits::MAX_PAGE_BYTES {
+                    kvorum_memory::charge(2 * (key.len() + record.value.len()))?;
+                }
                 records.push((key.slice(range.start.len()..), codec::decode(&record.value, what)?));
             }
             match response.value.next {

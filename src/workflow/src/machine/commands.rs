@@ -31,13 +31,13 @@ pub struct BadCommand {
     pub is_fatal: bool,
 }
 
-type CommandResult<T> = Result<T, BadCommand>;
+type CommandCheck<T> = Result<T, BadCommand>;
 
 pub fn bad(cause: Cause) -> impl Fn(ApiError) -> BadCommand {
     move |error| BadCommand { cause, message: error.message, is_fatal: false }
 }
 
-fn check_size(cause: Cause, field: &str, size_bytes: Option<usize>) -> CommandResult<()> {
+fn check_size(cause: Cause, field: &str, size_bytes: Option<usize>) -> CommandCheck<()> {
     match size_bytes.is_some_and(|size_bytes| size_bytes > MAX_PAYLOAD_BYTES) {
         true => Err(BadCommand { cause, message: format!("{field} exceeds size limit."), is_fatal: true }),
         false => Ok(()),
@@ -48,7 +48,7 @@ fn size_of(message: &Option<impl Message>) -> Option<usize> {
     message.as_ref().map(Message::encoded_len)
 }
 
-fn check_count(cause: Cause, what: &str, count: usize, limit: usize) -> CommandResult<()> {
+fn check_count(cause: Cause, what: &str, count: usize, limit: usize) -> CommandCheck<()> {
     if count < limit {
         return Ok(());
     }
@@ -74,7 +74,7 @@ impl WorkflowTransition<'_> {
         command: Command,
         task_id: i64,
         identity: &str,
-    ) -> CommandResult<Event> {
+    ) -> CommandCheck<Event> {
         match command {
             Command::ScheduleActivityTaskCommandAttributes(it) => {
                 let cause = Cause::BadScheduleActivityAttributes;
@@ -157,7 +157,7 @@ impl WorkflowTransition<'_> {
     }
 
     /// Checks the size of the memo and the search attributes after an upsert.
-    pub(super) fn check_details(&self) -> CommandResult<()> {
+    pub(super) fn check_details(&self) -> CommandCheck<()> {
         let details = self.workflow.details.get(&());
         check_size(
             Cause::BadModifyWorkflowPropertiesAttributes,
@@ -267,7 +267,7 @@ impl WorkflowTransition<'_> {
         .into())
     }
 
-    fn start_timer(&self, it: command::StartTimerCommandAttributes, task_id: i64) -> CommandResult<Event> {
+    fn start_timer(&self, it: command::StartTimerCommandAttributes, task_id: i64) -> CommandCheck<Event> {
         let (cause, timers) = (Cause::BadStartTimerAttributes, &self.workflow.timers);
         checks::id("TimerId", &it.timer_id).map_err(bad(cause))?;
         checks::not_negative("StartToFireTimeout", &it.start_to_fire_timeout).map_err(bad(cause))?;
@@ -396,7 +396,7 @@ impl WorkflowTransition<'_> {
     }
 
     /// Executes a command for which [`closes_run`] is true.
-    pub(super) fn close_by_command(&mut self, command: Command, task_id: i64) -> CommandResult<()> {
+    pub(super) fn close_by_command(&mut self, command: Command, task_id: i64) -> CommandCheck<()> {
         match command {
             Command::CompleteWorkflowExecutionCommandAttributes(it) => {
                 // Temporal reports this cause too, although no activity is involved.
@@ -495,7 +495,7 @@ impl WorkflowTransition<'_> {
 fn marker(
     it: command::RecordMarkerCommandAttributes,
     workflow_task_completed_event_id: i64,
-) -> CommandResult<Event> {
+) -> CommandCheck<Event> {
     let cause = Cause::BadRecordMarkerAttributes;
     checks::id("MarkerName", &it.marker_name).map_err(bad(cause))?;
     check_size(

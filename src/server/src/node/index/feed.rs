@@ -13,7 +13,8 @@
 //! copy.
 //!
 //! The feed never waits for a projector. If a projector falls too far behind, it continues with a
-//! subscription of its own until it has caught up again.
+//! subscription of its own until it has caught up again. These subscriptions share one account of the node's memory,
+//! like the calls of one client. So they wait for each other if many indexes over large values are built at once.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Weak};
@@ -25,6 +26,7 @@ use tokio::sync::{broadcast, watch};
 use tokio_util::task::AbortOnDropHandle;
 
 use kvorum_client::{ChangeEvent, ChangeStream, Client, Delivery, Since, SubscribeOptions};
+use kvorum_memory::{CallMemory, MemoryAccount, Purpose};
 use kvorum_raft::task;
 use kvorum_types::{Result, Timestamp};
 
@@ -41,13 +43,27 @@ const JOIN_WITHIN_MS: u64 = 1_000;
 type EventBatch = Arc<Vec<Delivery>>;
 
 /// The feeds of a node, by prefix.
-#[derive(Default)]
-pub struct ChangeFeeds(Mutex<HashMap<Bytes, Weak<ChangeFeed>>>);
+pub struct ChangeFeeds {
+    by_prefix: Mutex<HashMap<Bytes, Weak<ChangeFeed>>>,
+    /// The memory for the projectors' own subscriptions.
+    account: MemoryAccount,
+}
 
 impl ChangeFeeds {
+    pub fn new(account: MemoryAccount) -> Self {
+        Self { by_prefix: Mutex::default(), account }
+    }
+
+    /// Starts a subscription for a single projector.
+    fn subscribe(&self, client: &Client, prefix: &Bytes, since: Since) -> Result<ChangeStream> {
+        let call = CallMemory::unopened();
+        call.open(self.account.reservation(Purpose::Requests));
+        call.enter(|| client.subscribe(subscribe_options(prefix).since(since)))
+    }
+
     /// Returns the running feed for a prefix, or starts one.
     fn feed(&self, client: &Client, prefix: &Bytes) -> Arc<ChangeFeed> {
-        let mut feeds = self.0.lock();
+        let mut feeds = self.by_prefix.lock();
         if let Some(running) = feeds.get(prefix).and_then(Weak::upgrade).filter(|feed| feed.is_running()) {
             return running;
         }
@@ -191,7 +207,7 @@ pub struct ProjectorStream {
 impl ProjectorStream {
     /// Creates a stream. At first, it uses its own subscription, which starts at `since`.
     pub fn new(client: Client, feeds: Arc<ChangeFeeds>, prefix: Bytes, since: Since) -> Result<Self> {
-        let own = client.subscribe(subscribe_options(&prefix).since(since))?;
+        let own = feeds.subscribe(&client, &prefix, since)?;
         Ok(Self {
             client,
             feeds,
@@ -294,8 +310,7 @@ impl ProjectorStream {
 
     /// Continues with a subscription of its own, because the feed has ended or is too far ahead.
     fn leave_feed(&mut self) -> Result<()> {
-        let options = subscribe_options(&self.prefix).since(Since::Timestamp(self.position));
-        self.own = Some(self.client.subscribe(options)?);
+        self.own = Some(self.feeds.subscribe(&self.client, &self.prefix, Since::Timestamp(self.position))?);
         self.joined = None;
         self.request_progress(self.progress_target);
         Ok(())
@@ -332,7 +347,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn each_projector_receives_every_change_once() {
         let store = TestStore::open().await.expect("opened");
-        let (client, feeds) = (store.client(), Arc::<ChangeFeeds>::default());
+        let account = kvorum_memory::MemoryLimit::new(1 << 30).connection_account();
+        let (client, feeds) = (store.client(), Arc::new(ChangeFeeds::new(account)));
         let open = || ProjectorStream::new(client.clone(), feeds.clone(), "row/".into(), Since::Oldest);
         let (mut fast, mut slow) = (open().expect("a stream"), open().expect("a stream"));
         let (mut all, mut by_fast, mut by_slow) = (Vec::new(), Vec::new(), Vec::new());

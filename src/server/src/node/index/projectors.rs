@@ -51,7 +51,6 @@ impl LeaderTask for ProjectorHandle {
 }
 
 /// The projectors of this node, and the tasks that delete old versions.
-#[derive(Default)]
 pub struct Projectors {
     running: LeaderTasks<IndexVersionId, ProjectorHandle>,
     feeds: Arc<ChangeFeeds>,
@@ -59,6 +58,12 @@ pub struct Projectors {
 }
 
 impl Projectors {
+    /// The projectors reserve the memory for the changes that they read on `account`.
+    pub fn new(account: kvorum_memory::MemoryAccount) -> Self {
+        let feeds = Arc::new(ChangeFeeds::new(account));
+        Self { running: LeaderTasks::default(), feeds, clearing: LeaderTasks::default() }
+    }
+
     /// Returns the status of the projector for a version, or `None` if this projector doesn't run on this
     /// node.
     pub(super) fn status(&self, id: IndexVersionId) -> Option<ProjectorStatus> {

@@ -22,6 +22,11 @@ pub struct AccessService {
     passwords: Passwords,
 }
 
+/// Reserves the memory for a reply and for its encoded copy.
+fn charged<R: prost::Message>(reply: R) -> Result<R> {
+    kvorum_memory::charge(2 * reply.encoded_len()).map(|()| reply)
+}
+
 impl AccessService {
     /// The maximum size of a request. It is small, because anyone can send a request to log in.
     pub const MAX_REQUEST_BYTES: usize = 16 * 1024;
@@ -62,7 +67,7 @@ impl AccessService {
         let principal = Caller::current()?.principal;
         let grants =
             self.core.rights(&principal).await?.permissions.grants().iter().map(grant_to_proto).collect();
-        Ok(v1::GetCallerReply { user: principal.name().unwrap_or_default().to_owned(), grants })
+        charged(v1::GetCallerReply { user: principal.name().unwrap_or_default().to_owned(), grants })
     }
 
     pub async fn list(&self) -> Result<v1::ListAccessReply> {
@@ -82,7 +87,7 @@ impl AccessService {
             name: name.clone(),
             grants: grants.iter().map(grant_to_proto).collect(),
         });
-        Ok(v1::ListAccessReply { users: users.collect(), roles: roles.collect() })
+        charged(v1::ListAccessReply { users: users.collect(), roles: roles.collect() })
     }
 
     pub async fn change(&self, request: v1::ChangeAccessRequest) -> Result<v1::ChangeAccessReply> {
