@@ -87,7 +87,7 @@ fn invalid_usage_is_rejected() {
     assert!(rejected(&["--endpoints", "nowhere", "get", "key"]).contains("host:port"));
     assert!(rejected(&["--cluster-id", "1", "get", "key"]).contains("32 hexadecimal digits"));
     assert!(rejected(&["cluster", "local", "--nodes", "0", "--dir", "x"]).contains("--nodes"));
-    assert!(rejected(&["bench", "put", "--value-bytes", "2000000"]).contains("--value-bytes"));
+    assert!(rejected(&["bench", "put", "--value-bytes", "3000000"]).contains("--value-bytes"));
 }
 
 #[test]

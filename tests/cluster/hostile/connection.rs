@@ -150,14 +150,18 @@ impl Connection {
             Some(_) => reply.expects_status = false,
             None => {}
         }
+        if head.status.is_success() {
+            return Ok(reply);
+        }
+        reply.expects_status = false;
+        let text = reply.next().await?.unwrap_or_default();
         let code = match head.status.as_u16() {
-            200..300 => return Ok(reply),
             429 | 503 => Code::Unavailable,
+            // Like etcd, a node refuses some invalid requests with this code.
+            500 if text.starts_with(br#"{"code":2,"#) => Code::Unknown,
             500 => Code::Internal,
             _ => Code::InvalidArgument,
         };
-        reply.expects_status = false;
-        let text = reply.next().await?.unwrap_or_default();
         Err(Failure::new(code, &format!("{}: {}", head.status, String::from_utf8_lossy(&text))))
     }
 }

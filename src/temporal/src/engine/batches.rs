@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
+use tokio::sync::Semaphore;
 
 use super::records::encode;
 use super::state::WorkflowEngine;
@@ -16,6 +17,11 @@ use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto};
 
 const CONCURRENT_WORKFLOWS: usize = 16;
+/// The request for each workflow copies the operation's payloads. Fewer run at a time if they would exceed this size.
+const CONCURRENT_BYTES: usize = 4 * 1024 * 1024;
+/// Limits the operations that a node continues at a time, because no caller's account pays for their memory.
+static PAGES: Semaphore = Semaphore::const_new(2);
+const BUSY_PAUSE_MS: u64 = 200;
 
 impl WorkflowEngine {
     /// Takes no lock, so that a request to stop doesn't wait for the current page.
@@ -37,6 +43,11 @@ impl WorkflowEngine {
     }
 
     pub(super) async fn tick_batch(&self, name: &ObjectName) -> ApiResult<()> {
+        // Waiting here would take a place from the timers of workflows.
+        let Ok(_permit) = PAGES.try_acquire() else {
+            self.wake_record(WORKFLOW_BATCH, name, self.clock.now_ms() + BUSY_PAUSE_MS);
+            return Ok(());
+        };
         let mut loaded = self.load_record::<BatchRecord>(name.key(WORKFLOW_BATCH)).await?;
         let Some(batch) = &mut loaded.value else { return Ok(()) };
         let namespace = match self.namespaces.read(&self.router, &name.namespace).await {
@@ -86,8 +97,9 @@ impl WorkflowEngine {
                 )
             }
         };
+        let concurrent = (CONCURRENT_BYTES / encode(&*batch).len().max(1)).clamp(1, CONCURRENT_WORKFLOWS);
         let requests = stream::iter(runs).map(|run| self.perform_for_batch(batch, run));
-        let results: Vec<_> = requests.buffer_unordered(CONCURRENT_WORKFLOWS).collect().await;
+        let results: Vec<_> = requests.buffer_unordered(concurrent).collect().await;
         // A damaged workflow counts as a failure. After other temporary errors, the page is repeated.
         let must_repeat = |error: &&ApiError| error.is_temporary() && error.code != ApiCode::Internal;
         if let Some(error) = results.iter().filter_map(|result| result.as_ref().err()).find(must_repeat) {

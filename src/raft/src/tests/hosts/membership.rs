@@ -80,7 +80,14 @@ async fn a_replica_moves_to_another_node_during_writes_and_back() {
     let others: Vec<u64> = (1..=3).filter(|id| *id != removed).collect();
     let writer = task::spawn({
         let leader = Arc::clone(&leader);
-        async move { propose_all(&leader, token, 200..2000).await }
+        async move {
+            // Each step of the change invalidates the entries in flight. Evaluate them again, as a sequencer does.
+            let mut next = 200;
+            for _ in 0..10 {
+                next = try_propose_all(&leader, token, next..2000).await;
+            }
+            assert_eq!(next, 2000);
+        }
     });
     cluster.add_learner(&leader, 4).await;
     assert_eq!(leader.members().learners, [node(4)]);

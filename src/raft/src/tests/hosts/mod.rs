@@ -271,16 +271,26 @@ async fn execute(group: &Group, token: LeaderToken, timestamp: u64, operation: O
 
 /// Proposes a put for each timestamp without waiting in between, and then waits until all entries are applied.
 async fn propose_all(group: &Group, token: LeaderToken, timestamps: std::ops::Range<u64>) {
+    assert_eq!(try_propose_all(group, token, timestamps.clone()).await, timestamps.end);
+}
+
+/// Like [`propose_all`], but returns the first timestamp whose entry was ignored, or else the end of the range.
+async fn try_propose_all(group: &Group, token: LeaderToken, timestamps: std::ops::Range<u64>) -> u64 {
+    let mut next = timestamps.start;
     let (mut evaluator, mut proposals) = (Evaluator::default(), Vec::new());
     for timestamp in timestamps {
         let put = put_operation(&format!("key{:04}", timestamp % 500), 100);
         let (outcome, entry) = evaluate(&mut evaluator, group, timestamp, put);
         assert!(matches!(outcome, Outcome::Put { .. }), "{outcome:?}");
-        proposals.push(group.propose(token, entry.expect("an entry")).await);
+        proposals.push((timestamp, group.propose(token, entry.expect("an entry")).await));
     }
-    for proposal in proposals {
-        assert_eq!(proposal.await, Ok(ApplyResponse::Applied));
+    for (timestamp, proposal) in proposals {
+        if proposal.await.expect("committed") == ApplyResponse::Applied {
+            assert_eq!(timestamp, next, "an entry was applied although an earlier one was ignored");
+            next += 1;
+        }
     }
+    next
 }
 
 /// Polls until the condition holds. The limit is much longer than any expected wait.

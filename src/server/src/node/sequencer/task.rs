@@ -27,8 +27,9 @@ const MAX_BATCHES_IN_FLIGHT: usize = 4;
 /// No further batch begins while the entries in flight have this size.
 const MAX_IN_FLIGHT_BYTES: usize = 8 * 1024 * 1024;
 /// The minimum time between two batches in flight, unless the second one is full. A log entry costs much more than a
-/// command, so it is better to collect commands for a while than to propose each of them at once.
-const MIN_SPACING: Duration = Duration::from_millis(2);
+/// command, so it is better to collect commands for a while than to propose each of them at once. With 2 ms,
+/// 16 clients on a fast network formed two groups, and each put needed a third more CPU time.
+const MIN_SPACING: Duration = Duration::from_millis(10);
 /// If no batch is in flight, the next one waits for more commands for half the duration of the last one, but not
 /// longer than this.
 const MAX_LINGER: Duration = Duration::from_millis(5);
