@@ -78,6 +78,7 @@ pub struct TestCluster {
     observer: OnceCell<kvorum::Client>,
     /// The IDs of the nodes that the cluster may be decommissioning, by their index.
     leaving: Mutex<BTreeMap<usize, u64>>,
+    requested_merges: Mutex<usize>,
     /// Must be the last field, so that it is dropped last. The manifest must not be deleted before all other
     /// resources have been removed.
     _manifest: Arc<CleanupManifest>,
@@ -127,6 +128,7 @@ impl TestCluster {
             settings,
             observer: OnceCell::new(),
             leaving: Mutex::default(),
+            requested_merges: Mutex::default(),
             _manifest: manifest,
         })
     }

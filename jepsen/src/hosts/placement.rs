@@ -82,6 +82,7 @@ impl TestCluster {
     ///
     /// Returns an error if the cluster rejects the merge, or if no node replies.
     pub async fn merge_shard(&self, shard: u64) -> Result<()> {
+        *self.requested_merges.lock() += 1;
         self.change_anywhere(What::MergeShard(MergeShard { shard })).await
     }
 

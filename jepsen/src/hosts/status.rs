@@ -88,11 +88,11 @@ impl TestCluster {
 
     /// Returns the minimum number of shards. Without split keys, one shard contains everything. With `n`
     /// split keys, there are `n + 1` shards for users' keys, and the system shard. The shards for indexes and
-    /// sagas are not counted.
+    /// sagas are not counted. Each requested merge may have removed one shard.
     pub(super) fn min_shards(&self) -> usize {
         match self.settings.split_keys.len() {
             0 => 1,
-            keys => keys + 2,
+            keys => (keys + 2).saturating_sub(*self.requested_merges.lock()).max(1),
         }
     }
 
