@@ -17,10 +17,10 @@ use crate::hub::WatchHub;
 use crate::keys::KeyPrefix;
 use crate::node::{EtcdCaller, EtcdNode};
 use crate::pb::ResponseHeader;
-use crate::turns::FairTurns;
+use crate::turns::run_work;
 use crate::wire::WireFormat;
 use kvorum_client::Client;
-use kvorum_memory::{CallMemory, Purpose, Reservation};
+use kvorum_memory::{CallMemory, FairTurns, Purpose, Reservation};
 use kvorum_types::{KeyRange, Timestamp};
 
 /// The limit for a response on nodes with plenty of memory.
@@ -112,13 +112,13 @@ impl EtcdCall {
         self.caller.check_keys(&[self.prefix().stored_range(range)], &[]).await.or_status()
     }
 
-    /// Runs work that may be long: see [`FairTurns::run`].
+    /// Runs work that may be long: see [`run_work`].
     pub async fn work<T: Send + 'static>(
         &self,
         size_bytes: usize,
         work: impl FnOnce() -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
-        self.api.threads.run(&self.memory, size_bytes, work).await
+        run_work(&self.api.threads, &self.memory, size_bytes, work).await
     }
 
     /// Returns the memory for a response of this size, together with its encodings.

@@ -15,10 +15,10 @@ use crate::keys::{KeyPrefix, all_keys};
 use crate::node::EtcdNode;
 use crate::range_set::RangeSet;
 use crate::revision::{RevisionBatch, RevisionEvents, timestamp};
-use crate::turns::{FairTurns, LIGHT_WORK_BYTES};
+use crate::turns::LIGHT_WORK_BYTES;
 use crate::window::{BATCH_BYTES, RevisionWindow, StreamId};
 use kvorum_client::{ChangeEvent, ChangeStream, Changes, Client, Since, SubscribeOptions};
-use kvorum_memory::{CallMemory, Purpose, Reservation};
+use kvorum_memory::{CallMemory, FairTurns, Purpose, Reservation};
 use kvorum_types::{Error, KeyRange, Result};
 
 const MAX_WINDOW_BYTES: usize = 32 * 1024 * 1024;

@@ -15,9 +15,11 @@ mod call;
 mod decode;
 mod receive;
 mod reservation;
+mod turns;
 
 pub use account::{MemoryAccount, MemoryLimit, Purpose};
 pub use call::{CallMemory, ChargeMark, charge, inherit, reserve};
 pub use decode::{DecodeCosts, MessageCost};
 pub use receive::{FRAME_HEADER_BYTES, MessageReader, REQUEST_COPIES, ReceiveError, ReceivedMessage};
 pub use reservation::Reservation;
+pub use turns::{FairTurn, FairTurns};

@@ -194,8 +194,8 @@ impl ReplicaData {
     }
 
     /// Subscribes to keys accepted by `filter`. Each write is reported after it has become readable. Rows
-    /// that a snapshot replaces are not reported.
-    pub fn subscribe_to_keys(&self, filter: fn(&[u8]) -> bool) -> mpsc::UnboundedReceiver<KeyChange> {
+    /// that a snapshot replaces are not reported. The subscription ends if its receiver falls too far behind.
+    pub fn subscribe_to_keys(&self, filter: fn(&[u8]) -> bool) -> mpsc::Receiver<KeyChange> {
         self.subscribers.add(filter)
     }
 
@@ -334,7 +334,7 @@ impl ReplicaStateMachine {
         for (subscriber, keys) in changes {
             for key in keys {
                 // The subscriber may have been dropped.
-                let _ = subscriber.send(key);
+                let _ = subscriber.try_send(key);
             }
         }
         for (responder, response) in answers {

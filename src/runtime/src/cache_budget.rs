@@ -4,30 +4,37 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use kvorum_memory::{MemoryAccount, Purpose, Reservation};
-
-/// Objects of up to this size always stay in memory, so that the large objects of one user don't slow down the others.
-const SMALL_OBJECT_BYTES: usize = 16 * 1024;
+use crate::work_memory::{SMALL_OBJECT_BYTES, WorkKind, WorkMemory};
+use kvorum_memory::{MemoryAccount, MemoryLimit, Purpose, Reservation};
 
 /// A part of the node's memory. Clones share it.
 #[derive(Clone)]
 pub struct CacheBudget {
     used: Arc<Mutex<Reservation>>,
     max_bytes: usize,
+    /// Pays for the work that no call has asked for, such as timers.
+    background: MemoryAccount,
 }
 
 impl CacheBudget {
-    /// Uses at most a quarter of the largest share of an account for large objects.
-    pub fn new(account: &MemoryAccount) -> Self {
-        Self {
-            used: Arc::new(Mutex::new(account.reservation(Purpose::Caches))),
-            max_bytes: account.max_bytes() / 4,
-        }
+    /// Uses at most a quarter of the largest share of an account for large objects. Small objects always stay in memory.
+    pub fn new(limit: &MemoryLimit) -> Self {
+        // No user can have this name.
+        let (account, background) = (limit.node_account(), limit.user_account("(engines)"));
+        let max_bytes = account.max_bytes() / 4;
+        background.set_quota(max_bytes);
+        Self { used: Arc::new(Mutex::new(account.reservation(Purpose::Caches))), max_bytes, background }
     }
 
-    /// Returns a ticket for an object that counts as empty so far.
-    pub fn ticket(&self) -> CacheTicket {
-        CacheTicket { budget: self.clone(), size_bytes: 0 }
+    /// Returns an empty reservation on the account of the current call, or on the engines' own account.
+    pub fn work_memory(&self, kind: WorkKind) -> WorkMemory {
+        WorkMemory::new(kind, &self.background)
+    }
+
+    /// Returns a ticket for an object that counts as empty so far. If the object was just read, `loaded` is the memory for
+    /// this. It is kept until the first [`resize`](CacheTicket::resize).
+    pub fn ticket(&self, loaded: Option<WorkMemory>) -> CacheTicket {
+        CacheTicket { budget: self.clone(), size_bytes: 0, loaded }
     }
 }
 
@@ -35,6 +42,7 @@ impl CacheBudget {
 pub struct CacheTicket {
     budget: CacheBudget,
     size_bytes: usize,
+    loaded: Option<WorkMemory>,
 }
 
 impl CacheTicket {
@@ -42,6 +50,7 @@ impl CacheTicket {
     /// The caller must then release the object's memory.
     #[must_use]
     pub fn resize(&mut self, size_bytes: usize) -> bool {
+        self.loaded = None;
         let mut used = self.budget.used.lock();
         let others_bytes = used.size_bytes() - self.size_bytes;
         let fits = size_bytes <= SMALL_OBJECT_BYTES || others_bytes + size_bytes <= self.budget.max_bytes;
@@ -60,13 +69,12 @@ impl Drop for CacheTicket {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_memory::MemoryLimit;
 
     #[test]
     fn large_objects_are_kept_only_within_the_budget() {
         let limit = MemoryLimit::new(1 << 28);
-        let budget = CacheBudget::new(limit.node_account());
-        let (mut first, mut second) = (budget.ticket(), budget.ticket());
+        let budget = CacheBudget::new(&limit);
+        let (mut first, mut second) = (budget.ticket(None), budget.ticket(None));
         assert!(first.resize(budget.max_bytes) && !second.resize(1 << 20) && second.resize(1000));
         assert_eq!(limit.used_bytes(Purpose::Caches), budget.max_bytes + 1000);
         drop(first);

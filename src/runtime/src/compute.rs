@@ -1,21 +1,23 @@
 //! Runs long computations without blocking the other tasks of the async runtime.
 
-use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::sync::Semaphore;
+use std::sync::LazyLock;
 
-/// Lets the computations of one kind run one at a time, in the order of their arrival.
-pub struct ComputeTurns(Semaphore);
+use tokio::runtime::{Handle, RuntimeFlavor};
+
+use kvorum_memory::{CallMemory, FairTurns};
+
+/// Lets the computations of one kind run one at a time. Callers take turns.
+pub struct ComputeTurns(LazyLock<FairTurns>);
 
 impl ComputeTurns {
     #[expect(clippy::new_without_default, reason = "only used for statics, which need a const function")]
     pub const fn new() -> Self {
-        Self(Semaphore::const_new(1))
+        Self(LazyLock::new(|| FairTurns::new(1)))
     }
 
     /// Waits for a turn, and runs `work`. Meanwhile, another thread takes over the other tasks of this thread.
     pub async fn run<T>(&self, work: impl FnOnce() -> T) -> T {
-        // Can't fail: the semaphore is never closed.
-        let _turn = self.0.acquire().await;
+        let _turn = self.0.acquire(&CallMemory::current()).await;
         match Handle::current().runtime_flavor() {
             RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
             _ => work(),

@@ -8,13 +8,14 @@
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
 mod background;
-mod cache_budget;
 mod clock;
 mod compute;
 mod locks;
 mod own_writes;
 mod pollers;
+mod work_memory;
 
+mod cache_budget;
 mod queues;
 mod timers;
 
@@ -27,3 +28,4 @@ pub use own_writes::OwnWrites;
 pub use pollers::{PolledTasks, Poller};
 pub use queues::{PollResult, QueuedTaskId, ReadyTask, TaskQueues};
 pub use timers::DueTimes;
+pub use work_memory::{WorkKind, WorkMemory};

@@ -14,11 +14,17 @@ use std::collections::VecDeque;
 
 use tokio::sync::mpsc;
 
-use kvorum_types::limits;
+use kvorum_memory::CallMemory;
+use kvorum_types::{Result, limits};
 
 /// The maximum total size of the tasks that one poll returns. The size is limited because all of these tasks
 /// are sent in one message. A task that exceeds the limit is returned alone.
 pub const MAX_BATCH_BYTES: u64 = limits::PORTABLE_REPLY_BYTES as u64;
+
+/// Reserves the memory for tasks in the reply to a poll. Each byte counts twice, because encoding copies it.
+pub fn charge_tasks(call: &CallMemory, size_bytes: u64) -> Result<()> {
+    call.charge(2 * size_bytes as usize)
+}
 
 /// The id of a poll in its queue.
 type PollId = u64;
@@ -60,9 +66,20 @@ struct WaitingPoll<M> {
     taken: usize,
     /// The total size of the tasks that are being dispatched to this poll.
     taken_bytes: u64,
+    call: CallMemory,
+    /// The highest value of `taken_bytes` so far. The call has the memory for this.
+    charged_bytes: u64,
 }
 
 impl<M> WaitingPoll<M> {
+    fn take(&mut self, size_bytes: u64) -> Result<()> {
+        let total_bytes = self.taken_bytes + size_bytes;
+        charge_tasks(&self.call, total_bytes.saturating_sub(self.charged_bytes))?;
+        (self.taken, self.taken_bytes) = (self.taken + 1, total_bytes);
+        self.charged_bytes = self.charged_bytes.max(total_bytes);
+        Ok(())
+    }
+
     fn has_room(&self, size_bytes: u64) -> bool {
         self.taken == 0 || (self.taken < self.max_tasks && self.taken_bytes + size_bytes <= MAX_BATCH_BYTES)
     }
@@ -81,25 +98,33 @@ impl<M> Default for Pollers<M> {
 }
 
 impl<M> Pollers<M> {
-    /// Adds a poll that can receive up to `max_tasks` tasks.
+    /// Adds a poll that can receive up to `max_tasks` tasks. Their memory counts towards the current call.
     pub fn wait(&mut self, worker: &str, max_tasks: usize) -> PolledTasks<M> {
         let (send, tasks) = mpsc::unbounded_channel();
         self.last_id += 1;
         let (id, worker) = (self.last_id, worker.to_owned());
-        self.polls.push_back(WaitingPoll { id, worker, send, max_tasks, taken: 0, taken_bytes: 0 });
+        let call = CallMemory::current();
+        self.polls.push_back(WaitingPoll {
+            id,
+            worker,
+            send,
+            max_tasks,
+            taken: 0,
+            taken_bytes: 0,
+            call,
+            charged_bytes: 0,
+        });
         PolledTasks { id, tasks }
     }
 
-    /// Returns a worker for a task of the given size. Workers take turns.
+    /// Returns a worker for a task of the given size. Workers take turns. A poll ends if it has no memory for the task.
     pub fn take(&mut self, queue: &str, size_bytes: u64) -> Option<Poller<M>> {
         loop {
             let position = self.polls.iter().position(|poll| poll.has_room(size_bytes))?;
             let mut poll = self.polls.remove(position)?;
-            if poll.send.is_closed() {
+            if poll.send.is_closed() || poll.take(size_bytes).is_err() {
                 continue;
             }
-            poll.taken += 1;
-            poll.taken_bytes += size_bytes;
             let (queue, worker, send) = (queue.to_owned(), poll.worker.clone(), poll.send.clone());
             let poller = Poller { queue, worker, poll: poll.id, size_bytes, send };
             self.polls.push_back(poll);

@@ -20,7 +20,9 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Duration, Instant};
 
-use crate::pollers::{MAX_BATCH_BYTES, PolledTasks, Poller, Pollers};
+use crate::pollers::{MAX_BATCH_BYTES, PolledTasks, Poller, Pollers, charge_tasks};
+use kvorum_memory::CallMemory;
+use kvorum_types::Error;
 
 const MAX_POLLERS: usize = 4_096;
 /// When there are more queues than this, queues that have no tasks, no workers and no rate limit are removed.
@@ -55,6 +57,8 @@ pub enum PollResult<T, M> {
     Empty,
     /// No task was taken, and the worker can't wait, because too many workers are waiting already.
     Full,
+    /// A task is ready, but the caller has no memory for it.
+    Refused(Error),
 }
 
 /// A task, and the worker that receives it.
@@ -241,7 +245,7 @@ impl<T: Copy + Eq + Hash, M> TaskQueues<T, M> {
     }
 
     /// Takes up to `max` tasks for a worker. If no task can be taken and `may_wait` is true, the worker is
-    /// added to the queue's pollers.
+    /// added to the queue's pollers. The memory for the tasks counts towards the current call.
     pub fn poll(&self, name: &str, worker: &str, max: usize, may_wait: bool) -> PollResult<T, M> {
         let mut inner = self.inner.lock();
         let inner = &mut *inner;
@@ -252,9 +256,17 @@ impl<T: Copy + Eq + Hash, M> TaskQueues<T, M> {
         let now = Instant::now();
         let (mut taken, mut bytes) = (Vec::new(), 0_u64);
         while let Some(first) = queue.ready.first_entry() {
-            bytes += first.get().1;
+            let size_bytes = first.get().1;
+            bytes += size_bytes;
             let is_too_much = !taken.is_empty() && bytes > MAX_BATCH_BYTES;
             if taken.len() >= max || is_too_much || !queue.admit(now) {
+                break;
+            }
+            if let Err(error) = charge_tasks(&CallMemory::current(), size_bytes) {
+                queue.refund(1);
+                if taken.is_empty() {
+                    return PollResult::Refused(error);
+                }
                 break;
             }
             taken.extend(queue.ready.pop_first().map(|(_, (task, _))| task));
@@ -485,7 +497,7 @@ mod tests {
     fn ids(poll: PollResult<u8, ()>) -> Vec<String> {
         match poll {
             PollResult::Ready(tasks) => tasks.into_iter().map(|task| task.id).collect(),
-            PollResult::Wait(_) | PollResult::Empty | PollResult::Full => Vec::new(),
+            PollResult::Wait(_) | PollResult::Empty | PollResult::Full | PollResult::Refused(_) => Vec::new(),
         }
     }
 

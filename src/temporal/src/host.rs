@@ -31,7 +31,8 @@ pub trait ShardStore: Send + Sync {
     /// Commits a transaction. Fails with `Conflict` if one of the keys `reads` has changed after `start`.
     async fn commit(&self, start: Timestamp, reads: Vec<Bytes>, writes: Vec<TxnWrite>) -> Result<Timestamp>;
 
-    /// Returns the keys that are written or deleted from now on, and for which `filter` is true.
+    /// Returns the keys that are written or deleted from now on, and for which `filter` is true. The stream ends if its
+    /// reader falls too far behind.
     fn subscribe(&self, filter: fn(&[u8]) -> bool) -> BoxStream<'static, Bytes>;
 
     /// Waits until no backup is being restored.

@@ -174,13 +174,8 @@ async fn send_http2(mut channel: Channel, request: &HostileRequest) -> Result<Re
         Encoding::Json => ("POST", "application/json", request.parts.clone()),
         Encoding::Query => ("GET", "text/plain", Vec::new()),
     };
-    // Like Go's clients, send a small request as one final frame. A node closes connections with too many small frames.
-    let body = if request.size_bytes() < 1024 && !request.stays_open {
-        tonic::body::Body::new(axum::body::Body::from(parts.concat()))
-    } else {
-        let parts = stream::iter(parts).chain(stream::pending().take(request.stays_open.into()));
-        tonic::body::Body::new(axum::body::Body::from_stream(parts.map(Ok::<_, Infallible>)))
-    };
+    let parts = stream::iter(parts).chain(stream::pending().take(request.stays_open.into()));
+    let body = tonic::body::Body::new(axum::body::Body::from_stream(parts.map(Ok::<_, Infallible>)));
     let builder = http::Request::builder().method(verb).uri(request.path_and_query());
     let request = builder.header("content-type", content_type).header("te", "trailers").body(body);
     std::future::poll_fn(|context| channel.poll_ready(context)).await.map_err(Failure::from_transport)?;

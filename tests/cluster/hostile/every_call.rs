@@ -120,6 +120,12 @@ async fn temporal() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the whole machine for minutes: run scripts/attack"]
+async fn many_large_sagas_and_workflows() {
+    run(load(&["engines"])).await.target.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the whole machine for minutes: run scripts/attack"]
 async fn console() {
     run(console_cases()).await.target.finish().await;
 }

@@ -17,7 +17,7 @@ use tonic::transport::Server;
 use super::access::{QuotaPermit, UserRights};
 use super::authentication::{self, Rejection, RouteRule};
 use super::caller::{Caller, Principal};
-use super::connections::ConnectionInfo;
+use super::connections::{CONNECTION_WINDOW_BYTES, ConnectionInfo};
 use super::core::NodeCore;
 use super::memory_plan::MemoryPlan;
 use super::overload::CallClass;
@@ -76,7 +76,7 @@ pub fn grpc_server(max_streams: u32, keep_alive: Duration) -> Server {
         .http2_keepalive_timeout(Some(keep_alive))
         .http2_max_header_list_size(MAX_HEADERS_BYTES)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(4 * STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
 }
 
 /// Runs the handler of a call, and sends its response.

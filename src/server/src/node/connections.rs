@@ -23,13 +23,16 @@ use tokio::time::{Instant, Sleep, sleep};
 use tonic::transport::server::Connected;
 
 use super::memory_plan::CONNECTION_BYTES;
-use kvorum_memory::{MemoryAccount, MemoryLimit, Purpose, Reservation};
+use kvorum_memory::{CallMemory, MemoryAccount, MemoryLimit, Purpose, Reservation};
 use kvorum_tls::{Acceptor, HttpVersion, RemotePeer, ServerStream};
 use kvorum_types::Result;
 
 /// The maximum number of connections. The actual limit is lower if the process can open only a few files, or has little
 /// memory.
 const MAX_CONNECTIONS: usize = 16 * 1024;
+/// The data that a client can send on all streams of a connection before the node reads it. h2 0.4.20 also derives from it
+/// how many small frames may be unread: one for each 512 bytes. It closes a connection that has more.
+pub const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// The limit on open files that a node requests from the operating system.
 const TARGET_FILES: u64 = 64 * 1024;
 /// The maximum number of open files of the store.
@@ -187,9 +190,46 @@ pub struct ConnectionInfo {
     pub account: MemoryAccount,
     /// For each user of the connection, a value that is dropped when the connection is closed.
     attached: Arc<Mutex<HashMap<String, Box<dyn Send>>>>,
+    windows: Arc<Mutex<ConnectionWindows>>,
+}
+
+/// The memory for the data that a client can send while its streams are paused.
+#[derive(Default)]
+struct ConnectionWindows {
+    /// The sum of the windows of the streams. The window of the connection may be smaller.
+    streams_bytes: usize,
+    /// Counts towards the caller of the first of these streams.
+    memory: Option<Reservation>,
+}
+
+/// Keeps the memory for the flow-control window of a stream reserved.
+pub struct StreamWindow {
+    connection: Arc<Mutex<ConnectionWindows>>,
+    size_bytes: usize,
+}
+
+impl Drop for StreamWindow {
+    fn drop(&mut self) {
+        let ConnectionWindows { streams_bytes, memory } = &mut *self.connection.lock();
+        *streams_bytes -= self.size_bytes;
+        memory.take_if(|memory| {
+            memory.shrink_to(*streams_bytes);
+            *streams_bytes == 0
+        });
+    }
 }
 
 impl ConnectionInfo {
+    /// Reserves the memory for a stream of the current call whose flow-control window has `size_bytes`.
+    pub fn reserve_window(&self, size_bytes: usize) -> Result<StreamWindow> {
+        let ConnectionWindows { streams_bytes, memory } = &mut *self.windows.lock();
+        memory
+            .get_or_insert_with(|| CallMemory::current().reservation(Purpose::Connections))
+            .resize((*streams_bytes + size_bytes).min(CONNECTION_WINDOW_BYTES as usize))?;
+        *streams_bytes += size_bytes;
+        Ok(StreamWindow { connection: self.windows.clone(), size_bytes })
+    }
+
     /// If this is the first call of a user on the connection, keeps the result of `create` until the connection is
     /// closed.
     pub fn attach_once<T: Send + 'static>(
@@ -213,6 +253,7 @@ impl Connected for IncomingConnection {
             peer: self.stream.peer().clone(),
             account: self.slot.account.clone(),
             attached: Arc::default(),
+            windows: Arc::default(),
         }
     }
 }

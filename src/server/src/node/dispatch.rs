@@ -86,7 +86,7 @@ impl Dispatcher {
             router.clone(),
             member.closed_timestamps().clone(),
         );
-        let caches = kvorum_runtime::CacheBudget::new(memory.node_account());
+        let caches = kvorum_runtime::CacheBudget::new(memory);
         let projectors = Arc::new(index::Projectors::new(memory.connection_account()));
         let sagas = Arc::new(saga::SagaEngines::new(rows.clone(), caches, skips_waits));
         let leases = Arc::new(LeaseKeeper::new(rows.clone()));

@@ -14,7 +14,7 @@ use super::access::{self, QuotaPermit};
 use super::admission::{self, CallOrigin, CallRoute};
 use super::authentication::{Rejection, RouteRule};
 use super::caller::{Caller, Principal};
-use super::connections::{self, ConnectionInfo, ConnectionSlots};
+use super::connections::{self, ConnectionInfo, ConnectionSlots, StreamWindow};
 use super::core::NodeCore;
 use super::etcd_record::{self, EtcdRecordCall};
 use super::overload::CallClass;
@@ -22,7 +22,6 @@ use super::services::AccessService;
 use kvorum_client::Client;
 use kvorum_core::access::AccessLevel;
 use kvorum_etcd::{EtcdApi, EtcdCaller, EtcdNode, EtcdRecord, EtcdRule, to_status};
-use kvorum_memory::Purpose;
 use kvorum_raft::task;
 use kvorum_rpc::v1;
 use kvorum_tls::HttpVersion;
@@ -30,8 +29,8 @@ use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
 
 /// The maximum number of concurrent calls in one connection. Kubernetes opens a stream for each watch.
 const MAX_STREAMS: u32 = 16 * 1024;
-/// The maximum flow-control window of a connection. Below 2 GiB of memory, the window shrinks with the memory.
-const MAX_WINDOW_BYTES: u32 = 1024 * 1024;
+/// The maximum flow-control window of a stream. Below 2 GiB of memory, the window shrinks with the memory.
+const MAX_WINDOW_BYTES: u32 = 256 * 1024;
 const KEEP_ALIVE: Duration = Duration::from_secs(20);
 const ADVERTISE_PAUSE: Duration = Duration::from_millis(200);
 
@@ -47,7 +46,7 @@ pub async fn serve(
     let incoming =
         connections::incoming(listener, core.security().acceptor.clone(), HttpVersion::Both, connections);
     let window_bytes =
-        u32::try_from(core.config().memory_mib.saturating_mul(512)).unwrap_or(u32::MAX).min(MAX_WINDOW_BYTES);
+        u32::try_from(core.config().memory_mib.saturating_mul(128)).unwrap_or(u32::MAX).min(MAX_WINDOW_BYTES);
     let host = EtcdHost { core: core.clone(), access, window_bytes };
     let api = EtcdApi::new(Arc::new(host), core.config().etcd_prefix.clone(), stopping.clone());
     let service = tower::service_fn(move |request| {
@@ -56,8 +55,7 @@ pub async fn serve(
     });
     admission::grpc_server(MAX_STREAMS, KEEP_ALIVE)
         .accept_http1(true)
-        .initial_stream_window_size(window_bytes / 4)
-        .initial_connection_window_size(window_bytes)
+        .initial_stream_window_size(window_bytes)
         .serve_with_incoming_shutdown(service, incoming, stopping.cancelled_owned())
         .await
         .map_err(|error| Error::unavailable(format!("the server for the etcd API failed: {error}")))
@@ -115,11 +113,9 @@ impl EtcdNode for EtcdHost {
         let origin = CallOrigin::of(connection, authorization.as_deref()).map_err(refused)?;
         let admitted =
             admission::admit(&self.core, origin, CallRoute { path, rule, class }).await.map_err(refused)?;
-        if let Some(connection) = connection.get::<ConnectionInfo>().filter(|_| class == CallClass::Waiting) {
-            // While a stream is paused, its client can fill the window. No user can have this name.
-            let reserve = || kvorum_memory::reserve(Purpose::Connections, self.window_bytes as usize);
-            connection.attach_once("(window)", reserve).map_err(to_status)?;
-        }
+        let streaming = connection.get::<ConnectionInfo>().filter(|_| class == CallClass::Waiting);
+        let window = streaming.map(|connection| connection.reserve_window(self.window_bytes as usize));
+        let window = window.transpose().map_err(to_status)?;
         let mut caller = admitted.caller;
         if let Principal::User { token: Some(token), .. } = &mut caller.principal {
             token.expires_unix_s = u64::MAX;
@@ -130,7 +126,7 @@ impl EtcdNode for EtcdHost {
         };
         let (client, _permit) = (client.map_err(to_status)?, admitted.permit);
         let (core, access) = (self.core.clone(), self.access.clone());
-        Ok(Arc::new(AdmittedEtcdCall { core, access, caller, path, rule, client, _permit }))
+        Ok(Arc::new(AdmittedEtcdCall { core, access, caller, path, rule, client, _permit, _window: window }))
     }
 
     async fn client(&self) -> Result<Client> {
@@ -167,6 +163,7 @@ struct AdmittedEtcdCall {
     rule: RouteRule,
     client: Client,
     _permit: Option<QuotaPermit>,
+    _window: Option<StreamWindow>,
 }
 
 impl AdmittedEtcdCall {

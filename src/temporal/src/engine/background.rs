@@ -20,7 +20,8 @@ const TAKEOVER_RETRY_PAUSE: Duration = Duration::from_millis(200);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
 impl WorkflowEngine {
-    /// Takes over the shard's workflows, and drives them until the engine is stopped.
+    /// Takes over the shard's workflows, and drives them until the engine is stopped. The engine stops itself if it has
+    /// fallen too far behind the changes of its shard. A new engine must then take over.
     pub async fn run(self: Arc<Self>) {
         let take_over = async {
             while let Err(error) = self.take_over().await {
@@ -31,14 +32,20 @@ impl WorkflowEngine {
         let work = async {
             // Fails only if the engine has been dropped.
             let _ = self.is_ready.subscribe().wait_for(|is_ready| *is_ready).await;
-            tokio::join!(
-                self.run_timers(),
-                self.run_matching(),
-                self.receive_changes(),
-                self.run_sweeps(),
-                Box::pin(self.run_records()),
-                Box::pin(self.run_retention())
-            );
+            let endless = async {
+                tokio::join!(
+                    self.run_timers(),
+                    self.run_matching(),
+                    self.run_sweeps(),
+                    Box::pin(self.run_retention())
+                )
+            };
+            tokio::select! {
+                () = self.receive_changes() => {}
+                () = Box::pin(self.run_records()) => {}
+                _ = endless => {}
+            }
+            self.stop();
         };
         self.stopping.run_until_cancelled(async { tokio::join!(take_over, work) }).await;
     }

@@ -2,14 +2,15 @@
 //!
 //! The position of a run or a schedule in its list is the part of its key after the namespace.
 
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes};
 use prost::Message;
-use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::state::WorkflowEngine;
 use crate::calls::{CountProgress, ListKind, ListScan};
+use kvorum_memory::{CallMemory, FairTurns};
 use kvorum_runtime::ComputeTurns;
 use kvorum_types::codec::keyspace::{WORKFLOW_BATCH, WORKFLOW_LISTING, WORKFLOW_SCHEDULE};
 use kvorum_types::{Error, KeyRange, Record, Result, Timestamp, codec};
@@ -35,11 +36,7 @@ const MAX_CALL_TIME: Duration = Duration::from_secs(1);
 /// A query can have thousands of conditions, and the entry of a schedule needs a search for its next times.
 static EVALUATIONS: ComputeTurns = ComputeTurns::new();
 /// Limits the lists and counts that a node reads at a time. Each holds a page of rows and a page of entries.
-static SCANS: Semaphore = Semaphore::const_new(4);
-
-async fn begin_scan() -> Result<SemaphorePermit<'static>> {
-    SCANS.acquire().await.map_err(|_| Error::unavailable("the node is stopping"))
-}
+static SCANS: LazyLock<FairTurns> = LazyLock::new(|| FairTurns::new(4));
 
 /// Calls `visit` for each row, until it returns false. Returns whether it has always returned true. If `is_slow` is
 /// true, even a single row may take long.
@@ -76,7 +73,7 @@ pub fn decode_listing(row: &[u8]) -> Result<WorkflowExecutionInfo> {
 
 impl WorkflowEngine {
     pub(super) async fn list(&self, first_partition: u8, scan: &ListScan) -> ApiResult<ListPage> {
-        let _permit = begin_scan().await?;
+        let _turn = SCANS.acquire(&CallMemory::current()).await;
         let (at, mut page) = (self.store.now().await?, ListPage::new(scan.max_entries));
         let (namespace, until) = (&scan.namespace.name, Instant::now() + MAX_CALL_TIME);
         match scan.kind {
@@ -168,7 +165,7 @@ impl WorkflowEngine {
 
     /// Counts matching runs. `scan.after` only applies to the first partition.
     pub(super) async fn count_runs(&self, first_partition: u8, scan: &ListScan) -> ApiResult<CountProgress> {
-        let _permit = begin_scan().await?;
+        let _turn = SCANS.acquire(&CallMemory::current()).await;
         let (query, at) = (ListQuery::for_runs(&scan.query, &scan.namespace)?, self.store.now().await?);
         let prefix_bytes = namespace_prefix(0, WORKFLOW_LISTING, &scan.namespace.name).len();
         let (mut counts, mut rows_read) = (RunCounts::default(), 0);

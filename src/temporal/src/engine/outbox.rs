@@ -1,16 +1,23 @@
 //! Delivers the messages of a workflow to other workflows.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use futures::future::join_all;
 
 use super::state::{WorkflowEngine, workflow_id};
 use crate::calls::WorkflowCall;
+use kvorum_memory::REQUEST_COPIES;
+use kvorum_runtime::WorkKind;
+use kvorum_types::codec;
 use kvorum_workflow::machine::{MessageKey, MessageReceipt, OutboxMessage, Workflow};
 use kvorum_workflow::{ApiError, ApiResult, ObjectName};
 
 /// The maximum number of messages of one workflow that are in transit.
 const BATCH_MESSAGES: usize = 32;
+/// The memory for the delivery of a message, in addition to its data.
+const DELIVERY_BYTES: usize = 8 * 1024;
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 pub type MessageBatch = Vec<(MessageKey, OutboxMessage)>;
 
@@ -19,31 +26,27 @@ pub fn next_batch(workflow: &Workflow) -> MessageBatch {
 }
 
 impl WorkflowEngine {
-    /// Delivers `batch` and all later messages in the background, unless this is in progress already.
+    /// Delivers `batch` in the background, unless a delivery is in progress already. The workflow's timer then starts the
+    /// next batch.
     pub(super) fn deliver_outbox(&self, name: ObjectName, batch: MessageBatch) {
         let id = workflow_id(&name);
         if batch.is_empty() || !self.delivering.lock().insert(id.clone()) {
             return;
         }
         self.spawn(|engine| async move {
-            let mut batch = batch;
-            while !batch.is_empty() && !engine.stopping.is_cancelled() {
-                match engine.deliver_batch(&name, &batch).await {
-                    Ok(next) => batch = next,
-                    Err(error) => {
-                        tracing::debug!(%error, workflow = name.id, "can't deliver a message to another workflow; retrying");
-                        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
-                    }
-                }
+            if let Err(error) = engine.deliver_batch(&name, batch).await {
+                tracing::debug!(%error, workflow = name.id, "can't deliver a message to another workflow; retrying");
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
             engine.delivering.lock().remove(&id);
-            // A message may have been added while the workflow was still in `delivering`.
             engine.timers.set_at_most(&id, 0);
         });
     }
 
-    /// Returns the next batch. Fails if no message was delivered.
-    async fn deliver_batch(&self, name: &ObjectName, batch: &MessageBatch) -> ApiResult<MessageBatch> {
+    /// Fails if no message was delivered.
+    async fn deliver_batch(&self, name: &ObjectName, batch: MessageBatch) -> ApiResult<()> {
+        let (mut memory, batch) = (self.caches.work_memory(WorkKind::Coordination), &batch);
+        memory.add(REQUEST_COPIES * codec::encode(batch).len() + DELIVERY_BYTES * batch.len())?;
         let mut by_receiver: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
         batch
             .iter()
@@ -63,9 +66,9 @@ impl WorkflowEngine {
             receipts
                 .iter()
                 .for_each(|(index, receipt)| transition.confirm(batch[*index].0, &batch[*index].1, receipt));
-            Ok(next_batch(transition.workflow()))
+            Ok(())
         });
-        Ok(confirmed.await?.0)
+        confirmed.await.map(drop)
     }
 
     /// Delivers messages to one workflow, up to the first one that has to be retried.

@@ -66,6 +66,7 @@ impl WorkflowEngine {
                     return Ok(if first.is_some() { first } else { polled.tasks.recv().await });
                 }
                 PollResult::Empty => return Ok(None),
+                PollResult::Refused(error) => return Err(error.into()),
                 PollResult::Full => {
                     let message = format!("too many polls are waiting on the queue {:?}", poll.queue.name);
                     return Err(ApiError::new(ApiCode::ResourceExhausted, message));

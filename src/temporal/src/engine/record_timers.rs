@@ -38,7 +38,10 @@ impl WorkflowEngine {
                 sleep(Duration::from_millis(RETRY_DELAY_MS)).await;
             }
         };
-        tokio::join!(changes, take_over, self.run_record_timers());
+        tokio::select! {
+            () = changes => {}
+            _ = async { tokio::join!(take_over, self.run_record_timers()) } => {}
+        }
     }
 
     async fn wake_all_records(&self) -> Result<()> {

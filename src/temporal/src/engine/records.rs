@@ -8,8 +8,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::state::{WorkflowEngine, object_id};
+use kvorum_runtime::{WorkKind, WorkMemory};
 use kvorum_types::{ReadAt, Timestamp, TxnWrite, codec};
 use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName};
+
+/// The work on a record has it in memory this many times: as it was read, decoded, in a request, and in a new row.
+const RECORD_COPIES: usize = 6;
 
 pub struct LoadedRecord<T> {
     /// `None` if the row doesn't exist, or is to be deleted.
@@ -18,6 +22,7 @@ pub struct LoadedRecord<T> {
     /// The contents of the row at `as_of`.
     stored: Option<Bytes>,
     as_of: Timestamp,
+    _memory: WorkMemory,
 }
 
 pub fn encode(reply: &impl Serialize) -> Bytes {
@@ -26,11 +31,19 @@ pub fn encode(reply: &impl Serialize) -> Bytes {
 
 impl WorkflowEngine {
     pub(super) async fn load_record<T: DeserializeOwned>(&self, key: Bytes) -> ApiResult<LoadedRecord<T>> {
-        let (as_of, rows) = self.store.read(std::slice::from_ref(&key), ReadAt::Latest).await?;
+        let mut memory = self.caches.work_memory(WorkKind::Coordination);
+        let (as_of, stored) = loop {
+            let (as_of, rows) = self.store.read(std::slice::from_ref(&key), ReadAt::Latest).await?;
+            let stored = rows.into_iter().flatten().next().map(|row| row.value);
+            let Err(error) = memory.add(RECORD_COPIES * stored.as_ref().map_or(0, Bytes::len)) else {
+                break (as_of, stored);
+            };
+            drop(stored);
+            memory.wait_after(error).await?;
+        };
         self.note_time(as_of);
-        let stored = rows.into_iter().flatten().next().map(|row| row.value);
         let value = stored.as_ref().map(|row| codec::decode(row, "a schedule, batch operation or namespace"));
-        Ok(LoadedRecord { value: value.transpose()?, key, stored, as_of })
+        Ok(LoadedRecord { value: value.transpose()?, key, stored, as_of, _memory: memory })
     }
 
     /// Writes a record if it has changed. If another writer was faster, fails with `Unavailable`, so that the

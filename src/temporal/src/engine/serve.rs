@@ -50,18 +50,21 @@ impl WorkflowEngine {
         let (cancelled, (sender, reply)) = (self.stopping.child_token(), oneshot::channel());
         let _cancel_on_drop = cancelled.clone().drop_guard();
         // In a task of its own, a transition completes even if the caller disconnects. Only waits are cancelled.
-        self.spawn(|engine| async move {
-            let mut is_ready = engine.is_ready.subscribe();
-            let reply = match cancelled
-                .run_until_cancelled(is_ready.wait_for(|is_ready| *is_ready))
-                .await
-                .map(drop)
-            {
-                Some(()) => engine.serve_call(call, &cancelled).await,
-                None => Err(stopped()),
-            };
-            // The caller may have disconnected.
-            let _ = sender.send(reply);
+        // The request's memory stays reserved until then.
+        self.spawn(|engine| {
+            kvorum_memory::inherit(async move {
+                let mut is_ready = engine.is_ready.subscribe();
+                let reply = match cancelled
+                    .run_until_cancelled(is_ready.wait_for(|is_ready| *is_ready))
+                    .await
+                    .map(drop)
+                {
+                    Some(()) => engine.serve_call(call, &cancelled).await,
+                    None => Err(stopped()),
+                };
+                // The caller may have disconnected.
+                let _ = sender.send(reply);
+            })
         });
         let reply = match reply.await.map_err(|_| Error::undetermined("the workflow engine has failed"))? {
             Err(error) if error.code == ApiCode::Unavailable => {

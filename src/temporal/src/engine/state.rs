@@ -72,7 +72,7 @@ pub struct WorkflowMemory {
     /// The sizes of the parts. The head has the empty key.
     row_bytes: HashMap<Bytes, usize>,
     size_bytes: usize,
-    ticket: CacheTicket,
+    pub ticket: CacheTicket,
 }
 
 impl WorkflowMemory {

@@ -21,8 +21,9 @@ use super::state::{CachedWorkflow, WorkflowEngine, WorkflowMemory, is_head, work
 use super::waiters::ChangeNotice;
 use super::workers::{is_sticky, queue_key};
 use crate::calls::{DispatchedTask, QueueKind};
-use kvorum_runtime::{Poller, ReadyTask};
-use kvorum_types::{ReadAt, Result, Timestamp, TxnWrite};
+use kvorum_memory::REQUEST_COPIES;
+use kvorum_runtime::{Poller, ReadyTask, WorkKind, WorkMemory};
+use kvorum_types::{ReadAt, Result, TxnWrite};
 use kvorum_workflow::api::history::HistoryEvent;
 use kvorum_workflow::machine::{
     Workflow, WorkflowChange, WorkflowHead, WorkflowTaskId, WorkflowTransition, head_keys,
@@ -278,37 +279,43 @@ impl WorkflowEngine {
     }
 
     pub(super) async fn load(&self, name: &ObjectName, at: ReadAt) -> Result<CachedWorkflow> {
+        let mut loaded = self.caches.work_memory(WorkKind::Transition);
+        loop {
+            match self.read_workflow(name, at, &mut loaded).await {
+                Ok(mut cached) => {
+                    cached.memory.ticket = self.caches.ticket(Some(loaded));
+                    return Ok(cached);
+                }
+                Err(error) => loaded.wait_after(error).await?,
+            }
+        }
+    }
+
+    async fn read_workflow(
+        &self,
+        name: &ObjectName,
+        at: ReadAt,
+        loaded: &mut WorkMemory,
+    ) -> Result<CachedWorkflow> {
         let checked_at = Instant::now();
         let (as_of, heads) = self.store.read(&head_keys(name), at).await?;
         let (head, mut workflow) = (heads.into_iter().flatten().next(), Workflow::new(name.clone()));
-        let mut memory = WorkflowMemory::new(self.caches.ticket());
+        let (mut memory, mut parts) = (WorkflowMemory::new(self.caches.ticket(None)), None);
         if let Some(head) = &head {
+            loaded.add(REQUEST_COPIES * head.value.len())?;
             memory.set_row(&[], Some(&head.value));
             workflow.head = WorkflowHead::decode(&head.value)?;
-            self.load_parts(&mut workflow, &mut memory, as_of).await?;
+            parts = Some(workflow.parts_range());
         }
-        Ok(CachedWorkflow {
-            workflow,
-            stored_ts: head.map(|head| head.commit_ts),
-            as_of,
-            checked_at,
-            recent: Vec::new(),
-            memory,
-        })
-    }
-
-    async fn load_parts(
-        &self,
-        workflow: &mut Workflow,
-        memory: &mut WorkflowMemory,
-        at: Timestamp,
-    ) -> Result<()> {
-        let mut range = Some(workflow.parts_range());
-        while let Some(rows) = self.next_page(&mut range, at, 1_000).await? {
-            rows.iter().for_each(|(key, row)| memory.set_row(key, Some(&row.value)));
-            rows.iter().try_for_each(|(key, row)| workflow.load_part(key, &row.value))?;
+        while let Some(rows) = self.next_page(&mut parts, as_of, 1_000).await? {
+            for (key, row) in rows {
+                loaded.add(REQUEST_COPIES * (key.len() + row.value.len()))?;
+                memory.set_row(&key, Some(&row.value));
+                workflow.load_part(&key, &row.value)?;
+            }
         }
-        Ok(())
+        let stored_ts = head.map(|head| head.commit_ts);
+        Ok(CachedWorkflow { workflow, stored_ts, as_of, checked_at, recent: Vec::new(), memory })
     }
 
     /// Adds the required events to a started task, and sends it to its worker. If this fails, the task becomes ready

@@ -129,7 +129,8 @@ impl SagaEngine {
         self.end_waiters.lock().clear();
     }
 
-    /// Takes over the shard's sagas and processes them until the engine is stopped.
+    /// Takes over the shard's sagas and processes them until the engine is stopped. Also returns if the engine
+    /// has fallen too far behind the changes of its shard. A new engine must then take over.
     pub async fn run(self: Arc<Self>) {
         let stopping = self.stopping.clone();
         let all = async {
@@ -137,12 +138,18 @@ impl SagaEngine {
             let subscribe =
                 || self.replica.group().replica().subscribe_to_keys(kvorum_core::saga::is_engine_input);
             let changes = restore::subscribe_when_finished(&self.client, subscribe).await;
-            while let Err(error) = self.take_over().await {
-                let shard = self.replica.group().id();
-                tracing::warn!(%shard, %error, "can't take over the shard's sagas yet; retrying");
-                sleep(TAKEOVER_RETRY_PAUSE).await;
+            let work = async {
+                while let Err(error) = self.take_over().await {
+                    let shard = self.replica.group().id();
+                    tracing::warn!(%shard, %error, "can't take over the shard's sagas yet; retrying");
+                    sleep(TAKEOVER_RETRY_PAUSE).await;
+                }
+                tokio::join!(self.run_timers(), self.run_matching());
+            };
+            tokio::select! {
+                () = self.receive_changes(changes) => {}
+                () = work => {}
             }
-            tokio::join!(self.run_timers(), self.receive_changes(changes), self.run_matching());
         };
         tokio::select! {
             () = stopping.cancelled() => {}
@@ -217,7 +224,7 @@ impl SagaEngine {
 
     /// Processes changes that this engine did not make. They come from users' transactions, and from the
     /// engine on the previous leader, whose last transitions may be committed after the takeover.
-    async fn receive_changes(&self, mut changes: mpsc::UnboundedReceiver<KeyChange>) {
+    async fn receive_changes(&self, mut changes: mpsc::Receiver<KeyChange>) {
         while let Some(KeyChange { key, is_deleted }) = changes.recv().await {
             match id_from_key(&key) {
                 Ok(id) if is_open_key(&key) && self.own_writes.arrived(&id) => {}
@@ -338,7 +345,7 @@ impl SagaEngine {
     ///
     /// # Errors
     ///
-    /// `Unavailable` if too many workers wait on the queue. `Invalid` if the worker's name is too long.
+    /// `Unavailable` if too many workers wait on the queue, or if the caller has no memory for a task. `Invalid` if the worker's name is too long.
     pub async fn poll_tasks(&self, request: &v1::SagaPoll, deadline: Instant) -> Result<v1::SagaTasks> {
         let until = deadline.min(Instant::now() + Duration::from_millis(request.wait_ms));
         super::check_worker(&request.worker)?;
@@ -375,6 +382,7 @@ impl SagaEngine {
                     return Ok(v1::SagaTasks { tasks, has_tasks: false });
                 }
                 PollResult::Empty => return Ok(v1::SagaTasks::default()),
+                PollResult::Refused(error) => return Err(error),
                 PollResult::Full => {
                     return Err(Error::overloaded(format!(
                         "too many workers are waiting on queue {}; let each worker request more tasks at \
@@ -397,14 +405,14 @@ impl SagaEngine {
         deadline: Instant,
     ) -> Vec<v1::SagaTask> {
         let (Some(engine), (send, handed)) = (self.shared(), oneshot::channel()) else { return Vec::new() };
-        task::spawn(async move {
+        task::spawn(kvorum_memory::inherit(async move {
             let tasks = engine.dispatch_each(&waiting, &worker, deadline).await;
             if let Err(tasks) = send.send(tasks) {
                 for task in tasks {
                     engine.return_task(&task).await;
                 }
             }
-        });
+        }));
         handed.await.unwrap_or_default()
     }
 

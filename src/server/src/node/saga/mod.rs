@@ -139,16 +139,17 @@ pub async fn serve(
                 what => engine_request(what)?,
             };
             // Run the request in a separate Tokio task, so that it completes even if the caller disconnects.
-            // Otherwise, workers might not receive the saga tasks that the request dispatches to them.
+            // Otherwise, workers might not receive the saga tasks that the request dispatches to them. The request's memory
+            // stays reserved until then.
             let (sender, reply) = oneshot::channel();
-            task::spawn(async move {
+            task::spawn(kvorum_memory::inherit(async move {
                 let reply = run_request(&engine, event, deadline).await;
                 if let Err(Ok(Reply::Update(v1::SagaUpdateReply { next_task: Some(task), .. }))) =
                     sender.send(reply)
                 {
                     engine.spawn_return(task);
                 }
-            });
+            }));
             reply.await.map_err(|_| Error::undetermined("the saga engine failed"))??
         }
     };

@@ -20,9 +20,11 @@ use kvorum_core::saga::{
     Definition, OutboxEntry, ParentSaga, SagaEvent, SagaMessage, SagaOutcome, SagaState, StepKind, TaskRef,
     TaskToken, check_id, child_id,
 };
+use kvorum_memory::REQUEST_COPIES;
 use kvorum_raft::task;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_request::What;
+use kvorum_runtime::WorkKind;
 use kvorum_types::{Error, ErrorKind, Result};
 
 /// The properties of a saga that are needed to deliver its messages.
@@ -54,6 +56,14 @@ impl OutboxContext {
             messages: state.outbox.clone(),
         }
     }
+
+    /// Estimates the memory for this value, and for one request at a time.
+    fn memory_bytes(&self) -> usize {
+        const DELIVERY_BYTES: usize = 8 * 1024;
+        const ENTRY_BYTES: usize = 256;
+        let entries = self.messages.len() + self.children.len();
+        DELIVERY_BYTES + ENTRY_BYTES * entries + REQUEST_COPIES * (self.input.len() + self.output.len())
+    }
 }
 
 fn children_of(definition: &Definition, state: &SagaState) -> Vec<(TaskRef, String, u32)> {
@@ -78,7 +88,11 @@ impl SagaEngine {
         }
         let sender = OutboxContext::new(id, now);
         task::spawn(async move {
-            let delivered = engine.deliver_all(&sender).await;
+            let mut memory = engine.caches.work_memory(WorkKind::Coordination);
+            let delivered = match memory.add(sender.memory_bytes()) {
+                Ok(()) => engine.deliver_all(&sender).await,
+                refused => refused,
+            };
             engine.delivering.lock().remove(&sender.id);
             match delivered {
                 // More messages may have been added in the meantime, so process the saga again at once.

@@ -14,11 +14,12 @@ use tokio::time::Instant;
 
 use super::engine::{SagaEngine, TRANSITION_TIMEOUT};
 use kvorum_core::saga::{OverlapPolicy, Schedule, ScheduleSpec, ScheduledRun, check_name};
+use kvorum_memory::REQUEST_COPIES;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_request::What;
-use kvorum_runtime::ComputeTurns;
+use kvorum_runtime::{ComputeTurns, WorkKind, WorkMemory};
 use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{Error, ErrorKind, ReadAt, Result, TxnWrite, limits};
+use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp, TxnWrite, limits};
 
 /// The first character of the timer ids of schedules. The rest of the id is the schedule's name. A saga's
 /// timer has the saga's id, which can't contain control characters.
@@ -217,9 +218,29 @@ impl SagaEngine {
         self.run_due_schedule(name, deadline).await
     }
 
+    /// Reads a schedule. Also returns the timestamp of the read, and the memory for working on the schedule.
+    async fn read_schedule(
+        &self,
+        name: &str,
+        kind: WorkKind,
+        deadline: Instant,
+    ) -> Result<(Timestamp, Option<Schedule>, WorkMemory)> {
+        let mut memory = self.caches.work_memory(kind);
+        loop {
+            let (as_of, found) = self.rows.read(&[key_of(name)], ReadAt::Latest, deadline).await?;
+            let row = found.into_iter().flatten().next().map(|record| record.value);
+            match memory.add(REQUEST_COPIES * row.as_ref().map_or(0, Bytes::len)) {
+                Ok(()) => return Ok((as_of, row.as_deref().map(decode).transpose()?, memory)),
+                Err(error) => {
+                    drop(row);
+                    memory.wait_after(error).await?;
+                }
+            }
+        }
+    }
+
     async fn run_due_schedule(&self, name: &str, deadline: Instant) -> Result<()> {
-        let (_, found) = self.rows.read(&[key_of(name)], ReadAt::Latest, deadline).await?;
-        let found = found.into_iter().flatten().next().map(|record| decode(&record.value)).transpose()?;
+        let (_, found, _memory) = self.read_schedule(name, WorkKind::Coordination, deadline).await?;
         let Some(schedule) = found else { return Ok(()) };
         if !schedule.is_due(self.clock.now_ms()) {
             self.set_schedule_timer(name, Some(&schedule));
@@ -323,8 +344,7 @@ impl SagaEngine {
     ) -> Result<(bool, Option<Schedule>)> {
         let key = key_of(name);
         for _ in 0..MAX_CONFLICT_RETRIES {
-            let (as_of, found) = self.rows.read(std::slice::from_ref(&key), ReadAt::Latest, deadline).await?;
-            let old = found.into_iter().flatten().next().map(|record| decode(&record.value)).transpose()?;
+            let (as_of, old, _memory) = self.read_schedule(name, WorkKind::Transition, deadline).await?;
             let new = changer.search(deadline, || change(old.clone(), self.clock.now_ms())).await?;
             let write = match &new {
                 _ if new == old => None,

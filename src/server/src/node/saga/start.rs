@@ -99,7 +99,7 @@ impl SagaEngine {
                 checked_at: Instant::now(),
                 committed_steps: Vec::new(),
                 started_by_txn: false,
-                memory: Some(self.caches.ticket()),
+                memory: Some(self.caches.ticket(None)),
             };
             self.notify(id, &saga, transition.dispatched);
             *cached = Some(saga);

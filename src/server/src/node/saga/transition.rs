@@ -33,7 +33,7 @@ use kvorum_core::saga::{
     closed_key, committed_start_key, expires_ms, is_open_key, open_key, transition_reads, transition_writes,
 };
 use kvorum_rpc::v1;
-use kvorum_runtime::ReadyTask;
+use kvorum_runtime::{ReadyTask, WorkKind, WorkMemory};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp, TxnWrite};
 
@@ -43,6 +43,8 @@ const MAX_CACHE_AGE: Duration = Duration::from_secs(30);
 /// The maximum number of attempts to commit a transition. An attempt fails if another writer has changed the
 /// saga.
 pub(super) const MAX_CONFLICT_RETRIES: usize = 20;
+/// A transition has a stored row in memory this many times: as it was read, decoded, encoded again, and in the log entry.
+const STATE_COPIES: usize = 4;
 
 /// The reply to an event.
 #[derive(Debug, Default)]
@@ -435,6 +437,25 @@ impl SagaEngine {
         before: Option<&SagaState>,
         deadline: Instant,
     ) -> Result<Option<CachedSaga>> {
+        let mut memory = self.caches.work_memory(WorkKind::Transition);
+        loop {
+            match self.read_open(id, before, &mut memory, deadline).await {
+                Ok(saga) => {
+                    let memory = Some(self.caches.ticket(Some(memory)));
+                    return Ok(saga.map(|saga| CachedSaga { memory, ..saga }));
+                }
+                Err(error) => memory.wait_after(error).await?,
+            }
+        }
+    }
+
+    async fn read_open(
+        &self,
+        id: &str,
+        before: Option<&SagaState>,
+        memory: &mut WorkMemory,
+        deadline: Instant,
+    ) -> Result<Option<CachedSaga>> {
         let keys = [open_key(id), committed_start_key(id)];
         let checked_at = Instant::now();
         let (as_of, found) = self.rows.read(&keys, ReadAt::Latest, deadline).await?;
@@ -442,11 +463,13 @@ impl SagaEngine {
         let Some(record) = found.next().flatten() else { return Ok(None) };
         let started_by_txn = found.next().flatten().is_some();
         let (state, stored_ts) = (SagaState::decode(&record.value)?, record.commit_ts);
+        memory.add(STATE_COPIES * record.value.len() + state.payload_bytes() as usize)?;
         let definition = self.definition_of(&state).await?;
         let payloads = read_payloads(&self.rows, id, as_of, TRANSITION_TIMEOUT).await?;
         let mut committed_steps = Vec::new();
         let records = keyspace::saga_row_range(id, keyspace::SAGA_COMMITTED_STEP);
         for (key, record) in self.rows.all(&records, ReadAt::Snapshot(as_of), TRANSITION_TIMEOUT).await? {
+            memory.add(STATE_COPIES * record.value.len())?;
             committed_steps.push((key, decode_committed_step(&record.value)?));
         }
         let state = match before {
@@ -463,7 +486,7 @@ impl SagaEngine {
             checked_at,
             committed_steps,
             started_by_txn,
-            memory: Some(self.caches.ticket()),
+            memory: None,
         }))
     }
 

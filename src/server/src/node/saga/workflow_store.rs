@@ -6,13 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::restore;
 use crate::node::internal_rows::InternalRows;
 use crate::node::replica::Replica;
 use kvorum_client::Client;
+use kvorum_memory::{CallMemory, FairTurns};
 use kvorum_temporal::{ShardStore, StoredPage};
 use kvorum_types::{Direction, KeyRange, ReadAt, Record, Result, Timestamp, TxnWrite};
 
@@ -24,12 +24,12 @@ pub struct WorkflowStore {
     rows: InternalRows,
     client: Client,
     replica: Arc<Replica>,
-    pages: Semaphore,
+    pages: FairTurns,
 }
 
 impl WorkflowStore {
     pub fn new(rows: InternalRows, client: Client, replica: Arc<Replica>) -> Self {
-        Self { rows, client, replica, pages: Semaphore::new(MAX_CONCURRENT_PAGES) }
+        Self { rows, client, replica, pages: FairTurns::new(MAX_CONCURRENT_PAGES) }
     }
 }
 
@@ -44,8 +44,7 @@ impl ShardStore for WorkflowStore {
     }
 
     async fn page(&self, range: KeyRange, at: Timestamp, max_rows: usize) -> Result<StoredPage> {
-        // Can't fail: the semaphore is never closed.
-        let _turn = self.pages.acquire().await;
+        let _turn = self.pages.acquire(&CallMemory::current()).await;
         let page = self
             .rows
             .page(range, Direction::Forward, ReadAt::Snapshot(at), max_rows, Instant::now() + TIMEOUT)
