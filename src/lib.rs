@@ -43,20 +43,20 @@ pub use kvorum_server::testing;
 #[doc = include_str!("../README.md")]
 mod readme {}
 #[cfg(all(doctest, feature = "testing"))]
-#[doc = include_str!("../docs/GETTING_STARTED.md")]
+#[doc = include_str!("../docs/tutorials/getting-started.md")]
 mod getting_started {}
 #[cfg(all(doctest, feature = "testing"))]
-#[doc = include_str!("../docs/TRANSACTIONS.md")]
+#[doc = include_str!("../docs/guides/transactions.md")]
 mod transactions {}
 #[cfg(all(doctest, feature = "testing"))]
-#[doc = include_str!("../docs/CQRS.md")]
+#[doc = include_str!("../docs/guides/changelog.md")]
 mod cqrs {}
 #[cfg(all(doctest, feature = "testing"))]
-#[doc = include_str!("../docs/INDEXES.md")]
+#[doc = include_str!("../docs/guides/indexes.md")]
 mod indexes {}
 #[cfg(all(doctest, feature = "testing"))]
-#[doc = include_str!("../docs/SAGAS.md")]
+#[doc = include_str!("../docs/guides/sagas.md")]
 mod sagas {}
 #[cfg(all(doctest, feature = "testing"))]
-#[doc = include_str!("../docs/TEMPORAL.md")]
+#[doc = include_str!("../docs/guides/temporal.md")]
 mod temporal {}

@@ -1,4 +1,4 @@
-"""A workflow with one activity, written with Temporal's SDK. docs/TEMPORAL.md explains how to run it."""
+"""A workflow with one activity, written with Temporal's SDK. docs/guides/temporal.md explains how to run it."""
 
 import asyncio
 import os

@@ -13,12 +13,12 @@ use std::process::{Command, Stdio};
 use crate::support::share_machine;
 
 const README: &str = include_str!("../../README.md");
-const GUIDE: &str = include_str!("../../docs/GETTING_STARTED.md");
-const SECURITY: &str = include_str!("../../docs/SECURITY.md");
-const BACKUPS: &str = include_str!("../../docs/BACKUPS.md");
-const LEASES: &str = include_str!("../../docs/LEASES.md");
-const ETCD: &str = include_str!("../../docs/ETCD.md");
-const OPERATIONS: &str = include_str!("../../docs/OPERATIONS.md");
+const GUIDE: &str = include_str!("../../docs/tutorials/getting-started.md");
+const SECURITY: &str = include_str!("../../docs/guides/access.md");
+const BACKUPS: &str = include_str!("../../docs/guides/backups.md");
+const LEASES: &str = include_str!("../../docs/guides/leases.md");
+const ETCD: &str = include_str!("../../docs/guides/etcd.md");
+const OPERATIONS: &str = include_str!("../../docs/guides/operations.md");
 
 /// The test runs the commands between these two headings of "Operations". The other commands in this document
 /// need several machines.

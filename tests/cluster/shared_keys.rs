@@ -65,7 +65,7 @@ async fn transactions_that_add_to_one_counter_never_conflict() {
 
 /// Each transaction writes two keys in two shards. Two transactions can lock these keys in different orders.
 /// If each then waited for the other, there would be a deadlock. To prevent this, a transaction that may hold
-/// locks waits only for older transactions (rule R9 in `docs/ARCHITECTURE.md`).
+/// locks waits only for older transactions (rule R9 in `docs/architecture/rules.md`).
 #[tokio::test(flavor = "multi_thread")]
 async fn transactions_that_write_the_same_keys_all_commit() {
     const CLIENTS: u64 = 6;

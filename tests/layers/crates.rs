@@ -1,4 +1,4 @@
-//! Checks the dependencies of each crate against the table in `docs/ARCHITECTURE.md`.
+//! Checks the dependencies of each crate against the table in `docs/architecture/crates.md`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -66,7 +66,7 @@ pub(crate) fn crate_names() -> BTreeSet<String> {
 
 #[test]
 fn crates_depend_only_on_crates_above_them_in_the_table() {
-    let rows = table(&read("docs/ARCHITECTURE.md"), "Crate");
+    let rows = table(&read("docs/architecture/crates.md"), "Crate");
     let in_table: BTreeSet<String> = rows.iter().map(|row| row.name.clone()).collect();
     assert_eq!(in_table.len(), rows.len(), "a crate has two rows");
     let crates = crate_names();

@@ -1,4 +1,4 @@
-//! Checks the crates, modules and libraries that each source file uses. Two tables in `docs/ARCHITECTURE.md`
+//! Checks the crates, modules and libraries that each source file uses. Two tables in `docs/architecture/crates.md`
 //! list what each crate and module must not use.
 
 use crate::crates::{Row, table};
@@ -55,7 +55,7 @@ impl Rules {
 
 #[test]
 fn sources_use_nothing_that_their_rows_forbid() {
-    let rules = Rules::parse(&read("docs/ARCHITECTURE.md"));
+    let rules = Rules::parse(&read("docs/architecture/crates.md"));
     assert!(!rules.modules.is_empty(), "there is no table of modules");
     for row in &rules.modules {
         let path = format!("src/{}", row.name.replacen("::", "/src/", 1).replace("::", "/"));

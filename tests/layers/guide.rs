@@ -1,4 +1,4 @@
-//! Checks the table "Where to change what" in `docs/ARCHITECTURE.md`, which leads newcomers to the right
+//! Checks the table "Where to change what" in `docs/architecture/recipes.md`, which leads newcomers to the right
 //! files.
 
 use std::collections::BTreeSet;
@@ -14,7 +14,7 @@ const MAX_FILES: usize = 15;
 
 #[test]
 fn the_guide_to_changes_names_few_existing_files() {
-    let text = read("docs/ARCHITECTURE.md");
+    let text = read("docs/architecture/recipes.md");
     let rows = text.lines().skip_while(|line| !line.starts_with("| Change | Files |")).skip(2);
     let rows: Vec<&str> = rows.take_while(|line| line.starts_with('|')).collect();
     assert!(rows.len() >= MIN_CHANGES, "expected at least {MIN_CHANGES} changes, but found {}", rows.len());

@@ -94,7 +94,7 @@ fn parse(text: &str) -> Table {
 fn crates_reach_only_permitted_libraries() {
     let manifest = |name: String| (name.clone(), parse(&read(&format!("src/{name}/Cargo.toml"))));
     let manifests: Manifests = crate_names().into_iter().map(manifest).collect();
-    let mut found = violations(&table(&read("docs/ARCHITECTURE.md"), "Crate"), &manifests);
+    let mut found = violations(&table(&read("docs/architecture/crates.md"), "Crate"), &manifests);
     found.extend(renamed(&parse(&read("Cargo.toml")).into()));
     found.extend(manifests.into_values().flat_map(|manifest| renamed(&manifest.into())));
     assert_none(&found);

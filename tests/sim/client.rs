@@ -193,7 +193,7 @@ impl SimClient {
             return self.read_next(sim);
         }
         // This read of the latest state has found a lock. It continues at the new timestamp (rule R3 in
-        // docs/ARCHITECTURE.md).
+        // docs/architecture/rules.md).
         if let Some(reading) = &mut self.reading {
             reading.at = ts;
             self.send_read(sim);

@@ -1,5 +1,5 @@
 //! The newest timestamp that the client has received. Every request id consists of this timestamp, a counter
-//! and random bits (rule R8 in docs/ARCHITECTURE.md).
+//! and random bits (rule R8 in docs/architecture/rules.md).
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;

@@ -258,7 +258,7 @@ impl MultiGet<'_> {
         let shared = &self.client.shared;
         let groups = shared.group_by_shard(self.keys, &left);
         // A read of the latest values in several shards needs one timestamp for all shards (rule R2 in
-        // docs/ARCHITECTURE.md).
+        // docs/architecture/rules.md).
         if groups.len() > 1 && self.at == ReadAt::Latest {
             self.at = ReadAt::Snapshot(Timestamp(shared.timestamp(self.until).await?));
         }

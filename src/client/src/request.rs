@@ -97,7 +97,7 @@ impl Client {
     }
 
     /// Sends a write. All attempts have the same id, so the write takes effect at most once (rule R8 in
-    /// docs/ARCHITECTURE.md).
+    /// docs/architecture/rules.md).
     pub(super) async fn send_write(
         &self,
         destination: Destination<'_>,

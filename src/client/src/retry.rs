@@ -78,7 +78,7 @@ impl Attempts {
 
     /// Creates the state of a write whose id was chosen by the caller. The id is never renewed, because the
     /// caller may have sent the write before this call. With a new id, the write could take effect a second
-    /// time (rule R8 in docs/ARCHITECTURE.md).
+    /// time (rule R8 in docs/architecture/rules.md).
     pub(super) fn with_external_id() -> Self {
         Self { renewals: MAX_RENEWALS, ..Self::new(true) }
     }

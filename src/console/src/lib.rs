@@ -1,4 +1,4 @@
-//! The web console, and the HTTP API from which it gets its data. docs/CONSOLE.md describes both.
+//! The web console, and the HTTP API from which it gets its data. docs/guides/console.md describes both.
 //!
 //! ```text
 //! origin      rejects requests that another website has made the browser send

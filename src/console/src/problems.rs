@@ -22,15 +22,15 @@ const MAX_CONSUMER_LAG_MS: u64 = 30 * 60 * 1000;
 const MAX_INDEX_LAG_MS: u64 = 5 * 60 * 1000;
 const MAX_PAUSED_SAGAS: usize = 100;
 
-const HEALTH_CHECKS: &str = "docs/OPERATIONS.md#health-checks";
-const REPLACE_NODE: &str = "docs/OPERATIONS.md#replace-a-node";
-const CAPACITY: &str = "docs/OPERATIONS.md#capacity";
-const SHARDS: &str = "docs/OPERATIONS.md#shards";
-const CONSUMERS: &str = "docs/OPERATIONS.md#consumers";
-const OVERLOAD: &str = "docs/SECURITY.md#quotas-and-overload";
-const BAD_ROWS: &str = "docs/INDEXES.md#rows-that-cant-be-indexed";
-const INDEX_LAG: &str = "docs/INDEXES.md#freshness";
-const SAGA_OPERATIONS: &str = "docs/SAGAS.md#operations-on-sagas";
+const HEALTH_CHECKS: &str = "docs/guides/monitoring.md#health-checks";
+const REPLACE_NODE: &str = "docs/guides/operations.md#replace-a-node";
+const CAPACITY: &str = "docs/guides/operations.md#capacity";
+const SHARDS: &str = "docs/guides/operations.md#shards";
+const CONSUMERS: &str = "docs/guides/retention.md#consumers";
+const OVERLOAD: &str = "docs/guides/access.md#quotas-and-overload";
+const BAD_ROWS: &str = "docs/guides/indexes.md#rows-that-cant-be-indexed";
+const INDEX_LAG: &str = "docs/guides/indexes.md#freshness";
+const SAGA_OPERATIONS: &str = "docs/guides/sagas.md#operations-on-sagas";
 
 #[derive(Serialize, Debug)]
 pub struct ConsoleProblem {

@@ -232,7 +232,7 @@ impl Group {
     /// are visible. The call also waits for the entries that the core has published as committed. The core
     /// publishes them with a short delay, so a follower may already show a committed write that a read on the
     /// leader would still miss. To prevent this, the caller of this method must wait for its own in-flight
-    /// batches that touch the same keys (rule R1 in docs/ARCHITECTURE.md).
+    /// batches that touch the same keys (rule R1 in docs/architecture/rules.md).
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! Temporal's gRPC API, and the engine that runs its workflows. docs/TEMPORAL.md describes the behaviour.
+//! Temporal's gRPC API, and the engine that runs its workflows. docs/guides/temporal.md describes the behaviour.
 //!
 //! ```text
 //! any node                    http -> methods -> service     authenticates, validates, and finds the shard

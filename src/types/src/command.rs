@@ -11,7 +11,7 @@ use super::{
 };
 
 /// The id of a request. Commands with the same id take effect only once, so a request can be retried (rule R8
-/// in docs/ARCHITECTURE.md).
+/// in docs/architecture/rules.md).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RequestId {
     /// The newest oracle timestamp that the client had received when it created the id. It never comes from

@@ -1,7 +1,7 @@
 //! The commands of the commit protocol, and their outcomes.
 //!
 //! A transaction is identified by the request id of its commit, so a retried commit is recognised as the same
-//! transaction (rules R7 and R8 in docs/ARCHITECTURE.md). The `seen_ts` of this id is the start timestamp of
+//! transaction (rules R7 and R8 in docs/architecture/rules.md). The `seen_ts` of this id is the start timestamp of
 //! the transaction. All effects of the transaction have later timestamps. All keys are internal keys, which
 //! start with a keyspace byte.
 

@@ -59,7 +59,7 @@ impl ApiError {
     pub fn unimplemented(what: &str) -> Self {
         Self::new(
             ApiCode::Unimplemented,
-            format!("kvorum does not support {what}; docs/TEMPORAL.md lists what it supports"),
+            format!("kvorum does not support {what}; docs/guides/temporal.md lists what it supports"),
         )
     }
 

@@ -1,6 +1,6 @@
 //! Temporal's workflows and schedules as pure state machines: no clock, no randomness, no I/O.
 //!
-//! docs/TEMPORAL.md describes the behaviour. The texts of errors are Temporal's, because programs match them.
+//! docs/guides/temporal.md describes the behaviour. The texts of errors are Temporal's, because programs match them.
 
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 

@@ -244,7 +244,7 @@ async fn the_rust_client_works() {
     client.resign(Some(ResignOptions::new().with_leader(leader))).await.expect("resigned");
 }
 
-/// The recipe in docs/ETCD.md. The workload `etcd` of the Jepsen tests runs it with pauses and partitions.
+/// The recipe in docs/guides/etcd.md. The workload `etcd` of the Jepsen tests runs it with pauses and partitions.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_fencing_token_of_a_former_holder_is_rejected() {
     let cluster = super::start(3, &[]).await;

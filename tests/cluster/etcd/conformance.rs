@@ -3,7 +3,7 @@
 //! A step is `METHOD REQUEST => EXPECTED`. Messages are in YAML, with text in place of bytes. The response must have
 //! the fields of `EXPECTED`, or the call must fail with the given code and text. `*` at the end of the text matches
 //! anything. If kvorum differs from etcd, the next line contains kvorum's result, and names the row of the table of
-//! differences in docs/ETCD.md.
+//! differences in docs/guides/etcd.md.
 //!
 //! | Notation | Meaning |
 //! | --- | --- |
@@ -35,7 +35,7 @@ use crate::security::RawCodec;
 use crate::support::PATIENCE;
 
 const CASES: &str = include_str!("conformance.txt");
-const DOCUMENT: &str = include_str!("../../../docs/ETCD.md");
+const DOCUMENT: &str = include_str!("../../../docs/guides/etcd.md");
 
 /// The state of a case.
 struct CaseRun {
@@ -277,7 +277,7 @@ async fn run_cases(addresses: &[&str], is_kvorum: bool) {
                 let row = row.split('"').nth(1).expect("the name of a difference");
                 assert!(
                     DOCUMENT.contains(&format!("\n| {row} |")),
-                    "docs/ETCD.md doesn't list the difference {row}"
+                    "docs/guides/etcd.md doesn't list the difference {row}"
                 );
                 expected = if is_kvorum { own } else { expected };
             }

@@ -45,7 +45,7 @@ async fn commands_per_saga(cluster: &Cluster, client: &Client, name: &str, prefi
     (after - before).saturating_sub(idle) as f64 / SAGAS as f64
 }
 
-/// Checks the numbers in docs/SAGAS.md: one command starts a saga. For each step, one command ends the step
+/// Checks the numbers in docs/guides/sagas.md: one command starts a saga. For each step, one command ends the step
 /// and dispatches the next one to the same worker. The first step needs another command if no worker is
 /// waiting. A transaction step also needs the commands of its transaction.
 #[tokio::test(flavor = "multi_thread")]

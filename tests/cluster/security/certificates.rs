@@ -98,7 +98,7 @@ async fn clients_learn_why_they_cannot_connect() {
     }
 }
 
-/// Replaces the CA and all certificates, in the steps that docs/SECURITY.md describes.
+/// Replaces the CA and all certificates, in the steps that docs/guides/access.md describes.
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_and_the_ca_rotate_under_load_without_a_failed_request() {
     let cluster = SecureCluster::start(3, 2).await;

@@ -1,4 +1,4 @@
-//! docs/TEMPORAL.md must state correctly for each call of Temporal's API whether kvorum supports it.
+//! docs/guides/temporal.md must state correctly for each call of Temporal's API whether kvorum supports it.
 
 use kvorum_temporal::{METHODS, api};
 use prost_reflect::{DescriptorPool, MethodDescriptor};
@@ -22,7 +22,7 @@ pub fn all_calls() -> Vec<(String, MethodDescriptor)> {
 #[test]
 fn the_documentation_lists_every_call_with_its_state() {
     let (_, table) =
-        include_str!("../../../docs/TEMPORAL.md").split_once("\n## All calls").expect("the section");
+        include_str!("../../../docs/guides/temporal.md").split_once("\n## All calls").expect("the section");
     let (supported, unsupported) = table.split_once("\n### Not supported").expect("the subsection");
     let is_misplaced = |(path, method): &(String, MethodDescriptor)| {
         let listed = [supported, unsupported].map(|text| text.contains(&format!("`{}`", method.name())));

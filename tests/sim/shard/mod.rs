@@ -137,7 +137,7 @@ pub struct SimShard {
     term: u64,
     waiting: Vec<QueuedCommand>,
     /// The commands that wait until a transaction has released its locks, with the id of this transaction
-    /// (rule R9 in docs/ARCHITECTURE.md).
+    /// (rule R9 in docs/architecture/rules.md).
     blocked: Vec<(TxnId, QueuedCommand)>,
     batches: VecDeque<SequencerBatch>,
     /// The batches of former leaders. These leaders don't know yet that they were replaced.

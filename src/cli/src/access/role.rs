@@ -24,7 +24,7 @@ Examples:
   kvorum role grant administrators admin cluster     do everything
   kvorum role revoke shop keys order/
 
-Each level includes the lower ones: read, write, admin. docs/SECURITY.md lists what each level allows.";
+Each level includes the lower ones: read, write, admin. docs/guides/access.md lists what each level allows.";
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = EXAMPLES)]

@@ -33,7 +33,7 @@ Examples:
   kvorum backup create-key backup.key
   kvorum backup schedule s3://bucket/kvorum --key-file backup.key --every 15m --full-every 1d --keep 7d
 
-If `create` or `restore` is interrupted, run the same command again to continue. docs/BACKUPS.md describes what \
+If `create` or `restore` is interrupted, run the same command again to continue. docs/guides/backups.md describes what \
 backups contain, and the settings for object storage.";
 
 #[derive(clap::Args, Debug)]

@@ -10,7 +10,7 @@
 //! records needs much less CPU time than one request for each record.
 //!
 //! Each group is written by a single client call, which retries until its deadline. All attempts have the
-//! same request ID, so the group is written only once (rule R8 in docs/ARCHITECTURE.md). With different IDs,
+//! same request ID, so the group is written only once (rule R8 in docs/architecture/rules.md). With different IDs,
 //! a delayed attempt could overwrite a later record with the same key.
 
 mod etcd;

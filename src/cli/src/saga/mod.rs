@@ -25,7 +25,7 @@ use kvorum_types::Error;
 
 const EXAMPLES: &str = "\
 Examples:
-  kvorum saga define trip.yaml                          docs/SAGAS.md describes the format
+  kvorum saga define trip.yaml                          docs/guides/sagas.md describes the format
   kvorum saga start trip trip-17 --input '{\"to\":\"Rome\"}' --attribute customer=42 --wait
   kvorum saga list --status paused
   kvorum saga list --limit 10                           the ten most recently started sagas

@@ -18,7 +18,7 @@ pub fn parse(text: &str) -> Result<Definition, Error> {
             serde_saphyr::from_str(text).ok().and_then(|value| needs_quotes("", false, &value));
         Error::invalid(
             needs_quotes
-                .unwrap_or_else(|| format!("invalid definition: {error}; see docs/SAGAS.md for the format")),
+                .unwrap_or_else(|| format!("invalid definition: {error}; see docs/guides/sagas.md for the format")),
         )
     })?;
     document.check()

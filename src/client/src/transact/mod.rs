@@ -292,7 +292,7 @@ impl TransactionBuilder {
         if let Some(ts) = error.conflict.as_ref().and_then(|conflict| conflict.ts) {
             // Remember the timestamp of the conflict, so that the next attempt gets a larger id than the
             // conflicting transaction. The attempt then counts as younger, and may wait for the locks of that
-            // transaction (rule R9 in docs/ARCHITECTURE.md).
+            // transaction (rule R9 in docs/architecture/rules.md).
             self.client.shared.observed.observe(ts.0);
         }
         let left = state.until.saturating_duration_since(Instant::now());

@@ -58,7 +58,7 @@ pub(super) fn run(
     let outcome = match execute(overlay, context, body)? {
         Ok(outcome) => outcome,
         // This refusal is not recorded, because the command is retried when the lock is released (rule R9 in
-        // docs/ARCHITECTURE.md).
+        // docs/architecture/rules.md).
         Err(locked @ Refusal::Locked(_)) => return Ok(Outcome::Refused(locked)),
         Err(refusal) => Outcome::Refused(refusal),
     };

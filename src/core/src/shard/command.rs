@@ -29,7 +29,7 @@ pub(super) struct CommandSupport<'s> {
 /// The context of a command: its id and timestamp, and the relevant parts of the shard's state.
 #[derive(Clone, Copy)]
 pub(super) struct CommandContext<'s> {
-    /// The request id, by which retries are recognised (rule R8 in docs/ARCHITECTURE.md).
+    /// The request id, by which retries are recognised (rule R8 in docs/architecture/rules.md).
     pub id: RequestId,
     /// The timestamp of the command. The versions that the command writes have this commit timestamp, unless
     /// the command itself contains the commit timestamp of a transaction.

@@ -12,7 +12,7 @@ use kvorum_types::{AbortReason, Decision, KeyRange, Outcome, Result, Timestamp, 
 /// Finishes the transaction in the part of `span` that belongs to this shard.
 ///
 /// A prepare that arrives later must find the decision, so that it does not lock the keys again (rule R8 in
-/// docs/ARCHITECTURE.md). Usually, a version that the transaction wrote proves the commit. If the transaction
+/// docs/architecture/rules.md). Usually, a version that the transaction wrote proves the commit. If the transaction
 /// released locks without writing a version, or if it was aborted, the decision is recorded in a separate
 /// row.
 pub(super) fn finish(

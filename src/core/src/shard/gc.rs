@@ -12,7 +12,7 @@ use kvorum_types::{Outcome, RequestId, Result, Timestamp, limits};
 /// Advances the safe point, and truncates the changelog at least up to the safe point.
 ///
 /// The safe point stays at least [`limits::RETENTION_MS`] behind the command's timestamp, so that it never
-/// passes the start timestamp of a running transaction (rule R7 in docs/ARCHITECTURE.md). The changelog may
+/// passes the start timestamp of a running transaction (rule R7 in docs/architecture/rules.md). The changelog may
 /// be truncated beyond the safe point, but not beyond the oldest write lock. No rows are deleted here: each
 /// replica removes them during compaction.
 pub(super) fn advance_safe_point(

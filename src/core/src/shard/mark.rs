@@ -1,6 +1,6 @@
 //! Rollback markers. A transaction record in the state STAGING lists the keys of the transaction. If recovery
 //! finds no lock at one of these keys, it writes a marker there, so that the transaction can't lock the key
-//! later (rule R5 in docs/ARCHITECTURE.md).
+//! later (rule R5 in docs/architecture/rules.md).
 
 use bytes::Bytes;
 

@@ -21,7 +21,7 @@ pub(super) struct PrepareBody<'c> {
 
 /// Prepares the shard's part of a transaction.
 ///
-/// A repeated prepare never acquires locks again (rule R8 in docs/ARCHITECTURE.md). While the locks are held,
+/// A repeated prepare never acquires locks again (rule R8 in docs/architecture/rules.md). While the locks are held,
 /// it returns the original prepare timestamp. After that, it returns the decision.
 ///
 /// The transaction is aborted in the following cases, and this outcome is recorded for retries:

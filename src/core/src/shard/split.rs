@@ -2,7 +2,7 @@
 //!
 //! The shard keeps the keys below the split key, and a new shard gets the others. No rows are copied, because
 //! each row belongs to the shard that contains its key. Only range locks that contain the split key are
-//! divided into two (rule R10 in docs/ARCHITECTURE.md):
+//! divided into two (rule R10 in docs/architecture/rules.md):
 //!
 //! ```text
 //!                        shard 1            shard 2

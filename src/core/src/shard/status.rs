@@ -14,7 +14,7 @@ use kvorum_types::{
 };
 
 /// Returns the status of a transaction at its primary key. If there is no transaction record, a version that
-/// the transaction wrote to this key still proves the commit (rule R6 in docs/ARCHITECTURE.md). `Missing`
+/// the transaction wrote to this key still proves the commit (rule R6 in docs/architecture/rules.md). `Missing`
 /// means that neither exists. It does not mean that the transaction was aborted.
 ///
 /// `view` and `state` must come from the same replica. The caller must first wait until this replica has

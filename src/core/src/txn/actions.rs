@@ -40,7 +40,7 @@ pub enum TxnAction {
         primary: Bytes,
         /// The timestamp of the read that needs the status, or `None` if no read needs it. Before the leader
         /// replies, it waits for all pending writes whose timestamps may be at or below `at` (rules R1 and R4
-        /// in docs/ARCHITECTURE.md). With `None`, it waits only for pending writes that may change the
+        /// in docs/architecture/rules.md). With `None`, it waits only for pending writes that may change the
         /// primary key. In both cases, it then confirms its leadership.
         at: Option<Timestamp>,
     },

@@ -1,5 +1,5 @@
 //! Recovery, which completes or aborts the transactions of coordinators that have stopped (rules R5 and R6 in
-//! docs/ARCHITECTURE.md).
+//! docs/architecture/rules.md).
 
 use bytes::Bytes;
 

@@ -99,7 +99,7 @@ pub fn commit_reply(outcome: Outcome) -> Result<v1::CommitReply> {
         ))),
         Outcome::Refused(refusal) => Err(refusal_to_error(&refusal)),
         // The client has already sent a request of another kind with the same id. This is the outcome of that
-        // request (rule R8 in docs/ARCHITECTURE.md).
+        // request (rule R8 in docs/architecture/rules.md).
         _ => Err(Error::invalid(
             "a commit returned the outcome of another kind of request, because its request id was used \
              before: generate a new id for each transaction",

@@ -1,5 +1,5 @@
 //! The read barrier of a shard: reads wait for concurrent batches of writes that they must see (rule R1 in
-//! docs/ARCHITECTURE.md).
+//! docs/architecture/rules.md).
 //!
 //! A batch is registered *before* its timestamps are requested. Otherwise, a read could get a later timestamp
 //! without waiting for the batch, and miss its writes. The batch stays registered until its outcome is known.

@@ -31,7 +31,7 @@ use kvorum_types::{
 };
 
 /// The maximum age of the timestamp in a request ID that this node creates. The node creates a request ID for
-/// each write that a client sends without one (rule R8 in docs/ARCHITECTURE.md).
+/// each write that a client sends without one (rule R8 in docs/architecture/rules.md).
 const MAX_SEEN_AGE: Duration = Duration::from_secs(10);
 
 const MAX_READS: u32 = 8192;

@@ -1,5 +1,5 @@
 //! The queue of commands that wait for locks of transactions, on the leader of a shard (rule R9 in
-//! docs/ARCHITECTURE.md).
+//! docs/architecture/rules.md).
 //!
 //! A command that encounters a lock waits until the transaction that holds the lock has ended in this shard.
 //! If several transactions wait to lock the same key, only the oldest one, which has the smallest id, is then

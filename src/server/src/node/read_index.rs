@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Before it replies, the leader waits for all batches that the read must see (rule R1 in
-//! docs/ARCHITECTURE.md), and then confirms that it is still the leader. Queries of concurrent reads are
+//! docs/architecture/rules.md), and then confirms that it is still the leader. Queries of concurrent reads are
 //! combined into one message. Each message is sent after its reads have arrived, and its reply is never used
 //! for later reads.
 

@@ -99,7 +99,7 @@ impl Replica {
     }
 
     /// Executes a command. If a key is locked by a transaction, waits until the lock is released, and then
-    /// executes the command again (rule R9 in docs/ARCHITECTURE.md).
+    /// executes the command again (rule R9 in docs/architecture/rules.md).
     ///
     /// # Errors
     ///

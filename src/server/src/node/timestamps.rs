@@ -83,7 +83,7 @@ impl Timestamps {
     }
 
     /// Returns a timestamp that is at most `max_age` old. It is suitable for the ID of a request (rule R8 in
-    /// docs/ARCHITECTURE.md), and for reads that need not see the latest writes.
+    /// docs/architecture/rules.md), and for reads that need not see the latest writes.
     ///
     /// # Errors
     ///

@@ -21,7 +21,7 @@ pub use overlay::{Layered, Overlay, WrittenRows};
 
 use kvorum_types::{Direction, Error, KeyRange, Result};
 
-/// A family of keys. Each family is a separate key space, ordered by bytes (see docs/ARCHITECTURE.md).
+/// A family of keys. Each family is a separate key space, ordered by bytes (see docs/architecture/storage.md).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub enum Family {
     /// The state of each Raft group: membership, applied position and shard state. Also records of the node

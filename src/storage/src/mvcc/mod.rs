@@ -24,7 +24,7 @@
 //!
 //! A deleted key keeps a tombstone (†) in `current`. Tombstones move to the history like values. They contain
 //! the id of the request that deleted the key, by which a retry of this request is recognised (rule R8 in
-//! docs/ARCHITECTURE.md).
+//! docs/architecture/rules.md).
 //!
 //! A retry must find the version that its first attempt wrote, even if the key has been written often since. When a
 //! version of a recent request is superseded, a row of `request` therefore leads from the request's id to the version.

@@ -73,7 +73,7 @@ pub fn superseded_at(view: &dyn View, key: &[u8], ts: Timestamp) -> Result<Optio
     view.get(Family::History, &history_key(key, ts))?.map(VersionRow::decode).transpose()
 }
 
-/// Returns the version of `key` that the request `id` wrote, if any (rule R8 in docs/ARCHITECTURE.md).
+/// Returns the version of `key` that the request `id` wrote, if any (rule R8 in docs/architecture/rules.md).
 /// `newest` is the latest version.
 ///
 /// Reads at most two rows, however often the key has been written. A superseded version may not be found if the

@@ -3,7 +3,7 @@
 //! The simulation enables a bug in a single thread. A node of a test build enables one for the whole process
 //! if it is started with `KVORUM_BUG=NAME`. All of this requires the feature `sim-bugs`; without it, [`on`]
 //! is the constant `false` and the compiler removes the bugs. The comments refer to the correctness rules in
-//! docs/ARCHITECTURE.md by number, such as "rule R6".
+//! docs/architecture/rules.md by number, such as "rule R6".
 
 /// An injected bug.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

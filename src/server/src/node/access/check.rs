@@ -1,4 +1,4 @@
-//! The permissions that requests for keys, consumers, indexes and backups need. docs/SECURITY.md lists them.
+//! The permissions that requests for keys, consumers, indexes and backups need. docs/guides/access.md lists them.
 //!
 //! The requests have not been validated yet. If a required field is missing, the check assumes the worst case.
 

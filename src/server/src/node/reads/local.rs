@@ -43,7 +43,7 @@ pub struct ReadTimestamp {
     pub at: Timestamp,
     /// Whether the replica must get a read index from the leader, even if the timestamp is closed. This is
     /// necessary if the read has found a lock that the leader may already have released (rule R6 in
-    /// docs/ARCHITECTURE.md).
+    /// docs/architecture/rules.md).
     pub confirm: bool,
 }
 

@@ -8,7 +8,7 @@
 //! | with bounded staleness | reads at a recent closed timestamp | reads at a recent closed timestamp |
 //!
 //! If a read finds locks, it determines the outcome of their transactions, and reads the keys again (rules R3
-//! and R4 in docs/ARCHITECTURE.md):
+//! and R4 in docs/architecture/rules.md):
 //!
 //! ```text
 //! get a, b at 100 -> b is locked since 90 by transaction T

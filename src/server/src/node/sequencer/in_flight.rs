@@ -155,7 +155,7 @@ impl InFlightBatch {
             Err(ProposeError::Unknown { reason }) => {
                 self.fail(&unknown_outcome(&reason));
                 // Until the term ends, the entry may still be applied, and reads must not miss its writes (rule R1
-                // in docs/ARCHITECTURE.md). An error means that the group has stopped, which also ends the term.
+                // in docs/architecture/rules.md). An error means that the group has stopped, which also ends the term.
                 let has_ended = |now: &Leadership| now.token() != Some(self.token);
                 let _ = self.group.watch_leadership().wait_for(has_ended).await;
                 ticket.settle(BatchSettlement::Unknown);

@@ -1,7 +1,7 @@
 //! Recovery of transactions that their coordinator did not complete, for example because its node crashed.
 //!
 //! Each leader regularly scans its shards for expired locks, and for COMMITTED records of transactions that
-//! may still hold locks (rules R5 and R11 in docs/ARCHITECTURE.md). It then runs a [`Recovery`] for each
+//! may still hold locks (rules R5 and R11 in docs/architecture/rules.md). It then runs a [`Recovery`] for each
 //! transaction that it has found. The oracle's clock determines whether a lock has expired.
 
 use std::collections::{HashMap, HashSet};

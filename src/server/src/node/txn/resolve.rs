@@ -1,5 +1,5 @@
 //! Lock resolution: when a read finds a lock, determines the outcome of the transaction that holds it (rules
-//! R3, R4 and R6 in docs/ARCHITECTURE.md). Writes nothing.
+//! R3, R4 and R6 in docs/architecture/rules.md). Writes nothing.
 
 use std::time::Duration;
 
