@@ -1,4 +1,8 @@
-//! A distributed, strictly serializable key-value store with a changelog, query indexes and sagas.
+//! A distributed, strictly serializable key-value store that also serves the APIs of etcd and Temporal.
+//!
+//! This crate is its Rust interface: keys, transactions, the changelog, query indexes and sagas. Programs that
+//! use etcd's clients or Temporal's SDKs don't need it: they connect to `kvorum serve --etcd ADDRESS` or
+//! `kvorum serve --temporal ADDRESS`.
 //!
 //! ```no_run
 //! # #[cfg(feature = "client")]
@@ -43,14 +47,14 @@ pub use kvorum_server::testing;
 #[doc = include_str!("../README.md")]
 mod readme {}
 #[cfg(all(doctest, feature = "testing"))]
-#[doc = include_str!("../docs/tutorials/getting-started.md")]
-mod getting_started {}
+#[doc = include_str!("../docs/tutorials/rust.md")]
+mod rust_tutorial {}
 #[cfg(all(doctest, feature = "testing"))]
 #[doc = include_str!("../docs/guides/transactions.md")]
 mod transactions {}
 #[cfg(all(doctest, feature = "testing"))]
 #[doc = include_str!("../docs/guides/changelog.md")]
-mod cqrs {}
+mod changelog {}
 #[cfg(all(doctest, feature = "testing"))]
 #[doc = include_str!("../docs/guides/indexes.md")]
 mod indexes {}

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use comfy_table::{Table, presets};
 use etcd_client::{AlarmAction, AlarmType};
+use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -33,8 +34,8 @@ fn p99_us(round: &RoundResult) -> f64 {
     round.measured.latencies.value_at_quantile(0.99) as f64
 }
 
-/// Returns a table of the measurements, and the targets.
-pub async fn run(testbed: &Testbed, options: BenchOptions) -> Result<(String, Vec<Target>)> {
+/// Returns the measurements as a table and as JSON, and the targets.
+pub async fn run(testbed: &Testbed, options: BenchOptions) -> Result<(String, Vec<Value>, Vec<Target>)> {
     let mut systems = Vec::new();
     for (name, servers) in [("etcd", &testbed.etcd), ("kvorum", &testbed.kvorum)] {
         let system = System::etcd(&servers.etcd_endpoints).await?;
@@ -57,7 +58,7 @@ pub async fn run(testbed: &Testbed, options: BenchOptions) -> Result<(String, Ve
             rounds.entry((EMPTY, clients, name)).or_default().push(result);
         }
     }
-    Ok((table(&rounds), targets(&rounds)))
+    Ok((table(&rounds), json_rows(&rounds), targets(&rounds)))
 }
 
 async fn empty_calls(system: &System, clients: usize, length: Duration) -> Result<Measurement> {
@@ -116,6 +117,22 @@ fn table(rounds: &ApiRounds) -> String {
         );
     }
     table.to_string()
+}
+
+fn json_rows(rounds: &ApiRounds) -> Vec<Value> {
+    let mut rows = Vec::new();
+    for ((operation, clients, system), rounds) in rounds {
+        let errors: u64 = rounds.iter().map(|round| round.measured.errors).sum();
+        rows.push(json!({
+            "operation": operation,
+            "clients": clients,
+            "system": system,
+            "ops_per_s": median(rounds.iter().map(rate)),
+            "p99_us": median(rounds.iter().map(p99_us)),
+            "errors": errors,
+        }));
+    }
+    rows
 }
 
 fn targets(rounds: &ApiRounds) -> Vec<Target> {

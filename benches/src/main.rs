@@ -115,9 +115,10 @@ async fn measure(args: &Args, testbed: &Testbed) -> Result<()> {
         return write_json(&args.out, "soak.json", &report.json());
     }
     if args.etcd_api {
-        let (rows, targets) = etcd_api::run(testbed, options).await?;
-        println!("{rows}\n\n{}", targets::table(&targets));
-        write_json(&args.out, "etcd-api.json", &targets::json(&targets).into())?;
+        let (table, rows, targets) = etcd_api::run(testbed, options).await?;
+        println!("{table}\n\n{}", targets::table(&targets));
+        let json = serde_json::json!({ "results": rows, "targets": targets::json(&targets) });
+        write_json(&args.out, "etcd-api.json", &json)?;
         return if args.gate { Ok(targets::check(&targets, true)?) } else { Ok(()) };
     }
     if args.curve {

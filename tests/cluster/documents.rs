@@ -22,7 +22,7 @@ const OPERATIONS: &str = include_str!("../../docs/guides/operations.md");
 
 /// The test runs the commands between these two headings of "Operations". The other commands in this document
 /// need several machines.
-const OPERATIONS_TESTED: [&str; 2] = ["\n## Add nodes\n", "\n## Changelog retention\n"];
+const OPERATIONS_TESTED: [&str; 2] = ["\n## Add nodes\n", "\n## The data directory\n"];
 
 /// Separates the outputs of two steps.
 const END_OF_STEP: &str = "-- end of step --";

@@ -24,7 +24,7 @@ fn the_guide_to_changes_names_few_existing_files() {
         assert!(!files.is_empty(), "no file is linked in the second column of: {row}");
         for file in &files {
             assert!(
-                root().join("docs").join(file).is_file(),
+                root().join("docs/architecture").join(file).is_file(),
                 "{file} does not exist; it is linked in: {row}"
             );
         }

@@ -100,7 +100,9 @@ fn links_lead_to_existing_files_and_headings() {
         "CHANGELOG.md",
         "CONTRIBUTING.md",
         "SECURITY.md",
+        "findings/README.md",
         "jepsen/README.md",
+        "examples/deploy/README.md",
         "examples/python/README.md",
     ];
     documents.extend(others.map(|path| Source { path: path.to_owned(), text: read(path) }));

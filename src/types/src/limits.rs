@@ -18,7 +18,8 @@ pub const MAX_COMMAND_WRITE_BYTES: usize = 48 * 1024 * 1024;
 pub const MAX_COMMAND_READ_ROWS: usize = 1_000_000;
 /// The maximum size of the rows that one command reads on a shard, in bytes.
 pub const MAX_COMMAND_READ_BYTES: usize = 512 * 1024 * 1024;
-/// Larger values are stored apart from their versions. Overwriting or deleting them neither reads nor copies them.
+/// The maximum size of a value that is stored inside its version. Larger values are stored separately, so
+/// overwriting or deleting them neither reads nor copies them.
 pub const MAX_INLINE_VALUE_BYTES: usize = 2 * 1024;
 /// The maximum number of keys in a `get_many` request.
 pub const MAX_GET_KEYS: usize = 10_000;

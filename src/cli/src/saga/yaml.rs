@@ -16,10 +16,9 @@ pub fn parse(text: &str) -> Result<Definition, Error> {
     let document: SagaSpec = serde_saphyr::from_str(text).map_err(|error| {
         let needs_quotes =
             serde_saphyr::from_str(text).ok().and_then(|value| needs_quotes("", false, &value));
-        Error::invalid(
-            needs_quotes
-                .unwrap_or_else(|| format!("invalid definition: {error}; see docs/guides/sagas.md for the format")),
-        )
+        Error::invalid(needs_quotes.unwrap_or_else(|| {
+            format!("invalid definition: {error}; see docs/guides/sagas.md for the format")
+        }))
     })?;
     document.check()
 }

@@ -144,7 +144,9 @@ impl Definition {
             )));
         }
         let spec = serde_json::from_str::<SagaSpec>(json).map_err(|error| {
-            Error::invalid(format!("invalid saga definition: {error}; docs/guides/sagas.md describes the fields"))
+            Error::invalid(format!(
+                "invalid saga definition: {error}; docs/guides/sagas.md describes the fields"
+            ))
         })?;
         Self::new(spec)
     }

@@ -1,7 +1,7 @@
 //! Finds the instants at which the clocks of a time zone match a calendar.
 //!
-//! Matching is literal, as in Temporal. If the clocks skip 02:30, a calendar for 02:30 doesn't match on that
-//! day. If they show 02:30 twice, it matches twice.
+//! Matching is literal. If the clocks skip 02:30, a calendar for 02:30 doesn't match on that day, as in
+//! Temporal. If they show 02:30 twice, it matches twice, but only once in Temporal.
 
 use chrono::{DateTime, Datelike, Months, NaiveDate, NaiveDateTime, NaiveTime, Offset, TimeZone, Timelike};
 use chrono_tz::Tz;

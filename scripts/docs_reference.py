@@ -1,0 +1,216 @@
+"""Generates the references for commands, settings, metrics and limits, from `kvorum --help` and the source code."""
+
+import collections
+import os
+import re
+import subprocess
+import sys
+
+from docs_pages import ROOT, fill, paragraph, read, table
+
+Option = collections.namedtuple("Option", "syntax meaning variable default")
+
+# Options of all commands that also configure a node.
+GLOBAL_SETTINGS = ["--tls-ca", "--tls-cert", "--tls-key", "--otlp-endpoint", "--log-format"]
+
+NODE = "src/server/src/node/"
+# Limits that are defined next to the code that enforces them: the constant, its file, and what it limits.
+NODE_LIMITS = [
+    ("MAX_CONNECTIONS", NODE + "connections.rs", "Connections to all gRPC ports; fewer with little memory or few files."),
+    ("MAX_CONNECTIONS", "src/server/src/gateway/listener.rs", "Connections to the HTTP port."),
+    ("MAX_READS", NODE + "dispatch.rs", "Reads in progress."),
+    ("MAX_WAITS", NODE + "dispatch.rs", "Requests that wait, for example for changes."),
+    ("MAX_WAITING_CALLS", NODE + "overload.rs", "Streams, polls and calls that wait for locks, on all ports."),
+    ("MAX_LOGINS", NODE + "overload.rs", "Logins in progress."),
+    ("MAX_STREAMS", NODE + "services/changelog.rs", "Concurrent calls of `Subscribe`."),
+    ("MAX_FIELDS", "src/memory/src/decode.rs", "Fields and elements in one message."),
+]
+CLUSTER_LIMITS = [
+    ("MAX_REPLICAS", "src/core/src/placement/policy.rs", "Replicas of a shard."),
+    ("MAX_CONSUMERS", NODE + "consumers.rs", "Named consumers."),
+    ("MAX_INDEXES", NODE + "index/catalogue.rs", "Query indexes."),
+]
+
+
+def escape(text):
+    """Escapes the characters that Markdown would interpret outside of backticks."""
+    parts = text.split("`")
+    parts[::2] = [re.sub(r"([<*\\\[])", r"\\\1", part) for part in parts[::2]]
+    return "`".join(parts)
+
+
+def code(text):
+    return f"`{text}`" if text else ""
+
+
+class Help:
+    """The output of `kvorum COMMAND --help`."""
+
+    def __init__(self, kvorum, words):
+        self.name = " ".join(["kvorum", *words])
+        # The help shows the values of environment variables, and adapts to the width of a terminal.
+        environment = {name: value for name, value in os.environ.items() if name.endswith("LIBRARY_PATH")}
+        command = ["kvorum", *words, "--help"]
+        run = subprocess.run(command, executable=kvorum, env=environment, input=b"", capture_output=True, check=True)
+        about, rest = run.stdout.decode().split("\nUsage: ", 1)
+        self.about = [" ".join(part.split()) for part in about.strip().split("\n\n")]
+        self.usage, rest = rest.split("\n\n", 1)
+        self.sections = {}
+        # A section of options has a title, and indented lines. The examples and all that follows them are notes.
+        while section := re.match(r"(?!Examples)([A-Z][\w ]+):\n((?: .*\n|\n)*)", rest):
+            if not section[2].lstrip().startswith(("-", "<", "[")) and section[1] != "Commands":
+                break
+            self.sections[section[1]], rest = section[2], rest[section.end() :]
+        self.notes = "\n".join(line.rstrip() for line in rest.strip().splitlines())
+
+    def subcommands(self):
+        return [name for name in re.findall(r"^  (\S+)", self.sections.get("Commands", ""), re.M) if name != "help"]
+
+    def options(self, is_global=False):
+        titles = [title for title in self.sections if title != "Commands" and (title == "Global options") == is_global]
+        entries = [entry for title in titles for entry in re.split(r"^ {2,6}(?=[-<\[])", self.sections[title], flags=re.M)]
+        options = [parse_option(entry) for entry in entries if entry.strip()]
+        return [option for option in options if option.syntax not in ("-h, --help", "-V, --version")]
+
+
+def parse_option(entry):
+    syntax, text = re.split(r"\n| {2,}", entry + "\n", maxsplit=1)
+    text = " ".join(re.sub(r"^ +- (\S+): +", r"`\1`: ", text, flags=re.M).replace("\n`", "; `").split())
+    found = {}
+    for name in ["env", "default"]:
+        match = re.search(rf" ?\[{name}: ([^]]*)\]", text)
+        found[name] = match[1].rstrip("=") if match else ""
+        text = text.replace(match[0], "") if match else text
+    text = re.sub(r"\.? Possible values:;", ". Values:", text)
+    text = re.sub(r"\.? ?\[possible values: ([^]]*)\]", r". Values: \1", text)
+    return Option(syntax.strip(), escape(text.rstrip(".")), found["env"], escape(found["default"]))
+
+
+def option_table(options):
+    def meaning(option):
+        more = [f"Default: {option.default}"] * bool(option.default) + [f"Variable: `{option.variable}`"] * bool(option.variable)
+        return ". ".join([option.meaning, *more])
+
+    return table(["Option", "Meaning"], [[code(option.syntax), meaning(option)] for option in options])
+
+
+def command_sections(kvorum, words):
+    page = Help(kvorum, words)
+    yield f"{'#' * min(len(words) + 1, 3)} {page.name}"
+    yield from (paragraph(escape(part if part.endswith((".", ":")) else part + ".")) for part in page.about)
+    yield f"```text\n{page.usage}\n```"
+    if page.options():
+        yield option_table(page.options())
+    if page.notes:
+        yield f"```text\n{page.notes}\n```"
+    for name in page.subcommands():
+        yield from command_sections(kvorum, [*words, name])
+
+
+def commands(kvorum):
+    top = Help(kvorum, [])
+    parts = [paragraph(", ".join(f"[{name}](#kvorum-{name})" for name in top.subcommands()))]
+    parts += ["## Global options", option_table(top.options(is_global=True))]
+    parts += [section for name in top.subcommands() for section in command_sections(kvorum, [name])]
+    return {"commands": "\n\n".join(parts)}
+
+
+def settings(kvorum):
+    serve = Help(kvorum, ["serve"])
+    keys = set(re.search(r"with these keys: ([^.]+)\.", " ".join(serve.notes.split()))[1].split(", "))
+    shared = [option for option in serve.options(is_global=True) if option.syntax.split()[0] in GLOBAL_SETTINGS]
+    rows = []
+    for option in serve.options() + shared:
+        key = option.syntax.split()[0].removeprefix("--").replace("-", "_")
+        rows.append([code(option.syntax), code(option.variable), code(key * (key in keys)), option.default, option.meaning])
+        keys.discard(key)
+    if keys:
+        sys.exit(f"error: the help of `kvorum serve` names keys without an option: {sorted(keys)}")
+    return {
+        "node": table(["Option", "Variable", "Key in the file", "Default", "Meaning"], rows),
+        "cluster": option_table(Help(kvorum, ["cluster", "settings"]).options()),
+    }
+
+
+def metric_labels():
+    """Returns the labels of each metric that the source code sets."""
+    labels = collections.defaultdict(set)
+    for path in (ROOT / "src").glob("*/src/**/*.rs"):
+        text = path.read_text(encoding="utf-8")
+        for name, rest in re.findall(r'\b(?:counter|gauge|histogram)!\(\s*"(kvorum_\w+)"([^;]*)', text):
+            if rest.startswith(", &labels"):
+                labels[name] |= set(re.findall(r'\("(\w+)",', re.search(r"let labels = ([^;]*)", text)[1]))
+            labels[name] |= set(re.findall(r'"(\w+)" =>', rest.split("metrics::")[0]))
+    # `set_replica` sets a list of gauges in a loop.
+    for name in re.findall(r'\("(kvorum_replica_\w+)",', read("src/server/src/gateway/gauges.rs")):
+        labels[name].add("shard")
+    return labels
+
+
+def metrics():
+    labels, rows = metric_labels(), {}
+    histograms, gauges, counters = re.split(r"const (?:GAUGES|COUNTERS)", read("src/server/src/gateway/help.rs"))
+    for kind, text in [("histogram", histograms), ("gauge", gauges), ("counter", counters)]:
+        for name, meaning in re.findall(r'\(\s*"(kvorum_\w+)",\s*"([^"]+)"', text):
+            rows[name] = [code(name), kind, ", ".join(map(code, sorted(labels[name]))), escape(meaning)]
+    if missing := sorted(set(labels) - set(rows)):
+        sys.exit(f"error: these metrics have no help text in src/server/src/gateway/help.rs: {missing}")
+    return {"metrics": table(["Metric", "Type", "Labels", "Meaning"], [rows[name] for name in sorted(rows)])}
+
+
+def constants(path):
+    """Returns the expression and the doc comment of each integer constant in a Rust file."""
+    pattern = r"((?:^///.*\n)*)^(?:pub(?:\(\w+\))? )?const ([A-Z_]+): [ui](?:size|\d+) =\s([^;]+);"
+    return {name: (value, " ".join(comment.replace("///", "").split())) for comment, name, value in re.findall(pattern, read(path), re.M)}
+
+
+def evaluate(name, known):
+    expression = re.sub(r" as \w+", "", " ".join(known[name][0].split()))
+    expression = re.sub(r"\b[A-Z][A-Z_]*\b", lambda other: str(evaluate(other[0], known)), expression)
+    if not re.fullmatch(r"[\d_ +*/()<-]+", expression):
+        sys.exit(f"error: can't compute the value of {name}: {expression}")
+    return eval(expression.replace("/", "//"))
+
+
+def quantity(name, value):
+    """Formats a value in the largest unit that divides it."""
+    units = []
+    if name.endswith("_BYTES"):
+        units = [(1 << 20, "MiB"), (1 << 10, "KiB"), (1, "bytes")]
+    elif name.endswith("_MS"):
+        units = [(86_400_000, "days")] + [(60_000, "min")] * (value < 86_400_000) + [(1_000, "s"), (1, "ms")]
+    return next((f"{value // size:,} {unit}" for size, unit in units if value % size == 0), f"{value:,}")
+
+
+def limits_of_file(path):
+    known, rows = constants(path), []
+    for name, (_, comment) in known.items():
+        if name.startswith(("MAX_", "MIN_", "DEFAULT_", "SUGGESTED_")):
+            if not comment:
+                sys.exit(f"error: {name} in {path} needs a doc comment")
+            # The first sentence says what is limited. The table shows the unit with the value.
+            meaning = re.split(r"(?<=[.:]) ", re.sub(r"\[(`\w+`)\]", r"\1", comment))[0][:-1]
+            meaning = re.sub(r",? in (milliseconds|bytes( of (text|JSON))?)(?=$|,| \()", "", meaning)
+            meaning = meaning.replace(", in bytes of", ", counting")
+            rows.append([meaning + ".", quantity(name, evaluate(name, known)), code(name)])
+    return table(["Limit", "Value", "Constant"], rows)
+
+
+def listed_limits(limits):
+    rows = [[meaning, quantity(name, evaluate(name, constants(path))), f"[`{name}`](../../{path})"] for name, path, meaning in limits]
+    return table(["Maximum number of", "Value", "Constant"], rows)
+
+
+def limits():
+    return {
+        "data": limits_of_file("src/types/src/limits.rs"),
+        "workflows": limits_of_file("src/workflow/src/limits.rs"),
+        "cluster": listed_limits(CLUSTER_LIMITS),
+        "node": listed_limits(NODE_LIMITS),
+    }
+
+
+def files(kvorum):
+    """Returns the new text of each page."""
+    pages = {"commands": commands(kvorum), "settings": settings(kvorum), "metrics": metrics(), "limits": limits()}
+    return {f"docs/reference/{name}.md": fill(f"docs/reference/{name}.md", parts) for name, parts in pages.items()}

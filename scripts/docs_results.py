@@ -1,0 +1,289 @@
+"""Generates the tables and the chart for the results of benchmarks and fault-injection tests.
+
+usage: docs_results.py bench|jepsen DIR COMMIT
+
+Combines the results in DIR into one file in docs/results, and updates the pages. `scripts/bench --write-docs` and
+`scripts/jepsen --write-docs` call this script after their runs.
+"""
+
+import datetime
+import json
+import os
+import pathlib
+import platform
+import re
+import sys
+
+from docs_pages import fill, paragraph, read, table, write
+
+BENCH, JEPSEN = "docs/results/bench/results.json", "docs/results/jepsen/results.json"
+PERFORMANCE, FAULTS = "docs/reference/performance.md", "docs/reference/fault-injection.md"
+MAX_PERFORMANCE_LINES = 150
+COLOURS = {"kvorum": "#0969da", "etcd": "#bc4c00"}
+
+# The loads of the full benchmark that the page shows, and their names there. The curve shows the puts.
+OPERATIONS = {
+    "get": "get",
+    "txn of 2 puts, 1 shard": "transaction with two puts",
+    "rmw, 10000 keys": "read-modify-write, 10,000 keys",
+    "rmw, 64 keys": "read-modify-write, 64 keys",
+    "rmw, 1 key": "read-modify-write, one key",
+    "consume puts, 1 consumer": "change delivered to one subscriber",
+    "consume puts, 10 consumers": "change delivered to one of ten subscribers",
+    "catch up, 1 consumer": "old change read by one subscriber",
+    "catch up, 10 consumers": "old change read by one of ten subscribers",
+    "put of JSON, no index": "put of JSON, no index",
+    "put of JSON, 1 index": "put of JSON, one index",
+    "put of JSON, 5 indexes": "put of JSON, five indexes",
+    "saga of ten steps": "saga of ten steps",
+    "txn with a shared counter, 2 shards": "transaction over two shards, with a shared counter",
+    "import": "imported record",
+}
+# The title of each part of the benchmark, and its loads.
+PARTS = {
+    "curve": ("Puts", {"put": "put"}),
+    "operations": ("Other operations", OPERATIONS),
+    "etcd_api": ("Through etcd's API", {"put": "put through etcd's API", "get": "get through etcd's API"}),
+}
+
+
+def origin(part):
+    """Says where the results of a part come from."""
+    peer = f", with etcd {part['etcd']}" if "etcd" in part else ""
+    return f"Measured at commit {part['commit']} ({part['date']}){peer}, on {part['machine']}. {part.get('note', '')}".strip()
+
+
+def pairs(results, name):
+    """Returns the name, the number of clients, and the rows of kvorum and etcd for each load. etcd's row may be None."""
+    rows = [row for row in results[name]["results"] if row.get("reads") in (None, "leader")]
+    by_load = {(row["operation"], row["clients"], row["system"]): row for row in rows}
+    return [
+        (label, clients, row, by_load.get((operation, clients, "etcd")))
+        for wanted, label in PARTS[name][1].items()
+        for (operation, clients, system), row in by_load.items()
+        if operation == wanted and system == "kvorum"
+    ]
+
+
+def has_latency(row):
+    return bool(row) and not row["operation"].startswith(("catch up", "import"))
+
+
+def rate(row):
+    return f"{row['ops_per_s']:,.0f}" if row else ""
+
+
+def p99(row):
+    return f"{row['p99_us'] / 1000:,.1f} ms" if has_latency(row) else ""
+
+
+def ratio(own, etcd):
+    return own["ops_per_s"] / etcd["ops_per_s"]
+
+
+def clients_text(count):
+    return f"{count:,} client{'s' * (count != 1)}"
+
+
+def loads_text(loads):
+    return {0: "none", 1: "one"}.get(len(loads), str(len(loads)))
+
+
+def ratio_range(loads):
+    ratios = [ratio(own, etcd) for _, _, own, etcd in loads]
+    low, high = f"{min(ratios):.1f}", f"{max(ratios):.1f}"
+    return low if low == high else f"{low} to {high}"
+
+
+def bench_tables(results):
+    origins = {origin(part) for part in results.values()}
+    blocks = [paragraph(*origins)] if len(origins) == 1 else []
+    for name, (title, _) in PARTS.items():
+        blocks.append(f"### {title}")
+        if name not in results:
+            blocks.append("This page has no results for gets, transactions, subscribers, indexes, sagas and imports.")
+            continue
+        if len(origins) > 1:
+            blocks.append(paragraph(origin(results[name])))
+        if name == "curve":
+            blocks.append("![The table below, as a chart.](../images/performance.svg)")
+        loads = pairs(results, name)
+        rows = [
+            [label, f"{clients:,}", rate(own), rate(etcd), f"{ratio(own, etcd):.2f}" if etcd else "", p99(own), p99(etcd)]
+            for label, clients, own, etcd in loads
+        ]
+        blocks.append(table(["Operation", "Clients", "kvorum: per s", "etcd: per s", "Ratio", "kvorum: p99", "etcd: p99"], rows))
+        errors = [sum(load[side].get("errors", 0) for load in loads if load[side]) for side in (2, 3)]
+        if any(errors):
+            blocks.append(f"Failed operations: {errors[0]:,} in kvorum, and {errors[1]:,} in etcd.")
+    if memory := results.get("operations", {}).get("peak_memory_kib"):
+        blocks.append(f"The largest node of kvorum used {memory['kvorum'] >> 10} MiB of memory, and that of etcd {memory['etcd'] >> 10} MiB.")
+    return "\n\n".join(blocks)
+
+
+def etcd_advantages(results):
+    """Returns the loads in which etcd has the higher rate, and those in which it has the lower p99 latency."""
+    loads = [load for name in PARTS if name in results for load in pairs(results, name) if load[3]]
+    faster = [load for load in loads if ratio(*load[2:]) < 1]
+    sooner = [load for load in loads if has_latency(load[2]) and load[3]["p99_us"] < load[2]["p99_us"]]
+    return loads, faster, sooner
+
+
+def advantages_text(results):
+    def names(loads):
+        by_label = {}
+        for label, clients, _, _ in loads:
+            by_label.setdefault(label, []).append(clients)
+        counts = {label: "".join(f"{count:,}, " for count in all[:-1]) + clients_text(all[-1]) for label, all in by_label.items()}
+        return "; ".join(f"{label} ({text})" for label, text in counts.items()) or "none of the loads above"
+
+    _, faster, sooner = etcd_advantages(results)
+    return "\n\n".join([paragraph(f"**etcd has the higher rate:** {names(faster)}."), paragraph(f"**etcd has the lower p99 latency:** {names(sooner)}.")])
+
+
+def readme_performance(results):
+    puts, api = pairs(results, "curve"), pairs(results, "etcd_api")
+    loads, faster, sooner = etcd_advantages(results)
+    commits = " and ".join(dict.fromkeys(part["commit"] for part in results.values()))
+    text = (
+        f"With its own client, kvorum executes {ratio_range(puts)} times as many puts per second as etcd. With etcd's "
+        f"client, it executes {ratio_range(api)} times as many puts and gets. Of the {len(loads)} compared loads, etcd has the "
+        f"higher rate in {loads_text(faster)}, and the lower p99 latency in {loads_text(sooner)}. "
+        f"Three nodes of each system ran on one machine with {results['curve']['cores']} cores, at "
+        f"commit{'s' * (' ' in commits)} {commits}."
+    )
+    image = "![Puts per second and p99 latency of kvorum and etcd, by the number of clients.](docs/images/performance.svg)"
+    return f"{image}\n\n{paragraph(text)}"
+
+
+def svg_text(x, y, words, more='text-anchor="middle"'):
+    return f'<text x="{x:.0f}" y="{y:.0f}" {more}>{words}</text>'
+
+
+def chart_panel(left, title, loads, value, label):
+    """Draws two bars for each number of clients, on a linear scale."""
+    base, width = 230, 420 / len(loads)
+    largest = max(value(row) for load in loads for row in load[2:])
+    yield svg_text(left + 210, 32, title, 'text-anchor="middle" font-size="15" font-weight="bold"')
+    yield f'<path d="M{left} {base}h420" stroke="#8c959f"/>'
+    for group, (_, clients, *rows) in enumerate(loads):
+        middle = left + (group + 0.5) * width
+        for x, row, colour in zip([middle - 31, middle + 1], rows, COLOURS.values()):
+            height = max(value(row) / largest * 160, 1)
+            yield f'<rect x="{x:.0f}" y="{base - height:.1f}" width="30" height="{height:.1f}" fill="{colour}"/>'
+            yield svg_text(x + 15, base - height - 5, label(value(row)), 'text-anchor="middle" font-size="11"')
+        yield svg_text(middle, base + 18, f"{clients:,}")
+    yield svg_text(left + 210, base + 37, "clients")
+
+
+def chart(results):
+    loads = pairs(results, "curve")
+    lines = [
+        '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 900 300" font-size="13" fill="#1f2328" role="img" '
+        "font-family=\"-apple-system, 'Segoe UI', 'DejaVu Sans', Helvetica, Arial, sans-serif\">",
+        "<title>Throughput and p99 latency of puts in kvorum and etcd</title>",
+        '<rect x="1" y="1" width="898" height="298" rx="12" fill="#f6f8fa" stroke="#d0d7de"/>',
+        *chart_panel(20, "Thousand puts per second (higher is better)", loads, lambda row: row["ops_per_s"] / 1000, "{:.1f}".format),
+        *chart_panel(460, "p99 latency in ms (lower is better)", loads, lambda row: row["p99_us"] / 1000, "{:.0f}".format),
+    ]
+    for x, (system, colour) in zip([375, 465], COLOURS.items()):
+        lines += [f'<rect x="{x}" y="272" width="12" height="12" fill="{colour}"/>', svg_text(x + 18, 283, system, 'text-anchor="start"')]
+    return "\n".join([*lines, "</svg>\n"])
+
+
+def workload_table(part):
+    rows = []
+    for workload in sorted({run["workload"] for run in part["runs"]}):
+        runs = [run for run in part["runs"] if run["workload"] == workload]
+        totals = [f"{sum(run[field] for run in runs):,}" for field in ["seconds", "operations", "faults"]]
+        seeds = ", ".join(str(run["seed"]) for run in runs)
+        rows.append([f"`{workload}`", seeds, *totals, ", ".join(sorted({run["result"] for run in runs}))])
+    nodes = " or ".join(sorted({str(run["nodes"]) for run in part["runs"]}))
+    kinds = sorted({kind for run in part["runs"] for kind in run["fault_kinds"]})
+    about = f"{origin(part)} Each cluster had {nodes} nodes. These faults occurred: {', '.join(f'`{kind}`' for kind in kinds)}."
+    return f"{paragraph(about)}\n\n{table(['Workload', 'Seeds', 'Seconds', 'Successful operations', 'Faults', 'Result'], rows)}"
+
+
+def bug_table(part):
+    effects = dict(re.findall(r'bug: "(\w+)",\s*about: "([^"]+)"', read("jepsen/src/run/bugs.rs")))
+    rows = [[f"`{bug['bug']}`", effects[bug["bug"]], f"`{bug['workload']}`", bug["attempts"], ", ".join(bug["anomalies"])] for bug in part["runs"]]
+    return f"{paragraph(origin(part))}\n\n{table(['Bug', 'Effect', 'Workload', 'Found in attempt', 'Anomalies'], rows)}"
+
+
+def files():
+    """Returns the new text of each file."""
+    bench, jepsen = json.loads(read(BENCH)), json.loads(read(JEPSEN))
+    performance = fill(PERFORMANCE, {"results": bench_tables(bench), "advantages": advantages_text(bench)})
+    if performance.count("\n") > MAX_PERFORMANCE_LINES:
+        sys.exit(f"error: {PERFORMANCE} would have more than {MAX_PERFORMANCE_LINES} lines")
+    return {
+        PERFORMANCE: performance,
+        "README.md": fill("README.md", {"performance": readme_performance(bench)}),
+        "docs/images/performance.svg": chart(bench),
+        FAULTS: fill(FAULTS, {"workloads": workload_table(jepsen["workloads"]), "bugs": bug_table(jepsen["bugs"])}),
+    }
+
+
+def load(path):
+    return json.loads(path.read_text(encoding="utf-8"))
+
+
+def this_run(commit):
+    """Returns the commit, the date and a description of this machine."""
+    cpus = pathlib.Path("/proc/cpuinfo")
+    model = re.search(r"model name\s*: (.*)", cpus.read_text()) if cpus.exists() else None
+    memory_gib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
+    machine = f"a machine with {os.cpu_count()} cores ({model[1] if model else platform.machine()}) and {memory_gib:.0f} GiB of memory"
+    date = datetime.datetime.now(datetime.timezone.utc).date().isoformat()
+    return {"commit": commit, "date": date, "machine": machine, "cores": os.cpu_count()}
+
+
+def collect_bench(directory, run):
+    names = {"curve": "curve.json", "operations": "results.json", "etcd_api": "etcd-api.json"}
+    parts = {part: load(directory / name) for part, name in names.items()}
+    etcd = parts["operations"]["etcd_version"].split()[-1]
+    fields = ["operation", "clients", "system", "reads", "ops_per_s", "p50_us", "p99_us", "server_cpu_us_per_op", "errors"]
+    results = {}
+    for name, part in parts.items():
+        rows = [{field: row[field] for field in fields if field in row} for row in part["results"]]
+        results[name] = {**run, "etcd": etcd, "peak_memory_kib": part.get("peak_memory_kib", {}), "results": rows}
+    return results
+
+
+def summarise_run(results):
+    faults = [fault["nemesis"] for fault in results["faults"] if not fault["error"]]
+    return {
+        **{field: results["parameters"][field] for field in ["workload", "seed", "seconds", "nodes"]},
+        "operations": sum(counts["ok"] for counts in results["counts"].values()),
+        "faults": len(faults),
+        "fault_kinds": sorted(set(faults)),
+        "result": results["valid"],
+    }
+
+
+def collect_jepsen(directory, run):
+    """Summarises the runs. `scripts/jepsen` calls this only if all bugs were found, each in its last attempt."""
+    runs = [summarise_run(load(path)) for path in sorted(directory.glob("all/*/results.json"))]
+    bugs = []
+    for bug in re.findall(r'bug: "(\w+)"', read("jepsen/src/run/bugs.rs")):
+        attempts = sorted(directory.glob(f"bugs/{bug}-*"), key=lambda path: int(path.name.split("-")[-1]))
+        last = load(attempts[-1] / "results.json")
+        anomalies = sorted({anomaly["name"] for anomaly in last["verdict"]["anomalies"] + last["findings"]})
+        bugs.append({"bug": bug, "workload": last["parameters"]["workload"], "attempts": len(attempts), "anomalies": anomalies})
+    return {"workloads": {**run, "runs": runs}, "bugs": {**run, "runs": bugs}}
+
+
+def to_json(results):
+    """Formats results with one line for each row."""
+    text = json.dumps(results, indent=2)
+    return re.sub(r"(?<=\n {6})\{.*?\n {6}\}", lambda row: json.dumps(json.loads(row[0])), text, flags=re.S) + "\n"
+
+
+def main(kind, directory, commit):
+    path, collect = {"bench": (BENCH, collect_bench), "jepsen": (JEPSEN, collect_jepsen)}[kind]
+    write({path: to_json(collect(pathlib.Path(directory), this_run(commit)))})
+    write(files())
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
