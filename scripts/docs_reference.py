@@ -20,7 +20,7 @@ NODE_LIMITS = [
     ("MAX_CONNECTIONS", "src/server/src/gateway/listener.rs", "Connections to the HTTP port."),
     ("MAX_READS", NODE + "dispatch.rs", "Reads in progress."),
     ("MAX_WAITS", NODE + "dispatch.rs", "Requests that wait, for example for changes."),
-    ("MAX_WAITING_CALLS", NODE + "overload.rs", "Streams, polls and calls that wait for locks, on all ports."),
+    ("MAX_WAITING_CALLS", NODE + "overload.rs", "Calls of Temporal's API, plus the streams and waiting calls of etcd's API."),
     ("MAX_LOGINS", NODE + "overload.rs", "Logins in progress."),
     ("MAX_STREAMS", NODE + "services/changelog.rs", "Concurrent calls of `Subscribe`."),
     ("MAX_FIELDS", "src/memory/src/decode.rs", "Fields and elements in one message."),

@@ -80,8 +80,8 @@ pub struct Args {
     /// The failure domain of the node, such as a datacenter or a rack.
     #[arg(long, env = "KVORUM_ZONE", value_name = "NAME")]
     zone: Option<String>,
-    /// How long to keep changes for subscribers, and old versions for reads at a timestamp. The last 10
-    /// minutes are always kept, because transactions need them. [default: 1h]
+    /// How long to keep changes for subscribers, and old versions for reads at a timestamp. Old versions
+    /// are kept for at least 10 minutes, because transactions need them. [default: 1h]
     #[arg(long, env = "KVORUM_CHANGELOG_RETENTION", value_name = "TIME", value_parser = humantime::parse_duration)]
     changelog_retention: Option<Duration>,
     /// The maximum size of the changes that each shard keeps for subscribers, in MiB. [default: 1024]
