@@ -28,16 +28,16 @@ fail() {
   exit 1
 }
 
-# need COMMAND HINT: exits with the hint if the command is not installed.
-need() {
-  command -v "$1" >/dev/null 2>&1 || fail "$1 is missing: $2"
-}
-
 # measured_commit: prints the current commit. Fails if the code has uncommitted changes, because results would then be
 # attributed to the wrong code.
 measured_commit() {
   git -C "$root" diff --quiet HEAD -- . ':!docs' ':!*.md' || fail "commit your changes first: the results name their commit"
   git -C "$root" rev-parse --short=8 HEAD
+}
+
+# need COMMAND HINT: exits with the hint if the command is not installed.
+need() {
+  command -v "$1" >/dev/null 2>&1 || fail "$1 is missing: $2"
 }
 
 # help_if_asked "$@": for --help, prints the comment at the top of the script and exits.
