@@ -18,7 +18,8 @@ pub const MAX_COMMAND_WRITE_BYTES: usize = 48 * 1024 * 1024;
 pub const MAX_COMMAND_READ_ROWS: usize = 1_000_000;
 /// The maximum size of the rows that one command reads on a shard, in bytes.
 pub const MAX_COMMAND_READ_BYTES: usize = 512 * 1024 * 1024;
-/// Larger values are stored apart from their versions. Overwriting or deleting them neither reads nor copies them.
+/// The maximum size of a value that is stored inside its version. Larger values are stored separately, so
+/// overwriting or deleting them neither reads nor copies them.
 pub const MAX_INLINE_VALUE_BYTES: usize = 2 * 1024;
 /// The maximum number of keys in a `get_many` request.
 pub const MAX_GET_KEYS: usize = 10_000;
@@ -54,7 +55,7 @@ pub const MAX_MESSAGE_BYTES: usize = MAX_BATCH_BYTES + 4 * 1024 * 1024;
 pub const PORTABLE_REPLY_BYTES: usize = 3 * 1024 * 1024;
 /// The maximum age of a request id, in milliseconds: the time between the timestamp in the id and the
 /// timestamp of the command's log entry. Commands with older ids are refused as `TooOld`, because retries can
-/// no longer be recognised (rule R7 in docs/ARCHITECTURE.md).
+/// no longer be recognised (rule R7 in docs/architecture/rules.md).
 pub const MAX_COMMAND_AGE_MS: u64 = 10 * 60 * 1000;
 /// The maximum deadline of a request, in milliseconds. Longer deadlines are shortened to this value.
 pub const MAX_DEADLINE_MS: u64 = 5 * 60 * 1000;
