@@ -12,6 +12,7 @@ use kvorum::client::ScanOptions;
 use kvorum_rpc::v1;
 use rand::{RngExt, SeedableRng};
 use serde_json::Value;
+use tokio::time::Instant;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
@@ -21,7 +22,7 @@ use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 
 use crate::raw;
-use crate::support::{Cluster, kvorum};
+use crate::support::{Cluster, PATIENCE, kvorum};
 
 const SHARDS: u32 = 8;
 
@@ -96,9 +97,10 @@ async fn reads_of_many_keys_use_one_timestamp(cluster: &Cluster) {
             }
         })
     };
-    let mut distinct = 0;
-    let mut last = Vec::new();
-    for round in 0..60 {
+    let (mut round, mut distinct, mut last) = (0, 0, Vec::new());
+    let give_up_at = Instant::now() + PATIENCE;
+    // With a slow disk, 60 reads may end before the writer has made several writes.
+    while round < 60 || (distinct <= 5 && Instant::now() < give_up_at) {
         let mut kv = raw::kv(&cluster.nodes[round % cluster.nodes.len()].grpc).await;
         let request = v1::GetManyRequest { keys: keys.clone(), ..Default::default() };
         let reply = kv.get_many(request).await.expect("read").into_inner();
@@ -123,11 +125,12 @@ async fn reads_of_many_keys_use_one_timestamp(cluster: &Cluster) {
         );
         distinct += usize::from(counts != last);
         last = counts;
+        round += 1;
     }
     stop.cancel();
     writer.await.expect("no panic");
     assert!(distinct > 5, "the writer made too little progress between the reads: {distinct} states");
-    println!("60 reads of 8 shards returned {distinct} different states, each at a single timestamp");
+    println!("{round} reads of 8 shards returned {distinct} different states, each at a single timestamp");
 }
 
 /// A request that is sent several times with the same id, to the same node and to others, takes effect once.

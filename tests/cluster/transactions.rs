@@ -180,15 +180,14 @@ async fn run_transfers(nodes: usize, seconds: u64) {
     for worker in 0..TRANSFER_WORKERS {
         workers.spawn(transfer_until(patient.clone(), worker as u64, stop.clone(), outcomes.clone()));
     }
-    let (watched, watch_stop) = (client.clone(), stop.clone());
+    let reads = Arc::new(AtomicU64::new(0));
+    let (watched, watch_stop, watch_reads) = (client.clone(), stop.clone(), reads.clone());
     let watcher = tokio::spawn(async move {
-        let mut reads = 0_u64;
         while !watch_stop.load(Ordering::Relaxed) {
             let sum = total(&watched).await.expect("a read-only transaction has no conflicts");
             assert_eq!(sum, INITIAL_BALANCE * ACCOUNTS as i64, "the total of a snapshot is wrong");
-            reads += 1;
+            watch_reads.fetch_add(1, Ordering::Relaxed);
         }
-        reads
     });
     let until = Instant::now() + Duration::from_secs(seconds);
     let mut kills = 0;
@@ -203,11 +202,19 @@ async fn run_transfers(nodes: usize, seconds: u64) {
         cluster.wait_serving().await;
         tokio::time::sleep(Duration::from_secs(3)).await;
     }
+    // On a busy machine, the clients need more time. The watcher ends early only if it has failed.
+    eventually("there are enough transfers and snapshots for this test", async || {
+        let (transfers, snapshots) = (outcomes.acknowledged.lock().len(), reads.load(Ordering::Relaxed));
+        let is_done = (transfers > 100 && snapshots > 10) || watcher.is_finished();
+        is_done.then_some(()).ok_or_else(|| format!("{transfers} transfers, {snapshots} snapshots"))
+    })
+    .await;
     stop.store(true, Ordering::Relaxed);
     while let Some(worker) = workers.join_next().await {
         worker.expect("no panic");
     }
-    let reads = watcher.await.expect("no panic");
+    watcher.await.expect("no panic");
+    let reads = reads.load(Ordering::Relaxed);
     let release_time = wait_for_no_locks(&cluster).await;
     check_balances(&client, &outcomes).await;
     cluster.assert_equal_replicas().await;
@@ -218,7 +225,6 @@ async fn run_transfers(nodes: usize, seconds: u64) {
         outcomes.undetermined.lock().len(),
         outcomes.rejected.load(Ordering::Relaxed)
     );
-    assert!(acknowledged > 100 && reads > 10, "too few transfers or snapshots for this test");
 }
 
 /// The failpoints at which the coordinator's node crashes, in the order of a commit. For example, `prepare:2`

@@ -2,7 +2,7 @@
 //! update the indexes are killed.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::{check_equal, create, one_of_each_kind, wait_ready};
-use crate::support::Cluster;
+use crate::support::{Cluster, PATIENCE};
 
 /// The number of transactions, unless KVORUM_TEST_INDEX_TRANSACTIONS is set.
 const TRANSACTIONS: u64 = 8_000;
@@ -39,10 +39,9 @@ fn key(n: u64) -> String {
     format!("{}/{n:05}", FIRST[(n as usize * 7) % FIRST.len()] as char)
 }
 
-/// Commits transactions that write or delete one to four rows each, until `target` transactions have been
-/// committed.
-async fn write(client: Client, committed: Arc<AtomicU64>, target: u64) {
-    while committed.load(Ordering::Relaxed) < target {
+/// Commits transactions that write or delete one to four rows each, until `stop` is set.
+async fn write(client: Client, committed: Arc<AtomicU64>, stop: Arc<AtomicBool>) {
+    while !stop.load(Ordering::Relaxed) {
         let changes: Vec<(String, Option<Bytes>)> = (0..rand::random_range(1..=4))
             .map(|_| {
                 let value = (rand::random_range(0..5) > 0).then(|| row(rand::random_range(0..100_000)));
@@ -81,16 +80,17 @@ async fn each_kind_of_index_matches_a_scan_while_nodes_are_killed() {
     let client = cluster.client().await;
     // Create the indexes after some rows have been written. More rows are written while the indexes are
     // built.
-    let committed = Arc::new(AtomicU64::new(0));
+    let (committed, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
     let began = Instant::now();
     let mut writers = JoinSet::new();
     for _ in 0..WRITERS {
-        writers.spawn(write(client.clone(), committed.clone(), target));
+        writers.spawn(write(client.clone(), committed.clone(), stop.clone()));
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
     create(&client, one_of_each_kind()).await;
     let (mut kills, mut checks) = (0, 0);
-    while committed.load(Ordering::Relaxed) < target {
+    // On a fast machine, the transactions may be committed before any index is ready for a check.
+    while committed.load(Ordering::Relaxed) < target || (checks == 0 && began.elapsed() < PATIENCE) {
         tokio::time::sleep(KILL_EVERY).await;
         // Kill the leader of the shard that contains the indexes.
         let id = client.indexes().await.expect("listed").first().map_or(0, |record| record.id);
@@ -110,6 +110,7 @@ async fn each_kind_of_index_matches_a_scan_while_nodes_are_killed() {
             checks += 1;
         }
     }
+    stop.store(true, Ordering::Relaxed);
     writers.join_all().await;
     let write_time = began.elapsed();
     let end = client.timestamp().await.expect("a timestamp");

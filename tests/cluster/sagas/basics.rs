@@ -145,7 +145,7 @@ async fn a_waiting_worker_stops_immediately() {
 async fn outdated_results_are_rejected_and_repeated_ones_return_the_recorded_result() {
     let store = TestStore::open().await.expect("a store");
     let client = store.client().with_deadline(Duration::from_secs(20));
-    let short = Timeouts { start_to_close_ms: 50, ..Timeouts::default() };
+    let short = Timeouts { start_to_close_ms: 3_000, ..Timeouts::default() };
     let saga = Saga::define("short", 1)
         .step(Step::activity("one").timeouts(short.clone()))
         .step(Step::txn("two").timeouts(short));
@@ -154,7 +154,7 @@ async fn outdated_results_are_rejected_and_repeated_ones_return_the_recorded_res
 
     let first = client.poll_saga_tasks("short", "slow", 1).await.expect("polled").remove(0);
     // The second poll waits until the lease of the first attempt expires. The clock of the test store skips
-    // this time.
+    // no time while a task runs, so the lease must be long enough to complete the second attempt.
     let second = client.poll_saga_tasks("short", "quick", 1).await.expect("polled").remove(0);
     assert_eq!((first.attempt, second.attempt), (1, 2));
     assert!(second.fencing_token > first.fencing_token);

@@ -153,8 +153,9 @@ async fn a_failed_compensation_pauses_the_saga_until_a_retry() {
         .activity("do", |_| async { Ok("".into()) })
         .activity("refuse", |_| async { Err(Failure::refused("no")) })
         .activity("undo", move |task| {
-            log_call(&undo_log, &task);
+            // Decide first, because the test changes `can_undo` as soon as it sees the call in the log.
             let succeeds = can_undo.load(Ordering::Relaxed) || task.step() != "second";
+            log_call(&undo_log, &task);
             async move { if succeeds { Ok("".into()) } else { Err(Failure::new("out of order")) } }
         });
     let worker = spawn(worker);
