@@ -78,9 +78,9 @@ fn every_command_has_help_with_examples() {
 
 #[test]
 fn invalid_usage_is_rejected() {
-    assert!(rejected(&["put", "key"]).contains("VALUE"));
+    assert!(rejected(&["put", "key"]).contains("not provided:\n  <VALUE>"));
     assert!(rejected(&["nonsense"]).contains("nonsense"));
-    assert!(rejected(&["cas", "key", "new"]).contains("--absent"));
+    assert!(rejected(&["cas", "key", "new"]).contains("not provided:\n  <--absent|"));
     assert!(rejected(&["cas", "key", "new", "--absent", "--present"]).contains("cannot be used with"));
     assert!(rejected(&["--deadline", "soon", "get", "key"]).contains("unit"));
     assert!(rejected(&["--deadline", "1h", "get", "key"]).contains("5m"));
@@ -93,7 +93,7 @@ fn invalid_usage_is_rejected() {
 #[test]
 fn invalid_keys_and_values_are_rejected_before_anything_is_sent() {
     let long = "k".repeat(4097);
-    assert!(rejected(&["get", ""]).contains("key"));
+    assert!(rejected(&["get", ""]).contains("the key is empty"));
     assert!(rejected(&["get", &long]).contains("4096"));
     assert!(rejected(&["--hex", "get", "0"]).contains("hexadecimal"));
     assert!(rejected(&["put", "key", "@/no/such/file"]).contains("/no/such/file"));
@@ -201,7 +201,7 @@ fn errors_name_the_invalid_import_file() {
 #[test]
 fn an_empty_prefix_does_not_delete_everything() {
     assert!(rejected(&["delete", "--prefix", "", "--yes"]).contains("--all"));
-    assert!(rejected(&["delete"]).contains("KEY"));
+    assert!(rejected(&["delete"]).contains("not provided:\n  <KEY>"));
     assert!(rejected(&["delete", "key", "--prefix", "k"]).contains("cannot be used with"));
     assert!(rejected(&["delete", "--prefix", "k", "--all"]).contains("cannot be used with"));
 }

@@ -176,7 +176,7 @@ async fn invalid_reads_are_rejected() {
         ),
         ("a long bound", v1::ScanRequest { start: zeros(MAX_KEY_BYTES + 2), ..scan() }, vec!["4098", "4097"]),
         ("an invalid timestamp", v1::ScanRequest { at_ts: u64::MAX, ..scan() }, vec!["at_ts"]),
-        ("the future", v1::ScanRequest { at_ts: FUTURE, ..scan() }, vec!["at"]),
+        ("the future", v1::ScanRequest { at_ts: FUTURE, ..scan() }, vec!["is in the future"]),
     ];
     for (what, request, words) in cases {
         // The error of a streaming scan may arrive instead of its first message.
@@ -447,13 +447,13 @@ async fn the_channel_between_nodes_rejects_other_processes() {
             "another cluster",
             Some(Hello { cluster_id: "ff".repeat(16), ..stranger.clone() }),
             Code::PermissionDenied,
-            "cluster",
+            "different clusters",
         ),
         (
             "an invalid cluster id",
             Some(Hello { cluster_id: "x".to_owned(), ..stranger.clone() }),
             Code::FailedPrecondition,
-            "32",
+            "32 hexadecimal digits",
         ),
         (
             "another target node",
@@ -472,7 +472,7 @@ async fn the_channel_between_nodes_rejects_other_processes() {
             "the node's own id",
             Some(Hello { from_node: 1, ..stranger.clone() }),
             Code::PermissionDenied,
-            "own",
+            "own id",
         ),
     ];
     let internal = NodeClient::new(raw::channel(&node.grpc).await);

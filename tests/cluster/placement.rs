@@ -208,7 +208,7 @@ async fn impossible_changes_are_rejected_and_change_nothing() {
         (state(9, NodeState::Draining), "node 9 does not exist: the cluster has nodes 1, 2, 3"),
         (state(3, NodeState::Lost), "node 3 is running"),
         (state(3, NodeState::Unspecified), "is not a state"),
-        (state(3, NodeState::Decommissioning), "2"),
+        (state(3, NodeState::Decommissioning), "2 usable nodes would remain"),
         (moving(7, 1, 2), "shard 7 does not exist"),
         (moving(0, 9, 2), "has no replica on node 9"),
         (moving(0, 1, 2), "already has a replica on node 2"),

@@ -369,7 +369,12 @@ async fn the_command_line_works_end_to_end() {
         errors_have_exit_codes(&shell);
         exported_files_match_imported_files(&shell, dir.path());
         let checksums = shell.json(0, &["checksum"]);
-        assert!(checksums.is_object() || checksums.is_array(), "{checksums}");
+        let shards = checksums["shards"].as_array().expect("a list");
+        assert_eq!(shards.len(), SHARDS as usize + 5, "{checksums}");
+        assert!(
+            shards.iter().all(|shard| shard["replicas"].as_array().map(Vec::len) == Some(3)),
+            "{checksums}"
+        );
     })
     .await
     .expect("no panic");

@@ -54,7 +54,8 @@ async fn nodes_with_foreign_expired_or_no_certificates_can_neither_join_nor_read
         node.join = vec![address.clone()];
         node.start_as(command);
         eventually(&format!("the {name} node has failed to join"), async || {
-            let log = node.log().replace(&format!("{name}.crt"), "");
+            // Remove the names of files and directories, which would also match.
+            let log = node.log().replace(&format!("{name}.crt"), "").replace(&format!("node-{name}"), "");
             // The connection may also be reset before the node can read why it was rejected.
             if log.contains(logged) || log.contains("can't join") { Ok(()) } else { Err(log) }
         })

@@ -79,5 +79,5 @@ fn every_opened_element_is_closed() {
 #[test]
 fn an_empty_run_has_a_report() {
     let page = page(&sample(), &History::default());
-    assert!(page.contains("valid") && page.contains("</html>"));
+    assert!(page.contains(r#"<span class="verdict valid">valid</span>"#) && page.contains("</html>"));
 }
