@@ -33,6 +33,33 @@ need() {
   command -v "$1" >/dev/null 2>&1 || fail "$1 is missing: $2"
 }
 
+# install_packages PACKAGE...: installs the Debian packages that are missing. Without apt-get, only lists the packages.
+install_packages() {
+  local package missing=() as_root=()
+  if ! command -v apt-get >/dev/null 2>&1; then
+    echo "this system has no apt-get: install the equivalents of these Debian packages yourself: $*"
+    return
+  fi
+  for package in "$@"; do
+    # shellcheck disable=SC2016 # ${Status} is expanded by dpkg-query.
+    [ "$(dpkg-query -W -f '${Status}' "$package" 2>/dev/null || true)" = "install ok installed" ] || missing+=("$package")
+  done
+  [ ${#missing[@]} -gt 0 ] || return 0
+  if [ "$(id -u)" != 0 ]; then
+    command -v sudo >/dev/null 2>&1 || fail "run as root, or install: ${missing[*]}"
+    as_root=(sudo)
+  fi
+  echo "installing ${missing[*]}"
+  "${as_root[@]}" apt-get update -qq
+  "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+}
+
+# install_fault_tools: installs the tools for faults of networks, disks and clocks. Most of these faults need root, so
+# this does nothing for other users. They can use clock faults if libfaketime is already installed.
+install_fault_tools() {
+  if [ "$(id -u)" = 0 ]; then install_packages iproute2 nftables libfaketime e2fsprogs util-linux; fi
+}
+
 # help_if_asked "$@": for --help, prints the comment at the top of the script and exits.
 help_if_asked() {
   case ${1:-} in

@@ -69,6 +69,7 @@ async fn scan_all(node: &Process) -> (u32, usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "large data: run scripts/test --full"]
 async fn slow_readers_use_bounded_memory() {
     // Other clusters would slow the node down, and a slower node needs more memory.
     let cluster = Cluster::start_exclusive(1, 8, &[MIN_MEMORY]).await;
@@ -230,6 +231,7 @@ async fn large_writes_wait_at_the_client() {
 /// Without TLS, each connection has its own share of the memory. All of them together stay within the limit, on the
 /// leaders and on the followers.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "large data: run scripts/test --full"]
 async fn the_largest_transactions_of_many_clients_stay_within_the_memory_limit() {
     let cluster = Cluster::start_with(3, 8, &[MIN_MEMORY]).await;
     let mut value = vec![0; VALUE_BYTES - 64];
@@ -256,6 +258,7 @@ async fn the_largest_transactions_of_many_clients_stay_within_the_memory_limit()
 /// Opens 10,000 connections. Half of them send nothing, and the others speak HTTP/2 but make no request. The
 /// node must continue to serve old and new clients, and must still be able to open files.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "large data: run scripts/test --full"]
 async fn a_node_serves_with_ten_thousand_connections() {
     const CONNECTIONS: usize = 10_000;
     // Raise the limit of open files of this process. The node inherits it.

@@ -104,6 +104,7 @@ async fn transfer(client: Client, transfers: Arc<AtomicU64>, stop: CancellationT
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_backup_during_transfers_restores_three_timestamps_into_other_clusters() {
     let (mut cluster, backups) = (Cluster::start(3, 4).await, Backups::new());
     let client = cluster.client().await;

@@ -1,5 +1,5 @@
 //! Tests that no acknowledged write is lost and no write is applied partially if nodes crash. Clients read
-//! and write while one, two or all three nodes are killed with SIGKILL at random times, in 30 rounds.
+//! and write while one, two or all three nodes are killed with SIGKILL at random times, in several rounds.
 //!
 //! `KVORUM_TEST_SEED` sets the seed of the kills, and `KVORUM_TEST_ROUNDS` the number of rounds.
 
@@ -24,7 +24,6 @@ use crate::support::{Cluster, eventually};
 
 const NODES: usize = 3;
 const SHARDS: u32 = 8;
-const ROUNDS: u64 = 30;
 const WRITERS: usize = 16;
 const READERS: usize = 4;
 const COUNTERS: usize = 6;
@@ -36,10 +35,20 @@ const BETWEEN_KILLS: std::ops::Range<u64> = 20..400;
 const DEADLINES: [Duration; 2] = [Duration::from_millis(1500), Duration::from_secs(30)];
 
 #[tokio::test(flavor = "multi_thread")]
+async fn acknowledged_writes_survive_a_few_kills() {
+    kill_in_rounds(4).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn acknowledged_writes_survive_repeated_kills() {
+    kill_in_rounds(30).await;
+}
+
+async fn kill_in_rounds(default_rounds: u64) {
     let setting = |name: &str| env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     let seed = setting("KVORUM_TEST_SEED").unwrap_or_else(rand::random);
-    let rounds = setting("KVORUM_TEST_ROUNDS").unwrap_or(ROUNDS);
+    let rounds = setting("KVORUM_TEST_ROUNDS").unwrap_or(default_rounds);
     println!("crash test: KVORUM_TEST_SEED={seed}, {rounds} rounds");
     let mut random = StdRng::seed_from_u64(seed);
     let mut cluster = Cluster::start(NODES, SHARDS).await;

@@ -121,6 +121,7 @@ fn trips(sagas: u32) -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn trips_are_consistent_while_processes_are_killed() {
     // The example starts its own nodes, so wait until no other test runs a cluster.
     let _machine = share_machine().await;
@@ -132,6 +133,7 @@ async fn trips_are_consistent_while_processes_are_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn the_trip_example_works_with_python_and_detects_injected_bugs() {
     let requirements = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/python/requirements.txt");
     let python =
@@ -180,7 +182,7 @@ pub fn python(requirements: &Path) -> PathBuf {
     if let Some(error) = error {
         panic!(
             "`python3 -m venv` failed: install Python with the module venv (Debian: apt-get install \
-             python3-venv; `scripts/setup` does), then run the test again.\n{error}"
+             python3-venv; `scripts/setup --test` does), then run the test again.\n{error}"
         );
     }
     let install = Command::new(&python)

@@ -58,6 +58,7 @@ async fn requests_wake_hibernating_shards_even_if_their_leader_was_killed_or_pau
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn shards_hibernate_again_after_all_nodes_were_restarted() {
     let mut cluster = Cluster::start_with(3, 4, &ENVIRONMENT).await;
     let client = cluster.client().await;

@@ -67,6 +67,7 @@ async fn the_keys_of_a_lease_expire_in_one_transaction_after_the_keeper_has_cras
 
 /// The timers of a paused keeper run out, although clients renew their leases at the next keeper.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_former_keeper_does_not_end_leases_that_its_successor_renews() {
     let cluster = Cluster::start(3, 2).await;
     let former = cluster.system_leader().await;

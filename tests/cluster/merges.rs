@@ -93,6 +93,7 @@ async fn impossible_merges_are_rejected() {
 /// In each run, a node crashes at a different step of a merge. Without any help from an operator, the shards
 /// must then be either merged or separate, and no data must be lost.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_crash_at_each_step_of_a_merge_loses_nothing() {
     for step in ["shard_frozen", "freeze_confirmed", "shard_absorbed"] {
         let mut cluster = Cluster::start_with(3, 1, &[("KVORUM_FAILPOINT", step)]).await;

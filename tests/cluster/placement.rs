@@ -105,6 +105,7 @@ fn settings(replicas: u32, grace_ms: u64) -> What {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn three_nodes_grow_to_five_and_two_of_the_first_leave_without_a_failed_write() {
     let mut cluster = Cluster::start(3, SHARDS).await;
     cluster.set_max_moves(2).await;
@@ -170,6 +171,7 @@ async fn the_replicas_of_a_destroyed_node_are_rebuilt_after_the_grace_period() {
 
 /// A replica that was replaced while its node was down is deleted when the node returns.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_node_that_returns_after_the_grace_period_gives_up_its_old_replicas() {
     let mut cluster = Cluster::start(4, SHARDS).await;
     cluster.set_max_moves(2).await;
@@ -244,6 +246,7 @@ pub fn follower(placement: &GetPlacementReply) -> u64 {
 
 /// The leader crashes at each step of a change. The next leader completes or reverts the change.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_crash_at_each_step_of_a_change_leaves_all_replicas() {
     for step in ["replica_created", "learner_added", "voters_changing", "replica_removed"] {
         let mut cluster = Cluster::start_with(3, 1, &[("KVORUM_FAILPOINT", step)]).await;

@@ -13,7 +13,8 @@ use rustix::process::Signal;
 use tokio::time::Instant;
 
 use crate::raw;
-use crate::support::{Cluster, PATIENCE, eventually};
+use crate::security::success;
+use crate::support::{Cluster, PATIENCE, Process, eventually, kvorum, share_machine};
 
 /// Returns one key in each shard of a cluster with four shards.
 fn key_per_shard() -> Vec<Vec<u8>> {
@@ -282,4 +283,31 @@ async fn balanced_reads_avoid_a_stalled_replica() {
         }
     })
     .await;
+}
+
+/// The module `zones` also measures the traffic and the latency between zones.
+#[tokio::test(flavor = "multi_thread")]
+async fn nearest_reads_are_served_in_the_zone_of_the_client() {
+    const ZONES: [&str; 3] = ["east", "north", "west"];
+    let (machine, dir) = (share_machine().await, tempfile::tempdir().expect("a directory"));
+    let mut nodes = ZONES.map(|zone| Process::new(dir.path(), zone));
+    let join: Vec<String> = nodes.iter().map(|node| node.grpc.clone()).collect();
+    for (node, zone) in nodes.iter_mut().zip(ZONES) {
+        node.join.clone_from(&join);
+        node.start_with(&[("KVORUM_ZONE", zone)]);
+    }
+    let cluster = Cluster::bootstrap(nodes.into(), dir, machine, 1).await;
+    cluster.client().await.put("key", "value").await.expect("written");
+    let endpoints = join.join(",");
+    for (zone, node) in ZONES.into_iter().zip(1_u64..) {
+        // Another zone serves the read if the node is slow.
+        eventually(&format!("node {node} serves a read in zone {zone}"), async || {
+            let mut get = kvorum();
+            get.args(["--endpoints", &endpoints, "--deadline", "2m", "--output", "json"]);
+            get.args(["get", "key", "--explain", "--policy", "nearest", "--zone", zone]);
+            let reply: serde_json::Value = success(get.output()).parse().expect("JSON");
+            (reply["served"]["node"].as_u64() == Some(node)).then_some(()).ok_or_else(|| reply.to_string())
+        })
+        .await;
+    }
 }

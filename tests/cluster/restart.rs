@@ -58,6 +58,7 @@ async fn a_node_at_a_new_address_is_found() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_wiped_node_returns_as_a_new_node_and_receives_replicas() {
     let mut cluster = Cluster::start(3, 4).await;
     cluster.set_max_moves(2).await;

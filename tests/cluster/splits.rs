@@ -189,6 +189,7 @@ async fn impossible_splits_are_rejected() {
 
 /// The leader crashes at each step of a split. The shard is then either split completely or unchanged.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_crash_at_each_step_of_a_split_loses_nothing() {
     for step in ["split_key_found", "shard_id_allocated", "shard_split"] {
         let mut cluster = Cluster::start_with(3, 1, &[("KVORUM_FAILPOINT", step)]).await;

@@ -164,6 +164,7 @@ async fn totals_are_correct_while_coordinators_are_killed() {
 /// Like `totals_are_correct_while_coordinators_are_killed`, but with five nodes. Each shard has only three
 /// replicas, so a node that finds a lock often has no replica of the shard with the transaction's status.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn totals_are_correct_with_more_nodes_than_replicas() {
     run_transfers(5, 15).await;
 }
@@ -247,6 +248,7 @@ const STEPS_WITH_COUNTER: [&str; 5] =
     ["prepare:2", "commit-primary:1", "acknowledge:1", "finish:1", "forget:1"];
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_coordinator_crash_at_any_step_leaves_one_outcome() {
     let mut cluster = Cluster::start(3, SHARDS).await;
     let client = cluster.client().await;

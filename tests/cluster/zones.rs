@@ -273,6 +273,7 @@ fn bytes_per_read(bytes: u64, run: &BenchResult) -> f64 {
 /// With the policy `nearest`, bounded reads are served in the client's zone, and send nothing to other zones.
 /// If the client is configured with another zone, that zone serves the reads.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn nearest_bounded_reads_stay_in_their_zone() {
     let Some(zones) = Zones::start().await else { return };
     let (home, leader) = zones.home_and_leader().await;
@@ -410,6 +411,7 @@ impl ReadLatencies {
 /// doesn't matter whether the client or the node in its zone contacts the leader. A bounded read costs no
 /// round trip between zones.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn linearizable_reads_cost_one_round_trip_between_zones() {
     let Some(zones) = Zones::start().await else { return };
     retry_measurement(async || {
@@ -439,6 +441,7 @@ async fn linearizable_reads_cost_one_round_trip_between_zones() {
 /// While the node in the client's zone is stalled or down, reads with the policy `nearest` are served by
 /// other zones, and none fails. After the node has recovered, it serves these reads again.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn nearest_reads_fail_over_to_other_zones() {
     let Some(mut zones) = Zones::start().await else { return };
     let (home, _) = zones.home_and_leader().await;

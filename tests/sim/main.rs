@@ -25,7 +25,7 @@ use std::time::Instant;
 use kvorum_types::bugs::Bug;
 use simulation::Simulation;
 
-/// The number of seeds that the test suite runs.
+/// The number of seeds that `scripts/test --full` runs.
 const SEEDS: u64 = 25_000;
 /// Seeds that detected a defect in the past, with the injected bug that reproduces it.
 const REGRESSIONS: &[(u64, Bug)] = &[
@@ -98,12 +98,22 @@ fn enable_bug(bug: Option<Bug>) {
 }
 
 #[test]
+fn the_first_histories_are_strictly_serializable() {
+    check_seeds(SEEDS / 10);
+}
+
+#[test]
+#[ignore = "slow: run scripts/test --full"]
 fn histories_are_strictly_serializable() {
-    let (failure, tried) = first_failure(1..SEEDS + 1, None);
+    check_seeds(SEEDS);
+}
+
+fn check_seeds(count: u64) {
+    let (failure, tried) = first_failure(1..count + 1, None);
     if let Some((seed, error)) = failure {
         panic!("seed {seed}: {error}\nrun SEED={seed} scripts/sim for details");
     }
-    assert_eq!(tried, SEEDS);
+    assert_eq!(tried, count);
 }
 
 #[test]

@@ -113,7 +113,7 @@ const FAULT_MS: (u64, u64) = (2000, 6000);
 const LEASE_GAP_MS: u64 = 6000;
 /// The planned duration of the faults `wipe`, `decommission` and `rolling-restart`. They get more time than other faults,
 /// because they wait until replicas or nodes are healthy. One of them fits into the nine seconds for which
-/// `scripts/test` runs each workload.
+/// `scripts/test --full` runs each workload.
 const WAITING_FAULT_MS: u64 = 7000;
 /// The percentage of faults that start before the previous fault has ended.
 const OVERLAP_PERCENT: u32 = 25;
@@ -279,7 +279,7 @@ mod tests {
         assert_eq!(wiped, BTreeSet::from([0, 1, 2, 3, 4]));
     }
 
-    /// `scripts/test` runs each workload for nine seconds, and a run without any fault is not valid.
+    /// `scripts/test --full` runs each workload for nine seconds, and a run without any fault is not valid.
     #[test]
     fn runs_of_nine_seconds_have_time_for_each_kind_of_fault() {
         for kind in Nemesis::ALL {

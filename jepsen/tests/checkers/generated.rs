@@ -84,6 +84,7 @@ fn both_file_formats_give_the_same_result() {
 /// To see how long the checks take, run `cargo test --package kvorum-jepsen --test checkers -- --nocapture
 /// large hundred`.
 #[test]
+#[ignore = "large data: run scripts/test --full"]
 fn a_hundred_thousand_operations_are_checked() {
     for workload in generated().chain(["register-one-key"]) {
         for clients in [10, 50] {
@@ -119,6 +120,7 @@ fn a_hundred_thousand_operations_are_checked() {
 /// Checks large histories of two kinds that are difficult to check. In the first kind, some reads return
 /// lists without their last element. In the second kind, many register operations have an unknown outcome.
 #[test]
+#[ignore = "large data: run scripts/test --full"]
 fn large_difficult_histories_are_checked() {
     let mut ops = generate(&Shape { clients: 50, ..Shape::new("append", 42, 100_000) });
     for op in ops.iter_mut().filter(|op| op.index % 10 == 0) {

@@ -100,6 +100,7 @@ async fn consume(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_repeatedly_killed_consumer_receives_everything_once_and_in_order() {
     let mut cluster = Cluster::start(3, 8).await;
     let client = cluster.client().await;

@@ -159,6 +159,7 @@ async fn kill_leaders(cluster: &mut Cluster, kills: usize, condition: impl Fn() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_repeatedly_stopped_projection_applies_each_change_once() {
     let mut cluster = Cluster::start(3, 8).await;
     let client = cluster.client().await;
@@ -237,6 +238,7 @@ async fn a_projection_without_a_scan_applies_each_change_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn the_killed_sqlite_example_matches_the_store() {
     let mut cluster = Cluster::start(3, 8).await;
     let client = cluster.client().await;

@@ -51,6 +51,7 @@ async fn count_available(client: &kvorum::Client) -> kvorum::Result<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn slow_consumers_do_not_delay_truncation() {
     let cluster = Cluster::start_with(3, 8, &[("KVORUM_CHANGELOG_RETENTION", RETENTION)]).await;
     let client = cluster.client().await;

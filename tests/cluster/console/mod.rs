@@ -68,6 +68,7 @@ async fn browse(name: &str, cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a browser: run scripts/test --full"]
 async fn every_page_works_in_a_browser() {
     let cluster = start_cluster(2).await;
     let mut shop = Shop::open(cluster.client().await).await;
@@ -76,6 +77,7 @@ async fn every_page_works_in_a_browser() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a browser: run scripts/test --full"]
 async fn users_log_in_and_see_only_what_their_roles_allow() {
     let cluster = SecureCluster::start(1, 1).await;
     cluster.create_user("reader", "read keys order/");

@@ -181,6 +181,7 @@ async fn etcdctl_works_with_members_users_and_roles() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an SDK: run scripts/test --full"]
 async fn python_clients_work_over_json_and_grpc() {
     let cluster = super::start(3, &[]).await;
     let mut script = Command::new(python());

@@ -291,6 +291,7 @@ async fn run_cases(addresses: &[&str], is_kvorum: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a real peer: run scripts/test --full"]
 async fn etcd_behaves_as_the_table_says() {
     run_cases(&[&RealEtcd::start(&[]).await.address], false).await;
 }

@@ -162,6 +162,7 @@ async fn events_that_share_a_lease_expire_together() {
 
 /// Both systems are scaled down: etcd's limit is 8 MiB instead of 8 GiB, and kvorum's shards are split at 4 MiB.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "large data: run scripts/test --full"]
 async fn the_store_grows_beyond_the_limit_of_etcd() {
     const OBJECTS: usize = 320;
     let fill = async |client: EtcdClient| {

@@ -114,6 +114,7 @@ async fn check_events(mut watch: WatchStream, watchers: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "large data: run scripts/test --full"]
 async fn ten_thousand_watchers_receive_a_million_keys_although_another_watcher_reads_nothing() {
     let cluster = Cluster::start_with(1, 1, &[WITH_ETCD]).await;
     let (address, client) = (&cluster.nodes[0].etcd, cluster.client().await);

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::{check_equal, create, one_of_each_kind, wait_ready};
 use crate::support::{Cluster, PATIENCE};
 
-/// The number of transactions, unless KVORUM_TEST_INDEX_TRANSACTIONS is set.
+/// The number of transactions in the long test, unless KVORUM_TEST_INDEX_TRANSACTIONS is set.
 const TRANSACTIONS: u64 = 8_000;
 const KEYS: u64 = 3_000;
 const WRITERS: usize = 24;
@@ -73,9 +73,20 @@ async fn write(client: Client, committed: Arc<AtomicU64>, stop: Arc<AtomicBool>)
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn each_kind_of_index_matches_a_scan_after_a_kill() {
+    write_and_kill(300).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn each_kind_of_index_matches_a_scan_while_nodes_are_killed() {
     let target = std::env::var("KVORUM_TEST_INDEX_TRANSACTIONS")
         .map_or(TRANSACTIONS, |text| text.parse().expect("a number"));
+    write_and_kill(target).await;
+}
+
+/// Kills nodes until at least `target` transactions have been committed, and compares the indexes with scans.
+async fn write_and_kill(target: u64) {
     let mut cluster = Cluster::start(3, 8).await;
     let client = cluster.client().await;
     // Create the indexes after some rows have been written. More rows are written while the indexes are

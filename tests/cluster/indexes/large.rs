@@ -25,6 +25,7 @@ async fn write(client: &Client, rows: usize, pad_bytes: usize, round: u32) -> Ti
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "large data: run scripts/test --full"]
 async fn an_index_processes_the_largest_transaction_or_halts() {
     let cluster = Cluster::start(3, 4).await;
     let client = cluster.client().await;

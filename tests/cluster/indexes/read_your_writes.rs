@@ -43,6 +43,7 @@ async fn write_and_query(client: Client, number: u64, rounds: u64) -> Vec<Durati
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_query_at_a_commits_timestamp_includes_the_commit() {
     let queries =
         std::env::var("KVORUM_TEST_INDEX_QUERIES").map_or(QUERIES, |text| text.parse().expect("a number"));

@@ -49,6 +49,7 @@ async fn commands_per_saga(cluster: &Cluster, client: &Client, name: &str, prefi
 /// and dispatches the next one to the same worker. The first step needs another command if no worker is
 /// waiting. A transaction step also needs the commands of its transaction.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_step_costs_one_command() {
     let cluster = Cluster::start(1, 1).await;
     let client = cluster.client().await;

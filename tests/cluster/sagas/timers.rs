@@ -66,6 +66,7 @@ async fn reads(cluster: &Cluster) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn waiting_sagas_cost_no_reads_and_wake_in_time() {
     let mut cluster = Cluster::start(3, 3).await;
     let client = cluster.client().await;

@@ -92,11 +92,13 @@ fn addresses(cluster: &Cluster) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a real peer: run scripts/test --full"]
 async fn python_programs_have_the_same_results_and_events_as_with_temporal() {
     assert_same_as_temporal("programs.py", &start().await, &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a real peer: run scripts/test --full"]
 async fn bad_input_has_the_same_errors_and_effects_as_with_temporal() {
     let intended = [
         // Only the messages differ: kvorum treats a deleted schedule like one that has never existed.
@@ -113,6 +115,7 @@ async fn bad_input_has_the_same_errors_and_effects_as_with_temporal() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a real peer: run scripts/test --full"]
 async fn the_temporal_command_works_as_with_temporal() {
     assert_same_as_temporal("cli.py", &start().await, &[]).await;
 }
@@ -120,6 +123,7 @@ async fn the_temporal_command_works_as_with_temporal() {
 /// Temporal's server needs a minute for this program, so its output is stored in `limits.txt`. To record the output again,
 /// run this test with `UPDATE_GOLDENFILES=1`.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "large data: run scripts/test --full"]
 async fn the_largest_workflows_need_bounded_memory() {
     let recording = Path::new(DIRECTORY).join("limits.txt");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {

@@ -36,6 +36,7 @@ fn install() -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an SDK: run scripts/test --full"]
 async fn the_typescript_sdk_works() {
     let project = tokio::task::block_in_place(install);
     let cluster = super::start().await;

@@ -196,6 +196,7 @@ async fn run_echo_server(listener: TcpListener) {
 
 /// The relay delays each message, but transfers many at a time, and counts each byte.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "large data: run scripts/test --full"]
 async fn the_relay_delays_without_limiting_throughput() {
     const BYTES: usize = 16 * 1024 * 1024;
     // Wait for other tests that need the whole machine, because they would slow this one down.

@@ -182,6 +182,7 @@ fn test_all(variant: BalancerVariant, loads: &[(usize, ReadLoad)], scenarios: &[
 }
 
 #[test]
+#[ignore = "slow: run scripts/test --full"]
 fn healthy_replicas_share_the_load_evenly_in_every_second() {
     for (load, hints, together) in CLOSED
         .into_iter()
@@ -208,18 +209,20 @@ fn healthy_replicas_share_the_load_evenly_beyond_saturation() {
 }
 
 #[test]
+#[ignore = "slow: run scripts/test --full"]
 fn a_slow_replica_is_avoided_until_it_recovers() {
     test_all(BalancerVariant::Real, &CLOSED, &SCENARIOS);
 }
 
 #[test]
+#[ignore = "slow: run scripts/test --full"]
 fn a_slow_replica_is_avoided_by_clients_with_few_reads() {
     test_all(BalancerVariant::Real, &OPEN, &SCENARIOS);
 }
 
-/// Takes two to three minutes: `cargo test --package kvorum-client balance -- --ignored`.
+/// Repeats the tests above with many seeds.
 #[test]
-#[ignore = "slow: repeats the tests above with many seeds"]
+#[ignore = "slow: run scripts/test --full"]
 fn a_slow_replica_is_avoided_with_every_seed() {
     let scenarios: Vec<(u64, u64)> =
         (1..=12).flat_map(|seed| [SECOND, SECOND / 5].map(|stalls_us| (stalls_us, seed))).collect();
@@ -230,11 +233,13 @@ fn a_slow_replica_is_avoided_with_every_seed() {
 /// The cluster reports only pauses that a node can detect itself. Clients with many reads must also detect
 /// nodes that are slow for other reasons.
 #[test]
+#[ignore = "slow: run scripts/test --full"]
 fn clients_with_many_reads_detect_slow_replicas_without_reports() {
     test_all(BalancerVariant::NoReports, &CLOSED[..4], &SCENARIOS[..1]);
 }
 
 #[test]
+#[ignore = "slow: run scripts/test --full"]
 fn broken_variants_fail_with_a_slow_replica() {
     for (variant, load, wrong) in [
         (BalancerVariant::Random, CLOSED[3], "of the reads"),
@@ -261,6 +266,7 @@ fn a_slow_replica_is_avoided_beyond_saturation() {
 }
 
 #[test]
+#[ignore = "slow: run scripts/test --full"]
 fn wrong_reports_by_one_node_do_not_starve_a_healthy_one() {
     let shares = |variant, (clients, load), faulty_reporter| {
         let config =
@@ -294,6 +300,7 @@ fn wrong_reports_by_one_node_do_not_starve_a_healthy_one() {
 }
 
 #[test]
+#[ignore = "slow: run scripts/test --full"]
 fn ten_thousand_clients_do_not_overload_one_replica_at_once() {
     let load = (10_000, ReadLoad::Open(SECOND / 2));
     // The clients make 200 reads every 10 ms. On average, each replica gets 67 of them. While replica 1 is
@@ -312,6 +319,7 @@ fn ten_thousand_clients_do_not_overload_one_replica_at_once() {
 }
 
 #[test]
+#[ignore = "slow: run scripts/test --full"]
 fn a_failing_replica_is_avoided_until_it_recovers() {
     for load in [(4, ReadLoad::Closed(8)), (2, ReadLoad::Closed(64)), OPEN[0]] {
         let baseline = ReadSimConfig::new(load.0, load.1, 23).run();
@@ -345,6 +353,7 @@ fn an_unreachable_replica_costs_at_most_a_second_attempt() {
 }
 
 #[test]
+#[ignore = "slow: run scripts/test --full"]
 fn an_overloaded_replica_serves_only_what_it_can() {
     for load in [(64, ReadLoad::Closed(1)), (4, ReadLoad::Closed(8)), (2, ReadLoad::Closed(64))] {
         let config = || ReadSimConfig::new(load.0, load.1, 23);

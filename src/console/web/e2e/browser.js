@@ -36,7 +36,7 @@ function findChromium() {
     ["chromium", "chromium-browser", "google-chrome"].map((name) => join(directory, name)),
   );
   const found = process.env.CHROMIUM ?? candidates.find(existsSync);
-  assert(found, "Chromium is missing: run scripts/setup, or set CHROMIUM to its path");
+  assert(found, "Chromium is missing: run scripts/setup --browser, or set CHROMIUM to its path");
   return found;
 }
 
