@@ -164,6 +164,7 @@ async fn totals_are_correct_while_coordinators_are_killed() {
 /// Like `totals_are_correct_while_coordinators_are_killed`, but with five nodes. Each shard has only three
 /// replicas, so a node that finds a lock often has no replica of the shard with the transaction's status.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn totals_are_correct_with_more_nodes_than_replicas() {
     run_transfers(5, 15).await;
 }
@@ -180,15 +181,14 @@ async fn run_transfers(nodes: usize, seconds: u64) {
     for worker in 0..TRANSFER_WORKERS {
         workers.spawn(transfer_until(patient.clone(), worker as u64, stop.clone(), outcomes.clone()));
     }
-    let (watched, watch_stop) = (client.clone(), stop.clone());
+    let reads = Arc::new(AtomicU64::new(0));
+    let (watched, watch_stop, watch_reads) = (client.clone(), stop.clone(), reads.clone());
     let watcher = tokio::spawn(async move {
-        let mut reads = 0_u64;
         while !watch_stop.load(Ordering::Relaxed) {
             let sum = total(&watched).await.expect("a read-only transaction has no conflicts");
             assert_eq!(sum, INITIAL_BALANCE * ACCOUNTS as i64, "the total of a snapshot is wrong");
-            reads += 1;
+            watch_reads.fetch_add(1, Ordering::Relaxed);
         }
-        reads
     });
     let until = Instant::now() + Duration::from_secs(seconds);
     let mut kills = 0;
@@ -203,11 +203,19 @@ async fn run_transfers(nodes: usize, seconds: u64) {
         cluster.wait_serving().await;
         tokio::time::sleep(Duration::from_secs(3)).await;
     }
+    // On a busy machine, the clients need more time. The watcher ends early only if it has failed.
+    eventually("there are enough transfers and snapshots for this test", async || {
+        let (transfers, snapshots) = (outcomes.acknowledged.lock().len(), reads.load(Ordering::Relaxed));
+        let is_done = (transfers > 100 && snapshots > 10) || watcher.is_finished();
+        is_done.then_some(()).ok_or_else(|| format!("{transfers} transfers, {snapshots} snapshots"))
+    })
+    .await;
     stop.store(true, Ordering::Relaxed);
     while let Some(worker) = workers.join_next().await {
         worker.expect("no panic");
     }
-    let reads = watcher.await.expect("no panic");
+    watcher.await.expect("no panic");
+    let reads = reads.load(Ordering::Relaxed);
     let release_time = wait_for_no_locks(&cluster).await;
     check_balances(&client, &outcomes).await;
     cluster.assert_equal_replicas().await;
@@ -218,7 +226,6 @@ async fn run_transfers(nodes: usize, seconds: u64) {
         outcomes.undetermined.lock().len(),
         outcomes.rejected.load(Ordering::Relaxed)
     );
-    assert!(acknowledged > 100 && reads > 10, "too few transfers or snapshots for this test");
 }
 
 /// The failpoints at which the coordinator's node crashes, in the order of a commit. For example, `prepare:2`
@@ -241,6 +248,7 @@ const STEPS_WITH_COUNTER: [&str; 5] =
     ["prepare:2", "commit-primary:1", "acknowledge:1", "finish:1", "forget:1"];
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn a_coordinator_crash_at_any_step_leaves_one_outcome() {
     let mut cluster = Cluster::start(3, SHARDS).await;
     let client = cluster.client().await;

@@ -2,7 +2,7 @@
 //! update the indexes are killed.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,9 +12,9 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::{check_equal, create, one_of_each_kind, wait_ready};
-use crate::support::Cluster;
+use crate::support::{Cluster, PATIENCE};
 
-/// The number of transactions, unless KVORUM_TEST_INDEX_TRANSACTIONS is set.
+/// The number of transactions in the long test, unless KVORUM_TEST_INDEX_TRANSACTIONS is set.
 const TRANSACTIONS: u64 = 8_000;
 const KEYS: u64 = 3_000;
 const WRITERS: usize = 24;
@@ -39,10 +39,9 @@ fn key(n: u64) -> String {
     format!("{}/{n:05}", FIRST[(n as usize * 7) % FIRST.len()] as char)
 }
 
-/// Commits transactions that write or delete one to four rows each, until `target` transactions have been
-/// committed.
-async fn write(client: Client, committed: Arc<AtomicU64>, target: u64) {
-    while committed.load(Ordering::Relaxed) < target {
+/// Commits transactions that write or delete one to four rows each, until `stop` is set.
+async fn write(client: Client, committed: Arc<AtomicU64>, stop: Arc<AtomicBool>) {
+    while !stop.load(Ordering::Relaxed) {
         let changes: Vec<(String, Option<Bytes>)> = (0..rand::random_range(1..=4))
             .map(|_| {
                 let value = (rand::random_range(0..5) > 0).then(|| row(rand::random_range(0..100_000)));
@@ -74,23 +73,35 @@ async fn write(client: Client, committed: Arc<AtomicU64>, target: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn each_kind_of_index_matches_a_scan_after_a_kill() {
+    write_and_kill(300).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
 async fn each_kind_of_index_matches_a_scan_while_nodes_are_killed() {
     let target = std::env::var("KVORUM_TEST_INDEX_TRANSACTIONS")
         .map_or(TRANSACTIONS, |text| text.parse().expect("a number"));
+    write_and_kill(target).await;
+}
+
+/// Kills nodes until at least `target` transactions have been committed, and compares the indexes with scans.
+async fn write_and_kill(target: u64) {
     let mut cluster = Cluster::start(3, 8).await;
     let client = cluster.client().await;
     // Create the indexes after some rows have been written. More rows are written while the indexes are
     // built.
-    let committed = Arc::new(AtomicU64::new(0));
+    let (committed, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
     let began = Instant::now();
     let mut writers = JoinSet::new();
     for _ in 0..WRITERS {
-        writers.spawn(write(client.clone(), committed.clone(), target));
+        writers.spawn(write(client.clone(), committed.clone(), stop.clone()));
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
     create(&client, one_of_each_kind()).await;
     let (mut kills, mut checks) = (0, 0);
-    while committed.load(Ordering::Relaxed) < target {
+    // On a fast machine, the transactions may be committed before any index is ready for a check.
+    while committed.load(Ordering::Relaxed) < target || (checks == 0 && began.elapsed() < PATIENCE) {
         tokio::time::sleep(KILL_EVERY).await;
         // Kill the leader of the shard that contains the indexes.
         let id = client.indexes().await.expect("listed").first().map_or(0, |record| record.id);
@@ -110,6 +121,7 @@ async fn each_kind_of_index_matches_a_scan_while_nodes_are_killed() {
             checks += 1;
         }
     }
+    stop.store(true, Ordering::Relaxed);
     writers.join_all().await;
     let write_time = began.elapsed();
     let end = client.timestamp().await.expect("a timestamp");
