@@ -36,7 +36,7 @@
 //!   valid.
 //! - `aligned_timer`: timers for background tasks.
 //! - [`task`]: starts tasks in a way that compiles quickly.
-//! - `apply_timer`: measures the CPU time for applying the log.
+//! - `write_timer`: measures the CPU time for evaluating commands and applying the log.
 //! - `hibernation`: stops the timers of groups that are not used.
 //! - `suspend_detector`: detects that the machine was suspended.
 //! - `log_purge`: limits the size of the logs.
@@ -51,7 +51,6 @@
 mod absorbed;
 mod aligned_timer;
 mod append_stream;
-mod apply_timer;
 mod bootstrap;
 mod core;
 mod entry;
@@ -92,6 +91,7 @@ mod timing;
 mod transport;
 mod types;
 mod vote_guard;
+mod write_timer;
 
 pub use aligned_timer::AlignedTimer;
 pub use bootstrap::{create_empty_replica, create_group, create_groups, exists, list_groups, recover};

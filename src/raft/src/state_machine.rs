@@ -15,7 +15,6 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::absorbed::{AbsorbedReplicas, ReplicaFence};
-use super::apply_timer::ApplyTimer;
 use super::bootstrap;
 use super::entry::{LeaderId, LogEntry, LogId, counted_bytes};
 use super::key_subscribers::{KeyChange, KeySubscribers};
@@ -25,6 +24,7 @@ use super::new_shards::{NewShard, NewShards};
 use super::records::{self, AppliedRecord, SnapshotMeta, StoredMembership};
 use super::row_write_lock::RowWriteLock;
 use super::snapshot::{self, SnapshotData, SnapshotSource};
+use super::write_timer::WriteTimer;
 use super::{ApplyResponse, TypeConfig};
 use crate::task;
 use kvorum_core::shard::{self, AppliedEntry, ShardState};
@@ -61,7 +61,7 @@ pub struct ReplicaData {
     installs: AtomicU64,
     has_snapshot: AtomicBool,
     has_diverged: AtomicBool,
-    apply_timer: ApplyTimer,
+    write_timer: WriteTimer,
     subscribers: KeySubscribers,
 }
 
@@ -80,7 +80,7 @@ impl ReplicaData {
             installs: AtomicU64::new(0),
             has_snapshot: AtomicBool::new(snapshot.is_some()),
             has_diverged: AtomicBool::new(diverged.is_some()),
-            apply_timer: ApplyTimer::default(),
+            write_timer: WriteTimer::default(),
             subscribers: KeySubscribers::default(),
         }))
     }
@@ -151,9 +151,14 @@ impl ReplicaData {
         Err(Error::moved(message, Moved { shard: Some(current.descriptor.clone()), leader: None }))
     }
 
-    /// The CPU time for applying log entries since the replica was opened.
-    pub fn apply_time(&self) -> Duration {
-        self.apply_timer.total()
+    /// The CPU time for evaluating commands and applying log entries since the replica was opened.
+    pub fn write_time(&self) -> Duration {
+        self.write_timer.total()
+    }
+
+    /// Calls `evaluate`, and adds its CPU time to [`write_time`](Self::write_time).
+    pub fn measure_evaluation<T>(&self, evaluate: impl FnOnce() -> T) -> T {
+        self.write_timer.measure(evaluate)
     }
 
     /// Marks this replica as diverged: it differs from the other replicas. [`view`](Self::view) then fails,
@@ -522,7 +527,7 @@ impl RaftStateMachine<TypeConfig> for ReplicaStateMachine {
                 }
             }
             let machine = self.clone();
-            let apply = move || machine.replica.apply_timer.measure(|| machine.apply_chunk(chunk));
+            let apply = move || machine.replica.write_timer.measure(|| machine.apply_chunk(chunk));
             let applied = if bytes < BLOCKING_BYTES { apply() } else { blocking(apply).await };
             applied.map_err(io::Error::other)?;
             if let Some(error) = failed {

@@ -78,6 +78,7 @@ async fn batches_that_only_read_large_values_harm_no_replica_even_after_a_restar
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "large data: run scripts/test --full"]
 async fn many_large_values_can_be_deleted_at_once() {
     let mut attacker = Attacker::start(1).await;
     let script = "prepare Kv/Put, copies 1400 | key:etcd/@ value:<1M*x>\n\
@@ -268,4 +269,12 @@ async fn a_user_cannot_take_the_id_of_a_scheduled_run() {
     })
     .await;
     target.finish().await;
+}
+
+/// Like tonic, the test ends each request with a separate frame. The HTTP/2 library counts such frames.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_burst_of_small_calls_does_not_close_a_connection_of_etcd() {
+    let mut attacker = Attacker::start(1).await;
+    attacker.run("attack etcd:KV/Range, as reader, copies 4000 | key:r/a").await;
+    attacker.target.finish().await;
 }

@@ -160,10 +160,7 @@ impl fmt::Display for PlacementReason {
                 )
             }
             Self::ShardLoad { busy_percent } => {
-                write!(
-                    f,
-                    "applying its writes needs {busy_percent} % of a core, but the limit is {MAX_BUSY_PERCENT} %"
-                )
+                write!(f, "its writes need {busy_percent} % of a core, but the limit is {MAX_BUSY_PERCENT} %")
             }
             Self::SmallShards { bytes } => {
                 write!(f, "the total size of both shards is only {} MiB", bytes.div_ceil(1 << 20))

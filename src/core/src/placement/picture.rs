@@ -123,8 +123,8 @@ pub struct PlacementShard {
     pub old_bytes: u64,
     /// Whether the shard can be split. False if its leader has found no key at which this is possible.
     pub can_split: bool,
-    /// The CPU time that the leader needs to apply the log, as a percentage of one core. 0 if a split would
-    /// not divide the load.
+    /// The CPU time that the leader needs to evaluate and apply writes, as a percentage of one core. 0 if a split
+    /// would not divide the load.
     pub busy_percent: u64,
     /// The number of reads per second that reach the leader. 0 if a split would not divide the load.
     pub reads_per_s: u64,

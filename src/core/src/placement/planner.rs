@@ -20,8 +20,8 @@ pub const MAX_TRANSFERS: usize = 8;
 /// The maximum number of shards that are split at the same time.
 pub const MAX_SPLITS: usize = 4;
 
-/// A shard is split if the CPU time for applying its writes is above this percentage of one core. Each replica
-/// applies its writes one after the other, so a shard can't use more than one core for this.
+/// A shard is split if the CPU time for evaluating and applying its writes is above this percentage of one core.
+/// Each of these steps handles one write after the other, and so can't use more than one core.
 pub const MAX_BUSY_PERCENT: u64 = 60;
 
 /// A shard is split if its leader receives more reads per second than this, and if there are nodes without a

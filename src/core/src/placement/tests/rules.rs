@@ -268,7 +268,7 @@ fn large_shards_are_split() {
 
 #[test]
 fn busy_shards_are_split_before_large_ones() {
-    let busy = "2: split the shard in two: applying its writes needs 75 % of a core, but the limit is 60 %";
+    let busy = "2: split the shard in two: its writes need 75 % of a core, but the limit is 60 %";
     let large = "1: split the shard in two: its size is 600 MiB, but the limit is 512 MiB";
     check("1, 2, 3", &["1* 2 3 mib=600 busy=60", "1 2* 3 busy=75", "1 2 3* busy=60"], &[busy, large]);
 }

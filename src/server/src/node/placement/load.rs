@@ -16,7 +16,7 @@ pub struct ShardLoad {
     /// The number of reads and writes per second. `None` until the first period has ended.
     pub requests_per_s: Option<u64>,
     pub reads_per_s: u64,
-    /// The CPU time for applying the log, as a percentage of one core.
+    /// The CPU time for evaluating and applying writes, as a percentage of one core.
     pub busy_percent: u64,
 }
 
@@ -25,8 +25,8 @@ pub struct ShardLoad {
 struct WorkTotals {
     reads: u64,
     writes: u64,
-    /// The CPU time for applying log entries.
-    apply_time: Duration,
+    /// The CPU time for evaluating commands and applying log entries.
+    write_time: Duration,
 }
 
 #[derive(Clone)]
@@ -48,7 +48,7 @@ impl ShardLoads {
         let totals = WorkTotals {
             reads: replica.recent_reads.requests(),
             writes: replica.recent_writes.requests(),
-            apply_time: replica.group().replica().apply_time(),
+            write_time: replica.group().replica().write_time(),
         };
         self.update(replica.group().id(), Instant::now(), totals)
     }
@@ -69,7 +69,7 @@ impl ShardLoads {
         } else if period >= LOAD_PERIOD {
             let per_s = |now: u64, before| now.saturating_sub(before) * 1000 / period.as_millis() as u64;
             let reads_per_s = per_s(totals.reads, last.totals.reads);
-            let worked = totals.apply_time.saturating_sub(last.totals.apply_time);
+            let worked = totals.write_time.saturating_sub(last.totals.write_time);
             let load = ShardLoad {
                 requests_per_s: Some(reads_per_s + per_s(totals.writes, last.totals.writes)),
                 reads_per_s,
@@ -89,7 +89,7 @@ mod tests {
     fn the_load_is_measured_over_a_period() {
         let (loads, start) = (ShardLoads::default(), Instant::now());
         let at = |s: u64, reads, writes, applied_s| {
-            let totals = WorkTotals { reads, writes, apply_time: Duration::from_secs(applied_s) };
+            let totals = WorkTotals { reads, writes, write_time: Duration::from_secs(applied_s) };
             loads.update(ShardId(1), start + Duration::from_secs(s), totals)
         };
         assert_eq!(at(0, 1_000, 5_000, 100), ShardLoad::default());

@@ -222,8 +222,9 @@ impl SequencerTask {
             let guard = |position: usize, execute: &mut dyn FnMut() -> Result<Outcome>| {
                 contain_panic(&commands[position], execute)
             };
-            let mut batch =
-                evaluator.lock().evaluate(token.term(), (&state, &*replica.view()?), &commands, &guard)?;
+            let mut batch = replica.measure_evaluation(|| {
+                evaluator.lock().evaluate(token.term(), (&state, &*replica.view()?), &commands, &guard)
+            })?;
             metrics::counter!("kvorum_command_rows_read_total").increment(batch.read_rows as u64);
             let payload = batch.entry.take().map(|entry| entry.encode());
             Ok(Evaluation { commands, batch, payload })

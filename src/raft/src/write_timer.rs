@@ -1,4 +1,4 @@
-//! Measures the CPU time that a replica needs to apply its log.
+//! Measures the CPU time that a replica needs to evaluate commands and to apply its log.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -6,15 +6,15 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 
 #[derive(Default)]
-pub(super) struct ApplyTimer {
+pub(super) struct WriteTimer {
     total_ns: AtomicU64,
 }
 
-impl ApplyTimer {
-    /// Calls `apply`, and adds the CPU time that the call needs to the total.
-    pub fn measure<T>(&self, apply: impl FnOnce() -> T) -> T {
+impl WriteTimer {
+    /// Calls `work`, and adds the CPU time that the call needs to the total.
+    pub fn measure<T>(&self, work: impl FnOnce() -> T) -> T {
         let before = thread_ns();
-        let result = apply();
+        let result = work();
         self.total_ns.fetch_add(thread_ns().saturating_sub(before), Ordering::Relaxed);
         result
     }
@@ -35,7 +35,7 @@ mod tests {
 
     #[test]
     fn only_cpu_time_is_counted() {
-        let timer = ApplyTimer::default();
+        let timer = WriteTimer::default();
         timer.measure(|| std::thread::sleep(Duration::from_millis(200)));
         let idle = timer.total();
         assert!(idle < Duration::from_millis(200), "{idle:?}");
