@@ -5,15 +5,16 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::work_memory::{SMALL_OBJECT_BYTES, WorkKind, WorkMemory};
-use kvorum_memory::{MemoryAccount, MemoryLimit, Purpose, Reservation};
+use kvorum_memory::{CallMemory, MemoryAccount, MemoryLimit, Purpose, Reservation};
 
 /// A part of the node's memory. Clones share it.
 #[derive(Clone)]
 pub struct CacheBudget {
     used: Arc<Mutex<Reservation>>,
     max_bytes: usize,
-    /// Pays for the work that no call has asked for, such as timers.
+    /// Pays for the work that no user of this node has asked for: timers, and the calls of other nodes.
     background: MemoryAccount,
+    node_account_id: usize,
 }
 
 impl CacheBudget {
@@ -23,12 +24,20 @@ impl CacheBudget {
         let (account, background) = (limit.node_account(), limit.user_account("(engines)"));
         let max_bytes = account.max_bytes() / 4;
         background.set_quota(max_bytes);
-        Self { used: Arc::new(Mutex::new(account.reservation(Purpose::Caches))), max_bytes, background }
+        Self {
+            used: Arc::new(Mutex::new(account.reservation(Purpose::Caches))),
+            max_bytes,
+            background,
+            node_account_id: account.id(),
+        }
     }
 
     /// Returns an empty reservation on the account of the current call, or on the engines' own account.
     pub fn work_memory(&self, kind: WorkKind) -> WorkMemory {
-        WorkMemory::new(kind, &self.background)
+        // The node's own account has no limit.
+        let call = CallMemory::current();
+        let account = call.account().filter(|account| account.id() != self.node_account_id);
+        WorkMemory::new(kind, account.unwrap_or(&self.background))
     }
 
     /// Returns a ticket for an object that counts as empty so far. If the object was just read, `loaded` is the memory for
@@ -80,5 +89,13 @@ mod tests {
         drop(first);
         assert!(second.resize(1 << 20));
         assert_eq!(limit.used_bytes(Purpose::Caches), 1 << 20);
+    }
+
+    #[test]
+    fn the_work_for_other_nodes_has_a_limit() {
+        let (limit, call) = (MemoryLimit::new(1 << 28), CallMemory::unopened());
+        call.open(limit.node_account().reservation(Purpose::Requests));
+        let mut memory = call.enter(|| CacheBudget::new(&limit).work_memory(WorkKind::Transition));
+        assert!(memory.add(1 << 28).is_err());
     }
 }

@@ -25,8 +25,8 @@ use kvorum_memory::CallMemory;
 use kvorum_types::Error;
 
 const MAX_POLLERS: usize = 4_096;
-/// When there are more queues than this, queues that have no tasks, no workers and no rate limit are removed.
-const QUEUE_SWEEP_SIZE: usize = 1_024;
+/// After this many polls, or half as many as there are queues, the queues without tasks, workers and rate limit are removed.
+const SWEEP_POLLS: usize = 1_024;
 
 /// A task, and the id of the object to which it belongs.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -152,6 +152,7 @@ impl<T, M> Default for TaskQueues<T, M> {
             queues: HashMap::new(),
             tasks_by_owner: HashMap::new(),
             last_number: 0,
+            polls: 0,
             is_closed: false,
         };
         Self { inner: Mutex::new(state), match_possible: Notify::new() }
@@ -171,10 +172,20 @@ struct QueuesState<T, M> {
     /// The positions of all ready tasks, by the id of their object. A task is queued at most once.
     tasks_by_owner: HashMap<String, HashMap<T, QueuedTask>>,
     last_number: u64,
+    /// The number of polls since the last sweep, including those that only watch.
+    polls: usize,
     is_closed: bool,
 }
 
 impl<T: Copy + Eq + Hash, M> QueuesState<T, M> {
+    fn count_poll(&mut self) {
+        self.polls += 1;
+        if self.polls >= SWEEP_POLLS.max(self.queues.len() / 2) {
+            self.polls = 0;
+            self.queues.retain(|_, queue| !queue.is_idle());
+        }
+    }
+
     /// Queues a task, or updates its size if it is queued already. Returns true if the task is new and a
     /// worker is waiting for it.
     fn push(&mut self, id: &str, ready: ReadyTask<T>) -> bool {
@@ -249,9 +260,7 @@ impl<T: Copy + Eq + Hash, M> TaskQueues<T, M> {
     pub fn poll(&self, name: &str, worker: &str, max: usize, may_wait: bool) -> PollResult<T, M> {
         let mut inner = self.inner.lock();
         let inner = &mut *inner;
-        if inner.queues.len() > QUEUE_SWEEP_SIZE {
-            inner.queues.retain(|_, queue| !queue.is_idle());
-        }
+        inner.count_poll();
         let queue = inner.queues.entry(name.to_owned()).or_default();
         let now = Instant::now();
         let (mut taken, mut bytes) = (Vec::new(), 0_u64);
@@ -313,6 +322,7 @@ impl<T: Copy + Eq + Hash, M> TaskQueues<T, M> {
         if inner.is_closed {
             return receive;
         }
+        inner.count_poll();
         let queue = inner.queues.entry(queue.to_owned()).or_default();
         if !queue.ready.is_empty() && queue.may_admit(Instant::now()) {
             // Can't fail: the receiver exists.
@@ -628,5 +638,12 @@ mod tests {
         queues.push("a", ready(0, 1));
         let notified = watches.iter_mut().filter_map(|watch| watch.try_recv().ok()).count();
         assert_eq!(notified, MAX_POLLERS);
+    }
+
+    #[test]
+    fn queues_that_were_only_watched_are_removed() {
+        let queues = TaskQueues::<u8, ()>::default();
+        (0..10 * SWEEP_POLLS).for_each(|number| drop(queues.watch(&number.to_string())));
+        assert!(queues.inner.lock().queues.len() <= SWEEP_POLLS);
     }
 }

@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use kvorum_memory::{CallMemory, MemoryAccount, Purpose, Reservation};
+use kvorum_memory::{MemoryAccount, Purpose, Reservation};
 use kvorum_types::{Error, Result};
 
 /// Objects of up to this size get memory before larger ones, so that the large objects of one user don't slow down the
@@ -40,9 +40,8 @@ pub struct WorkMemory {
 }
 
 impl WorkMemory {
-    /// Uses the account of the current call. Outside of calls, uses `background`.
-    pub(crate) fn new(kind: WorkKind, background: &MemoryAccount) -> Self {
-        let reserved = CallMemory::current().account().unwrap_or(background).reservation(Purpose::Results);
+    pub(crate) fn new(kind: WorkKind, account: &MemoryAccount) -> Self {
+        let reserved = account.reservation(Purpose::Results);
         Self { kind, reserved, needed_bytes: 0, is_refused: false }
     }
 

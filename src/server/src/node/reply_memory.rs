@@ -71,10 +71,11 @@ impl ReplyForecast {
                 page_if(matches!(it.what, Some(Get(_) | List(_) | History(_) | Schedules(_))))
             }
             Request::Backup(it) => page_if(matches!(it.what, Some(backup_request::What::Read(_)))),
-            Request::Lease(it) => page_if(matches!(
-                it.what,
-                Some(lease_request::What::List(_) | lease_request::What::GetWithKeys(true))
-            )),
+            // The keys are charged to the call while they are read.
+            Request::Lease(it) if matches!(it.what, Some(lease_request::What::GetWithKeys(true))) => {
+                Self::read(0)
+            }
+            Request::Lease(it) => page_if(matches!(it.what, Some(lease_request::What::List(_)))),
             Request::Consumer(it) => page_if(matches!(it.what, Some(consumer_request::What::List(_)))),
             Request::IndexCatalogue(it) => match it.what {
                 Some(index_catalogue_request::What::Find(_)) => Self::read(0),
@@ -143,14 +144,13 @@ impl ReplyMemory {
         }
         let mut size_bytes = REPLY_COPIES * encoded_bytes;
         visit_items(&mut reply, &mut |_| size_bytes += ITEM_OVERHEAD_BYTES);
-        let has_no_effect = forecast.is_read || matches!(&reply, Reply::CompareAndSwap(it) if !it.swapped);
-        let reserved = if has_no_effect {
+        let has_no_effect = matches!(&reply, Reply::CompareAndSwap(it) if !it.swapped);
+        let reserved = if forecast.is_read {
             self.reserved.keep_result(size_bytes)
         } else {
             self.reserved.shrink_to(size_bytes);
-            self.reserved
-                .overdraw(size_bytes - self.reserved.size_bytes())
-                .map_err(|_| dropped(encoded_bytes))
+            let added = self.reserved.overdraw(size_bytes - self.reserved.size_bytes());
+            added.map_err(|error| if has_no_effect { error } else { dropped(encoded_bytes) })
         };
         let Err(error) = reserved else { return Ok(reply) };
         self.release();

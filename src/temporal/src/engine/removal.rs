@@ -65,15 +65,25 @@ impl WorkflowEngine {
                 TerminateWorkflowExecutionRequest { workflow_execution, reason, ..Default::default() };
             ignore_not_found(self.change(name, |transition| transition.terminate(&request)).await)?;
         }
+        self.delete_closed(name, &run.id).await.map_err(|error| match error.code {
+            ApiCode::Unavailable => {
+                tracing::debug!(%error, workflow = name.id, "can't delete a run now");
+                ApiError::new(error.code, "the node is busy, and the run may be only partly deleted: retry")
+            }
+            _ => error,
+        })
+    }
+
+    async fn delete_closed(&self, name: &ObjectName, run_id: &str) -> ApiResult<()> {
         let at = self.store.now().await?;
-        let mut range = Some(name.history_range(&run.id, 1));
+        let mut range = Some(name.history_range(run_id, 1));
         while let Some(rows) = self.next_page(&mut range, at, 1_000).await? {
             self.delete_rows(at, rows.into_iter().map(|(key, _)| TxnWrite::Delete { key }).collect()).await?;
         }
-        if self.change(name, |transition| Ok(transition.delete_run(&run.id))).await?.0 {
+        if self.change(name, |transition| Ok(transition.delete_run(run_id))).await?.0 {
             return Ok(());
         }
-        let Some((closed, earlier)) = ignore_not_found(self.earlier_run(name, &run.id).await)? else {
+        let Some((closed, earlier)) = ignore_not_found(self.earlier_run(name, run_id).await)? else {
             return Ok(());
         };
         let mut writes = closed.deletion(name);

@@ -237,8 +237,11 @@ impl WorkflowEngine {
             self.queues.set_task(id, *task, self.ready_task(workflow, *task));
         }
         // The timer also starts the delivery of the outbox.
-        let must_deliver = workflow.outbox().next().is_some() && !self.delivering.lock().contains(id);
+        // A delivery that ends sets the timer, too. The lock keeps this call from overwriting that.
+        let delivering = workflow.outbox().next().map(|_| self.delivering.lock());
+        let must_deliver = delivering.as_ref().is_some_and(|delivering| !delivering.contains(id));
         self.timers.set(id, if must_deliver { Some(0) } else { workflow.due_ms() });
+        drop(delivering);
         match (self.clock.skips(), self.busy.lock()) {
             (true, mut busy) if workflow.is_busy() => _ = busy.insert(id.to_owned()),
             (true, mut busy) => _ = busy.remove(id),

@@ -172,7 +172,7 @@ impl KeeperTasks {
         let client = self.client().await?;
         loop {
             let at = self.keeper.rows.now().await?;
-            let (attachments, next) = self.rows(&client).attachments(&range, at).await?;
+            let (attachments, next) = self.rows(&client).attachments(&range, at, &mut None).await?;
             // A restore may write the keys before their leases.
             if !self.local_rows(restore.clone(), 1).await?.is_empty() {
                 return Ok(());

@@ -1,11 +1,14 @@
 //! Reads the rows of leases, and commits the transactions that delete them.
 
+use std::sync::LazyLock;
+
 use bytes::Bytes;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::node::internal_rows::InternalRows;
 use kvorum_client::Client;
 use kvorum_core::lease::LeaseRecord;
+use kvorum_memory::{CallMemory, FairTurn, FairTurns};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
     Direction, Error, ErrorKind, KeyRange, ReadAt, Result, Timestamp, TxnPart, TxnWrite, limits,
@@ -16,6 +19,11 @@ const MAX_KEYS: usize = limits::MAX_TXN_KEYS;
 const MAX_KEY_BYTES: usize = 4 * 1024 * 1024;
 /// The number of keys whose leases are requested at once. With large values, the reply contains fewer.
 const CHECKED_KEYS: usize = 256;
+/// Work on more attachments than this needs a turn of [`LARGE_LEASES`], and keeps it for as long as it has their keys.
+const FEW_KEYS: usize = 16;
+static LARGE_LEASES: LazyLock<FairTurns> = LazyLock::new(|| FairTurns::new(4));
+/// Each read of attached keys may return 2 MiB of values.
+static KEY_READS: LazyLock<FairTurns> = LazyLock::new(|| FairTurns::new(16));
 
 pub fn decode(value: &[u8]) -> Result<LeaseRecord> {
     codec::decode(value, "a lease")
@@ -66,16 +74,30 @@ impl LeaseRows<'_> {
         Ok(LeaseSnapshot { at, record: record.transpose()?, epoch: epoch.transpose()? })
     }
 
-    /// Returns the first attachments in a range, and the key at which the range continues.
+    async fn wait_for_turn(&self, turns: &FairTurns) -> Result<FairTurn> {
+        timeout_at(self.deadline, turns.acquire(&CallMemory::current())).await.map_err(|_| {
+            Error::overloaded(
+                "the node was busy with the keys of other leases until the deadline: retry later",
+            )
+        })
+    }
+
+    /// Returns the first attachments in a range, and the key at which the range continues. If there are many, first waits
+    /// for a turn, unless `turn` has one.
     pub async fn attachments(
         &self,
         range: &KeyRange,
         at: Timestamp,
+        turn: &mut Option<FairTurn>,
     ) -> Result<(Vec<Attachment>, Option<Bytes>)> {
         let (mut found, mut size_bytes, mut next) = (Vec::new(), 0, Some(range.start.clone()));
         while found.len() < MAX_KEYS && size_bytes < MAX_KEY_BYTES {
             let Some(start) = next.take() else { break };
-            let (rest, max_rows) = (KeyRange::new(start, range.end.clone()), MAX_KEYS - found.len());
+            if found.len() >= FEW_KEYS && turn.is_none() {
+                *turn = Some(self.wait_for_turn(&LARGE_LEASES).await?);
+            }
+            let max_rows = if turn.is_some() { MAX_KEYS } else { FEW_KEYS } - found.len();
+            let rest = KeyRange::new(start, range.end.clone());
             let page = self
                 .rows
                 .page(rest, Direction::Forward, ReadAt::Snapshot(at), max_rows, self.deadline)
@@ -105,6 +127,7 @@ impl LeaseRows<'_> {
     /// Finds out whether the first attachments are current. Returns how many were checked.
     async fn check_first(&self, attachments: &mut [Attachment], at: Timestamp) -> Result<usize> {
         let keys: Vec<Bytes> = attachments.iter().take(CHECKED_KEYS).map(|first| first.key.clone()).collect();
+        let _turn = self.wait_for_turn(&KEY_READS).await?;
         let records = self.client.get_first_at(&keys, at, limits::MAX_VALUE_BYTES - 1).await?;
         for (attachment, record) in attachments.iter_mut().zip(&records) {
             attachment.is_current = record.as_ref().is_some_and(|record| record.lease == attachment.lease);
@@ -117,7 +140,7 @@ impl LeaseRows<'_> {
     /// Usually, this takes one transaction. If there are too many keys, or if the transaction conflicts with writes
     /// that attach more keys, the lease is first marked as ending. No key can be attached after that.
     pub async fn end(&self, id: u64, cause: EndCause) -> Result<Timestamp> {
-        let mut had_conflict = false;
+        let (mut had_conflict, mut turn) = (false, None);
         loop {
             let lease = self.read(id, ReadAt::Latest).await?;
             let mut part = TxnPart { reads: vec![keyspace::lease_record(id)], ..TxnPart::default() };
@@ -133,7 +156,7 @@ impl LeaseRows<'_> {
                 _ => return Ok(lease.at),
             }
             let only_marks = had_conflict && lease.record.as_ref().is_some_and(|record| !record.is_ending);
-            let is_last = !only_marks && self.delete_keys(id, lease.at, &mut part).await?;
+            let is_last = !only_marks && self.delete_keys(id, lease.at, &mut part, &mut turn).await?;
             let key = keyspace::lease_record(id);
             part.writes.push(match lease.record.filter(|_| !is_last) {
                 Some(record) => TxnWrite::Put {
@@ -154,9 +177,15 @@ impl LeaseRows<'_> {
     }
 
     /// Adds the deletions of a lease's first keys to a transaction. Returns whether these are all of its keys.
-    async fn delete_keys(&self, id: u64, at: Timestamp, part: &mut TxnPart) -> Result<bool> {
+    async fn delete_keys(
+        &self,
+        id: u64,
+        at: Timestamp,
+        part: &mut TxnPart,
+        turn: &mut Option<FairTurn>,
+    ) -> Result<bool> {
         let range = KeyRange::prefix(keyspace::attachment(id, b""));
-        let (attachments, next) = self.attachments(&range, at).await?;
+        let (attachments, next) = self.attachments(&range, at, turn).await?;
         for Attachment { key, is_current, .. } in attachments {
             part.writes.push(TxnWrite::Delete { key: keyspace::attachment(id, &key) });
             if is_current {

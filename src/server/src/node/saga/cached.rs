@@ -6,8 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::definition_cache::definition_bytes;
 use super::wire::Payloads;
-use kvorum_core::saga::{CommittedStep, Definition, SagaState};
+use kvorum_core::saga::{CommittedStep, Definition, Failure, SagaState, StepState};
 use kvorum_runtime::{CacheTicket, LockedObject};
 use kvorum_types::Timestamp;
 
@@ -31,6 +32,19 @@ pub(super) struct CachedSaga {
     pub(super) memory: Option<CacheTicket>,
 }
 
+impl CachedSaga {
+    /// Estimates the memory of this copy. All sagas of a definition share the memory of the definition.
+    fn size_bytes(&self) -> usize {
+        let tasks = self.state.steps.iter().flat_map(|step| [&step.action, &step.compensation, &step.check]);
+        let failure_bytes = |failure: &Failure| failure.message.len() + failure.kind.len();
+        let text_bytes = tasks.map(|task| task.worker.len() + task.failure.as_ref().map_or(0, failure_bytes));
+        self.state.carried_bytes() as usize
+            + self.state.steps.len() * size_of::<StepState>()
+            + text_bytes.sum::<usize>()
+            + definition_bytes(&self.definition) / Arc::strong_count(&self.definition)
+    }
+}
+
 /// A locked saga, or `None` if it isn't in memory. Unlocking it applies the node's budget for caches.
 pub(super) struct LockedSaga(pub(super) LockedObject<CachedSaga>);
 
@@ -51,9 +65,13 @@ impl DerefMut for LockedSaga {
 impl Drop for LockedSaga {
     fn drop(&mut self) {
         let Some(saga) = self.0.as_mut() else { return };
-        let size_bytes = saga.state.carried_bytes() as usize;
-        if saga.memory.take_if(|memory| !memory.resize(size_bytes)).is_some() {
-            (saga.payloads, saga.state.signals) = Default::default();
+        let size_bytes = saga.size_bytes();
+        if saga.memory.take_if(|memory| !memory.resize(size_bytes)).is_none() {
+            return;
+        }
+        match saga.state.has_running_task(&saga.definition) {
+            true => (saga.payloads, saga.state.signals) = Default::default(),
+            false => *self.0 = None,
         }
     }
 }

@@ -34,7 +34,8 @@ use kvorum_core::saga::{
 use kvorum_raft::{KeyChange, task};
 use kvorum_rpc::v1;
 use kvorum_runtime::{
-    BackgroundWork, CacheBudget, DueTimes, EngineClock, ObjectLocks, OwnWrites, PollResult, TaskQueues,
+    BackgroundWork, CacheBudget, DueTimes, EngineClock, ObjectLocks, OwnWrites, PollResult, PolledTasks,
+    TaskQueues,
 };
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind, KeyRange, ReadAt, Result, limits};
@@ -53,15 +54,21 @@ const MAX_CACHED_READY: usize = 1_024;
 const END_WAITERS_SWEEP_SIZE: usize = 1_000;
 const TAKEOVER_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Dispatched tasks that a poll will return. If the worker disconnects first, the tasks become ready again.
+/// A waiting poll, and the dispatched tasks that it will return. If the worker disconnects first, the poll ends, and the
+/// tasks become ready again.
 struct ReceivedTasks<'e> {
     engine: &'e SagaEngine,
+    queue: &'e str,
+    polled: PolledTasks<v1::SagaTask>,
     tasks: Vec<v1::SagaTask>,
 }
 
 impl Drop for ReceivedTasks<'_> {
     fn drop(&mut self) {
-        self.tasks.drain(..).for_each(|task| self.engine.spawn_return(task));
+        self.engine.queues.end_poll(self.queue, &self.polled);
+        self.polled.tasks.close();
+        let unread = std::iter::from_fn(|| self.polled.tasks.try_recv().ok());
+        self.tasks.drain(..).chain(unread).for_each(|task| self.engine.spawn_return(task));
     }
 }
 
@@ -368,14 +375,17 @@ impl SagaEngine {
                         return Ok(v1::SagaTasks { tasks, has_tasks: false });
                     }
                 }
-                PollResult::Wait(mut polled) => {
-                    let mut received = ReceivedTasks { engine: self, tasks: Vec::new() };
-                    let first = tokio::time::timeout_at(until, polled.tasks.recv()).await;
+                PollResult::Wait(polled) => {
+                    let mut received =
+                        ReceivedTasks { engine: self, queue: &request.queue, polled, tasks: Vec::new() };
+                    let first = tokio::time::timeout_at(until, received.polled.tasks.recv()).await;
                     received.tasks.extend(first.ok().flatten());
-                    self.queues.end_poll(&request.queue, &polled);
+                    self.queues.end_poll(&request.queue, &received.polled);
                     // Also wait for the tasks that are already being dispatched to this poll.
                     let until = deadline.min(Instant::now() + DISPATCH_TIMEOUT);
-                    while let Ok(Some(next)) = tokio::time::timeout_at(until, polled.tasks.recv()).await {
+                    while let Ok(Some(next)) =
+                        tokio::time::timeout_at(until, received.polled.tasks.recv()).await
+                    {
                         received.tasks.push(next);
                     }
                     let tasks = std::mem::take(&mut received.tasks);

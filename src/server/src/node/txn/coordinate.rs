@@ -11,6 +11,7 @@ use super::drive::{DriveDeadlines, drive};
 use super::router::TxnRouter;
 use crate::node::wait_times::WaitTimes;
 use kvorum_core::txn::{Coordinator, TxnCommit, TxnResult};
+use kvorum_memory::CallMemory;
 use kvorum_raft::task;
 use kvorum_rpc::convert;
 use kvorum_rpc::trace::{self, TRACE_TARGET};
@@ -34,7 +35,10 @@ const ROLLBACK_MARGIN: Duration = Duration::from_secs(1);
 /// was not started. `Undetermined` if the transaction may have been committed.
 pub async fn commit(router: &TxnRouter, commit: TxnCommit, deadline: Instant) -> Result<Timestamp> {
     let txn = commit.id;
-    let permit = router.reserve_memory(commit.part.size_bytes())?;
+    // The memory of the request stays reserved until the coordinator has ended. Work outside of calls has none.
+    let call = CallMemory::current();
+    let permit =
+        call.account().is_none().then(|| router.reserve_memory(commit.part.size_bytes())).transpose()?;
     let shards = router.shard_ranges(&spans(&commit)).await?;
     let (mut coordinator, first) = Coordinator::start(commit, &shards);
     let (sender, receiver) = oneshot::channel();
@@ -42,7 +46,7 @@ pub async fn commit(router: &TxnRouter, commit: TxnCommit, deadline: Instant) ->
     let router = router.clone();
     let span = trace::child(|| tracing::info_span!(target: TRACE_TARGET, "coordinator", %txn));
     let coordinate = async move {
-        let _permit = permit;
+        let _memory = (call, permit);
         let deadlines = DriveDeadlines { give_up: deadline - margin, end: deadline + COMPLETION_TIMEOUT };
         let mut sender = Some(sender);
         let acknowledge = |result| {

@@ -36,13 +36,12 @@ pub enum AttemptResult {
 #[derive(Clone)]
 pub struct TxnRouter {
     member: Weak<Member>,
-    /// Limits the total memory of the commits that this node coordinates. A commit may continue after its
-    /// client has disconnected, so the limits for requests are not sufficient.
+    /// Limits the total memory of the commits that this node coordinates for its own background work.
     commit_memory_kib: Arc<Semaphore>,
     stopping: CancellationToken,
 }
 
-/// The maximum memory of all pending commits on a node together.
+/// The maximum memory of these commits together.
 const MAX_COMMIT_MEMORY_KIB: usize = 256 * 1024;
 
 impl TxnRouter {
