@@ -1,8 +1,7 @@
-//! Configures the allocators, so that a node's resident memory follows the memory that it uses. The Rust code uses
-//! mimalloc, and RocksDB uses the C library's allocator.
+//! Configures the C library's allocator, which RocksDB uses, so that a node's resident memory follows the memory in use.
 //!
 //! By default, glibc keeps freed blocks of up to 32 MiB in up to eight arenas for each core, and each arena stays at its
-//! own peak. Both read their settings when the process starts, so a node starts its program once more.
+//! own peak. It reads its settings when the process starts, so a node starts its program once more.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -11,8 +10,6 @@ use std::process::Command;
 const MMAP_THRESHOLD_BYTES: usize = 512 * 1024;
 /// An arena keeps up to this much free memory at its end.
 const TRIM_THRESHOLD_BYTES: usize = 4 * 1024 * 1024;
-/// mimalloc returns free pages after four times this delay. Its default is one second.
-const PURGE_DELAY_MS: u32 = 25;
 
 /// Replaces the process with the same command and the allocator's settings. Returns if the environment already has
 /// such settings, or if that fails. Must be called before any thread is started or any input is read.
@@ -28,10 +25,6 @@ pub fn restart_with_settings() {
         .args(arguments)
         .env(MARKER, MMAP_THRESHOLD_BYTES.to_string())
         .env("MALLOC_TRIM_THRESHOLD_", TRIM_THRESHOLD_BYTES.to_string())
-        .env(
-            "MIMALLOC_PURGE_DELAY",
-            std::env::var("MIMALLOC_PURGE_DELAY").unwrap_or_else(|_| PURGE_DELAY_MS.to_string()),
-        )
         .env(
             "MALLOC_ARENA_MAX",
             std::env::var("MALLOC_ARENA_MAX").unwrap_or_else(|_| (cores + 2).to_string()),

@@ -167,8 +167,14 @@ impl RocksEngine {
     }
 }
 
+/// By default, RocksDB counts each comparison of keys in thread-local statistics, which kvorum never reads.
+fn disable_perf_counters() {
+    rocksdb::perf::set_perf_stats(rocksdb::perf::PerfStatsLevel::Disable);
+}
+
 impl Engine for RocksEngine {
     fn view(&self) -> Box<dyn View + '_> {
+        disable_perf_counters();
         Box::new(RocksView { engine: self, snapshot: self.db.snapshot() })
     }
 
@@ -176,6 +182,7 @@ impl Engine for RocksEngine {
     /// therefore syncs outside its write queue, and the buffered writes of other threads don't wait for the
     /// disk.
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()> {
+        disable_perf_counters();
         let batch = self.to_rocks(&batch)?;
         {
             let _running = self.writes.read();

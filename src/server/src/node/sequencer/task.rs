@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 use super::in_flight::{
     BatchValidity, InFlightBatch, Pipeline, PipelineSlot, QUORUM_CHECK_INTERVAL, QuorumCheck, quorum_error,
 };
-use super::queue::{CommandCaller, MAX_BATCH_COMMANDS, QueuedCommand, WaitingCommands, fail_all};
+use super::queue::{CommandCaller, QueuedCommand, WaitingCommands, fail_all};
 use crate::node::barrier::{Barrier, TouchedKeys};
 use crate::node::failpoint;
 use crate::node::lock_queue::LockQueue;
@@ -23,11 +23,14 @@ use kvorum_types::{
     Decision, Error, ErrorKind, LeaderHint, Moved, NodeId, Operation, Outcome, Result, TxnCommand, TxnId,
 };
 
+/// A batch with this many commands doesn't wait for more. Many clients then form several groups, and the replicas work on
+/// one group while the clients of another one prepare their next commands.
+const ENOUGH_COMMANDS: usize = 64;
 const MAX_BATCHES_IN_FLIGHT: usize = 4;
 /// No further batch begins while the entries in flight have this size.
 const MAX_IN_FLIGHT_BYTES: usize = 8 * 1024 * 1024;
-/// The minimum time between two batches in flight, unless the second one is full. A log entry costs much more than a
-/// command, so it is better to collect commands for a while than to propose each of them at once. With 2 ms,
+/// The minimum time between two batches in flight, unless the second one has enough commands. A log entry costs much more
+/// than a command, so it is better to collect commands for a while than to propose each of them at once. With 2 ms,
 /// 16 clients on a fast network formed two groups, and each put needed a third more CPU time.
 const MIN_SPACING: Duration = Duration::from_millis(10);
 /// If no batch is in flight, the next one waits for more commands for half the duration of the last one, but not
@@ -99,7 +102,7 @@ impl SequencerTask {
             let (pipeline, now) = (*changes.borrow_and_update(), Instant::now());
             if pipeline.batches == 0 && expected.is_none() {
                 self.forget_batches(pipeline.is_broken);
-                expected = Some((self.waiting.len() + pipeline.last_batch.commands).min(MAX_BATCH_COMMANDS));
+                expected = Some((self.waiting.len() + pipeline.last_batch.commands).min(ENOUGH_COMMANDS));
                 continue;
             }
             let start_at = self.start_time(&pipeline, expected, now).filter(|_| !self.waiting.is_empty());
@@ -150,11 +153,8 @@ impl SequencerTask {
         {
             return None;
         }
-        let began = self
-            .previous
-            .as_ref()
-            .map(|(_, began)| *began)
-            .filter(|_| self.waiting.len() < MAX_BATCH_COMMANDS);
+        let began =
+            self.previous.as_ref().map(|(_, began)| *began).filter(|_| self.waiting.len() < ENOUGH_COMMANDS);
         Some(began.map_or(now, |began| began + MIN_SPACING.max(last.duration / 2)))
     }
 
