@@ -3,7 +3,7 @@
 /// Unlike glibc's allocator, it also returns freed pages that lie between used ones. So a node's resident memory falls
 /// again after a burst of requests.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> std::process::ExitCode {
     kvorum_cli::main()

@@ -16,7 +16,7 @@ use super::caller::{Caller, Principal};
 use super::config::NodeConfig;
 use super::dispatch::Dispatcher;
 use super::overload::ConcurrencyLimit;
-use super::reply_memory::{ReplyForecast, ReplyMemory};
+use super::reply_memory::{self, ReplyForecast, ReplyMemory};
 use super::request_kind::{self, RequestKind};
 use super::wait_times::WaitTimes;
 use kvorum_console::{TrafficClass, TrafficRecorder, now_unix_ms};
@@ -173,6 +173,10 @@ impl RequestGate {
         // Most values are small, so a get reserves nothing in advance. If there is no memory for its value, it waits
         // for enough, and reads again.
         let mut again = matches!(request, Request::Get(_)).then(|| request.clone());
+        // Otherwise, each of thousands of gets would read a large value only to drop it.
+        if again.take_if(|_| reply_memory::has_no_room_for_a_value()).is_some() {
+            forecast = ReplyForecast::PAGE;
+        }
         loop {
             memory.reserve(forecast).await?;
             let reply = self.dispatcher.call(request).await.inspect_err(|_| memory.release())?;

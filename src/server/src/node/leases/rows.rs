@@ -19,8 +19,9 @@ const MAX_KEYS: usize = limits::MAX_TXN_KEYS;
 const MAX_KEY_BYTES: usize = 4 * 1024 * 1024;
 /// The number of keys whose leases are requested at once. With large values, the reply contains fewer.
 const CHECKED_KEYS: usize = 256;
-/// Work on more attachments than this needs a turn of [`LARGE_LEASES`], and keeps it for as long as it has their keys.
+/// Work on this many attachments, or on longer ones, needs a turn of [`LARGE_LEASES`], and keeps it for as long as it has their keys.
 const FEW_KEYS: usize = 16;
+const FEW_KEY_BYTES: usize = 2 * 1024;
 static LARGE_LEASES: LazyLock<FairTurns> = LazyLock::new(|| FairTurns::new(4));
 /// Each read of attached keys may return 2 MiB of values.
 static KEY_READS: LazyLock<FairTurns> = LazyLock::new(|| FairTurns::new(16));
@@ -93,9 +94,6 @@ impl LeaseRows<'_> {
         let (mut found, mut size_bytes, mut next) = (Vec::new(), 0, Some(range.start.clone()));
         while found.len() < MAX_KEYS && size_bytes < MAX_KEY_BYTES {
             let Some(start) = next.take() else { break };
-            if found.len() >= FEW_KEYS && turn.is_none() {
-                *turn = Some(self.wait_for_turn(&LARGE_LEASES).await?);
-            }
             let max_rows = if turn.is_some() { MAX_KEYS } else { FEW_KEYS } - found.len();
             let rest = KeyRange::new(start, range.end.clone());
             let page = self
@@ -109,6 +107,12 @@ impl LeaseRows<'_> {
                 found.push(Attachment { lease, key, is_current: false });
             }
             next = page.next;
+            if turn.is_none() && (found.len() >= FEW_KEYS || size_bytes > FEW_KEY_BYTES) {
+                // Thousands of requests may wait here, so they keep nothing, and start over.
+                drop(page.rows);
+                (found, size_bytes, next) = (Vec::new(), 0, Some(range.start.clone()));
+                *turn = Some(self.wait_for_turn(&LARGE_LEASES).await?);
+            }
         }
         // Large values take long to read. Leave half of the time for the caller's transaction.
         let until = Instant::now() + self.deadline.saturating_duration_since(Instant::now()) / 2;
