@@ -135,7 +135,9 @@ impl Target {
         };
         let files = if user == ANONYMOUS { certificates.only_ca() } else { certificates.files(user) };
         let endpoint = Connector::endpoint(address).expect("an address");
+        // By default, the client closes its own connection if many frames arrive for calls that it has cancelled.
         let endpoint = endpoint
+            .http2_max_local_error_reset_streams(None)
             .initial_stream_window_size(window_bytes)
             .initial_connection_window_size(LARGE_WINDOW_BYTES);
         Connector::new(Some(files))

@@ -144,6 +144,11 @@ impl ReplyMemory {
         }
         let mut size_bytes = REPLY_COPIES * encoded_bytes;
         visit_items(&mut reply, &mut |_| size_bytes += ITEM_OVERHEAD_BYTES);
+        if let Reply::Consumer(list) = &reply {
+            // The bounds of a range are often much shorter than their structs.
+            size_bytes +=
+                list.consumers.iter().map(|it| 2 * ITEM_OVERHEAD_BYTES * it.ranges.len()).sum::<usize>();
+        }
         let has_no_effect = matches!(&reply, Reply::CompareAndSwap(it) if !it.swapped);
         let reserved = if forecast.is_read {
             self.reserved.keep_result(size_bytes)
