@@ -11,7 +11,8 @@ use std::process::Command;
 const MMAP_THRESHOLD_BYTES: usize = 512 * 1024;
 /// An arena of glibc keeps up to this much free memory at its end.
 const TRIM_THRESHOLD_BYTES: usize = 4 * 1024 * 1024;
-/// jemalloc returns freed pages within this time.
+/// jemalloc returns freed pages within this time, during later allocations. Its background thread is not used: under
+/// libfaketime, which the fault-injection tests need, that thread made requests twenty times slower.
 const DECAY_MS: u32 = 1000;
 
 /// Replaces the process with the same command and the allocators' settings. A variable that is already set keeps its
@@ -20,7 +21,7 @@ const DECAY_MS: u32 = 1000;
 pub fn restart_with_settings() {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let mut settings = vec![
-        ("_RJEM_MALLOC_CONF", format!("background_thread:true,dirty_decay_ms:{DECAY_MS},narenas:{cores}")),
+        ("_RJEM_MALLOC_CONF", format!("dirty_decay_ms:{DECAY_MS},narenas:{cores}")),
         ("MALLOC_MMAP_THRESHOLD_", MMAP_THRESHOLD_BYTES.to_string()),
         ("MALLOC_TRIM_THRESHOLD_", TRIM_THRESHOLD_BYTES.to_string()),
         ("MALLOC_ARENA_MAX", cores.to_string()),
