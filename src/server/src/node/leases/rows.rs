@@ -22,7 +22,7 @@ const CHECKED_KEYS: usize = 256;
 /// Work on this many attachments, or on longer ones, needs a turn of [`LARGE_LEASES`], and keeps it for as long as it has their keys.
 const FEW_KEYS: usize = 16;
 const FEW_KEY_BYTES: usize = 2 * 1024;
-static LARGE_LEASES: LazyLock<FairTurns> = LazyLock::new(|| FairTurns::new(4));
+static LARGE_LEASES: LazyLock<FairTurns> = LazyLock::new(|| FairTurns::new(2));
 /// Each read of attached keys may return 2 MiB of values.
 static KEY_READS: LazyLock<FairTurns> = LazyLock::new(|| FairTurns::new(16));
 

@@ -35,13 +35,15 @@ pub(super) struct CachedSaga {
 impl CachedSaga {
     /// Estimates the memory of this copy. All sagas of a definition share the memory of the definition.
     fn size_bytes(&self) -> usize {
+        // The cache of definitions and the current request have references, too.
+        let sagas = Arc::strong_count(&self.definition).saturating_sub(2).max(1);
         let tasks = self.state.steps.iter().flat_map(|step| [&step.action, &step.compensation, &step.check]);
         let failure_bytes = |failure: &Failure| failure.message.len() + failure.kind.len();
         let text_bytes = tasks.map(|task| task.worker.len() + task.failure.as_ref().map_or(0, failure_bytes));
         self.state.carried_bytes() as usize
             + self.state.steps.len() * size_of::<StepState>()
             + text_bytes.sum::<usize>()
-            + definition_bytes(&self.definition) / Arc::strong_count(&self.definition)
+            + definition_bytes(&self.definition) / sagas
     }
 }
 
