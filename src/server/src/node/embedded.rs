@@ -32,7 +32,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// # }
 /// ```
 pub struct Embedded {
-    core: Arc<NodeCore>,
+    pub(super) core: Arc<NodeCore>,
     client: Client,
 }
 

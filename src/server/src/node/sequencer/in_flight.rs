@@ -84,9 +84,10 @@ pub struct QuorumCheck {
 
 impl QuorumCheck {
     /// Checks whether the leader can reach a majority of the replicas. Returns `true` after
-    /// [`MAX_FAILED_CHECKS`] consecutive failed checks.
+    /// [`MAX_FAILED_CHECKS`] consecutive failed checks. It doesn't wait until entries are applied, because a slow
+    /// store says nothing about the other replicas.
     pub async fn has_lost_quorum(&mut self, group: &Group) -> bool {
-        match tokio::time::timeout(QUORUM_CHECK_INTERVAL, group.ensure_leader()).await {
+        match tokio::time::timeout(QUORUM_CHECK_INTERVAL, group.read_point()).await {
             Ok(Ok(_)) => self.failures = 0,
             Ok(Err(_)) | Err(_) => self.failures += 1,
         }
