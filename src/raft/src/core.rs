@@ -34,7 +34,7 @@ use super::transport::Transport;
 use super::vote_guard::VoteGuard;
 use super::{Timing, TypeConfig};
 use crate::task;
-use kvorum_storage::engine::SharedEngine;
+use kvorum_storage::engine::{Durability, SharedEngine, WriteBatch};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, NodeId, Result, ShardId};
 
@@ -74,6 +74,15 @@ impl Env {
     pub fn max_lease_age(&self) -> Duration {
         let awake = self.suspend_detector.observe(tokio::time::Instant::now(), std::time::SystemTime::now());
         self.timing.read_lease().min(awake)
+    }
+
+    /// Makes all applied rows durable. After an error of the engine, the node shuts down.
+    pub async fn sync_rows(&self) -> Result<()> {
+        let engine = Arc::clone(&self.engine);
+        task::spawn_blocking(move || engine.write(WriteBatch::new(), Durability::Synced))
+            .await
+            .map_err(|error| Error::unavailable(format!("the sync of the store was interrupted: {error}")))?
+            .inspect_err(|error| self.writer.fail(error))
     }
 }
 

@@ -21,7 +21,7 @@ use super::supervision;
 use super::{GroupStatus, LeaderToken, Leadership, Payload, Proposal, ProposeError, Role};
 use crate::task;
 use kvorum_core::shard::ShardState;
-use kvorum_storage::engine::{Durability, SharedEngine, WriteBatch};
+use kvorum_storage::engine::SharedEngine;
 use kvorum_types::{Error, LeaderHint, Moved, NodeId, Result, ShardId};
 
 /// Leadership can be transferred to a replica that lags by at most this many entries.
@@ -49,7 +49,7 @@ pub struct ReadPoint {
 /// valid.
 pub struct Group {
     shard: ShardId,
-    env: Arc<Env>,
+    pub(super) env: Arc<Env>,
     core: RwLock<Arc<RaftCore>>,
     leadership: watch::Sender<Leadership>,
     /// Why the core last stopped, or empty if it never did.
@@ -514,15 +514,13 @@ impl Group {
         Ok(())
     }
 
-    /// Purges the log up to and including `index`, but never beyond the applied index. A replica that still
-    /// needs the purged entries receives a snapshot.
+    /// Registers the applied rows as a snapshot that includes `index`. openraft purges only the entries of a snapshot.
     ///
     /// # Errors
     ///
     /// `Unavailable` if the replica is not running.
-    pub async fn purge_log_to(&self, index: u64) -> Result<()> {
+    pub(super) async fn register_snapshot(&self, index: u64) -> Result<()> {
         let core = self.core();
-        let index = index.min(core.replica.applied().index());
         let snapshot_index = |metrics: &openraft::RaftMetrics<super::TypeConfig>| {
             metrics.snapshot.as_ref().map_or(0, |log_id| log_id.index)
         };
@@ -535,15 +533,16 @@ impl Group {
                 .map_err(|_| self.stopped("openraft has not registered a snapshot in time"))?
                 .map_err(|error| self.stopped(error))?;
         }
-        // Applied rows are not synced. After a crash they are restored from the log, so the log must keep
-        // each entry until its rows are on disk.
-        let env = Arc::clone(&self.env);
-        let sync = move || {
-            env.engine
-                .write(WriteBatch::new(), Durability::Synced)
-                .inspect_err(|error| env.writer.fail(error))
-        };
-        task::spawn_blocking(sync).await.map_err(|error| self.stopped(error))??;
-        core.raft.trigger().purge_log(index).await.map_err(|error| self.stopped(error))
+        Ok(())
+    }
+
+    /// Purges the log up to and including `index`. A registered snapshot must include this entry, and its rows must be
+    /// on disk. A replica that still needs the purged entries receives a snapshot.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the replica is not running.
+    pub(super) async fn purge_log(&self, index: u64) -> Result<()> {
+        self.core().raft.trigger().purge_log(index).await.map_err(|error| self.stopped(error))
     }
 }

@@ -24,7 +24,7 @@ use super::transport::{Faults, FrameKind, FrameStream, LocalIdentity, Transport}
 use super::{Group, NewShard, PeerBook, StoredVersion, Timing, Vote, bootstrap};
 use crate::task;
 use kvorum_rpc::internal::v1::{Frames, SnapshotChunk, SnapshotReply};
-use kvorum_storage::engine::{Durability, SharedEngine, WriteBatch};
+use kvorum_storage::engine::SharedEngine;
 use kvorum_types::{ClusterId, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId};
 
 /// The maximum number of replicas that are opened at the same time when a node starts.
@@ -286,12 +286,7 @@ impl Host {
             group.replica().close();
         }
         // After a crash, the merge may have to be applied again. Keep the log until the merge is on disk.
-        let env = Arc::clone(&self.env);
-        let sync = move || env.engine.write(WriteBatch::new(), Durability::Synced);
-        task::spawn_blocking(sync)
-            .await
-            .map_err(|error| Error::unavailable(format!("removing shard {shard} was interrupted: {error}")))?
-            .inspect_err(|error| self.env.writer.fail(error))?;
+        self.env.sync_rows().await?;
         let vote = self.env.writer.segments().summary(shard).vote;
         self.env.writer.write_synced(bootstrap::forget(shard, vote)).await?;
         self.registry.remove(shard);

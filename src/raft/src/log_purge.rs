@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::core::Env;
 use super::inbound::GroupRegistry;
 use super::{AlignedTimer, Group, ReplicaScan, Timing};
-use kvorum_types::ShardId;
+use kvorum_types::{Error, ShardId};
 
 /// The index that a group had applied at an earlier time. When this mark is older than `log_keep_age`, the
 /// log is purged up to the index.
@@ -31,14 +31,38 @@ pub(super) async fn purge_logs(registry: Arc<GroupRegistry>, env: Arc<Env>) {
         // Compare the monotonic clock with the wall clock regularly. Otherwise, their normal drift could add
         // up, and look as if the machine had been suspended.
         env.suspend_detector.observe(Instant::now(), std::time::SystemTime::now());
+        let mut due = Vec::new();
         for group in scan.next_in(&registry, &env) {
             let limit = env.snapshot_sender.purge_limit(group.id());
-            let Some(index) = purge_index(&group, timing, &mut marks, limit) else { continue };
-            tracing::debug!(shard = %group.id(), index, "purging the log");
-            if let Err(error) = group.purge_log_to(index).await {
-                tracing::warn!(shard = %group.id(), error = %error.message, "failed to purge the log");
-            }
+            due.extend(purge_index(&group, timing, &mut marks, limit).map(|index| (group, index)));
         }
+        purge(&env, due).await;
+    }
+}
+
+/// Purges the log of each group up to and including its index, which the group must have applied. The groups share one
+/// sync of the engine, because each sync creates files. Failures are only logged: the next check repeats the purge.
+pub(super) async fn purge(env: &Env, due: Vec<(Arc<Group>, u64)>) {
+    let warn = |group: &Group, error: Error| {
+        tracing::warn!(shard = %group.id(), error = %error.message, "failed to purge the log");
+    };
+    let mut registered = Vec::new();
+    for (group, index) in due {
+        match group.register_snapshot(index).await {
+            Ok(()) => registered.push((group, index)),
+            Err(error) => warn(&group, error),
+        }
+    }
+    if registered.is_empty() {
+        return;
+    }
+    // Applied rows are not synced. After a crash they are restored from the log, so the log must keep each entry until
+    // its rows are on disk.
+    let synced = env.sync_rows().await;
+    for (group, index) in registered {
+        tracing::debug!(shard = %group.id(), index, "purging the log");
+        let purged = if synced.is_ok() { group.purge_log(index).await } else { synced.clone() };
+        purged.unwrap_or_else(|error| warn(&group, error));
     }
 }
 

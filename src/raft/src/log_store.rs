@@ -146,7 +146,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     /// Call this only after the rows that the purged entries have written are on disk (see
-    /// `Group::purge_log_to`).
+    /// `log_purge::purge`).
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         if self.log.purge_to(log_id) {
             self.writer.write_ordered(LogChange::Purge { group: self.log.group, upto: log_id });
