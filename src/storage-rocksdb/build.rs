@@ -1,7 +1,7 @@
 //! If `ROCKSDB_LIB_DIR` is set, the `rocksdb` crate links the RocksDB in this directory, for example
 //! Debian's. This script allows that RocksDB to be older than the crate expects.
 //!
-//! The bindings of the crate refer to a few functions that older libraries lack. `shim.c` defines those that
+//! The bindings of the crate refer to a few functions that older libraries lack. `shim.cc` defines those that
 //! are missing in the installed header. Without `ROCKSDB_LIB_DIR`, the bundled RocksDB is used. It has all
 //! functions, and this script does nothing.
 
@@ -15,7 +15,7 @@ const NEWER: [&str; 3] =
     ["rocksdb_flush_cfs", "rocksdb_write_buffer_manager_destroy", "rocksdb_writebatch_create_with_params"];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo::rerun-if-changed=shim.c");
+    println!("cargo::rerun-if-changed=shim.cc");
     println!("cargo::rustc-check-cfg=cfg(system_rocksdb)");
     for name in ["ROCKSDB_LIB_DIR", "ROCKSDB_COMPILE", "ROCKSDB_SYSTEM_INCLUDE_DIR"] {
         println!("cargo::rerun-if-env-changed={name}");
@@ -47,7 +47,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         )
     })?;
     let mut shim = cc::Build::new();
-    shim.file("shim.c").include(&include);
+    shim.cpp(true).std("c++17").file("shim.cc").include(&include);
     let missing = NEWER.iter().filter(|name| !declared.contains(&format!("{name}(")));
     for name in missing {
         shim.define(&format!("NEEDS_{}", name.to_uppercase()), None);

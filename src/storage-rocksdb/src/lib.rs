@@ -1,10 +1,10 @@
-//! Storage engine on disk: a RocksDB database with one column family for each [`Family`] and a shared
-//! write-ahead log.
+//! Storage engine on disk: a RocksDB database with one column family for each [`Family`].
 //!
-//! All families share the log, so a batch is written to all of them or to none, and a crash can only lose the
-//! most recent batches. This is also true if only some families have been flushed: before RocksDB completes a
-//! flush, it syncs the older log files. After a crash, it uses these files to restore the families that had
-//! not been flushed.
+//! The database has no write-ahead log, because the Raft log already contains the rows. A batch stays in the write
+//! buffers until they are flushed to table files. All families are flushed in one atomic step, so a crash loses only
+//! the most recent batches, and never a part of one.
+//!
+//! A sync is therefore a flush: it creates a file for each family that has changed, and takes milliseconds or more.
 
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 
@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
-use parking_lot::RwLock;
+use parking_lot::Mutex;
 use rocksdb::{
     BottommostLevelCompaction, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB,
     DBRawIteratorWithThreadMode, FlushOptions, IngestExternalFileOptions, Options, ReadOptions,
@@ -46,9 +46,8 @@ pub struct RocksEngine {
     /// The error of the first write or sync that failed. After a failure, the state of the disk is unknown,
     /// and all writes are rejected.
     failed: OnceLock<Error>,
-    /// Each write holds this lock for reading until it has succeeded or failed. A sync can therefore wait for
-    /// all earlier writes by locking it for writing.
-    writes: RwLock<()>,
+    /// Held during a flush. Syncs that wait for it together then need only one more flush.
+    flushing: Mutex<()>,
     /// Dropped when the database is closed; see [`open_marker`](Self::open_marker). This must be the last
     /// field: fields are dropped in declaration order, and the database must be closed first.
     open: Arc<()>,
@@ -88,7 +87,7 @@ impl RocksEngine {
             next_staging,
             syncs: AtomicU64::new(0),
             failed: OnceLock::new(),
-            writes: RwLock::new(()),
+            flushing: Mutex::new(()),
             open: Arc::new(()),
         })
     }
@@ -105,23 +104,17 @@ impl RocksEngine {
             .ok_or_else(|| Error::corrupt(format!("the database has no column family {:?}", family.name())))
     }
 
-    /// Runs an operation that writes to the log. After a failure, all further calls return the same error.
-    fn log(&self, doing: &str, run: impl FnOnce() -> std::result::Result<(), rocksdb::Error>) -> Result<()> {
+    /// Runs an operation that changes the database. After a failure, all further calls return the same error.
+    fn change(&self, doing: &str, run: impl FnOnce() -> Result<(), rocksdb::Error>) -> Result<()> {
         if let Some(error) = self.failed.get() {
             return Err(error.clone());
         }
         run().map_err(|error| self.failed.get_or_init(|| engine_error(doing, &error)).clone())
     }
 
-    /// Syncs the log. A RocksDB build with assertions, such as Debian's, aborts the process if it syncs after
-    /// a failed write. With a RocksDB from the system, this function therefore first waits until all writes
-    /// in progress have succeeded or failed, and does not sync if any has failed. Writes don't wait for the
-    /// sync itself.
-    fn sync(&self) -> Result<()> {
-        if cfg!(system_rocksdb) {
-            drop(self.writes.write());
-        }
-        self.log("sync", || self.db.flush_wal(true))
+    /// Returns the handles of all families, in the order of [`Family::ALL`].
+    fn families(&self) -> Result<Vec<&ColumnFamily>> {
+        Family::ALL.iter().map(|family| self.family(*family)).collect()
     }
 
     /// Returns a key that sorts after all keys of a family, including the keys in `before`, the earlier
@@ -147,19 +140,20 @@ impl RocksEngine {
     }
 
     fn to_rocks(&self, batch: &WriteBatch) -> Result<rocksdb::WriteBatch> {
+        let handles = self.families()?;
         let mut out =
             rocksdb::WriteBatch::with_capacity_bytes(batch.size_bytes() + batch.entries().len() * 16);
         for (position, entry) in batch.entries().iter().enumerate() {
             match entry {
-                BatchEntry::Put(family, key, value) => out.put_cf(self.family(*family)?, key, value),
-                BatchEntry::Delete(family, key) => out.delete_cf(self.family(*family)?, key),
+                BatchEntry::Put(family, key, value) => out.put_cf(handles[*family as usize], key, value),
+                BatchEntry::Delete(family, key) => out.delete_cf(handles[*family as usize], key),
                 BatchEntry::DeleteRange(_, range) if range.is_empty() => {}
                 BatchEntry::DeleteRange(family, range) => {
                     let end = match &range.end {
                         Some(end) => end.to_vec(),
                         None => self.end_of_family(*family, &batch.entries()[..position])?,
                     };
-                    out.delete_range_cf(self.family(*family)?, range.start.as_ref(), end.as_ref());
+                    out.delete_range_cf(handles[*family as usize], range.start.as_ref(), end.as_ref());
                 }
             }
         }
@@ -178,18 +172,14 @@ impl Engine for RocksEngine {
         Box::new(RocksView { engine: self, snapshot: self.db.snapshot() })
     }
 
-    /// Writes a batch. A synced write has two steps: a buffered write, and then a sync of the log. RocksDB
-    /// therefore syncs outside its write queue, and the buffered writes of other threads don't wait for the
-    /// disk.
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()> {
         disable_perf_counters();
         let batch = self.to_rocks(&batch)?;
-        {
-            let _running = self.writes.read();
-            self.log("write", || self.db.write_opt(batch, &WriteOptions::default()))?;
-        }
+        let mut options = WriteOptions::default();
+        options.disable_wal(true);
+        self.change("write", || self.db.write_opt(batch, &options))?;
         if durability == Durability::Synced {
-            self.sync()?;
+            self.flush()?;
             self.syncs.fetch_add(1, Ordering::Relaxed);
         }
         Ok(())
@@ -288,11 +278,9 @@ impl Engine for RocksEngine {
     }
 
     fn flush(&self) -> Result<()> {
-        let families = Family::ALL.iter().map(|family| self.family(*family)).collect::<Result<Vec<_>>>()?;
-        self.sync()?;
-        self.db
-            .flush_cfs_opt(&families, &FlushOptions::default())
-            .map_err(|error| engine_error("flush", &error))
+        let families = self.families()?;
+        let _one_at_a_time = self.flushing.lock();
+        self.change("flush", || self.db.flush_cfs_opt(&families, &FlushOptions::default()))
     }
 }
 

@@ -1,6 +1,6 @@
 //! RocksDB options for each family, with bounded memory.
 
-use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, LogLevel, Options};
+use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, LogLevel, Options};
 
 use super::compaction::GcFilterFactory;
 use kvorum_storage::engine::Family;
@@ -53,13 +53,10 @@ impl RocksOptions {
         let mut options = Options::default();
         options.create_if_missing(true);
         options.create_missing_column_families(true);
-        // After a crash, restore all batches in the log before the first damaged record, and none after it.
-        options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
+        // Without a write-ahead log, only this keeps the families consistent with each other after a crash.
+        options.set_atomic_flush(true);
         options.set_paranoid_checks(true);
         options.set_db_write_buffer_size(self.write_buffer_bytes);
-        // Without this limit, rarely written families would keep old log files, which have to be read at
-        // startup.
-        options.set_max_total_wal_size(2 * self.write_buffer_bytes as u64);
         options.set_max_background_jobs(i32::from(self.background_jobs));
         options.set_max_open_files(i32::try_from(self.max_open_files).unwrap_or(i32::MAX));
         options.set_bytes_per_sync(MIB as u64);
@@ -110,13 +107,9 @@ impl RocksOptions {
         }
         options.set_block_based_table_factory(&blocks);
         options.set_level_compaction_dynamic_level_bytes(true);
-        options.set_write_buffer_size(self.write_buffer_bytes / 4);
+        // All families are flushed when one buffer is full. Larger files need fewer compactions.
+        options.set_write_buffer_size(self.write_buffer_bytes / 2);
         options.set_max_write_buffer_number(3);
-        if family == Family::Current {
-            // Keys are written in any order, so the files of this family overlap. Larger files need fewer
-            // compactions.
-            options.set_write_buffer_size(self.write_buffer_bytes / 2);
-        }
         match family {
             Family::Group => {
                 // This family has only a few keys, which are overwritten with every applied batch. So it

@@ -1,6 +1,6 @@
 //! Tests of restarts, crashes, databases that are opened twice, and unknown column families.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use kvorum_storage::engine::{Durability, Engine, Family, KeyValue, View, WriteBatch};
@@ -57,49 +57,55 @@ fn written_and_staged_rows_survive_a_restart() {
     assert!(engine.stats().size_bytes > 0);
 }
 
-/// Simulates a crash: copies the files of an open database, and truncates the copied log to `log_bytes`.
-fn crash(from: &std::path::Path, to: &std::path::Path, log_bytes: u64) {
+/// Simulates a crash: copies the files of an open database, and truncates the copied manifest to `manifest_bytes`.
+/// The manifest lists the table files, and each flush appends to it.
+fn crash(from: &Path, to: &Path, manifest_bytes: u64) {
     std::fs::create_dir_all(to).expect("a directory");
     for file in std::fs::read_dir(from).expect("lists") {
         let file = file.expect("lists");
-        let copy = to.join(file.file_name());
-        std::fs::copy(file.path(), &copy).expect("copies");
-        if copy.extension().is_some_and(|extension| extension == "log") {
-            let copy = std::fs::OpenOptions::new().write(true).open(&copy).expect("opens");
-            let kept = copy.metadata().expect("reads").len().min(log_bytes);
-            copy.set_len(kept).expect("truncates");
-        }
+        std::fs::copy(file.path(), to.join(file.file_name())).expect("copies");
     }
+    let copy = std::fs::OpenOptions::new().write(true).open(manifest(to)).expect("opens");
+    copy.set_len(manifest_bytes).expect("truncates");
+}
+
+fn manifest(database: &Path) -> PathBuf {
+    database.join(std::fs::read_to_string(database.join("CURRENT")).expect("reads").trim())
 }
 
 #[test]
-fn a_truncated_log_leaves_a_prefix_of_the_batches_in_all_families() {
+fn a_crash_during_a_sync_leaves_a_prefix_of_the_batches_in_all_families() {
     let dir = tempfile::tempdir().expect("a directory");
-    let engine = open(dir.path()).expect("opens");
-    let names: Vec<Bytes> = (0..40u8).map(|number| Bytes::copy_from_slice(&[number])).collect();
+    let (engine, database) = (open(dir.path()).expect("opens"), dir.path().join("db"));
+    let manifest_bytes = || manifest(&database).metadata().expect("reads").len();
+    let empty_bytes = manifest_bytes();
+    let names: Vec<Bytes> = (1..=25u8).map(|number| Bytes::copy_from_slice(&[number])).collect();
     for name in &names {
         let mut batch = WriteBatch::new();
-        for family in Family::ALL {
+        // Two files of locks would be compacted, and so deleted while they are copied.
+        for family in Family::ALL.into_iter().filter(|family| *family != Family::Lock) {
             batch.put(family, name.clone(), vec![0; 50]);
         }
-        engine.write(batch, Durability::Buffered).expect("writes");
+        let durability = if name[0] % 10 == 0 { Durability::Synced } else { Durability::Buffered };
+        engine.write(batch, durability).expect("writes");
     }
     let mut lengths = std::collections::BTreeSet::new();
-    for log_bytes in (0..=20).map(|part| part * 1_000).chain([u64::MAX]) {
-        let crashed = dir.path().join(format!("crashed-{log_bytes}"));
-        crash(&dir.path().join("db"), &crashed.join("db"), log_bytes);
+    for part in 0..=20 {
+        let kept_bytes = empty_bytes + (manifest_bytes() - empty_bytes) * part / 20;
+        let crashed = dir.path().join(format!("crashed-{part}"));
+        crash(&database, &crashed.join("db"), kept_bytes);
         let engine = open(&crashed).expect("opens after the crash");
         let view = engine.view();
         let keys_of =
             |family| -> Vec<Bytes> { all(view.as_ref(), family).into_iter().map(|(key, _)| key).collect() };
-        let kept = keys_of(Family::Lock);
-        assert_eq!(kept, names[..kept.len()], "truncated at {log_bytes}");
-        for family in Family::ALL {
-            assert_eq!(keys_of(family), kept, "truncated at {log_bytes}: {family:?}");
+        let kept = keys_of(Family::Group);
+        assert_eq!(kept, names[..kept.len()], "truncated at {kept_bytes}");
+        for family in Family::ALL.into_iter().filter(|family| *family != Family::Lock) {
+            assert_eq!(keys_of(family), kept, "truncated at {kept_bytes}: {family:?}");
         }
         lengths.insert(kept.len());
     }
-    assert!(lengths.len() > 10 && lengths.last() == Some(&names.len()), "{lengths:?}");
+    assert_eq!(Vec::from_iter(lengths), [0, 10, 20], "only a complete sync counts");
 }
 
 #[test]

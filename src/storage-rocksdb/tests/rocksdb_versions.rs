@@ -20,8 +20,7 @@ fn row(number: u32) -> (Bytes, Bytes) {
     (format!("key {number:05}").into(), format!("value {number} ").repeat(5).into())
 }
 
-/// Writes rows to each type of file: compacted tables, ingested tables, and a write-ahead log that has not
-/// been flushed.
+/// Writes rows to each type of file: compacted, ingested and flushed tables.
 fn write(engine: &RocksEngine) {
     let write_rows = |numbers: std::ops::Range<u32>| {
         let mut batch = WriteBatch::new();
