@@ -243,6 +243,8 @@ def collect_bench(directory, run):
     parts = {part: load(directory / name) for part, name in names.items()}
     etcd = parts["operations"]["etcd_version"].split()[-1]
     fields = ["operation", "clients", "system", "reads", "ops_per_s", "p50_us", "p99_us", "server_cpu_us_per_op", "errors"]
+    if os.environ.get("ROCKSDB_LIB_DIR"):
+        run = {**run, "note": "kvorum used RocksDB as a shared library."}
     results = {}
     for name, part in parts.items():
         rows = [{field: row[field] for field in fields if field in row} for row in part["results"]]
