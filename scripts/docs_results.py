@@ -85,10 +85,6 @@ def clients_text(count):
     return f"{count:,} client{'s' * (count != 1)}"
 
 
-def loads_text(loads):
-    return {0: "none", 1: "one"}.get(len(loads), str(len(loads)))
-
-
 def ratio_range(loads):
     ratios = [ratio(own, etcd) for _, _, own, etcd in loads]
     low, high = f"{min(ratios):.1f}", f"{max(ratios):.1f}"
@@ -144,11 +140,13 @@ def advantages_text(results):
 def readme_performance(results):
     puts, api = pairs(results, "curve"), pairs(results, "etcd_api")
     loads, faster, sooner = etcd_advantages(results)
+    timed = [load for load in loads if has_latency(load[2])]
     commits = " and ".join(dict.fromkeys(part["commit"] for part in results.values()))
     text = (
         f"With its own client, kvorum executes {ratio_range(puts)} times as many puts per second as etcd. With etcd's "
-        f"client, it executes {ratio_range(api)} times as many puts and gets. Of the {len(loads)} compared loads, etcd has the "
-        f"higher rate in {loads_text(faster)}, and the lower p99 latency in {loads_text(sooner)}. "
+        f"client, it executes {ratio_range(api)} times as many puts and gets. kvorum has the higher rate in "
+        f"{len(loads) - len(faster)} of the {len(loads)} compared loads, and the lower p99 latency in "
+        f"{len(timed) - len(sooner)} of {len(timed)}. "
         f"Three nodes of each system ran on one machine with {results['curve']['cores']} cores, at "
         f"commit{'s' * (' ' in commits)} {commits}."
     )

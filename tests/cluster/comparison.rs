@@ -18,7 +18,8 @@ async fn a_replica_with_wrong_data_is_replaced() {
     let leader = cluster.leader_of(b"a").await;
     let damaged = (leader + 1) % 3;
     cluster.assert_equal_replicas().await;
-    cluster.kill(damaged);
+    // After `kill -9`, the node would restore the row from its Raft log.
+    assert!(cluster.terminate(damaged).await.success());
     let store = cluster.nodes[damaged].data.join("store");
     delete_row(&store, keyspace::user_key(b"a"));
     cluster.restart(damaged);

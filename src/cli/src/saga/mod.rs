@@ -258,8 +258,10 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         }
         Command::Cancel(args) => {
             let changed = client.cancel_saga(&args.id, &args.reason).await?;
-            let text =
-                format!("saga {} is cancelled, and its completed steps are being compensated", args.id);
+            let text = format!(
+                "cancelled saga {}: its completed steps will be compensated, unless its pivot has already taken effect",
+                args.id
+            );
             print_update(context, &args.id, changed, &text)
         }
         Command::Terminate(args) => {
