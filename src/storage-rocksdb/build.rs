@@ -8,7 +8,9 @@
 use std::env;
 use std::error::Error;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+const HEADER: &str = "rocksdb/c.h";
 
 /// Functions that the bindings require but older libraries lack.
 const NEWER: [&str; 3] =
@@ -23,9 +25,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     // This condition must be the same as in the build script of librocksdb-sys.
     let compiles =
         env::var("ROCKSDB_COMPILE").is_ok_and(|value| value == "1" || value.to_lowercase() == "true");
-    if compiles || env::var_os("ROCKSDB_LIB_DIR").is_none() {
-        return Ok(());
-    }
+    let Some(library_dir) = env::var_os("ROCKSDB_LIB_DIR").filter(|_| !compiles) else { return Ok(()) };
     println!("cargo::rustc-cfg=system_rocksdb");
     if env::var("PROFILE").is_ok_and(|profile| profile == "release") {
         println!(
@@ -33,19 +33,8 @@ fn main() -> Result<(), Box<dyn Error>> {
              its assertions on); set ROCKSDB_COMPILE=1 to compile the bundled version"
         );
     }
-    // Don't use ROCKSDB_INCLUDE_DIR. If it is set, librocksdb-sys generates its bindings from the headers
-    // there. The headers of an older RocksDB lack functions that the `rocksdb` crate calls, so the crate
-    // would not compile.
-    let include = env::var("ROCKSDB_SYSTEM_INCLUDE_DIR").unwrap_or_else(|_| "/usr/include".to_owned());
-    let header = Path::new(&include).join("rocksdb/c.h");
-    let declared = fs::read_to_string(&header).map_err(|error| {
-        format!(
-            "can't read {}: {error}. Install the headers of the RocksDB in ROCKSDB_LIB_DIR (Debian: \
-             librocksdb-dev), set ROCKSDB_SYSTEM_INCLUDE_DIR, or set ROCKSDB_COMPILE=1 to compile the \
-             bundled version",
-            header.display()
-        )
-    })?;
+    let include = include_dir(Path::new(&library_dir))?;
+    let declared = fs::read_to_string(include.join(HEADER))?;
     let mut shim = cc::Build::new();
     shim.cpp(true).std("c++17").file("shim.cc").include(&include);
     let missing = NEWER.iter().filter(|name| !declared.contains(&format!("{name}(")));
@@ -56,4 +45,23 @@ fn main() -> Result<(), Box<dyn Error>> {
     shim.link_lib_modifier("+whole-archive");
     shim.try_compile("kvorum_rocksdb_shim")?;
     Ok(())
+}
+
+/// Finds the headers that belong to the library in `library_dir`, such as `PREFIX/lib` or `PREFIX/lib/TARGET`. The shim
+/// calls C++ methods, so with the headers of another version it would call the wrong ones.
+fn include_dir(library_dir: &Path) -> Result<PathBuf, String> {
+    // Don't use ROCKSDB_INCLUDE_DIR. If it is set, librocksdb-sys generates its bindings from the headers
+    // there. The headers of an older RocksDB lack functions that the `rocksdb` crate calls, so the crate
+    // would not compile.
+    let candidates: Vec<PathBuf> = match env::var_os("ROCKSDB_SYSTEM_INCLUDE_DIR") {
+        Some(dir) => vec![dir.into()],
+        None => ["../include", "../../include"].map(|relative| library_dir.join(relative)).into(),
+    };
+    candidates.iter().find(|dir| dir.join(HEADER).exists()).cloned().ok_or_else(|| {
+        format!(
+            "{HEADER} is in none of the directories {candidates:?}. Install the headers of the RocksDB in \
+             ROCKSDB_LIB_DIR (Debian: librocksdb-dev), set ROCKSDB_SYSTEM_INCLUDE_DIR to their directory, or set \
+             ROCKSDB_COMPILE=1 to compile the bundled version"
+        )
+    })
 }
