@@ -31,13 +31,15 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt};
+use futures::future::{Fuse, FusedFuture};
+use futures::{FutureExt, Stream, StreamExt};
 use openraft::errors::RPCError;
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use tokio::time::Instant;
 
 use super::TypeConfig;
-use super::entry::LogId;
+use super::byte_semaphore::{BytePermit, ByteSemaphore, LARGE_ENTRIES_BYTES};
+use super::entry::{LogId, counted_bytes};
 use super::network::unreachable;
 use super::transport::{self, AppendCall, CallError};
 use kvorum_types::codec;
@@ -55,6 +57,7 @@ struct InFlightRequest {
     size_bytes: usize,
     last: Option<LogId>,
     has_entries: bool,
+    _permit: Option<BytePermit>,
 }
 
 #[derive(Default)]
@@ -88,8 +91,9 @@ impl AppendWindow {
         Some(request)
     }
 
-    fn record_sent(&mut self, last: Option<LogId>, has_entries: bool, size_bytes: usize) {
-        self.in_flight.push_back(InFlightRequest { size_bytes, last, has_entries });
+    fn record_sent(&mut self, request: &AppendRequest, size_bytes: usize, permit: Option<BytePermit>) {
+        let (last, has_entries) = (last_log_id(request), !request.entries.is_empty());
+        self.in_flight.push_back(InFlightRequest { size_bytes, last, has_entries, _permit: permit });
         self.in_flight_bytes += size_bytes;
     }
 
@@ -112,11 +116,21 @@ fn last_log_id(request: &AppendRequest) -> Option<LogId> {
     request.entries.last().map_or(request.prev_log_id, |entry| Some(entry.log_id))
 }
 
+fn entries_bytes(request: &AppendRequest) -> u64 {
+    request.entries.iter().map(counted_bytes).sum()
+}
+
+async fn with_permit(request: AppendRequest, semaphore: &ByteSemaphore) -> (AppendRequest, BytePermit) {
+    let permit = semaphore.acquire(entries_bytes(&request)).await;
+    (request, permit)
+}
+
 /// Sends the requests of `input` through `call` and yields the responses in the same order. Ends after the
-/// last response or the first error.
+/// last response or the first error. A large request holds a permit of `large_appends` until its response arrives.
 pub(super) fn stream_appends<S>(
     mut call: AppendCall,
     mut input: S,
+    large_appends: ByteSemaphore,
     stall: Duration,
 ) -> impl Stream<Item = AppendResult> + Send
 where
@@ -127,7 +141,10 @@ where
         let mut input_ended = false;
         let mut deadline = Instant::now() + stall;
         let mut hold_until = Instant::now();
+        // Responses must be received while a large request waits, because they return the permits that it needs.
+        let mut waiting = std::pin::pin!(Fuse::terminated());
         while !(input_ended && window.in_flight.is_empty() && window.held.is_none()) {
+            let mut permit = None;
             let to_send = tokio::select! {
                 biased;
                 answer = call.recv(), if !window.in_flight.is_empty() => {
@@ -142,7 +159,11 @@ where
                     }
                     continue;
                 }
-                request = input.next(), if window.has_room() && !input_ended => match request {
+                (request, acquired) = &mut waiting, if !waiting.is_terminated() => {
+                    permit = Some(acquired);
+                    Some(request)
+                }
+                request = input.next(), if window.has_room() && !input_ended && waiting.is_terminated() => match request {
                     Some(request) => {
                         let now = window.offer(request);
                         hold_until = Instant::now() + COMMIT_HOLD;
@@ -160,11 +181,16 @@ where
                 }
             };
             let Some(request) = to_send else { continue };
+            if permit.is_none() && entries_bytes(&request) >= LARGE_ENTRIES_BYTES {
+                waiting.set(with_permit(request, &large_appends).fuse());
+                continue;
+            }
             let body = Bytes::from(codec::encode(&request));
             if window.in_flight.is_empty() {
                 deadline = Instant::now() + stall;
             }
-            window.record_sent(last_log_id(&request), !request.entries.is_empty(), body.len());
+            window.record_sent(&request, body.len(), permit);
+            drop(request);
             match tokio::time::timeout(stall, call.send(body)).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => {
@@ -211,7 +237,7 @@ mod tests {
     fn send(window: &mut AppendWindow, request: AppendRequest) -> bool {
         match window.offer(request) {
             Some(now) => {
-                window.record_sent(last_log_id(&now), !now.entries.is_empty(), 10);
+                window.record_sent(&now, 10, None);
                 true
             }
             None => false,
@@ -252,7 +278,7 @@ mod tests {
             "openraft would take it as an acknowledgement of the held request too"
         );
         let held = window.held.take().expect("held");
-        window.record_sent(last_log_id(&held), false, 10);
+        window.record_sent(&held, 10, None);
         assert!(window.record_acknowledged());
     }
 

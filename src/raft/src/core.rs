@@ -14,6 +14,7 @@ use openraft::{Instant, Membership, RaftMetrics};
 use tokio_util::sync::CancellationToken;
 
 use super::absorbed::AbsorbedReplicas;
+use super::byte_semaphore::ByteSemaphore;
 use super::group::ReadPoint;
 use super::hibernation::Hibernation;
 use super::keys::RecordKind;
@@ -46,6 +47,7 @@ pub(super) struct Env {
     pub engine: SharedEngine,
     pub writer: Arc<LogWriter>,
     pub log_caches: LogCacheBudget,
+    pub large_applies: ByteSemaphore,
     pub transport: Arc<Transport>,
     pub snapshot_sender: Arc<SnapshotSender>,
     pub node_id: NodeId,
@@ -140,6 +142,7 @@ impl RaftCore {
             let machine = machine.connect(&env.new_shards, &env.absorbed, &env.row_write_lock);
             let (replica, log) = (machine.replica(), log_store.log());
             log.cache_budget.get_or_init(|| env.log_caches.clone());
+            log.large_applies.get_or_init(|| env.large_applies.clone());
             let machine_dropped = machine.dropped();
             let vote_guard = VoteGuard::new(
                 log.state.lock().vote.is_some() && !bugs::on(Bug::LeaseReadWithoutGuards),

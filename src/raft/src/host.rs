@@ -104,6 +104,7 @@ impl Host {
                 engine,
                 writer,
                 log_caches: super::log_cache::LogCacheBudget::new(timing.log_caches_bytes),
+                large_applies: super::byte_semaphore::ByteSemaphore::new(timing.log_caches_bytes),
                 transport,
                 snapshot_sender,
                 node_id,
@@ -432,7 +433,7 @@ impl Host {
     }
 
     /// Adds a node to the peer book or updates its record, and connects to the node. Does nothing if the node
-    /// is already connected, because it has then sent its record itself.
+    /// is already connected, because it has then sent its record itself. Blocks while a new record is synced.
     ///
     /// # Errors
     ///

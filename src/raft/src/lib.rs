@@ -52,6 +52,7 @@ mod absorbed;
 mod aligned_timer;
 mod append_stream;
 mod bootstrap;
+mod byte_semaphore;
 mod core;
 mod entry;
 mod group;

@@ -11,6 +11,7 @@ use openraft::storage::RaftLogReader;
 use parking_lot::Mutex;
 
 use super::TypeConfig;
+use super::byte_semaphore::{BytePermit, ByteSemaphore, LARGE_ENTRIES_BYTES};
 use super::entry::{self, LogEntry, LogId};
 use super::log_cache::{LogCache, LogCacheBudget};
 use super::records::{AppliedRecord, Vote};
@@ -20,6 +21,8 @@ use kvorum_types::{Error, Result, ShardId};
 
 /// A read for replication ends as soon as its entries reach this total size in bytes.
 const READ_BYTES: u64 = 2 * 1024 * 1024;
+/// The approximate size of the largest read: it ends with the entry of a transaction of 16 MiB.
+const MAX_READ_BYTES: u64 = READ_BYTES + 16 * 1024 * 1024;
 
 /// The current contents of a log. Some entries may not be on disk yet.
 pub(super) struct LogState {
@@ -54,6 +57,8 @@ pub struct Log {
     pub(super) state: Mutex<LogState>,
     /// If set, limits the cache in addition to its own size.
     pub(super) cache_budget: OnceLock<LogCacheBudget>,
+    /// If set, limits the large entries that all replicas on the node apply at a time.
+    pub(super) large_applies: OnceLock<ByteSemaphore>,
 }
 
 impl Log {
@@ -97,6 +102,7 @@ impl Log {
             segments,
             state: Mutex::new(state),
             cache_budget: OnceLock::new(),
+            large_applies: OnceLock::new(),
         });
         if let Some(applied) = applied.and_then(|applied| applied.last_log_id) {
             log.repair(applied)?;
@@ -133,6 +139,7 @@ impl Log {
         }
         tracing::info!(group = %self.group, ?last, %applied, "purging the log up to the applied entry");
         // The log must not be purged before the applied rows are on disk. This empty write syncs them.
+        // The replica of a shard that was just split off needs this, too: its log is empty.
         self.engine.write(WriteBatch::new(), Durability::Synced)?;
         let group = self.group;
         self.segments.write(
@@ -188,6 +195,21 @@ impl Log {
             return Some(position);
         }
         self.segments.entry(self.group, index).map(|entry| entry.end_position)
+    }
+
+    /// If the entries from `start` up to but excluding `end` are large, waits until the node has the memory to apply
+    /// one read of them.
+    async fn reserve_for_apply(&self, start: u64, end: u64) -> Option<BytePermit> {
+        let (start_position, end) = {
+            let state = self.state.lock();
+            (state.start_position, end.min(state.end()))
+        };
+        let from = start.checked_sub(1).and_then(|before| self.position(before)).unwrap_or(start_position);
+        let size_bytes = self.position(end.checked_sub(1)?)?.saturating_sub(from);
+        if size_bytes < LARGE_ENTRIES_BYTES {
+            return None;
+        }
+        Some(self.large_applies.get()?.acquire(size_bytes.min(MAX_READ_BYTES)).await)
     }
 
     pub(super) fn flushed(&self, sequence: u64) {
@@ -328,7 +350,8 @@ impl RaftLogReader<TypeConfig> for LogReader {
         self.0.read(start, end, READ_BYTES).map_err(io::Error::other)
     }
 
-    /// Reads more entries only as the stream is consumed, so that a long range never has to fit in memory.
+    /// Reads more entries only as the stream is consumed, so that a long range never has to fit in memory. The
+    /// state machine is the only consumer. It applies a large entry before it asks for the next one.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -340,6 +363,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
         let (mut next, end) = bounds_of(&range);
         async_stream::try_stream! {
             while next < end {
+                let _permit = log.reserve_for_apply(next, end).await;
                 let entries = log.read(next, end, READ_BYTES).map_err(io::Error::other)?;
                 let Some(last) = entries.last() else { break };
                 next = last.log_id.index + 1;

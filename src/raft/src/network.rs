@@ -157,7 +157,8 @@ impl PeerNetwork {
                 }
             };
             let input = futures::stream::iter([first]).chain(input);
-            let mut answers = std::pin::pin!(stream_appends(call, input, option.soft_ttl() * STALL_FACTOR));
+            let stall = option.soft_ttl() * STALL_FACTOR;
+            let mut answers = std::pin::pin!(stream_appends(call, input, self.link.large_appends(), stall));
             while let Some(answer) = answers.next().await {
                 yield answer;
             }

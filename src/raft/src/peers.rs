@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
 use super::keys;
 use kvorum_storage::engine::{Durability, Family, SharedEngine, WriteBatch};
@@ -27,6 +27,8 @@ pub struct PeerBook {
     records: RwLock<BTreeMap<NodeId, NodeRecord>>,
     /// The nodes that were removed from the cluster. They are never added again.
     removed: RwLock<BTreeSet<NodeId>>,
+    /// Held during a change. The other locks are not held during its sync, so readers never wait for the disk.
+    changing: Mutex<()>,
 }
 
 impl PeerBook {
@@ -45,7 +47,8 @@ impl PeerBook {
             Some(bytes) => codec::decode(&bytes, "the list of removed nodes")?,
             None => BTreeSet::new(),
         };
-        let book = Self { engine, node_id, records: RwLock::new(records), removed: RwLock::new(removed) };
+        let (records, removed) = (RwLock::new(records), RwLock::new(removed));
+        let book = Self { engine, node_id, records, removed, changing: Mutex::new(()) };
         for record in known {
             if record.id != node_id && book.get(record.id).is_none() && !book.is_removed(record.id) {
                 book.learn(record)?;
@@ -79,17 +82,16 @@ impl PeerBook {
         if new.is_empty() {
             return Ok(new);
         }
-        let mut records = self.records.write();
-        let mut removed = self.removed.write();
-        let mut book = records.clone();
+        let _changing = self.changing.lock();
+        let mut book = self.records.read().clone();
         book.retain(|node, _| !new.contains(node));
-        let all: BTreeSet<NodeId> = removed.iter().chain(&new).copied().collect();
+        let all: BTreeSet<NodeId> = self.removed.read().iter().chain(&new).copied().collect();
         let mut batch = WriteBatch::new();
         batch.put(Family::Group, keys::node_record(BOOK), codec::encode(&book.values().collect::<Vec<_>>()));
         batch.put(Family::Group, keys::node_record(REMOVED), codec::encode(&all));
         self.engine.write(batch, Durability::Synced)?;
-        *records = book;
-        *removed = all;
+        *self.removed.write() = all;
+        *self.records.write() = book;
         Ok(new)
     }
 
@@ -107,7 +109,8 @@ impl PeerBook {
                 record.id, record.store
             )));
         }
-        let mut records = self.records.write();
+        let _changing = self.changing.lock();
+        let mut book = self.records.read().clone();
         if self.is_removed(record.id) {
             return Err(Error::denied(format!(
                 "node {} was removed from the cluster: stop it. To use the machine again, delete the node's \
@@ -115,7 +118,7 @@ impl PeerBook {
                 record.id
             )));
         }
-        match records.get(&record.id) {
+        match book.get(&record.id) {
             Some(known) if known.store != record.store => {
                 return Err(Error::denied(format!(
                     "node {} is recorded with store {}, but now reports store {}: it was wiped, so the \
@@ -130,17 +133,16 @@ impl PeerBook {
         // Sync new store ids and addresses, which are rare. If a crash lost the store id of a peer, this node
         // could no longer detect that the peer was wiped. If it lost the address, this node could not find
         // the peer.
-        let moved = records.get(&record.id).is_none_or(|known| {
+        let moved = book.get(&record.id).is_none_or(|known| {
             (&known.grpc_addr, &known.http_addr) != (&record.grpc_addr, &record.http_addr)
         });
         let durability = if moved { Durability::Synced } else { Durability::Buffered };
-        let mut book = records.clone();
         book.insert(record.id, record.clone());
         let mut batch = WriteBatch::new();
         batch.put(Family::Group, keys::node_record(BOOK), codec::encode(&book.values().collect::<Vec<_>>()));
         self.engine.write(batch, durability)?;
         // Update memory only after the write has succeeded.
-        *records = book;
+        *self.records.write() = book;
         Ok(())
     }
 }

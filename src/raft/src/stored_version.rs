@@ -18,6 +18,8 @@ pub struct StoredVersion {
     engine: SharedEngine,
     max: ClusterVersion,
     stored: Mutex<ClusterVersion>,
+    /// Held while a version is synced. `stored` is not, so readers never wait for the disk.
+    raising: Mutex<()>,
 }
 
 impl StoredVersion {
@@ -32,7 +34,7 @@ impl StoredVersion {
             None => ClusterVersion::OLDEST,
         };
         check_version(stored, "this node", max)?;
-        Ok(Self { engine, max, stored: Mutex::new(stored) })
+        Ok(Self { engine, max, stored: Mutex::new(stored), raising: Mutex::new(()) })
     }
 
     pub fn get(&self) -> ClusterVersion {
@@ -51,12 +53,12 @@ impl StoredVersion {
     /// `Denied` if this node doesn't support the version. Errors of the engine.
     pub fn raise(&self, version: ClusterVersion) -> Result<()> {
         check_version(version, "this node", self.max)?;
-        let mut stored = self.stored.lock();
-        if version > *stored {
+        let _raising = self.raising.lock();
+        if version > self.get() {
             let mut batch = WriteBatch::new();
             batch.put(Family::Group, keys::node_record(RECORD), codec::encode(&version));
             self.engine.write(batch, Durability::Synced)?;
-            *stored = version;
+            *self.stored.lock() = version;
         }
         Ok(())
     }

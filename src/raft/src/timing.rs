@@ -44,7 +44,8 @@ pub struct Timing {
     pub snapshot_stall: Duration,
     /// The maximum total rate at which this node sends snapshots, in bytes per second.
     pub snapshot_bytes_per_s: u64,
-    /// The total size of the log caches of all replicas on the node, in bytes.
+    /// The total size of the log caches of all replicas on the node, in bytes. Also limits the large entries that
+    /// the node applies at a time, and those that are in flight to each other node.
     pub log_caches_bytes: u64,
 }
 

@@ -42,7 +42,7 @@ impl Default for RocksOptions {
         Self {
             block_cache_bytes: 96 * MIB,
             write_buffer_bytes: 64 * MIB,
-            background_jobs: 2,
+            background_jobs: 3,
             max_open_files: 1024,
         }
     }
@@ -110,6 +110,12 @@ impl RocksOptions {
         // All families are flushed when one buffer is full. Larger files need fewer compactions.
         options.set_write_buffer_size(self.write_buffer_bytes / 2);
         options.set_max_write_buffer_number(3);
+        if family != Family::Value {
+            // Each flush adds a file to each changed family, however small. With RocksDB's limits of 20 and 36 files,
+            // these files would stop all writes and syncs during one long compaction of large values.
+            options.set_level_zero_slowdown_writes_trigger(48);
+            options.set_level_zero_stop_writes_trigger(64);
+        }
         match family {
             Family::Group => {
                 // This family has only a few keys, which are overwritten with every applied batch. So it

@@ -9,6 +9,7 @@ use openraft::type_config::TypeConfigExt;
 
 use super::crash_engine::{CrashEngine, FAILED_SYNC};
 use super::{log_id, new_writer, put_entry, shared, writer_on};
+use crate::byte_semaphore::ByteSemaphore;
 use crate::entry::counted_bytes;
 use crate::segments::LogChange;
 use crate::{
@@ -241,4 +242,27 @@ async fn the_only_voter_must_be_alone_in_every_membership_that_may_be_in_effect(
         let found = is_only_voter(NodeId(1), &record, &store.log()).expect("reads");
         assert_eq!(found, alone, "{applied:?}, {in_log:?}");
     }
+}
+
+#[tokio::test]
+async fn large_entries_of_all_groups_share_the_memory_for_applying() {
+    let semaphore = ByteSemaphore::new(3 << 20);
+    let mut readers = Vec::new();
+    for value_bytes in [2 << 20, 2 << 20, 100] {
+        let mut store = Disk::new().open(1, 0);
+        append(&mut store, entries(0..1, value_bytes)).await.expect("appended");
+        store.log().large_applies.get_or_init(|| semaphore.clone());
+        readers.push(store.get_log_reader().await);
+    }
+    let mut streams = Vec::new();
+    for reader in &mut readers {
+        streams.push(Box::pin(reader.entries_stream(0..1).await));
+    }
+    let mut next =
+        |at: usize| streams[at].try_next().now_or_never().map(|read| read.expect("read").is_some());
+    assert_eq!(next(0), Some(true));
+    assert_eq!(next(1), None, "waits until the first entry has been applied");
+    assert_eq!(next(2), Some(true), "a small entry doesn't wait");
+    assert_eq!(next(0), Some(false));
+    assert_eq!(next(1), Some(true));
 }

@@ -92,9 +92,10 @@ pub async fn accept(
         tracing::warn!("rejected a connection that did not begin with a Hello");
         Status::invalid_argument("the first message of a connection must be a Hello")
     })?;
-    let from = shared.identity.check(&hello, &shared.peers).map_err(|error| {
-        if shared.record_failure(Initiator::Remote, NodeId(hello.from_node), &error.message) {
-            tracing::error!(from = hello.from_node, error = %error.message, "rejected a connection");
+    let claimed = NodeId(hello.from_node);
+    let from = shared.check_hello(hello).await.map_err(|error| {
+        if shared.record_failure(Initiator::Remote, claimed, &error.message) {
+            tracing::error!(from = claimed.0, error = %error.message, "rejected a connection");
         }
         refusal(&error)
     })?;

@@ -12,6 +12,7 @@ use tonic::transport::Channel;
 use super::connection::{CallError, PeerConnection};
 use super::send_queue::{QueuedMessages, send_queue};
 use super::{Initiator, MAX_MESSAGE_BYTES, TransportShared};
+use crate::byte_semaphore::ByteSemaphore;
 use crate::task;
 use kvorum_rpc::internal::v1::Frames;
 use kvorum_rpc::internal::v1::node_client::NodeClient;
@@ -40,12 +41,17 @@ pub struct PeerLink {
     state: watch::Sender<LinkState>,
     /// Ends the delay before the next attempt to connect. Used when the other node is known to be running.
     wake: Notify,
+    large_appends: ByteSemaphore,
 }
 
 impl PeerLink {
     pub fn start(to: NodeId, shared: Arc<TransportShared>) -> Arc<Self> {
-        let link =
-            Arc::new(Self { to, state: watch::Sender::new(LinkState::Connecting), wake: Notify::new() });
+        let link = Arc::new(Self {
+            to,
+            state: watch::Sender::new(LinkState::Connecting),
+            wake: Notify::new(),
+            large_appends: ByteSemaphore::new(shared.timing.log_caches_bytes),
+        });
         task::spawn(LinkDriver { link: Arc::clone(&link), shared }.run());
         link
     }
@@ -55,6 +61,11 @@ impl PeerLink {
         if !self.is_up() {
             self.wake.notify_one();
         }
+    }
+
+    /// Limits the large append requests of all shards that the other node has not answered yet.
+    pub(crate) fn large_appends(&self) -> ByteSemaphore {
+        self.large_appends.clone()
     }
 
     pub fn is_up(&self) -> bool {
@@ -151,7 +162,7 @@ impl LinkDriver {
         let hello = first.and_then(|frames| frames.hello).ok_or_else(|| {
             Error::invalid(format!("node {to} responded without a Hello: is it a kvorum node?"))
         })?;
-        let from = self.shared.identity.check(&hello, &self.shared.peers)?;
+        let from = self.shared.check_hello(hello).await?;
         if from != to {
             return Err(Error::denied(format!("node {from} responded at the address of node {to}")));
         }

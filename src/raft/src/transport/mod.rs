@@ -71,6 +71,18 @@ pub(super) struct TransportShared {
 }
 
 impl TransportShared {
+    /// Calls [`LocalIdentity::check`] on a thread for blocking work, because it may have to sync the engine.
+    async fn check_hello(
+        self: &Arc<Self>,
+        hello: kvorum_rpc::internal::v1::Hello,
+    ) -> kvorum_types::Result<NodeId> {
+        let shared = Arc::clone(self);
+        let checking = crate::task::spawn_blocking(move || shared.identity.check(&hello, &shared.peers));
+        checking.await.map_err(|error| {
+            kvorum_types::Error::unavailable(format!("checking the other node was interrupted: {error}"))
+        })?
+    }
+
     /// Records a connection failure. Returns whether it differs from the last one and should be logged.
     fn record_failure(&self, initiator: Initiator, node: NodeId, reason: &str) -> bool {
         let mut last_failures = self.last_failures.lock();

@@ -1,11 +1,10 @@
 //! The send queue of a connection. It is bounded in frames and bytes, and combines frames into messages.
 
-use std::sync::Arc;
-
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::frame::frame_bytes;
+use crate::byte_semaphore::{BytePermit, ByteSemaphore};
 use kvorum_rpc::internal::v1::{Frame, Frames};
 
 /// Once a message has this size, no more frames are added to it.
@@ -13,8 +12,8 @@ const MESSAGE_BYTES: usize = 1024 * 1024;
 const MESSAGE_FRAMES: usize = 1024;
 /// The maximum number of frames that are queued in each lane.
 const LANE_FRAMES: usize = 4096;
-/// The capacity of the bulk lane in KiB. A larger frame waits until the lane is empty.
-const BULK_KIB: usize = 32 * 1024;
+/// The capacity of the bulk lane. A larger frame waits until the lane is empty.
+const BULK_BYTES: u64 = 32 * 1024 * 1024;
 
 /// The priority of a frame. Frames are only ordered within a lane.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -34,14 +33,14 @@ struct QueuedFrame {
     frame: Frame,
     /// The capacity that the frame occupies in the bulk lane. It is released when the frame is added to a
     /// message.
-    _room: Option<OwnedSemaphorePermit>,
+    _room: Option<BytePermit>,
 }
 
 #[derive(Clone)]
 pub struct SendQueue {
     urgent: mpsc::Sender<QueuedFrame>,
     bulk: mpsc::Sender<QueuedFrame>,
-    bulk_room: Arc<Semaphore>,
+    bulk_room: ByteSemaphore,
     end: mpsc::Sender<Status>,
 }
 
@@ -55,7 +54,7 @@ pub fn send_queue() -> (SendQueue, QueuedMessages) {
     let (urgent, urgent_out) = mpsc::channel(LANE_FRAMES);
     let (bulk, bulk_out) = mpsc::channel(LANE_FRAMES);
     let (end, end_out) = mpsc::channel(1);
-    let bulk_room = Arc::new(Semaphore::new(BULK_KIB));
+    let bulk_room = ByteSemaphore::new(BULK_BYTES);
     (
         SendQueue { urgent, bulk, bulk_room, end },
         QueuedMessages { urgent: urgent_out, bulk: bulk_out, end: end_out },
@@ -70,13 +69,11 @@ impl SendQueue {
                 self.urgent.send(QueuedFrame { frame, _room: None }).await.map_err(|_| QueueClosed)
             }
             Lane::Bulk => {
-                let kib = frame_bytes(&frame).div_ceil(1024).min(BULK_KIB) as u32;
                 // Closing the lane does not wake a caller that waits for the semaphore, so watch both.
                 let room = tokio::select! {
-                    room = Arc::clone(&self.bulk_room).acquire_many_owned(kib) => room,
+                    room = self.bulk_room.acquire(frame_bytes(&frame) as u64) => room,
                     () = self.bulk.closed() => return Err(QueueClosed),
-                }
-                .map_err(|_| QueueClosed)?;
+                };
                 self.bulk.send(QueuedFrame { frame, _room: Some(room) }).await.map_err(|_| QueueClosed)
             }
         }
@@ -155,7 +152,10 @@ mod tests {
     #[tokio::test]
     async fn the_bulk_lane_is_bounded_and_closing_it_wakes_waiting_senders() {
         let (send_queue, messages) = send_queue();
-        send_queue.send(Lane::Bulk, frame(1, BULK_KIB * 1024)).await.expect("an empty lane takes anything");
+        send_queue
+            .send(Lane::Bulk, frame(1, BULK_BYTES as usize))
+            .await
+            .expect("an empty lane takes anything");
         let waiter = crate::task::spawn({
             let send_queue = send_queue.clone();
             async move { send_queue.send(Lane::Bulk, frame(2, 1)).await }

@@ -7,6 +7,7 @@ use super::bootstrap;
 use super::cluster_map;
 use super::member::Member;
 use super::peer_client;
+use kvorum_raft::task;
 use kvorum_rpc::internal::v1::JoinReply;
 use kvorum_tls::Connector;
 use kvorum_types::codec::{self, keyspace};
@@ -55,7 +56,10 @@ pub async fn register(
     // Add the peer only after its registration. If the node were added first, and its registration then
     // failed, all its further attempts would be rejected, because it would be a known peer without a
     // registration.
-    member.host().add_peer(&record)?;
+    let registering = Arc::clone(member);
+    task::spawn_blocking(move || registering.host().add_peer(&record))
+        .await
+        .map_err(|error| Error::unavailable(format!("storing the new node was interrupted: {error}")))??;
     Ok(JoinReply {
         cluster_id: member.cluster().to_string(),
         node_id: id.0,

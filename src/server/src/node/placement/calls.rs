@@ -12,6 +12,7 @@ use crate::node::candidates::{Candidates, TimeLimit};
 use crate::node::member::Member;
 use kvorum_core::placement::{FailedChange, PlacementAction};
 use kvorum_raft::Vote;
+use kvorum_raft::task;
 use kvorum_storage::mvcc;
 use kvorum_types::codec;
 use kvorum_types::{ClusterVersion, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId};
@@ -128,15 +129,9 @@ pub struct PlacementOrder {
     pub by_operator: bool,
 }
 
-/// Answers a request for a report. Also updates this node's list of the other nodes.
-pub async fn report(
-    member: &Arc<Member>,
-    changes: &ReplicaChanges,
-    disk: &Arc<DiskCapacity>,
-    body: &[u8],
-) -> Result<Bytes> {
-    let ReportRequest { nodes, removed } = codec::decode(body, "a request for a placement report")?;
-    for node in member.host().peers().forget(&removed)? {
+/// Blocks while the changes are synced.
+fn update_peers(member: &Member, nodes: &[NodeRecord], removed: &[NodeId]) -> Result<()> {
+    for node in member.host().peers().forget(removed)? {
         tracing::info!(%node, "a node was removed from the cluster");
     }
     for node in nodes.iter().filter(|node| !removed.contains(&node.id)) {
@@ -147,6 +142,21 @@ pub async fn report(
     if removed.contains(&member.record().id) {
         member.set_removed();
     }
+    Ok(())
+}
+
+/// Answers a request for a report. Also updates this node's list of the other nodes.
+pub async fn report(
+    member: &Arc<Member>,
+    changes: &ReplicaChanges,
+    disk: &Arc<DiskCapacity>,
+    body: &[u8],
+) -> Result<Bytes> {
+    let ReportRequest { nodes, removed } = codec::decode(body, "a request for a placement report")?;
+    let updated = Arc::clone(member);
+    task::spawn_blocking(move || update_peers(&updated, &nodes, &removed))
+        .await
+        .map_err(|error| Error::unavailable(format!("storing the other nodes was interrupted: {error}")))??;
     let store_bytes = member.host().store_bytes();
     let capacity_bytes = disk.bytes(store_bytes).await;
     let groups = member.host().groups().into_iter();
