@@ -34,7 +34,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::support::{Cluster, PATIENCE, Process, eventually, share_machine};
+use crate::support::{Cluster, PATIENCE, Process, eventually, lock_machine};
 
 /// The delay between two zones in each direction.
 const DELAY: Duration = Duration::from_millis(20);
@@ -53,9 +53,6 @@ const BACKGROUND_BYTES: u64 = 32 * 1024;
 /// The expected latency of a read that needs one round trip between zones, as a percentage of the measured
 /// round trip. A read with two round trips would take 200 percent.
 const ONE_ROUND_TRIP: std::ops::Range<u64> = 80..185;
-
-/// The maximum number of measurements before the test fails.
-const MEASUREMENTS: usize = 5;
 
 /// A cluster with a node in each zone, and the network between the zones. The order of the fields matters:
 /// the cluster must be dropped first, and the network last.
@@ -121,7 +118,8 @@ impl Zones {
             return None;
         }
         let network_lock = NETWORK_LOCK.lock().await;
-        let machine = share_machine().await;
+        // If other tests made a node stall, its reads would be sent to other zones.
+        let machine = lock_machine().await;
         let (network, relay) = match Self::create_network().await {
             Ok(created) => created,
             Err(why) if std::env::var_os("CI").is_some() => panic!("creating the zones failed: {why}"),
@@ -238,32 +236,10 @@ fn nearest<'a>(level: &'a str, zone: &'a str) -> [&'a str; 6] {
     ["--level", level, "--policy", "nearest", "--zone", zone]
 }
 
-/// Repeats a measurement until it succeeds. After [`MEASUREMENTS`] failures, fails the test with all reasons.
-///
-/// On a busy machine, a measurement can fail although kvorum works correctly: if a node stalls, its reads are
-/// sent to other nodes, or another node becomes the leader.
-async fn retry_measurement<T>(mut measure: impl AsyncFnMut() -> Result<T, String>) -> T {
-    let mut reasons = Vec::new();
-    while reasons.len() < MEASUREMENTS {
-        match measure().await {
-            Ok(measured) => return measured,
-            Err(why) => {
-                println!("repeating the measurement: {why}");
-                reasons.push(why);
-            }
-        }
-    }
-    panic!("all {MEASUREMENTS} measurements failed: {reasons:#?}");
-}
-
-fn ensure(holds: bool, why: impl FnOnce() -> String) -> Result<(), String> {
-    if holds { Ok(()) } else { Err(why()) }
-}
-
 /// Checks that the node of this zone served all reads.
-fn all_served_by(run: &BenchResult, zone: usize) -> Result<(), String> {
+fn assert_served_by(run: &BenchResult, zone: usize) {
     let all = run.errors == 0 && run.served_by == BTreeMap::from([(zone, run.ops)]);
-    ensure(all, || format!("zone {} should have served all reads: {run:?}", zone + 1))
+    assert!(all, "zone {} should have served all reads: {run:?}", zone + 1);
 }
 
 fn bytes_per_read(bytes: u64, run: &BenchResult) -> f64 {
@@ -277,13 +253,13 @@ fn bytes_per_read(bytes: u64, run: &BenchResult) -> f64 {
 async fn nearest_bounded_reads_stay_in_their_zone() {
     let Some(zones) = Zones::start().await else { return };
     let (home, leader) = zones.home_and_leader().await;
-    retry_measurement(async || local_reads_send_nothing(&zones, home).await).await;
-    retry_measurement(async || remote_reads_send_everything(&zones, home, leader).await).await;
+    local_reads_send_nothing(&zones, home).await;
+    remote_reads_send_everything(&zones, home, leader).await;
     balanced_reads_use_several_zones(&zones, home).await;
     no_traffic_bypasses_the_relay(&zones, home, leader).await;
 }
 
-async fn local_reads_send_nothing(zones: &Zones, home: usize) -> Result<(), String> {
+async fn local_reads_send_nothing(zones: &Zones, home: usize) {
     let (before, began) = (zones.traffic(home), Instant::now());
     let run = zones.bench(home, 5, 16, &nearest("bounded", &zone_name(home))).await;
     let (took, after) = (began.elapsed(), zones.traffic(home));
@@ -294,29 +270,25 @@ async fn local_reads_send_nothing(zones: &Zones, home: usize) -> Result<(), Stri
     let extra = sent.link.saturating_sub(idle.link);
     println!("between zones, without the idle traffic: {:.3} bytes per read", bytes_per_read(extra, &run));
 
-    all_served_by(&run, home)?;
+    assert_served_by(&run, home);
     let allowed = BACKGROUND_BYTES + BACKGROUND_BYTES_PER_READ * run.ops;
-    ensure(sent.clients <= BACKGROUND_BYTES, || {
-        format!("clients sent {} bytes between zones", sent.clients)
-    })?;
+    assert!(sent.clients <= BACKGROUND_BYTES, "clients sent {} bytes between zones", sent.clients);
     for (what, sent, idle) in [("nodes", sent.nodes, idle.nodes), ("the link", sent.link, idle.link)] {
         let holds = sent <= idle + allowed;
-        ensure(holds, || format!("{what}: {sent} bytes for {} reads, and {idle} while idle", run.ops))?;
+        assert!(holds, "{what}: {sent} bytes for {} reads, and {idle} while idle", run.ops);
     }
     // The zone's own node must have sent the values, so the traffic within the zone must be at least as large
     // as the values.
     let min_bytes = run.min_bytes();
-    ensure(sent.loopback >= min_bytes, || {
-        format!("only {} bytes within the zone for {} reads", sent.loopback, run.ops)
-    })?;
+    assert!(sent.loopback >= min_bytes, "only {} bytes within the zone for {} reads", sent.loopback, run.ops);
     // The traffic that is allowed between zones must be much smaller than the values. Otherwise, this test
     // would not detect values from other zones.
-    ensure(allowed * 10 <= min_bytes, || format!("{} reads are too few for this measurement", run.ops))
+    assert!(allowed * 10 <= min_bytes, "{} reads are too few for this measurement", run.ops);
 }
 
 /// Checks that a client in the zone `home` reads from the zone `other` if it is configured with that zone.
 /// This shows that the test would detect traffic between zones.
-async fn remote_reads_send_everything(zones: &Zones, home: usize, other: usize) -> Result<(), String> {
+async fn remote_reads_send_everything(zones: &Zones, home: usize, other: usize) {
     let before = zones.traffic(home);
     let run = zones.bench(home, 5, 64, &nearest("bounded", &zone_name(other))).await;
     let sent = zones.traffic(home) - before;
@@ -327,9 +299,9 @@ async fn remote_reads_send_everything(zones: &Zones, home: usize, other: usize) 
         bytes_per_read(sent.link, &run)
     );
     let min_bytes = run.min_bytes();
-    assert!(sent.clients >= min_bytes || run.served_by.contains_key(&home), "{sent:?} of {run:?}");
+    assert!(sent.clients >= min_bytes, "{sent:?} of {run:?}");
     assert!(sent.link >= sent.clients, "{sent:?}: the kernel counts less than the relay");
-    all_served_by(&run, other)
+    assert_served_by(&run, other);
 }
 
 /// Balanced reads are sent to all zones at first, and later less often to slower zones.
@@ -384,7 +356,7 @@ impl ReadLatencies {
         (run.p50.as_micros() * 100 / trip.as_micros()) as u64
     }
 
-    fn check(&self, home: usize, leader: usize) -> Result<(), String> {
+    fn check(&self, home: usize, leader: usize) {
         let [nearest, led, bounded] =
             [&self.nearest, &self.leader, &self.bounded].map(|run| self.hundredths(run));
         println!(
@@ -392,18 +364,17 @@ impl ReadLatencies {
              by leader {:?} ({led}); bounded {:?} ({bounded})",
             self.round_trips, self.nearest.p50, self.leader.p50, self.bounded.p50
         );
-        all_served_by(&self.nearest, home)?;
-        all_served_by(&self.leader, leader)?;
-        all_served_by(&self.bounded, home)?;
+        assert_served_by(&self.nearest, home);
+        assert_served_by(&self.leader, leader);
+        assert_served_by(&self.bounded, home);
         let is_one = |hundredths| ONE_ROUND_TRIP.contains(&hundredths);
-        ensure(is_one(nearest), || {
-            format!(
-                "expected one request to the leader from the node in the client's zone: {:?}",
-                self.nearest
-            )
-        })?;
-        ensure(is_one(led), || format!("expected one request to the leader: {:?}", self.leader))?;
-        ensure(bounded < 30, || format!("expected no request to another zone: {:?}", self.bounded))
+        assert!(
+            is_one(nearest),
+            "expected one request to the leader from the node in the client's zone: {:?}",
+            self.nearest
+        );
+        assert!(is_one(led), "expected one request to the leader: {:?}", self.leader);
+        assert!(bounded < 30, "expected no request to another zone: {:?}", self.bounded);
     }
 }
 
@@ -414,28 +385,23 @@ impl ReadLatencies {
 #[ignore = "slow: run scripts/test --full"]
 async fn linearizable_reads_cost_one_round_trip_between_zones() {
     let Some(zones) = Zones::start().await else { return };
-    retry_measurement(async || {
-        let (home, leader) = zones.home_and_leader().await;
-        let home_zone = zone_name(home);
-        let served = [
-            zones.explain(home, &["--policy", "leader"]).await,
-            zones.explain(home, &nearest("linearizable", &home_zone)).await,
-            zones.explain(home, &nearest("bounded", &home_zone)).await,
-        ];
-        let latencies = ReadLatencies::measure(&zones, home).await;
-        let now = zones.cluster.leader_of(PREFIX).await;
-        ensure(now == leader, || {
-            format!("the leader was in zone {}, and is in zone {}", leader + 1, now + 1)
-        })?;
-        let follower = || "follower".to_owned();
-        let wanted =
-            [(leader, "leader".to_owned(), false), (home, follower(), true), (home, follower(), false)];
-        ensure(served == wanted, || {
-            format!("the nodes that served the reads, and whether they asked the leader: {served:?}")
-        })?;
-        latencies.check(home, leader)
-    })
-    .await;
+    let (home, leader) = zones.home_and_leader().await;
+    let home_zone = zone_name(home);
+    let served = [
+        zones.explain(home, &["--policy", "leader"]).await,
+        zones.explain(home, &nearest("linearizable", &home_zone)).await,
+        zones.explain(home, &nearest("bounded", &home_zone)).await,
+    ];
+    let latencies = ReadLatencies::measure(&zones, home).await;
+    let now = zones.cluster.leader_of(PREFIX).await;
+    assert!(now == leader, "the leader was in zone {}, and is in zone {}", leader + 1, now + 1);
+    let follower = || "follower".to_owned();
+    let wanted = [(leader, "leader".to_owned(), false), (home, follower(), true), (home, follower(), false)];
+    assert!(
+        served == wanted,
+        "the nodes that served the reads, and whether they asked the leader: {served:?}"
+    );
+    latencies.check(home, leader);
 }
 
 /// While the node in the client's zone is stalled or down, reads with the policy `nearest` are served by

@@ -194,13 +194,10 @@ async fn run_echo_server(listener: TcpListener) {
     }
 }
 
-/// The relay delays each message, but transfers many at a time, and counts each byte.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "large data: run scripts/test --full"]
-async fn the_relay_delays_without_limiting_throughput() {
+async fn the_relay_delays_and_counts_each_byte() {
     const BYTES: usize = 16 * 1024 * 1024;
-    // Wait for other tests that need the whole machine, because they would slow this one down.
-    let _machine = crate::support::lock_machine().await;
     let delay = Duration::from_millis(20);
     let local = IpAddr::from([127, 0, 0, 1]);
     let listener = TcpListener::bind((local, 0)).await.expect("a free port");
@@ -217,7 +214,6 @@ async fn the_relay_delays_without_limiting_throughput() {
         .find(|route| route.from == 1 && route.source == SourceKind::Clients)
         .expect("a route");
     let (mut from, mut to) = TcpStream::connect(route.listen_addr).await.expect("connected").into_split();
-    let began = Instant::now();
     let sent: Vec<u8> = (0..BYTES).map(|at| (at / 7) as u8).collect();
     let write = async {
         to.write_all(&sent).await.expect("written");
@@ -226,7 +222,6 @@ async fn the_relay_delays_without_limiting_throughput() {
     let mut received = Vec::new();
     let (read, ()) = tokio::join!(from.read_to_end(&mut received), write);
     read.expect("read");
-    let took = began.elapsed();
     assert!(received == sent, "received {} of {BYTES} bytes, or different ones", received.len());
     assert_eq!(route.transferred_bytes(), (BYTES as u64, BYTES as u64));
     assert!(
@@ -235,7 +230,23 @@ async fn the_relay_delays_without_limiting_throughput() {
             .iter()
             .all(|other| other.listen_addr == route.listen_addr || other.transferred_bytes() == (0, 0))
     );
-    // If the relay sent only one chunk during each delay, the transfer would take `BYTES / CHUNK` delays. It
-    // must take less than a quarter of this time.
-    assert!(took < delay * (BYTES / CHUNK / 4) as u32, "sending 16 MiB in both directions took {took:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_relay_keeps_receiving_while_it_delays() {
+    const BYTES: usize = 64 * CHUNK;
+    let local = IpAddr::from([127, 0, 0, 1]);
+    let listener = TcpListener::bind((local, 0)).await.expect("a free port");
+    let node = listener.local_addr().expect("bound");
+    let relay = Relay::start(local, &[node, node], Duration::from_secs(3600)).await;
+    let route = &relay.routes[0];
+    let mut socket = TcpStream::connect(route.listen_addr).await.expect("connected");
+    socket.write_all(&vec![0; BYTES]).await.expect("written");
+    crate::support::eventually("the relay has received everything", async || {
+        match route.transferred_bytes() {
+            (sent, 0) if sent == BYTES as u64 => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .await;
 }
