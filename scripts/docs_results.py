@@ -92,15 +92,9 @@ def ratio_range(loads):
 
 
 def bench_tables(results):
-    origins = {origin(part) for part in results.values()}
-    blocks = [paragraph(*origins)] if len(origins) == 1 else []
+    blocks = [paragraph(origin(results["curve"]))]
     for name, (title, _) in PARTS.items():
         blocks.append(f"### {title}")
-        if name not in results:
-            blocks.append("This page has no results for gets, transactions, subscribers, indexes, sagas and imports.")
-            continue
-        if len(origins) > 1:
-            blocks.append(paragraph(origin(results[name])))
         if name == "curve":
             blocks.append("![The table below, as a chart.](../images/performance.svg)")
         loads = pairs(results, name)
@@ -112,14 +106,14 @@ def bench_tables(results):
         errors = [sum(load[side].get("errors", 0) for load in loads if load[side]) for side in (2, 3)]
         if any(errors):
             blocks.append(f"Failed operations: {errors[0]:,} in kvorum, and {errors[1]:,} in etcd.")
-    if memory := results.get("operations", {}).get("peak_memory_kib"):
+    if memory := results["operations"]["peak_memory_kib"]:
         blocks.append(f"The largest node of kvorum used {memory['kvorum'] >> 10} MiB of memory, and that of etcd {memory['etcd'] >> 10} MiB.")
     return "\n\n".join(blocks)
 
 
 def etcd_advantages(results):
     """Returns the loads in which etcd has the higher rate, and those in which it has the lower p99 latency."""
-    loads = [load for name in PARTS if name in results for load in pairs(results, name) if load[3]]
+    loads = [load for name in PARTS for load in pairs(results, name) if load[3]]
     faster = [load for load in loads if ratio(*load[2:]) < 1]
     sooner = [load for load in loads if has_latency(load[2]) and load[3]["p99_us"] < load[2]["p99_us"]]
     return loads, faster, sooner
@@ -141,14 +135,13 @@ def readme_performance(results):
     puts, api = pairs(results, "curve"), pairs(results, "etcd_api")
     loads, faster, sooner = etcd_advantages(results)
     timed = [load for load in loads if has_latency(load[2])]
-    commits = " and ".join(dict.fromkeys(part["commit"] for part in results.values()))
     text = (
         f"With its own client, kvorum executes {ratio_range(puts)} times as many puts per second as etcd. With etcd's "
         f"client, it executes {ratio_range(api)} times as many puts and gets. kvorum has the higher rate in "
         f"{len(loads) - len(faster)} of the {len(loads)} compared loads, and the lower p99 latency in "
         f"{len(timed) - len(sooner)} of {len(timed)}. "
         f"Three nodes of each system ran on one machine with {results['curve']['cores']} cores, at "
-        f"commit{'s' * (' ' in commits)} {commits}."
+        f"commit {results['curve']['commit']}."
     )
     image = "![Puts per second and p99 latency of kvorum and etcd, by the number of clients.](docs/images/performance.svg)"
     return f"{image}\n\n{paragraph(text)}"
