@@ -29,9 +29,9 @@ OPERATIONS = {
     "rmw, 64 keys": "read-modify-write, 64 keys",
     "rmw, 1 key": "read-modify-write, one key",
     "consume puts, 1 consumer": "change delivered to one subscriber",
-    "consume puts, 10 consumers": "change delivered to one of ten subscribers",
+    "consume puts, 10 consumers": "change delivered, total of ten subscribers",
     "catch up, 1 consumer": "old change read by one subscriber",
-    "catch up, 10 consumers": "old change read by one of ten subscribers",
+    "catch up, 10 consumers": "old change read, total of ten subscribers",
     "put of JSON, no index": "put of JSON, no index",
     "put of JSON, 1 index": "put of JSON, one index",
     "put of JSON, 5 indexes": "put of JSON, five indexes",
@@ -107,7 +107,8 @@ def bench_tables(results):
         if any(errors):
             blocks.append(f"Failed operations: {errors[0]:,} in kvorum, and {errors[1]:,} in etcd.")
     if memory := results["operations"]["peak_memory_kib"]:
-        blocks.append(f"The largest node of kvorum used {memory['kvorum'] >> 10} MiB of memory, and that of etcd {memory['etcd'] >> 10} MiB.")
+        peaks = f"The largest node of kvorum used {memory['kvorum'] >> 10} MiB of memory, and that of etcd {memory['etcd'] >> 10} MiB."
+        blocks.append(paragraph(f"{peaks} Only kvorum also ran indexes, sagas and the import."))
     return "\n\n".join(blocks)
 
 
