@@ -117,9 +117,6 @@ mod server;
 
 mod embedded;
 
-#[cfg(test)]
-mod tests;
-
 pub use config::{ChangelogRetention, NodeConfig};
 pub use embedded::Embedded;
 pub use memory_plan::{check_memory_mib, default_memory_mib};

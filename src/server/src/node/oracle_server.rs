@@ -85,7 +85,8 @@ impl OracleServer {
             };
             match allocation {
                 Ok(block) => {
-                    self.group.ensure_leader_in_background().await?;
+                    // The block depends on no entry that is still unapplied, so don't wait for a slow store.
+                    self.group.read_point_in_background().await?;
                     if self.leader_token()? != token {
                         return Err(replaced());
                     }

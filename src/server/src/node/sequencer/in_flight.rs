@@ -231,3 +231,46 @@ fn unknown_outcome(reason: &str) -> Error {
          repeating it"
     ))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::{Duration, MAX_FAILED_CHECKS, QuorumCheck};
+    use crate::node::{Embedded, NodeConfig};
+    use kvorum_core::shard::ShardEntry;
+    use kvorum_raft::task;
+    use kvorum_types::ShardId;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    async fn a_slow_store_is_not_reported_as_a_lost_quorum() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let config = NodeConfig { in_memory: true, ..NodeConfig::new(dir.path()) };
+        let store = Embedded::open_with(config).await.expect("opens");
+        let host = store.core.member().expect("a member").host().clone();
+        let group = host.group(ShardId::SYSTEM).expect("the only replica");
+        let token = group.ensure_leader().await.expect("leads").token;
+
+        let ((stalled, is_stalled), (resume, is_resumed)) = (mpsc::channel(), mpsc::channel::<()>());
+        let stall = task::spawn_blocking(move || {
+            let wait = || (stalled.send(()).is_ok(), is_resumed.recv().is_err());
+            while host.while_rows_are_unchanged(wait).is_none() {}
+        });
+        is_stalled.recv().expect("stalls");
+        let entry = ShardEntry::RaiseCeiling { ceiling: group.state().ceiling }.encode();
+        let proposer = group.clone();
+        let proposal = task::spawn(async move { proposer.propose_in_background(token, entry).await.await });
+        while group.read_point().await.expect("leads").index <= group.applied_index() {
+            // Don't use the runtime's timers: the stall blocks one of its threads.
+            std::thread::sleep(Duration::from_millis(1));
+        }
+
+        let mut check = QuorumCheck::default();
+        for _ in 0..MAX_FAILED_CHECKS {
+            assert!(!check.has_lost_quorum(&group).await);
+        }
+        drop(resume);
+        stall.await.expect("ends");
+        proposal.await.expect("joined").expect("applied");
+    }
+}
