@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::definition_cache::definition_bytes;
+use super::definition_cache::share_bytes;
 use super::wire::Payloads;
 use kvorum_core::saga::{CommittedStep, Definition, Failure, SagaState, StepState};
 use kvorum_runtime::{CacheTicket, LockedObject};
@@ -35,15 +35,13 @@ pub(super) struct CachedSaga {
 impl CachedSaga {
     /// Estimates the memory of this copy. All sagas of a definition share the memory of the definition.
     fn size_bytes(&self) -> usize {
-        // The cache of definitions and the current request have references, too.
-        let sagas = Arc::strong_count(&self.definition).saturating_sub(2).max(1);
         let tasks = self.state.steps.iter().flat_map(|step| [&step.action, &step.compensation, &step.check]);
         let failure_bytes = |failure: &Failure| failure.message.len() + failure.kind.len();
         let text_bytes = tasks.map(|task| task.worker.len() + task.failure.as_ref().map_or(0, failure_bytes));
         self.state.carried_bytes() as usize
             + self.state.steps.len() * size_of::<StepState>()
             + text_bytes.sum::<usize>()
-            + definition_bytes(&self.definition) / sagas
+            + share_bytes(&self.definition)
     }
 }
 

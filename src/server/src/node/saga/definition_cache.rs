@@ -1,8 +1,7 @@
 //! This node's cache of saga definitions. A definition is read from the catalogue when it is first needed.
 
-use std::collections::HashMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock};
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -16,7 +15,7 @@ use kvorum_types::{Error, Result};
 
 /// How long the cache keeps the number of a definition's newest version.
 const NEWEST_TTL: Duration = Duration::from_secs(1);
-/// When the cache has this number of definitions, or this much memory, those that no saga uses are removed.
+/// The cache keeps at most this number of definitions, and this much memory, beyond the sagas that use them.
 const MAX_CACHED: usize = 4_096;
 const MAX_CACHED_BYTES: usize = 16 * 1024 * 1024;
 /// Hundreds of sagas may miss the same definition at once. All but the first find it in the cache after their wait.
@@ -24,7 +23,7 @@ static READS: LazyLock<FairTurns> = LazyLock::new(|| FairTurns::new(4));
 const READ_TURN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Estimates the memory of a definition. It contains each step twice: as it was written, and with all defaults.
-pub fn definition_bytes(definition: &Definition) -> usize {
+fn definition_bytes(definition: &Definition) -> usize {
     let step_bytes = |step: &StepDefinition| {
         let action = if let StepKind::Task(task) = &step.kind { Some(task) } else { None };
         let kinds = action
@@ -37,13 +36,48 @@ pub fn definition_bytes(definition: &Definition) -> usize {
     2 * definition.steps().iter().map(step_bytes).sum::<usize>()
 }
 
+/// Returns the part of a definition's memory that one of its users pays for.
+pub fn share_bytes(definition: &Arc<Definition>) -> usize {
+    // The cache and the current request may have references, too.
+    definition_bytes(definition) / Arc::strong_count(definition).saturating_sub(2).max(1)
+}
+
+/// Definitions by name and version. They don't expire, because a version of a definition never changes.
+#[derive(Default)]
+struct DefinitionVersions {
+    /// All definitions in memory, so that sagas share them.
+    shared: HashMap<(String, u32), Weak<Definition>>,
+    /// When `shared` has more entries than this, those of freed definitions are removed.
+    max_shared: usize,
+    /// Keeps the definitions that were read last in memory, with their sizes in bytes. The oldest is first.
+    recent: VecDeque<(Arc<Definition>, usize)>,
+    recent_bytes: usize,
+}
+
+impl DefinitionVersions {
+    fn insert(&mut self, definition: &Arc<Definition>) {
+        let added_bytes = definition_bytes(definition);
+        while self.recent.len() >= MAX_CACHED || self.recent_bytes + added_bytes > MAX_CACHED_BYTES {
+            let Some((_, size_bytes)) = self.recent.pop_front() else { break };
+            self.recent_bytes -= size_bytes;
+        }
+        self.recent.push_back((definition.clone(), added_bytes));
+        self.recent_bytes += added_bytes;
+        if self.shared.len() > self.max_shared {
+            self.shared.retain(|_, definition| definition.strong_count() > 0);
+            self.max_shared = 2 * self.shared.len();
+        }
+        self.shared.insert((definition.name().to_owned(), definition.version()), Arc::downgrade(definition));
+    }
+
+    fn get(&self, name: &str, version: u32) -> Option<Arc<Definition>> {
+        self.shared.get(&(name.to_owned(), version))?.upgrade()
+    }
+}
+
 #[derive(Default)]
 pub struct DefinitionCache {
-    /// The cached definitions, by name and version. They don't expire, because a version of a definition
-    /// never changes.
-    versions: Mutex<HashMap<(String, u32), Arc<Definition>>>,
-    /// Only changed while `versions` is locked.
-    size_bytes: AtomicUsize,
+    versions: Mutex<DefinitionVersions>,
     /// For each name, the number of the newest version, and when this number was read.
     newest: Mutex<HashMap<String, (u32, Instant)>>,
 }
@@ -80,7 +114,7 @@ impl DefinitionCache {
         }
         let found = reply.definitions.into_iter().find(|definition| definition.version == wanted);
         let definition = found.map(|found| Definition::from_json(&found.json).map(Arc::new)).transpose()?;
-        definition.iter().for_each(|definition| self.insert(definition));
+        definition.iter().for_each(|definition| self.versions.lock().insert(definition));
         definition.ok_or_else(|| match version {
             0 => Error::invalid(format!(
                 "there is no saga definition {name}; add it with `kvorum saga define`"
@@ -91,23 +125,37 @@ impl DefinitionCache {
         })
     }
 
-    fn insert(&self, definition: &Arc<Definition>) {
-        let (mut versions, added_bytes) = (self.versions.lock(), definition_bytes(definition));
-        let size_bytes = self.size_bytes.fetch_add(added_bytes, Ordering::Relaxed);
-        if versions.len() >= MAX_CACHED || size_bytes >= MAX_CACHED_BYTES {
-            self.size_bytes.store(added_bytes, Ordering::Relaxed);
-            // A definition that is in use needs no further memory here, and later sagas must share it.
-            versions.retain(|_, definition| Arc::strong_count(definition) > 1);
-        }
-        versions.insert((definition.name().to_owned(), definition.version()), definition.clone());
-    }
-
     fn known(&self, name: &str, version: u32) -> Option<Arc<Definition>> {
-        self.versions.lock().get(&(name.to_owned(), version)).cloned()
+        self.versions.lock().get(name, version)
     }
 
     fn known_newest(&self, name: &str) -> Option<u32> {
         let newest = self.newest.lock();
         newest.get(name).filter(|(_, at)| at.elapsed() < NEWEST_TTL).map(|(version, _)| *version)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_definitions_are_shared_while_they_are_used_and_then_freed() {
+        let kinds = vec!["a"; 50_000];
+        let steps = serde_json::json!([{ "name": "a", "activity": "a", "retry": { "final_kinds": kinds } }]);
+        let definition = |version| {
+            let json = serde_json::json!({ "name": "large", "version": version, "steps": steps });
+            Arc::new(Definition::from_json(&json.to_string()).unwrap())
+        };
+        let used: Vec<_> = (1..=10).map(definition).collect();
+        let mut versions = DefinitionVersions::default();
+        used.iter().for_each(|definition| versions.insert(definition));
+        assert!(Arc::ptr_eq(&versions.get("large", 1).unwrap(), &used[0]));
+        drop(used);
+        let kept: Vec<_> = (1..=10).filter_map(|version| versions.get("large", version)).collect();
+        assert_eq!(kept.last().map(|definition| definition.version()), Some(10));
+        assert!(
+            kept.iter().map(|definition| definition_bytes(definition)).sum::<usize>() <= MAX_CACHED_BYTES
+        );
     }
 }

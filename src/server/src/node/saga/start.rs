@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::cached::CachedSaga;
+use super::definition_cache::share_bytes;
 use super::engine::SagaEngine;
 use super::reader::read_state;
 use super::transition::{MAX_CONFLICT_RETRIES, Transition, no_saga};
@@ -14,6 +15,7 @@ use kvorum_core::saga::{
     Definition, ParentSaga, SagaState, StartOptions, closed_key, open_key, start, start_writes,
 };
 use kvorum_rpc::v1;
+use kvorum_runtime::WorkKind;
 use kvorum_types::{Error, ErrorKind, ReadAt, Result, limits};
 
 /// The maximum age of the timestamp at which the engine checks whether the id of a new saga is free. A
@@ -37,6 +39,8 @@ impl SagaEngine {
     ) -> Result<v1::SagaStarted> {
         check_start(request)?;
         let definition = self.definitions.get(&self.client, &request.name, request.version).await?;
+        let mut memory = self.caches.work_memory(WorkKind::Coordination);
+        memory.add(share_bytes(&definition))?;
         let id = request.id.as_str();
         let mut cached = self.lock(id).await;
         let started = self.start_locked(&mut cached, request, parent, &definition, deadline).await;

@@ -23,6 +23,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::cached::CachedSaga;
+use super::definition_cache::share_bytes;
 use super::engine::{SagaEngine, TRANSITION_TIMEOUT};
 use super::injected_bugs;
 use super::queues::{SagaPoller, SagaTaskId, ready_tasks};
@@ -465,6 +466,7 @@ impl SagaEngine {
         let (state, stored_ts) = (SagaState::decode(&record.value)?, record.commit_ts);
         memory.add(STATE_COPIES * record.value.len() + state.payload_bytes() as usize)?;
         let definition = self.definition_of(&state).await?;
+        memory.add(share_bytes(&definition))?;
         let payloads = read_payloads(&self.rows, id, as_of, TRANSITION_TIMEOUT).await?;
         let mut committed_steps = Vec::new();
         let records = keyspace::saga_row_range(id, keyspace::SAGA_COMMITTED_STEP);
