@@ -44,7 +44,7 @@ pub fn share_bytes(definition: &Arc<Definition>) -> usize {
 
 /// Definitions by name and version. They don't expire, because a version of a definition never changes.
 #[derive(Default)]
-struct DefinitionVersions {
+struct CachedVersions {
     /// All definitions in memory, so that sagas share them.
     shared: HashMap<(String, u32), Weak<Definition>>,
     /// When `shared` has more entries than this, those of freed definitions are removed.
@@ -54,7 +54,7 @@ struct DefinitionVersions {
     recent_bytes: usize,
 }
 
-impl DefinitionVersions {
+impl CachedVersions {
     fn insert(&mut self, definition: &Arc<Definition>) {
         let added_bytes = definition_bytes(definition);
         while self.recent.len() >= MAX_CACHED || self.recent_bytes + added_bytes > MAX_CACHED_BYTES {
@@ -77,7 +77,7 @@ impl DefinitionVersions {
 
 #[derive(Default)]
 pub struct DefinitionCache {
-    versions: Mutex<DefinitionVersions>,
+    versions: Mutex<CachedVersions>,
     /// For each name, the number of the newest version, and when this number was read.
     newest: Mutex<HashMap<String, (u32, Instant)>>,
 }
@@ -148,7 +148,7 @@ mod tests {
             Arc::new(Definition::from_json(&json.to_string()).unwrap())
         };
         let used: Vec<_> = (1..=10).map(definition).collect();
-        let mut versions = DefinitionVersions::default();
+        let mut versions = CachedVersions::default();
         used.iter().for_each(|definition| versions.insert(definition));
         assert!(Arc::ptr_eq(&versions.get("large", 1).unwrap(), &used[0]));
         drop(used);
