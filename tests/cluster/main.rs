@@ -15,6 +15,7 @@ mod documents;
 mod etcd;
 mod evaluation;
 mod examples;
+mod faults;
 mod hibernation;
 mod hostile;
 mod indexes;

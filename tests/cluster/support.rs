@@ -115,7 +115,7 @@ pub struct Process {
     /// The value of `--join`. If this is empty, `--join` is omitted.
     pub join: Vec<String>,
     log: PathBuf,
-    _reservations: [UdpSocket; 4],
+    reservations: Vec<UdpSocket>,
     child: Option<Child>,
 }
 
@@ -129,7 +129,7 @@ impl Process {
             data: dir.join(name),
             grpc,
             http,
-            _reservations: [grpc_reservation, http_reservation, etcd_reservation, temporal_reservation],
+            reservations: vec![grpc_reservation, http_reservation, etcd_reservation, temporal_reservation],
             etcd,
             serves_etcd: false,
             temporal,
@@ -137,6 +137,16 @@ impl Process {
             join: Vec::new(),
             log: dir.join(format!("{name}.log")),
             child: None,
+        }
+    }
+
+    /// Gives a stopped node other ports. The old ports stay reserved, so nothing answers there.
+    pub fn change_addresses(&mut self) {
+        assert!(self.child.is_none(), "the node at {} is still running", self.grpc);
+        for address in [&mut self.grpc, &mut self.http, &mut self.etcd, &mut self.temporal] {
+            let (new, reservation) = reserve_address();
+            *address = new;
+            self.reservations.push(reservation);
         }
     }
 
