@@ -10,7 +10,7 @@ use std::fmt::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::support::share_machine;
+use crate::support::{kvorum, share_machine};
 
 const README: &str = include_str!("../../README.md");
 const GUIDE: &str = include_str!("../../docs/tutorials/getting-started.md");
@@ -111,17 +111,28 @@ fn check(document: &str) {
 
 /// Like [`check`], with more programs in the directory `tools`.
 fn check_with_tools(document: &str, tools: &str) {
-    let steps = steps(document);
-    assert!(steps.len() > 5, "expected more than {} steps", steps.len());
+    assert!(steps(document).len() > 5, "expected more steps");
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let programs = Path::new(env!("CARGO_BIN_EXE_kvorum")).parent().expect("a directory").display();
+    run(shell(directory.path(), tools), document);
+}
+
+/// Returns a shell that works in `directory`, and finds `kvorum` and the programs in the directory `tools`.
+pub fn shell(directory: &Path, tools: &str) -> Command {
+    let program = kvorum();
+    let programs = Path::new(program.get_program()).parent().expect("a directory").display();
     let mut bash = Command::new("bash");
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("KVORUM_")) {
         bash.env_remove(name);
     }
     bash.env("PATH", format!("{programs}:{tools}:{}", std::env::var("PATH").unwrap_or_default()));
-    bash.args(["-c", &script(&steps)]).current_dir(directory.path()).stdin(Stdio::null());
-    let output = bash.output().expect("bash runs");
+    bash.current_dir(directory).stdin(Stdio::null());
+    bash
+}
+
+/// Runs all commands of a document in a [`shell`], compares their output with the document, and returns it.
+pub fn run(mut bash: Command, document: &str) -> String {
+    let steps = steps(document);
+    let output = bash.args(["-c", &script(&steps)]).output().expect("bash runs");
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "a command failed ({}); the output so far:\n{text}", output.status);
     for (step, actual) in steps.iter().zip(text.split(END_OF_STEP)) {
@@ -134,6 +145,7 @@ fn check_with_tools(document: &str, tools: &str) {
             );
         }
     }
+    text.replace(END_OF_STEP, "")
 }
 
 #[tokio::test(flavor = "multi_thread")]

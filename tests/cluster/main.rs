@@ -18,6 +18,7 @@ mod examples;
 mod faults;
 mod hibernation;
 mod hostile;
+mod incidents;
 mod indexes;
 mod leases;
 mod ledger;

@@ -12,6 +12,7 @@ pub mod counter;
 pub mod access;
 pub mod batch;
 pub mod changelog;
+pub mod health;
 pub mod index;
 #[cfg(feature = "server")]
 pub mod lease;

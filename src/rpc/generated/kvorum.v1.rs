@@ -7166,6 +7166,34 @@ pub struct GetStatusReply {
     /// The size of the storage engine on disk in bytes.
     #[prost(uint64, tag = "6")]
     pub store_bytes: u64,
+    /// Why the node is not healthy, worst first. The node is ready if all of these problems are warnings.
+    #[prost(message, repeated, tag = "7")]
+    pub problems: ::prost::alloc::vec::Vec<NodeProblem>,
+    /// The space that the node can still use, in bytes. Unset if unknown.
+    #[prost(uint64, optional, tag = "8")]
+    pub disk_free_bytes: ::core::option::Option<u64>,
+    /// The size of the node's file system in bytes, or its limit for disk space if that is less. Unset if unknown.
+    #[prost(uint64, optional, tag = "9")]
+    pub disk_total_bytes: ::core::option::Option<u64>,
+}
+/// A reason why a node is not healthy. Its texts never contain keys or values.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeProblem {
+    /// A name such as `no_quorum`. docs/guides/monitoring.md lists all kinds.
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    /// Whether the node serves requests despite this problem.
+    #[prost(bool, tag = "2")]
+    pub is_warning: bool,
+    /// The affected shard. Unset if the whole node is affected.
+    #[prost(uint64, optional, tag = "3")]
+    pub shard: ::core::option::Option<u64>,
+    /// What is wrong.
+    #[prost(string, tag = "4")]
+    pub message: ::prost::alloc::string::String,
+    /// What to do, with the command in backticks.
+    #[prost(string, tag = "5")]
+    pub fix: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReplicaStatus {

@@ -1,6 +1,7 @@
 //! Conversions of shards and nodes.
 
 use crate::v1;
+use kvorum_core::health::{Impact, Problem};
 use kvorum_types::{Epoch, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId};
 
 /// Converts a shard. The range keeps its keyspace byte.
@@ -38,5 +39,22 @@ pub fn node_to_proto(node: &NodeRecord) -> v1::Node {
         http_addr: node.http_addr.clone(),
         zone: node.zone.clone(),
         version: node.version.clone(),
+    }
+}
+
+pub fn problem_to_proto(problem: Problem) -> v1::NodeProblem {
+    v1::NodeProblem {
+        kind: problem.kind.name().to_owned(),
+        is_warning: problem.kind.impact() == Impact::Warning,
+        shard: problem.shard.map(|shard| shard.0),
+        message: problem.message,
+        fix: problem.fix,
+    }
+}
+
+impl v1::GetStatusReply {
+    /// Whether the node can serve requests: all of its problems are warnings.
+    pub fn is_ready(&self) -> bool {
+        self.state == "serving" && self.problems.iter().all(|problem| problem.is_warning)
     }
 }

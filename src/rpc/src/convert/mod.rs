@@ -16,7 +16,7 @@ pub use changes::{
     ChangesQuery, changes_from_proto, changes_query_from_proto, changes_to_proto, range_from_proto,
     range_to_proto, subscribed_ranges, to_user_changes, user_range_of,
 };
-pub use cluster::{descriptor_from_proto, descriptor_to_proto, node_to_proto};
+pub use cluster::{descriptor_from_proto, descriptor_to_proto, node_to_proto, problem_to_proto};
 pub use commit::{abort_to_error, commit_reply, commit_to_proto};
 pub use error::{
     ERROR_BIN_METADATA, ERROR_METADATA, error_from_proto, error_from_status, error_to_proto, error_to_status,

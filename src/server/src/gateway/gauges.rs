@@ -4,11 +4,15 @@
 
 use metrics::gauge;
 
-use super::not_ready_reasons;
+use kvorum_core::health::ProblemKind;
 use kvorum_rpc::v1::{GetStatusReply, ReplicaStatus};
 
 pub fn set(status: &GetStatusReply) {
-    gauge!("kvorum_ready").set(f64::from(u8::from(not_ready_reasons(status).is_empty())));
+    gauge!("kvorum_ready").set(f64::from(u8::from(status.is_ready())));
+    for kind in ProblemKind::ALL {
+        let count = status.problems.iter().filter(|problem| problem.kind == kind.name()).count();
+        gauge!("kvorum_problems", "kind" => kind.name()).set(count as f64);
+    }
     gauge!("kvorum_uptime_seconds").set(status.uptime_s as f64);
     gauge!("kvorum_store_bytes").set(status.store_bytes as f64);
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {

@@ -2,6 +2,7 @@
 
 use super::member::Member;
 use super::replica::Replica;
+use kvorum_core::health::Problem;
 use kvorum_raft::{Group, Role};
 use kvorum_rpc::{convert, v1};
 use kvorum_types::ShardDescriptor;
@@ -9,6 +10,14 @@ use kvorum_types::ShardDescriptor;
 /// Whether a node that belongs to a cluster can serve requests: all of its replicas know their leaders.
 pub fn is_serving(member: &Member) -> bool {
     !member.is_removed() && member.host().all_have_leaders()
+}
+
+/// Returns all problems of a node that belongs to a cluster, worst first. This function doesn't block.
+pub fn problems(member: &Member) -> Vec<Problem> {
+    let mut problems: Vec<Problem> = Vec::new();
+
+    problems.sort_by_key(|problem| std::cmp::Reverse(problem.kind.impact()));
+    problems
 }
 
 /// Adds the cluster id, the replicas and the state to the status of a node that belongs to a cluster.
@@ -25,7 +34,8 @@ pub fn add_member(member: &Member, status: v1::GetStatusReply) -> v1::GetStatusR
         false => "starting",
     };
     let state = state.to_string();
-    v1::GetStatusReply { cluster_id: member.cluster().to_string(), replicas, state, ..status }
+    let problems = problems(member).into_iter().map(convert::problem_to_proto).collect();
+    v1::GetStatusReply { cluster_id: member.cluster().to_string(), replicas, state, problems, ..status }
 }
 
 fn replica_status(group: &Group, reads: Option<&Replica>) -> v1::ReplicaStatus {

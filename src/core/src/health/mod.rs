@@ -1,0 +1,8 @@
+//! The definition of health: a node or a cluster is healthy if it has no [`Problem`].
+//!
+//! Each node reports its problems in its status. `/readyz`, `/livez`, the metrics, the alerts, the console,
+//! `kvorum status` and `kvorum doctor` all show this list.
+
+mod problem;
+
+pub use problem::{Impact, Problem, ProblemKind};
