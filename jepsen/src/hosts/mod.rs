@@ -7,6 +7,7 @@ mod cleanup;
 mod clock;
 mod compare;
 mod disk;
+mod incidents;
 mod manifest;
 mod network;
 mod node;
@@ -23,14 +24,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, RwLock};
 
 pub use cleanup::clean_up_dead_runs;
 pub use compare::ReplicaComparison;
 pub use disk::DiskKind;
+pub use incidents::TableBit;
 pub use network::Partition;
 pub use node::Crash;
 pub use placement::ReplicaMove;
+pub use status::shard_contains;
 pub use tools::{Availability, Capabilities, HarnessError, Result};
 pub(crate) use tools::{IoContext, run as run_program};
 
@@ -79,6 +82,8 @@ pub struct TestCluster {
     /// The IDs of the nodes that the cluster may be decommissioning, by their index.
     leaving: Mutex<BTreeMap<usize, u64>>,
     requested_merges: Mutex<usize>,
+    /// Clients share this lock during their requests. A restore holds it exclusively.
+    requests: RwLock<()>,
     /// Must be the last field, so that it is dropped last. The manifest must not be deleted before all other
     /// resources have been removed.
     _manifest: Arc<CleanupManifest>,
@@ -119,7 +124,7 @@ impl TestCluster {
             environment.extend(clock.iter().flat_map(FakeClock::environment));
             let log = logs.join(format!("{}.log", at + 1));
             let line = CommandLine { words: command, environment, log, manifest: Arc::clone(&manifest) };
-            nodes.push(NodeHarness::start(at, address.clone(), line, disk, clock)?);
+            nodes.push(NodeHarness::start(at, line, disk, clock)?);
         }
         let network = Mutex::new(network);
         Ok(Self {
@@ -129,6 +134,7 @@ impl TestCluster {
             observer: OnceCell::new(),
             leaving: Mutex::default(),
             requested_merges: Mutex::default(),
+            requests: RwLock::default(),
             _manifest: manifest,
         })
     }
@@ -160,7 +166,12 @@ impl TestCluster {
 
     /// Returns the gRPC addresses of all nodes.
     pub fn addresses(&self) -> Vec<String> {
-        self.nodes.iter().map(|node| node.address.clone()).collect()
+        (0..self.len()).map(|node| self.address(node)).collect()
+    }
+
+    /// Returns the current gRPC address of a node.
+    pub fn address(&self, node: usize) -> String {
+        self.nodes[node].option("--advertise")
     }
 
     /// Kills a node with SIGKILL and keeps it down until [`restart`](Self::restart).
@@ -361,7 +372,7 @@ impl TestCluster {
     /// Returns the log lines that report a panic, each with the index of its node.
     pub fn panics(&self) -> Vec<(usize, String)> {
         let of = |(at, node): (usize, &NodeHarness)| {
-            process::panics(&node.line.log).into_iter().map(move |line| (at, line)).collect::<Vec<_>>()
+            process::panics(&node.line.lock().log).into_iter().map(move |line| (at, line)).collect::<Vec<_>>()
         };
         self.nodes.iter().enumerate().flat_map(of).collect()
     }

@@ -2,12 +2,12 @@
 //! device.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{SocketAddr, TcpListener};
+use std::net::TcpListener;
 
-use super::tools::{HarnessError, IoContext, Result, run, run_with_input};
+use super::tools::{HarnessError, Result, run, run_with_input};
 use super::{PREFIX, cleanup};
 
-/// The nodes' gRPC port in their namespaces.
+/// The nodes' first gRPC port in their namespaces.
 const PORT: u16 = 7400;
 const ETCD_PORT: u16 = 2379;
 const TEMPORAL_PORT: u16 = 7233;
@@ -33,6 +33,7 @@ pub struct Namespaces {
     bridge: String,
     subnet: String,
     nodes: usize,
+    port: u16,
     partitions: BTreeMap<u64, Partition>,
 }
 
@@ -54,6 +55,7 @@ impl NodeNetwork {
             bridge: format!("{PREFIX}{id}"),
             subnet: format!("10.213.{octet}"),
             nodes,
+            port: PORT,
             partitions: BTreeMap::new(),
         };
         namespaces.make()?;
@@ -66,29 +68,33 @@ impl NodeNetwork {
     ///
     /// Returns an error if there are not enough free ports.
     pub fn loopback(nodes: usize) -> Result<Self> {
-        // Keep all listeners open until the end, so that no port is chosen twice.
-        let mut listeners = Vec::new();
-        for attempt in 0.. {
-            if listeners.len() == 3 * nodes {
-                break;
-            }
-            if attempt > 1000 {
-                return Err(HarnessError::Other(format!(
-                    "there are too few free ports for {nodes} nodes from {FIRST_PORT}"
-                )));
-            }
-            let port = FIRST_PORT + rand::random::<u16>() % PORTS;
-            listeners.extend(TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], port))));
-        }
-        let address = |listener: &TcpListener| listener.local_addr().map(|address| address.to_string());
-        let addresses: std::io::Result<_> = listeners.iter().map(address).collect();
-        Ok(Self::Loopback { addresses: addresses.context(|| "get the address of a free port".into())? })
+        Ok(Self::Loopback { addresses: free_addresses(3 * nodes, &[])? })
     }
 
-    /// Returns a node's address as `host:port`. It does not change when the node restarts.
+    /// Gives all nodes new gRPC ports, and returns their addresses.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if there are not enough free ports.
+    pub fn change_ports(&mut self) -> Result<Vec<String>> {
+        let nodes = match self {
+            Self::Namespaces(namespaces) => {
+                namespaces.port += 1;
+                namespaces.nodes
+            }
+            Self::Loopback { addresses } => {
+                let new = free_addresses(addresses.len() / 3, addresses)?;
+                addresses.iter_mut().step_by(3).zip(new).for_each(|(old, new)| *old = new);
+                addresses.len() / 3
+            }
+        };
+        Ok((0..nodes).map(|node| self.address(node)).collect())
+    }
+
+    /// Returns a node's gRPC address as `host:port`.
     pub fn address(&self, node: usize) -> String {
         match self {
-            Self::Namespaces(namespaces) => format!("{}:{PORT}", namespaces.host(node)),
+            Self::Namespaces(namespaces) => format!("{}:{}", namespaces.host(node), namespaces.port),
             Self::Loopback { addresses } => addresses[3 * node].clone(),
         }
     }
@@ -166,6 +172,21 @@ impl NodeNetwork {
     }
 }
 
+/// Returns different addresses of the loopback device on which nothing listens, and which are not in `taken`.
+fn free_addresses(count: usize, taken: &[String]) -> Result<Vec<String>> {
+    let mut free = Vec::new();
+    for _ in 0..1000 {
+        if free.len() == count {
+            return Ok(free);
+        }
+        let address = format!("127.0.0.1:{}", FIRST_PORT + rand::random::<u16>() % PORTS);
+        if !taken.contains(&address) && !free.contains(&address) && TcpListener::bind(&address).is_ok() {
+            free.push(address);
+        }
+    }
+    Err(HarnessError::Other(format!("there are fewer than {count} free ports from {FIRST_PORT}")))
+}
+
 impl Namespaces {
     fn name(&self, node: usize) -> String {
         format!("{}n{}", self.bridge, node + 1)
@@ -241,6 +262,7 @@ mod tests {
         let mut network = NodeNetwork::loopback(5).unwrap();
         let addresses: BTreeSet<String> = (0..5).map(|node| network.address(node)).collect();
         assert_eq!(addresses.len(), 5);
+        assert!(network.change_ports().unwrap().iter().all(|new| !addresses.contains(new)));
         assert!(network.launcher(0).is_empty());
         assert!(network.partition(1, Partition::from([(0, 1)])).is_err());
         assert!(network.heal_partition(1).is_ok());

@@ -41,8 +41,7 @@ pub(super) struct NodeHarness {
     // Must be the first field: it is dropped first, so that the process ends before its disk is unmounted.
     state: Mutex<NodeState>,
     index: usize,
-    pub(super) address: String,
-    pub(super) line: CommandLine,
+    pub(super) line: Mutex<CommandLine>,
     pub(super) disk: Disk,
     clock: Option<FakeClock>,
 }
@@ -85,13 +84,29 @@ impl NodeState {
 impl NodeHarness {
     pub(super) fn start(
         index: usize,
-        address: String,
         line: CommandLine,
         disk: Disk,
         clock: Option<FakeClock>,
     ) -> Result<Self> {
         let state = NodeState { process: Some(line.start()?), ..NodeState::default() };
-        Ok(Self { state: Mutex::new(state), index, address, line, disk, clock })
+        Ok(Self { state: Mutex::new(state), index, line: Mutex::new(line), disk, clock })
+    }
+
+    /// Appends a note to the node's log.
+    pub(super) fn note(&self, words: &str) {
+        self.line.lock().note(words);
+    }
+
+    /// Returns the value of an option on the node's command line.
+    pub(super) fn option(&self, name: &str) -> String {
+        self.line.lock().words.iter().skip_while(|word| *word != name).nth(1).cloned().unwrap_or_default()
+    }
+
+    /// Changes the value of an option for the next start of the node.
+    pub(super) fn set_option(&self, name: &str, value: &str) {
+        if let Some(word) = self.line.lock().words.iter_mut().skip_while(|word| *word != name).nth(1) {
+            value.clone_into(word);
+        }
     }
 
     pub(super) fn kill(&self) -> Result<()> {
@@ -100,7 +115,7 @@ impl NodeHarness {
 
     fn kill_now(&self, state: &mut NodeState) -> Result<()> {
         state.down += 1;
-        self.line.note("the harness is killing the node");
+        self.note("the harness is killing the node");
         // Thaw the disk first, because a process that waits for a frozen disk cannot be killed.
         self.disk.thaw();
         let Some(process) = state.process.take() else { return Ok(()) };
@@ -121,7 +136,7 @@ impl NodeHarness {
 
     fn record_crash(&self, state: &mut NodeState, status: ExitStatus) {
         let now = Instant::now();
-        self.line.note(&format!("the node exited unexpectedly: {status}"));
+        self.note(&format!("the node exited unexpectedly: {status}"));
         let disk_full = state.is_explained_by_full_disk(status, now);
         state.crashes.push(Crash { node: self.index, at: now, status: status.to_string(), disk_full });
     }
@@ -134,8 +149,8 @@ impl NodeHarness {
 
     fn start_if_due(&self, state: &mut NodeState) -> Result<()> {
         if state.down == 0 && !state.has_no_power && state.process.is_none() {
-            self.line.note("the harness is starting the node");
-            state.process = Some(self.line.start()?);
+            self.note("the harness is starting the node");
+            state.process = Some(self.line.lock().start()?);
             state.is_stopping = false;
             state.start_at = None;
         }
@@ -156,13 +171,13 @@ impl NodeHarness {
             return Err(self.was_down());
         }
         self.kill_now(&mut state)?;
-        self.line.note("the harness is deleting the node's data");
+        self.note("the harness is deleting the node's data");
         let wiped = self.disk.wipe();
         state.down = state.down.saturating_sub(1);
         wiped.and(self.start_if_due(&mut state))
     }
 
-    fn was_down(&self) -> HarnessError {
+    pub(super) fn was_down(&self) -> HarnessError {
         HarnessError::Other(format!("node {} was down", self.index + 1))
     }
 
@@ -203,6 +218,11 @@ impl NodeHarness {
         process.pause()?;
         state.paused += 1;
         Ok(())
+    }
+
+    /// Waits until all threads of a paused process have stopped.
+    pub(super) fn wait_suspended(&self) -> Result<()> {
+        self.state.lock().process.as_ref().ok_or_else(|| self.was_down())?.wait_stopped(SUSPEND_TIMEOUT)
     }
 
     pub(super) fn resume(&self) -> Result<()> {
@@ -257,7 +277,7 @@ impl NodeHarness {
         let now = Instant::now();
         state.freed_at = Some(now);
         if state.process.is_none() && state.down == 0 && !state.has_no_power {
-            self.line.note("the disk has free space again; the node will be restarted");
+            self.note("the disk has free space again; the node will be restarted");
             state.start_at = Some(now + RESTART_AFTER);
         }
         self.disk.free()
@@ -299,7 +319,7 @@ impl NodeHarness {
         self.record_crash(&mut state, status);
         let is_disk_full = state.full > 0;
         if is_disk_full {
-            self.line.note("the disk is full; the node will be restarted when there is free space");
+            self.note("the disk is full; the node will be restarted when there is free space");
         }
         state.start_at = (!is_disk_full).then_some(now + RESTART_AFTER);
         Ok(())
@@ -321,7 +341,7 @@ impl NodeHarness {
     pub(super) fn terminate(&self) -> Result<()> {
         let mut state = self.state.lock();
         let process = state.process.as_ref().ok_or_else(|| self.was_down())?;
-        self.line.note("the harness is stopping the node");
+        self.note("the harness is stopping the node");
         process.terminate()?;
         state.is_stopping = true;
         state.down += 1;
@@ -362,7 +382,7 @@ mod tests {
         let manifest = std::sync::Arc::new(CleanupManifest::none());
         let disk = Disk::make(DiskKind::Directory, home, 1, &manifest).unwrap();
         let line = CommandLine { words, environment: Vec::new(), log: home.join("1.log"), manifest };
-        NodeHarness::start(0, "nowhere:1".into(), line, disk, None).unwrap()
+        NodeHarness::start(0, line, disk, None).unwrap()
     }
 
     fn wait(what: impl Fn() -> bool) {

@@ -12,8 +12,8 @@ use kvorum_rpc::convert;
 use kvorum_rpc::v1::change_placement_request::What;
 use kvorum_rpc::v1::cluster_client::ClusterClient;
 use kvorum_rpc::v1::{
-    ChangePlacementRequest, GetPlacementReply, GetPlacementRequest, GetStatusReply, MergeShard, MoveReplica,
-    NodeState, SetNodeState, Shard, SplitShard,
+    ChangePlacementRequest, ChecksumRequest, GetPlacementReply, GetPlacementRequest, GetStatusReply,
+    MergeShard, MoveReplica, NodeState, SetNodeState, Shard, SplitShard,
 };
 use tonic::transport::{Channel, Endpoint};
 
@@ -30,7 +30,7 @@ const SETTLED_PERIOD: Duration = Duration::from_secs(3);
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReplicaMove {
     /// The request to the cluster, with the IDs of both nodes.
-    request: MoveReplica,
+    pub request: MoveReplica,
     /// The index of the node that loses its replica.
     from: usize,
     /// The index of the node that receives a replica.
@@ -56,11 +56,11 @@ impl TestCluster {
     /// Returns an error if the cluster rejects the move, for example because the shard's replicas are already
     /// changing.
     pub async fn move_replica(&self, chosen: &ReplicaMove) -> Result<()> {
-        change(&self.nodes[chosen.to].address, What::MoveReplica(chosen.request)).await
+        change(&self.address(chosen.to), What::MoveReplica(chosen.request)).await
     }
 
-    /// Returns the IDs of all shards with a known leader.
-    pub async fn led_shards(&self) -> Vec<u64> {
+    /// Returns all shards with a known leader, as their leaders describe them.
+    pub async fn led_shards(&self) -> Vec<Shard> {
         led_shards(&self.statuses().await)
     }
 
@@ -102,16 +102,32 @@ impl TestCluster {
     /// Returns an error if the node doesn't reply, or if the cluster rejects the request. The node may be
     /// decommissioned nevertheless.
     pub async fn decommission(&self, node: usize) -> Result<()> {
-        let status = self.statuses().await.swap_remove(node);
-        let id = status.and_then(|status| status.node).map(|node| node.id).filter(|id| *id != 0);
-        let id =
-            id.ok_or_else(|| HarnessError::Other(format!("node {} is not a running member", node + 1)))?;
+        let id = self.id_of(node).await?;
         self.leaving.lock().insert(node, id);
         self.change_anywhere(What::NodeState(SetNodeState {
             node: id,
             state: NodeState::Decommissioning.into(),
         }))
         .await
+    }
+
+    /// Tells the cluster that the data of the node with this ID is lost, so that its replicas are replaced immediately.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the cluster rejects the request, or if no node replies.
+    pub async fn mark_lost(&self, id: u64) -> Result<()> {
+        self.change_anywhere(What::NodeState(SetNodeState { node: id, state: NodeState::Lost.into() })).await
+    }
+
+    /// Makes a node read the rows of all its replicas.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the node doesn't reply, or can't read a row.
+    pub async fn read_all_rows(&self, node: usize) -> Result<()> {
+        let reply = connect(&self.address(node)).await?.checksum(ChecksumRequest { shard: None }).await;
+        reply.map(drop).map_err(|status| convert::error_from_status(&status).into())
     }
 
     /// Returns whether [`decommission`](Self::decommission) was called for a node, and the node still has its data.
@@ -224,10 +240,10 @@ async fn connect(address: &str) -> Result<ClusterClient<Channel>> {
     Ok(ClusterClient::new(endpoint.connect().await.map_err(failed)?))
 }
 
-fn led_shards(statuses: &[Option<GetStatusReply>]) -> Vec<u64> {
+fn led_shards(statuses: &[Option<GetStatusReply>]) -> Vec<Shard> {
     let replicas = statuses.iter().flatten().flat_map(|status| &status.replicas);
     let led = replicas.filter(|replica| replica.role == "leader");
-    led.filter_map(|replica| Some(replica.shard.as_ref()?.id)).collect()
+    led.filter_map(|replica| replica.shard.clone()).collect()
 }
 
 fn possible_merges(statuses: &[Option<GetStatusReply>]) -> Vec<u64> {
@@ -326,7 +342,7 @@ mod tests {
         let shown: Vec<String> = moves.iter().map(ReplicaMove::to_string).collect();
         assert_eq!(shown, ["shard 7 from node 1 to node 4", "shard 7 from node 3 to node 4"]);
         assert_eq!(moves[1].request, MoveReplica { shard: 7, from: 6, to: 4 });
-        assert_eq!(led_shards(&statuses), [7]);
+        assert_eq!(led_shards(&statuses).iter().map(|shard| shard.id).collect::<Vec<_>>(), [7]);
         statuses[3] = None;
         assert_eq!(possible_moves(&statuses), []);
     }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use kvorum::Client;
-use kvorum_rpc::v1::{GetStatusReply, ReplicaStatus};
+use kvorum_rpc::v1::{GetStatusReply, ReplicaStatus, Shard};
 
 use super::tools::{HarnessError, Result, run};
 use super::{POLL_INTERVAL, TestCluster};
@@ -25,12 +25,10 @@ impl TestCluster {
     pub async fn bootstrap(&self, within: Duration) -> Result<()> {
         let until = Instant::now() + within;
         let nodes = self.addresses().join(",");
-        let mut arguments =
-            vec!["cluster", "init", "--endpoints", &nodes, "--nodes", &nodes, "--deadline", "60s"];
+        let mut arguments = vec!["cluster", "init", "--nodes", &nodes];
         arguments.extend(self.settings.split_keys.iter().flat_map(|key| ["--split-key", key]));
         arguments.extend(["--output", "json"]);
-        let arguments: Vec<String> = arguments.into_iter().map(str::to_owned).collect();
-        while let Err(error) = self.init(arguments.clone()).await {
+        while let Err(error) = self.command(&arguments).await {
             // Clients can connect only to an initialized cluster. If a client can connect, the initialization
             // has succeeded, and only its response was lost.
             if self.connect(STATUS_TIMEOUT).await.is_ok() {
@@ -47,12 +45,19 @@ impl TestCluster {
         self.wait_healthy(remaining).await
     }
 
-    async fn init(&self, arguments: Vec<String>) -> Result<()> {
+    /// Runs the `kvorum` command with all nodes as its endpoints.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the command fails.
+    pub async fn command(&self, arguments: &[&str]) -> Result<()> {
+        let nodes = self.addresses().join(",");
+        let arguments = [arguments, &["--endpoints", &nodes, "--deadline", "60s"]].concat();
+        let arguments: Vec<String> = arguments.into_iter().map(str::to_owned).collect();
         let server = self.settings.server.to_string_lossy().into_owned();
-        let init = move || run(&server, &arguments.iter().map(String::as_str).collect::<Vec<_>>());
-        let done = tokio::task::spawn_blocking(init).await;
-        done.map_err(|error| HarnessError::Other(format!("the initialization was cancelled: {error}")))?
-            .map(drop)
+        let command = move || run(&server, &arguments.iter().map(String::as_str).collect::<Vec<_>>());
+        let done = tokio::task::spawn_blocking(command).await;
+        done.map_err(|error| HarnessError::Other(format!("a command was cancelled: {error}")))?.map(drop)
     }
 
     async fn connect(&self, within: Duration) -> Result<Client> {
@@ -74,10 +79,32 @@ impl TestCluster {
 
     /// Returns the status of each node; `None` if a node does not answer.
     pub async fn statuses(&self) -> Vec<Option<GetStatusReply>> {
-        let Some(observer) = self.observer.get() else { return vec![None; self.len()] };
-        let observer = &observer.with_deadline(STATUS_TIMEOUT);
-        let requests = self.nodes.iter().map(|node| async move { observer.status(&node.address).await.ok() });
-        join_all(requests).await
+        join_all((0..self.len()).map(|node| self.status(node))).await
+    }
+
+    /// Returns the status of a node; `None` if it does not answer.
+    pub async fn status(&self, node: usize) -> Option<GetStatusReply> {
+        self.observer.get()?.with_deadline(STATUS_TIMEOUT).status(&self.address(node)).await.ok()
+    }
+
+    /// Returns the ID that the cluster has assigned to a node.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the node does not answer, or is not a member.
+    pub async fn id_of(&self, node: usize) -> Result<u64> {
+        let id = self.status(node).await.and_then(|status| status.node).map(|node| node.id);
+        id.filter(|id| *id != 0).ok_or_else(|| self.nodes[node].was_down())
+    }
+
+    /// Returns how many entries have been appended to the Raft logs of a node's replicas.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the node does not answer.
+    pub async fn log_entries(&self, node: usize) -> Result<u64> {
+        let status = self.status(node).await.ok_or_else(|| self.nodes[node].was_down())?;
+        Ok(status.replicas.iter().map(|replica| replica.last_log_index).sum())
     }
 
     /// Returns the first problem of the cluster, such as a node that does not answer or a shard without a
@@ -133,10 +160,9 @@ impl TestCluster {
         Ok(())
     }
 
-    async fn serves(&self, node: usize) -> bool {
-        let Some(observer) = self.observer.get() else { return false };
-        let status = observer.with_deadline(STATUS_TIMEOUT).status(&self.nodes[node].address).await;
-        status.is_ok_and(|status| status.state == "serving")
+    /// Returns whether a node reports that it is ready.
+    pub async fn serves(&self, node: usize) -> bool {
+        self.status(node).await.is_some_and(|status| status.is_ready())
     }
 
     /// Returns the leader of the system shard. If several nodes claim to be the leader, the one with the
@@ -147,12 +173,15 @@ impl TestCluster {
 
     /// Returns the leader of the shard that contains `prefixed_key`, a key with its keyspace prefix.
     pub async fn leader_of(&self, prefixed_key: &[u8]) -> Option<usize> {
-        self.leader(|replica| {
-            replica.shard.as_ref().is_some_and(|shard| {
-                shard.start <= prefixed_key && shard.end.as_ref().is_none_or(|end| prefixed_key < end)
-            })
-        })
-        .await
+        self.leader(|replica| has_key(replica, prefixed_key)).await
+    }
+
+    /// Returns the running nodes with a replica that contains `prefixed_key`.
+    pub async fn holders_of(&self, prefixed_key: &[u8]) -> Vec<usize> {
+        let statuses = self.statuses().await;
+        let holds =
+            |status: &GetStatusReply| status.replicas.iter().any(|replica| has_key(replica, prefixed_key));
+        (0..self.len()).filter(|node| statuses[*node].as_ref().is_some_and(holds)).collect()
     }
 
     async fn leader(&self, is_requested: impl Fn(&ReplicaStatus) -> bool) -> Option<usize> {
@@ -168,6 +197,15 @@ impl TestCluster {
     }
 }
 
+/// Returns whether a shard contains `prefixed_key`, a key with its keyspace prefix.
+pub fn shard_contains(shard: &Shard, prefixed_key: &[u8]) -> bool {
+    shard.start <= prefixed_key && shard.end.as_ref().is_none_or(|end| prefixed_key < end)
+}
+
+fn has_key(replica: &ReplicaStatus, prefixed_key: &[u8]) -> bool {
+    replica.shard.as_ref().is_some_and(|shard| shard_contains(shard, prefixed_key))
+}
+
 pub(super) fn replicas_per_shard(nodes: usize) -> usize {
     nodes.min(3)
 }
@@ -177,6 +215,9 @@ fn problem(statuses: &[Option<GetStatusReply>], min_shards: usize) -> Option<Str
     for (at, status) in statuses.iter().enumerate() {
         let node = at + 1;
         let Some(status) = status else { return Some(format!("node {node} does not answer")) };
+        if let Some(problem) = status.problems.iter().find(|problem| !problem.is_warning) {
+            return Some(format!("node {node} reports {}: {}", problem.kind, problem.message));
+        }
         if status.state != "serving" {
             return Some(format!("node {node} is {}", status.state));
         }
@@ -227,7 +268,7 @@ fn missing_replica(statuses: &[Option<GetStatusReply>], min_shards: usize) -> Op
 
 #[cfg(test)]
 mod tests {
-    use kvorum_rpc::v1::{Node, Shard};
+    use kvorum_rpc::v1::Node;
 
     use super::*;
 

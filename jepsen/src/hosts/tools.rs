@@ -23,6 +23,9 @@ pub enum HarnessError {
     /// The store returned an error that the harness cannot handle.
     #[error("the store returned an error: {0}")]
     Store(#[from] kvorum::Error),
+    /// A fault was injected, and the cluster has not recovered from it. This is a defect of the store.
+    #[error("{0}")]
+    NotRecovered(String),
     #[error("{0}")]
     Other(String),
 }

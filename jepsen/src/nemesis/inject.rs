@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until};
 
 use super::schedule::{FaultAction, LeaderFault, LeaderRole, PlannedFault};
-use super::{Nemesis, lease_gap, partitions, replicas, rolling_restart};
+use super::{Nemesis, incidents, lease_gap, partitions, replicas, rolling_restart};
 use crate::hosts::{HarnessError, Partition, Result, TestCluster};
 
 /// While a shard has no leader, the nodes are asked for the leader again at this interval.
@@ -29,6 +29,9 @@ pub struct InjectedFault {
     pub end_ns: u64,
     /// Why the fault could not be injected or ended.
     pub error: Option<String>,
+    /// What was still wrong with the cluster when it should have recovered from the fault.
+    #[serde(default)]
+    pub not_recovered: Option<String>,
 }
 
 /// The information that faults need to find their targets.
@@ -46,26 +49,37 @@ pub struct FaultContext {
     pub wipe_lock: Arc<Mutex<()>>,
 }
 
-/// Injects all faults of a schedule, and returns them in the order of their start. Times in the schedule
+/// Injects the faults of a schedule, and returns them in the order of their start. Times in the schedule
 /// count from this call. If the future is dropped, faults remain active until [`TestCluster::heal`].
-pub async fn inject(schedule: Vec<PlannedFault>, context: FaultContext) -> Vec<InjectedFault> {
-    let start = tokio::time::Instant::now();
-    let mut running = JoinSet::new();
+///
+/// If a fault that [runs alone](Nemesis::runs_alone) ends late, all later faults are postponed. Those that would then
+/// begin after the workload, which takes `length`, are left out.
+pub async fn inject(
+    schedule: Vec<PlannedFault>,
+    length: Duration,
+    context: FaultContext,
+) -> Vec<InjectedFault> {
+    let mut start = tokio::time::Instant::now();
+    let end = start + length;
+    let (mut running, mut injected) = (JoinSet::new(), Vec::new());
     for (id, fault) in (1..).zip(schedule) {
-        let context = context.clone();
-        running.spawn(async move {
-            sleep_until(start + Duration::from_millis(fault.begin_ms)).await;
-            inject_one(id, &fault, &context).await
-        });
-    }
-    let mut injected = Vec::new();
-    while let Some(done) = running.join_next().await {
-        match done {
-            Ok(one) => injected.push(one),
-            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            Err(_) => {}
+        let begin = start + Duration::from_millis(fault.begin_ms);
+        sleep_until(begin.min(end)).await;
+        if fault.nemesis.runs_alone() {
+            injected.extend(std::mem::take(&mut running).join_all().await);
+        }
+        if tokio::time::Instant::now() >= end {
+            break;
+        }
+        if fault.nemesis.runs_alone() {
+            injected.push(inject_one(id, &fault, &context).await);
+            start += (begin + Duration::from_millis(fault.length_ms)).elapsed();
+        } else {
+            let context = context.clone();
+            running.spawn(async move { inject_one(id, &fault, &context).await });
         }
     }
+    injected.extend(running.join_all().await);
     injected.sort_by_key(|one| one.begin_ns);
     injected
 }
@@ -74,13 +88,18 @@ async fn inject_one(id: u64, fault: &PlannedFault, context: &FaultContext) -> In
     let begin = Instant::now();
     let until = tokio::time::Instant::now() + Duration::from_millis(fault.length_ms);
     let mut what = String::new();
-    let done = act(id, fault, context, until, &mut what).await;
+    let (error, not_recovered) = match act(id, fault, context, until, &mut what).await {
+        Ok(()) => (None, None),
+        Err(HarnessError::NotRecovered(problem)) => (None, Some(problem)),
+        Err(error) => (Some(error.to_string()), None),
+    };
     InjectedFault {
         nemesis: fault.nemesis,
         what,
         begin_ns: begin.duration_since(context.began).as_nanos() as u64,
         end_ns: context.began.elapsed().as_nanos() as u64,
-        error: done.err().map(|error| error.to_string()),
+        error,
+        not_recovered,
     }
 }
 
@@ -150,6 +169,21 @@ async fn act(
         FaultAction::Wipe(node) => replicas::wipe(*node, context, until, what).await,
         FaultAction::Decommission(node) => replicas::decommission(*node, context, until, what).await,
         FaultAction::RollingRestart(nodes) => rolling_restart::inject(nodes, context, what).await,
+        FaultAction::ClockAtStart { node, offset_ms, restarted } => {
+            *what = format!(
+                "restarted: {}; clock of node {} wrong by {} h",
+                NodeList(restarted),
+                node + 1,
+                offset_ms / 3_600_000
+            );
+            start_with_clock(context, (*node, *offset_ms), restarted, until).await
+        }
+        FaultAction::RollBack { choice } => incidents::roll_back(*choice, context, until, what).await,
+        FaultAction::BitFlip { node, choice } => {
+            incidents::flip_bit(*node, *choice, context, until, what).await
+        }
+        FaultAction::NewAddresses => incidents::change_addresses(context, until, what).await,
+        FaultAction::Restore => incidents::restore(context, until, what).await,
     }
 }
 
@@ -157,12 +191,17 @@ const NO_LEADER: &str = "there was no leader";
 const WAS_DOWN: &str = " was down";
 /// An error message begins with this text if the state of the replicas prevented the fault, for example
 /// because a replica was still moving. The rest of the message is the reason.
-pub(super) const NOT_IN_PLACE: &str = "not all replicas were in place: ";
+const NO_TARGET: &str = "the state of the cluster prevented the fault: ";
+
+/// Returns the error of a fault that the state of the replicas has prevented.
+pub(super) fn no_target(why: &str) -> HarnessError {
+    HarnessError::Other(format!("{NO_TARGET}{why}"))
+}
 
 /// Returns whether a fault failed only because of the state of the cluster: there was no leader, a node was
 /// down, or not all replicas were in place. `why` is the error of the fault.
 pub fn had_no_target(why: &str) -> bool {
-    why == NO_LEADER || why.ends_with(WAS_DOWN) || why.starts_with(NOT_IN_PLACE)
+    why == NO_LEADER || why.ends_with(WAS_DOWN) || why.starts_with(NO_TARGET)
 }
 
 /// Returns the node that leads the shard that `role` selects. If this shard has no leader, waits for up to a
@@ -289,6 +328,23 @@ async fn set_clocks(context: &FaultContext, offsets: Vec<(usize, i64)>) -> Resul
     blocking(context, move |cluster| offsets.try_for_each(|(node, ms)| cluster.set_clock(node, ms))).await
 }
 
+/// Restarts nodes, one of them with a wrong clock, and corrects this clock at `until`.
+async fn start_with_clock(
+    context: &FaultContext,
+    (node, offset_ms): (usize, i64),
+    restarted: &[usize],
+    until: tokio::time::Instant,
+) -> Result<()> {
+    each(context, restarted, TestCluster::kill).await?;
+    let set = set_clocks(context, vec![(node, offset_ms)]).await;
+    let mut started = set.and(each(context, restarted, TestCluster::restart).await);
+    sleep_until(until).await;
+    if !context.cluster.is_running(node) {
+        started = started.and(Err(HarnessError::Other(format!("node {}{WAS_DOWN}", node + 1))));
+    }
+    set_clocks(context, vec![(node, 0)]).await.and(started)
+}
+
 async fn strobe(
     context: &FaultContext,
     nodes: &[usize],
@@ -352,10 +408,10 @@ async fn each_result(
     futures::future::join_all(all).await
 }
 
-pub(super) async fn blocking(
+pub(super) async fn blocking<T: Send + 'static>(
     context: &FaultContext,
-    act: impl FnOnce(&TestCluster) -> Result<()> + Send + 'static,
-) -> Result<()> {
+    act: impl FnOnce(&TestCluster) -> Result<T> + Send + 'static,
+) -> Result<T> {
     let cluster = Arc::clone(&context.cluster);
     let done = tokio::task::spawn_blocking(move || act(&cluster)).await;
     done.map_err(|error| HarnessError::Other(format!("a fault was cancelled: {error}")))?
@@ -404,7 +460,7 @@ mod tests {
 
     #[test]
     fn faults_without_a_suitable_node_had_no_target() {
-        let not_in_place = format!("{NOT_IN_PLACE}node 2 does not answer");
+        let not_in_place = format!("{NO_TARGET}node 2 does not answer");
         for why in [NO_LEADER, "node 3 was down", &not_in_place] {
             assert!(had_no_target(why), "{why}");
         }

@@ -3,6 +3,7 @@
 //! [`schedule()`] determines all faults of a run from its seed before the run starts, and [`inject()`]
 //! injects them. If a fault targets a leader, the affected node is only known when the fault is injected.
 
+mod incidents;
 mod inject;
 mod lease_gap;
 mod partitions;
@@ -68,6 +69,18 @@ pub enum Nemesis {
     Merge,
     /// Decommissions a node, which then joins the cluster as a new node.
     Decommission,
+    /// Kills more than half of the nodes, for long enough that the others must stop being ready.
+    KillMajority,
+    /// Starts a node with a wall clock that is wrong by hours or months.
+    ClockAtStart,
+    /// Replaces a follower's data directory with an older copy.
+    RollBack,
+    /// Flips one bit in a table file.
+    BitFlip,
+    /// Restarts all nodes at new addresses.
+    NewAddresses,
+    /// Deletes all data, and restores backups into a new cluster.
+    Restore,
 }
 
 /// What a fault requires from the machine.
@@ -84,7 +97,7 @@ pub enum Requirement {
 }
 
 impl Nemesis {
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 28] = [
         Self::Kill,
         Self::KillAll,
         Self::Pause,
@@ -107,6 +120,12 @@ impl Nemesis {
         Self::Split,
         Self::Merge,
         Self::Decommission,
+        Self::KillMajority,
+        Self::ClockAtStart,
+        Self::RollBack,
+        Self::BitFlip,
+        Self::NewAddresses,
+        Self::Restore,
     ];
 
     pub const fn name(self) -> &'static str {
@@ -133,6 +152,12 @@ impl Nemesis {
             Self::Split => "split",
             Self::Merge => "merge",
             Self::Decommission => "decommission",
+            Self::KillMajority => "kill-majority",
+            Self::ClockAtStart => "clock-at-start",
+            Self::RollBack => "roll-back",
+            Self::BitFlip => "bit-flip",
+            Self::NewAddresses => "new-addresses",
+            Self::Restore => "restore",
         }
     }
 
@@ -161,6 +186,12 @@ impl Nemesis {
             Self::MoveReplicas => "repeatedly move random replicas to other nodes",
             Self::Wipe => "kill a node and delete its data; it joins the cluster as a new node",
             Self::RollingRestart => "restart all nodes one after another (SIGTERM)",
+            Self::KillMajority => "kill more than half of the nodes for seven seconds",
+            Self::ClockAtStart => "start a node with a wall clock that is wrong by up to 400 days",
+            Self::RollBack => "replace a follower's data directory with an older copy",
+            Self::BitFlip => "flip one bit in a table file",
+            Self::NewAddresses => "restart all nodes at new addresses",
+            Self::Restore => "delete all data, and restore backups into a new cluster",
             Self::Split => "repeatedly split random shards in two",
             Self::Merge => "repeatedly merge random shards with their neighbours",
             Self::Decommission => {
@@ -175,7 +206,10 @@ impl Nemesis {
             Self::MoveReplicas | Self::Wipe | Self::RollingRestart | Self::Split | Self::Merge => {
                 Requirement::Nothing
             }
-            Self::ClockJump | Self::ClockStrobe => Requirement::Clocks,
+            Self::KillMajority | Self::RollBack | Self::BitFlip | Self::NewAddresses | Self::Restore => {
+                Requirement::Nothing
+            }
+            Self::ClockJump | Self::ClockStrobe | Self::ClockAtStart => Requirement::Clocks,
             Self::DiskSlow | Self::DiskFull => Requirement::Disks,
             Self::Power => Requirement::Power,
             // These faults also work without network namespaces: they then kill or pause the leader instead
@@ -185,11 +219,18 @@ impl Nemesis {
         }
     }
 
+    /// Returns whether no other fault may be active at the same time. For example, a node with damaged data counts as
+    /// failed until it has been rebuilt, and no store could keep its guarantees if a second node lost data, too.
+    pub const fn runs_alone(self) -> bool {
+        matches!(self, Self::RollBack | Self::BitFlip | Self::NewAddresses | Self::Restore)
+    }
+
     pub const fn min_nodes(self) -> usize {
         match self {
             // With three nodes, each node already has a replica of every shard, so no replica can move.
             Self::MoveReplicas | Self::Decommission => 4,
             Self::PartitionRing | Self::PartitionBridge | Self::LeaseGap | Self::Wipe => 3,
+            Self::KillMajority | Self::ClockAtStart | Self::RollBack | Self::BitFlip => 3,
             Self::PartitionHalves | Self::PartitionLeader | Self::PartitionOneWay => 2,
             _ => 1,
         }
@@ -233,7 +274,7 @@ impl FromStr for Nemesis {
 pub const GROUPS: [(&str, &str); 6] = [
     ("none", "no faults"),
     ("partition", "all kinds of partitions"),
-    ("clock", "clock-jump and clock-strobe"),
+    ("clock", "clock-jump, clock-strobe and clock-at-start"),
     ("disk", "disk-slow and disk-full"),
     ("target", "target-system-leader and target-coordinator"),
     ("all", "all faults that are available on this machine"),
@@ -304,17 +345,20 @@ mod tests {
         let possible = |nodes| {
             Nemesis::ALL.into_iter().filter(|one| one.missing(&capabilities, nodes).is_none()).count()
         };
-        assert_eq!([1, 2, 3, 4].map(possible), [13, 16, 20, 22]);
+        assert_eq!([1, 2, 3, 4].map(possible), [15, 18, 26, 28]);
     }
 
     #[test]
     fn groups_are_expanded() {
         assert_eq!(parse("none").unwrap(), []);
-        assert_eq!(parse("clock,kill").unwrap(), [Nemesis::Kill, Nemesis::ClockJump, Nemesis::ClockStrobe]);
+        assert_eq!(
+            parse("clock,kill").unwrap(),
+            [Nemesis::Kill, Nemesis::ClockJump, Nemesis::ClockStrobe, Nemesis::ClockAtStart]
+        );
         assert_eq!(parse("partition").unwrap().len(), 5);
         assert_eq!(parse("all, pause").unwrap(), Nemesis::ALL);
         assert_eq!(parse("disk,-disk-full").unwrap(), [Nemesis::DiskSlow]);
-        assert_eq!(parse("-clock,all").unwrap().len(), Nemesis::ALL.len() - 2);
+        assert_eq!(parse("-clock,all").unwrap().len(), Nemesis::ALL.len() - 3);
         assert_eq!(named("all,power, kill,clock").unwrap(), [Nemesis::Kill, Nemesis::Power]);
         assert_eq!(named("all,-power,power").unwrap(), []);
         assert!(parse("kill,earthquake").is_err() && parse("all,-earthquake").is_err());

@@ -38,22 +38,25 @@ pub(super) async fn inject(nodes: &[usize], context: &FaultContext, what: &mut S
 
 /// Waits until a terminated node has exited, starts it again, and waits until it serves requests.
 async fn start_again(node: usize, context: &FaultContext) -> Result<()> {
+    let stopped = wait_stopped(node, context).await;
+    blocking(context, move |cluster| cluster.restart(node)).await.and(stopped)?;
+    context.cluster.wait_serving(node, START_TIMEOUT).await
+}
+
+/// Waits until a terminated node has exited. If that takes too long, kills the node and returns an error. In both
+/// cases, the node stays down until it is restarted.
+pub(super) async fn wait_stopped(node: usize, context: &FaultContext) -> Result<()> {
     let give_up_at = Instant::now() + STOP_TIMEOUT;
-    while context.cluster.is_running(node) && Instant::now() < give_up_at {
+    while context.cluster.is_running(node) {
+        if Instant::now() >= give_up_at {
+            // This `restart` only reverts `kill`. The earlier `terminate` still keeps the node down.
+            blocking(context, move |cluster| cluster.kill(node).and(cluster.restart(node))).await?;
+            return Err(HarnessError::Other(format!(
+                "node {} did not stop within {STOP_TIMEOUT:?} after SIGTERM",
+                node + 1
+            )));
+        }
         sleep(POLL_INTERVAL).await;
     }
-    let is_late = context.cluster.is_running(node);
-    if is_late {
-        // `terminate` and `kill` each keep the node down until `restart` reverts them. So call `restart`
-        // twice: here for `kill`, and below for `terminate`.
-        blocking(context, move |cluster| cluster.kill(node).and(cluster.restart(node))).await?;
-    }
-    blocking(context, move |cluster| cluster.restart(node)).await?;
-    if is_late {
-        return Err(HarnessError::Other(format!(
-            "node {} did not stop within {STOP_TIMEOUT:?} after SIGTERM",
-            node + 1
-        )));
-    }
-    context.cluster.wait_serving(node, START_TIMEOUT).await
+    Ok(())
 }

@@ -84,6 +84,23 @@ pub enum FaultAction {
     /// Restarts all nodes in this order. This can take longer than planned, because each node has to serve
     /// requests before the next one stops.
     RollingRestart(Vec<usize>),
+    /// Restarts the nodes in `restarted`, which include `node`. This node starts with a wrong wall clock.
+    ClockAtStart {
+        node: usize,
+        offset_ms: i64,
+        restarted: Vec<usize>,
+    },
+    /// Rolls a data directory back. `choice` determines the follower.
+    RollBack {
+        choice: usize,
+    },
+    /// Flips a bit in a table file of a node. `choice` determines the bit.
+    BitFlip {
+        node: usize,
+        choice: u64,
+    },
+    NewAddresses,
+    Restore,
 }
 
 /// Identifies a leader that is the target of a fault.
@@ -111,10 +128,13 @@ const PAUSE_MS: (u64, u64) = (1000, 3500);
 /// The minimum and maximum duration of most faults. [`schedule`] sets the duration of the others.
 const FAULT_MS: (u64, u64) = (2000, 6000);
 const LEASE_GAP_MS: u64 = 6000;
-/// The planned duration of the faults `wipe`, `decommission` and `rolling-restart`. They get more time than other faults,
-/// because they wait until replicas or nodes are healthy. One of them fits into the nine seconds for which
-/// `scripts/test --full` runs each workload.
+/// The planned duration of the faults that wait until replicas or nodes are healthy. One of them fits into the nine
+/// seconds for which `scripts/test --full` runs each workload.
 const WAITING_FAULT_MS: u64 = 7000;
+/// Longer than a node may falsely claim to be ready, plus the pause between two checks of this claim.
+const KILL_MAJORITY_MS: u64 = 7000;
+/// The errors of a clock at the start of a node, in hours: a wrong time zone, a wrong day, and about a year.
+const WRONG_CLOCK_HOURS: [i64; 6] = [2, 24, 300 * 24, 400 * 24, -2, -400 * 24];
 /// The percentage of faults that start before the previous fault has ended.
 const OVERLAP_PERCENT: u32 = 25;
 /// The largest clock change is 2 to the power of this number, in milliseconds. This is about 4.4 minutes.
@@ -136,12 +156,17 @@ pub fn schedule(params: &ScheduleParams) -> Vec<PlannedFault> {
         let length_ms = match nemesis {
             Nemesis::LeaseGap => LEASE_GAP_MS,
             Nemesis::Wipe | Nemesis::Decommission | Nemesis::RollingRestart => WAITING_FAULT_MS,
+            Nemesis::KillMajority => KILL_MAJORITY_MS,
+            _ if nemesis.runs_alone() => WAITING_FAULT_MS,
             // These faults usually stop all nodes. A longer outage would not test anything more.
             Nemesis::KillAll | Nemesis::Power => rng.random_range(200..1500),
             _ => rng.random_range(FAULT_MS.0..=FAULT_MS.1),
         };
         let action = action(nemesis, params, &mut rng);
-        let overlaps = rng.random_ratio(OVERLAP_PERCENT, 100);
+        // Two equally wrong clocks would be a majority, whose time the cluster adopts.
+        let overlaps = rng.random_ratio(OVERLAP_PERCENT, 100)
+            && nemesis != Nemesis::ClockAtStart
+            && !nemesis.runs_alone();
         let pause_ms = rng.random_range(PAUSE_MS.0..=PAUSE_MS.1);
         if begin_ms + length_ms > params.length_ms {
             break;
@@ -204,6 +229,17 @@ fn action(nemesis: Nemesis, params: &ScheduleParams, rng: &mut SmallRng) -> Faul
         Nemesis::Wipe => FaultAction::Wipe(order[0]),
         Nemesis::Decommission => FaultAction::Decommission(order[0]),
         Nemesis::RollingRestart => FaultAction::RollingRestart(order),
+        Nemesis::KillMajority => FaultAction::Kill(order[..=params.nodes / 2].to_vec()),
+        Nemesis::ClockAtStart => FaultAction::ClockAtStart {
+            node: order[0],
+            offset_ms: WRONG_CLOCK_HOURS[rng.random_range(0..WRONG_CLOCK_HOURS.len())] * 3_600_000,
+            // If all nodes restart, the one with the wrong clock can win the election of the system shard.
+            restarted: if rng.random() { order } else { vec![order[0]] },
+        },
+        Nemesis::RollBack => FaultAction::RollBack { choice: order[0] },
+        Nemesis::BitFlip => FaultAction::BitFlip { node: order[0], choice: rng.random() },
+        Nemesis::NewAddresses => FaultAction::NewAddresses,
+        Nemesis::Restore => FaultAction::Restore,
         Nemesis::Split => FaultAction::Split { seed: rng.random() },
         Nemesis::Merge => FaultAction::Merge { seed: rng.random() },
     }
@@ -255,12 +291,16 @@ mod tests {
     }
 
     #[test]
-    fn kills_leave_a_majority_except_for_kill_all() {
+    fn each_kind_of_kill_stops_its_number_of_nodes() {
         for seed in 0..50 {
             for fault in schedule(&params(seed, 5)) {
                 let FaultAction::Kill(nodes) = fault.action else { continue };
-                let max = if fault.nemesis == Nemesis::KillAll { 5 } else { 2 };
-                assert!((1..=max).contains(&nodes.len()), "{:?}: {nodes:?}", fault.nemesis);
+                let expected = match fault.nemesis {
+                    Nemesis::KillAll => 5..=5,
+                    Nemesis::KillMajority => 3..=3,
+                    _ => 1..=2,
+                };
+                assert!(expected.contains(&nodes.len()), "{:?}: {nodes:?}", fault.nemesis);
             }
         }
     }

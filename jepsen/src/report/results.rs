@@ -135,12 +135,17 @@ impl RunResults {
         self.findings.iter().chain(&self.verdict.anomalies)
     }
 
-    /// Returns the number of faults as text, such as `3 faults, 1 not injected`.
+    /// Returns the faults that have happened.
+    pub fn injected_faults(&self) -> impl Iterator<Item = &InjectedFault> {
+        self.faults.iter().filter(|fault| fault.error.is_none())
+    }
+
+    /// Returns the number of faults that have happened, as text such as `3 faults (1 more not injected)`.
     pub fn count_faults(&self) -> String {
-        let not_injected = self.faults.iter().filter(|fault| fault.error.is_some()).count();
-        match not_injected {
-            0 => format!("{} faults", self.faults.len()),
-            _ => format!("{} faults, {not_injected} not injected", self.faults.len()),
+        let injected = self.injected_faults().count();
+        match self.faults.len() - injected {
+            0 => format!("{injected} faults"),
+            others => format!("{injected} faults ({others} more not injected)"),
         }
     }
 
@@ -243,11 +248,12 @@ pub(crate) mod tests {
             begin_ns: 0,
             end_ns: 1,
             error: error.map(str::to_owned),
+            not_recovered: None,
         };
         results.faults = vec![fault(None), fault(None)];
         assert_eq!(results.count_faults(), "2 faults");
         results.faults.push(fault(Some("there was no leader")));
-        assert_eq!(results.count_faults(), "3 faults, 1 not injected");
+        assert_eq!(results.count_faults(), "2 faults (1 more not injected)");
     }
 
     /// Returns the results of a run without operations.

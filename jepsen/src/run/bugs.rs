@@ -1,13 +1,14 @@
 //! Bugs that can be injected into the server, and the runs that must find them.
 //!
 //! These runs prove that the tests are able to find bugs. A server built with the feature `sim-bugs` has the
-//! bug that `KVORUM_BUG` names. The checker must find the bug by its effect on the history. Two bugs have no
-//! such effect, so the monitor of the replicas must find them. Other findings, such as replicas that differ, do
+//! bug that `KVORUM_BUG` names. The checker must find the bug by its effect on the history. Three bugs have no
+//! such effect, so the monitors must find them. Other findings, such as replicas that differ, do
 //! not count. Control runs use the same server without a bug, and must be valid.
 
 use std::collections::BTreeSet;
 
 use super::monitor::{self, CLOSED_TIMESTAMP_LOST, VOTER_WITHOUT_DATA};
+use super::readiness::FALSE_READINESS;
 use crate::report::RunResults;
 use crate::workload::WorkloadKind;
 
@@ -118,7 +119,7 @@ const TORN_CHANGES: &[&str] = &[
 /// The maximum number of runs for each bug. Each run has a different seed.
 pub const ATTEMPTS: u32 = 5;
 
-pub const BUG_HUNTS: [BugHunt; 15] = [
+pub const BUG_HUNTS: [BugHunt; 16] = [
     BugHunt {
         bug: "AcknowledgeBeforeSync",
         about: "writes are acknowledged before they are synced",
@@ -262,6 +263,14 @@ pub const BUG_HUNTS: [BugHunt; 15] = [
         nodes: 4,
         environment: Some(("KVORUM_SNAPSHOT_MIB_PER_S", "1")),
         shown_by: &[VOTER_WITHOUT_DATA],
+        ..DEFAULT
+    },
+    BugHunt {
+        bug: "AlwaysReady",
+        about: "a node reports that it is ready, whatever problems it has",
+        workload: WorkloadKind::Register,
+        nemeses: "kill-majority",
+        shown_by: &[FALSE_READINESS],
         ..DEFAULT
     },
 ];

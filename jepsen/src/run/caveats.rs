@@ -78,6 +78,7 @@ mod tests {
             begin_ns: 0,
             end_ns: 1,
             error: error.map(str::to_owned),
+            not_recovered: None,
         }
     }
 

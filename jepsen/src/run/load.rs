@@ -246,6 +246,8 @@ impl LoadClient {
                 return Ok(());
             }
             tokio::time::sleep(left(slot)).await;
+            let cluster = Arc::clone(&self.inner.cluster);
+            let _admitted = cluster.admit_request().await;
             if self.connected().await.is_err() {
                 continue;
             }

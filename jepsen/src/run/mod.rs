@@ -12,6 +12,7 @@ mod corruption;
 mod load;
 mod monitor;
 mod progress;
+mod readiness;
 mod subscribers;
 
 use std::collections::BTreeMap;
@@ -35,6 +36,7 @@ pub use progress::RunProgress;
 
 use load::ClientLoad;
 use monitor::ReplicaMonitor;
+use readiness::ReadinessMonitor;
 use subscribers::Subscribers;
 
 /// How long the nodes may take to bootstrap a cluster, even on a busy machine.
@@ -74,11 +76,18 @@ struct Observations {
 }
 
 impl TestRun {
-    /// Returns the requested faults that are unavailable on this machine, each with the reason.
+    /// Returns the requested faults that are unavailable on this machine or for this workload, each with the reason.
     pub fn missing(&self) -> Vec<(Nemesis, String)> {
-        let why =
-            |kind: &Nemesis| kind.missing(&self.capabilities, self.parameters.nodes).map(|why| (*kind, why));
-        self.parameters.nemeses.iter().filter_map(why).collect()
+        self.parameters.nemeses.iter().filter_map(|kind| Some((*kind, self.obstacle(*kind)?))).collect()
+    }
+
+    /// Returns why a fault is unavailable in this run.
+    fn obstacle(&self, kind: Nemesis) -> Option<String> {
+        let workload = self.parameters.workload;
+        if kind == Nemesis::Restore && !workload.survives_restore() {
+            return Some(format!("the workload {workload} can't continue in a restored cluster"));
+        }
+        kind.missing(&self.capabilities, self.parameters.nodes)
     }
 
     /// Executes the run and writes all results to its directory.
@@ -174,11 +183,13 @@ impl TestRun {
         let mut observations = Observations::default();
         let began_ts = cluster.client(0, BOOTSTRAP_TIMEOUT).await?.timestamp().await?;
         let mut monitor = ReplicaMonitor::new(cluster.shard_ids().await, began_ts.0);
+        let readiness = ReadinessMonitor::new(recorder.began());
         let ran = tokio::select! {
             ran = self.run_workload(&cluster, &load, &workload, recorder.began(), progress) => ran,
             never = monitor.watch(&cluster) => match never {},
+            never = readiness.watch(&cluster) => match never {},
         };
-        observations.findings.extend(monitor.findings());
+        observations.findings.extend(monitor.findings().chain(readiness.findings()));
         let faults = match ran {
             Ok(faults) => faults,
             Err(error) => {
@@ -186,6 +197,7 @@ impl TestRun {
                 Vec::new()
             }
         };
+        observations.findings.extend(faults.iter().filter_map(failed_recovery));
         let verified = self
             .verify_cluster(
                 &cluster,
@@ -239,7 +251,7 @@ impl TestRun {
             wipe_lock: Arc::default(),
         };
         progress.load(self.parameters.seconds);
-        let faults = nemesis::inject(self.schedule(), context);
+        let faults = nemesis::inject(self.schedule(), Duration::from_secs(self.parameters.seconds), context);
         tokio::select! {
             (faults, done) = async { tokio::join!(faults, load.run(progress)) } => done.map(|()| faults),
             failed = cluster.supervise() => match failed? {},
@@ -377,10 +389,7 @@ impl TestRun {
     /// Returns the requested faults that are available.
     fn kinds(&self) -> Vec<Nemesis> {
         let nemeses = self.parameters.nemeses.iter();
-        nemeses
-            .copied()
-            .filter(|kind| kind.missing(&self.capabilities, self.parameters.nodes).is_none())
-            .collect()
+        nemeses.copied().filter(|kind| self.obstacle(*kind).is_none()).collect()
     }
 
     fn schedule(&self) -> Vec<nemesis::PlannedFault> {
@@ -428,6 +437,13 @@ fn put(path: &Path, text: &str) -> Result<()> {
 /// Returns the result for a history that could not be checked.
 fn unchecked(why: String) -> CheckResult {
     CheckResult { valid: Validity::Unknown, notes: vec![why], anomalies: Vec::new(), stats: BTreeMap::new() }
+}
+
+fn failed_recovery(fault: &InjectedFault) -> Option<Anomaly> {
+    Some(finding(
+        "not-recovered",
+        format!("{} ({}): {}", fault.nemesis, fault.what, fault.not_recovered.as_ref()?),
+    ))
 }
 
 fn finding(name: &str, explanation: String) -> Anomaly {

@@ -1,26 +1,32 @@
 //! Watches the replicas during a run, for defects that a history can't show.
 //!
-//! Both defects remove a safeguard, and cause harm only in combination with another failure:
-//!
 //! - `closed-timestamp-lost`: a shard that was split off has not inherited the closed timestamp. It would accept
 //!   writes at timestamps that have already been read.
 //! - `voter-without-data`: a new replica has become a voter before it received its data. The shard then
 //!   tolerates one failure fewer than it should.
+//! - `cluster-time-ahead`: the cluster has adopted the time of a wrong clock. Timers would fire early.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use kvorum_core::health::ProblemKind;
 use kvorum_rpc::v1::{GetStatusReply, Shard};
+use kvorum_types::Timestamp;
 
+use super::readiness::FALSE_READINESS;
 use crate::check::Anomaly;
 use crate::hosts::TestCluster;
 
 pub const CLOSED_TIMESTAMP_LOST: &str = "closed-timestamp-lost";
 pub const VOTER_WITHOUT_DATA: &str = "voter-without-data";
-/// All anomalies that the monitor reports.
-pub const ANOMALIES: [&str; 2] = [CLOSED_TIMESTAMP_LOST, VOTER_WITHOUT_DATA];
+const CLUSTER_TIME_AHEAD: &str = "cluster-time-ahead";
+/// All anomalies that the monitors report.
+pub const ANOMALIES: [&str; 4] =
+    [CLOSED_TIMESTAMP_LOST, VOTER_WITHOUT_DATA, CLUSTER_TIME_AHEAD, FALSE_READINESS];
 
+/// More than `clock-jump` adds to the clocks of a majority, and less than `clock-at-start` adds to a single clock.
+const MAX_TIME_AHEAD: Duration = Duration::from_secs(3600);
 const INTERVAL: Duration = Duration::from_millis(50);
 /// The number of consecutive samples required to report a voter. Nodes reply at slightly different times, but if
 /// three samples show the same voters, the voters did not change while the middle one was taken.
@@ -32,6 +38,8 @@ pub(super) struct ReplicaMonitor {
     initial: BTreeSet<u64>,
     /// A timestamp from before the first fault.
     began_ts: u64,
+    /// The ID of the cluster. It changes with a restore.
+    cluster_id: String,
     /// The voters that each shard has had in all samples. All other voters were added later.
     original_voters: BTreeMap<u64, Vec<u64>>,
     /// For each shard, epoch and added voter: in how many samples in a row the voter had no data.
@@ -45,6 +53,7 @@ impl ReplicaMonitor {
         Self {
             initial,
             began_ts,
+            cluster_id: String::new(),
             original_voters: BTreeMap::new(),
             suspects: BTreeMap::new(),
             found: BTreeMap::new(),
@@ -53,8 +62,11 @@ impl ReplicaMonitor {
 
     /// Takes samples until the future is dropped.
     pub async fn watch(&mut self, cluster: &TestCluster) -> Infallible {
+        let began = Instant::now();
         loop {
-            self.observe(&cluster.statuses().await);
+            let sample = cluster.statuses().await;
+            self.observe(&sample);
+            self.check_time(&sample, began.elapsed());
             tokio::time::sleep(INTERVAL).await;
         }
     }
@@ -63,7 +75,23 @@ impl ReplicaMonitor {
         self.found.into_iter().map(|(name, explanation)| super::finding(name, explanation))
     }
 
+    /// `elapsed` is the real time since `began_ts`.
+    fn check_time(&mut self, sample: &[Option<GetStatusReply>], elapsed: Duration) {
+        let replicas = sample.iter().flatten().flat_map(|status| &status.replicas);
+        let newest = Timestamp(replicas.map(|replica| replica.closed_ts).max().unwrap_or(0));
+        let passed = Duration::from_millis(newest.ms().saturating_sub(Timestamp(self.began_ts).ms()));
+        if passed > elapsed + MAX_TIME_AHEAD {
+            let text = format!("the cluster's time has advanced by {passed:.0?} within {elapsed:.0?}");
+            self.found.entry(CLUSTER_TIME_AHEAD).or_insert(text);
+        }
+    }
+
     fn observe(&mut self, sample: &[Option<GetStatusReply>]) {
+        let mut ids = sample.iter().flatten().map(|status| &status.cluster_id);
+        if let Some(id) = ids.find(|id| !id.is_empty() && **id != self.cluster_id) {
+            self.cluster_id.clone_from(id);
+            self.original_voters.clear();
+        }
         let replicas = || sample.iter().flatten().flat_map(|status| &status.replicas);
         for replica in replicas().filter(|replica| replica.closed_ts < self.began_ts) {
             let Some(shard) = replica.shard.as_ref().filter(|shard| !self.initial.contains(&shard.id)) else {
@@ -112,7 +140,11 @@ fn lacks_data(sample: &[Option<GetStatusReply>], id: u64, shard: &Shard) -> bool
     };
     let has_key =
         |other: &Shard| other.start <= shard.start && other.end.as_ref().is_none_or(|end| shard.start < *end);
-    let status = sample.iter().flatten().find(is_member);
+    // A damaged node has received its data, and has lost it afterwards.
+    let damage = [ProblemKind::LostState, ProblemKind::CorruptData].map(ProblemKind::name);
+    let is_intact =
+        |status: &&GetStatusReply| status.problems.iter().all(|problem| !damage.contains(&&*problem.kind));
+    let status = sample.iter().flatten().find(is_member).filter(is_intact);
     status.is_some_and(|status| {
         !status.replicas.iter().filter_map(|replica| replica.shard.as_ref()).any(has_key)
     })
@@ -148,6 +180,16 @@ mod tests {
         let mut monitor = ReplicaMonitor::new(BTreeSet::from([1]), 100);
         samples.iter().for_each(|sample| monitor.observe(sample));
         monitor.findings().map(|finding| finding.name).collect()
+    }
+
+    #[test]
+    fn the_time_of_the_cluster_must_not_run_ahead() {
+        let two_hours_later = sample(&shard(1, 1, &[1]), 7_200_000 << 12, true);
+        for (elapsed_s, findings) in [(7000, 0), (10, 1)] {
+            let mut monitor = ReplicaMonitor::new(BTreeSet::new(), 0);
+            monitor.check_time(&two_hours_later, Duration::from_secs(elapsed_s));
+            assert_eq!(monitor.findings().count(), findings);
+        }
     }
 
     #[test]

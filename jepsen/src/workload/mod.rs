@@ -203,6 +203,12 @@ impl WorkloadKind {
         matches!(self, Self::Register | Self::Set | Self::Counter | Self::Bank | Self::LongFork)
     }
 
+    /// Returns whether the workload can continue in a restored cluster. The others depend on the changelog or on
+    /// revisions, or have workers that would continue after the last backup.
+    pub const fn survives_restore(self) -> bool {
+        !matches!(self, Self::Changelog | Self::Index | Self::Saga | Self::Etcd | Self::Temporal)
+    }
+
     pub const fn name(self) -> &'static str {
         match self {
             Self::Register => "register",

@@ -39,6 +39,7 @@ fn invalid() -> RunResults {
         begin_ns: 1_000_000_000,
         end_ns: 2_000_000_000,
         error: None,
+        not_recovered: None,
     });
     results.conclude();
     results

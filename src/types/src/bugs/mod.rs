@@ -87,6 +87,8 @@ pub enum Bug {
     SagaTxnWithoutLease,
     /// A learner becomes a voter before it has received the data of its shard.
     LearnerPromotedEarly,
+    /// A node reports that it is ready, whatever problems it has.
+    AlwaysReady,
 }
 
 impl Bug {
@@ -122,7 +124,7 @@ impl Bug {
 
     /// The bugs that only tests with real nodes detect. Most of them are in a node's drivers, which carry out
     /// the decisions of the state machines.
-    pub const IN_DRIVERS: [Bug; 10] = [
+    pub const IN_DRIVERS: [Bug; 11] = [
         Self::AcknowledgeBeforeSync,
         Self::LeaseReadWithoutGuards,
         Self::FollowerReadWithoutReadIndex,
@@ -133,6 +135,7 @@ impl Bug {
         Self::SagaStaleFence,
         Self::SagaTxnWithoutLease,
         Self::LearnerPromotedEarly,
+        Self::AlwaysReady,
     ];
 
     /// Returns the bug with this name, which is the name of the enum variant.

@@ -1,0 +1,266 @@
+//! Finds nodes that claim to be ready while they can't serve requests: the anomaly `false-readiness`.
+//!
+//! If a node is ready, the monitor sends it *probes*: a read and a write for each shard of users' keys in which the node
+//! votes, and a request for a timestamp. Until each probe has succeeded, the monitor keeps asking for the node's status:
+//!
+//! ```text
+//! probe    |--x  |--x  |-----------x  |---------------     no attempt succeeds
+//! status   r r r r r r r r r r r r r r r r r r r r r r     always ready, without a gap
+//!          <------------- more than 5 s ------------->     the run is invalid
+//! ```
+//!
+//! A gap between two replies discards the evidence. The node may have been unready in the meantime, or the harness may
+//! have had no CPU time to send probes and to receive their replies.
+
+use std::convert::Infallible;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::future::{join_all, select_all};
+use futures::stream::FuturesUnordered;
+use kvorum_rpc::v1::kv_client::KvClient;
+use kvorum_rpc::v1::{self, GetStatusReply, Shard};
+use kvorum_types::codec::keyspace;
+use parking_lot::Mutex;
+use tokio::time::sleep;
+use tonic::transport::{Channel, Endpoint};
+
+use crate::check::Anomaly;
+use crate::hosts::{TestCluster, shard_contains};
+
+pub const FALSE_READINESS: &str = "false-readiness";
+
+/// How long a node may claim to be ready while a probe doesn't succeed.
+const LIMIT: Duration = Duration::from_secs(5);
+const STATUS_INTERVAL: Duration = Duration::from_millis(100);
+/// The longest time between two replies that still counts as continuous.
+const MAX_GAP: Duration = Duration::from_millis(500);
+/// The time between two attempts of a probe. Earlier attempts continue, so a slow reply counts, too.
+const ATTEMPT_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause after all probes have succeeded. It is long enough for idle shards to hibernate.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Watches all nodes.
+pub(super) struct ReadinessMonitor {
+    /// The start of the history.
+    began: Instant,
+    found: Mutex<Vec<Anomaly>>,
+}
+
+impl ReadinessMonitor {
+    pub fn new(began: Instant) -> Self {
+        Self { began, found: Mutex::default() }
+    }
+
+    /// Probes the nodes until the future is dropped. Reports each node at most once.
+    pub async fn watch(&self, cluster: &TestCluster) -> Infallible {
+        select_all((0..cluster.len()).map(|node| Box::pin(self.watch_node(cluster, node)))).await.0
+    }
+
+    pub fn findings(self) -> Vec<Anomaly> {
+        self.found.into_inner()
+    }
+
+    async fn watch_node(&self, cluster: &TestCluster, node: usize) -> Infallible {
+        loop {
+            let from_s = self.began.elapsed().as_secs_f64();
+            if let Some(failures) = check(cluster, node).await {
+                let (number, to_s) = (node + 1, self.began.elapsed().as_secs_f64());
+                let text = format!(
+                    "node {number} was ready from {from_s:.1} s to {to_s:.1} s, but could not serve: {failures}"
+                );
+                self.found.lock().push(super::finding(FALSE_READINESS, text));
+                return std::future::pending().await;
+            }
+            sleep(STATUS_INTERVAL).await;
+        }
+    }
+}
+
+/// Checks one claim of a node. If the claim is false, returns the probes that have not succeeded, and their errors.
+async fn check(cluster: &TestCluster, node: usize) -> Option<String> {
+    let status = cluster.status(node).await?;
+    let mut claim = ReadinessClaim::begin(&status, Instant::now())?;
+    let endpoint = Endpoint::from_shared(format!("http://{}", cluster.address(node))).ok()?;
+    let client = KvClient::new(endpoint.connect_lazy());
+    let keyed =
+        claim.keys.iter().flat_map(|key| [ServingProbe::Read(key.clone()), ServingProbe::Write(key.clone())]);
+    let probes: Vec<_> = keyed
+        .chain([ServingProbe::Timestamp])
+        .map(|probe| (probe, Mutex::new(Some("no reply".to_owned()))))
+        .collect();
+    let served = join_all(probes.iter().map(|(probe, failure)| probe.repeat(&client, failure)));
+    let watched = async {
+        loop {
+            sleep(STATUS_INTERVAL).await;
+            let (sent, status) = (Instant::now(), cluster.status(node).await);
+            if let Some(outcome) = claim.observe(sent, status.as_ref(), Instant::now()) {
+                return outcome;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = served => {
+            sleep(PAUSE).await;
+            None
+        }
+        outcome = watched => (outcome == ClaimOutcome::False).then(|| {
+            let failures = probes.iter().filter_map(|(probe, why)| Some(format!("{probe:?}: {}", why.lock().take()?)));
+            failures.collect::<Vec<_>>().join("; ")
+        }),
+    }
+}
+
+/// A request that a ready node must serve. The keys have their keyspace prefix.
+#[derive(Debug)]
+enum ServingProbe {
+    Timestamp,
+    Read(Bytes),
+    /// A conditional deletion of a key that doesn't exist. It is replicated like any write, but no workload can see it.
+    Write(Bytes),
+}
+
+impl ServingProbe {
+    /// Returns when an attempt has succeeded. `failure` is then `None`, and contains the last error until then.
+    async fn repeat(&self, client: &KvClient<Channel>, failure: &Mutex<Option<String>>) {
+        let (mut attempts, mut timer) = (FuturesUnordered::new(), tokio::time::interval(ATTEMPT_INTERVAL));
+        while failure.lock().is_some() {
+            tokio::select! {
+                _ = timer.tick() => attempts.push(self.send(client.clone())),
+                Some(result) = attempts.next() => *failure.lock() = result.err().map(|error| error.message().to_owned()),
+            }
+        }
+    }
+
+    async fn send(&self, mut client: KvClient<Channel>) -> Result<(), tonic::Status> {
+        let header = Some(v1::Header { deadline_ms: LIMIT.as_millis() as u32, ..Default::default() });
+        match self {
+            Self::Timestamp => client.timestamp(v1::TimestampRequest { header }).await.map(drop),
+            Self::Read(key) => client
+                .get(v1::GetRequest { header, key: key.slice(1..), ..Default::default() })
+                .await
+                .map(drop),
+            Self::Write(key) => {
+                let expect = Some(v1::Expect { expect: Some(v1::expect::Expect::Present(true)) });
+                let request = v1::CompareAndSwapRequest { header, key: key.slice(1..), expect, value: None };
+                client.compare_and_swap(request).await.map(drop)
+            }
+        }
+    }
+}
+
+/// A node's uninterrupted claim that it can serve some keys, while a probe has not succeeded.
+struct ReadinessClaim {
+    keys: Vec<Bytes>,
+    since: Instant,
+    confirmed: Instant,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ClaimOutcome {
+    /// The node has withdrawn its claim, or the evidence has a gap.
+    Interrupted,
+    False,
+}
+
+impl ReadinessClaim {
+    fn begin(status: &GetStatusReply, now: Instant) -> Option<Self> {
+        let key_in = |shard: &Shard| {
+            let start = shard.start.clone().max(keyspace::user_key(b""));
+            let key = Bytes::from([&start[..], b"\0probe"].concat());
+            (key[0] == keyspace::USER && shard_contains(shard, &key)).then_some(key)
+        };
+        let keys = voting_shards(status).filter_map(key_in).collect();
+        status.is_ready().then_some(Self { keys, since: now, confirmed: now })
+    }
+
+    /// Adds the reply to a request for the node's status. Returns `None` while the claim is undecided.
+    fn observe(
+        &mut self,
+        sent: Instant,
+        status: Option<&GetStatusReply>,
+        received: Instant,
+    ) -> Option<ClaimOutcome> {
+        let is_repeated = status.is_some_and(|status| {
+            let has_key = |key: &Bytes| voting_shards(status).any(|shard| shard_contains(shard, key));
+            status.is_ready() && self.keys.iter().all(has_key)
+        });
+        if !is_repeated || received - self.confirmed > MAX_GAP {
+            return Some(ClaimOutcome::Interrupted);
+        }
+        self.confirmed = received;
+        (sent - self.since > LIMIT).then_some(ClaimOutcome::False)
+    }
+}
+
+fn voting_shards(status: &GetStatusReply) -> impl Iterator<Item = &Shard> {
+    let id = status.node.as_ref().map_or(0, |node| node.id);
+    let replicas = status.replicas.iter().filter(|replica| replica.role != "learner");
+    replicas.filter_map(|replica| replica.shard.as_ref()).filter(move |shard| shard.replicas.contains(&id))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the status of a ready node that votes in the shards between these keys.
+    fn ready(bounds: &[&'static str]) -> GetStatusReply {
+        let replica = |pair: &[&'static str]| v1::ReplicaStatus {
+            shard: Some(Shard {
+                start: pair[0].into(),
+                end: Some(pair[1].into()),
+                replicas: vec![0],
+                ..Shard::default()
+            }),
+            ..Default::default()
+        };
+        GetStatusReply {
+            state: "serving".into(),
+            replicas: bounds.windows(2).map(replica).collect(),
+            ..Default::default()
+        }
+    }
+
+    /// Observes a ready node every 100 ms, except that the reply at 3 s is `odd`, and takes `delay_ms`. Returns the time
+    /// of the last request in milliseconds, and the outcome.
+    fn outcome(odd: Option<&GetStatusReply>, delay_ms: u64) -> (u64, ClaimOutcome) {
+        let (began, usual) = (Instant::now(), ready(&["", "\x02"]));
+        let mut claim = ReadinessClaim::begin(&usual, began).unwrap();
+        let at = |ms| began + Duration::from_millis(ms);
+        let observe = |ms| {
+            let (status, delay_ms) = if ms == 3000 { (odd, delay_ms) } else { (Some(&usual), 0) };
+            Some((ms, claim.observe(at(ms), status, at(ms + delay_ms))?))
+        };
+        (100..9000).step_by(100).find_map(observe).unwrap()
+    }
+
+    #[test]
+    fn a_claim_is_false_after_more_than_five_seconds_even_if_the_shard_is_split() {
+        assert_eq!(outcome(Some(&ready(&["", "\x01m", "\x02"])), 50), (5100, ClaimOutcome::False));
+    }
+
+    #[test]
+    fn a_node_is_not_blamed_if_it_admits_a_problem_or_loses_the_replica() {
+        let unready = GetStatusReply { problems: vec![v1::NodeProblem::default()], ..ready(&["", "\x02"]) };
+        assert!(ReadinessClaim::begin(&unready, Instant::now()).is_none());
+        for odd in [Some(&unready), Some(&ready(&[])), None] {
+            assert_eq!(outcome(odd, 0), (3000, ClaimOutcome::Interrupted));
+        }
+    }
+
+    #[test]
+    fn a_node_is_not_blamed_if_the_harness_was_starved() {
+        assert_eq!(outcome(Some(&ready(&["", "\x02"])), 4000), (3000, ClaimOutcome::Interrupted));
+    }
+
+    #[test]
+    fn each_shard_with_users_keys_is_probed() {
+        let status = ready(&["", "\x01", "\x01m", "\x02", "\x03"]);
+        assert_eq!(
+            ReadinessClaim::begin(&status, Instant::now()).unwrap().keys,
+            ["\x01\0probe", "\x01m\0probe"]
+        );
+    }
+}
