@@ -151,7 +151,7 @@ def metrics():
     labels, rows = metric_labels(), {}
     histograms, gauges, counters = re.split(r"const (?:GAUGES|COUNTERS)", read("src/server/src/gateway/help.rs"))
     for kind, text in [("histogram", histograms), ("gauge", gauges), ("counter", counters)]:
-        for name, meaning in re.findall(r'\(\s*"(kvorum_\w+)",\s*"([^"]+)"', text):
+        for name, meaning in re.findall(r'\(\s*"(kvorum_\w+)",\s*"([^"]+)"(?! =>)', text):
             rows[name] = [code(name), kind, ", ".join(map(code, sorted(labels[name]))), escape(meaning)]
     if missing := sorted(set(labels) - set(rows)):
         sys.exit(f"error: these metrics have no help text in src/server/src/gateway/help.rs: {missing}")

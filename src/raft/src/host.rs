@@ -454,9 +454,14 @@ impl Host {
         self.env.row_write_lock.exclude(act)
     }
 
-    /// The size of the node's data on disk, in bytes.
+    /// The size of the node's table files, in bytes. The newest rows are only in the Raft log.
     pub fn store_bytes(&self) -> u64 {
         self.env.engine.stats().size_bytes
+    }
+
+    /// The size of the files of the Raft log, in bytes.
+    pub fn log_bytes(&self) -> u64 {
+        self.env.writer.segments().size_bytes()
     }
 
     pub fn log_writer_stats(&self) -> &LogWriterStats {

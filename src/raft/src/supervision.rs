@@ -35,7 +35,7 @@ pub(super) async fn supervise(group: Arc<Group>) {
             break;
         }
         tracing::error!(shard = %group.id(), %fault, "a replica has stopped and will be restarted");
-        metrics::counter!("kvorum_replica_faults_total", "shard" => group.id().to_string()).increment(1);
+        metrics::counter!("kvorum_replica_faults_total").increment(1);
         core.stop(&env.writer).await;
         drop(core);
         if started.elapsed() >= STABLE_AFTER {

@@ -7163,7 +7163,7 @@ pub struct GetStatusReply {
     /// The replicas on this node.
     #[prost(message, repeated, tag = "5")]
     pub replicas: ::prost::alloc::vec::Vec<ReplicaStatus>,
-    /// The size of the storage engine on disk in bytes.
+    /// The size of the node's table files and Raft log in bytes.
     #[prost(uint64, tag = "6")]
     pub store_bytes: u64,
     /// Why the node is not healthy, worst first. The node is ready if all of these problems are warnings.

@@ -35,6 +35,7 @@ struct ListenerConfigs {
     verifier: Arc<dyn ClientCertVerifier>,
     own: CertificateInfo,
     own_der: CertificateDer<'static>,
+    authority: CertificateInfo,
 }
 
 /// The certificates with which a node accepts connections. Clients need no certificate, but if they have one, it must
@@ -75,6 +76,11 @@ impl Acceptor {
     /// The node's current certificate.
     pub fn certificate(&self) -> CertificateInfo {
         self.configs.get().own.clone()
+    }
+
+    /// The certificate that expires first among the trusted CAs and the node's intermediate CAs.
+    pub fn authority(&self) -> CertificateInfo {
+        self.configs.get().authority.clone()
     }
 
     /// Checks that the node's certificate is valid for the host of `addr`, which is `host:port`.
@@ -145,6 +151,10 @@ fn listener_configs(material: KeyMaterial) -> Result<ListenerConfigs> {
         .map_err(|error| unusable(&own.path, format!("other nodes would reject it ({error})")))?;
     let own_der = own.chain.first().cloned().ok_or_else(|| unusable(&own.path, "it is empty"))?;
     let info = CertificateInfo::parse(&own_der)?;
+    let authorities = material.authorities.iter().chain(own.chain.iter().skip(1));
+    let authorities: Vec<_> = authorities.map(|der| CertificateInfo::parse(der)).collect::<Result<_>>()?;
+    let authority =
+        authorities.into_iter().min_by_key(|ca| ca.expires).ok_or_else(|| setup_error("no CA is trusted"))?;
     let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let builder = builder.map_err(setup_error)?.with_client_cert_verifier(verifier.clone());
     let mut config = builder
@@ -160,5 +170,5 @@ fn listener_configs(material: KeyMaterial) -> Result<ListenerConfigs> {
     };
     let (http1, http2, both) =
         (speaking(&[b"http/1.1"]), speaking(&[b"h2"]), speaking(&[b"h2", b"http/1.1"]));
-    Ok(ListenerConfigs { http1, http2, both, verifier, own: info, own_der })
+    Ok(ListenerConfigs { http1, http2, both, verifier, own: info, own_der, authority })
 }

@@ -74,8 +74,9 @@ impl TlsFiles {
     fn parse(&self, contents: &[Vec<u8>]) -> Result<KeyMaterial> {
         let content = |nth: usize| contents.get(nth).map_or(&[][..], Vec::as_slice);
         let mut roots = RootCertStore::empty();
-        for ca in certificates(&self.ca, content(0))? {
-            roots.add(ca).map_err(|error| unusable(&self.ca, error))?;
+        let authorities = certificates(&self.ca, content(0))?;
+        for ca in &authorities {
+            roots.add(ca.clone()).map_err(|error| unusable(&self.ca, error))?;
         }
         let identity = self.identity.as_ref().map(|(certificate, key)| {
             Ok::<_, Error>(OwnCertificate {
@@ -85,7 +86,7 @@ impl TlsFiles {
                     .map_err(|_| unusable(key, "it contains no unencrypted private key in PEM format"))?,
             })
         });
-        Ok(KeyMaterial { roots: Arc::new(roots), identity: identity.transpose()? })
+        Ok(KeyMaterial { roots: Arc::new(roots), authorities, identity: identity.transpose()? })
     }
 }
 
@@ -116,6 +117,8 @@ pub(crate) fn setup_error(error: impl std::fmt::Display) -> Error {
 /// The parsed contents of [`TlsFiles`].
 pub(crate) struct KeyMaterial {
     pub roots: Arc<RootCertStore>,
+    /// The certificates from which `roots` was built.
+    pub authorities: Vec<CertificateDer<'static>>,
     pub identity: Option<OwnCertificate>,
 }
 

@@ -39,6 +39,18 @@ pub enum ErrorKind {
 }
 
 impl ErrorKind {
+    /// All kinds of errors.
+    pub const ALL: &[Self] = &[
+        Self::Conflict,
+        Self::Moved,
+        Self::Unavailable,
+        Self::Undetermined,
+        Self::Invalid,
+        Self::TooOld,
+        Self::Denied,
+        Self::Corrupt,
+    ];
+
     /// Returns the name of the kind in JSON and in gRPC metadata.
     pub const fn name(self) -> &'static str {
         match self {

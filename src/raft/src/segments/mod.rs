@@ -21,6 +21,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 use xxhash_rust::xxh3::xxh3_64;
@@ -77,6 +78,7 @@ pub struct SegmentLog {
     tail: Mutex<Tail>,
     index: RwLock<LogIndex>,
     files: RwLock<BTreeMap<u64, Arc<dyn SegmentFile>>>,
+    size_bytes: AtomicU64,
 }
 
 impl SegmentLog {
@@ -113,8 +115,14 @@ impl SegmentLog {
         };
         let tail =
             Tail { number, file, length, synced: length, cleans: true, failed: None, buffer: Vec::new() };
+        let size_bytes = AtomicU64::new(files.values().map(|file| file.length()).sum::<Result<_>>()?);
         let (tail, index, files) = (Mutex::new(tail), RwLock::new(index), RwLock::new(files));
-        Ok(Self { directory, segment_bytes, tail, index, files })
+        Ok(Self { directory, segment_bytes, tail, index, files, size_bytes })
+    }
+
+    /// Returns the total size of all segments, without waiting for the disk.
+    pub fn size_bytes(&self) -> u64 {
+        self.size_bytes.load(Ordering::Relaxed)
     }
 
     /// Writes all `changes` in one record, and returns its size in bytes. If `sync` is true, this record and
@@ -161,6 +169,7 @@ impl SegmentLog {
             tail.file.append(&tail.buffer)?;
             bytes = tail.buffer.len() as u64;
             tail.length += bytes;
+            self.size_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
         if sync {
             tail.file.sync()?;
@@ -187,6 +196,7 @@ impl SegmentLog {
         tail.number = number;
         tail.length = contents.len() as u64;
         tail.synced = tail.length;
+        self.size_bytes.fetch_add(tail.length, Ordering::Relaxed);
         self.files.write().insert(number, tail.file.clone());
         Ok(())
     }
@@ -216,7 +226,10 @@ impl SegmentLog {
         // The copies and purges that make the segment unnecessary must be on disk before it is deleted.
         tail.file.sync()?;
         tail.synced = tail.length;
+        let file = self.files.read().get(&oldest).cloned();
+        let freed_bytes = file.map_or(Ok(0), |file| file.length())?;
         self.directory.remove(oldest)?;
+        self.size_bytes.fetch_sub(freed_bytes, Ordering::Relaxed);
         self.files.write().remove(&oldest);
         self.index.write().forget_segment(oldest);
         Ok(true)

@@ -3,11 +3,29 @@
 #![allow(clippy::cast_precision_loss, reason = "a gauge is a float; indexes stay far below 2^53")]
 
 use metrics::gauge;
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 
+use super::help;
 use kvorum_core::health::ProblemKind;
 use kvorum_rpc::v1::{GetStatusReply, ReplicaStatus};
 
-pub fn set(status: &GetStatusReply) {
+/// Returns all metrics in Prometheus format. `status` is `None` while the node starts. Gauges whose value is NaN are
+/// unknown, and are left out.
+pub fn render(recorded: &PrometheusHandle, status: Option<&GetStatusReply>) -> String {
+    // A recorder never forgets a series. With a new one, the gauges of removed replicas disappear.
+    let current = PrometheusBuilder::new().build_recorder();
+    metrics::with_local_recorder(&current, || {
+        help::describe_gauges();
+        match status {
+            Some(status) => set(status),
+            None => gauge!("kvorum_ready").set(0),
+        }
+    });
+    let text = recorded.render() + &current.handle().render();
+    text.split_inclusive('\n').filter(|line| !line.ends_with(" NaN\n")).collect()
+}
+
+fn set(status: &GetStatusReply) {
     gauge!("kvorum_ready").set(f64::from(u8::from(status.is_ready())));
     for kind in ProblemKind::ALL {
         let count = status.problems.iter().filter(|problem| problem.kind == kind.name()).count();
@@ -15,6 +33,8 @@ pub fn set(status: &GetStatusReply) {
     }
     gauge!("kvorum_uptime_seconds").set(status.uptime_s as f64);
     gauge!("kvorum_store_bytes").set(status.store_bytes as f64);
+    gauge!("kvorum_disk_free_bytes").set(status.disk_free_bytes.map_or(f64::NAN, |bytes| bytes as f64));
+    gauge!("kvorum_disk_size_bytes").set(status.disk_total_bytes.map_or(f64::NAN, |bytes| bytes as f64));
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
         gauge!("kvorum_async_tasks").set(runtime.metrics().num_alive_tasks() as f64);
     }
@@ -42,7 +62,6 @@ fn set_replica(replica: &ReplicaStatus) {
     for (name, number) in numbers {
         gauge!(name, "shard" => shard.clone()).set(number as f64);
     }
-    // Report an unknown age as NaN. A value of 0 would mean that the data is current.
     let lag_s = replica.closed_age_ms.map_or(f64::NAN, |age_ms| age_ms as f64 / 1000.0);
     gauge!("kvorum_replica_closed_timestamp_age_seconds", "shard" => shard).set(lag_s);
 }
@@ -50,8 +69,19 @@ fn set_replica(replica: &ReplicaStatus) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gateway::help;
-    use metrics_exporter_prometheus::PrometheusBuilder;
+
+    #[test]
+    fn unknown_values_are_left_out() {
+        let recorded = PrometheusBuilder::new().build_recorder().handle();
+        let status = GetStatusReply { disk_free_bytes: Some(0), ..Default::default() };
+        let text = render(&recorded, Some(&status));
+        assert!(
+            text.contains("\nkvorum_disk_free_bytes 0\n") && !text.contains("\nkvorum_disk_size_bytes"),
+            "{text}"
+        );
+        let text = render(&recorded, None);
+        assert!(text.contains("\nkvorum_ready 0\n") && !text.contains("kvorum_store_bytes"), "{text}");
+    }
 
     #[tokio::test]
     async fn gauges_show_the_status_and_have_help_texts() {
@@ -61,11 +91,7 @@ mod tests {
         let status =
             GetStatusReply { state: "serving".to_owned(), replicas: vec![replica], ..Default::default() };
         let _task = tokio::spawn(std::future::pending::<()>());
-        metrics::with_local_recorder(&recorder, || {
-            help::register();
-            set(&status);
-        });
-        let text = recorder.handle().render();
+        let text = render(&recorder.handle(), Some(&status));
         for line in text.lines() {
             if let Some(gauge) = line.strip_prefix("# TYPE ").and_then(|rest| rest.strip_suffix(" gauge")) {
                 assert!(text.contains(&format!("# HELP {gauge} ")), "{gauge} has no help text");

@@ -1,22 +1,25 @@
-//! The help texts of all metrics.
+//! The help texts of all metrics, and the series that exist from the start.
 
-/// Registers the help texts with the installed metrics recorder.
+use metrics::Label;
+
+use crate::node::RequestKind;
+use kvorum_types::{ReadLevel, ReplicaRole};
+
+/// Registers the help texts with the installed metrics recorder, and creates all counters and histograms. Prometheus
+/// can't see the increase from a missing series to its first value, so `rate()` would miss the first error.
 pub fn register() {
-    for &(name, help) in GAUGES {
-        metrics::describe_gauge!(name, help);
-    }
+    describe_gauges();
     for &(name, help) in COUNTERS {
         metrics::describe_counter!(name, help);
+        for labels in label_sets(name) {
+            metrics::counter!(name, labels).increment(0);
+        }
     }
-    // Prometheus can't see the increase from a missing counter to its first value, so alerts need the zero.
-    for name in [
-        "kvorum_audit_errors_total",
-        "kvorum_command_panics_total",
-        "kvorum_denied_requests_total",
-        "kvorum_txn_recoveries_total",
-    ] {
-        metrics::counter!(name).increment(0);
+    for &kind in RequestKind::NAMES {
+        drop(metrics::histogram!("kvorum_request_duration_seconds", "kind" => kind));
     }
+    drop(metrics::histogram!("kvorum_read_index_wait_seconds"));
+    metrics::gauge!("kvorum_etcd_watchers").increment(0);
     metrics::describe_histogram!(
         "kvorum_request_duration_seconds",
         "Time that the node needed for requests, by kind."
@@ -25,6 +28,37 @@ pub fn register() {
         "kvorum_read_index_wait_seconds",
         "Time that reads on followers waited to get the leader's read index and to apply the log up to it."
     );
+}
+
+pub fn describe_gauges() {
+    for &(name, help) in GAUGES {
+        metrics::describe_gauge!(name, help);
+    }
+}
+
+/// Returns all combinations of labels that a counter can have.
+fn label_sets(counter: &str) -> Vec<Vec<Label>> {
+    let kinds = RequestKind::NAMES.iter().map(|&kind| Label::new("kind", kind));
+    match counter {
+        "kvorum_requests_total" => kinds
+            .flat_map(|kind| {
+                RequestKind::outcomes().map(move |outcome| vec![kind.clone(), Label::new("outcome", outcome)])
+            })
+            .collect(),
+        "kvorum_slow_requests_total" => kinds.map(|kind| vec![kind]).collect(),
+        "kvorum_reads_total" => ReadLevel::ALL
+            .into_iter()
+            .flat_map(|level| {
+                ReplicaRole::ALL
+                    .map(|role| vec![Label::new("level", level.name()), Label::new("role", role.name())])
+            })
+            .collect(),
+        "kvorum_etcd_calls_total" | "kvorum_temporal_calls_total" => (0..=tonic::Code::Unauthenticated
+            as i32)
+            .map(|code| vec![Label::new("code", format!("{:?}", tonic::Code::from_i32(code)))])
+            .collect(),
+        _ => vec![Vec::new()],
+    }
 }
 
 const GAUGES: &[(&str, &str)] = &[
@@ -41,11 +75,21 @@ const GAUGES: &[(&str, &str)] = &[
         "Unix time at which the certificate of the node expires.",
     ),
     ("kvorum_ready", "1 if the node can serve requests, otherwise 0."),
+    ("kvorum_problems", "Number of problems that the node reports, by kind."),
+    (
+        "kvorum_ca_expiry_timestamp_seconds",
+        "Unix time at which the first certificate of a trusted or intermediate CA expires.",
+    ),
+    ("kvorum_disk_free_bytes", "Disk space that the node can still use."),
+    (
+        "kvorum_disk_size_bytes",
+        "Size of the node's file system, or its limit for disk space if that is less.",
+    ),
     ("kvorum_uptime_seconds", "Time since the node started."),
     ("kvorum_memory_limit_bytes", "Memory limit of the node."),
     ("kvorum_memory_budget_bytes", "Size of each part of the memory limit."),
     ("kvorum_memory_used_bytes", "Memory that calls and connections have reserved, by purpose."),
-    ("kvorum_store_bytes", "Size of the node's database."),
+    ("kvorum_store_bytes", "Size of the node's table files and Raft log."),
     ("kvorum_async_tasks", "Number of asynchronous tasks in the node's process."),
     ("kvorum_replicas", "Number of replicas on this node."),
     ("kvorum_shards_led", "Number of shards that this node leads."),
@@ -65,10 +109,7 @@ const GAUGES: &[(&str, &str)] = &[
     ),
     ("kvorum_replica_safe_point_timestamp", "Oldest timestamp at which the replica can be read."),
     ("kvorum_replica_locks", "Number of locks held by transactions."),
-    (
-        "kvorum_replica_closed_timestamp_age_seconds",
-        "Maximum age of the data at the closed timestamp. NaN if the age is unknown.",
-    ),
+    ("kvorum_replica_closed_timestamp_age_seconds", "Maximum age of the data at the closed timestamp."),
     ("kvorum_consumer_lag_seconds", "Time by which the consumer is behind the newest change."),
     ("kvorum_consumer_lag_entries", "Approximate number of changes that the consumer has not acknowledged."),
     ("kvorum_index_lag_seconds", "Time by which the index is behind the newest change."),

@@ -195,13 +195,9 @@ async fn readyz(State(gateway): State<Gateway>) -> Response {
 }
 
 async fn metrics_text(State(gateway): State<Gateway>) -> Response {
-    // While the node starts, its status is unavailable. The reply then omits the gauges that are computed
-    // from the status.
-    if let Ok(status) = gateway.source.status().await {
-        gauges::set(&status);
-    }
+    let status = gateway.source.status().await.ok();
     let content_type = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
-    (content_type, gateway.metrics.render()).into_response()
+    (content_type, gauges::render(&gateway.metrics, status.as_ref())).into_response()
 }
 
 async fn status_page(State(gateway): State<Gateway>) -> Response {

@@ -222,13 +222,17 @@ impl NodeCore {
             node: Some(convert::node_to_proto(&self.record())),
             state: state.to_string(),
             uptime_s: self.started.elapsed().as_secs(),
-            store_bytes: self.engine.stats().size_bytes,
+            store_bytes: self.engine.stats().size_bytes
+                + self.member().map_or(0, |member| member.host().log_bytes()),
             ..Default::default()
         };
-        match self.member() {
+        let mut status = match self.member() {
             Ok(member) => status::add_member(&member, status),
             Err(_) => status,
-        }
+        };
+        let warnings = self.security.problems(std::time::SystemTime::now());
+        status.problems.extend(warnings.into_iter().map(convert::problem_to_proto));
+        status
     }
 
     /// Returns the identity and the addresses of this node. Other nodes request them before they bootstrap or

@@ -120,5 +120,6 @@ mod embedded;
 pub use config::{ChangelogRetention, NodeConfig};
 pub use embedded::Embedded;
 pub use memory_plan::{check_memory_mib, default_memory_mib};
+pub(crate) use request_kind::RequestKind;
 pub use security::check_exposure;
 pub use server::{Node, NodeHandle};

@@ -20,6 +20,34 @@ pub struct RequestKind {
 }
 
 impl RequestKind {
+    /// The names of all kinds.
+    pub const NAMES: &[&str] = &[
+        "wait",
+        "put",
+        "get",
+        "get_many",
+        "delete",
+        "compare_and_swap",
+        "add",
+        "batch",
+        "scan",
+        "commit",
+        "changes",
+        "consumer",
+        "index",
+        "workflow",
+        "saga",
+        "backup",
+        "lease",
+        "timestamp",
+        "empty",
+    ];
+
+    /// Returns all outcomes that [`record`](Self::record) counts.
+    pub fn outcomes() -> impl Iterator<Item = &'static str> {
+        ErrorKind::ALL.iter().map(|kind| kind.name()).chain(["ok", "overloaded"])
+    }
+
     pub fn of(request: &Request) -> &'static Self {
         macro_rules! kind {
             ($name:literal) => {{
@@ -57,6 +85,7 @@ impl RequestKind {
         let requests =
             |outcome| metrics::counter!("kvorum_requests_total", "kind" => self.name, "outcome" => outcome);
         let (successes, durations) = self.metrics.get_or_init(|| {
+            debug_assert!(Self::NAMES.contains(&self.name), "add {} to the names", self.name);
             (requests("ok"), metrics::histogram!("kvorum_request_duration_seconds", "kind" => self.name))
         });
         match error {

@@ -8,11 +8,16 @@ use tokio_util::sync::CancellationToken;
 use super::audit::AuditLog;
 use super::config::NodeConfig;
 use kvorum_core::access::NODE_USER;
+use kvorum_core::health::{Problem, ProblemKind};
 use kvorum_raft::AlignedTimer;
 use kvorum_tls::{Acceptor, Connector};
 use kvorum_types::{Error, Result};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+const DAY: Duration = Duration::from_secs(24 * 3600);
+const CERTIFICATE_WARNING_DAYS: u32 = 14;
+/// A new CA has to be installed on all nodes and clients, so its warning comes earlier.
+const CA_WARNING_DAYS: u32 = 60;
 
 /// The default is a node without TLS. Cheap to clone.
 #[derive(Clone, Default)]
@@ -42,11 +47,33 @@ impl NodeSecurity {
         self.acceptor.is_some()
     }
 
+    /// Returns a warning for each certificate that expires soon, or has expired.
+    pub fn problems(&self, now: SystemTime) -> Vec<Problem> {
+        let Some(acceptor) = &self.acceptor else { return Vec::new() };
+        let (own, ca) = (acceptor.certificate(), acceptor.authority());
+        let own = describe_expiry(own.expires, CERTIFICATE_WARNING_DAYS, now).map(|expiry| {
+            Problem::new(
+                ProblemKind::CertificateExpiring,
+                format!("the node's certificate {expiry}"),
+                "run `kvorum cert create-node HOST --overwrite`, and replace the node's certificate and key",
+            )
+        });
+        let ca = describe_expiry(ca.expires, CA_WARNING_DAYS, now).map(|expiry| {
+            Problem::new(
+                ProblemKind::CertificateExpiring,
+                format!("the certificate of the CA {:?} {expiry}", ca.name),
+                "run `kvorum cert create-ca --dir new-certs`, and replace the CA as the runbook describes",
+            )
+        });
+        own.into_iter().chain(ca).collect()
+    }
+
     /// Reloads the certificates whenever their files change, until the node stops.
     pub async fn reload_certificates(self, stopping: CancellationToken) {
         let Some(acceptor) = self.acceptor else { return };
         let mut timer = AlignedTimer::new(RELOAD_INTERVAL);
         let mut last_error = None;
+        publish_expiry(&acceptor);
         while stopping.run_until_cancelled(timer.tick()).await.is_some() {
             let reloaded =
                 acceptor.reload().and_then(|has_changed| check_name(&acceptor).map(|()| has_changed));
@@ -61,10 +88,27 @@ impl NodeSecurity {
                 Ok(false) | Err(_) => {}
             }
             last_error = reloaded.err();
-            let expires_s = expires.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64();
-            metrics::gauge!("kvorum_certificate_expiry_timestamp_seconds").set(expires_s);
+            publish_expiry(&acceptor);
         }
     }
+}
+
+/// Says when a certificate expires. Returns `None` if it is valid for at least `warning_days`.
+fn describe_expiry(expires: SystemTime, warning_days: u32, now: SystemTime) -> Option<String> {
+    let time = humantime::format_rfc3339_seconds(expires);
+    match expires.duration_since(now) {
+        Ok(left) if left >= DAY * warning_days => None,
+        Ok(_) => Some(format!("expires at {time}, in less than {warning_days} days")),
+        Err(_) => Some(format!("expired at {time}")),
+    }
+}
+
+fn publish_expiry(acceptor: &Acceptor) {
+    let unix_s =
+        |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+    metrics::gauge!("kvorum_certificate_expiry_timestamp_seconds")
+        .set(unix_s(acceptor.certificate().expires));
+    metrics::gauge!("kvorum_ca_expiry_timestamp_seconds").set(unix_s(acceptor.authority().expires));
 }
 
 fn check_name(acceptor: &Acceptor) -> Result<()> {

@@ -332,12 +332,21 @@ async fn measure_lags(
         if lags_to_measure.is_empty() {
             continue;
         }
-        let (Ok(client), Ok(now)) = (client.get().await, store.now().await) else { continue };
+        let (Ok(client), Ok(now)) = (client.get().await, store.now().await) else {
+            lags_to_measure.iter().for_each(|(definition, _)| reset_lag_metrics(definition));
+            continue;
+        };
         let client = client.with_deadline(LAG_TIMEOUT);
         let measures = lags_to_measure
             .iter()
             .map(|(definition, status)| measure_lag(&client, &history, now, definition, status));
         futures::future::join_all(measures).await;
+        // A projector may have stopped during the measurement. Its last lag must not stay in the metrics.
+        for (definition, _) in &lags_to_measure {
+            if projectors.status(version_id(definition)).is_none() {
+                reset_lag_metrics(definition);
+            }
+        }
     }
 }
 

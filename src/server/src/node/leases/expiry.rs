@@ -118,8 +118,9 @@ impl KeeperTasks {
                 Some(()) = ending.next() => {}
             }
             let term = self.keeper.current_term();
-            metrics::gauge!("kvorum_leases")
-                .set(term.as_ref().map_or(0, |term| term.timers.lock().count()) as f64);
+            let count = term.as_ref().map_or(0, |term| term.timers.lock().count()) as f64;
+            // Only the leader of the system shard knows the number.
+            metrics::gauge!("kvorum_leases").set(self.led_version().map_or(f64::NAN, |_| count));
             let Some(term) = term else { continue };
             while ending.len() < MAX_CONCURRENT_EXPIRIES {
                 let Some(lease) = term.timers.lock().next_expired(term.now_ms()) else { break };
