@@ -1,5 +1,7 @@
 //! Incidents and operators' mistakes. Each test checks what the nodes report during the fault, and how they recover.
 
+mod alerts;
+mod metrics;
 pub mod runbook;
 
 use kvorum_core::health::{Impact, ProblemKind};

@@ -1,0 +1,107 @@
+//! The metrics show what is true now, and nothing else.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use super::{command, http_get, metric, require};
+use crate::support::{Cluster, Process, WITH_ETCD, eventually};
+
+const MIB: u64 = 1024 * 1024;
+
+/// Returns the names and labels of all series that contain one of `words`.
+async fn series(node: &Process, words: &[&str]) -> BTreeSet<String> {
+    let (_, text) = http_get(node, "/metrics").await.expect("a reply");
+    let samples = text.lines().filter(|line| line.starts_with("kvorum_"));
+    let names = samples.filter_map(|line| Some(line.rsplit_once(' ')?.0.to_owned()));
+    names.filter(|name| words.iter().any(|word| name.contains(word))).collect()
+}
+
+fn directory_bytes(directory: &Path) -> u64 {
+    let files = std::fs::read_dir(directory).expect("a directory").flatten();
+    files.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_reported_sizes_match_the_disk() {
+    let mut cluster = Cluster::start_with(1, 1, &[WITH_ETCD]).await;
+    let client = cluster.client().await;
+    for key in 0..48 {
+        let value: Vec<u8> = rand::random_iter().take(512 * 1024).collect();
+        client.put(format!("key/{key}"), value).await.expect("written");
+    }
+    check_sizes(&cluster.nodes[0]).await;
+    cluster.terminate(0).await;
+    cluster.restart(0);
+    cluster.wait_serving().await;
+    check_sizes(&cluster.nodes[0]).await;
+}
+
+async fn check_sizes(node: &Process) {
+    let mut etcd = etcd_client::Client::connect([&node.etcd], None).await.expect("connected");
+    eventually("the sizes match the files", async || {
+        let on_disk = directory_bytes(&node.data.join("store")) + directory_bytes(&node.data.join("log"));
+        let reported = [
+            metric(node, "kvorum_store_bytes").await? as u64,
+            node.status().await.expect("a status").store_bytes,
+            etcd.status().await.expect("a status").db_size().cast_unsigned(),
+        ];
+        assert!(reported.iter().all(|bytes| *bytes >= 24 * MIB), "{reported:?}");
+        require(
+            reported.iter().all(|bytes| bytes.abs_diff(on_disk) < 2 * MIB),
+            format!("{reported:?}, {on_disk}"),
+        )?;
+        let free = metric(node, "kvorum_disk_free_bytes").await?;
+        require(free > 0.0 && free < metric(node, "kvorum_disk_size_bytes").await?, "the free space is wrong")
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn counters_exist_before_their_first_event() {
+    let cluster = Cluster::start_with(1, 1, &[WITH_ETCD, ("KVORUM_SLOW_REQUEST", "0s")]).await;
+    let node = &cluster.nodes[0];
+    let before = series(node, &["_total", "_bucket"]).await;
+    let errors = [
+        r#"kvorum_requests_total{kind="add",outcome="invalid"}"#,
+        r#"kvorum_etcd_calls_total{code="NotFound"}"#,
+    ];
+    for name in errors.into_iter().chain(["kvorum_replica_faults_total"]) {
+        assert_eq!(metric(node, name).await, Ok(0.0));
+    }
+
+    let client = cluster.client().await;
+    client.put("text", "not a number").await.expect("written");
+    client.get("text").await.expect("read");
+    client.add("text", 1).await.expect_err("the value is not a counter");
+    let mut etcd = etcd_client::Client::connect([&node.etcd], None).await.expect("connected");
+    etcd.lease_revoke(7).await.expect_err("the lease doesn't exist");
+
+    for name in errors {
+        assert_eq!(metric(node, name).await, Ok(1.0), "{name}");
+    }
+    let after = series(node, &["_total", "_bucket"]).await;
+    assert_eq!(&after - &before, BTreeSet::new());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_gauges_of_removed_replicas_and_indexes_disappear() {
+    let cluster = Cluster::start(1, 1).await;
+    let (node, client) = (&cluster.nodes[0], cluster.client().await);
+    cluster.split(&client, 0, Some("m")).await;
+    let index = kvorum::client::IndexSpec::new("all", "count").prefix("row/").on("$.a");
+    client.ensure_index(index).await.expect("built");
+    let shard = format!("shard=\"{}\"", cluster.shards(&client).await[1]);
+    let labels = [shard.as_str(), "index=\"all\""];
+    for label in labels {
+        eventually("the gauges exist", async || require(!series(node, &[label]).await.is_empty(), label))
+            .await;
+    }
+
+    cluster.merge(&client, 0).await;
+    assert_eq!(command(node, &["index", "drop", "all"]).await.0, 0);
+    eventually("the gauges have disappeared", async || {
+        let left = series(node, &labels).await;
+        require(left.is_empty(), format!("{left:?}"))
+    })
+    .await;
+}
