@@ -187,7 +187,7 @@ async fn health_reflection_and_http_answer(cluster: &Cluster) {
         let Some(MessageResponse::FileDescriptorResponse(files)) = next().await else { panic!("no file") };
         assert!(!files.file_descriptor_proto.is_empty());
 
-        assert_eq!(raw::http_get(&node.http, "/healthz").await, (200, "ok\n".to_owned()));
+        assert_eq!(raw::http_get(&node.http, "/healthz").await.0, 200);
         let (code, body) = raw::http_get(&node.http, "/readyz").await;
         assert_eq!((code, json(&body)), (200, serde_json::json!({ "ready": true })));
         let (code, body) = raw::http_get(&node.http, "/status").await;

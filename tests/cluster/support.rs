@@ -243,7 +243,7 @@ impl Process {
         reply.map(tonic::Response::into_inner).map_err(|status| convert::error_from_status(&status))
     }
 
-    /// Waits until the node is in this state: `waiting`, `starting` or `serving`.
+    /// Waits until the node is in this state: `waiting`, `not_ready` or `serving`.
     pub async fn wait_state(&self, expected: &str) {
         eventually(&format!("the node at {} is {expected}", self.grpc), async || {
             let status = self.status().await.map_err(|error| error.to_string())?;
@@ -417,7 +417,7 @@ impl Cluster {
         self.nodes[at].start();
     }
 
-    /// Waits until each running node knows a leader for each of its shards.
+    /// Waits until each running node is ready.
     pub async fn wait_serving(&self) {
         for node in self.nodes.iter().filter(|node| node.is_running()) {
             node.wait_state("serving").await;

@@ -78,6 +78,17 @@ pub async fn status_of(context: &CliContext, address: &str, deadline: Duration) 
     read_reply(context, address, reply).await
 }
 
+/// Returns the status of each node, or an error if another node now has its address.
 pub async fn status_of_all(context: &CliContext, nodes: &[Node]) -> Vec<Result<GetStatusReply>> {
-    join_all(nodes.iter().map(|node| status_of(context, &node.grpc_addr, context.deadline))).await
+    let ask = async |node: &Node| {
+        let status = status_of(context, &node.grpc_addr, context.deadline).await?;
+        if status.node.as_ref().is_some_and(|found| found.id == node.id) {
+            return Ok(status);
+        }
+        Err(Error::unavailable(format!(
+            "another node runs at {} instead of node {}",
+            node.grpc_addr, node.id
+        )))
+    };
+    join_all(nodes.iter().map(ask)).await
 }

@@ -30,13 +30,18 @@ pub fn restart_with_settings() {
     if !cfg!(all(target_os = "linux", target_env = "gnu")) || settings.is_empty() {
         return;
     }
-    let (Ok(program), mut arguments) = (std::env::current_exe(), std::env::args_os()) else { return };
-    let error = Command::new(program)
-        .arg0(arguments.next().unwrap_or_default())
-        .args(arguments)
-        .envs(settings)
-        .exec();
+    let error = restart(&settings);
     eprintln!(
         "warning: can't configure the allocators ({error}); the node may use more memory than --memory-mib"
     );
+}
+
+/// Replaces the process with the same command and additional variables. Returns only if this fails.
+pub fn restart(variables: &[(&str, String)]) -> std::io::Error {
+    let mut command = match std::env::current_exe() {
+        Ok(program) => Command::new(program),
+        Err(error) => return error,
+    };
+    let mut arguments = std::env::args_os();
+    command.arg0(arguments.next().unwrap_or_default()).args(arguments).envs(variables.iter().cloned()).exec()
 }

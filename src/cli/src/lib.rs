@@ -28,6 +28,7 @@ mod local;
 mod logging;
 mod output;
 mod placement;
+mod problems;
 mod progress;
 mod put;
 mod query;

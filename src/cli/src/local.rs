@@ -264,7 +264,7 @@ async fn bootstrap(
     let mut cluster_id = String::new();
     for index in 0..supervisor.nodes().len() {
         let entry = supervisor.nodes()[index].entry.clone();
-        let is_ready = |status: &_| kvorum_server::gateway::not_ready_reasons(status).is_empty();
+        let is_ready = kvorum_rpc::v1::GetStatusReply::is_ready;
         let status = supervisor.wait_for(context, &entry, deadline, is_ready).await?;
         supervisor.set_id(index, status.node.as_ref().map_or(0, |node| node.id));
         cluster_id = status.cluster_id;

@@ -20,6 +20,7 @@ use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time after which a command stops waiting if no moves are planned or in progress.
 pub(super) const STUCK_TIMEOUT: Duration = Duration::from_secs(60);
+const OBSTACLE_PATIENCE: Duration = Duration::from_secs(3);
 
 const NODE_EXAMPLES: &str = "\
 Examples:
@@ -27,7 +28,9 @@ Examples:
   kvorum cluster drain 3                before a restart: other nodes take over the shards that node 3 leads
   kvorum cluster activate 3             after the restart
   kvorum cluster decommission 3         move all replicas to other nodes, and remove node 3 from the cluster
-  kvorum cluster mark-lost 3            node 3 is stopped and its data is lost: replace its replicas now";
+  kvorum cluster mark-lost 3            node 3 is stopped and its data is lost: replace its replicas now
+
+Exit code 1 of drain: a shard would lose its majority if the node stopped now.";
 
 const SETTINGS_EXAMPLES: &str = "\
 Examples:
@@ -119,6 +122,9 @@ pub async fn events(context: &CliContext) -> Result<Exit, CliError> {
 
 pub async fn drain(context: &CliContext, args: LeaveArgs) -> Result<Exit, CliError> {
     let node = args.node.node;
+    if let Some(obstacle) = stop_obstacle(context, node).await? {
+        return refuse_stop(context, node, &obstacle, "Nothing was changed");
+    }
     set_state(context, &args.node, NodeState::Draining).await?;
     if args.node.dry_run || args.no_wait {
         return Ok(Exit::Success);
@@ -126,7 +132,40 @@ pub async fn drain(context: &CliContext, args: LeaveArgs) -> Result<Exit, CliErr
     // A node that doesn't reply may still lead shards, so it doesn't count as drained.
     let left = |node: &PlacedNode| if node.down_ms.is_some() { node.leaders.max(1) } else { node.leaders };
     wait(context, node, NodeState::Draining, left).await?;
+    if let Some(obstacle) = stop_obstacle(context, node).await? {
+        return refuse_stop(context, node, &obstacle, "The node stays drained");
+    }
     report(context, node, "drained", &format!("node {node} leads no shards: it can be stopped"))
+}
+
+/// Returns why a node can't be stopped. Asks for up to [`OBSTACLE_PATIENCE`], because each election is a brief obstacle.
+async fn stop_obstacle(context: &CliContext, id: u64) -> Result<Option<String>> {
+    let began = Instant::now();
+    loop {
+        let obstacle = get(context).await.map(|placement| {
+            let mut nodes = placement.nodes.into_iter();
+            let node = nodes.find(|placed| placed.node.as_ref().is_some_and(|node| node.id == id));
+            node.map(|node| node.stop_obstacle).filter(|obstacle| !obstacle.is_empty())
+        });
+        let is_final =
+            obstacle.as_ref().map_or_else(|error| error.kind == ErrorKind::Denied, Option::is_none);
+        if is_final || began.elapsed() >= OBSTACLE_PATIENCE {
+            return obstacle;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn refuse_stop(context: &CliContext, node: u64, obstacle: &str, effect: &str) -> Result<Exit, CliError> {
+    print_line(match context.output {
+        OutputFormat::Text => {
+            format!("don't stop node {node} now: {obstacle}. {effect}; repeat the command later")
+        }
+        OutputFormat::Json => {
+            json!({ "node": node, "state": "needed", "stop_obstacle": obstacle }).to_string()
+        }
+    })?;
+    Ok(Exit::Negative)
 }
 
 pub async fn decommission(context: &CliContext, args: LeaveArgs) -> Result<Exit, CliError> {
@@ -349,6 +388,7 @@ fn node_json(placed: &PlacedNode) -> Value {
         "replicas": placed.replicas, "leaders": placed.leaders, "store_bytes": placed.store_bytes,
         "capacity_bytes": placed.capacity_bytes, "down_ms": placed.down_ms,
         "max_cluster_version": placed.max_cluster_version,
+        "stop_obstacle": (!placed.stop_obstacle.is_empty()).then_some(&placed.stop_obstacle),
     })
 }
 

@@ -12,7 +12,9 @@ use super::context::{CliContext, TlsArgs, check_address};
 use super::exit::{CliError, Exit, file_error};
 use super::http::HttpListeners;
 use kvorum_client::TlsFiles;
-use kvorum_server::node::{ChangelogRetention, Node, NodeConfig, check_memory_mib, default_memory_mib};
+use kvorum_server::node::{
+    ChangelogRetention, Node, NodeConfig, check_memory_mib, default_memory_mib, needs_restart,
+};
 use kvorum_types::{ClusterVersion, Error, Result};
 
 const DEFAULT_DATA: &str = "./kvorum-data";
@@ -112,7 +114,7 @@ pub struct Args {
     /// The audit log of a node with TLS. [default: audit.log in the data directory]
     #[arg(long, env = "KVORUM_AUDIT_LOG", value_name = "FILE")]
     audit_log: Option<PathBuf>,
-    /// An address at which /healthz and /readyz need neither TLS nor credentials, and return only a status code.
+    /// An address at which /livez and /readyz need neither TLS nor credentials, and return only a status code.
     #[arg(long, env = "KVORUM_PROBES", value_name = "HOST:PORT")]
     probes: Option<String>,
     /// The maximum number of writes in progress. Further writes are rejected, and clients retry them after a pause.
@@ -369,7 +371,14 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let mut config = settings.node_config();
     let listeners = HttpListeners::start(&mut config, http.as_deref(), probes.as_deref(), &stop).await?;
     let (http, tls, memory_mib) = (config.http_addr.clone(), config.tls.is_some(), config.memory_mib);
-    let node = Node::start(config).await?;
+    let data_dir = config.data_dir.clone();
+    let was_restarted = needs_restart(&data_dir);
+    let node = Node::start(config).await.inspect_err(|error| {
+        // If the last restart has not helped, another one wouldn't either.
+        if !was_restarted {
+            restart_for_rebuild(&data_dir, error);
+        }
+    })?;
     tracing::info!(grpc = %node.grpc_addr(), %http, etcd = node.etcd_addr().map(display), temporal = node.temporal_addr().map(display), tls, memory_mib, "the node has started");
     listeners.set_node(node.handle());
     let failed = tokio::select! {
@@ -384,11 +393,21 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let stopped = node.shutdown().await;
     listeners.finish().await?;
     if let Some(error) = failed {
+        restart_for_rebuild(&data_dir, &error);
         return Err(error.into());
     }
     stopped?;
     tracing::info!("stopped");
     Ok(Exit::Success)
+}
+
+/// Replaces the process with the same command if the node has stopped in order to be rebuilt.
+fn restart_for_rebuild(data_dir: &Path, cause: &Error) {
+    if needs_restart(data_dir) {
+        tracing::warn!(%cause, "restarting to rebuild this node");
+        let error = super::allocator::restart(&[]);
+        tracing::error!(%error, "can't restart: start the node again");
+    }
 }
 
 /// Activates the injected bug that `KVORUM_BUG` names. Tests use this to prove that they detect the bug.

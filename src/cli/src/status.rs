@@ -1,6 +1,6 @@
 //! `kvorum status`: show the nodes, the shards and their leaders.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 use super::context::CliContext;
 use super::exit::{CliError, Exit};
 use super::output::{self, OutputFormat, print_line};
-use super::{admin, placement};
-use kvorum_rpc::v1::{GetMapReply, GetPlacementReply, GetStatusReply, Placement};
-use kvorum_server::gateway::{not_ready_reasons, status_json};
+use super::{admin, placement, problems};
+use kvorum_rpc::v1::{GetMapReply, GetPlacementReply, GetStatusReply, Placement, ReplicaStatus};
+use kvorum_server::gateway::status_json;
 use kvorum_types::Result;
 use kvorum_types::{Error, ErrorKind};
 
@@ -72,13 +72,15 @@ async fn show(context: &CliContext, prefix: &str) -> Result<Exit, CliError> {
     {
         return Err(error.clone().into());
     }
-    add_leaders(&mut map, &statuses);
-    let all_ready =
-        statuses.iter().all(|status| matches!(status, Ok(status) if not_ready_reasons(status).is_empty()));
+    confirm_leaders(&mut map, &statuses);
+    let all_ready = statuses.iter().all(|status| matches!(status, Ok(status) if status.is_ready()));
     let all_have_leaders = map.shards.iter().all(|placement| placement.leader != 0);
+    let problems = problems::summary(&problems::of_nodes(&map.nodes, &statuses));
     let replication = Replication::new(&map, &statuses, placement::get(context).await.ok());
     match context.output {
-        OutputFormat::Text => print_line(format!("{prefix}{}{replication}", text(&map, &statuses)))?,
+        OutputFormat::Text => {
+            print_line(format!("{prefix}{}{problems}{replication}", text(&map, &statuses)))?
+        }
         OutputFormat::Json => {
             let mut status = json(&map, &statuses);
             status["replication"] = replication.to_json();
@@ -93,7 +95,7 @@ struct Replication {
     shards: usize,
     /// The number of replicas that each shard should have. `None` if the settings can't be read.
     wanted: Option<usize>,
-    /// The number of shards with at least `wanted` replicas on running nodes.
+    /// The number of shards with at least `wanted` replicas that are running and up to date.
     complete: usize,
     /// The number of shards that are being changed.
     changing: usize,
@@ -105,9 +107,7 @@ impl Replication {
         statuses: &[Result<GetStatusReply>],
         placement: Option<GetPlacementReply>,
     ) -> Self {
-        let nodes = map.nodes.iter().zip(statuses);
-        let running: BTreeSet<u64> =
-            nodes.filter(|(_, status)| status.is_ok()).map(|(node, _)| node.id).collect();
+        let running: BTreeSet<(u64, u64)> = serving(statuses).map(|(node, shard, _)| (node, shard)).collect();
         let settings = placement.as_ref().and_then(|placement| placement.settings.as_ref());
         let wanted = settings.and_then(|settings| settings.replicas).map(|replicas| {
             // With fewer nodes than replicas, each shard has the largest possible odd number of replicas.
@@ -115,8 +115,10 @@ impl Replication {
             if map.nodes.len() < replicas as usize { largest_odd } else { replicas as usize }
         });
         let is_complete = |placement: &&Placement| {
-            let replicas = placement.shard.iter().flat_map(|shard| &shard.replicas);
-            wanted.is_some_and(|wanted| replicas.filter(|node| running.contains(node)).count() >= wanted)
+            let replicas =
+                placement.shard.iter().flat_map(|shard| shard.replicas.iter().map(|node| (*node, shard.id)));
+            wanted
+                .is_some_and(|wanted| replicas.filter(|replica| running.contains(replica)).count() >= wanted)
         };
         Self {
             shards: map.shards.len(),
@@ -143,15 +145,24 @@ impl fmt::Display for Replication {
     }
 }
 
-/// Adds the leaders that are missing in the map. The map comes from a single node, which knows the leader of
-/// a shard only if it has a replica of this shard.
-fn add_leaders(map: &mut GetMapReply, statuses: &[Result<GetStatusReply>]) {
-    for placement in map.shards.iter_mut().filter(|placement| placement.leader == 0) {
-        let shard = placement.shard.as_ref().map(|shard| shard.id);
-        let led = statuses.iter().flatten().flat_map(|status| &status.replicas).filter(|replica| {
-            replica.role == "leader" && replica.shard.as_ref().map(|shard| shard.id) == shard
-        });
-        placement.leader = led.max_by_key(|replica| replica.term).map_or(0, |replica| replica.leader);
+/// Returns the replicas that serve requests, with the IDs of their nodes and shards.
+fn serving(statuses: &[Result<GetStatusReply>]) -> impl Iterator<Item = (u64, u64, &ReplicaStatus)> {
+    statuses.iter().flatten().flat_map(|status| {
+        let replicas = status.replicas.iter().filter(|replica| replica.serving);
+        replicas.filter_map(|replica| Some((status.node.as_ref()?.id, replica.shard.as_ref()?.id, replica)))
+    })
+}
+
+/// Replaces the leaders in the map, which one node remembers, with those that serving replicas follow now.
+pub(super) fn confirm_leaders(map: &mut GetMapReply, statuses: &[Result<GetStatusReply>]) {
+    let mut newest: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
+    for (_, shard, replica) in serving(statuses) {
+        let known = newest.entry(shard).or_default();
+        *known = (replica.term, replica.leader).max(*known);
+    }
+    for placement in &mut map.shards {
+        let known = placement.shard.as_ref().and_then(|shard| newest.get(&shard.id));
+        placement.leader = known.map_or(0, |(_, leader)| *leader);
     }
 }
 
@@ -187,8 +198,7 @@ fn text(map: &GetMapReply, statuses: &[Result<GetStatusReply>]) -> String {
         let leads = map.shards.iter().filter(|placement| placement.leader == node.id).count();
         let (state, uptime, bytes) = match status {
             Ok(status) => {
-                let reasons = not_ready_reasons(status);
-                let state = if reasons.is_empty() { status.state.clone() } else { reasons.join("; ") };
+                let state = status.state.clone();
                 let uptime = std::time::Duration::from_secs(status.uptime_s);
                 (state, humantime::format_duration(uptime).to_string(), output::mebibytes(status.store_bytes))
             }

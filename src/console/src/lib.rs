@@ -52,7 +52,8 @@ pub use clock::now_unix_ms;
 pub use endpoints::endpoint_rules;
 pub use lag::{LagHistory, LagSource};
 pub use node::{
-    ConsoleCaller, ConsoleNode, ConsoleRefusal, ConsoleRule, NodeSample, ReplicaSample, SampleRequest,
+    ConsoleCaller, ConsoleNode, ConsoleRefusal, ConsoleRule, NodeSample, ProblemSample, ReplicaSample,
+    SampleRequest,
 };
 pub use service::Console;
 pub use traffic::{TrafficClass, TrafficRecorder};

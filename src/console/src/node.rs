@@ -13,6 +13,7 @@ use crate::lag::{LagPoint, LagSource};
 use crate::traffic::TrafficInterval;
 use kvorum_client::Client;
 use kvorum_core::access::{GrantScope, Permissions};
+use kvorum_core::health::{Impact, Problem};
 use kvorum_rpc::v1;
 use kvorum_tls::RemotePeer;
 use kvorum_types::{ClusterId, Error, NodeId, NodeRecord, Result};
@@ -58,8 +59,8 @@ pub enum SampleRequest {
 /// The measurements of one node. Nodes exchange this type, so its encoding must not change.
 #[derive(Clone, Default, Serialize, Deserialize, Debug)]
 pub struct NodeSample {
-    /// Whether all replicas of the node know their leaders.
-    pub is_ready: bool,
+    /// Why the node is not healthy.
+    pub problems: Vec<ProblemSample>,
     /// The time since the node joined its cluster or was restarted.
     pub uptime_s: u64,
     /// The reply to [`SampleRequest::Traffic`].
@@ -68,6 +69,22 @@ pub struct NodeSample {
     pub lag: BTreeMap<LagSource, Vec<LagPoint>>,
     /// The reply to [`SampleRequest::Replicas`], by the ID of the shard.
     pub replicas: BTreeMap<u64, ReplicaSample>,
+}
+
+/// A [`Problem`] in a form that older releases can show, even if they don't know its kind.
+#[derive(Clone, Serialize, Deserialize, Debug)]
+pub struct ProblemSample {
+    pub(crate) kind: String,
+    pub(crate) is_warning: bool,
+    pub(crate) message: String,
+    pub(crate) runbook: String,
+}
+
+impl From<Problem> for ProblemSample {
+    fn from(Problem { kind, message, .. }: Problem) -> Self {
+        let is_warning = kind.impact() == Impact::Warning;
+        Self { kind: kind.name().to_owned(), is_warning, message, runbook: kind.runbook().to_owned() }
+    }
 }
 
 /// The progress of a replica.

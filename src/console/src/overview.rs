@@ -51,7 +51,7 @@ fn node_json(
         (Err(_), _) => "unknown",
         (Ok(_), Some(v1::NodeState::Draining)) => "draining",
         (Ok(_), Some(v1::NodeState::Decommissioning | v1::NodeState::Lost)) => "decommissioning",
-        (Ok(sample), _) if sample.is_ready => "serving",
+        (Ok(sample), _) if sample.problems.iter().all(|problem| problem.is_warning) => "serving",
         (Ok(_), _) => "not ready",
     };
     let sample = reply.as_ref().ok();

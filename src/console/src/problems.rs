@@ -14,17 +14,16 @@ use crate::sagas::NewestSagas;
 use crate::text::non_empty;
 use crate::traffic::TrafficClass;
 use kvorum_core::access::{AccessLevel, GrantScope};
+use kvorum_core::health::ProblemKind;
 use kvorum_rpc::v1;
 use kvorum_types::Result;
 
-const FULL_DISK_PERCENT: u64 = 85;
 const MAX_CONSUMER_LAG_MS: u64 = 30 * 60 * 1000;
 const MAX_INDEX_LAG_MS: u64 = 5 * 60 * 1000;
 const MAX_PAUSED_SAGAS: usize = 100;
 
 const HEALTH_CHECKS: &str = "docs/guides/monitoring.md#health-checks";
 const REPLACE_NODE: &str = "docs/guides/operations.md#replace-a-node";
-const CAPACITY: &str = "docs/guides/operations.md#capacity";
 const SHARDS: &str = "docs/guides/operations.md#shards";
 const CONSUMERS: &str = "docs/guides/retention.md#consumers";
 const OVERLOAD: &str = "docs/guides/access.md#quotas-and-overload";
@@ -39,14 +38,20 @@ pub struct ConsoleProblem {
     topic: &'static str,
     message: String,
     command: String,
-    document: &'static str,
+    document: String,
 }
 
-fn warning(topic: &'static str, message: String, command: &str, document: &'static str) -> ConsoleProblem {
-    ConsoleProblem { severity: "warning", topic, message, command: format!("kvorum {command}"), document }
+fn warning(topic: &'static str, message: String, command: &str, document: &str) -> ConsoleProblem {
+    ConsoleProblem {
+        severity: "warning",
+        topic,
+        message,
+        command: format!("kvorum {command}"),
+        document: document.to_owned(),
+    }
 }
 
-fn critical(topic: &'static str, message: String, command: &str, document: &'static str) -> ConsoleProblem {
+fn critical(topic: &'static str, message: String, command: &str, document: &str) -> ConsoleProblem {
     ConsoleProblem { severity: "critical", ..warning(topic, message, command, document) }
 }
 
@@ -58,7 +63,6 @@ pub fn of_cluster(sample: &ClusterSample, cached: &CachedSurvey) -> Vec<ConsoleP
         problems.push(critical("shards", message, "status", HEALTH_CHECKS));
     }
     if let Some(survey) = &cached.survey {
-        problems.extend(survey.placement.nodes.iter().filter_map(of_disk));
         problems.extend(of_shards(survey, &sample.unreachable().map(|node| node.id.0).collect()));
     }
     problems.sort_by_key(|problem| problem.severity != "critical");
@@ -74,9 +78,19 @@ fn of_nodes(sample: &ClusterSample) -> Vec<ConsoleProblem> {
     }
     for (node, reply) in sample.nodes.iter().filter_map(|(node, reply)| Some((node.id, reply.as_ref().ok()?)))
     {
-        if !reply.is_ready {
-            let message = format!("Node {node} is not ready: some of its replicas have no leader.");
-            problems.push(warning("nodes", message, "status", HEALTH_CHECKS));
+        // Unreachable nodes are already listed.
+        for problem in reply.problems.iter().filter(|problem| problem.kind != ProblemKind::NodeDown.name()) {
+            let document = format!("docs/runbooks/{}.md", problem.runbook);
+            problems.push(if problem.is_warning {
+                warning("nodes", format!("Node {node}: {}.", problem.message), "doctor", &document)
+            } else {
+                critical(
+                    "nodes",
+                    format!("Node {node} is not ready: {}.", problem.message),
+                    "doctor",
+                    &document,
+                )
+            });
         }
         let mut recent =
             reply.traffic.iter().filter(|interval| interval.start_unix_ms + 10_000 >= sample.unix_ms);
@@ -87,13 +101,6 @@ fn of_nodes(sample: &ClusterSample) -> Vec<ConsoleProblem> {
         }
     }
     problems
-}
-
-fn of_disk(placed: &v1::PlacedNode) -> Option<ConsoleProblem> {
-    let percent = placed.store_bytes.saturating_mul(100).checked_div(placed.capacity_bytes?)?;
-    let message =
-        format!("The disk of node {} is {percent}% full. Add space or nodes.", placed.node.as_ref()?.id);
-    (percent >= FULL_DISK_PERCENT).then(|| warning("nodes", message, "cluster nodes", CAPACITY))
 }
 
 fn of_shards(survey: &ShardSurvey, unreachable: &BTreeSet<u64>) -> Vec<ConsoleProblem> {
@@ -264,17 +271,9 @@ mod tests {
 
     #[test]
     fn the_documents_have_the_linked_sections() {
-        for link in [
-            HEALTH_CHECKS,
-            REPLACE_NODE,
-            CAPACITY,
-            SHARDS,
-            CONSUMERS,
-            OVERLOAD,
-            BAD_ROWS,
-            INDEX_LAG,
-            SAGA_OPERATIONS,
-        ] {
+        for link in
+            [HEALTH_CHECKS, REPLACE_NODE, SHARDS, CONSUMERS, OVERLOAD, BAD_ROWS, INDEX_LAG, SAGA_OPERATIONS]
+        {
             let (file, anchor) = link.split_once('#').unwrap();
             let text =
                 std::fs::read_to_string(format!("{}/../../{file}", env!("CARGO_MANIFEST_DIR"))).unwrap();

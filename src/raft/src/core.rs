@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::absorbed::AbsorbedReplicas;
 use super::byte_semaphore::ByteSemaphore;
 use super::group::ReadPoint;
+use super::health::PulseTable;
 use super::hibernation::Hibernation;
 use super::keys::RecordKind;
 use super::leadership::leading_token;
@@ -33,7 +34,7 @@ use super::state_machine::{ReplicaData, ReplicaStateMachine};
 use super::suspend_detector::SuspendDetector;
 use super::transport::Transport;
 use super::vote_guard::VoteGuard;
-use super::{Timing, TypeConfig};
+use super::{LogId, Timing, TypeConfig};
 use crate::task;
 use kvorum_storage::engine::{Durability, SharedEngine, WriteBatch};
 use kvorum_types::bugs::{self, Bug};
@@ -54,6 +55,7 @@ pub(super) struct Env {
     pub timing: Timing,
     pub suspend_detector: SuspendDetector,
     pub hibernation: Hibernation,
+    pub pulses: PulseTable,
     /// The shards that were split off, and whose groups have not been started yet.
     pub new_shards: Arc<NewShards>,
     pub absorbed: Arc<AbsorbedReplicas>,
@@ -100,6 +102,8 @@ pub(super) struct RaftCore {
     /// See [`ReplicaRecord::is_first_on_node`](super::records::ReplicaRecord::is_first_on_node).
     is_first_on_node: bool,
     pub vote_guard: VoteGuard,
+    /// The last entry that the log showed as committed when the core was started.
+    pub committed_at_start: Option<LogId>,
     /// The number of leadership transfers in progress. The lease is trusted only if this is 0, because a
     /// transfer releases the followers from their promise not to vote. If the core stops during a transfer,
     /// the number stays above 0.
@@ -178,6 +182,7 @@ impl RaftCore {
                 log,
                 is_first_on_node,
                 vote_guard,
+                committed_at_start: env.writer.segments().committed(shard),
                 active_transfers: AtomicUsize::new(0),
                 sends_heartbeats: AtomicBool::new(true),
                 ticks: AtomicBool::new(tick),

@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::core::{Env, RaftCore};
+use super::health::GroupProgress;
 use super::hibernation::GroupActivity;
 use super::state_machine::{ApplyProgress, ReplicaData};
 use super::supervision;
@@ -56,7 +57,8 @@ pub struct Group {
     fault: Mutex<String>,
     restarts: AtomicU64,
     activity: GroupActivity,
-    /// Cancelled when the node shuts down, or when this replica is removed.
+    pub(super) progress: GroupProgress,
+    /// Cancelled when the node shuts down or is quarantined, or when this replica is removed.
     closing: CancellationToken,
     /// Cancelled when the replica has stopped for good.
     ended: CancellationToken,
@@ -67,7 +69,7 @@ impl Group {
     /// doesn't campaign before `delay` has passed, unless it receives a message from its group earlier.
     pub(super) async fn start(env: Arc<Env>, shard: ShardId, delay: Duration) -> Result<Arc<Self>> {
         let core = Arc::new(RaftCore::start(&env, shard, delay.is_zero()).await?);
-        let closing = env.closing.child_token();
+        let closing = env.witness().damage.replicas_closing.child_token();
         let group = Arc::new(Self {
             shard,
             env,
@@ -76,6 +78,7 @@ impl Group {
             fault: Mutex::new(String::new()),
             restarts: AtomicU64::new(0),
             activity: GroupActivity::new(),
+            progress: GroupProgress::default(),
             closing,
             ended: CancellationToken::new(),
         });
@@ -455,6 +458,11 @@ impl Group {
             if !self.env.transport.is_connected(to) {
                 return Err(Error::unavailable(format!(
                     "node {to} is not connected and can't take over leadership"
+                )));
+            }
+            if self.env.is_damaged(to) {
+                return Err(Error::unavailable(format!(
+                    "node {to} has damaged data and can't take over leadership"
                 )));
             }
             if self.lag_of(to).is_none_or(|entries| entries > TRANSFER_LAG_ENTRIES) {

@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 use super::core::Env;
+use super::health::{self, DamageState, LogWitness, PulseTable};
 use super::hibernation::{self, Hibernation};
 use super::inbound::{GroupRegistry, RaftService};
 use super::log_purge::purge_logs;
@@ -51,8 +52,8 @@ pub type CallHandler = Arc<dyn Fn(NodeId, u32, Bytes) -> BoxFuture<'static, Resu
 /// All Raft groups of a node, and the connections to other nodes. Call [`shutdown`](Self::shutdown) to stop
 /// the host.
 pub struct Host {
-    env: Arc<Env>,
-    registry: Arc<GroupRegistry>,
+    pub(super) env: Arc<Env>,
+    pub(super) registry: Arc<GroupRegistry>,
     inbound: Arc<RaftService>,
     /// Serializes the creation of groups, so that none is started twice.
     create_lock: tokio::sync::Mutex<()>,
@@ -72,21 +73,24 @@ impl Host {
             let HostConfig { engine, log, cluster, node, peers, timing, version, connector } = config;
             timing.raft_config(true, true)?;
             let node_id = node.id;
+            let closing = CancellationToken::new();
             let opening = {
-                let engine = Arc::clone(&engine);
+                let (engine, node, damage) = (Arc::clone(&engine), node.clone(), DamageState::new(&closing));
                 task::spawn_blocking(move || {
                     bootstrap::recover(engine.as_ref())?;
                     let segments = Arc::new(SegmentLog::open(log)?);
                     bootstrap::forget_removed(engine.as_ref(), &segments)?;
+                    let witness =
+                        LogWitness::open(Arc::clone(&engine), Arc::clone(&segments), cluster, &node, damage)?;
                     let peers = PeerBook::open(engine, node_id, &peers)?;
-                    Ok::<_, Error>((peers, LogWriter::start(segments)?))
+                    Ok::<_, Error>((peers, Arc::new(witness), LogWriter::start(segments)?))
                 })
             };
-            let (peers, writer) = opening.await.map_err(|error| {
+            let (peers, witness, writer) = opening.await.map_err(|error| {
                 Error::unavailable(format!("opening the store was interrupted: {error}"))
             })??;
             let election_max_ms = timing.election_max.as_millis() as u64;
-            let identity = LocalIdentity { cluster, node, election_max_ms, version };
+            let identity = LocalIdentity { cluster, node, election_max_ms, witness, version };
             let transport = Arc::new(Transport::new(identity, Arc::new(peers), timing.clone(), connector));
             for peer in transport.peers().all() {
                 // `link` connects in the background. A peer that accepts the connection learns this node's
@@ -94,7 +98,6 @@ impl Host {
                 transport.link(peer.id);
             }
             let snapshot_sender = Arc::new(SnapshotSender::new(Arc::clone(&transport), &timing));
-            let closing = CancellationToken::new();
             let suspend_detector = SuspendDetector::new(
                 timing.clock_tolerance(),
                 tokio::time::Instant::now(),
@@ -111,6 +114,7 @@ impl Host {
                 timing,
                 suspend_detector,
                 hibernation: Hibernation::default(),
+                pulses: PulseTable::default(),
                 new_shards: Arc::default(),
                 absorbed: Arc::default(),
                 row_write_lock: Arc::default(),
@@ -121,6 +125,7 @@ impl Host {
             let registry = Arc::new(GroupRegistry::new(node_id));
             task::spawn(purge_logs(Arc::clone(&registry), Arc::clone(&env)));
             task::spawn(hibernation::run(Arc::clone(&registry), Arc::clone(&env)));
+            task::spawn(health::run(Arc::clone(&registry), Arc::clone(&env)));
             task::spawn(delete_removed_replicas(Arc::clone(&env)));
             let inbound = RaftService { registry: Arc::clone(&registry), env: Arc::clone(&env) };
             Ok(Arc::new(Self {
@@ -401,12 +406,6 @@ impl Host {
         self.all_groups().into_iter().filter(|group| group.has_data()).collect()
     }
 
-    /// Whether every replica of this node knows the leader of its shard. New replicas without data are
-    /// ignored.
-    pub fn all_have_leaders(&self) -> bool {
-        !self.active_groups().iter().any(|group| group.lacks_leader())
-    }
-
     /// Like [`groups`](Self::groups), but returns only active replicas; see [`ReplicaScan`](super::ReplicaScan).
     pub fn active_groups(&self) -> Vec<Arc<Group>> {
         let active = hibernation::active_groups(&self.registry, &self.env);
@@ -594,6 +593,7 @@ impl Host {
         let env = Arc::clone(&self.env);
         let flushing = task::spawn_blocking(move || {
             env.writer.stop();
+            env.save_marks();
             env.engine.flush()
         });
         flushing.await.map_err(|error| Error::unavailable(format!("flushing was interrupted: {error}")))?

@@ -14,9 +14,9 @@ use parking_lot::{Mutex, RwLock};
 use serde::de::DeserializeOwned;
 
 use super::core::{Env, RaftCore};
-use super::hibernation;
 use super::transport::{AppendRequests, FrameHandler, FrameKind, HandlerError};
 use super::{CallHandler, Group, TypeConfig};
+use super::{health, hibernation};
 use kvorum_types::codec;
 use kvorum_types::{Error, NodeId, Result, ShardId};
 
@@ -140,7 +140,15 @@ impl GroupRegistry {
             FrameKind::Append => {
                 let request: AppendEntriesRequest<TypeConfig> = request(&body, "an append request")?;
                 let group = self.find(group)?;
+                group.check_append(&request).map_err(HandlerError::Refused)?;
+                // A heartbeat names the last entry that this node has acknowledged. A new replica without data may
+                // still receive one that was meant for its predecessor.
+                let acknowledged = request.prev_log_id.filter(|_| group.has_data());
                 let answer = group.core().raft.append_entries(request).await.map_err(stopped)?;
+                if let (AppendEntriesResponse::Conflict, Some(acknowledged)) = (&answer, acknowledged) {
+                    group.report_missing_entry(acknowledged);
+                }
+                group.env().check_quarantine().map_err(HandlerError::Refused)?;
                 if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
                     group.receive_from_leader();
                 }
@@ -165,6 +173,7 @@ impl GroupRegistry {
             }
             FrameKind::Call
             | FrameKind::Hibernation
+            | FrameKind::Pulse
             | FrameKind::Reply
             | FrameKind::AppendOpen
             | FrameKind::AppendItem
@@ -201,6 +210,12 @@ impl FrameHandler for RaftService {
         body: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, HandlerError>> {
         let registry = Arc::clone(&self.registry);
+        if kind == FrameKind::Pulse {
+            return Box::pin(futures::future::ready(Ok(health::answer(&registry, &self.env))));
+        }
+        if let Err(error) = self.env.check_quarantine() {
+            return Box::pin(futures::future::ready(Err(HandlerError::Refused(error))));
+        }
         if kind == FrameKind::Hibernation {
             if !registry.is_complete() {
                 let starting = Error::unavailable("the node is starting");
@@ -232,20 +247,22 @@ impl FrameHandler for RaftService {
             Ok(group) => group,
             Err(failure) => return futures::stream::once(futures::future::ready(Err(failure))).boxed(),
         };
-        // The error of the first request that can't be decoded. The input ends at this request. The responses
-        // to all earlier requests are sent before the error.
-        let malformed = Arc::new(Mutex::new(None));
-        let decoded =
-            futures::stream::unfold((requests, Arc::clone(&malformed)), |(mut requests, slot)| async {
-                let body = requests.next().await?;
-                match codec::decode::<AppendEntriesRequest<TypeConfig>>(&body, "an append request") {
-                    Ok(request) => Some((request, (requests, slot))),
-                    Err(error) => {
-                        *slot.lock() = Some(error);
-                        None
-                    }
-                }
+        // The error of the first request that can't be decoded or is refused. The input ends at this request. The
+        // responses to all earlier requests are sent before the error.
+        let failure = Arc::new(Mutex::new(None));
+        let input = (requests, Arc::clone(&group), Arc::clone(&failure));
+        let decoded = futures::stream::unfold(input, |(mut requests, group, failure)| async {
+            let checked = request(&requests.next().await?, "an append request").and_then(|request| {
+                group.check_append(&request).map(|()| request).map_err(HandlerError::Refused)
             });
+            match checked {
+                Ok(request) => Some((request, (requests, group, failure))),
+                Err(error) => {
+                    *failure.lock() = Some(error);
+                    None
+                }
+            }
+        });
         let answers = group.core().raft.stream_append(decoded).map(move |answer| {
             if matches!(answer, Ok(Ok(_))) {
                 group.receive_from_leader();
@@ -255,9 +272,8 @@ impl FrameHandler for RaftService {
                 Err(fatal) => Err(stopped(fatal)),
             }
         });
-        let end = futures::stream::once(async move { malformed.lock().take() }).filter_map(|error| {
-            futures::future::ready(error.map(|error| Err(HandlerError::Malformed(error))))
-        });
+        let end = futures::stream::once(async move { failure.lock().take() })
+            .filter_map(|error| futures::future::ready(error.map(Err)));
         answers.chain(end).boxed()
     }
 }

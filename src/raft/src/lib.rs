@@ -38,6 +38,7 @@
 //! - [`task`]: starts tasks in a way that compiles quickly.
 //! - `write_timer`: measures the CPU time for evaluating commands and applying the log.
 //! - `hibernation`: stops the timers of groups that are not used.
+//! - `health`: measures whether the replicas can serve requests, and detects lost or damaged data.
 //! - `suspend_detector`: detects that the machine was suspended.
 //! - `log_purge`: limits the size of the logs.
 //! - `membership`: adds and removes members of a group.
@@ -56,6 +57,7 @@ mod byte_semaphore;
 mod core;
 mod entry;
 mod group;
+mod health;
 mod hibernation;
 mod host;
 mod inbound;
@@ -98,6 +100,7 @@ pub use aligned_timer::AlignedTimer;
 pub use bootstrap::{create_empty_replica, create_group, create_groups, exists, list_groups, recover};
 pub use entry::{LeaderId, LogEntry, LogId};
 pub use group::{Group, ReadPoint};
+pub use health::{DamageKind, HostHealth, NodeDamage, ReplicaOutage, stored_damage};
 pub use hibernation::{ELECTION_INTERVAL, ReplicaScan};
 pub use host::{CallHandler, Host, HostConfig};
 pub use key_subscribers::KeyChange;

@@ -19,6 +19,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
 
 use openraft::storage::IOFlushed;
 use parking_lot::Mutex;
@@ -61,6 +62,8 @@ pub struct LogWriterStats {
     pub bytes: AtomicU64,
     /// The number of records that were written with a sync.
     pub syncs: AtomicU64,
+    /// When the write in progress began.
+    writing_since: Mutex<Option<Instant>>,
 }
 
 /// The log writer of a node, shared by the log stores of all groups.
@@ -102,6 +105,15 @@ impl LogWriter {
 
     pub fn stats(&self) -> &LogWriterStats {
         &self.stats
+    }
+
+    /// How long the write in progress has taken so far, or `None` if the writer is idle.
+    pub(super) fn current_write_time(&self) -> Option<Duration> {
+        self.stats.writing_since.lock().map(|since| since.elapsed())
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.failure.borrow().is_some()
     }
 
     /// Waits until a write fails, and returns its error. Never returns if the writer is stopped without a
@@ -252,8 +264,10 @@ impl WriterThread {
             sync |= item.sync;
             done.push(item.done);
         }
+        *self.stats.writing_since.lock() = Some(Instant::now());
         // After a failure, the log rejects all further writes with the same error.
         let result = self.write_record(&changes, sync);
+        *self.stats.writing_since.lock() = None;
         if let Err(error) = &result {
             report(&self.failure, error);
         }

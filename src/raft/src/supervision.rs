@@ -17,6 +17,9 @@ const RESTART_MAX: Duration = Duration::from_secs(60);
 /// If a core ran for at least this long before it stopped, the delays before restarts begin at the minimum
 /// again.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
+/// The shortest time between two calls of [`Group::note_commit`] that write. A leader's metrics change with each
+/// heartbeat, so the last commit is noted by then.
+const COMMIT_NOTE_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) async fn supervise(group: Arc<Group>) {
     let env = Arc::clone(group.env());
@@ -45,9 +48,16 @@ pub(super) async fn supervise(group: Arc<Group>) {
             break;
         }
     }
-    group.publish(Leadership::Stopped {
-        fault: "the node is shutting down, or the replica was removed".to_string(),
-    });
+    let fault = match env.check_quarantine() {
+        Ok(()) => "the node is shutting down, or the replica was removed".to_string(),
+        Err(quarantine) => {
+            group.replica().close();
+            // Otherwise, this node would keep sending heartbeats for the group.
+            group.wake();
+            quarantine.message
+        }
+    };
+    group.publish(Leadership::Stopped { fault });
     group.core().stop(&env.writer).await;
 }
 
@@ -78,10 +88,14 @@ async fn restart(group: &Arc<Group>, pause: &mut Duration) -> bool {
 /// Publishes the leadership until the core stops, and returns why it stopped.
 async fn watch_core(group: &Group, core: &RaftCore) -> String {
     let mut metrics = core.metrics.clone();
+    let mut next_note = Instant::now();
     loop {
         let leadership = Leadership::of(&metrics.borrow_and_update());
         if let Leadership::Stopped { fault } = leadership {
             return fault;
+        }
+        if leadership.token().is_some() && Instant::now() >= next_note && group.note_commit() {
+            next_note = Instant::now() + COMMIT_NOTE_INTERVAL;
         }
         group.publish(leadership);
         if metrics.changed().await.is_err() {

@@ -94,6 +94,11 @@ impl Timing {
         self.election_max.mul_f64(0.8)
     }
 
+    /// Returns how long a node may be silent, or a write may take, before a replica no longer counts as serving.
+    pub fn health_limit(&self) -> Duration {
+        self.election_max * 2
+    }
+
     /// If the wall clock gets ahead of the monotonic clock by more than this, the machine is assumed to have
     /// been suspended and leases are void. This is a quarter of the margin left by
     /// [`read_lease`](Self::read_lease).

@@ -71,6 +71,13 @@ pub struct JoinReply {
     pub peers: ::prost::alloc::vec::Vec<Peer>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetireRequest {
+    #[prost(message, optional, tag = "1")]
+    pub node: ::core::option::Option<Peer>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetireReply {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Hello {
     #[prost(uint32, tag = "1")]
     pub protocol_version: u32,
@@ -101,6 +108,10 @@ pub struct Hello {
     /// The newest cluster version that the sender supports.
     #[prost(uint32, tag = "12")]
     pub max_cluster_version: u32,
+    /// The length of the sender's Raft log, and the length that it has seen of the receiver's log: see
+    /// src/raft/src/health/witness.rs.
+    #[prost(bytes = "bytes", tag = "20")]
+    pub log_marks: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Frames {
@@ -331,6 +342,29 @@ pub mod node_client {
                 .insert(GrpcMethod::new("kvorum.internal.v1.Node", "Join"));
             self.inner.unary(req, path, codec).await
         }
+        /// Marks a node with damaged data as lost, if every shard has a majority without it. The node sends this call
+        /// itself, and then joins the cluster again with an empty data directory. Repeating the call has no effect.
+        pub async fn retire(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RetireRequest>,
+        ) -> std::result::Result<tonic::Response<super::RetireReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kvorum.internal.v1.Node/Retire",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kvorum.internal.v1.Node", "Retire"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Each node keeps one such stream open to every other node. The stream carries the Raft messages of all
         /// groups, and small calls. The first message in each direction contains a `Hello`.
         pub async fn channel(
@@ -413,6 +447,12 @@ pub mod node_server {
             &self,
             request: tonic::Request<super::JoinRequest>,
         ) -> std::result::Result<tonic::Response<super::JoinReply>, tonic::Status>;
+        /// Marks a node with damaged data as lost, if every shard has a majority without it. The node sends this call
+        /// itself, and then joins the cluster again with an empty data directory. Repeating the call has no effect.
+        async fn retire(
+            &self,
+            request: tonic::Request<super::RetireRequest>,
+        ) -> std::result::Result<tonic::Response<super::RetireReply>, tonic::Status>;
         /// Server streaming response type for the Channel method.
         type ChannelStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::Frames, tonic::Status>,
@@ -621,6 +661,49 @@ pub mod node_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = JoinSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kvorum.internal.v1.Node/Retire" => {
+                    #[allow(non_camel_case_types)]
+                    struct RetireSvc<T: Node>(pub Arc<T>);
+                    impl<T: Node> tonic::server::UnaryService<super::RetireRequest>
+                    for RetireSvc<T> {
+                        type Response = super::RetireReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RetireRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Node>::retire(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RetireSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -7153,8 +7153,8 @@ pub struct GetStatusReply {
     pub cluster_id: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     pub node: ::core::option::Option<Node>,
-    /// `waiting` (for `Init` or for a cluster to join), `starting`, `serving`, `stopping`, or `removed` from the
-    /// cluster.
+    /// `waiting` (for `Init` or for a cluster to join), `serving`, `not_ready` (see `problems`), `stopping`, or
+    /// `removed` from the cluster.
     #[prost(string, tag = "3")]
     pub state: ::prost::alloc::string::String,
     /// The number of seconds since the process was started.
@@ -7241,6 +7241,20 @@ pub struct ReplicaStatus {
     /// Whether the replica hibernates: it sends no heartbeats, because no client uses the shard.
     #[prost(bool, tag = "14")]
     pub hibernating: bool,
+    /// Whether the replica votes, is up to date, and is in contact with a leader that a majority follows.
+    #[prost(bool, tag = "15")]
+    pub serving: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetDiagnosticsRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetDiagnosticsReply {
+    /// The metrics in the text format of Prometheus.
+    #[prost(string, tag = "1")]
+    pub metrics: ::prost::alloc::string::String,
+    /// Up to 1000 of the newest log events, one per line. Fields that could contain keys or values are left out.
+    #[prost(string, tag = "2")]
+    pub log: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChecksumRequest {
@@ -7368,6 +7382,9 @@ pub struct PlacedNode {
     /// The newest cluster version that the node supports. Unset if the node does not reply.
     #[prost(uint32, optional, tag = "8")]
     pub max_cluster_version: ::core::option::Option<u32>,
+    /// Why a shard would become unavailable if the node stopped now. Empty if none would.
+    #[prost(string, tag = "9")]
+    pub stop_obstacle: ::prost::alloc::string::String,
 }
 /// In a request, the settings whose fields are unset don't change.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7675,6 +7692,31 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("kvorum.v1.Cluster", "GetStatus"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the metrics and the recent log of this node, without keys or values, for a bug report.
+        pub async fn get_diagnostics(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetDiagnosticsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetDiagnosticsReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kvorum.v1.Cluster/GetDiagnostics",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kvorum.v1.Cluster", "GetDiagnostics"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Computes a checksum over the rows of each replica on this node, to compare replicas.
         pub async fn checksum(
             &mut self,
@@ -7809,6 +7851,14 @@ pub mod cluster_server {
             &self,
             request: tonic::Request<super::GetStatusRequest>,
         ) -> std::result::Result<tonic::Response<super::GetStatusReply>, tonic::Status>;
+        /// Returns the metrics and the recent log of this node, without keys or values, for a bug report.
+        async fn get_diagnostics(
+            &self,
+            request: tonic::Request<super::GetDiagnosticsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetDiagnosticsReply>,
+            tonic::Status,
+        >;
         /// Computes a checksum over the rows of each replica on this node, to compare replicas.
         async fn checksum(
             &self,
@@ -8039,6 +8089,51 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetStatusSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kvorum.v1.Cluster/GetDiagnostics" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetDiagnosticsSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::GetDiagnosticsRequest>
+                    for GetDiagnosticsSvc<T> {
+                        type Response = super::GetDiagnosticsReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetDiagnosticsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::get_diagnostics(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetDiagnosticsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -27,8 +27,8 @@ use rocksdb::{
 pub use options::RocksOptions;
 
 use kvorum_storage::engine::{
-    BatchEntry, Durability, Engine, EngineStats, Family, GcPause, GcPolicy, GcState, KeyValue, RowIter,
-    StagedName, Staging, View, WriteBatch,
+    BatchEntry, CorruptionHandler, Durability, Engine, EngineStats, Family, GcPause, GcPolicy, GcState,
+    KeyValue, RowIter, StagedName, Staging, View, WriteBatch,
 };
 use kvorum_types::{Direction, Error, ErrorKind, KeyRange, Result};
 
@@ -46,6 +46,7 @@ pub struct RocksEngine {
     /// The error of the first write or sync that failed. After a failure, the state of the disk is unknown,
     /// and all writes are rejected.
     failed: OnceLock<Error>,
+    on_corruption: OnceLock<CorruptionHandler>,
     /// Held during a flush. Syncs that wait for it together then need only one more flush.
     flushing: Mutex<()>,
     /// Dropped when the database is closed; see [`open_marker`](Self::open_marker). This must be the last
@@ -87,6 +88,7 @@ impl RocksEngine {
             next_staging,
             syncs: AtomicU64::new(0),
             failed: OnceLock::new(),
+            on_corruption: OnceLock::new(),
             flushing: Mutex::new(()),
             open: Arc::new(()),
         })
@@ -102,6 +104,14 @@ impl RocksEngine {
         self.db
             .cf_handle(family.name())
             .ok_or_else(|| Error::corrupt(format!("the database has no column family {:?}", family.name())))
+    }
+
+    fn read_error(&self, error: &rocksdb::Error) -> Error {
+        let error = engine_error("read", error);
+        match self.on_corruption.get() {
+            Some(handler) if error.kind == ErrorKind::Corrupt => handler(error),
+            _ => error,
+        }
     }
 
     /// Runs an operation that changes the database. After a failure, all further calls return the same error.
@@ -186,8 +196,7 @@ impl Engine for RocksEngine {
     }
 
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
-        let value =
-            self.db.get_cf(self.family(family)?, key).map_err(|error| engine_error("read", &error))?;
+        let value = self.db.get_cf(self.family(family)?, key).map_err(|error| self.read_error(&error))?;
         Ok(value.map(Bytes::from))
     }
 
@@ -230,6 +239,10 @@ impl Engine for RocksEngine {
 
     fn set_gc_policy(&self, policy: Arc<dyn GcPolicy>) {
         self.gc.set(policy);
+    }
+
+    fn on_corruption(&self, handler: CorruptionHandler) {
+        self.on_corruption.get_or_init(|| handler);
     }
 
     fn pause_gc(&self) -> GcPause {
@@ -294,7 +307,7 @@ impl View for RocksView<'_> {
         let value = self
             .snapshot
             .get_cf(self.engine.family(family)?, key)
-            .map_err(|error| engine_error("read", &error))?;
+            .map_err(|error| self.engine.read_error(&error))?;
         Ok(value.map(Bytes::from))
     }
 
@@ -316,11 +329,12 @@ impl View for RocksView<'_> {
             Direction::Forward => rows.seek_to_first(),
             Direction::Reverse => rows.seek_to_last(),
         }
-        Box::new(RocksRows { rows, direction, ended: false })
+        Box::new(RocksRows { engine: self.engine, rows, direction, ended: false })
     }
 }
 
 struct RocksRows<'a> {
+    engine: &'a RocksEngine,
     rows: DBRawIteratorWithThreadMode<'a, DB>,
     direction: Direction,
     ended: bool,
@@ -343,7 +357,7 @@ impl Iterator for RocksRows<'_> {
         }
         // The iterator is at the end, or an error has occurred.
         self.ended = true;
-        self.rows.status().err().map(|error| Err(engine_error("scan", &error)))
+        self.rows.status().err().map(|error| Err(self.engine.read_error(&error)))
     }
 }
 

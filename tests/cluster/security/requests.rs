@@ -206,6 +206,7 @@ fn cluster_calls() -> Vec<Call> {
         call("Cluster/Init", "admin cluster", ()).fails_with("already belongs"),
         call("Cluster/GetMap", ANY_GRANT, ()),
         call("Cluster/GetStatus", "read cluster", ()),
+        call("Cluster/GetDiagnostics", "read cluster", ()),
         call("Cluster/GetPlacement", "read cluster", ()),
         call("Cluster/Checksum", "write cluster", ()),
         call(
@@ -234,6 +235,7 @@ fn cluster_calls() -> Vec<Call> {
         call("Node/Probe", NODES_ONLY, ()),
         call("Node/Adopt", NODES_ONLY, ()).fails_with("hexadecimal"),
         call("Node/Join", NODES_ONLY, ()).fails_with("has no node"),
+        call("Node/Retire", NODES_ONLY, ()).fails_with("has no node"),
         call("Node/Channel", NODES_ONLY, internal::Frames::default()).fails_with("Hello"),
         call("Node/Snapshot", NODES_ONLY, internal::SnapshotChunk::default()).fails_with("snapshot"),
     ]

@@ -85,6 +85,13 @@ impl Cluster for FakeNode {
         Ok(Response::new(reply))
     }
 
+    async fn get_diagnostics(
+        &self,
+        _: Request<v1::GetDiagnosticsRequest>,
+    ) -> Result<Response<v1::GetDiagnosticsReply>, Status> {
+        only_sessions()
+    }
+
     async fn checksum(&self, _: Request<v1::ChecksumRequest>) -> Result<Response<v1::ChecksumReply>, Status> {
         only_sessions()
     }

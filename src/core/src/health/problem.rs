@@ -22,6 +22,7 @@ macro_rules! problem_kinds {
         }
 
         impl ProblemKind {
+            /// All kinds.
             pub const ALL: &[Self] = &[$(Self::$kind),+];
 
             /// The name in replies and metrics, such as `no_quorum`.
@@ -29,6 +30,7 @@ macro_rules! problem_kinds {
                 match self { $(Self::$kind => $name,)+ }
             }
 
+            /// What a problem of this kind means for its node.
             pub fn impact(self) -> Impact {
                 match self { $(Self::$kind => Impact::$impact,)+ }
             }
@@ -84,6 +86,7 @@ impl ProblemKind {
         Self::ALL.iter().copied().find(|kind| kind.name() == name)
     }
 
+    /// The address of the runbook on the web.
     pub fn runbook_url(self) -> String {
         format!("https://github.com/kvorum/kvorum/blob/main/docs/runbooks/{}.md", self.runbook())
     }
@@ -92,6 +95,7 @@ impl ProblemKind {
 /// A reason why a node is not healthy. Its texts never contain keys or values.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Problem {
+    /// Determines the impact and the runbook.
     pub kind: ProblemKind,
     /// The affected shard, or `None` if the whole node is affected.
     pub shard: Option<ShardId>,
@@ -102,10 +106,12 @@ pub struct Problem {
 }
 
 impl Problem {
+    /// Creates a problem of a whole node.
     pub fn new(kind: ProblemKind, message: impl Into<String>, fix: impl Into<String>) -> Self {
         Self { kind, shard: None, message: message.into(), fix: fix.into() }
     }
 
+    /// Limits the problem to one shard.
     #[must_use]
     pub fn of_shard(self, shard: ShardId) -> Self {
         Self { shard: Some(shard), ..self }

@@ -32,6 +32,7 @@ mod picture;
 mod planner;
 mod policy;
 mod replicas;
+mod stop;
 
 #[cfg(test)]
 mod tests;
@@ -42,3 +43,4 @@ pub use disk::check_space;
 pub use picture::{ClusterPicture, FailedChange, OperatorState, PlacementNode, PlacementShard};
 pub use planner::{MAX_BUSY_PERCENT, MAX_READS_PER_S, MAX_SPLITS, MAX_TRANSFERS, plan, plan_rebalance};
 pub use policy::{MAX_REPLICAS, PlacementPolicy};
+pub use stop::stop_obstacle;

@@ -21,6 +21,11 @@ impl Group {
         self.activity().is_hibernating()
     }
 
+    /// Whether the replica hibernates, and receives the heartbeats for hibernating groups from `leader`.
+    pub(crate) fn hibernates_under(&self, leader: NodeId) -> bool {
+        self.env().hibernation.role(self.id()) == Some(HibernatingRole::Follower { leader })
+    }
+
     /// Whether the replica was used recently. For a leader, this includes reads that its followers serve.
     pub fn is_in_use(&self) -> bool {
         self.activity().idle_time() < self.hibernate_after() / 2

@@ -64,7 +64,7 @@ pub fn remove_inactive(registry: &GroupRegistry, env: &Env) {
 
 impl Group {
     /// Includes this replica in the next scans. Call this after the change that has made it active.
-    pub(crate) fn mark_active(&self) {
+    pub fn mark_active(&self) {
         self.env().hibernation.table().set_active(self.id());
     }
 
@@ -73,6 +73,7 @@ impl Group {
             || table.role(self.id()).is_none()
             || self.is_in_use()
             || self.lacks_leader()
+            || self.replica().has_diverged()
             || self.state().frozen.is_some()
     }
 }

@@ -31,6 +31,7 @@ pub(super) enum IndexChange {
     Truncate(ShardId, u64),
     Purge(ShardId, LogId),
     Forget(ShardId),
+    Commit(ShardId, LogId),
 }
 
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -38,6 +39,7 @@ pub(super) struct GroupIndex {
     pub vote: Option<Vote>,
     /// The last purged entry.
     pub purged: Option<LogId>,
+    pub committed: Option<LogId>,
     pub entries: BTreeMap<u64, IndexedEntry>,
 }
 
@@ -69,6 +71,7 @@ impl LogIndex {
                 group.purged = Some(upto);
                 self.release(removed.into_values());
             }
+            IndexChange::Commit(group, upto) => self.group(group).committed = Some(upto),
             IndexChange::Forget(group) => {
                 if let Some(removed) = self.groups.remove(&group) {
                     self.release(removed.entries.into_values());
@@ -126,6 +129,7 @@ impl LogIndex {
         for (group, index) in &self.groups {
             changes.extend(index.vote.map(|vote| LogChange::Vote { group: *group, vote }));
             changes.extend(index.purged.map(|upto| LogChange::Purge { group: *group, upto }));
+            changes.extend(index.committed.map(|upto| LogChange::Commit { group: *group, upto }));
         }
         changes
     }

@@ -20,7 +20,7 @@ mod recovery;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
@@ -28,13 +28,13 @@ use xxhash_rust::xxh3::xxh3_64;
 
 pub use files::{DiskSegments, MemorySegments, SegmentDirectory, SegmentFile};
 pub use index::IndexedEntry;
-pub use record::LogChange;
+pub use record::{LogChange, RecordPosition};
 
 use super::entry::{self, LogId, StoredEntry};
 use super::records::Vote;
 use index::{GroupIndex, LogIndex};
 use kvorum_types::{Error, Result, ShardId};
-use record::{HEADER, RecordPosition};
+use record::HEADER;
 
 /// When a segment has reached this size, a new segment is started.
 const SEGMENT_BYTES: u64 = 64 * 1024 * 1024;
@@ -76,6 +76,10 @@ pub struct SegmentLog {
     directory: Arc<dyn SegmentDirectory>,
     segment_bytes: u64,
     tail: Mutex<Tail>,
+    /// The end of the log at the last sync. Unlike `tail`, this is never locked during a write.
+    synced_end: Mutex<RecordPosition>,
+    /// The first error of reading a damaged entry.
+    corruption: OnceLock<Error>,
     index: RwLock<LogIndex>,
     files: RwLock<BTreeMap<u64, Arc<dyn SegmentFile>>>,
     size_bytes: AtomicU64,
@@ -117,7 +121,8 @@ impl SegmentLog {
             Tail { number, file, length, synced: length, cleans: true, failed: None, buffer: Vec::new() };
         let size_bytes = AtomicU64::new(files.values().map(|file| file.length()).sum::<Result<_>>()?);
         let (tail, index, files) = (Mutex::new(tail), RwLock::new(index), RwLock::new(files));
-        Ok(Self { directory, segment_bytes, tail, index, files, size_bytes })
+        let synced_end = Mutex::new(RecordPosition { segment: number, offset: length });
+        Ok(Self { synced_end, corruption: OnceLock::new(), directory, segment_bytes, tail, index, files, size_bytes })
     }
 
     /// Returns the total size of all segments, without waiting for the disk.
@@ -174,6 +179,7 @@ impl SegmentLog {
         if sync {
             tail.file.sync()?;
             tail.synced = tail.length;
+            *self.synced_end.lock() = RecordPosition { segment: tail.number, offset: tail.length };
         }
         let mut index = self.index.write();
         for change in indexed {
@@ -247,12 +253,25 @@ impl SegmentLog {
 
     pub fn summary(&self, group: ShardId) -> LogSummary {
         let index = self.index.read();
-        let Some(GroupIndex { vote, purged, entries }) = index.groups.get(&group) else {
+        let Some(GroupIndex { vote, purged, entries, .. }) = index.groups.get(&group) else {
             return LogSummary::default();
         };
         let first = entries.first_key_value().map(|(_, entry)| *entry);
         let last = entries.last_key_value().map(|(_, entry)| *entry);
         LogSummary { vote: *vote, purged: *purged, first, last }
+    }
+
+    /// The last entry that this node has noted as committed while it led the group.
+    pub fn committed(&self, group: ShardId) -> Option<LogId> {
+        self.index.read().groups.get(&group)?.committed
+    }
+
+    pub(crate) fn synced_end(&self) -> RecordPosition {
+        *self.synced_end.lock()
+    }
+
+    pub(crate) fn corruption(&self) -> Option<&Error> {
+        self.corruption.get()
     }
 
     pub fn entry(&self, group: ShardId, index: u64) -> Option<IndexedEntry> {
@@ -288,7 +307,9 @@ impl SegmentLog {
         let file = file.ok_or_else(|| damaged("the segment is missing"))?;
         let bytes = file.read(location.offset, location.length as usize)?;
         if xxh3_64(&bytes) != location.checksum {
-            return Err(damaged("its checksum is wrong"));
+            let error = damaged("its checksum is wrong");
+            self.corruption.get_or_init(|| error.clone());
+            return Err(error);
         }
         let stored = entry::decode(&bytes)?;
         if stored.entry.log_id != indexed.log_id {

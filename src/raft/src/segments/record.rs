@@ -41,6 +41,8 @@ pub enum LogChange {
     Purge { group: ShardId, upto: LogId },
     /// Removes everything about the group: its entries, vote and purge position.
     Forget { group: ShardId },
+    /// Notes that the entries up to and including `upto` are committed. Later ones may be committed, too.
+    Commit { group: ShardId, upto: LogId },
 }
 
 /// The kinds of changes. These numbers are stored on disk: never change or reuse one.
@@ -49,6 +51,7 @@ const APPEND: u8 = 2;
 const TRUNCATE: u8 = 3;
 const PURGE: u8 = 4;
 const FORGET: u8 = 5;
+const COMMIT: u8 = 6;
 
 impl LogChange {
     const fn kind(&self) -> (u8, ShardId) {
@@ -58,14 +61,21 @@ impl LogChange {
             Self::Truncate { group, .. } => (TRUNCATE, *group),
             Self::Purge { group, .. } => (PURGE, *group),
             Self::Forget { group } => (FORGET, *group),
+            Self::Commit { group, .. } => (COMMIT, *group),
         }
     }
 }
 
-#[derive(Clone, Copy)]
-pub(super) struct RecordPosition {
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize, serde::Deserialize)]
+pub struct RecordPosition {
     pub segment: u64,
     pub offset: u64,
+}
+
+impl std::fmt::Display for RecordPosition {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "byte {} of segment {}", self.offset, self.segment)
+    }
 }
 
 /// Appends an encoded record to `out`. Returns the changes that the caller must then apply to the log's index
@@ -90,7 +100,7 @@ pub(super) fn encode(
             LogChange::Vote { vote, .. } => codec::encode_into(vote, out),
             LogChange::Append { entry, end_position, .. } => entry::encode_into(entry, *end_position, out),
             LogChange::Truncate { from, .. } => out.put_u64(*from),
-            LogChange::Purge { upto, .. } => codec::encode_into(upto, out),
+            LogChange::Purge { upto, .. } | LogChange::Commit { upto, .. } => codec::encode_into(upto, out),
             LogChange::Forget { .. } => {}
         }
         let length = length_of(out.len() - content_at)?;
@@ -107,6 +117,7 @@ pub(super) fn encode(
             LogChange::Truncate { group, from } => IndexChange::Truncate(*group, *from),
             LogChange::Purge { group, upto } => IndexChange::Purge(*group, *upto),
             LogChange::Forget { group } => IndexChange::Forget(*group),
+            LogChange::Commit { group, upto } => IndexChange::Commit(*group, *upto),
         });
     }
     let body_at = start + RECORD_HEAD_BYTES;
@@ -194,6 +205,7 @@ impl LogRecord {
                 }
                 TRUNCATE if length == 8 => IndexChange::Truncate(group, (&content[..]).get_u64()),
                 PURGE => IndexChange::Purge(group, codec::decode(content, "a purge in the log")?),
+                COMMIT => IndexChange::Commit(group, codec::decode(content, "a commit in the log")?),
                 FORGET if length == 0 => IndexChange::Forget(group),
                 _ => return Err(self.unreadable(&format!("a change has the unknown kind {kind}"))),
             });

@@ -183,6 +183,7 @@ impl FrameReader {
             | FrameKind::PreVote
             | FrameKind::TransferLeader
             | FrameKind::Call
+            | FrameKind::Pulse
             | FrameKind::Hibernation) => {
                 self.answer(kind, frame);
                 Ok(())

@@ -28,14 +28,16 @@ pub enum FrameKind {
     /// A small call between nodes. The frame's `group` field holds the kind of call, and the caller defines
     /// the body.
     Call,
-    /// The response to an `Append`, `Vote`, `PreVote`, `TransferLeader`, `Call` or `Hibernation`.
+    /// The response to an `Append`, `Vote`, `PreVote`, `TransferLeader`, `Call`, `Hibernation` or `Pulse`.
     Reply,
     /// A message about the hibernation of several groups. The `group` field is 0.
     Hibernation,
+    /// A request for the health of the node. It has no body, and the `group` field is 0.
+    Pulse,
 }
 
 impl FrameKind {
-    const ALL: [(u32, FrameKind); 11] = [
+    const ALL: [(u32, FrameKind); 12] = [
         (1, Self::Append),
         (2, Self::AppendOpen),
         (3, Self::AppendItem),
@@ -47,6 +49,7 @@ impl FrameKind {
         (9, Self::Call),
         (10, Self::Reply),
         (11, Self::Hibernation),
+        (12, Self::Pulse),
     ];
 
     /// Returns the kind of a frame.
@@ -57,7 +60,7 @@ impl FrameKind {
     pub fn of(frame: &Frame) -> Result<Self, Error> {
         let found = Self::ALL.iter().find(|(number, _)| *number == frame.kind);
         found.map(|(_, kind)| *kind).ok_or_else(|| {
-            Error::invalid(format!("unknown frame kind {}: this version supports kinds 1 to 11", frame.kind))
+            Error::invalid(format!("unknown frame kind {}: this version supports kinds 1 to 12", frame.kind))
         })
     }
 

@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use tonic::Status;
 
+use super::super::health::LogWitness;
 use super::super::{PeerBook, StoredVersion, check_version};
 use kvorum_rpc::internal::v1::Hello;
 use kvorum_types::{ClusterId, ClusterVersion, Error, ErrorKind, NodeId, NodeRecord, Result, StoreId};
 
 /// The version of the protocol between nodes. Nodes with different versions refuse to connect. To keep
 /// rolling upgrades possible, introduce new formats with a new [`ClusterVersion`] instead.
-pub const PROTOCOL_VERSION: u32 = 4;
+pub const PROTOCOL_VERSION: u32 = 5;
 
 #[derive(Clone)]
 pub struct LocalIdentity {
@@ -21,6 +22,7 @@ pub struct LocalIdentity {
     /// the same on all nodes.
     pub election_max_ms: u64,
     pub version: Arc<StoredVersion>,
+    pub witness: Arc<LogWitness>,
 }
 
 impl LocalIdentity {
@@ -38,6 +40,7 @@ impl LocalIdentity {
             election_max_ms: self.election_max_ms,
             cluster_version: self.version.get().0,
             max_cluster_version: self.version.max().0,
+            log_marks: self.witness.marks_for(to),
         }
     }
 
@@ -89,6 +92,10 @@ impl LocalIdentity {
         let version = self.version.get().max(ClusterVersion(hello.cluster_version));
         check_version(version, &format!("node {from}"), ClusterVersion(hello.max_cluster_version))?;
         check_version(version, &format!("node {}", self.node.id), self.version.max())?;
+        // The log of a wiped node is unrelated to the old one. `learn` rejects such a node.
+        if peers.get(from).is_some_and(|known| known.store == store) {
+            self.witness.check(from, &hello.log_marks)?;
+        }
         peers.learn(&NodeRecord {
             id: from,
             store,
@@ -97,6 +104,7 @@ impl LocalIdentity {
             zone: hello.zone.clone(),
             version: hello.version.clone(),
         })?;
+        self.witness.accept(from, &hello.log_marks)?;
         self.version.raise(version)?;
         Ok(from)
     }

@@ -2,28 +2,29 @@
 //!
 //! | Path | Reply |
 //! | --- | --- |
-//! | `/healthz` | 200 while the process is alive |
+//! | `/livez`, `/healthz` | 200 unless the node is stuck, and should be restarted |
 //! | `/readyz` | 200 if the node can serve requests, otherwise 503 and the reasons |
 //! | `/metrics` | metrics in Prometheus format |
 //! | `/status` | the node's status as JSON |
 //! | `/`, `/api/v1/…` | the [console](kvorum_console) and its API |
 //!
-//! A node is ready if it is a member of a cluster, and each of its replicas is running and knows its leader.
+//! [`kvorum_core::health`] defines when a node is live and ready.
 //!
-//! With TLS, the first four paths need the permission to read the cluster's status. The console checks its own
+//! With TLS, all paths except those of the console need the permission to read the cluster's status. The console checks its own
 //! requests. For health checks without credentials, [`serve_probes`]
-//! provides the first two paths on a separate port.
+//! provides `/livez`, `/healthz` and `/readyz` on a separate port.
 
 mod gauges;
 mod help;
 mod listener;
+mod probes;
 mod status;
 
 use std::future::Future;
 use std::sync::Arc;
 
 use axum::extract::{ConnectInfo, Request, State};
-use axum::http::{StatusCode, header};
+use axum::http::{StatusCode, Uri, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
@@ -39,7 +40,7 @@ use kvorum_rpc::v1::GetStatusReply;
 use kvorum_tls::{Acceptor, RemotePeer};
 use kvorum_types::{Error, ErrorKind, Result};
 
-pub use status::{not_ready_reasons, status_json};
+pub use status::{problem_json, status_json};
 
 /// Provides the node's status to the HTTP endpoints. The `kvorum` command implements this trait, so that the
 /// node itself doesn't depend on HTTP.
@@ -97,7 +98,7 @@ pub async fn serve(
     run(HttpListener::new(listener, tls), router.with_state(gateway), shutdown).await
 }
 
-/// Serves `/healthz` and `/readyz` without TLS and credentials. The replies have only a status code.
+/// Serves `/livez`, `/healthz` and `/readyz` without TLS and credentials. The replies have only a status code.
 ///
 /// # Errors
 ///
@@ -107,11 +108,14 @@ pub async fn serve_probes(
     source: Arc<dyn StatusSource>,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<()> {
-    let ready = async move || match source.status().await {
-        Ok(status) if not_ready_reasons(&status).is_empty() => StatusCode::OK,
-        _ => StatusCode::SERVICE_UNAVAILABLE,
-    };
-    let router = Router::new().route("/healthz", get(StatusCode::OK)).route("/readyz", get(ready));
+    type Source = State<Arc<dyn StatusSource>>;
+    let live = get(async |State(source): Source| probes::liveness(source.status().await).0);
+    let ready = get(async |State(source): Source, uri: Uri| probes::readiness(source.status().await, &uri).0);
+    let router = Router::new()
+        .route("/healthz", live.clone())
+        .route("/livez", live)
+        .route("/readyz", ready)
+        .with_state(source);
     run(HttpListener::new(listener, None), router, shutdown).await
 }
 
@@ -126,9 +130,10 @@ async fn run(
         .map_err(|error| Error::unavailable(format!("the HTTP listener failed: {error}")))
 }
 
-fn routes() -> [(&'static str, MethodRouter<Gateway>); 4] {
+fn routes() -> [(&'static str, MethodRouter<Gateway>); 5] {
     [
-        ("/healthz", get(|| async { "ok\n" })),
+        ("/healthz", get(livez)),
+        ("/livez", get(livez)),
         ("/readyz", get(readyz)),
         ("/metrics", get(metrics_text)),
         ("/status", get(status_page)),
@@ -183,15 +188,14 @@ fn error_response(status: StatusCode, error: &Error) -> Response {
         .into_response()
 }
 
-async fn readyz(State(gateway): State<Gateway>) -> Response {
-    let reasons = match gateway.source.status().await {
-        Ok(status) => not_ready_reasons(&status),
-        Err(error) => vec![error.message],
-    };
-    if reasons.is_empty() {
-        return (StatusCode::OK, Json(json!({ "ready": true }))).into_response();
-    }
-    (StatusCode::SERVICE_UNAVAILABLE, Json(json!({ "ready": false, "reasons": reasons }))).into_response()
+async fn readyz(State(gateway): State<Gateway>, uri: Uri) -> Response {
+    let (code, body) = probes::readiness(gateway.source.status().await, &uri);
+    (code, Json(body)).into_response()
+}
+
+async fn livez(State(gateway): State<Gateway>) -> Response {
+    let (code, body) = probes::liveness(gateway.source.status().await);
+    (code, Json(body)).into_response()
 }
 
 async fn metrics_text(State(gateway): State<Gateway>) -> Response {
@@ -261,10 +265,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_is_ready_only_if_every_shard_has_a_leader() {
+    async fn a_node_is_not_ready_while_it_starts() {
         assert!(get_path(FixedStatus(Ok(serving(1))), "/readyz").await.0.contains("200"));
-        let (head, body) = get_path(FixedStatus(Ok(serving(0))), "/readyz").await;
-        assert!(head.contains("503") && body.contains("no known leader"), "{head} {body}");
         let starting = FixedStatus(Err(Error::unavailable("starting")));
         let (head, body) = get_path(starting, "/readyz").await;
         assert!(head.contains("503") && body.contains("starting"), "{head} {body}");

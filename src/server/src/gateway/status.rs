@@ -1,26 +1,20 @@
-//! Converts a node's status to JSON, and lists the reasons why a node isn't ready.
+//! Converts a node's status to JSON.
 
 use serde_json::{Value, json};
 
-use kvorum_rpc::v1::{GetStatusReply, Node, ReplicaStatus};
+use kvorum_core::health::ProblemKind;
+use kvorum_rpc::v1::{GetStatusReply, Node, NodeProblem, ReplicaStatus};
 
-/// Returns the reasons why a node can't serve requests at the moment, or an empty list if it is ready.
-pub fn not_ready_reasons(status: &GetStatusReply) -> Vec<String> {
-    if status.state != "serving" {
-        return vec![match status.state.as_str() {
-            "waiting" => "the node doesn't belong to a cluster yet; run `kvorum cluster init`".to_owned(),
-            state => format!("the node is {state}"),
-        }];
-    }
-    status.replicas.iter().filter_map(replica_reason).collect()
-}
-
-fn replica_reason(replica: &ReplicaStatus) -> Option<String> {
-    let shard = replica.shard.as_ref().map_or(0, |shard| shard.id);
-    if !replica.fault.is_empty() {
-        return Some(format!("shard {shard} has stopped: {}", replica.fault));
-    }
-    (replica.leader == 0).then(|| format!("shard {shard} has no known leader"))
+/// Returns a problem as a JSON object, with the address of its runbook.
+pub fn problem_json(problem: &NodeProblem) -> Value {
+    json!({
+        "kind": problem.kind,
+        "warning": problem.is_warning,
+        "shard": problem.shard,
+        "message": problem.message,
+        "fix": problem.fix,
+        "runbook": ProblemKind::from_name(&problem.kind).map(ProblemKind::runbook_url),
+    })
 }
 
 /// Returns a node's status as a JSON object. Keys and checksums are hexadecimal. Unknown values are `null`.
@@ -29,7 +23,8 @@ pub fn status_json(status: &GetStatusReply) -> Value {
         "cluster_id": non_empty(&status.cluster_id),
         "node": status.node.as_ref().map(node_json),
         "state": status.state,
-        "ready": not_ready_reasons(status).is_empty(),
+        "ready": status.is_ready(),
+        "problems": status.problems.iter().map(problem_json).collect::<Vec<_>>(),
         "uptime_s": status.uptime_s,
         "store_bytes": status.store_bytes,
         "replicas": status.replicas.iter().map(replica_json).collect::<Vec<_>>(),
@@ -55,6 +50,7 @@ fn replica_json(replica: &ReplicaStatus) -> Value {
         "epoch": shard.epoch,
         "replicas": shard.replicas,
         "role": replica.role,
+        "serving": replica.serving,
         "term": replica.term,
         "leader": (replica.leader != 0).then_some(replica.leader),
         "first_log_index": replica.first_log_index,

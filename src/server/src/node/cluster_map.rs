@@ -5,6 +5,7 @@
 //! replica of the system shard requests the map from another node.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,7 +33,7 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(1000);
 pub fn placements(member: &Member) -> BoxFuture<'_, Result<Vec<(ShardDescriptor, NodeId)>>> {
     Box::pin(async move {
         let mut shards: BTreeMap<ShardId, (ShardDescriptor, NodeId)> = BTreeMap::new();
-        if let Some(system) = member.host().group(ShardId::SYSTEM) {
+        if let Some(system) = readable_system(member) {
             for descriptor in catalogue(&system)? {
                 shards.insert(descriptor.id, (descriptor, NodeId(0)));
             }
@@ -66,6 +67,12 @@ pub fn placements(member: &Member) -> BoxFuture<'_, Result<Vec<(ShardDescriptor,
         }
         Ok(shards)
     })
+}
+
+/// Returns this node's replica of the system shard, unless another node should provide the catalogue instead.
+pub fn readable_system(member: &Member) -> Option<Arc<Group>> {
+    let is_damaged = |system: &Group| member.host().damage().is_some() || system.replica().has_diverged();
+    member.host().group(ShardId::SYSTEM).filter(|system| !is_damaged(system) || catalogue(system).is_ok())
 }
 
 /// Sorts shards by key, and removes those that were absorbed by another one. An absorbed shard lies within the

@@ -10,7 +10,7 @@
 //!   [`NodeCore::register_node`].
 
 use std::collections::HashMap;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -31,7 +31,7 @@ use super::responses::OpenResponses;
 use super::running_member::{MemberNetwork, RunningMember};
 use super::security::NodeSecurity;
 use super::store::OpenStore;
-use super::{foreign_cluster, peer_client, placement, registration, status};
+use super::{foreign_cluster, peer_client, placement, rebuild, registration, status};
 use kvorum_client::{Client, GrpcDialer};
 use kvorum_memory::MemoryLimit;
 use kvorum_raft::{self as raft, SegmentDirectory, task};
@@ -46,6 +46,9 @@ const JOIN_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Returns the metrics and the log of the process. The argument is the current status of the node.
+pub type DiagnosticsSource = Box<dyn Fn(&v1::GetStatusReply) -> v1::GetDiagnosticsReply + Send + Sync>;
 
 /// The state that all services of a node share.
 pub struct NodeCore {
@@ -65,6 +68,7 @@ pub struct NodeCore {
     memory: Arc<MemoryLimit>,
     call_limits: CallLimits,
     responses: OpenResponses,
+    pub diagnostics: OnceLock<DiagnosticsSource>,
     started: Instant,
     stopping: CancellationToken,
 }
@@ -83,6 +87,7 @@ impl NodeCore {
             memory: Arc::new(MemoryLimit::new(MemoryPlan::new(config.memory_mib).calls_bytes)),
             call_limits: CallLimits::new(config.max_requests),
             responses: OpenResponses::default(),
+            diagnostics: OnceLock::new(),
             config,
             security,
             engine: store.engine,
@@ -228,7 +233,7 @@ impl NodeCore {
         };
         let mut status = match self.member() {
             Ok(member) => status::add_member(&member, status),
-            Err(_) => status,
+            Err(_) => v1::GetStatusReply { problems: vec![status::not_member(self.stopping.is_cancelled())], ..status },
         };
         let warnings = self.security.problems(std::time::SystemTime::now());
         status.problems.extend(warnings.into_iter().map(convert::problem_to_proto));
@@ -385,6 +390,7 @@ impl NodeCore {
             RunningMember::start(engine, log, cluster, record, peers, &self.config, network).await?;
         tracing::info!(cluster = %membership.cluster_id, node = %membership.node_id, "the node is a member \
                                                                                       of its cluster");
+        rebuild::attach(&self.config, &self.engine, running.member())?;
         self.member.send_replace(Some(running.clone()));
         running.start_engines(&self.stopping);
         Ok(())
@@ -455,8 +461,18 @@ impl NodeCore {
             return std::future::pending().await;
         };
         let member = running.member();
+        let disk_failed = async {
+            let error = member.host().disk_failed().await;
+            // A compaction has found a damaged file. It would find it again after a restart.
+            if error.kind == ErrorKind::Corrupt && !rebuild::is_alone(member) {
+                member.host().report_corruption(&error);
+                std::future::pending::<()>().await;
+            }
+            error
+        };
         tokio::select! {
-            error = member.host().disk_failed() => Error::unavailable(format!(
+            error = rebuild::run(&self.security.connector, &self.config, member) => error,
+            error = disk_failed => Error::unavailable(format!(
                 "a write to the data directory {} failed: {}. The node has stopped; no acknowledged write is lost. \
                  Check that the disk is healthy and has free space, and restart the node",
                 self.config.data_dir.display(),

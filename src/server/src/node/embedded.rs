@@ -56,7 +56,6 @@ impl Embedded {
     pub(crate) fn open_with(config: NodeConfig) -> BoxFuture<'static, Result<Self>> {
         Box::pin(async move {
             let core = server::open(config, ADDR.to_string(), FileBudget::current()).await?;
-            core.start().await?;
             wait_until_serving(&core).await?;
             let client = core.client().await?;
             Ok(Self { core, client })

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use kvorum_types::{ClusterId, Error, NodeId, Result, StoreId};
 
-const DATA_FORMAT: u32 = 7;
-const FILE_NAME: &str = "node.json";
+const DATA_FORMAT: u32 = 8;
+pub const FILE_NAME: &str = "node.json";
 
 /// The cluster of a node, and the node's ID in it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -13,12 +13,22 @@ use super::replicas::LocalReplicas;
 use super::stall_detector::NodeHealth;
 use super::timestamps::Timestamps;
 use kvorum_console::{LagHistory, TrafficRecorder};
+use kvorum_core::health::Problem;
 use kvorum_raft::Host;
 use kvorum_types::{
     ClusterId, Error, ErrorKind, NodeId, NodeRecord, Operation, Outcome, RequestId, Result, ShardId,
 };
 
 const SYSTEM_OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The state of the automatic rebuild of a damaged node.
+#[derive(Default)]
+pub struct RebuildProgress {
+    /// Why the cluster has refused to begin it.
+    pub obstacle: Option<String>,
+    /// What the node reports after it has joined again, until all of its old replicas are replaced.
+    pub unfinished: Option<Problem>,
+}
 
 pub struct Member {
     cluster: ClusterId,
@@ -31,6 +41,7 @@ pub struct Member {
     /// Held while replicas are created or removed, and while files with old data are deleted.
     replica_changes: tokio::sync::Mutex<()>,
     is_removed: AtomicBool,
+    rebuild: parking_lot::Mutex<RebuildProgress>,
     started: Instant,
     traffic: Arc<TrafficRecorder>,
     lag: Arc<LagHistory>,
@@ -50,6 +61,7 @@ impl Member {
             health,
             replica_changes: tokio::sync::Mutex::default(),
             is_removed: AtomicBool::new(false),
+            rebuild: parking_lot::Mutex::default(),
             started: Instant::now(),
             traffic: Arc::default(),
             lag: Arc::default(),
@@ -140,6 +152,10 @@ impl Member {
 
     pub fn health(&self) -> &Arc<NodeHealth> {
         &self.health
+    }
+
+    pub fn rebuild(&self) -> parking_lot::MutexGuard<'_, RebuildProgress> {
+        self.rebuild.lock()
     }
 
     pub fn uptime(&self) -> Duration {

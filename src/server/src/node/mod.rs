@@ -86,6 +86,9 @@ mod gate;
 mod gc;
 mod leadership_transfer;
 mod registrar;
+mod replica_problems;
+mod status;
+
 mod samples;
 
 mod running_member;
@@ -94,8 +97,8 @@ mod running_member;
 mod bootstrap;
 mod foreign_cluster;
 mod link;
+mod rebuild;
 mod registration;
-mod status;
 
 mod core;
 
@@ -121,5 +124,7 @@ pub use config::{ChangelogRetention, NodeConfig};
 pub use embedded::Embedded;
 pub use memory_plan::{check_memory_mib, default_memory_mib};
 pub(crate) use request_kind::RequestKind;
+pub use rebuild::needs_restart;
+pub use replica_problems::node_down;
 pub use security::check_exposure;
 pub use server::{Node, NodeHandle};

@@ -6,7 +6,9 @@ use tonic::transport::Channel;
 
 use kvorum_rpc::convert;
 use kvorum_rpc::internal::v1::node_client::NodeClient;
-use kvorum_rpc::internal::v1::{AdoptRequest, JoinReply, JoinRequest, Peer, ProbeReply, ProbeRequest};
+use kvorum_rpc::internal::v1::{
+    AdoptRequest, JoinReply, JoinRequest, Peer, ProbeReply, ProbeRequest, RetireRequest,
+};
 use kvorum_tls::Connector;
 use kvorum_types::{Error, Result};
 
@@ -57,4 +59,11 @@ pub async fn join(connector: &Connector, addr: &str, node: Peer, forwarded: bool
     let mut client = connect(connector, addr, JOIN_TIMEOUT).await?;
     let reply = client.join(JoinRequest { node: Some(node), forwarded }).await;
     reply.map(tonic::Response::into_inner).map_err(|status| convert::error_from_status(&status))
+}
+
+/// Asks the cluster of the node at `addr` to mark `node` as lost.
+pub async fn retire(connector: &Connector, addr: &str, node: Peer) -> Result<()> {
+    let mut client = connect(connector, addr, JOIN_TIMEOUT).await?;
+    let reply = client.retire(RetireRequest { node: Some(node) }).await;
+    reply.map(drop).map_err(|status| convert::error_from_status(&status))
 }

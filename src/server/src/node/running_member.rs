@@ -36,7 +36,7 @@ use kvorum_raft::{
 };
 use kvorum_storage::engine::SharedEngine;
 use kvorum_storage::mvcc::GcWatermarks;
-use kvorum_types::{ClusterId, Error, LeaderHint, NodeId, NodeRecord, Result, ShardId};
+use kvorum_types::{ClusterId, Error, LeaderHint, NodeId, NodeRecord, Result};
 
 /// The time limit for allocating timestamps at the request of another node. After this time, the other node
 /// no longer waits for the reply.
@@ -214,7 +214,7 @@ impl RunningMember {
             }
             // Don't forward this request to another node. Otherwise, two nodes without a replica of the
             // system shard would forward it to each other again and again.
-            calls::GET_MAP if self.member.host().group(ShardId::SYSTEM).is_none() => {
+            calls::GET_MAP if cluster_map::readable_system(&self.member).is_none() => {
                 Err(Error::unavailable("this node has no replica of the system shard"))
             }
             calls::GET_MAP => Ok(Bytes::from(cluster_map::read(&self.member).await?.encode_to_vec())),

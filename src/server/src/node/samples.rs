@@ -3,7 +3,8 @@
 use bytes::Bytes;
 
 use super::member::Member;
-use kvorum_console::{NodeSample, ReplicaSample, SampleRequest, now_unix_ms};
+use super::status;
+use kvorum_console::{NodeSample, ProblemSample, ReplicaSample, SampleRequest, now_unix_ms};
 use kvorum_raft::{Group, Role};
 use kvorum_types::{Result, codec};
 
@@ -12,7 +13,7 @@ pub const CALL: u32 = 30;
 
 pub fn answer(member: &Member, body: &[u8]) -> Result<Bytes> {
     let mut sample = NodeSample {
-        is_ready: member.host().all_have_leaders(),
+        problems: status::problems(member).into_iter().map(ProblemSample::from).collect(),
         uptime_s: member.uptime().as_secs(),
         ..NodeSample::default()
     };

@@ -17,7 +17,7 @@ use super::config::NodeConfig;
 use super::connections::{self, ConnectionSlots, FileBudget};
 use super::console::ConsoleHost;
 use super::consumer_lag;
-use super::core::NodeCore;
+use super::core::{DiagnosticsSource, NodeCore};
 use super::grpc::{GrpcEntrance, MAX_METADATA_REQUEST_BYTES};
 use super::identity;
 use super::memory_plan::{MemoryPlan, check_memory_mib};
@@ -27,7 +27,7 @@ use super::services::{
     AccessService, ChangelogService, ClusterService, IndexService, KvService, LeaseService, PeerService,
     SagaService,
 };
-use super::{etcd, status, store, temporal};
+use super::{etcd, rebuild, status, store, temporal};
 use kvorum_client::Client;
 use kvorum_console::Console;
 use kvorum_core::access::AccessLevel;
@@ -75,7 +75,7 @@ impl Node {
     /// `Corrupt` if the data directory is damaged, incomplete or has an unknown format; `Invalid` for an
     /// invalid address, an unusable certificate, or a public address without TLS; `Unavailable` if another process uses the directory or the port; `Denied` if the
     /// cluster version is newer than [`NodeConfig::max_cluster_version`].
-    pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<Self>> {
+    pub fn start(mut config: NodeConfig) -> BoxFuture<'static, Result<Self>> {
         Box::pin(async move {
             let (listener, addr) = bind("--listen", &config.listen).await?;
             let advertised = advertised(config.advertise.as_deref(), addr)?;
@@ -85,8 +85,8 @@ impl Node {
             let [etcd_addr, temporal_addr] =
                 [&etcd, &temporal].map(|bound| bound.as_ref().map(|(_, addr)| *addr));
             let files = FileBudget::raise_limit();
+            rebuild::prepare_directory(&mut config)?;
             let core = open(config, advertised, files).await?;
-            core.start().await?;
             let access = Arc::new(AccessService::new(core.clone()));
             let server = task::spawn(serve_all(
                 core.clone(),
@@ -129,6 +129,11 @@ impl Node {
         self.core.status()
     }
 
+    /// Sets where `kvorum doctor` gets the metrics and the log of this node. Only the first call has an effect.
+    pub fn set_diagnostics(&self, source: DiagnosticsSource) {
+        self.core.diagnostics.get_or_init(|| source);
+    }
+
     /// Returns a handle for the HTTP endpoints.
     pub fn handle(&self) -> NodeHandle {
         let host = ConsoleHost {
@@ -154,6 +159,8 @@ impl Node {
     /// - `Unavailable`: a write to disk has failed, for example because the disk is full. The node's memory may
     ///   be ahead of its disk, so it no longer takes part in the cluster. Start it again with the same data
     ///   directory.
+    /// - `Corrupt`: the data is damaged, and the cluster has agreed to rebuild the node. Start it again with the same
+    ///   data directory. A node asks for this only while this method runs.
     /// - `Denied`: the data directory and the nodes in [`NodeConfig::join`] belong to different clusters, and no
     ///   other member of this node's cluster is running.
     pub async fn failed(&self) -> Error {
@@ -223,12 +230,11 @@ impl Drop for Node {
     }
 }
 
-/// Opens the data directory of a node with the advertised address `grpc_addr`.
+/// Opens the data directory of a node with the advertised address `grpc_addr`, and starts the node.
 pub(super) async fn open(config: NodeConfig, grpc_addr: String, files: FileBudget) -> Result<Arc<NodeCore>> {
     check_memory_mib(config.memory_mib)?;
     let identity = identity::open(&config.data_dir)?;
     let security = NodeSecurity::open(&config, &grpc_addr)?;
-    let store = store::open(&config, files.store_files).await?;
     let own = NodeRecord {
         id: NodeId(0),
         store: identity.store_id,
@@ -237,9 +243,19 @@ pub(super) async fn open(config: NodeConfig, grpc_addr: String, files: FileBudge
         zone: config.zone.clone(),
         version: env!("CARGO_PKG_VERSION").to_string(),
     };
-    let core = NodeCore::new(config, security, store, identity, own);
-    task::spawn(admission::watch_memory(Arc::downgrade(&core)));
-    Ok(core)
+    let member = identity.membership.map(|membership| NodeRecord { id: membership.node_id, ..own.clone() });
+    let start = async {
+        let store = store::open(&config, files.store_files).await?;
+        let core = NodeCore::new(config.clone(), security.clone(), store, identity, own);
+        task::spawn(admission::watch_memory(Arc::downgrade(&core)));
+        core.start().await.map(|()| core)
+    };
+    match (start.await, member) {
+        (Err(error), Some(member)) => {
+            Err(rebuild::after_failed_start(&security.connector, &config, &member, error).await)
+        }
+        (started, _) => started,
+    }
 }
 
 async fn serve_all(
@@ -318,8 +334,7 @@ async fn serve(
         .map_err(|error| Error::unavailable(format!("the gRPC server failed: {error}")))
 }
 
-/// Updates the gRPC health status. A node is healthy if it is a member of a cluster, and all of its replicas
-/// know their leaders.
+/// Updates the gRPC health status. It has the same meaning as `/readyz`.
 async fn report_health(core: Arc<NodeCore>, health: tonic_health::server::HealthReporter) {
     let mut tick = AlignedTimer::new(HEALTH_INTERVAL);
     loop {

@@ -2,43 +2,74 @@
 
 use super::member::Member;
 use super::replica::Replica;
-use kvorum_core::health::Problem;
+use super::replica_problems;
+use kvorum_core::health::{Impact, Problem, ProblemKind};
 use kvorum_raft::{Group, Role};
 use kvorum_rpc::{convert, v1};
 use kvorum_types::ShardDescriptor;
 
-/// Whether a node that belongs to a cluster can serve requests: all of its replicas know their leaders.
+/// Whether a node that belongs to a cluster can serve requests.
 pub fn is_serving(member: &Member) -> bool {
-    !member.is_removed() && member.host().all_have_leaders()
+    problems(member).iter().all(|problem| problem.kind.impact() == Impact::Warning)
 }
 
 /// Returns all problems of a node that belongs to a cluster, worst first. This function doesn't block.
 pub fn problems(member: &Member) -> Vec<Problem> {
-    let mut problems: Vec<Problem> = Vec::new();
+    let mut problems = problems_of_replicas(member);
 
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.kind.impact()));
     problems
 }
 
+fn problems_of_replicas(member: &Member) -> Vec<Problem> {
+    if member.is_removed() {
+        let fix = "stop the node (`systemctl stop kvorum`), and delete its data directory";
+        return vec![Problem::new(ProblemKind::NotMember, "the node was removed from its cluster", fix)];
+    }
+    let health = member.host().health();
+    let rebuild = member.rebuild();
+    let damage = health.damage.as_ref().map(|damage| {
+        let mut problem = replica_problems::of_damage(member.record().id, damage);
+        if let Some(obstacle) = rebuild.obstacle.as_ref().filter(|_| problem.kind != ProblemKind::Forked) {
+            problem.fix =
+                format!("the node can't be rebuilt yet: {obstacle}. `kvorum status` shows the other nodes");
+        }
+        problem
+    });
+    damage.into_iter().chain(rebuild.unfinished.clone()).chain(replica_problems::describe(&health)).collect()
+}
+
+/// Returns the problem of a node that is stopping, or waits for its cluster.
+pub fn not_member(is_stopping: bool) -> v1::NodeProblem {
+    let (message, fix) = if is_stopping {
+        ("the node is stopping", "when it has stopped, run `systemctl start kvorum`")
+    } else {
+        (
+            "the node doesn't belong to a cluster yet",
+            "run `kvorum cluster init` for a new cluster, or correct --join",
+        )
+    };
+    convert::problem_to_proto(Problem::new(ProblemKind::NotMember, message, fix))
+}
+
 /// Adds the cluster id, the replicas and the state to the status of a node that belongs to a cluster.
 pub fn add_member(member: &Member, status: v1::GetStatusReply) -> v1::GetStatusReply {
-    let groups = member.host().groups();
-    let replicas: Vec<v1::ReplicaStatus> = groups
-        .iter()
-        .map(|group| replica_status(group, member.replicas().of(group.id()).as_deref()))
-        .collect();
-    let have_leaders = replicas.iter().all(|replica| replica.leader != 0);
-    let state = match have_leaders {
+    let problems: Vec<_> = problems(member).into_iter().map(convert::problem_to_proto).collect();
+    let serving = member.host().serving_shards();
+    let describe = |group: &Group| {
+        replica_status(group, member.replicas().of(group.id()).as_deref(), serving.contains(&group.id()))
+    };
+    let replicas = member.host().groups().iter().map(|group| describe(group)).collect();
+    let state = match problems.iter().all(|problem| problem.is_warning) {
         _ if member.is_removed() => "removed",
         true => "serving",
-        false => "starting",
+        false => "not_ready",
     };
     let state = state.to_string();
-    let problems = problems(member).into_iter().map(convert::problem_to_proto).collect();
     v1::GetStatusReply { cluster_id: member.cluster().to_string(), replicas, state, problems, ..status }
 }
 
-fn replica_status(group: &Group, reads: Option<&Replica>) -> v1::ReplicaStatus {
+fn replica_status(group: &Group, reads: Option<&Replica>, serving: bool) -> v1::ReplicaStatus {
     let status = group.status();
     let state = group.state();
     let closed = reads.map_or(state.closed, Replica::closed_ts);
@@ -64,5 +95,6 @@ fn replica_status(group: &Group, reads: Option<&Replica>) -> v1::ReplicaStatus {
         checksum: state.checksum,
         fault: status.fault,
         hibernating: status.is_hibernating,
+        serving,
     }
 }

@@ -135,6 +135,9 @@ pub trait Staging: Send {
 /// argument.
 pub type StagedName = String;
 
+/// See [`Engine::on_corruption`].
+pub type CorruptionHandler = Box<dyn Fn(Error) -> Error + Send + Sync>;
+
 /// An ordered key-value store with atomic batches.
 pub trait Engine: Send + Sync + 'static {
     /// Returns a view of everything written so far.
@@ -161,6 +164,10 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Sets the policy that determines which rows compaction may delete. Without a policy, all rows are kept.
     fn set_gc_policy(&self, policy: Arc<dyn GcPolicy>);
+
+    /// Sets the function that is called when a read finds a damaged file. The read fails with the error that the
+    /// function returns. Only the first call has an effect.
+    fn on_corruption(&self, _handler: CorruptionHandler) {}
 
     /// Prevents new compactions from deleting rows until the guard is dropped. Compactions in progress
     /// continue to delete rows. Use this for long reads of a whole view, and call it before creating the

@@ -64,6 +64,10 @@ impl Node for Service {
         Err(Status::unimplemented("not needed by these tests"))
     }
 
+    async fn retire(&self, _: Request<v1::RetireRequest>) -> Result<Response<v1::RetireReply>, Status> {
+        Err(Status::unimplemented("not needed by these tests"))
+    }
+
     async fn join(&self, _: Request<v1::JoinRequest>) -> Result<Response<v1::JoinReply>, Status> {
         Err(Status::unimplemented("not needed by these tests"))
     }

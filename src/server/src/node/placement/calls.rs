@@ -1,5 +1,6 @@
 //! The calls between nodes about the placement of replicas.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -48,12 +49,14 @@ pub const STORE_VERSION: u32 = 20;
 /// Like [`GET_PLACEMENT`], but returns the driver's last survey instead of making a new one. The body contains the time
 /// of the survey that the caller already has.
 pub const LAST_SURVEY: u32 = 31;
+/// Marks a damaged node as lost. The body contains its record. Only the leader of the system shard can answer.
+pub const RETIRE: u32 = 60;
 
 const REMOVAL_VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether this is the ID of a call about placement.
 pub const fn is_call(kind: u32) -> bool {
-    matches!(kind, REPORT..=STORE_VERSION | LAST_SURVEY)
+    matches!(kind, REPORT..=STORE_VERSION | LAST_SURVEY | RETIRE)
 }
 
 /// The request of [`REPORT`].
@@ -80,6 +83,9 @@ pub struct NodeReport {
     pub replicas: Vec<ShardId>,
     /// The shards whose replicas on this node differ from the other replicas.
     pub diverged: Vec<ShardId>,
+    /// See [`Host::serving_shards`](kvorum_raft::Host::serving_shards).
+    pub serving: BTreeSet<ShardId>,
+    pub is_damaged: bool,
     /// The shards that this node leads.
     pub led: Vec<LedShard>,
 }
@@ -193,8 +199,18 @@ pub async fn report(
     let replicas = all.iter().map(|group| group.id()).collect();
     let diverged =
         all.iter().filter(|group| group.replica().has_diverged()).map(|group| group.id()).collect();
-    Ok(codec::encode(&NodeReport { store_bytes, capacity_bytes, max_version, replicas, diverged, led })
-        .into())
+    let (serving, is_damaged) = (member.host().serving_shards(), member.host().damage().is_some());
+    Ok(codec::encode(&NodeReport {
+        store_bytes,
+        capacity_bytes,
+        max_version,
+        replicas,
+        diverged,
+        serving,
+        is_damaged,
+        led,
+    })
+    .into())
 }
 
 pub fn decode_shard(body: &[u8]) -> Result<ShardId> {

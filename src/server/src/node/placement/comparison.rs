@@ -158,11 +158,13 @@ pub async fn answer_checksum(member: &Arc<Member>, body: &[u8]) -> Result<Bytes>
 /// Answers [`calls::DIVERGED`].
 pub async fn answer_diverged(member: &Arc<Member>, body: &[u8]) -> Result<Bytes> {
     let shard = calls::decode_shard(body)?;
-    let data = find_replica(member, shard)?.group().replica();
+    let replica = find_replica(member, shard)?;
+    let data = replica.group().replica();
     tracing::error!(%shard, "this replica differs from the other replicas, and no longer serves reads");
     task::spawn_blocking(move || data.set_diverged())
         .await
         .map_err(|error| Error::unavailable(format!("the thread that marks a replica failed: {error}")))??;
+    replica.group().mark_active();
     Ok(Bytes::new())
 }
 

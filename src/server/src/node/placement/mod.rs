@@ -9,6 +9,7 @@
 //! comparison  on the leader of a shard: finds replicas that differ from the others
 //! load        on the leader of a shard: measures the load of the shard
 //! version     on the leader of the system shard: raises the cluster version after an upgrade
+//! retire      on the leader of the system shard: marks a damaged node as lost, so that it can be rebuilt
 //! cleanup     on every node: deletes the data of replicas that were removed from their Raft groups
 //! ```
 
@@ -23,6 +24,7 @@ mod merge;
 mod record;
 mod replies;
 mod requests;
+mod retire;
 mod split;
 mod survey;
 mod version;
@@ -33,7 +35,7 @@ use bytes::Bytes;
 use tokio::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-pub use calls::{CHANGE_PLACEMENT, GET_PLACEMENT, LAST_SURVEY, is_call};
+pub use calls::{CHANGE_PLACEMENT, GET_PLACEMENT, LAST_SURVEY, RETIRE, is_call};
 pub use driver::PlacementDriver;
 pub use record::set_replicas;
 
@@ -145,6 +147,7 @@ impl Placement {
             calls::DIVERGED => comparison::answer_diverged(member, body).await,
             calls::STORE_VERSION => version::answer_store(member, body).await,
             calls::GET_PLACEMENT => self.driver.answer_get().await,
+            calls::RETIRE => self.driver.answer_retire(body).await,
             calls::LAST_SURVEY => self.driver.answer_last_survey(body).await,
             calls::CHANGE_PLACEMENT => self.driver.answer_change(body).await,
             unknown => Err(Error::invalid(format!("{unknown} is not a call about placement"))),

@@ -68,6 +68,7 @@ fn placed_nodes(survey: &Survey) -> Vec<v1::PlacedNode> {
         store_bytes: node.store_bytes,
         capacity_bytes: node.capacity_bytes,
         max_cluster_version: survey.max_version(node.id).map(|version| version.0),
+        stop_obstacle: survey.stop_obstacle(node.id).unwrap_or_default(),
     });
     placed.collect()
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::calls::{LedShard, NodeReport};
 use super::record::PlacementRecord;
 use crate::node::cluster_map;
-use kvorum_core::placement::{ClusterPicture, PlacementShard};
+use kvorum_core::placement::{ClusterPicture, PlacementShard, stop_obstacle};
 use kvorum_types::{ClusterVersion, KeyRange, NodeId, NodeRecord, ShardDescriptor, ShardId};
 
 /// The minimum age of the boundary between two shards before they are merged automatically.
@@ -31,6 +31,13 @@ impl Survey {
         let mut survey = self.clone();
         survey.picture.nodes.iter_mut().for_each(|node| node.state = record.state(node.id));
         survey
+    }
+
+    /// Returns why a shard would become unavailable if `node` stopped now.
+    pub fn stop_obstacle(&self, node: NodeId) -> Option<String> {
+        let serves =
+            |voter, shard| self.reports.get(&voter).is_some_and(|report| report.serving.contains(&shard));
+        stop_obstacle(&self.picture, node, serves)
     }
 
     /// Returns the newest cluster version that a node supports, or `None` if the node has not replied.

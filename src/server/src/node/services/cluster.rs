@@ -66,6 +66,18 @@ impl Cluster for ClusterService {
         Ok(Response::new(self.0.status()))
     }
 
+    async fn get_diagnostics(
+        &self,
+        _: Request<v1::GetDiagnosticsRequest>,
+    ) -> Result<Response<v1::GetDiagnosticsReply>, Status> {
+        let collect = self.0.diagnostics.get().ok_or_else(|| {
+            convert::error_to_status(&Error::unavailable(
+                "this node is starting, or keeps no metrics and no log",
+            ))
+        })?;
+        Ok(Response::new(collect(&self.0.status())))
+    }
+
     async fn checksum(
         &self,
         request: Request<v1::ChecksumRequest>,

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use futures::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::node::bootstrap;
 use crate::node::core::NodeCore;
+use crate::node::{bootstrap, placement};
 use kvorum_raft::task;
 use kvorum_rpc::convert;
 use kvorum_rpc::internal::v1::node_server::Node;
 use kvorum_rpc::internal::v1::{
-    AdoptReply, AdoptRequest, Frames, JoinReply, JoinRequest, ProbeReply, ProbeRequest, SnapshotChunk,
-    SnapshotReply,
+    AdoptReply, AdoptRequest, Frames, JoinReply, JoinRequest, ProbeReply, ProbeRequest, RetireReply,
+    RetireRequest, SnapshotChunk, SnapshotReply,
 };
-use kvorum_types::Error;
+use kvorum_types::{Error, codec};
 
 pub struct PeerService(pub Arc<NodeCore>);
 
@@ -47,6 +47,18 @@ impl Node for PeerService {
         let addr = joining.grpc_addr.clone();
         let reply = self.0.audited(("cluster.join", &addr), self.0.register_node(joining, forwarded)).await;
         reply.map(Response::new).map_err(|error| convert::error_to_status(&error))
+    }
+
+    async fn retire(&self, request: Request<RetireRequest>) -> Result<Response<RetireReply>, Status> {
+        let retire = async {
+            let node = request
+                .into_inner()
+                .node
+                .ok_or_else(|| Error::invalid("the request has no node: set `node`"))?;
+            let body = codec::encode(&bootstrap::peer_from_proto(node)?);
+            self.0.member()?.call_system_leader(placement::RETIRE, body.into()).await
+        };
+        retire.await.map(|_| Response::new(RetireReply {})).map_err(|error| convert::error_to_status(&error))
     }
 
     type ChannelStream = Pin<Box<dyn Stream<Item = Result<Frames, Status>> + Send>>;

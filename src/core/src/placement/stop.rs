@@ -1,0 +1,88 @@
+//! Decides whether a node can be stopped now without making a shard unavailable.
+
+use super::cluster::majority;
+use super::{ClusterPicture, OperatorState, PlacementShard};
+use kvorum_types::{NodeId, ShardId};
+
+/// Returns why some shard needs `node` for its majority, or `None` if no shard does. `serves` must return whether a
+/// node has itself confirmed that its replica of a shard is up to date.
+///
+/// Draining and lost nodes don't count towards a majority, because they may stop at any moment.
+pub fn stop_obstacle(
+    picture: &ClusterPicture,
+    node: NodeId,
+    serves: impl Fn(NodeId, ShardId) -> bool,
+) -> Option<String> {
+    let why_not_counted = |voter: NodeId, shard: ShardId| {
+        let known = picture.nodes.iter().find(|known| known.id == voter && known.down_ms.is_none());
+        match known.map(|known| known.state) {
+            None => Some(format!("node {voter} is down")),
+            Some(OperatorState::Lost) => Some(format!("node {voter} is lost")),
+            Some(_) if !serves(voter, shard) => {
+                Some(format!("the replica on node {voter} is not up to date"))
+            }
+            Some(OperatorState::Draining) => {
+                Some(format!("node {voter} is draining (`kvorum cluster activate {voter}` ends this)"))
+            }
+            Some(OperatorState::Active | OperatorState::Decommissioning) => None,
+        }
+    };
+    let obstacle = |shard: &PlacementShard| {
+        let (id, voters) = (shard.id, shard.voters.len());
+        if shard.leader.is_none() {
+            return Some(format!("shard {id} has no leader"));
+        }
+        if shard.is_joint {
+            return Some(format!("the replicas of shard {id} are being changed"));
+        }
+        let others = shard.voters.iter().filter(|voter| **voter != node);
+        let mut reasons: Vec<String> = others.filter_map(|voter| why_not_counted(*voter, id)).collect();
+        let (left, needed) = (voters - 1 - reasons.len(), majority(voters));
+        reasons
+            .insert(0, format!("shard {id} needs {needed} of its {voters} replicas, but would have {left}"));
+        (left < needed).then(|| reasons.join("; "))
+    };
+    picture.shards.iter().filter(|shard| shard.voters.contains(&node)).find_map(obstacle)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::placement::PlacementNode;
+
+    fn picture(nodes: u64) -> ClusterPicture {
+        let ids: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
+        ClusterPicture {
+            nodes: ids.iter().copied().map(PlacementNode::new).collect(),
+            shards: vec![PlacementShard { leader: Some(NodeId(1)), ..PlacementShard::new(ShardId(7), ids) }],
+            ..ClusterPicture::default()
+        }
+    }
+
+    #[test]
+    fn a_replica_that_is_behind_does_not_count() {
+        let obstacle =
+            |nodes, node| stop_obstacle(&picture(nodes), NodeId(node), |voter, _| voter != NodeId(3));
+        let expected =
+            "shard 7 needs 2 of its 3 replicas, but would have 1; the replica on node 3 is not up to date";
+        assert_eq!(obstacle(3, 2).as_deref(), Some(expected));
+        assert_eq!(obstacle(3, 3), None);
+        assert_eq!(obstacle(5, 2), None);
+        assert!(obstacle(1, 1).is_some() && obstacle(2, 2).is_some());
+    }
+
+    #[test]
+    fn nodes_that_are_down_or_may_stop_do_not_count() {
+        let changes: [fn(&mut PlacementNode); 3] = [
+            |node| node.down_ms = Some(1),
+            |node| node.state = OperatorState::Draining,
+            |node| node.state = OperatorState::Lost,
+        ];
+        for change in changes {
+            let mut picture = picture(3);
+            assert_eq!(stop_obstacle(&picture, NodeId(2), |_, _| true), None);
+            change(&mut picture.nodes[2]);
+            assert!(stop_obstacle(&picture, NodeId(2), |_, _| true).is_some());
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Checks the messages of leaders against two assumptions of Raft, which openraft checks only with debug assertions:
+//! a follower keeps the entries that it has acknowledged, and a leader has all committed entries.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::AppendEntriesRequest;
+
+use super::damage::{DamageKind, NodeDamage};
+use crate::segments::LogChange;
+use crate::{Group, LogId, TypeConfig, task};
+use kvorum_types::{Error, Result};
+
+/// Whether no log can contain both entries, because the ids of leaders never decrease along a log.
+fn contradict(a: &LogId, b: &LogId) -> bool {
+    (a.index <= b.index && a.leader_id > b.leader_id) || (a.index >= b.index && a.leader_id < b.leader_id)
+}
+
+impl Group {
+    /// Checks an append request before Raft sees it.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the request would undo a committed entry. The node is then quarantined.
+    pub(crate) fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<()> {
+        self.env.check_quarantine()?;
+        let core = self.core();
+        let committed = core.replica.applied().last_log_id.max(core.committed_at_start);
+        // A former leader may lack committed entries. Raft rejects its requests.
+        if core.log.state.lock().vote.is_some_and(|vote| request.vote.leader_id < vote.leader_id) {
+            return Ok(());
+        }
+        let entries = request.entries.iter().map(|entry| &entry.log_id);
+        let mut in_leader_log = request.prev_log_id.iter().chain(&request.leader_commit).chain(entries);
+        if let Some(own) = committed
+            && let Some(other) = in_leader_log.find(|other| contradict(&own, other))
+        {
+            let evidence = format!(
+                "it has committed entry {own} of shard {}, but the leader, node {}, has entry {other} instead",
+                self.id(),
+                request.vote.leader_id.node_id
+            );
+            self.quarantine(DamageKind::Forked, evidence.clone());
+            return Err(Error::unavailable(evidence));
+        }
+        let leader_commit = request.leader_commit.map_or(0, |log_id| log_id.index);
+        self.progress.leader_commit.fetch_max(leader_commit, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Quarantines the node because this replica lacks `acknowledged`, which it has confirmed to its leader.
+    pub(crate) fn report_missing_entry(&self, acknowledged: LogId) {
+        let evidence =
+            format!("it has acknowledged entry {acknowledged} of shard {}, but doesn't have it", self.id());
+        self.quarantine(DamageKind::LostState, evidence);
+    }
+
+    fn quarantine(&self, kind: DamageKind, evidence: String) {
+        self.replica().close();
+        let (witness, damage) =
+            (Arc::clone(self.env.witness()), NodeDamage { kind, evidence, is_quarantined: true });
+        if witness.damage.raise(&damage) {
+            task::spawn_blocking(move || witness.store_damage(&damage));
+        }
+    }
+
+    /// Writes to the log, without a sync, how far this leader has committed. Applied rows stay in memory for a while,
+    /// so after `kill -9` only this record shows which entries were acknowledged to clients. Returns whether it wrote.
+    pub(crate) fn note_commit(&self) -> bool {
+        let core = self.core();
+        let metrics = core.metrics.borrow_watched();
+        let has_followers = metrics.membership_config.membership().voter_ids().nth(1).is_some();
+        let Some(upto) = metrics.local_committed.filter(|_| metrics.state.is_leader() && has_followers)
+        else {
+            return false;
+        };
+        let is_new = self.progress.noted_commit.fetch_max(upto.index, Ordering::Relaxed) < upto.index;
+        if is_new {
+            self.env.writer.write_ordered(LogChange::Commit { group: self.id(), upto });
+        }
+        is_new
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::LeaderId;
+    use kvorum_types::NodeId;
+
+    #[test]
+    fn a_newer_leader_must_not_own_a_committed_index() {
+        let id = |term, index| LogId::new(LeaderId { term, node_id: NodeId(1) }, index);
+        let committed = id(2, 10);
+        for other in [id(1, 9), id(2, 9), id(2, 10), id(2, 11), id(3, 11)] {
+            assert!(!contradict(&committed, &other), "{other}");
+        }
+        for other in [id(3, 9), id(3, 10), id(1, 10), id(1, 11)] {
+            assert!(contradict(&committed, &other), "{other}");
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! Measures whether the replicas of a node can serve requests, and detects damage that Raft can't repair.
+//!
+//! Knowing a leader proves nothing, because a replica remembers its last leader for ever. A replica counts as serving
+//! only with recent evidence:
+//!
+//! ```text
+//! leader     a majority replies and has the log, and new entries are applied
+//! follower   the leader replies and says that it serves, and committed entries are applied
+//! ```
+
+mod damage;
+mod guard;
+mod pulse;
+mod replica;
+mod witness;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+pub(super) use damage::DamageState;
+pub use damage::{DamageKind, NodeDamage};
+pub(super) use pulse::PulseTable;
+pub(super) use replica::GroupProgress;
+pub use replica::ReplicaOutage;
+pub(super) use witness::LogWitness;
+pub use witness::stored_damage;
+
+use super::core::Env;
+use super::inbound::GroupRegistry;
+use super::{AlignedTimer, Host, hibernation, task};
+use kvorum_types::{Error, NodeId, Result, ShardId, codec};
+use pulse::Pulse;
+
+/// The health of a node's replicas at one moment.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct HostHealth {
+    pub damage: Option<NodeDamage>,
+    /// The voting replicas that can't serve requests, in the order of their shards.
+    pub outages: Vec<(ShardId, ReplicaOutage)>,
+    /// Whether the node has no voting replica of the system shard, and reaches no working leader of it either.
+    pub lacks_system_shard: bool,
+    /// The nodes that have not replied recently.
+    pub silent_nodes: Vec<NodeId>,
+    /// How long the current write to the Raft log has taken, if this exceeds the limit.
+    pub slow_write: Option<Duration>,
+}
+
+impl Host {
+    /// Returns the current health. Sends no messages, wakes no groups, and doesn't wait for the disk.
+    pub fn health(&self) -> HostHealth {
+        assess(&self.registry, &self.env)
+    }
+
+    /// Returns the shards whose replicas on this node vote, are up to date, and can store further entries.
+    pub fn serving_shards(&self) -> BTreeSet<ShardId> {
+        let voters = self.groups().into_iter().filter(|group| group.is_voter());
+        let mut shards: BTreeSet<ShardId> = voters.map(|group| group.id()).collect();
+        let health = self.health();
+        for (shard, _) in &health.outages {
+            shards.remove(shard);
+        }
+        if self.env.stores_entries(&health) { shards } else { BTreeSet::new() }
+    }
+
+    pub fn damage(&self) -> Option<NodeDamage> {
+        self.env.witness().damage.get()
+    }
+
+    /// Records that a file of this node has failed a check. The node forgets this when it restarts.
+    pub fn report_corruption(&self, error: &Error) {
+        self.env.report_corruption(error);
+    }
+}
+
+impl Env {
+    pub fn witness(&self) -> &Arc<LogWitness> {
+        &self.transport.identity().witness
+    }
+
+    /// Returns `Unavailable` if this node must not take part in its cluster.
+    pub fn check_quarantine(&self) -> Result<()> {
+        if !self.witness().damage.is_quarantined() {
+            return Ok(());
+        }
+        Err(Error::unavailable(format!(
+            "node {} has stopped its replicas, because its data is damaged: use another node, and run `kvorum doctor`",
+            self.node_id
+        )))
+    }
+
+    /// Whether another node has recently reported that its data is damaged.
+    pub fn is_damaged(&self, node: NodeId) -> bool {
+        self.pulses.recent(self.timing.health_limit()).get(&node).is_some_and(|pulse| pulse.is_damaged)
+    }
+
+    fn report_corruption(&self, error: &Error) {
+        let damage =
+            NodeDamage { kind: DamageKind::Corrupt, evidence: error.message.clone(), is_quarantined: false };
+        self.witness().damage.raise(&damage);
+    }
+
+    fn stores_entries(&self, health: &HostHealth) -> bool {
+        health.slow_write.is_none() && !self.writer.has_failed() && !self.witness().damage.is_quarantined()
+    }
+
+    fn peer_ids(&self) -> Vec<NodeId> {
+        self.transport.peers().all().into_iter().map(|peer| peer.id).collect()
+    }
+
+    /// Writes what this node knows about the logs of the others. Can block.
+    pub fn save_marks(&self) {
+        if let Err(error) = self.witness().save_marks(&self.peer_ids()) {
+            self.writer.fail(&error);
+        }
+    }
+}
+
+fn assess(registry: &GroupRegistry, env: &Env) -> HostHealth {
+    let pulses = env.pulses.recent(env.timing.health_limit());
+    let mut silent_nodes = env.peer_ids();
+    silent_nodes.retain(|node| !pulses.contains_key(node));
+    // A replica hibernates only when it is up to date. After that, only trouble on another node can affect it.
+    let are_others_well = silent_nodes.is_empty()
+        && pulses.values().all(|pulse| pulse.stores_entries && pulse.stuck.is_empty());
+    let groups = if are_others_well { hibernation::active_groups(registry, env) } else { registry.groups() };
+    let voters = groups.iter().filter(|group| group.is_voter());
+    let reaches_system = registry.group(ShardId::SYSTEM).is_some_and(|group| group.is_voter())
+        || pulses.values().any(|pulse| pulse.leads_system && !pulse.stuck.contains(&ShardId::SYSTEM));
+    HostHealth {
+        damage: env.witness().damage.get(),
+        outages: voters.filter_map(|group| Some((group.id(), group.outage(&pulses)?))).collect(),
+        lacks_system_shard: !reaches_system,
+        silent_nodes,
+        slow_write: env.writer.current_write_time().filter(|time| *time >= env.timing.health_limit()),
+    }
+}
+
+/// Returns the encoded [`Pulse`] of this node.
+pub(super) fn answer(registry: &GroupRegistry, env: &Env) -> Bytes {
+    let health = assess(registry, env);
+    let leads =
+        |shard: &ShardId| registry.group(*shard).is_some_and(|group| group.leadership().token().is_some());
+    let pulse = Pulse {
+        mark: env.witness().own_mark(),
+        stores_entries: env.stores_entries(&health),
+        is_damaged: health.damage.is_some(),
+        leads_system: leads(&ShardId::SYSTEM),
+        stuck: health.outages.iter().map(|(shard, _)| *shard).filter(leads).collect(),
+    };
+    codec::encode(&pulse).into()
+}
+
+/// Requests the pulses of the other nodes, and observes the progress of the replicas, until the node stops.
+pub(super) async fn run(registry: Arc<GroupRegistry>, env: Arc<Env>) {
+    let mut timer = AlignedTimer::new(env.timing.heartbeat * 2);
+    let mut saving: Option<tokio::task::JoinHandle<()>> = None;
+    while env.closing.run_until_cancelled(timer.tick()).await.is_some() {
+        for node in env.peer_ids() {
+            let env = Arc::clone(&env);
+            task::spawn(async move {
+                if let Some(Err(error)) = env.closing.run_until_cancelled(pulse::request(&env, node)).await {
+                    tracing::debug!(%node, %error, "a node has not sent its pulse");
+                }
+            });
+        }
+        if let Some(error) = env.writer.segments().corruption() {
+            env.report_corruption(error);
+        }
+        if registry.is_complete() {
+            let health = assess(&registry, &env);
+            if health.outages.is_empty() && !health.lacks_system_shard {
+                env.witness().has_caught_up.store(true, Ordering::Relaxed);
+            }
+        }
+        if saving.as_ref().is_none_or(tokio::task::JoinHandle::is_finished) {
+            let env = Arc::clone(&env);
+            saving = Some(task::spawn_blocking(move || env.save_marks()));
+        }
+    }
+}

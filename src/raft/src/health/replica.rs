@@ -1,0 +1,170 @@
+//! Whether a replica can serve requests now.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{Instant as _, RaftMetrics};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::pulse::RecentPulses;
+use crate::{Group, Leadership, TypeConfig};
+use kvorum_types::NodeId;
+
+/// Why a replica can't serve requests.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReplicaOutage {
+    Stopped,
+    /// The replica's rows differ from those of the majority.
+    Diverged,
+    NoLeader,
+    /// The leader on this node doesn't reply.
+    LeaderSilent(NodeId),
+    /// The leader on this node can't commit and apply writes.
+    LeaderStuck(NodeId),
+    Behind {
+        applied_index: u64,
+        committed_index: u64,
+    },
+}
+
+/// What a replica has observed about the progress of its group.
+#[derive(Default)]
+pub struct GroupProgress {
+    /// The highest commit index that a leader has sent.
+    pub(super) leader_commit: AtomicU64,
+    /// See [`Group::note_commit`].
+    pub(super) noted_commit: AtomicU64,
+    lag: Mutex<LagWatch>,
+}
+
+/// Measures lag in time, not in entries: a replica keeps up if it reaches each observed goal within a limit.
+#[derive(Default)]
+struct LagWatch {
+    /// The index that the replica has to reach next, and when it was observed.
+    goal: Option<(u64, Instant)>,
+    keeps_up: bool,
+}
+
+impl LagWatch {
+    /// Returns whether the replica keeps up. This is false until the replica has proven it.
+    fn observe(&mut self, applied: u64, newest: u64, now: Instant, limit: Duration) -> bool {
+        match self.goal {
+            _ if applied >= newest => *self = Self { goal: None, keeps_up: true },
+            Some((goal, since)) if applied < goal => self.keeps_up &= now - since < limit,
+            reached => {
+                self.keeps_up |= reached.is_some_and(|(_, since)| now - since < limit);
+                self.goal = Some((newest, now));
+            }
+        }
+        self.keeps_up
+    }
+}
+
+impl Group {
+    /// Whether the replica is a voter according to its applied state. Clients use only such replicas.
+    pub(super) fn is_voter(&self) -> bool {
+        self.state().descriptor.replicas.contains(&self.node())
+    }
+
+    /// Returns why the replica can't serve requests, or `None` if it can. Doesn't wake the group.
+    pub(super) fn outage(&self, pulses: &RecentPulses) -> Option<ReplicaOutage> {
+        let outage = match self.leadership() {
+            Leadership::Stopped { .. } => Some(ReplicaOutage::Stopped),
+            _ if self.replica().has_diverged() => Some(ReplicaOutage::Diverged),
+            Leadership::Following { leader: None } => Some(ReplicaOutage::NoLeader),
+            Leadership::Following { leader: Some(leader) } => self.follower_outage(leader, pulses),
+            Leadership::Leading(_) => self.leader_outage(pulses),
+        };
+        if matches!(
+            outage,
+            Some(ReplicaOutage::Stopped | ReplicaOutage::NoLeader | ReplicaOutage::LeaderSilent(_))
+        ) {
+            // The group may have continued without this replica.
+            *self.progress.lag.lock() = LagWatch::default();
+        }
+        outage
+    }
+
+    fn follower_outage(&self, leader: NodeId, pulses: &RecentPulses) -> Option<ReplicaOutage> {
+        let receives_heartbeats = self.hibernates_under(leader)
+            || self.activity().leader_silence() < self.env.timing.health_limit();
+        let Some(pulse) = pulses.get(&leader).filter(|_| receives_heartbeats) else {
+            return Some(ReplicaOutage::LeaderSilent(leader));
+        };
+        let committed_index = self.progress.leader_commit.load(Ordering::Relaxed);
+        if !self.keeps_up_with(committed_index) {
+            return Some(ReplicaOutage::Behind { applied_index: self.applied_index(), committed_index });
+        }
+        pulse.stuck.contains(&self.id()).then_some(ReplicaOutage::LeaderStuck(leader))
+    }
+
+    fn leader_outage(&self, pulses: &RecentPulses) -> Option<ReplicaOutage> {
+        let (has_quorum, last_index) = {
+            let core = self.core();
+            let metrics = core.metrics.borrow_watched();
+            (self.has_quorum(&metrics, pulses), metrics.last_log_index.unwrap_or(0))
+        };
+        (!self.keeps_up_with(last_index) || !has_quorum).then_some(ReplicaOutage::LeaderStuck(self.node()))
+    }
+
+    /// Whether a majority could store the next entry of this leader.
+    fn has_quorum(&self, metrics: &RaftMetrics<TypeConfig>, pulses: &RecentPulses) -> bool {
+        let limit = self.env.timing.health_limit();
+        let is_majority = |counts: &dyn Fn(&NodeId) -> bool| {
+            let mut sets = metrics.membership_config.membership().get_joint_config().iter();
+            sets.all(|set| {
+                2 * set.iter().filter(|node| **node == self.node() || counts(node)).count() > set.len()
+            })
+        };
+        // A follower that needs a snapshot answers heartbeats, but can't store entries.
+        let has_log = |node: &NodeId| {
+            let matched = metrics.replication.as_ref().and_then(|all| *all.get(node)?);
+            matched.is_some() && matched >= metrics.purged
+        };
+        let answers_heartbeats = |node: &NodeId| {
+            let sent = metrics.heartbeat.as_ref().and_then(|all| all.get(node)?.as_ref());
+            sent.is_some_and(|sent| sent.elapsed() < limit)
+        };
+        let expects_no_answers = self.is_hibernating() || self.activity().quorum_check_time() < limit;
+        let has_pulse = |node: &NodeId| pulses.get(node).is_some_and(|pulse| pulse.stores_entries);
+        is_majority(&|node| {
+            has_log(node) && (answers_heartbeats(node) || (expects_no_answers && has_pulse(node)))
+        })
+    }
+
+    fn keeps_up_with(&self, index: u64) -> bool {
+        let (applied, limit) = (self.applied_index(), self.env.timing.health_limit());
+        self.progress.lag.lock().observe(applied, index, Instant::now(), limit)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the verdicts for one observation of (applied, newest) per second, with a limit of two seconds.
+    fn verdicts<const N: usize>(observations: [(u64, u64); N]) -> [bool; N] {
+        let (mut watch, mut now) = (LagWatch::default(), Instant::now());
+        observations.map(|(applied, newest)| {
+            now += Duration::from_secs(1);
+            watch.observe(applied, newest, now, Duration::from_secs(2))
+        })
+    }
+
+    #[test]
+    fn a_busy_replica_keeps_up_although_it_is_never_at_the_end() {
+        assert_eq!(verdicts([(0, 900), (1000, 1900), (2000, 2900)]), [false, true, true]);
+    }
+
+    #[test]
+    fn one_entry_that_is_never_applied_is_lag() {
+        assert_eq!(verdicts([(5, 5), (5, 6), (5, 6), (5, 6), (6, 6)]), [true, true, true, false, true]);
+    }
+
+    #[test]
+    fn reaching_a_goal_too_late_is_not_enough() {
+        assert_eq!(verdicts([(0, 10), (5, 20), (10, 30), (15, 40)]), [false; 4]);
+    }
+}

@@ -1,0 +1,224 @@
+//! Detects that a node was started with an old copy of its data.
+//!
+//! A node can't notice this by itself, so each node remembers how long the logs of the others were. A log never
+//! becomes shorter than it was at a sync, and each start of a node makes it longer.
+//!
+//! ```text
+//! node 2 runs, and its log reaches byte 9000      nodes 1 and 3 remember this
+//! node 2 starts with a log that ends at byte 4000
+//! node 3 connects: "your log had 9000 bytes"      node 2 stops its replicas before it reads a Raft message
+//! ```
+//!
+//! If the longer log was seen at another address, it may belong to a copy that runs beside the original. It is then
+//! unknown which of them is the real node, so the connection is only refused.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::damage::{DamageKind, DamageState, NodeDamage};
+use crate::keys::{self, NODE_GROUP};
+use crate::segments::{LogChange, RecordPosition, SegmentLog};
+use kvorum_storage::engine::{Durability, Engine, Family, SharedEngine, WriteBatch};
+use kvorum_types::{ClusterId, Error, NodeId, NodeRecord, Result, codec};
+
+/// The numbers of this module's records; see [`keys::node_record`]. Each record names its cluster, and has no
+/// meaning in a cluster that was recovered from the same data.
+const MARKS: u8 = 64;
+const DAMAGE: u8 = 65;
+
+/// The length of a node's log at one moment.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LogMark {
+    /// A random number that the node chooses at each start.
+    run: u64,
+    address: String,
+    /// The end of the log when the node was started.
+    at_start: RecordPosition,
+    synced: RecordPosition,
+}
+
+impl LogMark {
+    /// Whether the node was started without records that it had when `earlier` was made.
+    fn lacks(&self, earlier: &Self) -> bool {
+        self.run != earlier.run && self.at_start < earlier.synced
+    }
+}
+
+pub struct LogWitness {
+    engine: SharedEngine,
+    segments: Arc<SegmentLog>,
+    cluster: ClusterId,
+    node: NodeId,
+    own: LogMark,
+    /// The longest known log of each other node.
+    marks: Mutex<BTreeMap<NodeId, LogMark>>,
+    has_unsaved_marks: AtomicBool,
+    /// Whether all replicas have been in step with their leaders at some time since the node lost its state, or
+    /// since it was started.
+    pub has_caught_up: AtomicBool,
+    pub damage: DamageState,
+}
+
+impl LogWitness {
+    /// Reads the stored records, and makes the log longer. Blocks until the log is synced.
+    pub fn open(
+        engine: SharedEngine,
+        segments: Arc<SegmentLog>,
+        cluster: ClusterId,
+        node: &NodeRecord,
+        damage: DamageState,
+    ) -> Result<Self> {
+        let at_start = segments.synced_end();
+        // No group has this id, so the record changes nothing else.
+        segments.write(&[LogChange::Forget { group: NODE_GROUP }], true)?;
+        let stored = stored_damage(&*engine, cluster)?;
+        if let Some(stored) = &stored {
+            damage.raise(stored);
+        }
+        Ok(Self {
+            marks: Mutex::new(read(&*engine, cluster, MARKS)?.unwrap_or_default()),
+            own: LogMark { run: rand::random(), address: node.grpc_addr.clone(), at_start, synced: at_start },
+            node: node.id,
+            has_unsaved_marks: AtomicBool::new(false),
+            has_caught_up: AtomicBool::new(stored.is_some_and(|stored| !stored.is_quarantined)),
+            engine,
+            segments,
+            cluster,
+            damage,
+        })
+    }
+
+    pub fn own_mark(&self) -> LogMark {
+        LogMark { synced: self.segments.synced_end(), ..self.own.clone() }
+    }
+
+    /// Encodes the marks for a Hello: this node's own one, and the one that it knows of the receiver.
+    pub fn marks_for(&self, to: NodeId) -> Bytes {
+        codec::encode(&(self.own_mark(), self.marks.lock().get(&to))).into()
+    }
+
+    /// Compares the marks in a Hello with those of this node. Blocks while damage is stored.
+    ///
+    /// # Errors
+    ///
+    /// `Denied` if one of the two nodes has been seen with a longer log at another address.
+    pub fn check(&self, from: NodeId, marks: &[u8]) -> Result<()> {
+        let (theirs, witnessed): (LogMark, Option<LogMark>) =
+            codec::decode(marks, "the log positions in a Hello")?;
+        check_address(from, &theirs, self.marks.lock().get(&from))?;
+        check_address(self.node, &self.own, witnessed.as_ref())?;
+        if let Some(earlier) = witnessed.filter(|earlier| self.own.lacks(earlier)) {
+            let damage = NodeDamage {
+                kind: DamageKind::LostState,
+                evidence: format!(
+                    "its Raft log ended at {} when it started, but node {from} has seen it reach {}",
+                    self.own.at_start, earlier.synced
+                ),
+                // If the replicas have caught up, stopping them prevents nothing, and could stop the cluster.
+                is_quarantined: !self.has_caught_up.load(Ordering::Relaxed),
+            };
+            if self.damage.raise(&damage) {
+                self.store_damage(&damage);
+            }
+        }
+        Ok(())
+    }
+
+    /// Remembers the sender's mark from a Hello that has passed all checks.
+    pub fn accept(&self, from: NodeId, marks: &[u8]) -> Result<()> {
+        let (theirs, _): (LogMark, Option<LogMark>) = codec::decode(marks, "the log positions in a Hello")?;
+        self.remember(from, theirs);
+        Ok(())
+    }
+
+    pub fn remember(&self, node: NodeId, mark: LogMark) {
+        let mut marks = self.marks.lock();
+        if marks.get(&node).is_none_or(|known| known.synced < mark.synced) {
+            marks.insert(node, mark);
+            self.has_unsaved_marks.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Writes the marks of `peers` if they have changed. They reach the disk with the next flush of the engine.
+    pub fn save_marks(&self, peers: &[NodeId]) -> Result<()> {
+        if !self.has_unsaved_marks.swap(false, Ordering::Relaxed) {
+            return Ok(());
+        }
+        self.marks.lock().retain(|node, _| peers.contains(node));
+        let marks = self.marks.lock().clone();
+        self.write(MARKS, &marks, Durability::Buffered)
+    }
+
+    /// Stores the damage, so that a restart doesn't hide it. Blocks until it is synced.
+    pub fn store_damage(&self, damage: &NodeDamage) {
+        if let Err(error) = self.write(DAMAGE, damage, Durability::Synced) {
+            tracing::error!(%error, "can't store that this node is damaged: don't restart it with the same data");
+        }
+    }
+
+    fn write(&self, number: u8, record: &impl Serialize, durability: Durability) -> Result<()> {
+        let mut batch = WriteBatch::new();
+        batch.put(Family::Group, keys::node_record(number), codec::encode(&(self.cluster, record)));
+        self.engine.write(batch, durability)
+    }
+}
+
+/// Returns the damage that a member of `cluster` has recorded in its store.
+///
+/// # Errors
+///
+/// `Corrupt` if the record can't be read.
+pub fn stored_damage(engine: &dyn Engine, cluster: ClusterId) -> Result<Option<NodeDamage>> {
+    read(engine, cluster, DAMAGE)
+}
+
+fn read<T: DeserializeOwned>(engine: &dyn Engine, cluster: ClusterId, number: u8) -> Result<Option<T>> {
+    let Some(bytes) = engine.get(Family::Group, &keys::node_record(number))? else { return Ok(None) };
+    let (written_in, record): (ClusterId, T) =
+        codec::decode(&bytes, "a record about the health of the node")?;
+    Ok((written_in == cluster).then_some(record))
+}
+
+fn check_address(node: NodeId, current: &LogMark, earlier: Option<&LogMark>) -> Result<()> {
+    match earlier.filter(|earlier| current.lacks(earlier) && current.address != earlier.address) {
+        None => Ok(()),
+        Some(earlier) => Err(Error::denied(format!(
+            "node {node} at {} lacks writes that node {node} at {} has stored, so one of them runs on a copy of the \
+             data directory. Stop the copy, or start it with an empty directory",
+            current.address, earlier.address
+        ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn mark(run: u64, address: &str, at_start: u64, synced: u64) -> LogMark {
+        let position = |offset| RecordPosition { segment: 1, offset };
+        LogMark { run, address: address.into(), at_start: position(at_start), synced: position(synced) }
+    }
+
+    #[test]
+    fn only_a_start_with_a_shorter_log_is_a_loss() {
+        let earlier = mark(1, "a", 100, 500);
+        assert!(!mark(1, "a", 100, 900).lacks(&earlier), "the same run");
+        assert!(!mark(2, "a", 500, 550).lacks(&earlier), "a restart");
+        assert!(mark(2, "a", 100, 900).lacks(&earlier), "later writes don't hide the loss");
+    }
+
+    #[test]
+    fn an_old_copy_at_another_address_is_refused() {
+        let earlier = mark(1, "a", 100, 500);
+        let is_refused = |current| check_address(NodeId(2), &current, Some(&earlier)).is_err();
+        assert!(is_refused(mark(2, "b", 100, 150)));
+        assert!(!is_refused(mark(2, "b", 500, 550)), "the node has moved");
+        assert!(!is_refused(mark(2, "a", 100, 150)), "the node must be told about its loss");
+    }
+}

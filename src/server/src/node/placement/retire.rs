@@ -1,0 +1,63 @@
+//! Marks a node with damaged data as lost at its own request, so that it can be rebuilt.
+
+use bytes::Bytes;
+use tokio::time::{Duration, Instant};
+
+use super::driver::{PlacementDriver, change_record, read_record, system};
+use super::record::PlacementRecord;
+use super::survey::Survey;
+use kvorum_core::placement::OperatorState;
+use kvorum_types::codec;
+use kvorum_types::{Error, ErrorKind, NodeId, NodeRecord, Result};
+
+const TIMEOUT: Duration = Duration::from_secs(4);
+
+impl PlacementDriver {
+    /// Answers [`RETIRE`](super::calls::RETIRE).
+    ///
+    /// # Errors
+    ///
+    /// `Conflict` while a shard needs the node. `Denied` if the request needs an operator, or is not from the node.
+    pub async fn answer_retire(&self, body: &[u8]) -> Result<Bytes> {
+        let node: NodeRecord = codec::decode(body, "a request to retire a node")?;
+        let member = self.member()?;
+        let system = system(&member)?;
+        let records = self.records(&member, &system, Instant::now() + TIMEOUT);
+        let survey = self.survey(&member, &read_record(&records).await?).await?;
+        let update = |old: Option<PlacementRecord>, _| {
+            let mut record = old.unwrap_or_default();
+            // Use the stored states, so that two damaged nodes never count on each other.
+            check(&survey.with_states(&record), &record, &node)?;
+            record.set_state(node.id, OperatorState::Lost);
+            Ok(Some(record))
+        };
+        change_record(&records, update).await?;
+        tracing::warn!(node = %node.id, "a node has damaged data, and will be rebuilt");
+        self.changed.notify_one();
+        Ok(Bytes::new())
+    }
+}
+
+fn check(survey: &Survey, record: &PlacementRecord, node: &NodeRecord) -> Result<()> {
+    let id = node.id;
+    let is_intact = |node: NodeId| survey.reports.get(&node).is_some_and(|report| !report.is_damaged);
+    let is_same =
+        |known: &NodeRecord| (known.id, known.store, &known.grpc_addr) == (id, node.store, &node.grpc_addr);
+    if is_intact(id) || !survey.nodes.iter().any(is_same) {
+        return Err(Error::denied(format!(
+            "the cluster has no damaged node {id} at {}. Start the node with an empty data directory",
+            node.grpc_addr
+        )));
+    }
+    if record.policy.max_moves == 0 {
+        return Err(Error::denied(
+            "changes of replicas are paused. Run `kvorum cluster settings --max-moves 2`",
+        ));
+    }
+    let mut shards = survey.picture.shards.iter().filter(|shard| shard.voters.contains(&id));
+    let obstacle = survey.stop_obstacle(id).or_else(|| {
+        let shard = shards.find(|shard| !shard.leader.is_some_and(is_intact))?;
+        Some(format!("shard {} has no leader with intact data", shard.id))
+    });
+    obstacle.map_or(Ok(()), |obstacle| Err(Error::new(ErrorKind::Conflict, obstacle)))
+}

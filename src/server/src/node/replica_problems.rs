@@ -1,0 +1,118 @@
+//! Describes the health of a node's replicas to operators.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kvorum_core::health::{Problem, ProblemKind};
+use kvorum_raft::{DamageKind, HostHealth, NodeDamage, ReplicaOutage};
+use kvorum_types::{NodeId, ShardId};
+
+/// A node counts as stuck if one write to its disk takes this long.
+const STALLED_AFTER: Duration = Duration::from_secs(60);
+
+const QUORUM_FIX: &str = "start the nodes that are down (`systemctl start kvorum`), and check the network. If a \
+                          majority is gone for good, run `kvorum cluster recover`";
+const RESTART_FIX: &str = "check the disk and the log of the node, and then run `systemctl restart kvorum`";
+
+/// Returns one problem for each silent node, and at most one of each other kind. Omits [`HostHealth::damage`].
+pub fn describe(health: &HostHealth) -> Vec<Problem> {
+    let mut problems: Vec<Problem> = health.silent_nodes.iter().map(|node| node_down(*node)).collect();
+    problems.extend(health.slow_write.map(|time| {
+        let kind = if time >= STALLED_AFTER { ProblemKind::Stalled } else { ProblemKind::SlowDisk };
+        Problem::new(
+            kind,
+            format!("a write to the Raft log has been running for {} s", time.as_secs()),
+            RESTART_FIX,
+        )
+    }));
+    // The damage is the only reason why the replicas of such a node have stopped.
+    if health.damage.as_ref().is_some_and(|damage| damage.is_quarantined) {
+        return problems;
+    }
+    let system = health.lacks_system_shard.then_some((ShardId::SYSTEM, ReplicaOutage::NoLeader));
+    let mut by_kind: BTreeMap<ProblemKind, (Problem, usize)> = BTreeMap::new();
+    for (shard, outage) in system.iter().chain(&health.outages) {
+        let problem = of_outage(*shard, *outage);
+        by_kind.entry(problem.kind).or_insert((problem, 0)).1 += 1;
+    }
+    problems.extend(by_kind.into_values().map(|(first, shards)| match shards {
+        1 => first,
+        _ => Problem::new(first.kind, format!("{} ({shards} shards are affected)", first.message), first.fix),
+    }));
+    problems
+}
+
+/// Returns the problem of a node that doesn't reply.
+pub fn node_down(node: NodeId) -> Problem {
+    let fix = format!(
+        "start node {node} (`systemctl start kvorum`). If it is gone for good, run `kvorum cluster mark-lost {node}`"
+    );
+    Problem::new(ProblemKind::NodeDown, format!("node {node} doesn't reply"), fix)
+}
+
+fn of_outage(shard: ShardId, outage: ReplicaOutage) -> Problem {
+    let no_quorum = |message| Problem::new(ProblemKind::NoQuorum, message, QUORUM_FIX);
+    let problem = match outage {
+        ReplicaOutage::NoLeader => no_quorum(format!("shard {shard} has no known leader")),
+        ReplicaOutage::LeaderSilent(leader) => {
+            no_quorum(format!("the last known leader of shard {shard}, node {leader}, is silent"))
+        }
+        ReplicaOutage::LeaderStuck(leader) => no_quorum(format!(
+            "the leader of shard {shard}, node {leader}, can't complete writes with a majority"
+        )),
+        ReplicaOutage::Behind { applied_index, committed_index } => Problem::new(
+            ProblemKind::CatchingUp,
+            format!(
+                "the replica of shard {shard} has applied {applied_index} of {committed_index} log entries"
+            ),
+            "stop no other node until `kvorum status --watch` shows that this one is ready",
+        ),
+        ReplicaOutage::Diverged => Problem::new(
+            ProblemKind::CorruptData,
+            format!("the replica of shard {shard} differs from the other replicas"),
+            "check the memory and the disks. kvorum replaces the replica: see `kvorum cluster events`",
+        ),
+        ReplicaOutage::Stopped => Problem::new(
+            ProblemKind::ReplicaStopped,
+            format!("the replica of shard {shard} has stopped"),
+            RESTART_FIX,
+        ),
+    };
+    problem.of_shard(shard)
+}
+
+/// Describes the damage of `node`.
+pub fn of_damage(node: NodeId, damage: &NodeDamage) -> Problem {
+    let rebuild = "the node is rebuilt automatically: watch this with `kvorum status --watch`";
+    let (kind, what, fix) = match damage.kind {
+        DamageKind::Corrupt => (ProblemKind::CorruptData, "has a damaged file", rebuild),
+        DamageKind::LostState => (ProblemKind::LostState, "has lost data that it had stored", rebuild),
+        DamageKind::Forked => (
+            ProblemKind::Forked,
+            "has acknowledged writes that the cluster has lost",
+            "stop the node, save its rows with `kvorum backup create --data DIR`, and start it with an empty directory",
+        ),
+    };
+    Problem::new(kind, format!("node {node} {what}: {}", damage.evidence), fix)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn thousands_of_outages_are_one_problem() {
+        let outages = (1..=5000).map(|id| (ShardId(id), ReplicaOutage::NoLeader)).collect();
+        let problems = describe(&HostHealth { outages, ..HostHealth::default() });
+        let messages: Vec<&str> = problems.iter().map(|problem| &*problem.message).collect();
+        assert_eq!(messages, ["shard 1 has no known leader (5000 shards are affected)"]);
+    }
+
+    #[test]
+    fn a_slow_write_becomes_a_stall() {
+        let health =
+            |time_s| HostHealth { slow_write: Some(Duration::from_secs(time_s)), ..HostHealth::default() };
+        assert_eq!(describe(&health(59))[0].kind, ProblemKind::SlowDisk);
+        assert_eq!(describe(&health(60))[0].kind, ProblemKind::Stalled);
+    }
+}
