@@ -81,11 +81,11 @@ spec:
             - {name: https, containerPort: 7480}
             - {name: probes, containerPort: 7481}
           livenessProbe:
-            httpGet: {path: /healthz, port: probes}
+            httpGet: {path: /livez, port: probes}
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: {path: /readyz, port: probes}
+            httpGet: {path: "/readyz?exclude=disk_full", port: probes}
             periodSeconds: 5
           resources:
             requests: {cpu: "2", memory: 2Gi}

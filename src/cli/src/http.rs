@@ -10,9 +10,9 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use kvorum_console::Console;
-use kvorum_rpc::v1::GetStatusReply;
+use kvorum_rpc::v1::{GetDiagnosticsReply, GetStatusReply};
 use kvorum_server::gateway::{self, HttpHandler, StatusSource};
-use kvorum_server::node::{NodeConfig, NodeHandle, check_exposure};
+use kvorum_server::node::{Node, NodeConfig, NodeHandle, check_exposure};
 use kvorum_tls::{Acceptor, RemotePeer};
 use kvorum_types::{Error, Result};
 
@@ -23,8 +23,8 @@ const DURATION_BUCKETS_S: [f64; 15] =
     [0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
 /// The HTTP listeners. They start before the node, so that health checks already work while the node is starting.
-#[derive(Default)]
 pub struct HttpListeners {
+    metrics: PrometheusHandle,
     node: Arc<StartingNode>,
     tasks: JoinSet<Result<()>>,
 }
@@ -38,7 +38,7 @@ impl HttpListeners {
         stop: &CancellationToken,
     ) -> Result<Self> {
         let metrics = install_metrics()?;
-        let mut listeners = Self::default();
+        let mut listeners = Self { metrics: metrics.clone(), node: Arc::default(), tasks: JoinSet::new() };
         if let Some(address) = http {
             let (listener, bound) = bind(address, "--http").await?;
             check_exposure(config, "--http", bound)?;
@@ -63,8 +63,13 @@ impl HttpListeners {
         Ok(listeners)
     }
 
-    pub fn set_node(&self, node: NodeHandle) {
-        self.node.0.get_or_init(|| node);
+    pub fn set_node(&self, node: &Node) {
+        self.node.0.get_or_init(|| node.handle());
+        let metrics = self.metrics.clone();
+        node.set_diagnostics(Box::new(move |status| GetDiagnosticsReply {
+            metrics: gateway::render_metrics(&metrics, Some(status)),
+            log: super::recent_log::text(),
+        }));
     }
 
     /// Waits until the listeners have stopped.

@@ -15,6 +15,7 @@ mod completion;
 mod consumer;
 mod context;
 mod delete;
+mod doctor;
 mod exit;
 mod export;
 mod get;
@@ -33,6 +34,7 @@ mod progress;
 mod put;
 mod query;
 mod reads;
+mod recent_log;
 mod records;
 mod saga;
 mod scan;
@@ -108,6 +110,8 @@ enum Command {
     Cluster(cluster::Args),
     /// Show the nodes, the shards and their leaders.
     Status(status::Args),
+    /// Find the problems of a cluster or of a stopped node's directory, and show how to fix them.
+    Doctor(doctor::Args),
     /// Write a value.
     Put(put::Args),
     /// Read a value, and write its raw bytes to standard output.
@@ -228,6 +232,7 @@ async fn run(command: Command, context: &CliContext) -> Result<Exit, CliError> {
         Command::Serve(args) => serve::run(context, *args).await,
         Command::Cluster(args) => cluster::run(context, args).await,
         Command::Status(args) => status::run(context, args).await,
+        Command::Doctor(args) => doctor::run(context, args).await,
         Command::Put(args) => put::run(context, args).await,
         Command::Get(args) => get::run(context, args).await,
         Command::Delete(args) => delete::run(context, args).await,

@@ -7,6 +7,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::prelude::*;
 
 use super::context::GlobalArgs;
+use super::recent_log::RecentLog;
 use super::traces::TraceExporter;
 
 /// The format of the log.
@@ -30,6 +31,7 @@ pub fn init(args: &GlobalArgs, traces: Option<&TraceExporter>) {
         LogFormat::Text => log.boxed(),
         LogFormat::Json => log.json().flatten_event(true).boxed(),
     };
+    let log = log.and_then(RecentLog);
     // `try_init` fails only if the process already has a logger. That logger remains in use.
     let _ = match traces {
         None => tracing_subscriber::registry().with(log).with(filter).try_init(),

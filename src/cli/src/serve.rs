@@ -380,7 +380,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         }
     })?;
     tracing::info!(grpc = %node.grpc_addr(), %http, etcd = node.etcd_addr().map(display), temporal = node.temporal_addr().map(display), tls, memory_mib, "the node has started");
-    listeners.set_node(node.handle());
+    listeners.set_node(&node);
     let failed = tokio::select! {
         () = stop.cancelled() => None,
         error = node.failed() => Some(error),

@@ -67,11 +67,7 @@ async fn show(context: &CliContext, prefix: &str) -> Result<Exit, CliError> {
         Err(error) => return report_uninitialized(context, error).await,
     };
     let statuses = admin::status_of_all(context, &map.nodes).await;
-    if let Some(Err(error)) = statuses.first()
-        && statuses.iter().all(|status| status.as_ref().is_err_and(|error| error.kind == ErrorKind::Denied))
-    {
-        return Err(error.clone().into());
-    }
+    check_permitted(&statuses)?;
     confirm_leaders(&mut map, &statuses);
     let all_ready = statuses.iter().all(|status| matches!(status, Ok(status) if status.is_ready()));
     let all_have_leaders = map.shards.iter().all(|placement| placement.leader != 0);
@@ -88,6 +84,15 @@ async fn show(context: &CliContext, prefix: &str) -> Result<Exit, CliError> {
         }
     }
     Ok(if all_ready && all_have_leaders { Exit::Success } else { Exit::Negative })
+}
+
+/// Fails if all nodes have denied the request for their status.
+pub(super) fn check_permitted(statuses: &[Result<GetStatusReply>]) -> Result<()> {
+    let is_denied = |status: &Result<_>| status.as_ref().is_err_and(|error| error.kind == ErrorKind::Denied);
+    match statuses.first() {
+        Some(Err(error)) if statuses.iter().all(is_denied) => Err(error.clone()),
+        _ => Ok(()),
+    }
 }
 
 /// How many shards have all of their replicas.

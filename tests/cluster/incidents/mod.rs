@@ -1,7 +1,10 @@
 //! Incidents and operators' mistakes. Each test checks what the nodes report during the fault, and how they recover.
 
 mod alerts;
+mod damage;
+mod doctor;
 mod metrics;
+mod quorum;
 pub mod runbook;
 
 use kvorum_core::health::{Impact, ProblemKind};

@@ -20,8 +20,8 @@ mod recovery;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, RwLock};
 use xxhash_rust::xxh3::xxh3_64;
@@ -122,7 +122,16 @@ impl SegmentLog {
         let size_bytes = AtomicU64::new(files.values().map(|file| file.length()).sum::<Result<_>>()?);
         let (tail, index, files) = (Mutex::new(tail), RwLock::new(index), RwLock::new(files));
         let synced_end = Mutex::new(RecordPosition { segment: number, offset: length });
-        Ok(Self { synced_end, corruption: OnceLock::new(), directory, segment_bytes, tail, index, files, size_bytes })
+        Ok(Self {
+            synced_end,
+            corruption: OnceLock::new(),
+            directory,
+            segment_bytes,
+            tail,
+            index,
+            files,
+            size_bytes,
+        })
     }
 
     /// Returns the total size of all segments, without waiting for the disk.

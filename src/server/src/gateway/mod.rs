@@ -40,6 +40,7 @@ use kvorum_rpc::v1::GetStatusReply;
 use kvorum_tls::{Acceptor, RemotePeer};
 use kvorum_types::{Error, ErrorKind, Result};
 
+pub use gauges::render as render_metrics;
 pub use status::{problem_json, status_json};
 
 /// Provides the node's status to the HTTP endpoints. The `kvorum` command implements this trait, so that the

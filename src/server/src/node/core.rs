@@ -233,7 +233,10 @@ impl NodeCore {
         };
         let mut status = match self.member() {
             Ok(member) => status::add_member(&member, status),
-            Err(_) => v1::GetStatusReply { problems: vec![status::not_member(self.stopping.is_cancelled())], ..status },
+            Err(_) => v1::GetStatusReply {
+                problems: vec![status::not_member(self.stopping.is_cancelled())],
+                ..status
+            },
         };
         let warnings = self.security.problems(std::time::SystemTime::now());
         status.problems.extend(warnings.into_iter().map(convert::problem_to_proto));

@@ -60,6 +60,7 @@ pub struct RunningMember {
     gate: Arc<RequestGate>,
     client: Arc<InternalClient>,
     delegated_clients: DelegatedClients,
+    security: NodeSecurity,
     stopping: CancellationToken,
 }
 
@@ -90,7 +91,7 @@ impl RunningMember {
             peers,
             timing: Timing { log_caches_bytes, ..config.timing.clone() },
             version,
-            connector: security.connector,
+            connector: security.connector.clone(),
         })
         .await?;
         let oracle = Arc::new(OracleClient::new(&host, record.id));
@@ -107,7 +108,7 @@ impl RunningMember {
             dispatcher.clone(),
             rules,
             lookup,
-            security.audit,
+            security.audit.clone(),
             member.traffic().clone(),
             config,
         ));
@@ -123,6 +124,7 @@ impl RunningMember {
             gate,
             client,
             delegated_clients,
+            security,
             stopping,
         });
         running.register_call_handler();
@@ -233,7 +235,7 @@ impl RunningMember {
             }
             read_index::CALL => reads::answer_read_indexes(self.member.replicas(), body).await,
             reads::CLOSED_TIMESTAMP_CALL => reads::answer_closed_timestamp_request(&self.member, body).await,
-            samples::CALL => samples::answer(&self.member, body),
+            samples::CALL => samples::answer(&self.member, &self.security, body),
             kind if placement::is_call(kind) => self.placement.answer(&self.member, kind, body).await,
             unknown => Err(Error::invalid(format!(
                 "this node (version {}) does not support call {unknown}: upgrade all nodes to the same \

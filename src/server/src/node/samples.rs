@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::member::Member;
+use super::security::NodeSecurity;
 use super::status;
 use kvorum_console::{NodeSample, ProblemSample, ReplicaSample, SampleRequest, now_unix_ms};
 use kvorum_raft::{Group, Role};
@@ -11,9 +12,10 @@ use kvorum_types::{Result, codec};
 /// The ID of the call. Every node can answer.
 pub const CALL: u32 = 30;
 
-pub fn answer(member: &Member, body: &[u8]) -> Result<Bytes> {
+pub fn answer(member: &Member, security: &NodeSecurity, body: &[u8]) -> Result<Bytes> {
+    let warnings = security.problems(std::time::SystemTime::now());
     let mut sample = NodeSample {
-        problems: status::problems(member).into_iter().map(ProblemSample::from).collect(),
+        problems: status::problems(member).into_iter().chain(warnings).map(ProblemSample::from).collect(),
         uptime_s: member.uptime().as_secs(),
         ..NodeSample::default()
     };

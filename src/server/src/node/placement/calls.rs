@@ -50,7 +50,7 @@ pub const STORE_VERSION: u32 = 20;
 /// of the survey that the caller already has.
 pub const LAST_SURVEY: u32 = 31;
 /// Marks a damaged node as lost. The body contains its record. Only the leader of the system shard can answer.
-pub const RETIRE: u32 = 60;
+pub const RETIRE: u32 = 80;
 
 const REMOVAL_VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 

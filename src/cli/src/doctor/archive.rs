@@ -1,0 +1,62 @@
+//! The archive for a bug report.
+
+use std::io;
+use std::path::Path;
+use std::time::SystemTime;
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use serde_json::Value;
+
+use crate::admin;
+use crate::context::CliContext;
+use kvorum_rpc::v1::{GetDiagnosticsReply, GetDiagnosticsRequest, GetStatusReply, Node};
+use kvorum_server::gateway::status_json;
+use kvorum_types::Result;
+
+/// The fields of a replica's status that can contain keys.
+const FIELDS_WITH_KEYS: [&str; 3] = ["start_hex", "end_hex", "fault"];
+
+/// The name of a file in the archive, and its text.
+pub type ArchivedFile = (String, String);
+
+/// Returns the status, the metrics and the log of a node, or a file that says why they are missing.
+pub async fn files_of_node(
+    context: &CliContext,
+    node: &Node,
+    status: &Result<GetStatusReply>,
+) -> Vec<ArchivedFile> {
+    let name = |file| format!("node-{}-{}/{file}", node.id, node.grpc_addr.replace([':', '/'], "-"));
+    let mut status = match status {
+        Ok(status) => status_json(status),
+        Err(error) => return vec![(name("error.txt"), error.message.clone())],
+    };
+    for replica in status["replicas"].as_array_mut().into_iter().flatten().filter_map(Value::as_object_mut) {
+        replica.retain(|field, _| !FIELDS_WITH_KEYS.contains(&field.as_str()));
+    }
+    let mut files = vec![(name("status.json"), format!("{status:#}\n"))];
+    match diagnostics(context, &node.grpc_addr).await {
+        Ok(reply) => files.extend([(name("metrics.txt"), reply.metrics), (name("log.txt"), reply.log)]),
+        Err(error) => files.push((name("error.txt"), error.message)),
+    }
+    files
+}
+
+async fn diagnostics(context: &CliContext, address: &str) -> Result<GetDiagnosticsReply> {
+    let mut node = admin::connect(context, address, context.deadline).await?;
+    admin::read_reply(context, address, node.get_diagnostics(GetDiagnosticsRequest {}).await).await
+}
+
+/// Writes a compressed tar file. Fails if the file exists.
+pub fn write(path: &Path, files: &[ArchivedFile]) -> io::Result<()> {
+    let mut archive =
+        tar::Builder::new(GzEncoder::new(std::fs::File::create_new(path)?, Compression::default()));
+    for (name, text) in files {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(text.len() as u64);
+        header.set_mode(0o644);
+        header.set_mtime(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
+        archive.append_data(&mut header, format!("kvorum-report/{name}"), text.as_bytes())?;
+    }
+    archive.into_inner()?.finish()?.sync_all()
+}

@@ -1,0 +1,99 @@
+//! The checks of a running cluster.
+
+use futures::future::join_all;
+
+use super::{Diagnosis, archive};
+use crate::context::CliContext;
+use crate::{admin, placement, problems, status};
+use kvorum_core::health::{Problem, ProblemKind};
+use kvorum_rpc::convert::problem_to_proto;
+use kvorum_rpc::v1::{GetMapReply, GetPlacementReply, GetStatusReply, Node, NodeProblem, NodeState};
+use kvorum_types::{Error, ErrorKind, Result};
+
+pub async fn examine(context: &CliContext, with_files: bool) -> Result<Diagnosis> {
+    let (mut map, statuses) = match admin::get_map(context).await {
+        Ok(map) => {
+            let statuses = admin::status_of_all(context, &map.nodes).await;
+            (map, statuses)
+        }
+        Err(error) => without_map(context, error).await?,
+    };
+    status::check_permitted(&statuses)?;
+    status::confirm_leaders(&mut map, &statuses);
+    let mut problems = problems::of_nodes(&map.nodes, &statuses);
+    let mut own = Vec::from_iter(of_shards(&map));
+    match placement::get(context).await {
+        Ok(placement) => own.extend(of_placement(&placement)),
+        Err(error) if problems.is_empty() && own.is_empty() => return Err(error),
+        // The other problems explain the error.
+        Err(_) => {}
+    }
+    problems.extend(own.into_iter().map(|problem| (problem, Vec::new())));
+    problems.sort_by_key(|(problem, _)| problem.is_warning);
+    let nodes = map.nodes.iter().zip(&statuses).filter(|_| with_files);
+    let files =
+        join_all(nodes.map(|(node, status)| archive::files_of_node(context, node, status))).await.concat();
+    Ok(Diagnosis {
+        checked: format!("nodes: {}, shards: {}", map.nodes.len(), map.shards.len()),
+        problems,
+        files,
+    })
+}
+
+/// Asks the endpoints themselves, for example because they wait for a cluster. Fails if they don't explain `error`.
+async fn without_map(
+    context: &CliContext,
+    error: Error,
+) -> Result<(GetMapReply, Vec<Result<GetStatusReply>>)> {
+    let replies =
+        context.endpoints.iter().map(|endpoint| admin::status_of(context, endpoint, context.deadline));
+    let statuses: Vec<GetStatusReply> = join_all(replies).await.into_iter().flatten().collect();
+    if statuses.is_empty() && error.kind == ErrorKind::Unavailable {
+        return Err(Error::unavailable(format!(
+            "{}. Start the nodes (`systemctl start kvorum`). If a node doesn't start, run `kvorum doctor --data DIR`",
+            error.message
+        )));
+    }
+    if statuses.iter().all(|status| status.problems.is_empty()) {
+        return Err(error);
+    }
+    let nodes: Vec<Node> = statuses.iter().map(|status| status.node.clone().unwrap_or_default()).collect();
+    Ok((GetMapReply { nodes, ..GetMapReply::default() }, statuses.into_iter().map(Ok).collect()))
+}
+
+/// No node reports a shard whose replicas are all down.
+fn of_shards(map: &GetMapReply) -> Option<NodeProblem> {
+    let mut unled =
+        map.shards.iter().filter(|placed| placed.leader == 0).filter_map(|placed| placed.shard.as_ref());
+    let first = unled.next()?;
+    let message = format!(
+        "{} of {} shards are unavailable, such as shard {} on nodes {:?}",
+        unled.count() + 1,
+        map.shards.len(),
+        first.id,
+        first.replicas
+    );
+    let fix =
+        "start a majority of these nodes (`systemctl start kvorum`), or else run `kvorum cluster recover`";
+    Some(problem_to_proto(Problem::new(ProblemKind::NoQuorum, message, fix)))
+}
+
+/// Finds operations that an operator has begun, but not finished.
+fn of_placement(placement: &GetPlacementReply) -> Vec<NodeProblem> {
+    let warning = |kind: &str, message: String, command: String| NodeProblem {
+        kind: kind.to_owned(),
+        is_warning: true,
+        shard: None,
+        message,
+        fix: format!("after the maintenance, run `kvorum cluster {command}`"),
+    };
+    let drained = placement.nodes.iter().filter(|placed| placed.state() == NodeState::Draining);
+    let drained = drained.filter_map(|placed| placed.node.as_ref()).map(|Node { id, .. }| {
+        warning("drained", format!("node {id} is drained, and leads no shards"), format!("activate {id}"))
+    });
+    let paused = placement.settings.iter().filter(|settings| settings.max_moves == Some(0)).map(|_| {
+        let message = "changes of replicas are paused, so failed replicas are not replaced";
+        warning("repairs_paused", message.to_owned(), "settings --max-moves 2".to_owned())
+    });
+    drained.chain(paused).collect()
+}

@@ -1,0 +1,68 @@
+//! `kvorum doctor`: find the problems of a cluster or of a data directory, and show how to fix them.
+
+mod archive;
+mod cluster;
+
+use std::path::PathBuf;
+
+use serde_json::{Value, json};
+
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit, file_error};
+use crate::output::{OutputFormat, print_line};
+use crate::problems::{self, ReportedProblem};
+use archive::ArchivedFile;
+use kvorum_server::gateway::problem_json;
+
+const EXAMPLES: &str = "\
+Examples:
+  kvorum doctor                              check the cluster
+  kvorum doctor --data /var/lib/kvorum       check the directory of a stopped node
+  kvorum doctor --archive report.tar.gz      also write logs, status and metrics, for a bug report
+
+The command changes neither the cluster nor the directory.
+
+Exit code 1: there is at least one problem or warning.";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {
+    /// Write the problems, and the status, metrics and recent log of each node, to a new tar.gz file. It contains no
+    /// keys and no values.
+    #[arg(long, value_name = "FILE")]
+    archive: Option<PathBuf>,
+}
+
+struct Diagnosis {
+    /// A short description of what was checked.
+    checked: String,
+    problems: Vec<ReportedProblem>,
+    files: Vec<ArchivedFile>,
+}
+
+pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    let Diagnosis { checked, problems, mut files } =
+        cluster::examine(context, args.archive.is_some()).await?;
+    let to_json = |(problem, nodes): &ReportedProblem| {
+        let mut object = problem_json(problem);
+        object["nodes"] = json!(nodes);
+        object
+    };
+    let report = json!({ "checked": checked, "problems": problems.iter().map(to_json).collect::<Value>() });
+    let mut paragraphs: Vec<String> = problems.iter().map(problems::details).collect();
+    paragraphs.push(match problems.len() {
+        0 => format!("found no problems ({checked})"),
+        1 => format!("found 1 problem ({checked})"),
+        count => format!("found {count} problems ({checked})"),
+    });
+    if let Some(path) = &args.archive {
+        files.push(("problems.json".to_owned(), format!("{report:#}\n")));
+        archive::write(path, &files).map_err(|error| file_error(path, "write", &error))?;
+        paragraphs.push(format!("wrote {}", path.display()));
+    }
+    print_line(match context.output {
+        OutputFormat::Text => paragraphs.join("\n\n"),
+        OutputFormat::Json => report.to_string(),
+    })?;
+    Ok(if problems.is_empty() { Exit::Success } else { Exit::Negative })
+}

@@ -1,0 +1,223 @@
+//! Data directories that were rolled back, and damaged files.
+
+use std::path::PathBuf;
+
+use kvorum::{Client, ErrorKind};
+use kvorum_core::health::ProblemKind;
+use rustix::process::Signal;
+
+use super::{command, require, runbook, wait_for_problem, wait_until_healthy};
+use crate::support::{Cluster, Process, eventually};
+
+/// Writes 20 values of 1,000 random characters.
+async fn write_keys(client: &Client, prefix: &str) {
+    for number in 0..20 {
+        let value: Vec<u8> = (0..1000).map(|_| rand::random_range(b'a'..=b'z')).collect();
+        client.put(format!("{prefix}/{number:02}"), value).await.expect("written");
+    }
+}
+
+/// Stops a node, copies its data, and starts it again.
+async fn copy_of(cluster: &mut Cluster, at: usize) -> PathBuf {
+    let copy = cluster.dir.path().join("copy");
+    assert!(cluster.terminate(at).await.success());
+    cluster.nodes[at].copy_data(&copy);
+    cluster.restart(at);
+    cluster.wait_serving().await;
+    copy
+}
+
+/// Waits until the node has a new id and all `rows`, and has deleted its old data.
+async fn assert_rebuilt(cluster: &Cluster, at: usize, rows: usize) {
+    let node = &cluster.nodes[at];
+    eventually("the node has a new id", async || {
+        let status = node.status().await.map_err(|error| error.to_string())?;
+        require(status.node.as_ref().is_some_and(|node| node.id > 3), format!("{:?}", status.problems))
+    })
+    .await;
+    wait_until_healthy(&cluster.nodes).await;
+    cluster.assert_equal_replicas().await;
+    assert_eq!(cluster.replica_rows(at).await.len(), rows);
+    assert!(!node.data.join("damaged").exists() && !node.data.join("rebuild.json").exists());
+}
+
+async fn wait_for_fix(node: &Process, expected: &str) {
+    eventually("doctor says what the rebuild waits for", async || {
+        let (_, text) = command(node, &["doctor"]).await;
+        require(text.contains("can't be rebuilt yet") && text.contains(expected), text)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rolled_back_node_does_not_vote_and_is_rebuilt() {
+    let mut cluster = Cluster::start(3, 1).await;
+    let (client, [current, victim, behind]) = (cluster.client().await, [0, 1, 2]);
+    let copy = copy_of(&mut cluster, victim).await;
+    wait_until_healthy(&cluster.nodes).await;
+    assert!(cluster.terminate(behind).await.success());
+    write_keys(&client, "key").await;
+    cluster.kill(current);
+    cluster.kill(victim);
+
+    // If these two nodes elected a leader, all writes would be lost.
+    cluster.nodes[victim].roll_back(&copy);
+    cluster.restart(victim);
+    cluster.restart(behind);
+    let message = wait_for_problem(&cluster.nodes[victim], ProblemKind::LostState).await;
+    assert!(message.contains("node 2 has lost data") && message.contains("node 3 has seen"), "{message}");
+    let (code, text) = command(&cluster.nodes[behind], &["--deadline", "4s", "get", "key/00"]).await;
+    assert_eq!(code, i32::from(ErrorKind::Unavailable.exit_code()), "{text}");
+
+    cluster.restart(current);
+    wait_for_fix(&cluster.nodes[victim], "changes of replicas are paused").await;
+    runbook::run(&cluster, "lost-state#Let the cluster rebuild the node", &[]).await;
+    assert_rebuilt(&cluster, victim, 20).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_from_a_disk_snapshot_is_rebuilt_without_an_operator() {
+    let mut cluster = Cluster::start(3, 2).await;
+    cluster.set_max_moves(8).await;
+    let (client, copy) = (cluster.client().await, cluster.dir.path().join("copy"));
+    let victim = (cluster.leader_of(b"key").await + 1) % 3;
+    cluster.nodes[victim].signal(Signal::STOP);
+    let copied =
+        std::process::Command::new("cp").arg("-r").args([&cluster.nodes[victim].data, &copy]).status();
+    assert!(copied.expect("cp runs").success());
+    cluster.nodes[victim].signal(Signal::CONT);
+    write_keys(&client, "key").await;
+    cluster.assert_equal_replicas().await;
+    cluster.kill(victim);
+    cluster.nodes[victim].roll_back(&copy);
+    cluster.nodes[victim].join.clear();
+    cluster.restart(victim);
+    write_keys(&client, "later").await;
+    assert_rebuilt(&cluster, victim, 40).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_stops_instead_of_undoing_acknowledged_writes() {
+    let mut cluster = Cluster::start(3, 1).await;
+    let client = cluster.client().await;
+    // Node 3 never sees the other nodes after their copies were made, so it can't notice a rollback.
+    let copies = ["copy-1", "copy-2"].map(|name| cluster.dir.path().join(name));
+    for at in [2, 1, 0] {
+        cluster.kill(at);
+    }
+    for (at, copy) in copies.iter().enumerate() {
+        cluster.nodes[at].copy_data(copy);
+        cluster.restart(at);
+    }
+    write_keys(&client, "lost").await;
+    let forked = cluster.system_leader().await;
+    let victim = 1 - forked;
+    cluster.kill(forked);
+    cluster.kill(victim);
+    cluster.nodes[victim].roll_back(&copies[victim]);
+    // Each round has an election. Afterwards, the term is higher than any that the old leader knows.
+    for _ in 0..3 {
+        for at in [victim, 2] {
+            cluster.kill(at);
+            cluster.restart(at);
+        }
+        write_keys(&client, "kept").await;
+    }
+
+    cluster.restart(forked);
+    let message = wait_for_problem(&cluster.nodes[forked], ProblemKind::Forked).await;
+    assert!(message.contains("has committed entry"), "{message}");
+    assert!(cluster.nodes[forked].log().contains("the data of this node is damaged"));
+    for _ in 0..100 {
+        assert_eq!(client.get("lost/00").await.expect("read"), None, "all reads agree");
+    }
+    assert!(cluster.terminate(forked).await.success());
+    let data = cluster.nodes[forked].data.to_string_lossy().into_owned();
+    let (code, text) = command(&cluster.nodes[2], &["doctor", "--data", &data]).await;
+    assert!(code == 1 && text.contains("error (forked)"), "{text}");
+    let variables = [("DATA", &*data), ("NODE", &*(forked + 1).to_string())];
+    runbook::run(&cluster, "forked#Save the lost writes", &variables).await;
+    cluster.restart(forked);
+    runbook::run(&cluster, "forked#Replace the node", &variables).await;
+    assert_rebuilt(&cluster, forked, 20).await;
+
+    let mut salvage = Process::new(cluster.dir.path(), "salvage");
+    salvage.start();
+    salvage.wait_state("serving").await;
+    let rows = runbook::run(&cluster, "forked#Find the lost writes", &[("SCRATCH", &salvage.grpc)]).await;
+    assert!(rows.contains("lost/19"), "{rows}");
+}
+
+/// Starts a cluster with 100 rows, and stops its first node.
+async fn with_table_file(nodes: usize) -> Cluster {
+    let mut cluster = Cluster::start(nodes, 1).await;
+    let client = cluster.client().await;
+    for prefix in ["a", "b", "c", "d", "e"] {
+        write_keys(&client, prefix).await;
+    }
+    cluster.assert_equal_replicas().await;
+    assert!(cluster.terminate(0).await.success());
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flipped_bit_fails_no_scan_and_the_node_is_rebuilt() {
+    let mut cluster = with_table_file(3).await;
+    let file = cluster.nodes[0].flip_bit();
+    let name = file.file_name().expect("a name").to_string_lossy();
+    cluster.restart(0);
+    let scan = async || {
+        let (code, text) = command(&cluster.nodes[1], &["scan"]).await;
+        assert_eq!((code, text.lines().count()), (0, 100), "{text}");
+    };
+    eventually("a scan meets the damage", async || {
+        scan().await;
+        require(cluster.nodes[0].log().contains("the data of this node is damaged"), "it has not")
+    })
+    .await;
+    for _ in 0..12 {
+        scan().await;
+    }
+    let message = wait_for_problem(&cluster.nodes[0], ProblemKind::CorruptData).await;
+    assert!(message.starts_with("node 1 has a damaged file") && message.contains(&*name), "{message}");
+    runbook::run(&cluster, "corrupt-data#Let the cluster rebuild the node", &[]).await;
+    assert_rebuilt(&cluster, 0, 100).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_cannot_open_its_store_is_rebuilt_only_when_no_shard_needs_it() {
+    let mut cluster = with_table_file(3).await;
+    cluster.restart(0);
+    cluster.set_max_moves(2).await;
+    wait_until_healthy(&cluster.nodes).await;
+    assert_eq!(command(&cluster.nodes[0], &["cluster", "drain", "2"]).await.0, 0);
+    assert!(cluster.terminate(0).await.success());
+    std::fs::remove_file(cluster.nodes[0].flip_bit()).expect("the table is deleted");
+    let data = cluster.nodes[0].data.to_string_lossy().into_owned();
+    let found = runbook::run(&cluster, "corrupt-data#If the node doesn't start", &[("DATA", &data)]).await;
+    assert!(found.contains("corrupt_data"), "{found}");
+    cluster.restart(0);
+    assert_eq!(cluster.nodes[0].exit().await.code(), Some(ErrorKind::Corrupt.exit_code().into()));
+    assert!(cluster.nodes[0].log().contains("node 2 is draining"));
+    assert!(cluster.nodes[0].data.join("log").exists());
+
+    assert_eq!(command(&cluster.nodes[1], &["cluster", "activate", "2"]).await.0, 0);
+    cluster.restart(0);
+    assert_rebuilt(&cluster, 0, 100).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_single_node_names_itself_and_keeps_its_damaged_data() {
+    let mut cluster = with_table_file(1).await;
+    let file = cluster.nodes[0].flip_bit();
+    cluster.restart(0);
+    let node = &cluster.nodes[0];
+    eventually("a scan fails", async || {
+        let (code, text) = command(node, &["scan"]).await;
+        require(code == 8 && text.contains(&format!("node 1 at {} has a damaged file", node.grpc)), text)
+    })
+    .await;
+    wait_for_problem(node, ProblemKind::CorruptData).await;
+    wait_for_fix(node, "kvorum backup restore").await;
+    assert!(file.exists());
+}
