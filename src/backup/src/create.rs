@@ -9,6 +9,7 @@ use crate::catalogue::{self, BackupEntry, BackupState};
 use crate::location::BackupLocation;
 use crate::manifest::{BackupKind, Manifest, ResumePoint, Section};
 use crate::progress::ReportProgress;
+use crate::source::BackupSource;
 use kvorum_client::{ChangeEvent, Client, Since, SubscribeOptions};
 use kvorum_rpc::v1::BackupRow;
 use kvorum_types::codec::keyspace;
@@ -51,15 +52,25 @@ pub async fn create(
     options: BackupOptions,
     progress: ReportProgress<'_>,
 ) -> Result<CreatedBackup> {
-    if client.restore_progress().await?.is_some() {
+    create_from(BackupSource::Cluster(client), location, options, progress).await
+}
+
+/// Like [`create`], for any source.
+pub async fn create_from(
+    source: BackupSource<'_>,
+    location: &BackupLocation,
+    options: BackupOptions,
+    progress: ReportProgress<'_>,
+) -> Result<CreatedBackup> {
+    if source.is_restoring().await? {
         return Err(Error::invalid(
             "the cluster's data is incomplete, because a restore is unfinished: finish it first",
         ));
     }
     let entries = catalogue::list(location).await?;
-    check_location(&entries, &client.cluster_id())?;
+    check_location(&entries, &source.cluster_id())?;
     let copy = async |manifest| {
-        BackupWriter { client, location, manifest, file_bytes: options.file_bytes, progress }.run().await
+        BackupWriter { source, location, manifest, file_bytes: options.file_bytes, progress }.run().await
     };
     // A full backup makes earlier incremental ones unnecessary, but not the reverse.
     let newest = entries.iter().rfind(|entry| {
@@ -73,7 +84,7 @@ pub async fn create(
     }
     let ts = match options.at {
         Some(ts) => ts,
-        None => client.timestamp().await?,
+        None => source.timestamp().await?,
     };
     let (previous, resume) = match options.kind {
         BackupKind::Full => (None, ResumePoint::SnapshotFrom(Vec::new())),
@@ -83,7 +94,7 @@ pub async fn create(
         }
     };
     let manifest =
-        Manifest { cluster_id: client.cluster_id(), ts, previous, files: Vec::new(), resume: Some(resume) };
+        Manifest { cluster_id: source.cluster_id(), ts, previous, files: Vec::new(), resume: Some(resume) };
     copy(manifest).await.map(|manifest| CreatedBackup { manifest, was_resumed: false })
 }
 
@@ -110,7 +121,7 @@ fn base_of_incremental(entries: &[BackupEntry], ts: Timestamp) -> Result<&Backup
 }
 
 struct BackupWriter<'a> {
-    client: &'a Client,
+    source: BackupSource<'a>,
     location: &'a BackupLocation,
     manifest: Manifest,
     file_bytes: usize,
@@ -165,7 +176,7 @@ impl BackupWriter<'_> {
     async fn copy_snapshot(&mut self, section: Section, mut range: KeyRange) -> Result<()> {
         let (mut rows, mut size_bytes) = (Vec::new(), 0);
         loop {
-            let page = match self.client.read_for_backup(&range, self.manifest.ts).await {
+            let page = match self.source.read(&range, self.manifest.ts).await {
                 // A node with an older release rejects this range. The cluster then has no leases.
                 Err(error) if error.kind == ErrorKind::Invalid && range == keyspace::lease_records() => {
                     return Ok(());
@@ -192,7 +203,8 @@ impl BackupWriter<'_> {
 
     async fn copy_changes(&mut self, after: Timestamp) -> Result<()> {
         let until = self.manifest.ts;
-        let mut stream = self.client.subscribe(SubscribeOptions::all().since(Since::Timestamp(after)))?;
+        let mut stream =
+            self.source.client()?.subscribe(SubscribeOptions::all().since(Since::Timestamp(after)))?;
         stream.request_progress(until);
         let (mut rows, mut size_bytes) = (Vec::new(), 0);
         loop {

@@ -19,6 +19,7 @@
 mod envelope;
 mod manifest;
 mod progress;
+mod source;
 
 mod location;
 
@@ -30,10 +31,11 @@ mod verify;
 mod restore;
 
 pub use catalogue::{BackupEntry, BackupState, list, prune};
-pub use create::{BackupOptions, CreatedBackup, create};
+pub use create::{BackupOptions, CreatedBackup, create, create_from};
 pub use envelope::{EncryptionKey, seal, unseal};
 pub use location::BackupLocation;
 pub use manifest::{BackupKind, Manifest};
 pub use progress::ReportProgress;
 pub use restore::{RestoreOptions, RestoreReport, restore};
+pub use source::BackupSource;
 pub use verify::{BackupProblem, verify};

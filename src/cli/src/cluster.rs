@@ -4,7 +4,7 @@ use clap::Subcommand;
 
 use super::context::CliContext;
 use super::exit::{CliError, Exit};
-use super::{init, local, placement, shards};
+use super::{init, local, placement, recover, shards};
 
 #[derive(clap::Args, Debug)]
 pub struct Args {
@@ -32,6 +32,8 @@ enum Command {
     Decommission(placement::LeaveArgs),
     /// Declare that a stopped node has lost its data, and replace its replicas immediately.
     MarkLost(placement::NodeArgs),
+    /// Create a working cluster from the data directories that have survived the loss of a majority.
+    Recover(recover::Args),
     /// Move a replica of a shard to another node.
     Move(shards::MoveArgs),
     /// Split a shard in two. Large shards are split automatically.
@@ -55,6 +57,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         Command::Activate(args) => placement::activate(context, args).await,
         Command::Decommission(args) => placement::decommission(context, args).await,
         Command::MarkLost(args) => placement::mark_lost(context, args).await,
+        Command::Recover(args) => recover::run(context, &args),
         Command::Move(args) => shards::move_replica(context, args).await,
         Command::Split(args) => shards::split(context, args).await,
         Command::Merge(args) => shards::merge(context, args).await,

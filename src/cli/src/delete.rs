@@ -1,14 +1,12 @@
 //! `kvorum delete`: delete a key, or all keys with a prefix.
 
 use std::ffi::OsString;
-use std::io::{self, IsTerminal, Write};
-use std::path::Path;
 
 use bytes::Bytes;
 use serde_json::json;
 
 use super::context::CliContext;
-use super::exit::{CliError, Exit, file_error};
+use super::exit::{CliError, Exit};
 use super::output::{self, OutputFormat, print_line};
 use super::{input, progress};
 use kvorum_client::{Client, ScanOptions};
@@ -121,17 +119,8 @@ fn confirm(context: &CliContext, prefix: &[u8], total: u64) -> Result<bool, CliE
         [] => format!("all {total} keys in the store"),
         _ => format!("all {total} keys with the prefix {}", output::line_bytes(prefix, context.hex)),
     };
-    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        return Err(Error::invalid(format!(
-            "this would delete {which}. Nothing was deleted. To delete them without a confirmation, add --yes"
-        ))
-        .into());
-    }
-    write!(io::stderr(), "Delete {which}? [y/N] ")?;
-    io::stderr().flush()?;
-    let mut answer = String::new();
-    io::stdin()
-        .read_line(&mut answer)
-        .map_err(|error| file_error(Path::new("standard input"), "read", &error))?;
-    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
+    let refusal = format!(
+        "this would delete {which}. Nothing was deleted. To delete them without a confirmation, add --yes"
+    );
+    super::confirm::ask(&format!("Delete {which}?"), &refusal)
 }

@@ -44,10 +44,11 @@ Flags take precedence over environment variables (KVORUM_DATA, KVORUM_LISTEN, ..
 over the configuration file. The file is in TOML, with these keys: data, listen, advertise, http, join, \
 zone, changelog_retention, changelog_mib, compare_interval, memory_mib, max_disk_mib, snapshot_mib_per_s, \
 max_cluster_version, tls_ca, tls_cert, tls_key, insecure, audit_log, probes, max_requests, slow_request, \
-trace_ratio, etcd, etcd_prefix, temporal.
+min_free_disk_mib, trace_ratio, etcd, etcd_prefix, temporal.
 
-SIGTERM and Ctrl-C stop the node cleanly. If a write to disk fails, for example because the disk is full, \
-the node stops with exit code 3. Free some space and restart it, or have a supervisor restart it.";
+SIGTERM and Ctrl-C stop the node cleanly. If the disk is almost full, the node refuses writes that need space. \
+If a write to disk fails, \
+the node stops with exit code 3. Restart it, or have a supervisor restart it.";
 
 #[derive(clap::Args, Debug, Default)]
 #[command(after_help = EXAMPLES)]
@@ -100,6 +101,10 @@ pub struct Args {
     /// replicas are not limited. [default: all free space]
     #[arg(long, env = "KVORUM_MAX_DISK_MIB", value_name = "MIB")]
     max_disk_mib: Option<u64>,
+    /// Refuse writes that need space while the disk has less free space than this, in MiB. Deletions and compactions use
+    /// the rest. [default: a fifth of the file system, but at most 2048]
+    #[arg(long, env = "KVORUM_MIN_FREE_DISK_MIB", value_name = "MIB")]
+    min_free_disk_mib: Option<u64>,
     /// The maximum rate at which this node sends data to new or lagging replicas, in MiB per second. [default: 64]
     #[arg(long, env = "KVORUM_SNAPSHOT_MIB_PER_S", value_name = "MIB")]
     snapshot_mib_per_s: Option<u64>,
@@ -159,6 +164,7 @@ struct ConfigFile {
     compare_interval: Option<Duration>,
     memory_mib: Option<u64>,
     max_disk_mib: Option<u64>,
+    min_free_disk_mib: Option<u64>,
     snapshot_mib_per_s: Option<u64>,
     max_cluster_version: Option<u32>,
     tls_ca: Option<PathBuf>,
@@ -190,6 +196,7 @@ struct ServeSettings {
     compare_interval: Duration,
     memory_mib: Option<u64>,
     max_disk_mib: Option<u64>,
+    min_free_disk_mib: Option<u64>,
     snapshot_mib_per_s: Option<u64>,
     max_cluster_version: ClusterVersion,
     hibernate_after: Option<Duration>,
@@ -228,6 +235,7 @@ impl ServeSettings {
                 .unwrap_or_else(|| NodeConfig::new("").compare_interval),
             memory_mib: args.memory_mib.or(file.memory_mib),
             max_disk_mib: args.max_disk_mib.or(file.max_disk_mib),
+            min_free_disk_mib: args.min_free_disk_mib.or(file.min_free_disk_mib),
             snapshot_mib_per_s: args.snapshot_mib_per_s.or(file.snapshot_mib_per_s),
             max_cluster_version: args
                 .max_cluster_version
@@ -257,6 +265,7 @@ impl ServeSettings {
         check_minimum("--compare-interval", self.compare_interval, MIN_COMPARE_INTERVAL)?;
         self.memory_mib.map_or(Ok(()), check_memory_mib)?;
         check_not_zero("--max-disk-mib", self.max_disk_mib)?;
+        check_not_zero("--min-free-disk-mib", self.min_free_disk_mib)?;
         check_not_zero("--snapshot-mib-per-s", self.snapshot_mib_per_s)?;
         check_not_zero("--max-requests", self.max_requests.map(u64::from))?;
         if !(0.0..=1.0).contains(&self.trace_ratio) {
@@ -282,6 +291,7 @@ impl ServeSettings {
         NodeConfig {
             memory_mib: self.memory_mib.unwrap_or_else(default_memory_mib),
             max_disk_bytes: self.max_disk_mib.map(mib_to_bytes),
+            min_free_disk_bytes: self.min_free_disk_mib.map(mib_to_bytes),
             max_cluster_version: self.max_cluster_version,
             listen: self.listen,
             advertise: self.advertise,

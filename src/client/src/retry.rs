@@ -133,6 +133,7 @@ impl Attempts {
         let is_final = error.conflict.as_ref().is_some_and(|conflict| conflict.is_final);
         match error.kind {
             _ if self.commit && is_final => RetryDecision::Fail(error.clone()),
+            _ if error.disk_full => RetryDecision::Fail(self.final_error(error.clone())),
             // After a conflict, the whole transaction must run again. But if an earlier attempt got no reply,
             // the commit may have succeeded. To find out, send the same commit again.
             ErrorKind::Conflict if self.commit && !self.has_unknown_outcome() => {

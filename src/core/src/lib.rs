@@ -12,6 +12,8 @@ pub mod counter;
 pub mod access;
 pub mod batch;
 pub mod changelog;
+#[cfg(feature = "server")]
+pub mod disk_space;
 pub mod health;
 pub mod index;
 #[cfg(feature = "server")]

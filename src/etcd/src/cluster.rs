@@ -72,12 +72,16 @@ pub async fn status(call: &EtcdCall, _: pb::StatusRequest) -> Result<pb::StatusR
     })
 }
 
-/// kvorum raises no alarms: it has no quota for its size, and it replaces corrupt replicas.
+/// Reports `NOSPACE` while this node refuses writes because of a full disk. The alarm ends by itself.
 pub async fn alarm(call: &EtcdCall, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Status> {
     if request.action() == AlarmAction::Activate {
-        return Err(Status::unimplemented("kvorum: there are no alarms to activate"));
+        return Err(Status::unimplemented("kvorum: alarms can't be activated manually"));
     }
-    Ok(pb::AlarmResponse { header: call.recent_header(), alarms: Vec::new() })
+    let status = call.api.node.status();
+    let is_full = status.problems.iter().any(|problem| problem.kind == "disk_full");
+    let node = status.node.filter(|_| is_full && request.action() == AlarmAction::Get);
+    let alarm = node.map(|node| pb::AlarmMember { member_id: node.id, alarm: pb::AlarmType::Nospace.into() });
+    Ok(pb::AlarmResponse { header: call.recent_header(), alarms: alarm.into_iter().collect() })
 }
 
 /// Does nothing, because RocksDB frees unused space in the background.

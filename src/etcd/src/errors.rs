@@ -33,6 +33,7 @@ errors! {
     lease_exists: FailedPrecondition "lease already exists",
     ttl_too_large: OutOfRange "too large lease TTL",
     too_many_requests: ResourceExhausted "too many requests",
+    no_space: ResourceExhausted "mvcc: database space exceeded",
     no_leader: Unavailable "no leader",
     timed_out: Unavailable "request timed out",
     stopped: Unavailable "server stopped",
@@ -65,6 +66,7 @@ pub fn after_commit(status: &Status) -> Status {
 pub fn to_status(error: Error) -> Status {
     let status = match error.kind {
         _ if error.overloaded => too_many_requests(),
+        _ if error.disk_full => no_space(),
         ErrorKind::Invalid => return Status::invalid_argument(format!("kvorum: {}", error.message)),
         ErrorKind::Corrupt => return Status::data_loss(format!("kvorum: {}", error.message)),
         ErrorKind::TooOld => compacted(),

@@ -71,7 +71,7 @@ fn check_descriptor(descriptor: &ShardDescriptor) -> Result<()> {
 }
 
 /// Adds the records of a replica in a new group to `batch`. `state` is its initial state.
-pub(super) fn put_group(batch: &mut WriteBatch, state: ShardState) {
+pub fn put_group(batch: &mut WriteBatch, state: ShardState) {
     // Use the lowest possible leader id, so that every real leader id is higher. The replica has not voted
     // yet, so no vote is stored.
     let leader = LeaderId { term: 0, node_id: NodeId(0) };

@@ -19,6 +19,7 @@
 //! - [`ReplicaStateMachine`]: applies committed entries to a replica's rows.
 //! - `snapshot`: reads and installs the rows of a replica.
 //! - `bootstrap`: creates and deletes replicas.
+//! - [`StoppedReplica`]: reads a replica of a stopped node, including the rows in its log.
 //!
 //! Network:
 //!
@@ -83,6 +84,7 @@ mod snapshot;
 mod snapshot_transfer;
 mod state_machine;
 mod status;
+mod stopped_replica;
 mod stored_version;
 mod supervision;
 mod suspend_detector;
@@ -97,7 +99,9 @@ mod vote_guard;
 mod write_timer;
 
 pub use aligned_timer::AlignedTimer;
-pub use bootstrap::{create_empty_replica, create_group, create_groups, exists, list_groups, recover};
+pub use bootstrap::{
+    create_empty_replica, create_group, create_groups, exists, list_groups, put_group, recover,
+};
 pub use entry::{LeaderId, LogEntry, LogId};
 pub use group::{Group, ReadPoint};
 pub use health::{DamageKind, HostHealth, NodeDamage, ReplicaOutage, stored_damage};
@@ -120,6 +124,7 @@ pub use snapshot::{
 };
 pub use state_machine::{ApplyProgress, GroupSnapshot, ReplicaData, ReplicaStateMachine, SnapshotBuilder};
 pub use status::{GroupStatus, Role};
+pub use stopped_replica::StoppedReplica;
 pub use stored_version::{StoredVersion, check_version};
 pub use timing::Timing;
 pub use transport::{Faults, FrameStream, MAX_MESSAGE_BYTES, STREAM_WINDOW_BYTES};

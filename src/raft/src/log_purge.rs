@@ -3,12 +3,15 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 
 use super::core::Env;
 use super::inbound::GroupRegistry;
-use super::{AlignedTimer, Group, ReplicaScan, Timing};
-use kvorum_types::{Error, ShardId};
+use super::{AlignedTimer, Group, Host, ReplicaScan, Timing, task};
+use kvorum_types::{Error, Result, ShardId};
+
+/// How long [`Host::shrink_log`] waits for openraft to carry out the purges.
+const PURGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The index that a group had applied at an earlier time. When this mark is older than `log_keep_age`, the
 /// log is purged up to the index.
@@ -94,4 +97,41 @@ fn purge_index(
     }
     let limit = applied.min(limit.unwrap_or(u64::MAX));
     target.map(|index| index.min(limit)).filter(|index| *index >= first)
+}
+
+impl Host {
+    /// Frees as much of the log's disk space as possible. A leader keeps the entries that connected followers lack.
+    /// `max_copied_bytes` limits the space that this needs; see [`SegmentLog::shrink`](super::SegmentLog::shrink).
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the disk fails. The node must then shut down.
+    pub async fn shrink_log(&self, max_copied_bytes: u64) -> Result<()> {
+        let due =
+            self.groups().into_iter().filter_map(|group| Some((group.clone(), self.last_unneeded(&group)?)));
+        let due: Vec<_> = due.collect();
+        purge(&self.env, due.clone()).await;
+        let (writer, deadline) = (self.env.writer.clone(), Instant::now() + PURGE_TIMEOUT);
+        for (group, index) in due {
+            while writer.segments().entry(group.id(), index).is_some() && Instant::now() < deadline {
+                tokio::time::sleep(PURGE_TIMEOUT / 100).await;
+            }
+        }
+        task::spawn_blocking(move || {
+            writer.segments().shrink(max_copied_bytes).inspect_err(|error| writer.fail(error))
+        })
+        .await
+        .map_err(|error| Error::unavailable(format!("shrinking the log was interrupted: {error}")))?
+    }
+
+    fn last_unneeded(&self, group: &Group) -> Option<u64> {
+        let core = group.core();
+        let ((first, _), metrics) = (core.log.bounds()?, core.metrics());
+        let connected = metrics.replication.iter().flatten().filter(|(node, _)| self.is_connected(**node));
+        // A follower that is further behind needs a snapshot anyway.
+        let replicated =
+            connected.filter_map(|(_, id)| id.map(|id| id.index)).filter(|index| index + 1 >= first);
+        let limits = replicated.chain(self.env.snapshot_sender.purge_limit(group.id()));
+        Some(limits.fold(core.replica.applied().index(), u64::min)).filter(|index| *index >= first)
+    }
 }

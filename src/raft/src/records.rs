@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use openraft::impls::EmptyNode;
+use openraft::impls::{EmptyNode, EntryPayload};
 use serde::{Deserialize, Serialize};
 
-use super::entry::{LeaderId, LogId};
+use super::entry::{LeaderId, LogEntry, LogId};
 use super::keys::{self, RecordKind};
-use kvorum_core::shard::ShardState;
+use kvorum_core::shard::{self, AppliedEntry, ShardState};
 use kvorum_storage::engine::{Engine, Family, StagedName, View, WriteBatch};
 use kvorum_types::codec;
 use kvorum_types::{Epoch, Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId};
@@ -45,6 +45,39 @@ impl AppliedRecord {
 
     pub fn snapshot_meta(&self) -> SnapshotMeta {
         SnapshotMeta { last_log_id: self.last_log_id, last_membership: self.membership.clone() }
+    }
+
+    /// Advances the position to `entry`, adds the entry's rows to `batch`, and updates `state`. The caller stores `state` in
+    /// this record after the last entry.
+    pub(super) fn apply(
+        &mut self,
+        state: &mut ShardState,
+        batch: &mut WriteBatch,
+        entry: LogEntry,
+    ) -> Result<AppliedEntry> {
+        self.last_log_id = Some(entry.log_id);
+        match entry.payload {
+            EntryPayload::Blank => Ok(AppliedEntry::default()),
+            EntryPayload::Normal(payload) => {
+                // An entry that can't be decoded must stop the replica. Skipping it would make the replicas
+                // diverge.
+                shard::apply(state, batch, &payload.0).map_err(|error| {
+                    let (id, group) = (entry.log_id, state.descriptor.id);
+                    Error::corrupt(format!("can't apply entry {id} of group {group}: {error}"))
+                })
+            }
+            EntryPayload::Membership(membership) => {
+                let replicas: Vec<NodeId> = membership.voter_ids().collect();
+                if state.descriptor.replicas != replicas {
+                    state.descriptor.replicas = replicas;
+                    state.descriptor.epoch = Epoch(state.descriptor.epoch.0 + 1);
+                }
+                state.replicas_changing =
+                    membership.get_joint_config().len() > 1 || membership.learner_ids().next().is_some();
+                self.membership = StoredMembership::new(Some(entry.log_id), membership);
+                Ok(AppliedEntry::default())
+            }
+        }
     }
 
     pub(super) fn put(&self, batch: &mut WriteBatch) {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::{FutureExt, Stream, StreamExt};
 use openraft::OptionalSend;
-use openraft::impls::{EmptyNode, EntryPayload};
+use openraft::impls::EmptyNode;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
 use parking_lot::RwLock;
 use tokio::sync::{mpsc, watch};
@@ -27,10 +27,10 @@ use super::snapshot::{self, SnapshotData, SnapshotSource};
 use super::write_timer::WriteTimer;
 use super::{ApplyResponse, TypeConfig};
 use crate::task;
-use kvorum_core::shard::{self, AppliedEntry, ShardState};
+use kvorum_core::shard::{AppliedEntry, ShardState};
 use kvorum_storage::engine::{Durability, Family, SharedEngine, View, WriteBatch};
 use kvorum_types::codec;
-use kvorum_types::{Epoch, Error, KeyRange, Moved, NodeId, Result, ShardId, Timestamp};
+use kvorum_types::{Error, KeyRange, Moved, NodeId, Result, ShardId, Timestamp};
 
 /// The maximum number of entries that are applied in one batch.
 const CHUNK_ENTRIES: usize = 256;
@@ -410,29 +410,7 @@ impl ReplicaStateMachine {
                 self.replica.group, entry.log_id
             )));
         }
-        applied.last_log_id = Some(entry.log_id);
-        match entry.payload {
-            EntryPayload::Blank => Ok(AppliedEntry::default()),
-            EntryPayload::Normal(payload) => {
-                // An entry that can't be decoded must stop the replica. Skipping it would make the replicas
-                // diverge.
-                shard::apply(state, batch, &payload.0).map_err(|error| {
-                    let (id, group) = (entry.log_id, self.replica.group);
-                    Error::corrupt(format!("can't apply entry {id} of group {group}: {error}"))
-                })
-            }
-            EntryPayload::Membership(membership) => {
-                let replicas: Vec<NodeId> = membership.voter_ids().collect();
-                if state.descriptor.replicas != replicas {
-                    state.descriptor.replicas = replicas;
-                    state.descriptor.epoch = Epoch(state.descriptor.epoch.0 + 1);
-                }
-                state.replicas_changing =
-                    membership.get_joint_config().len() > 1 || membership.learner_ids().next().is_some();
-                applied.membership = StoredMembership::new(Some(entry.log_id), membership);
-                Ok(AppliedEntry::default())
-            }
-        }
+        applied.apply(state, batch, entry)
     }
 
     async fn install(&self, meta: &SnapshotMeta, data: SnapshotData) -> Result<()> {

@@ -2199,6 +2199,9 @@ pub struct Error {
     /// With `overloaded`: wait at least this long before a retry, in milliseconds. 0 if there is no recommendation.
     #[prost(uint32, tag = "7")]
     pub retry_after_ms: u32,
+    /// With kind `unavailable`: the write needs space, and the disk of a replica is full. Other nodes refuse it too.
+    #[prost(bool, tag = "8")]
+    pub disk_full: bool,
 }
 /// Why a commit did not take effect.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

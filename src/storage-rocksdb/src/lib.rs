@@ -81,7 +81,27 @@ impl RocksEngine {
         let staging_dir = staging::directory(path);
         std::fs::create_dir_all(&staging_dir).map_err(|error| io_error("create", &staging_dir, &error))?;
         let next_staging = AtomicU64::new(staging::last_number(&staging_dir)? + 1);
-        Ok(Self {
+        Ok(Self::new(db, staging_dir, gc, next_staging))
+    }
+
+    /// Opens the database in `path` without changing or locking it. All writes fail.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if the database is damaged; `Unavailable` if a file can't be read.
+    pub fn open_read_only(path: &Path, options: &RocksOptions) -> Result<Self> {
+        let (mut db_options, gc) = (options.database(), GcState::default());
+        db_options.create_if_missing(false);
+        refuse_unknown_families(&db_options, path)?;
+        let families = options.families(&gc).into_iter();
+        let families = families.map(|(family, options)| ColumnFamilyDescriptor::new(family.name(), options));
+        let db = DB::open_cf_descriptors_read_only(&db_options, path, families, false)
+            .map_err(|error| engine_error("open", &error))?;
+        Ok(Self::new(db, staging::directory(path), gc, AtomicU64::new(0)))
+    }
+
+    fn new(db: DB, staging_dir: PathBuf, gc: GcState, next_staging: AtomicU64) -> Self {
+        Self {
             db,
             staging_dir,
             gc,
@@ -91,7 +111,7 @@ impl RocksEngine {
             on_corruption: OnceLock::new(),
             flushing: Mutex::new(()),
             open: Arc::new(()),
-        })
+        }
     }
 
     /// Returns a weak reference that shows whether the database is still open. Once it can't be upgraded any
@@ -269,6 +289,13 @@ impl Engine for RocksEngine {
         for family in Family::ALL {
             self.db.compact_range_cf_opt(self.family(family)?, None::<&[u8]>, None::<&[u8]>, &options);
         }
+        Ok(())
+    }
+
+    fn compact(&self, family: Family, range: &KeyRange) -> Result<()> {
+        let mut options = CompactOptions::default();
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        self.db.compact_range_cf_opt(self.family(family)?, Some(&range.start), range.end.as_ref(), &options);
         Ok(())
     }
 

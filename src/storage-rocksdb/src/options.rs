@@ -35,6 +35,8 @@ pub struct RocksOptions {
     pub background_jobs: u16,
     /// The maximum number of open files.
     pub max_open_files: u32,
+    /// The size of the files that compactions create. A compaction needs free space for about twelve of them.
+    pub file_bytes: u64,
 }
 
 impl Default for RocksOptions {
@@ -44,6 +46,7 @@ impl Default for RocksOptions {
             write_buffer_bytes: 64 * MIB,
             background_jobs: 3,
             max_open_files: 1024,
+            file_bytes: 64 * MIB as u64,
         }
     }
 }
@@ -60,6 +63,7 @@ impl RocksOptions {
         options.set_max_background_jobs(i32::from(self.background_jobs));
         options.set_max_open_files(i32::try_from(self.max_open_files).unwrap_or(i32::MAX));
         options.set_bytes_per_sync(MIB as u64);
+        options.set_manifest_preallocation_size(MIB / 16);
         options.set_keep_log_file_num(4);
         options.set_max_log_file_size(16 * MIB);
         if cfg!(system_rocksdb) {
@@ -107,6 +111,9 @@ impl RocksOptions {
         }
         options.set_block_based_table_factory(&blocks);
         options.set_level_compaction_dynamic_level_bytes(true);
+        options.set_target_file_size_base(self.file_bytes);
+        options.set_max_bytes_for_level_base(4 * self.file_bytes);
+        options.set_max_compaction_bytes(12 * self.file_bytes);
         // All families are flushed when one buffer is full. Larger files need fewer compactions.
         options.set_write_buffer_size(self.write_buffer_bytes / 2);
         options.set_max_write_buffer_number(3);

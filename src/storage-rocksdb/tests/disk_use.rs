@@ -43,7 +43,11 @@ fn rounds(collect: bool) -> Vec<(u64, usize)> {
             operations.push(Operation::Delete { key: Bytes::from(format!("absent {}", number % KEYS)) });
         }
         if collect {
-            operations.push(Operation::AdvanceSafePoint { safe_point: timestamp, truncated: timestamp });
+            operations.push(Operation::AdvanceSafePoint {
+                safe_point: timestamp,
+                truncated: timestamp,
+                is_urgent: false,
+            });
         }
         let commands = operations.into_iter().map(|operation| {
             let seen = timestamp;

@@ -170,6 +170,9 @@ pub struct Error {
     /// Whether the node is overloaded. Set only for [`ErrorKind::Unavailable`]. Retry at another node, and
     /// send fewer requests to this one.
     pub overloaded: bool,
+    /// Whether a write was refused because a disk is full. Set only for [`ErrorKind::Unavailable`]. The client library
+    /// doesn't retry such a write.
+    pub disk_full: bool,
     /// How long to wait before a retry, in milliseconds. 0 unless the node is [overloaded](Self::overloaded).
     pub retry_after_ms: u32,
     /// The changelog contains only changes after this timestamp. Set only for [`ErrorKind::TooOld`], if a
@@ -188,6 +191,7 @@ impl fmt::Debug for Error {
             .field("moved", &self.moved)
             .field("conflict", &self.conflict)
             .field("overloaded", &self.overloaded)
+            .field("disk_full", &self.disk_full)
             .field("retry_after_ms", &self.retry_after_ms)
             .field("oldest", &self.oldest)
             .finish()
@@ -215,6 +219,7 @@ impl Error {
             moved: None,
             conflict: None,
             overloaded: false,
+            disk_full: false,
             retry_after_ms: 0,
             oldest: None,
         }
@@ -233,6 +238,11 @@ impl Error {
     /// Creates an [`ErrorKind::Unavailable`] error of an overloaded node.
     pub fn overloaded(message: impl Into<String>) -> Self {
         Self { overloaded: true, ..Self::unavailable(message) }
+    }
+
+    /// Creates an [`ErrorKind::Unavailable`] error for a write that needs space on a full disk.
+    pub fn disk_full(message: impl Into<String>) -> Self {
+        Self { disk_full: true, ..Self::unavailable(message) }
     }
 
     /// Recommends that the caller waits for `pause` before a retry.

@@ -73,6 +73,7 @@ impl ApiError {
 impl From<Error> for ApiError {
     fn from(error: Error) -> Self {
         let code = match error.kind {
+            _ if error.disk_full => ApiCode::ResourceExhausted,
             ErrorKind::Invalid => ApiCode::InvalidArgument,
             ErrorKind::Denied => ApiCode::PermissionDenied,
             ErrorKind::Corrupt => ApiCode::Internal,

@@ -2,7 +2,9 @@
 
 mod alerts;
 mod damage;
+mod disk_full;
 mod doctor;
+mod majority_lost;
 mod metrics;
 mod quorum;
 pub mod runbook;

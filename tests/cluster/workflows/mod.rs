@@ -24,13 +24,13 @@ use crate::support::{PATIENCE, eventually};
 const QUEUE: &str = "queue";
 
 #[derive(Clone)]
-struct TemporalConnection {
+pub struct TemporalConnection {
     channel: Channel,
     token: Option<String>,
 }
 
 impl TemporalConnection {
-    fn new(address: &str) -> Self {
+    pub fn new(address: &str) -> Self {
         Self {
             channel: Channel::from_shared(format!("http://{address}")).expect("an address").connect_lazy(),
             token: None,
@@ -59,6 +59,10 @@ impl TemporalConnection {
     }
 
     async fn start(&self, id: &str) {
+        self.try_start(id).await.expect("started");
+    }
+
+    pub async fn try_start(&self, id: &str) -> Result<(), Status> {
         let request = rpc::StartWorkflowExecutionRequest {
             namespace: "default".to_owned(),
             workflow_id: id.to_owned(),
@@ -68,7 +72,7 @@ impl TemporalConnection {
             workflow_task_timeout: seconds(120),
             ..Default::default()
         };
-        self.call::<()>("StartWorkflowExecution", request).await.expect("started");
+        self.call::<()>("StartWorkflowExecution", request).await
     }
 
     async fn workflow_task(&self) -> rpc::PollWorkflowTaskQueueResponse {

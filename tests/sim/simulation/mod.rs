@@ -542,7 +542,7 @@ impl Simulation {
         let from = ReplyTo { task: NO_TASK, token: 0 };
         self.shards[shard].submit(QueuedCommand::new(
             id,
-            Operation::AdvanceSafePoint { safe_point, truncated: safe_point },
+            Operation::AdvanceSafePoint { safe_point, truncated: safe_point, is_urgent: false },
             from,
         ));
     }

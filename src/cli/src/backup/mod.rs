@@ -26,6 +26,7 @@ const EXAMPLES: &str = "\
 Examples:
   kvorum backup create /mnt/backups
   kvorum backup create /mnt/backups --incremental
+  kvorum backup create /mnt/rescue --data /var/lib/kvorum  read the directory of a stopped node
   kvorum backup list /mnt/backups
   kvorum backup verify /mnt/backups
   kvorum backup restore /mnt/backups                       restore the newest backup into a new cluster
@@ -56,6 +57,13 @@ enum Command {
         /// The size of each file before compression, in MiB.
         #[arg(long, value_name = "MIB", default_value_t = DEFAULT_FILE_MIB, value_parser = clap::value_parser!(u16).range(1..=256))]
         file_mib: u16,
+        /// Read the data directory of a stopped node instead of the cluster. Repeat this option for several nodes. The
+        /// location must have no other backups.
+        #[arg(long, value_name = "DIR", conflicts_with = "incremental")]
+        data: Vec<PathBuf>,
+        /// With --data: continue even if some keys have no intact replica in these directories.
+        #[arg(long, requires = "data")]
+        allow_missing: bool,
     },
     /// List the backups, and the times that they cover.
     List(LocationArgs),
@@ -164,7 +172,14 @@ async fn with_progress<T>(work: impl AsyncFnOnce(kvorum_backup::ReportProgress<'
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     match args.command {
-        Command::Create { location, incremental, file_mib } => {
+        Command::Create { location, file_mib, data, allow_missing, .. } if !data.is_empty() => {
+            let data = super::recover::read(context, &data)?;
+            if !allow_missing {
+                super::recover::check_complete(&data)?;
+            }
+            create_offline(context, &data, &location.open(true)?, file_mib).await?;
+        }
+        Command::Create { location, incremental, file_mib, .. } => {
             let (client, location) = (context.client().await?, location.open(!incremental)?);
             let kind = if incremental { BackupKind::Incremental } else { BackupKind::Full };
             let options = BackupOptions { kind, at: None, file_bytes: usize::from(file_mib) << 20 };
@@ -192,6 +207,20 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         Command::CreateKey { file } => create_key(context, &file)?,
     }
     Ok(Exit::Success)
+}
+
+async fn create_offline(
+    context: &CliContext,
+    data: &kvorum_server::node::SurvivingData,
+    location: &BackupLocation,
+    file_mib: u16,
+) -> Result<(), CliError> {
+    let (cluster, ts) = (data.backup_cluster_id(), data.last_write_ts());
+    let source = kvorum_backup::BackupSource::Fixed { cluster, ts, page: &|range| data.backup_page(range) };
+    let options = BackupOptions { kind: BackupKind::Full, at: None, file_bytes: usize::from(file_mib) << 20 };
+    let created =
+        with_progress(async |bar| kvorum_backup::create_from(source, location, options, bar).await).await?;
+    show::created(context, &created)
 }
 
 fn parse_prefix(context: &CliContext, prefix: String) -> Result<bytes::Bytes, Error> {

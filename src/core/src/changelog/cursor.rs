@@ -75,6 +75,11 @@ impl Cursor {
         Self { state, ..*self }
     }
 
+    /// Returns the same position in a cluster that was recovered from this cursor's cluster.
+    pub fn in_cluster(self, cluster: ClusterId) -> Self {
+        Self { cluster, ..self }
+    }
+
     /// Returns the state of the consumer: streaming or scanning.
     pub fn state(&self) -> &CursorState {
         &self.state

@@ -191,9 +191,9 @@ fn execute_on_keys(
     command: &ShardCommand,
     support: CommandSupport<'_>,
 ) -> Result<Outcome> {
-    if let Operation::AdvanceSafePoint { safe_point, truncated } = command.operation {
+    if let Operation::AdvanceSafePoint { safe_point, truncated, is_urgent } = command.operation {
         // Repeating this command is harmless, so there is no need to look for an earlier attempt.
-        return gc::advance_safe_point(state, &*overlay, command.timestamp, safe_point, truncated);
+        return gc::advance_safe_point(state, &*overlay, command.timestamp, safe_point, truncated, is_urgent);
     }
     let ShardState { descriptor, safe_point, counts, range_since, .. } = state;
     let range = &descriptor.range;

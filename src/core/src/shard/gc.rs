@@ -15,18 +15,21 @@ use kvorum_types::{Outcome, RequestId, Result, Timestamp, limits};
 /// passes the start timestamp of a running transaction (rule R7 in docs/architecture/rules.md). The changelog may
 /// be truncated beyond the safe point, but not beyond the oldest write lock. No rows are deleted here: each
 /// replica removes them during compaction.
+///
+/// With `is_urgent`, only the oldest write lock limits the safe point. Requests from before it are refused as too old.
 pub(super) fn advance_safe_point(
     state: &mut ShardState,
     view: &dyn View,
     timestamp: Timestamp,
     wanted: Timestamp,
     truncated: Timestamp,
+    is_urgent: bool,
 ) -> Result<Outcome> {
-    let highest = Timestamp::from_ms(timestamp.ms().saturating_sub(limits::RETENTION_MS));
-    state.safe_point = state.safe_point.max(wanted.min(highest));
     // Consumers receive only the changes before the oldest write lock. Keep all later changes for them.
     let oldest = lock::oldest_write_lock(view, state.counts, &state.descriptor.range)?;
     let resolved = oldest.map_or(timestamp, Timestamp::prev);
+    let usual = Timestamp::from_ms(timestamp.ms().saturating_sub(limits::RETENTION_MS));
+    state.safe_point = state.safe_point.max(wanted.min(if is_urgent { resolved } else { usual }));
     state.truncated = state.truncated.max(truncated.min(resolved)).max(state.safe_point);
     state.inherited.retain(|changelog| changelog.through > state.truncated);
     Ok(Outcome::SafePoint { safe_point: state.safe_point })

@@ -20,6 +20,7 @@
 //! | `commit`, `prepare`, `decide`, `mark`, `finish` | the commands of the commit protocol |
 //! | `lock`, `record`, `validate` | locks, transaction records, and the validation of transactions |
 //! | `split`, `merge` | splitting a shard in two, and merging two shards |
+//! | `salvage` | combining the replicas that have survived the loss of a majority |
 //! | `outcome` | recognising retries |
 //! | `read`, `changes`, `status` | reads of data, of the changelog, and of transactions |
 //! | `checksum`, `gc` | checksums for comparing replicas, and garbage collection |
@@ -44,6 +45,7 @@ mod prepare;
 mod range_locks;
 mod read;
 mod record;
+mod salvage;
 mod search;
 mod single;
 mod split;
@@ -66,6 +68,7 @@ pub use read::{
     KeyRead, MAX_EXAMINED_ROWS, MAX_PAGE_LOCKS, PageRead, PageRequest, ResolvedTxns, ScanPage, TxnVisibility,
     check_readable, read_key, scan_page,
 };
+pub use salvage::{OwnershipProof, RangeCopy, SalvagedTxns, end_open_txns, newest_copies};
 pub use search::RangeSearch;
 pub use split::{middle_key, middle_of_sample};
 pub use state::{FrozenShard, ShardState, StateVersion, TxnCounts};

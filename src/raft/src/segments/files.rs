@@ -26,6 +26,11 @@ pub trait SegmentDirectory: Send + Sync + 'static {
     /// Creates or replaces a segment atomically. The contents are on disk when this returns.
     fn create(&self, number: u64, contents: &[u8]) -> Result<Arc<dyn SegmentFile>>;
 
+    /// Truncates a segment to `contents`, with which it already begins, and writes them to the disk again.
+    fn rewrite(&self, number: u64, contents: &[u8]) -> Result<Arc<dyn SegmentFile>> {
+        self.create(number, contents)
+    }
+
     /// Deletes a segment. Open files remain readable.
     fn remove(&self, number: u64) -> Result<()>;
 }
@@ -49,6 +54,7 @@ fn io_error(action: &str, path: &Path, error: &std::io::Error) -> Error {
 
 pub struct DiskSegments {
     path: PathBuf,
+    is_read_only: bool,
 }
 
 impl DiskSegments {
@@ -62,13 +68,18 @@ impl DiskSegments {
         if let Some(parent) = path.parent() {
             sync_directory(parent)?;
         }
-        let directory = Self { path: path.to_owned() };
+        let directory = Self { path: path.to_owned(), is_read_only: false };
         for file in directory.files()? {
             if file.extension().is_some_and(|extension| extension == UNFINISHED) {
                 fs::remove_file(&file).map_err(|error| io_error("delete", &file, &error))?;
             }
         }
         Ok(directory)
+    }
+
+    /// Returns a directory in which a log can be opened and read without changing it.
+    pub fn read_only(path: &Path) -> Self {
+        Self { path: path.to_owned(), is_read_only: true }
     }
 
     fn files(&self) -> Result<Vec<PathBuf>> {
@@ -105,7 +116,7 @@ impl SegmentDirectory for DiskSegments {
         let path = self.file(number, EXTENSION);
         let file = OpenOptions::new()
             .read(true)
-            .append(true)
+            .append(!self.is_read_only)
             .open(&path)
             .map_err(|error| io_error("open", &path, &error))?;
         Ok(Arc::new(DiskSegment { file, path }))
@@ -119,6 +130,27 @@ impl SegmentDirectory for DiskSegments {
         });
         written.map_err(|error| io_error("write", &unfinished, &error))?;
         fs::rename(&unfinished, &path).map_err(|error| io_error("create", &path, &error))?;
+        sync_directory(&self.path)?;
+        self.open(number)
+    }
+
+    fn rewrite(&self, number: u64, contents: &[u8]) -> Result<Arc<dyn SegmentFile>> {
+        if self.is_read_only {
+            return self.open(number);
+        }
+        let (path, length) = (self.file(number, EXTENSION), contents.len() as u64);
+        if !rustix::fs::statvfs(&path)
+            .is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < 2 * length)
+        {
+            return self.create(number, contents);
+        }
+        // There is no space for a copy. An interruption does no harm, because each byte is overwritten with itself.
+        let written = OpenOptions::new().write(true).open(&path).and_then(|mut file| {
+            file.write_all(contents)?;
+            file.set_len(length)?;
+            file.sync_all()
+        });
+        written.map_err(|error| io_error("write", &path, &error))?;
         sync_directory(&self.path)?;
         self.open(number)
     }

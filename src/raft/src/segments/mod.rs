@@ -157,6 +157,32 @@ impl SegmentLog {
         written
     }
 
+    /// Deletes the segments now, including the current one, and copies their remaining entries to a new one. Stops at a
+    /// segment in which these entries exceed `max_copied_bytes`.
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`write`](Self::write).
+    pub fn shrink(&self, max_copied_bytes: u64) -> Result<()> {
+        let last = self.tail.lock().number;
+        loop {
+            // Release the lock after each step, so that writes continue.
+            let mut tail = self.tail.lock();
+            tail.failed.clone().map_or(Ok(()), Err)?;
+            let oldest = self.files.read().keys().next().copied().unwrap_or(tail.number);
+            if oldest > last || self.index.read().used_bytes(oldest) > max_copied_bytes {
+                return Ok(());
+            }
+            let step = match oldest == tail.number {
+                true => self.start_segment(&mut tail).map(|()| true),
+                false => self.clean(&mut tail, 0),
+            };
+            if !step.inspect_err(|error| tail.failed = Some(error.clone()))? {
+                return Ok(());
+            }
+        }
+    }
+
     /// Rejects all further writes with this error.
     pub fn stop(&self, error: &Error) {
         self.tail.lock().failed.get_or_insert_with(|| error.clone());
@@ -168,7 +194,7 @@ impl SegmentLog {
             tail.cleans = true;
         }
         if tail.cleans {
-            tail.cleans = self.clean(tail)?;
+            tail.cleans = self.clean(tail, MIN_SEGMENTS)?;
         }
         self.append(tail, changes, sync)
     }
@@ -219,7 +245,7 @@ impl SegmentLog {
     /// Deletes the oldest segment if its entries are no longer needed. Otherwise, if most of the log is
     /// unused, copies some entries of this segment to the end of the log. Returns whether there may be more
     /// to do.
-    fn clean(&self, tail: &mut Tail) -> Result<bool> {
+    fn clean(&self, tail: &mut Tail, min_segments: u64) -> Result<bool> {
         let (oldest, count) = {
             let files = self.files.read();
             (files.keys().next().copied().unwrap_or(tail.number), files.len() as u64)
@@ -232,7 +258,7 @@ impl SegmentLog {
             (index.used_bytes(oldest), index.total_used_bytes())
         };
         if used > 0 {
-            let is_mostly_unused = count.saturating_sub(MIN_SEGMENTS) * self.segment_bytes > 2 * total_used;
+            let is_mostly_unused = count.saturating_sub(min_segments) * self.segment_bytes > 2 * total_used;
             if is_mostly_unused {
                 self.copy_to_end(tail, oldest)?;
             }

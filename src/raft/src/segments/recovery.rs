@@ -45,7 +45,7 @@ pub(super) fn recover(directory: &dyn SegmentDirectory) -> Result<Recovered> {
         }
         // Write the last segment again: after a failed sync, the data that was read may exist only in the
         // page cache and not on disk. All other segments were synced before the next one was created.
-        let file = if is_last { directory.create(*number, &contents[..valid])? } else { file };
+        let file = if is_last { directory.rewrite(*number, &contents[..valid])? } else { file };
         recovered.length = valid as u64;
         recovered.files.insert(*number, file);
     }

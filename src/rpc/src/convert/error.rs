@@ -159,6 +159,7 @@ pub fn error_to_proto(error: &Error) -> v1::Error {
         moved: error.moved.as_deref().map(moved_to_proto).map(Box::new),
         conflict: error.conflict.as_deref().map(conflict_to_proto).map(Box::new),
         overloaded: error.overloaded,
+        disk_full: error.disk_full,
         retry_after_ms: error.retry_after_ms,
         oldest_ts: error.oldest.unwrap_or_default().0,
     }
@@ -210,6 +211,7 @@ pub fn error_from_proto(error: v1::Error) -> Error {
         moved: error.moved.map(|moved| Box::new(moved_from_proto(*moved))),
         conflict: error.conflict.map(|conflict| Box::new(conflict_from_proto(*conflict))),
         overloaded: error.overloaded,
+        disk_full: error.disk_full,
         retry_after_ms: error.retry_after_ms,
         oldest: (error.oldest_ts != 0).then_some(Timestamp(error.oldest_ts)),
     }

@@ -26,12 +26,15 @@ pub async fn read(rows: &InternalRows, read: v1::BackupRead, deadline: Instant) 
         at_ts => ReadAt::Snapshot(validate::timestamp("at_ts", at_ts)?),
     };
     let page = rows.page(range, Direction::Forward, at, limits::MAX_PAGE_ROWS, deadline).await?;
-    let rows = page.rows.into_iter().map(|(key, record)| {
-        // Omit the keys for tokens. With them, everyone who can read a backup could act as any user.
-        let value = Some(replace_token_keys(&key, record.value, TokenKey::default)?);
-        Ok(v1::BackupRow { key, value, commit_ts: 0, lease: record.lease })
-    });
+    let rows = page.rows.into_iter().map(|(key, record)| row(key, record));
     Ok(v1::BackupReply { rows: rows.collect::<Result<_>>()?, next: page.next })
+}
+
+/// Converts a record to the row of a backup.
+pub fn row(key: Bytes, record: kvorum_types::Record) -> Result<v1::BackupRow> {
+    // Omit the keys for tokens. With them, everyone who can read a backup could act as any user.
+    let value = Some(replace_token_keys(&key, record.value, TokenKey::default)?);
+    Ok(v1::BackupRow { key, value, commit_ts: 0, lease: record.lease })
 }
 
 /// Converts restored rows to the writes of a transaction.

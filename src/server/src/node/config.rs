@@ -74,6 +74,9 @@ pub struct NodeConfig {
     /// The node's capacity in bytes. It receives no replica that would fill more than 90 % of it. `None` means that
     /// only the free disk space limits it. Writes to existing replicas are not limited.
     pub max_disk_bytes: Option<u64>,
+    /// Writes that need space are refused while the disk has less free space than this. `None` means a fifth of the
+    /// file system, but at most 2 GiB.
+    pub min_free_disk_bytes: Option<u64>,
     /// The newest cluster version that the node accepts. With a lower value than the default, the cluster keeps
     /// its version after an upgrade, so that the nodes can still be downgraded.
     pub max_cluster_version: ClusterVersion,
@@ -109,6 +112,7 @@ impl NodeConfig {
             changelog: ChangelogRetention::default(),
             compare_interval: Duration::from_secs(24 * 3600),
             max_disk_bytes: None,
+            min_free_disk_bytes: None,
             max_cluster_version: ClusterVersion::NEWEST,
             timing: Timing::default(),
             in_memory: false,

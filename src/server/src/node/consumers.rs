@@ -283,6 +283,17 @@ fn check_not_future(cursor: &Cursor, now: Timestamp) -> Result<()> {
     }
 }
 
+/// Converts the stored record of a consumer for a recovered cluster. The consumer keeps its position, so that it
+/// receives `TooOld` instead of skipping changes.
+#[cfg(feature = "rocksdb")]
+pub fn recovered_record(record: &[u8], cluster: ClusterId) -> Result<Bytes> {
+    let mut consumer: ConsumerState = kvorum_types::codec::decode(record, "a consumer")?;
+    if !consumer.cursor.is_empty() {
+        consumer.cursor = Cursor::decode(&consumer.cursor)?.in_cluster(cluster).encode();
+    }
+    Ok(kvorum_types::codec::encode(&consumer).into())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -19,6 +19,7 @@ use super::txn::{self, TxnRouter};
 use super::wait_times::{WaitCause, WaitTimer};
 use super::{access, backup, etcd_record, index, saga};
 use kvorum_client::Client;
+use kvorum_core::disk_space::needs_of_command;
 use kvorum_core::shard::{ChangesPage, PageRequest};
 use kvorum_core::txn::TxnCommit;
 use kvorum_rpc::convert::{self, ChangesQuery, SagaPart, ScanQuery, ValidatedRequest, WriteKind};
@@ -32,7 +33,7 @@ use kvorum_types::{
 
 /// The maximum age of the timestamp in a request ID that this node creates. The node creates a request ID for
 /// each write that a client sends without one (rule R8 in docs/architecture/rules.md).
-const MAX_SEEN_AGE: Duration = Duration::from_secs(10);
+const MAX_SEEN_AGE: Duration = Duration::from_secs(2);
 
 const MAX_READS: u32 = 8192;
 /// How long clients should wait if there are too many reads or waiting requests.
@@ -170,6 +171,9 @@ impl Dispatcher {
                 // Too many reads must not prevent renewals, because the leases would expire.
                 let (_guard, client) = (self.begin_wait()?, self.client(deadline)?);
                 self.system()?.check_leads()?;
+                if matches!(request.what, Some(v1::lease_request::What::GrantTtlMs(_))) {
+                    self.sagas.rows().check_space(&keyspace::lease_record(request.id)).await?;
+                }
                 self.leases.serve(&client, request, header.id, deadline).await.map(Reply::Lease)
             }),
             ValidatedRequest::Timestamp => Box::pin(async {
@@ -195,6 +199,7 @@ impl Dispatcher {
             let (_guard, reads) = (self.begin_read()?, self.reads(&replica, deadline));
             return convert::write_reply(kind, Box::pin(reads.batch(conditions, then, otherwise)).await?);
         }
+        self.router.check_space(|| needs_of_command(&operation)).await?;
         let id = match id {
             Some(id) => id,
             None => {

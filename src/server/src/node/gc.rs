@@ -88,7 +88,7 @@ async fn advance_safe_points(
         };
         let now = member.timestamps().take(1).await?;
         let id = RequestId { seen_ts: now, unique: rand::random() };
-        let advance = Operation::AdvanceSafePoint { safe_point, truncated };
+        let advance = Operation::AdvanceSafePoint { safe_point, truncated, is_urgent: false };
         // If this fails, for example because the shard has no majority, continue with the other shards.
         if let Err(error) = replica.execute(id, advance, Instant::now() + ADVANCE_TIMEOUT).await {
             tracing::debug!(%shard, %error, "can't advance the safe point; retrying");
@@ -136,7 +136,7 @@ fn as_ms(time: Duration) -> u64 {
 
 /// Syncs the applied state of all replicas to disk. Then lets the storage engine delete the data that is
 /// older than the replicas' safe points.
-async fn publish_all(
+pub async fn publish_all(
     member: &Member,
     engine: &SharedEngine,
     gc_watermarks: &Arc<GcWatermarks>,

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use kvorum_types::{ClusterId, Error, NodeId, Result, StoreId};
 
-const DATA_FORMAT: u32 = 8;
+pub const DATA_FORMAT: u32 = 8;
 pub const FILE_NAME: &str = "node.json";
 
 /// The cluster of a node, and the node's ID in it.
@@ -74,6 +74,17 @@ pub fn open(data_dir: &Path) -> Result<Identity> {
         )));
     }
     Ok(identity)
+}
+
+/// Reads the identity of a data directory without changing anything. Returns `None` if it has none.
+#[cfg(feature = "rocksdb")]
+pub fn read(data_dir: &Path) -> Result<Option<Identity>> {
+    let path = data_dir.join(FILE_NAME);
+    match fs::read(&path) {
+        Ok(bytes) => parse(&String::from_utf8_lossy(&bytes), &path).map(Some),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(Error::invalid(format!("can't read {}: {error}", path.display()))),
+    }
 }
 
 /// Returns the path of the store in a data directory.
@@ -150,7 +161,7 @@ pub fn write_atomically<T: Serialize>(directory: &Path, name: &str, content: &T)
 
 /// Creates a directory if it does not exist, and then syncs its parents. Without the sync, a power failure
 /// could delete the new directory with everything in it.
-fn create_dir_durably(directory: &Path) -> std::io::Result<()> {
+pub fn create_dir_durably(directory: &Path) -> std::io::Result<()> {
     let created =
         directory.ancestors().take_while(|part| !part.as_os_str().is_empty() && !part.exists()).count();
     fs::create_dir_all(directory)?;

@@ -13,6 +13,7 @@ use super::replica::Replica;
 use super::replicas::LocalReplicas;
 use super::timestamps::Timestamps;
 use super::txn::{self, TxnRouter};
+use kvorum_core::disk_space::SpaceNeed;
 use kvorum_core::shard::{PageRequest, ScanPage};
 use kvorum_core::txn::TxnCommit;
 use kvorum_types::{
@@ -229,6 +230,11 @@ impl InternalRows {
             node_wide: self.closed_timestamps.node_wide(),
             deadline,
         }
+    }
+
+    /// Checks that the shard of a key has disk space for new data. Commits check this only for user keys and sagas.
+    pub async fn check_space(&self, key: &Bytes) -> Result<()> {
+        self.router.check_space(|| vec![(key, SpaceNeed::Lasting)]).await
     }
 
     /// Commits a transaction that has read the keys `reads` at the timestamp `start`. Returns its commit

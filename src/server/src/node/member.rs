@@ -9,6 +9,7 @@ use tokio::time::{Duration, Instant};
 use super::calls::{self, SystemOperation};
 use super::candidates::{Candidates, TimeLimit};
 use super::closed_timestamps::ClosedTimestamps;
+use super::disk_space::DiskSpace;
 use super::replicas::LocalReplicas;
 use super::stall_detector::NodeHealth;
 use super::timestamps::Timestamps;
@@ -40,6 +41,7 @@ pub struct Member {
     health: Arc<NodeHealth>,
     /// Held while replicas are created or removed, and while files with old data are deleted.
     replica_changes: tokio::sync::Mutex<()>,
+    disk: DiskSpace,
     is_removed: AtomicBool,
     rebuild: parking_lot::Mutex<RebuildProgress>,
     started: Instant,
@@ -60,6 +62,7 @@ impl Member {
             closed_timestamps: Arc::default(),
             health,
             replica_changes: tokio::sync::Mutex::default(),
+            disk: DiskSpace::default(),
             is_removed: AtomicBool::new(false),
             rebuild: parking_lot::Mutex::default(),
             started: Instant::now(),
@@ -156,6 +159,10 @@ impl Member {
 
     pub fn rebuild(&self) -> parking_lot::MutexGuard<'_, RebuildProgress> {
         self.rebuild.lock()
+    }
+
+    pub fn disk(&self) -> &DiskSpace {
+        &self.disk
     }
 
     pub fn uptime(&self) -> Duration {

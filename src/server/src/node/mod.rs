@@ -21,6 +21,7 @@ mod calls;
 mod candidates;
 mod config;
 mod connections;
+mod disk_space;
 mod failpoint;
 mod identity;
 mod initial_shards;
@@ -60,6 +61,8 @@ mod replica_manager;
 
 // Transactions across shards, and the cluster map, which shows where each shard is.
 mod cluster_map;
+
+mod disk_monitor;
 mod txn;
 
 mod reads;
@@ -78,6 +81,10 @@ mod index;
 mod leases;
 mod saga;
 
+// The data directories of stopped nodes.
+#[cfg(feature = "rocksdb")]
+mod offline;
+
 // A member of a cluster: request handling and background tasks.
 mod overload;
 
@@ -90,6 +97,8 @@ mod replica_problems;
 mod status;
 
 mod samples;
+
+mod disk_reclaim;
 
 mod running_member;
 
@@ -123,6 +132,10 @@ mod embedded;
 pub use config::{ChangelogRetention, NodeConfig};
 pub use embedded::Embedded;
 pub use memory_plan::{check_memory_mib, default_memory_mib};
+#[cfg(feature = "rocksdb")]
+pub use offline::{
+    DirectoryReport, DirectorySummary, RangeSource, StoredReplicaSummary, SurvivingData, check_directory,
+};
 pub use rebuild::needs_restart;
 pub use replica_problems::node_down;
 pub(crate) use request_kind::RequestKind;

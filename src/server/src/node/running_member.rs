@@ -11,6 +11,8 @@ use tokio_util::sync::CancellationToken;
 use super::access::{self, DelegatedClients, NameLookup, RulesCache};
 use super::calls::{self, SystemOperation};
 use super::config::NodeConfig;
+use super::disk_monitor::{self, DiskMonitor};
+use super::disk_reclaim::{self, DiskReclaimer};
 use super::dispatch::Dispatcher;
 use super::gate::RequestGate;
 use super::internal_client::InternalClient;
@@ -129,6 +131,11 @@ impl RunningMember {
         });
         running.register_call_handler();
         running.replicas.open_all().await?;
+        if !config.in_memory {
+            let monitor =
+                DiskMonitor::start(&running.member, config).await.run(Arc::downgrade(&running.member));
+            task::spawn(running.stopping.clone().run_until_cancelled_owned(monitor));
+        }
         running.start_elections().await;
         running.start_tasks(engine, gc_watermarks, router, config);
         Ok(running)
@@ -144,6 +151,8 @@ impl RunningMember {
         let (member, stopping) = (Arc::downgrade(&self.member), &self.stopping);
         task::spawn(self.replicas.clone().run(stopping.clone()));
         task::spawn(registrar::run(member.clone(), stopping.clone()));
+        let reclaimer = DiskReclaimer::new(engine.clone(), gc_watermarks.clone());
+        task::spawn(stopping.clone().run_until_cancelled_owned(reclaimer.run(member.clone())));
         task::spawn(gc::run(member.clone(), engine, gc_watermarks, config.changelog, stopping.clone()));
         task::spawn(stall_detector::run(self.member.health().clone(), stopping.clone()));
         task::spawn(reads::run_closed_timestamp_updates(member.clone(), stopping.clone()));
@@ -233,6 +242,8 @@ impl RunningMember {
             access::GET_RULES | access::CHANGE_RULES | etcd_record::CALL => {
                 self.dispatcher.answer_record_call(kind, body).await
             }
+            disk_monitor::CALL => disk_monitor::answer(&self.member, body),
+            disk_reclaim::CALL => disk_reclaim::answer(&self.member, body).await,
             read_index::CALL => reads::answer_read_indexes(self.member.replicas(), body).await,
             reads::CLOSED_TIMESTAMP_CALL => reads::answer_closed_timestamp_request(&self.member, body).await,
             samples::CALL => samples::answer(&self.member, &self.security, body),

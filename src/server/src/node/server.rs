@@ -233,6 +233,7 @@ impl Drop for Node {
 /// Opens the data directory of a node with the advertised address `grpc_addr`, and starts the node.
 pub(super) async fn open(config: NodeConfig, grpc_addr: String, files: FileBudget) -> Result<Arc<NodeCore>> {
     check_memory_mib(config.memory_mib)?;
+    super::disk_space::make_room_for_start(&config.data_dir);
     let identity = identity::open(&config.data_dir)?;
     let security = NodeSecurity::open(&config, &grpc_addr)?;
     let own = NodeRecord {

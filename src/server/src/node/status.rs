@@ -17,6 +17,7 @@ pub fn is_serving(member: &Member) -> bool {
 pub fn problems(member: &Member) -> Vec<Problem> {
     let mut problems = problems_of_replicas(member);
 
+    problems.extend(member.disk().problems(member.record().id, member.host()));
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.kind.impact()));
     problems
 }
@@ -54,6 +55,9 @@ pub fn not_member(is_stopping: bool) -> v1::NodeProblem {
 
 /// Adds the cluster id, the replicas and the state to the status of a node that belongs to a cluster.
 pub fn add_member(member: &Member, status: v1::GetStatusReply) -> v1::GetStatusReply {
+    let disk = member.disk().own().usage;
+    let (disk_free_bytes, disk_total_bytes) = disk.map(|disk| (disk.spare_bytes(), disk.total_bytes)).unzip();
+    let status = v1::GetStatusReply { disk_free_bytes, disk_total_bytes, ..status };
     let problems: Vec<_> = problems(member).into_iter().map(convert::problem_to_proto).collect();
     let serving = member.host().serving_shards();
     let describe = |group: &Group| {

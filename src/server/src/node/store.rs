@@ -46,9 +46,13 @@ async fn open_engine(
     use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
 
     let plan = super::memory_plan::MemoryPlan::new(config.memory_mib);
+    let disk = super::disk_space::measure(&config.data_dir, None);
+    let file_bytes = disk.map_or(RocksOptions::default().file_bytes, |disk| disk.table_file_bytes());
     let options = RocksOptions {
         block_cache_bytes: plan.block_cache_bytes,
-        write_buffer_bytes: plan.write_buffer_bytes,
+        // The buffers must fit on a disk that has just become full.
+        write_buffer_bytes: plan.write_buffer_bytes.min(4 * file_bytes as usize),
+        file_bytes,
         max_open_files,
         ..RocksOptions::default()
     };

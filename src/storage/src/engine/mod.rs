@@ -183,6 +183,12 @@ pub trait Engine: Send + Sync + 'static {
     /// tests and manual use.
     fn compact_all(&self) -> Result<()>;
 
+    /// Rewrites the files of a range without the deleted rows, and without those that the GC policy permits to be
+    /// deleted. An engine without files does nothing.
+    fn compact(&self, _family: Family, _range: &KeyRange) -> Result<()> {
+        Ok(())
+    }
+
     /// Returns the approximate size of a range on disk, in bytes. Doesn't include the most recent writes.
     fn approximate_bytes(&self, family: Family, range: &KeyRange) -> u64;
 

@@ -67,3 +67,37 @@ pub(super) fn unless_dropped(found: Option<Bytes>, safe_point: Timestamp) -> Res
         found => Ok(found),
     }
 }
+
+/// The superseded and deleted versions in a range of keys.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct OldVersions {
+    /// The smallest range that contains their keys.
+    pub span: KeyRange,
+    /// Their size before compression.
+    pub size_bytes: u64,
+    /// The last time at which one of them was superseded.
+    pub newest: Timestamp,
+}
+
+/// Returns the old versions in each of the sorted `ranges`, or `None` if a range has none. Reads the whole history.
+///
+/// # Errors
+///
+/// Errors of the engine, and `Corrupt` if a row is malformed.
+pub fn old_versions(view: &dyn View, ranges: &[KeyRange]) -> Result<Vec<Option<OldVersions>>> {
+    let mut found: Vec<Option<OldVersions>> = vec![None; ranges.len()];
+    for row in view.scan(Family::History, &KeyRange::all(), Direction::Forward) {
+        let (row, raw) = row?;
+        let Some((newest, key)) = history_entry(&row) else { continue };
+        let position = ranges.partition_point(|range| range.start <= key).checked_sub(1);
+        let Some(position) = position.filter(|position| ranges[*position].contains(key)) else { continue };
+        let mut span = KeyRange::new(row.slice_ref(key), Some(kvorum_types::key_after(key)));
+        let mut size_bytes = (row.len() + row::VersionRow::decode(raw)?.stored_bytes()) as u64;
+        if let Some(earlier) = found[position].take() {
+            span = KeyRange::new(span.start.min(earlier.span.start), span.end.max(earlier.span.end));
+            size_bytes += earlier.size_bytes;
+        }
+        found[position] = Some(OldVersions { span, size_bytes, newest });
+    }
+    Ok(found)
+}

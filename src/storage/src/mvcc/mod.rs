@@ -56,7 +56,7 @@ mod write;
 mod tests;
 
 pub use family::{ShardRows, approximate_bytes, family_range, mixed_key};
-pub use gc::{delete_values, may_drop_version};
+pub use gc::{OldVersions, delete_values, may_drop_version, old_versions};
 pub use gc_watermarks::{GcWatermark, GcWatermarks, MayDrop, ProtectedRead, ShardRetention};
 pub use read::{ScannedKey, at, committed_at, current, latest, scan, superseded_at, written_by};
 pub use row::{StoredValue, Version, VersionRow, is_tombstone};

@@ -267,7 +267,7 @@ impl ChangelogModel {
         self.jump = Timestamp::from_ms(limits::RETENTION_MS + 1000).0;
         let safe_point = Timestamp(self.state.closed.0.saturating_sub(further.min(100)));
         let truncated = Timestamp(self.state.closed.0.saturating_sub(further));
-        self.apply(None, Operation::AdvanceSafePoint { safe_point, truncated });
+        self.apply(None, Operation::AdvanceSafePoint { safe_point, truncated, is_urgent: false });
         for state in self.others.iter().chain([&self.state]) {
             self.gc_watermarks.publish(state.descriptor.id, state.retention());
         }
@@ -424,7 +424,10 @@ fn a_large_changelog_is_truncated_to_its_maximum_size() {
     let kept: usize = model.committed.range(half.plus(1)..).count();
     // About half of the changes remain. The number is not exact, because the changes have different sizes.
     assert!((47..=53).contains(&kept), "{kept} of 100 are kept");
-    model.apply(None, Operation::AdvanceSafePoint { safe_point: Timestamp::ZERO, truncated: half });
+    model.apply(
+        None,
+        Operation::AdvanceSafePoint { safe_point: Timestamp::ZERO, truncated: half, is_urgent: false },
+    );
     assert_eq!(model.state.truncated, half);
     assert_eq!(truncate(&model, all / 2), None, "it is within the limit after truncation");
     let newest = model.committed.keys().last().copied();

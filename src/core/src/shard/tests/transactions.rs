@@ -422,7 +422,7 @@ impl TxnScript {
         let operation = match name {
             "safepoint" => {
                 let safe_point = testing::timestamp(args.next_pos().ok_or("no timestamp")?)?;
-                Operation::AdvanceSafePoint { safe_point, truncated: safe_point }
+                Operation::AdvanceSafePoint { safe_point, truncated: safe_point, is_urgent: false }
             }
             "split" => {
                 let at = bytes(args.next_pos().ok_or("no key")?);

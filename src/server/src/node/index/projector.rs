@@ -354,6 +354,10 @@ impl Projector {
         step: ProjectionStep,
     ) -> Result<(), ProjectorStopReason> {
         let deadline = Instant::now() + WRITE_TIMEOUT;
+        // On a full disk, a built index still follows the deletions, but the initial scan must wait.
+        if current.checkpoint.watermark == Timestamp::ZERO {
+            self.store.check_space(&self.checkpoint_key()).await?;
+        }
         let start = self.start(current, deadline).await?;
         let groups: Vec<Bytes> = step.group_keys().cloned().collect();
         let stored = match groups.is_empty() {

@@ -155,7 +155,7 @@ fn update_peers(member: &Member, nodes: &[NodeRecord], removed: &[NodeId]) -> Re
 pub async fn report(
     member: &Arc<Member>,
     changes: &ReplicaChanges,
-    disk: &Arc<DiskCapacity>,
+    disk: &DiskCapacity,
     body: &[u8],
 ) -> Result<Bytes> {
     let ReportRequest { nodes, removed } = codec::decode(body, "a request for a placement report")?;
@@ -164,7 +164,7 @@ pub async fn report(
         .await
         .map_err(|error| Error::unavailable(format!("storing the other nodes was interrupted: {error}")))??;
     let store_bytes = member.host().store_bytes();
-    let capacity_bytes = disk.bytes(store_bytes).await;
+    let capacity_bytes = disk.bytes(member.disk().own().usage, store_bytes);
     let groups = member.host().groups().into_iter();
     let led = groups.filter(|group| group.leadership().token().is_some()).map(|group| {
         let (members, state) = (group.members(), group.state());

@@ -37,6 +37,8 @@ use tokio_util::sync::CancellationToken;
 
 pub use calls::{CHANGE_PLACEMENT, GET_PLACEMENT, LAST_SURVEY, RETIRE, is_call};
 pub use driver::PlacementDriver;
+#[cfg(feature = "rocksdb")]
+pub use record::PlacementRecord;
 pub use record::set_replicas;
 
 use super::config::NodeConfig;
@@ -60,7 +62,7 @@ pub struct Placement {
     cleanup: Arc<Cleanup>,
     manager: Arc<ReplicaManager>,
     driver: Arc<PlacementDriver>,
-    disk: Arc<DiskCapacity>,
+    disk: DiskCapacity,
 }
 
 impl Placement {

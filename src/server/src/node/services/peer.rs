@@ -77,6 +77,9 @@ impl Node for PeerService {
         request: Request<Streaming<SnapshotChunk>>,
     ) -> Result<Response<SnapshotReply>, Status> {
         let member = self.0.member().map_err(|error| convert::error_to_status(&error))?;
+        if member.disk().own().if_full().is_some() {
+            return Err(Status::unavailable("the disk of this node is too full for a snapshot"));
+        }
         member.host().accept_snapshot(request.into_inner()).await.map(Response::new)
     }
 }

@@ -10,6 +10,7 @@ use tracing::Instrument;
 use super::drive::{DriveDeadlines, drive};
 use super::router::TxnRouter;
 use crate::node::wait_times::WaitTimes;
+use kvorum_core::disk_space::needs_of_writes;
 use kvorum_core::txn::{Coordinator, TxnCommit, TxnResult};
 use kvorum_memory::CallMemory;
 use kvorum_raft::task;
@@ -34,6 +35,7 @@ const ROLLBACK_MARGIN: Duration = Duration::from_secs(1);
 /// `Conflict` if the transaction was aborted. `Invalid` if the commit is invalid. `Unavailable` if the commit
 /// was not started. `Undetermined` if the transaction may have been committed.
 pub async fn commit(router: &TxnRouter, commit: TxnCommit, deadline: Instant) -> Result<Timestamp> {
+    router.check_space(|| needs_of_writes(&commit.part.writes)).await?;
     let txn = commit.id;
     // The memory of the request stays reserved until the coordinator has ended. Work outside of calls has none.
     let call = CallMemory::current();

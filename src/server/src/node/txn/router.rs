@@ -13,8 +13,10 @@ use tracing::Instrument;
 use super::wire::{self, TxnMessage, TxnReply, TxnRequest};
 use crate::node::candidates::{Candidates, TimeLimit};
 use crate::node::cluster_map;
+use crate::node::disk_monitor;
 use crate::node::member::Member;
 use crate::node::wait_times::{WaitCause, WaitTimer};
+use kvorum_core::disk_space::SpaceNeed;
 use kvorum_raft::Leadership;
 use kvorum_rpc::trace;
 use kvorum_types::codec;
@@ -55,6 +57,12 @@ impl TxnRouter {
     /// nodes, which recover them.
     pub fn stopping(&self) -> &CancellationToken {
         &self.stopping
+    }
+
+    /// Checks that all replicas have the disk space for a write; see [`disk_monitor::admit`].
+    pub async fn check_space<'k>(&self, needs: impl FnOnce() -> Vec<(&'k Bytes, SpaceNeed)>) -> Result<()> {
+        let member = self.member.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))?;
+        disk_monitor::admit(&member, needs).await
     }
 
     /// Reserves memory for a commit until the permit is dropped.

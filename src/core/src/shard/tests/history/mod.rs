@@ -476,7 +476,11 @@ impl HistoryModel {
             HistoryStep::Collect => {
                 for shard in 0..SHARDS {
                     let (id, safe_point) = (self.new_id(), self.now);
-                    self.apply(shard, id, Operation::AdvanceSafePoint { safe_point, truncated: safe_point });
+                    self.apply(
+                        shard,
+                        id,
+                        Operation::AdvanceSafePoint { safe_point, truncated: safe_point, is_urgent: false },
+                    );
                 }
             }
             HistoryStep::Compact => {

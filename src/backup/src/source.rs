@@ -1,0 +1,63 @@
+//! Where the rows of a backup come from.
+
+use kvorum_client::Client;
+use kvorum_rpc::v1::BackupReply;
+use kvorum_types::codec::keyspace;
+use kvorum_types::{ClusterId, Error, KeyRange, Result, Timestamp};
+
+/// The source of a backup.
+#[derive(Clone, Copy)]
+pub enum BackupSource<'a> {
+    /// A running cluster.
+    Cluster(&'a Client),
+    /// Rows that don't change, such as those of a stopped node. Only full backups are possible.
+    Fixed {
+        /// The cluster ID of the backup.
+        cluster: ClusterId,
+        /// The timestamp of the newest write.
+        ts: Timestamp,
+        /// Returns the first rows of a range.
+        page: &'a (dyn Fn(&KeyRange) -> Result<BackupReply> + Sync),
+    },
+}
+
+impl<'a> BackupSource<'a> {
+    pub(crate) fn client(self) -> Result<&'a Client> {
+        match self {
+            Self::Cluster(client) => Ok(client),
+            Self::Fixed { .. } => {
+                Err(Error::invalid("an incremental backup needs a running cluster: create a full one"))
+            }
+        }
+    }
+
+    pub(crate) fn cluster_id(self) -> String {
+        match self {
+            Self::Cluster(client) => client.cluster_id(),
+            Self::Fixed { cluster, .. } => cluster.to_string(),
+        }
+    }
+
+    pub(crate) async fn timestamp(self) -> Result<Timestamp> {
+        match self {
+            Self::Cluster(client) => client.timestamp().await,
+            Self::Fixed { ts, .. } => Ok(ts),
+        }
+    }
+
+    pub(crate) async fn is_restoring(self) -> Result<bool> {
+        match self {
+            Self::Cluster(client) => Ok(client.restore_progress().await?.is_some()),
+            Self::Fixed { page, .. } => {
+                Ok(!page(&KeyRange::prefix(keyspace::RESTORE_PROGRESS))?.rows.is_empty())
+            }
+        }
+    }
+
+    pub(crate) async fn read(self, range: &KeyRange, ts: Timestamp) -> Result<BackupReply> {
+        match self {
+            Self::Cluster(client) => client.read_for_backup(range, ts).await,
+            Self::Fixed { page, .. } => page(range),
+        }
+    }
+}

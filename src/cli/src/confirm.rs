@@ -1,0 +1,21 @@
+//! Confirmations of commands that lose data.
+
+use std::io::{self, IsTerminal, Write};
+use std::path::Path;
+
+use super::exit::{CliError, file_error};
+use kvorum_types::Error;
+
+/// Returns whether the user answers `question` with yes. Without a terminal, fails with the message `refusal`.
+pub fn ask(question: &str, refusal: &str) -> Result<bool, CliError> {
+    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        return Err(Error::invalid(refusal).into());
+    }
+    write!(io::stderr(), "{question} [y/N] ")?;
+    io::stderr().flush()?;
+    let mut answer = String::new();
+    io::stdin()
+        .read_line(&mut answer)
+        .map_err(|error| file_error(Path::new("standard input"), "read", &error))?;
+    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
+}

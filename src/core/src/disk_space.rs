@@ -1,0 +1,149 @@
+//! The rules for a disk that fills up. *Spare* space is the free space plus the node's reserve file.
+//!
+//! ```text
+//! spare space    on a disk of 100 GiB
+//! below 10 GiB   low: a warning
+//! below 2 GiB    full: writes that need space are refused; the rest is for deletions and compactions
+//! from 2.25 GiB  a full disk accepts writes again
+//! ```
+
+use bytes::Bytes;
+
+use kvorum_types::codec::keyspace;
+use kvorum_types::{BatchStep, Operation, TxnWrite};
+
+const MIB: u64 = 1 << 20;
+/// The part of the reserve that a running node keeps for its next start.
+pub const START_RESERVE_BYTES: u64 = 8 * MIB;
+
+/// How full a disk is.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub enum DiskLevel {
+    /// There is enough space, or the space is unknown.
+    #[default]
+    Normal,
+    /// The disk will soon be full.
+    Low,
+    /// Writes that need space are refused.
+    Full,
+}
+
+/// A measurement of the file system that contains a data directory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct DiskUsage {
+    /// The size of the file system.
+    pub total_bytes: u64,
+    /// The free space of the file system.
+    pub free_bytes: u64,
+    /// The current size of the reserve file.
+    pub reserve_bytes: u64,
+    /// The operator's choice for [`limit_bytes`](Self::limit_bytes).
+    pub min_free_bytes: Option<u64>,
+}
+
+impl DiskUsage {
+    /// The space that the node can use. Resizing the reserve doesn't change it.
+    pub fn spare_bytes(self) -> u64 {
+        self.free_bytes.saturating_add(self.reserve_bytes)
+    }
+
+    /// The disk is full below this spare space.
+    pub fn limit_bytes(self) -> u64 {
+        self.min_free_bytes.unwrap_or((self.total_bytes / 5).min(2048 * MIB))
+    }
+
+    /// A full disk accepts writes again from this spare space.
+    pub fn resume_bytes(self) -> u64 {
+        self.limit_bytes().saturating_add(self.limit_bytes() / 8)
+    }
+
+    /// Returns the level of a disk that had the level `before`.
+    pub fn level(self, before: DiskLevel) -> DiskLevel {
+        let full_bytes = if before == DiskLevel::Full { self.resume_bytes() } else { self.limit_bytes() };
+        let low_bytes = (self.total_bytes / 10)
+            .clamp((self.limit_bytes() / 2).saturating_mul(3), self.limit_bytes().saturating_mul(5));
+        match self.spare_bytes() {
+            spare if spare < full_bytes => DiskLevel::Full,
+            spare if spare < low_bytes => DiskLevel::Low,
+            _ => DiskLevel::Normal,
+        }
+    }
+
+    /// Returns the size that the reserve of a running node should have. It grows with the node's data.
+    pub fn wanted_reserve_bytes(self, level: DiskLevel, data_bytes: u64) -> u64 {
+        let whole = (data_bytes + 1).next_multiple_of(16 * MIB).min(256 * MIB).min(self.limit_bytes() / 2);
+        match level {
+            DiskLevel::Full => START_RESERVE_BYTES.min(self.reserve_bytes),
+            DiskLevel::Normal | DiskLevel::Low => whole,
+        }
+    }
+
+    /// The size of table files. They are small on a small disk, so that compactions fit into the spare space.
+    pub fn table_file_bytes(self) -> u64 {
+        (self.total_bytes / 256).clamp(MIB, 64 * MIB)
+    }
+
+    /// Whether deleting old versions of this size helps a full disk enough to justify the loss of the changelog.
+    pub fn is_worth_discarding(self, old_bytes: u64) -> bool {
+        let missing_bytes = self.resume_bytes().saturating_sub(self.spare_bytes());
+        old_bytes > (missing_bytes / 2).min(self.spare_bytes() / 4).max(MIB)
+    }
+}
+
+/// What a write means for a full disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SpaceNeed {
+    /// The write stores data.
+    Lasting,
+    /// A deletion: it needs space until the old version has been discarded.
+    Temporary,
+}
+
+/// Returns the need of a write. Administration is always possible, and indexes must follow the deletions, so
+/// their keys have none.
+fn need(key: &Bytes, deletes: bool) -> Option<(&Bytes, SpaceNeed)> {
+    let need = if deletes { SpaceNeed::Temporary } else { SpaceNeed::Lasting };
+    matches!(key.first(), Some(&(keyspace::USER | keyspace::SAGA))).then_some((key, need))
+}
+
+/// Returns the keys at which a transaction needs space.
+pub fn needs_of_writes(writes: &[TxnWrite]) -> Vec<(&Bytes, SpaceNeed)> {
+    writes.iter().filter_map(|write| need(write.key(), matches!(write, TxnWrite::Delete { .. }))).collect()
+}
+
+/// Returns the keys at which a command outside of a transaction may need space.
+pub fn needs_of_command(operation: &Operation) -> Vec<(&Bytes, SpaceNeed)> {
+    match operation {
+        Operation::Delete { key } | Operation::CompareAndSwap { key, value: None, .. } => {
+            need(key, true).into_iter().collect()
+        }
+        Operation::Batch { then, otherwise, .. } => {
+            let writes = then.iter().chain(otherwise).filter(|step| !step.is_get());
+            writes.filter_map(|step| need(step.key(), matches!(step, BatchStep::Delete { .. }))).collect()
+        }
+        other => other.written_keys().into_iter().filter_map(|key| need(key, false)).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::DiskLevel::{Full, Low, Normal};
+    use super::*;
+
+    #[test]
+    fn a_full_disk_needs_more_than_the_limit_to_accept_writes_again() {
+        let mut level = Normal;
+        for (spare_mib, expected) in [(10_240, Normal), (2048, Low), (2047, Full), (2303, Full), (2304, Low)]
+        {
+            let free_bytes = (spare_mib - 256) * MIB;
+            level = DiskUsage {
+                total_bytes: 100 << 30,
+                free_bytes,
+                reserve_bytes: 256 * MIB,
+                min_free_bytes: None,
+            }
+            .level(level);
+            assert_eq!(level, expected, "with {spare_mib} MiB");
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! Frees space on a full disk. A deleted value is still in the Raft log, in the history, and in table files that have not
+//! been compacted. Each round removes it from all three:
+//!
+//! ```text
+//! shrink the log -> find the old versions -> wait -> the leaders discard them -> delete and compact files
+//! ```
+
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use futures::StreamExt;
+use tokio::time::{Duration, Instant, sleep};
+
+use super::gc;
+use super::member::Member;
+use kvorum_core::disk_space::{DiskLevel, DiskUsage};
+use kvorum_raft::{Group, task};
+use kvorum_storage::engine::{Family, SharedEngine};
+use kvorum_storage::mvcc::{self, GcWatermarks, OldVersions};
+use kvorum_types::{Error, KeyRange, Operation, RequestId, Result, ShardId, Timestamp, codec};
+
+/// The ID of the call that asks the leader of a shard to discard its history.
+pub const CALL: u32 = 51;
+const PAUSE: Duration = Duration::from_millis(500);
+/// Transactions and consumers have this long to finish with old versions.
+const GRACE: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const CONCURRENT_CALLS: usize = 32;
+
+/// Handles [`CALL`]. Returns a log index at which the history has been discarded.
+pub async fn answer(member: &Member, body: &[u8]) -> Result<Bytes> {
+    let (shard, through): (ShardId, Timestamp) = codec::decode(body, "a request to discard old versions")?;
+    let replica = member
+        .replicas()
+        .of(shard)
+        .ok_or_else(|| Error::unavailable(format!("this node has no replica of shard {shard}")))?;
+    let id = RequestId { seen_ts: member.timestamps().take(1).await?, unique: rand::random() };
+    let advance = Operation::AdvanceSafePoint { safe_point: through, truncated: through, is_urgent: true };
+    replica.execute(id, advance, Instant::now() + CALL_TIMEOUT).await?;
+    Ok(codec::encode(&replica.group().replica().applied().index()).into())
+}
+
+pub struct DiskReclaimer {
+    engine: SharedEngine,
+    gc_watermarks: Arc<GcWatermarks>,
+    /// The number of replicas when the sweep began, and the key at which it continues, or `None` if it is complete.
+    sweep: Option<(usize, Option<Bytes>)>,
+}
+
+impl DiskReclaimer {
+    pub fn new(engine: SharedEngine, gc_watermarks: Arc<GcWatermarks>) -> Self {
+        Self { engine, gc_watermarks, sweep: None }
+    }
+
+    pub async fn run(mut self, member: Weak<Member>) {
+        let Some(mut disk) = member.upgrade().map(|member| member.disk().own.subscribe()) else { return };
+        while disk.wait_for(|disk| disk.level != DiskLevel::Normal).await.is_ok() {
+            let Some(member) = member.upgrade() else { return };
+            if let Err(error) = self.round(&member).await {
+                tracing::warn!(%error, "can't free disk space; retrying");
+            }
+            member.disk().own.send_modify(|own| own.baseline_bytes = None);
+            sleep(PAUSE).await;
+            self.sweep.take_if(|_| usage_if_full(&member).is_none());
+        }
+    }
+
+    async fn round(&mut self, member: &Member) -> Result<()> {
+        shrink_log(member).await?;
+        let Some(usage) = usage_if_full(member) else { return Ok(()) };
+        let mut groups = member.host().groups();
+        groups.sort_by_cached_key(|group| group.state().stored_range().start.clone());
+        let ranges: Vec<KeyRange> = groups.iter().map(|group| group.state().stored_range().clone()).collect();
+        let searched = ranges.clone();
+        let old = self.on_engine(move |engine| mvcc::old_versions(&*engine.view(), &searched)).await?;
+        let old: Vec<_> =
+            groups.into_iter().zip(old).filter_map(|(group, old)| Some((group, old?))).collect();
+        if !usage.is_worth_discarding(old.iter().map(|(_, old)| old.size_bytes).sum()) {
+            return self.continue_sweep(member, &ranges).await;
+        }
+        sleep(GRACE).await;
+        shrink_log(member).await?;
+        if usage_if_full(member).is_some() {
+            self.discard(member, old).await?;
+        }
+        shrink_log(member).await
+    }
+
+    async fn discard(&self, member: &Member, old: Vec<(Arc<Group>, OldVersions)>) -> Result<()> {
+        tracing::warn!(
+            shards = old.len(),
+            "the disk is full; discarding old versions and changes before their time"
+        );
+        let calls: Vec<_> = old.iter().map(|(group, old)| ask_leader(member, group, old.newest)).collect();
+        let results: Vec<_> = futures::stream::iter(calls).buffer_unordered(CONCURRENT_CALLS).collect().await;
+        gc::publish_all(member, &self.engine, &self.gc_watermarks).await?;
+        self.on_engine(|engine| {
+            let by_time = [Family::History, Family::Request, Family::Garbage, Family::Changelog];
+            engine.flush()?;
+            by_time.into_iter().try_for_each(|family| engine.compact(family, &KeyRange::all()))
+        })
+        .await?;
+        for (_, old) in old {
+            self.compact(member, old.span, old.size_bytes).await?;
+        }
+        results.into_iter().collect()
+    }
+
+    /// Compacts the next part of the store. This frees the space of older deletions, and of replicas that have moved away.
+    async fn continue_sweep(&mut self, member: &Member, ranges: &[KeyRange]) -> Result<()> {
+        let sweep = self.sweep.clone().filter(|(replicas, _)| *replicas == ranges.len());
+        let Some(start) = sweep.map_or(Some(Bytes::new()), |(_, next)| next) else { return Ok(()) };
+        let end = ranges.iter().map(|range| &range.start).find(|next| **next > start).cloned();
+        self.sweep = Some((ranges.len(), end.clone()));
+        self.compact(member, KeyRange::new(start, end), 0).await
+    }
+
+    /// Compacts a range of keys, unless there is no space for the new files.
+    async fn compact(&self, member: &Member, range: KeyRange, deleted_bytes: u64) -> Result<()> {
+        let Some(usage) = member.disk().own().usage else { return Ok(()) };
+        self.on_engine(move |engine| {
+            let kept_bytes = mvcc::approximate_bytes(&**engine, &range).saturating_sub(deleted_bytes);
+            if kept_bytes.min(16 * usage.table_file_bytes()) > usage.free_bytes {
+                return Ok(());
+            }
+            let by_key = [Family::Value, Family::Current, Family::Lock, Family::Txn];
+            by_key
+                .into_iter()
+                .try_for_each(|family| engine.compact(family, &mvcc::family_range(family, &range)))
+        })
+        .await
+    }
+
+    async fn on_engine<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&SharedEngine) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let engine = self.engine.clone();
+        let done = task::spawn_blocking(move || work(&engine)).await;
+        done.map_err(|error| Error::unavailable(format!("the thread that frees disk space failed: {error}")))?
+    }
+}
+
+fn usage_if_full(member: &Member) -> Option<DiskUsage> {
+    let own = member.disk().own();
+    own.usage.filter(|_| own.level == DiskLevel::Full)
+}
+
+/// Shrinks the Raft log if it is large compared with the space that is left.
+async fn shrink_log(member: &Member) -> Result<()> {
+    match member.disk().own().usage {
+        Some(usage) if member.host().log_bytes() > usage.spare_bytes() / 8 => {
+            member.host().shrink_log(usage.free_bytes / 4).await
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Has the leader discard the history of a shard, and waits until this node's replica has applied that.
+async fn ask_leader(member: &Member, group: &Group, through: Timestamp) -> Result<()> {
+    if group.state().safe_point >= through {
+        return Ok(());
+    }
+    let (shard, leader) = (group.id(), group.leadership().other_leader().unwrap_or(member.record().id));
+    let reply =
+        member.host().call(leader, CALL, codec::encode(&(shard, through)).into(), CALL_TIMEOUT).await?;
+    let applied = tokio::time::timeout(
+        CALL_TIMEOUT,
+        group.replica().wait_applied(codec::decode(&reply, "a log index")?),
+    )
+    .await;
+    applied
+        .map_err(|_| Error::unavailable(format!("this node's replica of shard {shard} is behind its leader")))
+}

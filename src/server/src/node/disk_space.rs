@@ -1,0 +1,173 @@
+//! The free space of this node's disk, its reserve file, and the other nodes whose disks are full.
+//! [`kvorum_core::disk_space`] has the rules.
+
+use std::collections::BTreeMap;
+use std::fs::OpenOptions;
+use std::path::Path;
+
+use parking_lot::RwLock;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::{Duration, Instant};
+
+use kvorum_core::disk_space::{DiskLevel, DiskUsage, START_RESERVE_BYTES, SpaceNeed};
+use kvorum_core::health::{Problem, ProblemKind};
+use kvorum_raft::Host;
+use kvorum_types::{Error, NodeId, Result};
+
+const RESERVE_FILE: &str = "reserve";
+/// A node that has stopped must not block writes, so its last report expires.
+const REPORT_TTL: Duration = Duration::from_secs(5);
+const DELETION_PAUSE: Duration = Duration::from_millis(250);
+const FIX: &str = "free or add disk space, or delete keys with `kvorum delete --prefix PREFIX`";
+
+/// Measures the file system of a data directory. Returns `None` if it doesn't report its size. Blocks.
+pub fn measure(data_dir: &Path, min_free_bytes: Option<u64>) -> Option<DiskUsage> {
+    let stats = rustix::fs::statvfs(data_dir)
+        .inspect_err(|error| tracing::debug!(%error, "can't determine the free disk space"));
+    let stats = stats.ok().filter(|stats| stats.f_blocks > 0)?;
+    Some(DiskUsage {
+        total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
+        free_bytes: stats.f_bavail.saturating_mul(stats.f_frsize),
+        reserve_bytes: data_dir.join(RESERVE_FILE).metadata().map_or(0, |file| file.len()),
+        min_free_bytes,
+    })
+}
+
+/// Sets the size of the reserve: a file without contents that keeps other programs from taking its space. Blocks.
+pub fn resize_reserve(data_dir: &Path, size_bytes: u64) -> std::io::Result<()> {
+    let file =
+        OpenOptions::new().write(true).create(true).truncate(false).open(data_dir.join(RESERVE_FILE))?;
+    if size_bytes > file.metadata()?.len() {
+        return Ok(rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, size_bytes)?);
+    }
+    file.set_len(size_bytes)?;
+    // Some file systems reuse the space only after a sync.
+    file.sync_all()
+}
+
+/// Releases the reserve if the node can't start without it. Call this before the first write to the directory.
+pub fn make_room_for_start(data_dir: &Path) {
+    if let Some(usage) = measure(data_dir, None).filter(|usage| usage.free_bytes < usage.reserve_bytes) {
+        let kept_bytes = if usage.spare_bytes() >= 4 * START_RESERVE_BYTES { START_RESERVE_BYTES } else { 0 };
+        match resize_reserve(data_dir, kept_bytes) {
+            Ok(()) => tracing::warn!("the disk is full; starting with the space of the reserve"),
+            Err(error) => tracing::warn!(%error, "the disk is full, and the reserve can't be released"),
+        }
+    }
+}
+
+/// Describes a disk that is low on space, or full.
+pub fn problem(usage: DiskUsage, level: DiskLevel) -> Option<Problem> {
+    let (kind, consequence, limit_bytes) = match level {
+        DiskLevel::Normal => return None,
+        DiskLevel::Low => (ProblemKind::DiskLow, "will be refused below", usage.limit_bytes()),
+        DiskLevel::Full => (ProblemKind::DiskFull, "are refused until it has", usage.resume_bytes()),
+    };
+    let [spare, total, limit] =
+        [usage.spare_bytes(), usage.total_bytes, limit_bytes].map(|bytes| bytes >> 20);
+    let message =
+        format!("the disk has {spare} of {total} MiB left; writes that need space {consequence} {limit} MiB");
+    Some(Problem::new(kind, message, FIX))
+}
+
+/// What a node with a full disk tells the other nodes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FullDisk {
+    spare_bytes: u64,
+    resume_bytes: u64,
+    pub pauses_deletions: bool,
+}
+
+impl FullDisk {
+    /// Checks that a write may go to a replica on `node`, which has this disk.
+    pub fn admit(self, node: NodeId, need: SpaceNeed) -> Result<()> {
+        match need {
+            SpaceNeed::Lasting => Err(Error::disk_full(format!("{}. Nothing was written: {FIX}", self.describe(node)))),
+            SpaceNeed::Temporary if self.pauses_deletions => Err(Error::overloaded(format!(
+                "the disk of node {node} is full, and the node is still freeing the space of earlier deletions. \
+                 Nothing was done: retry"
+            ))
+            .retry_after(DELETION_PAUSE)),
+            SpaceNeed::Temporary => Ok(()),
+        }
+    }
+
+    fn describe(self, node: NodeId) -> String {
+        let (spare, resume) = (self.spare_bytes >> 20, self.resume_bytes >> 20);
+        format!("the disk of node {node} is full: it has {spare} MiB left, and writes need {resume} MiB")
+    }
+}
+
+/// The last measurement of this node's disk.
+#[derive(Clone, Copy, Default)]
+pub struct OwnDisk {
+    pub usage: Option<DiskUsage>,
+    pub level: DiskLevel,
+    /// The spare space when the disk became full, or when the node last finished freeing space. Deletions may use a
+    /// quarter of it.
+    pub baseline_bytes: Option<u64>,
+}
+
+impl OwnDisk {
+    pub fn update(&mut self, usage: Option<DiskUsage>) {
+        self.level = usage.map(|usage| usage.level(self.level)).unwrap_or_default();
+        let spare_bytes = usage.filter(|_| self.level == DiskLevel::Full).map(DiskUsage::spare_bytes);
+        (self.usage, self.baseline_bytes) =
+            (usage, spare_bytes.map(|spare| self.baseline_bytes.unwrap_or(spare)));
+    }
+
+    pub fn if_full(self) -> Option<FullDisk> {
+        let usage = self.usage.filter(|_| self.level == DiskLevel::Full)?;
+        let pauses_deletions =
+            self.baseline_bytes.is_some_and(|baseline| usage.spare_bytes() < baseline / 4 * 3);
+        Some(FullDisk {
+            spare_bytes: usage.spare_bytes(),
+            resume_bytes: usage.resume_bytes(),
+            pauses_deletions,
+        })
+    }
+}
+
+/// What a node knows about disk space. No method waits for a disk.
+#[derive(Default)]
+pub struct DiskSpace {
+    pub own: watch::Sender<OwnDisk>,
+    reports: RwLock<BTreeMap<NodeId, (FullDisk, Instant)>>,
+}
+
+impl DiskSpace {
+    pub fn own(&self) -> OwnDisk {
+        *self.own.borrow()
+    }
+
+    /// Records the report of a node, which may be this one. `None` means that its disk is not full.
+    pub fn record(&self, node: NodeId, disk: Option<FullDisk>) {
+        let mut reports = self.reports.write();
+        reports.retain(|other, (_, at)| *other != node && at.elapsed() < REPORT_TTL);
+        reports.extend(disk.map(|disk| (node, (disk, Instant::now()))));
+    }
+
+    /// Returns the running nodes whose disks are full.
+    pub fn full_disks(&self) -> Vec<(NodeId, FullDisk)> {
+        let reports = self.reports.read();
+        reports
+            .iter()
+            .filter(|(_, (_, at))| at.elapsed() < REPORT_TTL)
+            .map(|(node, (disk, _))| (*node, *disk))
+            .collect()
+    }
+
+    /// Returns the problem of this node's disk, and the other full disks that block writes to its shards.
+    pub fn problems(&self, own_id: NodeId, host: &Host) -> Vec<Problem> {
+        let shares_a_shard =
+            |node| host.groups().iter().any(|group| group.state().descriptor.replicas.contains(&node));
+        let others =
+            self.full_disks().into_iter().filter(|(node, _)| *node != own_id && shares_a_shard(*node));
+        let others = others.map(|(node, disk)| {
+            Problem::new(ProblemKind::DiskFull, disk.describe(node), format!("{FIX}, or stop node {node}"))
+        });
+        let own = self.own();
+        own.usage.and_then(|usage| problem(usage, own.level)).into_iter().chain(others).collect()
+    }
+}

@@ -1,0 +1,13 @@
+//! Reads the data directories of stopped nodes: for checks, for backups, and to recover from the loss of a majority.
+//! These directories are never changed. All functions block.
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+mod directory;
+
+mod check;
+mod survivors;
+
+mod recover;
+
+pub use check::{DirectoryReport, DirectorySummary, StoredReplicaSummary, check_directory};
+pub use survivors::{RangeSource, SurvivingData};

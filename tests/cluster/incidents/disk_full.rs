@@ -1,0 +1,253 @@
+//! Disks that fill up. The tests with real file systems need root, and are skipped without it.
+
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use kvorum::client::SagaStart;
+use kvorum::{Batch, Client};
+use kvorum_core::health::ProblemKind;
+use tempfile::TempDir;
+
+use super::{command, require, runbook, wait_for_problem, wait_until_healthy};
+use crate::support::{Cluster, Process, WITH_ETCD, WITH_TEMPORAL, eventually, share_machine};
+use crate::workflows::TemporalConnection;
+
+const DISK_MIB: u64 = 192;
+
+/// An ext4 file system on a loop device.
+struct SmallDisk {
+    mount: PathBuf,
+    _dir: TempDir,
+}
+
+impl SmallDisk {
+    fn mount() -> Option<Self> {
+        if !rustix::process::geteuid().is_root() || !std::path::Path::new("/dev/loop-control").exists() {
+            eprintln!("skipped: this test needs root and loop devices");
+            return None;
+        }
+        let dir = tempfile::tempdir().expect("a directory");
+        let script = format!(
+            "truncate -s {DISK_MIB}M image && mkfs.ext4 -qF -m 0 -b 4096 -J size=4 image && mkdir disk && mount -o loop image disk"
+        );
+        assert!(
+            Command::new("sh").args(["-c", &script]).current_dir(&dir).status().expect("it runs").success()
+        );
+        Some(Self { mount: dir.path().join("disk"), _dir: dir })
+    }
+
+    fn free_bytes(&self) -> u64 {
+        let stats = rustix::fs::statvfs(&self.mount).expect("a file system");
+        stats.f_bavail * stats.f_frsize
+    }
+
+    /// Fills the disk as another program would.
+    fn fill(&self, left_mib: u64) {
+        let mut file = std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(self.mount.join("other"))
+            .expect("a file");
+        while self.free_bytes() > left_mib << 20 && file.write_all(&[1; 4096]).is_ok() {}
+    }
+
+    /// Starts a cluster whose last node has this disk.
+    async fn cluster(&self, count: usize) -> Cluster {
+        let (machine, dir) = (share_machine().await, tempfile::tempdir().expect("a directory"));
+        let mut nodes: Vec<_> =
+            (1..=count).map(|id| Process::new(dir.path(), &format!("node-{id}"))).collect();
+        nodes[count - 1].data = self.mount.join("data");
+        let join: Vec<_> = nodes.iter().map(|node| node.grpc.clone()).collect();
+        for node in &mut nodes {
+            node.join.clone_from(&join);
+            node.start();
+        }
+        Cluster::bootstrap(nodes, dir, machine, 1).await
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        // `drop` can't return an error.
+        let _ = Command::new("umount").arg("--lazy").arg(&self.mount).status();
+    }
+}
+
+/// Writes a mebibyte of values that can't be compressed.
+async fn write_mib(client: &Client, number: u64, value_bytes: usize) -> kvorum::Result<()> {
+    let mut random = vec![0_u8; 1 << 20];
+    std::io::Read::read_exact(&mut std::fs::File::open("/dev/urandom").expect("a device"), &mut random)
+        .expect("read");
+    let put = |batch: Batch, (at, value): (usize, &[u8])| {
+        batch.then_put(format!("old/{number:03}/{at}"), value.to_vec())
+    };
+    client.batch(random.chunks(value_bytes).enumerate().fold(Batch::new(), put)).await.map(drop)
+}
+
+async fn fill_and_delete(nodes: usize, value_bytes: usize) {
+    let Some(disk) = SmallDisk::mount() else { return };
+    let cluster = disk.cluster(nodes).await;
+    let (client, small) = (cluster.client().await, &cluster.nodes[nodes - 1]);
+    client.put("kept", "1").await.expect("written");
+    // The first refusals end when the node has shrunk its log.
+    let (mut written_mib, mut refusals) = (0, 0);
+    eventually("the disk stays full", async || {
+        loop {
+            match write_mib(&client, written_mib, value_bytes).await {
+                Ok(()) => (written_mib, refusals) = (written_mib + 1, 0),
+                Err(error) => {
+                    assert!(error.disk_full, "{error}");
+                    refusals += 1;
+                    return require(
+                        written_mib > DISK_MIB / 2 && refusals > 40,
+                        format!("{written_mib} MiB were written"),
+                    );
+                }
+            }
+            assert!(written_mib < DISK_MIB, "no write was refused");
+        }
+    })
+    .await;
+    // However slowly the node compacts, it now can't get enough space without deletions.
+    disk.fill(24);
+    wait_for_problem(small, ProblemKind::DiskFull).await;
+
+    runbook::run(&cluster, "disk-full#Delete keys", &[("PREFIX", "old/")]).await;
+    eventually("the space of the deleted keys is free", async || {
+        let free_mib = small.status().await.expect("the node runs").disk_free_bytes.expect("measured") >> 20;
+        require(free_mib > DISK_MIB / 2, format!("{free_mib} MiB are free"))
+    })
+    .await;
+    wait_until_healthy(&cluster.nodes).await;
+    write_mib(&client, 0, value_bytes).await.expect("written");
+    assert_eq!(client.get("kept").await.expect("read").expect("exists").value, "1");
+    cluster.assert_equal_replicas().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleting_large_values_frees_the_disk_of_a_follower() {
+    fill_and_delete(3, 64 * 1024).await;
+}
+
+/// The deletion of a small value copies it to the log and to the history.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn deleting_more_small_values_than_the_disk_has_room_for_frees_it() {
+    fill_and_delete(1, 2000).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_starts_on_a_disk_that_another_program_has_filled() {
+    let Some(disk) = SmallDisk::mount() else { return };
+    let mut cluster = disk.cluster(1).await;
+    let client = cluster.client().await;
+    let first = client.put("kept", "1").await.expect("written").commit_ts;
+    for number in 0..30 {
+        write_mib(&client, number, 64 * 1024).await.expect("written");
+    }
+    cluster.kill(0);
+    disk.fill(0);
+    let report = kvorum_server::node::check_directory(&cluster.nodes[0].data).expect("checked");
+    assert_eq!(
+        report.problems.iter().map(|problem| problem.kind).collect::<Vec<_>>(),
+        [ProblemKind::DiskFull]
+    );
+
+    cluster.restart(0);
+    wait_for_problem(&cluster.nodes[0], ProblemKind::DiskFull).await;
+    let client = cluster.client().await;
+    assert!(client.get("old/029/0").await.expect("read").is_some());
+    assert!(client.delete("kept").await.expect("deleted").existed);
+
+    std::fs::remove_file(disk.mount.join("other")).expect("removed");
+    wait_until_healthy(&cluster.nodes).await;
+    let data = cluster.nodes[0].data.to_str().expect("UTF-8");
+    runbook::run(&cluster, "disk-full#Free or add space", &[("DATA", data)]).await;
+    client.put("new", "1").await.expect("written");
+    assert!(client.get_at("kept", first).await.expect("the history was not worth discarding").is_some());
+    eventually("the reserve is back", async || {
+        require(
+            disk.mount.join("data/reserve").metadata().expect("a file").len() >= 16 << 20,
+            "it is too small",
+        )
+    })
+    .await;
+    disk.fill(28);
+    wait_for_problem(&cluster.nodes[0], ProblemKind::DiskLow).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_follower_stops_writes_on_all_apis_but_nothing_else() {
+    let mut cluster = Cluster::start_with(3, 2, &[WITH_ETCD, WITH_TEMPORAL]).await;
+    let client = cluster.client().await;
+    let lease = eventually("a lease is granted", async || {
+        client.grant_lease(Duration::from_secs(8)).await.map_err(|error| error.message)
+    })
+    .await
+    .id;
+    let holder = client.clone();
+    let holder = tokio::spawn(async move { holder.hold_lease(lease).await });
+    client.put_with_lease("leased", "1", lease).await.expect("written");
+    for key in ["a", "e", "z"] {
+        client.put(key, "1").await.expect("written");
+    }
+    let temporal = TemporalConnection::new(&cluster.nodes[0].temporal);
+    temporal.try_start("before").await.expect("started");
+    cluster.terminate(2).await;
+    cluster.nodes[2].start_with(&[("KVORUM_MIN_FREE_DISK_MIB", "1000000000")]);
+    for node in &cluster.nodes {
+        wait_for_problem(node, ProblemKind::DiskFull).await;
+    }
+
+    client
+        .define_saga_json(r#"{"name": "nap", "version": 1, "steps": [{"name": "nap", "sleep_ms": 1}]}"#)
+        .await
+        .expect("defined");
+    let refusals = [
+        client.put("a", "2").await.map(drop),
+        client.add("z", 1).await.map(drop),
+        client.batch(Batch::new().then_delete("a").then_put("b", "2")).await.map(drop),
+        client.transact(async |txn| txn.delete("a").and(txn.put("z", "2"))).await.map(drop),
+        client.grant_lease(Duration::from_secs(60)).await.map(drop),
+        client.start_saga(SagaStart::new("nap", "nap")).await.map(drop),
+    ];
+    for (at, refusal) in refusals.into_iter().enumerate() {
+        assert!(
+            refusal.as_ref().is_err_and(|error| error.disk_full && error.message.contains("node 3")),
+            "{at}: {refusal:?}"
+        );
+    }
+    let status = temporal.try_start("during").await.expect_err("refused");
+    assert!(
+        status.code() == tonic::Code::ResourceExhausted && status.message().contains("is full"),
+        "{status}"
+    );
+    let mut etcd = etcd_client::Client::connect([&cluster.nodes[0].etcd], None).await.expect("connected");
+    let error = etcd.put("e", "2", None).await.expect_err("refused").to_string();
+    assert!(error.contains("etcdserver: mvcc: database space exceeded"), "{error}");
+    let alarms =
+        etcd.alarm(etcd_client::AlarmAction::Get, etcd_client::AlarmType::None, None).await.expect("listed");
+    assert_eq!(alarms.alarms()[0].alarm, etcd_client::AlarmType::Nospace);
+
+    assert_eq!(client.get("a").await.expect("read").expect("exists").value, "1");
+    assert_eq!(etcd.delete("e", None).await.expect("deleted").deleted(), 1);
+    client.transact(async |txn| txn.delete("a").and(txn.delete("z"))).await.expect("deleted");
+    assert_eq!(command(&cluster.nodes[0], &["cluster", "split", "1", "--at", "c"]).await.0, 0);
+    holder.abort();
+    eventually("the lease expires", async || {
+        require(client.get("leased").await.expect("read").is_none(), "its key exists")
+    })
+    .await;
+
+    cluster.kill(2);
+    eventually("a stopped node blocks no writes", async || {
+        client.put("a", "3").await.map_err(|error| error.message)
+    })
+    .await;
+    cluster.restart(2);
+    wait_until_healthy(&cluster.nodes).await;
+    temporal.try_start("during").await.expect("started");
+    client.start_saga(SagaStart::new("nap", "nap")).await.expect("started");
+}
