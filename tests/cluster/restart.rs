@@ -102,18 +102,17 @@ async fn a_node_with_another_clusters_data_is_rejected() {
     foreign.start();
 
     wait_log(&foreign, "nodes of different clusters").await;
-    foreign.wait_state("serving").await;
     for _ in 0..20 {
-        // The client may send the read to the foreign node, which rejects it. The client must never return
-        // the value of the other cluster.
-        match client.get("key").await {
-            Ok(found) => assert_eq!(found.expect("the key exists").value, "ours"),
-            Err(error) => assert_eq!(error.kind, ErrorKind::Denied, "{error}"),
-        }
+        // The client may send the read to the foreign node, which rejects it. The client then tries another node.
+        assert_eq!(client.get("key").await.expect("read").expect("the key exists").value, "ours");
     }
     let cluster_id = client.cluster_id().parse().expect("an id");
     let other = kvorum::Client::builder().endpoints([&foreign.grpc]).cluster_id(cluster_id).connect().await;
     assert_eq!(other.map(|_| ()).expect_err("another cluster").kind, ErrorKind::Denied);
+    // At an address of its own, the foreign node serves its data again.
+    foreign.kill();
+    foreign.change_addresses();
+    foreign.start();
     assert_eq!(
         connect_client([&foreign.grpc]).await.get("key").await.expect("read").expect("the key exists").value,
         "theirs"

@@ -1,6 +1,6 @@
 //! The simulated timestamp oracle: the real state machine on two nodes with different clocks.
 
-use kvorum_core::oracle::{Block, CEILING_AHEAD_MS, Oracle, PhysicalClock, PhysicalMs};
+use kvorum_core::oracle::{Block, CEILING_AHEAD_MS, Oracle, OracleClock, PhysicalMs};
 use kvorum_types::Timestamp;
 
 pub struct SimOracle {
@@ -10,7 +10,7 @@ pub struct SimOracle {
     /// How far each node's wall clock is ahead of the true time.
     ahead_ms: [u64; 2],
     leader: usize,
-    clock: PhysicalClock,
+    clock: OracleClock,
     oracle: Oracle,
     /// The last timestamp ceiling in the log. A new leader continues from it.
     ceiling: Timestamp,
@@ -22,7 +22,7 @@ impl SimOracle {
             true_ms: 0,
             ahead_ms: [1_000_000, 1_000_200],
             leader: 0,
-            clock: PhysicalClock::new(0, 0),
+            clock: OracleClock::default(),
             oracle: Oracle::new(Timestamp::ZERO),
             ceiling: Timestamp::ZERO,
         };
@@ -36,7 +36,7 @@ impl SimOracle {
 
     pub fn lead(&mut self, node: usize) {
         self.leader = node;
-        self.clock = PhysicalClock::new(self.wall(), self.true_ms);
+        self.clock = OracleClock::default();
         let shown = PhysicalMs(self.ceiling.ms().saturating_sub(CEILING_AHEAD_MS));
         self.clock.advance_to(shown, self.true_ms);
         self.oracle = Oracle::new(self.ceiling);
@@ -61,7 +61,8 @@ impl SimOracle {
 
     /// Allocates timestamps. Raises the ceiling first if necessary.
     pub fn allocate(&mut self, count: usize) -> Block {
-        let now = self.clock.read(self.wall(), self.true_ms).now;
+        self.clock.advance_to(PhysicalMs::from_unix_ms(self.wall()), self.true_ms);
+        let now = self.clock.now(self.true_ms);
         let count = count as u64;
         loop {
             if let Some(to) = self.oracle.next_ceiling(now) {

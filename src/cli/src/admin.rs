@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use super::context::CliContext;
-use kvorum_client::AuthenticatedChannel;
+use kvorum_client::{AuthenticatedChannel, ChosenCluster, choose_cluster};
 use kvorum_rpc::v1::cluster_client::ClusterClient;
 use kvorum_rpc::v1::{GetMapReply, GetMapRequest, GetStatusReply, GetStatusRequest, Node};
 use kvorum_types::Error;
@@ -34,19 +34,47 @@ pub async fn read_reply<T>(
     }
 }
 
-/// Returns the cluster map from the first endpoint that replies and belongs to the expected cluster
-/// (`--cluster-id`).
+/// Returns the map of the cluster in `--cluster-id`, or by default of the cluster to which most endpoints belong.
 ///
 /// # Errors
-/// The error of the last endpoint, for example `Denied` if it belongs to another cluster.
+/// `Denied` if there is no such cluster. `Unavailable` if no endpoint replies.
 pub async fn get_map(context: &CliContext) -> Result<GetMapReply> {
-    try_each(context, async |endpoint| checked_map(context, endpoint).await).await
+    match majority(context).await? {
+        Some(chosen) => Ok(chosen.map),
+        None => try_in_turn(&context.endpoints, async |endpoint| checked_map(context, endpoint).await).await,
+    }
+}
+
+/// Like [`try_in_turn`], with endpoints of the cluster that [`get_map`] chooses.
+pub async fn try_each<T>(context: &CliContext, call: impl AsyncFn(&str) -> Result<T>) -> Result<T> {
+    let endpoints = match majority(context).await? {
+        Some(chosen) => chosen.endpoints.iter().map(ToString::to_string).collect(),
+        None => context.endpoints.clone(),
+    };
+    try_in_turn(&endpoints, async |endpoint| {
+        if context.cluster_id.is_some() {
+            checked_map(context, endpoint).await?;
+        }
+        call(endpoint).await
+    })
+    .await
+}
+
+/// Returns the cluster of most endpoints, or `None` if the options leave no choice.
+async fn majority(context: &CliContext) -> Result<Option<ChosenCluster>> {
+    if context.cluster_id.is_some() || context.endpoints.len() < 2 {
+        return Ok(None);
+    }
+    let endpoints: Vec<_> = context.endpoints.iter().map(|endpoint| endpoint.as_str().into()).collect();
+    choose_cluster(&context.dialer()?, &endpoints, tokio::time::Instant::now() + context.deadline)
+        .await
+        .map(Some)
 }
 
 /// Makes a call to the endpoints in turn. Returns the first success, or the last error.
-pub async fn try_each<T>(context: &CliContext, call: impl AsyncFn(&str) -> Result<T>) -> Result<T> {
+pub async fn try_in_turn<T>(endpoints: &[String], call: impl AsyncFn(&str) -> Result<T>) -> Result<T> {
     let mut last = Error::invalid("--endpoints is empty: give at least one host:port");
-    for endpoint in &context.endpoints {
+    for endpoint in endpoints {
         match call(endpoint).await {
             Ok(reply) => return Ok(reply),
             Err(error) => last = error,
@@ -79,9 +107,16 @@ pub async fn status_of(context: &CliContext, address: &str, deadline: Duration) 
 }
 
 /// Returns the status of each node, or an error if another node now has its address.
-pub async fn status_of_all(context: &CliContext, nodes: &[Node]) -> Vec<Result<GetStatusReply>> {
+pub async fn status_of_all(context: &CliContext, map: &GetMapReply) -> Vec<Result<GetStatusReply>> {
     let ask = async |node: &Node| {
         let status = status_of(context, &node.grpc_addr, context.deadline).await?;
+        if !status.cluster_id.is_empty() && status.cluster_id != map.cluster_id {
+            return Err(Error::unavailable(format!(
+                "a node of another cluster ({}) runs at {addr}: see `kvorum --endpoints {addr} doctor`",
+                status.cluster_id,
+                addr = node.grpc_addr
+            )));
+        }
         if status.node.as_ref().is_some_and(|found| found.id == node.id) {
             return Ok(status);
         }
@@ -90,5 +125,5 @@ pub async fn status_of_all(context: &CliContext, nodes: &[Node]) -> Vec<Result<G
             node.grpc_addr, node.id
         )))
     };
-    join_all(nodes.iter().map(ask)).await
+    join_all(map.nodes.iter().map(ask)).await
 }

@@ -66,7 +66,7 @@ async fn show(context: &CliContext, prefix: &str) -> Result<Exit, CliError> {
         Err(error) if error.kind == ErrorKind::Denied => return Err(error.into()),
         Err(error) => return report_uninitialized(context, error).await,
     };
-    let statuses = admin::status_of_all(context, &map.nodes).await;
+    let statuses = admin::status_of_all(context, &map).await;
     check_permitted(&statuses)?;
     confirm_leaders(&mut map, &statuses);
     let all_ready = statuses.iter().all(|status| matches!(status, Ok(status) if status.is_ready()));

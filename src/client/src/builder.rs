@@ -112,7 +112,7 @@ impl ClientBuilder {
     }
 
     /// Sets the id of the cluster to connect to. The client rejects nodes of other clusters with `Denied`. By
-    /// default, the client stays with the cluster of the first node that replies.
+    /// default, the client chooses the cluster to which most of the endpoints belong, and stays with it.
     pub fn cluster_id(mut self, cluster: ClusterId) -> Self {
         self.cluster = Some(cluster);
         self
@@ -183,7 +183,8 @@ impl ClientBuilder {
     /// # Errors
     /// - `Invalid` if no endpoint is set, or if an endpoint or another option is invalid.
     /// - `Denied` if a certificate or the credentials are rejected, or if the nodes don't belong to the
-    ///   [expected](Self::cluster_id) cluster.
+    ///   [expected](Self::cluster_id) cluster. Also if the endpoints belong to different clusters, and none of
+    ///   them has a majority.
     /// - `Unavailable` if no node replies, or if the nodes don't belong to a cluster yet.
     pub async fn connect(self) -> Result<Client> {
         self.connect_boxed().await

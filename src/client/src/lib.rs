@@ -74,6 +74,7 @@ mod builder;
 mod changes;
 mod credentials;
 mod delete_prefix;
+mod endpoints;
 mod forward;
 mod index;
 mod lease;
@@ -111,6 +112,8 @@ pub use changes::{ChangeEvent, ChangeStream, Consumer, ConsumerStatus, Delivery,
 pub use credentials::Credentials;
 #[doc(hidden)]
 pub use credentials::{AuthenticatedChannel, BearerToken};
+#[doc(hidden)]
+pub use endpoints::{ChosenCluster, choose_cluster};
 pub use index::{
     DeadLetter, IndexDump, IndexProgress, IndexQuery, IndexSpec, IndexStatus, QueryItem, QueryPage,
 };

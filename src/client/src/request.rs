@@ -21,6 +21,7 @@ use super::{Client, ClientInner, LinkError, ReadPolicy};
 use kvorum_core::saga::TaskToken;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
+use kvorum_rpc::validate::is_from_other_cluster;
 use kvorum_rpc::{convert, v1};
 use kvorum_types::codec::keyspace;
 use kvorum_types::limits::DEFAULT_DEADLINE_MS;
@@ -261,6 +262,12 @@ impl ClientInner {
 
     pub(super) async fn call(&self, target: &RequestTarget, request: Request, until: Instant) -> LinkResult {
         match timeout_at(until, self.map.link(&target.addr).call(request, until)).await {
+            // Another cluster has taken over this address. Treat the node as down, and try the others.
+            Ok(Ok(Reply::Error(error)))
+                if is_from_other_cluster(&error) && !self.map.is_denied_everywhere() =>
+            {
+                Err(LinkError::NotSent(error.message))
+            }
             Ok(result) => result,
             Err(_) => Err(LinkError::Unknown("no reply within the deadline".to_owned())),
         }

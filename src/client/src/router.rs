@@ -65,7 +65,8 @@ impl ShardRouter {
     /// keeps that version. If the map names no leader for a shard, keeps the leader from `old`.
     pub(super) fn from_map(map: &v1::GetMapReply, old: &ShardRouter) -> Result<Self> {
         let mut router = Self::default();
-        for node in &map.nodes {
+        // A node has no address while the others search for it.
+        for node in map.nodes.iter().filter(|node| !node.grpc_addr.is_empty()) {
             router.nodes.insert(NodeId(node.id), node.grpc_addr.as_str().into());
             if !node.zone.is_empty() {
                 router.zones.insert(NodeId(node.id), node.zone.as_str().into());

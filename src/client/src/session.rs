@@ -95,6 +95,11 @@ impl GrpcDialer {
     /// `Unavailable` if the node can't be reached. `Denied` if a certificate or the password is rejected.
     #[doc(hidden)]
     pub async fn connect(&self, addr: &str, timeout: Duration) -> Result<AuthenticatedChannel> {
+        if addr.is_empty() {
+            return Err(Error::unavailable(
+                "the node's address is unknown: start it with the other nodes in --join",
+            ));
+        }
         let endpoint =
             Connector::endpoint(addr)?.connect_timeout(timeout.min(2 * CONNECT_TIMEOUT)).timeout(timeout);
         let channel =

@@ -9,15 +9,14 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::RwLock;
 use rand::seq::SliceRandom;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
+use super::endpoints::{HEDGE_DELAY, choose_cluster, fetch_map, no_map_error};
 use super::router::{Destination, RequestTarget, ShardRouter};
 use super::{Dialer, Link};
 use kvorum_rpc::v1;
 use kvorum_types::{ClusterId, Error, ErrorKind, Moved, NodeId, Result, ShardId};
 
-/// If a node has not returned the map after this delay, the client also requests it from the next node.
-const HEDGE_DELAY: Duration = Duration::from_millis(300);
 /// The time limit for a refresh in the background.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The minimum pause between two refreshes of the shard map.
@@ -29,10 +28,11 @@ pub(super) struct MapCache {
     endpoints: Vec<Arc<str>>,
     router: RwLock<Arc<ShardRouter>>,
     links: RwLock<HashMap<Arc<str>, Arc<dyn Link>>>,
-    /// The id of the expected cluster. If the options don't specify one, this is the cluster of the first
-    /// node that replied.
+    /// The id of the expected cluster. If the options don't specify one, this is the cluster of most
+    /// endpoints.
     cluster: OnceLock<String>,
     refreshing: AtomicBool,
+    is_denied_everywhere: AtomicBool,
 }
 
 impl MapCache {
@@ -52,6 +52,7 @@ impl MapCache {
             links: RwLock::default(),
             cluster,
             refreshing: AtomicBool::new(false),
+            is_denied_everywhere: AtomicBool::new(false),
         }
     }
 
@@ -108,14 +109,32 @@ impl MapCache {
         }
     }
 
-    /// Requests the map from one node after the other until one of them provides it.
+    /// Fetches the map. The first successful call chooses the cluster, unless the options specify it.
     pub(super) async fn fetch(&self, until: Instant) -> Result<v1::GetMapReply> {
+        if self.cluster.get().is_none() {
+            let map = choose_cluster(self.dialer(), &self.endpoints, until).await?.map;
+            return self.install(&map).map(|()| map);
+        }
+        let map = self.fetch_from_any(until).await;
+        let is_denied = map.as_ref().is_err_and(|error| error.kind == ErrorKind::Denied);
+        self.is_denied_everywhere.store(is_denied, Ordering::Relaxed);
+        map
+    }
+
+    /// Whether all nodes have denied the last request for the map, for example because another cluster has replaced
+    /// this one.
+    pub(super) fn is_denied_everywhere(&self) -> bool {
+        self.is_denied_everywhere.load(Ordering::Relaxed)
+    }
+
+    /// Requests the map from one node after the other until one of them provides it.
+    async fn fetch_from_any(&self, until: Instant) -> Result<v1::GetMapReply> {
         let mut rest = self.candidates().into_iter().peekable();
         let mut requests = FuturesUnordered::new();
         let mut failures = Vec::new();
         loop {
             match rest.next() {
-                Some(addr) => requests.push(self.fetch_from(addr, until)),
+                Some(addr) => requests.push(fetch_map(self.dialer(), addr, until)),
                 None if requests.is_empty() => return Err(no_map_error(failures)),
                 None => {}
             }
@@ -129,14 +148,6 @@ impl MapCache {
                 () = sleep(HEDGE_DELAY), if rest.peek().is_some() => {}
             }
         }
-    }
-
-    async fn fetch_from(&self, addr: Arc<str>, until: Instant) -> (Arc<str>, Result<v1::GetMapReply>) {
-        let reply = match timeout_at(until, self.dialer.map(&addr)).await {
-            Ok(reply) => reply,
-            Err(_) => Err(Error::unavailable("no reply within the deadline")),
-        };
-        (addr, reply)
     }
 
     /// Returns the addresses to ask for the map: the known nodes in random order, then the remaining
@@ -154,11 +165,6 @@ impl MapCache {
 
     /// Replaces the cached map. Fails if the new map is from another cluster.
     fn install(&self, map: &v1::GetMapReply) -> Result<()> {
-        if map.cluster_id.is_empty() {
-            return Err(Error::unavailable(
-                "the node doesn't belong to a cluster yet: create one with `kvorum cluster init`",
-            ));
-        }
         let expected = self.cluster.get_or_init(|| map.cluster_id.clone());
         if *expected != map.cluster_id {
             return Err(Error::denied(format!(
@@ -188,15 +194,4 @@ impl MapCache {
         sleep(REFRESH_PAUSE).await;
         self.refreshing.store(false, Ordering::Release);
     }
-}
-
-/// Returns the error for a client that couldn't get the shard map from any node. It is `Denied` if all nodes
-/// belong to another cluster, and `Invalid` if none of the addresses is the gRPC port of a node. Otherwise,
-/// it is `Unavailable`, and a retry may succeed.
-fn no_map_error(failures: Vec<(Arc<str>, Error)>) -> Error {
-    let all_are = |kind| !failures.is_empty() && failures.iter().all(|(_, error)| error.kind == kind);
-    let kind = [ErrorKind::Denied, ErrorKind::Invalid].into_iter().find(|kind| all_are(*kind));
-    let kind = kind.unwrap_or(ErrorKind::Unavailable);
-    let details: Vec<_> = failures.iter().map(|(addr, error)| format!("{addr}: {error}")).collect();
-    Error::new(kind, format!("no node provided the shard map ({})", details.join("; ")))
 }

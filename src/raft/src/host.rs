@@ -431,15 +431,14 @@ impl Host {
         self.env.transport.peers()
     }
 
-    /// Adds a node to the peer book or updates its record, and connects to the node. Does nothing if the node
-    /// is already connected, because it has then sent its record itself. Blocks while a new record is synced.
+    /// Adds a node to the peer book, and connects to it. Does nothing if the node is known, because only the node
+    /// itself can change its record. Blocks while a new record is synced.
     ///
     /// # Errors
     ///
     /// The errors of [`PeerBook::learn`].
     pub fn add_peer(&self, record: &NodeRecord) -> Result<()> {
-        let is_new = self.peers().get(record.id).as_ref() != Some(record);
-        if record.id != self.env.node_id && is_new && !self.is_connected(record.id) {
+        if record.id != self.env.node_id && self.peers().get(record.id).is_none() {
             self.peers().learn(record)?;
             self.env.transport.link(record.id).wake();
         }

@@ -28,6 +28,7 @@
 //! - `inbound`: dispatches received frames to the groups.
 //! - `snapshot_transfer`: sends and receives snapshots.
 //! - `peers`: the addresses of other nodes.
+//! - `impostors`: copies of nodes, and callers from other clusters.
 //!
 //! Lifecycle:
 //!
@@ -61,6 +62,7 @@ mod group;
 mod health;
 mod hibernation;
 mod host;
+mod impostors;
 mod inbound;
 mod key_subscribers;
 pub mod keys;
@@ -107,6 +109,7 @@ pub use group::{Group, ReadPoint};
 pub use health::{DamageKind, HostHealth, NodeDamage, ReplicaOutage, stored_damage};
 pub use hibernation::{ELECTION_INTERVAL, ReplicaScan};
 pub use host::{CallHandler, Host, HostConfig};
+pub use impostors::{ForeignCallers, Impostors, NodeCopy, process_id};
 pub use key_subscribers::KeyChange;
 pub use leadership::{LeaderToken, Leadership};
 pub use log_reader::{Log, LogReader};

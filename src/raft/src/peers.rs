@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::{Mutex, RwLock};
 
-use super::keys;
+use super::{ForeignCallers, Impostors, keys};
 use kvorum_storage::engine::{Durability, Family, SharedEngine, WriteBatch};
 use kvorum_types::codec;
 use kvorum_types::{Error, NodeId, NodeRecord, Result};
@@ -14,6 +14,8 @@ use kvorum_types::{Error, NodeId, NodeRecord, Result};
 const BOOK: u8 = 128;
 /// The number of the record with the ids of removed nodes.
 const REMOVED: u8 = 129;
+/// The number of the record with the address at which this node last ran.
+const OWN_ADDRESS: u8 = 130;
 
 /// A directory of the other nodes, with the details they last reported. The directory is stored on disk, so
 /// that a restarted node can find its peers.
@@ -21,6 +23,8 @@ const REMOVED: u8 = 129;
 /// A node id belongs to one store forever, because that store holds the votes and entries that the node has
 /// acknowledged. If a peer reports a different store than the recorded one, its data was wiped, and the peer
 /// is rejected.
+///
+/// The addresses of a peer are empty while this node doesn't know where the peer runs.
 pub struct PeerBook {
     engine: SharedEngine,
     node_id: NodeId,
@@ -29,6 +33,9 @@ pub struct PeerBook {
     removed: RwLock<BTreeSet<NodeId>>,
     /// Held during a change. The other locks are not held during its sync, so readers never wait for the disk.
     changing: Mutex<()>,
+    /// Addresses at which peers may run. Each is tried once, and is stored only after the peer's Hello.
+    suggestions: Mutex<BTreeMap<NodeId, String>>,
+    impostors: Impostors,
 }
 
 impl PeerBook {
@@ -48,7 +55,15 @@ impl PeerBook {
             None => BTreeSet::new(),
         };
         let (records, removed) = (RwLock::new(records), RwLock::new(removed));
-        let book = Self { engine, node_id, records, removed, changing: Mutex::new(()) };
+        let book = Self {
+            engine,
+            node_id,
+            records,
+            removed,
+            changing: Mutex::new(()),
+            suggestions: Mutex::default(),
+            impostors: Impostors::default(),
+        };
         for record in known {
             if record.id != node_id && book.get(record.id).is_none() && !book.is_removed(record.id) {
                 book.learn(record)?;
@@ -63,6 +78,65 @@ impl PeerBook {
 
     pub fn all(&self) -> Vec<NodeRecord> {
         self.records.read().values().cloned().collect()
+    }
+
+    pub fn impostors(&self) -> &Impostors {
+        &self.impostors
+    }
+
+    /// Returns the nodes of another cluster that have a better claim to this node's address than its own cluster.
+    ///
+    /// In a cluster of three or more nodes, the callers must outnumber the members. A few forgotten nodes of an
+    /// earlier cluster therefore can't disturb it.
+    pub fn rival_cluster(&self) -> Option<ForeignCallers> {
+        self.impostors.foreign_callers().filter(|callers| {
+            let members = self.records.read().len() + 1;
+            members < 3 || callers.addresses.len() > members
+        })
+    }
+
+    /// Makes the next attempt to connect to a known peer use `address`.
+    pub fn suggest(&self, node: NodeId, address: String) {
+        if self.get(node).is_some_and(|known| known.grpc_addr != address) {
+            self.suggestions.lock().insert(node, address);
+        }
+    }
+
+    pub(crate) fn take_suggestion(&self, node: NodeId) -> Option<String> {
+        self.suggestions.lock().remove(&node)
+    }
+
+    /// Returns the address at which this node last ran, or `None` at its first start.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if the record can't be read.
+    pub fn own_address(&self) -> Result<Option<String>> {
+        let bytes = self.engine.get(Family::Group, &keys::node_record(OWN_ADDRESS))?;
+        bytes.map(|bytes| codec::decode(&bytes, "the last address of this node")).transpose()
+    }
+
+    /// Stores the address of this node. Blocks until it is synced.
+    ///
+    /// # Errors
+    ///
+    /// Errors of the engine.
+    pub fn set_own_address(&self, address: &str) -> Result<()> {
+        let mut batch = WriteBatch::new();
+        batch.put(Family::Group, keys::node_record(OWN_ADDRESS), codec::encode(&address));
+        self.engine.write(batch, Durability::Synced)
+    }
+
+    /// Deletes the addresses of all peers. Blocks until the change is synced.
+    ///
+    /// # Errors
+    ///
+    /// Errors of the engine.
+    pub fn forget_addresses(&self) -> Result<()> {
+        let _changing = self.changing.lock();
+        let mut book = self.records.read().clone();
+        book.values_mut().for_each(forget_address);
+        self.store(book, Durability::Synced)
     }
 
     /// Whether the node was removed from the cluster.
@@ -137,7 +211,16 @@ impl PeerBook {
             (&known.grpc_addr, &known.http_addr) != (&record.grpc_addr, &record.http_addr)
         });
         let durability = if moved { Durability::Synced } else { Durability::Buffered };
+        // If a member takes over the address of another member, that member has moved, too. Only a new node at a
+        // known address is a sign that a node was wiped.
+        if book.get(&record.id).is_some_and(|known| known.grpc_addr != record.grpc_addr) {
+            book.values_mut().filter(|other| other.grpc_addr == record.grpc_addr).for_each(forget_address);
+        }
         book.insert(record.id, record.clone());
+        self.store(book, durability)
+    }
+
+    fn store(&self, book: BTreeMap<NodeId, NodeRecord>, durability: Durability) -> Result<()> {
         let mut batch = WriteBatch::new();
         batch.put(Family::Group, keys::node_record(BOOK), codec::encode(&book.values().collect::<Vec<_>>()));
         self.engine.write(batch, durability)?;
@@ -147,6 +230,11 @@ impl PeerBook {
     }
 }
 
+fn forget_address(record: &mut NodeRecord) {
+    record.grpc_addr.clear();
+    record.http_addr.clear();
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -154,6 +242,41 @@ mod tests {
     use super::*;
     use kvorum_storage::engine::{Engine, MemoryEngine};
     use kvorum_types::{ErrorKind, StoreId};
+
+    fn peer(id: u64, address: &str) -> NodeRecord {
+        let (http_addr, zone, version) = Default::default();
+        NodeRecord {
+            id: NodeId(id),
+            store: StoreId(id.into()),
+            grpc_addr: address.into(),
+            http_addr,
+            zone,
+            version,
+        }
+    }
+
+    #[test]
+    fn only_a_new_node_shares_the_address_of_another_one() {
+        let peers = [peer(2, "b:1"), peer(3, "c:1")];
+        let book = PeerBook::open(Arc::new(MemoryEngine::new()), NodeId(1), &peers).expect("opens");
+        book.learn(&peer(3, "b:1")).expect("learns");
+        book.learn(&peer(4, "b:1")).expect("learns");
+        assert_eq!(book.all(), [peer(2, ""), peer(3, "b:1"), peer(4, "b:1")]);
+    }
+
+    #[test]
+    fn callers_from_another_cluster_must_outnumber_three_or_more_members() {
+        for (members, callers, is_rival) in
+            [(1, 0, false), (1, 1, true), (2, 1, true), (3, 3, false), (3, 4, true)]
+        {
+            let peers: Vec<_> = (2..=members).map(|id| peer(id, "a:1")).collect();
+            let book = PeerBook::open(Arc::new(MemoryEngine::new()), NodeId(1), &peers).expect("opens");
+            for caller in (1..=callers).chain(1..=callers) {
+                book.impostors().record_foreign_caller(kvorum_types::ClusterId(9), NodeId(caller), "b:1");
+            }
+            assert_eq!(book.rival_cluster().is_some(), is_rival, "{members} members, {callers} callers");
+        }
+    }
 
     #[test]
     fn new_stores_and_addresses_are_synced() {

@@ -214,12 +214,20 @@ impl Default for RequestOptions {
     }
 }
 
+/// The beginning of the message with which a node rejects a request for another cluster. Clients depend on it.
+const OTHER_CLUSTER: &str = "the request is for cluster";
+
+/// Whether this is the error of [`RequestOptions::check_cluster`].
+pub fn is_from_other_cluster(error: &v1::Error) -> bool {
+    error.kind == kvorum_types::ErrorKind::Denied.name() && error.message.starts_with(OTHER_CLUSTER)
+}
+
 impl RequestOptions {
     /// Returns `Denied` if the caller expects another cluster.
     pub fn check_cluster(&self, ours: ClusterId) -> Result<()> {
         match self.cluster {
             Some(meant) if meant != ours => Err(Error::denied(format!(
-                "the request is for cluster {meant}, but this node belongs to cluster {ours}: connect to a \
+                "{OTHER_CLUSTER} {meant}, but this node belongs to cluster {ours}: connect to a \
                  node of the right cluster"
             ))),
             _ => Ok(()),

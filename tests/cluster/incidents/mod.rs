@@ -1,9 +1,13 @@
 //! Incidents and operators' mistakes. Each test checks what the nodes report during the fault, and how they recover.
 
+mod addresses;
 mod alerts;
+mod clocks;
+mod copies;
 mod damage;
 mod disk_full;
 mod doctor;
+mod foreign_cluster;
 mod majority_lost;
 mod metrics;
 mod quorum;

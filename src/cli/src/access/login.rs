@@ -37,7 +37,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let context = &context.without_credentials(Some(tls));
     let lifetime_s = u32::try_from(args.lifetime.as_secs().max(1)).unwrap_or(u32::MAX);
     let request = v1::LoginRequest { password: password_of(&args.name)?, user: args.name, lifetime_s };
-    let reply = admin::try_each(context, async |address| {
+    let reply = admin::try_in_turn(&context.endpoints, async |address| {
         let reply = super::connect(context, address).await?.login(request.clone()).await;
         admin::read_reply(context, address, reply).await
     })

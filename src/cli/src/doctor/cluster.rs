@@ -13,7 +13,7 @@ use kvorum_types::{Error, ErrorKind, Result};
 pub async fn examine(context: &CliContext, with_files: bool) -> Result<Diagnosis> {
     let (mut map, statuses) = match admin::get_map(context).await {
         Ok(map) => {
-            let statuses = admin::status_of_all(context, &map.nodes).await;
+            let statuses = admin::status_of_all(context, &map).await;
             (map, statuses)
         }
         Err(error) => without_map(context, error).await?,

@@ -70,6 +70,8 @@ problem_kinds! {
     DiskFull = "disk_full", NotReady, "disk-full";
     /// The node's clock differs from those of the other nodes.
     ClockSkew = "clock_skew", NotReady, "clock-skew";
+    /// The time in the cluster's timestamps differs from the clocks of most nodes.
+    ClusterTime = "cluster_time", Warning, "clock-skew";
     /// Another process runs on a copy of a node's data directory.
     DuplicateNode = "duplicate_node", Warning, "duplicate-node";
     /// The node runs at the address of a member of another cluster.

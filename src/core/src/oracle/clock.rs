@@ -51,19 +51,6 @@ impl PhysicalClock {
         Self { start, last: start, ignoring: false }
     }
 
-    /// Advances the clock to `time`, unless the clock is already ahead of it.
-    ///
-    /// A new leader of the system shard passes the time that the previous leader's clock had probably
-    /// reached. To estimate this time, the new leader subtracts [`CEILING_AHEAD_MS`](super::CEILING_AHEAD_MS)
-    /// from the ceiling, which is the stored upper limit for timestamps. If this node's wall clock is behind
-    /// that time, this clock continues from there at normal speed. Without this call, the time in new
-    /// timestamps would stand still until the wall clock has caught up.
-    pub fn advance_to(&mut self, time: PhysicalMs, monotonic_ms: u64) {
-        if time.0 > time_at(self.start, monotonic_ms) {
-            self.start = (time.0, monotonic_ms);
-        }
-    }
-
     /// Reads the clock.
     pub fn read(&mut self, wall_unix_ms: u64, monotonic_ms: u64) -> ClockReading {
         let wall = PhysicalMs::from_unix_ms(wall_unix_ms).0;
@@ -78,6 +65,29 @@ impl PhysicalClock {
         self.ignoring = ignored;
         self.last = (now, monotonic_ms.max(self.last.1));
         ClockReading { now: PhysicalMs(now), ignored_jump_ms }
+    }
+}
+
+/// The time in new timestamps. It runs at the speed of the monotonic clock, and can only be advanced.
+///
+/// If the wall clocks are behind, it therefore keeps running, and locks and leases still expire.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct OracleClock {
+    /// The physical time and the monotonic time when the clock was last advanced.
+    base: (u64, u64),
+}
+
+impl OracleClock {
+    /// Advances the clock to `time`, unless the clock is already ahead of it.
+    pub fn advance_to(&mut self, time: PhysicalMs, monotonic_ms: u64) {
+        if time > self.now(monotonic_ms) {
+            self.base = (time.0, monotonic_ms);
+        }
+    }
+
+    /// Reads the clock.
+    pub fn now(&self, monotonic_ms: u64) -> PhysicalMs {
+        PhysicalMs(time_at(self.base, monotonic_ms))
     }
 }
 

@@ -9,14 +9,17 @@
 //! leader 2   reads the ceiling 5000    raises it to 6000, allocates 5001, 5002, ...
 //! ```
 //!
-//! [`PhysicalClock`] combines the wall clock and the monotonic clock. Both types are pure: they receive the
-//! current time as an argument.
+//! [`PhysicalClock`] combines the wall clock and the monotonic clock. [`ClockSurvey`] finds the time
+//! of the majority of the nodes, and [`OracleClock`] follows it. All types are pure: they receive the current time as
+//! an argument.
 
 mod blocks;
 mod clock;
+mod majority;
 
 #[cfg(test)]
 mod tests;
 
 pub use blocks::{Block, CEILING_AHEAD_MS, CeilingTooLow, Oracle, RAISE_WHEN_LEFT_MS};
-pub use clock::{ClockReading, MAX_JUMP_MS, PhysicalClock, PhysicalMs};
+pub use clock::{ClockReading, MAX_JUMP_MS, OracleClock, PhysicalClock, PhysicalMs};
+pub use majority::{ClockSample, ClockSurvey, MAX_CLOCK_OFFSET_MS};

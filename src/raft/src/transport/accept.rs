@@ -14,6 +14,7 @@ use tonic::{Status, Streaming};
 
 use super::frame::{FrameKind, reply};
 use super::hello::refusal;
+use super::processes::superseded;
 use super::send_queue::{Lane, QueuedMessages, SendQueue, send_queue};
 use super::{APPEND_WINDOW, Initiator, TransportShared};
 use crate::task;
@@ -92,7 +93,10 @@ pub async fn accept(
         tracing::warn!("rejected a connection that did not begin with a Hello");
         Status::invalid_argument("the first message of a connection must be a Hello")
     })?;
-    let claimed = NodeId(hello.from_node);
+    let (claimed, process) = (NodeId(hello.from_node), hello.from_process);
+    if let Some(copy) = shared.find_original(&hello).await.map_err(|error| refusal(&error))? {
+        return Err(Status::already_exists(copy.refusal().message));
+    }
     let from = shared.check_hello(hello).await.map_err(|error| {
         if shared.record_failure(Initiator::Remote, claimed, &error.message) {
             tracing::error!(from = claimed.0, error = %error.message, "rejected a connection");
@@ -107,6 +111,7 @@ pub async fn accept(
     let (send_queue, messages) = send_queue();
     let reader = FrameReader {
         from,
+        process,
         shared: Arc::clone(&shared),
         handler,
         send_queue,
@@ -138,6 +143,7 @@ fn answers(
 /// Reads the frames of a connection. It never waits for a group, so that a slow group can't block the others.
 struct FrameReader {
     from: NodeId,
+    process: u64,
     shared: Arc<TransportShared>,
     handler: Arc<dyn FrameHandler>,
     send_queue: SendQueue,
@@ -164,6 +170,10 @@ impl FrameReader {
                     break;
                 }
             };
+            if !self.shared.is_current(self.from, self.process) {
+                self.send_queue.end_with(refusal(&superseded(self.from)));
+                break;
+            }
             if self.shared.faults.is_blocked(self.from) {
                 continue;
             }

@@ -32,6 +32,7 @@ impl LocalIdentity {
             cluster_id: self.cluster.to_string(),
             from_node: self.node.id.0,
             from_store: self.node.store.to_string(),
+            from_process: crate::process_id(),
             to_node: to.0,
             grpc_addr: self.node.grpc_addr.clone(),
             http_addr: self.node.http_addr.clone(),
@@ -62,6 +63,7 @@ impl LocalIdentity {
         }
         let cluster: ClusterId = hello.cluster_id.parse()?;
         if cluster != self.cluster {
+            peers.impostors().record_foreign_caller(cluster, NodeId(hello.from_node), &hello.grpc_addr);
             return Err(Error::denied(format!(
                 "node {} belongs to cluster {cluster}, but node {} to cluster {}: check the addresses, \
                  because nodes of different clusters can't communicate",

@@ -10,6 +10,7 @@ use tonic::Streaming;
 use tonic::transport::Channel;
 
 use super::connection::{CallError, PeerConnection};
+use super::processes::superseded;
 use super::send_queue::{QueuedMessages, send_queue};
 use super::{Initiator, MAX_MESSAGE_BYTES, TransportShared};
 use crate::byte_semaphore::ByteSemaphore;
@@ -98,6 +99,7 @@ struct LinkDriver {
 struct OpenConnection {
     connection: Arc<PeerConnection>,
     replies: Streaming<Frames>,
+    process: u64,
 }
 
 impl LinkDriver {
@@ -149,24 +151,44 @@ impl LinkDriver {
         if self.shared.faults.is_blocked(to) {
             return Err(Error::unavailable(format!("node {to} is blocked by an injected network fault")));
         }
-        let channel = connect(&self.shared, to).await?;
+        let suggested = self.shared.peers.take_suggestion(to);
+        let channel = match &suggested {
+            Some(address) => connect_at(&self.shared, to, address).await?,
+            None => connect(&self.shared, to).await?,
+        };
         let mut client = NodeClient::new(channel)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         let (send_queue, messages) = send_queue();
         let hello = Frames { hello: Some(self.shared.identity.hello(to)), frames: Vec::new() };
         let requests = self.requests(hello, messages);
-        let status_error = |status: tonic::Status| Error::unavailable(status.message());
+        let status_error = |status: tonic::Status| self.handle_refusal(&status);
         let mut replies = client.channel(requests).await.map_err(status_error)?.into_inner();
         let first = replies.message().await.map_err(status_error)?;
         let hello = first.and_then(|frames| frames.hello).ok_or_else(|| {
             Error::invalid(format!("node {to} responded without a Hello: is it a kvorum node?"))
         })?;
+        if suggested.is_some()
+            && let Some(copy) = self.shared.find_original(&hello).await?
+        {
+            return Err(copy.refusal());
+        }
+        let process = hello.from_process;
         let from = self.shared.check_hello(hello).await?;
         if from != to {
             return Err(Error::denied(format!("node {from} responded at the address of node {to}")));
         }
-        Ok(OpenConnection { connection: Arc::new(PeerConnection::new(to, send_queue)), replies })
+        Ok(OpenConnection { connection: Arc::new(PeerConnection::new(to, send_queue)), replies, process })
+    }
+
+    /// Converts the status of a failed handshake. If this process was refused as a copy, closes all connections:
+    /// otherwise, the copy would take the place of the original during the original's next restart.
+    fn handle_refusal(&self, status: &tonic::Status) -> Error {
+        if status.code() == tonic::Code::AlreadyExists {
+            self.shared.closing.cancel();
+            self.shared.peers.impostors().record_own_refusal(Error::denied(status.message()));
+        }
+        Error::unavailable(status.message())
     }
 
     /// The messages to send: the Hello, then the queued frames. Ends when the connection has been dropped.
@@ -188,7 +210,7 @@ impl LinkDriver {
 
     /// Dispatches responses until the connection ends, and returns the reason.
     async fn serve(&self, open: OpenConnection, closing: &CancellationToken) -> Error {
-        let OpenConnection { connection, mut replies } = open;
+        let OpenConnection { connection, mut replies, process } = open;
         let to = self.link.to;
         self.shared.clear_failure(Initiator::Local, to);
         tracing::info!(%to, "connected to node");
@@ -199,6 +221,7 @@ impl LinkDriver {
                 () = closing.cancelled() => break Error::unavailable("this node is shutting down"),
             };
             match message {
+                Ok(Some(_)) if !self.shared.is_current(to, process) => break superseded(to),
                 Ok(Some(message)) if self.shared.faults.is_blocked(to) => drop(message),
                 Ok(Some(message)) => {
                     let received = message.frames.into_iter().try_for_each(|reply| connection.receive(reply));
@@ -216,12 +239,16 @@ impl LinkDriver {
 }
 
 pub async fn connect(shared: &TransportShared, to: NodeId) -> Result<Channel> {
-    let record = shared
-        .peers
-        .get(to)
-        .ok_or_else(|| Error::unavailable(format!("the address of node {to} is unknown")))?;
-    let address = record.grpc_addr;
-    let endpoint = Connector::endpoint(&address)?
+    connect_at(shared, to, &shared.peers.get(to).map(|record| record.grpc_addr).unwrap_or_default()).await
+}
+
+pub async fn connect_at(shared: &TransportShared, to: NodeId, address: &str) -> Result<Channel> {
+    if address.is_empty() {
+        return Err(Error::unavailable(format!(
+            "the address of node {to} is unknown: if the node is running, add its address to --join"
+        )));
+    }
+    let endpoint = Connector::endpoint(address)?
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
         .http2_keep_alive_interval(KEEP_ALIVE)

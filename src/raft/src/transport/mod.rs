@@ -18,6 +18,7 @@ mod faults;
 mod frame;
 mod hello;
 mod link;
+mod processes;
 mod send_queue;
 
 use std::collections::HashMap;
@@ -65,6 +66,8 @@ pub(super) struct TransportShared {
     faults: Arc<Faults>,
     closing: CancellationToken,
     links: Mutex<HashMap<NodeId, Arc<PeerLink>>>,
+    /// The process that has sent the last accepted Hello of each node.
+    processes: Mutex<HashMap<NodeId, u64>>,
     /// The last connection failure for each remote node, so that a repeated failure is not logged again.
     /// Incoming and outgoing connections have separate entries.
     last_failures: Mutex<HashMap<(Initiator, NodeId), String>>,
@@ -76,11 +79,17 @@ impl TransportShared {
         self: &Arc<Self>,
         hello: kvorum_rpc::internal::v1::Hello,
     ) -> kvorum_types::Result<NodeId> {
-        let shared = Arc::clone(self);
+        let (shared, process) = (Arc::clone(self), hello.from_process);
         let checking = crate::task::spawn_blocking(move || shared.identity.check(&hello, &shared.peers));
-        checking.await.map_err(|error| {
+        let from = checking.await.map_err(|error| {
             kvorum_types::Error::unavailable(format!("checking the other node was interrupted: {error}"))
-        })?
+        })??;
+        self.processes.lock().insert(from, process);
+        Ok(from)
+    }
+
+    fn is_connected(&self, to: NodeId) -> bool {
+        self.links.lock().get(&to).is_some_and(|link| link.is_up())
     }
 
     /// Records a connection failure. Returns whether it differs from the last one and should be logged.
@@ -124,6 +133,7 @@ impl Transport {
             faults: Arc::new(Faults::default()),
             closing: CancellationToken::new(),
             links: Mutex::new(HashMap::new()),
+            processes: Mutex::default(),
             last_failures: Mutex::new(HashMap::new()),
         };
         Self { shared: Arc::new(shared) }
@@ -146,7 +156,7 @@ impl Transport {
     }
 
     pub fn is_connected(&self, to: NodeId) -> bool {
-        self.shared.links.lock().get(&to).is_some_and(|link| link.is_up())
+        self.shared.is_connected(to)
     }
 
     /// Calls a node and waits for the response. `timeout` includes the time to connect.

@@ -69,6 +69,10 @@ const GAUGES: &[(&str, &str)] = &[
         "kvorum_workflow_tasks_ready",
         "Number of workflow tasks, activities and queries that wait for a worker.",
     ),
+    (
+        "kvorum_clock_offset_seconds",
+        "How far the node's clock is ahead of the median of all reachable nodes.",
+    ),
     ("kvorum_etcd_watchers", "Number of watchers of the etcd API."),
     (
         "kvorum_certificate_expiry_timestamp_seconds",

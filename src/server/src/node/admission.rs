@@ -95,9 +95,15 @@ pub async fn admit(
     origin: CallOrigin<'_>,
     route: CallRoute<'_>,
 ) -> Result<AdmittedCall, Rejection> {
-    let (caller, user) =
-        authentication::authenticate(core, origin.peer, origin.authorization, (route.path, route.rule))
-            .await?;
+    let authenticated =
+        authentication::authenticate(core, origin.peer, origin.authorization, (route.path, route.rule)).await;
+    // The users of a rival cluster are unknown here. After a denial, their clients would not try another node.
+    if (authenticated.is_err() || route.rule == RouteRule::Login)
+        && let Ok(member) = core.member()
+    {
+        member.check_no_rival().map_err(Rejection::Other)?;
+    }
+    let (caller, user) = authenticated?;
     let limits = || {
         if let Principal::User { .. } = caller.principal {
             let gate = core.gate()?;

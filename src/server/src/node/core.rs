@@ -31,7 +31,7 @@ use super::responses::OpenResponses;
 use super::running_member::{MemberNetwork, RunningMember};
 use super::security::NodeSecurity;
 use super::store::OpenStore;
-use super::{foreign_cluster, peer_client, placement, rebuild, registration, status};
+use super::{addresses, foreign_cluster, peer_client, placement, rebuild, registration, status};
 use kvorum_client::{Client, GrpcDialer};
 use kvorum_memory::MemoryLimit;
 use kvorum_raft::{self as raft, SegmentDirectory, task};
@@ -257,6 +257,8 @@ impl NodeCore {
             http_addr: record.http_addr,
             zone: record.zone,
             cluster_version: self.member().map_or(0, |member| member.host().version().get().0),
+            process_id: raft::process_id(),
+            connected: Vec::new(),
         }
     }
 
@@ -383,6 +385,7 @@ impl NodeCore {
 
     async fn run(self: &Arc<Self>, membership: Membership, peers: Vec<NodeRecord>) -> Result<()> {
         let record = NodeRecord { id: membership.node_id, ..self.own.clone() };
+        addresses::claim(&self.security.connector, &self.config, &self.engine, &record).await?;
         let peers = peers.into_iter().filter(|peer| peer.id != record.id).collect();
         let node: Weak<dyn LocalNode> = Arc::<Self>::downgrade(self);
         let others = GrpcDialer::new(self.config.tls.clone(), None)?;
@@ -396,6 +399,9 @@ impl NodeCore {
         rebuild::attach(&self.config, &self.engine, running.member())?;
         self.member.send_replace(Some(running.clone()));
         running.start_engines(&self.stopping);
+        let (connector, join) = (self.security.connector.clone(), self.config.join.clone());
+        let search = addresses::search(connector, join, Arc::downgrade(running.member()));
+        task::spawn(self.stopping.clone().run_until_cancelled_owned(search));
         Ok(())
     }
 
@@ -481,6 +487,7 @@ impl NodeCore {
                 self.config.data_dir.display(),
                 error.message
             )),
+            error = member.host().peers().impostors().refused_as_copy() => error,
             error = foreign_cluster::detect(&self.security.connector, &self.config, member) => error,
         }
     }

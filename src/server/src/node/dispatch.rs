@@ -132,6 +132,7 @@ impl Dispatcher {
         let received = Instant::now();
         let header = convert::header_of(&request)?;
         header.check_cluster(self.member.cluster())?;
+        self.member.check_no_rival()?;
         let deadline = received + header.deadline;
         Ok(match convert::validate_request(request)? {
             ValidatedRequest::Write { kind, operation } => {

@@ -1,4 +1,5 @@
-//! Detects that a node was told to join one cluster, although its data directory belongs to another one.
+//! Detects that a node is in the wrong cluster: it was told to join another one, or another one expects a member at
+//! its address.
 
 use std::time::Duration;
 
@@ -7,10 +8,31 @@ use futures::future::join_all;
 use super::config::NodeConfig;
 use super::member::Member;
 use super::peer_client;
+use kvorum_core::health::{Problem, ProblemKind};
 use kvorum_tls::Connector;
 use kvorum_types::Error;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Returns a problem if this node has taken the place of a member of another cluster. For example, a node without
+/// `--join` creates a new cluster after its disk was replaced.
+pub fn problem(member: &Member) -> Option<Problem> {
+    let rival = member.host().peers().rival_cluster()?;
+    let addresses = rival.addresses.join(",");
+    Some(Problem::new(
+        ProblemKind::ForeignCluster,
+        format!(
+            "this node belongs to cluster {}, but nodes of cluster {} ({addresses}) expect one of their members at \
+             its address. The node refuses requests",
+            member.cluster(),
+            rival.cluster
+        ),
+        format!(
+            "stop this node, move its data directory away, and start it with `kvorum serve --join {addresses}`. If \
+             the other cluster is obsolete, stop its nodes instead, and restart this node"
+        ),
+    ))
+}
 
 /// Returns an error if all other nodes in [`NodeConfig::join`] belong to other clusters, and no other member of this
 /// node's cluster is running. Otherwise, never returns.

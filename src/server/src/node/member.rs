@@ -8,6 +8,7 @@ use tokio::time::{Duration, Instant};
 
 use super::calls::{self, SystemOperation};
 use super::candidates::{Candidates, TimeLimit};
+use super::clocks::PeerClocks;
 use super::closed_timestamps::ClosedTimestamps;
 use super::disk_space::DiskSpace;
 use super::replicas::LocalReplicas;
@@ -36,6 +37,7 @@ pub struct Member {
     record: NodeRecord,
     host: Arc<Host>,
     timestamps: Timestamps,
+    clocks: Arc<PeerClocks>,
     replicas: Arc<LocalReplicas>,
     closed_timestamps: Arc<ClosedTimestamps>,
     health: Arc<NodeHealth>,
@@ -56,6 +58,7 @@ impl Member {
         Self {
             cluster,
             record,
+            clocks: Arc::new(PeerClocks::new(&host, timestamps.clone())),
             host,
             timestamps,
             replicas: Arc::default(),
@@ -147,6 +150,21 @@ impl Member {
 
     pub fn timestamps(&self) -> &Timestamps {
         &self.timestamps
+    }
+
+    pub fn clocks(&self) -> &Arc<PeerClocks> {
+        &self.clocks
+    }
+
+    /// Fails with `Unavailable` if this node has taken the place of a member of another cluster. Its clients most
+    /// likely mean that cluster, and not all of them can tell the difference.
+    pub fn check_no_rival(&self) -> Result<()> {
+        let Some(rival) = self.host.peers().rival_cluster() else { return Ok(()) };
+        Err(Error::unavailable(format!(
+            "this node belongs to cluster {}, but runs at the address of a member of cluster {}, so it refuses \
+             requests. Nothing was done: use another node, and see `kvorum status`",
+            self.cluster, rival.cluster
+        )))
     }
 
     pub fn replicas(&self) -> &Arc<LocalReplicas> {

@@ -41,6 +41,7 @@ mod lock_queue;
 mod read_index;
 mod timestamps;
 
+mod clocks;
 mod oracle_server;
 mod recent_keys;
 mod sequencer;
@@ -104,6 +105,8 @@ mod running_member;
 
 // The lifecycle of a node.
 mod bootstrap;
+
+mod addresses;
 mod foreign_cluster;
 mod link;
 mod rebuild;

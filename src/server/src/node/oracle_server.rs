@@ -10,13 +10,14 @@
 //! leader checks its lease. If another node may have become the leader, the allocation fails.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::clocks::PeerClocks;
 use super::timestamps::MAX_COUNT;
-use kvorum_core::oracle::{CEILING_AHEAD_MS, Oracle, PhysicalClock, PhysicalMs};
+use kvorum_core::oracle::{CEILING_AHEAD_MS, Oracle, OracleClock, PhysicalMs};
 use kvorum_core::shard::ShardEntry;
 use kvorum_raft::{AlignedTimer, Group, LeaderToken, Leadership, ProposeError, task};
 use kvorum_types::{Error, Moved, Result, Timestamp};
@@ -24,11 +25,7 @@ use kvorum_types::{Error, Moved, Result, Timestamp};
 /// How often the leader checks whether it must raise the ceiling, which is the limit for allocated
 /// timestamps.
 const RAISE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The maximum time by which the clock of a new leader may be ahead of the highest timestamp that earlier
-/// leaders could allocate. If the clock is further ahead, it is probably wrong, and the leader allocates no
-/// timestamps. Timestamps never decrease, so the error could not be corrected later. The limit is long,
-/// because a cluster may have been stopped for months.
-const MAX_AHEAD_AT_START_MS: u64 = 366 * 24 * 60 * 60 * 1000;
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 struct LeaderTerm {
     token: LeaderToken,
@@ -41,7 +38,8 @@ struct LeaderTerm {
 /// The timestamp oracle on a node with a replica of the system shard.
 pub struct OracleServer {
     group: Arc<Group>,
-    clock: Mutex<PhysicalClock>,
+    peer_clocks: Arc<PeerClocks>,
+    clock: Mutex<OracleClock>,
     started: Instant,
     term: Mutex<Option<LeaderTerm>>,
     raise_lock: tokio::sync::Mutex<()>,
@@ -49,11 +47,12 @@ pub struct OracleServer {
 
 impl OracleServer {
     /// Starts the oracle. It allocates timestamps while this node leads the system shard.
-    pub fn start(group: Arc<Group>) -> Arc<Self> {
+    pub fn start(group: Arc<Group>, peer_clocks: Arc<PeerClocks>) -> Arc<Self> {
         let started = Instant::now();
         let server = Arc::new(Self {
             group,
-            clock: Mutex::new(PhysicalClock::new(wall_unix_ms(), 0)),
+            peer_clocks,
+            clock: Mutex::default(),
             started,
             term: Mutex::new(None),
             raise_lock: tokio::sync::Mutex::new(()),
@@ -130,28 +129,25 @@ impl OracleServer {
             return Ok(());
         }
         let ceiling = self.group.state().ceiling;
-        self.check_clock(ceiling)?;
+        self.set_clock(ceiling)?;
         *term = Some(LeaderTerm { token, oracle: Oracle::new(ceiling), last_at_raise: ceiling });
         Ok(())
     }
 
-    /// Compares this node's clock with the ceiling of the previous leaders. Advances a clock that is behind,
-    /// and rejects a clock that is too far ahead.
-    fn check_clock(&self, ceiling: Timestamp) -> Result<()> {
-        // An estimate of the time that the previous leader's clock had reached. This node's clock must not be
-        // behind it.
+    /// Advances the clock to the time of the majority, or to the time that the previous leader had reached if that
+    /// is later.
+    fn set_clock(&self, ceiling: Timestamp) -> Result<()> {
+        let agreed = self.peer_clocks.time_for_new_leader(self.group.status().voters.len())?;
         let reached = PhysicalMs(ceiling.ms().saturating_sub(CEILING_AHEAD_MS));
-        self.clock.lock().advance_to(reached, self.monotonic_ms());
-        let ahead_ms = self.now().0.saturating_sub(ceiling.ms());
-        if ceiling == Timestamp::ZERO || ahead_ms <= MAX_AHEAD_AT_START_MS {
-            return Ok(());
+        let days = agreed.0.saturating_sub(reached.0) / DAY_MS;
+        if days > 0 && ceiling != Timestamp::ZERO {
+            tracing::warn!(
+                days,
+                "according to the clocks of the nodes, the last timestamp is more than a day old"
+            );
         }
-        Err(Error::unavailable(format!(
-            "this node's clock is {} days ahead of the last timestamp of the cluster, more than the limit of \
-             {} days: correct the clock and restart the node",
-            ahead_ms / 86_400_000,
-            MAX_AHEAD_AT_START_MS / 86_400_000
-        )))
+        self.clock.lock().advance_to(agreed.max(reached), self.monotonic_ms());
+        Ok(())
     }
 
     /// Raises the ceiling. The new ceiling takes effect when its log entry is applied.
@@ -202,14 +198,12 @@ impl OracleServer {
     }
 
     fn now(&self) -> PhysicalMs {
-        let reading = self.clock.lock().read(wall_unix_ms(), self.monotonic_ms());
-        if let Some(jump_ms) = reading.ignored_jump_ms {
-            tracing::error!(
-                "ignoring the wall clock, which has jumped {jump_ms} ms ahead: correct the clock, or restart \
-                 this node if the new time is correct"
-            );
+        let agreed = self.peer_clocks.survey().majority_time();
+        let (mut clock, monotonic_ms) = (self.clock.lock(), self.monotonic_ms());
+        if let Some(agreed) = agreed {
+            clock.advance_to(agreed, monotonic_ms);
         }
-        reading.now
+        clock.now(monotonic_ms)
     }
 
     fn monotonic_ms(&self) -> u64 {
@@ -219,9 +213,4 @@ impl OracleServer {
 
 fn replaced() -> Error {
     Error::unavailable("the leader of the system shard changed during the allocation of timestamps: retry")
-}
-
-/// The wall-clock time in milliseconds since the Unix epoch, or zero if the clock is before 1970.
-fn wall_unix_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }

@@ -29,8 +29,13 @@ async fn connect(connector: &Connector, addr: &str, timeout: Duration) -> Result
 
 /// Returns the identity of the node at `addr`, and its cluster if it belongs to one.
 pub async fn probe(connector: &Connector, addr: &str) -> Result<ProbeReply> {
+    probe_with(connector, addr, ProbeRequest::default()).await
+}
+
+/// Like [`probe`], with a request that describes the caller.
+pub async fn probe_with(connector: &Connector, addr: &str, request: ProbeRequest) -> Result<ProbeReply> {
     let mut client = connect(connector, addr, PROBE_TIMEOUT).await?;
-    let reply = client.probe(ProbeRequest {}).await;
+    let reply = client.probe(request).await;
     reply.map(tonic::Response::into_inner).map_err(|status| match std::error::Error::source(&status) {
         Some(cause) if !connector.is_encrypted() => Error::unavailable(format!(
             "the node at {addr} has ended the connection ({}): if it uses TLS, set --tls-ca, --tls-cert and --tls-key",

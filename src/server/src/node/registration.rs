@@ -33,6 +33,7 @@ pub async fn register(
     joining: NodeRecord,
     forwarded: bool,
 ) -> Result<JoinReply> {
+    member.check_no_rival()?;
     let mut peers = member.host().peers().all();
     peers.push(member.record().clone());
     if member.host().group(ShardId::SYSTEM).is_none() {
@@ -73,7 +74,7 @@ async fn pass_on(connector: &Connector, member: &Member, joining: &NodeRecord) -
         Error::unavailable("this node has no replica of the node registry, and knows no other node");
     let (connected, others): (Vec<_>, Vec<_>) =
         member.host().peers().all().into_iter().partition(|peer| member.host().is_connected(peer.id));
-    for peer in connected.into_iter().chain(others) {
+    for peer in connected.into_iter().chain(others).filter(|peer| !peer.grpc_addr.is_empty()) {
         let request = peer_client::join(connector, &peer.grpc_addr, bootstrap::peer_to_proto(joining), true);
         match tokio::time::timeout(PASS_ON_TIMEOUT, request).await {
             Ok(Err(error)) if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Undetermined) => {

@@ -207,7 +207,7 @@ impl ReplicaManager {
             return Ok(());
         }
         if group.id() == ShardId::SYSTEM {
-            self.oracle.set_local(Some(OracleServer::start(group.clone())));
+            self.oracle.set_local(Some(OracleServer::start(group.clone(), member.clocks().clone())));
         }
         member.replicas().add(Arc::new(Replica::start(group, self.context.clone())));
         Ok(())

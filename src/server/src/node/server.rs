@@ -162,7 +162,7 @@ impl Node {
     /// - `Corrupt`: the data is damaged, and the cluster has agreed to rebuild the node. Start it again with the same
     ///   data directory. A node asks for this only while this method runs.
     /// - `Denied`: the data directory and the nodes in [`NodeConfig::join`] belong to different clusters, and no
-    ///   other member of this node's cluster is running.
+    ///   other member of this node's cluster is running. Or this node is a copy of a node that is running.
     pub async fn failed(&self) -> Error {
         self.core.failed().await
     }

@@ -2,7 +2,7 @@
 
 use super::member::Member;
 use super::replica::Replica;
-use super::replica_problems;
+use super::{addresses, foreign_cluster, replica_problems};
 use kvorum_core::health::{Impact, Problem, ProblemKind};
 use kvorum_raft::{Group, Role};
 use kvorum_rpc::{convert, v1};
@@ -18,6 +18,9 @@ pub fn problems(member: &Member) -> Vec<Problem> {
     let mut problems = problems_of_replicas(member);
 
     problems.extend(member.disk().problems(member.record().id, member.host()));
+    problems.extend(addresses::problem(member));
+    problems.extend(foreign_cluster::problem(member));
+    problems.extend(member.clocks().problems());
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.kind.impact()));
     problems
 }

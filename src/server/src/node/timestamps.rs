@@ -82,6 +82,11 @@ impl Timestamps {
         Timestamp(self.newest.timestamp.load(Ordering::Relaxed))
     }
 
+    /// The time since this node received its newest timestamp.
+    pub fn newest_age(&self) -> Option<Duration> {
+        self.newest.received.lock().map(|received| received.elapsed())
+    }
+
     /// Returns a timestamp that is at most `max_age` old. It is suitable for the ID of a request (rule R8 in
     /// docs/architecture/rules.md), and for reads that need not see the latest writes.
     ///
@@ -89,7 +94,7 @@ impl Timestamps {
     ///
     /// `Unavailable` if a new timestamp is necessary and the oracle does not reply in time.
     pub async fn recent(&self, max_age: Duration) -> Result<Timestamp> {
-        let is_recent = self.newest.received.lock().is_some_and(|received| received.elapsed() <= max_age);
+        let is_recent = self.newest_age().is_some_and(|age| age <= max_age);
         if is_recent { Ok(self.newest_seen()) } else { self.take(1).await }
     }
 }

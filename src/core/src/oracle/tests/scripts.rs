@@ -4,13 +4,14 @@ use std::fmt::Write as _;
 
 use goldenscript::{ArgumentConsumer, Command, Context, Runner};
 
-use crate::oracle::{Oracle, PhysicalClock, PhysicalMs};
+use crate::oracle::{Oracle, OracleClock, PhysicalClock, PhysicalMs};
 use kvorum_test_support::{self as testing, ScriptResult};
 use kvorum_types::Timestamp;
 
 struct OracleScript {
     oracle: Oracle,
     clock: PhysicalClock,
+    oracle_clock: OracleClock,
 }
 
 /// Formats a timestamp as `MILLISECONDS+LOGICAL`.
@@ -75,7 +76,9 @@ impl Runner for OracleScript {
             }
             "advance_to" => {
                 let time = PhysicalMs(args.next_pos().ok_or("no time")?.parse()?);
-                self.clock.advance_to(time, testing::optional(&mut args, "mono")?.ok_or("no mono")?);
+                let mono = testing::optional(&mut args, "mono")?.ok_or("no mono")?;
+                self.oracle_clock.advance_to(time, mono);
+                write!(out, "{}", self.oracle_clock.now(mono).0)?;
             }
             "read" => {
                 let (wall, mono) = clocks(&mut args)?;
@@ -96,6 +99,7 @@ impl Runner for OracleScript {
 fn scripts() {
     testing::run_scripts("core/src/oracle/testscripts", || OracleScript {
         oracle: Oracle::new(Timestamp::ZERO),
+        oracle_clock: OracleClock::default(),
         clock: PhysicalClock::new(Timestamp::UNIX_OFFSET_MS, 0),
     });
 }

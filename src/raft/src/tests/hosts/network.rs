@@ -112,6 +112,7 @@ fn hello() -> Hello {
         cluster_id: CLUSTER.to_string(),
         from_node: 2,
         from_store: record(node(2), "").store.to_string(),
+        from_process: crate::process_id(),
         to_node: 1,
         grpc_addr: "127.0.0.1:1".to_string(),
         election_max_ms: Timing::fast().election_max.as_millis() as u64,

@@ -7,7 +7,7 @@ use futures::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::node::core::NodeCore;
-use crate::node::{bootstrap, placement};
+use crate::node::{addresses, bootstrap, placement};
 use kvorum_raft::task;
 use kvorum_rpc::convert;
 use kvorum_rpc::internal::v1::node_server::Node;
@@ -21,8 +21,11 @@ pub struct PeerService(pub Arc<NodeCore>);
 
 #[tonic::async_trait]
 impl Node for PeerService {
-    async fn probe(&self, _request: Request<ProbeRequest>) -> Result<Response<ProbeReply>, Status> {
-        Ok(Response::new(self.0.probe()))
+    async fn probe(&self, request: Request<ProbeRequest>) -> Result<Response<ProbeReply>, Status> {
+        Ok(Response::new(match self.0.member() {
+            Ok(member) => addresses::answer_probe(&member, request.into_inner(), self.0.probe()),
+            Err(_) => self.0.probe(),
+        }))
     }
 
     async fn adopt(&self, request: Request<AdoptRequest>) -> Result<Response<AdoptReply>, Status> {

@@ -1,0 +1,155 @@
+//! The time of the majority.
+//!
+//! Timestamps never decrease. A time that is too early can therefore be corrected, but a time that is too late can't.
+//! So the oracle uses the latest time that a majority of the nodes has reached:
+//!
+//! ```text
+//! node 1   node 2   node 3      time
+//! 12:00    12:00    18:00       12:00
+//! 12:00    12:00    06:00       12:00
+//! 12:00    down     18:00       12:00
+//! 12:00    down     06:00       06:00, so the oracle continues from its last timestamp
+//! ```
+
+use serde::{Deserialize, Serialize};
+
+use super::PhysicalMs;
+
+/// Clocks that differ by at most this many milliseconds agree.
+pub const MAX_CLOCK_OFFSET_MS: u64 = 5000;
+
+/// The clock of one node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ClockSample {
+    /// The wall clock.
+    pub wall_unix_ms: u64,
+    /// The time of the node's [`PhysicalClock`](super::PhysicalClock), which ignores large jumps.
+    pub steady_ms: u64,
+}
+
+impl ClockSample {
+    /// Returns what the clock shows `elapsed_ms` later.
+    #[must_use]
+    pub fn after(self, elapsed_ms: u64) -> Self {
+        Self {
+            wall_unix_ms: self.wall_unix_ms.saturating_add(elapsed_ms),
+            steady_ms: self.steady_ms.saturating_add(elapsed_ms),
+        }
+    }
+}
+
+/// The clocks of this node and of the nodes that it can reach, at one moment.
+#[derive(Clone, Debug)]
+pub struct ClockSurvey {
+    own_unix_ms: u64,
+    /// The wall clocks, latest first. Never empty.
+    walls_unix_ms: Vec<u64>,
+    latest_steady: PhysicalMs,
+    nodes: usize,
+}
+
+impl ClockSurvey {
+    /// Creates a survey of a cluster that has `nodes` nodes, including those without a sample.
+    pub fn new(own: ClockSample, others: impl IntoIterator<Item = ClockSample>, nodes: usize) -> Self {
+        let (mut walls_unix_ms, mut steady_ms) = (Vec::with_capacity(nodes), 0);
+        for sample in others.into_iter().chain([own]) {
+            walls_unix_ms.push(sample.wall_unix_ms);
+            steady_ms = steady_ms.max(sample.steady_ms);
+        }
+        walls_unix_ms.sort_unstable_by(|a, b| b.cmp(a));
+        let nodes = nodes.max(walls_unix_ms.len());
+        Self { own_unix_ms: own.wall_unix_ms, walls_unix_ms, latest_steady: PhysicalMs(steady_ms), nodes }
+    }
+
+    /// The number of clocks in the survey.
+    pub fn clocks(&self) -> usize {
+        self.walls_unix_ms.len()
+    }
+
+    /// Returns the latest time that a majority of all nodes has reached, or `None` if too few clocks are known.
+    ///
+    /// If all clocks have made a large jump, for example because of a faulty time server, the jump is ignored.
+    pub fn majority_time(&self) -> Option<PhysicalMs> {
+        (self.clocks() > self.nodes / 2).then(|| self.cautious_time())
+    }
+
+    /// Returns the [majority's time](Self::majority_time), or the earliest known time if too few clocks are known.
+    pub fn cautious_time(&self) -> PhysicalMs {
+        let rank = (self.nodes / 2).min(self.clocks() - 1);
+        PhysicalMs::from_unix_ms(self.walls_unix_ms[rank]).min(self.latest_steady)
+    }
+
+    /// Whether the missing clocks can't change the majority's time by more than [`MAX_CLOCK_OFFSET_MS`].
+    pub fn is_conclusive(&self) -> bool {
+        let mut majorities = self.walls_unix_ms.windows(self.nodes / 2 + 1);
+        self.clocks() == self.nodes
+            || majorities.any(|clocks| clocks[0] - clocks[self.nodes / 2] <= MAX_CLOCK_OFFSET_MS)
+    }
+
+    /// Returns the median of the wall clocks, or `None` if there are other nodes, but none of their clocks is known.
+    /// Of two clocks in the middle, chooses the one that is closer to the time in the cluster's timestamps.
+    pub fn median_unix_ms(&self, cluster_unix_ms: u64) -> Option<u64> {
+        let middle = [self.clocks() / 2, (self.clocks() - 1) / 2].map(|rank| self.walls_unix_ms[rank]);
+        let median = middle.into_iter().min_by_key(|wall| wall.abs_diff(cluster_unix_ms));
+        median.filter(|_| self.clocks() > 1 || self.nodes == 1)
+    }
+
+    /// Returns how far this node's clock is ahead of the [median](Self::median_unix_ms). Negative if it is behind.
+    pub fn offset_ms(&self, cluster_unix_ms: u64) -> Option<i64> {
+        Some(self.own_unix_ms.wrapping_sub(self.median_unix_ms(cluster_unix_ms)?).cast_signed())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_types::Timestamp;
+
+    const HOUR_MS: u64 = 3_600_000;
+
+    fn at(hour: u64) -> ClockSample {
+        ClockSample { wall_unix_ms: Timestamp::UNIX_OFFSET_MS + hour * HOUR_MS, steady_ms: hour * HOUR_MS }
+    }
+
+    fn survey(hours: &[u64], nodes: usize) -> ClockSurvey {
+        ClockSurvey::new(at(hours[0]), hours[1..].iter().copied().map(at), nodes)
+    }
+
+    #[test]
+    fn a_minority_never_advances_the_time() {
+        for (hours, nodes, expected, is_conclusive) in [
+            (&[18][..], 1, Some(18), true),
+            (&[18, 12], 1, Some(12), true),
+            (&[18, 12], 2, Some(12), true),
+            (&[18], 3, None, false),
+            (&[18, 12], 3, Some(12), false),
+            (&[12, 12], 3, Some(12), true),
+            (&[18, 12, 6], 3, Some(12), true),
+            (&[18, 18, 12, 12], 4, Some(12), true),
+            (&[18, 18], 5, None, false),
+            (&[18, 18, 12], 5, Some(12), false),
+        ] {
+            let survey = survey(hours, nodes);
+            assert_eq!(survey.majority_time().map(|time| time.0 / HOUR_MS), expected, "{hours:?} of {nodes}");
+            assert_eq!(survey.is_conclusive(), is_conclusive, "{hours:?} of {nodes}");
+        }
+    }
+
+    #[test]
+    fn a_large_jump_counts_only_if_a_clock_that_has_not_jumped_confirms_it() {
+        let jumped = ClockSample { steady_ms: at(12).steady_ms, ..at(18) };
+        let time = |third| ClockSurvey::new(jumped, [jumped, third], 3).cautious_time().0 / HOUR_MS;
+        assert_eq!([jumped, at(12), at(18)].map(time), [12, 12, 18]);
+    }
+
+    #[test]
+    fn the_time_of_the_cluster_decides_only_a_tie() {
+        let offset =
+            |hours| survey(hours, 3).offset_ms(at(12).wall_unix_ms).map(|ms| ms / HOUR_MS.cast_signed());
+        assert_eq!(offset(&[12]), None);
+        assert_eq!(offset(&[12, 6]), Some(0));
+        assert_eq!(offset(&[12, 18]), Some(0));
+        assert_eq!(offset(&[6, 12]), Some(-6));
+        assert_eq!(offset(&[12, 6, 6]), Some(6));
+    }
+}

@@ -1,0 +1,137 @@
+//! Evidence that a process is not the node that the others expect: a copy of a node, or a node of another cluster.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use kvorum_types::{ClusterId, Error, NodeId, NodeRecord};
+
+/// A copy stops as soon as it is detected. It is reported for this long, so that monitoring notices it.
+const COPY_REPORTED_FOR: Duration = Duration::from_secs(60);
+/// Nodes try to reconnect about once per second. After this time, a caller has stopped or given up.
+const CALLER_REPORTED_FOR: Duration = Duration::from_secs(15);
+/// If a node of another cluster calls within this time after the start, this node has taken the place of a member of
+/// that cluster. The caller is then reported until this node stops, even if the caller stops first.
+const STARTUP_PERIOD: Duration = Duration::from_secs(60);
+const MAX_CALLERS: usize = 64;
+const MAX_ADDRESS_CHARS: usize = 300;
+
+/// Returns the random number that distinguishes this process from processes on copies of its data directory.
+pub fn process_id() -> u64 {
+    static ID: LazyLock<u64> = LazyLock::new(rand::random);
+    *ID
+}
+
+/// Two processes that run as the same node.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error(
+    "node {node} runs at {original_addr}, and a second process was started at {copy_addr} with a copy of its data \
+     directory"
+)]
+pub struct NodeCopy {
+    node: NodeId,
+    original_addr: String,
+    copy_addr: String,
+}
+
+impl NodeCopy {
+    pub fn new(original: &NodeRecord, copy_addr: &str) -> Self {
+        Self { node: original.id, original_addr: original.grpc_addr.clone(), copy_addr: shortened(copy_addr) }
+    }
+
+    /// The error with which the copy stops.
+    pub fn refusal(&self) -> Error {
+        Error::denied(format!(
+            "{self}. The copy can't take part in the cluster. To create a separate cluster from copies, run `kvorum \
+             cluster recover`"
+        ))
+    }
+}
+
+/// Nodes of another cluster that expect one of their members at this node's address.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ForeignCallers {
+    pub cluster: ClusterId,
+    pub addresses: Vec<String>,
+}
+
+struct ForeignCaller {
+    address: String,
+    expires: Option<Instant>,
+}
+
+/// What a node has recently learned from the connections that it has refused, and from those that others have refused.
+pub struct Impostors {
+    started: Instant,
+    last_copy: Mutex<Option<(NodeCopy, Instant)>>,
+    callers: Mutex<BTreeMap<(ClusterId, NodeId), ForeignCaller>>,
+    own_refusal: watch::Sender<Option<Error>>,
+}
+
+impl Default for Impostors {
+    fn default() -> Self {
+        Self {
+            started: Instant::now(),
+            last_copy: Mutex::default(),
+            callers: Mutex::default(),
+            own_refusal: watch::Sender::new(None),
+        }
+    }
+}
+
+impl Impostors {
+    pub fn record_copy(&self, copy: NodeCopy) {
+        if self.recent_copy().as_ref() != Some(&copy) {
+            tracing::warn!("refused a copy of a node: {copy}");
+        }
+        *self.last_copy.lock() = Some((copy, Instant::now()));
+    }
+
+    /// Returns the last copy that was refused in the past minute.
+    pub fn recent_copy(&self) -> Option<NodeCopy> {
+        self.last_copy.lock().clone().filter(|(_, at)| at.elapsed() < COPY_REPORTED_FOR).map(|(copy, _)| copy)
+    }
+
+    pub(crate) fn record_own_refusal(&self, error: Error) {
+        self.own_refusal.send_replace(Some(error));
+    }
+
+    /// Waits until another node has found that this process is a copy. All connections are closed then.
+    pub async fn refused_as_copy(&self) -> Error {
+        let refusal = self.own_refusal.subscribe().wait_for(Option::is_some).await.map(|error| error.clone());
+        match refusal {
+            Ok(Some(error)) => error,
+            _ => std::future::pending().await,
+        }
+    }
+
+    pub(crate) fn record_foreign_caller(&self, cluster: ClusterId, node: NodeId, address: &str) {
+        let expires = (self.started.elapsed() > STARTUP_PERIOD).then(|| Instant::now() + CALLER_REPORTED_FOR);
+        let mut callers = self.callers.lock();
+        if let Some(known) = callers.get_mut(&(cluster, node)) {
+            known.expires = known.expires.and(expires);
+        } else if callers.len() < MAX_CALLERS {
+            callers.insert((cluster, node), ForeignCaller { address: shortened(address), expires });
+        }
+    }
+
+    /// Returns the callers from the other cluster that has the most callers.
+    pub(crate) fn foreign_callers(&self) -> Option<ForeignCallers> {
+        let mut callers = self.callers.lock();
+        callers.retain(|_, caller| caller.expires.is_none_or(|expires| Instant::now() < expires));
+        let mut clusters: BTreeMap<ClusterId, Vec<String>> = BTreeMap::new();
+        for ((cluster, _), caller) in callers.iter() {
+            clusters.entry(*cluster).or_default().push(caller.address.clone());
+        }
+        let largest = clusters.into_iter().max_by_key(|(_, addresses)| addresses.len());
+        largest.map(|(cluster, addresses)| ForeignCallers { cluster, addresses })
+    }
+}
+
+fn shortened(address: &str) -> String {
+    address.chars().take(MAX_ADDRESS_CHARS).collect()
+}

@@ -1,0 +1,72 @@
+//! Ensures that this node talks to only one process for each node.
+//!
+//! A copy of a data directory has the same ids as the original. When a new process introduces itself as a known node,
+//! this node therefore asks who runs at the known address:
+//!
+//! ```text
+//! the new process               the node was restarted, or has two addresses     accepted
+//! nothing, or another node      the node has moved                               accepted
+//! another process of the node   the new process is a copy                        refused
+//! ```
+
+use std::time::Duration;
+
+use super::{TransportShared, link};
+use crate::NodeCopy;
+use kvorum_rpc::internal::v1::node_client::NodeClient;
+use kvorum_rpc::internal::v1::{Hello, ProbeRequest};
+use kvorum_types::{Error, NodeId, NodeRecord, Result};
+
+/// This must be shorter than the time for which the other node waits for the reply to its Hello.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl TransportShared {
+    /// Returns `Some` if the sender of `hello` is a copy of a node that is running.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the known process doesn't reply, but its connection is still open.
+    pub(super) async fn find_original(&self, hello: &Hello) -> Result<Option<NodeCopy>> {
+        let from = NodeId(hello.from_node);
+        // `LocalIdentity::check` handles all other senders.
+        let Some(known) = self.peers.get(from).filter(|known| {
+            known.store.to_string() == hello.from_store
+                && self.identity.cluster.to_string() == hello.cluster_id
+        }) else {
+            return Ok(None);
+        };
+        let is_restart = known.grpc_addr == hello.grpc_addr && !self.is_connected(from);
+        if is_restart || self.is_current(from, hello.from_process) {
+            return Ok(None);
+        }
+        match tokio::time::timeout(PROBE_TIMEOUT, self.process_of(&known)).await.ok().flatten() {
+            Some(process) if process != hello.from_process => {
+                let copy = NodeCopy::new(&known, &hello.grpc_addr);
+                self.peers.impostors().record_copy(copy.clone());
+                Ok(Some(copy))
+            }
+            None if self.is_connected(from) => Err(Error::unavailable(format!(
+                "node {} is still connected to another process of node {from}, at {}: retry",
+                self.identity.node.id, known.grpc_addr
+            ))),
+            _ => Ok(None),
+        }
+    }
+
+    /// Whether `process` has sent the last accepted Hello of `node`. Messages of other processes must be ignored.
+    pub(super) fn is_current(&self, node: NodeId, process: u64) -> bool {
+        self.processes.lock().get(&node) == Some(&process)
+    }
+
+    /// Returns the process that runs as `node` at the node's address.
+    async fn process_of(&self, node: &NodeRecord) -> Option<u64> {
+        let channel = link::connect_at(self, node.id, &node.grpc_addr).await.ok()?;
+        let reply = NodeClient::new(channel).probe(ProbeRequest::default()).await.ok()?.into_inner();
+        (reply.store_id == node.store.to_string()).then_some(reply.process_id)
+    }
+}
+
+/// The reason for closing a connection to a process that is no longer [current](TransportShared::is_current).
+pub(super) fn superseded(node: NodeId) -> Error {
+    Error::unavailable(format!("another process has connected as node {node}"))
+}

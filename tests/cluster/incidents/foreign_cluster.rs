@@ -1,0 +1,76 @@
+//! Another cluster runs at the address of a node.
+
+use std::time::Duration;
+
+use kvorum::{Client, ErrorKind};
+use kvorum_core::health::ProblemKind;
+
+use super::{command, require, runbook, wait_for_problem};
+use crate::support::{Cluster, Process, eventually};
+
+fn wipe_and_start_without_join(node: &mut Process) {
+    node.kill();
+    std::fs::remove_dir_all(&node.data).expect("deleted");
+    node.join.clear();
+    node.start();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wiped_founder_gets_no_writes() {
+    let mut cluster = Cluster::start(3, 1).await;
+    let (old, endpoints) = (cluster.client().await, cluster.endpoints());
+    old.put("key", "ours").await.expect("written");
+    wipe_and_start_without_join(&mut cluster.nodes[0]);
+    let founder = &cluster.nodes[0];
+    assert!(wait_for_problem(founder, ProblemKind::ForeignCluster).await.contains(&old.cluster_id()));
+
+    for client in [&old, &cluster.client().await] {
+        for _ in 0..10 {
+            client.add("count", 1).await.expect("added");
+            assert_eq!(client.get("key").await.expect("read").expect("the key exists").value, "ours");
+        }
+    }
+    let (all, two) = (endpoints.join(","), endpoints[..2].join(","));
+    for (arguments, expected) in [(["get", "key"], "ours"), (["cluster", "nodes"], &endpoints[2])] {
+        let (code, text) = command(founder, &[&["--endpoints", &all], &arguments[..]].concat()).await;
+        assert!(code == 0 && text.contains(expected), "{code}: {text}");
+        let (code, text) = command(founder, &[&["--endpoints", &two], &arguments[..]].concat()).await;
+        assert!(code == 7 && text.contains("different clusters"), "{code}: {text}");
+    }
+    let (code, text) = command(founder, &["--endpoints", &all, "status"]).await;
+    assert!(code == 1 && text.contains("another cluster"), "{code}: {text}");
+    let alone = Client::builder().endpoints([&founder.grpc]).connect().await.expect("connected");
+    eventually("the founder explains why it refuses a write", async || {
+        let error =
+            alone.with_deadline(Duration::from_millis(500)).put("key", "lost").await.expect_err("refused");
+        require(error.message.contains("refuses requests"), error.message)
+    })
+    .await;
+
+    cluster.kill(0);
+    let config = cluster.dir.path().join("kvorum.toml");
+    std::fs::write(&config, "").expect("written");
+    let config = config.to_str().expect("UTF-8");
+    runbook::run(&cluster, "foreign-cluster", &[("DATA", "node-1"), ("CONFIG", config), ("NODES", &all)])
+        .await;
+    cluster.nodes[0].start_with(&[("KVORUM_CONFIG", config)]);
+    eventually("the node has joined the old cluster", async || {
+        let status = cluster.nodes[0].status().await.map_err(|error| error.to_string())?;
+        let is_foreign = status.problems.iter().any(|problem| problem.kind == "foreign_cluster");
+        require(status.cluster_id == old.cluster_id() && !is_foreign, format!("{status:?}"))
+    })
+    .await;
+    assert_eq!(cluster.client().await.add("count", 1).await.expect("added").value, 21);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_never_switches_to_the_cluster_that_has_replaced_its_own() {
+    let mut cluster = Cluster::start_single().await;
+    let old = cluster.client().await;
+    old.put("key", "old").await.expect("written");
+    wipe_and_start_without_join(&mut cluster.nodes[0]);
+    cluster.wait_serving().await;
+    assert_eq!(old.get("key").await.expect_err("another cluster").kind, ErrorKind::Denied);
+    assert_eq!(old.put("key", "new").await.expect_err("another cluster").kind, ErrorKind::Denied);
+    assert_eq!(cluster.client().await.get("key").await.expect("read"), None);
+}
