@@ -1,6 +1,9 @@
 //! Tests backups of running clusters, and their restore into other clusters.
 
-use std::path::{Path, PathBuf};
+mod s3;
+mod storage;
+
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,67 +18,66 @@ use tokio_util::sync::CancellationToken;
 use crate::security::{PASSWORD, SecureCluster, assert_denied, success};
 use crate::support::{Cluster, eventually, kvorum};
 
+pub(crate) use storage::test_each_storage;
+pub use storage::{Backups, StalledCommand};
+
 const ACCOUNTS: i64 = 200;
 const BALANCE: i64 = 100;
 
-/// A directory with backups, and a key for them.
-struct Backups(tempfile::TempDir);
+test_each_storage!(
+    #[ignore = "slow: run scripts/test --full"]
+    a_backup_during_transfers_restores_three_timestamps_into_other_clusters,
+    damaged_and_incomplete_backups_are_named_and_not_restored,
+    a_killed_backup_and_a_killed_restore_continue,
+    users_indexes_and_running_sagas_are_restored,
+    a_schedule_creates_backups_without_gaps_and_deletes_old_ones,
+    a_backup_without_revisions_is_still_restored,
+);
 
-impl Backups {
-    fn new() -> Self {
-        let backups = Self(tempfile::tempdir().expect("a directory"));
-        success(kvorum().args(["backup", "create-key"]).arg(backups.0.path().join("key")).output());
-        backups
-    }
-
-    /// Turns `command` into `kvorum backup` with these arguments, which are separated by spaces.
-    fn command(&self, mut command: Command, arguments: &str) -> Command {
-        command.env("KVORUM_BACKUP_LOCATION", self.0.path().join("backups"));
-        command.env("KVORUM_BACKUP_KEY_FILE", self.0.path().join("key"));
-        command.args(["--output", "json", "backup"]).args(arguments.split(' '));
-        command
-    }
-
-    fn run(&self, command: Command, arguments: &str) -> Value {
-        let output = tokio::task::block_in_place(|| self.command(command, arguments).output());
-        success(output).parse().expect("JSON")
-    }
-
-    /// Runs a command that must fail with this exit code, and returns its output.
-    fn fail(&self, command: Command, arguments: &str, code: i32) -> String {
-        let output = self.command(command, arguments).output().expect("the program starts");
-        assert_eq!(output.status.code(), Some(code), "{output:?}");
-        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
-    }
-
-    /// Returns all files whose names end with `suffix`, sorted by backup.
-    fn files(&self, suffix: &str) -> Vec<PathBuf> {
-        let list = |path: &Path| {
-            Vec::from_iter(std::fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path()))
-        };
-        let mut files: Vec<_> =
-            list(&self.0.path().join("backups")).iter().flat_map(|backup| list(backup)).collect();
-        files.retain(|file| file.to_string_lossy().ends_with(suffix));
-        files.sort();
-        files
-    }
-}
-
-fn on(cluster: &Cluster) -> Command {
+pub fn on(cluster: &Cluster) -> Command {
     let mut command = kvorum();
     command.env("KVORUM_ENDPOINTS", cluster.endpoints().join(",")).env("KVORUM_DEADLINE", "2m");
     command
 }
 
 /// Stops a cluster before it starts the next one. Tests that wait for a second cluster could block each other.
-async fn replace(cluster: Cluster, nodes: usize, shards: u32) -> Cluster {
+pub async fn replace(cluster: Cluster, nodes: usize, shards: u32) -> Cluster {
     drop(cluster);
     Cluster::start(nodes, shards).await
 }
 
-async fn rows(client: &Client, scan: ScanOptions) -> Vec<(Bytes, Bytes)> {
+pub async fn rows(client: &Client, scan: ScanOptions) -> Vec<(Bytes, Bytes)> {
     let rows = client.scan(scan).collect_rows().await.expect("scanned");
     rows.into_iter().map(|row| (row.key, row.record.value)).collect()
+}
+
+/// Writes 20 MiB that can't be compressed, to the keys from `000` to `159`.
+pub async fn fill(client: &Client) {
+    let put = |number| {
+        client.put(
+            format!("{number:03}"),
+            Vec::from_iter(rand::random_iter::<u64>().take(16 * 1024).flat_map(u64::to_le_bytes)),
+        )
+    };
+    futures::stream::iter(0..160)
+        .map(put)
+        .buffer_unordered(8)
+        .try_collect::<Vec<_>>()
+        .await
+        .expect("written");
+}
+
+/// Stops a backup of the keys from [`fill`] after it has added some files.
+pub async fn stall_backup(backups: &Backups, cluster: &Cluster) -> StalledCommand {
+    let (command, before) =
+        (backups.command(on(cluster), "create --file-mib 1"), backups.files(".data").len());
+    StalledCommand::start(command, async || backups.files(".data").len() >= before + 2).await
+}
+
+/// Stops a restore of the keys from [`fill`] after its first files.
+pub async fn stall_restore(backups: &Backups, cluster: &Cluster, arguments: &str) -> StalledCommand {
+    let (command, client) = (backups.command(on(cluster), arguments), cluster.client().await);
+    StalledCommand::start(command, async || client.get("020").await.expect("read").is_some()).await
 }
 
 /// The keys are spread over all shards.
@@ -103,10 +105,8 @@ async fn transfer(client: Client, transfers: Arc<AtomicU64>, stop: CancellationT
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: run scripts/test --full"]
-async fn a_backup_during_transfers_restores_three_timestamps_into_other_clusters() {
-    let (mut cluster, backups) = (Cluster::start(3, 4).await, Backups::new());
+async fn a_backup_during_transfers_restores_three_timestamps_into_other_clusters(backups: Backups) {
+    let mut cluster = Cluster::start(3, 4).await;
     let client = cluster.client().await;
     let open = client.transact(async |txn| {
         (0..ACCOUNTS).try_for_each(|number| txn.put(account(number), BALANCE.to_string()))
@@ -159,9 +159,8 @@ async fn a_backup_during_transfers_restores_three_timestamps_into_other_clusters
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn damaged_and_incomplete_backups_are_named_and_not_restored() {
-    let (cluster, backups) = (Cluster::start_single().await, Backups::new());
+async fn damaged_and_incomplete_backups_are_named_and_not_restored(backups: Backups) {
+    let cluster = Cluster::start_single().await;
     let client = cluster.client().await;
     for (key, arguments) in [("a", "create"), ("b", "create --incremental"), ("c", "create --incremental")] {
         client.put(key, "confidential").await.expect("written");
@@ -173,35 +172,26 @@ async fn damaged_and_incomplete_backups_are_named_and_not_restored() {
     assert!(backups.fail(on(&cluster), "create", 2).contains("backups of cluster"));
 
     let (data, manifests) = (backups.files(".data"), backups.files("manifest"));
-    let name = |file: &Path| {
-        file.strip_prefix(backups.0.path().join("backups")).expect("inside").display().to_string()
-    };
-    let incomplete = |manifest: &Path| name(manifest).replace("/manifest", " is incomplete");
+    let incomplete = |manifest: &str| manifest.replace("/manifest", " is incomplete");
     let flipped: fn(Vec<u8>) -> Option<Vec<u8>> = |bytes| Some(bytes.iter().map(|byte| byte ^ 1).collect());
     for (file, damage, expected) in [
-        (&data[0], flipped, format!("{} is damaged: its checksum", name(&data[0]))),
-        (
-            &data[1],
-            |bytes| Some(bytes[..20].to_vec()),
-            format!("{} is damaged: it has 20 bytes", name(&data[1])),
-        ),
-        (&data[2], |_| None, format!("{} is missing", name(&data[2]))),
-        (&manifests[0], flipped, format!("{} is damaged", name(&manifests[0]))),
+        (&data[0], flipped, format!("{} is damaged: its checksum", data[0])),
+        (&data[1], |bytes| Some(bytes[..20].to_vec()), format!("{} is damaged: it has 20 bytes", data[1])),
+        (&data[2], |_| None, format!("{} is missing", data[2])),
+        (&manifests[0], flipped, format!("{} is damaged", manifests[0])),
         (&manifests[1], |_| None, incomplete(&manifests[1])),
         (&manifests[2], |_| None, incomplete(&manifests[2])),
     ] {
-        let original = std::fs::read(file).expect("readable");
+        let original = backups.read(file);
         assert!(!String::from_utf8_lossy(&original).contains("confidential"), "{file:?} is not encrypted");
-        damage(original.clone())
-            .map_or_else(|| std::fs::remove_file(file), |bytes| std::fs::write(file, bytes))
-            .expect("damaged");
+        backups.write(file, damage(original.clone()).as_deref());
         for output in [backups.fail(kvorum(), "verify", 1), backups.fail(on(&cluster), "restore", 8)] {
             assert!(output.contains(&expected), "{expected:?} is not in: {output}");
         }
-        std::fs::write(file, original).expect("repaired");
+        backups.write(file, Some(&original));
     }
     let other_key = Backups::new();
-    let wrong_key = format!("restore --key-file {}", other_key.0.path().join("key").display());
+    let wrong_key = format!("restore --key-file {}", other_key.key_file().display());
     assert!(backups.fail(on(&cluster), &wrong_key, 7).contains("the key is wrong"));
     let client = cluster.client().await;
     assert_eq!(rows(&client, ScanOptions::all()).await, []);
@@ -214,59 +204,26 @@ async fn damaged_and_incomplete_backups_are_named_and_not_restored() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_killed_backup_and_a_killed_restore_continue() {
-    let (cluster, backups) = (Cluster::start_single().await, Backups::new());
+async fn a_killed_backup_and_a_killed_restore_continue(backups: Backups) {
+    let cluster = Cluster::start_single().await;
     let client = cluster.client().await;
-    let put = |number| {
-        client.put(
-            format!("{number:03}"),
-            Vec::from_iter(rand::random_iter::<u64>().take(16 * 1024).flat_map(u64::to_le_bytes)),
-        )
-    };
-    futures::stream::iter(0..320)
-        .map(put)
-        .buffer_unordered(8)
-        .try_collect::<Vec<_>>()
-        .await
-        .expect("written");
+    fill(&client).await;
     let expected = rows(&client, ScanOptions::all()).await;
-    let kill_when =
-        async |mut command: Command,
-               has_begun: &dyn Fn() -> futures::future::LocalBoxFuture<'static, bool>| {
-            let mut child = command.stdout(Stdio::null()).spawn().expect("the program starts");
-            while !has_begun().await {
-                assert!(
-                    child.try_wait().expect("a status").is_none(),
-                    "the command has ended before it could be killed"
-                );
-                tokio::time::sleep(std::time::Duration::from_millis(1)).await;
-            }
-            child.kill().expect("killed");
-            child.wait().expect("ended");
-        };
-
-    let has_files = || Box::pin(std::future::ready(backups.files(".data").len() >= 2)) as _;
-    kill_when(backups.command(on(&cluster), "create --file-mib 1"), &has_files).await;
+    drop(stall_backup(&backups, &cluster).await);
     assert_eq!(backups.run(kvorum(), "list")["backups"][0]["state"], "incomplete");
-    client.delete("319").await.expect("deleted after the timestamp of the backup");
+    client.delete("159").await.expect("deleted after the timestamp of the backup");
     assert_eq!(backups.run(on(&cluster), "create --file-mib 1")["resumed"], true);
 
     let cluster = replace(cluster, 1, 3).await;
     let client = cluster.client().await;
-    let has_rows = || {
-        let client = client.clone();
-        Box::pin(async move { client.get("020").await.expect("read").is_some() }) as _
-    };
-    kill_when(backups.command(on(&cluster), "restore"), &has_rows).await;
+    drop(stall_restore(&backups, &cluster, "restore").await);
     assert!(backups.fail(on(&cluster), "restore --without-sagas", 2).contains("is unfinished"));
     assert_eq!(backups.run(on(&cluster), "restore")["resumed"], true);
     assert!(rows(&client, ScanOptions::all()).await == expected);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn users_indexes_and_running_sagas_are_restored() {
-    let (cluster, backups) = (SecureCluster::start(1, 1).await, Backups::new());
+async fn users_indexes_and_running_sagas_are_restored(backups: Backups) {
+    let cluster = SecureCluster::start(1, 1).await;
     cluster.create_user("backup", "read backup");
     cluster.create_user("ada", "read keys order/");
     let (root, old_token) = (cluster.client("root").await, cluster.token("ada", "1h"));
@@ -308,7 +265,14 @@ async fn users_indexes_and_running_sagas_are_restored() {
             .fail(cluster.command("root"), &format!("restore --at {between}"), 2)
             .contains("--without-sagas")
     );
-    assert_eq!(backups.run(cluster.command("root"), "restore")["indexes"][0], "by_item");
+    // The new cluster has its own user `backup`, and a role `ada` with more permissions.
+    cluster.create_user("backup", "read backup");
+    cluster.run("role create ada");
+    cluster.run("role grant ada write keys order/");
+    let own_token = cluster.token("backup", "1h");
+    let report = backups.run(cluster.command("root"), "restore");
+    assert!(report["indexes"][0] == "by_item" && report["kept_users"][0] == "backup", "{report}");
+    assert_eq!(report["renamed_roles"], serde_json::json!({ "ada": "ada-2" }));
     let root = cluster.client("root").await;
     for id in &ids {
         root.signal_saga(id, "go", "").await.expect("signalled");
@@ -326,16 +290,18 @@ async fn users_indexes_and_running_sagas_are_restored() {
     let ada = cluster
         .builder()
         .credentials(Credentials::Password { user: "ada".into(), password: PASSWORD.into() });
-    assert!(ada.connect().await.expect("logged in").get("order/1").await.expect("allowed").is_some());
+    let ada = ada.connect().await.expect("logged in");
+    assert!(ada.get("order/1").await.expect("allowed").is_some());
+    assert_denied(ada.put("order/2", "{}").await, "permission");
+    cluster.builder().credentials(Credentials::Token(own_token)).connect().await.expect("still valid");
     assert_denied(
         cluster.builder().credentials(Credentials::Token(old_token)).connect().await,
         "token is invalid",
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_schedule_creates_backups_without_gaps_and_deletes_old_ones() {
-    let (cluster, backups) = (Cluster::start_single().await, Backups::new());
+async fn a_schedule_creates_backups_without_gaps_and_deletes_old_ones(backups: Backups) {
+    let cluster = Cluster::start_single().await;
     cluster.client().await.put("key", "value").await.expect("written");
     let first = backups.run(on(&cluster), "create")["id"].take();
     let mut schedule = tokio::process::Command::from(
@@ -359,4 +325,17 @@ async fn a_schedule_creates_backups_without_gaps_and_deletes_old_ones() {
         let start = if pair[1]["kind"] == "full" { "ts" } else { "after_ts" };
         assert_eq!(pair[1][start], pair[0]["ts"], "{kept:#?}");
     }
+}
+
+async fn a_backup_without_revisions_is_still_restored(backups: Backups) {
+    let stored = Path::new("tests/cluster/data/backup_without_revisions");
+    for file in storage::files_in(stored) {
+        backups.write(&file, Some(&std::fs::read(stored.join(&file)).expect("readable")));
+    }
+    let cluster = Cluster::start_single().await;
+    let report =
+        success(backups.command(on(&cluster), "restore").env_remove("KVORUM_BACKUP_KEY_FILE").output());
+    assert_eq!(report.parse::<Value>().expect("JSON")["new_versions"], true);
+    let restored = rows(&cluster.client().await, ScanOptions::all()).await;
+    assert_eq!(restored, [("a".into(), "full".into()), ("c".into(), "incremental".into())]);
 }

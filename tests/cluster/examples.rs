@@ -6,7 +6,7 @@ use std::process::Command;
 
 use crate::support::{Cluster, Process, share_machine};
 
-fn build_dir() -> PathBuf {
+pub fn build_dir() -> PathBuf {
     let own = std::env::current_exe().expect("this program's path");
     let deps = own.parent().expect("a directory");
     deps.parent().expect("target/debug").to_owned()

@@ -6,6 +6,7 @@ use kvorum::client::{ChangeEvent, Changes, ScanOptions, SubscribeOptions, Timest
 use kvorum::{Client, ErrorKind};
 use rustix::process::Signal;
 
+use crate::backups::{Backups, on, test_each_storage};
 use crate::placement::command;
 use crate::security::success;
 use crate::support::{Cluster, eventually};
@@ -126,32 +127,27 @@ async fn a_lease_with_more_keys_than_a_transaction_can_have_is_revoked_while_key
     assert_eq!((keys(&client).await, client.leases().await), (Vec::new(), Ok(Vec::new())));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn restored_keys_keep_their_leases_and_are_deleted_if_their_leases_are_not_restored() {
-    let location = tempfile::tempdir().expect("a directory");
-    let backup = |cluster: &Cluster, arguments: &[&str]| {
-        let mut backup = crate::support::kvorum();
-        backup.env("KVORUM_BACKUP_LOCATION", location.path()).env("KVORUM_ENDPOINTS", &cluster.nodes[0].grpc);
-        success(backup.args(["--deadline", "2m", "backup"]).args(arguments).output())
-    };
+test_each_storage!(restored_keys_keep_their_leases_and_are_deleted_if_their_leases_are_not_restored);
+
+async fn restored_keys_keep_their_leases_and_are_deleted_if_their_leases_are_not_restored(backups: Backups) {
     let cluster = Cluster::start_single().await;
     let client = cluster.client().await;
     let lease = client.grant_lease(LONG).await.expect("granted").id;
     client.put("a/plain", "").await.expect("written");
     client.put_with_lease("a/full", "", lease).await.expect("written");
-    backup(&cluster, &["create"]);
+    backups.run(on(&cluster), "create");
     client.put_with_lease("a/incremental", "", lease).await.expect("written");
-    backup(&cluster, &["create", "--incremental"]);
+    backups.run(on(&cluster), "create --incremental");
     drop(cluster);
 
     let cluster = Cluster::start(1, 2).await;
     let client = cluster.client().await;
-    backup(&cluster, &["restore"]);
+    backups.run(on(&cluster), "restore");
     assert_eq!(client.lease(lease).await.expect("read").expect("a lease").keys, ["a/full", "a/incremental"]);
     client.revoke_lease(lease).await.expect("revoked");
     assert_eq!(keys(&client).await, ["a/plain"]);
     client.delete("a/plain").await.expect("deleted");
-    backup(&cluster, &["restore", "--prefix", "a/"]);
+    backups.run(on(&cluster), "restore --prefix a/");
     wait_for_keys(&client, &["a/plain"]).await;
 }
 

@@ -136,7 +136,9 @@ impl<'s> CommittedVersions<'s> {
         for write in &operation.part.writes {
             let before = self.at(write.key(), commit_ts.prev()).and_then(|version| version.value.clone());
             let expected = match write {
-                TxnWrite::Put { value, .. } | TxnWrite::LeasedPut { value, .. } => Some(value.clone()),
+                TxnWrite::Put { value, .. }
+                | TxnWrite::LeasedPut { value, .. }
+                | TxnWrite::RestoredPut { value, .. } => Some(value.clone()),
                 TxnWrite::Delete { .. } => None,
                 TxnWrite::Add { delta, .. } => Some((number(before.as_ref()) + delta).to_string().into()),
             };

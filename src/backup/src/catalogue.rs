@@ -1,10 +1,12 @@
 //! The backups in a location: listing them, choosing those for a restore, and deleting old ones.
 
+use std::collections::BTreeSet;
+
 use futures::{StreamExt, TryStreamExt};
 
-use crate::location::{BackupLocation, MANIFEST, PROGRESS};
+use crate::location::{BackupLocation, MANIFEST, ManifestFile, PROGRESS};
 use crate::manifest::{BackupKind, Manifest, parse_id};
-use kvorum_types::{Error, ErrorKind, Result, Timestamp};
+use kvorum_types::{Error, Result, Timestamp};
 
 const MANIFESTS_AT_A_TIME: usize = 16;
 
@@ -54,26 +56,54 @@ impl BackupEntry {
 ///
 /// # Errors
 ///
-/// `Unavailable` if the storage fails.
+/// `Denied` or `Invalid` if the credentials or the settings of the storage are wrong. `Unavailable` if it fails.
 pub async fn list(location: &BackupLocation) -> Result<Vec<BackupEntry>> {
+    Ok(list_with_discarded(location).await?.0)
+}
+
+/// Also returns the timestamps and ids of the discarded backups.
+async fn list_with_discarded(
+    location: &BackupLocation,
+) -> Result<(Vec<BackupEntry>, Vec<(Timestamp, String)>)> {
     let directories = location.directories().await?.into_iter();
     let mut ids: Vec<_> = directories.filter_map(|id| Some((parse_id(&id)?, id))).collect();
     ids.sort();
-    let entry = async |((ts, kind), id): ((Timestamp, BackupKind), String)| {
-        let state = match read_state(location, &id).await {
-            Err(error) if error.kind != ErrorKind::Unavailable => BackupState::Unreadable(error),
-            state => state?,
-        };
-        Ok(BackupEntry { id, ts, kind, state })
+    let read = async |((ts, kind), id): ((Timestamp, BackupKind), String)| {
+        Ok::<_, Error>((read_directory(location, &id).await?, id, ts, kind))
     };
-    futures::stream::iter(ids).map(entry).buffered(MANIFESTS_AT_A_TIME).try_collect().await
+    let mut found = std::pin::pin!(futures::stream::iter(ids).map(read).buffered(MANIFESTS_AT_A_TIME));
+    let (mut entries, mut discarded) = (Vec::new(), Vec::new());
+    while let Some((directory, id, ts, kind)) = found.try_next().await? {
+        match directory {
+            BackupDirectory::Backup(state) => entries.push(BackupEntry { id, ts, kind, state }),
+            BackupDirectory::Discarded => discarded.push((ts, id)),
+            BackupDirectory::Empty => {}
+        }
+    }
+    Ok((entries, discarded))
 }
 
-async fn read_state(location: &BackupLocation, id: &str) -> Result<BackupState> {
-    Ok(match location.read_manifest(id, MANIFEST).await? {
-        Some(manifest) => BackupState::Complete(manifest),
-        None => BackupState::Incomplete(location.read_manifest(id, PROGRESS).await?),
-    })
+enum BackupDirectory {
+    Backup(BackupState),
+    Discarded,
+    /// A bucket with versioning still lists a directory after all of its files have been deleted.
+    Empty,
+}
+
+async fn read_directory(location: &BackupLocation, id: &str) -> Result<BackupDirectory> {
+    Ok(BackupDirectory::Backup(match location.read_manifest(id, MANIFEST).await? {
+        Ok(ManifestFile::Present(manifest)) => BackupState::Complete(manifest),
+        Ok(ManifestFile::Discarded) => return Ok(BackupDirectory::Discarded),
+        Ok(ManifestFile::Missing) if location.file_names(id).await?.is_empty() => {
+            return Ok(BackupDirectory::Empty);
+        }
+        Ok(ManifestFile::Missing) => match location.read_manifest(id, PROGRESS).await? {
+            Ok(ManifestFile::Present(progress)) => BackupState::Incomplete(Some(progress)),
+            Ok(_) => BackupState::Incomplete(None),
+            Err(error) => BackupState::Unreadable(error),
+        },
+        Err(error) => BackupState::Unreadable(error),
+    }))
 }
 
 /// Returns a backup and those on which it depends, starting with the full backup.
@@ -111,14 +141,25 @@ pub(crate) fn chain_for(entries: &[BackupEntry], at: Option<Timestamp>) -> Resul
     })
 }
 
+/// Returns the position of the last full backup from which `oldest` can be restored.
+fn oldest_base(entries: &[BackupEntry], oldest: Timestamp) -> Option<usize> {
+    entries
+        .iter()
+        .rposition(|entry| entry.kind == BackupKind::Full && entry.ts <= oldest && entry.manifest().is_ok())
+}
+
 /// Returns the backups that no restore to `oldest` or later needs, newest first.
 fn obsolete(entries: &[BackupEntry], oldest: Timestamp) -> Vec<&BackupEntry> {
-    let is_base = |entry: &BackupEntry| {
-        entry.kind == BackupKind::Full && entry.ts <= oldest && entry.manifest().is_ok()
-    };
-    let (older, kept) = entries.split_at(entries.iter().rposition(is_base).unwrap_or(0));
-    let needed: Vec<String> =
-        kept.iter().filter_map(|entry| chain(entries, entry).ok()).flatten().map(Manifest::id).collect();
+    let (older, kept) = entries.split_at(oldest_base(entries, oldest).unwrap_or(0));
+    let mut needed: BTreeSet<&String> = kept.iter().map(|entry| &entry.id).collect();
+    // A backup that is still being created needs its predecessors too.
+    for entry in entries.iter().rev() {
+        if let BackupState::Complete(manifest) | BackupState::Incomplete(Some(manifest)) = &entry.state
+            && needed.contains(&entry.id)
+        {
+            needed.extend(&manifest.previous);
+        }
+    }
     // Keep unreadable backups: they may just be encrypted with a different key.
     let is_readable = |entry: &BackupEntry| !matches!(entry.state, BackupState::Unreadable(_));
     older.iter().rev().filter(|entry| is_readable(entry) && !needed.contains(&entry.id)).collect()
@@ -129,11 +170,14 @@ fn obsolete(entries: &[BackupEntry], oldest: Timestamp) -> Vec<&BackupEntry> {
 ///
 /// # Errors
 ///
-/// `Unavailable` if the storage fails.
+/// As for [`list`].
 pub async fn prune(location: &BackupLocation, oldest: Timestamp, dry_run: bool) -> Result<Vec<String>> {
-    let entries = list(location).await?;
+    let (entries, discarded) = list_with_discarded(location).await?;
     let ids: Vec<String> = obsolete(&entries, oldest).into_iter().map(|entry| entry.id.clone()).collect();
-    for id in ids.iter().filter(|_| !dry_run) {
+    // The marks of newer backups stay, because stalled commands may still try to finish them.
+    let base_ts = oldest_base(&entries, oldest).map(|base| entries[base].ts);
+    let marks = discarded.iter().filter(|(ts, _)| Some(*ts) <= base_ts).map(|(_, id)| id);
+    for id in ids.iter().chain(marks).filter(|_| !dry_run) {
         location.delete_backup(id).await?;
     }
     Ok(ids)
@@ -202,6 +246,9 @@ mod tests {
         all[3].state = BackupState::Incomplete(None);
         assert!(deleted(&all, 999).is_empty());
         // An incremental backup was created while a full one was still running.
-        assert_eq!(deleted(&entries(&[(5, None), (10, None), (40, None), (50, Some(1))]), 999), [5]);
+        let mut all = entries(&[(5, None), (10, None), (40, None), (50, Some(1))]);
+        assert_eq!(deleted(&all, 999), [5]);
+        all[3].state = BackupState::Incomplete(all[3].manifest().ok().cloned());
+        assert_eq!(deleted(&all, 999), [5]);
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::catalogue::{self, BackupEntry, BackupState};
-use crate::location::BackupLocation;
+use crate::location::{BackupLocation, MANIFEST, ManifestFile};
 use crate::manifest::{BackupKind, Manifest, ResumePoint, Section};
 use crate::progress::ReportProgress;
 use crate::source::BackupSource;
@@ -45,6 +45,7 @@ pub struct CreatedBackup {
 ///
 /// - `Invalid` if the location belongs to another cluster, or if an incremental backup has no backup to continue.
 /// - `TooOld` if the cluster no longer has the required changes or versions.
+/// - `Conflict` if another command has discarded or pruned the backup.
 /// - `Unavailable` if the cluster or the storage fails. The backup can then be continued.
 pub async fn create(
     client: &Client,
@@ -64,7 +65,7 @@ pub async fn create_from(
 ) -> Result<CreatedBackup> {
     if source.is_restoring().await? {
         return Err(Error::invalid(
-            "the cluster's data is incomplete, because a restore is unfinished: finish it first",
+            "the cluster's data is incomplete, because a restore is unfinished: finish or abandon it first",
         ));
     }
     let entries = catalogue::list(location).await?;
@@ -78,7 +79,7 @@ pub async fn create_from(
     });
     if let Some(BackupEntry { state: BackupState::Incomplete(Some(manifest)), .. }) = newest {
         match copy(manifest.clone()).await {
-            Err(error) if error.kind == ErrorKind::TooOld => {}
+            Err(error) if matches!(error.kind, ErrorKind::TooOld | ErrorKind::Conflict) => {}
             copied => return copied.map(|manifest| CreatedBackup { manifest, was_resumed: true }),
         }
     }
@@ -130,27 +131,52 @@ struct BackupWriter<'a> {
 
 impl BackupWriter<'_> {
     async fn run(mut self) -> Result<Manifest> {
-        match self.copy_all().await {
-            Ok(()) => Ok(self.manifest),
-            Err(error) if error.kind == ErrorKind::TooOld => {
-                // This backup can never be finished.
-                self.location.delete_backup(&self.manifest.id()).await?;
-                let advice = match self.manifest.kind() {
-                    BackupKind::Full => "raise --changelog-retention and --changelog-mib on the nodes",
-                    BackupKind::Incremental => {
-                        "create a full backup, and then create incremental ones more often"
-                    }
-                };
-                let message =
-                    format!("the cluster no longer has the data for this backup ({error}): {advice}");
-                Err(Error::new(ErrorKind::TooOld, message))
-            }
-            Err(error) => Err(error),
+        let id = self.manifest.id();
+        let failure = match self.copy_all().await {
+            Ok(()) => None,
+            // This command can never finish the backup, but another one may have finished it.
+            Err(error) if error.kind == ErrorKind::TooOld => Some(self.explain_too_old(&error)),
+            Err(error) if error.kind == ErrorKind::Conflict => Some(error),
+            Err(error) => return Err(error),
+        };
+        let decided = self.location.conclude(&id, failure.is_none().then_some(&self.manifest)).await?;
+        decided.ok_or_else(|| failure.unwrap_or_else(|| self.discarded()))
+    }
+
+    fn explain_too_old(&self, error: &Error) -> Error {
+        let advice = match self.manifest.kind() {
+            BackupKind::Full => "raise --changelog-retention and --changelog-mib on the nodes",
+            BackupKind::Incremental => "create a full backup, and then create incremental ones more often",
+        };
+        Error::new(
+            ErrorKind::TooOld,
+            format!("the cluster no longer has the data for this backup ({error}): {advice}"),
+        )
+    }
+
+    fn discarded(&self) -> Error {
+        let message = format!(
+            "backup {} was discarded, because files that it needs were deleted: create a new backup",
+            self.manifest.id()
+        );
+        Error::new(ErrorKind::Conflict, message)
+    }
+
+    /// Checks that nothing was pruned while this backup was stalled or interrupted.
+    async fn check_files_exist(&self) -> Result<()> {
+        let names = self.location.file_names(&self.manifest.id()).await?;
+        let mut exist = self.manifest.files.iter().all(|file| names.contains(&file.name()));
+        if let Some(previous) = &self.manifest.previous {
+            exist &= matches!(
+                self.location.read_manifest(previous, MANIFEST).await?,
+                Ok(ManifestFile::Present(_))
+            );
         }
+        if exist { Ok(()) } else { Err(self.discarded()) }
     }
 
     async fn copy_all(&mut self) -> Result<()> {
-        self.location.write_manifest(&self.manifest).await?;
+        self.location.write_progress(&self.manifest).await?;
         if let Some(ResumePoint::ChangesAfter(after)) = self.manifest.resume {
             self.copy_changes(after).await?;
         }
@@ -170,7 +196,7 @@ impl BackupWriter<'_> {
             }
         }
         self.manifest.resume = None;
-        self.location.write_manifest(&self.manifest).await
+        self.check_files_exist().await
     }
 
     async fn copy_snapshot(&mut self, section: Section, mut range: KeyRange) -> Result<()> {
@@ -225,6 +251,9 @@ impl BackupWriter<'_> {
                     value: change.value,
                     commit_ts: commit_ts.0,
                     lease: change.lease,
+                    original_ts: change.original_ts.unwrap_or(commit_ts).0,
+                    create_ts: change.create_ts.0,
+                    version: change.version,
                 };
                 size_bytes += row.encoded_len();
                 rows.push(row);
@@ -242,7 +271,7 @@ impl BackupWriter<'_> {
         self.manifest.resume = Some(resume);
         if !rows.is_empty() {
             self.manifest.files.push(self.location.write_rows(&self.manifest.id(), section, rows).await?);
-            self.location.write_manifest(&self.manifest).await?;
+            self.location.write_progress(&self.manifest).await?;
             (self.progress)("writing", self.manifest.size_bytes(), None);
         }
         Ok(())

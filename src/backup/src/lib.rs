@@ -6,7 +6,7 @@
 //! 0256660324020224-full/
 //!     5d41402abc4b2a76.data     rows; the name is the start of the file's checksum
 //!     progress                  the files so far, and where to continue; deleted at the end
-//!     manifest                  all files with their checksums; written last
+//!     manifest                  all files with their checksums; written last, and only once
 //! 0256664010420224-incremental/
 //! ```
 //!
@@ -20,6 +20,8 @@ mod envelope;
 mod manifest;
 mod progress;
 mod source;
+mod storage_error;
+mod target;
 
 mod location;
 
@@ -28,14 +30,20 @@ mod catalogue;
 mod create;
 mod verify;
 
+mod restore_record;
+
+mod abandon;
 mod restore;
 
+pub use abandon::{abandon_restore, unfinished_restore};
 pub use catalogue::{BackupEntry, BackupState, list, prune};
 pub use create::{BackupOptions, CreatedBackup, create, create_from};
 pub use envelope::{EncryptionKey, seal, unseal};
 pub use location::BackupLocation;
 pub use manifest::{BackupKind, Manifest};
 pub use progress::ReportProgress;
-pub use restore::{RestoreOptions, RestoreReport, restore};
+pub use restore::{RestoreReport, restore};
+pub use restore_record::RestoreOptions;
 pub use source::BackupSource;
+pub use target::{has_keys_outside, write_rows};
 pub use verify::{BackupProblem, verify};

@@ -1,24 +1,41 @@
 //! Reads and writes the files of backups, in a directory or in object storage.
+//!
+//! Several commands may work on the same backup. The first one that creates the file `manifest` decides its fate, with
+//! a conditional write. The file either describes the complete backup, or marks it as discarded. Files are deleted only
+//! after this decision.
 
+use std::collections::BTreeSet;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::TryStreamExt;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt};
+use object_store::{ObjectStore, ObjectStoreExt, PutMode};
 use prost::Message;
 use url::Url;
 
 use crate::envelope::{EncryptionKey, checksum, damaged, seal, unseal};
 use crate::manifest::{DataFile, Manifest, Section};
+use crate::storage_error::{is_missing_file, storage_error};
 use kvorum_rpc::v1::{BackupRow, BackupRows};
 use kvorum_types::{Error, Result};
 
 pub(crate) const MANIFEST: &str = "manifest";
 pub(crate) const PROGRESS: &str = "progress";
+/// The content of the manifest of a discarded backup.
+const DISCARDED: &[u8] = b"discarded";
+
+/// The content of a file, or the reason why it can't be used. Failures of the storage are reported separately.
+pub(crate) type FileContent<T> = Result<T>;
+
+/// What the file [`MANIFEST`] or [`PROGRESS`] says.
+pub(crate) enum ManifestFile {
+    Missing,
+    Discarded,
+    Present(Manifest),
+}
 
 /// The place where the backups of a cluster are stored, and the key with which they are encrypted.
 pub struct BackupLocation {
@@ -86,7 +103,7 @@ impl BackupLocation {
 
     async fn get(&self, id: &str, name: &str) -> Result<Option<Bytes>> {
         match async { self.store.get(&self.path(id, name)).await?.bytes().await }.await {
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) if is_missing_file(&error) => Ok(None),
             read => read.map(Some).map_err(storage_error(&format!("read {id}/{name}"))),
         }
     }
@@ -96,28 +113,77 @@ impl BackupLocation {
         written.map(drop).map_err(storage_error(&format!("write {id}/{name}")))
     }
 
-    /// Reads the file [`MANIFEST`] or [`PROGRESS`] of a backup. Returns `None` if it doesn't exist.
-    pub(crate) async fn read_manifest(&self, id: &str, name: &str) -> Result<Option<Manifest>> {
-        let Some(file) = self.get(id, name).await? else { return Ok(None) };
-        let manifest = unseal(&file, &format!("{id}/{name}"), self.key.as_ref())
-            .and_then(|json| Manifest::decode(&json));
-        let manifest = manifest.and_then(|manifest| {
+    /// Returns the names of a backup's files.
+    pub(crate) async fn file_names(&self, id: &str) -> Result<BTreeSet<String>> {
+        let listed = self.store.list_with_delimiter(Some(&self.root.clone().join(id))).await;
+        let files = listed.map_err(storage_error(&format!("list the files of {id}")))?.objects;
+        // Some stores also list an object for the directory itself.
+        Ok(files
+            .iter()
+            .filter_map(|file| file.location.filename())
+            .filter(|name| *name != id)
+            .map(str::to_owned)
+            .collect())
+    }
+
+    /// Reads the file [`MANIFEST`] or [`PROGRESS`] of a backup.
+    pub(crate) async fn read_manifest(&self, id: &str, name: &str) -> Result<FileContent<ManifestFile>> {
+        let Some(file) = self.get(id, name).await? else { return Ok(Ok(ManifestFile::Missing)) };
+        let content = unseal(&file, &format!("{id}/{name}"), self.key.as_ref()).and_then(|content| {
+            if content == DISCARDED {
+                return Ok(ManifestFile::Discarded);
+            }
+            let manifest = Manifest::decode(&content)?;
             match manifest.id() == id && (name == PROGRESS || manifest.resume.is_none()) {
-                true => Ok(Some(manifest)),
+                true => Ok(ManifestFile::Present(manifest)),
                 false => Err(damaged("it describes another backup, or an unfinished one")),
             }
         });
-        manifest.map_err(about(id, name))
+        Ok(content.map_err(about(id, name)))
     }
 
-    /// Stores the progress of a backup, or its manifest if the backup is complete.
-    pub(crate) async fn write_manifest(&self, manifest: &Manifest) -> Result<()> {
-        let (id, name) = (manifest.id(), if manifest.resume.is_some() { PROGRESS } else { MANIFEST });
-        let json = serde_json::to_vec(manifest)
+    /// Returns a file with a manifest. Without one, the file marks the backup as discarded.
+    fn seal_manifest(&self, id: &str, name: &str, manifest: Option<&Manifest>) -> Result<Vec<u8>> {
+        let content = manifest
+            .map_or(Ok(DISCARDED.to_vec()), serde_json::to_vec)
             .map_err(|error| Error::corrupt(format!("can't encode a manifest: {error}")))?;
-        self.put(&id, name, seal(&json, &format!("{id}/{name}"), self.key.as_ref())?).await?;
-        if name == MANIFEST {
-            self.delete(&self.path(&id, PROGRESS)).await?;
+        seal(&content, &format!("{id}/{name}"), self.key.as_ref())
+    }
+
+    pub(crate) async fn write_progress(&self, manifest: &Manifest) -> Result<()> {
+        let id = manifest.id();
+        self.put(&id, PROGRESS, self.seal_manifest(&id, PROGRESS, Some(manifest))?).await
+    }
+
+    /// Completes a backup with `proposed`, or discards it, unless another command has already decided. Deletes the files
+    /// that are no longer needed. Returns the manifest if the backup is complete.
+    pub(crate) async fn conclude(&self, id: &str, proposed: Option<&Manifest>) -> Result<Option<Manifest>> {
+        // Look first, because some stores ignore the condition.
+        if self.get(id, MANIFEST).await?.is_none() {
+            let file = self.seal_manifest(id, MANIFEST, proposed)?;
+            match self.store.put_opts(&self.path(id, MANIFEST), file.into(), PutMode::Create.into()).await {
+                Ok(_) | Err(object_store::Error::AlreadyExists { .. }) => {}
+                Err(error) => return Err(storage_error(&format!("create {id}/{MANIFEST}"))(error)),
+            }
+        }
+        let decided = match self.read_manifest(id, MANIFEST).await?? {
+            ManifestFile::Present(manifest) => Some(manifest),
+            ManifestFile::Discarded => None,
+            ManifestFile::Missing => {
+                return Err(Error::unavailable(format!(
+                    "another command is finishing or deleting backup {id}: retry"
+                )));
+            }
+        };
+        self.delete_files_except(id, decided.as_ref().map_or(&[], |manifest| &manifest.files)).await?;
+        Ok(decided)
+    }
+
+    /// Deletes all files of a backup other than its manifest and `kept`.
+    async fn delete_files_except(&self, id: &str, kept: &[DataFile]) -> Result<()> {
+        let kept = kept.iter().map(DataFile::name).chain([MANIFEST.to_owned()]).collect();
+        for name in self.file_names(id).await?.difference(&kept) {
+            self.delete(&self.path(id, name)).await?;
         }
         Ok(())
     }
@@ -137,7 +203,7 @@ impl BackupLocation {
     }
 
     /// Reads a data file, and checks it against its description.
-    pub(crate) async fn read_rows(&self, id: &str, file: &DataFile) -> Result<Vec<BackupRow>> {
+    pub(crate) async fn read_rows(&self, id: &str, file: &DataFile) -> Result<FileContent<Vec<BackupRow>>> {
         let name = file.name();
         let rows = match self.get(id, &name).await? {
             None => Err(Error::corrupt("is missing")),
@@ -148,17 +214,15 @@ impl BackupLocation {
             Some(content) => unseal(&content, id, self.key.as_ref())
                 .and_then(|content| BackupRows::decode(Bytes::from(content)).map_err(damaged)),
         };
-        rows.map(|decoded| decoded.rows).map_err(about(id, &name))
+        Ok(rows.map(|decoded| decoded.rows).map_err(about(id, &name)))
     }
 
-    /// Deletes a backup. The manifest goes first, so that the backup never seems complete without its files.
+    /// Deletes a backup, even a complete one. It is first marked as discarded, so that it seems neither complete nor
+    /// damaged if the deletion is interrupted.
     pub(crate) async fn delete_backup(&self, id: &str) -> Result<()> {
+        self.put(id, MANIFEST, self.seal_manifest(id, MANIFEST, None)?).await?;
+        self.delete_files_except(id, &[]).await?;
         self.delete(&self.path(id, MANIFEST)).await?;
-        self.delete(&self.path(id, PROGRESS)).await?;
-        let files: Result<Vec<_>, _> = self.store.list(Some(&self.root.clone().join(id))).try_collect().await;
-        for file in files.map_err(storage_error(&format!("list the files of {id}")))? {
-            self.delete(&file.location).await?;
-        }
         // After a crash, a directory can contain temporary files, which object_store doesn't list.
         match self.directory.as_ref().map(|directory| std::fs::remove_dir_all(directory.join(id))) {
             Some(Err(error)) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -170,7 +234,7 @@ impl BackupLocation {
 
     async fn delete(&self, path: &Path) -> Result<()> {
         match self.store.delete(path).await {
-            Err(object_store::Error::NotFound { .. }) => Ok(()),
+            Err(error) if is_missing_file(&error) => Ok(()),
             deleted => deleted.map_err(storage_error(&format!("delete {path}"))),
         }
     }
@@ -190,6 +254,28 @@ fn about(id: &str, name: &str) -> impl FnOnce(Error) -> Error {
     move |error| Error::new(error.kind, format!("the file {id}/{name} {error}"))
 }
 
-fn storage_error(action: &str) -> impl FnOnce(object_store::Error) -> Error {
-    move |error| Error::unavailable(format!("can't {action}: {error}"))
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_types::Timestamp;
+
+    #[tokio::test]
+    async fn commands_that_complete_and_discard_a_backup_at_once_agree() {
+        let dir = tempfile::tempdir().unwrap();
+        let location = BackupLocation::open(dir.path().to_str().unwrap(), None, false).unwrap();
+        for ts in (1..=40).map(Timestamp) {
+            let mut manifest =
+                Manifest { cluster_id: String::new(), ts, previous: None, files: Vec::new(), resume: None };
+            let id = manifest.id();
+            manifest.files.push(location.write_rows(&id, Section::Keys, Vec::new()).await.unwrap());
+            let (completed, discarded) =
+                tokio::try_join!(location.conclude(&id, Some(&manifest)), location.conclude(&id, None))
+                    .unwrap();
+            assert_eq!(completed, discarded);
+            assert_eq!(
+                location.read_rows(&id, &manifest.files[0]).await.unwrap().is_ok(),
+                completed.is_some()
+            );
+        }
+    }
 }

@@ -1,44 +1,26 @@
-//! Restores backups. The rows are written with normal transactions, so the target cluster can have any topology.
+//! Restores backups. The rows are written with transactions, so the target cluster can have any topology.
 //!
-//! 1. Choose the backups, and verify all their files that are needed.
-//! 2. Check that the target is empty, and store a progress record in the cluster.
-//! 3. Write the files in order. After each file, update the progress record.
-//! 4. Create the indexes and the users, and delete the progress record. Sagas start to run now.
+//! 1. Choose the backups, check that the target is empty, and verify all files that are needed.
+//! 2. Move the cluster's time past the backups, and store a progress record in the cluster.
+//! 3. Write the keys and the sagas. After each file, update the progress record.
+//! 4. Discard the cluster's history, and write the leases and the definitions.
+//! 5. Add the users, and delete the progress record. Sagas and the timers of leases start to run now.
 
 use std::collections::BTreeMap;
-
-use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt};
-use prost::Message;
-use serde::{Deserialize, Serialize};
 
 use crate::catalogue::{self, BackupEntry};
 use crate::location::BackupLocation;
 use crate::manifest::{DataFile, Manifest, Section};
 use crate::progress::ReportProgress;
+use crate::restore_record::{RestoreOptions, RestoreProgress, RestoreWriter};
+use crate::target::{has_keys_outside, has_rows, key_range, read_value};
 use kvorum_client::Client;
+use kvorum_core::access::{AccessRules, NameCollisions};
 use kvorum_core::index::CatalogueEntry;
 use kvorum_rpc::convert;
 use kvorum_rpc::v1::BackupRow;
 use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp, key_after};
-
-const BATCH_ROWS: usize = 1000;
-const BATCH_BYTES: usize = 1024 * 1024;
-const BATCHES_AT_A_TIME: usize = 4;
-/// How many times a batch is retried after a conflict.
-const CONFLICT_RETRIES: usize = 5;
-
-/// What to restore.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct RestoreOptions {
-    /// The timestamp whose state is restored. `None` stands for the newest backup.
-    pub at: Option<Timestamp>,
-    /// Restores only the keys with this prefix, and no indexes, sagas or users. The cluster may contain other keys.
-    pub prefix: Option<Bytes>,
-    /// Omits sagas and their schedules, but not their definitions.
-    pub without_sagas: bool,
-}
+use kvorum_types::{Error, KeyRange, Result, Timestamp};
 
 /// The result of a restore.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -53,18 +35,12 @@ pub struct RestoreReport {
     pub was_resumed: bool,
     /// The names of the indexes that were created. The cluster builds them in the background.
     pub indexes: Vec<String>,
-    /// Whether the backup's users and roles were not restored, because the cluster already has its own.
-    pub kept_users: bool,
-}
-
-/// The record in the cluster with which an interrupted restore is continued.
-#[derive(Serialize, Deserialize)]
-struct RestoreProgress {
-    cluster_id: String,
-    /// The id of the last backup that the restore uses.
-    backup: String,
-    options: RestoreOptions,
-    files_done: usize,
+    /// The users and roles whose names the cluster already used.
+    pub collisions: NameCollisions,
+    /// How far the cluster's time was moved ahead, because it was behind the newest backup.
+    pub advanced_ms: u64,
+    /// Whether some keys got new timestamps and versions, because the backup doesn't contain theirs.
+    pub has_new_versions: bool,
 }
 
 /// Restores a backup into an empty cluster, or into an empty prefix. Continues an interrupted restore with the same
@@ -74,6 +50,7 @@ struct RestoreProgress {
 ///
 /// - `Invalid` if no backup covers the timestamp, or if the target is not empty. Nothing was written.
 /// - `Corrupt` if a backup is damaged or incomplete. Nothing was written.
+/// - `Conflict` if another command has continued or abandoned the restore.
 /// - `Unavailable` or `Undetermined` if the cluster or the storage fails. The restore can then be continued.
 pub async fn restore(
     client: &Client,
@@ -82,7 +59,8 @@ pub async fn restore(
     progress: ReportProgress<'_>,
 ) -> Result<RestoreReport> {
     let entries = catalogue::list(location).await?;
-    let interrupted = interrupted_restore(client, &options).await?;
+    let writer = RestoreWriter::open(client, options.prefix.as_ref()).await?;
+    let interrupted = interrupted_restore(&writer, &options).await?;
     let was_resumed = interrupted.is_some();
     let chain = match &interrupted {
         None => catalogue::chain_for(&entries, options.at)?,
@@ -98,54 +76,141 @@ pub async fn restore(
     let last = *chain.last().ok_or_else(|| Error::corrupt("no backup was chosen"))?;
     let at = *options.at.get_or_insert(last.ts);
     let files = needed_files(&chain, last, &options)?;
-    let new =
-        RestoreProgress { cluster_id: last.cluster_id.clone(), backup: last.id(), options, files_done: 0 };
-    let mut report = RestoreReport {
-        at,
-        backups: chain.iter().map(|one| one.id()).collect(),
-        was_resumed,
-        ..Default::default()
+    let state = match interrupted {
+        Some(state) => state,
+        None => new_restore(client, last, options).await?,
     };
-    write_files(client, location, &files, interrupted.unwrap_or(new), &mut report, progress).await?;
-    Ok(report)
+    let remaining = files.get(state.files_done..).unwrap_or_default();
+    verify_files(location, remaining, progress).await?;
+    // The original cluster has issued the timestamps of later backups too, even if they are not restored.
+    let newest = entries.last().map_or(last.ts, |entry| entry.ts);
+    let advanced_ms = newest.ms().saturating_sub(client.timestamp().await?.ms());
+    client.advance_time_past(newest).await?;
+    let backups = chain.iter().map(|one| one.id()).collect();
+    let report = RestoreReport { at, backups, was_resumed, advanced_ms, ..Default::default() };
+    RunningRestore { writer, location, state, report }.run(remaining, progress).await
 }
 
-/// Verifies and writes the files that `state` doesn't include yet.
-async fn write_files(
-    client: &Client,
+async fn new_restore(client: &Client, last: &Manifest, options: RestoreOptions) -> Result<RestoreProgress> {
+    let discards_history = match &options.prefix {
+        Some(prefix) => last.cluster_id != client.cluster_id() && !has_keys_outside(client, prefix).await?,
+        None => true,
+    };
+    let (cluster_id, backup) = (last.cluster_id.clone(), last.id());
+    Ok(RestoreProgress { cluster_id, backup, options, files_done: 0, discards_history, is_abandoned: false })
+}
+
+fn total_bytes(files: &[(String, &DataFile)]) -> u64 {
+    files.iter().fold(0, |sum, (_, file)| sum.saturating_add(file.size_bytes))
+}
+
+async fn verify_files(
     location: &BackupLocation,
     files: &[(String, &DataFile)],
-    mut state: RestoreProgress,
-    report: &mut RestoreReport,
     progress: ReportProgress<'_>,
 ) -> Result<()> {
-    let remaining = files.get(state.files_done..).unwrap_or_default();
-    let total_bytes = remaining.iter().fold(0_u64, |sum, (_, file)| sum.saturating_add(file.size_bytes));
-    let mut done_bytes = 0;
-    for (id, file) in remaining {
-        location.read_rows(id, file).await?;
+    let (mut done_bytes, total_bytes) = (0, total_bytes(files));
+    for (id, file) in files {
+        location.read_rows(id, file).await??;
         done_bytes += file.size_bytes;
         progress("verifying", done_bytes, Some(total_bytes));
     }
-    store_progress(client, &state, false).await?;
-    done_bytes = 0;
-    for (id, file) in remaining {
-        let rows = location.read_rows(id, file).await?;
-        match file.section {
-            Section::System => restore_system(client, rows, report).await?,
-            Section::Sagas => write(client, rows).await?,
-            Section::Keys | Section::Changes => {
-                let rows = newest_rows(rows, report.at, &key_range(&state.options));
-                report.writes += rows.len() as u64;
-                write(client, rows).await?;
+    Ok(())
+}
+
+struct RunningRestore<'a> {
+    writer: RestoreWriter<'a>,
+    location: &'a BackupLocation,
+    state: RestoreProgress,
+    report: RestoreReport,
+}
+
+impl RunningRestore<'_> {
+    async fn run(
+        mut self,
+        files: &[(String, &DataFile)],
+        progress: ReportProgress<'_>,
+    ) -> Result<RestoreReport> {
+        let (data, system) =
+            files.split_at(files.partition_point(|(_, file)| file.section != Section::System));
+        let (mut done_bytes, total_bytes) = (0, total_bytes(files));
+        self.writer.store(&self.state).await?;
+        self.discard_history().await?;
+        for (id, file) in data {
+            self.write_data(id, file).await?;
+            done_bytes += file.size_bytes;
+            progress("restoring", done_bytes, Some(total_bytes));
+        }
+        // The snapshots during the restore are incomplete. This precedes the indexes, which read the changelog.
+        self.discard_history().await?;
+        // These files don't count as done, because a command that continues needs the users from them.
+        let mut users = None;
+        for (id, file) in system {
+            users = self.write_system(id, file).await?.or(users);
+            done_bytes += file.size_bytes;
+            progress("restoring", done_bytes, Some(total_bytes));
+        }
+        if let Some(users) = &users {
+            self.report.collisions = collisions(self.writer.client, users).await?;
+        }
+        self.writer.finish(users).await?;
+        Ok(self.report)
+    }
+
+    async fn discard_history(&self) -> Result<()> {
+        if self.state.discards_history { self.writer.client.discard_history().await } else { Ok(()) }
+    }
+
+    async fn write_data(&mut self, id: &str, file: &DataFile) -> Result<()> {
+        let mut rows = self.location.read_rows(id, file).await??;
+        if file.section != Section::Sagas {
+            rows = newest_rows(rows, self.report.at, &key_range(self.state.options.prefix.as_ref()));
+            self.report.writes += rows.len() as u64;
+            self.report.has_new_versions |= rows.iter().any(|row| row.value.is_some() && row.version == 0);
+        }
+        self.writer.write(&rows).await?;
+        self.state.files_done += 1;
+        self.writer.store(&self.state).await
+    }
+
+    /// Writes the records in a file, except for the one with the users, which it returns.
+    async fn write_system(&mut self, id: &str, file: &DataFile) -> Result<Option<BackupRow>> {
+        let (mut users, mut others) = (None, Vec::new());
+        for row in self.location.read_rows(id, file).await?? {
+            if keyspace::index_records().contains(&row.key) {
+                self.create_index(row.value.as_deref().unwrap_or_default()).await?;
+            } else if row.key == keyspace::ACCESS_RULES {
+                users = Some(row);
+            } else {
+                others.push(row);
             }
         }
-        state.files_done += 1;
-        store_progress(client, &state, false).await?;
-        done_bytes += file.size_bytes;
-        progress("restoring", done_bytes, Some(total_bytes));
+        self.writer.write(&others).await?;
+        Ok(users)
     }
-    store_progress(client, &state, true).await
+
+    async fn create_index(&mut self, record: &[u8]) -> Result<()> {
+        let index: CatalogueEntry = codec::decode(record, "an index in the backup")?;
+        if let Some(version) = index.active.or(index.building).filter(|_| !index.dropped) {
+            // Stop here if the restore was abandoned.
+            self.writer.store(&self.state).await?;
+            let created =
+                self.writer.client.create_index(convert::index_spec_to_proto(&version.spec)).await?;
+            self.report.indexes.push(created.name);
+        }
+        Ok(())
+    }
+}
+
+/// Returns the collisions that the node will resolve when it adds these users. Only a node can add them, because
+/// clients don't receive the token keys of the existing users.
+async fn collisions(client: &Client, users: &BackupRow) -> Result<NameCollisions> {
+    let decode = |value: Option<&[u8]>| {
+        value
+            .map_or(Ok(AccessRules::default()), |value| codec::decode(value, "the record of users and roles"))
+    };
+    let existing = decode(read_value(client, &users.key, Timestamp::ZERO).await?.as_deref())?;
+    Ok(existing.merge(decode(users.value.as_deref())?)?.1)
 }
 
 /// Returns the files to restore, in order, each with the id of its backup.
@@ -183,46 +248,24 @@ fn needed_files<'a>(
     Ok(files)
 }
 
-fn key_range(options: &RestoreOptions) -> KeyRange {
-    keyspace::user_range(&KeyRange::prefix(options.prefix.clone().unwrap_or_default()))
-}
-
-/// Restores of a prefix have their own records, so that they don't stop the cluster's sagas.
-fn progress_key(options: &RestoreOptions) -> Bytes {
-    match &options.prefix {
-        None => Bytes::from_static(keyspace::RESTORE_PROGRESS),
-        Some(prefix) => {
-            [keyspace::RESTORE_PROGRESS, b"/", crate::envelope::checksum(prefix).as_bytes()].concat().into()
-        }
-    }
-}
-
-async fn store_progress(client: &Client, state: &RestoreProgress, is_finished: bool) -> Result<()> {
-    let value = (!is_finished).then(|| codec::encode(state).into());
-    write(client, vec![BackupRow { key: progress_key(&state.options), value, commit_ts: 0, lease: 0 }]).await
-}
-
 /// Returns the progress of an interrupted restore with these options, or `None` if the target is empty. Fails if the
 /// target contains anything else.
-async fn interrupted_restore(client: &Client, options: &RestoreOptions) -> Result<Option<RestoreProgress>> {
-    let mut ranges = vec![key_range(options)];
-    if options.prefix.is_none() {
-        ranges.extend([keyspace::saga_range(), keyspace::saga_records(), keyspace::index_records()]);
+async fn interrupted_restore(
+    writer: &RestoreWriter<'_>,
+    options: &RestoreOptions,
+) -> Result<Option<RestoreProgress>> {
+    let client = writer.client;
+    let mut has_data = has_rows(client, [key_range(options.prefix.as_ref())]).await?;
+    if !has_data && options.prefix.is_none() {
+        has_data = has_rows(client, [keyspace::saga_range(), keyspace::saga_records()]).await?
+            || client.indexes().await?.iter().any(|index| !index.dropped);
     }
-    let mut is_empty = true;
-    for range in ranges {
-        is_empty = is_empty && first_row(client, range).await?.is_none();
-    }
-    if is_empty {
-        return Ok(None);
-    }
-    let key = progress_key(options);
-    let stored =
-        first_row(client, KeyRange::new(key.clone(), Some(key_after(&key)))).await?.and_then(|row| row.value);
-    match stored
-        .map(|value| codec::decode::<RestoreProgress>(&value, "the progress of a restore"))
-        .transpose()?
-    {
+    match writer.progress()? {
+        Some(stored) if stored.is_abandoned => Err(Error::invalid(
+            "an earlier restore was abandoned, but not all of its data was deleted. Nothing was written: repeat \
+             `kvorum backup abandon-restore`",
+        )),
+        _ if !has_data => Ok(None),
         Some(stored)
             if stored.options
                 == (RestoreOptions { at: options.at.or(stored.options.at), ..options.clone() }) =>
@@ -244,19 +287,9 @@ async fn interrupted_restore(client: &Client, options: &RestoreOptions) -> Resul
 fn other_restore(stored: &RestoreProgress) -> Error {
     Error::invalid(format!(
         "another restore, from backup {} of cluster {}, is unfinished. Nothing was written: rerun that restore with its original \
-         location and options",
+         location and options, or delete its data with `kvorum backup abandon-restore`",
         stored.backup, stored.cluster_id
     ))
-}
-
-async fn first_row(client: &Client, mut range: KeyRange) -> Result<Option<BackupRow>> {
-    loop {
-        let page = client.read_for_backup(&range, Timestamp::ZERO).await?;
-        match (page.rows.into_iter().next(), page.next) {
-            (None, Some(next)) if range.contains(&next) => range.start = next,
-            (first, _) => return Ok(first),
-        }
-    }
 }
 
 /// Returns the last version of each key in `range` that was committed at or before `at`, in key order.
@@ -266,63 +299,4 @@ fn newest_rows(rows: Vec<BackupRow>, at: Timestamp, range: &KeyRange) -> Vec<Bac
         newest.insert(row.key.clone(), row);
     }
     newest.into_values().collect()
-}
-
-async fn restore_system(client: &Client, rows: Vec<BackupRow>, report: &mut RestoreReport) -> Result<()> {
-    for row in rows {
-        if keyspace::index_records().contains(&row.key) {
-            let index: CatalogueEntry =
-                codec::decode(row.value.as_deref().unwrap_or_default(), "an index in the backup")?;
-            if let Some(version) = index.active.or(index.building).filter(|_| !index.dropped) {
-                report
-                    .indexes
-                    .push(client.create_index(convert::index_spec_to_proto(&version.spec)).await?.name);
-            }
-        } else if row.key == keyspace::ACCESS_RULES
-            && first_row(client, KeyRange::prefix(row.key.clone())).await?.is_some()
-        {
-            report.kept_users = true;
-        } else {
-            write(client, vec![row]).await?;
-        }
-    }
-    Ok(())
-}
-
-/// Writes rows that are sorted by key.
-async fn write(client: &Client, rows: Vec<BackupRow>) -> Result<()> {
-    let writes = batches(&rows).into_iter().map(|batch| write_batch(client, batch));
-    futures::stream::iter(writes).buffer_unordered(BATCHES_AT_A_TIME).try_collect().await
-}
-
-async fn write_batch(client: &Client, batch: &[BackupRow]) -> Result<()> {
-    for _ in 0..CONFLICT_RETRIES {
-        match client.write_for_restore(batch).await {
-            Err(error) if error.kind == ErrorKind::Conflict => {}
-            written => return written,
-        }
-    }
-    client.write_for_restore(batch).await
-}
-
-/// Divides rows into transactions. The rows of each saga partition get their own transactions, because a node stops
-/// only the saga engine of the shard that contains the transaction's first row.
-fn batches(rows: &[BackupRow]) -> Vec<&[BackupRow]> {
-    let partition =
-        |row: &BackupRow| row.key.strip_prefix(&[keyspace::SAGA]).and_then(|rest| rest.first().copied());
-    let mut batches = Vec::new();
-    for mut rest in rows.chunk_by(|a, b| partition(a) == partition(b)) {
-        while !rest.is_empty() {
-            let mut size_bytes = 0;
-            let has_room = |row: &&BackupRow| {
-                let was_below = size_bytes < BATCH_BYTES;
-                size_bytes += row.encoded_len();
-                was_below
-            };
-            let (batch, after) = rest.split_at(rest.iter().take(BATCH_ROWS).take_while(has_room).count());
-            batches.push(batch);
-            rest = after;
-        }
-    }
-    batches
 }

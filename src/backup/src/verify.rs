@@ -3,7 +3,7 @@
 use crate::catalogue::{self, BackupEntry};
 use crate::location::BackupLocation;
 use crate::progress::ReportProgress;
-use kvorum_types::{Error, ErrorKind, Result};
+use kvorum_types::{Error, Result};
 
 /// A reason why a backup can't be restored.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -18,7 +18,7 @@ pub struct BackupProblem {
 ///
 /// # Errors
 ///
-/// `Unavailable` if the storage fails.
+/// As for [`list`](crate::list).
 pub async fn verify(
     location: &BackupLocation,
     entries: &[BackupEntry],
@@ -40,11 +40,7 @@ pub async fn verify(
             }
         }
         for file in entry.manifest().iter().flat_map(|manifest| &manifest.files) {
-            match location.read_rows(&entry.id, file).await {
-                Ok(_) => {}
-                Err(error) if error.kind == ErrorKind::Unavailable => return Err(error),
-                Err(error) => errors.push(error),
-            }
+            errors.extend(location.read_rows(&entry.id, file).await?.err());
             read_bytes = read_bytes.saturating_add(file.size_bytes);
             progress("verifying", read_bytes, Some(total_bytes));
         }

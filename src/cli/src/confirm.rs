@@ -19,3 +19,11 @@ pub fn ask(question: &str, refusal: &str) -> Result<bool, CliError> {
         .map_err(|error| file_error(Path::new("standard input"), "read", &error))?;
     Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }
+
+/// Like [`ask`], for the deletion of `which`.
+pub fn deletion(which: &str) -> Result<bool, CliError> {
+    let refusal = format!(
+        "this would delete {which}. Nothing was deleted. To delete them without a confirmation, add --yes"
+    );
+    ask(&format!("Delete {which}?"), &refusal)
+}

@@ -1,6 +1,7 @@
 //! `kvorum delete`: delete a key, or all keys with a prefix.
 
 use std::ffi::OsString;
+use std::io::{self, IsTerminal};
 
 use bytes::Bytes;
 use serde_json::json;
@@ -119,8 +120,5 @@ fn confirm(context: &CliContext, prefix: &[u8], total: u64) -> Result<bool, CliE
         [] => format!("all {total} keys in the store"),
         _ => format!("all {total} keys with the prefix {}", output::line_bytes(prefix, context.hex)),
     };
-    let refusal = format!(
-        "this would delete {which}. Nothing was deleted. To delete them without a confirmation, add --yes"
-    );
-    super::confirm::ask(&format!("Delete {which}?"), &refusal)
+    super::confirm::deletion(&which)
 }

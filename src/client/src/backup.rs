@@ -11,7 +11,7 @@ use kvorum_rpc::v1::backup_request::What;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{KeyRange, Result, Timestamp, key_after};
+use kvorum_types::{KeyRange, RequestId, Result, Timestamp, key_after};
 
 impl Client {
     /// Reads the first page of a range. With [`Timestamp::ZERO`], reads the latest values.
@@ -33,16 +33,22 @@ impl Client {
         }
     }
 
-    /// Writes rows atomically. They must be sorted by key, and their keys must be unique.
+    /// Writes rows atomically. They must be sorted by key, and their keys must be unique. Fails with `Conflict`
+    /// if the record at `guard` has changed since `start_ts`.
     #[doc(hidden)]
-    pub async fn write_for_restore(&self, rows: &[v1::BackupRow]) -> Result<()> {
+    pub async fn write_for_restore(
+        &self,
+        rows: &[v1::BackupRow],
+        start_ts: Timestamp,
+        guard: Option<&Bytes>,
+    ) -> Result<()> {
         let Some(first) = rows.first() else { return Ok(()) };
         let build = |header, _: &RequestTarget| {
-            let what = Some(What::Write(v1::BackupRows { rows: rows.to_vec() }));
+            let what = Some(What::Write(v1::RestoreWrite { rows: rows.to_vec(), guard: guard.cloned() }));
             Ok(Request::Backup(v1::BackupRequest { header: Some(header), what }))
         };
         let until = self.deadline.until()?;
-        let id = self.shared.new_id(until).await?;
+        let id = RequestId { seen_ts: start_ts, unique: rand::random() };
         let spec = RequestSpec {
             destination: Destination::Internal(&first.key),
             build: &build,
@@ -51,6 +57,39 @@ impl Client {
         };
         match self.shared.run_attempts(Attempts::for_commit(), spec, Some(id), until).await? {
             Reply::Commit(_) => Ok(()),
+            other => Err(unexpected_reply(&other)),
+        }
+    }
+
+    /// Makes sure that all new timestamps of the cluster are above `ts`.
+    #[doc(hidden)]
+    pub async fn advance_time_past(&self, ts: Timestamp) -> Result<()> {
+        self.send_restore_step(Destination::System, What::AdvancePastTs(ts.0)).await.map(drop)
+    }
+
+    /// Makes all earlier snapshots and changes of user keys unreadable.
+    #[doc(hidden)]
+    pub async fn discard_history(&self) -> Result<()> {
+        let mut next = Some(Bytes::from_static(&[keyspace::USER]));
+        while let Some(key) = next.filter(|key| key.first() == Some(&keyspace::USER)) {
+            next = self
+                .send_restore_step(Destination::Internal(&key), What::DiscardHistoryAt(key.clone()))
+                .await?
+                .next;
+        }
+        // A transaction may start at the newest timestamp that this client has seen.
+        self.timestamp().await.map(drop)
+    }
+
+    async fn send_restore_step(&self, destination: Destination<'_>, what: What) -> Result<v1::BackupReply> {
+        let build = |header, _: &RequestTarget| {
+            Ok(Request::Backup(v1::BackupRequest { header: Some(header), what: Some(what.clone()) }))
+        };
+        match self
+            .send_idempotent(RequestSpec { destination, build: &build, fresh: false, read: None })
+            .await?
+        {
+            Reply::Backup(reply) => Ok(reply),
             other => Err(unexpected_reply(&other)),
         }
     }

@@ -301,6 +301,7 @@ impl FakeState {
             }
             Operation::Txn(_)
             | Operation::AdvanceSafePoint { .. }
+            | Operation::DiscardHistory
             | Operation::Split { .. }
             | Operation::Freeze { .. }
             | Operation::Unfreeze { .. }

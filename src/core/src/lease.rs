@@ -89,10 +89,17 @@ impl LeaseTimers {
         if was_known { LeaseRenewal::Renewed } else { LeaseRenewal::Started }
     }
 
+    /// Whether the deadline of a lease has passed.
+    pub fn has_due(&self, now_ms: u64) -> bool {
+        self.queue.first().is_some_and(|(deadline_ms, _)| *deadline_ms <= now_ms)
+    }
+
     /// Returns a lease whose deadline has passed. It can no longer be renewed. The caller must delete the lease, and
     /// then call [`forget`](Self::forget) or [`retry_at`](Self::retry_at).
     pub fn next_expired(&mut self, now_ms: u64) -> Option<LeaseInstance> {
-        self.queue.first().filter(|(deadline_ms, _)| *deadline_ms <= now_ms)?;
+        if !self.has_due(now_ms) {
+            return None;
+        }
         let (deadline_ms, lease) = self.queue.pop_first()?;
         self.timers.insert(lease, LeaseTimer { deadline_ms, has_expired: true });
         Some(lease)

@@ -18,12 +18,12 @@ pub mod health;
 pub mod index;
 #[cfg(feature = "server")]
 pub mod lease;
+#[cfg(feature = "server")]
+pub mod oracle;
 pub mod saga;
 #[cfg(feature = "server")]
 pub mod shard;
 
-#[cfg(feature = "server")]
-pub mod oracle;
 #[cfg(feature = "server")]
 pub mod placement;
 #[cfg(feature = "server")]

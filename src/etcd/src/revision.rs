@@ -65,6 +65,7 @@ impl RevisionEvents {
                 // kvorum's transactions can delete keys that don't exist.
                 (None, None) => continue,
             };
+            let commit_ts = change.original_ts.unwrap_or(commit_ts);
             let (create_ts, version, lease) = (change.create_ts, change.version, change.lease);
             let record =
                 Record { value: change.value.unwrap_or_default(), commit_ts, create_ts, version, lease };
@@ -80,6 +81,12 @@ impl RevisionEvents {
     pub fn within(&self, range: &KeyRange) -> &[Event] {
         let rest = &self.events[self.events.partition_point(|event| event_key(event) < range.start)..];
         &rest[..rest.partition_point(|event| range.contains(event_key(event)))]
+    }
+
+    /// Whether a key in the range was restored in this revision. Such a key has an earlier `mod_revision`, which an
+    /// event can't express.
+    pub fn has_restored(&self, range: &KeyRange) -> bool {
+        self.within(range).iter().flat_map(|event| &event.kv).any(|kv| kv.mod_revision != self.revision)
     }
 
     /// Returns a copy that shares no memory with the page of the changelog.

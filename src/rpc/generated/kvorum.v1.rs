@@ -1632,6 +1632,10 @@ pub struct Change {
     /// The previous version without its value. Set if before images were requested and the key existed.
     #[prost(message, optional, tag = "7")]
     pub replaced: ::core::option::Option<Record>,
+    /// If the value was restored or imported: the commit timestamp that reads report, and conditions compare.
+    /// Otherwise 0.
+    #[prost(uint64, tag = "8")]
+    pub original_ts: u64,
 }
 /// The changes of one transaction to the subscribed keys, in key order.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2312,7 +2316,7 @@ pub struct Shard {
 pub struct BackupRequest {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    #[prost(oneof = "backup_request::What", tags = "2, 3")]
+    #[prost(oneof = "backup_request::What", tags = "2, 3, 4, 5")]
     pub what: ::core::option::Option<backup_request::What>,
 }
 /// Nested message and enum types in `BackupRequest`.
@@ -2324,7 +2328,14 @@ pub mod backup_request {
         Read(super::BackupRead),
         /// Writes rows atomically. The header must contain a request id.
         #[prost(message, tag = "3")]
-        Write(super::BackupRows),
+        Write(super::RestoreWrite),
+        /// Moves the cluster's time past this timestamp. This can't be undone.
+        #[prost(uint64, tag = "4")]
+        AdvancePastTs(u64),
+        /// Makes all earlier snapshots and changes of the shard with this key unreadable. `next` in the reply is
+        /// the end of the shard.
+        #[prost(bytes, tag = "5")]
+        DiscardHistoryAt(::prost::bytes::Bytes),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2351,6 +2362,22 @@ pub struct BackupRow {
     /// The id of the key's lease, or 0.
     #[prost(uint64, tag = "4")]
     pub lease: u64,
+    /// The metadata that a user key keeps when it is restored, as in a `Record`. If `version` is 0, the key gets
+    /// new metadata instead.
+    #[prost(uint64, tag = "5")]
+    pub original_ts: u64,
+    #[prost(uint64, tag = "6")]
+    pub create_ts: u64,
+    #[prost(uint64, tag = "7")]
+    pub version: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RestoreWrite {
+    #[prost(message, repeated, tag = "1")]
+    pub rows: ::prost::alloc::vec::Vec<BackupRow>,
+    /// The key of the restore's record. If it has changed since `seen_ts` of the request id, nothing is written.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub guard: ::core::option::Option<::prost::bytes::Bytes>,
 }
 /// A list of rows. This is also the content of a backup's data files.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -18,7 +18,7 @@ mod versions;
 #[allow(dead_code, missing_docs, unused_imports)]
 mod shard;
 
-use kvorum_core::{batch, counter};
+use kvorum_core::{batch, counter, oracle};
 use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
 use kvorum_test_support::OtherEngine;
 

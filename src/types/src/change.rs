@@ -49,6 +49,8 @@ pub struct Change {
     pub lease: u64,
     /// The metadata of the previous version, if previous values were requested and the key existed.
     pub replaced: Option<ReplacedVersion>,
+    /// Set if the value was restored or imported: the commit timestamp that reads report, and conditions compare.
+    pub original_ts: Option<Timestamp>,
 }
 
 impl Change {

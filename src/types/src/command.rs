@@ -201,6 +201,8 @@ pub enum Operation {
         /// The encoded state of the neighbour, with the format version.
         state: Bytes,
     },
+    /// Makes everything before the command's timestamp unreadable: snapshots and changes.
+    DiscardHistory,
 }
 
 impl Operation {
@@ -221,7 +223,8 @@ impl Operation {
             Self::AdvanceSafePoint { .. }
             | Self::Freeze { .. }
             | Self::Unfreeze { .. }
-            | Self::Absorb { .. } => Vec::new(),
+            | Self::Absorb { .. }
+            | Self::DiscardHistory => Vec::new(),
         }
     }
 
@@ -262,7 +265,8 @@ impl Operation {
             | Self::Split { .. }
             | Self::Freeze { .. }
             | Self::Unfreeze { .. }
-            | Self::Absorb { .. } => Vec::new(),
+            | Self::Absorb { .. }
+            | Self::DiscardHistory => Vec::new(),
         }
     }
 
@@ -317,6 +321,7 @@ impl Operation {
             Self::Split { at, .. } => at.len() + 9,
             Self::Freeze { .. } | Self::Unfreeze { .. } => 8,
             Self::Absorb { state } => state.len(),
+            Self::DiscardHistory => 0,
         }
     }
 }
@@ -415,6 +420,11 @@ pub enum Outcome {
     Absorbed {
         /// The shard with its new range.
         shard: ShardDescriptor,
+    },
+    /// The outcome of [`DiscardHistory`](Operation::DiscardHistory).
+    HistoryDiscarded {
+        /// The range of the shard.
+        range: KeyRange,
     },
 }
 

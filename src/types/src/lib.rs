@@ -28,7 +28,7 @@ pub use error::{Conflict, ConflictReason, Error, ErrorKind, LeaderHint, Moved, R
 pub use id::{ClusterId, NodeId, ShardId, StoreId};
 pub use key::{Direction, KeyRange, is_valid_name, key_after, prefix_end};
 pub use read::{ReadAt, ReadInfo, ReadLevel, ReplicaRole};
-pub use record::Record;
+pub use record::{Record, VersionOrigin};
 pub use timestamp::Timestamp;
 pub use txn::{
     AbortReason, Decision, Lock, PreparedShards, TxnCommand, TxnId, TxnOutcome, TxnPart, TxnStatus, TxnWrite,

@@ -47,6 +47,17 @@ pub enum TxnWrite {
         /// The id of the lease, which is not 0.
         lease: u64,
     },
+    /// Writes a value from a backup or from etcd.
+    RestoredPut {
+        /// The key.
+        key: Bytes,
+        /// The value.
+        value: Bytes,
+        /// The id of the lease, or 0.
+        lease: u64,
+        /// The metadata that reads report.
+        origin: Box<super::VersionOrigin>,
+    },
 }
 
 impl TxnWrite {
@@ -56,7 +67,8 @@ impl TxnWrite {
             Self::Put { key, .. }
             | Self::Delete { key }
             | Self::Add { key, .. }
-            | Self::LeasedPut { key, .. } => key,
+            | Self::LeasedPut { key, .. }
+            | Self::RestoredPut { key, .. } => key,
         }
     }
 
@@ -64,6 +76,7 @@ impl TxnWrite {
     pub fn lease(&self) -> Option<u64> {
         match self {
             Self::LeasedPut { lease, .. } => Some(*lease),
+            Self::RestoredPut { lease, .. } => (*lease != 0).then_some(*lease),
             Self::Put { .. } | Self::Delete { .. } | Self::Add { .. } => None,
         }
     }
@@ -71,7 +84,9 @@ impl TxnWrite {
     /// Returns the size of the key and value in bytes, which counts towards the limits.
     pub fn size_bytes(&self) -> usize {
         match self {
-            Self::Put { key, value } | Self::LeasedPut { key, value, .. } => key.len() + value.len(),
+            Self::Put { key, value }
+            | Self::LeasedPut { key, value, .. }
+            | Self::RestoredPut { key, value, .. } => key.len() + value.len(),
             Self::Delete { key } => key.len(),
             Self::Add { key, .. } => key.len() + 8,
         }
@@ -93,6 +108,11 @@ pub struct TxnPart {
 }
 
 impl TxnPart {
+    /// Returns whether the transaction has read a key or a range.
+    pub fn has_reads(&self) -> bool {
+        !self.reads.is_empty() || !self.ranges.is_empty()
+    }
+
     /// Returns all keys that were read or are written, sorted and without duplicates. A STAGING record lists
     /// these keys.
     pub fn keys(&self) -> Vec<Bytes> {

@@ -54,6 +54,7 @@ fn changes(event: &Value) -> Changes {
         before: text(&change["before"]).map_or(BeforeImage::Absent, BeforeImage::Value),
         lease: 0,
         replaced: None,
+        original_ts: None,
     };
     Changes {
         commit_ts: Timestamp(event["commit_ts"].as_u64().expect("a timestamp")),

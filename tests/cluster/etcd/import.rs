@@ -3,11 +3,11 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
-use etcd_client::{Client as EtcdClient, DeleteOptions, GetOptions, PutOptions, Txn, TxnOp};
+use etcd_client::{Client as EtcdClient, DeleteOptions, PutOptions, Txn, TxnOp};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use super::{Background, RealEtcd, connect};
+use super::{Background, RealEtcd, assert_compacted, connect, contents, revision};
 use crate::security::success;
 use crate::support::{Cluster, kvorum};
 
@@ -17,11 +17,6 @@ fn import(cluster: &Cluster, etcd: &RealEtcd, options: &[&str]) -> Command {
     // Nothing listens at the first address.
     command.args(["--from-etcd", &format!("127.0.0.1:1,http://{}", etcd.address)]).args(options);
     command
-}
-
-async fn contents(client: &mut EtcdClient) -> Vec<(Vec<u8>, Vec<u8>, i64)> {
-    let all = client.get("", Some(GetOptions::new().with_all_keys())).await.expect("read");
-    all.kvs().iter().map(|kv| (kv.key().to_vec(), kv.value().to_vec(), kv.lease())).collect()
 }
 
 async fn write_round(source: &mut EtcdClient, round: usize) {
@@ -57,6 +52,7 @@ async fn a_running_etcd_is_copied_and_followed_until_the_switch_over() {
         write_round(&mut source, round).await;
     }
     assert_eq!(next_event()["event"], "following");
+    let during = revision(target.get("kept", None).await.expect("read").header());
     etcd.restart().await;
     source = connect(&etcd.address).await;
     source.lease_revoke(leases[1]).await.expect("revoked");
@@ -65,6 +61,9 @@ async fn a_running_etcd_is_copied_and_followed_until_the_switch_over() {
     let finished = next_event();
     assert!(running.0.wait().expect("ended").success() && finished["event"] == "finished", "{finished}");
     assert_eq!(contents(&mut target).await, contents(&mut source).await);
+    for old in [finished["revision"].as_i64().expect("a revision"), during] {
+        assert_compacted(&mut target, "kept", old).await;
+    }
     let copied: Vec<i64> =
         target.leases().await.expect("listed").leases().iter().map(|lease| lease.id()).collect();
     assert_eq!(copied, [leases[0]]);

@@ -12,7 +12,9 @@ use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use etcd_client::{Client as EtcdClient, Event, WatchResponse, WatchStream};
+use etcd_client::{
+    Client as EtcdClient, Event, GetOptions, KeyValue, Txn, TxnOp, WatchOptions, WatchResponse, WatchStream,
+};
 use tempfile::TempDir;
 
 use crate::support::{Cluster, PATIENCE, WITH_ETCD, eventually, reserve_address};
@@ -36,7 +38,7 @@ fn program(name: &str) -> Command {
 }
 
 /// A process that is killed when this value is dropped.
-struct Background(Child);
+pub struct Background(pub Child);
 
 impl Drop for Background {
     fn drop(&mut self) {
@@ -81,7 +83,7 @@ impl RealEtcd {
 }
 
 /// Connects to one node, and waits until it serves keys and leases.
-async fn connect(address: &str) -> EtcdClient {
+pub async fn connect(address: &str) -> EtcdClient {
     eventually("the etcd API is ready", async || {
         let mut client = EtcdClient::connect([address], None).await.map_err(|error| error.to_string())?;
         client.get("ready", None).await.and(client.leases().await).map_err(|error| error.to_string())?;
@@ -91,7 +93,7 @@ async fn connect(address: &str) -> EtcdClient {
 }
 
 /// Starts a cluster that serves etcd's API. Its keys are split into two shards at `m`.
-async fn start(nodes: usize, environment: &[(&str, &str)]) -> Cluster {
+pub async fn start(nodes: usize, environment: &[(&str, &str)]) -> Cluster {
     let cluster = Cluster::start_with(nodes, 1, &[&[WITH_ETCD], environment].concat()).await;
     cluster.split(&cluster.client().await, 0, Some("m")).await;
     for node in &cluster.nodes {
@@ -100,11 +102,11 @@ async fn start(nodes: usize, environment: &[(&str, &str)]) -> Cluster {
     cluster
 }
 
-fn revision(header: Option<&etcd_client::ResponseHeader>) -> i64 {
+pub fn revision(header: Option<&etcd_client::ResponseHeader>) -> i64 {
     header.expect("a header").revision()
 }
 
-async fn next_response(stream: &mut WatchStream) -> WatchResponse {
+pub async fn next_response(stream: &mut WatchStream) -> WatchResponse {
     let response = tokio::time::timeout(PATIENCE, stream.message()).await.expect("a response in time");
     response.expect("no error").expect("the stream is open")
 }
@@ -118,4 +120,29 @@ async fn next_events(stream: &mut WatchStream, count: usize) -> Vec<Event> {
         events.extend_from_slice(response.events());
     }
     events
+}
+
+/// Returns all keys with their values, and with their leases, revisions and versions.
+pub async fn contents(client: &mut EtcdClient) -> Vec<(Vec<u8>, Vec<u8>, [i64; 4])> {
+    let all = client.get("", Some(GetOptions::new().with_all_keys())).await.expect("read");
+    let numbers = |kv: &KeyValue| [kv.lease(), kv.create_revision(), kv.mod_revision(), kv.version()];
+    all.kvs().iter().map(|kv| (kv.key().to_vec(), kv.value().to_vec(), numbers(kv))).collect()
+}
+
+/// Checks that a key can't be read at a revision, or watched from there.
+pub async fn assert_compacted(client: &mut EtcdClient, key: &str, revision: i64) {
+    let at = GetOptions::new().with_revision(revision);
+    for options in [at.clone(), at.clone().with_prefix(), at.with_prefix().with_count_only()] {
+        let txn = client.txn(Txn::new().and_then([TxnOp::get(key, Some(options.clone()))])).await;
+        for error in
+            [txn.expect_err("compacted"), client.get(key, Some(options)).await.expect_err("compacted")]
+        {
+            assert!(error.to_string().contains("required revision has been compacted"), "{error}");
+        }
+    }
+    let mut watch =
+        client.watch(key, Some(WatchOptions::new().with_start_revision(revision + 1))).await.expect("opened");
+    assert!(next_response(&mut watch).await.created());
+    let response = next_response(&mut watch).await;
+    assert!(response.canceled() && response.compact_revision() > revision, "{response:?}");
 }

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod alerts;
+mod backups;
 mod clocks;
 mod copies;
 mod damage;
@@ -10,7 +11,9 @@ mod doctor;
 mod foreign_cluster;
 mod majority_lost;
 mod metrics;
+mod metrics;
 mod quorum;
+mod restores;
 pub mod runbook;
 
 use kvorum_core::health::{Impact, ProblemKind};

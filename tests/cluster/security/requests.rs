@@ -254,8 +254,10 @@ pub fn session_requests(now: u64, index: u64) -> Vec<(&'static str, &'static str
         message!(IndexVersionRef, name: "orders", id: index, version: 1_u32),
     );
     let header = message!(Header, request_id: RequestId { seen_ts: now, unique: vec![1; 16].into() });
-    let restore =
-        backup_request::What::Write(BackupRows { rows: vec![message!(BackupRow, key: "\x01order/2")] });
+    let restore = backup_request::What::Write(RestoreWrite {
+        guard: None,
+        rows: vec![message!(BackupRow, key: "\x01order/2")],
+    });
     let get_saga = saga_request::What::Get(message!(SagaGet, id: "trip-1"));
     let place = keyspace::saga_row("trip-1", keyspace::SAGA_OPEN, &[]);
     let backup = backup_request::What::Read(message!(BackupRead, start: "\x01", end: "\x02"));
@@ -314,6 +316,18 @@ pub fn session_requests(now: u64, index: u64) -> Vec<(&'static str, &'static str
             Request::Lease(message!(LeaseRequest, id: 404_u64, what: lease_request::What::KeepAlive(true))),
         ),
         ("backup", "admin cluster", Request::Backup(message!(BackupRequest, header: header, what: restore))),
+        (
+            "backup",
+            "admin cluster",
+            Request::Backup(message!(BackupRequest, what: backup_request::What::AdvancePastTs(1))),
+        ),
+        (
+            "backup",
+            "admin cluster",
+            Request::Backup(
+                message!(BackupRequest, what: backup_request::What::DiscardHistoryAt("\x03".into())),
+            ),
+        ),
         ("backup", "read backup", Request::Backup(message!(BackupRequest, what: backup))),
     ]
 }

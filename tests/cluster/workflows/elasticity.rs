@@ -7,8 +7,8 @@ use kvorum_temporal::api::enums::{EventType, HistoryEventFilterType};
 use kvorum_temporal::api::service as rpc;
 
 use super::{TemporalConnection, activity, finish};
-use crate::security::success;
-use crate::support::{Cluster, WITH_TEMPORAL, kvorum};
+use crate::backups::{Backups, on, test_each_storage};
+use crate::support::{Cluster, WITH_TEMPORAL};
 
 async fn complete_activity(temporal: &TemporalConnection, task_token: Vec<u8>) {
     let request = rpc::RespondActivityTaskCompletedRequest { task_token, ..Default::default() };
@@ -39,29 +39,21 @@ async fn waiting_polls_receive_the_tasks_of_both_halves_of_a_split_shard() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_restored_workflow_continues_with_its_largest_payload() {
+test_each_storage!(a_restored_workflow_continues_with_its_largest_payload);
+
+async fn a_restored_workflow_continues_with_its_largest_payload(backups: Backups) {
     let input = Some(Payloads {
         payloads: vec![Payload { data: vec![7; 2 * 1024 * 1024 - 16], ..Payload::default() }],
     });
-    let backups = tempfile::tempdir().expect("a directory");
-    let backup = |cluster: &Cluster, action: &str| {
-        success(
-            kvorum()
-                .args(["--endpoints", &cluster.endpoints().join(","), "backup", action])
-                .arg(backups.path())
-                .output(),
-        )
-    };
     let old = Cluster::start_with(1, 1, &[WITH_TEMPORAL]).await;
     let temporal = TemporalConnection::new(&old.nodes[0].temporal);
     temporal.start("w").await;
     temporal.run_task(ScheduleActivityTaskCommandAttributes { input: input.clone(), ..activity() }).await;
-    backup(&old, "create");
+    backups.run(on(&old), "create");
     drop(old);
 
     let new = Cluster::start_with(3, 2, &[WITH_TEMPORAL]).await;
-    backup(&new, "restore");
+    backups.run(on(&new), "restore");
     let temporal = TemporalConnection::new(&new.nodes[0].temporal);
     let task = temporal.activity_task().await;
     assert!(task.input == input);

@@ -31,6 +31,7 @@ Examples:
   kvorum backup verify /mnt/backups
   kvorum backup restore /mnt/backups                       restore the newest backup into a new cluster
   kvorum backup restore /mnt/backups --prefix order/ --at 2026-12-24T18:00:00Z
+  kvorum backup abandon-restore                            delete the data of an unfinished restore
   kvorum backup create-key backup.key
   kvorum backup schedule s3://bucket/kvorum --key-file backup.key --every 15m --full-every 1d --keep 7d
 
@@ -83,6 +84,15 @@ enum Command {
         /// Don't restore sagas and their schedules. Needed for a time between two backups that contain sagas.
         #[arg(long)]
         without_sagas: bool,
+    },
+    /// Give up an unfinished restore, and delete its data, including what clients have written since it began.
+    AbandonRestore {
+        /// The prefix of the restore, if it has one. Only the keys with this prefix are deleted.
+        #[arg(long, value_name = "PREFIX")]
+        prefix: Option<String>,
+        /// Don't ask for confirmation.
+        #[arg(long)]
+        yes: bool,
     },
     /// Delete the backups that are only needed to restore older states.
     Prune {
@@ -199,6 +209,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
                     .await?;
             show::restored(context, &report)?;
         }
+        Command::AbandonRestore { prefix, yes } => return abandon_restore(context, prefix, yes).await,
         Command::Prune { location, keep, dry_run } => {
             let ids = kvorum_backup::prune(&location.open(false)?, timestamp_before(keep), dry_run).await?;
             show::pruned(context, &ids, dry_run)?;
@@ -221,6 +232,26 @@ async fn create_offline(
     let created =
         with_progress(async |bar| kvorum_backup::create_from(source, location, options, bar).await).await?;
     show::created(context, &created)
+}
+
+async fn abandon_restore(
+    context: &CliContext,
+    prefix: Option<String>,
+    is_confirmed: bool,
+) -> Result<Exit, CliError> {
+    let which =
+        prefix.as_ref().map_or("all keys, sagas, workflows, indexes and leases".to_owned(), |prefix| {
+            format!("all keys with the prefix {prefix}")
+        });
+    let prefix = prefix.map(|prefix| parse_prefix(context, prefix)).transpose()?;
+    let client = context.client().await?;
+    let backup = kvorum_backup::unfinished_restore(&client, prefix.as_ref()).await?;
+    if !is_confirmed && !super::confirm::deletion(&which)? {
+        return Ok(Exit::Negative);
+    }
+    with_progress(async |bar| kvorum_backup::abandon_restore(&client, prefix.as_ref(), bar).await).await?;
+    show::abandoned(context, &backup, &which)?;
+    Ok(Exit::Success)
 }
 
 fn parse_prefix(context: &CliContext, prefix: String) -> Result<bytes::Bytes, Error> {

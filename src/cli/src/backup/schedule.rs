@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use super::{DEFAULT_FILE_MIB, LocationArgs, show, timestamp_before};
+use super::{DEFAULT_FILE_MIB, LocationArgs, show};
 use crate::context::CliContext;
 use crate::exit::CliError;
 use crate::serve::stop_on_signals;
 use kvorum_backup::{BackupKind, BackupLocation, BackupOptions};
 use kvorum_server::node::ChangelogRetention;
-use kvorum_types::{Error, ErrorKind};
+use kvorum_types::{Error, ErrorKind, Timestamp};
 
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(30);
@@ -65,13 +65,17 @@ pub async fn run(context: &CliContext, args: &Args) -> Result<(), CliError> {
 }
 
 async fn back_up(context: &CliContext, location: &BackupLocation, args: &Args) -> Result<(), CliError> {
-    let client = context.client().await?;
     let entries = kvorum_backup::list(location).await?;
+    let client = context.client().await?;
+    // Backups have the cluster's time, which may differ from this machine's.
+    let now = client.timestamp().await?;
+    let timestamp_before = |period: Duration| {
+        Timestamp::from_ms(now.ms().saturating_sub(period.as_millis().try_into().unwrap_or(u64::MAX)))
+    };
     let last_full = entries.iter().rfind(|entry| entry.kind == BackupKind::Full && entry.manifest().is_ok());
     let mut needs_full = last_full.is_none_or(|full| full.ts <= timestamp_before(args.full_every));
-    let at = Some(client.timestamp().await?);
     let create = async |kind| {
-        let options = BackupOptions { kind, at, file_bytes: usize::from(DEFAULT_FILE_MIB) << 20 };
+        let options = BackupOptions { kind, at: Some(now), file_bytes: usize::from(DEFAULT_FILE_MIB) << 20 };
         kvorum_backup::create(&client, location, options, &|_, _, _| {}).await
     };
     // Even if a full backup is due, first create an incremental one at the same timestamp. Otherwise, no backup would

@@ -95,14 +95,47 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
     if !report.indexes.is_empty() {
         text += &format!("\nthese indexes are being built: {}", report.indexes.join(", "));
     }
-    if report.kept_users {
-        text += "\nusers and roles were not restored, because the cluster already has some";
+    let RestoreReport {
+        at,
+        backups,
+        writes,
+        was_resumed,
+        indexes,
+        collisions,
+        advanced_ms,
+        has_new_versions,
+    } = report;
+    if !collisions.kept_users.is_empty() {
+        text += &format!(
+            "\nthese users already existed, and were not changed: {}",
+            collisions.kept_users.join(", ")
+        );
     }
-    let RestoreReport { at, backups, writes, was_resumed, indexes, kept_users } = report;
+    for (old, new) in &collisions.renamed_roles {
+        text +=
+            &format!("\nthe role {old} was restored as {new}, because it already existed with other grants");
+    }
+    if *advanced_ms > 0 {
+        let time = humantime::format_duration(Duration::from_millis(*advanced_ms));
+        text += &format!("\nthe cluster's time was behind the newest backup, and was moved ahead by {time}");
+    }
+    if *has_new_versions {
+        text += "\nthis backup lacks the revisions of keys, so locks and elections have lost their order: restart \
+                 their clients";
+    }
+    let object = json!({
+        "ts": at.0, "backups": backups, "writes": writes, "resumed": was_resumed, "indexes": indexes,
+        "kept_users": collisions.kept_users, "renamed_roles": collisions.renamed_roles, "advanced_ms": advanced_ms,
+        "new_versions": has_new_versions,
+    });
+    print(context, text, object)
+}
+
+pub fn abandoned(context: &CliContext, backup: &str, deleted: &str) -> Result<(), CliError> {
     print(
         context,
-        text,
-        json!({ "ts": at.0, "backups": backups, "writes": writes, "resumed": was_resumed, "indexes": indexes, "kept_users": kept_users }),
+        format!("abandoned the restore of backup {backup}, and deleted {deleted}"),
+        json!({ "abandoned": backup }),
     )
 }
 

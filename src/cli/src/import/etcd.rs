@@ -4,6 +4,8 @@
 //! copy all keys at revision R -> watch from R + 1 -> Ctrl-C -> apply the changes up to etcd's current revision
 //! ```
 //!
+//! Keys keep their revisions and versions, so locks and elections keep their order.
+//!
 //! Leases keep their ids, so that clients can keep them alive after the switch-over. Until then, this command
 //! renews them.
 
@@ -34,8 +36,10 @@ use kvorum_etcd::pb::watch_client::WatchClient;
 use kvorum_etcd::pb::watch_request::RequestUnion;
 use kvorum_etcd::pb::{self, KeyValue};
 use kvorum_rpc::lease::SHARED_OWNER;
+use kvorum_rpc::v1::BackupRow;
 use kvorum_rpc::v1::lease_request::What;
-use kvorum_types::{Error, ErrorKind, Result, key_after, limits};
+use kvorum_types::codec::keyspace;
+use kvorum_types::{Error, ErrorKind, Result, Timestamp, key_after, limits};
 
 const ALL_KEYS: Bytes = Bytes::from_static(&[0]);
 /// The first page is small, because the size of the values is not known yet.
@@ -107,6 +111,11 @@ pub async fn run(
         },
         ..error
     })?;
+    import.advance_time_past(import.revision).await?;
+    // The snapshots during the import are incomplete.
+    if !kvorum_backup::has_keys_outside(&import.client, &import.prefix).await? {
+        import.client.discard_history().await?;
+    }
     import.report(context, "finished", "Clients can switch over now.")?;
     Ok(Exit::Success)
 }
@@ -156,6 +165,7 @@ impl EtcdImport {
             if request.revision == 0 {
                 request.revision = page.header.map_or(0, |header| header.revision);
                 self.revision = request.revision;
+                self.advance_time_past(self.revision).await?;
             }
             let bar =
                 bar.get_or_insert_with(|| progress::bar(page.count.try_into().ok(), progress::Unit::Keys));
@@ -240,6 +250,7 @@ impl EtcdImport {
             })
             .unzip();
         self.grant_leases(&writes).await?;
+        self.advance_time_past(revisions.last().copied().unwrap_or_default()).await?;
         let mut done = 0;
         for group in groups(&writes, |a, b| revisions[a] == revisions[b]) {
             self.write(group).await?;
@@ -252,22 +263,33 @@ impl EtcdImport {
         Ok(())
     }
 
+    /// Makes sure that new revisions are above those of etcd. This matters only if etcd's revision is very large.
+    async fn advance_time_past(&self, revision: i64) -> Result<()> {
+        let ts = Timestamp(revision.cast_unsigned());
+        if self.client.timestamp().await? > ts { Ok(()) } else { self.client.advance_time_past(ts).await }
+    }
+
     async fn write(&self, writes: &[CopiedWrite]) -> Result<()> {
-        let buffer = |txn: kvorum_client::Txn| {
-            for (key, kv) in writes {
-                let key = [&self.prefix[..], key].concat();
-                match kv {
-                    Some(kv) if kv.lease == 0 => txn.put(key, kv.value.clone())?,
-                    Some(kv) if self.leases.lock().held.contains_key(&kv.lease) => {
-                        txn.put_with_lease(key, kv.value.clone(), kv.lease.cast_unsigned())?;
-                    }
-                    // Either the key was deleted, or its lease has ended in the meantime.
-                    _ => txn.delete(key)?,
-                }
-            }
-            Ok(())
-        };
-        self.client.transact(|txn| std::future::ready(buffer(txn))).await.map(drop)
+        let last_writes: BTreeMap<_, _> = writes.iter().map(|(key, kv)| (key, kv.as_ref())).collect();
+        let rows: Vec<_> = last_writes.into_iter().map(|(key, kv)| self.row(key, kv)).collect();
+        kvorum_backup::write_rows(&self.client, &rows).await
+    }
+
+    fn row(&self, key: &[u8], kv: Option<&KeyValue>) -> BackupRow {
+        let deletion =
+            BackupRow { key: keyspace::user_key(&[&self.prefix[..], key].concat()), ..BackupRow::default() };
+        match kv {
+            Some(kv) if kv.lease == 0 || self.leases.lock().held.contains_key(&kv.lease) => BackupRow {
+                value: Some(kv.value.clone()),
+                lease: kv.lease.cast_unsigned(),
+                original_ts: kv.mod_revision.cast_unsigned(),
+                create_ts: kv.create_revision.cast_unsigned(),
+                version: kv.version.cast_unsigned(),
+                ..deletion
+            },
+            // Either the key was deleted, or its lease has ended in the meantime.
+            _ => deletion,
+        }
     }
 
     async fn grant_leases(&mut self, writes: &[CopiedWrite]) -> Result<()> {

@@ -168,6 +168,7 @@ mod tests {
             before: BeforeImage::NotRequested,
             lease: 0,
             replaced: None,
+            original_ts: None,
         };
         let changes = [("a", Some("1")), ("b", Some("2")), ("c", None)].map(change).to_vec();
         let event = ChangeEvent::Changes(Changes { commit_ts: Timestamp(7), changes });

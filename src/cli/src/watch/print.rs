@@ -173,6 +173,7 @@ mod tests {
             before: BeforeImage::NotRequested,
             lease: 0,
             replaced: None,
+            original_ts: None,
         };
         let changes =
             Changes { commit_ts: Timestamp(2), changes: vec![change("a"), change("b"), change("c")] };

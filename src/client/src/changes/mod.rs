@@ -169,8 +169,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// `Invalid` if a range is empty, or if the cursor is from another cluster or from a scan of other
-    /// ranges.
+    /// `Invalid` if a range is empty, or if the cursor is from a scan of other ranges. `TooOld` if it is from
+    /// another cluster.
     pub fn subscribe(&self, options: SubscribeOptions) -> Result<ChangeStream> {
         let key_ranges = options.key_ranges()?;
         let cluster = self.cluster()?;

@@ -69,7 +69,9 @@ impl FakeState {
 
     fn apply_write(&mut self, ts: Timestamp, write: &TxnWrite) {
         match write {
-            TxnWrite::Put { key, value } | TxnWrite::LeasedPut { key, value, .. } => {
+            TxnWrite::Put { key, value }
+            | TxnWrite::LeasedPut { key, value, .. }
+            | TxnWrite::RestoredPut { key, value, .. } => {
                 self.set(ts, key, Some(value.clone()));
             }
             TxnWrite::Delete { key } => {

@@ -100,6 +100,7 @@ fn wrote(ts: u64, value: i64) -> QueuedEvent {
         before: BeforeImage::NotRequested,
         lease: 0,
         replaced: None,
+        original_ts: None,
     };
     queued_event(ts, ChangeEvent::Changes(Changes { commit_ts: Timestamp(ts), changes: vec![change] }))
 }

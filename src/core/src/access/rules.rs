@@ -85,6 +85,15 @@ pub enum AccessChange {
     Revoke(Grant),
 }
 
+/// The names that both a cluster and a restored backup use.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct NameCollisions {
+    /// The users of the backup that were not restored.
+    pub kept_users: Vec<String>,
+    /// The new names of the backup's roles, by their old names.
+    pub renamed_roles: BTreeMap<String, String>,
+}
+
 /// All users and roles of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AccessRules {
@@ -109,6 +118,45 @@ impl AccessRules {
         self.change(name, change)?;
         self.recent_changes.truncate(REMEMBERED_CHANGES - 1);
         self.recent_changes.push_front(id);
+        self.check_size()
+    }
+
+    /// Adds the users and roles of a backup. Nobody gains a permission: an existing user stays unchanged, and a role
+    /// gets another name if an existing role has its name, but other grants.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the record would become too large.
+    pub fn merge(mut self, restored: Self) -> Result<(Self, NameCollisions)> {
+        let mut collisions = NameCollisions::default();
+        for (name, grants) in restored.roles {
+            let (mut free, mut number) = (name.clone(), 1);
+            while self.roles.get(&free).is_some_and(|existing| *existing != grants) {
+                number += 1;
+                let suffix = format!("-{number}");
+                free =
+                    name.chars().take(limits::MAX_NAME_BYTES - suffix.len()).chain(suffix.chars()).collect();
+            }
+            if free != name {
+                collisions.renamed_roles.insert(name, free.clone());
+            }
+            self.roles.insert(free, grants);
+        }
+        for (name, mut user) in restored.users {
+            user.roles = user
+                .roles
+                .iter()
+                .map(|role| collisions.renamed_roles.get(role).unwrap_or(role).clone())
+                .collect();
+            if self.users.contains_key(&name) {
+                collisions.kept_users.push(name.clone());
+            }
+            self.users.entry(name).or_insert(user);
+        }
+        Ok((self.check_size()?, collisions))
+    }
+
+    fn check_size(self) -> Result<Self> {
         match codec::encode(&self).len() {
             size_bytes if size_bytes > MAX_RULES_BYTES => Err(Error::invalid(format!(
                 "all users and roles together would have {size_bytes} bytes, but the limit is {MAX_RULES_BYTES}. \

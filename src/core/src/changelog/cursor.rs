@@ -92,14 +92,18 @@ impl Cursor {
     ///
     /// # Errors
     ///
-    /// `Invalid` if the cursor belongs to another cluster, or if it is scanning and belongs to other ranges.
+    /// `TooOld` if the cursor belongs to another cluster, as it does after a restore. `Invalid` if it is
+    /// scanning and belongs to other ranges.
     pub fn check(&self, cluster: ClusterId, ranges: &[KeyRange]) -> Result<()> {
         if self.cluster != cluster {
-            return Err(Error::invalid(format!(
-                "the cursor belongs to cluster {}, but this is cluster {cluster}: connect to that cluster, \
+            return Err(Error::new(
+                kvorum_types::ErrorKind::TooOld,
+                format!(
+                    "the cursor belongs to cluster {}, but this is cluster {cluster}: connect to that cluster, \
                  or start without a cursor",
-                self.cluster
-            )));
+                    self.cluster
+                ),
+            ));
         }
         match self.state {
             CursorState::Scanning { at, .. } if self.ranges_digest != digest(ranges) => {

@@ -207,6 +207,7 @@ impl ProjectionStep {
             before: BeforeImage::Absent,
             lease: 0,
             replaced: None,
+            original_ts: None,
         };
         self.stage(&change)?;
         if self.add(at, Timestamp::ZERO)? {

@@ -94,6 +94,10 @@ impl Oracle {
 
     /// Sets the ceiling after a raise has been applied. A lower ceiling has no effect.
     pub fn raise_ceiling(&mut self, to: Timestamp) {
+        if self.ceiling == Timestamp::ZERO {
+            // The clock may have jumped back since the ceiling was chosen.
+            self.last = self.last.max(cluster_start(to.min(MAX_CEILING)));
+        }
         self.ceiling = self.ceiling.max(to.min(MAX_CEILING));
     }
 
@@ -111,6 +115,11 @@ impl Oracle {
     fn next(&self, now: PhysicalMs) -> Timestamp {
         physical(now).max(self.last.plus(1))
     }
+}
+
+/// Returns the start of a cluster with this first ceiling. All of the cluster's timestamps are above it.
+pub fn cluster_start(first_ceiling: Timestamp) -> Timestamp {
+    Timestamp::from_ms(first_ceiling.ms().saturating_sub(CEILING_AHEAD_MS)).prev()
 }
 
 /// Returns the first timestamp of a millisecond, or zero if the time is too large for a timestamp.

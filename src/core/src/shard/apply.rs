@@ -130,6 +130,9 @@ fn raise_ceiling(state: &mut ShardState, batch: &mut WriteBatch, ceiling: Timest
     if ceiling <= state.ceiling || !state.descriptor.range.contains(keyspace::TIMESTAMP_CEILING) {
         return;
     }
+    if state.ceiling == Timestamp::ZERO {
+        state.history_start = state.history_start.max(crate::oracle::cluster_start(ceiling));
+    }
     state.ceiling = ceiling;
     let no_request = RequestId { seen_ts: Timestamp::ZERO, unique: 0 };
     let version = Version::put(None, state.closed, no_request, ceiling.to_string().into());

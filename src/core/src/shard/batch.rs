@@ -191,6 +191,7 @@ fn new_version(
             create_ts: record.create_ts,
             number: record.version,
             lease: None,
+            original_ts: None,
             value: Some(record.value),
         }),
         None => held.then(|| Version::tombstone(context.timestamp, context.id)),

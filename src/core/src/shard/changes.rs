@@ -272,6 +272,7 @@ impl MissingValues<'_> {
             before: BeforeImage::NotRequested,
             lease: 0,
             replaced: None,
+            original_ts: None,
         });
         if let Some(previous) = self.last_changes.insert(key.clone(), place) {
             let version = mvcc::superseded_at(self.view, &key, commit_ts)?;
@@ -306,6 +307,7 @@ fn set_value(
         )));
     };
     let version = row.load(view, &change.key)?;
+    change.original_ts = version.original_ts;
     change.lease = version.lease.unwrap_or_default();
     (change.value, change.create_ts, change.version) = (version.value, version.create_ts, version.number);
     Ok(())

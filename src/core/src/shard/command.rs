@@ -101,10 +101,15 @@ pub(super) struct ShardChanges {
 
 /// Returns whether an operation may change other fields of the [`ShardState`] than its counts.
 pub(super) fn changes_shard(operation: &Operation) -> bool {
-    use Operation::{Absorb, AdvanceSafePoint, Freeze, Split, Unfreeze};
+    use Operation::{Absorb, AdvanceSafePoint, DiscardHistory, Freeze, Split, Unfreeze};
     matches!(
         operation,
-        AdvanceSafePoint { .. } | Split { .. } | Freeze { .. } | Unfreeze { .. } | Absorb { .. }
+        AdvanceSafePoint { .. }
+            | Split { .. }
+            | Freeze { .. }
+            | Unfreeze { .. }
+            | Absorb { .. }
+            | DiscardHistory
     )
 }
 
@@ -143,7 +148,7 @@ pub(super) fn execute(
     }
 }
 
-/// Executes a command that splits or merges the shard. Returns `None` for all other commands, unless the shard
+/// Executes a command that changes the shard as a whole. Returns `None` for all other commands, unless the shard
 /// is frozen: it then refuses them.
 fn execute_on_shards(
     state: &mut ShardState,
@@ -181,6 +186,10 @@ fn execute_on_shards(
             }
             Err(refusal) => Outcome::Refused(refusal),
         },
+        Operation::DiscardHistory => {
+            state.discard_history(timestamp);
+            Outcome::HistoryDiscarded { range: state.descriptor.range.clone() }
+        }
         _ => return Ok(None),
     }))
 }
@@ -229,6 +238,7 @@ fn execute_on_keys(
         }
         // These were handled above.
         Operation::AdvanceSafePoint { .. }
+        | Operation::DiscardHistory
         | Operation::Split { .. }
         | Operation::Freeze { .. }
         | Operation::Unfreeze { .. }

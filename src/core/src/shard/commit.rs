@@ -45,8 +45,8 @@ pub(super) fn commit(
         Err(reason) => return record_abort(exec, primary, reason),
     };
     let commit_ts = context.timestamp;
-    for (key, value, lease) in &staged {
-        finish::write_version(exec, key, value.as_ref(), *lease, commit_ts)?;
+    for (key, value, metadata) in &staged {
+        finish::write_version(exec, key, value.as_ref(), *metadata, commit_ts)?;
     }
     let committed = Outcome::Txn(TxnOutcome::Committed { commit_ts });
     if let Some(PreparedShards { spans, .. }) = others {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::command::TxnExecution;
-use super::lock::{self, LockKind, StoredLock};
+use super::lock::{self, LockKind, StagedMetadata, StoredLock};
 use super::record::{self, TxnRow};
 use kvorum_storage::mvcc::{self, Version};
 use kvorum_types::bugs::{self, Bug};
@@ -76,7 +76,8 @@ pub(super) fn release(
             }
         }
         lock::remove(exec, &held);
-        if let (LockKind::Write { value, lease }, Decision::Committed { commit_ts }) = (&held.kind, decision)
+        if let (LockKind::Write { value, metadata }, Decision::Committed { commit_ts }) =
+            (&held.kind, decision)
         {
             // A transaction is never committed below its prepare timestamps. So if this lock's prepare
             // timestamp is above the commit timestamp, the lock belongs to another transaction, for which the
@@ -84,7 +85,7 @@ pub(super) fn release(
             if held.prepare_ts > commit_ts {
                 continue;
             }
-            write_version(exec, &held.key, value.as_ref(), *lease, commit_ts)?;
+            write_version(exec, &held.key, value.as_ref(), *metadata, commit_ts)?;
             released.wrote = true;
         }
         released.first.get_or_insert(held.key);
@@ -143,7 +144,7 @@ pub(super) fn write_version(
     exec: &mut TxnExecution<'_, '_>,
     key: &Bytes,
     value: Option<&Bytes>,
-    lease: Option<u64>,
+    metadata: StagedMetadata,
     commit_ts: Timestamp,
 ) -> Result<()> {
     let id = exec.context.id;
@@ -152,7 +153,7 @@ pub(super) fn write_version(
         return Ok(());
     }
     let version = match value {
-        Some(value) => Version { lease, ..Version::put(previous.as_ref(), commit_ts, id, value.clone()) },
+        Some(value) => metadata.apply_to(Version::put(previous.as_ref(), commit_ts, id, value.clone())),
         None => Version::tombstone(commit_ts, id),
     };
     mvcc::write(exec.overlay, key, previous, &version)?;

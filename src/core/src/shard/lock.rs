@@ -24,10 +24,12 @@ use serde::{Deserialize, Serialize};
 use super::TxnCounts;
 use super::command::{CommandContext, TxnExecution};
 use kvorum_storage::engine::{Family, Overlay, View};
-use kvorum_storage::mvcc;
+use kvorum_storage::mvcc::{self, Version};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::{self, ordered};
-use kvorum_types::{Direction, Error, KeyRange, Lock, Result, Timestamp, TxnId, key_after};
+use kvorum_types::{
+    Direction, Error, KeyRange, Lock, Result, Timestamp, TxnId, TxnWrite, VersionOrigin, key_after,
+};
 
 const WRITE_LOCK: u8 = 1;
 const READ_LOCK: u8 = 2;
@@ -37,13 +39,34 @@ const RANGE_LOCK: u8 = 3;
 const BOUNDED: u8 = 1;
 const UNBOUNDED: u8 = 0;
 
+/// The metadata that a write specifies for its new version.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(super) struct StagedMetadata {
+    lease: Option<u64>,
+    origin: Option<VersionOrigin>,
+}
+
+impl StagedMetadata {
+    pub(super) fn of(write: &TxnWrite) -> Self {
+        let origin = if let TxnWrite::RestoredPut { origin, .. } = write { Some(**origin) } else { None };
+        Self { lease: write.lease(), origin }
+    }
+
+    pub(super) fn apply_to(self, mut new: Version) -> Version {
+        if let Some(VersionOrigin { commit_ts, create_ts, version }) = self.origin {
+            (new.original_ts, new.create_ts, new.number) = (Some(commit_ts), create_ts, version);
+        }
+        Version { lease: self.lease, ..new }
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum LockKind {
     Read,
     Write {
         /// The value to write, or `None` to delete the key.
         value: Option<Bytes>,
-        lease: Option<u64>,
+        metadata: StagedMetadata,
     },
     /// A lock on a range that was read. The range starts at `StoredLock::key`.
     Range {
@@ -94,7 +117,7 @@ impl StoredLock {
     }
 }
 
-/// The value of a lock's row. If the staged value has a lease, its id follows as 8 bytes.
+/// The value of a lock's row. The [`StagedMetadata`] follows, unless it is empty.
 #[derive(Serialize, Deserialize)]
 struct LockValue {
     txn: TxnId,
@@ -156,16 +179,16 @@ pub(super) fn decode(row: &Bytes, value: &[u8]) -> Result<StoredLock> {
     let (LockValue { txn, primary, prepare_ts, staged, others }, used) =
         codec::decode_prefix(value, "a lock")?;
     let malformed = || Error::corrupt(format!("the row {} is not a lock", hex::encode(row)));
-    let lease = match &value[used..] {
-        [] => None,
-        lease => Some(u64::from_be_bytes(lease.try_into().map_err(|_| malformed())?)),
+    let metadata = match &value[used..] {
+        [] => StagedMetadata::default(),
+        rest => codec::decode(rest, "a lock")?,
     };
     let mut input = &row[..];
     let key = ordered::take_bytes(&mut input).ok_or_else(malformed)?;
     let (&kind, rest) = input.split_first().ok_or_else(malformed)?;
     input = rest;
     let kind = if kind == WRITE_LOCK {
-        LockKind::Write { value: staged, lease }
+        LockKind::Write { value: staged, metadata }
     } else {
         let seen = ordered::take_u64(&mut input).map(Timestamp).ok_or_else(malformed)?;
         let unique = ordered::take_u128(&mut input).ok_or_else(malformed)?;
@@ -378,12 +401,14 @@ pub(super) fn acquire_all(exec: &mut TxnExecution<'_, '_>, mut part: Vec<StoredL
 fn put(overlay: &mut Overlay<'_>, held: StoredLock) {
     let row = row_of(&held);
     let StoredLock { txn, primary, prepare_ts, kind, others, .. } = held;
-    let (staged, lease) = match kind {
-        LockKind::Read | LockKind::Range { .. } => (None, None),
-        LockKind::Write { value, lease } => (value, lease),
+    let (staged, metadata) = match kind {
+        LockKind::Read | LockKind::Range { .. } => (None, StagedMetadata::default()),
+        LockKind::Write { value, metadata } => (value, metadata),
     };
     let mut value = codec::encode(&LockValue { txn, primary, prepare_ts, staged, others });
-    value.extend(lease.into_iter().flat_map(u64::to_be_bytes));
+    if metadata != StagedMetadata::default() {
+        value.extend(codec::encode(&metadata));
+    }
     overlay.put(Family::Lock, row, value);
 }
 

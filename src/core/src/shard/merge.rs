@@ -87,6 +87,7 @@ pub(super) fn absorb(
         committed: (ours.committed + theirs.committed).min(MAX_COMMITTED),
     };
     state.safe_point = state.safe_point.max(neighbour.safe_point);
+    state.history_start = state.history_start.max(neighbour.history_start);
     state.truncated = state.truncated.max(neighbour.truncated);
     state.inherited.retain(|changelog| changelog.through > state.truncated);
     state.end_since = neighbour.end_since;

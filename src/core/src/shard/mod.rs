@@ -66,7 +66,7 @@ pub use evaluate::{CommandGuard, CommandResult, EvaluatedBatch, Evaluator, Shard
 pub use gc::may_drop;
 pub use read::{
     KeyRead, MAX_EXAMINED_ROWS, MAX_PAGE_LOCKS, PageRead, PageRequest, ResolvedTxns, ScanPage, TxnVisibility,
-    check_readable, read_key, scan_page,
+    check_in_history, check_readable, read_key, scan_page,
 };
 pub use salvage::{OwnershipProof, RangeCopy, SalvagedTxns, end_open_txns, newest_copies};
 pub use search::RangeSearch;

@@ -103,7 +103,7 @@ fn lock_all(
     let written: BTreeSet<&Bytes> = part.writes.iter().map(TxnWrite::key).collect();
     let only_read = part.reads.iter().filter(|key| !written.contains(key));
     let reads = only_read.map(|key| (key.clone(), LockKind::Read));
-    let writes = staged.into_iter().map(|(key, value, lease)| (key, LockKind::Write { value, lease }));
+    let writes = staged.into_iter().map(|(key, value, metadata)| (key, LockKind::Write { value, metadata }));
     let ranges =
         part.ranges.iter().map(|range| (range.start.clone(), LockKind::Range { end: range.end.clone() }));
     let (txn, prepare_ts) = (exec.context.id, exec.context.timestamp);

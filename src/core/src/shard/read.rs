@@ -76,14 +76,31 @@ fn locked(lock: &Lock) -> Error {
     )
 }
 
+/// Checks that `at` is not before [`ShardState::history_start`].
+///
+/// # Errors
+///
+/// `TooOld` otherwise.
+pub fn check_in_history(at: Timestamp, history_start: Timestamp) -> Result<()> {
+    if at >= history_start {
+        return Ok(());
+    }
+    let message = format!(
+        "timestamp {at} is before {history_start}, when this cluster was created or its data was restored: read \
+         the data again at a newer timestamp"
+    );
+    Err(Error::truncated(message, history_start))
+}
+
 /// Checks that a read is not below the safe point. Below the safe point, versions may have been removed. All
 /// replicas reject such a read, even those that still have the versions. Use [`mvcc::GcWatermarks::protect`]
 /// to keep the versions during a read.
 ///
 /// # Errors
 ///
-/// `TooOld` if the read is below the safe point.
+/// `TooOld` if the read is below the safe point, or before the start of the history.
 pub fn check_readable(state: &ShardState, at: Timestamp) -> Result<()> {
+    check_in_history(at, state.history_start)?;
     if at >= state.safe_point {
         return Ok(());
     }
@@ -149,7 +166,7 @@ struct StagedValue {
     txn: TxnId,
     commit_ts: Timestamp,
     value: Option<Bytes>,
-    lease: Option<u64>,
+    metadata: lock::StagedMetadata,
 }
 
 impl StagedValue {
@@ -158,7 +175,7 @@ impl StagedValue {
     /// key is locked.
     fn into_record(self, previous: Option<&VersionRow>) -> Option<Record> {
         let value = self.value?;
-        Version { lease: self.lease, ..Version::put(previous, self.commit_ts, self.txn, value) }.record()
+        self.metadata.apply_to(Version::put(previous, self.commit_ts, self.txn, value)).record()
     }
 }
 
@@ -171,14 +188,14 @@ fn lock_effect(held: StoredLock, at: Timestamp, resolved: &ResolvedTxns) -> Lock
         (LockKind::Write { .. }, _) if held.prepare_ts > at => LockEffect::Ignored,
         (LockKind::Write { .. }, None) => LockEffect::Unresolved(held.to_lock()),
         (LockKind::Write { .. }, Some(TxnVisibility::NotVisible)) => LockEffect::Ignored,
-        (LockKind::Write { value, lease }, Some(TxnVisibility::Committed { commit_ts }))
+        (LockKind::Write { value, metadata }, Some(TxnVisibility::Committed { commit_ts }))
             if *commit_ts <= at =>
         {
             LockEffect::Committed(StagedValue {
                 txn: held.txn,
                 commit_ts: *commit_ts,
                 value: value.clone(),
-                lease: *lease,
+                metadata: *metadata,
             })
         }
         (LockKind::Write { .. }, Some(TxnVisibility::Committed { .. })) => LockEffect::Ignored,

@@ -61,6 +61,7 @@ pub(super) fn split(
         checksum: child.0 ^ timestamp.0,
         safe_point: state.safe_point,
         truncated: state.truncated,
+        history_start: state.history_start,
         counts,
         changes: state.changes,
         inherited,

@@ -80,6 +80,10 @@ pub struct ShardState {
     /// The timestamp of the split or merge that gave the shard its current range. Zero if the shard has had
     /// this range since the cluster was created.
     pub range_since: Timestamp,
+    /// Reads before this timestamp are rejected, because a client may have got their timestamps from the cluster that
+    /// this one replaces. In the system shard, it is at least the start of the cluster. Unlike the safe point, it
+    /// doesn't affect retries or the recovery of transactions.
+    pub history_start: Timestamp,
 }
 
 /// Describes a shard that waits to be absorbed. The range in its [`ShardDescriptor`] is empty, so that it
@@ -131,6 +135,13 @@ impl ShardState {
         }
     }
 
+    /// Makes the snapshots before `start`, and the changes up to `start`, unreadable.
+    pub fn discard_history(&mut self, start: Timestamp) {
+        self.history_start = self.history_start.max(start);
+        self.truncated = self.truncated.max(start);
+        self.inherited.retain(|changelog| changelog.through > start);
+    }
+
     /// Creates the state of a new shard.
     pub fn new(descriptor: ShardDescriptor) -> Self {
         Self {
@@ -148,6 +159,7 @@ impl ShardState {
             frozen: None,
             end_since: Timestamp::ZERO,
             range_since: Timestamp::ZERO,
+            history_start: Timestamp::ZERO,
         }
     }
 }

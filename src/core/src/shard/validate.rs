@@ -6,7 +6,7 @@ use bytes::Bytes;
 use super::budget::Interruption;
 use super::command::{CommandContext, CommandSupport};
 use super::counter::stored_sum;
-use super::lock::{self, Access};
+use super::lock::{self, Access, StagedMetadata};
 use super::search::{SearchStep, search_rows};
 use crate::counter;
 use kvorum_storage::engine::View;
@@ -90,8 +90,8 @@ pub(super) fn find_lock(
     Ok(None)
 }
 
-/// Keys with their new values and leases. A key without a new value is deleted.
-pub(super) type StagedWrites = Vec<(Bytes, Option<Bytes>, Option<u64>)>;
+/// Keys with their new values and metadata. A key without a new value is deleted.
+pub(super) type StagedWrites = Vec<(Bytes, Option<Bytes>, StagedMetadata)>;
 
 /// Returns the new value of each written key. For an addition, this is the sum. The sum can't become
 /// outdated, because the same command also locks or writes the key. If an addition fails, returns the reason.
@@ -103,7 +103,9 @@ pub(super) fn stage_writes(
     let mut staged = Vec::with_capacity(writes.len());
     for write in writes {
         let value = match write {
-            TxnWrite::Put { value, .. } | TxnWrite::LeasedPut { value, .. } => Some(value.clone()),
+            TxnWrite::Put { value, .. }
+            | TxnWrite::LeasedPut { value, .. }
+            | TxnWrite::RestoredPut { value, .. } => Some(value.clone()),
             TxnWrite::Delete { .. } => None,
             TxnWrite::Add { key, delta } => {
                 let held = mvcc::current(view, key, context.safe_point)?;
@@ -113,7 +115,7 @@ pub(super) fn stage_writes(
                 }
             }
         };
-        staged.push((write.key().clone(), value, write.lease()));
+        staged.push((write.key().clone(), value, StagedMetadata::of(write)));
     }
     Ok(Ok(staged))
 }

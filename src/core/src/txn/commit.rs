@@ -186,7 +186,11 @@ fn check_key(key: &[u8], max_bytes: usize) -> Result<()> {
 
 fn check_value(write: &TxnWrite, max_bytes: usize) -> Result<()> {
     match write {
-        TxnWrite::Put { key, value } | TxnWrite::LeasedPut { key, value, .. } if value.len() > max_bytes => {
+        TxnWrite::Put { key, value }
+        | TxnWrite::LeasedPut { key, value, .. }
+        | TxnWrite::RestoredPut { key, value, .. }
+            if value.len() > max_bytes =>
+        {
             Err(Error::invalid(format!(
                 "the transaction writes a value of {} bytes to the key {}, over the limit of {max_bytes}: split it \
                  over several keys",

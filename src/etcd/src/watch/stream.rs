@@ -325,6 +325,10 @@ impl WatchStream {
             self.watchers.behind.insert(id);
             return Ok(());
         };
+        if let Some(restore) = found.iter().rfind(|revision| revision.has_restored(&watcher.range)) {
+            self.cancel_compacted(id, restore.revision + 1);
+            return Ok(());
+        }
         let events: VecDeque<_> = found.iter().flat_map(|revision| watcher.events(revision)).collect();
         let through = found.last().map_or(watcher.after, |last| last.revision);
         let revision = events.back().and_then(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);

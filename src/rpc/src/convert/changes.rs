@@ -100,6 +100,7 @@ fn change_to_proto(change: Change) -> v1::Change {
         version: change.version,
         before: before.map(|before| v1::BeforeImage { image: Some(before) }),
         lease: change.lease,
+        original_ts: change.original_ts.unwrap_or_default().0,
         replaced: change.replaced.map(|old| v1::Record {
             value: Bytes::new(),
             commit_ts: old.commit_ts.0,
@@ -130,7 +131,17 @@ fn change_from_proto(change: v1::Change) -> Change {
         version: old.version,
         lease: old.lease,
     });
-    Change { key: change.key, value: change.value, create_ts, version, before, lease: change.lease, replaced }
+    let original_ts = (change.original_ts != 0).then_some(Timestamp(change.original_ts));
+    Change {
+        key: change.key,
+        value: change.value,
+        create_ts,
+        version,
+        before,
+        lease: change.lease,
+        replaced,
+        original_ts,
+    }
 }
 
 /// Validates ranges and prefixes of a subscription, and merges them: see [`validate::subscribed_ranges`].
@@ -156,6 +167,7 @@ mod tests {
             version: u64::MAX,
             before: BeforeImage::Value(value),
             lease: u64::MAX,
+            original_ts: Some(ts),
             replaced: Some(ReplacedVersion {
                 commit_ts: ts,
                 create_ts: ts,

@@ -67,6 +67,9 @@ pub fn commit_to_proto(
             TxnWrite::Put { key, value } => Write::Put(v1::PutStep { key: to_user_key(&key)?, value }),
             TxnWrite::Delete { key } => Write::Delete(to_user_key(&key)?),
             TxnWrite::Add { key, delta } => Write::Add(v1::AddStep { key: to_user_key(&key)?, delta }),
+            TxnWrite::RestoredPut { .. } => {
+                return Err(Error::invalid("only a restore can write restored values"));
+            }
             TxnWrite::LeasedPut { key, value, lease } => {
                 Write::LeasedPut(v1::LeasedPut { key: to_user_key(&key)?, value, lease })
             }

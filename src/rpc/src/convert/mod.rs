@@ -24,7 +24,7 @@ pub use error::{
 };
 pub use index::{index_spec_from_proto, index_spec_to_proto, is_same_index};
 pub use reply::{
-    add_reply, batch_reply, compare_and_swap_reply, delete_reply, get_many_reply, get_reply,
+    add_reply, backup_row, batch_reply, compare_and_swap_reply, delete_reply, get_many_reply, get_reply,
     outcome_from_reply, put_reply, read_info_from_proto, read_info_to_proto, record_from_proto,
     record_to_proto, row_from_proto, row_to_proto, write_reply,
 };

@@ -270,3 +270,10 @@ fn compare_and_swap_outcome(swap: v1::CompareAndSwapReply) -> Outcome {
         (true, version) => Outcome::Put { commit_ts, version, create_ts: Timestamp(swap.create_ts) },
     }
 }
+
+/// Converts the record at an internal key to a row of a backup.
+pub fn backup_row(key: Bytes, record: Record) -> v1::BackupRow {
+    let Record { value, commit_ts, create_ts, version, lease } = record;
+    let (original_ts, create_ts) = (commit_ts.0, create_ts.0);
+    v1::BackupRow { key, value: Some(value), commit_ts: 0, lease, original_ts, create_ts, version }
+}

@@ -17,10 +17,10 @@ use super::replica::{Replica, read_timestamp};
 use super::system_records::SystemRecords;
 use super::txn::{self, TxnRouter};
 use super::wait_times::{WaitCause, WaitTimer};
-use super::{access, backup, etcd_record, index, saga};
+use super::{access, backup, etcd_record, history, index, saga};
 use kvorum_client::Client;
 use kvorum_core::disk_space::needs_of_command;
-use kvorum_core::shard::{ChangesPage, PageRequest};
+use kvorum_core::shard::{ChangesPage, PageRequest, check_in_history};
 use kvorum_core::txn::TxnCommit;
 use kvorum_rpc::convert::{self, ChangesQuery, SagaPart, ScanQuery, ValidatedRequest, WriteKind};
 use kvorum_rpc::v1;
@@ -113,7 +113,15 @@ impl Dispatcher {
 
     /// Handles a request, without checking permissions.
     pub async fn call(&self, request: Request) -> Result<Reply> {
-        self.handle(request)?.await
+        let header = convert::header_of(&request)?;
+        header.check_cluster(self.member.cluster())?;
+        self.member.check_no_rival()?;
+        let deadline = Instant::now() + header.deadline;
+        let request = convert::validate_request(request)?;
+        if let Some(at) = history::chosen_timestamp(&request) {
+            history::check(&self.member, at, deadline).await?;
+        }
+        self.handle(request, header.id, deadline).await
     }
 
     /// Handles another node's call about users and roles, or about the state of the etcd API.
@@ -126,17 +134,18 @@ impl Dispatcher {
         }
     }
 
-    /// Validates a request, and returns a future that handles it. The future is boxed. Otherwise, every
+    /// Returns a future that handles a request. The future is boxed. Otherwise, every
     /// request, even a get, would reserve and copy as much memory as the largest future needs (10 KB).
-    fn handle(&self, request: Request) -> Result<BoxFuture<'_, Result<Reply>>> {
-        let received = Instant::now();
-        let header = convert::header_of(&request)?;
-        header.check_cluster(self.member.cluster())?;
-        self.member.check_no_rival()?;
-        let deadline = received + header.deadline;
-        Ok(match convert::validate_request(request)? {
+    fn handle(
+        &self,
+        request: ValidatedRequest,
+        id: Option<RequestId>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Reply>> {
+        use v1::backup_request::What;
+        match request {
             ValidatedRequest::Write { kind, operation } => {
-                Box::pin(self.write(kind, operation, header.id, deadline))
+                Box::pin(self.write(kind, operation, id, deadline))
             }
             ValidatedRequest::Get { key, at } => Box::pin(self.get(key, at, deadline)),
             ValidatedRequest::GetMany { keys, at } => Box::pin(self.get_many(keys, at, deadline)),
@@ -161,12 +170,16 @@ impl Dispatcher {
                 let _guard = self.begin_wait()?;
                 Ok(Reply::Saga(Box::new(saga::serve(&self.sagas, place, what, deadline).await?)))
             }),
-            ValidatedRequest::Backup(v1::backup_request::What::Read(read)) => Box::pin(async move {
+            ValidatedRequest::Backup(What::Read(read)) => Box::pin(async move {
                 let _guard = self.begin_read()?;
                 backup::read(self.sagas.rows(), read, deadline).await.map(Reply::Backup)
             }),
-            ValidatedRequest::Backup(v1::backup_request::What::Write(write)) => {
-                Box::pin(self.restore(header.id, write.rows, deadline))
+            ValidatedRequest::Backup(What::Write(write)) => Box::pin(self.restore(id, write, deadline)),
+            ValidatedRequest::Backup(What::AdvancePastTs(ts)) => {
+                Box::pin(history::advance(&self.member, ts, deadline))
+            }
+            ValidatedRequest::Backup(What::DiscardHistoryAt(key)) => {
+                Box::pin(history::discard(self.sagas.rows(), key, deadline))
             }
             ValidatedRequest::Lease(request) => Box::pin(async move {
                 // Too many reads must not prevent renewals, because the leases would expire.
@@ -175,7 +188,7 @@ impl Dispatcher {
                 if matches!(request.what, Some(v1::lease_request::What::GrantTtlMs(_))) {
                     self.sagas.rows().check_space(&keyspace::lease_record(request.id)).await?;
                 }
-                self.leases.serve(&client, request, header.id, deadline).await.map(Reply::Lease)
+                self.leases.serve(&client, request, id, deadline).await.map(Reply::Lease)
             }),
             ValidatedRequest::Timestamp => Box::pin(async {
                 let _timer = WaitTimer::start(WaitCause::Timestamp);
@@ -183,7 +196,7 @@ impl Dispatcher {
                 Ok(Reply::Timestamp(v1::TimestampReply { ts: ts.0 }))
             }),
             ValidatedRequest::Empty => Box::pin(async { Ok(Reply::Empty(v1::EmptyReply {})) }),
-        })
+        }
     }
 
     async fn write(
@@ -237,11 +250,11 @@ impl Dispatcher {
     async fn restore(
         &self,
         id: Option<RequestId>,
-        rows: Vec<v1::BackupRow>,
+        write: v1::RestoreWrite,
         deadline: Instant,
     ) -> Result<Reply> {
         let id = id.ok_or_else(|| Error::invalid("the request has no id: set `request_id` in its header"))?;
-        let commit = TxnCommit { id, part: backup::writes(rows)? }.normalise_internal()?;
+        let commit = backup::transaction(self.sagas.rows(), id, write, deadline).await?;
         if let Some(key) = commit.first_written().filter(|key| key.first() == Some(&keyspace::SAGA)) {
             // The engine must not see incomplete sagas. Its successor waits until the restore has finished.
             self.sagas.stop_engine(self.containing(key)?.group().id());
@@ -250,11 +263,15 @@ impl Dispatcher {
         self.coordinate(leases::attach_restored(&self.client(deadline)?, commit).await?, deadline).await
     }
 
-    /// Checks that this node is the right coordinator, and that the transaction's start timestamp is not in the future.
-    /// A shard would reject such a timestamp too, but by then, other shards may have locked keys.
+    /// Checks that this node is the right coordinator, and that the transaction's start timestamp is valid.
+    /// A shard would reject a future timestamp too, but by then, other shards may have locked keys.
     async fn check_coordinates(&self, commit: &TxnCommit) -> Result<()> {
         if let Some(key) = commit.first_written() {
-            self.containing(key)?.check_leads()?;
+            let replica = self.containing(key)?;
+            replica.check_leads()?;
+            if commit.part.has_reads() {
+                check_in_history(commit.id.seen_ts, replica.group().state().history_start)?;
+            }
         }
         read_timestamp(self.member.timestamps(), commit.id.seen_ts).await.map(drop)
     }

@@ -16,6 +16,8 @@ use super::txn::{self, TxnRouter};
 use kvorum_core::disk_space::SpaceNeed;
 use kvorum_core::shard::{PageRequest, ScanPage};
 use kvorum_core::txn::TxnCommit;
+use kvorum_raft::task;
+use kvorum_storage::mvcc;
 use kvorum_types::{
     Direction, Error, KeyRange, Moved, ReadAt, Record, RequestId, Result, Timestamp, TxnPart, TxnWrite,
     limits,
@@ -260,6 +262,21 @@ impl InternalRows {
         let commit = TxnCommit { id, part }.normalise_internal()?;
         txn::commit(&self.router, commit, deadline).await
     }
+}
+
+/// Returns the first rows of a range as the replica has applied them, without waking the shard.
+pub async fn local_rows(replica: &Replica, range: KeyRange, max_rows: usize) -> Result<Vec<(Bytes, Bytes)>> {
+    let replica = replica.group().replica();
+    let read = task::spawn_blocking(move || {
+        let view = replica.view()?;
+        let rows = mvcc::scan(&*view, &range, Direction::Forward, Timestamp::MAX);
+        let existing = |mvcc::ScannedKey { key, row }| {
+            let version = row.map(|row| row.load(&*view, &key)).transpose()?;
+            Ok(version.and_then(|version| Some((key, version.value?))))
+        };
+        rows.filter_map(|row| row.and_then(existing).transpose()).take(max_rows).collect()
+    });
+    read.await.map_err(|error| Error::unavailable(format!("a read was interrupted: {error}")))?
 }
 
 /// Returns the key from which a scan of `range` continues in the next shard, or `None` if the scan is

@@ -1,7 +1,7 @@
 //! The state that the components of a cluster member share.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use tokio::time::{Duration, Instant};
@@ -19,6 +19,7 @@ use kvorum_core::health::Problem;
 use kvorum_raft::Host;
 use kvorum_types::{
     ClusterId, Error, ErrorKind, NodeId, NodeRecord, Operation, Outcome, RequestId, Result, ShardId,
+    Timestamp,
 };
 
 const SYSTEM_OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,6 +47,8 @@ pub struct Member {
     disk: DiskSpace,
     is_removed: AtomicBool,
     rebuild: parking_lot::Mutex<RebuildProgress>,
+    history_start: OnceLock<Timestamp>,
+    is_restoring: AtomicBool,
     started: Instant,
     traffic: Arc<TrafficRecorder>,
     lag: Arc<LagHistory>,
@@ -68,6 +71,8 @@ impl Member {
             disk: DiskSpace::default(),
             is_removed: AtomicBool::new(false),
             rebuild: parking_lot::Mutex::default(),
+            history_start: OnceLock::new(),
+            is_restoring: AtomicBool::new(false),
             started: Instant::now(),
             traffic: Arc::default(),
             lag: Arc::default(),
@@ -181,6 +186,16 @@ impl Member {
 
     pub fn disk(&self) -> &DiskSpace {
         &self.disk
+    }
+
+    /// The start of the cluster's history when this node first looked it up. Shards may have a later one.
+    pub fn history_start(&self) -> &OnceLock<Timestamp> {
+        &self.history_start
+    }
+
+    /// Whether this node's replica of the system shard contains the record of an unfinished restore.
+    pub fn is_restoring(&self) -> &AtomicBool {
+        &self.is_restoring
     }
 
     pub fn uptime(&self) -> Duration {

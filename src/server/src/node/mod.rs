@@ -78,6 +78,7 @@ mod access;
 mod backup;
 mod consumers;
 mod etcd_record;
+mod history;
 mod index;
 mod leases;
 mod saga;

@@ -27,6 +27,9 @@ use kvorum_types::{Error, Moved, Result, Timestamp};
 const RAISE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
+/// How far a restore may move the time ahead.
+const MAX_ADVANCE_DAYS: u64 = 1000;
+
 struct LeaderTerm {
     token: LeaderToken,
     oracle: Oracle,
@@ -94,6 +97,31 @@ impl OracleServer {
                 Err(_) => self.raise(token).await?,
             }
         }
+    }
+
+    /// Moves the time past `ts`, and returns the start of the history. The time continues from there at normal speed.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if `ts` is too far ahead. Otherwise, the errors of [`allocate`](Self::allocate).
+    pub async fn advance_past(&self, ts: Timestamp) -> Result<Timestamp> {
+        let now = self.allocate(1).await?;
+        let ahead_days = ts.ms().saturating_sub(now.ms()) / 86_400_000;
+        if ahead_days > MAX_ADVANCE_DAYS {
+            return Err(Error::invalid(format!(
+                "timestamp {ts} is {ahead_days} days ahead of the cluster's time, but the limit is \
+                 {MAX_ADVANCE_DAYS} days. Nothing was done: correct the clocks of the nodes"
+            )));
+        }
+        if ts >= now {
+            tracing::warn!(from = %now, to = %ts, "moving the cluster's time ahead, past that of restored data");
+            self.clock.lock().advance_to(PhysicalMs(ts.ms() + 1), self.monotonic_ms());
+            // The allocation stores a ceiling above `ts`, so later leaders continue from there.
+            if self.allocate(1).await? <= ts {
+                return Err(replaced());
+            }
+        }
+        Ok(self.group.state().history_start)
     }
 
     fn leader_token(&self) -> Result<LeaderToken> {

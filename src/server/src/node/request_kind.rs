@@ -198,6 +198,8 @@ fn saga_action(what: &saga_request::What) -> Option<(&'static str, String)> {
 fn backup_action(what: &backup_request::What) -> Option<(&'static str, String)> {
     let (action, key) = match what {
         backup_request::What::Read(read) => ("backup.read", &read.start),
+        backup_request::What::AdvancePastTs(ts) => return Some(("backup.advance_time", ts.to_string())),
+        backup_request::What::DiscardHistoryAt(_) => return Some(("backup.discard_history", String::new())),
         backup_request::What::Write(write) => {
             ("backup.restore", write.rows.iter().map(|row| &row.key).min()?)
         }

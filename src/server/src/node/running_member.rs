@@ -28,8 +28,8 @@ use super::sequencer::RowAllowance;
 use super::timestamps::Timestamps;
 use super::txn::{self, TxnRouter};
 use super::{
-    clocks, cluster_map, etcd_record, gc, index, leadership_transfer, leases, reads, registrar, saga,
-    samples, stall_detector,
+    backup, clocks, cluster_map, etcd_record, gc, history, index, leadership_transfer, leases, reads,
+    registrar, saga, samples, stall_detector,
 };
 use kvorum_client::Dialer;
 use kvorum_core::shard;
@@ -151,6 +151,8 @@ impl RunningMember {
         let (member, stopping) = (Arc::downgrade(&self.member), &self.stopping);
         task::spawn(self.replicas.clone().run(stopping.clone()));
         task::spawn(stopping.clone().run_until_cancelled_owned(self.member.clocks().clone().run()));
+        task::spawn(stopping.clone().run_until_cancelled_owned(history::prefetch(member.clone())));
+        task::spawn(stopping.clone().run_until_cancelled_owned(backup::watch_restores(member.clone())));
         task::spawn(registrar::run(member.clone(), stopping.clone()));
         let reclaimer = DiskReclaimer::new(engine.clone(), gc_watermarks.clone());
         task::spawn(stopping.clone().run_until_cancelled_owned(reclaimer.run(member.clone())));
@@ -246,6 +248,7 @@ impl RunningMember {
             disk_monitor::CALL => disk_monitor::answer(&self.member, body),
             disk_reclaim::CALL => disk_reclaim::answer(&self.member, body).await,
             clocks::CALL => Ok(self.member.clocks().answer()),
+            history::CALL => history::answer(&self.oracle, body).await,
             read_index::CALL => reads::answer_read_indexes(self.member.replicas(), body).await,
             reads::CLOSED_TIMESTAMP_CALL => reads::answer_closed_timestamp_request(&self.member, body).await,
             samples::CALL => samples::answer(&self.member, &self.security, body),

@@ -16,6 +16,7 @@ pub fn is_serving(member: &Member) -> bool {
 /// Returns all problems of a node that belongs to a cluster, worst first. This function doesn't block.
 pub fn problems(member: &Member) -> Vec<Problem> {
     let mut problems = problems_of_replicas(member);
+    problems.extend(super::backup::unfinished_restore(member));
 
     problems.extend(member.disk().problems(member.record().id, member.host()));
     problems.extend(addresses::problem(member));

@@ -4,13 +4,14 @@
 //! | bytes | content |
 //! | --- | --- |
 //! | 1 | row format, 2 |
-//! | 1 | flags: 1 = tombstone, 2 = the header is followed by a lease, 4 = the value is stored separately |
+//! | 1 | flags: 1 = tombstone, 2 = the header is followed by a lease, 4 = the value is stored separately, 8 = restored |
 //! | 8 | commit timestamp |
 //! | 8, 16 | id of the request that wrote the version: `seen_ts`, `unique` |
 //! | 8 | create timestamp, 0 for a tombstone |
 //! | 8 | version number, 0 for a tombstone |
 //! | 8, 1 | skip pointer: commit timestamp of an earlier version, and how many versions earlier |
 //! | 8 | lease, only if its flag is set |
+//! | 8 | original commit timestamp, only in a restored version |
 //! | rest | value, empty for a tombstone; for a separate value, its size (4 bytes) |
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -24,6 +25,7 @@ const FORMAT: u8 = 2;
 const TOMBSTONE: u8 = 1;
 const LEASE: u8 = 2;
 const SEPARATE: u8 = 4;
+const RESTORED: u8 = 8;
 const HEADER_BYTES: usize = 2 + 8 + 8 + 16 + 8 + 8 + 9;
 
 /// The maximum number of versions that a skip pointer goes back.
@@ -41,6 +43,9 @@ pub struct Version<V = Bytes> {
     pub number: u64,
     /// The id of the lease with which the key expires.
     pub lease: Option<u64>,
+    /// The commit timestamp that clients see if the version was restored. Snapshots and conflicts always depend on
+    /// `commit_ts`.
+    pub original_ts: Option<Timestamp>,
     /// The value, or `None` for a tombstone.
     pub value: Option<V>,
 }
@@ -67,8 +72,8 @@ impl StoredValue {
 impl<V> Version<V> {
     /// Returns this version with another value.
     pub fn with_value<W>(&self, value: Option<W>) -> Version<W> {
-        let Self { commit_ts, id, create_ts, number, lease, .. } = *self;
-        Version { commit_ts, id, create_ts, number, lease, value }
+        let Self { commit_ts, id, create_ts, number, lease, original_ts, .. } = *self;
+        Version { commit_ts, id, create_ts, number, lease, original_ts, value }
     }
 }
 
@@ -79,18 +84,26 @@ impl Version {
             Some(version) if version.value.is_some() => (version.create_ts, version.number + 1),
             _ => (commit_ts, 1),
         };
-        Self { commit_ts, id, create_ts, number, lease: None, value: Some(value) }
+        Self { commit_ts, id, create_ts, number, lease: None, original_ts: None, value: Some(value) }
     }
 
     pub fn tombstone(commit_ts: Timestamp, id: RequestId) -> Self {
-        Self { commit_ts, id, create_ts: Timestamp::ZERO, number: 0, lease: None, value: None }
+        Self {
+            commit_ts,
+            id,
+            create_ts: Timestamp::ZERO,
+            number: 0,
+            lease: None,
+            original_ts: None,
+            value: None,
+        }
     }
 
     /// Returns the record for clients, or `None` for a tombstone.
     pub fn record(&self) -> Option<Record> {
         self.value.as_ref().map(|value| Record {
             value: value.clone(),
-            commit_ts: self.commit_ts,
+            commit_ts: self.original_ts.unwrap_or(self.commit_ts),
             create_ts: self.create_ts,
             version: self.number,
             lease: self.lease.unwrap_or_default(),
@@ -106,11 +119,12 @@ impl Version {
         // Values are much shorter than 4 GiB.
         let size = self.separate_value().map(|value| (value.len() as u32).to_be_bytes());
         let value = size.as_ref().map_or(self.value.as_deref().unwrap_or_default(), |size| size);
-        let mut buffer = BytesMut::with_capacity(HEADER_BYTES + 8 + value.len());
+        let mut buffer = BytesMut::with_capacity(HEADER_BYTES + 16 + value.len());
         buffer.put_u8(FORMAT);
         let tombstone = if self.value.is_none() { TOMBSTONE } else { 0 };
         let separate = if size.is_some() { SEPARATE } else { 0 };
-        buffer.put_u8(tombstone | separate | if self.lease.is_some() { LEASE } else { 0 });
+        let restored = if self.original_ts.is_some() { RESTORED } else { 0 };
+        buffer.put_u8(tombstone | separate | restored | if self.lease.is_some() { LEASE } else { 0 });
         buffer.put_u64(self.commit_ts.0);
         buffer.put_u64(self.id.seen_ts.0);
         buffer.put_u128(self.id.unique);
@@ -120,6 +134,9 @@ impl Version {
         buffer.put_u8(skip.steps);
         if let Some(lease) = self.lease {
             buffer.put_u64(lease);
+        }
+        if let Some(original_ts) = self.original_ts {
+            buffer.put_u64(original_ts.0);
         }
         buffer.put_slice(value);
         buffer.freeze()
@@ -261,7 +278,7 @@ fn decode_body(raw: &Bytes) -> Option<(Version<StoredValue>, SkipPointer)> {
     let mut input = &raw[1..];
     let (&flags, rest) = input.split_first()?;
     input = rest;
-    if flags & !(TOMBSTONE | LEASE | SEPARATE) != 0 {
+    if flags & !(TOMBSTONE | LEASE | SEPARATE | RESTORED) != 0 {
         return None;
     }
     let commit_ts = Timestamp(take_u64(&mut input)?);
@@ -272,11 +289,12 @@ fn decode_body(raw: &Bytes) -> Option<(Version<StoredValue>, SkipPointer)> {
     let (&steps, rest) = input.split_first()?;
     input = rest;
     let lease = if flags & LEASE == 0 { None } else { Some(take_u64(&mut input)?) };
+    let original_ts = if flags & RESTORED == 0 { None } else { Some(Timestamp(take_u64(&mut input)?)) };
     let value = match flags & (TOMBSTONE | SEPARATE) {
         0 => Some(StoredValue::Inline(raw.slice(raw.len() - input.len()..))),
         SEPARATE => Some(StoredValue::Separate { size_bytes: u32::from_be_bytes(input.try_into().ok()?) }),
         TOMBSTONE if input.is_empty() => None,
         _ => return None,
     };
-    Some((Version { commit_ts, id, create_ts, number, lease, value }, SkipPointer { to, steps }))
+    Some((Version { commit_ts, id, create_ts, number, lease, original_ts, value }, SkipPointer { to, steps }))
 }

@@ -76,7 +76,8 @@ pub const CLUSTER_VERSION: &[u8] = b"\x00version";
 /// The key of the record with all users and roles.
 pub const ACCESS_RULES: &[u8] = b"\x00access";
 
-/// The key of the record that exists while a backup is being restored. Sagas don't run during this time.
+/// The key of the record that exists while a backup is being restored. During this time, sagas don't run, and
+/// leases don't expire. The keys of the records for restores of prefixes begin with this key.
 pub const RESTORE_PROGRESS: &[u8] = b"\x00restore";
 
 /// Returns the ranges of the system keyspace that backups contain, in key order.

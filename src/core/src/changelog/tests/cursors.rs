@@ -150,7 +150,7 @@ fn a_scan_continues_only_with_its_original_ranges() {
     }
     for cursor in [scanning, streaming] {
         let error = cursor.check(ClusterId(2), &made).expect_err("another cluster");
-        assert_eq!(error.kind, ErrorKind::Invalid);
+        assert_eq!(error.kind, ErrorKind::TooOld);
         assert!(error.message.contains("belongs to cluster 00000000000000000000000000000001"), "{error}");
     }
 }

@@ -101,6 +101,7 @@ fn transaction(text: &str) -> ScriptResult<Changes> {
             before: BeforeImage::NotRequested,
             lease: 0,
             replaced: None,
+            original_ts: None,
         })
     };
     let changes =

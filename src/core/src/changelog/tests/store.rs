@@ -106,6 +106,7 @@ impl ModelShard {
             before: BeforeImage::NotRequested,
             lease: 0,
             replaced: None,
+            original_ts: None,
         };
         self.records.entry(commit_ts).or_default().insert(key.clone(), change);
     }

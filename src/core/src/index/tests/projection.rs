@@ -52,6 +52,7 @@ fn inputs(first: &Rows, history: &[Writes]) -> (Vec<Input>, Rows) {
                 before,
                 lease: 0,
                 replaced: None,
+                original_ts: None,
             }
         };
         events.push(Input::Changes(Changes { commit_ts, changes: writes.iter().map(change).collect() }));
@@ -115,7 +116,7 @@ impl World {
             match write {
                 TxnWrite::Put { key, value } => self.stored.insert(key, value),
                 TxnWrite::Delete { key } => self.stored.remove(&key),
-                TxnWrite::Add { .. } | TxnWrite::LeasedPut { .. } => {
+                TxnWrite::Add { .. } | TxnWrite::LeasedPut { .. } | TxnWrite::RestoredPut { .. } => {
                     panic!("a projector only puts and deletes")
                 }
             };
@@ -267,6 +268,7 @@ fn changes_need_previous_values() {
             before,
             lease: 0,
             replaced: None,
+            original_ts: None,
         };
         let changes = Changes { commit_ts: Timestamp(5), changes: vec![change] };
         let error: Error = step.add_changes(&changes, cursor(1)).expect_err("no previous value");
@@ -296,6 +298,7 @@ fn invalid_rows_of_a_transaction_are_skipped_one_by_one() {
         before: BeforeImage::Absent,
         lease: 0,
         replaced: None,
+        original_ts: None,
     };
     let bad = r#"{"a":1}"#;
     let changes = vec![change("k1", bad), change("k2", r#"{"a":"x"}"#), change("k3", bad), change("k4", bad)];

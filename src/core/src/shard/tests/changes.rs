@@ -382,6 +382,7 @@ impl ChangelogModel {
                     before,
                     lease: 0,
                     replaced,
+                    original_ts: None,
                 }
             });
             Changes { commit_ts: *commit_ts, changes: changes.collect() }

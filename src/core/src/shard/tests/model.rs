@@ -58,6 +58,7 @@ fn run(keys: &mut ModelKeys, commit_ts: Timestamp, operation: &Operation) -> Res
     Ok(match operation {
         Operation::Txn(_)
         | Operation::AdvanceSafePoint { .. }
+        | Operation::DiscardHistory
         | Operation::Split { .. }
         | Operation::Freeze { .. }
         | Operation::Unfreeze { .. }

@@ -189,7 +189,7 @@ impl RequestCheck<'_> {
     pub(super) fn backup(self, what: Option<&v1::backup_request::What>) -> Result<()> {
         match what {
             Some(v1::backup_request::What::Read(_)) => self.any_in(Read, GrantScope::Backup),
-            Some(v1::backup_request::What::Write(_)) | None => self.unrestricted(),
+            _ => self.unrestricted(),
         }
     }
 }

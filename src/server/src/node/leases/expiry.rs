@@ -13,12 +13,12 @@ use tokio_util::sync::CancellationToken;
 use super::keeper::{KeeperTerm, LeaseKeeper};
 use super::rows::{EndCause, LeaseRows, decode};
 use crate::node::internal_client::InternalClient;
+use crate::node::internal_rows::local_rows;
 use kvorum_client::Client;
 use kvorum_core::lease::LeaseInstance;
-use kvorum_raft::{AlignedTimer, task};
-use kvorum_storage::mvcc;
+use kvorum_raft::AlignedTimer;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Direction, Error, KeyRange, ReadAt, Result, Timestamp, key_after};
+use kvorum_types::{Error, KeyRange, ReadAt, Result, Timestamp, key_after};
 
 const TICK: Duration = Duration::from_millis(500);
 /// How often the records are searched for leases without a timer, such as restored ones.
@@ -56,20 +56,20 @@ impl KeeperTasks {
         Some(system.group().state().closed)
     }
 
-    /// Returns the first rows of a range from the local replica, without waking the shard.
     async fn local_rows(&self, range: KeyRange, max_rows: usize) -> Result<Vec<(Bytes, Bytes)>> {
-        let replica = self.keeper.system()?.group().replica();
-        let read = task::spawn_blocking(move || {
-            let view = replica.view()?;
-            let rows = mvcc::scan(&*view, &range, Direction::Forward, Timestamp::MAX);
-            let existing = |mvcc::ScannedKey { key, row }| {
-                let version = row.map(|row| row.load(&*view, &key)).transpose()?;
-                Ok(version.and_then(|version| Some((key, version.value?))))
-            };
-            rows.filter_map(|row| row.and_then(existing).transpose()).take(max_rows).collect()
-        });
-        read.await
-            .map_err(|error| Error::unavailable(format!("reading the leases was interrupted: {error}")))?
+        local_rows(&*self.keeper.system()?, range, max_rows).await
+    }
+
+    async fn is_restoring(&self) -> Result<bool> {
+        let record = KeyRange::new(keyspace::RESTORE_PROGRESS, Some(key_after(keyspace::RESTORE_PROGRESS)));
+        Ok(!self.local_rows(record, 1).await?.is_empty())
+    }
+
+    /// No lease expires during a restore, because its client can't renew it yet.
+    async fn may_expire(&self) -> bool {
+        let is_restoring = self.is_restoring().await;
+        is_restoring.inspect_err(|error| tracing::debug!(%error, "can't check for a restore; retrying"))
+            == Ok(false)
     }
 
     async fn search(&self) {
@@ -122,6 +122,10 @@ impl KeeperTasks {
             // Only the leader of the system shard knows the number.
             metrics::gauge!("kvorum_leases").set(self.led_version().map_or(f64::NAN, |_| count));
             let Some(term) = term else { continue };
+            let has_due = term.timers.lock().has_due(term.now_ms());
+            if !has_due || (ending.is_empty() && !self.may_expire().await) {
+                continue;
+            }
             while ending.len() < MAX_CONCURRENT_EXPIRIES {
                 let Some(lease) = term.timers.lock().next_expired(term.now_ms()) else { break };
                 ending.push(self.delete_expired(term.clone(), lease));
@@ -165,7 +169,6 @@ impl KeeperTasks {
 
     /// Deletes outdated attachments, and the keys of leases that have no record.
     async fn sweep_once(&self) -> Result<()> {
-        let restore = KeyRange::new(keyspace::RESTORE_PROGRESS, Some(key_after(keyspace::RESTORE_PROGRESS)));
         let mut range = keyspace::attachments();
         if self.local_rows(range.clone(), 1).await?.is_empty() {
             return Ok(());
@@ -175,7 +178,7 @@ impl KeeperTasks {
             let at = self.keeper.rows.now().await?;
             let (attachments, next) = self.rows(&client).attachments(&range, at, &mut None).await?;
             // A restore may write the keys before their leases.
-            if !self.local_rows(restore.clone(), 1).await?.is_empty() {
+            if self.is_restoring().await? {
                 return Ok(());
             }
             self.rows(&client).prune(&attachments, at).await?;

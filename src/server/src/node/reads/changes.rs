@@ -115,6 +115,10 @@ impl Replica {
             if !state.descriptor.range.covers(range) {
                 return Err(self.moved(None));
             }
+            // Discarding the history changes no counter, so the detector wouldn't notice it.
+            if after < state.history_start {
+                check_not_truncated(&state, after)?;
+            }
             let counters = ChangeCounters { entries: state.changes.entries, locks: state.counts.locks };
             // The replica publishes its state before its closed timestamp, so the counters may already
             // include changes above the closed timestamp.

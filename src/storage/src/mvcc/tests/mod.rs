@@ -20,13 +20,15 @@ fn version(value: Option<&'static str>, lease: Option<u64>) -> Version {
         create_ts: Timestamp(3),
         number: 2,
         lease,
+        original_ts: None,
         value: value.map(Bytes::from),
     }
 }
 
 #[test]
 fn rows_round_trip_and_slice_their_value() {
-    for version in [version(Some("value"), None), version(Some(""), Some(9)), version(None, None)] {
+    let restored = Version { original_ts: Some(Timestamp(4)), ..version(Some("value"), Some(9)) };
+    for version in [version(Some("value"), None), restored, version(Some(""), Some(9)), version(None, None)] {
         let raw = version.encode(SkipPointer::default());
         let row = VersionRow::decode(raw.clone()).expect("decodes");
         assert_eq!(row.version.with_value(row.inline_value().cloned()), version);

@@ -549,7 +549,9 @@ impl HistoryModel {
             }
             for write in writes {
                 match write {
-                    TxnWrite::Put { key, value } | TxnWrite::LeasedPut { key, value, .. } => {
+                    TxnWrite::Put { key, value }
+                    | TxnWrite::LeasedPut { key, value, .. }
+                    | TxnWrite::RestoredPut { key, value, .. } => {
                         drop(keys.insert(key.clone(), value.clone()))
                     }
                     TxnWrite::Delete { key } => drop(keys.remove(key)),

@@ -1,0 +1,77 @@
+//! Abandons an unfinished restore. Its target was empty, so deleting everything in the target undoes it.
+
+use bytes::Bytes;
+use prost::Message;
+
+use crate::progress::ReportProgress;
+use crate::restore_record::{RestoreProgress, RestoreWriter};
+use crate::target::{key_range, next_rows, plain_row};
+use kvorum_client::Client;
+use kvorum_rpc::convert::printable;
+use kvorum_types::codec::keyspace;
+use kvorum_types::{Error, KeyRange, Result};
+
+/// Returns the id of the backup whose restore with this prefix is unfinished.
+///
+/// # Errors
+///
+/// `Invalid` if there is no such restore. The message names any other unfinished restore.
+pub async fn unfinished_restore(client: &Client, prefix: Option<&Bytes>) -> Result<String> {
+    Ok(find(&RestoreWriter::open(client, prefix).await?).await?.backup)
+}
+
+async fn find(writer: &RestoreWriter<'_>) -> Result<RestoreProgress> {
+    if let Some(state) = writer.progress()? {
+        return Ok(state);
+    }
+    let other = next_rows(writer.client, &mut KeyRange::prefix(keyspace::RESTORE_PROGRESS)).await?.pop();
+    let other = other.and_then(|row| row.value).as_deref().map(RestoreProgress::decode).transpose()?;
+    Err(Error::invalid(match other.map(|other| other.options.prefix) {
+        None => "no restore is unfinished. Nothing was deleted".to_owned(),
+        Some(None) => "the unfinished restore has no prefix. Nothing was deleted: omit --prefix".to_owned(),
+        Some(Some(prefix)) => format!(
+            "the unfinished restore has the prefix {}. Nothing was deleted: give it with --prefix",
+            printable(&prefix)
+        ),
+    }))
+}
+
+/// Stops an unfinished restore, and deletes all keys with its prefix. Without a prefix, also deletes all sagas,
+/// workflows, indexes and leases. This includes what clients have written since the restore began.
+///
+/// # Errors
+///
+/// - `Invalid` if there is no such restore. Nothing was deleted.
+/// - `Unavailable` or `Undetermined` if the cluster fails. The call can then be repeated.
+pub async fn abandon_restore(
+    client: &Client,
+    prefix: Option<&Bytes>,
+    progress: ReportProgress<'_>,
+) -> Result<()> {
+    let mut writer = RestoreWriter::open(client, prefix).await?;
+    let state = RestoreProgress { is_abandoned: true, ..find(&writer).await? };
+    writer.store(&state).await?;
+    let mut ranges = vec![key_range(prefix)];
+    if prefix.is_none() {
+        ranges.extend([
+            keyspace::saga_range(),
+            keyspace::saga_queues(),
+            keyspace::saga_records(),
+            keyspace::lease_records(),
+        ]);
+        for index in client.indexes().await? {
+            client.drop_index(&index.name).await?;
+        }
+    }
+    let mut done_bytes = 0;
+    for mut range in ranges {
+        while !range.is_empty() {
+            let rows = next_rows(client, &mut range).await?;
+            done_bytes += rows.iter().map(|row| row.encoded_len() as u64).sum::<u64>();
+            let deletions: Vec<_> = rows.into_iter().map(|row| plain_row(row.key, None)).collect();
+            writer.write(&deletions).await?;
+            progress("deleting", done_bytes, None);
+        }
+    }
+    writer.finish(None).await
+}

@@ -1,0 +1,115 @@
+//! The record of an unfinished restore. It is stored in the cluster, and names the command that may write.
+//!
+//! Each transaction of a restore checks the record. So a command that stalls can't overwrite anything after another
+//! one has finished or abandoned the restore.
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt};
+use prost::Message;
+use serde::{Deserialize, Serialize};
+
+use crate::envelope::checksum;
+use crate::target::{plain_row, read_value, write_if};
+use kvorum_client::Client;
+use kvorum_rpc::v1::BackupRow;
+use kvorum_types::codec::{self, keyspace};
+use kvorum_types::{Result, Timestamp};
+
+const BATCH_ROWS: usize = 1000;
+const BATCH_BYTES: usize = 1024 * 1024;
+const BATCHES_AT_A_TIME: usize = 4;
+
+/// What to restore.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct RestoreOptions {
+    /// The timestamp whose state is restored. `None` stands for the newest backup.
+    pub at: Option<Timestamp>,
+    /// Restores only the keys with this prefix, and no indexes, sagas or users. The cluster may contain other keys.
+    pub prefix: Option<Bytes>,
+    /// Omits sagas and their schedules, but not their definitions.
+    pub without_sagas: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct RestoreProgress {
+    pub cluster_id: String,
+    /// The id of the last backup that the restore uses.
+    pub backup: String,
+    pub options: RestoreOptions,
+    pub files_done: usize,
+    /// Whether the restored data replaces that of another cluster, or all data.
+    pub discards_history: bool,
+    /// Whether some of the restored rows may have been deleted again.
+    pub is_abandoned: bool,
+}
+
+impl RestoreProgress {
+    pub fn decode(value: &[u8]) -> Result<Self> {
+        codec::decode::<(u128, Self)>(value, "the progress of a restore").map(|(_, progress)| progress)
+    }
+}
+
+/// Writes for a restore, as long as nobody else changes its record.
+pub(crate) struct RestoreWriter<'a> {
+    pub client: &'a Client,
+    /// The record as this command has last read or written it.
+    record: BackupRow,
+    command_id: u128,
+}
+
+impl<'a> RestoreWriter<'a> {
+    /// Reads the record. Restores of a prefix have their own records, so that they don't stop the cluster's sagas.
+    pub async fn open(client: &'a Client, prefix: Option<&Bytes>) -> Result<Self> {
+        let suffix = prefix.map_or(String::new(), |prefix| format!("/{}", checksum(prefix)));
+        let key = Bytes::from([keyspace::RESTORE_PROGRESS, suffix.as_bytes()].concat());
+        let value = read_value(client, &key, Timestamp::ZERO).await?;
+        Ok(Self { client, record: plain_row(key, value), command_id: rand::random() })
+    }
+
+    pub fn progress(&self) -> Result<Option<RestoreProgress>> {
+        self.record.value.as_deref().map(RestoreProgress::decode).transpose()
+    }
+
+    /// Stores the progress. From then on, the writes of earlier commands fail.
+    pub async fn store(&mut self, progress: &RestoreProgress) -> Result<()> {
+        let record =
+            plain_row(self.record.key.clone(), Some(codec::encode(&(self.command_id, progress)).into()));
+        write_if(self.client, std::slice::from_ref(&record), Some(&self.record)).await?;
+        self.record = record;
+        Ok(())
+    }
+
+    /// Writes rows that are sorted by key.
+    pub async fn write(&self, rows: &[BackupRow]) -> Result<()> {
+        let writes = batches(rows).into_iter().map(|batch| write_if(self.client, batch, Some(&self.record)));
+        futures::stream::iter(writes).buffer_unordered(BATCHES_AT_A_TIME).try_collect().await
+    }
+
+    /// Deletes the record. The users are added in the same transaction, so an abandoned restore leaves none behind.
+    pub async fn finish(self, users: Option<BackupRow>) -> Result<()> {
+        let rows: Vec<_> = users.into_iter().chain([plain_row(self.record.key.clone(), None)]).collect();
+        write_if(self.client, &rows, Some(&self.record)).await
+    }
+}
+
+/// Divides rows into transactions. The rows of each saga partition get their own transactions, because a node stops
+/// only the saga engine of the shard that contains the transaction's first row.
+fn batches(rows: &[BackupRow]) -> Vec<&[BackupRow]> {
+    let partition =
+        |row: &BackupRow| row.key.strip_prefix(&[keyspace::SAGA]).and_then(|rest| rest.first().copied());
+    let mut batches = Vec::new();
+    for mut rest in rows.chunk_by(|a, b| partition(a) == partition(b)) {
+        while !rest.is_empty() {
+            let mut size_bytes = 0;
+            let has_room = |row: &&BackupRow| {
+                let was_below = size_bytes < BATCH_BYTES;
+                size_bytes += row.encoded_len();
+                was_below
+            };
+            let (batch, after) = rest.split_at(rest.iter().take(BATCH_ROWS).take_while(has_room).count());
+            batches.push(batch);
+            rest = after;
+        }
+    }
+    batches
+}

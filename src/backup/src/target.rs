@@ -1,0 +1,91 @@
+//! Reads and writes the cluster into which rows are restored or imported.
+
+use bytes::Bytes;
+
+use kvorum_client::Client;
+use kvorum_rpc::v1::BackupRow;
+use kvorum_types::codec::keyspace;
+use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp, key_after};
+
+/// How many times a transaction is retried after a conflict.
+const CONFLICT_RETRIES: usize = 5;
+
+pub(crate) fn plain_row(key: Bytes, value: Option<Bytes>) -> BackupRow {
+    BackupRow { key, value, ..BackupRow::default() }
+}
+
+pub(crate) fn key_range(prefix: Option<&Bytes>) -> KeyRange {
+    keyspace::user_range(&KeyRange::prefix(prefix.cloned().unwrap_or_default()))
+}
+
+/// Returns the next rows of `range`, and removes them from it. Returns no rows only at the end of the range.
+pub(crate) async fn next_rows(client: &Client, range: &mut KeyRange) -> Result<Vec<BackupRow>> {
+    while !range.is_empty() {
+        let page = client.read_for_backup(range, Timestamp::ZERO).await?;
+        range.start = page.next.or(range.end.clone()).unwrap_or_default();
+        if !page.rows.is_empty() {
+            return Ok(page.rows);
+        }
+    }
+    Ok(Vec::new())
+}
+
+pub(crate) async fn has_rows(client: &Client, ranges: impl IntoIterator<Item = KeyRange>) -> Result<bool> {
+    for mut range in ranges {
+        if !next_rows(client, &mut range).await?.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+pub(crate) async fn read_value(client: &Client, key: &Bytes, at: Timestamp) -> Result<Option<Bytes>> {
+    let range = KeyRange::new(key.clone(), Some(key_after(key)));
+    Ok(client.read_for_backup(&range, at).await?.rows.pop().and_then(|row| row.value))
+}
+
+/// Returns whether the cluster has user keys without this prefix. If so, their consumers still need its history.
+///
+/// # Errors
+///
+/// `Unavailable` if the cluster fails.
+pub async fn has_keys_outside(client: &Client, prefix: &Bytes) -> Result<bool> {
+    let (all, inside) = (key_range(None), key_range(Some(prefix)));
+    let after = KeyRange::new(inside.end.unwrap_or_default(), all.end);
+    has_rows(client, [KeyRange::new(all.start, Some(inside.start)), after]).await
+}
+
+/// Writes rows with their original metadata, atomically. They must be sorted by key, and their keys must be unique.
+///
+/// # Errors
+///
+/// `Invalid` if a row exceeds a limit. `Unavailable` or `Undetermined` if the cluster fails.
+pub async fn write_rows(client: &Client, rows: &[BackupRow]) -> Result<()> {
+    write_if(client, rows, None).await
+}
+
+/// Like [`write_rows`], but only if the record of the restore still has the key and the value of `guard`.
+pub(crate) async fn write_if(client: &Client, rows: &[BackupRow], guard: Option<&BackupRow>) -> Result<()> {
+    let mut retries = 0;
+    loop {
+        let start_ts = client.timestamp().await?;
+        if let Some(guard) = guard
+            && read_value(client, &guard.key, start_ts).await? != guard.value
+        {
+            return Err(Error::new(
+                ErrorKind::Conflict,
+                "another command has continued or abandoned this restore, so this one has stopped: `kvorum status` \
+                 shows whether the restore is still unfinished",
+            ));
+        }
+        match client.write_for_restore(rows, start_ts, guard.map(|guard| &guard.key)).await {
+            Err(error)
+                if matches!(error.kind, ErrorKind::Conflict | ErrorKind::TooOld)
+                    && retries < CONFLICT_RETRIES =>
+            {
+                retries += 1
+            }
+            written => return written,
+        }
+    }
+}

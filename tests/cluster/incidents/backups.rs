@@ -1,0 +1,101 @@
+//! Backups that stall or overlap, and storage that is unavailable or set up wrongly.
+
+use std::process::Stdio;
+
+use futures::future::join_all;
+use kvorum::ErrorKind;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::time::timeout;
+
+use super::wait_until_healthy;
+use crate::backups::{Backups, StalledCommand, fill, on, stall_backup, test_each_storage};
+use crate::support::{Cluster, PATIENCE, kvorum};
+
+test_each_storage!(
+    stalled_backups_never_damage_the_one_that_another_command_has_finished,
+    a_stalled_backup_is_not_completed_after_its_files_were_deleted,
+);
+
+async fn stalled_backups_never_damage_the_one_that_another_command_has_finished(backups: Backups) {
+    let cluster = Cluster::start_single().await;
+    let client = cluster.client().await;
+    fill(&client).await;
+    let (failing, late) = (stall_backup(&backups, &cluster).await, stall_backup(&backups, &cluster).await);
+    let racing = [stall_backup(&backups, &cluster).await, stall_backup(&backups, &cluster).await];
+    wait_until_healthy(&cluster.nodes).await;
+    for (code, output) in join_all(racing.map(StalledCommand::resume)).await {
+        assert_eq!(code, 0, "{output}");
+    }
+    client.put("later", "").await.expect("written");
+    backups.run(on(&cluster), "create --incremental");
+    let manifests = || Vec::from_iter(backups.files("manifest").iter().map(|file| backups.read(file)));
+    let finished = (backups.files(""), manifests());
+
+    assert_eq!(late.resume().await.0, 0);
+    // The remaining command can no longer read at the timestamp of its backup.
+    client.discard_history().await.expect("discarded");
+    assert_eq!(failing.resume().await.0, 0);
+    assert_eq!((backups.files(""), manifests()), finished);
+    assert_eq!(backups.run(kvorum(), "verify")["backups"], 2);
+}
+
+async fn a_stalled_backup_is_not_completed_after_its_files_were_deleted(backups: Backups) {
+    let cluster = Cluster::start_single().await;
+    fill(&cluster.client().await).await;
+    backups.run(on(&cluster), "create");
+    let first = backups.files(".data").len();
+    let stalled = stall_backup(&backups, &cluster).await;
+    backups.files(".data")[first..].iter().for_each(|file| backups.write(file, None));
+    assert!(backups.fail(kvorum(), "verify", 1).contains("is incomplete"));
+
+    let output = backups.runbook(&cluster.endpoints(), "backup-failed").await;
+    assert!(output.contains("complete and intact (2 checked)"), "{output}");
+    assert_eq!(backups.run(kvorum(), "prune --keep 0s")["deleted"].as_array().map(Vec::len), Some(1));
+    assert_eq!(
+        (backups.run(kvorum(), "verify")["backups"].as_u64(), backups.files("manifest").len()),
+        (Some(1), 1)
+    );
+    let (code, output) = stalled.resume().await;
+    assert!(code != 0, "{output}");
+    assert_eq!(backups.run(kvorum(), "verify")["backups"], 1);
+    wait_until_healthy(&cluster.nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MinIO: run scripts/test --full"]
+async fn a_schedule_in_s3_exits_with_wrong_settings_but_survives_an_outage() {
+    let (cluster, mut backups) = (Cluster::start_single().await, Backups::in_s3(true).await);
+    let schedule = || tokio::process::Command::from(backups.command(on(&cluster), "schedule --every 1s"));
+    for (name, value, kind) in [
+        ("AWS_SECRET_ACCESS_KEY", "wrong", ErrorKind::Denied),
+        ("AWS_ACCESS_KEY_ID", "unknown", ErrorKind::Denied),
+        ("AWS_SESSION_TOKEN", "wrong", ErrorKind::Denied),
+        ("AWS_ALLOW_HTTP", "false", ErrorKind::Invalid),
+        ("AWS_ENDPOINT", &format!("http://{}/wrong", cluster.nodes[0].http), ErrorKind::Invalid),
+        ("KVORUM_BACKUP_LOCATION", "s3://missing/backups", ErrorKind::Invalid),
+        ("KVORUM_BACKUP_LOCATION", "s3://x/backups", ErrorKind::Invalid),
+    ] {
+        let output = timeout(PATIENCE, schedule().env(name, value).kill_on_drop(true).output()).await;
+        let output = output.expect(name).expect("the program starts");
+        assert_eq!(output.status.code(), Some(kind.exit_code().into()), "{name}: {output:?}");
+    }
+
+    let (mut schedule, server) = (schedule(), backups.s3.as_mut().expect("a server"));
+    server.kill();
+    let mut running =
+        schedule.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true).spawn().expect("started");
+    let mut errors = BufReader::new(running.stderr.take().expect("a pipe")).lines();
+    let mut created = BufReader::new(running.stdout.take().expect("a pipe")).lines();
+    let recover = async {
+        while !errors
+            .next_line()
+            .await
+            .expect("read")
+            .expect("it runs")
+            .contains("the backup has failed; retrying")
+        {}
+        server.restart().await;
+        assert!(created.next_line().await.expect("read").expect("it runs").contains("-full"));
+    };
+    timeout(PATIENCE, recover).await.expect("a backup is created");
+}
