@@ -151,11 +151,11 @@ fn write_committed(
 ) -> Result<WrittenRows> {
     let mut overlay = Overlay::new(view);
     for held in lock::scan(view, range, Direction::Forward) {
-        let StoredLock { key, txn, kind: LockKind::Write { value, lease }, .. } = held? else { continue };
+        let StoredLock { key, txn, kind: LockKind::Write { value, metadata }, .. } = held? else { continue };
         let Some(&commit_ts) = committed.get(&txn) else { continue };
         let previous = mvcc::current(view, &key, Timestamp::ZERO)?;
         let version = match value {
-            Some(value) => Version { lease, ..Version::put(previous.as_ref(), commit_ts, txn, value) },
+            Some(value) => metadata.apply_to(Version::put(previous.as_ref(), commit_ts, txn, value)),
             None => Version::tombstone(commit_ts, txn),
         };
         mvcc::write(&mut overlay, &key, None, &version)?;
