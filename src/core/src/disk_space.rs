@@ -83,9 +83,9 @@ impl DiskUsage {
         (self.total_bytes / 256).clamp(MIB, 64 * MIB)
     }
 
-    /// Whether deleting old versions of this size helps a full disk enough to justify the loss of the changelog.
+    /// Whether deleting old versions of this size helps enough to justify the loss of the changelog.
     pub fn is_worth_discarding(self, old_bytes: u64) -> bool {
-        let missing_bytes = self.resume_bytes().saturating_sub(self.spare_bytes());
+        let missing_bytes = self.resume_bytes().checked_sub(self.spare_bytes()).unwrap_or(u64::MAX);
         old_bytes > (missing_bytes / 2).min(self.spare_bytes() / 4).max(MIB)
     }
 }

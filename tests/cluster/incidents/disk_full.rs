@@ -113,15 +113,17 @@ async fn fill_and_delete(nodes: usize, value_bytes: usize) {
     // However slowly the node compacts, it now can't get enough space without deletions.
     disk.fill(24);
     wait_for_problem(small, ProblemKind::DiskFull).await;
+    let status = small.status().await.expect("a status");
+    assert!(status.disk_free_bytes.expect("measured") < status.disk_total_bytes.expect("measured") / 4);
 
     runbook::run(&cluster, "disk-full#Delete keys", &[("PREFIX", "old/")]).await;
-    eventually("the space of the deleted keys is free", async || {
-        let free_mib = small.status().await.expect("the node runs").disk_free_bytes.expect("measured") >> 20;
-        require(free_mib > DISK_MIB / 2, format!("{free_mib} MiB are free"))
-    })
-    .await;
     wait_until_healthy(&cluster.nodes).await;
-    write_mib(&client, 0, value_bytes).await.expect("written");
+    for number in 0..DISK_MIB / 2 {
+        eventually("the space of the deleted keys can be used again", async || {
+            write_mib(&client, number, 64 * 1024).await.map_err(|error| error.message)
+        })
+        .await;
+    }
     assert_eq!(client.get("kept").await.expect("read").expect("exists").value, "1");
     cluster.assert_equal_replicas().await;
 }

@@ -24,6 +24,9 @@ pub const CALL: u32 = 51;
 const PAUSE: Duration = Duration::from_millis(500);
 /// Transactions and consumers have this long to finish with old versions.
 const GRACE: Duration = Duration::from_secs(5);
+/// The deletions that free a full disk may continue after it accepts writes again. So the rounds continue for this long
+/// while the space is low.
+const FOLLOW_UP: Duration = Duration::from_secs(600);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const CONCURRENT_CALLS: usize = 32;
 
@@ -45,11 +48,12 @@ pub struct DiskReclaimer {
     gc_watermarks: Arc<GcWatermarks>,
     /// The number of replicas when the sweep began, and the key at which it continues, or `None` if it is complete.
     sweep: Option<(usize, Option<Bytes>)>,
+    follow_up_until: Instant,
 }
 
 impl DiskReclaimer {
     pub fn new(engine: SharedEngine, gc_watermarks: Arc<GcWatermarks>) -> Self {
-        Self { engine, gc_watermarks, sweep: None }
+        Self { engine, gc_watermarks, sweep: None, follow_up_until: Instant::now() }
     }
 
     pub async fn run(mut self, member: Weak<Member>) {
@@ -61,36 +65,45 @@ impl DiskReclaimer {
             }
             member.disk().own.send_modify(|own| own.baseline_bytes = None);
             sleep(PAUSE).await;
-            self.sweep.take_if(|_| usage_if_full(&member).is_none());
+            self.sweep.take_if(|_| member.disk().own().level != DiskLevel::Full);
         }
     }
 
     async fn round(&mut self, member: &Member) -> Result<()> {
         shrink_log(member).await?;
-        let Some(usage) = usage_if_full(member) else { return Ok(()) };
+        let Some(usage) = self.usage_if_short(member) else { return Ok(()) };
         let mut groups = member.host().groups();
         groups.sort_by_cached_key(|group| group.state().stored_range().start.clone());
         let ranges: Vec<KeyRange> = groups.iter().map(|group| group.state().stored_range().clone()).collect();
-        let searched = ranges.clone();
+        let (searched, began) = (ranges.clone(), Instant::now());
         let old = self.on_engine(move |engine| mvcc::old_versions(&*engine.view(), &searched)).await?;
         let old: Vec<_> =
             groups.into_iter().zip(old).filter_map(|(group, old)| Some((group, old?))).collect();
         if !usage.is_worth_discarding(old.iter().map(|(_, old)| old.size_bytes).sum()) {
+            // Don't spend all the time on searching a long history.
+            sleep(GRACE.min(began.elapsed() * 4)).await;
             return self.continue_sweep(member, &ranges).await;
         }
         sleep(GRACE).await;
         shrink_log(member).await?;
-        if usage_if_full(member).is_some() {
+        if member.disk().own().level == DiskLevel::Full {
+            self.follow_up_until = Instant::now() + FOLLOW_UP;
+        }
+        if self.usage_if_short(member).is_some() {
             self.discard(member, old).await?;
         }
         shrink_log(member).await
     }
 
+    /// Returns the usage of the disk if old versions may be discarded.
+    fn usage_if_short(&self, member: &Member) -> Option<DiskUsage> {
+        let level = if Instant::now() < self.follow_up_until { DiskLevel::Low } else { DiskLevel::Full };
+        let own = member.disk().own();
+        own.usage.filter(|_| own.level >= level)
+    }
+
     async fn discard(&self, member: &Member, old: Vec<(Arc<Group>, OldVersions)>) -> Result<()> {
-        tracing::warn!(
-            shards = old.len(),
-            "the disk is full; discarding old versions and changes before their time"
-        );
+        tracing::warn!(shards = old.len(), "discarding old versions and changes early, to free disk space");
         let calls: Vec<_> = old.iter().map(|(group, old)| ask_leader(member, group, old.newest)).collect();
         let results: Vec<_> = futures::stream::iter(calls).buffer_unordered(CONCURRENT_CALLS).collect().await;
         gc::publish_all(member, &self.engine, &self.gc_watermarks).await?;
@@ -108,6 +121,9 @@ impl DiskReclaimer {
 
     /// Compacts the next part of the store. This frees the space of older deletions, and of replicas that have moved away.
     async fn continue_sweep(&mut self, member: &Member, ranges: &[KeyRange]) -> Result<()> {
+        if member.disk().own().level != DiskLevel::Full {
+            return Ok(());
+        }
         let sweep = self.sweep.clone().filter(|(replicas, _)| *replicas == ranges.len());
         let Some(start) = sweep.map_or(Some(Bytes::new()), |(_, next)| next) else { return Ok(()) };
         let end = ranges.iter().map(|range| &range.start).find(|next| **next > start).cloned();
@@ -139,11 +155,6 @@ impl DiskReclaimer {
         let done = task::spawn_blocking(move || work(&engine)).await;
         done.map_err(|error| Error::unavailable(format!("the thread that frees disk space failed: {error}")))?
     }
-}
-
-fn usage_if_full(member: &Member) -> Option<DiskUsage> {
-    let own = member.disk().own();
-    own.usage.filter(|_| own.level == DiskLevel::Full)
 }
 
 /// Shrinks the Raft log if it is large compared with the space that is left.

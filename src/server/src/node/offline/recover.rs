@@ -111,6 +111,7 @@ impl SurvivingData {
                 closed: start,
                 safe_point: start,
                 truncated: start,
+                history_start: start,
                 ceiling: if id == ShardId::SYSTEM { start } else { Timestamp::ZERO },
                 is_start_fixed: source.as_ref().is_some_and(|source| source.is_start_fixed),
                 ..ShardState::new(ShardDescriptor {
@@ -168,7 +169,8 @@ fn recovered_value(key: &[u8], version: &Version, cluster: ClusterId) -> Result<
         let PlacementRecord { policy, .. } = codec::decode(value, "the settings of the cluster")?;
         return Ok(Some(codec::encode(&PlacementRecord { policy, ..PlacementRecord::default() }).into()));
     }
-    let is_kept = [keyspace::RESTORE_PROGRESS, keyspace::SPLIT_COUNTER].contains(&key)
+    let is_kept = key == keyspace::SPLIT_COUNTER
+        || key.starts_with(keyspace::RESTORE_PROGRESS)
         || keyspace::attachments().contains(key)
         || keyspace::backed_up_records().iter().any(|range| range.contains(key));
     Ok(is_kept.then(|| value.clone()))
