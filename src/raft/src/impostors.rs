@@ -66,24 +66,25 @@ struct ForeignCaller {
 
 /// What a node has recently learned from the connections that it has refused, and from those that others have refused.
 pub struct Impostors {
+    /// The cluster that this one has replaced on purpose. Its callers are not recorded.
+    predecessor: Option<ClusterId>,
     started: Instant,
     last_copy: Mutex<Option<(NodeCopy, Instant)>>,
     callers: Mutex<BTreeMap<(ClusterId, NodeId), ForeignCaller>>,
     own_refusal: watch::Sender<Option<Error>>,
 }
 
-impl Default for Impostors {
-    fn default() -> Self {
+impl Impostors {
+    pub(crate) fn new(predecessor: Option<ClusterId>) -> Self {
         Self {
+            predecessor,
             started: Instant::now(),
             last_copy: Mutex::default(),
             callers: Mutex::default(),
             own_refusal: watch::Sender::new(None),
         }
     }
-}
 
-impl Impostors {
     pub fn record_copy(&self, copy: NodeCopy) {
         if self.recent_copy().as_ref() != Some(&copy) {
             tracing::warn!("refused a copy of a node: {copy}");
@@ -114,7 +115,7 @@ impl Impostors {
         let mut callers = self.callers.lock();
         if let Some(known) = callers.get_mut(&(cluster, node)) {
             known.expires = known.expires.and(expires);
-        } else if callers.len() < MAX_CALLERS {
+        } else if callers.len() < MAX_CALLERS && Some(cluster) != self.predecessor {
             callers.insert((cluster, node), ForeignCaller { address: shortened(address), expires });
         }
     }

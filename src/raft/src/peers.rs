@@ -7,7 +7,7 @@ use parking_lot::{Mutex, RwLock};
 use super::{ForeignCallers, Impostors, keys};
 use kvorum_storage::engine::{Durability, Family, SharedEngine, WriteBatch};
 use kvorum_types::codec;
-use kvorum_types::{Error, NodeId, NodeRecord, Result};
+use kvorum_types::{ClusterId, Error, NodeId, NodeRecord, Result};
 
 /// The number that identifies the peer book among the records of this node: see [`keys::node_record`].
 /// Numbers from 128 are reserved for this module.
@@ -16,6 +16,8 @@ const BOOK: u8 = 128;
 const REMOVED: u8 = 129;
 /// The number of the record with the address at which this node last ran.
 const OWN_ADDRESS: u8 = 130;
+/// The number of the record with the id of the cluster from which this one was recovered.
+const PREDECESSOR: u8 = 131;
 
 /// A directory of the other nodes, with the details they last reported. The directory is stored on disk, so
 /// that a restarted node can find its peers.
@@ -54,6 +56,9 @@ impl PeerBook {
             Some(bytes) => codec::decode(&bytes, "the list of removed nodes")?,
             None => BTreeSet::new(),
         };
+        let predecessor = engine.get(Family::Group, &keys::node_record(PREDECESSOR))?;
+        let predecessor =
+            predecessor.map(|bytes| codec::decode(&bytes, "the id of the previous cluster")).transpose()?;
         let (records, removed) = (RwLock::new(records), RwLock::new(removed));
         let book = Self {
             engine,
@@ -62,7 +67,7 @@ impl PeerBook {
             removed,
             changing: Mutex::new(()),
             suggestions: Mutex::default(),
-            impostors: Impostors::default(),
+            impostors: Impostors::new(predecessor),
         };
         for record in known {
             if record.id != node_id && book.get(record.id).is_none() && !book.is_removed(record.id) {
@@ -70,6 +75,11 @@ impl PeerBook {
             }
         }
         Ok(book)
+    }
+
+    /// Records in a new store that its cluster replaces `cluster`, which is then never a [rival](Self::rival_cluster).
+    pub fn put_predecessor(batch: &mut WriteBatch, cluster: ClusterId) {
+        batch.put(Family::Group, keys::node_record(PREDECESSOR), codec::encode(&cluster));
     }
 
     pub fn get(&self, node: NodeId) -> Option<NodeRecord> {
@@ -272,7 +282,7 @@ mod tests {
             let peers: Vec<_> = (2..=members).map(|id| peer(id, "a:1")).collect();
             let book = PeerBook::open(Arc::new(MemoryEngine::new()), NodeId(1), &peers).expect("opens");
             for caller in (1..=callers).chain(1..=callers) {
-                book.impostors().record_foreign_caller(kvorum_types::ClusterId(9), NodeId(caller), "b:1");
+                book.impostors().record_foreign_caller(ClusterId(9), NodeId(caller), "b:1");
             }
             assert_eq!(book.rival_cluster().is_some(), is_rival, "{members} members, {callers} callers");
         }

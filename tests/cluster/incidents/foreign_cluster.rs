@@ -64,6 +64,26 @@ async fn a_wiped_founder_gets_no_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn members_restart_although_their_only_join_address_has_a_new_cluster() {
+    let mut cluster = Cluster::start(3, 1).await;
+    cluster.client().await.put("key", "ours").await.expect("written");
+    cluster.nodes.iter_mut().for_each(Process::kill);
+    wipe_and_start_without_join(&mut cluster.nodes[0]);
+    cluster.wait_serving().await;
+    let join = vec![cluster.nodes[0].grpc.clone()];
+    for node in &mut cluster.nodes[1..] {
+        node.join.clone_from(&join);
+        node.start();
+        eventually("the node has noticed", async || {
+            require(node.log().contains("stays in its own"), "not yet")
+        })
+        .await;
+    }
+    wait_for_problem(&cluster.nodes[0], ProblemKind::ForeignCluster).await;
+    assert_eq!(cluster.client().await.get("key").await.expect("read").expect("the key exists").value, "ours");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_client_never_switches_to_the_cluster_that_has_replaced_its_own() {
     let mut cluster = Cluster::start_single().await;
     let old = cluster.client().await;

@@ -37,8 +37,8 @@ pub fn problem(member: &Member) -> Option<Problem> {
 /// Returns an error if all other nodes in [`NodeConfig::join`] belong to other clusters, and no other member of this
 /// node's cluster is running. Otherwise, never returns.
 ///
-/// If another member is running, the error is only logged. For example, the node in `join` may have lost its data,
-/// and may then have created a cluster of its own. This must not stop the remaining members.
+/// If another member is running, or `join` contains the address of a member, the error is only logged. That node may
+/// have lost its data, and may then have created a cluster of its own. This must not stop the remaining members.
 pub async fn detect(connector: &Connector, config: &NodeConfig, member: &Member) -> Error {
     let cluster = member.cluster().to_string();
     let foreign = loop {
@@ -57,7 +57,8 @@ pub async fn detect(connector: &Connector, config: &NodeConfig, member: &Member)
         config.data_dir.display()
     ));
     let peers: Vec<String> = member.host().peers().all().into_iter().map(|peer| peer.grpc_addr).collect();
-    if clusters_at(connector, &peers, member).await.contains(&cluster) {
+    let lists_a_member = config.join.iter().any(|addr| peers.contains(addr));
+    if lists_a_member || clusters_at(connector, &peers, member).await.contains(&cluster) {
         tracing::error!(%error, "the node stays in its own cluster");
         return std::future::pending().await;
     }

@@ -123,6 +123,7 @@ impl SurvivingData {
             };
             kvorum_raft::put_group(&mut batch, state);
         }
+        kvorum_raft::PeerBook::put_predecessor(&mut batch, self.cluster);
         batch
     }
 
