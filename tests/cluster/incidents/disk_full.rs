@@ -2,7 +2,7 @@
 
 use std::io::Write;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use kvorum::client::SagaStart;
@@ -252,4 +252,37 @@ async fn a_full_follower_stops_writes_on_all_apis_but_nothing_else() {
     wait_until_healthy(&cluster.nodes).await;
     temporal.try_start("during").await.expect("started");
     client.start_saga(SagaStart::new("nap", "nap")).await.expect("started");
+}
+
+/// Freezes the file system of a follower until it reports `kind`, and returns the status code of `/livez` at that time.
+async fn freeze_until(kind: ProblemKind) -> Option<u16> {
+    let disk = SmallDisk::mount()?;
+    let cluster = disk.cluster(3).await;
+    let (client, node) = (cluster.client().await, &cluster.nodes[2]);
+    assert_eq!(command(node, &["cluster", "drain", "3"]).await.0, 0);
+    // The file system thaws when the pipe is closed, even if the test fails.
+    let script = "fsfreeze --freeze . && echo && read -r _; fsfreeze --unfreeze .";
+    let mut shell = Command::new("sh");
+    shell.args(["-c", script]).current_dir(&disk.mount).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut freezer = shell.spawn().expect("it runs");
+    std::io::Read::read_exact(freezer.stdout.as_mut().expect("a pipe"), &mut [0])
+        .expect("the disk is frozen");
+    client.put("key", "value").await.expect("the other nodes have a majority");
+    wait_for_problem(node, kind).await;
+    let (code, _) = super::http_get(node, "/livez").await.expect("a reply");
+    assert!(freezer.wait().expect("it ends").success());
+    runbook::run(&cluster, "stalled#Restart the node", &[]).await;
+    wait_until_healthy(&cluster.nodes).await;
+    Some(code)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_with_a_frozen_disk_is_not_ready() {
+    assert_ne!(freeze_until(ProblemKind::SlowDisk).await, Some(503));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn a_node_whose_disk_stays_frozen_is_not_live() {
+    assert_ne!(freeze_until(ProblemKind::Stalled).await, Some(200));
 }

@@ -3,7 +3,7 @@
 mod archive;
 mod cluster;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
@@ -12,7 +12,9 @@ use crate::exit::{CliError, Exit, file_error};
 use crate::output::{OutputFormat, print_line};
 use crate::problems::{self, ReportedProblem};
 use archive::ArchivedFile;
+use kvorum_rpc::convert::problem_to_proto;
 use kvorum_server::gateway::problem_json;
+use kvorum_server::node::check_directory;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -27,6 +29,9 @@ Exit code 1: there is at least one problem or warning.";
 #[derive(clap::Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
+    /// Check the data directory of a stopped node instead of the cluster. This verifies the checksums of all data.
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
     /// Write the problems, and the status, metrics and recent log of each node, to a new tar.gz file. It contains no
     /// keys and no values.
     #[arg(long, value_name = "FILE")]
@@ -41,8 +46,10 @@ struct Diagnosis {
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    let Diagnosis { checked, problems, mut files } =
-        cluster::examine(context, args.archive.is_some()).await?;
+    let Diagnosis { checked, problems, mut files } = match &args.data {
+        Some(directory) => examine_directory(directory)?,
+        None => cluster::examine(context, args.archive.is_some()).await?,
+    };
     let to_json = |(problem, nodes): &ReportedProblem| {
         let mut object = problem_json(problem);
         object["nodes"] = json!(nodes);
@@ -65,4 +72,24 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         OutputFormat::Json => report.to_string(),
     })?;
     Ok(if problems.is_empty() { Exit::Success } else { Exit::Negative })
+}
+
+fn examine_directory(directory: &Path) -> Result<Diagnosis, CliError> {
+    let spinner = indicatif::ProgressBar::new_spinner().with_message("verifying all rows and the Raft log");
+    spinner.enable_steady_tick(std::time::Duration::from_millis(200));
+    let report = check_directory(directory)?;
+    spinner.finish_and_clear();
+    Ok(Diagnosis {
+        checked: format!(
+            "replicas: {}, stored rows: {}",
+            report.summary.replicas.len(),
+            report.summary.verified_rows
+        ),
+        problems: report
+            .problems
+            .into_iter()
+            .map(|problem| (problem_to_proto(problem), Vec::new()))
+            .collect(),
+        files: vec![("directory.json".to_owned(), format!("{:#}\n", json!(report.summary)))],
+    })
 }

@@ -133,7 +133,10 @@ impl LogWitness {
     /// Remembers the sender's mark from a Hello that has passed all checks.
     pub fn accept(&self, from: NodeId, marks: &[u8]) -> Result<()> {
         let (theirs, _): (LogMark, Option<LogMark>) = codec::decode(marks, "the log positions in a Hello")?;
-        self.remember(from, theirs);
+        // Keep the proof of a loss until the node has received it. Its next pulse replaces the mark.
+        if !self.marks.lock().get(&from).is_some_and(|earlier| theirs.lacks(earlier)) {
+            self.remember(from, theirs);
+        }
         Ok(())
     }
 

@@ -138,7 +138,14 @@ pub async fn run(connector: &Connector, config: &NodeConfig, member: &Arc<Member
             continue;
         };
         leadership_transfer::transfer_all(member.host(), member.record().id).await;
-        let peers = member.host().peers().all().into_iter().map(|peer| peer.grpc_addr).collect();
+        let peers = member
+            .host()
+            .peers()
+            .all()
+            .into_iter()
+            .map(|peer| peer.grpc_addr)
+            .filter(|address| !address.is_empty())
+            .collect();
         match begin(connector, &config.data_dir, member.record(), damage, peers).await {
             Ok(restart) => return restart,
             Err(refusal) => member.rebuild().obstacle = Some(refusal.message),

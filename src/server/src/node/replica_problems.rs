@@ -83,14 +83,14 @@ fn of_outage(shard: ShardId, outage: ReplicaOutage) -> Problem {
 
 /// Describes the damage of `node`.
 pub fn of_damage(node: NodeId, damage: &NodeDamage) -> Problem {
-    let rebuild = "the node is rebuilt automatically: watch this with `kvorum status --watch`";
+    let rebuild = "let the node run: it is rebuilt automatically. Watch this with `kvorum status --watch`";
     let (kind, what, fix) = match damage.kind {
         DamageKind::Corrupt => (ProblemKind::CorruptData, "has a damaged file", rebuild),
         DamageKind::LostState => (ProblemKind::LostState, "has lost data that it had stored", rebuild),
         DamageKind::Forked => (
             ProblemKind::Forked,
             "has acknowledged writes that the cluster has lost",
-            "stop the node, save its rows with `kvorum backup create --data DIR`, and start it with an empty directory",
+            "stop the node, save its rows with `kvorum backup create LOCATION --data DIR`, and start it with an empty directory",
         ),
     };
     Problem::new(kind, format!("node {node} {what}: {}", damage.evidence), fix)

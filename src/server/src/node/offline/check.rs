@@ -5,7 +5,7 @@ use std::path::Path;
 use serde::Serialize;
 
 use super::directory::StoppedDirectory;
-use crate::node::{disk_space, identity};
+use crate::node::{disk_space, identity, replica_problems};
 use kvorum_core::disk_space::DiskLevel;
 use kvorum_core::health::{Problem, ProblemKind};
 use kvorum_raft::{SegmentLog, StoppedReplica};
@@ -95,6 +95,8 @@ impl DirectoryReport {
         self.summary.node_id = Some(membership.node_id.0);
         let log = self.note(directory.log());
         let Some(store) = self.note(directory.store()) else { return };
+        let damage = self.note(kvorum_raft::stored_damage(&store, membership.cluster_id)).flatten();
+        self.problems.extend(damage.map(|damage| replica_problems::of_damage(membership.node_id, &damage)));
         for family in Family::ALL {
             let view = store.view();
             let rows = view
