@@ -79,7 +79,7 @@ fn part<'a>(document: &'a str, [from, to]: [&str; 2]) -> &'a str {
 /// Returns a script that runs the steps one after the other, and ends at the first command that fails.
 fn script(steps: &[Step]) -> String {
     let mut script =
-        "set -e\nexec 2>&1 </dev/null\ntrap 'kill $(jobs -p) 2>/dev/null; wait' EXIT\n".to_owned();
+        "set -e\nexec 2>&1 </dev/null\ntrap 'kill $(jobs -p) 2>/dev/null || true; wait' EXIT\n".to_owned();
     for line in steps.iter().flat_map(|step| step.commands.lines().chain([END_OF_STEP])) {
         // Writing to a String can't fail.
         let _ = match line {

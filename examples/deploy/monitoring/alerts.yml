@@ -1,6 +1,6 @@
 # Alert rules for Prometheus. They assume that the scrape job is named kvorum.
 #
-# Nodes repair lost and damaged replicas by themselves, but the cause remains. These alerts therefore last for 30 minutes.
+# Some problems end by themselves, although their cause remains. Their alerts last for 30 minutes.
 groups:
   - name: kvorum
     rules:
@@ -143,8 +143,17 @@ groups:
           summary: "The clock of {{ $labels.instance }} differs from the other clocks"
           description: "Check the time synchronisation."
           runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/clock-skew.md
+      - alert: KvorumClusterTime
+        expr: kvorum_problems{kind="cluster_time"} > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The cluster's time differs from the clocks, according to {{ $labels.instance }}"
+          description: "Timers, retention and restores use the time of the cluster."
+          runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/clock-skew.md
       - alert: KvorumDuplicateNode
-        expr: kvorum_problems{kind="duplicate_node"} > 0
+        expr: max_over_time(kvorum_problems{kind="duplicate_node"}[30m]) > 0
         labels:
           severity: warning
         annotations:

@@ -229,8 +229,22 @@ tests:
               runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/clock-skew.md
   - interval: 1m
     input_series:
-      - series: kvorum_problems{instance="db1", kind="duplicate_node"}
+      - series: kvorum_problems{instance="db1", kind="cluster_time"}
         values: 0x20 1x60
+    alert_rule_test:
+      - {alertname: KvorumClusterTime, eval_time: 25m}
+      - alertname: KvorumClusterTime
+        eval_time: 32m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: db1, kind: cluster_time}
+            exp_annotations:
+              summary: The cluster's time differs from the clocks, according to db1
+              description: Timers, retention and restores use the time of the cluster.
+              runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/clock-skew.md
+  - interval: 1m
+    input_series:
+      - series: kvorum_problems{instance="db1", kind="duplicate_node"}
+        values: 0x20 1 0x60
     alert_rule_test:
       - {alertname: KvorumDuplicateNode, eval_time: 20m}
       - alertname: KvorumDuplicateNode

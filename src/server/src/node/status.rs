@@ -7,6 +7,7 @@ use kvorum_core::health::{Impact, Problem, ProblemKind};
 use kvorum_raft::{Group, Role};
 use kvorum_rpc::{convert, v1};
 use kvorum_types::ShardDescriptor;
+use kvorum_types::bugs::{self, Bug};
 
 /// Whether a node that belongs to a cluster can serve requests.
 pub fn is_serving(member: &Member) -> bool {
@@ -15,6 +16,9 @@ pub fn is_serving(member: &Member) -> bool {
 
 /// Returns all problems of a node that belongs to a cluster, worst first. This function doesn't block.
 pub fn problems(member: &Member) -> Vec<Problem> {
+    if bugs::on(Bug::AlwaysReady) {
+        return Vec::new();
+    }
     let mut problems = problems_of_replicas(member);
     problems.extend(super::backup::unfinished_restore(member));
 
