@@ -68,7 +68,7 @@ groups:
           description: "Don't stop other nodes until it has caught up."
           runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/catching-up.md
       - alert: KvorumLostState
-        expr: max_over_time(kvorum_problems{kind="lost_state"}[30m]) > 0
+        expr: max_over_time(kvorum_problems{kind="lost_state"}[30m]) > 0 or time() - kvorum_rebuild_timestamp_seconds{kind="lost_state"} < 1800
         labels:
           severity: critical
         annotations:
@@ -84,7 +84,7 @@ groups:
           description: "Acknowledged writes may be lost. Keep the data directory of this node."
           runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/forked.md
       - alert: KvorumCorruptData
-        expr: max_over_time(kvorum_problems{kind="corrupt_data"}[30m]) > 0
+        expr: max_over_time(kvorum_problems{kind="corrupt_data"}[30m]) > 0 or time() - kvorum_rebuild_timestamp_seconds{kind="corrupt_data"} < 1800
         labels:
           severity: critical
         annotations:

@@ -103,8 +103,8 @@ tests:
               runbook_url: https://github.com/kvorum/kvorum/blob/main/docs/runbooks/catching-up.md
   - interval: 1m
     input_series:
-      - series: kvorum_problems{instance="db1", kind="lost_state"}
-        values: 0x20 1 0x60
+      - series: kvorum_rebuild_timestamp_seconds{instance="db1", kind="lost_state"}
+        values: _x21 1260x60
     alert_rule_test:
       - {alertname: KvorumLostState, eval_time: 20m}
       - alertname: KvorumLostState

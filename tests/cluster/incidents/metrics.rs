@@ -40,7 +40,13 @@ async fn check_sizes(node: &Process) {
     let mut etcd = etcd_client::Client::connect([&node.etcd], None).await.expect("connected");
     eventually("the sizes match the files", async || {
         let on_disk = directory_bytes(&node.data.join("store")) + directory_bytes(&node.data.join("log"));
+        let (_, placed) = command(node, &["cluster", "nodes", "--output", "json"]).await;
+        let placed: serde_json::Value = serde_json::from_str(&placed).map_err(|_| placed.clone())?;
         let reported = [
+            placed["nodes"][0]["store_bytes"]
+                .as_u64()
+                .filter(|bytes| *bytes > 0)
+                .ok_or("no size is listed")?,
             metric(node, "kvorum_store_bytes").await? as u64,
             node.status().await.expect("a status").store_bytes,
             etcd.status().await.expect("a status").db_size().cast_unsigned(),

@@ -89,6 +89,10 @@ const GAUGES: &[(&str, &str)] = &[
         "kvorum_disk_size_bytes",
         "Size of the node's file system, or its limit for disk space if that is less.",
     ),
+    (
+        "kvorum_rebuild_timestamp_seconds",
+        "Unix time at which this process began to rebuild the node, by kind of problem. Missing without a rebuild.",
+    ),
     ("kvorum_uptime_seconds", "Time since the node started."),
     ("kvorum_memory_limit_bytes", "Memory limit of the node."),
     ("kvorum_memory_budget_bytes", "Size of each part of the memory limit."),

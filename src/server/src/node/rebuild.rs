@@ -14,7 +14,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
@@ -102,6 +102,9 @@ pub fn attach(config: &NodeConfig, engine: &SharedEngine, member: &Arc<Member>) 
     if let Some(record) = read(&config.data_dir)? {
         let mut problem = replica_problems::of_damage(record.old_id, &record.damage);
         problem.message = format!("this node is being rebuilt, because {}", problem.message);
+        // A rebuild can end between two scrapes of the metrics. This gauge remains, so that an alert still fires.
+        metrics::gauge!("kvorum_rebuild_timestamp_seconds", "kind" => problem.kind.name())
+            .set(UNIX_EPOCH.elapsed().unwrap_or_default());
         member.rebuild().unfinished = Some(problem);
     }
     let member = Arc::downgrade(member);

@@ -163,7 +163,9 @@ pub async fn report(
     task::spawn_blocking(move || update_peers(&updated, &nodes, &removed))
         .await
         .map_err(|error| Error::unavailable(format!("storing the other nodes was interrupted: {error}")))??;
-    let store_bytes = member.host().store_bytes();
+    let table_bytes = member.host().store_bytes();
+    // The log counts in whole MiB, so that a few entries don't decide which node receives a replica.
+    let store_bytes = table_bytes + (member.host().log_bytes() >> 20 << 20);
     let capacity_bytes = disk.bytes(member.disk().own().usage, store_bytes);
     let groups = member.host().groups().into_iter();
     let led = groups.filter(|group| group.leadership().token().is_some()).map(|group| {
@@ -175,7 +177,7 @@ pub async fn report(
         let size_bytes = mvcc::approximate_bytes(&**group.engine(), &descriptor.range);
         LedShard {
             size_bytes,
-            old_bytes: disk.old_bytes(&state, store_bytes),
+            old_bytes: disk.old_bytes(&state, table_bytes),
             can_split: changes.can_split(group.id(), size_bytes),
             descriptor,
             term: group.status().term,
