@@ -1,7 +1,7 @@
 //! `kvorum delete`: delete a key, or all keys with a prefix.
 
 use std::ffi::OsString;
-use std::io::{self, IsTerminal};
+use std::io::{self, IsTerminal, Write};
 
 use bytes::Bytes;
 use serde_json::json;
