@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use kvorum::Client;
+use kvorum::client::Batch;
 use kvorum::client::SagaStart;
-use kvorum::{Batch, Client};
 use kvorum_core::health::ProblemKind;
 use tempfile::TempDir;
 
@@ -231,7 +232,7 @@ async fn a_full_follower_stops_writes_on_all_apis_but_nothing_else() {
     assert!(error.contains("etcdserver: mvcc: database space exceeded"), "{error}");
     let alarms =
         etcd.alarm(etcd_client::AlarmAction::Get, etcd_client::AlarmType::None, None).await.expect("listed");
-    assert_eq!(alarms.alarms()[0].alarm, etcd_client::AlarmType::Nospace);
+    assert_eq!(alarms.alarms()[0].alarm(), etcd_client::AlarmType::Nospace);
 
     assert_eq!(client.get("a").await.expect("read").expect("exists").value, "1");
     assert_eq!(etcd.delete("e", None).await.expect("deleted").deleted(), 1);

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use kvorum::{Client, ErrorKind, Record, ScanOptions};
+use kvorum::client::ScanOptions;
+use kvorum::{Client, ErrorKind};
 use kvorum_core::health::ProblemKind;
 use kvorum_server::node::check_directory;
+use kvorum_types::{Record, Timestamp};
 
 use super::{command, require, runbook, wait_for_problem, wait_until_healthy};
 use crate::support::{Cluster, Process, WITH_ETCD, connect_client, eventually, kvorum};
@@ -90,7 +92,7 @@ async fn the_last_of_three_nodes_becomes_a_cluster_that_the_others_cannot_distur
     add_two_nodes(&mut cluster).await;
 }
 
-async fn check_history_is_gone(node: &Process, client: &Client, before: kvorum::Timestamp) {
+async fn check_history_is_gone(node: &Process, client: &Client, before: Timestamp) {
     assert!(client.put("a", "new").await.expect("written").commit_ts > before);
     assert_eq!(client.get_at("z", before).await.expect_err("too old").kind, ErrorKind::TooOld);
     expect(node, &format!("watch --since {before} --limit 1"), 6, "too_old").await;
