@@ -56,7 +56,7 @@ async fn assert_too_old(node: &Process, at: Timestamp) {
         assert!(client.consumers().await.expect("listed")[0].truncated);
         let writes = vec![v1::Write { write: Some(v1::write::Write::Delete(key.into())) }];
         let commit =
-            v1::CommitRequest { start_ts: at.0, reads: vec![key.into()], writes, ..Default::default() };
+            v1::CommitRequest { start_ts: at.0, read_keys: vec![key.into()], writes, ..Default::default() };
         raw::assert_rejected(
             "commit",
             raw::kv(&node.grpc).await.commit(commit).await,
@@ -88,7 +88,7 @@ async fn the_timestamps_of_the_lost_cluster_are_too_old(backups: Backups) {
     backups.run(on_node(&old), "create");
     let lost = client.put("z", "lost").await.expect("written").commit_ts;
     let cursor =
-        client.subscribe(SubscribeOptions::all()).expect("valid").next().await.expect("an event").cursor;
+        client.subscribe(SubscribeOptions::all()).expect("valid").next().await.expect("an event").cursor();
     drop(old);
     let resumed = WatchOptions::new().with_start_revision(lost.0.cast_signed() + 1);
     let mut early = connect(&new.nodes[0].etcd).await.watch("z", Some(resumed)).await.expect("opened");

@@ -167,7 +167,7 @@ mod tests {
             version: u64::MAX,
             before: BeforeImage::Value(value),
             lease: u64::MAX,
-            original_ts: Some(ts),
+            original_ts: Some(Timestamp::MAX),
             replaced: Some(ReplacedVersion {
                 commit_ts: ts,
                 create_ts: ts,
