@@ -124,7 +124,9 @@ async fn the_dashboard_and_the_alerts_use_existing_metrics() {
     let words = files
         .iter()
         .flat_map(|text| text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_'));
-    let used: BTreeSet<&str> = words.filter(|word| word.starts_with("kvorum_")).collect();
+    let mut used: BTreeSet<&str> = words.filter(|word| word.starts_with("kvorum_")).collect();
+    // This gauge exists only after a rebuild. The tests of damaged nodes check it.
+    used.remove("kvorum_rebuild_timestamp_seconds");
     assert!(used.len() > 15, "{used:?}");
     let text = eventually("the node has all metrics", async || {
         let text = cluster.https_get("/metrics", Some(&token)).await.1;

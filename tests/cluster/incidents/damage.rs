@@ -94,6 +94,8 @@ async fn a_follower_from_a_disk_snapshot_is_rebuilt_without_an_operator() {
     cluster.restart(victim);
     write_keys(&client, "later").await;
     assert_rebuilt(&cluster, victim, 40).await;
+    let rebuilt = r#"kvorum_rebuild_timestamp_seconds{kind="lost_state"}"#;
+    super::metric(&cluster.nodes[victim], rebuilt).await.expect("the alert still fires");
 }
 
 #[tokio::test(flavor = "multi_thread")]
