@@ -11,7 +11,6 @@ mod doctor;
 mod foreign_cluster;
 mod majority_lost;
 mod metrics;
-mod metrics;
 mod quorum;
 mod restores;
 pub mod runbook;

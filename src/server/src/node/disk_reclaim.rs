@@ -60,10 +60,10 @@ impl DiskReclaimer {
         let Some(mut disk) = member.upgrade().map(|member| member.disk().own.subscribe()) else { return };
         while disk.wait_for(|disk| disk.level != DiskLevel::Normal).await.is_ok() {
             let Some(member) = member.upgrade() else { return };
-            if let Err(error) = self.round(&member).await {
-                tracing::warn!(%error, "can't free disk space; retrying");
+            match self.round(&member).await {
+                Ok(()) => member.disk().own.send_modify(|own| own.baseline_bytes = None),
+                Err(error) => tracing::warn!(%error, "can't free disk space; retrying"),
             }
-            member.disk().own.send_modify(|own| own.baseline_bytes = None);
             sleep(PAUSE).await;
             self.sweep.take_if(|_| member.disk().own().level != DiskLevel::Full);
         }

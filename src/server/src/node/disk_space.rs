@@ -19,6 +19,8 @@ const RESERVE_FILE: &str = "reserve";
 /// A node that has stopped must not block writes, so its last report expires.
 const REPORT_TTL: Duration = Duration::from_secs(5);
 const DELETION_PAUSE: Duration = Duration::from_millis(250);
+/// Below this free space, even deletions could stop the node.
+const MIN_DELETION_BYTES: u64 = 4 << 20;
 const FIX: &str = "free or add disk space, or delete keys with `kvorum delete --prefix PREFIX`";
 
 /// Measures the file system of a data directory. Returns `None` if it doesn't report its size. Blocks.
@@ -83,10 +85,12 @@ impl FullDisk {
     /// Checks that a write may go to a replica on `node`, which has this disk.
     pub fn admit(self, node: NodeId, need: SpaceNeed) -> Result<()> {
         match need {
-            SpaceNeed::Lasting => Err(Error::disk_full(format!("{}. Nothing was written: {FIX}", self.describe(node)))),
+            SpaceNeed::Lasting => {
+                Err(Error::disk_full(format!("{}. This attempt wrote nothing: {FIX}", self.describe(node))))
+            }
             SpaceNeed::Temporary if self.pauses_deletions => Err(Error::overloaded(format!(
-                "the disk of node {node} is full, and the node is still freeing the space of earlier deletions. \
-                 Nothing was done: retry"
+                "the disk of node {node} is full, and deletions must wait until the node has freed space. \
+                 This attempt wrote nothing: retry. If this continues, free or add disk space"
             ))
             .retry_after(DELETION_PAUSE)),
             SpaceNeed::Temporary => Ok(()),
@@ -119,8 +123,8 @@ impl OwnDisk {
 
     pub fn if_full(self) -> Option<FullDisk> {
         let usage = self.usage.filter(|_| self.level == DiskLevel::Full)?;
-        let pauses_deletions =
-            self.baseline_bytes.is_some_and(|baseline| usage.spare_bytes() < baseline / 4 * 3);
+        let pauses_deletions = usage.free_bytes < MIN_DELETION_BYTES
+            || self.baseline_bytes.is_some_and(|baseline| usage.spare_bytes() < baseline / 4 * 3);
         Some(FullDisk {
             spare_bytes: usage.spare_bytes(),
             resume_bytes: usage.resume_bytes(),
