@@ -106,13 +106,14 @@ async fn a_node_with_another_clusters_data_is_rejected() {
         // The client may send the read to the foreign node, which rejects it. The client then tries another node.
         assert_eq!(client.get("key").await.expect("read").expect("the key exists").value, "ours");
     }
-    let cluster_id = client.cluster_id().parse().expect("an id");
-    let other = kvorum::Client::builder().endpoints([&foreign.grpc]).cluster_id(cluster_id).connect().await;
-    assert_eq!(other.map(|_| ()).expect_err("another cluster").kind, ErrorKind::Denied);
     // At an address of its own, the foreign node serves its data again.
     foreign.kill();
     foreign.change_addresses();
     foreign.start();
+    foreign.wait_state("serving").await;
+    let cluster_id = client.cluster_id().parse().expect("an id");
+    let other = kvorum::Client::builder().endpoints([&foreign.grpc]).cluster_id(cluster_id).connect().await;
+    assert_eq!(other.map(|_| ()).expect_err("another cluster").kind, ErrorKind::Denied);
     assert_eq!(
         connect_client([&foreign.grpc]).await.get("key").await.expect("read").expect("the key exists").value,
         "theirs"

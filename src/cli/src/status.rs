@@ -11,6 +11,7 @@ use super::context::CliContext;
 use super::exit::{CliError, Exit};
 use super::output::{self, OutputFormat, print_line};
 use super::{admin, placement, problems};
+use kvorum_core::health::ProblemKind;
 use kvorum_rpc::v1::{GetMapReply, GetPlacementReply, GetStatusReply, Placement, ReplicaStatus};
 use kvorum_server::gateway::status_json;
 use kvorum_types::Result;
@@ -64,7 +65,7 @@ async fn show(context: &CliContext, prefix: &str) -> Result<Exit, CliError> {
     let mut map = match admin::get_map(context).await {
         Ok(map) => map,
         Err(error) if error.kind == ErrorKind::Denied => return Err(error.into()),
-        Err(error) => return report_uninitialized(context, error).await,
+        Err(error) => return report_without_map(context, error).await,
     };
     let statuses = admin::status_of_all(context, &map).await;
     check_permitted(&statuses)?;
@@ -171,27 +172,38 @@ pub(super) fn confirm_leaders(map: &mut GetMapReply, statuses: &[Result<GetStatu
     }
 }
 
-/// Shows the state of the nodes at `--endpoints` if at least one of them is not bootstrapped yet. Otherwise,
-/// returns `map_error`, which says why the cluster map can't be read.
-async fn report_uninitialized(context: &CliContext, map_error: Error) -> Result<Exit, CliError> {
+/// Shows the state of the nodes at `--endpoints` if at least one of them is not bootstrapped yet, or is in the wrong
+/// cluster. Otherwise, returns `map_error`, which says why the cluster map can't be read.
+async fn report_without_map(context: &CliContext, map_error: Error) -> Result<Exit, CliError> {
     let mut table = output::table(&["NODE", "STATE"]);
     let mut nodes = Vec::new();
     let mut is_uninitialized = false;
+    let mut foreign = None;
     for endpoint in &context.endpoints {
         let status = admin::status_of(context, endpoint, context.deadline).await;
         is_uninitialized |= matches!(&status, Ok(status) if status.cluster_id.is_empty());
         let state = status.as_ref().map_or_else(|error| error.message.clone(), |status| status.state.clone());
         table.add_row([endpoint.as_str(), &state]);
+        let mut problems = status.iter().flat_map(|status| &status.problems);
+        if let Some(problem) = problems.find(|problem| problem.kind == ProblemKind::ForeignCluster.name()) {
+            foreign = Some(format!("error ({}, reported by {endpoint}): {}", problem.kind, problem.message));
+        }
         nodes.push(json!({ "grpc": endpoint, "reachable": status.is_ok(), "state": state }));
     }
-    if !is_uninitialized {
-        return Err(map_error.into());
-    }
+    let reason = match foreign {
+        Some(problem) => problem,
+        None if is_uninitialized => {
+            "the cluster is not bootstrapped yet: run `kvorum cluster init`".to_owned()
+        }
+        None => return Err(map_error.into()),
+    };
     print_line(match context.output {
         OutputFormat::Text => {
-            format!("the cluster is not bootstrapped yet: run `kvorum cluster init`\n\n{table}")
+            format!("{reason}\n\n{table}")
         }
-        OutputFormat::Json => json!({ "cluster_id": null, "nodes": nodes, "shards": [] }).to_string(),
+        OutputFormat::Json => {
+            json!({ "cluster_id": null, "nodes": nodes, "shards": [], "reason": reason }).to_string()
+        }
     })?;
     Ok(Exit::Negative)
 }

@@ -1,7 +1,7 @@
 //! Evidence that a process is not the node that the others expect: a copy of a node, or a node of another cluster.
 
 use std::collections::BTreeMap;
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -14,9 +14,9 @@ use kvorum_types::{ClusterId, Error, NodeId, NodeRecord};
 const COPY_REPORTED_FOR: Duration = Duration::from_secs(60);
 /// Nodes try to reconnect about once per second. After this time, a caller has stopped or given up.
 const CALLER_REPORTED_FOR: Duration = Duration::from_secs(15);
-/// If a node of another cluster calls within this time after the start, this node has taken the place of a member of
-/// that cluster. The caller is then reported until this node stops, even if the caller stops first.
-const STARTUP_PERIOD: Duration = Duration::from_secs(60);
+/// If a node of another cluster calls this soon after this process has created a cluster, this node has taken the place
+/// of a lost member. The caller is then reported until this node stops, even if the caller stops first.
+const FOUNDING_PERIOD: Duration = Duration::from_secs(60);
 const MAX_CALLERS: usize = 64;
 const MAX_ADDRESS_CHARS: usize = 300;
 
@@ -68,7 +68,7 @@ struct ForeignCaller {
 pub struct Impostors {
     /// The cluster that this one has replaced on purpose. Its callers are not recorded.
     predecessor: Option<ClusterId>,
-    started: Instant,
+    founded: OnceLock<Instant>,
     last_copy: Mutex<Option<(NodeCopy, Instant)>>,
     callers: Mutex<BTreeMap<(ClusterId, NodeId), ForeignCaller>>,
     own_refusal: watch::Sender<Option<Error>>,
@@ -78,11 +78,16 @@ impl Impostors {
     pub(crate) fn new(predecessor: Option<ClusterId>) -> Self {
         Self {
             predecessor,
-            started: Instant::now(),
+            founded: OnceLock::new(),
             last_copy: Mutex::default(),
             callers: Mutex::default(),
             own_refusal: watch::Sender::new(None),
         }
+    }
+
+    /// Records that this node has created a cluster, because it had neither data nor addresses to join.
+    pub fn record_founding(&self) {
+        self.founded.get_or_init(Instant::now);
     }
 
     pub fn record_copy(&self, copy: NodeCopy) {
@@ -111,7 +116,8 @@ impl Impostors {
     }
 
     pub(crate) fn record_foreign_caller(&self, cluster: ClusterId, node: NodeId, address: &str) {
-        let expires = (self.started.elapsed() > STARTUP_PERIOD).then(|| Instant::now() + CALLER_REPORTED_FOR);
+        let is_established = self.founded.get().is_none_or(|founded| founded.elapsed() > FOUNDING_PERIOD);
+        let expires = is_established.then(|| Instant::now() + CALLER_REPORTED_FOR);
         let mut callers = self.callers.lock();
         if let Some(known) = callers.get_mut(&(cluster, node)) {
             known.expires = known.expires.and(expires);

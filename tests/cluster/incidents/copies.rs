@@ -64,6 +64,10 @@ async fn a_copy_that_advertises_the_address_of_its_original_is_refused() {
     wait_until_healthy(&cluster.nodes).await;
     copies[0].start_with(&[("KVORUM_ADVERTISE", &cluster.nodes[0].grpc)]);
     assert_refused(&mut copies[0], "with a copy of its data directory").await;
+    cluster.kill(0);
+    copies[0].start_with(&[("KVORUM_ADVERTISE", &cluster.nodes[0].grpc)]);
+    assert_refused(&mut copies[0], "copy.json shows").await;
+    cluster.restart(0);
     assert_formed(&cluster, 2).await;
     cluster.assert_equal_replicas().await;
 }
@@ -85,4 +89,19 @@ async fn copies_of_stopped_nodes_never_reach_the_originals() {
     drop(copies);
     wait_until_healthy(&cluster.nodes).await;
     cluster.assert_equal_replicas().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copies_without_join_do_not_wait_for_the_originals() {
+    let (mut cluster, mut copies) = copied_cluster().await;
+    for copy in &mut copies {
+        copy.join.clear();
+        copy.start();
+        copy.wait_state("not_ready").await;
+    }
+    cluster.restart(0);
+    wait_for_problem(&cluster.nodes[0], ProblemKind::NoQuorum).await;
+    (1..3).for_each(|at| cluster.restart(at));
+    assert_formed(&cluster, 2).await;
+    wait_until_healthy(&cluster.nodes).await;
 }

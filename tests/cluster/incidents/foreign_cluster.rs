@@ -1,9 +1,9 @@
 //! Another cluster runs at the address of a node.
 
-use std::time::Duration;
-
-use kvorum::{Client, ErrorKind};
+use kvorum::ErrorKind;
 use kvorum_core::health::ProblemKind;
+use kvorum_rpc::v1::PutRequest;
+use kvorum_rpc::v1::kv_client::KvClient;
 
 use super::{command, require, runbook, wait_for_problem};
 use crate::support::{Cluster, Process, eventually};
@@ -30,22 +30,16 @@ async fn a_wiped_founder_gets_no_writes() {
             assert_eq!(client.get("key").await.expect("read").expect("the key exists").value, "ours");
         }
     }
-    let (all, two) = (endpoints.join(","), endpoints[..2].join(","));
-    for (arguments, expected) in [(["get", "key"], "ours"), (["cluster", "nodes"], &endpoints[2])] {
-        let (code, text) = command(founder, &[&["--endpoints", &all], &arguments[..]].concat()).await;
-        assert!(code == 0 && text.contains(expected), "{code}: {text}");
-        let (code, text) = command(founder, &[&["--endpoints", &two], &arguments[..]].concat()).await;
-        assert!(code == 7 && text.contains("different clusters"), "{code}: {text}");
-    }
+    let all = endpoints.join(",");
     let (code, text) = command(founder, &["--endpoints", &all, "status"]).await;
     assert!(code == 1 && text.contains("another cluster"), "{code}: {text}");
-    let alone = Client::builder().endpoints([&founder.grpc]).connect().await.expect("connected");
-    eventually("the founder explains why it refuses a write", async || {
-        let error =
-            alone.with_deadline(Duration::from_millis(500)).put("key", "lost").await.expect_err("refused");
-        require(error.message.contains("refuses requests"), error.message)
-    })
-    .await;
+    let (code, text) = command(founder, &["--deadline", "1s", "put", "key", "lost"]).await;
+    assert_eq!(code, 3, "{text}");
+    // A client that neither asks for the map nor names its cluster.
+    let put = PutRequest { key: "key".into(), value: "lost".into(), ..PutRequest::default() };
+    let refusal =
+        KvClient::new(crate::raw::channel(&founder.grpc).await).put(put).await.expect_err("refused");
+    assert!(refusal.message().contains("refuses requests"), "{refusal}");
 
     cluster.kill(0);
     let config = cluster.dir.path().join("kvorum.toml");
@@ -93,4 +87,21 @@ async fn a_client_never_switches_to_the_cluster_that_has_replaced_its_own() {
     assert_eq!(old.get("key").await.expect_err("another cluster").kind, ErrorKind::Denied);
     assert_eq!(old.put("key", "new").await.expect_err("another cluster").kind, ErrorKind::Denied);
     assert_eq!(cluster.client().await.get("key").await.expect("read"), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_follow_the_majority_of_their_endpoints_or_refuse() {
+    let cluster = Cluster::start(2, 1).await;
+    cluster.client().await.put("key", "ours").await.expect("written");
+    let mut other = Process::new(cluster.dir.path(), "other");
+    other.start();
+    other.wait_state("serving").await;
+    let endpoints = [vec![other.grpc.clone()], cluster.endpoints()].concat();
+    let (all, two) = (endpoints.join(","), endpoints[..2].join(","));
+    for (arguments, expected) in [(["get", "key"], "ours"), (["cluster", "nodes"], &endpoints[2])] {
+        let (code, text) = command(&other, &[&["--endpoints", &all], &arguments[..]].concat()).await;
+        assert!(code == 0 && text.contains(expected), "{code}: {text}");
+        let (code, text) = command(&other, &[&["--endpoints", &two], &arguments[..]].concat()).await;
+        assert!(code == 7 && text.contains("different clusters"), "{code}: {text}");
+    }
 }

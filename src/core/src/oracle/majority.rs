@@ -13,7 +13,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::PhysicalMs;
+use super::{MAX_JUMP_MS, PhysicalMs};
 
 /// Clocks that differ by at most this many milliseconds agree.
 pub const MAX_CLOCK_OFFSET_MS: u64 = 5000;
@@ -44,6 +44,7 @@ pub struct ClockSurvey {
     own_unix_ms: u64,
     /// The wall clocks, latest first. Never empty.
     walls_unix_ms: Vec<u64>,
+    /// The latest time of a clock that has not jumped. If all have jumped, the earliest time without the jumps.
     latest_steady: PhysicalMs,
     nodes: usize,
 }
@@ -52,13 +53,22 @@ impl ClockSurvey {
     /// Creates a survey of a cluster that has `nodes` nodes, including those without a sample.
     pub fn new(own: ClockSample, others: impl IntoIterator<Item = ClockSample>, nodes: usize) -> Self {
         let (mut walls_unix_ms, mut steady_ms) = (Vec::with_capacity(nodes), 0);
+        let mut earliest_ms = u64::MAX;
         for sample in others.into_iter().chain([own]) {
             walls_unix_ms.push(sample.wall_unix_ms);
-            steady_ms = steady_ms.max(sample.steady_ms);
+            earliest_ms = earliest_ms.min(sample.steady_ms);
+            if PhysicalMs::from_unix_ms(sample.wall_unix_ms).0.abs_diff(sample.steady_ms) <= MAX_JUMP_MS {
+                steady_ms = steady_ms.max(sample.steady_ms);
+            }
         }
         walls_unix_ms.sort_unstable_by(|a, b| b.cmp(a));
         let nodes = nodes.max(walls_unix_ms.len());
-        Self { own_unix_ms: own.wall_unix_ms, walls_unix_ms, latest_steady: PhysicalMs(steady_ms), nodes }
+        Self {
+            own_unix_ms: own.wall_unix_ms,
+            walls_unix_ms,
+            latest_steady: PhysicalMs(steady_ms.max(earliest_ms)),
+            nodes,
+        }
     }
 
     /// The number of clocks in the survey.
@@ -139,7 +149,8 @@ mod tests {
     fn a_large_jump_counts_only_if_a_clock_that_has_not_jumped_confirms_it() {
         let jumped = ClockSample { steady_ms: at(12).steady_ms, ..at(18) };
         let time = |third| ClockSurvey::new(jumped, [jumped, third], 3).cautious_time().0 / HOUR_MS;
-        assert_eq!([jumped, at(12), at(18)].map(time), [12, 12, 18]);
+        let started_ahead = ClockSample { steady_ms: at(99).steady_ms, ..at(18) };
+        assert_eq!([jumped, started_ahead, at(12), at(18)].map(time), [12, 12, 12, 18]);
     }
 
     #[test]

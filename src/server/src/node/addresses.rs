@@ -5,6 +5,7 @@
 //! ```text
 //! the node still runs at its old address     this is a copy: refuse to start
 //! --join contains only unknown addresses     all nodes have moved, or all are copies: forget the old addresses
+//! no --join, and no other member runs        the same
 //! otherwise                                  this node has moved: connect to the others, which learn its address
 //! ```
 //!
@@ -44,6 +45,7 @@ pub async fn claim(
     engine: &SharedEngine,
     own: &NodeRecord,
 ) -> Result<()> {
+    check_unmarked(config)?;
     let book = PeerBook::open(engine.clone(), own.id, &[])?;
     let peers = book.all();
     match book.own_address()? {
@@ -52,11 +54,9 @@ pub async fn claim(
         Some(old) if !peers.is_empty() => {
             refuse_copy(connector, config, own, &old).await?;
             tracing::info!(old, new = own.grpc_addr, "the address of this node has changed");
-            let is_known = |addr: &String| *addr == old || peers.iter().any(|peer| peer.grpc_addr == *addr);
-            if config.join.iter().any(|addr| *addr != own.grpc_addr) && !config.join.iter().any(is_known) {
+            if !may_use_old_addresses(connector, &config.join, own, &old, &peers).await {
                 tracing::warn!(
-                    "--join contains none of the cluster's old addresses: searching for the other nodes only through \
-                     --join"
+                    "no longer using the old addresses of the other nodes: list their current ones in --join"
                 );
                 book.forget_addresses()?;
             }
@@ -76,20 +76,57 @@ async fn refuse_copy(
     let request = ProbeRequest { moved: Some(bootstrap::peer_to_proto(own)) };
     let reply = peer_client::probe_with(connector, old_addr, request).await;
     if reply.is_ok_and(|node| node.store_id == own.store.to_string()) {
-        identity::write_atomically(&config.data_dir, COPY_FILE, &copy.to_string())?;
-        return Err(copy.refusal());
-    }
-    let marker = config.data_dir.join(COPY_FILE);
-    if marker.exists() {
-        return Err(Error::denied(format!(
-            "{} shows that this is a copy of the data directory of node {}, which has continued to run at {old_addr}. \
-             Nothing was changed. To create a separate cluster from copies, run `kvorum cluster recover`. To move the \
-             node, stop it, and copy its data directory again",
-            marker.display(),
-            own.id
-        )));
+        return Err(mark_as_copy(config, copy.refusal()));
     }
     Ok(())
+}
+
+/// Whether there is a sign that a moved node is meant to work with the nodes at the addresses that it knows.
+async fn may_use_old_addresses(
+    connector: &Connector,
+    join: &[String],
+    own: &NodeRecord,
+    old_addr: &str,
+    peers: &[NodeRecord],
+) -> bool {
+    let is_known = |addr: &String| addr == old_addr || peers.iter().any(|peer| peer.grpc_addr == *addr);
+    if join.iter().chain([&own.grpc_addr]).any(is_known) {
+        return true;
+    }
+    if join.iter().any(|addr| *addr != own.grpc_addr) {
+        return false;
+    }
+    let replies = join_all(peers.iter().map(|peer| peer_client::probe(connector, &peer.grpc_addr))).await;
+    replies
+        .into_iter()
+        .zip(peers)
+        .any(|(reply, peer)| reply.is_ok_and(|node| node.store_id == peer.store.to_string()))
+}
+
+/// Waits until another node refuses this process as a copy, and marks the data directory. Returns the refusal.
+pub async fn refused_as_copy(config: &NodeConfig, member: &Member) -> Error {
+    let refusal = member.host().peers().impostors().refused_as_copy().await;
+    mark_as_copy(config, refusal)
+}
+
+fn mark_as_copy(config: &NodeConfig, refusal: Error) -> Error {
+    if let Err(error) = identity::write_atomically(&config.data_dir, COPY_FILE, &refusal.message) {
+        tracing::error!(%error, "can't mark the data directory as a copy: don't start this node again");
+    }
+    refusal
+}
+
+fn check_unmarked(config: &NodeConfig) -> Result<()> {
+    let marker = config.data_dir.join(COPY_FILE);
+    if !marker.exists() {
+        return Ok(());
+    }
+    Err(Error::denied(format!(
+        "{} shows that another process has continued to run as this node, so this data directory is an outdated copy. \
+         To create a separate cluster from it, run `kvorum cluster recover`. To move the node, stop the other process, \
+         and copy its data directory",
+        marker.display()
+    )))
 }
 
 /// Completes the reply to a probe, and records the caller if it is a copy of this node.

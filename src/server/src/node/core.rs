@@ -117,7 +117,9 @@ impl NodeCore {
                 let own =
                     plan.nodes.first().ok_or_else(|| Error::corrupt("the bootstrap plan has no nodes"))?;
                 let assignment = bootstrap::parse_assignment(self.own.store, plan.assignment_for(own))?;
-                self.adopt(assignment).await
+                self.adopt(assignment).await?;
+                self.member()?.host().peers().impostors().record_founding();
+                Ok(())
             }
             None => {
                 tracing::info!(
@@ -487,7 +489,7 @@ impl NodeCore {
                 self.config.data_dir.display(),
                 error.message
             )),
-            error = member.host().peers().impostors().refused_as_copy() => error,
+            error = addresses::refused_as_copy(&self.config, member) => error,
             error = foreign_cluster::detect(&self.security.connector, &self.config, member) => error,
         }
     }

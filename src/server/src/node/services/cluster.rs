@@ -55,7 +55,12 @@ impl Cluster for ClusterService {
         &self,
         _request: Request<v1::GetMapRequest>,
     ) -> Result<Response<v1::GetMapReply>, Status> {
-        let map = async { cluster_map::read(&*self.0.member()?).await };
+        let map = async {
+            let member = self.0.member()?;
+            // A client stays with the cluster of its first map.
+            member.check_no_rival()?;
+            cluster_map::read(&member).await
+        };
         map.await.map(Response::new).map_err(|error| convert::error_to_status(&error))
     }
 
