@@ -127,7 +127,11 @@ impl RocksEngine {
     }
 
     fn read_error(&self, error: &rocksdb::Error) -> Error {
-        let error = engine_error("read", error);
+        let mut error = engine_error("read", error);
+        // A bad sector or a missing table is damage, too. RocksDB reports the cause only as text.
+        if ["Input/output error", "No such file"].iter().any(|cause| error.message.contains(cause)) {
+            error.kind = ErrorKind::Corrupt;
+        }
         match self.on_corruption.get() {
             Some(handler) if error.kind == ErrorKind::Corrupt => handler(error),
             _ => error,

@@ -63,8 +63,11 @@ pub trait TemporalNode: Send + Sync + 'static {
     /// Returns a client that may do everything.
     async fn client(&self) -> Result<Client>;
 
-    /// Returns the id of the cluster, or `None` if the node can't serve requests now.
+    /// The ID of the cluster, or `None` while the node is not a member of one.
     fn cluster_id(&self) -> Option<String>;
+
+    /// Whether the node can serve requests.
+    fn is_ready(&self) -> bool;
 }
 
 /// An admitted call.

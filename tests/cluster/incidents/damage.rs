@@ -150,6 +150,20 @@ async fn a_replica_stops_instead_of_undoing_acknowledged_writes() {
     assert!(rows.contains("lost/19"), "{rows}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rolled_back_node_at_a_new_address_stops_its_replicas() {
+    let mut cluster = Cluster::start(3, 1).await;
+    let copy = copy_of(&mut cluster, 2).await;
+    wait_until_healthy(&cluster.nodes).await;
+    cluster.kill(2);
+    cluster.nodes[2].roll_back(&copy);
+    cluster.nodes[2].change_addresses();
+    cluster.restart(2);
+    wait_for_problem(&cluster.nodes[2], ProblemKind::LostState).await;
+    wait_for_fix(&cluster.nodes[2], "with an empty data directory").await;
+    assert_eq!(cluster.nodes[2].status().await.expect("a status").replicas[0].role, "stopped");
+}
+
 /// Starts a cluster with 100 rows, and stops its first node.
 async fn with_table_file(nodes: usize) -> Cluster {
     let mut cluster = Cluster::start(nodes, 1).await;

@@ -87,13 +87,23 @@ fn of_placement(placement: &GetPlacementReply) -> Vec<NodeProblem> {
         message,
         fix: format!("after the maintenance, run `kvorum cluster {command}`"),
     };
-    let drained = placement.nodes.iter().filter(|placed| placed.state() == NodeState::Draining);
-    let drained = drained.filter_map(|placed| placed.node.as_ref()).map(|Node { id, .. }| {
-        warning("drained", format!("node {id} is drained, and leads no shards"), format!("activate {id}"))
+    let running = placement.nodes.iter().filter(|placed| placed.down_ms.is_none());
+    let inactive = running.filter_map(|placed| {
+        let id = placed.node.as_ref()?.id;
+        let state = match placed.state() {
+            NodeState::Draining => "drained",
+            NodeState::Lost => "marked as lost",
+            NodeState::Unspecified | NodeState::Active | NodeState::Decommissioning => return None,
+        };
+        Some(warning(
+            "node_inactive",
+            format!("node {id} is running, but is {state}"),
+            format!("activate {id}"),
+        ))
     });
     let paused = placement.settings.iter().filter(|settings| settings.max_moves == Some(0)).map(|_| {
         let message = "changes of replicas are paused, so failed replicas are not replaced";
         warning("repairs_paused", message.to_owned(), "settings --max-moves 2".to_owned())
     });
-    drained.chain(paused).collect()
+    inactive.chain(paused).collect()
 }

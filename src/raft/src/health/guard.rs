@@ -1,7 +1,6 @@
 //! Checks the messages of leaders against two assumptions of Raft, which openraft checks only with debug assertions:
 //! a follower keeps the entries that it has acknowledged, and a leader has all committed entries.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -9,7 +8,7 @@ use openraft::raft::AppendEntriesRequest;
 
 use super::damage::{DamageKind, NodeDamage};
 use crate::segments::LogChange;
-use crate::{Group, LogId, TypeConfig, task};
+use crate::{Group, LogId, TypeConfig};
 use kvorum_types::{Error, Result};
 
 /// Whether no log can contain both entries, because the ids of leaders never decrease along a log.
@@ -58,11 +57,7 @@ impl Group {
 
     fn quarantine(&self, kind: DamageKind, evidence: String) {
         self.replica().close();
-        let (witness, damage) =
-            (Arc::clone(self.env.witness()), NodeDamage { kind, evidence, is_quarantined: true });
-        if witness.damage.raise(&damage) {
-            task::spawn_blocking(move || witness.store_damage(&damage));
-        }
+        self.env.witness().report(NodeDamage { kind, evidence, is_quarantined: true });
     }
 
     /// Writes to the log, without a sync, how far this leader has committed. Applied rows stay in memory for a while,

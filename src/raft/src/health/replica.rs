@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::pulse::RecentPulses;
 use crate::{Group, Leadership, TypeConfig};
-use kvorum_types::NodeId;
+use kvorum_types::{NodeId, ShardId};
 
 /// Why a replica can't serve requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -19,9 +19,11 @@ pub enum ReplicaOutage {
     /// The replica's rows differ from those of the majority.
     Diverged,
     NoLeader,
-    /// The leader on this node doesn't reply.
+    /// An unused group waits for its turn to elect a leader. A request would start the election at once.
+    ElectionQueued,
+    /// The leader, which is the given node, doesn't reply.
     LeaderSilent(NodeId),
-    /// The leader on this node can't commit and apply writes.
+    /// The leader, which is the given node, can't commit and apply writes.
     LeaderStuck(NodeId),
     Behind {
         applied_index: u64,
@@ -37,6 +39,8 @@ pub struct GroupProgress {
     /// See [`Group::note_commit`].
     pub(super) noted_commit: AtomicU64,
     lag: Mutex<LagWatch>,
+    /// When the replica was last observed hibernating.
+    hibernated: Mutex<Option<Instant>>,
 }
 
 /// Measures lag in time, not in entries: a replica keeps up if it reaches each observed goal within a limit.
@@ -77,14 +81,30 @@ impl Group {
             Leadership::Following { leader: Some(leader) } => self.follower_outage(leader, pulses),
             Leadership::Leading(_) => self.leader_outage(pulses),
         };
-        if matches!(
-            outage,
-            Some(ReplicaOutage::Stopped | ReplicaOutage::NoLeader | ReplicaOutage::LeaderSilent(_))
-        ) {
+        if self.is_hibernating() {
+            *self.progress.hibernated.lock() = Some(Instant::now());
+        }
+        let lacks_leader = matches!(outage, Some(ReplicaOutage::NoLeader | ReplicaOutage::LeaderSilent(_)));
+        if lacks_leader && self.is_election_queued(pulses) {
+            return Some(ReplicaOutage::ElectionQueued);
+        }
+        if lacks_leader || outage == Some(ReplicaOutage::Stopped) {
             // The group may have continued without this replica.
             *self.progress.lag.lock() = LagWatch::default();
         }
         outage
+    }
+
+    /// After the crash of a node, the elections of its hibernating groups are spread over many seconds.
+    fn is_election_queued(&self, pulses: &RecentPulses) -> bool {
+        let (state, limit) = (self.state(), self.env.timing.health_limit());
+        let voters = &state.descriptor.replicas;
+        let others = voters.iter().filter(|node| pulses.get(node).is_some_and(|pulse| pulse.stores_entries));
+        2 * (others.count() + 1) > voters.len()
+            && self.id() != ShardId::SYSTEM
+            && !self.is_in_use()
+            && self.progress.lag.lock().keeps_up
+            && self.progress.hibernated.lock().is_some_and(|observed| observed.elapsed() < limit)
     }
 
     fn follower_outage(&self, leader: NodeId, pulses: &RecentPulses) -> Option<ReplicaOutage> {

@@ -9,8 +9,8 @@
 //! node 3 connects: "your log had 9000 bytes"      node 2 stops its replicas before it reads a Raft message
 //! ```
 //!
-//! If the longer log was seen at another address, it may belong to a copy that runs beside the original. It is then
-//! unknown which of them is the real node, so the connection is only refused.
+//! If the longer log was seen at another address, it may belong to a copy that runs beside the original. The connection
+//! is then refused. Only a node that has dialled believes such a refusal, so a copy can't stop the nodes that it calls.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use super::damage::{DamageKind, DamageState, NodeDamage};
 use crate::keys::{self, NODE_GROUP};
 use crate::segments::{LogChange, RecordPosition, SegmentLog};
 use kvorum_storage::engine::{Durability, Engine, Family, SharedEngine, WriteBatch};
-use kvorum_types::{ClusterId, Error, NodeId, NodeRecord, Result, codec};
+use kvorum_types::{ClusterId, Error, ErrorKind, NodeId, NodeRecord, Result, codec};
 
 /// The numbers of this module's records; see [`keys::node_record`]. Each record names its cluster, and has no
 /// meaning in a cluster that was recovered from the same data.
@@ -103,31 +103,34 @@ impl LogWitness {
         codec::encode(&(self.own_mark(), self.marks.lock().get(&to))).into()
     }
 
-    /// Compares the marks in a Hello with those of this node. Blocks while damage is stored.
+    /// Compares the marks in a Hello with those of this node.
     ///
     /// # Errors
     ///
-    /// `Denied` if one of the two nodes has been seen with a longer log at another address.
-    pub fn check(&self, from: NodeId, marks: &[u8]) -> Result<()> {
+    /// `TooOld` if the sender has been seen with a longer log at another address. `Denied` if this node has.
+    pub fn check(self: &Arc<Self>, from: NodeId, marks: &[u8]) -> Result<()> {
         let (theirs, witnessed): (LogMark, Option<LogMark>) =
             codec::decode(marks, "the log positions in a Hello")?;
-        check_address(from, &theirs, self.marks.lock().get(&from))?;
+        let too_old = |error: Error| Error::new(ErrorKind::TooOld, error.message);
+        check_address(from, &theirs, self.marks.lock().get(&from)).map_err(too_old)?;
         check_address(self.node, &self.own, witnessed.as_ref())?;
-        if let Some(earlier) = witnessed.filter(|earlier| self.own.lacks(earlier)) {
-            let damage = NodeDamage {
-                kind: DamageKind::LostState,
-                evidence: format!(
-                    "its Raft log ended at {} when it started, but node {from} has seen it reach {}",
-                    self.own.at_start, earlier.synced
-                ),
-                // If the replicas have caught up, stopping them prevents nothing, and could stop the cluster.
-                is_quarantined: !self.has_caught_up.load(Ordering::Relaxed),
-            };
-            if self.damage.raise(&damage) {
-                self.store_damage(&damage);
-            }
+        let (own, Some(earlier)) = (self.own_mark(), witnessed) else { return Ok(()) };
+        let seen = format!("node {from} has seen it reach {}", earlier.synced);
+        if own.lacks(&earlier) {
+            self.report_loss(format!("its Raft log ended at {} when it started, but {seen}", own.at_start));
+        } else if own.synced < earlier.synced {
+            // A snapshot of a virtual machine has restored the process, too.
+            self.has_caught_up.store(false, Ordering::Relaxed);
+            self.report_loss(format!("its Raft log ends at {}, but {seen}", own.synced));
         }
         Ok(())
+    }
+
+    /// Records that another node has seen a longer log of this node.
+    pub fn report_loss(self: &Arc<Self>, evidence: String) {
+        // If the replicas have caught up, stopping them prevents nothing, and could stop the cluster.
+        let is_quarantined = !self.has_caught_up.load(Ordering::Relaxed);
+        self.report(NodeDamage { kind: DamageKind::LostState, evidence, is_quarantined });
     }
 
     /// Remembers the sender's mark from a Hello that has passed all checks.
@@ -158,11 +161,17 @@ impl LogWitness {
         self.write(MARKS, &marks, Durability::Buffered)
     }
 
-    /// Stores the damage, so that a restart doesn't hide it. Blocks until it is synced.
-    pub fn store_damage(&self, damage: &NodeDamage) {
-        if let Err(error) = self.write(DAMAGE, damage, Durability::Synced) {
-            tracing::error!(%error, "can't store that this node is damaged: don't restart it with the same data");
+    /// Records the damage at once. Also stores it in the background, so that a restart doesn't hide it.
+    pub fn report(self: &Arc<Self>, damage: NodeDamage) {
+        if !self.damage.raise(&damage) {
+            return;
         }
+        let witness = Arc::clone(self);
+        crate::task::spawn_blocking(move || {
+            if let Err(error) = witness.write(DAMAGE, &damage, Durability::Synced) {
+                tracing::error!(%error, "can't store that this node is damaged: don't restart it with the same data");
+            }
+        });
     }
 
     fn write(&self, number: u8, record: &impl Serialize, durability: Durability) -> Result<()> {

@@ -117,6 +117,7 @@ pub fn refusal(error: &Error) -> Status {
     match error.kind {
         ErrorKind::Denied => Status::permission_denied(&error.message),
         ErrorKind::Invalid => Status::failed_precondition(&error.message),
+        ErrorKind::TooOld => Status::out_of_range(&error.message),
         ErrorKind::Corrupt => Status::data_loss(&error.message),
         _ => Status::unavailable(&error.message),
     }

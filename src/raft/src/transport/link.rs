@@ -184,6 +184,9 @@ impl LinkDriver {
     /// Converts the status of a failed handshake. If this process was refused as a copy, closes all connections:
     /// otherwise, the copy would take the place of the original during the original's next restart.
     fn handle_refusal(&self, status: &tonic::Status) -> Error {
+        if status.code() == tonic::Code::OutOfRange {
+            self.shared.identity.witness.report_loss(status.message().to_owned());
+        }
         if status.code() == tonic::Code::AlreadyExists {
             self.shared.closing.cancel();
             self.shared.peers.impostors().record_own_refusal(Error::denied(status.message()));

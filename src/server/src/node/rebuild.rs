@@ -27,6 +27,8 @@ use kvorum_tls::Connector;
 use kvorum_types::{Error, ErrorKind, NodeId, NodeRecord, Result};
 
 const FILE_NAME: &str = "rebuild.json";
+/// Marks a forked node outside of its store, which may become unreadable later.
+const FORK_FILE_NAME: &str = "forked.json";
 const OLD_DATA: &str = "damaged";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a node that can't start asks to be marked as lost. The other nodes may first have to elect leaders.
@@ -137,9 +139,13 @@ pub async fn run(connector: &Connector, config: &NodeConfig, member: &Arc<Member
                 tracing::warn!(%error, "can't delete the damaged data after a rebuild; retrying");
             }
         }
-        let Some(damage) = member.host().damage().filter(|damage| damage.kind != DamageKind::Forked) else {
-            continue;
-        };
+        let Some(damage) = member.host().damage() else { continue };
+        if damage.kind == DamageKind::Forked {
+            return match identity::write_atomically(&config.data_dir, FORK_FILE_NAME, &damage) {
+                Ok(()) => std::future::pending().await,
+                Err(error) => error,
+            };
+        }
         leadership_transfer::transfer_all(member.host(), member.record().id).await;
         let peers = member
             .host()
@@ -166,7 +172,8 @@ pub async fn after_failed_start(
 ) -> Error {
     let others: Vec<String> =
         config.join.iter().filter(|address| **address != node.grpc_addr).cloned().collect();
-    if error.kind != ErrorKind::Corrupt || others.is_empty() {
+    if error.kind != ErrorKind::Corrupt || others.is_empty() || config.data_dir.join(FORK_FILE_NAME).exists()
+    {
         return error;
     }
     let damage =
@@ -198,22 +205,28 @@ async fn begin(
     damage: NodeDamage,
     join: Vec<String>,
 ) -> Result<Error> {
-    let mut agreed =
-        Err(Error::denied("no other node has the data. Restore a backup (`kvorum backup restore`)"));
-    for address in &join {
-        agreed = peer_client::retire(connector, address, bootstrap::peer_to_proto(node)).await;
-        if !agreed
-            .as_ref()
-            .is_err_and(|error| matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Moved))
-        {
-            break;
-        }
-    }
-    agreed?;
+    retire(connector, node, &join).await?;
     let cause = replica_problems::of_damage(node.id, &damage).message;
     let record = RebuildRecord { old_id: node.id, damage, join, has_moved_data: false };
     identity::write_atomically(data_dir, FILE_NAME, &record)?;
     Ok(Error::corrupt(format!("{cause}. At its next start, the node is rebuilt from the other nodes")))
+}
+
+/// Asks the nodes at `addresses` until one agrees. A refusal is not final, because it may come from another cluster.
+async fn retire(connector: &Connector, node: &NodeRecord, addresses: &[String]) -> Result<()> {
+    let mut errors = Vec::new();
+    for address in addresses {
+        match peer_client::retire(connector, address, bootstrap::peer_to_proto(node)).await {
+            Ok(()) => return Ok(()),
+            Err(error) => errors.push(error),
+        }
+    }
+    let most_useful = errors
+        .into_iter()
+        .max_by_key(|error| (error.kind == ErrorKind::Conflict, error.kind == ErrorKind::Denied));
+    Err(most_useful.unwrap_or_else(|| {
+        Error::denied("it knows no other node. Start it with an empty directory, and either use --join, or run `kvorum backup restore`")
+    }))
 }
 
 fn finish(data_dir: &Path, member: &Member) -> io::Result<()> {

@@ -32,7 +32,7 @@ pub fn describe(health: &HostHealth) -> Vec<Problem> {
     let system = health.lacks_system_shard.then_some((ShardId::SYSTEM, ReplicaOutage::NoLeader));
     let mut by_kind: BTreeMap<ProblemKind, (Problem, usize)> = BTreeMap::new();
     for (shard, outage) in system.iter().chain(&health.outages) {
-        let problem = of_outage(*shard, *outage);
+        let Some(problem) = of_outage(*shard, *outage) else { continue };
         by_kind.entry(problem.kind).or_insert((problem, 0)).1 += 1;
     }
     problems.extend(by_kind.into_values().map(|(first, shards)| match shards {
@@ -50,9 +50,10 @@ pub fn node_down(node: NodeId) -> Problem {
     Problem::new(ProblemKind::NodeDown, format!("node {node} doesn't reply"), fix)
 }
 
-fn of_outage(shard: ShardId, outage: ReplicaOutage) -> Problem {
+fn of_outage(shard: ShardId, outage: ReplicaOutage) -> Option<Problem> {
     let no_quorum = |message| Problem::new(ProblemKind::NoQuorum, message, QUORUM_FIX);
     let problem = match outage {
+        ReplicaOutage::ElectionQueued => return None,
         ReplicaOutage::NoLeader => no_quorum(format!("shard {shard} has no known leader")),
         ReplicaOutage::LeaderSilent(leader) => {
             no_quorum(format!("the last known leader of shard {shard}, node {leader}, is silent"))
@@ -78,7 +79,7 @@ fn of_outage(shard: ShardId, outage: ReplicaOutage) -> Problem {
             RESTART_FIX,
         ),
     };
-    problem.of_shard(shard)
+    Some(problem.of_shard(shard))
 }
 
 /// Describes the damage of `node`.

@@ -80,11 +80,11 @@ impl TemporalNode for TemporalHost {
     }
 
     fn cluster_id(&self) -> Option<String> {
-        self.core
-            .member()
-            .ok()
-            .filter(|member| status::is_serving(member))
-            .map(|member| member.cluster().to_string())
+        self.core.member().ok().map(|member| member.cluster().to_string())
+    }
+
+    fn is_ready(&self) -> bool {
+        self.core.member().is_ok_and(|member| status::is_serving(&member))
     }
 }
 

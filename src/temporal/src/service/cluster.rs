@@ -56,7 +56,11 @@ pub async fn health(call: &TemporalCall, request: HealthCheckRequest) -> ApiResu
         ""
         | "temporal.api.workflowservice.v1.WorkflowService"
         | "temporal.api.operatorservice.v1.OperatorService" => {
-            call.api.node.cluster_id().map_or(ServingStatus::NotServing, |_| ServingStatus::Serving)
+            if call.api.node.is_ready() {
+                ServingStatus::Serving
+            } else {
+                ServingStatus::NotServing
+            }
         }
         _ => {
             return Err(kvorum_workflow::ApiError::new(
