@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use kvorum::{Client, ErrorKind};
 use kvorum_core::health::ProblemKind;
+use kvorum_storage::engine::Engine;
+use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
 use rustix::process::Signal;
 
 use super::{command, require, runbook, wait_for_problem, wait_until_healthy};
@@ -173,6 +175,9 @@ async fn with_table_file(nodes: usize) -> Cluster {
     }
     cluster.assert_equal_replicas().await;
     assert!(cluster.terminate(0).await.success());
+    // Otherwise, a compaction at the next start could find the damage before a read does.
+    let store = RocksEngine::open(&cluster.nodes[0].data.join("store"), &RocksOptions::default());
+    store.and_then(|store| store.compact_all()).expect("the store is compacted");
     cluster
 }
 

@@ -475,7 +475,7 @@ impl NodeCore {
         let disk_failed = async {
             let error = member.host().disk_failed().await;
             // A compaction has found a damaged file. It would find it again after a restart.
-            if error.kind == ErrorKind::Corrupt && !rebuild::is_alone(member) {
+            if error.kind == ErrorKind::Corrupt {
                 member.host().report_corruption(&error);
                 std::future::pending::<()>().await;
             }

@@ -115,17 +115,14 @@ pub fn attach(config: &NodeConfig, engine: &SharedEngine, member: &Arc<Member>) 
         member.host().report_corruption(&error);
         let NodeRecord { id, grpc_addr, .. } = member.record();
         // After `Unavailable`, clients try the other replicas.
-        let kind = if is_alone(&member) { ErrorKind::Corrupt } else { ErrorKind::Unavailable };
+        let kind =
+            if member.host().peers().all().is_empty() { ErrorKind::Corrupt } else { ErrorKind::Unavailable };
         Error::new(
             kind,
             format!("node {id} at {grpc_addr} has a damaged file ({}): run `kvorum doctor`", error.message),
         )
     }));
     Ok(())
-}
-
-pub fn is_alone(member: &Member) -> bool {
-    member.host().peers().all().is_empty()
 }
 
 /// Carries out steps 1, 2 and 4 when they are due. Returns only when the node has to stop.
