@@ -134,6 +134,7 @@ pub fn change_object(change: &Change, hex: bool) -> Map<String, Value> {
             output::put_bytes(&mut object, "value", value, hex);
             object.insert("create_ts".to_owned(), change.create_ts.0.into());
             object.insert("version".to_owned(), change.version.into());
+            object.extend(change.original_ts.map(|ts| ("original_ts".to_owned(), ts.0.into())));
         }
         None => {
             object.insert("change".to_owned(), "delete".into());
