@@ -4,12 +4,12 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::progress::ReportProgress;
-use crate::restore_record::{RestoreProgress, RestoreWriter};
+use crate::restore_record::{RestoreProgress, RestoreWriter, unfinished_restores};
 use crate::target::{key_range, next_rows, plain_row};
 use kvorum_client::Client;
 use kvorum_rpc::convert::printable;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Error, KeyRange, Result};
+use kvorum_types::{Error, Result};
 
 /// Returns the id of the backup whose restore with this prefix is unfinished.
 ///
@@ -24,8 +24,7 @@ async fn find(writer: &RestoreWriter<'_>) -> Result<RestoreProgress> {
     if let Some(state) = writer.progress()? {
         return Ok(state);
     }
-    let other = next_rows(writer.client, &mut KeyRange::prefix(keyspace::RESTORE_PROGRESS)).await?.pop();
-    let other = other.and_then(|row| row.value).as_deref().map(RestoreProgress::decode).transpose()?;
+    let other = unfinished_restores(writer.client).await?.pop();
     Err(Error::invalid(match other.map(|other| other.options.prefix) {
         None => "no restore is unfinished. Nothing was deleted".to_owned(),
         Some(None) => "the unfinished restore has no prefix. Nothing was deleted: omit --prefix".to_owned(),
@@ -60,6 +59,8 @@ pub async fn abandon_restore(
             keyspace::lease_records(),
         ]);
         for index in client.indexes().await? {
+            // Stop here if another command has taken over.
+            writer.store(&state).await?;
             client.drop_index(&index.name).await?;
         }
     }
@@ -73,5 +74,6 @@ pub async fn abandon_restore(
             progress("deleting", done_bytes, None);
         }
     }
+    writer.discard_history(&state).await?;
     writer.finish(None).await
 }

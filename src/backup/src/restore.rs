@@ -12,7 +12,7 @@ use crate::catalogue::{self, BackupEntry};
 use crate::location::BackupLocation;
 use crate::manifest::{DataFile, Manifest, Section};
 use crate::progress::ReportProgress;
-use crate::restore_record::{RestoreOptions, RestoreProgress, RestoreWriter};
+use crate::restore_record::{RestoreOptions, RestoreProgress, RestoreWriter, unfinished_restores};
 use crate::target::{has_keys_outside, has_rows, key_range, read_value};
 use kvorum_client::Client;
 use kvorum_core::access::{AccessRules, NameCollisions};
@@ -21,6 +21,11 @@ use kvorum_rpc::convert;
 use kvorum_rpc::v1::BackupRow;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, KeyRange, Result, Timestamp};
+
+/// A later backup that is further ahead than this probably had a wrong clock, so a restore ignores its timestamp.
+const MAX_LATER_BACKUP_AHEAD_MS: u64 = 24 * 60 * 60 * 1000;
+/// How far a restore may move the time of a cluster that is in use.
+const MAX_ADVANCE_IN_USE_MS: u64 = 60 * 1000;
 
 /// The result of a restore.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -37,7 +42,7 @@ pub struct RestoreReport {
     pub indexes: Vec<String>,
     /// The users and roles whose names the cluster already used.
     pub collisions: NameCollisions,
-    /// How far the cluster's time was moved ahead, because it was behind the newest backup.
+    /// How far the cluster's time was moved ahead, because it was behind the backups.
     pub advanced_ms: u64,
     /// Whether some keys got new timestamps and versions, because the backup doesn't contain theirs.
     pub has_new_versions: bool,
@@ -59,7 +64,7 @@ pub async fn restore(
     progress: ReportProgress<'_>,
 ) -> Result<RestoreReport> {
     let entries = catalogue::list(location).await?;
-    let writer = RestoreWriter::open(client, options.prefix.as_ref()).await?;
+    let mut writer = RestoreWriter::open(client, options.prefix.as_ref()).await?;
     let interrupted = interrupted_restore(&writer, &options).await?;
     let was_resumed = interrupted.is_some();
     let chain = match &interrupted {
@@ -82,13 +87,47 @@ pub async fn restore(
     };
     let remaining = files.get(state.files_done..).unwrap_or_default();
     verify_files(location, remaining, progress).await?;
-    // The original cluster has issued the timestamps of later backups too, even if they are not restored.
-    let newest = entries.last().map_or(last.ts, |entry| entry.ts);
-    let advanced_ms = newest.ms().saturating_sub(client.timestamp().await?.ms());
-    client.advance_time_past(newest).await?;
+    let advanced_ms = advance_time(client, &entries, at, &state).await?;
+    if was_resumed {
+        writer.store(&state).await?;
+    } else {
+        // The verification may have taken long, so check the target again.
+        let checked_ts = client.timestamp().await?;
+        if let Some(other) = interrupted_restore(&writer, &state.options).await? {
+            return Err(other_restore(&other));
+        }
+        writer.begin(&state, checked_ts).await?;
+    }
     let backups = chain.iter().map(|one| one.id()).collect();
     let report = RestoreReport { at, backups, was_resumed, advanced_ms, ..Default::default() };
     RunningRestore { writer, location, state, report }.run(remaining, progress).await
+}
+
+/// Moves the cluster's time past the restored state at `at`. Returns by how many milliseconds.
+async fn advance_time(
+    client: &Client,
+    entries: &[BackupEntry],
+    at: Timestamp,
+    state: &RestoreProgress,
+) -> Result<u64> {
+    let (now, mut target) = (client.timestamp().await?, at);
+    if state.discards_history {
+        // The original cluster has issued the timestamps of its later backups too.
+        for later in entries.iter().filter_map(|entry| entry.manifest().ok()) {
+            if later.ts.ms() <= target.max(now).ms() + MAX_LATER_BACKUP_AHEAD_MS {
+                target = target.max(later.ts);
+            }
+        }
+    }
+    let ahead_ms = target.ms().saturating_sub(now.ms());
+    if !state.discards_history && ahead_ms > MAX_ADVANCE_IN_USE_MS {
+        return Err(Error::invalid(format!(
+            "the backup is {ahead_ms} ms ahead of the cluster's time, but the limit for a cluster with other keys is \
+             {MAX_ADVANCE_IN_USE_MS} ms. Nothing was written: correct the clocks, or restore into a new cluster"
+        )));
+    }
+    client.advance_time_past(target).await?;
+    Ok(ahead_ms)
 }
 
 async fn new_restore(client: &Client, last: &Manifest, options: RestoreOptions) -> Result<RestoreProgress> {
@@ -134,15 +173,14 @@ impl RunningRestore<'_> {
         let (data, system) =
             files.split_at(files.partition_point(|(_, file)| file.section != Section::System));
         let (mut done_bytes, total_bytes) = (0, total_bytes(files));
-        self.writer.store(&self.state).await?;
-        self.discard_history().await?;
+        self.writer.discard_history(&self.state).await?;
         for (id, file) in data {
             self.write_data(id, file).await?;
             done_bytes += file.size_bytes;
             progress("restoring", done_bytes, Some(total_bytes));
         }
         // The snapshots during the restore are incomplete. This precedes the indexes, which read the changelog.
-        self.discard_history().await?;
+        self.writer.discard_history(&self.state).await?;
         // These files don't count as done, because a command that continues needs the users from them.
         let mut users = None;
         for (id, file) in system {
@@ -155,10 +193,6 @@ impl RunningRestore<'_> {
         }
         self.writer.finish(users).await?;
         Ok(self.report)
-    }
-
-    async fn discard_history(&self) -> Result<()> {
-        if self.state.discards_history { self.writer.client.discard_history().await } else { Ok(()) }
     }
 
     async fn write_data(&mut self, id: &str, file: &DataFile) -> Result<()> {
@@ -255,6 +289,14 @@ async fn interrupted_restore(
     options: &RestoreOptions,
 ) -> Result<Option<RestoreProgress>> {
     let client = writer.client;
+    // Finishing or abandoning an overlapping restore later would destroy the keys of this one.
+    let overlaps = |other: &&RestoreProgress| {
+        let [own, other] = [options, &other.options].map(|options| options.prefix.as_ref());
+        own != other && key_range(own).intersect(&key_range(other)).is_some()
+    };
+    if let Some(other) = unfinished_restores(client).await?.iter().find(overlaps) {
+        return Err(other_restore(other));
+    }
     let mut has_data = has_rows(client, [key_range(options.prefix.as_ref())]).await?;
     if !has_data && options.prefix.is_none() {
         has_data = has_rows(client, [keyspace::saga_range(), keyspace::saga_records()]).await?

@@ -9,11 +9,11 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use crate::envelope::checksum;
-use crate::target::{plain_row, read_value, write_if};
+use crate::target::{next_rows, plain_row, read_value, write_if};
 use kvorum_client::Client;
 use kvorum_rpc::v1::BackupRow;
 use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{Result, Timestamp};
+use kvorum_types::{KeyRange, Result, Timestamp};
 
 const BATCH_ROWS: usize = 1000;
 const BATCH_BYTES: usize = 1024 * 1024;
@@ -44,9 +44,17 @@ pub(crate) struct RestoreProgress {
 }
 
 impl RestoreProgress {
-    pub fn decode(value: &[u8]) -> Result<Self> {
+    fn decode(value: &[u8]) -> Result<Self> {
         codec::decode::<(u128, Self)>(value, "the progress of a restore").map(|(_, progress)| progress)
     }
+}
+
+pub(crate) async fn unfinished_restores(client: &Client) -> Result<Vec<RestoreProgress>> {
+    let (mut range, mut records) = (KeyRange::prefix(keyspace::RESTORE_PROGRESS), Vec::new());
+    while !range.is_empty() {
+        records.extend(next_rows(client, &mut range).await?);
+    }
+    records.iter().filter_map(|row| row.value.as_deref()).map(RestoreProgress::decode).collect()
 }
 
 /// Writes for a restore, as long as nobody else changes its record.
@@ -70,13 +78,36 @@ impl<'a> RestoreWriter<'a> {
         self.record.value.as_deref().map(RestoreProgress::decode).transpose()
     }
 
+    /// Stores the first progress, unless the record has changed since the target was found empty after `checked_ts`.
+    /// Comparing values is not enough here, because another restore may have created and deleted the record.
+    pub async fn begin(&mut self, progress: &RestoreProgress, checked_ts: Timestamp) -> Result<()> {
+        self.record = self.record_of(progress);
+        self.client
+            .write_for_restore(std::slice::from_ref(&self.record), checked_ts, Some(&self.record.key))
+            .await
+    }
+
     /// Stores the progress. From then on, the writes of earlier commands fail.
     pub async fn store(&mut self, progress: &RestoreProgress) -> Result<()> {
-        let record =
-            plain_row(self.record.key.clone(), Some(codec::encode(&(self.command_id, progress)).into()));
+        let record = self.record_of(progress);
         write_if(self.client, std::slice::from_ref(&record), Some(&self.record)).await?;
         self.record = record;
         Ok(())
+    }
+
+    fn record_of(&self, progress: &RestoreProgress) -> BackupRow {
+        plain_row(self.record.key.clone(), Some(codec::encode(&(self.command_id, progress)).into()))
+    }
+
+    /// Discards the cluster's history, if this restore does so. If this command stalls after it has checked the record,
+    /// its successor discards the history at a later timestamp, and the delayed requests have no effect.
+    pub async fn discard_history(&mut self, progress: &RestoreProgress) -> Result<()> {
+        if !progress.discards_history {
+            return Ok(());
+        }
+        let now = self.client.timestamp().await?;
+        self.store(progress).await?;
+        self.client.discard_history_through(now).await
     }
 
     /// Writes rows that are sorted by key.

@@ -64,16 +64,23 @@ impl Client {
     /// Makes sure that all new timestamps of the cluster are above `ts`.
     #[doc(hidden)]
     pub async fn advance_time_past(&self, ts: Timestamp) -> Result<()> {
-        self.send_restore_step(Destination::System, What::AdvancePastTs(ts.0)).await.map(drop)
+        self.send_restore_step(Destination::System, What::AdvancePastTs(ts.0), None).await.map(drop)
     }
 
     /// Makes all earlier snapshots and changes of user keys unreadable.
     #[doc(hidden)]
     pub async fn discard_history(&self) -> Result<()> {
+        self.discard_history_through(self.timestamp().await?).await
+    }
+
+    /// Like [`discard_history`](Self::discard_history), but skips the shards whose history starts after `ts`.
+    #[doc(hidden)]
+    pub async fn discard_history_through(&self, ts: Timestamp) -> Result<()> {
+        let id = Some(RequestId { seen_ts: ts, unique: rand::random() });
         let mut next = Some(Bytes::from_static(&[keyspace::USER]));
         while let Some(key) = next.filter(|key| key.first() == Some(&keyspace::USER)) {
             next = self
-                .send_restore_step(Destination::Internal(&key), What::DiscardHistoryAt(key.clone()))
+                .send_restore_step(Destination::Internal(&key), What::DiscardHistoryAt(key.clone()), id)
                 .await?
                 .next;
         }
@@ -81,14 +88,17 @@ impl Client {
         self.timestamp().await.map(drop)
     }
 
-    async fn send_restore_step(&self, destination: Destination<'_>, what: What) -> Result<v1::BackupReply> {
+    async fn send_restore_step(
+        &self,
+        destination: Destination<'_>,
+        what: What,
+        id: Option<RequestId>,
+    ) -> Result<v1::BackupReply> {
         let build = |header, _: &RequestTarget| {
             Ok(Request::Backup(v1::BackupRequest { header: Some(header), what: Some(what.clone()) }))
         };
-        match self
-            .send_idempotent(RequestSpec { destination, build: &build, fresh: false, read: None })
-            .await?
-        {
+        let spec = RequestSpec { destination, build: &build, fresh: false, read: None };
+        match self.shared.run_attempts(Attempts::idempotent(), spec, id, self.deadline.until()?).await? {
             Reply::Backup(reply) => Ok(reply),
             other => Err(unexpected_reply(&other)),
         }

@@ -115,6 +115,10 @@ async fn a_restore_moves_the_time_past_that_of_the_backup(backups: Backups) {
     backups.run(on_node(&old), "create");
     drop(old);
 
+    let client = new.client().await;
+    client.put("in use", "").await.expect("written");
+    assert!(backups.fail(on(&new), "restore --prefix 0", 2).contains("ahead of the cluster's time"));
+    client.delete("in use").await.expect("deleted");
     assert!(backups.run(on(&new), "restore")["advanced_ms"].as_u64() > Some(86_400_000));
     assert_too_old(&new.nodes[0], token).await;
     let leader = new.system_leader().await;
@@ -222,7 +226,9 @@ async fn an_unfinished_restore_is_reported_and_lets_no_lease_expire(backups: Bac
     assert!(client.get("leased").await.expect("read").is_some());
 
     backups.runbook(&cluster.endpoints(), "restore-unfinished#Finish the restore").await;
-    client.put("159", "newer").await.expect("written");
+    let newer = client.put("159", "newer").await.expect("written").commit_ts;
+    client.discard_history_through(during).await.expect("a delayed request is ignored");
+    client.get_at("159", newer).await.expect("the history still exists");
     let (code, output) = stalled.resume().await;
     assert!(code != 0 && output.contains("another command has continued"), "{output}");
     assert_eq!(client.get("159").await.expect("read").expect("a value").value, "newer");
@@ -264,6 +270,7 @@ async fn an_abandoned_restore_leaves_nothing_behind(backups: Backups) {
     client.put("other", "").await.expect("written");
     drop(stall_restore(&backups, &cluster, "restore --prefix 0").await);
     wait_for_problem(&cluster.nodes[0], ProblemKind::RestoreUnfinished).await;
+    assert!(backups.fail(on(&cluster), "restore --prefix 099", 2).contains("is unfinished"));
     assert!(backups.fail(on(&cluster), "abandon-restore --yes", 2).contains("has the prefix"));
     backups.run(on(&cluster), "abandon-restore --prefix 0 --yes");
     assert!(rows(&client, ScanOptions::all()).await == [("other".into(), "".into())]);

@@ -117,7 +117,7 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
     }
     if *advanced_ms > 0 {
         let time = humantime::format_duration(Duration::from_millis(*advanced_ms));
-        text += &format!("\nthe cluster's time was behind the newest backup, and was moved ahead by {time}");
+        text += &format!("\nthe cluster's time was behind the backups, and was moved ahead by {time}");
     }
     if *has_new_versions {
         text += "\nthis backup lacks the revisions of keys, so locks and elections have lost their order: restart \

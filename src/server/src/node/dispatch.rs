@@ -179,7 +179,7 @@ impl Dispatcher {
                 Box::pin(history::advance(&self.member, ts, deadline))
             }
             ValidatedRequest::Backup(What::DiscardHistoryAt(key)) => {
-                Box::pin(history::discard(self.sagas.rows(), key, deadline))
+                Box::pin(history::discard(self.sagas.rows(), key, id, deadline))
             }
             ValidatedRequest::Lease(request) => Box::pin(async move {
                 // Too many reads must not prevent renewals, because the leases would expire.

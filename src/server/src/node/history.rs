@@ -105,14 +105,23 @@ fn no_oracle() -> Error {
     Error::unavailable("the timestamp oracle doesn't reply: retry")
 }
 
-/// Discards the history of the shard that contains `key`. Returns the end of the shard.
-pub async fn discard(rows: &InternalRows, key: Bytes, deadline: Instant) -> Result<Reply> {
+/// Discards the history of the shard that contains `key`, unless this was done after the request's `id` was created.
+/// Returns the end of the shard.
+pub async fn discard(
+    rows: &InternalRows,
+    key: Bytes,
+    id: Option<RequestId>,
+    deadline: Instant,
+) -> Result<Reply> {
     let replica = rows.containing(&key)?;
+    let (state, reply) =
+        (replica.group().state(), |next| Reply::Backup(v1::BackupReply { rows: Vec::new(), next }));
+    if id.is_some_and(|id| id.seen_ts < state.history_start) && state.descriptor.range.contains(&key) {
+        return Ok(reply(state.descriptor.range.end.clone()));
+    }
     let id = RequestId { seen_ts: rows.now().await?, unique: rand::random() };
     match replica.execute(id, Operation::DiscardHistory, deadline).await? {
-        Outcome::HistoryDiscarded { range } if range.contains(&key) => {
-            Ok(Reply::Backup(v1::BackupReply { rows: Vec::new(), next: range.end }))
-        }
+        Outcome::HistoryDiscarded { range } if range.contains(&key) => Ok(reply(range.end)),
         Outcome::Refused(refusal) => Err(convert::refusal_to_error(&refusal)),
         // The shard was split in the meantime.
         _ => Err(replica.moved(None)),
