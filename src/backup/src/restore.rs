@@ -82,6 +82,12 @@ pub async fn restore(
     let at = *options.at.get_or_insert(last.ts);
     let files = needed_files(&chain, last, &options)?;
     let state = match interrupted {
+        Some(state) if state.target_id != client.cluster_id() => {
+            return Err(Error::invalid(
+                "the cluster was recovered during this restore, so restored keys may be missing. Nothing was done: \
+                 run `kvorum backup abandon-restore`, and restore again",
+            ));
+        }
         Some(state) => state,
         None => new_restore(client, last, options).await?,
     };
@@ -136,7 +142,15 @@ async fn new_restore(client: &Client, last: &Manifest, options: RestoreOptions) 
         None => true,
     };
     let (cluster_id, backup) = (last.cluster_id.clone(), last.id());
-    Ok(RestoreProgress { cluster_id, backup, options, files_done: 0, discards_history, is_abandoned: false })
+    Ok(RestoreProgress {
+        cluster_id,
+        backup,
+        options,
+        files_done: 0,
+        target_id: client.cluster_id(),
+        discards_history,
+        is_abandoned: false,
+    })
 }
 
 fn total_bytes(files: &[(String, &DataFile)]) -> u64 {

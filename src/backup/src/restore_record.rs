@@ -37,6 +37,8 @@ pub(crate) struct RestoreProgress {
     pub backup: String,
     pub options: RestoreOptions,
     pub files_done: usize,
+    /// The cluster to which these files were written.
+    pub target_id: String,
     /// Whether the restored data replaces that of another cluster, or all data.
     pub discards_history: bool,
     /// Whether some of the restored rows may have been deleted again.

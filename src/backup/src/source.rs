@@ -49,7 +49,8 @@ impl<'a> BackupSource<'a> {
         match self {
             Self::Cluster(client) => Ok(client.restore_progress().await?.is_some()),
             Self::Fixed { page, .. } => {
-                Ok(!page(&KeyRange::prefix(keyspace::RESTORE_PROGRESS))?.rows.is_empty())
+                let records = page(&KeyRange::prefix(keyspace::RESTORE_PROGRESS))?.rows;
+                Ok(records.iter().any(|row| row.key == keyspace::RESTORE_PROGRESS))
             }
         }
     }

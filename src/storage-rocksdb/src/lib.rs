@@ -173,6 +173,25 @@ impl RocksEngine {
         Ok(last)
     }
 
+    /// Returns keys that divide a range into parts of a few files. Despite `max_compaction_bytes`, one manual compaction
+    /// can include all files of its range, and then needs space for a copy of them.
+    fn compaction_bounds(&self, family: Family, range: &KeyRange) -> Result<Vec<Bytes>> {
+        let files = self.db.live_files().map_err(|error| engine_error("list the files of", &error))?;
+        let files = files.into_iter().filter(|file| file.column_family_name == family.name());
+        let mut files: Vec<_> = files.filter_map(|file| Some((file.start_key?, file.size))).collect();
+        files.sort_unstable();
+        let part_bytes = 3 * files.iter().map(|(_, size_bytes)| *size_bytes).fold(1 << 20, usize::max);
+        let (mut bounds, mut bytes) = (Vec::new(), 0);
+        for (start, size_bytes) in files.into_iter().filter(|(start, _)| range.contains(start)) {
+            if bytes >= part_bytes {
+                bounds.push(start.into());
+                bytes = 0;
+            }
+            bytes += size_bytes;
+        }
+        Ok(bounds)
+    }
+
     fn to_rocks(&self, batch: &WriteBatch) -> Result<rocksdb::WriteBatch> {
         let handles = self.families()?;
         let mut out =
@@ -299,7 +318,11 @@ impl Engine for RocksEngine {
     fn compact(&self, family: Family, range: &KeyRange) -> Result<()> {
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        self.db.compact_range_cf_opt(self.family(family)?, Some(&range.start), range.end.as_ref(), &options);
+        let mut start = range.start.clone();
+        for end in self.compaction_bounds(family, range)?.into_iter().map(Some).chain([range.end.clone()]) {
+            self.db.compact_range_cf_opt(self.family(family)?, Some(&start), end.as_ref(), &options);
+            start = end.unwrap_or_default();
+        }
         Ok(())
     }
 

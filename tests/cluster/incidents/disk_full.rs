@@ -147,7 +147,8 @@ async fn a_node_starts_on_a_disk_that_another_program_has_filled() {
     let mut cluster = disk.cluster(1).await;
     let client = cluster.client().await;
     let first = client.put("kept", "1").await.expect("written").commit_ts;
-    for number in 0..30 {
+    // The log is too large to be copied at the start, but shrinking it doesn't free enough space.
+    for number in 0..12 {
         write_mib(&client, number, 64 * 1024).await.expect("written");
     }
     cluster.kill(0);
@@ -161,7 +162,7 @@ async fn a_node_starts_on_a_disk_that_another_program_has_filled() {
     cluster.restart(0);
     wait_for_problem(&cluster.nodes[0], ProblemKind::DiskFull).await;
     let client = cluster.client().await;
-    assert!(client.get("old/029/0").await.expect("read").is_some());
+    assert!(client.get("old/011/0").await.expect("read").is_some());
     assert!(client.delete("kept").await.expect("deleted").existed);
 
     std::fs::remove_file(disk.mount.join("other")).expect("removed");

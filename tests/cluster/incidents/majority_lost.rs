@@ -49,7 +49,7 @@ async fn the_last_of_three_nodes_becomes_a_cluster_that_the_others_cannot_distur
     let lease = client.grant_lease(Duration::from_secs(600)).await.expect("granted").id;
     client.put_with_lease("leased", "1", lease).await.expect("written");
     client.put("deleted", "1").await.expect("written");
-    expect(survivor, "watch --consumer billing --since scan --limit 1", 0, "").await;
+    expect(survivor, "watch --consumer billing --ack printed --since scan --limit 1", 0, "").await;
     for change in ["split 1 --at c", "split 2 --at x", "merge 1"] {
         expect(survivor, &format!("cluster {change}"), 0, "").await;
     }
@@ -96,7 +96,7 @@ async fn check_history_is_gone(node: &Process, client: &Client, before: Timestam
     assert!(client.put("a", "new").await.expect("written").commit_ts > before);
     assert_eq!(client.get_at("z", before).await.expect_err("too old").kind, ErrorKind::TooOld);
     expect(node, &format!("watch --since {before} --limit 1"), 6, "too_old").await;
-    expect(node, "watch --consumer billing --limit 1", 6, "too_old").await;
+    expect(node, "watch --consumer billing --ack printed --limit 1", 6, "too_old").await;
     let mut etcd = etcd_client::Client::connect([&node.etcd], None).await.expect("connected");
     let old = etcd_client::GetOptions::new().with_revision(before.0.cast_signed());
     assert!(etcd.get("z", Some(old)).await.expect_err("compacted").to_string().contains("compacted"));
@@ -129,15 +129,15 @@ async fn add_two_nodes(cluster: &mut Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_of_five_nodes_contribute_their_newest_replicas() {
-    // The shard of "0" is on nodes 1 to 3, that of "i" on 2 to 4, and that of "z" on 3 to 5.
-    let mut cluster = Cluster::start(5, 3).await;
+    // The shard of "0" is on nodes 1 to 3, and that of "z" on 2 to 4. Node 2 has no replica of two other shards.
+    let mut cluster = Cluster::start(5, 2).await;
     let client = cluster.client().await;
-    for key in ["0", "i", "z"] {
+    for key in ["0", "y", "z"] {
         client.put(key, "old").await.expect("written");
     }
     cluster.assert_equal_replicas().await;
     cluster.kill(1);
-    client.put("i", "new").await.expect("written");
+    client.put("z", "new").await.expect("written");
     let expected = rows(&client).await;
     cluster.nodes.iter_mut().for_each(Process::kill);
 

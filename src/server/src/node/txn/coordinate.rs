@@ -85,7 +85,8 @@ fn to_reply(result: TxnResult) -> Result<Timestamp> {
         TxnResult::Refused(refusal) => Outcome::Refused(refusal),
         TxnResult::Undetermined => {
             return Err(Error::undetermined(format!(
-                "the transaction started more than {} ms ago, so it can't be determined any more whether an \
+                "the transaction started more than {} ms ago, or its old versions were discarded to free a full disk, \
+                 so it can't be determined any more whether an \
                  earlier attempt was committed; read the data before you repeat the transaction",
                 limits::MAX_COMMAND_AGE_MS
             )));
