@@ -78,7 +78,8 @@ impl ReadinessMonitor {
     }
 }
 
-/// Checks one claim of a node. If the claim is false, returns the probes that have not succeeded, and their errors.
+/// Checks one claim of a node. If the claim is false, returns up to three probes that have not succeeded, and their
+/// errors.
 async fn check(cluster: &TestCluster, node: usize) -> Option<String> {
     let status = cluster.status(node).await?;
     let mut claim = ReadinessClaim::begin(&status, Instant::now())?;
@@ -108,7 +109,7 @@ async fn check(cluster: &TestCluster, node: usize) -> Option<String> {
         }
         outcome = watched => (outcome == ClaimOutcome::False).then(|| {
             let failures = probes.iter().filter_map(|(probe, why)| Some(format!("{probe:?}: {}", why.lock().take()?)));
-            failures.collect::<Vec<_>>().join("; ")
+            failures.take(3).collect::<Vec<_>>().join("; ")
         }),
     }
 }

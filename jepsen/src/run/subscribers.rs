@@ -191,12 +191,13 @@ impl SubscriberTask {
         let _ = timeout_at(self.start_at, self.end.wait_for(Option::is_some)).await;
         loop {
             let first = self.rng.random_range(0..self.shared.cluster.len());
+            let addresses = self.shared.cluster.addresses();
             let (client, node) = self.shared.client(first).await;
             self.node = node;
             let stream = self.since().and_then(|since| client.subscribe(self.options(since)));
             match stream {
                 Ok(stream) => {
-                    if self.consume(stream).await? {
+                    if self.consume(stream, &addresses).await? {
                         return Ok(self.spec.name);
                     }
                 }
@@ -228,8 +229,8 @@ impl SubscriberTask {
     }
 
     /// Receives events from a stream. Returns true if the subscriber has caught up, and false if the stream
-    /// must be replaced.
-    async fn consume(&mut self, mut stream: ChangeStream) -> Result<bool> {
+    /// must be replaced. `addresses` are the addresses that its client knows.
+    async fn consume(&mut self, mut stream: ChangeStream, addresses: &[String]) -> Result<bool> {
         let resumes = self.spec.resumes;
         let mut limit =
             StreamLimit { until: Instant::now() + Duration::from_secs(86_400), events: usize::MAX };
@@ -246,6 +247,8 @@ impl SubscriberTask {
             let (recorded, stopped) = self.collect(&mut stream, &mut limit).await;
             self.record(invoke.ok(OpValue::Events(recorded)))?;
             match stopped {
+                // A stream retries for ever, but can't find nodes that have all moved.
+                StopReason::Full if addresses != self.shared.cluster.addresses() => return Ok(false),
                 StopReason::Full => {}
                 StopReason::CaughtUp => return Ok(true),
                 StopReason::Expired => return Ok(false),
