@@ -8,9 +8,9 @@ use super::context::CliContext;
 use kvorum_client::{AuthenticatedChannel, ChosenCluster, choose_cluster};
 use kvorum_rpc::v1::cluster_client::ClusterClient;
 use kvorum_rpc::v1::{GetMapReply, GetMapRequest, GetStatusReply, GetStatusRequest, Node};
-use kvorum_types::Error;
 use kvorum_types::Result;
 use kvorum_types::limits::MAX_MESSAGE_BYTES;
+use kvorum_types::{Error, ErrorKind};
 
 /// Connects to a node. `deadline` is the time limit for each call.
 pub async fn connect(
@@ -106,16 +106,17 @@ pub async fn status_of(context: &CliContext, address: &str, deadline: Duration) 
     read_reply(context, address, reply).await
 }
 
-/// Returns the status of each node, or an error if another node now has its address.
+/// Returns the status of each node, or an error if another node now has its address. The error is `Conflict` if
+/// that node belongs to another cluster.
 pub async fn status_of_all(context: &CliContext, map: &GetMapReply) -> Vec<Result<GetStatusReply>> {
     let ask = async |node: &Node| {
         let status = status_of(context, &node.grpc_addr, context.deadline).await?;
         if !status.cluster_id.is_empty() && status.cluster_id != map.cluster_id {
-            return Err(Error::unavailable(format!(
-                "a node of another cluster ({}) runs at {addr}: see `kvorum --endpoints {addr} doctor`",
-                status.cluster_id,
-                addr = node.grpc_addr
-            )));
+            let message = format!(
+                "a node of another cluster ({}) runs at {} instead of node {}",
+                status.cluster_id, node.grpc_addr, node.id
+            );
+            return Err(Error::new(ErrorKind::Conflict, message));
         }
         if status.node.as_ref().is_some_and(|found| found.id == node.id) {
             return Ok(status);

@@ -1,10 +1,10 @@
 //! The problems of a whole cluster, as `kvorum status` and `kvorum doctor` show them.
 
-use kvorum_core::health::ProblemKind;
+use kvorum_core::health::{Problem, ProblemKind};
 use kvorum_rpc::convert::problem_to_proto;
 use kvorum_rpc::v1::{GetStatusReply, Node, NodeProblem};
 use kvorum_server::node::node_down;
-use kvorum_types::{NodeId, Result};
+use kvorum_types::{ErrorKind, NodeId, Result};
 
 /// A problem, and the nodes that report it. The list is empty if the command has found the problem itself.
 pub type ReportedProblem = (NodeProblem, Vec<u64>);
@@ -15,6 +15,15 @@ pub fn of_nodes(nodes: &[Node], statuses: &[Result<GetStatusReply>]) -> Vec<Repo
     let mut found: Vec<ReportedProblem> =
         unreachable.map(|(node, _)| (problem_to_proto(node_down(NodeId(node.id))), Vec::new())).collect();
     for (node, status) in nodes.iter().zip(statuses) {
+        if let Err(error) = status
+            && error.kind == ErrorKind::Conflict
+        {
+            let fix = format!("run `kvorum --endpoints {} doctor`", node.grpc_addr);
+            found.push((
+                problem_to_proto(Problem::new(ProblemKind::ForeignCluster, &error.message, fix)),
+                Vec::new(),
+            ));
+        }
         for problem in status.iter().flat_map(|status| &status.problems) {
             match found.iter_mut().find(|(known, _)| known == problem) {
                 Some((_, reporters)) => reporters.push(node.id),
