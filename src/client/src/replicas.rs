@@ -330,12 +330,9 @@ impl ClientInner {
         until: Instant,
     ) -> BoxFuture<'static, LinkResult> {
         let sent = InFlightRead::new(self, target.node);
-        let link = self.map.link(&target.addr);
+        let (shared, target) = (Arc::clone(self), target.clone());
         Box::pin(async move {
-            let result = match timeout_at(until, link.call(request, until)).await {
-                Ok(result) => result,
-                Err(_) => Err(LinkError::Unknown("no reply within the deadline".to_owned())),
-            };
+            let result = shared.call(&target, request, until).await;
             sent.ended(&result);
             result
         })
@@ -344,16 +341,13 @@ impl ClientInner {
     fn send_probe(self: &Arc<Self>, target: &RequestTarget, request: Request) {
         let probe =
             InFlightProbe { shared: Arc::clone(self), node: target.node, outcome: ProbeOutcome::Cancelled };
-        let link = self.map.link(&target.addr);
+        let target = target.clone();
         tokio::spawn(async move {
             // Move the whole `InFlightProbe` into the task, not only some of its fields. When the task ends,
             // the probe is dropped and reports its outcome.
             let mut probe = probe;
             let (sent, until) = (Instant::now(), Instant::now() + PROBE_TIMEOUT);
-            let result = match timeout_at(until, link.call(request, until)).await {
-                Ok(result) => result,
-                Err(_) => Err(LinkError::Unknown("no reply within the deadline".to_owned())),
-            };
+            let result = probe.shared.call(&target, request, until).await;
             probe.outcome = match node_feedback(&result) {
                 NodeFeedback::Healthy { load, .. } if matches!(result, Ok(Reply::Get(_))) => {
                     ProbeOutcome::Answered { latency_us: as_us(sent.elapsed()), load }
