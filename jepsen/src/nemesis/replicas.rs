@@ -15,7 +15,7 @@ use crate::hosts::{HarnessError, ReplicaMove, Result, shard_contains};
 
 /// The time between two moves, between two merges, and between two checks of the replicas.
 const INTERVAL: Duration = Duration::from_millis(300);
-/// The time between two splits. Each of them adds a shard, and many shards would slow down the cluster.
+/// The pause after a split. Each of them adds a shard, and many shards would slow down the cluster.
 const SPLIT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a fault may overrun while it waits for the last moves, splits or merges.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -159,7 +159,7 @@ async fn repeat(
     // The last request for each shard, until it is confirmed.
     let mut requested: BTreeMap<u64, RequestedChange> = BTreeMap::new();
     loop {
-        let shards = context.cluster.led_shards().await;
+        let (shards, changed_before) = (context.cluster.led_shards().await, changed.len());
         for shard in &shards {
             if let Some(description) = requested.get(&shard.id).and_then(|change| change.confirm(shard)) {
                 requested.remove(&shard.id);
@@ -174,7 +174,8 @@ async fn repeat(
         } else if requested.is_empty() || Instant::now() >= until + CONFIRM_TIMEOUT {
             return (changed, last_error);
         }
-        sleep(change.interval()).await;
+        // Many shards are empty and can't be split, so try the next one soon.
+        sleep(if changed.len() > changed_before { change.interval() } else { INTERVAL }).await;
     }
 }
 
