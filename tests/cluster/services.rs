@@ -189,7 +189,10 @@ async fn health_reflection_and_http_answer(cluster: &Cluster) {
 
         assert_eq!(raw::http_get(&node.http, "/healthz").await.0, 200);
         let (code, body) = raw::http_get(&node.http, "/readyz").await;
-        assert_eq!((code, json(&body)), (200, serde_json::json!({ "ready": true })));
+        assert_eq!(
+            (code, json(&body)),
+            (200, serde_json::json!({ "ready": true, "reasons": [], "problems": [] }))
+        );
         let (code, body) = raw::http_get(&node.http, "/status").await;
         let status = json(&body);
         assert_eq!((code, status["node"]["id"].as_u64()), (200, Some(at as u64 + 1)), "{body}");

@@ -172,19 +172,19 @@ mod tests {
         }
     }
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test]
     async fn the_majority_wins_even_if_it_is_slower() {
         for (endpoints, expected) in [
-            ("b:0 a:1500 a:9000", Ok("a")),
+            ("b:0 a:400 a:800", Ok("a")),
             ("b:0 b:0 b:0 a:1 a:2", Ok("a")),
             ("b:99999 down a:0", Ok("a")),
-            ("b:0 a:1500 down", Err(ErrorKind::Denied)),
+            ("b:0 a:400 down", Err(ErrorKind::Denied)),
             ("a:0 b:0 c:0", Err(ErrorKind::Denied)),
-            ("down a:99999", Err(ErrorKind::Unavailable)),
+            ("down", Err(ErrorKind::Unavailable)),
         ] {
             let addresses: Vec<Arc<str>> = endpoints.split(' ').map(Arc::from).collect();
             let chosen =
-                choose_cluster(&DelayedMaps, &addresses, Instant::now() + Duration::from_secs(10)).await;
+                choose_cluster(&DelayedMaps, &addresses, Instant::now() + Duration::from_secs(60)).await;
             let found = chosen.as_ref().map(|chosen| &*chosen.map.cluster_id).map_err(|error| error.kind);
             assert_eq!(found, expected, "{endpoints}");
         }

@@ -3,6 +3,7 @@
 
 pub mod gateway;
 pub mod node;
+mod request_kind;
 mod socket;
 pub mod testing;
 

@@ -161,7 +161,7 @@ async fn any_node_serves_the_changelog_over_grpc() {
         Cursor::new(kvorum::types::ClusterId(7), &[], CursorState::Streaming { after: Timestamp(1) });
     let error =
         client.subscribe(SubscribeOptions::all().since(Since::Cursor(foreign))).err().expect("rejected");
-    assert_eq!(error.kind, ErrorKind::Invalid);
+    assert_eq!(error.kind, ErrorKind::TooOld);
 }
 
 /// Runs a shell script that can use `kvorum`. Returns its exit code, its output and its errors.

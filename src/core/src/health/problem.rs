@@ -25,7 +25,7 @@ macro_rules! problem_kinds {
             /// All kinds.
             pub const ALL: &[Self] = &[$(Self::$kind),+];
 
-            /// The name in replies and metrics, such as `no_quorum`.
+            /// The name in replies and labels, such as `no_quorum`.
             pub fn name(self) -> &'static str {
                 match self { $(Self::$kind => $name,)+ }
             }

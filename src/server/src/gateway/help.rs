@@ -2,7 +2,7 @@
 
 use metrics::Label;
 
-use crate::node::RequestKind;
+use crate::request_kind::RequestKind;
 use kvorum_types::{ReadLevel, ReplicaRole};
 
 /// Registers the help texts with the installed metrics recorder, and creates all counters and histograms. Prometheus

@@ -26,8 +26,8 @@ mod failpoint;
 mod identity;
 mod initial_shards;
 mod peer_client;
+mod replica_problems;
 mod reply_memory;
-mod request_kind;
 mod responses;
 mod security;
 mod stall_detector;
@@ -95,7 +95,12 @@ mod gate;
 mod gc;
 mod leadership_transfer;
 mod registrar;
-mod replica_problems;
+
+// How a node finds its cluster, and what it reports about itself.
+mod bootstrap;
+
+mod addresses;
+mod foreign_cluster;
 mod status;
 
 mod samples;
@@ -105,10 +110,6 @@ mod disk_reclaim;
 mod running_member;
 
 // The lifecycle of a node.
-mod bootstrap;
-
-mod addresses;
-mod foreign_cluster;
 mod link;
 mod rebuild;
 mod registration;
@@ -142,6 +143,5 @@ pub use offline::{
 };
 pub use rebuild::needs_restart;
 pub use replica_problems::node_down;
-pub(crate) use request_kind::RequestKind;
 pub use security::check_exposure;
 pub use server::{Node, NodeHandle};

@@ -283,7 +283,10 @@ impl RunningMember {
     pub async fn shutdown(&self) -> Result<()> {
         leadership_transfer::transfer_all(self.member.host(), self.member.record().id).await;
         self.stopping.cancel();
-        self.member.host().shutdown().await
+        let stopped = self.member.host().shutdown().await;
+        // The oracle and its client refer to each other, and would keep the store open.
+        self.oracle.set_local(None);
+        stopped
     }
 }
 

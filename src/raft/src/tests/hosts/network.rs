@@ -121,6 +121,10 @@ fn hello() -> Hello {
     }
 }
 
+fn valid_hello(cluster: &Cluster) -> Hello {
+    Hello { log_marks: cluster.host(node(2)).env.witness().marks_for(node(1)), ..hello() }
+}
+
 /// Sends messages and returns the responses, up to the error that ends the connection.
 async fn talk(cluster: &Cluster, messages: Vec<Frames>) -> (Vec<Frames>, Status) {
     let mut client = client(cluster, node(1)).await;
@@ -205,7 +209,7 @@ async fn malformed_frames_end_the_connection_and_nothing_else() {
         (vec![Frame { group: u64::MAX, ..frame(9, b"") }], "not a valid kind of call"),
     ];
     for (frames, text) in cases {
-        let hello = Frames { hello: Some(hello()), frames: vec![] };
+        let hello = Frames { hello: Some(valid_hello(&cluster)), frames: vec![] };
         let (answered, status) = talk(&cluster, vec![hello, Frames { hello: None, frames }]).await;
         assert!(answered.first().is_some_and(|first| first.hello.is_some()), "{answered:?}");
         assert_eq!(status.code(), tonic::Code::InvalidArgument, "{text}: {status:?}");
@@ -221,7 +225,7 @@ async fn frames_for_an_unknown_group_are_rejected_without_closing_the_connection
     let host = cluster.host(node(1));
     eventually("a connection", async || host.is_connected(node(2))).await;
     let (asked, waiting) = tokio::sync::mpsc::channel(8);
-    asked.send(Frames { hello: Some(hello()), frames: vec![] }).await.expect("open");
+    asked.send(Frames { hello: Some(valid_hello(&cluster)), frames: vec![] }).await.expect("open");
     let mut client = client(&cluster, node(1)).await;
     let requests = tokio_stream::wrappers::ReceiverStream::new(waiting);
     let mut replies = client.channel(requests).await.expect("accepted").into_inner();

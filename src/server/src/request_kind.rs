@@ -85,7 +85,7 @@ impl RequestKind {
         let requests =
             |outcome| metrics::counter!("kvorum_requests_total", "kind" => self.name, "outcome" => outcome);
         let (successes, durations) = self.metrics.get_or_init(|| {
-            debug_assert!(Self::NAMES.contains(&self.name), "add {} to the names", self.name);
+            assert!(Self::NAMES.contains(&self.name), "add {} to the names", self.name);
             (requests("ok"), metrics::histogram!("kvorum_request_duration_seconds", "kind" => self.name))
         });
         match error {
