@@ -505,15 +505,10 @@ async fn an_invalid_commit_locks_nothing() {
     for node in &cluster.nodes {
         assert_eq!(locks_on(node).await, Ok(0));
     }
-    for (what, at) in [("in the future", now + (1 << 40)), ("before everything", 1)] {
-        let read = client.snapshot(Timestamp(at)).get("1").await;
-        match (what, read) {
-            ("in the future", read) => assert_eq!(read.expect_err(what).kind, ErrorKind::Invalid),
-            (_, read) => {
-                // The key didn't exist at the smallest timestamp. The read succeeds, because no versions have
-                // been removed by garbage collection yet.
-                assert!(read.is_ok_and(|record| record.is_none()), "{what}");
-            }
-        }
+    for (what, at, kind) in [
+        ("in the future", now + (1 << 40), ErrorKind::Invalid),
+        ("before the start of the cluster", 1, ErrorKind::TooOld),
+    ] {
+        assert_eq!(client.snapshot(Timestamp(at)).get("1").await.expect_err(what).kind, kind);
     }
 }
