@@ -125,8 +125,11 @@ async fn a_replica_stops_instead_of_undoing_acknowledged_writes() {
             cluster.kill(at);
             cluster.restart(at);
         }
-        write_keys(&client, "kept").await;
+        // The first client has seen timestamps that these nodes have not issued yet.
+        cluster.wait_serving().await;
+        write_keys(&cluster.client().await, "kept").await;
     }
+    let client = cluster.client().await;
 
     cluster.restart(forked);
     let message = wait_for_problem(&cluster.nodes[forked], ProblemKind::Forked).await;

@@ -122,7 +122,8 @@ fn hello() -> Hello {
 }
 
 fn valid_hello(cluster: &Cluster) -> Hello {
-    Hello { log_marks: cluster.host(node(2)).env.witness().marks_for(node(1)), ..hello() }
+    let sender = cluster.nodes.values().last().expect("a node");
+    Hello { log_marks: sender.host.env.witness().marks_for(node(1)), ..hello() }
 }
 
 /// Sends messages and returns the responses, up to the error that ends the connection.

@@ -46,7 +46,7 @@ fn malformed_rows_are_rejected() {
     }
     let longer: Bytes = [&raw[..], b"x"].concat().into();
     assert_eq!(VersionRow::decode(longer).expect_err("a tombstone with a value").kind, ErrorKind::Corrupt);
-    for (place, byte, says) in [(0, 3, "row format 3"), (1, 4, "malformed"), (1, 8, "malformed")] {
+    for (place, byte, says) in [(0, 3, "row format 3"), (1, 4, "malformed"), (1, 16, "malformed")] {
         let mut raw = raw.to_vec();
         raw[place] = byte;
         let error = VersionRow::decode(raw.into()).expect_err("unknown");
