@@ -118,6 +118,7 @@ pub(crate) fn setup_error(error: impl std::fmt::Display) -> Error {
 pub(crate) struct KeyMaterial {
     pub roots: Arc<RootCertStore>,
     /// The certificates from which `roots` was built.
+    #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only nodes report their expiry"))]
     pub authorities: Vec<CertificateDer<'static>>,
     pub identity: Option<OwnCertificate>,
 }
