@@ -7276,6 +7276,22 @@ pub struct ReplicaStatus {
     pub serving: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CompactRequest {
+    /// The shard whose keys are compacted. Nothing is done if the node has no replica of it. If unset, the node compacts
+    /// everything else: old versions, changelogs, the rows of removed replicas, and the Raft log.
+    #[prost(uint64, optional, tag = "1")]
+    pub shard: ::core::option::Option<u64>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CompactReply {
+    /// The size of the node's table files and Raft log before the call, in bytes.
+    #[prost(uint64, tag = "1")]
+    pub before_bytes: u64,
+    /// The size of the node's table files and Raft log after the call, in bytes.
+    #[prost(uint64, tag = "2")]
+    pub after_bytes: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetDiagnosticsRequest {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetDiagnosticsReply {
@@ -7769,6 +7785,28 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("kvorum.v1.Cluster", "Checksum"));
             self.inner.unary(req, path, codec).await
         }
+        /// Rewrites files of this node to free the space of deleted and overwritten data whose retention has passed. It
+        /// doesn't affect the result of any read. Fails with kind `conflict` while another such call is running on the node.
+        pub async fn compact(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CompactRequest>,
+        ) -> std::result::Result<tonic::Response<super::CompactReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kvorum.v1.Cluster/Compact",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kvorum.v1.Cluster", "Compact"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns the rows of this node's replica of a shard, even if it is not the leader. Used to verify
         /// replicas.
         pub async fn replica_scan(
@@ -7894,6 +7932,12 @@ pub mod cluster_server {
             &self,
             request: tonic::Request<super::ChecksumRequest>,
         ) -> std::result::Result<tonic::Response<super::ChecksumReply>, tonic::Status>;
+        /// Rewrites files of this node to free the space of deleted and overwritten data whose retention has passed. It
+        /// doesn't affect the result of any read. Fails with kind `conflict` while another such call is running on the node.
+        async fn compact(
+            &self,
+            request: tonic::Request<super::CompactRequest>,
+        ) -> std::result::Result<tonic::Response<super::CompactReply>, tonic::Status>;
         /// Server streaming response type for the ReplicaScan method.
         type ReplicaScanStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::ReplicaScanReply, tonic::Status>,
@@ -8207,6 +8251,49 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ChecksumSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kvorum.v1.Cluster/Compact" => {
+                    #[allow(non_camel_case_types)]
+                    struct CompactSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::CompactRequest>
+                    for CompactSvc<T> {
+                        type Response = super::CompactReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CompactRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::compact(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CompactSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -209,6 +209,7 @@ fn cluster_calls() -> Vec<Call> {
         call("Cluster/GetDiagnostics", "read cluster", ()),
         call("Cluster/GetPlacement", "read cluster", ()),
         call("Cluster/Checksum", "write cluster", ()),
+        call("Cluster/Compact", "write cluster", ()),
         call(
             "Cluster/ChangePlacement",
             "write cluster",

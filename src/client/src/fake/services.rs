@@ -85,6 +85,10 @@ impl Cluster for FakeNode {
         Ok(Response::new(reply))
     }
 
+    async fn compact(&self, _: Request<v1::CompactRequest>) -> Result<Response<v1::CompactReply>, Status> {
+        Err(Status::unimplemented("fake"))
+    }
+
     async fn get_diagnostics(
         &self,
         _: Request<v1::GetDiagnosticsRequest>,

@@ -41,7 +41,7 @@ impl RouteRule {
             | ("kvorum.v1.Saga", "Wait" | "PollTasks") => Self::AnyGrant,
             ("kvorum.v1.Kv" | "kvorum.v1.Changelog" | "kvorum.v1.Index" | "kvorum.v1.Saga" | "kvorum.v1.Leases", _) => Self::Data,
             ("kvorum.v1.Cluster", "GetStatus" | "GetDiagnostics" | "GetPlacement") => Self::Cluster(AccessLevel::Read),
-            ("kvorum.v1.Cluster", "Checksum" | "ChangePlacement") => Self::Cluster(AccessLevel::Write),
+            ("kvorum.v1.Cluster", "Checksum" | "Compact" | "ChangePlacement") => Self::Cluster(AccessLevel::Write),
             _ => Self::Cluster(AccessLevel::Admin),
         }
     }
