@@ -11,6 +11,7 @@ use rocksdb::CompactionDecision;
 use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 
+use super::rows::EncodedRows;
 use kvorum_storage::engine::Family;
 use kvorum_storage::engine::{GcFilter, GcState};
 
@@ -18,12 +19,13 @@ const NAME: &CStr = c"kvorum.drop";
 
 pub(super) struct GcFilterFactory {
     family: Family,
+    has_blocks: bool,
     gc: GcState,
 }
 
 impl GcFilterFactory {
-    pub(super) fn new(family: Family, gc: GcState) -> Self {
-        Self { family, gc }
+    pub(super) fn new(family: Family, has_blocks: bool, gc: GcState) -> Self {
+        Self { family, has_blocks, gc }
     }
 }
 
@@ -31,12 +33,21 @@ impl CompactionFilterFactory for GcFilterFactory {
     type Filter = CompactionGcFilter;
 
     fn create(&mut self, _context: CompactionFilterContext) -> CompactionGcFilter {
-        CompactionGcFilter(self.gc.filter_for(self.family))
+        let filter = self.gc.filter_for(self.family);
+        CompactionGcFilter(if self.has_blocks { filter.map(for_blocks) } else { filter })
     }
 
     fn name(&self) -> &CStr {
         NAME
     }
+}
+
+/// A block may be deleted if all of its rows may be deleted.
+fn for_blocks(may_drop: GcFilter) -> GcFilter {
+    Box::new(move |_, block| {
+        let mut rows = EncodedRows(block);
+        rows.all(|(key, value)| may_drop(key, value.unwrap_or_default())) && rows.0.is_empty()
+    })
 }
 
 pub(super) struct CompactionGcFilter(Option<GcFilter>);

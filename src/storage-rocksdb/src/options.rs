@@ -1,6 +1,9 @@
 //! RocksDB options for each family, with bounded memory.
 
-use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, LogLevel, Options};
+use rocksdb::{
+    BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, LogLevel,
+    Options,
+};
 
 use super::compaction::GcFilterFactory;
 use kvorum_storage::engine::Family;
@@ -23,6 +26,21 @@ const MEMTABLE_FILTER_SHARE: f64 = 0.015;
 /// old enough. But if one shard on this node has to keep older versions than the others, only some rows of a
 /// file can be deleted. Only a compaction can do this, so files are compacted when they are an hour old.
 pub(super) const HISTORY_OPTIONS: [(&str, &str); 1] = [("periodic_compaction_seconds", "3600")];
+
+/// Returns the name of the column family for the blocks of a journal.
+pub(super) fn blocks_name(family: Family) -> Option<&'static str> {
+    match family {
+        Family::History => Some("history_blocks"),
+        Family::Request => Some("request_blocks"),
+        Family::Changelog => Some("changelog_blocks"),
+        _ => None,
+    }
+}
+
+/// Returns the names of the column families that store a family.
+pub(super) fn table_names(family: Family) -> impl Iterator<Item = &'static str> {
+    [family.name()].into_iter().chain(blocks_name(family))
+}
 
 /// The configurable options of the database.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -59,7 +77,7 @@ impl RocksOptions {
         // Without a write-ahead log, only this keeps the families consistent with each other after a crash.
         options.set_atomic_flush(true);
         options.set_paranoid_checks(true);
-        options.set_db_write_buffer_size(self.write_buffer_bytes);
+        options.set_db_write_buffer_size(self.write_buffer_bytes / 2);
         options.set_max_background_jobs(i32::from(self.background_jobs));
         options.set_max_open_files(i32::try_from(self.max_open_files).unwrap_or(i32::MAX));
         options.set_bytes_per_sync(MIB as u64);
@@ -74,24 +92,39 @@ impl RocksOptions {
         options
     }
 
-    /// Returns the options of all families, which share one cache. `gc` provides the compaction filters.
-    pub(super) fn families(&self, gc: &GcState) -> Vec<(Family, Options)> {
-        let cache = Cache::new_lru_cache(self.block_cache_bytes);
-        let options = |family| {
-            let mut options = self.family(family, &cache);
-            if Family::SHARD_DATA.contains(&family) {
-                options.set_compaction_filter_factory(GcFilterFactory::new(family, gc.clone()));
+    /// The size at which a write buffer is full. Two buffers and the copy that is written back use one half of the
+    /// memory for writes, and RocksDB's memtables use the other half.
+    pub(super) fn buffer_bytes(&self) -> usize {
+        self.write_buffer_bytes / 6
+    }
+
+    /// Returns the options of all column families, which share one cache. `gc` provides the compaction filters.
+    pub(super) fn tables(&self, gc: &GcState) -> Vec<ColumnFamilyDescriptor> {
+        let (cache, mut tables) = (Cache::new_lru_cache(self.block_cache_bytes), Vec::new());
+        for family in Family::ALL {
+            for name in table_names(family) {
+                let (mut options, has_blocks) = (self.family(family, &cache), name != family.name());
+                if Family::SHARD_DATA.contains(&family) {
+                    options.set_compaction_filter_factory(GcFilterFactory::new(
+                        family,
+                        has_blocks,
+                        gc.clone(),
+                    ));
+                }
+                if has_blocks {
+                    // Most blocks expire without ever being read.
+                    options.set_compression_type(DBCompressionType::None);
+                    options.set_bottommost_compression_type(DBCompressionType::None);
+                }
+                tables.push(ColumnFamilyDescriptor::new(name, options));
             }
-            (family, options)
-        };
-        Family::ALL.into_iter().map(options).collect()
+        }
+        tables
     }
 
     fn family(&self, family: Family, cache: &Cache) -> Options {
-        let mut blocks = BlockBasedOptions::default();
+        let mut blocks = table_format(family);
         blocks.set_block_cache(cache);
-        blocks.set_block_size(16 * 1024);
-        blocks.set_format_version(TABLE_FORMAT);
         // Keep indexes and filters in the block cache, so that their memory is bounded regardless of the
         // amount of data.
         blocks.set_cache_index_and_filter_blocks(true);
@@ -99,15 +132,10 @@ impl RocksOptions {
         let mut options = Options::default();
         if matches!(family, Family::Current | Family::Lock | Family::Txn) {
             // Most searches for locks and outcomes find nothing. Before a write, the search for the key's
-            // previous version often finds nothing either. With these filters, such searches usually read
-            // neither the files nor the write buffers.
-            blocks.set_bloom_filter(10.0, false);
+            // previous version often finds nothing either. With this filter, such searches usually skip
+            // the memtable.
             options.set_memtable_whole_key_filtering(true);
             options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_SHARE);
-        }
-        if family == Family::Value {
-            // Without a filter, a search would read a large block in each level.
-            blocks.set_bloom_filter(10.0, false);
         }
         options.set_block_based_table_factory(&blocks);
         options.set_level_compaction_dynamic_level_bytes(true);
@@ -148,11 +176,26 @@ impl RocksOptions {
     }
 }
 
-pub(super) fn staged_files() -> Options {
-    let mut options = Options::default();
+fn table_format(family: Family) -> BlockBasedOptions {
     let mut blocks = BlockBasedOptions::default();
     blocks.set_format_version(TABLE_FORMAT);
-    options.set_block_based_table_factory(&blocks);
+    blocks.set_block_size(16 * 1024);
+    if matches!(family, Family::Current | Family::Lock | Family::Txn | Family::Value) {
+        // Without a filter, a get would read a block in each level.
+        blocks.set_bloom_filter(10.0, false);
+    }
+    if family == Family::Current {
+        // A get that misses the cache reads a small block, and only a part of the file's index and filter.
+        blocks.set_block_size(4 * 1024);
+        blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+        blocks.set_partition_filters(true);
+    }
+    blocks
+}
+
+pub(super) fn staged_files(family: Family) -> Options {
+    let mut options = Options::default();
+    options.set_block_based_table_factory(&table_format(family));
     options.set_compression_type(DBCompressionType::Lz4);
     options
 }

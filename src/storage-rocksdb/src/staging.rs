@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 
 use rocksdb::{Options, SstFileWriter};
 
-use super::{engine_error, io_error};
+use super::database::{engine_error, io_error};
 use kvorum_storage::engine::{Family, StagedName, Staging, out_of_order};
 use kvorum_types::{Error, Result};
 
@@ -78,9 +78,9 @@ pub(super) fn files(dir: &Path, name: &str) -> Result<BTreeMap<Family, Vec<PathB
 }
 
 /// Returns the options for staged files. The options are static because each file writer borrows them.
-fn file_options() -> &'static Options {
-    static OPTIONS: OnceLock<Options> = OnceLock::new();
-    OPTIONS.get_or_init(super::options::staged_files)
+fn file_options(family: Family) -> &'static Options {
+    static OPTIONS: OnceLock<[Options; Family::ALL.len()]> = OnceLock::new();
+    &OPTIONS.get_or_init(|| Family::ALL.map(super::options::staged_files))[family as usize]
 }
 
 struct OpenFile {
@@ -126,7 +126,7 @@ impl FamilyFiles {
             None => {
                 let path = dir.join(format!("{}-{:08}.sst", family.name(), self.count));
                 self.count += 1;
-                let writer = SstFileWriter::create(file_options());
+                let writer = SstFileWriter::create(file_options(family));
                 self.open.insert(OpenFile { writer, path, bytes: 0 })
             }
         };

@@ -17,7 +17,7 @@ use bytes::Bytes;
 pub use batch::{BatchEntry, WriteBatch};
 pub use gc::{GcFilter, GcPause, GcPolicy, GcState};
 pub use memory::MemoryEngine;
-pub use overlay::{Layered, Overlay, WrittenRows};
+pub use overlay::{Layered, Overlay, WrittenRows, merge_rows};
 
 use kvorum_types::{Direction, Error, KeyRange, Result};
 
@@ -143,6 +143,16 @@ pub trait Engine: Send + Sync + 'static {
     /// Returns a view of everything written so far.
     fn view(&self) -> Box<dyn View + '_>;
 
+    /// Like [`view`](Self::view), but its reads never wait for the disk. They fail with [`not_cached`] instead.
+    fn cached_view(&self) -> Box<dyn View + '_> {
+        self.view()
+    }
+
+    /// Whether a small buffered write would return without waiting for the disk, unless it deletes ranges.
+    fn has_room(&self) -> bool {
+        true
+    }
+
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()>;
 
     /// Reads the latest value of a key, without a view.
@@ -200,6 +210,18 @@ pub trait Engine: Send + Sync + 'static {
 
 /// An engine shared by all parts of a node.
 pub type SharedEngine = Arc<dyn Engine>;
+
+const NOT_CACHED: &str = "the row is not in memory";
+
+/// The error of a [cached view](Engine::cached_view). Repeat the read with a normal view, on a thread that may block.
+pub fn not_cached() -> Error {
+    Error::unavailable(NOT_CACHED)
+}
+
+/// Returns whether an error is [`not_cached`].
+pub fn is_not_cached(error: &Error) -> bool {
+    error.message == NOT_CACHED
+}
 
 /// The error for staged rows that are not in ascending order.
 pub fn out_of_order(family: Family, key: &[u8]) -> Error {

@@ -1,6 +1,7 @@
 //! Views combined with writes that the engine doesn't have yet. A leader evaluates commands on them, so that
 //! each command sees the writes of the commands before it.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -38,7 +39,7 @@ impl WrittenRows {
         if direction == Direction::Reverse {
             written.reverse();
         }
-        Box::new(OverlayIter { base: base.peekable(), written: written.into_iter().peekable(), direction })
+        merge_rows(base, written.into_iter().map(Ok), direction)
     }
 }
 
@@ -137,36 +138,37 @@ impl View for Overlay<'_> {
     }
 }
 
-/// Merges the rows of the base view with the written rows. A written row replaces the row with the same key.
-struct OverlayIter<'a> {
-    base: std::iter::Peekable<RowIter<'a>>,
-    written: std::iter::Peekable<std::vec::IntoIter<(Bytes, Option<Bytes>)>>,
+/// Merges two scans in the same direction. A written row replaces the row of `base` with the same key, or deletes this
+/// row if it has no value.
+pub fn merge_rows<'a>(
+    base: RowIter<'a>,
+    written: impl Iterator<Item = Result<(Bytes, Option<Bytes>)>> + 'a,
     direction: Direction,
-}
-
-impl Iterator for OverlayIter<'_> {
-    type Item = Result<super::KeyValue>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            let Some((key, _)) = self.written.peek() else { return self.base.next() };
-            let order = match self.base.peek() {
-                None => std::cmp::Ordering::Less,
-                Some(Err(_)) => return self.base.next(),
-                Some(Ok((below, _))) => match self.direction {
+) -> RowIter<'a> {
+    let (mut base, mut written, mut has_failed) = (base.fuse().peekable(), written.fuse().peekable(), false);
+    Box::new(std::iter::from_fn(move || {
+        while !has_failed {
+            let order = match (written.peek(), base.peek()) {
+                (None, _) | (_, Some(Err(_))) => Ordering::Greater,
+                (Some(Err(_)), _) | (_, None) => Ordering::Less,
+                (Some(Ok((key, _))), Some(Ok((below, _)))) => match direction {
                     Direction::Forward => key.cmp(below),
                     Direction::Reverse => below.cmp(key),
                 },
             };
-            if order.is_gt() {
-                return self.base.next();
-            }
             if order.is_eq() {
-                self.base.next();
+                base.next();
             }
-            if let Some((key, Some(value))) = self.written.next() {
-                return Some(Ok((key, value)));
+            let row = if order.is_gt() {
+                base.next()?.map(Some)
+            } else {
+                written.next()?.map(|(key, value)| Some((key, value?)))
+            };
+            has_failed = row.is_err();
+            if let Some(row) = row.transpose() {
+                return Some(row);
             }
         }
-    }
+        None
+    }))
 }

@@ -1,0 +1,281 @@
+//! The calls to RocksDB. A *table* is a column family. Each [`Family`] has one, and a journal has a second one for blocks.
+
+use std::path::Path;
+use std::sync::OnceLock;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rocksdb::{
+    BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, DBRawIteratorWithThreadMode, FlushOptions,
+    Options, ReadOptions, ReadTier, SnapshotWithThreadMode, WriteOptions,
+};
+
+use super::options::{self, RocksOptions};
+use kvorum_storage::engine::{CorruptionHandler, Family, GcState, KeyValue, RowIter, not_cached};
+use kvorum_types::{Direction, Error, ErrorKind, KeyRange, Result};
+
+/// The table that RocksDB creates automatically. It remains empty.
+const DEFAULT_FAMILY: &str = "default";
+
+pub(super) struct Database {
+    pub db: DB,
+    pub gc: GcState,
+    pub on_corruption: OnceLock<CorruptionHandler>,
+    /// The error of the first write or sync that failed. After a failure, the state of the disk is unknown,
+    /// and all writes are rejected.
+    failed: OnceLock<Error>,
+    /// Held during a flush. Syncs that wait for it together then need only one more flush.
+    flushing: Mutex<()>,
+}
+
+impl Database {
+    pub fn open(path: &Path, options: &RocksOptions) -> Result<Self> {
+        let (db_options, gc) = (options.database(), GcState::default());
+        refuse_unknown_families(&db_options, path)?;
+        std::fs::create_dir_all(path).map_err(|error| io_error("create", path, &error))?;
+        let db = DB::open_cf_descriptors(&db_options, path, options.tables(&gc))
+            .map_err(|error| open_error(path, &error))?;
+        let database = Self::new(db, gc, OnceLock::new());
+        for name in [Family::History, Family::Request].into_iter().flat_map(options::table_names) {
+            let configured = database.db.set_options_cf(database.table(name)?, &options::HISTORY_OPTIONS);
+            configured.map_err(|error| engine_error("configure", &error))?;
+        }
+        Ok(database)
+    }
+
+    pub fn open_read_only(path: &Path, options: &RocksOptions) -> Result<Self> {
+        let (mut db_options, gc) = (options.database(), GcState::default());
+        db_options.create_if_missing(false);
+        refuse_unknown_families(&db_options, path)?;
+        let db = DB::open_cf_descriptors_read_only(&db_options, path, options.tables(&gc), false)
+            .map_err(|error| engine_error("open", &error))?;
+        Ok(Self::new(db, gc, Error::unavailable("the database was opened only for reading").into()))
+    }
+
+    fn new(db: DB, gc: GcState, failed: OnceLock<Error>) -> Self {
+        Self { db, gc, failed, on_corruption: OnceLock::new(), flushing: Mutex::new(()) }
+    }
+
+    pub fn table(&self, name: &str) -> Result<&ColumnFamily> {
+        self.db
+            .cf_handle(name)
+            .ok_or_else(|| Error::corrupt(format!("the database has no column family {name:?}")))
+    }
+
+    /// Returns the table for single rows of a family, and the table for its blocks.
+    pub fn tables(&self, family: Family) -> Result<(&ColumnFamily, Option<&ColumnFamily>)> {
+        Ok((
+            self.table(family.name())?,
+            options::blocks_name(family).map(|name| self.table(name)).transpose()?,
+        ))
+    }
+
+    pub fn all_tables(&self) -> Result<Vec<&ColumnFamily>> {
+        Family::ALL.into_iter().flat_map(options::table_names).map(|name| self.table(name)).collect()
+    }
+
+    /// Passes the error of a read to the corruption handler if it shows damage.
+    pub fn report(&self, error: Error) -> Error {
+        match self.on_corruption.get() {
+            Some(handler) if error.kind == ErrorKind::Corrupt => handler(error),
+            _ => error,
+        }
+    }
+
+    pub fn check_writable(&self) -> Result<()> {
+        self.failed.get().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Runs an operation that changes the database. After a failure, all further calls return the same error.
+    fn change(&self, doing: &str, run: impl FnOnce() -> Result<(), rocksdb::Error>) -> Result<()> {
+        self.check_writable()?;
+        run().map_err(|error| self.failed.get_or_init(|| engine_error(doing, &error)).clone())
+    }
+
+    pub fn write(&self, batch: rocksdb::WriteBatch) -> Result<()> {
+        disable_perf_counters();
+        let mut options = WriteOptions::default();
+        options.disable_wal(true);
+        self.change("write", || self.db.write_opt(batch, &options))
+    }
+
+    pub fn flush(&self) -> Result<()> {
+        let tables = self.all_tables()?;
+        let _one_at_a_time = self.flushing.lock();
+        self.change("flush", || self.db.flush_cfs_opt(&tables, &FlushOptions::default()))
+    }
+
+    /// Returns a reader of the latest rows.
+    pub fn reader(&self) -> TableReader<'_> {
+        TableReader { db: &self.db, snapshot: None, may_read_files: true }
+    }
+
+    pub fn snapshot(&self, may_read_files: bool) -> TableReader<'_> {
+        TableReader { db: &self.db, snapshot: Some(self.db.snapshot()), may_read_files }
+    }
+
+    pub fn compact(&self, table: &str, range: &KeyRange) -> Result<()> {
+        let mut options = CompactOptions::default();
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        let mut start = range.start.clone();
+        for end in self.compaction_bounds(table, range)?.into_iter().map(Some).chain([range.end.clone()]) {
+            self.db.compact_range_cf_opt(self.table(table)?, Some(&start), end.as_ref(), &options);
+            start = end.unwrap_or_default();
+        }
+        Ok(())
+    }
+
+    /// Returns keys that divide a range into parts of a few files. Despite `max_compaction_bytes`, one manual compaction
+    /// can include all files of its range, and then needs space for a copy of them.
+    fn compaction_bounds(&self, table: &str, range: &KeyRange) -> Result<Vec<Bytes>> {
+        let files = self.db.live_files().map_err(|error| engine_error("list the files of", &error))?;
+        let files = files.into_iter().filter(|file| file.column_family_name == table);
+        let mut files: Vec<_> = files.filter_map(|file| Some((file.start_key?, file.size))).collect();
+        files.sort_unstable();
+        let part_bytes = 3 * files.iter().map(|(_, size_bytes)| *size_bytes).fold(1 << 20, usize::max);
+        let (mut bounds, mut bytes) = (Vec::new(), 0);
+        for (start, size_bytes) in files.into_iter().filter(|(start, _)| range.contains(start)) {
+            if bytes >= part_bytes {
+                bounds.push(start.into());
+                bytes = 0;
+            }
+            bytes += size_bytes;
+        }
+        Ok(bounds)
+    }
+}
+
+/// By default, RocksDB counts each comparison of keys in thread-local statistics, which kvorum never reads.
+fn disable_perf_counters() {
+    rocksdb::perf::set_perf_stats(rocksdb::perf::PerfStatsLevel::Disable);
+}
+
+pub(super) struct TableReader<'a> {
+    db: &'a DB,
+    snapshot: Option<SnapshotWithThreadMode<'a, DB>>,
+    may_read_files: bool,
+}
+
+impl TableReader<'_> {
+    fn options(&self) -> ReadOptions {
+        disable_perf_counters();
+        let mut options = ReadOptions::default();
+        if let Some(snapshot) = &self.snapshot {
+            options.set_snapshot(snapshot);
+        }
+        if !self.may_read_files {
+            options.set_read_tier(ReadTier::BlockCache);
+        }
+        options
+    }
+
+    pub fn get(&self, table: &ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
+        match self.db.get_cf_opt(table, key, &self.options()).map_err(|error| read_error(&error))? {
+            // RocksDB 7.8 returns an empty value instead of an error if it would have to open a file.
+            Some(value) if value.is_empty() && !self.may_read_files => Err(not_cached()),
+            value => Ok(value.map(Bytes::from)),
+        }
+    }
+
+    /// Returns the rows of a range, which must not be empty.
+    pub fn scan(&self, table: &ColumnFamily, range: &KeyRange, direction: Direction) -> RowIter<'_> {
+        let mut options = self.options();
+        options.set_iterate_lower_bound(range.start.to_vec());
+        if let Some(end) = &range.end {
+            options.set_iterate_upper_bound(end.to_vec());
+        }
+        let rows = Some(self.db.raw_iterator_cf_opt(table, options));
+        Box::new(RocksRows { rows, direction, has_begun: false })
+    }
+
+    pub fn last_key(&self, table: &ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
+        Ok(self.scan(table, range, Direction::Reverse).next().transpose()?.map(|(key, _)| key))
+    }
+}
+
+/// Moves only when a row is requested, because the next row may be large, or behind many deleted ones.
+struct RocksRows<'a> {
+    /// `None` after the last row or an error.
+    rows: Option<DBRawIteratorWithThreadMode<'a, DB>>,
+    direction: Direction,
+    has_begun: bool,
+}
+
+impl Iterator for RocksRows<'_> {
+    type Item = Result<KeyValue>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let rows = self.rows.as_mut()?;
+        match (std::mem::replace(&mut self.has_begun, true), self.direction) {
+            (false, Direction::Forward) => rows.seek_to_first(),
+            (false, Direction::Reverse) => rows.seek_to_last(),
+            (true, Direction::Forward) => rows.next(),
+            (true, Direction::Reverse) => rows.prev(),
+        }
+        if let Some((key, value)) = rows.item() {
+            return Some(Ok((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))));
+        }
+        self.rows.take()?.status().err().map(|error| Err(read_error(&error)))
+    }
+}
+
+fn read_error(error: &rocksdb::Error) -> Error {
+    if error.kind() == rocksdb::ErrorKind::Incomplete {
+        return not_cached();
+    }
+    let mut error = engine_error("read", error);
+    // A bad sector or a missing table is damage, too. RocksDB reports the cause only as text.
+    if ["Input/output error", "No such file"].iter().any(|cause| error.message.contains(cause)) {
+        error.kind = ErrorKind::Corrupt;
+    }
+    error
+}
+
+/// Rejects a database with unknown column families. A newer version of kvorum must have created them, and
+/// this version would ignore their data.
+fn refuse_unknown_families(options: &Options, path: &Path) -> Result<()> {
+    if !path.join("CURRENT").exists() {
+        return Ok(());
+    }
+    let names = DB::list_cf(options, path).map_err(|error| open_error(path, &error))?;
+    let known = |name: &String| {
+        name == DEFAULT_FAMILY
+            || Family::ALL.into_iter().flat_map(options::table_names).any(|known| known == name)
+    };
+    let unknown: Vec<String> = names.into_iter().filter(|name| !known(name)).collect();
+    if unknown.is_empty() {
+        return Ok(());
+    }
+    Err(Error::corrupt(format!(
+        "the database in {} has unknown column families ({}): start a version of kvorum that is at least as \
+         new as the one that created it",
+        path.display(),
+        unknown.join(", ")
+    )))
+}
+
+fn open_error(path: &Path, error: &rocksdb::Error) -> Error {
+    let text = error.to_string();
+    if error.kind() == rocksdb::ErrorKind::IOError && text.contains("lock") {
+        return Error::unavailable(format!(
+            "the database in {} is in use by another process: stop the other kvorum process with this data \
+             directory, or choose another directory ({text})",
+            path.display()
+        ));
+    }
+    let mut failed = engine_error("open", error);
+    failed.message = format!("{} (in {})", failed.message, path.display());
+    failed
+}
+
+pub(super) fn engine_error(doing: &str, error: &rocksdb::Error) -> Error {
+    let kind = match error.kind() {
+        rocksdb::ErrorKind::Corruption => ErrorKind::Corrupt,
+        _ => ErrorKind::Unavailable,
+    };
+    Error::new(kind, format!("RocksDB can't {doing} the database: {error}"))
+}
+
+pub(super) fn io_error(doing: &str, path: &Path, error: &std::io::Error) -> Error {
+    Error::unavailable(format!("can't {doing} {}: {error}", path.display()))
+}

@@ -1,0 +1,229 @@
+//! Moves batches from the write buffers to RocksDB, and reads both together.
+//!
+//! ```text
+//! active buffer ──full, or a sync──▶ frozen buffer ──one sorted batch──▶ RocksDB ──atomic flush──▶ files
+//! ```
+//!
+//! Only the last write of each key is written back. A buffer that has been written back still serves gets until the
+//! next one is frozen. If the active buffer is full before that, writes wait.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+
+use super::blocks::{self, FamilyWrites};
+use super::buffer::{self, BufferPosition, BufferedBatch, WriteBuffer};
+use super::database::{Database, TableReader};
+use super::{options, rows};
+use kvorum_storage::engine::{BatchEntry, Family, KeyValue, RowIter, View, WriteBatch, merge_rows};
+use kvorum_types::{Direction, KeyRange, Result};
+
+/// The batches of a buffer up to a position.
+#[derive(Clone, Default)]
+struct BufferPrefix {
+    buffer: Arc<WriteBuffer>,
+    end: BufferPosition,
+}
+
+#[derive(Clone, Default)]
+struct RecentWrites {
+    active: BufferPrefix,
+    frozen: Option<BufferPrefix>,
+    /// Whether RocksDB lacks the rows of the frozen buffer.
+    is_pending: bool,
+}
+
+impl RecentWrites {
+    /// Returns the previous frozen buffer, so that the caller can free it without holding the lock.
+    #[must_use]
+    fn freeze(&mut self) -> Option<BufferPrefix> {
+        self.is_pending = true;
+        self.frozen.replace(std::mem::take(&mut self.active))
+    }
+}
+
+pub(super) struct BufferedDatabase {
+    pub database: Database,
+    /// A buffer of this size is full.
+    buffer_bytes: usize,
+    recent: Mutex<RecentWrites>,
+    /// Held for each write to RocksDB, so that it receives the batches in order.
+    writing: Mutex<()>,
+}
+
+impl BufferedDatabase {
+    pub fn new(database: Database, buffer_bytes: usize) -> Self {
+        Self { database, buffer_bytes, recent: Mutex::default(), writing: Mutex::default() }
+    }
+
+    pub fn has_room(&self) -> bool {
+        let recent = self.recent.lock();
+        !recent.is_pending || !self.is_full(&recent)
+    }
+
+    fn is_full(&self, recent: &RecentWrites) -> bool {
+        recent.active.buffer.size_bytes() >= self.buffer_bytes
+    }
+
+    /// Writes a batch. Returns whether a buffer was frozen, and needs a call of [`write_frozen`](Self::write_frozen).
+    pub fn write(&self, batch: &WriteBatch) -> Result<bool> {
+        self.database.check_writable()?;
+        let fits = |entry: &BatchEntry| {
+            buffer::single_row(entry)
+                .is_some_and(|(family, (_, value))| value.is_some() || options::blocks_name(family).is_none())
+        };
+        if batch.encoded_bytes() > self.buffer_bytes / 2 || !batch.entries().iter().all(fits) {
+            return self.write_through(batch).map(|()| false);
+        }
+        let batch = BufferedBatch::new(batch);
+        let mut recent = self.recent.lock();
+        while recent.is_pending && self.is_full(&recent) {
+            MutexGuard::unlocked(&mut recent, || self.write_frozen())?;
+        }
+        let replaced = (!recent.is_pending && self.is_full(&recent)).then(|| recent.freeze());
+        let BufferPrefix { buffer, end } = &mut recent.active;
+        buffer.append(batch, end);
+        drop(recent);
+        Ok(replaced.is_some())
+    }
+
+    /// Writes all earlier batches and then this one to RocksDB. Afterwards, no buffer has rows of these batches.
+    pub fn write_through(&self, batch: &WriteBatch) -> Result<()> {
+        let writing = self.writing.lock();
+        self.write_both(&writing)?;
+        // A concurrent write may have frozen another buffer. Its rows count as later than `batch`.
+        let mut recent = self.recent.lock();
+        let outdated = if recent.is_pending { None } else { recent.frozen.take() };
+        drop(recent);
+        drop(outdated);
+        let mut out = rocksdb::WriteBatch::with_capacity_bytes(batch.encoded_bytes());
+        for (family, writes) in Family::ALL.into_iter().zip(by_family(batch)) {
+            writes.add_to(&mut out, &self.database, family)?;
+        }
+        self.database.write(out)
+    }
+
+    /// Writes all batches so far to RocksDB.
+    pub fn write_all(&self) -> Result<()> {
+        self.write_both(&self.writing.lock())
+    }
+
+    pub fn write_frozen(&self) -> Result<()> {
+        self.write_pending(&self.writing.lock())
+    }
+
+    fn write_both(&self, writing: &MutexGuard<'_, ()>) -> Result<()> {
+        self.write_pending(writing)?;
+        let mut recent = self.recent.lock();
+        let replaced = (!recent.is_pending && recent.active.buffer.size_bytes() > 0).then(|| recent.freeze());
+        drop(recent);
+        drop(replaced);
+        self.write_pending(writing)
+    }
+
+    fn write_pending(&self, _writing: &MutexGuard<'_, ()>) -> Result<()> {
+        self.database.check_writable()?;
+        let RecentWrites { frozen: Some(frozen), is_pending: true, .. } = self.recent.lock().clone() else {
+            return Ok(());
+        };
+        let mut out = rocksdb::WriteBatch::with_capacity_bytes(frozen.buffer.size_bytes());
+        for family in Family::ALL {
+            let segments = frozen.buffer.segments(family);
+            let writes = FamilyWrites { deleted: Vec::new(), rows: buffer::last_writes(family, &segments) };
+            writes.add_to(&mut out, &self.database, family)?;
+        }
+        self.database.write(out)?;
+        self.recent.lock().is_pending = false;
+        Ok(())
+    }
+
+    pub fn view(&self, may_read_files: bool) -> BufferedView<'_> {
+        // Without the lock, RocksDB's snapshot could contain later batches of the active buffer.
+        let recent = self.recent.lock();
+        let reader = self.database.snapshot(may_read_files);
+        BufferedView {
+            database: &self.database,
+            recent: recent.clone(),
+            reader,
+            last_block: RefCell::default(),
+        }
+    }
+}
+
+fn by_family(batch: &WriteBatch) -> [FamilyWrites<'_>; Family::ALL.len()] {
+    let mut families: [FamilyWrites<'_>; Family::ALL.len()] = Default::default();
+    for entry in batch.entries() {
+        if let Some((family, row)) = buffer::single_row(entry) {
+            families[family as usize].rows.push(row);
+        } else if let BatchEntry::DeleteRange(family, range) = entry
+            && !range.is_empty()
+        {
+            let writes = &mut families[*family as usize];
+            writes.rows.retain(|(key, _)| !range.contains(key));
+            writes.deleted.push(range);
+        }
+    }
+    families.iter_mut().for_each(|writes| rows::sort_and_keep_last(&mut writes.rows));
+    families
+}
+
+pub(super) struct BufferedView<'a> {
+    database: &'a Database,
+    recent: RecentWrites,
+    reader: TableReader<'a>,
+    /// Readers of the changelog get many rows from the same block.
+    last_block: RefCell<Option<(Family, KeyValue)>>,
+}
+
+impl BufferedView<'_> {
+    fn get_stored(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
+        let (loose, blocks) = self.database.tables(family)?;
+        let value = self.reader.get(loose, key)?;
+        let (None, Some(blocks)) = (&value, blocks) else { return Ok(value) };
+        let mut last = self.last_block.borrow_mut();
+        if !last.as_ref().is_some_and(|(of, block)| *of == family && blocks::spans(block, key)) {
+            *last = blocks::find(&self.reader, blocks, key)?.map(|block| (family, block));
+        }
+        last.as_ref().map_or(Ok(None), |(_, block)| blocks::value_in(block, key))
+    }
+
+    fn scan_stored(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
+        match self.database.tables(family) {
+            Ok((loose, None)) => self.reader.scan(loose, range, direction),
+            Ok((loose, Some(blocks))) => {
+                let loose = self.reader.scan(loose, range, direction);
+                let loose = loose.map(|row| row.map(|(key, value)| (key, Some(value))));
+                merge_rows(blocks::scan(&self.reader, blocks, range, direction), loose, direction)
+            }
+            Err(error) => Box::new(std::iter::once(Err(error))),
+        }
+    }
+}
+
+impl View for BufferedView<'_> {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
+        let mut newest_first = [&self.recent.active].into_iter().chain(&self.recent.frozen);
+        match newest_first.find_map(|prefix| prefix.buffer.get(&prefix.end, family, key)) {
+            Some(written) => Ok(written),
+            None => self.get_stored(family, key).map_err(|error| self.database.report(error)),
+        }
+    }
+
+    fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
+        if range.is_empty() {
+            return Box::new(std::iter::empty());
+        }
+        let RecentWrites { active, frozen, is_pending } = &self.recent;
+        let stored = self.scan_stored(family, range, direction);
+        let mut rows: RowIter<'_> =
+            Box::new(stored.map(|row| row.map_err(|error| self.database.report(error))));
+        for BufferPrefix { buffer, end } in frozen.iter().filter(|_| *is_pending).chain([active]) {
+            if end[family as usize] > 0 {
+                rows = merge_rows(rows, buffer.scan(end, family, range, direction).map(Ok), direction);
+            }
+        }
+        rows
+    }
+}
