@@ -1,4 +1,5 @@
-//! The rules for a disk that fills up. *Spare* space is the free space plus the node's reserve file.
+//! The rules for a disk that fills up. *Spare* space is the free space plus the node's reserve file, less the space
+//! that the unapplied entries of its log will need in the store.
 //!
 //! ```text
 //! spare space    on a disk of 100 GiB
@@ -37,6 +38,8 @@ pub struct DiskUsage {
     pub free_bytes: u64,
     /// The current size of the reserve file.
     pub reserve_bytes: u64,
+    /// The size of the log entries that have yet to be written to the store.
+    pub unapplied_bytes: u64,
     /// The operator's choice for [`limit_bytes`](Self::limit_bytes).
     pub min_free_bytes: Option<u64>,
 }
@@ -44,7 +47,20 @@ pub struct DiskUsage {
 impl DiskUsage {
     /// The space that the node can use. Resizing the reserve doesn't change it.
     pub fn spare_bytes(self) -> u64 {
-        self.free_bytes.saturating_add(self.reserve_bytes)
+        self.free_bytes.saturating_add(self.reserve_bytes).saturating_sub(self.unapplied_bytes)
+    }
+
+    /// The free space that is left when all entries have been applied.
+    pub fn available_bytes(self) -> u64 {
+        self.free_bytes.saturating_sub(self.unapplied_bytes)
+    }
+
+    /// The space that entries and snapshots from other nodes may use. The rest is for a flush and a compaction.
+    pub fn replication_bytes(self, log_bytes: u64) -> u64 {
+        // All rows in the write buffers are still in the log.
+        let unflushed_bytes = log_bytes.min(4 * self.table_file_bytes());
+        let left_bytes = self.available_bytes().saturating_sub(unflushed_bytes);
+        left_bytes - (left_bytes / 2).min(12 * self.table_file_bytes())
     }
 
     /// The disk is full below this spare space.
@@ -131,6 +147,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn unapplied_entries_count_as_used_space() {
+        let [idle, behind] = [0, 30].map(|unapplied_mib| DiskUsage {
+            total_bytes: 175 * MIB,
+            free_bytes: 44 * MIB,
+            reserve_bytes: 16 * MIB,
+            unapplied_bytes: unapplied_mib * MIB,
+            min_free_bytes: None,
+        });
+        assert_eq!((idle.level(Normal), idle.replication_bytes(0)), (Normal, 32 * MIB));
+        assert_eq!((behind.level(Normal), behind.replication_bytes(60 * MIB)), (Full, 5 * MIB));
+    }
+
+    #[test]
     fn a_full_disk_needs_more_than_the_limit_to_accept_writes_again() {
         let mut level = Normal;
         for (spare_mib, expected) in [(10_240, Normal), (2048, Low), (2047, Full), (2303, Full), (2304, Low)]
@@ -140,6 +169,7 @@ mod tests {
                 total_bytes: 100 << 30,
                 free_bytes,
                 reserve_bytes: 256 * MIB,
+                unapplied_bytes: 0,
                 min_free_bytes: None,
             }
             .level(level);

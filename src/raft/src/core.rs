@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::absorbed::AbsorbedReplicas;
 use super::byte_semaphore::ByteSemaphore;
+use super::disk_room::DiskRoom;
 use super::group::ReadPoint;
 use super::health::PulseTable;
 use super::hibernation::Hibernation;
@@ -49,6 +50,7 @@ pub(super) struct Env {
     pub writer: Arc<LogWriter>,
     pub log_caches: LogCacheBudget,
     pub large_applies: ByteSemaphore,
+    pub disk_room: DiskRoom,
     pub transport: Arc<Transport>,
     pub snapshot_sender: Arc<SnapshotSender>,
     pub node_id: NodeId,

@@ -108,6 +108,7 @@ impl Host {
                 writer,
                 log_caches: super::log_cache::LogCacheBudget::new(timing.log_caches_bytes),
                 large_applies: super::byte_semaphore::ByteSemaphore::new(timing.log_caches_bytes),
+                disk_room: super::disk_room::DiskRoom::default(),
                 transport,
                 snapshot_sender,
                 node_id,
@@ -127,10 +128,9 @@ impl Host {
             task::spawn(hibernation::run(Arc::clone(&registry), Arc::clone(&env)));
             task::spawn(health::run(Arc::clone(&registry), Arc::clone(&env)));
             task::spawn(delete_removed_replicas(Arc::clone(&env)));
-            let inbound = RaftService { registry: Arc::clone(&registry), env: Arc::clone(&env) };
             Ok(Arc::new(Self {
+                inbound: Arc::new(RaftService { registry: Arc::clone(&registry), env: Arc::clone(&env) }),
                 env,
-                inbound: Arc::new(inbound),
                 registry,
                 create_lock: tokio::sync::Mutex::new(()),
                 receiving: Mutex::new(HashSet::new()),

@@ -43,6 +43,7 @@
 //! - `health`: measures whether the replicas can serve requests, and detects lost or damaged data.
 //! - `suspend_detector`: detects that the machine was suspended.
 //! - `log_purge`: limits the size of the logs.
+//! - `disk_room`: refuses entries and snapshots that don't fit on the disk.
 //! - `membership`: adds and removes members of a group.
 //! - `absorbed`: prevents absorbed replicas from writing, until they are stopped.
 //! - `new_shards`: remembers the shards that were split off, until their groups are started.
@@ -57,6 +58,7 @@ mod append_stream;
 mod bootstrap;
 mod byte_semaphore;
 mod core;
+mod disk_room;
 mod entry;
 mod group;
 mod health;

@@ -164,6 +164,16 @@ impl Log {
         state.end_position - state.start_position
     }
 
+    /// The approximate size of the retained entries after `index`, in bytes.
+    pub(super) fn bytes_after(&self, index: u64) -> u64 {
+        let position = self.position(index);
+        let state = self.state.lock();
+        if index >= state.end() {
+            return 0;
+        }
+        state.end_position.saturating_sub(position.unwrap_or(state.start_position))
+    }
+
     /// The indexes of the first and last retained entry, or `None` if the log is empty.
     pub fn bounds(&self) -> Option<(u64, u64)> {
         let state = self.state.lock();

@@ -299,10 +299,15 @@ impl SnapshotServer {
         let staging = task::spawn_blocking(move || {
             stage(&engine, shard, &meta, waiting).and_then(|received| received.reserve(&ranges))
         });
+        let mut room = group.env().disk_room.for_snapshot();
         loop {
             let chunk = tokio::time::timeout(self.stall, chunks.message()).await;
             match chunk {
                 Ok(Ok(Some(chunk))) => {
+                    room.grow(chunk.encoded_len() as u64).map_err(|error| {
+                        tracing::warn!(%shard, %error, "refusing a snapshot");
+                        Status::unavailable(error.message)
+                    })?;
                     // If staging has failed, its error is returned below.
                     if parts.send(chunk).await.is_err() {
                         break;

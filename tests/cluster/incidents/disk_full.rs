@@ -44,6 +44,13 @@ impl SmallDisk {
         stats.f_bavail * stats.f_frsize
     }
 
+    /// Checks that the node has applied and deleted most of its log. Until then, the free space changes by itself.
+    fn check_short_log(&self) -> Result<(), String> {
+        let files = std::fs::read_dir(self.mount.join("data/log")).expect("a directory");
+        let log_bytes: u64 = files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum();
+        require(log_bytes < 6 << 20, format!("the log has {log_bytes} bytes"))
+    }
+
     /// Fills the disk as another program would.
     fn fill(&self, left_mib: u64) {
         let mut file = std::fs::File::options()
@@ -100,6 +107,7 @@ async fn fill_and_delete(nodes: usize, value_bytes: usize) {
                 Ok(()) => (written_mib, refusals) = (written_mib + 1, 0),
                 Err(error) => {
                     assert!(error.disk_full, "{error}");
+                    disk.check_short_log()?;
                     refusals += 1;
                     return require(
                         written_mib > DISK_MIB / 2 && refusals > 40,
@@ -164,6 +172,7 @@ async fn a_node_starts_on_a_disk_that_another_program_has_filled() {
     let client = cluster.client().await;
     assert!(client.get("old/011/0").await.expect("read").is_some());
     assert!(client.delete("kept").await.expect("deleted").existed);
+    eventually("the node shrinks its log", async || disk.check_short_log()).await;
 
     std::fs::remove_file(disk.mount.join("other")).expect("removed");
     wait_until_healthy(&cluster.nodes).await;

@@ -21,7 +21,8 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// `Unavailable` if the request would undo a committed entry. The node is then quarantined.
+    /// `Unavailable` if the request would undo a committed entry. The node is then quarantined. Also
+    /// `Unavailable` if its entries don't fit on the disk.
     pub(crate) fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<()> {
         self.env.check_quarantine()?;
         let core = self.core();
@@ -45,7 +46,7 @@ impl Group {
         }
         let leader_commit = request.leader_commit.map_or(0, |log_id| log_id.index);
         self.progress.leader_commit.fetch_max(leader_commit, Ordering::Relaxed);
-        Ok(())
+        self.env.disk_room.admit(&request.entries)
     }
 
     /// Quarantines the node because this replica lacks `acknowledged`, which it has confirmed to its leader.

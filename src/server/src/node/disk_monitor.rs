@@ -11,7 +11,7 @@ use super::cluster_map;
 use super::config::NodeConfig;
 use super::disk_space::{self, FullDisk};
 use super::member::Member;
-use kvorum_core::disk_space::SpaceNeed;
+use kvorum_core::disk_space::{DiskUsage, SpaceNeed};
 use kvorum_raft::{AlignedTimer, task};
 use kvorum_types::{NodeId, Result, codec};
 
@@ -87,8 +87,14 @@ impl DiskMonitor {
     async fn check(&mut self, member: &Arc<Member>) {
         let (data_dir, min_free_bytes, host) =
             (self.data_dir.clone(), self.min_free_bytes, member.host().clone());
-        let measure =
-            move || (disk_space::measure(&data_dir, min_free_bytes), host.store_bytes() + host.log_bytes());
+        let measure = move || {
+            // In this order, an entry that is applied in between counts twice instead of not at all.
+            let unapplied_bytes = host.unapplied_bytes();
+            let usage = disk_space::measure(&data_dir, min_free_bytes)
+                .map(|usage| DiskUsage { unapplied_bytes, ..usage });
+            host.set_disk_room(usage.map(|usage| usage.replication_bytes(host.log_bytes())));
+            (usage, host.store_bytes() + host.log_bytes())
+        };
         // An error means that the node is stopping.
         let Ok((usage, data_bytes)) = task::spawn_blocking(measure).await else { return };
         let before = member.disk().own().level;

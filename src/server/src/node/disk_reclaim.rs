@@ -136,7 +136,7 @@ impl DiskReclaimer {
         let Some(usage) = member.disk().own().usage else { return Ok(()) };
         self.on_engine(move |engine| {
             let kept_bytes = mvcc::approximate_bytes(&**engine, &range).saturating_sub(deleted_bytes);
-            if kept_bytes.min(16 * usage.table_file_bytes()) > usage.free_bytes {
+            if kept_bytes.min(16 * usage.table_file_bytes()) > usage.available_bytes() {
                 return Ok(());
             }
             let by_key = [Family::Value, Family::Current, Family::Lock, Family::Txn];
@@ -161,7 +161,13 @@ impl DiskReclaimer {
 async fn shrink_log(member: &Member) -> Result<()> {
     match member.disk().own().usage {
         Some(usage) if member.host().log_bytes() > usage.spare_bytes() / 8 => {
-            member.host().shrink_log(usage.free_bytes / 4).await
+            member.host().shrink_log(usage.available_bytes() / 4).await?;
+            // The next step depends on whether this was enough. The first measurement may have begun too early.
+            let mut measurements = member.disk().own.subscribe();
+            for _ in 0..2 {
+                measurements.changed().await.map_err(|_| Error::unavailable("the node is shutting down"))?;
+            }
+            Ok(())
         }
         _ => Ok(()),
     }

@@ -32,6 +32,7 @@ pub fn measure(data_dir: &Path, min_free_bytes: Option<u64>) -> Option<DiskUsage
         total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
         free_bytes: stats.f_bavail.saturating_mul(stats.f_frsize),
         reserve_bytes: data_dir.join(RESERVE_FILE).metadata().map_or(0, |file| file.len()),
+        unapplied_bytes: 0,
         min_free_bytes,
     })
 }
@@ -123,7 +124,7 @@ impl OwnDisk {
 
     pub fn if_full(self) -> Option<FullDisk> {
         let usage = self.usage.filter(|_| self.level == DiskLevel::Full)?;
-        let pauses_deletions = usage.free_bytes < MIN_DELETION_BYTES
+        let pauses_deletions = usage.available_bytes() < MIN_DELETION_BYTES
             || self.baseline_bytes.is_some_and(|baseline| usage.spare_bytes() < baseline / 4 * 3);
         Some(FullDisk {
             spare_bytes: usage.spare_bytes(),

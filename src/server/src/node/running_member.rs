@@ -130,10 +130,12 @@ impl RunningMember {
             stopping,
         });
         running.register_call_handler();
+        // Measure the disk before the replicas receive entries.
+        let monitor =
+            if config.in_memory { None } else { Some(DiskMonitor::start(&running.member, config).await) };
         running.replicas.open_all().await?;
-        if !config.in_memory {
-            let monitor =
-                DiskMonitor::start(&running.member, config).await.run(Arc::downgrade(&running.member));
+        if let Some(monitor) = monitor {
+            let monitor = monitor.run(Arc::downgrade(&running.member));
             task::spawn(running.stopping.clone().run_until_cancelled_owned(monitor));
         }
         running.start_elections().await;

@@ -118,6 +118,25 @@ async fn the_log_is_purged_by_count_size_and_age() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_entries_are_not_replicated_until_there_is_disk_space() {
+    let cluster = Cluster::start(3, Timing::default()).await;
+    cluster.create_group().await;
+    let (group, token) = cluster.leader(None).await;
+    let set_room =
+        |room_bytes| cluster.nodes.keys().for_each(|id| cluster.host(*id).set_disk_room(room_bytes));
+    set_room(Some(0));
+    propose_all(&group, token, 1..3).await;
+    let leader = cluster.host(group.node());
+    let proposal = group.propose(token, put(&group, 3, "large", 100_000)).await;
+    eventually("the entry to be in the leader's log", async || leader.unapplied_bytes() >= 100_000).await;
+    tokio::time::timeout(Duration::from_millis(300), proposal).await.expect_err("no follower accepts it");
+    set_room(Some(10_000_000));
+    cluster.converge().await;
+    eventually("all entries to be applied", async || leader.unapplied_bytes() == 0).await;
+    cluster.stop().await;
+}
+
 /// Prints how many small entries per second three hosts apply, with RocksDB and in memory. Verifies nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "prints a measurement"]
