@@ -1,6 +1,7 @@
 //! Disks that fill up. The tests with real file systems need root, and are skipped without it.
 
 use std::io::Write;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -25,13 +26,18 @@ struct SmallDisk {
 
 impl SmallDisk {
     fn mount() -> Option<Self> {
+        Self::mount_with("")
+    }
+
+    fn mount_with(mkfs_options: &str) -> Option<Self> {
         if !rustix::process::geteuid().is_root() || !std::path::Path::new("/dev/loop-control").exists() {
             eprintln!("skipped: this test needs root and loop devices");
             return None;
         }
         let dir = tempfile::tempdir().expect("a directory");
         let script = format!(
-            "truncate -s {DISK_MIB}M image && mkfs.ext4 -qF -m 0 -b 4096 -J size=4 image && mkdir disk && mount -o loop image disk"
+            "truncate -s {DISK_MIB}M image && mkfs.ext4 -qF -m 0 -b 4096 -J size=4 {mkfs_options} image && \
+             mkdir disk && mount -o loop image disk"
         );
         assert!(
             Command::new("sh").args(["-c", &script]).current_dir(&dir).status().expect("it runs").success()
@@ -189,6 +195,32 @@ async fn a_node_starts_on_a_disk_that_another_program_has_filled() {
     .await;
     disk.fill(28);
     wait_for_problem(&cluster.nodes[0], ProblemKind::DiskLow).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reserve_needs_no_fallocate_and_a_node_without_any_space_exits_cleanly() {
+    // Without extents, ext4 can't allocate space in advance.
+    let Some(disk) = SmallDisk::mount_with("-O ^extent,^64bit") else { return };
+    let mut cluster = disk.cluster(1).await;
+    cluster.client().await.put("kept", "1").await.expect("written");
+    let (reserve, moved) = (disk.mount.join("data/reserve"), disk.mount.join("moved"));
+    eventually("the reserve occupies space", async || {
+        require(reserve.metadata().is_ok_and(|file| file.blocks() * 512 >= 16 << 20), "it is too small")
+    })
+    .await;
+    cluster.kill(0);
+    std::fs::rename(&reserve, &moved).expect("moved");
+    // Unwritten files hold more space than they need.
+    rustix::fs::syncfs(std::fs::File::open(&moved).expect("a file")).expect("synced");
+    disk.fill(0);
+    cluster.restart(0);
+    assert_eq!(cluster.nodes[0].exit().await.code(), Some(3));
+    assert!(cluster.nodes[0].log().contains("The node has not started"));
+
+    std::fs::rename(&moved, &reserve).expect("moved");
+    cluster.restart(0);
+    wait_for_problem(&cluster.nodes[0], ProblemKind::DiskFull).await;
+    assert!(cluster.client().await.get("kept").await.expect("read").is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -21,6 +21,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The interval while the disk is within [`NEAR_BYTES`] of being full.
 const NEAR_INTERVAL: Duration = Duration::from_millis(25);
 const NEAR_BYTES: u64 = 1 << 30;
+const RESERVE_RETRY: Duration = Duration::from_secs(30);
 
 /// Checks that all replicas have the space for a write. `needs` is called only if a disk is full.
 ///
@@ -55,8 +56,8 @@ pub fn answer(member: &Member, body: &[u8]) -> Result<Bytes> {
 pub struct DiskMonitor {
     data_dir: PathBuf,
     min_free_bytes: Option<u64>,
-    /// The last size to which the reserve could not be set. It is not tried again.
-    failed_reserve_bytes: Option<u64>,
+    /// The last size to which the reserve could not be set. It is tried again after the given time.
+    failed_reserve: Option<(u64, Instant)>,
     /// The last report, and when it was sent.
     reported: (Option<FullDisk>, Instant),
 }
@@ -66,7 +67,7 @@ impl DiskMonitor {
     pub async fn start(member: &Arc<Member>, config: &NodeConfig) -> Self {
         let (data_dir, min_free_bytes) = (config.data_dir.clone(), config.min_free_disk_bytes);
         let mut monitor =
-            Self { data_dir, min_free_bytes, failed_reserve_bytes: None, reported: (None, Instant::now()) };
+            Self { data_dir, min_free_bytes, failed_reserve: None, reported: (None, Instant::now()) };
         monitor.check(member).await;
         monitor
     }
@@ -109,11 +110,13 @@ impl DiskMonitor {
         }
         let (data_dir, wanted_bytes) = (self.data_dir.clone(), usage.wanted_reserve_bytes(level, data_bytes));
         if wanted_bytes != usage.reserve_bytes
-            && self.failed_reserve_bytes != Some(wanted_bytes)
+            && self
+                .failed_reserve
+                .is_none_or(|(bytes, retry_at)| bytes != wanted_bytes || retry_at <= Instant::now())
             && let Ok(Err(error)) =
                 task::spawn_blocking(move || disk_space::resize_reserve(&data_dir, wanted_bytes)).await
         {
-            self.failed_reserve_bytes = Some(wanted_bytes);
+            self.failed_reserve = Some((wanted_bytes, Instant::now() + RESERVE_RETRY));
             tracing::warn!(%error, "can't resize the reserve; the node may not start if another program fills the disk");
         }
     }

@@ -2,10 +2,12 @@
 //! [`kvorum_core::disk_space`] has the rules.
 
 use std::collections::BTreeMap;
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use parking_lot::RwLock;
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant};
@@ -16,6 +18,11 @@ use kvorum_raft::Host;
 use kvorum_types::{Error, NodeId, Result};
 
 const RESERVE_FILE: &str = "reserve";
+/// Without `fallocate`, the reserve grows in steps of this size, so that the measurements of the disk continue.
+const RESERVE_STEP_BYTES: u64 = 4 << 20;
+/// A node starts only if it can write this file.
+const PROBE_FILE: &str = "probe";
+const PROBE_BYTES: u64 = 1 << 20;
 /// A node that has stopped must not block writes, so its last report expires.
 const REPORT_TTL: Duration = Duration::from_secs(5);
 const DELETION_PAUSE: Duration = Duration::from_millis(250);
@@ -37,16 +44,56 @@ pub fn measure(data_dir: &Path, min_free_bytes: Option<u64>) -> Option<DiskUsage
     })
 }
 
-/// Sets the size of the reserve: a file without contents that keeps other programs from taking its space. Blocks.
+/// Sets the size of the reserve: a file that keeps other programs from taking its space. If the file system can't
+/// allocate space in advance, one call adds at most [`RESERVE_STEP_BYTES`]. Blocks.
 pub fn resize_reserve(data_dir: &Path, size_bytes: u64) -> std::io::Result<()> {
     let file =
         OpenOptions::new().write(true).create(true).truncate(false).open(data_dir.join(RESERVE_FILE))?;
-    if size_bytes > file.metadata()?.len() {
-        return Ok(rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, size_bytes)?);
+    let current_bytes = file.metadata()?.len();
+    if size_bytes > current_bytes {
+        return match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, size_bytes) {
+            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => {
+                occupy(&file, current_bytes, (size_bytes - current_bytes).min(RESERVE_STEP_BYTES))
+            }
+            allocated => Ok(allocated?),
+        };
     }
     file.set_len(size_bytes)?;
     // Some file systems reuse the space only after a sync.
     file.sync_all()
+}
+
+/// Writes and syncs bytes that a file system can't compress.
+fn occupy(file: &File, offset: u64, size_bytes: u64) -> std::io::Result<()> {
+    let mut contents = vec![0_u8; size_bytes as usize];
+    rand::fill(contents.as_mut_slice());
+    file.write_all_at(&contents, offset)?;
+    file.sync_all()
+}
+
+/// Checks that the node can write to its directory. Call this before opening the store: some builds of RocksDB abort
+/// the process if they can't. Blocks.
+///
+/// # Errors
+///
+/// `Unavailable` if a write fails even without the reserve.
+pub fn check_writable(data_dir: &Path) -> Result<()> {
+    let path = data_dir.join(PROBE_FILE);
+    let probe = || {
+        let written = occupy(&File::create(&path)?, 0, PROBE_BYTES);
+        written.and(std::fs::remove_file(&path))
+    };
+    // The free space doesn't show a quota, so the reserve may still exist.
+    let probed =
+        probe().or_else(|error| resize_reserve(data_dir, 0).map_err(|_| error).and_then(|()| probe()));
+    probed.map_err(|error| {
+        Error::unavailable(format!(
+            "can't write {} MiB to the data directory {}: {error}. The node has not started, and its data is \
+             unchanged. Check that the disk is writable and has free space, and start the node again",
+            PROBE_BYTES >> 20,
+            data_dir.display()
+        ))
+    })
 }
 
 /// Releases the reserve if the node can't start without it. Call this before the first write to the directory.

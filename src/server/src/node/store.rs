@@ -22,13 +22,14 @@ pub struct OpenStore {
 ///
 /// # Errors
 ///
-/// `Corrupt` if the store is damaged; `Unavailable` if another process uses it; `Invalid` for a store on disk
-/// in a build without RocksDB.
+/// `Corrupt` if the store is damaged; `Unavailable` if another process uses it, or if the disk is not writable;
+/// `Invalid` for a store on disk in a build without RocksDB.
 pub async fn open(config: &NodeConfig, max_open_files: u32) -> Result<OpenStore> {
     if config.in_memory {
         let log = Arc::new(MemorySegments::default());
         return Ok(OpenStore { engine: Arc::new(MemoryEngine::new()), log, is_open: Weak::new() });
     }
+    super::disk_space::check_writable(&config.data_dir)?;
     // The engine locks the data directory, so open the engine first.
     let (engine, is_open) =
         open_engine(config, &identity::store_dir(&config.data_dir), max_open_files).await?;
