@@ -29,6 +29,7 @@ use super::{ApplyResponse, TypeConfig};
 use crate::task;
 use kvorum_core::shard::{AppliedEntry, ShardState};
 use kvorum_storage::engine::{Durability, Family, SharedEngine, View, WriteBatch};
+use kvorum_storage::mvcc::DeletedSpans;
 use kvorum_types::codec;
 use kvorum_types::{Error, KeyRange, Moved, NodeId, Result, ShardId, Timestamp};
 
@@ -63,6 +64,7 @@ pub struct ReplicaData {
     has_diverged: AtomicBool,
     write_timer: WriteTimer,
     subscribers: KeySubscribers,
+    deleted_spans: DeletedSpans,
 }
 
 impl ReplicaData {
@@ -75,6 +77,7 @@ impl ReplicaData {
         Ok(Arc::new(Self {
             group,
             engine,
+            deleted_spans: DeletedSpans::new(applied.state.descriptor.range.clone()),
             applied: RwLock::new(applied),
             progress,
             installs: AtomicU64::new(0),
@@ -114,7 +117,7 @@ impl ReplicaData {
             )));
         }
         let before = self.installs.load(Ordering::Acquire);
-        let view = self.engine.view();
+        let view = self.deleted_spans.view(&*self.engine);
         if before.is_multiple_of(2) && self.installs.load(Ordering::Acquire) == before {
             return Ok(view);
         }
@@ -324,6 +327,7 @@ impl ReplicaStateMachine {
         // soon, and a frozen shard refuses all commands anyway.
         let Some(permission) = self.fence.enter() else { return Ok(()) };
         let applying = self.row_write_lock.begin_apply();
+        let announced = self.replica.deleted_spans.begin_write(&batch, &applied.state.descriptor.range);
         // No sync is needed: if a crash loses these rows, they are restored from the Raft log, which keeps
         // each entry until its rows are on disk.
         self.replica
@@ -334,7 +338,7 @@ impl ReplicaStateMachine {
         // smaller range, but not the new shards, and delete data that they need.
         new_shards.into_iter().for_each(|new| self.new_shards.add(new));
         self.replica.publish(applied);
-        drop((applying, permission));
+        drop((announced, applying, permission));
         self.absorbed.complete(&absorbed);
         for (subscriber, keys) in changes {
             for key in keys {
@@ -451,6 +455,7 @@ impl ReplicaStateMachine {
             node_absorbed.begin(&absorbed);
             replica.engine.write(batch, Durability::Synced)?;
             replica.installs.fetch_add(1, Ordering::AcqRel);
+            let _announced = replica.deleted_spans.begin_replacement(&record.applied.state.descriptor.range);
             snapshot::finish_install(replica.engine.as_ref(), replica.group)?;
             replica.has_snapshot.store(true, Ordering::Release);
             replica.publish(record.applied);

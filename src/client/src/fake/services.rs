@@ -86,7 +86,7 @@ impl Cluster for FakeNode {
     }
 
     async fn compact(&self, _: Request<v1::CompactRequest>) -> Result<Response<v1::CompactReply>, Status> {
-        Err(Status::unimplemented("fake"))
+        only_sessions()
     }
 
     async fn get_diagnostics(

@@ -15,7 +15,9 @@ use std::cell::{Cell, RefCell};
 use bytes::Bytes;
 
 use kvorum_storage::engine::{Family, RowIter, View};
-use kvorum_types::{BudgetExcess, BudgetKind, Direction, Error, KeyRange, Operation, Result, limits};
+use kvorum_types::{
+    BudgetExcess, BudgetKind, Direction, Error, KeyRange, Operation, Result, Timestamp, limits,
+};
 
 /// Commands with more keys don't begin with the small budget.
 const MAX_SMALL_KEYS: usize = 32;
@@ -184,6 +186,18 @@ impl<'v> CommandMeter<'v> {
         self.count(BudgetKind::ReadBytes, size_bytes)
     }
 
+    fn count_scan<'s>(&'s self, begin: impl FnOnce() -> RowIter<'s>) -> RowIter<'s> {
+        // Beginning a scan costs as much as reading a row.
+        if let Err(error) = self.count_row(0) {
+            return Box::new(std::iter::once(Err(error)));
+        }
+        Box::new(begin().map(|row| {
+            let (key, value) = row.inspect_err(|error| self.note_error(error))?;
+            self.count_row(key.len() + value.len())?;
+            Ok((key, value))
+        }))
+    }
+
     fn note_error(&self, error: &Error) {
         self.engine_error.borrow_mut().get_or_insert_with(|| error.clone());
     }
@@ -197,14 +211,10 @@ impl View for CommandMeter<'_> {
     }
 
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
-        // Beginning a scan costs as much as reading a row.
-        if let Err(error) = self.count_row(0) {
-            return Box::new(std::iter::once(Err(error)));
-        }
-        Box::new(self.view.scan(family, range, direction).map(|row| {
-            let (key, value) = row.inspect_err(|error| self.note_error(error))?;
-            self.count_row(key.len() + value.len())?;
-            Ok((key, value))
-        }))
+        self.count_scan(|| self.view.scan(family, range, direction))
+    }
+
+    fn scan_current(&self, range: &KeyRange, direction: Direction, at: Timestamp) -> RowIter<'_> {
+        self.count_scan(|| self.view.scan_current(range, direction, at))
     }
 }

@@ -15,7 +15,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use kvorum_storage::engine::{Family, View};
+use kvorum_storage::engine::View;
 use kvorum_storage::mvcc::VersionRow;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{AbortReason, Direction, KeyRange, Result, Timestamp};
@@ -56,7 +56,7 @@ pub(super) fn search_rows(
 ) -> Result<SearchStep> {
     let rest = KeyRange::new(from.clone(), None);
     let ranges = ranges.iter().filter_map(|range| range.intersect(&rest));
-    let rows = ranges.flat_map(|range| view.scan(Family::Current, &range, Direction::Forward));
+    let rows = ranges.flat_map(|range| view.scan_current(&range, Direction::Forward, start_ts));
     for (number, row) in rows.enumerate() {
         let (key, raw) = row?;
         if number == max_rows {
@@ -136,7 +136,7 @@ impl ActiveSearches {
         }
     }
 
-    /// Checks a new row of [`Family::Current`].
+    /// Checks a new row of the family `current`.
     pub fn on_write(&self, key: &Bytes, raw: &Bytes) -> Result<()> {
         if bugs::on(Bug::SearchMissesLaterWrites) {
             return Ok(());

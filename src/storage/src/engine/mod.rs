@@ -19,7 +19,7 @@ pub use gc::{GcFilter, GcPause, GcPolicy, GcState};
 pub use memory::MemoryEngine;
 pub use overlay::{Layered, Overlay, WrittenRows, merge_rows};
 
-use kvorum_types::{Direction, Error, KeyRange, Result};
+use kvorum_types::{Direction, Error, KeyRange, Result, Timestamp};
 
 /// A family of keys. Each family is a separate key space, ordered by bytes (see docs/architecture/storage.md).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
@@ -100,6 +100,11 @@ pub trait View {
     /// Returns the rows of a range in the given direction. Reads lazily, so that reading only the first rows
     /// is cheap.
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_>;
+
+    /// Like a scan of [`Family::Current`], but may leave out tombstones that were written at or before the timestamp.
+    fn scan_current(&self, range: &KeyRange, direction: Direction, _at: Timestamp) -> RowIter<'_> {
+        self.scan(Family::Current, range, direction)
+    }
 }
 
 /// Determines when a write returns.

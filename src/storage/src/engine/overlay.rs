@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{BatchEntry, Family, RowIter, View, WriteBatch};
-use kvorum_types::{Direction, KeyRange, Result};
+use kvorum_types::{Direction, KeyRange, Result, Timestamp};
 
 /// The rows that an [`Overlay`] has written. A deleted row has no value.
 #[derive(Default)]
@@ -61,6 +61,13 @@ impl View for Layered<'_> {
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
         let base = self.base.scan(family, range, direction);
         self.layers.iter().fold(base, |below, layer| layer.merge_into(below, family, range, direction))
+    }
+
+    fn scan_current(&self, range: &KeyRange, direction: Direction, at: Timestamp) -> RowIter<'_> {
+        let base = self.base.scan_current(range, direction, at);
+        self.layers
+            .iter()
+            .fold(base, |below, layer| layer.merge_into(below, Family::Current, range, direction))
     }
 }
 
@@ -135,6 +142,15 @@ impl View for Overlay<'_> {
 
     fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
         self.written.merge_into(self.base.scan(family, range, direction), family, range, direction)
+    }
+
+    fn scan_current(&self, range: &KeyRange, direction: Direction, at: Timestamp) -> RowIter<'_> {
+        self.written.merge_into(
+            self.base.scan_current(range, direction, at),
+            Family::Current,
+            range,
+            direction,
+        )
     }
 }
 

@@ -45,6 +45,7 @@
 //! The functions here use internal keys (`codec::keyspace`). They store request ids, but know nothing about
 //! shards or locks.
 
+mod deleted_spans;
 mod family;
 mod gc;
 mod gc_watermarks;
@@ -55,6 +56,7 @@ mod write;
 #[cfg(test)]
 mod tests;
 
+pub use deleted_spans::{AnnouncedWrite, DeletedSpans};
 pub use family::{ShardRows, approximate_bytes, family_range, mixed_key};
 pub use gc::{OldVersions, delete_values, may_drop_version, old_versions};
 pub use gc_watermarks::{GcWatermark, GcWatermarks, MayDrop, ProtectedRead, ShardRetention};

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use super::family::{decode_ts, history_key, request_key};
-use super::{VersionRow, family_range, gc};
+use super::{VersionRow, gc};
 use crate::engine::{Family, RowIter, View};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Direction, KeyRange, RequestId, Result, Timestamp};
@@ -116,7 +116,7 @@ pub struct ScannedKey {
 /// than the snapshot, the iterator also reads [`Family::History`]. `ts` must not be below the safe point,
 /// because the returned versions would then depend on garbage collection.
 ///
-/// The result also contains keys that did not exist at `ts`, with `row: None`. Replicas can differ in these
+/// The result may also contain keys that did not exist at `ts`, with `row: None`. Replicas can differ in these
 /// keys, because they remove tombstones at different times.
 pub fn scan<'v>(
     view: &'v dyn View,
@@ -124,11 +124,8 @@ pub fn scan<'v>(
     direction: Direction,
     ts: Timestamp,
 ) -> impl Iterator<Item = Result<ScannedKey>> + 'v {
-    let rows: RowIter<'v> = if range.is_empty() {
-        Box::new(std::iter::empty())
-    } else {
-        view.scan(Family::Current, &family_range(Family::Current, range), direction)
-    };
+    let rows: RowIter<'v> =
+        if range.is_empty() { Box::new(std::iter::empty()) } else { view.scan_current(range, direction, ts) };
     rows.map(move |row| {
         let (key, raw) = row?;
         let row = visible(view, &key, VersionRow::decode(raw)?, ts)?;

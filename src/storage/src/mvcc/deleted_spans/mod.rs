@@ -1,0 +1,158 @@
+//! Lets scans skip long runs of tombstones, such as the consumed part of a queue.
+//!
+//! Each replica remembers *spans*: ranges of `current` that contain only tombstones, with the newest of their
+//! timestamps. A scan at or after this timestamp jumps over the span. Scans find the spans, and writes cut them:
+//!
+//! ```text
+//! current          a†3  b†4  c†5  d†6  e=1
+//! after a scan     [------ at 6 -----]          a scan at 7 begins at e; a scan at 5 reads all rows
+//! after put b=2    [-]       [- at 6 ]
+//! ```
+//!
+//! A span is true of every state of the engine from its insertion until it is cut:
+//!
+//! - A writer cuts the spans *before* it writes.
+//! - A range is first *claimed*, at a moment when no write is in progress. It is then checked in a new view. Each
+//!   write is either in this view, or cancels the claim.
+//!
+//! A view uses only the spans that were inserted before it was created, so these are true of the view.
+
+mod scan;
+mod set;
+
+#[cfg(test)]
+mod tests;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+
+use super::row::tombstone_ts;
+use crate::engine::{BatchEntry, Engine, Family, RowIter, View, WriteBatch};
+use kvorum_types::{Direction, KeyRange, Result, Timestamp};
+use set::SpanSet;
+
+/// Stepping over fewer tombstones is about as fast as a seek.
+const MIN_RUN_ROWS: usize = 32;
+/// Longer runs are learned in parts, so that a concurrent write cancels only one part.
+const MAX_RUN_ROWS: usize = 1024;
+
+/// The spans of one replica.
+pub struct DeletedSpans {
+    /// The replica's range. Other replicas write outside of it. Locked while rows are written.
+    range: Mutex<KeyRange>,
+    set: Mutex<SpanSet>,
+    /// Held while a range is claimed.
+    learning: Mutex<()>,
+    /// The number of spans that were ever inserted.
+    generation: AtomicU64,
+}
+
+/// Must be held until the announced rows have been written.
+#[must_use = "scans can miss rows that are written after this guard is dropped"]
+pub struct AnnouncedWrite<'s> {
+    _range: MutexGuard<'s, KeyRange>,
+}
+
+impl DeletedSpans {
+    /// Every later write to `range` must be announced.
+    pub fn new(range: KeyRange) -> Self {
+        Self {
+            range: Mutex::new(range),
+            set: Mutex::default(),
+            learning: Mutex::new(()),
+            generation: AtomicU64::new(0),
+        }
+    }
+
+    /// Announces a batch, after which the replica has the range `range`.
+    pub fn begin_write(&self, batch: &WriteBatch, range: &KeyRange) -> AnnouncedWrite<'_> {
+        let own = self.range.lock();
+        if *own != *range {
+            drop(own);
+            return self.begin_replacement(range);
+        }
+        let mut set = self.set.lock();
+        if !set.is_empty() {
+            for entry in batch.entries() {
+                if let BatchEntry::Put(Family::Current, key, _) = entry {
+                    set.cut(key);
+                }
+            }
+        }
+        AnnouncedWrite { _range: own }
+    }
+
+    /// Announces that any row may change, and that the replica then has the range `range`.
+    pub fn begin_replacement(&self, range: &KeyRange) -> AnnouncedWrite<'_> {
+        let mut own = self.range.lock();
+        own.clone_from(range);
+        *self.set.lock() = SpanSet::default();
+        AnnouncedWrite { _range: own }
+    }
+
+    /// Returns a view whose [`scan_current`](View::scan_current) uses and extends the spans.
+    pub fn view<'v>(&'v self, engine: &'v dyn Engine) -> Box<dyn View + 'v> {
+        let generation = self.generation.load(Ordering::Acquire);
+        Box::new(SkippingView { spans: self, engine, generation, base: engine.view() })
+    }
+
+    /// Remembers `range` if it contains only tombstones. Never waits for a write: a later scan tries again.
+    fn learn(&self, engine: &dyn Engine, range: &KeyRange) -> Result<()> {
+        let Some(_claim) = self.claim(range) else { return Ok(()) };
+        let newest = newest_tombstone(&*engine.view(), range);
+        self.end_claim(newest.as_ref().ok().copied().flatten());
+        newest.map(drop)
+    }
+
+    fn claim(&self, range: &KeyRange) -> Option<MutexGuard<'_, ()>> {
+        let learning = self.learning.try_lock()?;
+        let _no_write = self.range.try_lock().filter(|own| own.covers(range))?;
+        // A key can be a slice of a much larger buffer.
+        let end = range.end.as_deref().map(Bytes::copy_from_slice);
+        self.set.lock().claim = Some(KeyRange::new(Bytes::copy_from_slice(&range.start), end));
+        Some(learning)
+    }
+
+    fn end_claim(&self, newest: Option<Timestamp>) {
+        let mut set = self.set.lock();
+        if let Some((range, newest)) = set.claim.take().zip(newest) {
+            set.insert(range, newest, self.generation.fetch_add(1, Ordering::AcqRel) + 1);
+        }
+    }
+}
+
+/// Returns the timestamp of the newest tombstone in `range`, or `None` if the range has a value or too many rows.
+fn newest_tombstone(view: &dyn View, range: &KeyRange) -> Result<Option<Timestamp>> {
+    let mut newest = Timestamp::ZERO;
+    for (number, row) in view.scan(Family::Current, range, Direction::Forward).enumerate() {
+        match tombstone_ts(&row?.1)? {
+            Some(deleted_at) if number < 2 * MAX_RUN_ROWS => newest = newest.max(deleted_at),
+            _ => return Ok(None),
+        }
+    }
+    Ok(Some(newest))
+}
+
+struct SkippingView<'v> {
+    spans: &'v DeletedSpans,
+    engine: &'v dyn Engine,
+    /// Spans of later generations may not be true of `base`.
+    generation: u64,
+    base: Box<dyn View + 'v>,
+}
+
+impl View for SkippingView<'_> {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
+        self.base.get(family, key)
+    }
+
+    fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
+        self.base.scan(family, range, direction)
+    }
+
+    fn scan_current(&self, range: &KeyRange, direction: Direction, at: Timestamp) -> RowIter<'_> {
+        Box::new(scan::SkippingScan::new(self, range, direction, at))
+    }
+}

@@ -1,0 +1,139 @@
+//! A scan that jumps over the known spans, and reports new runs of tombstones.
+
+use bytes::Bytes;
+
+use super::set::{DeletedSpan, above, below, only};
+use super::{MAX_RUN_ROWS, MIN_RUN_ROWS, SkippingView};
+use crate::engine::{Family, KeyValue, RowIter};
+use crate::mvcc::row::tombstone_ts;
+use kvorum_types::{Direction, KeyRange, Result, Timestamp};
+
+/// The number of short runs that one scan learns. A long scan would otherwise displace all useful spans.
+const MAX_SHORT_RUNS: usize = 8;
+
+pub(super) struct SkippingScan<'v> {
+    view: &'v SkippingView<'v>,
+    direction: Direction,
+    at: Timestamp,
+    rows: RowIter<'v>,
+    /// The range of `rows`, or `None` if nothing is left.
+    rest: Option<KeyRange>,
+    /// The last key of `rows` before the current run.
+    before_run: Option<Bytes>,
+    last_tombstone: Bytes,
+    run_rows: usize,
+    short_runs: usize,
+}
+
+impl<'v> SkippingScan<'v> {
+    pub fn new(view: &'v SkippingView<'v>, range: &KeyRange, direction: Direction, at: Timestamp) -> Self {
+        let mut scan = Self {
+            view,
+            direction,
+            at,
+            rows: Box::new(std::iter::empty()),
+            rest: None,
+            before_run: None,
+            last_tombstone: Bytes::new(),
+            run_rows: 0,
+            short_runs: 0,
+        };
+        scan.seek(Some(range.clone()));
+        scan
+    }
+
+    /// Continues with `rest`, after the spans at its beginning.
+    fn seek(&mut self, mut rest: Option<KeyRange>) {
+        let view = self.view;
+        let mut set = view.spans.set.lock();
+        while let Some(range) = &rest
+            && let Some(span) = set.at_edge(range, self.direction).filter(|span| self.may_skip(span))
+        {
+            rest = self.after(range, &span.range);
+        }
+        drop(set);
+        self.rows = match &rest {
+            Some(range) => view.base.scan(Family::Current, range, self.direction),
+            None => Box::new(std::iter::empty()),
+        };
+        (self.rest, self.before_run, self.run_rows) = (rest, None, 0);
+    }
+
+    fn may_skip(&self, span: &DeletedSpan) -> bool {
+        span.newest <= self.at && span.generation <= self.view.generation
+    }
+
+    /// Returns the keys of `range` that the scan reaches after `other`.
+    fn after(&self, range: &KeyRange, other: &KeyRange) -> Option<KeyRange> {
+        match self.direction {
+            Direction::Forward => above(range, other),
+            Direction::Reverse => below(range, other),
+        }
+    }
+
+    fn on_row(&mut self, (key, raw): &KeyValue) -> Result<()> {
+        if tombstone_ts(raw)?.is_none_or(|deleted_at| deleted_at > self.at) {
+            return self.end_run(Some(key));
+        }
+        let known = self.view.spans.set.lock().containing(key).cloned();
+        match known {
+            Some(span) if self.may_skip(&span) => {
+                // Learn even a short run, because it may be all that separates two spans.
+                self.learn_run_before(&span.range)?;
+                self.seek(self.rest.as_ref().and_then(|rest| self.after(rest, &span.range)));
+                Ok(())
+            }
+            Some(_) => self.end_run(Some(key)),
+            None => {
+                self.last_tombstone = key.clone();
+                self.run_rows += 1;
+                if self.run_rows == MAX_RUN_ROWS { self.end_run(Some(key)) } else { Ok(()) }
+            }
+        }
+    }
+
+    /// Ends the run at its last tombstone: new keys are usually written behind it. The next run begins after `key`.
+    fn end_run(&mut self, key: Option<&Bytes>) -> Result<()> {
+        if self.run_rows >= MIN_RUN_ROWS
+            && let Some(later) = self.after(&KeyRange::all(), &only(&self.last_tombstone))
+        {
+            self.learn_run_before(&later)?;
+        }
+        (self.before_run, self.run_rows) = (key.cloned(), 0);
+        Ok(())
+    }
+
+    fn learn_run_before(&mut self, later: &KeyRange) -> Result<()> {
+        let Some(run) = self.run_before(later) else { return Ok(()) };
+        if self.run_rows < MAX_RUN_ROWS {
+            if self.short_runs == MAX_SHORT_RUNS {
+                return Ok(());
+            }
+            self.short_runs += 1;
+        }
+        self.view.spans.learn(self.view.engine, &run)
+    }
+
+    fn run_before(&self, later: &KeyRange) -> Option<KeyRange> {
+        let passed = match self.direction {
+            Direction::Forward => below(self.rest.as_ref()?, later)?,
+            Direction::Reverse => above(self.rest.as_ref()?, later)?,
+        };
+        match &self.before_run {
+            Some(key) => self.after(&passed, &only(key)),
+            None => Some(passed),
+        }
+    }
+}
+
+impl Iterator for SkippingScan<'_> {
+    type Item = Result<KeyValue>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let next = match self.rows.next() {
+            Some(row) => row.and_then(|row| self.on_row(&row).map(|()| Some(row))),
+            None => self.end_run(None).map(|()| None),
+        };
+        next.inspect_err(|_| self.seek(None)).transpose()
+    }
+}
