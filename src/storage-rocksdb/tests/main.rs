@@ -7,6 +7,7 @@
 mod disk_use;
 mod restarts;
 mod rocksdb_versions;
+mod write_back;
 
 #[path = "../../storage/tests/engines.rs"]
 mod engines;

@@ -23,7 +23,7 @@ fn put(engine: &dyn Engine, family: Family, key: &'static str, value: &'static s
 
 /// Adds an unknown column family, as a newer version of kvorum might.
 fn add_family(path: &Path, name: &str) {
-    let names = Family::ALL.map(Family::name);
+    let names = rocksdb::DB::list_cf(&rocksdb::Options::default(), path).expect("lists");
     let mut db = rocksdb::DB::open_cf(&rocksdb::Options::default(), path, names).expect("opens");
     db.create_cf(name, &rocksdb::Options::default()).expect("creates the family");
 }
@@ -79,14 +79,16 @@ fn a_crash_during_a_sync_leaves_a_prefix_of_the_batches_in_all_families() {
     let (engine, database) = (open(dir.path()).expect("opens"), dir.path().join("db"));
     let manifest_bytes = || manifest(&database).metadata().expect("reads").len();
     let empty_bytes = manifest_bytes();
-    let names: Vec<Bytes> = (1..=25u8).map(|number| Bytes::copy_from_slice(&[number])).collect();
+    // With these keys, the rows of journals are packed into blocks.
+    let names: Vec<Bytes> =
+        (1..=50u128).map(|number| Bytes::copy_from_slice(&number.to_be_bytes())).collect();
     for name in &names {
         let mut batch = WriteBatch::new();
         // Two files of locks would be compacted, and so deleted while they are copied.
         for family in Family::ALL.into_iter().filter(|family| *family != Family::Lock) {
             batch.put(family, name.clone(), vec![0; 50]);
         }
-        let durability = if name[0] % 10 == 0 { Durability::Synced } else { Durability::Buffered };
+        let durability = if name[15] % 20 == 0 { Durability::Synced } else { Durability::Buffered };
         engine.write(batch, durability).expect("writes");
     }
     let mut lengths = std::collections::BTreeSet::new();
@@ -105,7 +107,7 @@ fn a_crash_during_a_sync_leaves_a_prefix_of_the_batches_in_all_families() {
         }
         lengths.insert(kept.len());
     }
-    assert_eq!(Vec::from_iter(lengths), [0, 10, 20], "only a complete sync counts");
+    assert_eq!(Vec::from_iter(lengths), [0, 20, 40], "only a complete sync counts");
 }
 
 #[test]
