@@ -180,26 +180,6 @@ impl Log {
         (state.first < state.end()).then(|| (state.first, state.end() - 1))
     }
 
-    /// Returns the highest index up to which the log can be purged while keeping at least `keep_bytes` of
-    /// later entries. Returns `None` if no entry can be purged.
-    pub fn purge_point(&self, keep_bytes: u64) -> Option<u64> {
-        let (first, end, wanted) = {
-            let state = self.state.lock();
-            (state.first, state.end(), state.end_position.saturating_sub(keep_bytes))
-        };
-        // Binary search for the last entry that ends at or before the wanted position.
-        let (mut low, mut high) = (first, end);
-        while low < high {
-            let middle = low + (high - low) / 2;
-            match self.position(middle) {
-                Some(position) if position > wanted => high = middle,
-                // The entry can be purged, or is missing because it was purged in the meantime.
-                _ => low = middle + 1,
-            }
-        }
-        (low > first).then(|| low - 1)
-    }
-
     pub(super) fn position(&self, index: u64) -> Option<u64> {
         if let Some((_, position)) = self.state.lock().cache.get(index) {
             return Some(position);

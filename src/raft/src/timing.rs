@@ -24,8 +24,8 @@ pub struct Timing {
     pub quorum_loss_probe: Duration,
     /// A group hibernates when no client has used it for this long.
     pub hibernate_after: Duration,
-    /// When a log exceeds this size in bytes, its oldest applied entries are purged until about half of this
-    /// size is left.
+    /// When the entries of all logs of the node together exceed this size in bytes, the oldest applied ones are purged
+    /// until about a third of this size is left.
     pub log_keep_bytes: u64,
     /// When a log contains this many applied entries, the older half of them is purged.
     pub log_keep_entries: u64,
@@ -59,7 +59,7 @@ impl Default for Timing {
             election_max: Duration::from_millis(1000),
             quorum_loss_probe: Duration::from_millis(2000),
             hibernate_after: Duration::from_secs(10),
-            log_keep_bytes: 64 * 1024 * 1024,
+            log_keep_bytes: 144 * 1024 * 1024,
             log_keep_entries: 20_000,
             log_keep_age: Duration::from_secs(600),
             log_check_interval: Duration::from_secs(1),

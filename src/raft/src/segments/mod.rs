@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use files::{DiskSegments, MemorySegments, SegmentDirectory, SegmentFile};
@@ -37,7 +37,7 @@ use kvorum_types::{Error, Result, ShardId};
 use record::HEADER;
 
 /// When a segment has reached this size, a new segment is started.
-const SEGMENT_BYTES: u64 = 64 * 1024 * 1024;
+const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
 /// If the oldest segment still has needed entries, cleaning can copy them to the end of the log, and then
 /// delete the segment. It does this only if most of the log is unused: the log must be larger than this
 /// number of full segments plus twice the size of all needed entries.
@@ -137,6 +137,41 @@ impl SegmentLog {
     /// Returns the total size of all segments, without waiting for the disk.
     pub fn size_bytes(&self) -> u64 {
         self.size_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the total size of the entries that have not been purged.
+    pub(crate) fn used_bytes(&self) -> u64 {
+        self.index.read().total_used_bytes()
+    }
+
+    /// Returns the index of a group's last entry that is not in the newest `kept_bytes` of the files. Segments count
+    /// with their nominal size.
+    pub(crate) fn purge_point(&self, group: ShardId, kept_bytes: u64) -> Option<u64> {
+        let position = |segment: u64, offset: u64| segment * self.segment_bytes + offset;
+        let end = self.synced_end();
+        let kept_from = position(end.segment, end.offset).saturating_sub(kept_bytes);
+        let index = self.index.read();
+        let mut entries = index.groups.get(&group)?.entries.values();
+        let old = entries.rfind(|entry| position(entry.location.segment, entry.location.offset) < kept_from);
+        old.map(|entry| entry.log_id.index)
+    }
+
+    /// Completes the cleaning of old segments, of which each write does only one step.
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`write`](Self::write).
+    pub(crate) fn finish_cleaning(&self) -> Result<()> {
+        loop {
+            let mut tail = self.tail.lock();
+            tail.failed.clone().map_or(Ok(()), Err)?;
+            let step = self.clean(&mut tail, MIN_SEGMENTS);
+            if !step.inspect_err(|error| tail.failed = Some(error.clone()))? {
+                return Ok(());
+            }
+            // Let a waiting write go first.
+            MutexGuard::unlock_fair(tail);
+        }
     }
 
     /// Writes all `changes` in one record, and returns its size in bytes. If `sync` is true, this record and

@@ -222,6 +222,27 @@ proptest! {
     }
 }
 
+#[test]
+fn purging_the_busy_groups_at_the_same_place_frees_the_files() {
+    let log = SegmentLog::open_with(log_with_entries(1), TEST_SEGMENT_BYTES).expect("opens");
+    let busy = || (2..9).map(ShardId);
+    for index in 0..100 {
+        for group in busy() {
+            let change = LogChange::Append { group, entry: entry(1, index, 100), end_position: index };
+            log.write(&[change], true).expect("writes");
+        }
+    }
+    let before_bytes = log.size_bytes();
+    for group in busy() {
+        let index = log.purge_point(group, before_bytes / 10).expect("it has old entries");
+        assert!((80..95).contains(&index), "{index}");
+        log.write(&[LogChange::Purge { group, upto: log_id(1, index) }], false).expect("writes");
+    }
+    log.finish_cleaning().expect("cleans");
+    assert!(log.size_bytes() < before_bytes / 2, "{} of {before_bytes}", log.size_bytes());
+    assert!(log.read(ShardId(1), 0).expect("reads").is_some(), "the quiet group keeps its entry");
+}
+
 fn log_with_entries(count: u64) -> Arc<MemorySegments> {
     let directory = Arc::new(MemorySegments::default());
     SegmentLog::create(directory.as_ref()).expect("creates");
