@@ -20,6 +20,7 @@ mod hibernation;
 mod hostile;
 mod incidents;
 mod indexes;
+mod large_data;
 mod leases;
 mod ledger;
 mod merges;
