@@ -93,7 +93,7 @@ pub struct Args {
     /// How often to compare the replicas of each shard. Replicas with wrong data are replaced. [default: 1day]
     #[arg(long, env = "KVORUM_COMPARE_INTERVAL", value_name = "TIME", value_parser = humantime::parse_duration)]
     compare_interval: Option<Duration>,
-    /// The memory limit of the node in MiB, for its caches and for the calls on all ports. At least 512. [default: a
+    /// The memory limit of the node in MiB, for its caches and for the calls on all ports. At least 384. [default: a
     /// quarter of the machine's memory, or three quarters of the limit of the process's cgroup]
     #[arg(long, env = "KVORUM_MEMORY_MIB", value_name = "MIB")]
     memory_mib: Option<u64>,
@@ -516,7 +516,7 @@ mod tests {
             ("compare_interval = \"0s\"", "0s, but the minimum is 1s"),
             ("trace_ratio = 2.0", "--trace-ratio is 2"),
             ("tls_cert = \"node.crt\"", "--tls-ca"),
-            ("memory_mib = 100", "--memory-mib is 100, but the minimum is 512"),
+            ("memory_mib = 100", "--memory-mib is 100, but the minimum is 384"),
             ("max_disk_mib = 0", "--max-disk-mib is 0"),
             ("snapshot_mib_per_s = 0", "--snapshot-mib-per-s is 0"),
             ("max_cluster_version = 99", "--max-cluster-version is 99"),

@@ -116,7 +116,8 @@ async fn check_events(mut watch: WatchStream, watchers: usize) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "large data: run scripts/test --full"]
 async fn ten_thousand_watchers_receive_a_million_keys_although_another_watcher_reads_nothing() {
-    let cluster = Cluster::start_with(1, 1, &[WITH_ETCD]).await;
+    // The size of the write buffers must not depend on the machine.
+    let cluster = Cluster::start_with(1, 1, &[WITH_ETCD, ("KVORUM_MEMORY_MIB", "1024")]).await;
     let (address, client) = (&cluster.nodes[0].etcd, cluster.client().await);
     // The slow watcher has its own connection, because it uses up the connection's flow control window.
     let mut slow =

@@ -4,9 +4,11 @@
 //! | --- | --- | --- |
 //! | calls and connections of all ports | 256 MiB | 1/2 |
 //! | block cache | 32 MiB | 1/4 |
-//! | write buffers | 32 MiB | 1/16, up to 64 MiB in total |
+//! | write buffers | 32 MiB | 1/16, up to 256 MiB in total |
 //! | log caches of all replicas | 16 MiB | 1/32 |
 //! | the rest: the program, replication, compactions, the allocator's reserve | 176 MiB | the rest |
+//!
+//! Below 512 MiB, only the calls and the log caches get less.
 
 use std::fs;
 use std::path::Path;
@@ -14,11 +16,12 @@ use std::path::Path;
 use kvorum_types::{Error, Result};
 
 const MIB: usize = 1024 * 1024;
-/// With less memory, a user's share would not be enough for the largest transaction.
-pub const MIN_MEMORY_MIB: u64 = 512;
+const MIN_MEMORY_MIB: u64 = 384;
+/// With less memory, a user's share is not enough for the largest transaction.
+const MIN_DEFAULT_MIB: u64 = 512;
 /// No machine has more. The limit keeps all computations from overflowing.
 const MAX_MEMORY_MIB: u64 = 1 << 30;
-const MAX_WRITE_BUFFER_BYTES: usize = 64 * MIB;
+const MAX_WRITE_BUFFER_BYTES: usize = 256 * MIB;
 /// The memory for the buffers of a connection without calls.
 pub const CONNECTION_BYTES: usize = 48 * 1024;
 
@@ -37,9 +40,9 @@ impl MemoryPlan {
         let limit_bytes = usize::try_from(mib << 20).unwrap_or(usize::MAX / 2);
         Self {
             limit_bytes,
-            calls_bytes: limit_bytes / 2,
-            block_cache_bytes: limit_bytes / 4 - 96 * MIB,
-            write_buffer_bytes: (limit_bytes / 16).min(MAX_WRITE_BUFFER_BYTES),
+            calls_bytes: (limit_bytes / 2).min(limit_bytes - 256 * MIB),
+            block_cache_bytes: (limit_bytes / 4 - 96 * MIB).max(32 * MIB),
+            write_buffer_bytes: (limit_bytes / 16).clamp(32 * MIB, MAX_WRITE_BUFFER_BYTES),
             log_caches_bytes: limit_bytes / 32,
         }
     }
@@ -101,7 +104,7 @@ fn default_mib(read: impl Fn(&Path) -> Option<String>) -> u64 {
             cgroup_mib = cgroup_mib.min(limit_bytes.unwrap_or(u64::MAX) >> 20);
         }
     }
-    (if cgroup_mib < machine_mib { cgroup_mib / 4 * 3 } else { machine_mib / 4 }).max(MIN_MEMORY_MIB)
+    (if cgroup_mib < machine_mib { cgroup_mib / 4 * 3 } else { machine_mib / 4 }).max(MIN_DEFAULT_MIB)
 }
 
 #[cfg(test)]
@@ -111,8 +114,9 @@ mod tests {
     #[test]
     fn the_parts_add_up_to_the_limit() {
         let parts_mib = |mib| MemoryPlan::new(mib).parts().map(|(_, size_bytes)| size_bytes / MIB);
+        assert_eq!(parts_mib(384), [128, 32, 32, 12, 180]);
         assert_eq!(parts_mib(512), [256, 32, 32, 16, 176]);
-        assert_eq!(parts_mib(4096), [2048, 928, 64, 128, 928]);
+        assert_eq!(parts_mib(4096), [2048, 928, 256, 128, 736]);
     }
 
     #[test]
@@ -128,6 +132,6 @@ mod tests {
         assert_eq!(default(&[v2, unlimited, ("/sys/fs/cgroup/a/memory.max", "4294967296\n")]), 3072);
         let v1 =
             [("/proc/self/cgroup", "4:memory:/a\n"), ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "1000")];
-        assert_eq!(default(&v1), MIN_MEMORY_MIB);
+        assert_eq!(default(&v1), MIN_DEFAULT_MIB);
     }
 }
