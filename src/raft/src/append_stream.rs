@@ -9,8 +9,10 @@
 //!   requests that were sent after the acknowledged one. The leader's lease starts when the newest
 //!   acknowledged request was sent.
 //!
-//! [`AppendWindow`] therefore does two things:
+//! [`AppendWindow`] therefore does three things:
 //!
+//! - While the newest entry is unacknowledged, it takes the next request from openraft only if the log has further
+//!   entries. A commit-only request would delay the response to this entry (see below) by up to a round trip.
 //! - It holds a commit-only request for up to [`COMMIT_HOLD`]. Under write load, the next request with
 //!   entries also carries the commit index, which saves two messages per entry and follower.
 //! - It suppresses the response to an entry while a commit-only request for the same log id is held or in
@@ -35,6 +37,7 @@ use futures::future::{Fuse, FusedFuture};
 use futures::{FutureExt, Stream, StreamExt};
 use openraft::errors::RPCError;
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::TypeConfig;
@@ -73,6 +76,11 @@ struct AppendWindow {
 impl AppendWindow {
     fn has_room(&self) -> bool {
         self.in_flight.len() < transport::APPEND_WINDOW && self.in_flight_bytes < WINDOW_BYTES
+    }
+
+    /// Returns the index that the log must reach before openraft is asked for another request, if any.
+    fn awaited_index(&self) -> Option<u64> {
+        Some(self.in_flight.back().filter(|newest| newest.has_entries)?.last?.index + 1)
     }
 
     /// Returns `request` if it must be sent now, and holds it otherwise. A previously held request is dropped
@@ -125,11 +133,25 @@ async fn with_permit(request: AppendRequest, semaphore: &ByteSemaphore) -> (Appe
     (request, permit)
 }
 
+/// Returns the next request, once the log has the entry at `awaited_index`. Cancel-safe.
+async fn next_request(
+    input: &mut (impl Stream<Item = AppendRequest> + Unpin),
+    last_index: &mut watch::Receiver<u64>,
+    awaited_index: Option<u64>,
+) -> Option<AppendRequest> {
+    if let Some(awaited) = awaited_index {
+        // An error means that the group has stopped, which also ends `input`.
+        let _ = last_index.wait_for(|last| *last >= awaited).await;
+    }
+    input.next().await
+}
+
 /// Sends the requests of `input` through `call` and yields the responses in the same order. Ends after the
 /// last response or the first error. A large request holds a permit of `large_appends` until its response arrives.
 pub(super) fn stream_appends<S>(
     mut call: AppendCall,
     mut input: S,
+    mut last_index: watch::Receiver<u64>,
     large_appends: ByteSemaphore,
     stall: Duration,
 ) -> impl Stream<Item = AppendResult> + Send
@@ -145,6 +167,7 @@ where
         let mut waiting = std::pin::pin!(Fuse::terminated());
         while !(input_ended && window.in_flight.is_empty() && window.held.is_none()) {
             let mut permit = None;
+            let takes_input = window.has_room() && !input_ended && waiting.is_terminated();
             let to_send = tokio::select! {
                 biased;
                 answer = call.recv(), if !window.in_flight.is_empty() => {
@@ -163,7 +186,7 @@ where
                     permit = Some(acquired);
                     Some(request)
                 }
-                request = input.next(), if window.has_room() && !input_ended && waiting.is_terminated() => match request {
+                request = next_request(&mut input, &mut last_index, window.awaited_index()), if takes_input => match request {
                     Some(request) => {
                         let now = window.offer(request);
                         hold_until = Instant::now() + COMMIT_HOLD;
@@ -249,6 +272,22 @@ mod tests {
         assert!(send(&mut window, request(0, 1, 0)));
         assert!(window.record_acknowledged());
         window
+    }
+
+    #[test]
+    fn only_new_entries_follow_an_unacknowledged_entry() {
+        let takes_request = |window: &AppendWindow, last_index: u64| {
+            let (_log, mut last_index) = watch::channel(last_index);
+            let mut input = futures::stream::iter([request(3, 0, 2)]);
+            next_request(&mut input, &mut last_index, window.awaited_index()).now_or_never().is_some()
+        };
+        let mut window = matched();
+        assert!(send(&mut window, request(1, 1, 1)) && send(&mut window, request(2, 1, 1)));
+        assert!(window.record_acknowledged());
+        assert!(!takes_request(&window, 3), "the commit of entry 2 would delay the response to entry 3");
+        assert!(takes_request(&window, 4));
+        assert!(window.record_acknowledged());
+        assert!(takes_request(&window, 3));
     }
 
     #[test]

@@ -161,6 +161,7 @@ impl RaftCore {
                 snapshot_sender: Arc::clone(&env.snapshot_sender),
                 group: shard,
                 node_id: env.node_id,
+                last_index: log_store.watch_last_index(),
             };
             let config = env.timing.raft_config(vote_guard.until().is_none(), tick)?;
             let raft =

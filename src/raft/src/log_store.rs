@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use tokio::sync::watch;
 
 use super::TypeConfig;
 use super::entry::{self, LogEntry, LogId};
@@ -25,6 +26,7 @@ pub struct LogStore {
     /// The number of the last append, counted from 1. The log cache uses it to find out which entries are on
     /// disk.
     sequence: u64,
+    last_index: watch::Sender<u64>,
 }
 
 impl LogStore {
@@ -42,12 +44,17 @@ impl LogStore {
         cache_bytes: u64,
     ) -> Result<Self> {
         let log = Log::open(engine, writer.segments().clone(), group, cache_bytes)?;
-        Ok(Self { log, writer, sequence: 0 })
+        Ok(Self { log, writer, sequence: 0, last_index: watch::Sender::new(0) })
     }
 
     /// Returns the log, so that its size and bounds can be read while openraft owns the store.
     pub fn log(&self) -> Arc<Log> {
         self.log.clone()
+    }
+
+    /// Returns a receiver for the index of the last entry that this store has appended.
+    pub(super) fn watch_last_index(&self) -> watch::Receiver<u64> {
+        self.last_index.subscribe()
     }
 
     #[cfg(test)]
@@ -82,9 +89,11 @@ impl LogStore {
             state.last = Some(entry.log_id);
             state.cache.push(entry, end_position, self.sequence);
         }
+        let last_index = state.end().saturating_sub(1);
         drop(state);
         let done = WriteCompletion::Appended { log: self.log.clone(), sequence: self.sequence, callback };
         self.writer.push(changes, true, done);
+        self.last_index.send_replace(last_index);
         Ok(())
     }
 

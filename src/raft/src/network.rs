@@ -21,6 +21,7 @@ use openraft::type_config::alias::{SnapshotOf, VoteOf};
 use openraft::{RPCTypes, RaftNetworkFactory};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::watch;
 
 use super::append_stream::{AppendResult, stream_appends};
 use super::snapshot_transfer::SnapshotSender;
@@ -38,6 +39,8 @@ pub(super) struct NetworkFactory {
     pub snapshot_sender: Arc<SnapshotSender>,
     pub group: ShardId,
     pub node_id: NodeId,
+    /// The index of the last entry that was appended to the local log.
+    pub last_index: watch::Receiver<u64>,
 }
 
 impl NetworkFactory {
@@ -48,6 +51,7 @@ impl NetworkFactory {
             link: self.transport.link(target),
             group: self.group,
             node_id: self.node_id,
+            last_index: self.last_index.clone(),
             target,
             heartbeat,
         }
@@ -72,6 +76,7 @@ pub(super) struct PeerNetwork {
     link: Arc<PeerLink>,
     group: ShardId,
     node_id: NodeId,
+    last_index: watch::Receiver<u64>,
     target: NodeId,
     /// Whether this client only sends heartbeats. Such a client sends one request at a time, so it makes
     /// single calls, which are cheaper than a stream.
@@ -162,7 +167,8 @@ impl PeerNetwork {
             };
             let input = futures::stream::iter([first]).chain(input);
             let stall = option.soft_ttl() * STALL_FACTOR;
-            let mut answers = std::pin::pin!(stream_appends(call, input, self.link.large_appends(), stall));
+            let answers = stream_appends(call, input, self.last_index.clone(), self.link.large_appends(), stall);
+            let mut answers = std::pin::pin!(answers);
             while let Some(answer) = answers.next().await {
                 yield answer;
             }

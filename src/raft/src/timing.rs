@@ -126,6 +126,8 @@ impl Timing {
             enable_elect: elect,
             enable_tick: tick,
             max_payload_entries: 1024,
+            // Append streams ask for an entry as soon as the log store has it.
+            broadcast_submitted_on_append: Some(true),
             api_channel_size: Some(4096),
             // The log is purged by size and age in this crate, not by openraft.
             snapshot_policy: SnapshotPolicy::Never,

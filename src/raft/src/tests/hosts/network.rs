@@ -84,7 +84,9 @@ async fn connecting_to_a_stopped_node_waits_for_the_first_request() {
     let env = group.env();
     let (transport, snapshot_sender) = (Arc::clone(&env.transport), Arc::clone(&env.snapshot_sender));
     let nobody = node(9);
-    let mut factory = NetworkFactory { transport, snapshot_sender, group: SHARD, node_id: node(1) };
+    let (_, last_index) = tokio::sync::watch::channel(u64::MAX);
+    let mut factory =
+        NetworkFactory { transport, snapshot_sender, group: SHARD, node_id: node(1), last_index };
     let mut sender = factory.new_client(nobody, &EmptyNode {}).await;
     let (requests, input) = tokio::sync::mpsc::unbounded_channel();
     let input = tokio_stream::wrappers::UnboundedReceiverStream::new(input);
