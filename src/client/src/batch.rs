@@ -27,12 +27,20 @@ use kvorum_types::{BatchResult, Error, Expect, Record, Result, Timestamp};
 #[must_use]
 pub struct Batch {
     pub(super) request: v1::BatchRequest,
+    pub(super) omits_results: bool,
 }
 
 impl Batch {
     /// Returns an empty batch. Add at least one step before you send it.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Leaves [`BatchOutcome::results`] empty. This makes a batch over several shards faster, because it doesn't have to
+    /// read the keys that it overwrites.
+    pub fn without_results(mut self) -> Self {
+        self.omits_results = true;
+        self
     }
 
     /// Adds a condition on the current value of a key. A batch without conditions executes its `then` steps.

@@ -23,8 +23,9 @@ impl Client {
         else {
             return Err(Error::corrupt("a batch was converted to another operation"));
         };
-        let committed =
-            self.transact(async |txn| execute(&txn, &conditions, &then, &otherwise).await).await?;
+        let committed = self
+            .transact(async |txn| execute(&txn, &conditions, &then, &otherwise, batch.omits_results).await)
+            .await?;
         let (succeeded, mut results) = committed.value;
         results.iter_mut().for_each(|result| set_commit_ts(result, committed.commit_ts));
         Ok(BatchOutcome { succeeded, commit_ts: committed.commit_ts, results })
@@ -38,12 +39,16 @@ async fn execute(
     conditions: &[Condition],
     then: &[BatchStep],
     otherwise: &[BatchStep],
+    omits_results: bool,
 ) -> Result<(bool, Vec<BatchResult>)> {
     let mut records = Records::new();
     read(txn, conditions.iter().map(|condition| &condition.key), &mut records).await?;
     let succeeded = BatchDraft::new(PLACEHOLDER_TS, records.clone()).matches(conditions);
     let steps = if succeeded { then } else { otherwise };
-    read(txn, steps.iter().map(BatchStep::key), &mut records).await?;
+    // A put needs the stored record only for its result.
+    let is_blind = |step: &BatchStep| omits_results && matches!(step, BatchStep::Put { .. });
+    let needed: Vec<&Bytes> = steps.iter().filter(|step| !is_blind(step)).map(BatchStep::key).collect();
+    read(txn, needed.into_iter(), &mut records).await?;
     let mut draft = BatchDraft::new(PLACEHOLDER_TS, records.clone());
     let mut results = Vec::with_capacity(steps.len());
     for step in steps {
@@ -64,7 +69,7 @@ async fn execute(
             None => {}
         }
     }
-    Ok((succeeded, results))
+    Ok((succeeded, if omits_results { Vec::new() } else { results }))
 }
 
 /// Reads the current records of keys that are not in `records` yet. The keys are internal keys.

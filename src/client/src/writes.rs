@@ -197,6 +197,7 @@ impl Client {
         };
         match self.send_command(&first, &build).await? {
             Outcome::Batch { commit_ts, succeeded, results } => {
+                let results = if batch.omits_results { Vec::new() } else { results };
                 Ok(BatchOutcome { succeeded, commit_ts, results })
             }
             other => Err(unexpected(&other)),

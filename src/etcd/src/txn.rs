@@ -117,7 +117,7 @@ fn is_plain(put: &pb::PutRequest) -> bool {
 
 /// Returns the conditions and writes of a transaction as a batch, if a batch can express them.
 fn as_batch(prefix: &KeyPrefix, request: &TxnRequest) -> Option<Batch> {
-    let (mut batch, mut has_writes) = (Batch::new(), false);
+    let (mut batch, mut has_writes) = (Batch::new().without_results(), false);
     for compare in &request.compare {
         batch = batch.when(prefix.stored(&compare.key), expectation(compare)?);
     }
