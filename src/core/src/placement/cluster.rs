@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::disk::{self, FULL_PERCENT};
+use super::proximity::OracleProximity;
 use super::{ClusterPicture, OperatorState, PlacementNode, PlacementPolicy, PlacementReason, PlacementShard};
 use kvorum_types::NodeId;
 
@@ -43,6 +44,7 @@ impl NodeLoad<'_> {
 pub(super) struct ClusterView<'a> {
     nodes: BTreeMap<NodeId, NodeLoad<'a>>,
     policy: &'a PlacementPolicy,
+    pub(super) proximity: OracleProximity,
 }
 
 impl<'a> ClusterView<'a> {
@@ -65,7 +67,7 @@ impl<'a> ClusterView<'a> {
                 load.leaders += 1;
             }
         }
-        Self { nodes, policy }
+        Self { nodes, policy, proximity: OracleProximity::new(picture) }
     }
 
     pub(super) fn policy(&self) -> &PlacementPolicy {

@@ -109,6 +109,8 @@ pub enum PlacementReason {
     ShardReads { reads_per_s: u64 },
     /// The shard and its left neighbour are small.
     SmallShards { bytes: u64 },
+    /// The leader is far from the timestamp oracle, which delays each write.
+    FarFromOracle { node: NodeId, round_trip_ms: u64 },
 }
 
 impl fmt::Display for PlacementReason {
@@ -161,6 +163,9 @@ impl fmt::Display for PlacementReason {
             }
             Self::ShardLoad { busy_percent } => {
                 write!(f, "its writes need {busy_percent} % of a core, but the limit is {MAX_BUSY_PERCENT} %")
+            }
+            Self::FarFromOracle { node, round_trip_ms } => {
+                write!(f, "a round trip from node {node} to the timestamp oracle takes {round_trip_ms} ms")
             }
             Self::SmallShards { bytes } => {
                 write!(f, "the total size of both shards is only {} MiB", bytes.div_ceil(1 << 20))

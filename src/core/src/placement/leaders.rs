@@ -52,8 +52,22 @@ pub(super) fn balance<'a>(
 
 /// Returns the nodes that can take over the leadership of a shard.
 fn successors(cluster: &ClusterView<'_>, shard: &PlacementShard) -> impl Iterator<Item = NodeId> {
-    let can_lead = |id: &NodeId| cluster.is_available(*id) && !shard.diverged.contains(id);
+    let can_lead = |id: &NodeId| {
+        cluster.is_available(*id) && !shard.diverged.contains(id) && cluster.proximity.allows(shard, *id)
+    };
     shard.voters.iter().copied().filter(|id| shard.leader != Some(*id)).filter(can_lead)
+}
+
+/// Returns a new leader near the timestamp oracle, if the shard's leader is far from it.
+pub(super) fn near_oracle(
+    cluster: &ClusterView<'_>,
+    shard: &PlacementShard,
+) -> Option<(NodeId, PlacementReason)> {
+    let node = shard.leader?;
+    let round_trip_ms = cluster.proximity.long_round_trip_ms(node)?;
+    let near = successors(cluster, shard).filter(|id| cluster.proximity.is_near(*id));
+    let to = near.min_by_key(|id| (cluster.leaders(*id), *id))?;
+    Some((to, PlacementReason::FarFromOracle { node, round_trip_ms }))
 }
 
 /// Returns transfers that move requests from the busiest node to another one, or `None` if no transfer would

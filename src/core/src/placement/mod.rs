@@ -17,6 +17,7 @@
 //! | `picture`, `policy` | the input |
 //! | `decision` | the output |
 //! | `disk` | the limits for the disk space of a node |
+//! | `proximity` | whether leaders should be near the timestamp oracle |
 //! | `cluster` | the state and load of the nodes, and the best node for a new replica or leader |
 //! | `replicas` | the rules for changes of a shard's replicas |
 //! | `leaders` | the transfers that balance the leaders and their load |
@@ -31,6 +32,7 @@ mod leaders;
 mod picture;
 mod planner;
 mod policy;
+mod proximity;
 mod replicas;
 mod stop;
 

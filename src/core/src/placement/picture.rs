@@ -35,6 +35,8 @@ pub struct PlacementNode {
     pub store_bytes: u64,
     /// The size up to which the node's data can grow, in bytes. If this is unknown, there is no limit.
     pub capacity_bytes: Option<u64>,
+    /// The shortest recent round trip between the node and the timestamp oracle, if it is known.
+    pub oracle_round_trip_ms: Option<u64>,
 }
 
 impl PlacementNode {
@@ -47,6 +49,7 @@ impl PlacementNode {
             down_ms: None,
             store_bytes: 0,
             capacity_bytes: None,
+            oracle_round_trip_ms: None,
         }
     }
 }

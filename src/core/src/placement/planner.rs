@@ -44,6 +44,7 @@ pub fn plan(picture: &ClusterPicture, policy: &PlacementPolicy) -> Vec<Placement
     planner.balance_replicas();
     planner.relieve_leaders();
     planner.split_shards(picture);
+    planner.gather_leaders();
     if picture.is_settled && policy.max_moves > 0 {
         planner.balance_leaders();
         planner.balance_load(picture);
@@ -60,6 +61,7 @@ pub fn plan_rebalance(picture: &ClusterPicture, policy: &PlacementPolicy) -> Vec
     planner.change_replicas();
     planner.balance_replicas();
     planner.relieve_leaders();
+    planner.gather_leaders();
     planner.balance_leaders();
     planner.balance_load(picture);
     planner.decisions
@@ -218,6 +220,22 @@ impl<'a> Planner<'a> {
             };
             if let Some(reason) = reason
                 && let Some(to) = self.cluster.best_leader(shard).filter(|to| self.cluster.is_available(*to))
+            {
+                self.transfer(shard, to, reason);
+            }
+        }
+    }
+
+    /// Moves leaders close to the timestamp oracle. Waits while replicas change, because a change may need its leader
+    /// elsewhere.
+    fn gather_leaders(&mut self) {
+        if self.max_changes == 0 || self.changes > 0 || !self.cluster.proximity.attracts_leaders {
+            return;
+        }
+        for shard in self.shards.clone() {
+            if self.is_undecided(shard)
+                && !shard.is_joint
+                && let Some((to, reason)) = leaders::near_oracle(&self.cluster, shard)
             {
                 self.transfer(shard, to, reason);
             }

@@ -1,6 +1,7 @@
 //! Compares this node's wall clock with those of the other nodes. [`ClockSurvey`] evaluates the result.
 //!
 //! Every node asks all others once per second, so a new leader of the system shard already knows the majority's time.
+//! These calls also measure the [`RoundTrips`].
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,6 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::round_trips::RoundTrips;
 use super::timestamps::Timestamps;
 use kvorum_core::health::{Problem, ProblemKind};
 use kvorum_core::oracle::{ClockSample, ClockSurvey, MAX_CLOCK_OFFSET_MS, PhysicalClock, PhysicalMs};
@@ -22,6 +24,8 @@ pub const CALL: u32 = 70;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between two rounds of calls while the oracle waits for clocks.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
+/// The pause between calls to a node whose round trip is not known yet.
+const PROBE_PAUSE: Duration = Duration::from_millis(100);
 /// Slower replies are discarded, so this is also the largest error of a sample.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_SAMPLE_AGE: Duration = Duration::from_secs(4);
@@ -42,6 +46,7 @@ pub struct PeerClocks {
     /// The last reply of each node, and when it arrived. The time in transit is not added, so a clock never seems to
     /// be later than it is.
     samples: Mutex<HashMap<NodeId, (ClockSample, Instant)>>,
+    round_trips: Arc<RoundTrips>,
     nodes: AtomicUsize,
     next_round: Mutex<Instant>,
 }
@@ -54,6 +59,7 @@ impl PeerClocks {
             own: Mutex::new(PhysicalClock::new(wall_unix_ms(), 0)),
             started: Instant::now(),
             samples: Mutex::default(),
+            round_trips: Arc::default(),
             nodes: AtomicUsize::new(host.peers().all().len() + 1),
             next_round: Mutex::new(Instant::now()),
         }
@@ -75,6 +81,10 @@ impl PeerClocks {
             logged = problems.iter().map(|problem| problem.kind).collect();
             timer.tick().await;
         }
+    }
+
+    pub fn round_trips(&self) -> &Arc<RoundTrips> {
+        &self.round_trips
     }
 
     /// Answers [`CALL`].
@@ -140,12 +150,23 @@ impl PeerClocks {
         let peers: Vec<NodeId> = host.peers().all().into_iter().map(|peer| peer.id).collect();
         self.nodes.store(peers.len() + 1, Ordering::Relaxed);
         self.samples.lock().retain(|node, _| peers.contains(node));
+        self.round_trips.retain(&peers);
         for peer in peers {
-            task::spawn(self.clone().request_sample(host.clone(), peer));
+            task::spawn(self.clone().probe(host.clone(), peer));
         }
     }
 
-    async fn request_sample(self: Arc<Self>, host: Arc<Host>, peer: NodeId) {
+    /// Requests one sample, and further ones until the round trip is known.
+    async fn probe(self: Arc<Self>, host: Arc<Host>, peer: NodeId) {
+        while self.request_sample(&host, peer).await && self.round_trips.of_peer(peer).is_none() {
+            if tokio::time::timeout(PROBE_PAUSE, host.stopping()).await.is_ok() {
+                return;
+            }
+        }
+    }
+
+    /// Returns whether the node has replied in time.
+    async fn request_sample(&self, host: &Host, peer: NodeId) -> bool {
         let sent = Instant::now();
         let reply = host.call(peer, CALL, Bytes::new(), CALL_TIMEOUT).await;
         let received = Instant::now();
@@ -154,9 +175,12 @@ impl PeerClocks {
             Ok(_) if received - sent > CALL_TIMEOUT => {}
             Ok(sample) => {
                 self.samples.lock().insert(peer, (sample, received));
+                self.round_trips.record(peer, received - sent);
+                return true;
             }
             Err(error) => tracing::debug!(%peer, %error, "can't read the clock of this node"),
         }
+        false
     }
 }
 

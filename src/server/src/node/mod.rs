@@ -39,6 +39,7 @@ mod barrier;
 mod closed_timestamps;
 mod lock_queue;
 mod read_index;
+mod round_trips;
 mod timestamps;
 
 mod clocks;

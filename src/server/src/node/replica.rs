@@ -12,6 +12,7 @@ use super::closed_timestamps::{ClosedTimestampTracker, ClosedTimestamps};
 use super::lock_queue::{LockQueue, LockWaiter};
 use super::read_index::ReadIndexes;
 use super::recent_keys::RecentKeys;
+use super::round_trips::RoundTrips;
 use super::sequencer::{RowAllowance, Sequencer};
 use super::timestamps::Timestamps;
 use super::wait_times::{WaitCause, WaitTimer};
@@ -56,6 +57,7 @@ pub struct ReplicaContext {
     pub gc_watermarks: Arc<GcWatermarks>,
     pub read_indexes: Arc<ReadIndexes>,
     pub closed_timestamps: Arc<ClosedTimestamps>,
+    pub round_trips: Arc<RoundTrips>,
     pub resolve: AddressResolver,
 }
 
@@ -73,12 +75,25 @@ enum LockWait<'a> {
 impl Replica {
     /// Starts a replica on a running Raft group.
     pub fn start(group: Arc<Group>, context: ReplicaContext) -> Self {
-        let ReplicaContext { timestamps, rows, gc_watermarks, read_indexes, closed_timestamps, resolve } =
-            context;
+        let ReplicaContext {
+            timestamps,
+            rows,
+            gc_watermarks,
+            read_indexes,
+            closed_timestamps,
+            round_trips,
+            resolve,
+        } = context;
         let hint = resolve.clone();
         let locks = Arc::new(LockQueue::default());
-        let sequencer =
-            Sequencer::start(group.clone(), timestamps.clone(), rows, locks.clone(), move |node| hint(node));
+        let sequencer = Sequencer::start(
+            group.clone(),
+            timestamps.clone(),
+            round_trips,
+            rows,
+            locks.clone(),
+            move |node| hint(node),
+        );
         Self {
             group,
             sequencer,

@@ -301,6 +301,7 @@ async fn elect(group: &Group) {
 
 fn replica_context(member: &Member, gc_watermarks: Arc<GcWatermarks>, config: &NodeConfig) -> ReplicaContext {
     ReplicaContext {
+        round_trips: member.clocks().round_trips().clone(),
         timestamps: member.timestamps().clone(),
         rows: RowAllowance::new(MemoryPlan::new(config.memory_mib).limit_bytes / 16),
         gc_watermarks,

@@ -52,6 +52,7 @@ impl SingleReplica {
             gc_watermarks: GcWatermarks::new(shard::may_drop),
             read_indexes: Arc::new(ReadIndexes::new(&host)),
             closed_timestamps: Arc::default(),
+            round_trips: Arc::default(),
             resolve: Arc::new(|_| None),
         };
         Self { host, replica: Replica::start(group, context) }

@@ -3,5 +3,6 @@
 mod disks_and_load;
 mod histories;
 mod notation;
+mod proximity;
 mod rules;
 mod simulation;

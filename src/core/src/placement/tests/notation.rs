@@ -5,6 +5,7 @@ use kvorum_types::{ClusterVersion, NodeId, ShardId};
 
 /// Parses a node: its id, followed by its properties. Examples: `1`, `2 zone=a bytes=5`, `3 down=400`,
 /// `4 draining`, `5 disk=800/1000`. `down` is in seconds. `disk` is the used space and the capacity, in MiB.
+/// `trip=20` sets `oracle_round_trip_ms`.
 fn node(text: &str) -> PlacementNode {
     let mut words = text.split_whitespace();
     let id = NodeId(words.next().expect("an id").parse().expect("a number"));
@@ -13,6 +14,7 @@ fn node(text: &str) -> PlacementNode {
         match word.split_once('=') {
             Some(("zone", zone)) => node.zone = zone.to_owned(),
             Some(("down", seconds)) => node.down_ms = Some(seconds.parse::<u64>().expect("seconds") * 1000),
+            Some(("trip", ms)) => node.oracle_round_trip_ms = Some(ms.parse().expect("milliseconds")),
             Some(("bytes", bytes)) => node.store_bytes = bytes.parse().expect("bytes"),
             Some(("disk", sizes)) => {
                 let (used, capacity) = sizes.split_once('/').expect("two sizes");

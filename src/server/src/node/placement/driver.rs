@@ -306,8 +306,12 @@ impl PlacementDriver {
             replies.into_iter().filter_map(|(node, reply)| Some((node, reply.ok()?))).collect();
         let (shards, ranges) = shards(cluster_map::catalogue(system.group())?, &reports);
         let is_settled = self.replies.lock().began.elapsed() >= BALANCE_AFTER;
-        let picture =
-            ClusterPicture { nodes: self.picture_of(&nodes, record, &reports), shards, is_settled, version };
+        let picture = ClusterPicture {
+            nodes: self.picture_of(member, &nodes, record, &reports),
+            shards,
+            is_settled,
+            version,
+        };
         Ok(Survey { picture, nodes, reports, ranges })
     }
 
@@ -335,6 +339,7 @@ impl PlacementDriver {
 
     fn picture_of(
         &self,
+        member: &Member,
         nodes: &[NodeRecord],
         record: &PlacementRecord,
         reports: &BTreeMap<NodeId, NodeReport>,
@@ -351,6 +356,10 @@ impl PlacementDriver {
             down_ms: down_ms(node.id),
             store_bytes: reports.get(&node.id).map_or(0, |report| report.store_bytes),
             capacity_bytes: reports.get(&node.id).and_then(|report| report.capacity_bytes),
+            oracle_round_trip_ms: match node.id == member.record().id {
+                true => Some(0),
+                false => member.clocks().round_trips().of_peer(node.id).map(|trip| trip.as_millis() as u64),
+            },
         };
         nodes.iter().map(of).collect()
     }

@@ -27,6 +27,7 @@ const MAX_FAILED_CHECKS: u32 = 3;
 #[derive(Clone, Copy, Default)]
 pub struct Pipeline {
     pub batches: usize,
+    pub commands: usize,
     /// The size of their entries.
     pub size_bytes: usize,
     /// Whether the evaluator has a pending entry that was not applied.
@@ -48,6 +49,7 @@ pub type BatchValidity = watch::Receiver<Option<bool>>;
 /// The place of a batch in the [`Pipeline`]. Unless the batch was marked as valid, dropping it breaks the pipeline.
 pub struct PipelineSlot {
     pipeline: watch::Sender<Pipeline>,
+    commands: usize,
     size_bytes: usize,
     validity: watch::Sender<Option<bool>>,
     is_valid: bool,
@@ -55,13 +57,28 @@ pub struct PipelineSlot {
 }
 
 impl PipelineSlot {
-    pub fn new(pipeline: &watch::Sender<Pipeline>, size_bytes: usize) -> (Self, BatchValidity) {
+    pub fn new(
+        pipeline: &watch::Sender<Pipeline>,
+        commands: usize,
+        size_bytes: usize,
+    ) -> (Self, BatchValidity) {
         pipeline.send_modify(|pipeline| {
             pipeline.batches += 1;
+            pipeline.commands += commands;
             pipeline.size_bytes += size_bytes;
         });
         let (validity, receiver) = watch::channel(None);
-        (Self { pipeline: pipeline.clone(), size_bytes, validity, is_valid: false, applied: None }, receiver)
+        (
+            Self {
+                pipeline: pipeline.clone(),
+                commands,
+                size_bytes,
+                validity,
+                is_valid: false,
+                applied: None,
+            },
+            receiver,
+        )
     }
 }
 
@@ -69,6 +86,7 @@ impl Drop for PipelineSlot {
     fn drop(&mut self) {
         self.pipeline.send_modify(|pipeline| {
             pipeline.batches -= 1;
+            pipeline.commands -= self.commands;
             pipeline.size_bytes -= self.size_bytes;
             pipeline.is_broken |= !self.is_valid;
             pipeline.last_batch = self.applied.unwrap_or(pipeline.last_batch);

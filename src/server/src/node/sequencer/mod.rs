@@ -18,6 +18,8 @@ mod queue;
 mod in_flight;
 mod searches;
 
+mod pacing;
+
 mod task;
 
 use std::sync::Arc;
@@ -29,6 +31,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::barrier::Barrier;
 use super::lock_queue::LockQueue;
+use super::round_trips::RoundTrips;
 use super::timestamps::Timestamps;
 use kvorum_core::shard::{CommandBudget, CommandResult, RangeSearch, ShardCommand};
 use kvorum_memory::{CallMemory, Purpose};
@@ -85,13 +88,21 @@ impl Sequencer {
     pub fn start(
         group: Arc<Group>,
         timestamps: Timestamps,
+        round_trips: Arc<RoundTrips>,
         rows: RowAllowance,
         locks: Arc<LockQueue>,
         resolve: impl Fn(NodeId) -> Option<LeaderHint> + Send + Sync + 'static,
     ) -> Self {
         let (queue, commands) = mpsc::channel(QUEUE_LENGTH);
         let barrier = Arc::new(Barrier::default());
-        let task = SequencerTask::new(group.clone(), timestamps, locks, barrier.clone(), Box::new(resolve));
+        let task = SequencerTask::new(
+            group.clone(),
+            timestamps,
+            round_trips,
+            locks,
+            barrier.clone(),
+            Box::new(resolve),
+        );
         kvorum_raft::task::spawn(task.run(commands));
         Self { queue, rows, searches: ShardSearches::new(group), barrier }
     }

@@ -1,8 +1,7 @@
-//! The task of a sequencer: decides when a batch begins, and evaluates and proposes it.
+//! The task of a sequencer: collects the commands of a batch, and evaluates and proposes them.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -12,10 +11,12 @@ use tokio::time::{Instant, sleep_until};
 use super::in_flight::{
     BatchValidity, InFlightBatch, Pipeline, PipelineSlot, QUORUM_CHECK_INTERVAL, QuorumCheck, quorum_error,
 };
+use super::pacing::{BatchPacing, BatchWait};
 use super::queue::{CommandCaller, QueuedCommand, WaitingCommands, fail_all};
 use crate::node::barrier::{Barrier, TouchedKeys};
 use crate::node::failpoint;
 use crate::node::lock_queue::LockQueue;
+use crate::node::round_trips::RoundTrips;
 use crate::node::timestamps::Timestamps;
 use kvorum_core::shard::{CommandResult, EvaluatedBatch, Evaluator, ShardCommand};
 use kvorum_raft::{Group, LeaderToken, Leadership, task};
@@ -23,22 +24,6 @@ use kvorum_types::{
     Decision, Error, ErrorKind, LeaderHint, Moved, NodeId, Operation, Outcome, Result, TxnCommand, TxnId,
 };
 
-/// A batch with this many commands doesn't wait for more. Many clients then form several groups, and the replicas work on
-/// one group while the clients of another one prepare their next commands.
-const ENOUGH_COMMANDS: usize = 64;
-const MAX_BATCHES_IN_FLIGHT: usize = 4;
-/// No further batch begins while the entries in flight have this size.
-const MAX_IN_FLIGHT_BYTES: usize = 8 * 1024 * 1024;
-/// The minimum time between two batches in flight, unless the second one has enough commands. A log entry costs much more
-/// than a command, so it is better to collect commands for a while than to propose each of them at once. With 2 ms,
-/// 16 clients on a fast network formed two groups, and each put needed a third more CPU time.
-const MIN_SPACING: Duration = Duration::from_millis(10);
-/// If no batch is in flight, the next one waits for more commands for half the duration of the last one, but not
-/// longer than this.
-const MAX_LINGER: Duration = Duration::from_millis(5);
-/// A batch does not wait for more commands if the wait would be shorter than this, because the runtime's
-/// timers have a resolution of 1 ms.
-const MIN_LINGER: Duration = Duration::from_millis(1);
 /// A batch with more keys, or with a large command, is evaluated on a thread for blocking work.
 const MAX_INLINE_KEYS: usize = 64;
 
@@ -47,6 +32,8 @@ type HintResolver = Box<dyn Fn(NodeId) -> Option<LeaderHint> + Send + Sync>;
 pub struct SequencerTask {
     group: Arc<Group>,
     timestamps: Timestamps,
+    round_trips: Arc<RoundTrips>,
+    pacing: BatchPacing,
     locks: Arc<LockQueue>,
     barrier: Arc<Barrier>,
     resolve: HintResolver,
@@ -69,12 +56,26 @@ impl SequencerTask {
     pub fn new(
         group: Arc<Group>,
         timestamps: Timestamps,
+        round_trips: Arc<RoundTrips>,
         locks: Arc<LockQueue>,
         barrier: Arc<Barrier>,
         resolve: HintResolver,
     ) -> Self {
         let (evaluator, waiting, pipeline) = Default::default();
-        Self { group, timestamps, locks, barrier, resolve, evaluator, waiting, pipeline, previous: None }
+        let pacing = BatchPacing::new(None);
+        Self {
+            group,
+            timestamps,
+            round_trips,
+            pacing,
+            locks,
+            barrier,
+            resolve,
+            evaluator,
+            waiting,
+            pipeline,
+            previous: None,
+        }
     }
 
     pub async fn run(mut self, mut queue: mpsc::Receiver<QueuedCommand>) {
@@ -102,10 +103,13 @@ impl SequencerTask {
             let (pipeline, now) = (*changes.borrow_and_update(), Instant::now());
             if pipeline.batches == 0 && expected.is_none() {
                 self.forget_batches(pipeline.is_broken);
-                expected = Some((self.waiting.len() + pipeline.last_batch.commands).min(ENOUGH_COMMANDS));
+                expected = Some(self.waiting.len() + pipeline.last_batch.commands);
                 continue;
             }
-            let start_at = self.start_time(&pipeline, expected, now).filter(|_| !self.waiting.is_empty());
+            let began = self.previous.as_ref().map_or(now, |(_, began)| *began);
+            let wait = expected.map_or(BatchWait::Spacing(began), BatchWait::Commands);
+            let start_at = self.pacing.start_time(&pipeline, self.waiting.len(), wait, now);
+            let start_at = start_at.filter(|_| !self.waiting.is_empty());
             if start_at.is_some_and(|start_at| start_at <= now) {
                 return Some(());
             }
@@ -137,27 +141,6 @@ impl SequencerTask {
         self.previous = None;
     }
 
-    /// Returns the time at which the next batch should begin, or `None` if it must wait for a batch in flight.
-    fn start_time(&self, pipeline: &Pipeline, expected: Option<usize>, now: Instant) -> Option<Instant> {
-        let last = pipeline.last_batch;
-        if let Some(expected) = expected {
-            // The clients of the last batch often send their next commands immediately. Without the wait, the first of
-            // these commands would form one batch, and the rest another batch.
-            let linger = MAX_LINGER.min(last.duration / 2);
-            let lingers = linger >= MIN_LINGER && self.waiting.len() < expected;
-            return Some(last.settled.filter(|_| lingers).map_or(now, |settled| settled + linger));
-        }
-        if pipeline.is_broken
-            || pipeline.batches >= MAX_BATCHES_IN_FLIGHT
-            || pipeline.size_bytes >= MAX_IN_FLIGHT_BYTES
-        {
-            return None;
-        }
-        let began =
-            self.previous.as_ref().map(|(_, began)| *began).filter(|_| self.waiting.len() < ENOUGH_COMMANDS);
-        Some(began.map_or(now, |began| began + MIN_SPACING.max(last.duration / 2)))
-    }
-
     fn leader_token(&self) -> Result<LeaderToken> {
         let shard = self.group.id();
         match self.group.leadership() {
@@ -180,6 +163,7 @@ impl SequencerTask {
         if commands.is_empty() {
             return;
         }
+        self.pacing = BatchPacing::new(self.round_trips.of_majority(&self.group.state().descriptor.replicas));
         let mut touched = TouchedKeys::default();
         commands.iter().for_each(|command| touched.add(&command.operation));
         let mut ticket = self.barrier.open(touched);
@@ -200,7 +184,8 @@ impl SequencerTask {
         };
         let ended_txns = ended_txns(&commands, &batch.results);
         let results = self.sort_results(commands, callers, batch.results);
-        let (slot, validity) = PipelineSlot::new(&self.pipeline, payload.as_ref().map_or(0, Bytes::len));
+        let (slot, validity) =
+            PipelineSlot::new(&self.pipeline, results.len(), payload.as_ref().map_or(0, Bytes::len));
         let previous = self.previous.replace((validity, began)).map(|(validity, _)| validity);
         let (group, locks) = (self.group.clone(), self.locks.clone());
         let in_flight = InFlightBatch { group, token, slot, locks, results, ended_txns };

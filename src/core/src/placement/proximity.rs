@@ -1,0 +1,70 @@
+//! Keeps leaders near the timestamp oracle.
+//!
+//! Each write needs a timestamp, so a leader that is far from the oracle needs two long round trips instead of one. The
+//! total load of all shards decides whether this matters more than an even number of leaders:
+//!
+//! ```text
+//! 0 ────────────── 25 % ─────────────────────────── 100 % of the limit for one node ──────>
+//!   leaders move          no leader moves away              leaders are balanced
+//!   to the oracle         from the oracle                   over all nodes
+//! ```
+//!
+//! The middle range is wide because clients send more requests when their latency falls.
+
+use std::collections::BTreeMap;
+
+use super::{ClusterPicture, PlacementShard};
+use kvorum_types::{NodeId, ShardId};
+
+/// A node is far from the oracle if a round trip takes at least this long.
+const FAR_ROUND_TRIP_MS: u64 = 5;
+/// The limits for the total load of the leaders near the oracle.
+const MAX_REQUESTS_PER_S: u64 = 20_000;
+const MAX_TOTAL_BUSY_PERCENT: u64 = 60;
+/// Leaders move to the oracle only if the load could grow by this factor.
+const HEADROOM: u64 = 4;
+
+pub(super) struct OracleProximity {
+    /// The known round trips between the oracle and the nodes.
+    round_trips_ms: BTreeMap<NodeId, u64>,
+    has_far_nodes: bool,
+    /// Whether leaders stay near the oracle.
+    keeps_leaders: bool,
+    /// Whether distant leaders move to the oracle.
+    pub(super) attracts_leaders: bool,
+}
+
+impl OracleProximity {
+    pub(super) fn new(picture: &ClusterPicture) -> Self {
+        let round_trips_ms: BTreeMap<NodeId, u64> =
+            picture.nodes.iter().filter_map(|node| Some((node.id, node.oracle_round_trip_ms?))).collect();
+        let is_far = |id: NodeId| round_trips_ms.get(&id).is_some_and(|ms| *ms >= FAR_ROUND_TRIP_MS);
+        let has_far_nodes = round_trips_ms.keys().any(|id| is_far(*id));
+        let requests_per_s: u64 = picture.shards.iter().filter_map(|shard| shard.requests_per_s).sum();
+        let busy_percent: u64 = picture.shards.iter().map(|shard| shard.busy_percent).sum();
+        let fits = |factor: u64| {
+            requests_per_s <= MAX_REQUESTS_PER_S / factor && busy_percent <= MAX_TOTAL_BUSY_PERCENT / factor
+        };
+        // The load of a shard is unknown for some seconds after its leader has moved away because of this load.
+        let is_unmeasured =
+            |shard: &PlacementShard| shard.requests_per_s.is_none() && shard.leader.is_some_and(is_far);
+        let attracts_leaders = fits(HEADROOM) && !picture.shards.iter().any(is_unmeasured);
+        Self { round_trips_ms, has_far_nodes, keeps_leaders: fits(1), attracts_leaders }
+    }
+
+    /// Returns the round trip between a node and the oracle, if it is known to be long.
+    pub(super) fn long_round_trip_ms(&self, id: NodeId) -> Option<u64> {
+        self.round_trips_ms.get(&id).copied().filter(|ms| *ms >= FAR_ROUND_TRIP_MS)
+    }
+
+    pub(super) fn is_near(&self, id: NodeId) -> bool {
+        self.round_trips_ms.get(&id).is_some_and(|ms| *ms < FAR_ROUND_TRIP_MS)
+    }
+
+    /// Returns whether balancing may move the leadership of a shard to the node `to`. The oracle itself stays, because
+    /// all other leaders would have to follow it.
+    pub(super) fn allows(&self, shard: &PlacementShard, to: NodeId) -> bool {
+        let stays_near = || self.keeps_leaders && shard.leader.is_some_and(|leader| self.is_near(leader));
+        !self.has_far_nodes || (shard.id != ShardId::SYSTEM && (self.is_near(to) || !stays_near()))
+    }
+}
