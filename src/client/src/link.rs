@@ -21,7 +21,8 @@ pub enum LinkError {
 
 /// A connection to one node that carries many concurrent calls.
 pub trait Link: Send + Sync + 'static {
-    /// Sends a request and waits for its reply until `deadline`.
+    /// Sends a request and waits for its reply until `deadline`. The link must enforce the deadline, because the
+    /// client has no timer of its own.
     ///
     /// An error that the node returns is `Ok(Reply::Error(..))`. A [`LinkError`] means that there was no
     /// reply: [`NotSent`](LinkError::NotSent) if the request was certainly not sent, otherwise

@@ -9,7 +9,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
@@ -104,23 +103,25 @@ fn as_us(time: Duration) -> u64 {
 
 /// A read that was sent to a node. Its result is reported to the load balancer. If this struct is dropped
 /// before there is a result, a cancellation is reported.
-struct InFlightRead {
-    shared: Arc<ClientInner>,
+struct InFlightRead<'a> {
+    replicas: &'a ReplicaSelector,
     node: NodeId,
-    at: Instant,
+    sent_us: u64,
     reported: bool,
 }
 
-impl InFlightRead {
-    fn new(shared: &Arc<ClientInner>, node: NodeId) -> Self {
-        shared.replicas.balancer.lock().sent(node, shared.replicas.now_us());
-        Self { shared: Arc::clone(shared), node, at: Instant::now(), reported: false }
+impl<'a> InFlightRead<'a> {
+    fn new(replicas: &'a ReplicaSelector, node: NodeId) -> Self {
+        let mut balancer = replicas.balancer.lock();
+        let sent_us = replicas.now_us();
+        balancer.sent(node, sent_us);
+        Self { replicas, node, sent_us, reported: false }
     }
 
     fn ended(mut self, result: &LinkResult) {
         self.reported = true;
-        let replicas = &self.shared.replicas;
-        let (now_us, latency_us) = (replicas.now_us(), as_us(self.at.elapsed()));
+        let (replicas, now_us) = (self.replicas, self.replicas.now_us());
+        let latency_us = now_us.saturating_sub(self.sent_us);
         let mut balancer = replicas.balancer.lock();
         match node_feedback(result) {
             NodeFeedback::Healthy { load, slow } => {
@@ -138,12 +139,11 @@ impl InFlightRead {
     }
 }
 
-impl Drop for InFlightRead {
+impl Drop for InFlightRead<'_> {
     fn drop(&mut self) {
         if !self.reported {
-            let replicas = &self.shared.replicas;
-            let waited_us = as_us(self.at.elapsed());
-            replicas.balancer.lock().cancelled(self.node, replicas.now_us(), waited_us);
+            let now_us = self.replicas.now_us();
+            self.replicas.balancer.lock().cancelled(self.node, now_us, now_us.saturating_sub(self.sent_us));
         }
     }
 }
@@ -292,7 +292,7 @@ impl ClientInner {
         until: Instant,
     ) -> (RequestTarget, LinkResult) {
         let target = &chosen.target;
-        let mut first = self.call_tracked(target, request.clone(), until);
+        let mut first = Box::pin(self.call_tracked(target, request.clone(), until));
         if let Ok(result) = timeout_at(hedge_at, &mut first).await {
             return (target.clone(), result);
         }
@@ -306,7 +306,7 @@ impl ClientInner {
                 .lock()
                 .push(format!("node {} is slow: sent a hedged read to node {}", target.node, other.node));
         }
-        let mut copy = self.call_tracked(&other, request, until);
+        let mut copy = Box::pin(self.call_tracked(&other, request, until));
         // If one of the two requests fails, wait for the other request.
         let is_reply = |result: &LinkResult| {
             matches!(node_feedback(result), NodeFeedback::Healthy { .. } | NodeFeedback::Neutral)
@@ -323,19 +323,25 @@ impl ClientInner {
         }
     }
 
-    fn call_tracked(
-        self: &Arc<Self>,
+    /// Whether a read needs only [`call_tracked`](Self::call_tracked): no copy is sent, and its latency counts.
+    pub(super) fn needs_one_call(&self, chosen: &ChosenReplica, reading: &ReadRouting<'_>) -> bool {
+        chosen.probe.is_none() && self.replicas.hedging.is_none() && !reading.is_long_poll
+    }
+
+    /// Sends a read, and reports its result to the load balancer.
+    pub(super) fn call_tracked<'a>(
+        &'a self,
         target: &RequestTarget,
         request: Request,
         until: Instant,
-    ) -> BoxFuture<'static, LinkResult> {
-        let sent = InFlightRead::new(self, target.node);
-        let (shared, target) = (Arc::clone(self), target.clone());
-        Box::pin(async move {
-            let result = shared.call(&target, request, until).await;
+    ) -> impl Future<Output = LinkResult> + Send + use<'a> {
+        let (sent, call) =
+            (InFlightRead::new(&self.replicas, target.node), self.call(target, request, until));
+        async move {
+            let result = call.await;
             sent.ended(&result);
             result
-        })
+        }
     }
 
     fn send_probe(self: &Arc<Self>, target: &RequestTarget, request: Request) {

@@ -212,15 +212,21 @@ impl ClientInner {
             made += 1;
             let header = self.header(id, attempt_until - now);
             let request = (spec.build)(header, target).map_err(|e| attempts.final_error(e))?;
-            let (target, result) = match (&selected, spec.read) {
+            let hedged;
+            let (target, result) = match (&selected, &spec.read) {
+                (SelectedNode::Replica(chosen), Some(reading)) if self.needs_one_call(chosen, reading) => {
+                    (target, self.call_tracked(target, request, attempt_until).await)
+                }
                 (SelectedNode::Replica(chosen), Some(reading)) => {
-                    self.call_replica(chosen, &reading, spec.destination, request, attempt_until).await
+                    let call = self.call_replica(chosen, reading, spec.destination, request, attempt_until);
+                    // Boxed because this future is large and rarely needed.
+                    let (answered, result) = Box::pin(call).await;
+                    hedged = answered;
+                    (&hedged, result)
                 }
-                (SelectedNode::Replica(ChosenReplica { target, .. }) | SelectedNode::Leader(target), _) => {
-                    (target.clone(), self.call(target, request, attempt_until).await)
-                }
+                _ => (target, self.call(target, request, attempt_until).await),
             };
-            let failure = match self.classify(&target, result) {
+            let failure = match self.classify(target, result) {
                 Ok(reply) => {
                     self.observed.observe_reply(&reply, spec.fresh);
                     return Ok(reply);
@@ -233,7 +239,7 @@ impl ClientInner {
                 matches!(&failure, AttemptFailure::ErrorReply { error, .. } if error.overloaded);
             // An overloaded leader is still the leader. Searching for another one would only add load.
             if !is_overload || spec.read.is_some() {
-                self.record_failure(&target, &failure, &mut tried);
+                self.record_failure(target, &failure, &mut tried);
             }
             // After a failed read, try another replica immediately. But wait after an overload, because the
             // other replicas may soon be overloaded too.
@@ -244,7 +250,7 @@ impl ClientInner {
                 RetryDecision::After(wait) => sleep_until((Instant::now() + wait).min(until)).await,
                 RetryDecision::RenewId => {
                     self.observed.invalidate();
-                    self.refresh_observed(until).await?;
+                    Box::pin(self.refresh_observed(until)).await?;
                     id = Some(self.observed.request_id());
                 }
                 RetryDecision::Fail(error) => return Err(error),
@@ -260,16 +266,24 @@ impl ClientInner {
         }
     }
 
-    pub(super) async fn call(&self, target: &RequestTarget, request: Request, until: Instant) -> LinkResult {
-        match timeout_at(until, self.map.link(&target.addr).call(request, until)).await {
-            // Another cluster has taken over this address. Treat the node as down, and try the others.
-            Ok(Ok(Reply::Error(error)))
-                if is_from_other_cluster(&error) && !self.map.is_denied_everywhere() =>
-            {
-                Err(LinkError::NotSent(error.message))
+    /// Sends one attempt. This is not an `async fn`, so that its future doesn't contain the request.
+    pub(super) fn call<'a>(
+        &'a self,
+        target: &RequestTarget,
+        request: Request,
+        until: Instant,
+    ) -> impl Future<Output = LinkResult> + Send + use<'a> {
+        let result = self.map.link(&target.addr).call(request, until);
+        async move {
+            match result.await {
+                // Another cluster has taken over this address. Treat the node as down, and try the others.
+                Ok(Reply::Error(error))
+                    if is_from_other_cluster(&error) && !self.map.is_denied_everywhere() =>
+                {
+                    Err(LinkError::NotSent(error.message))
+                }
+                result => result,
             }
-            Ok(result) => result,
-            Err(_) => Err(LinkError::Unknown("no reply within the deadline".to_owned())),
         }
     }
 
@@ -341,7 +355,7 @@ impl ClientInner {
     /// Returns an id for a new write, with a recent timestamp.
     pub(super) async fn new_id(self: &Arc<Self>, until: Instant) -> Result<RequestId> {
         if self.observed.is_stale() {
-            self.refresh_observed(until).await?;
+            Box::pin(self.refresh_observed(until)).await?;
         }
         Ok(self.observed.request_id())
     }

@@ -141,21 +141,18 @@ impl ShardRouter {
         tried: &[NodeId],
         salt: usize,
     ) -> Option<RequestTarget> {
-        let (candidates, leader, shard) = match destination {
-            Destination::Any => (self.nodes.keys().copied().collect(), None, None),
-            _ => {
-                let route = self.locate(destination)?;
-                let shard = (route.shard.id, route.shard.range.clone());
-                (route.shard.replicas.clone(), route.leader, Some(shard))
-            }
+        let route = match destination {
+            Destination::Any => None,
+            _ => Some(self.locate(destination)?),
         };
-        if let Some(leader) = leader.filter(|leader| !tried.contains(leader))
+        let shard = route.map(|route| (route.shard.id, route.shard.range.clone()));
+        if let Some(leader) = route.and_then(|route| route.leader).filter(|leader| !tried.contains(leader))
             && let Some(addr) = self.nodes.get(&leader)
         {
             return Some(RequestTarget { node: leader, addr: Arc::clone(addr), shard });
         }
-        let known: Vec<NodeId> =
-            candidates.into_iter().filter(|node: &NodeId| self.nodes.contains_key(node)).collect();
+        let mut known = route.map_or_else(|| self.nodes(), |route| route.shard.replicas.clone());
+        known.retain(|node| self.nodes.contains_key(node));
         let fresh: Vec<NodeId> = known.iter().copied().filter(|node| !tried.contains(node)).collect();
         let among = if fresh.is_empty() { &known } else { &fresh };
         let node = *among.get(salt.checked_rem(among.len())?)?;

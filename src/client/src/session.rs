@@ -11,7 +11,8 @@
 //! with every failure. Until then, calls fail immediately.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::hash::{BuildHasherDefault, Hasher};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -25,6 +26,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::credentials::{AuthenticatedChannel, Credentials, TokenSource};
 use super::{Dialer, Link, LinkError, wrong_port};
+use kvorum_rpc::batching::AfterReadyTasks;
 use kvorum_rpc::v1::cluster_client::ClusterClient;
 use kvorum_rpc::v1::kv_client::KvClient;
 use kvorum_rpc::v1::session_reply::Reply;
@@ -191,6 +193,11 @@ enum SessionPhase {
 
 impl Link for SessionLink {
     fn call(&self, request: Request, deadline: Instant) -> BoxFuture<'static, Result<Reply, LinkError>> {
+        let request = Box::new(request);
+        let current = self.core.state.lock().usable_session();
+        if let Some(session) = current {
+            return Box::pin(async move { session.call(request, deadline).await });
+        }
         let core = Arc::clone(&self.core);
         async move {
             let session = match timeout_at(deadline, core.session()).await {
@@ -214,10 +221,10 @@ impl SessionCore {
     async fn session(self: &Arc<Self>) -> Result<Arc<GrpcSession>> {
         let connecting = {
             let mut state = self.state.lock();
+            if let Some(session) = state.usable_session() {
+                return Ok(session);
+            }
             match &state.phase {
-                SessionPhase::Connected(session) if !session.needs_new_token() => {
-                    return Ok(Arc::clone(session));
-                }
                 SessionPhase::Backoff { until, reason } if Instant::now() < *until => {
                     return Err(reason.clone());
                 }
@@ -268,10 +275,7 @@ impl SessionCore {
         let token = self.dialer.tokens.get(&channel).await?;
         let renew_at = token.renew_at;
         let (queue, queued) = mpsc::channel(QUEUE_CALLS);
-        let calls = Arc::new(SentCalls {
-            replies_by_call: Mutex::new(Some(HashMap::new())),
-            next: AtomicU64::new(1),
-        });
+        let calls = Arc::new(SentCalls::new());
         let mut client = KvClient::with_interceptor(channel, token)
             .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
             .max_encoding_message_size(limits::MAX_MESSAGE_BYTES);
@@ -297,6 +301,13 @@ fn error_chain(error: &dyn std::error::Error) -> String {
 }
 
 impl SessionState {
+    fn usable_session(&self) -> Option<Arc<GrpcSession>> {
+        match &self.phase {
+            SessionPhase::Connected(session) if !session.needs_new_token() => Some(Arc::clone(session)),
+            _ => None,
+        }
+    }
+
     fn back_off(&mut self, reason: &Error) {
         self.pause = (self.pause * 2).clamp(MIN_RECONNECT_PAUSE, MAX_RECONNECT_PAUSE);
         self.phase = SessionPhase::Backoff { until: Instant::now() + self.pause, reason: reason.clone() };
@@ -315,7 +326,8 @@ type ReplySender = oneshot::Sender<Result<Reply, LinkError>>;
 
 struct QueuedCall {
     call: u64,
-    request: Request,
+    /// Boxed, so that the futures and the queue copy only a pointer.
+    request: Box<Request>,
     reply_sender: ReplySender,
     claim: Arc<CallClaim>,
 }
@@ -334,8 +346,28 @@ impl CallClaim {
 /// The calls that were sent and are waiting for a reply.
 struct SentCalls {
     /// The channel for the reply to each call, by call number. `None` after the stream has broken.
-    replies_by_call: Mutex<Option<HashMap<u64, ReplySender>>>,
+    replies_by_call: Mutex<Option<HashMap<u64, ReplySender, BuildHasherDefault<CallHasher>>>>,
     next: AtomicU64,
+    /// The number of calls that have not returned yet, including those whose reply has arrived.
+    callers: AtomicUsize,
+}
+
+/// Hashes call numbers. The client chooses them itself, so the hash needs no secret key.
+#[derive(Default)]
+struct CallHasher(u64);
+
+impl Hasher for CallHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        bytes.iter().for_each(|byte| self.write_u64(u64::from(*byte)));
+    }
+
+    fn write_u64(&mut self, number: u64) {
+        self.0 = (self.0 ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
 }
 
 impl GrpcSession {
@@ -343,19 +375,31 @@ impl GrpcSession {
         self.renew_at.is_some_and(|renew_at| renew_at <= Instant::now())
     }
 
-    async fn call(&self, request: Request, deadline: Instant) -> Result<Reply, LinkError> {
-        let room = match timeout_at(deadline, self.queue.reserve()).await {
-            Ok(Ok(room)) => room,
-            Ok(Err(_)) => return Err(LinkError::NotSent("the stream broke".into())),
-            Err(_) => return Err(LinkError::NotSent("no room in the queue within the deadline".into())),
+    async fn wait_for_room(&self, deadline: Instant) -> Result<mpsc::Permit<'_, QueuedCall>, LinkError> {
+        match timeout_at(deadline, self.queue.reserve()).await {
+            Ok(Ok(room)) => Ok(room),
+            Ok(Err(_)) => Err(LinkError::NotSent("the stream broke".into())),
+            Err(_) => Err(LinkError::NotSent("no room in the queue within the deadline".into())),
+        }
+    }
+
+    async fn call(&self, request: Box<Request>, deadline: Instant) -> Result<Reply, LinkError> {
+        let room = match self.queue.try_reserve() {
+            Ok(room) => room,
+            Err(_) => Box::pin(self.wait_for_room(deadline)).await?,
         };
         let (reply_sender, mut reply_receiver) = oneshot::channel();
         let call = self.calls.next.fetch_add(1, Ordering::Relaxed);
         let claim = Arc::new(CallClaim::default());
-        let guard = CancelOnDrop { calls: &self.calls, call, claim: Arc::clone(&claim) };
+        self.calls.callers.fetch_add(1, Ordering::Relaxed);
+        let mut guard =
+            CancelOnDrop { calls: &self.calls, call, claim: Arc::clone(&claim), has_result: false };
         room.send(QueuedCall { call, request, reply_sender, claim });
         match timeout_at(deadline, &mut reply_receiver).await {
-            Ok(Ok(result)) => result,
+            Ok(Ok(result)) => {
+                guard.has_result = true;
+                result
+            }
             // The call was dropped together with the queue, so it was never sent. Calls that were sent always
             // get a result.
             Ok(Err(_)) => Err(LinkError::NotSent("the stream broke before the call was sent".into())),
@@ -377,11 +421,14 @@ struct CancelOnDrop<'a> {
     calls: &'a SentCalls,
     call: u64,
     claim: Arc<CallClaim>,
+    has_result: bool,
 }
 
 impl Drop for CancelOnDrop<'_> {
     fn drop(&mut self) {
-        if !self.claim.acquire()
+        self.calls.callers.fetch_sub(1, Ordering::Relaxed);
+        if !self.has_result
+            && !self.claim.acquire()
             && let Some(senders) = self.calls.replies_by_call.lock().as_mut()
         {
             senders.remove(&self.call);
@@ -400,6 +447,11 @@ fn messages(
         let mut bytes = 0;
         while requests.is_empty() {
             calls.add_to_message(queue.recv().await?, &mut requests, &mut bytes);
+            // Callers that got their replies together often make their next calls together.
+            if !requests.is_empty() && calls.callers.load(Ordering::Relaxed) > queue.len() + 1 {
+                AfterReadyTasks::default().await;
+            }
+            requests.reserve(queue.len().min(MESSAGE_CALLS));
             while requests.len() < MESSAGE_CALLS
                 && bytes < MESSAGE_BYTES
                 && let Ok(queued) = queue.try_recv()
@@ -412,12 +464,17 @@ fn messages(
 }
 
 impl SentCalls {
+    fn new() -> Self {
+        let replies_by_call = Mutex::new(Some(HashMap::default()));
+        Self { replies_by_call, next: AtomicU64::new(1), callers: AtomicUsize::new(0) }
+    }
+
     /// Adds a call from the queue to a message, unless its caller has cancelled it or the stream has broken.
     fn add_to_message(&self, queued: QueuedCall, requests: &mut Vec<v1::SessionRequest>, bytes: &mut usize) {
         if !queued.claim.acquire() {
             return;
         }
-        let request = v1::SessionRequest { call: queued.call, request: Some(queued.request) };
+        let request = v1::SessionRequest { call: queued.call, request: Some(*queued.request) };
         let request_bytes = request.encoded_len();
         if request_bytes > MAX_REQUEST_BYTES {
             // A message that is too large would break the stream, and all other calls with it.

@@ -10,8 +10,7 @@ type Outgoing = std::pin::Pin<Box<dyn Stream<Item = v1::SessionRequests> + Send>
 
 fn session() -> (Arc<GrpcSession>, Outgoing) {
     let (queue, queued) = mpsc::channel(QUEUE_CALLS);
-    let calls =
-        Arc::new(SentCalls { replies_by_call: Mutex::new(Some(HashMap::new())), next: AtomicU64::new(1) });
+    let calls = Arc::new(SentCalls::new());
     let outgoing = Box::pin(messages(queued, Arc::clone(&calls)));
     (Arc::new(GrpcSession { queue, calls, renew_at: None }), outgoing)
 }
@@ -30,7 +29,7 @@ fn begin(
     session: &GrpcSession,
     bytes: usize,
 ) -> std::pin::Pin<Box<impl Future<Output = Result<Reply, LinkError>>>> {
-    Box::pin(tokio::task::unconstrained(session.call(request(bytes), far())))
+    Box::pin(tokio::task::unconstrained(session.call(Box::new(request(bytes)), far())))
 }
 
 fn sent_calls(session: &GrpcSession) -> usize {
@@ -68,7 +67,7 @@ async fn callers_wait_while_the_queue_is_full() {
         assert!(poll!(call).is_pending());
     }
     assert_eq!(session.queue.capacity(), 0);
-    let late = session.call(request(1), Instant::now()).await.expect_err("no room");
+    let late = session.call(Box::new(request(1)), Instant::now()).await.expect_err("no room");
     assert!(matches!(late, LinkError::NotSent(_)), "{late}");
     let mut sent = 0;
     while sent < QUEUE_CALLS {
@@ -84,7 +83,7 @@ async fn callers_wait_while_the_queue_is_full() {
 #[tokio::test]
 async fn calls_cancelled_in_the_queue_are_never_sent() {
     let (session, mut outgoing) = session();
-    let late = session.call(request(1), Instant::now()).await.expect_err("still in the queue");
+    let late = session.call(Box::new(request(1)), Instant::now()).await.expect_err("still in the queue");
     assert!(matches!(late, LinkError::NotSent(_)), "{late}");
     let mut dropped = begin(&session, 2);
     assert!(poll!(&mut dropped).is_pending());
@@ -115,7 +114,7 @@ async fn calls_cancelled_after_sending_leave_nothing_behind() {
 #[tokio::test]
 async fn sent_calls_have_an_unknown_outcome_at_their_deadline() {
     let (session, mut outgoing) = session();
-    let call = session.call(request(1), Instant::now() + Duration::from_millis(50));
+    let call = session.call(Box::new(request(1)), Instant::now() + Duration::from_millis(50));
     let (result, _message) = tokio::join!(call, outgoing.next());
     assert!(matches!(result, Err(LinkError::Unknown(_))), "{result:?}");
     assert_eq!(sent_calls(&session), 0);
@@ -135,7 +134,7 @@ async fn when_the_stream_breaks_only_sent_calls_have_an_unknown_outcome() {
     assert!(matches!(sent.await, Err(LinkError::Unknown(_))));
     assert!(matches!(queued.await, Err(LinkError::NotSent(_))));
     drop(outgoing);
-    assert!(matches!(session.call(request(1), far()).await, Err(LinkError::NotSent(_))));
+    assert!(matches!(session.call(Box::new(request(1)), far()).await, Err(LinkError::NotSent(_))));
 }
 
 #[tokio::test]
@@ -179,4 +178,22 @@ async fn unreachable_nodes_are_not_dialled_for_every_call() {
     let second = link.call(request(1), far()).await.expect_err("gone");
     assert_eq!(second, LinkError::NotSent("remembered".into()));
     assert!(core.state.lock().pause >= MIN_RECONNECT_PAUSE);
+}
+
+#[tokio::test]
+async fn callers_that_got_their_replies_together_share_the_next_message() {
+    let (session, mut outgoing) = session();
+    let (mut first, mut second) = (begin(&session, 1), begin(&session, 1));
+    assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending());
+    let message = outgoing.next().now_or_never().expect("there are no other callers to wait for");
+    for sent in message.expect("open").requests {
+        session.calls.resolve(sent.call, Some(Reply::Empty(v1::EmptyReply {})));
+    }
+    first.await.expect("a reply");
+    let (mut third, mut fourth) = (begin(&session, 1), begin(&session, 1));
+    assert!(poll!(&mut third).is_pending());
+    assert!(poll!(outgoing.next()).is_pending(), "the second caller has not run yet");
+    second.await.expect("a reply");
+    assert!(poll!(&mut fourth).is_pending());
+    assert_eq!(outgoing.next().await.expect("open").requests.len(), 2);
 }

@@ -1,6 +1,6 @@
 //! The cached shard map, how it is fetched, and the links to the nodes.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub(super) struct MapCache {
     dialer: Arc<dyn Dialer>,
     endpoints: Vec<Arc<str>>,
     router: RwLock<Arc<ShardRouter>>,
-    links: RwLock<HashMap<Arc<str>, Arc<dyn Link>>>,
+    links: RwLock<BTreeMap<Arc<str>, Arc<dyn Link>>>,
     /// The id of the expected cluster. If the options don't specify one, this is the cluster of most
     /// endpoints.
     cluster: OnceLock<String>,

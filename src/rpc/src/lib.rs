@@ -4,6 +4,7 @@
 
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 
+pub mod batching;
 mod builders;
 pub mod convert;
 pub mod lease;
