@@ -24,6 +24,7 @@ use tonic::transport::server::Connected;
 
 use super::memory_plan::CONNECTION_BYTES;
 use kvorum_memory::{CallMemory, MemoryAccount, MemoryLimit, Purpose, Reservation};
+use kvorum_rpc::batching::AfterReadyTasks;
 use kvorum_tls::{Acceptor, HttpVersion, RemotePeer, ServerStream};
 use kvorum_types::Result;
 
@@ -40,6 +41,8 @@ const MAX_STORE_FILES: usize = 1024;
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 const PREFACE_BYTES: usize = 24;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// A connection that combines its writes doesn't delay those of at least this size.
+const COMBINED_BYTES: usize = 8 * 1024;
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How the process's limit on open files is divided between the store and connections.
@@ -119,6 +122,34 @@ pub struct IncomingConnection {
     /// The number of bytes of the HTTP/2 preface that are still missing, and the deadline for receiving them.
     /// `None` when the preface is complete.
     preface: Option<(usize, Pin<Box<Sleep>>)>,
+    /// What the next small write waits for, if writes are combined.
+    write_turn: Option<AfterReadyTasks>,
+}
+
+impl IncomingConnection {
+    /// Lets the other ready tasks run before each small write, so that their responses share one system call.
+    pub fn combine_writes(self) -> Self {
+        Self { write_turn: Some(AfterReadyTasks::default()), ..self }
+    }
+
+    fn poll_write_in_turn(
+        &mut self,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        // h2 passes a large payload as a second slice, and adds nothing until that has been written.
+        if let (Some(turn), [slice]) = (&mut self.write_turn, slices)
+            && slice.len() < COMBINED_BYTES
+        {
+            ready!(Pin::new(turn).poll(context));
+        }
+        // A blocked write keeps its turn. Otherwise, the task would wake itself again and again.
+        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices));
+        if let Some(turn) = &mut self.write_turn {
+            *turn = AfterReadyTasks::default();
+        }
+        Poll::Ready(written)
+    }
 }
 
 /// Returns a stream of accepted connections. Each open connection holds one of the `slots`. The stream never
@@ -172,7 +203,7 @@ fn connection(
     crate::socket::configure(&stream)?;
     let stream = ServerStream::new(stream, addr, tls, version);
     let preface = Some((PREFACE_BYTES, Box::pin(sleep(preface_timeout))));
-    Ok(IncomingConnection { stream, slot, preface })
+    Ok(IncomingConnection { stream, slot, preface, write_turn: None })
 }
 
 /// Whether an error of `accept` affects only one connection, for example because the client has already
@@ -294,7 +325,7 @@ impl AsyncWrite for IncomingConnection {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
+        self.poll_write_in_turn(context, &[io::IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(
@@ -302,7 +333,7 @@ impl AsyncWrite for IncomingConnection {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
+        self.poll_write_in_turn(context, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -361,6 +392,20 @@ mod tests {
         connections.pop();
         let _fourth = TcpStream::connect(addr).await.expect("connected");
         accepted.next().await.expect("endless").expect("accepted after another connection was closed");
+    }
+
+    #[tokio::test]
+    async fn each_small_write_lets_the_ready_tasks_run_first() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let mut client = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connected");
+        let mut accepted = Box::pin(incoming(listener, None, HttpVersion::Both, two_slots()));
+        let mut connection = accepted.next().await.expect("endless").expect("accepted").combine_writes();
+        for byte in 0..3 {
+            let mut write = Box::pin(connection.write_u8(byte));
+            assert!(futures::poll!(&mut write).is_pending());
+            write.await.expect("written");
+            assert_eq!(client.read_u8().await.expect("received"), byte);
+        }
     }
 
     #[tokio::test]

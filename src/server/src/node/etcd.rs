@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt;
+use futures::{FutureExt, TryStreamExt};
 use tokio::net::TcpListener;
 use tonic::Status;
 use tonic::codegen::http::Extensions;
@@ -44,7 +44,8 @@ pub async fn serve(
     let stopping = core.stopping().clone();
     task::spawn(stopping.clone().run_until_cancelled_owned(advertise(core.clone(), addr)));
     let incoming =
-        connections::incoming(listener, core.security().acceptor.clone(), HttpVersion::Both, connections);
+        connections::incoming(listener, core.security().acceptor.clone(), HttpVersion::Both, connections)
+            .map_ok(connections::IncomingConnection::combine_writes);
     let window_bytes =
         u32::try_from(core.config().memory_mib.saturating_mul(128)).unwrap_or(u32::MAX).min(MAX_WINDOW_BYTES);
     let host = EtcdHost { core: core.clone(), access, window_bytes };
