@@ -123,7 +123,8 @@ impl TxnPart {
         keys
     }
 
-    fn named_keys(&self) -> impl Iterator<Item = &Bytes> {
+    /// Returns the keys that are read or written, and the start of each range. A key can occur more than once.
+    pub fn named_keys(&self) -> impl Iterator<Item = &Bytes> {
         let ranges = self.ranges.iter().map(|range| &range.start);
         self.reads.iter().chain(self.writes.iter().map(TxnWrite::key)).chain(ranges)
     }

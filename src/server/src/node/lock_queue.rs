@@ -96,6 +96,11 @@ enum WaiterState {
 }
 
 impl LockQueue {
+    /// Whether [`join_others`](Self::join_others) can make any command wait.
+    pub fn has_queued_keys(&self) -> bool {
+        !self.0.lock().keys.is_empty()
+    }
+
     /// Adds a command that has encountered `lock`.
     pub fn join(&self, id: RequestId, operation: &Operation, lock: &Lock) -> LockWaiter<'_> {
         let key = operation.written_keys().contains(&&lock.key).then(|| lock.key.clone());

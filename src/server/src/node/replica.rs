@@ -120,7 +120,7 @@ impl Replica {
     ///
     /// The errors of [`Sequencer::execute`]; `Conflict` if a lock is not released before the deadline.
     pub async fn execute(&self, id: RequestId, operation: Operation, deadline: Instant) -> Result<Outcome> {
-        match self.execute_unlocked(id, operation, deadline, deadline).await? {
+        match self.execute_unlocked(id, &operation, deadline, deadline).await? {
             Outcome::Refused(Refusal::Locked(lock)) => Err(Error::new(
                 ErrorKind::Conflict,
                 format!(
@@ -142,7 +142,24 @@ impl Replica {
     pub async fn execute_txn(&self, txn: TxnId, command: TxnCommand, deadline: Instant) -> Result<Outcome> {
         let remaining = deadline.saturating_duration_since(Instant::now());
         let lock_deadline = deadline - remaining / REPLY_SHARE;
-        self.execute_unlocked(txn, Operation::Txn(command), deadline, lock_deadline).await
+        self.execute_unlocked(txn, &Operation::Txn(command), deadline, lock_deadline).await
+    }
+
+    /// Executes a command once, without waiting for locks. Does nothing, and returns `None`, if it could overtake a
+    /// command that waits for a lock.
+    pub async fn execute_once(
+        &self,
+        id: RequestId,
+        operation: &Operation,
+        deadline: Instant,
+    ) -> Option<Result<Outcome>> {
+        if self.locks.has_queued_keys() {
+            return None;
+        }
+        self.recent_writes.record(|| operation.keys().first().copied());
+        self.group.mark_used();
+        let _timer = WaitTimer::start(WaitCause::Replication);
+        Some(self.sequencer.execute(id, operation, deadline).await)
     }
 
     /// Executes a command as soon as its keys are not locked. Returns `Locked` if they are still locked at
@@ -150,7 +167,7 @@ impl Replica {
     async fn execute_unlocked(
         &self,
         id: RequestId,
-        operation: Operation,
+        operation: &Operation,
         deadline: Instant,
         lock_deadline: Instant,
     ) -> Result<Outcome> {
@@ -158,21 +175,21 @@ impl Replica {
         // If the leader failed while the shard was hibernating, this starts the election of a new leader.
         self.group.mark_used();
         let mut turn = None;
-        if let Some(waiter) = self.locks.join_others(id, &operation)
-            && let LockWait::Woken(woken) = self.wait_for_lock(waiter, lock_deadline).await?
+        if let Some(waiter) = self.locks.join_others(id, operation)
+            && let LockWait::Woken(woken) = Box::pin(self.wait_for_lock(waiter, lock_deadline)).await?
         {
             turn = Some(woken);
         }
         loop {
             let timer = WaitTimer::start(WaitCause::Replication);
-            let outcome = self.sequencer.execute(id, &operation, deadline).await?;
+            let outcome = self.sequencer.execute(id, operation, deadline).await?;
             drop(timer);
             match outcome {
                 Outcome::Refused(Refusal::Locked(lock)) => {
-                    let waiter = self.locks.join(id, &operation, &lock);
+                    let waiter = self.locks.join(id, operation, &lock);
                     // Wake the commands behind this one, because they might not need the locked key.
                     drop(turn.take());
-                    match self.wait_for_lock(waiter, lock_deadline).await? {
+                    match Box::pin(self.wait_for_lock(waiter, lock_deadline)).await? {
                         LockWait::Woken(woken) => turn = Some(woken),
                         LockWait::Released => {}
                         LockWait::TimedOut => return Ok(Outcome::Refused(Refusal::Locked(lock))),

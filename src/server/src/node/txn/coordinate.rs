@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
-use tracing::Instrument;
+use tracing::{Instrument, Span};
 
 use super::drive::{DriveDeadlines, drive};
 use super::router::TxnRouter;
@@ -27,8 +27,8 @@ const COMPLETION_TIMEOUT: Duration = Duration::from_secs(15);
 /// transaction is rolled back when a quarter of the allowed time is left.
 const ROLLBACK_MARGIN: Duration = Duration::from_secs(1);
 
-/// Commits a transaction, which must have been normalised with [`TxnCommit::normalise`]. The coordinator runs
-/// in the background, so it completes the transaction even if the caller disconnects.
+/// Commits a transaction, which must have been normalised with [`TxnCommit::normalise`]. If it needs locks or
+/// retries, a coordinator runs in the background, and completes it even if the caller disconnects.
 ///
 /// # Errors
 ///
@@ -41,15 +41,43 @@ pub async fn commit(router: &TxnRouter, commit: TxnCommit, deadline: Instant) ->
     let call = CallMemory::current();
     let permit =
         call.account().is_none().then(|| router.reserve_memory(commit.part.size_bytes())).transpose()?;
-    let shards = router.shard_ranges(&spans(&commit)).await?;
-    let (mut coordinator, first) = Coordinator::start(commit, &shards);
-    let (sender, receiver) = oneshot::channel();
-    let margin = ROLLBACK_MARGIN.min(deadline.saturating_duration_since(Instant::now()) / 4);
-    let router = router.clone();
+    let give_up = deadline - ROLLBACK_MARGIN.min(deadline.saturating_duration_since(Instant::now()) / 4);
     let span = trace::child(|| tracing::info_span!(target: TRACE_TARGET, "coordinator", %txn));
+    // A single command leaves nothing to clean up, so it needs no task. Traced commits need the coordinator's spans.
+    let attempt = if span.is_none() { router.commit_here(&commit, give_up).await } else { None };
+    let was_sent = match attempt {
+        Some(Ok(Outcome::Txn(TxnOutcome::Committed { commit_ts }))) => return Ok(commit_ts),
+        Some(Ok(Outcome::Txn(TxnOutcome::Aborted { reason }))) => {
+            return to_reply(TxnResult::Aborted { reason });
+        }
+        // The coordinator sends the command again, and the shard recognises the retry.
+        Some(_) => true,
+        None => false,
+    };
+    let shards = router.shard_ranges(&spans(&commit)).await.map_err(|error| match was_sent {
+        true => Error::undetermined(format!(
+            "the transaction may have been committed, and a retry has failed ({error}); send the same commit again"
+        )),
+        false => error,
+    })?;
+    Box::pin(run_coordinator(router, commit, &shards, (call, permit), (give_up, deadline), span)).await
+}
+
+async fn run_coordinator(
+    router: &TxnRouter,
+    commit: TxnCommit,
+    shards: &[KeyRange],
+    memory: (CallMemory, Option<OwnedSemaphorePermit>),
+    (give_up, deadline): (Instant, Instant),
+    span: Span,
+) -> Result<Timestamp> {
+    let txn = commit.id;
+    let (mut coordinator, first) = Coordinator::start(commit, shards);
+    let (sender, receiver) = oneshot::channel();
+    let router = router.clone();
     let coordinate = async move {
-        let _memory = (call, permit);
-        let deadlines = DriveDeadlines { give_up: deadline - margin, end: deadline + COMPLETION_TIMEOUT };
+        let _memory = memory;
+        let deadlines = DriveDeadlines { give_up, end: deadline + COMPLETION_TIMEOUT };
         let mut sender = Some(sender);
         let acknowledge = |result| {
             if let Some(sender) = sender.take() {

@@ -17,10 +17,13 @@ use crate::node::disk_monitor;
 use crate::node::member::Member;
 use crate::node::wait_times::{WaitCause, WaitTimer};
 use kvorum_core::disk_space::SpaceNeed;
+use kvorum_core::txn::TxnCommit;
 use kvorum_raft::Leadership;
 use kvorum_rpc::trace;
 use kvorum_types::codec;
-use kvorum_types::{Error, ErrorKind, KeyRange, NodeId, Outcome, Refusal, Result, TxnId};
+use kvorum_types::{
+    Error, ErrorKind, KeyRange, NodeId, Operation, Outcome, Refusal, Result, TxnCommand, TxnId,
+};
 
 /// The time limit for one attempt to send a request, which may try several nodes.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -79,6 +82,23 @@ impl TxnRouter {
                  started, try again later"
             ))
         })
+    }
+
+    /// Makes one attempt to commit a transaction with a single command, if this node leads a shard without locks that
+    /// contains all of its keys. Returns `None` otherwise.
+    pub async fn commit_here(&self, commit: &TxnCommit, deadline: Instant) -> Option<Result<Outcome>> {
+        let primary = commit.primary()?;
+        let replica = self.member.upgrade()?.replicas().containing(primary)?;
+        let state = replica.group().state();
+        let range = &state.descriptor.range;
+        let is_inside = commit.part.named_keys().all(|key| range.contains(key))
+            && commit.part.ranges.iter().all(|read| range.covers(read));
+        if !is_inside || state.counts.locks > 0 || replica.group().leadership().token().is_none() {
+            return None;
+        }
+        let operation =
+            Operation::Txn(TxnCommand::Commit { primary: primary.clone(), part: commit.part.clone() });
+        replica.execute_once(commit.id, &operation, deadline.min(Instant::now() + ATTEMPT_TIMEOUT)).await
     }
 
     /// Sends a request to the leader of the shard that contains the key `to`. If this node doesn't know the
