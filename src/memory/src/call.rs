@@ -63,11 +63,16 @@ impl CallMemory {
     /// Assigns the call to the account of `request`, and keeps this reservation until the call ends.
     pub fn open(&self, request: Reservation) {
         let (Some(state), Some(account)) = (&self.0, request.account()) else { return };
+        let (account, mut request) = (account.clone(), Some(request));
         state.get_or_init(|| {
-            let [request, charged] = [Purpose::Requests, Purpose::Results].map(|it| account.reservation(it));
-            (account.clone(), Mutex::new(CallLedger { request, charged }))
+            let own = request.take_if(|request| request.purpose() == Purpose::Requests);
+            let request = own.unwrap_or_else(|| account.reservation(Purpose::Requests));
+            let charged = account.reservation(Purpose::Results);
+            (account, Mutex::new(CallLedger { request, charged }))
         });
-        self.keep(request);
+        if let Some(request) = request {
+            self.keep(request);
+        }
     }
 
     /// Returns the call that this task is handling.

@@ -143,6 +143,10 @@ impl Reservation {
         self.account.as_ref()
     }
 
+    pub(crate) fn purpose(&self) -> Purpose {
+        self.purpose
+    }
+
     fn demand(&self, claim: Claim, more_bytes: usize, call_bytes: usize) -> Demand {
         Demand { purpose: self.purpose, claim, more_bytes, held_bytes: self.size_bytes, call_bytes }
     }

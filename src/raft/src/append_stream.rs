@@ -128,6 +128,14 @@ fn entries_bytes(request: &AppendRequest) -> u64 {
     request.entries.iter().map(counted_bytes).sum()
 }
 
+/// Encodes a request into a buffer that doesn't have to grow, which would copy the entries again.
+fn encode(request: &AppendRequest) -> Bytes {
+    const HEADER_BYTES: usize = 128;
+    let mut body = Vec::with_capacity(HEADER_BYTES + entries_bytes(request) as usize);
+    codec::encode_into(request, &mut body);
+    body.into()
+}
+
 async fn with_permit(request: AppendRequest, semaphore: &ByteSemaphore) -> (AppendRequest, BytePermit) {
     let permit = semaphore.acquire(entries_bytes(&request)).await;
     (request, permit)
@@ -208,7 +216,7 @@ where
                 waiting.set(with_permit(request, &large_appends).fuse());
                 continue;
             }
-            let body = Bytes::from(codec::encode(&request));
+            let body = encode(&request);
             if window.in_flight.is_empty() {
                 deadline = Instant::now() + stall;
             }

@@ -260,6 +260,13 @@ impl Group {
         Ok(point)
     }
 
+    /// Whether [`ensure_leader`](Self::ensure_leader) would confirm the leadership `token` without waiting.
+    pub fn can_read_now(&self, token: LeaderToken) -> bool {
+        let core = self.core();
+        let point = core.lease_point(&self.env);
+        point.is_some_and(|point| point.token == token && point.index <= core.replica.applied().index())
+    }
+
     /// Like [`ensure_leader`](Self::ensure_leader), but does not wait for this replica to apply the entries.
     /// A leader sends the returned index to a follower that wants to serve a read. The index is never lower
     /// than this replica's applied index.

@@ -193,6 +193,10 @@ impl ReplicaData {
         self.progress.subscribe()
     }
 
+    pub fn progress(&self) -> ApplyProgress {
+        *self.progress.borrow()
+    }
+
     /// Waits until the entry at `index` has been applied. Use a timeout: if the group has stopped, this never
     /// returns.
     pub async fn wait_applied(&self, index: u64) {

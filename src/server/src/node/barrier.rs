@@ -11,13 +11,13 @@
 //! read at timestamp 10        wait ───────> read
 //! ```
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_64;
 
 use kvorum_types::{Error, KeyRange, Operation, Result, Timestamp};
 
@@ -33,18 +33,20 @@ pub enum BatchSettlement {
 /// The keys and ranges that a batch of writes uses (see [`Operation::keys`] and [`Operation::spans`]).
 #[derive(Default)]
 pub struct TouchedKeys {
-    keys: HashSet<Bytes>,
+    /// Sorted when the batch is registered. A collision only makes a read wait unnecessarily.
+    key_hashes: Vec<u64>,
     spans: Vec<KeyRange>,
 }
 
 impl TouchedKeys {
     pub fn add(&mut self, operation: &Operation) {
-        self.keys.extend(operation.keys().into_iter().cloned());
+        self.key_hashes.extend(operation.keys().into_iter().map(|key| xxh3_64(key)));
         self.spans.extend(operation.spans());
     }
 
     fn touches(&self, key: &[u8]) -> bool {
-        self.keys.contains(key) || self.spans.iter().any(|span| span.contains(key))
+        self.key_hashes.binary_search(&xxh3_64(key)).is_ok()
+            || self.spans.iter().any(|span| span.contains(key))
     }
 }
 
@@ -70,7 +72,8 @@ pub struct Barrier {
 
 impl Barrier {
     /// Registers a batch of writes. Must be called before the timestamps of the batch are requested.
-    pub fn open(&self, touched: TouchedKeys) -> BatchTicket {
+    pub fn open(&self, mut touched: TouchedKeys) -> BatchTicket {
+        touched.key_hashes.sort_unstable();
         let mut inner = self.inner.lock();
         let id = inner.next_id;
         inner.next_id += 1;
@@ -141,6 +144,10 @@ impl Drop for BatchTicket {
 pub struct BarrierWait(Vec<watch::Receiver<Option<BatchSettlement>>>);
 
 impl BarrierWait {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Waits until all batches are settled.
     ///
     /// # Errors
@@ -179,8 +186,8 @@ mod tests {
     use kvorum_types::{Decision, TxnCommand};
 
     fn keys(list: &[&'static str]) -> TouchedKeys {
-        let keys = list.iter().map(|key| Bytes::from_static(key.as_bytes())).collect();
-        TouchedKeys { keys, spans: Vec::new() }
+        let key_hashes = list.iter().map(|key| xxh3_64(key.as_bytes())).collect();
+        TouchedKeys { key_hashes, spans: Vec::new() }
     }
 
     #[test]
@@ -192,6 +199,13 @@ mod tests {
         }));
         assert!(touched.touches(b"b") && touched.touches(b"c"));
         assert!(!touched.touches(b"a") && !touched.touches(b"d"));
+    }
+
+    #[test]
+    fn every_key_of_a_batch_is_found() {
+        let (barrier, all) = (Barrier::default(), ["a", "b", "c", "d", "e", "f", "g", "h"]);
+        let _ticket = barrier.open(keys(&all));
+        assert!(all.into_iter().all(|key| !barrier.before_latest(&[key.into()]).is_empty()));
     }
 
     fn deadline() -> Instant {

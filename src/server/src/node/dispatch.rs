@@ -112,16 +112,23 @@ impl Dispatcher {
     }
 
     /// Handles a request, without checking permissions.
-    pub async fn call(&self, request: Request) -> Result<Reply> {
+    pub fn call(&self, request: Request) -> BoxFuture<'_, Result<Reply>> {
+        self.validate(request).unwrap_or_else(|error| Box::pin(std::future::ready(Err(error))))
+    }
+
+    fn validate(&self, request: Request) -> Result<BoxFuture<'_, Result<Reply>>> {
         let header = convert::header_of(&request)?;
         header.check_cluster(self.member.cluster())?;
         self.member.check_no_rival()?;
         let deadline = Instant::now() + header.deadline;
         let request = convert::validate_request(request)?;
-        if let Some(at) = history::chosen_timestamp(&request) {
+        let Some(at) = history::chosen_timestamp(&request) else {
+            return Ok(self.handle(request, header.id, deadline));
+        };
+        Ok(Box::pin(async move {
             history::check(&self.member, at, deadline).await?;
-        }
-        self.handle(request, header.id, deadline).await
+            self.handle(request, header.id, deadline).await
+        }))
     }
 
     /// Handles another node's call about users and roles, or about the state of the etcd API.

@@ -75,7 +75,9 @@ impl RequestGate {
     }
 
     /// Handles a request. Errors are returned as replies. Afterwards, `memory` covers the reply.
-    pub async fn call(&self, caller: &Caller, request: Request, memory: &mut ReplyMemory) -> Reply {
+    ///
+    /// The request is boxed. Otherwise, each of the nested futures would contain and copy it.
+    pub async fn call(&self, caller: &Caller, request: Box<Request>, memory: &mut ReplyMemory) -> Reply {
         let (began, kind, is_wait) =
             (Instant::now(), RequestKind::of(&request), request_kind::is_wait(&request));
         let class = request_kind::traffic_class(&request);
@@ -111,7 +113,7 @@ impl RequestGate {
         &self,
         caller: &Caller,
         is_delegated: bool,
-        mut request: Request,
+        mut request: Box<Request>,
         memory: &mut ReplyMemory,
     ) -> Result<Reply> {
         let kind = RequestKind::of(&request).name;
@@ -128,14 +130,14 @@ impl RequestGate {
             }
         }
         self.authorize(&user, &request).await.map_err(denied)?;
-        if let Request::Lease(lease) = &mut request
+        if let Request::Lease(lease) = &mut *request
             && !user.permissions.is_unrestricted()
         {
             lease.user = user.name.clone();
         }
         let waiting = request_kind::is_wait(&request).then(|| request.clone());
         let is_list = matches!(
-            &request,
+            &*request,
             Request::Consumer(v1::ConsumerRequest { what: Some(v1::consumer_request::What::List(_)), .. })
         );
         let result = match &action {
@@ -163,23 +165,23 @@ impl RequestGate {
 
     /// Executes a client's request. Rejects a write if too many are in progress: a longer queue would only add
     /// latency. The dispatcher has its own limits for reads.
-    async fn execute(&self, request: Request, memory: &mut ReplyMemory) -> Result<Reply> {
+    async fn execute(&self, request: Box<Request>, memory: &mut ReplyMemory) -> Result<Reply> {
         let _permit = request_kind::is_write(&request).then(|| self.writes.admit()).transpose()?;
         self.dispatch(request, memory).await
     }
 
-    async fn dispatch(&self, mut request: Request, memory: &mut ReplyMemory) -> Result<Reply> {
+    async fn dispatch(&self, mut request: Box<Request>, memory: &mut ReplyMemory) -> Result<Reply> {
         let mut forecast = ReplyForecast::of(&request);
         // Most values are small, so a get reserves nothing in advance. If there is no memory for its value, it waits
         // for enough, and reads again.
-        let mut again = matches!(request, Request::Get(_)).then(|| request.clone());
+        let mut again = matches!(*request, Request::Get(_)).then(|| request.clone());
         // Otherwise, each of thousands of gets would read a large value only to drop it.
         if again.take_if(|_| reply_memory::has_no_room_for_a_value()).is_some() {
             forecast = ReplyForecast::PAGE;
         }
         loop {
             memory.reserve(forecast).await?;
-            let reply = self.dispatcher.call(request).await.inspect_err(|_| memory.release())?;
+            let reply = self.dispatcher.call(*request).await.inspect_err(|_| memory.release())?;
             match (memory.settle(forecast, reply), again.take()) {
                 (Err(_), Some(get)) => (request, forecast) = (get, ReplyForecast::PAGE),
                 (settled, _) => return settled,

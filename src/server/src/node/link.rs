@@ -4,7 +4,7 @@
 use std::sync::{Arc, Weak};
 
 use futures::future::BoxFuture;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::caller::Caller;
 use super::reply_memory::{ReplyForecast, ReplyMemory};
@@ -97,11 +97,15 @@ struct InProcessLink {
 impl Link for InProcessLink {
     fn call(&self, request: Request, deadline: Instant) -> BoxFuture<'static, Result<Reply, LinkError>> {
         let (node, mut memory) = (self.node.clone(), reply_memory(&self.memory, &request, deadline));
+        let request = Box::new(request);
         Box::pin(async move {
             let not_sent = |error: Error| LinkError::NotSent(error.message);
             let running =
                 node.upgrade().ok_or_else(stopped).and_then(|node| node.running()).map_err(not_sent)?;
-            let mut reply = running.gate().call(&Caller::THIS_NODE, request, &mut memory).await;
+            let mut reply =
+                timeout_at(deadline, running.gate().call(&Caller::THIS_NODE, request, &mut memory))
+                    .await
+                    .map_err(|_| LinkError::Unknown("no reply within the deadline".to_owned()))?;
             memory.hand_over(&mut reply);
             Ok(reply)
         })

@@ -1,7 +1,7 @@
 //! Reads from one replica on this node, which may be the leader or a follower. A read first waits until the
 //! replica can serve it, and then reads the rows.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -56,7 +56,7 @@ impl Replica {
     /// The closed timestamp: this replica has all changes up to this timestamp, and all later changes have
     /// larger timestamps.
     pub fn closed_ts(&self) -> Timestamp {
-        let applied = *self.group.watch_applied().borrow();
+        let applied = self.group.replica().progress();
         self.closed_timestamp_tracker.lock().closed(applied)
     }
 
@@ -153,9 +153,25 @@ impl Replica {
             Leadership::Stopped { .. } => Err(self.not_ready("has stopped")),
         };
         if let Ok(ReadSource { asked_leader: true, .. }) = ready {
-            metrics::histogram!("kvorum_read_index_wait_seconds").record(began.elapsed().as_secs_f64());
+            static WAITS: LazyLock<metrics::Histogram> =
+                LazyLock::new(|| metrics::histogram!("kvorum_read_index_wait_seconds"));
+            WAITS.record(began.elapsed().as_secs_f64());
         }
         ready
+    }
+
+    /// Like [`ready`](Self::ready) for the newest version of a key, but returns `None` instead of waiting. The checks
+    /// and their order are those of [`confirm_leadership`](Self::confirm_leadership).
+    fn ready_now(&self, key: &Bytes) -> Option<ReadSource> {
+        let token = self.group.leadership().token()?;
+        self.group.mark_used();
+        if !self.barrier().before_latest(std::slice::from_ref(key)).is_empty()
+            || !self.group.can_read_now(token)
+        {
+            return None;
+        }
+        self.recent_reads.record(|| Some(key));
+        Some(ReadSource { role: ReplicaRole::Leader, asked_leader: false })
     }
 
     async fn wait_as_leader(&self, need: ReadRequirement, deadline: Instant) -> Result<ReadSource> {
@@ -221,7 +237,10 @@ impl Replica {
         key: &Bytes,
         deadline: Instant,
     ) -> Result<(ReadAttempt<Option<Record>>, ReadSource)> {
-        let ready = self.ready(ReadRequirement::Latest(vec![key.clone()]), deadline).await?;
+        let ready = match self.ready_now(key) {
+            Some(ready) => ready,
+            None => Box::pin(self.ready(ReadRequirement::Latest(vec![key.clone()]), deadline)).await?,
+        };
         let replica = self.group.replica();
         // Get the number of locks only after the wait. If the number is 0, the read does not search for
         // locks. With an outdated number, it could miss a lock.

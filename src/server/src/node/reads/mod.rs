@@ -148,7 +148,7 @@ impl ReplicaReader<'_> {
     pub async fn get(&self, key: &Bytes, at: ReadAt) -> Result<ReadResponse<Option<Record>>> {
         let keys = std::slice::from_ref(key);
         if at != ReadAt::Latest {
-            return Ok(self.get_many(keys, at).await?.map(|mut records| records.pop().flatten()));
+            return Ok(Box::pin(self.get_many(keys, at)).await?.map(|mut records| records.pop().flatten()));
         }
         // Determine the timestamp before the read, so that the result includes all writes up to it.
         let at = self.replica.closed_ts();

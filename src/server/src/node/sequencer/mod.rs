@@ -140,6 +140,11 @@ impl Sequencer {
         }
     }
 
+    async fn wait_for_room(&self, deadline: Instant) -> Result<mpsc::Permit<'_, QueuedCommand>> {
+        let room = timeout_at(deadline, self.queue.reserve()).await.map_err(|_| not_proposed())?;
+        room.map_err(|_| Error::unavailable("the node is stopping: retry on another node"))
+    }
+
     /// Reserves the memory that the budget allows, and has the command evaluated once.
     async fn attempt(
         &self,
@@ -157,19 +162,18 @@ impl Sequencer {
                 _outcome_memory =
                     Some(Box::pin(call.reserve_within(Purpose::Results, size_bytes, MEMORY_PATIENCE)).await?);
             }
-            rows = Some(self.rows.take(budget.written_bytes, deadline).await?);
+            rows = Some(Box::pin(self.rows.take(budget.written_bytes, deadline)).await?);
         }
+        let room = match self.queue.try_reserve() {
+            Ok(room) => room,
+            Err(_) => Box::pin(self.wait_for_room(deadline)).await?,
+        };
         // The sequencer sets the timestamp.
         let command =
             ShardCommand { id, timestamp: Timestamp::ZERO, operation: operation.clone(), budget, search };
         let (result, receiver) = oneshot::channel();
         let claimed = Arc::new(AtomicBool::new(false));
-        let queued = QueuedCommand::new(command, deadline, result, claimed.clone(), rows);
-        match timeout_at(deadline, self.queue.send(queued)).await {
-            Ok(Ok(())) => {}
-            Ok(Err(_)) => return Err(Error::unavailable("the node is stopping: retry on another node")),
-            Err(_) => return Err(not_proposed()),
-        }
+        room.send(QueuedCommand::new(command, deadline, result, claimed.clone(), rows));
         match timeout_at(deadline, receiver).await {
             Ok(Ok(result)) => result,
             _ if !claimed.swap(true, Ordering::AcqRel) => Err(not_proposed()),

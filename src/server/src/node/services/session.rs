@@ -24,15 +24,16 @@ use super::wire::{self, SESSION_PATH};
 use crate::node::admission::STREAM_WINDOW_BYTES;
 use crate::node::caller::Caller;
 use crate::node::core::NodeCore;
-use crate::node::gate;
+use crate::node::gate::{self, RequestGate};
 use crate::node::reply_memory::{REQUEST_OVERHEAD_BYTES, ReplyMemory};
 use crate::request_kind;
 use kvorum_memory::{CallMemory, MemoryAccount, MessageReader, Purpose, REQUEST_COPIES, Reservation};
 use kvorum_raft::task;
+use kvorum_rpc::batching::AfterReadyTasks;
 use kvorum_rpc::convert;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
-use kvorum_rpc::v1::{SessionReplies, SessionReply, SessionRequest, SessionRequests};
+use kvorum_rpc::v1::{SessionReplies, SessionReply, SessionRequests};
 use kvorum_types::{Error, Result, limits};
 
 const MAX_IN_FLIGHT: usize = 1024;
@@ -64,7 +65,8 @@ struct ServedSession {
 
 /// A request that may start.
 struct StartedRequest {
-    request: SessionRequest,
+    call: u64,
+    request: Option<Box<Request>>,
     /// Counts the request towards `MAX_IN_FLIGHT` or `MAX_WAITING` until its reply is sent.
     slot: OwnedSemaphorePermit,
     memory: Reservation,
@@ -75,7 +77,7 @@ struct StartedRequest {
 
 struct PendingReply {
     reply: SessionReply,
-    _held: (OwnedSemaphorePermit, Reservation, ReplyMemory),
+    held: (OwnedSemaphorePermit, Reservation, ReplyMemory),
 }
 
 /// Serves a session, and returns the encoded messages with its replies. The session ends when the client closes it, the
@@ -98,10 +100,15 @@ pub fn serve(
         tasks: TaskTracker::new(),
         replies,
     });
+    let slots = session.in_flight_slots.clone();
     let reader = task::spawn(session.run(MessageReader::new(requests, limits::MAX_MESSAGE_BYTES)));
     async_stream::stream! {
         let mut next = None;
         while let Some(first) = if next.is_some() { next.take() } else { ready.recv().await } {
+            // The writes of one batch end together, but belong to the tasks of several messages.
+            if MAX_IN_FLIGHT - slots.available_permits() > ready.len() + 1 {
+                AfterReadyTasks::default().await;
+            }
             yield encode_batch(first, &mut ready, &mut next);
         }
         if let Ok(Err(status)) = reader.await {
@@ -117,8 +124,11 @@ fn encode_batch(
     next: &mut Option<PendingReply>,
 ) -> Result<Bytes, Status> {
     let mut size_bytes = first.reply.encoded_len();
-    let mut batch = vec![first];
-    while batch.len() < MAX_BATCH_REPLIES
+    let count = MAX_BATCH_REPLIES.min(ready.len() + 1);
+    let (mut replies, mut held) = (Vec::with_capacity(count), Vec::with_capacity(count));
+    replies.push(first.reply);
+    held.push(first.held);
+    while replies.len() < MAX_BATCH_REPLIES
         && let Ok(pending) = ready.try_recv()
     {
         size_bytes += pending.reply.encoded_len();
@@ -126,9 +136,9 @@ fn encode_batch(
             *next = Some(pending);
             break;
         }
-        batch.push(pending);
+        replies.push(pending.reply);
+        held.push(pending.held);
     }
-    let replies = batch.iter_mut().map(|pending| std::mem::take(&mut pending.reply)).collect();
     wire::encode(&SessionReplies { replies })
 }
 
@@ -225,7 +235,8 @@ impl ServedSession {
         message: SessionRequests,
         mut memory: Reservation,
     ) -> Result<(), Status> {
-        let (message_memory, mut started) = (Arc::new(OnceLock::new()), Vec::new());
+        let (message_memory, mut started) =
+            (Arc::new(OnceLock::new()), Vec::with_capacity(message.requests.len().min(MAX_IN_FLIGHT)));
         for request in message.requests {
             let is_wait = request.request.as_ref().is_some_and(request_kind::is_wait);
             let slots = if is_wait { &self.waiting_slots } else { &self.in_flight_slots };
@@ -246,7 +257,8 @@ impl ServedSession {
             let memory =
                 memory.split_off((REQUEST_COPIES - 1) * request.encoded_len() + REQUEST_OVERHEAD_BYTES);
             started.push(StartedRequest {
-                request,
+                call: request.call,
+                request: request.request.map(Box::new),
                 slot,
                 memory,
                 message_memory: message_memory.clone(),
@@ -266,9 +278,9 @@ impl ServedSession {
         }
         let (session, running) = (self.clone(), self.tasks.token());
         task::spawn(async move {
-            let _running = running;
+            let (_running, gate) = (running, session.core.gate());
             let mut in_flight: FuturesUnordered<_> =
-                requests.into_iter().map(|it| session.process(it)).collect();
+                requests.into_iter().map(|it| session.process(&gate, it)).collect();
             let send_all = async {
                 while let Some(pending) = in_flight.next().await
                     && session.replies.send(pending).is_ok()
@@ -276,25 +288,20 @@ impl ServedSession {
             };
             // If the caller has disconnected, stop the requests that are still in progress.
             tokio::select! {
+                biased;
                 () = session.replies.closed() => {}
                 () = send_all => {}
             }
         });
     }
 
-    async fn process(&self, started: StartedRequest) -> PendingReply {
-        let StartedRequest {
-            request: SessionRequest { call, request },
-            slot,
-            mut memory,
-            message_memory,
-            quota,
-        } = started;
+    async fn process(&self, gate: &Result<Arc<RequestGate>>, started: StartedRequest) -> PendingReply {
+        let StartedRequest { call, request, slot, mut memory, message_memory, quota } = started;
         let overhead = memory.split_off(REQUEST_OVERHEAD_BYTES);
-        let delegated = request.as_ref().and_then(|request| gate::delegated_user(&self.caller, request));
+        let delegated = request.as_deref().and_then(|request| gate::delegated_user(&self.caller, request));
         let account = delegated.map(|user| self.core.memory().user_account(user));
         let mut reply_memory =
-            ReplyMemory::new(account.as_ref().unwrap_or(&self.account), patience(request.as_ref()));
+            ReplyMemory::new(account.as_ref().unwrap_or(&self.account), patience(request.as_deref()));
         let admitted = quota.and_then(|()| {
             // A request that a node has forwarded counts for its user.
             if let Some(account) = account {
@@ -304,7 +311,7 @@ impl ServedSession {
             }
             let call = CallMemory::unopened();
             call.open(memory);
-            Ok((call, self.core.gate()?, request.ok_or_else(unknown_request)?))
+            Ok((call, gate.as_ref().map_err(Error::clone)?, request.ok_or_else(unknown_request)?))
         });
         let reply = match admitted {
             Ok((call, gate, request)) => {
@@ -315,7 +322,7 @@ impl ServedSession {
         drop(message_memory);
         PendingReply {
             reply: SessionReply { call, reply: Some(reply) },
-            _held: (slot, overhead, reply_memory),
+            held: (slot, overhead, reply_memory),
         }
     }
 }
