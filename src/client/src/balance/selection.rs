@@ -221,7 +221,6 @@ impl Balancer {
         random: u64,
     ) -> Option<Selection> {
         self.count_read(now_us);
-        self.eject_outliers(candidates, now_us);
         let leader = candidates.iter().find(|candidate| candidate.is_leader);
         if policy == ReadPolicy::Leader
             && let Some(leader) = leader.filter(|leader| !tried.contains(&leader.node))
@@ -229,6 +228,7 @@ impl Balancer {
             let reason = SelectionReason { pool: CandidatePool::Leader, rule: SelectionRule::OnlyCandidate };
             return Some(Selection { node: leader.node, probe: None, reason });
         }
+        self.eject_outliers(candidates, now_us);
         let (pool, nodes) = self.pool(policy, candidates, tried, now_us)?;
         let (node, rule) = self.draw(&nodes, now_us, random)?;
         let probe = if policy == ReadPolicy::Leader || !tried.is_empty() {
