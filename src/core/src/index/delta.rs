@@ -1,6 +1,7 @@
 //! Computes how an index changes when a user row changes.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
 
@@ -21,6 +22,8 @@ pub struct Delta {
     pub rejected: Option<RowError>,
     /// Whether the row's previous value could not be indexed.
     pub rejected_before: bool,
+    /// Whether the row's entry keeps its key, and only its covering fields change.
+    pub overwrites_entry: bool,
 }
 
 impl Delta {
@@ -120,7 +123,9 @@ pub fn delta(
     delta.rejected_before = before.is_err();
     let before = before.unwrap_or_default();
     if before.entry != after.entry {
-        let replaced = before.entry.filter(|(key, _)| after.entry.as_ref().is_none_or(|(new, _)| new != key));
+        delta.overwrites_entry =
+            matches!((&before.entry, &after.entry), (Some((old, _)), Some((new, _))) if old == new);
+        let replaced = before.entry.filter(|_| !delta.overwrites_entry);
         delta.entries.extend(replaced.map(|(key, _)| (key, None)));
         delta.entries.extend(after.entry.map(|(key, value)| (key, Some(value))));
     }
@@ -157,6 +162,8 @@ pub struct DeltaBatch {
     pub groups: BTreeMap<Bytes, GroupChange>,
     /// The errors of the rows that can't be indexed.
     pub rejected: Vec<RowError>,
+    /// The keys in `entries` that are not stored yet. If such an entry is deleted again, nothing has to be written.
+    created: HashSet<Bytes>,
 }
 
 impl DeltaBatch {
@@ -167,46 +174,76 @@ impl DeltaBatch {
     /// `Invalid` if the combined change of a group overflows, or the deltas belong to different indexes. In
     /// both cases, the batch remains unchanged.
     pub fn add(&mut self, delta: Delta) -> Result<()> {
-        let mut changed = Vec::with_capacity(delta.groups.len());
-        for (key, change) in delta.groups {
-            let sum = match self.groups.get(&key) {
-                Some(before) => before.plus(change).ok_or_else(|| {
-                    Error::invalid(
-                        "the combined changes of an index group overflow: write them in smaller batches",
-                    )
-                })?,
-                None => change,
-            };
-            changed.push((key, sum));
-        }
-        for (key, change) in changed {
-            match change.is_zero() {
-                true => self.groups.remove(&key),
-                false => self.groups.insert(key, change),
-            };
-        }
-        self.entries.extend(delta.entries);
-        self.rejected.extend(delta.rejected);
-        Ok(())
+        self.add_all(vec![delta])
     }
-}
 
-impl DeltaBatch {
-    /// Adds all changes of a later batch, or none if there is an error.
+    /// Like [`add`](Self::add), for the deltas of a transaction: adds all or none of them.
     ///
     /// # Errors
     ///
     /// The same as for [`add`](Self::add).
-    pub fn join(&mut self, later: DeltaBatch) -> Result<()> {
-        let DeltaBatch { entries, groups, rejected } = later;
-        self.add(Delta {
-            entries: entries.into_iter().collect(),
-            groups: groups.into_iter().collect(),
-            rejected: None,
-            rejected_before: false,
-        })?;
-        self.rejected.extend(rejected);
+    pub fn add_all(&mut self, deltas: Vec<Delta>) -> Result<()> {
+        self.add_groups(deltas.iter().flat_map(|delta| &delta.groups))?;
+        for delta in deltas {
+            for (key, value) in delta.entries {
+                self.add_entry(key, value, delta.overwrites_entry);
+            }
+            self.rejected.extend(delta.rejected);
+        }
         Ok(())
+    }
+
+    fn add_groups<'d>(&mut self, changes: impl Iterator<Item = &'d (Bytes, GroupChange)>) -> Result<()> {
+        let mut replaced = Vec::new();
+        for (key, change) in changes {
+            let Some(before) = self.add_group(key, *change) else {
+                for (key, before) in replaced.into_iter().rev() {
+                    self.restore_group(key, before);
+                }
+                return Err(Error::invalid(
+                    "the combined changes of an index group overflow: write them in smaller batches",
+                ));
+            };
+            replaced.push((key, before));
+        }
+        Ok(())
+    }
+
+    /// Returns the previous change of the group, which may be zero. Returns `None` if the sum overflows.
+    fn add_group(&mut self, key: &Bytes, change: GroupChange) -> Option<GroupChange> {
+        let total = self.groups.entry(key.clone());
+        let total = total.or_insert(GroupChange { count: 0, sum: change.sum.map(|_| FixedDecimal::ZERO) });
+        let before = *total;
+        *total = before.plus(change)?;
+        if total.is_zero() {
+            self.groups.remove(key);
+        }
+        Some(before)
+    }
+
+    fn restore_group(&mut self, key: &Bytes, change: GroupChange) {
+        match change.is_zero() {
+            true => self.groups.remove(key),
+            false => self.groups.insert(key.clone(), change),
+        };
+    }
+
+    fn add_entry(&mut self, key: Bytes, value: Option<Bytes>, overwrites: bool) {
+        match self.entries.entry(key) {
+            Entry::Vacant(entry) => {
+                if value.is_some() && !overwrites {
+                    self.created.insert(entry.key().clone());
+                }
+                entry.insert(value);
+            }
+            Entry::Occupied(mut entry) => {
+                if value.is_none() && self.created.remove(entry.key()) {
+                    entry.remove();
+                } else {
+                    entry.insert(value);
+                }
+            }
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Extraction of an index's fields from a user row.
 
+use std::cell::OnceCell;
 use std::fmt;
 
 use bytes::Bytes;
@@ -7,9 +8,11 @@ use bytes::Bytes;
 use super::fixed_decimal::SUMMAND;
 use super::json::JsonDocument;
 use super::layout::{self, KeyLayout};
+use super::members::JsonMembers;
 use super::source::FieldLookup;
 use super::{Datum, Field, FixedDecimal, IndexDefinition, IndexKind, MissingFieldPolicy};
 use kvorum_types::Error;
+use kvorum_types::codec::keyspace::{INDEX_ENTRY, INDEX_GROUP};
 use kvorum_types::limits::{MAX_INDEX_COVERING_BYTES, MAX_INDEX_KEY_BYTES};
 
 /// The reason why a row can't be indexed.
@@ -62,8 +65,10 @@ struct UserRow<'r> {
     key: &'r [u8],
     /// The part of the key after the index's prefix.
     key_suffix: &'r [u8],
-    /// The parsed value, or the error of the JSON parser. `None` if no field of the index needs the value.
-    value: Result<Option<JsonDocument>, String>,
+    value: &'r [u8],
+    members: OnceCell<Option<JsonMembers<'r>>>,
+    /// The parsed value, or the error of the JSON parser. Only needed if `members` can't provide a field.
+    document: OnceCell<Result<JsonDocument, String>>,
 }
 
 enum ExtractedField {
@@ -87,7 +92,8 @@ pub(super) fn index_rows(
 ) -> Result<RowContribution, RowError> {
     let spec = definition.spec();
     let Some(key_suffix) = key.strip_prefix(&spec.prefix[..]) else { return Ok(RowContribution::default()) };
-    let row = UserRow { definition, key, key_suffix, value: parse(definition, value) };
+    let row =
+        UserRow { definition, key, key_suffix, value, members: OnceCell::new(), document: OnceCell::new() };
     let mut fields = Vec::with_capacity(spec.on.len() + 1);
     for field in &spec.on {
         match row.extract(field, spec.missing)? {
@@ -117,30 +123,30 @@ pub(super) fn index_rows(
     row.assemble(&fields, &covering, sum)
 }
 
-fn parse(definition: &IndexDefinition, value: &[u8]) -> Result<Option<JsonDocument>, String> {
-    let spec = definition.spec();
-    let mut fields = spec.on.iter().chain(&spec.measure).chain(&spec.covering);
-    if !fields.any(|field| field.source.reads_value()) {
-        return Ok(None);
-    }
-    JsonDocument::parse(value).map(Some)
-}
-
 impl UserRow<'_> {
     fn error(&self, field: &Field, found: String, expected: String) -> RowError {
         RowError { key: Bytes::copy_from_slice(self.key), field: field.name.clone(), found, expected }
     }
 
-    fn extract(&self, field: &Field, missing: MissingFieldPolicy) -> Result<ExtractedField, RowError> {
-        let value = match &self.value {
-            Ok(value) => value.as_ref(),
-            Err(_) if !field.source.reads_value() => None,
+    fn find(&self, field: &Field) -> Result<FieldLookup, RowError> {
+        if !field.source.reads_value() {
+            return Ok(field.source.find(self.key_suffix, None));
+        }
+        let members = self.members.get_or_init(|| JsonMembers::scan(self.value));
+        if let Some(found) = members.as_ref().and_then(|members| field.source.find_member(members)) {
+            return Ok(found);
+        }
+        match self.document.get_or_init(|| JsonDocument::parse(self.value)) {
+            Ok(document) => Ok(field.source.find(self.key_suffix, Some(document))),
             Err(error) => {
                 let found = format!("in a value that is not JSON ({error})");
-                return Err(self.error(field, found, "in a JSON value".into()));
+                Err(self.error(field, found, "in a JSON value".into()))
             }
-        };
-        match field.source.find(self.key_suffix, value) {
+        }
+    }
+
+    fn extract(&self, field: &Field, missing: MissingFieldPolicy) -> Result<ExtractedField, RowError> {
+        match self.find(field)? {
             FieldLookup::Missing if missing == MissingFieldPolicy::Skip => Ok(ExtractedField::Missing),
             FieldLookup::Missing => Ok(ExtractedField::Datum(Datum::Null)),
             FieldLookup::Invalid { found, expected } => Err(self.error(field, found, expected.into())),
@@ -171,27 +177,26 @@ impl UserRow<'_> {
         let kind = self.definition.spec().kind;
         let mut rows = RowContribution::default();
         if kind.has_entries() {
-            let layout = KeyLayout::entries(self.definition);
-            let (key, value) = (layout.key(fields, self.key), layout::entry_value(self.definition, covering));
+            let key = layout::encode_key(self.definition, INDEX_ENTRY, fields, self.key);
+            let value = layout::entry_value(self.definition, covering);
             self.check_covering(covering, &value)?;
-            self.check_key(&layout, &key)?;
+            self.check_key(KeyLayout::entries, &key)?;
             rows.entry = Some((key, value));
         }
         if kind.has_groups() {
-            let layout = KeyLayout::groups(self.definition);
-            let key = layout.key(fields, b"");
-            self.check_key(&layout, &key)?;
+            let key = layout::encode_key(self.definition, INDEX_GROUP, fields, b"");
+            self.check_key(KeyLayout::groups, &key)?;
             rows.group = Some((key, sum));
         }
         Ok(rows)
     }
 
     /// Checks the length of an index key. If the key is too long, the error names its longest field.
-    fn check_key(&self, layout: &KeyLayout, key: &[u8]) -> Result<(), RowError> {
+    fn check_key(&self, layout: fn(&IndexDefinition) -> KeyLayout, key: &[u8]) -> Result<(), RowError> {
         if key.len() <= MAX_INDEX_KEY_BYTES {
             return Ok(());
         }
-        let ends = layout.read_key(key).map(|key| key.ends).unwrap_or_default();
+        let ends = layout(self.definition).read_key(key).map(|key| key.ends).unwrap_or_default();
         let lengths = ends.windows(2).map(|ends| ends[1] - ends[0]);
         let longest = self.definition.entry_columns().zip(lengths).max_by_key(|(_, length)| *length);
         let Some((field, length)) = longest else { return Ok(()) };

@@ -96,10 +96,7 @@ fn replace_numbers(text: &[u8]) -> (Vec<u8>, Vec<String>) {
     while let Some(byte) = text.get(at) {
         let length = match byte {
             b'"' => string_length(&text[at..]),
-            b'-' | b'0'..=b'9' => {
-                let is_part = |byte: &&u8| byte.is_ascii_digit() || b"+-.eE".contains(byte);
-                text[at..].iter().take_while(is_part).count()
-            }
+            b'-' | b'0'..=b'9' => number_length(&text[at..]),
             _ => 1,
         };
         let token = &text[at..at + length];
@@ -115,9 +112,14 @@ fn replace_numbers(text: &[u8]) -> (Vec<u8>, Vec<String>) {
     (replaced, numbers)
 }
 
+/// Returns the length of the number at the start of the text. The number may be invalid.
+pub(super) fn number_length(text: &[u8]) -> usize {
+    text.iter().take_while(|byte| matches!(byte, b'0'..=b'9' | b'+' | b'-' | b'.' | b'e' | b'E')).count()
+}
+
 /// Returns the length of the string literal at the start of the text, including its quotes. If the string is
 /// not terminated, returns the length of the text.
-fn string_length(text: &[u8]) -> usize {
+pub(super) fn string_length(text: &[u8]) -> usize {
     let mut is_escaped = false;
     let end = text.iter().skip(1).position(|byte| {
         let is_end = *byte == b'"' && !is_escaped;

@@ -23,7 +23,7 @@ const FORMAT: u8 = 1;
 const SUM_FORMAT: u8 = 2;
 const GROUP_ROW: &str = "a group row of an index";
 
-/// Encodes and decodes the keys of an index's entries or groups.
+/// The layout of the keys of an index's entries or groups.
 #[derive(Clone, Debug)]
 pub(super) struct KeyLayout {
     header: Bytes,
@@ -77,16 +77,6 @@ impl KeyLayout {
         self.format
     }
 
-    /// Encodes the key of a row. `user_key` is empty for groups.
-    pub(super) fn key<'d>(&self, fields: impl IntoIterator<Item = &'d Datum>, user_key: &[u8]) -> Bytes {
-        let mut key = BytesMut::from(&self.header[..]);
-        for (datum, order) in fields.into_iter().zip(&self.orders) {
-            datum.encode(*order, self.format, &mut key);
-        }
-        key.put_slice(user_key);
-        key.freeze()
-    }
-
     /// Decodes the fields in a key. In an entry's key, the user key follows the last field.
     ///
     /// # Errors
@@ -120,7 +110,20 @@ impl RowKey {
     }
 }
 
+/// Encodes the key of an entry or a group, depending on `rows`. A group has no measure in `fields`, and no `user_key`.
+pub(super) fn encode_key(definition: &IndexDefinition, rows: u8, fields: &[Datum], user_key: &[u8]) -> Bytes {
+    let mut key = index_prefix(definition.id(), definition.version(), rows);
+    for (datum, field) in fields.iter().zip(definition.entry_columns()) {
+        datum.encode(field.order, definition.format(), &mut key);
+    }
+    key.put_slice(user_key);
+    key.freeze()
+}
+
 pub(super) fn entry_value(definition: &IndexDefinition, covering: &[Datum]) -> Bytes {
+    if covering.is_empty() {
+        return Bytes::from_static(&[FORMAT]);
+    }
     let mut value = BytesMut::new();
     value.put_u8(FORMAT);
     for datum in covering {

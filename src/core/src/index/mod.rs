@@ -36,6 +36,7 @@ mod fixed_decimal;
 mod format;
 mod json;
 mod layout;
+mod members;
 mod number;
 mod page_token;
 mod parse;

@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
-use super::{DeltaBatch, IndexDefinition, IndexFormat, RowError, RowErrorPolicy, delta};
+use super::{Delta, DeltaBatch, IndexDefinition, IndexFormat, RowError, RowErrorPolicy, delta};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{BeforeImage, Change, Changes, Error, KeyRange, Result, Timestamp, TxnWrite};
 
@@ -169,11 +169,10 @@ pub struct ProjectionStep {
 /// The effects of a transaction's first changes. They are kept apart, so that all changes are added or none.
 #[derive(Clone, Debug, Default)]
 struct StagedChanges {
-    batch: DeltaBatch,
-    /// For each row: its key, whether it had a dead letter, and the reason if it needs one now.
+    deltas: Vec<Delta>,
+    /// For each row that is or was rejected: its key, whether it had a dead letter, and the reason if it needs one now.
     letters: Vec<(Bytes, bool, Option<String>)>,
     size_bytes: usize,
-    count: u64,
     /// The first row that halts the index.
     halted_by: Option<RowError>,
 }
@@ -254,7 +253,7 @@ impl ProjectionStep {
     ///
     /// The same as for [`add_changes`](Self::add_changes).
     pub fn add_staged(&mut self, commit_ts: Timestamp, cursor: Bytes) -> Result<()> {
-        let count = self.staged.count;
+        let count = self.staged.deltas.len() as u64;
         if self.add(commit_ts, commit_ts)? {
             self.checkpoint.changed_rows += count;
             self.checkpoint.watermark = commit_ts;
@@ -377,27 +376,28 @@ impl ProjectionStep {
                 return Ok(());
             }
         };
-        if self.definition.spec().on_error != RowErrorPolicy::Skip {
+        let changes_letter = delta.rejected_before || delta.rejected.is_some();
+        if changes_letter && self.definition.spec().on_error != RowErrorPolicy::Skip {
             let reason = delta.rejected.as_ref().map(RowError::reason);
             self.staged.letters.push((change.key.clone(), delta.rejected_before, reason));
         }
         self.staged.size_bytes += delta.size_bytes();
-        self.staged.count += 1;
-        self.staged.batch.add(delta)
+        self.staged.deltas.push(delta);
+        Ok(())
     }
 
     /// Adds all staged changes, or none of them if the index has already halted or if one of the changes causes it
     /// to halt. Returns whether the changes were added. New dead letters contain the timestamp `letter_ts`.
     /// If the index halts, its state contains the timestamp `halt_ts`.
     fn add(&mut self, letter_ts: Timestamp, halt_ts: Timestamp) -> Result<bool> {
-        let StagedChanges { batch, letters, size_bytes, halted_by, .. } = std::mem::take(&mut self.staged);
+        let StagedChanges { deltas, letters, size_bytes, halted_by, .. } = std::mem::take(&mut self.staged);
         if let Some(error) = halted_by {
             self.halt(error.key.clone(), halt_ts, error.reason());
         }
         if self.is_halted() {
             return Ok(false);
         }
-        self.batch.join(batch)?;
+        self.batch.add_all(deltas)?;
         self.size_bytes += size_bytes;
         self.checkpoint.skip_keys.clear();
         for (key, had_letter, reason) in letters {

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json_path::JsonPath;
 
 use super::json::JsonDocument;
+use super::members::{JsonMembers, member_datum};
 use super::{Datum, DatumType};
 use kvorum_types::limits::MAX_INDEX_PATH_BYTES;
 use kvorum_types::{Error, Result};
@@ -40,6 +41,8 @@ pub enum FieldSource {
 pub struct FieldPath {
     text: String,
     compiled: JsonPath,
+    /// The steps of a path such as `$.address.country`. `None` if the path has any other syntax.
+    names: Option<Vec<String>>,
 }
 
 impl PartialEq for FieldPath {
@@ -99,7 +102,7 @@ impl FieldPath {
                 "invalid JSON path {text:?}: {error}; a valid one is $.address.country{quoted}"
             ))
         })?;
-        Ok(Self { text: text.to_owned(), compiled })
+        Ok(Self { text: text.to_owned(), compiled, names: plain_names(text) })
     }
 
     /// Returns the last name in the path, or `None` if there is none. An index or wildcard after the name is
@@ -129,6 +132,12 @@ impl FieldPath {
             Err((found, expected)) => FieldLookup::Invalid { found, expected },
         }
     }
+}
+
+fn plain_names(path: &str) -> Option<Vec<String>> {
+    let is_plain =
+        |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    path.strip_prefix("$.")?.split('.').map(|name| is_plain(name).then(|| name.to_owned())).collect()
 }
 
 /// Returns the path with quotes around the names that need them, such as `$['first-name']` for
@@ -216,6 +225,15 @@ impl FieldSource {
     /// Returns the type that all values from this source have, or `None` if several types are possible.
     pub(super) fn fixed_type(&self) -> Option<DatumType> {
         (!self.reads_value()).then_some(DatumType::String)
+    }
+
+    /// Extracts the value from the members of a row. Returns `None` if this needs [`find`](Self::find).
+    pub(super) fn find_member(&self, members: &JsonMembers<'_>) -> Option<FieldLookup> {
+        let Self::Path(FieldPath { names: Some(names), .. }) = self else { return None };
+        match members.find(names) {
+            Some(text) => member_datum(text).map(FieldLookup::Datum),
+            None => Some(FieldLookup::Missing),
+        }
     }
 
     /// Extracts the value from a row. `key_suffix` is the key after the index's prefix. `value` is required

@@ -264,3 +264,32 @@ fn a_page_token_belongs_to_its_query() {
         assert_invalid(with_token(other), &["another filter, order or grouping"]);
     }
 }
+
+#[test]
+fn a_transaction_that_overflows_leaves_the_batch_unchanged() {
+    let change = |key: &'static str, count: i64| Delta {
+        entries: vec![(key.into(), None)],
+        groups: vec![(key.into(), GroupChange { count, sum: None })],
+        ..Delta::default()
+    };
+    let mut batch = DeltaBatch::default();
+    batch.add_all(vec![change("a", 1), change("b", i64::MAX)]).expect("fits");
+    let before = batch.clone();
+    batch
+        .add_all(vec![change("a", -1), change("a", 5), change("c", 1), change("b", 1)])
+        .expect_err("overflows");
+    assert_eq!(batch, before);
+}
+
+#[test]
+fn a_stored_entry_is_deleted_after_it_was_written_again() {
+    let index = definition(IndexKind::Value, &["$.a"], &["$.b"], None);
+    let [old, new] = [r#"{"a":1,"b":1}"#, r#"{"a":1,"b":2}"#].map(|value| Some(value.as_bytes()));
+    for history in [vec![old, new, None], vec![old, None, new, None]] {
+        let mut batch = DeltaBatch::default();
+        for pair in history.windows(2) {
+            batch.add(delta(&index, b"k", pair[0], pair[1]).expect("valid")).expect("fits");
+        }
+        assert!(batch.entries.len() == 1 && batch.entries.values().all(Option::is_none), "{batch:?}");
+    }
+}

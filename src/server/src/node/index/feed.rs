@@ -18,6 +18,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -34,6 +35,9 @@ use kvorum_types::{Result, Timestamp};
 const MAX_BATCHES: usize = 128;
 /// The feed adds no more events to a batch that has reached this size, in bytes.
 const BATCH_BYTES: usize = 128 * 1024;
+/// The pause between small batches, unless a caller waits for an index. Without it, each log entry would wake all
+/// projectors, and [`MAX_BATCHES`] would be used up while a projector writes a single step.
+const BATCH_PAUSE: Duration = Duration::from_millis(10);
 /// The maximum size of a transaction in a feed, in bytes. This limits the memory of the feed. Each projector
 /// reads larger transactions with its own subscription.
 const MAX_SHARED_TXN_BYTES: usize = 512 * 1024;
@@ -142,6 +146,7 @@ async fn publish(
     let mut stream = client.subscribe(options.since(Since::Timestamp(start)))?;
     let batches = broadcast::Sender::new(MAX_BATCHES);
     *published.lock() = Some(PublishedChanges { batches, position: start });
+    let (mut position, mut previous_bytes, mut awaited) = (start, 0, target.clone());
     loop {
         let first = tokio::select! {
             delivery = stream.next() => delivery?,
@@ -169,10 +174,15 @@ async fn publish(
         }
         if let (Some(published), Some(last)) = (published.lock().as_mut(), batch.last().and_then(position_of))
         {
-            published.position = last;
+            (published.position, position) = (last, last);
             // Ignore the error, which only means that there are no receivers at the moment.
             let _ = published.batches.send(Arc::new(batch));
         }
+        if size_bytes.max(previous_bytes) < BATCH_BYTES {
+            // The loop continues after the timeout, and ends above if the feed was dropped.
+            let _ = tokio::time::timeout(BATCH_PAUSE, awaited.wait_for(|ts| *ts > position)).await;
+        }
+        previous_bytes = size_bytes;
     }
 }
 
