@@ -17,11 +17,12 @@ use super::in_flight::Pipeline;
 
 /// A batch with this many commands doesn't wait for more. Many clients then form several groups, and the replicas work on
 /// one group while the clients of another one prepare their next commands.
-const ENOUGH_COMMANDS: usize = 64;
+const ENOUGH_COMMANDS: usize = 128;
 /// No further batch begins while the entries in flight have this size.
 const MAX_IN_FLIGHT_BYTES: usize = 8 * 1024 * 1024;
-/// If no batch is in flight, the next one waits for more commands for half the work of the last one, but not longer than
-/// this.
+/// If no batch is in flight, the next one waits for more commands for half the work of the last one. If that batch was
+/// large, its clients need longer to reply: this time for each of its commands.
+const LINGER_PER_COMMAND: Duration = Duration::from_micros(40);
 const MAX_LINGER: Duration = Duration::from_millis(5);
 /// A batch does not wait for more commands if the wait would be shorter than this, because the runtime's
 /// timers have a resolution of 1 ms.
@@ -94,7 +95,7 @@ impl BatchPacing {
             // The clients of the last batch often send their next commands immediately. Without the wait, the first of
             // these commands would form one batch, and the rest another batch.
             BatchWait::Commands(expected) => {
-                let linger = MAX_LINGER.min(work / 2);
+                let linger = (work / 2).max(LINGER_PER_COMMAND * last.commands as u32).min(MAX_LINGER);
                 let lingers = linger >= MIN_LINGER && waiting < expected;
                 last.settled.filter(|_| lingers).map_or(now, |settled| settled + linger)
             }
@@ -116,6 +117,11 @@ mod tests {
         let wait = if batches == 0 { BatchWait::Commands(commands) } else { BatchWait::Spacing(now) };
         let pacing = BatchPacing::new(Some(Duration::from_millis(round_trip_ms)));
         pacing.start_time(&pipeline, 1, wait, now).map(|start| (start - now).as_millis())
+    }
+
+    #[test]
+    fn the_clients_of_a_large_batch_get_time_to_reply() {
+        assert_eq!([2, 100, 1000].map(|commands| wait_ms(0, 1, 0, commands)), [Some(0), Some(4), Some(5)]);
     }
 
     #[test]
