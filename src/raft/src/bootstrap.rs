@@ -20,10 +20,13 @@ use super::keys::{self, NODE_GROUP, RecordKind};
 use super::records::{
     self, AppliedRecord, InstallingRecord, RemovingRecord, ReplicaRecord, StoredMembership, Vote,
 };
+use super::row_deletion::delete_rows;
+use super::row_write_lock::RowWriteLock;
 use super::segments::{LogChange, SegmentLog};
-use super::snapshot::{delete_rows_in, finish_install};
+use super::snapshot::finish_install;
 use kvorum_core::shard::ShardState;
 use kvorum_storage::engine::{Durability, Engine, Family, WriteBatch};
+use kvorum_storage::mvcc::ShardExtent;
 use kvorum_types::codec;
 use kvorum_types::{Direction, Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId, Timestamp};
 
@@ -125,11 +128,11 @@ pub(super) fn begin_removal(engine: &dyn Engine, group: ShardId, vote: Option<Vo
     // If the installation of a snapshot was interrupted, there may be rows anywhere in the range that it
     // replaces.
     let installing: Option<InstallingRecord> = records::read(engine, group, RecordKind::Installing)?;
-    let range = installing.map(|record| record.replaced).unwrap_or_else(|| {
-        applied.unwrap_or_else(|| AppliedRecord::empty(group)).state.stored_range().clone()
-    });
+    let extent = installing
+        .map(|record| record.replaced)
+        .unwrap_or_else(|| applied.unwrap_or_else(|| AppliedRecord::empty(group)).state.extent());
     let mut batch = WriteBatch::new();
-    put_removal(&mut batch, group, RemovingRecord { range, vote });
+    put_removal(&mut batch, group, RemovingRecord { extent, vote });
     engine.write(batch, Durability::Synced)
 }
 
@@ -141,8 +144,8 @@ pub(super) fn put_diverged(batch: &mut WriteBatch, group: ShardId) {
 /// Adds the deletion of an absorbed replica's records to `batch`. The replica that has absorbed it keeps the
 /// rows. After `batch` is synced, the caller must delete the log with [`forget`].
 pub(super) fn put_absorbed(batch: &mut WriteBatch, group: ShardId) {
-    let range = AppliedRecord::empty(group).state.descriptor.range.clone();
-    put_removal(batch, group, RemovingRecord { range, vote: None });
+    let extent = AppliedRecord::empty(group).state.extent();
+    put_removal(batch, group, RemovingRecord { extent, vote: None });
 }
 
 fn put_removal(batch: &mut WriteBatch, group: ShardId, record: RemovingRecord) {
@@ -159,19 +162,24 @@ fn put_removal(batch: &mut WriteBatch, group: ShardId, record: RemovingRecord) {
 }
 
 /// Deletes the rows of all replicas that [`begin_removal`] has marked. The logs of these groups must already
-/// be deleted. This can take minutes: the old versions of all shards on this node are stored together, and
-/// all of them must be read. Stops early when `is_cancelled` returns true. Returns the number of replicas
+/// be deleted. This can take minutes, because the parts of journals that are shared with other replicas
+/// must be read. Stops early when `is_cancelled` returns true. Returns the number of replicas
 /// that were deleted. Skips the replicas for which `has_log` returns true.
 pub(super) fn delete_removed(
     engine: &dyn Engine,
+    lock: &RowWriteLock,
     has_log: &dyn Fn(ShardId) -> bool,
     is_cancelled: &dyn Fn() -> bool,
 ) -> Result<usize> {
     let mut removed = removed_replicas(engine)?;
     removed.retain(|(group, _)| !has_log(*group));
-    let ranges: Vec<KeyRange> = removed.iter().map(|(_, record)| record.range.clone()).collect();
-    if removed.is_empty() || !delete_rows_in(engine, &ranges, is_cancelled)? {
+    if removed.is_empty() {
         return Ok(0);
+    }
+    for (_, record) in &removed {
+        if !delete_rows(engine, lock, &record.extent, is_cancelled)? {
+            return Ok(0);
+        }
     }
     let mut batch = WriteBatch::new();
     for (group, _) in &removed {
@@ -197,7 +205,7 @@ fn removed_replicas(engine: &dyn Engine) -> Result<Vec<(ShardId, RemovingRecord)
 /// No other replica on this node may have rows in the range, with one exception: `group` may have absorbed
 /// the shard of the other replica, while this node has not applied the merge yet. This is the case if the
 /// other replica is frozen, and the received rows are newer than the freeze. They then replace the rows of
-/// the other replica. Returns the shards and ranges of these replicas.
+/// the other replica. Returns the shards and extents of these replicas.
 ///
 /// # Errors
 ///
@@ -209,10 +217,10 @@ pub(super) fn check_free(
     group: ShardId,
     range: &KeyRange,
     closed: Timestamp,
-) -> Result<Vec<(ShardId, KeyRange)>> {
+) -> Result<Vec<(ShardId, ShardExtent)>> {
     let refuse = |why: String| Err(Error::unavailable(format!("{why}: retry later")));
     if let Some((other, _)) =
-        removed_replicas(engine)?.iter().find(|(_, record)| record.range.intersect(range).is_some())
+        removed_replicas(engine)?.iter().find(|(_, record)| record.extent.range.intersect(range).is_some())
     {
         return refuse(format!(
             "this node is still deleting the data of an earlier replica of shard {other}"
@@ -227,7 +235,7 @@ pub(super) fn check_free(
         }
         match &applied.state.frozen {
             Some(frozen) if frozen.into == group && closed > frozen.at => {
-                absorbed.push((other, frozen.range.clone()));
+                absorbed.push((other, applied.state.extent()));
             }
             _ => {
                 return refuse(format!(

@@ -47,6 +47,7 @@
 //! - `membership`: adds and removes members of a group.
 //! - `absorbed`: prevents absorbed replicas from writing, until they are stopped.
 //! - `new_shards`: remembers the shards that were split off, until their groups are started.
+//! - `row_deletion`: deletes the rows of a removed or replaced replica.
 //! - `row_write_lock`: blocks writes to rows during garbage collection.
 //! - `reserved_ranges`: the ranges in which snapshots are being installed.
 
@@ -82,6 +83,7 @@ mod proposal;
 mod records;
 mod removed_replicas;
 mod reserved_ranges;
+mod row_deletion;
 mod row_write_lock;
 mod segments;
 mod snapshot;

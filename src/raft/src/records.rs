@@ -9,6 +9,7 @@ use super::entry::{LeaderId, LogEntry, LogId};
 use super::keys::{self, RecordKind};
 use kvorum_core::shard::{self, AppliedEntry, ShardState};
 use kvorum_storage::engine::{Engine, Family, StagedName, View, WriteBatch};
+use kvorum_storage::mvcc::ShardExtent;
 use kvorum_types::codec;
 use kvorum_types::{Epoch, Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId};
 
@@ -116,14 +117,14 @@ pub(super) struct InstallingRecord {
     pub(super) staged: StagedName,
     /// The replica's applied record after the installation.
     pub(super) applied: AppliedRecord,
-    /// The range in which all existing rows are deleted.
-    pub(super) replaced: KeyRange,
+    /// The existing rows, which are deleted.
+    pub(super) replaced: ShardExtent,
 }
 
 /// A removed replica whose rows have not been deleted completely.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct RemovingRecord {
-    pub(super) range: KeyRange,
+    pub(super) extent: ShardExtent,
     /// The vote that is stored when the log is deleted. It prevents a later replica of the group on this node
     /// from following an old leader; see [`forget`](super::bootstrap::forget).
     pub(super) vote: Option<Vote>,

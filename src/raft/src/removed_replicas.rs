@@ -13,7 +13,9 @@ pub(super) async fn delete_removed_replicas(env: Arc<Env>) {
         let (task, closing) = (Arc::clone(&env), env.closing.clone());
         let delete = move || {
             let has_log = |shard| task.absorbed.is_waiting(shard);
-            bootstrap::delete_removed(task.engine.as_ref(), &has_log, &|| task.closing.is_cancelled())
+            bootstrap::delete_removed(task.engine.as_ref(), &task.row_write_lock, &has_log, &|| {
+                task.closing.is_cancelled()
+            })
         };
         match task::spawn_blocking(delete).await {
             // More replicas may have been removed in the meantime.

@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 
 use super::bootstrap::check_free;
 use kvorum_storage::engine::Engine;
+use kvorum_storage::mvcc::ShardExtent;
 use kvorum_types::{Error, KeyRange, Result, ShardId, Timestamp};
 
 #[derive(Default, Debug)]
@@ -26,7 +27,7 @@ impl ReservedRanges {
         shard: ShardId,
         range: &KeyRange,
         closed: Timestamp,
-    ) -> Result<(ReservedRange, Vec<(ShardId, KeyRange)>)> {
+    ) -> Result<(ReservedRange, Vec<(ShardId, ShardExtent)>)> {
         let mut reserved = self.0.lock();
         if let Some((other, _)) = reserved.iter().find(|(_, other)| other.intersect(range).is_some()) {
             return Err(Error::unavailable(format!(
@@ -35,7 +36,7 @@ impl ReservedRanges {
         }
         let absorbed = check_free(engine, shard, range, closed)?;
         reserved.push((shard, range.clone()));
-        reserved.extend(absorbed.iter().map(|(_, range)| (shard, range.clone())));
+        reserved.extend(absorbed.iter().map(|(_, extent)| (shard, extent.range.clone())));
         Ok((ReservedRange { all: Arc::clone(self), shard }, absorbed))
     }
 

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use parking_lot::{RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
 /// The maximum time that garbage collection waits for writes in progress.
 const PAUSE_TIMEOUT: Duration = Duration::from_millis(20);
@@ -14,6 +14,8 @@ pub(super) struct RowWriteLock {
     applying: RwLock<()>,
     /// The number of snapshots that are being installed.
     installs: AtomicUsize,
+    /// See `row_deletion::delete_unshared_journals`.
+    deleting_journals: Mutex<()>,
 }
 
 /// As long as this value exists, a snapshot is being installed.
@@ -30,6 +32,10 @@ impl RowWriteLock {
         // Wait for a running call of `exclude`, which may not have seen this installation.
         drop(self.applying.read());
         install
+    }
+
+    pub fn begin_journal_deletion(&self) -> MutexGuard<'_, ()> {
+        self.deleting_journals.lock()
     }
 
     /// Calls `act` while no rows change. Returns `None` without calling it if a snapshot is being installed,

@@ -27,17 +27,17 @@ use super::entry::LeaderId;
 use super::keys::{self, RecordKind};
 use super::records::{self, AppliedRecord, InstallingRecord, SnapshotMeta};
 use super::reserved_ranges::{ReservedRange, ReservedRanges};
+use super::row_deletion;
+use kvorum_core::shard::ShardState;
 use kvorum_storage::engine::{
     Durability, Engine, Family, SharedEngine, StagedName, Staging, View, WriteBatch,
 };
-use kvorum_storage::mvcc::ShardRows;
+use kvorum_storage::mvcc::{ShardExtent, ShardRows};
 use kvorum_types::codec;
 use kvorum_types::{Direction, Error, KeyRange, NodeId, Result, ShardId};
 
 /// The approximate size of the chunks in which rows are sent.
 const CHUNK_BYTES: usize = 256 * 1024;
-/// The number of rows after which a deletion checks whether it was cancelled.
-const ROWS_BETWEEN_CHECKS: usize = 1024;
 /// The maximum size of the rows that are read for one chunk, including rows of other shards.
 const MAX_READ_BYTES: usize = 16 * 1024 * 1024;
 
@@ -195,11 +195,7 @@ impl SnapshotSource {
             )));
         }
         send(SnapshotPart::Head(codec::encode(&applied).into()))?;
-        let mut hasher = RowHasher::new();
-        for rows in rows_of(applied.state.stored_range()) {
-            stream_family(view.as_ref(), &rows, &mut hasher, &mut send)?;
-        }
-        send(SnapshotPart::End(hasher.digest()))
+        stream_rows(view.as_ref(), &applied.state, &mut send)
     }
 
     /// Copies the snapshot to a replica on the same node.
@@ -223,7 +219,22 @@ impl SnapshotSource {
     }
 }
 
-fn stream_family(
+/// Sends the parts of a snapshot that follow its head.
+pub(super) fn stream_rows(
+    view: &dyn View,
+    state: &ShardState,
+    send: &mut impl FnMut(SnapshotPart) -> Result<()>,
+) -> Result<()> {
+    let (extent, mut hasher) = (state.extent(), RowHasher::new());
+    for family in Family::SHARD_DATA {
+        for rows in extent.needed_rows(view, family, state.gc_watermark())? {
+            stream_range(view, &rows, &mut hasher, send)?;
+        }
+    }
+    send(SnapshotPart::End(hasher.digest()))
+}
+
+fn stream_range(
     view: &dyn View,
     of_shard: &ShardRows,
     hasher: &mut RowHasher,
@@ -244,10 +255,20 @@ fn stream_family(
         // transfer is making progress, and this function finds out whether the transfer was cancelled.
         if bytes >= CHUNK_BYTES || read_bytes >= MAX_READ_BYTES {
             send(SnapshotPart::Rows(std::mem::take(&mut rows)))?;
+            count_bytes(read_bytes, bytes);
             (bytes, read_bytes) = (0, 0);
         }
     }
-    if rows.is_empty() { Ok(()) } else { send(SnapshotPart::Rows(rows)) }
+    if !rows.is_empty() {
+        send(SnapshotPart::Rows(rows))?;
+    }
+    count_bytes(read_bytes, bytes);
+    Ok(())
+}
+
+fn count_bytes(read_bytes: usize, sent_bytes: usize) {
+    metrics::counter!("kvorum_snapshot_read_bytes_total").increment(read_bytes as u64);
+    metrics::counter!("kvorum_snapshot_sent_bytes_total").increment(sent_bytes as u64);
 }
 
 /// The staged rows of a received snapshot. They are deleted when this value is dropped, because openraft
@@ -280,8 +301,8 @@ pub struct ReceivedSnapshot {
     applied: AppliedRecord,
     /// Set by [`reserve`](Self::reserve). Snapshots that are copied on the same node need no reservation.
     reserved: Option<ReservedRange>,
-    /// The absorbed shards, with the ranges of their replicas on this node.
-    absorbed: Vec<(ShardId, KeyRange)>,
+    /// The absorbed shards, with the extents of their replicas on this node.
+    absorbed: Vec<(ShardId, ShardExtent)>,
 }
 
 impl ReceivedSnapshot {
@@ -315,17 +336,11 @@ impl ReceivedSnapshot {
 
     /// Converts the snapshot into the record that must be written before the installation. The staged rows
     /// are then no longer discarded automatically: the caller must delete them after the installation.
-    /// `previous` is the range of the replica before the installation.
-    pub(super) fn into_record(mut self, previous: KeyRange) -> Option<InstallingRecord> {
-        let range = self.applied.state.stored_range().clone();
-        let absorbed = self.absorbed.into_iter().map(|(_, range)| range);
-        let all = [range.clone(), previous].into_iter().chain(absorbed).filter(|range| !range.is_empty());
-        let replaced = KeyRange::merge(all.collect()).into_iter().find(|merged| merged.covers(&range));
-        Some(InstallingRecord {
-            staged: self.staged.name.take()?,
-            applied: self.applied,
-            replaced: replaced.unwrap_or(range),
-        })
+    /// `previous` is the extent of the replica before the installation.
+    pub(super) fn into_record(mut self, previous: ShardExtent) -> Option<InstallingRecord> {
+        let absorbed = self.absorbed.into_iter().map(|(_, extent)| extent);
+        let replaced = self.applied.state.extent().union(absorbed.chain([previous]));
+        Some(InstallingRecord { staged: self.staged.name.take()?, applied: self.applied, replaced })
     }
 
     /// Verifies that the snapshot belongs to the group and matches openraft's metadata.
@@ -421,54 +436,6 @@ impl SnapshotReceiver {
     }
 }
 
-/// Deletes all rows in the given key ranges. Views that are already open still contain the rows. Returns
-/// `false` if the deletion was cancelled.
-pub(super) fn delete_rows_in(
-    engine: &dyn Engine,
-    ranges: &[KeyRange],
-    is_cancelled: &dyn Fn() -> bool,
-) -> Result<bool> {
-    let ranges: Vec<&KeyRange> = ranges.iter().filter(|range| !range.is_empty()).collect();
-    for family in Family::SHARD_DATA {
-        let rows: Vec<ShardRows> = ranges.iter().map(|range| ShardRows::new(family, range)).collect();
-        if rows.iter().any(|rows| rows.mixed.is_some()) {
-            if !delete_mixed(engine, family, &rows, is_cancelled)? {
-                return Ok(false);
-            }
-            continue;
-        }
-        let mut batch = WriteBatch::new();
-        rows.into_iter().for_each(|rows| batch.delete_range(family, rows.range));
-        engine.write(batch, Durability::Buffered)?;
-    }
-    Ok(true)
-}
-
-/// Deletes rows from a family in which the rows of different shards are mixed. Reads the family only once.
-fn delete_mixed(
-    engine: &dyn Engine,
-    family: Family,
-    deleted: &[ShardRows],
-    is_cancelled: &dyn Fn() -> bool,
-) -> Result<bool> {
-    let view = engine.view();
-    let mut batch = WriteBatch::new();
-    for (read, row) in view.scan(family, &KeyRange::all(), Direction::Forward).enumerate() {
-        let (key, _) = row?;
-        if deleted.iter().any(|rows| rows.contains(&key)) {
-            batch.delete(family, key);
-        }
-        if batch.size_bytes() >= CHUNK_BYTES {
-            engine.write(std::mem::take(&mut batch), Durability::Buffered)?;
-        }
-        if read % ROWS_BETWEEN_CHECKS == 0 && is_cancelled() {
-            return Ok(false);
-        }
-    }
-    engine.write(batch, Durability::Buffered)?;
-    Ok(true)
-}
-
 /// Installs the snapshot named by a group's "installing" record, if there is one. It is safe to repeat this
 /// after a crash.
 pub(super) fn finish_install(engine: &dyn Engine, group: ShardId) -> Result<()> {
@@ -476,13 +443,8 @@ pub(super) fn finish_install(engine: &dyn Engine, group: ShardId) -> Result<()> 
         return Ok(());
     };
     tracing::info!(%group, last_log_id = ?record.applied.last_log_id, "installing a snapshot");
-    let (mixed, separate): (Vec<_>, Vec<_>) =
-        rows_of(&record.replaced).into_iter().partition(|rows| rows.mixed.is_some());
-    for rows in mixed {
-        delete_mixed(engine, rows.family, std::slice::from_ref(&rows), &|| false)?;
-    }
-    let replaced: Vec<_> = separate.into_iter().map(|rows| (rows.family, rows.range)).collect();
-    engine.install(&record.staged, &replaced)?;
+    row_deletion::delete_journal_rows(engine, &record.replaced, &|| false)?;
+    engine.install(&record.staged, &row_deletion::ranges_by_key(&record.replaced))?;
     let mut batch = WriteBatch::new();
     record.applied.put(&mut batch);
     let last_log_id = codec::encode(&record.applied.last_log_id);

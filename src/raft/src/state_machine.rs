@@ -22,6 +22,7 @@ use super::keys::{self, RecordKind};
 use super::log_writer::LogWriter;
 use super::new_shards::{NewShard, NewShards};
 use super::records::{self, AppliedRecord, SnapshotMeta, StoredMembership};
+use super::row_deletion::delete_unshared_journals;
 use super::row_write_lock::RowWriteLock;
 use super::snapshot::{self, SnapshotData, SnapshotSource};
 use super::write_timer::WriteTimer;
@@ -435,7 +436,7 @@ impl ReplicaStateMachine {
         let _installing = self.row_write_lock.begin_install();
         // After a split, the snapshot may cover only a part of the rows that this replica has. The other rows
         // must be deleted as well.
-        let previous = replica.state().stored_range().clone();
+        let previous = replica.state().extent();
         let absorbed = received.absorbed();
         let record = received
             .into_record(previous)
@@ -452,6 +453,7 @@ impl ReplicaStateMachine {
         self.writer.sync().await?;
         let writer = self.writer.clone();
         let (fence, node_absorbed) = (self.fence.clone(), self.absorbed.clone());
+        let lock = self.row_write_lock.clone();
         let install = move || {
             // If the left neighbour has absorbed this replica, discard the snapshot. The replica will be
             // stopped soon.
@@ -460,6 +462,7 @@ impl ReplicaStateMachine {
             replica.engine.write(batch, Durability::Synced)?;
             replica.installs.fetch_add(1, Ordering::AcqRel);
             let _announced = replica.deleted_spans.begin_replacement(&record.applied.state.descriptor.range);
+            delete_unshared_journals(replica.engine.as_ref(), &lock, &record.replaced, Some(replica.group))?;
             snapshot::finish_install(replica.engine.as_ref(), replica.group)?;
             replica.has_snapshot.store(true, Ordering::Release);
             replica.publish(record.applied);

@@ -2,25 +2,22 @@
 //!
 //! ```text
 //! key     shard id (8 bytes) | commit timestamp (8 bytes) | internal key
-//! value   format (1 byte) | total rows (8 bytes) | total size (8 bytes) | length of the new value (4 bytes)
+//! value   format (1 byte) | total rows | total size | length of the new value (variable-length integers)
 //! ```
 //!
 //! A shard's rows are sorted by commit timestamp. They don't contain the old and new values of the keys.
 //! Readers get these values from the versions of the keys, which are kept at least as long as the changelog
 //! (see docs/decisions/2026-11-27-changelog-rows.md).
 //!
-//! When a shard is split or absorbs another one, no rows are copied. The new or absorbing shard *inherits*
-//! the changelog of the other one: it reads the earlier changes of its keys from the rows of the other shard.
-//! So a row belongs to the shard that contains the changed key. The shard id in the row key only shows which
-//! shard wrote the row.
+//! The changelog is part of the shard's journal. The module `journal` encodes the keys.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::BufMut;
 use serde::{Deserialize, Serialize};
 
-use kvorum_types::codec::ordered::take_u64;
-use kvorum_types::{Error, KeyRange, Result, ShardId, Timestamp};
+use crate::varint;
+use kvorum_types::{Error, Result};
 
-const FORMAT: u8 = 2;
+const FORMAT: u8 = 3;
 
 /// The number and the total size of all changes that were ever written to a shard's changelog. Each row
 /// stores these totals as they were after the row was written. So the difference between the totals of two
@@ -42,25 +39,6 @@ impl ChangelogTotals {
     }
 }
 
-/// The changelog of another shard that also contains earlier changes of this shard's keys.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct InheritedChangelog {
-    /// The shard that has written the changes.
-    pub shard: ShardId,
-    /// The timestamp of the split or merge. The inherited changes were committed at or before it.
-    pub through: Timestamp,
-    /// The totals of the other shard at that time.
-    pub totals: ChangelogTotals,
-}
-
-pub fn key(shard: ShardId, commit_ts: Timestamp, changed: &[u8]) -> Bytes {
-    let mut row = BytesMut::with_capacity(16 + changed.len());
-    row.put_u64(shard.0);
-    row.put_u64(commit_ts.0);
-    row.put_slice(changed);
-    row.freeze()
-}
-
 /// The value of a row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ChangelogValue {
@@ -72,13 +50,14 @@ pub struct ChangelogValue {
 }
 
 impl ChangelogValue {
-    pub fn encode(self) -> Bytes {
-        let mut value = BytesMut::with_capacity(21);
-        value.put_u8(FORMAT);
-        value.put_u64(self.totals.entries);
-        value.put_u64(self.totals.size_bytes);
-        value.put_u32(self.value_bytes);
-        value.freeze()
+    /// An upper bound for the size of an encoded value.
+    pub const MAX_BYTES: usize = 1 + 3 * varint::MAX_BYTES;
+
+    pub fn encode_into(self, buffer: &mut impl BufMut) {
+        buffer.put_u8(FORMAT);
+        varint::put(buffer, self.totals.entries);
+        varint::put(buffer, self.totals.size_bytes);
+        varint::put(buffer, self.value_bytes.into());
     }
 
     /// Decodes the value of a row.
@@ -99,40 +78,9 @@ impl ChangelogValue {
 
 fn decode(value: &[u8]) -> Option<ChangelogValue> {
     let (&FORMAT, mut rest) = value.split_first()? else { return None };
-    let totals = ChangelogTotals { entries: take_u64(&mut rest)?, size_bytes: take_u64(&mut rest)? };
-    let value_bytes = u32::from_be_bytes(rest.try_into().ok()?);
-    Some(ChangelogValue { totals, value_bytes })
-}
-
-/// Parses the key of a row into the commit timestamp and the changed key.
-///
-/// # Errors
-///
-/// `Corrupt` if the key is too short.
-pub fn parse_key(row: &Bytes) -> Result<(Timestamp, Bytes)> {
-    match commit_ts(row) {
-        Some(commit_ts) => Ok((commit_ts, row.slice(16..))),
-        None => Err(Error::corrupt(format!(
-            "the changelog row key {} is too short: rebuild this replica",
-            hex::encode(row)
-        ))),
-    }
-}
-
-/// Parses the commit timestamp from the key of a row.
-pub fn commit_ts(row: &[u8]) -> Option<Timestamp> {
-    take_u64(&mut row.get(8..)?).map(Timestamp)
-}
-
-/// Returns the key range of a shard's changes after `after`, up to and including `through`.
-pub fn between(shard: ShardId, after: Timestamp, through: Timestamp) -> KeyRange {
-    let from = |ts: Timestamp| key(shard, Timestamp(ts.0.saturating_add(1)), &[]);
-    KeyRange { start: from(after), end: Some(from(through)) }
-}
-
-/// Returns the changed key from the key of a row.
-pub fn changed_key(row: &[u8]) -> Option<&[u8]> {
-    row.get(16..)
+    let totals = ChangelogTotals { entries: varint::take(&mut rest)?, size_bytes: varint::take(&mut rest)? };
+    let value_bytes = u32::try_from(varint::take(&mut rest)?).ok()?;
+    rest.is_empty().then_some(ChangelogValue { totals, value_bytes })
 }
 
 #[cfg(test)]
@@ -140,35 +88,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_sorted_by_shard_and_commit_timestamp() {
-        let row = |shard, ts, key: &[u8]| super::key(ShardId(shard), Timestamp(ts), key);
-        let rows = [
-            row(1, 9, b"z"),
-            row(2, 3, b"b"),
-            row(2, 4, b"a"),
-            row(2, 4, b"ab"),
-            row(2, 5, b""),
-            row(3, 1, b"a"),
-        ];
-        assert!(rows.is_sorted());
-        let inside = between(ShardId(2), Timestamp(3), Timestamp(4));
-        assert_eq!(rows.iter().filter(|row| inside.contains(row)).count(), 2);
-        assert_eq!(parse_key(&rows[3]), Ok((Timestamp(4), Bytes::from_static(b"ab"))));
-    }
-
-    #[test]
     fn malformed_rows_are_rejected() {
         let totals = ChangelogTotals { entries: 7, size_bytes: 1 << 40 };
         let value = ChangelogValue { totals, value_bytes: 3 };
-        let encoded = value.encode();
+        let mut encoded: Vec<u8> = Vec::new();
+        value.encode_into(&mut encoded);
         assert_eq!(ChangelogValue::decode(&encoded), Ok(value));
-        for length in 0..16 {
-            assert!(parse_key(&Bytes::from(vec![0; length])).is_err());
-        }
         for length in 0..encoded.len() {
             assert!(ChangelogValue::decode(&encoded[..length]).is_err());
         }
-        let mut newer = encoded.to_vec();
+        let mut newer = encoded;
         newer[0] = FORMAT + 1;
         assert!(ChangelogValue::decode(&newer).is_err());
     }

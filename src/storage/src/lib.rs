@@ -8,6 +8,8 @@
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
 pub mod engine;
+mod varint;
 
 pub mod changelog_row;
+pub mod journal;
 pub mod mvcc;

@@ -10,8 +10,9 @@ use std::str::FromStr;
 use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Runner};
 
-use kvorum_storage::changelog_row::{self, ChangelogValue};
+use kvorum_storage::changelog_row::ChangelogValue;
 use kvorum_storage::engine::{BatchEntry, Durability, Engine, Family, MemoryEngine, View, WriteBatch};
+use kvorum_storage::journal;
 use kvorum_storage::mvcc::{self, VersionRow};
 use kvorum_types::{Direction, KeyRange, RequestId, Timestamp};
 
@@ -135,6 +136,11 @@ pub fn show_row(row: &VersionRow) -> String {
     }
 }
 
+/// Formats the key of a row, without the shard id of a journal.
+fn show_row_key(family: Family, key: &[u8]) -> String {
+    show(if journal::FAMILIES.contains(&family) { &key[8..] } else { key })
+}
+
 /// Formats a stored value, and decodes it if the family contains versions.
 fn show_stored(family: Family, value: &Bytes) -> String {
     match family {
@@ -149,7 +155,7 @@ pub fn show_batch(entries: &[BatchEntry]) -> String {
     for entry in entries {
         let line = match entry {
             BatchEntry::Put(Family::Changelog, key, value) => {
-                let (commit_ts, changed) = changelog_row::parse_key(key).expect("a row of the changelog");
+                let (_, commit_ts, changed) = journal::parse_key(key).expect("a row of the changelog");
                 let totals = ChangelogValue::decode(value).expect("a row of the changelog").totals;
                 format!("log {} @{commit_ts} row {}", show(&changed), totals.entries)
             }
@@ -160,7 +166,12 @@ pub fn show_batch(entries: &[BatchEntry]) -> String {
                 )
             }
             BatchEntry::Put(family, key, value) => {
-                format!("write {} {} = {}", family.name(), show(key), show_stored(*family, value))
+                format!(
+                    "write {} {} = {}",
+                    family.name(),
+                    show_row_key(*family, key),
+                    show_stored(*family, value)
+                )
             }
             BatchEntry::Delete(family, key) => format!("erase {} {}", family.name(), show(key)),
             BatchEntry::DeleteRange(family, range) => format!("erase {} {range:?}", family.name()),
@@ -178,8 +189,14 @@ pub fn dump(view: &dyn View) -> String {
     {
         for row in view.scan(family, &KeyRange::all(), Direction::Forward) {
             let (key, value) = row.expect("a row");
-            writeln!(out, "{} {} = {}", family.name(), show(&key), show_stored(family, &value))
-                .expect("writes to a string");
+            writeln!(
+                out,
+                "{} {} = {}",
+                family.name(),
+                show_row_key(family, &key),
+                show_stored(family, &value)
+            )
+            .expect("writes to a string");
         }
     }
     out

@@ -126,7 +126,7 @@ fn execute(
     for (key, record) in draft.written() {
         let previous = stored.remove(&key).flatten();
         if let Some(version) = new_version(context, previous.as_ref(), record) {
-            mvcc::write(overlay, &key, previous, &version)?;
+            mvcc::write(overlay, context.journals.own, &key, previous, &version)?;
         }
     }
     Ok(Ok(Outcome::Batch { commit_ts: context.timestamp, succeeded, results }))

@@ -10,18 +10,22 @@
 use std::collections::HashMap;
 use std::iter::Peekable;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 use super::{ShardState, lock};
-use kvorum_storage::changelog_row::{self, ChangelogValue, InheritedChangelog};
+use kvorum_storage::changelog_row::ChangelogValue;
 use kvorum_storage::engine::{BatchEntry, Family, KeyValue, Overlay, RowIter, View};
-use kvorum_storage::mvcc::{self, VersionRow};
+use kvorum_storage::journal::{self, InheritedJournal};
+use kvorum_storage::mvcc::{self, VersionRow, VersionSummary};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
-    BeforeImage, Change, Changes, Direction, Error, KeyRange, Record, ReplacedVersion, Result, Timestamp,
-    limits,
+    BeforeImage, Change, Changes, Direction, Error, KeyRange, Record, ReplacedVersion, Result, ShardId,
+    Timestamp, limits,
 };
+
+/// The maximum size of a changelog row without the changed key.
+const MAX_ROW_OVERHEAD_BYTES: usize = journal::PREFIX_BYTES + ChangelogValue::MAX_BYTES;
 
 /// Adds a changelog row for every version in the overlay's batch, except for index and saga rows.
 ///
@@ -30,27 +34,30 @@ use kvorum_types::{
 /// `Corrupt` if a version in the batch is malformed.
 pub(super) fn write_rows(state: &mut ShardState, overlay: &mut Overlay<'_>) -> Result<()> {
     let shard = state.descriptor.id;
-    let written = overlay.batch().entries().len();
+    let entries = overlay.batch().entries();
+    let written = entries.len();
+    // All new keys and values share one buffer.
+    let sizes = entries.iter().filter_map(logged_version).map(|(key, _)| key.len() + MAX_ROW_OVERHEAD_BYTES);
+    let mut buffer = BytesMut::with_capacity(sizes.sum());
     for position in 0..written {
-        let (row, value_bytes) = match &overlay.batch().entries()[position] {
-            BatchEntry::Put(Family::Current, key, version) if is_logged(key) => {
-                state.changes.entries += 1;
-                let row = VersionRow::decode(version.clone())?;
-                state.changes.size_bytes += (key.len() + row.stored_bytes()) as u64;
-                (changelog_row::key(shard, row.version.commit_ts, key), row.value_bytes())
-            }
-            _ => continue,
-        };
+        let Some((key, raw)) = logged_version(&overlay.batch().entries()[position]) else { continue };
+        let version = VersionSummary::of(raw)?;
+        state.changes.entries += 1;
+        state.changes.size_bytes += (key.len() + version.stored_bytes) as u64;
+        journal::put_key(&mut buffer, shard, version.commit_ts, key);
+        let row = buffer.split().freeze();
         // This conversion never fails, because a value is much shorter than 4 GiB.
-        let value_bytes = u32::try_from(value_bytes).unwrap_or(u32::MAX);
-        let value = ChangelogValue { totals: state.changes, value_bytes };
-        overlay.put_unread(Family::Changelog, row, value.encode());
+        let value_bytes = u32::try_from(version.value_bytes).unwrap_or(u32::MAX);
+        ChangelogValue { totals: state.changes, value_bytes }.encode_into(&mut buffer);
+        overlay.put_unread(Family::Changelog, row, buffer.split().freeze());
     }
     Ok(())
 }
 
-fn is_logged(key: &[u8]) -> bool {
-    !matches!(key.first(), Some(&keyspace::INDEX | &keyspace::SAGA))
+/// Returns the key and the encoded version if a write needs a changelog row.
+fn logged_version(entry: &BatchEntry) -> Option<(&Bytes, &Bytes)> {
+    let BatchEntry::Put(Family::Current, key, raw) = entry else { return None };
+    (!matches!(key.first(), Some(&keyspace::INDEX | &keyspace::SAGA))).then_some((key, raw))
 }
 
 /// Returns the changelogs that contain the changes of a shard: its own one, which ends at `through`, and
@@ -58,8 +65,8 @@ fn is_logged(key: &[u8]) -> bool {
 pub(super) fn changelogs(
     state: &ShardState,
     through: Timestamp,
-) -> impl Iterator<Item = InheritedChangelog> + '_ {
-    let own = InheritedChangelog { shard: state.descriptor.id, through, totals: state.changes };
+) -> impl Iterator<Item = InheritedJournal> + '_ {
+    let own = InheritedJournal { shard: state.descriptor.id, through, totals: state.changes };
     state.inherited.iter().copied().chain([own])
 }
 
@@ -78,11 +85,11 @@ impl<'v> ChangelogRows<'v> {
 /// Returns the rows of a single changelog after `after`, up to and including `through`.
 fn rows_of(
     view: &dyn View,
-    changelog: InheritedChangelog,
+    changelog: InheritedJournal,
     after: Timestamp,
     through: Timestamp,
 ) -> RowIter<'_> {
-    let range = changelog_row::between(changelog.shard, after, changelog.through.min(through));
+    let range = journal::between(changelog.shard, after, changelog.through.min(through));
     view.scan(Family::Changelog, &range, Direction::Forward)
 }
 
@@ -138,11 +145,14 @@ pub struct ChangesPage {
     pub through: Timestamp,
 }
 
+/// A changed key, and the shard whose journal contains the change and the previous version.
+type LoggedKey = (Bytes, ShardId);
+
 /// The changed keys of a page. It shows whether there are changes, and how much memory their values need,
 /// before any value is read.
 #[derive(Debug)]
 pub struct ChangesOutline {
-    transactions: Vec<(Timestamp, Vec<Bytes>)>,
+    transactions: Vec<(Timestamp, Vec<LoggedKey>)>,
     /// The size of the encoded changes without previous values.
     size_bytes: usize,
     /// As in [`ChangesPage::through`].
@@ -180,7 +190,7 @@ impl ChangesOutline {
         let (mut last, mut complete) = (request.after, (request.after, 0));
         for (rows, row) in ChangelogRows::new(view, state, request.after, outline.through).enumerate() {
             let (row, value) = row?;
-            let (commit_ts, key) = changelog_row::parse_key(&row)?;
+            let (shard, commit_ts, key) = journal::parse_key(&row)?;
             if commit_ts != last {
                 if rows >= request.max_rows || outline.size_bytes >= request.max_bytes {
                     outline.through = last;
@@ -194,8 +204,8 @@ impl ChangesOutline {
             let value_bytes = ChangelogValue::decode(&value)?.value_bytes as usize;
             outline.size_bytes += key.len() + value_bytes + limits::CHANGE_OVERHEAD_BYTES;
             match outline.transactions.last_mut() {
-                Some((ts, keys)) if *ts == commit_ts => keys.push(key),
-                _ => outline.transactions.push((commit_ts, vec![key])),
+                Some((ts, keys)) if *ts == commit_ts => keys.push((key, shard)),
+                _ => outline.transactions.push((commit_ts, vec![(key, shard)])),
             }
             if outline.size_bytes > request.max_bytes && outline.transactions.len() > 1 {
                 outline.transactions.pop();
@@ -237,8 +247,11 @@ impl ChangesOutline {
                 break;
             }
             page.transactions.push(Changes { commit_ts, changes: Vec::with_capacity(keys.len()) });
-            keys.into_iter().try_for_each(|key| values.add(&mut page.transactions, key))?;
-            before_bytes += add_before_images(view, request, &mut page.transactions[index..])?;
+            keys.iter().try_for_each(|key| values.add(&mut page.transactions, key))?;
+            if request.before_images {
+                before_bytes +=
+                    add_before_images(view, &mut page.transactions[index], &keys, request.max_before_bytes)?;
+            }
         }
         values.read_rest(&mut page.transactions)?;
         Ok(page)
@@ -260,7 +273,7 @@ struct MissingValues<'v> {
 
 impl MissingValues<'_> {
     /// Adds a change of `key` to the last transaction. Its new value is read later.
-    fn add(&mut self, transactions: &mut [Changes], key: Bytes) -> Result<()> {
+    fn add(&mut self, transactions: &mut [Changes], (key, shard): &LoggedKey) -> Result<()> {
         let Some(last) = transactions.len().checked_sub(1) else { return Ok(()) };
         let Changes { commit_ts, changes } = &mut transactions[last];
         let (place, commit_ts) = ((last, changes.len()), *commit_ts);
@@ -275,7 +288,7 @@ impl MissingValues<'_> {
             original_ts: None,
         });
         if let Some(previous) = self.last_changes.insert(key.clone(), place) {
-            let version = mvcc::superseded_at(self.view, &key, commit_ts)?;
+            let version = mvcc::superseded_at(self.view, *shard, key, commit_ts)?;
             set_value(self.view, transactions, previous, version)?;
         }
         Ok(())
@@ -313,29 +326,17 @@ fn set_value(
     Ok(())
 }
 
-/// Adds the previous values to `transactions` if they were requested. Returns the total size of these values
-/// in bytes.
-fn add_before_images(
-    view: &dyn View,
-    request: &ChangesRequest,
-    transactions: &mut [Changes],
-) -> Result<usize> {
-    if !request.before_images {
-        return Ok(0);
-    }
-    let mut size_bytes = 0;
-    for transaction in transactions {
-        size_bytes += add_before_images_to(view, transaction, request.max_before_bytes)?;
-    }
-    Ok(size_bytes)
-}
-
 /// Adds the previous values to a transaction, up to a total of `max_bytes`. Returns the total size of these
 /// values in bytes.
-fn add_before_images_to(view: &dyn View, transaction: &mut Changes, max_bytes: usize) -> Result<usize> {
+fn add_before_images(
+    view: &dyn View,
+    transaction: &mut Changes,
+    keys: &[LoggedKey],
+    max_bytes: usize,
+) -> Result<usize> {
     let mut size_bytes = 0;
-    for change in &mut transaction.changes {
-        let superseded = mvcc::superseded_at(view, &change.key, transaction.commit_ts)?;
+    for (change, (key, shard)) in transaction.changes.iter_mut().zip(keys) {
+        let superseded = mvcc::superseded_at(view, *shard, key, transaction.commit_ts)?;
         let record = superseded.as_ref().and_then(VersionRow::record_without_value);
         change.replaced = record.as_ref().map(|&Record { commit_ts, create_ts, version, lease, .. }| {
             ReplacedVersion { commit_ts, create_ts, version, lease }
@@ -396,7 +397,7 @@ pub fn truncation_point(view: &dyn View, state: &ShardState, max_bytes: u64) -> 
                 let later = changelog.totals.since(ChangelogValue::decode(&value)?.totals).size_bytes;
                 size_bytes = later.max(size_bytes);
                 if number == 0 {
-                    let commit_ts = changelog_row::parse_key(&key)?.0;
+                    let commit_ts = journal::parse_key(&key)?.1;
                     first = Some(first.map_or(commit_ts, |first: Timestamp| first.min(commit_ts)));
                 }
             }

@@ -5,7 +5,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::{PageRequest, ResolvedTxns, ShardState, TxnCounts, gc, scan_page};
 use kvorum_storage::engine::{Family, View};
-use kvorum_storage::mvcc::{self, ShardRows, VersionRow};
+use kvorum_storage::mvcc::{self, VersionRow};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Direction, KeyRange, Result, Timestamp, limits};
 
@@ -32,8 +32,8 @@ pub fn checksum_rows(view: &dyn View, state: &ShardState) -> Result<RowsChecksum
     for family in
         Family::SHARD_DATA.into_iter().filter(|family| !matches!(family, Family::Value | Family::Garbage))
     {
-        let of_shard = ShardRows::new(family, state.stored_range());
-        for row in of_shard.scan(view) {
+        let of_shard = state.extent().needed_rows(view, family, state.gc_watermark())?;
+        for row in of_shard.iter().flat_map(|part| part.scan(view)) {
             let (key, value) = row?;
             if gc::may_drop(family, &key, &value, state.gc_watermark().of(family)) {
                 continue;

@@ -8,6 +8,7 @@ use super::{
     single, split,
 };
 use kvorum_storage::engine::Overlay;
+use kvorum_storage::journal::Journals;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
     BudgetExcess, BudgetKind, Decision, Error, KeyRange, Operation, Outcome, Refusal, RequestId, Result,
@@ -39,6 +40,7 @@ pub(super) struct CommandContext<'s> {
     /// The number of locks of each kind. If there are none, the command does not search for locks.
     pub counts: TxnCounts,
     pub range: &'s KeyRange,
+    pub journals: Journals<'s>,
     /// The time of the shard's last split or merge; see [`ShardState::range_since`].
     pub range_since: Timestamp,
     /// The transaction whose locks the command ignores. Only set for a prepare: it can be a retry, and must
@@ -204,7 +206,7 @@ fn execute_on_keys(
         // Repeating this command is harmless, so there is no need to look for an earlier attempt.
         return gc::advance_safe_point(state, &*overlay, command.timestamp, safe_point, truncated, is_urgent);
     }
-    let ShardState { descriptor, safe_point, counts, range_since, .. } = state;
+    let ShardState { descriptor, safe_point, counts, range_since, inherited, .. } = state;
     let range = &descriptor.range;
     let (id, timestamp, safe_point, range_since) = (command.id, command.timestamp, *safe_point, *range_since);
     let prepares = matches!(command.operation, Operation::Txn(TxnCommand::Prepare { .. }));
@@ -215,6 +217,7 @@ fn execute_on_keys(
         safe_point,
         counts: *counts,
         range,
+        journals: Journals { own: descriptor.id, inherited: inherited.as_slice() },
         range_since,
         ignore_locks_of,
         support,
@@ -292,6 +295,10 @@ fn check_admissible(context: CommandContext<'_>, operation: &Operation) -> Optio
 /// Returns whether the shard holds all keys of the operation. Ranges that are read must lie entirely within
 /// the shard. Otherwise, changes in the rest of the range would not be detected.
 fn in_range(range: &KeyRange, operation: &Operation) -> bool {
+    // Avoid the allocation of `keys` for the most frequent operations.
+    if let Operation::Put { key, .. } | Operation::Delete { key } = operation {
+        return range.contains(key);
+    }
     let named = operation.keys().into_iter().all(|key| range.contains(key));
     let covered = |read: &KeyRange| !read.is_empty() && range.covers(read);
     named

@@ -156,6 +156,6 @@ pub(super) fn write_version(
         Some(value) => metadata.apply_to(Version::put(previous.as_ref(), commit_ts, id, value.clone())),
         None => Version::tombstone(commit_ts, id),
     };
-    mvcc::write(exec.overlay, key, previous, &version)?;
+    mvcc::write(exec.overlay, exec.context.journals.own, key, previous, &version)?;
     exec.check_written()
 }

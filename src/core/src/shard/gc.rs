@@ -3,8 +3,8 @@
 use serde::Deserialize;
 
 use super::{ShardState, lock, record};
-use kvorum_storage::changelog_row as changelog;
 use kvorum_storage::engine::{Family, View};
+use kvorum_storage::journal;
 use kvorum_storage::mvcc;
 use kvorum_types::codec;
 use kvorum_types::{Outcome, RequestId, Result, Timestamp, limits};
@@ -31,7 +31,7 @@ pub(super) fn advance_safe_point(
     let usual = Timestamp::from_ms(timestamp.ms().saturating_sub(limits::RETENTION_MS));
     state.safe_point = state.safe_point.max(wanted.min(if is_urgent { resolved } else { usual }));
     state.truncated = state.truncated.max(truncated.min(resolved)).max(state.safe_point);
-    state.inherited.retain(|changelog| changelog.through > state.truncated);
+    state.inherited.retain(|journal| journal.through > state.safe_point);
     Ok(Outcome::SafePoint { safe_point: state.safe_point })
 }
 
@@ -51,7 +51,7 @@ pub fn may_drop(family: Family, key: &[u8], value: &[u8], gc_watermark: Timestam
             Some((_, id)) => may_drop_record(id, value, gc_watermark),
             None => Ok(false),
         },
-        Family::Changelog => Ok(changelog::commit_ts(key).is_some_and(|commit_ts| commit_ts <= gc_watermark)),
+        Family::Changelog => Ok(journal::timestamp(key).is_some_and(|commit_ts| commit_ts <= gc_watermark)),
         _ => mvcc::may_drop_version(family, key, value, gc_watermark),
     };
     may.unwrap_or(false)

@@ -24,7 +24,7 @@
 use bytes::Bytes;
 
 use super::{FrozenShard, ShardState, TxnCounts, changes};
-use kvorum_storage::changelog_row::InheritedChangelog;
+use kvorum_storage::journal::InheritedJournal;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec;
 use kvorum_types::{
@@ -89,7 +89,7 @@ pub(super) fn absorb(
     state.safe_point = state.safe_point.max(neighbour.safe_point);
     state.history_start = state.history_start.max(neighbour.history_start);
     state.truncated = state.truncated.max(neighbour.truncated);
-    state.inherited.retain(|changelog| changelog.through > state.truncated);
+    state.inherited.retain(|journal| journal.through > state.safe_point);
     state.end_since = neighbour.end_since;
     state.range_since = timestamp;
     let ShardDescriptor { range: own, epoch, .. } = &mut state.descriptor;
@@ -128,18 +128,18 @@ fn sorted(nodes: &[NodeId]) -> Vec<NodeId> {
     nodes
 }
 
-/// Returns the changelogs of other shards that contain earlier changes of the merged shard. Each shard occurs
-/// only once. The changelog of the absorbing shard itself is not inherited.
-fn inherited(state: &ShardState, neighbour: &ShardState) -> Vec<InheritedChangelog> {
-    let mut inherited: Vec<InheritedChangelog> = state.inherited.clone();
-    for changelog in changes::changelogs(neighbour, neighbour.closed) {
-        if changelog.shard == state.descriptor.id {
+/// Returns the journals of other shards that contain earlier rows of the merged shard. Each shard occurs
+/// only once. The journal of the absorbing shard itself is not inherited.
+fn inherited(state: &ShardState, neighbour: &ShardState) -> Vec<InheritedJournal> {
+    let mut inherited: Vec<InheritedJournal> = state.inherited.clone();
+    for journal in changes::changelogs(neighbour, neighbour.closed) {
+        if journal.shard == state.descriptor.id {
             continue;
         }
-        match inherited.iter_mut().find(|known| known.shard == changelog.shard) {
-            Some(known) if known.through < changelog.through => *known = changelog,
+        match inherited.iter_mut().find(|known| known.shard == journal.shard) {
+            Some(known) if known.through < journal.through => *known = journal,
             Some(_) => {}
-            None => inherited.push(changelog),
+            None => inherited.push(journal),
         }
     }
     inherited

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::command::{CommandContext, TxnExecution};
 use super::gc;
 use kvorum_storage::engine::{Family, Overlay, View};
+use kvorum_storage::journal::Journals;
 use kvorum_storage::mvcc;
 use kvorum_types::codec::{self, ordered};
 use kvorum_types::{AbortReason, KeyRange, Outcome, RequestId, Result, Timestamp, TxnId, TxnOutcome};
@@ -128,12 +129,13 @@ pub(super) fn put_aborted(exec: &mut TxnExecution<'_, '_>, key: &[u8], reason: A
 /// Returns the commit timestamp of transaction `id` if it wrote a version of `key`.
 pub(super) fn version_commit_ts(
     view: &dyn View,
+    journals: Journals<'_>,
     key: &[u8],
     id: TxnId,
     safe_point: Timestamp,
 ) -> Result<Option<Timestamp>> {
     let newest = mvcc::current(view, key, safe_point)?;
-    let written = mvcc::written_by(view, key, newest.as_ref(), id, safe_point)?;
+    let written = mvcc::written_by(view, journals, key, newest.as_ref(), id, safe_point)?;
     Ok(written.map(|row| row.version.commit_ts))
 }
 
@@ -149,7 +151,8 @@ pub(super) fn find_result<'k>(
     keys: impl IntoIterator<Item = &'k Bytes>,
 ) -> Result<Option<TxnOutcome>> {
     if let Some(key) = first_written
-        && let Some(commit_ts) = version_commit_ts(view, key, context.id, context.safe_point)?
+        && let Some(commit_ts) =
+            version_commit_ts(view, context.journals, key, context.id, context.safe_point)?
     {
         return Ok(Some(TxnOutcome::Committed { commit_ts }));
     }

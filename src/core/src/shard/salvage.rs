@@ -15,6 +15,7 @@ use bytes::Bytes;
 use super::lock::{self, LockKind, StoredLock};
 use super::record::{self, TxnRow};
 use kvorum_storage::engine::{Family, Overlay, View, WrittenRows};
+use kvorum_storage::journal;
 use kvorum_storage::mvcc::{self, Version, VersionRow};
 use kvorum_types::{Direction, KeyRange, NodeId, Result, ShardId, Timestamp, TxnId};
 
@@ -102,13 +103,11 @@ pub fn end_open_txns(ranges: &RangeViews<'_, '_>) -> Result<SalvagedTxns> {
         if committed.len() == primaries.len() {
             break;
         }
-        // Any version that a transaction has written proves its commit.
-        let since = primaries.keys().next().map_or(0, |oldest| oldest.seen_ts.0);
-        let history = view.scan(
-            Family::History,
-            &KeyRange::new(since.to_be_bytes().to_vec(), None),
-            Direction::Forward,
-        );
+        // Any version that a transaction has written proves its commit (rule R6).
+        let since = primaries.keys().next().map_or(Timestamp::ZERO, |oldest| oldest.seen_ts);
+        let history = journal::stored(*view, Family::History)?.into_iter().flat_map(|shard| {
+            view.scan(Family::History, &journal::between(shard, since, Timestamp::MAX), Direction::Forward)
+        });
         for row in view.scan(Family::Current, range, Direction::Forward).chain(history) {
             let Version { id, commit_ts, .. } = VersionRow::decode(row?.1)?.version;
             committed.extend(primaries.contains_key(&id).then_some((id, commit_ts)));
@@ -121,7 +120,7 @@ pub fn end_open_txns(ranges: &RangeViews<'_, '_>) -> Result<SalvagedTxns> {
     Ok(SalvagedTxns { rows, committed: committed.len(), rolled_back: primaries.len() - committed.len() })
 }
 
-/// Applies the rules R4 and R6.
+/// Returns the commit timestamp if the transaction record proves the commit (rule R4).
 fn commit_ts_at_primary(
     ranges: &RangeViews<'_, '_>,
     primary: &[u8],
@@ -140,7 +139,7 @@ fn commit_ts_at_primary(
             }
             Ok(commit_ts)
         }
-        _ => record::version_commit_ts(view, primary, txn, Timestamp::ZERO),
+        _ => Ok(None),
     }
 }
 
@@ -158,7 +157,8 @@ fn write_committed(
             Some(value) => metadata.apply_to(Version::put(previous.as_ref(), commit_ts, txn, value)),
             None => Version::tombstone(commit_ts, txn),
         };
-        mvcc::write(&mut overlay, &key, None, &version)?;
+        // No history is kept, so the journal is irrelevant.
+        mvcc::write(&mut overlay, ShardId::SYSTEM, &key, None, &version)?;
     }
     Ok(overlay.into_parts().1)
 }

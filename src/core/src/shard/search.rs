@@ -16,7 +16,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use kvorum_storage::engine::View;
-use kvorum_storage::mvcc::VersionRow;
+use kvorum_storage::mvcc::VersionSummary;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{AbortReason, Direction, KeyRange, Result, Timestamp};
 
@@ -62,7 +62,7 @@ pub(super) fn search_rows(
         if number == max_rows {
             return Ok(SearchStep::Paused(key));
         }
-        let commit_ts = VersionRow::decode(raw)?.version.commit_ts;
+        let commit_ts = VersionSummary::of(&raw)?.commit_ts;
         if commit_ts > start_ts {
             return Ok(SearchStep::Changed(AbortReason::Changed { key, commit_ts }));
         }
@@ -108,7 +108,7 @@ impl RangeSearch {
     fn on_write(&self, key: &Bytes, raw: &Bytes) -> Result<()> {
         let after = self.ranges.partition_point(|range| range.start <= key);
         if after.checked_sub(1).is_some_and(|place| self.ranges[place].contains(key)) {
-            let commit_ts = VersionRow::decode(raw.clone())?.version.commit_ts;
+            let commit_ts = VersionSummary::of(raw)?.commit_ts;
             if commit_ts > self.start_ts {
                 self.progress
                     .lock()

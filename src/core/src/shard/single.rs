@@ -26,7 +26,9 @@ pub(super) enum KeyCheck {
 /// lock.
 pub(super) fn check_key(view: &dyn View, context: CommandContext<'_>, key: &[u8]) -> Result<KeyCheck> {
     let current = mvcc::current(view, key, context.safe_point)?;
-    if let Some(first) = mvcc::written_by(view, key, current.as_ref(), context.id, context.safe_point)? {
+    if let Some(first) =
+        mvcc::written_by(view, context.journals, key, current.as_ref(), context.id, context.safe_point)?
+    {
         return Ok(KeyCheck::Duplicate(first));
     }
     if let Some(first) = outcome::recorded(view, key, context)? {
@@ -47,7 +49,9 @@ pub(super) fn put(
     let current = mvcc::current(&*overlay, key, context.safe_point)?;
     // A put never records its outcome separately. An earlier attempt can therefore only be found by the
     // version that it wrote.
-    if let Some(first) = mvcc::written_by(&*overlay, key, current.as_ref(), context.id, context.safe_point)? {
+    if let Some(first) =
+        mvcc::written_by(&*overlay, context.journals, key, current.as_ref(), context.id, context.safe_point)?
+    {
         return Ok(outcome::of_version(&first.version));
     }
     match lock::find_conflict(&*overlay, context, Access::Write(key))? {
@@ -149,6 +153,6 @@ pub(super) fn write(
             return Ok(outcome::record(overlay, key, context, absent));
         }
     };
-    mvcc::write(overlay, key, current, &version)?;
+    mvcc::write(overlay, context.journals.own, key, current, &version)?;
     Ok(outcome::of_version(&version))
 }

@@ -9,7 +9,7 @@
 //! before the split       a ....................... z
 //! after a split at m     a .......... m     m ..... z
 //! lock on k to p         k to m             m to p
-//! earlier changes        stay here          inherited from shard 1
+//! journal                stays here         inherited from shard 1
 //! ```
 //!
 //! The new shard begins with the timestamp of the split as its closed timestamp. All its commands get later
@@ -18,9 +18,9 @@
 use bytes::Bytes;
 
 use super::{ShardState, TxnCounts, lock};
-use kvorum_storage::changelog_row::InheritedChangelog;
 use kvorum_storage::engine::{Family, Overlay, View};
-use kvorum_storage::mvcc::VersionRow;
+use kvorum_storage::journal::InheritedJournal;
+use kvorum_storage::mvcc::VersionSummary;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Direction, Epoch, KeyRange, Refusal, Result, ShardDescriptor, ShardId, Timestamp};
@@ -54,7 +54,7 @@ pub(super) fn split(
     let epoch = Epoch(state.descriptor.epoch.0 + 1);
     let mut inherited = state.inherited.clone();
     let (shard, totals) = (state.descriptor.id, state.changes);
-    inherited.push(InheritedChangelog { shard, through: timestamp, totals });
+    inherited.push(InheritedJournal { shard, through: timestamp, totals });
     let replicas = state.descriptor.replicas.clone();
     let new = ShardState {
         closed: if bugs::on(Bug::SplitForgetsClosedTimestamp) { Timestamp::ZERO } else { timestamp },
@@ -104,7 +104,7 @@ pub fn middle_key(view: &dyn View, range: &KeyRange) -> Result<Option<Bytes>> {
             .filter(|at| previous.as_ref().is_some_and(|previous| previous < at))
             .filter(|_| keys.last().is_none_or(|(_, before)| total_bytes - before >= distance_bytes));
         keys.extend(split_key.map(|at| (at, total_bytes)));
-        total_bytes += (key.len() + VersionRow::decode(value)?.stored_bytes()) as u64;
+        total_bytes += (key.len() + VersionSummary::of(&value)?.stored_bytes) as u64;
         previous = Some(key);
         if keys.len() == MAX_SPLIT_KEYS {
             // Keep every second key, and continue with larger distances.

@@ -2,8 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use kvorum_storage::changelog_row::{ChangelogTotals, InheritedChangelog};
-use kvorum_storage::mvcc::{GcWatermark, ShardRetention};
+use kvorum_storage::changelog_row::ChangelogTotals;
+use kvorum_storage::journal::{InheritedJournal, Journals};
+use kvorum_storage::mvcc::{GcWatermark, ShardExtent, ShardRetention};
 use kvorum_types::{Epoch, KeyRange, ShardDescriptor, ShardId, Timestamp, limits};
 
 /// Identifies a [`ShardState`] among all states that its shard has or might have had.
@@ -63,9 +64,9 @@ pub struct ShardState {
     /// The totals of all changes that were ever added to the changelog. The new shard of a split continues
     /// with the totals of the shard that was split.
     pub changes: ChangelogTotals,
-    /// The changelogs of other shards that contain earlier changes of this shard's keys, from before a split
-    /// or merge.
-    pub inherited: Vec<InheritedChangelog>,
+    /// The journals of other shards that contain rows of this shard's keys, from before a split or merge. Each is
+    /// listed until the safe point has passed its end.
+    pub inherited: Vec<InheritedJournal>,
     /// Whether the shard's Raft group has learners, or is in joint consensus. If so, the shard can't be split
     /// or merged.
     pub replicas_changing: bool,
@@ -121,6 +122,17 @@ impl ShardState {
         self.frozen.as_ref().map_or(&self.descriptor.range, |frozen| &frozen.range)
     }
 
+    /// Returns the journals that contain the shard's old versions and changes.
+    pub fn journals(&self) -> Journals<'_> {
+        Journals { own: self.descriptor.id, inherited: &self.inherited }
+    }
+
+    /// Returns the parts of the store in which a replica with this state may have rows.
+    pub fn extent(&self) -> ShardExtent {
+        // No other shard has written these keys since the range last changed.
+        ShardExtent::new(self.stored_range().clone(), self.journals(), self.safe_point.min(self.range_since))
+    }
+
     /// Returns the timestamps up to which rows may be removed, once this state is durable.
     pub fn gc_watermark(&self) -> GcWatermark {
         GcWatermark { safe_point: self.safe_point, truncated: self.truncated }
@@ -139,7 +151,6 @@ impl ShardState {
     pub fn discard_history(&mut self, start: Timestamp) {
         self.history_start = self.history_start.max(start);
         self.truncated = self.truncated.max(start);
-        self.inherited.retain(|changelog| changelog.through > start);
     }
 
     /// Creates the state of a new shard.

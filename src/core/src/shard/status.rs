@@ -34,7 +34,7 @@ pub fn txn_status(view: &dyn View, state: &ShardState, primary: &[u8], id: TxnId
         Some(TxnRow::Aborted { .. }) => return Ok(TxnStatus::Aborted),
         Some(TxnRow::Outcome(_)) | None => {}
     }
-    Ok(match record::version_commit_ts(view, primary, id, state.safe_point)? {
+    Ok(match record::version_commit_ts(view, state.journals(), primary, id, state.safe_point)? {
         Some(commit_ts) => committed(commit_ts, Vec::new()),
         None => TxnStatus::Missing,
     })

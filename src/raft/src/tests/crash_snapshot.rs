@@ -15,7 +15,7 @@ use kvorum_storage::engine::{
     Durability, Engine, Family, GcFilter, GcPolicy, KeyValue, MemoryEngine, WriteBatch,
 };
 use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
-use kvorum_types::{Direction, ErrorKind, KeyRange, ShardId};
+use kvorum_types::{Direction, ErrorKind, KeyRange, ShardId, Timestamp};
 
 type Rows = Vec<(Family, Vec<KeyValue>)>;
 
@@ -250,11 +250,10 @@ async fn a_snapshot_makes_progress_while_it_skips_rows_of_other_shards() {
     let engine = shared(MemoryEngine::new());
     let mut machine = replica(&engine, 5).await;
     let whole = parts(&mut machine).await;
-    // The old versions of all shards are stored together. Add versions of a key outside the shard. The
-    // snapshot must skip them.
+    // After a split, the journal still has versions of keys outside the shard. The snapshot must skip them.
     let mut batch = WriteBatch::new();
-    for superseded_at in 0..40_u64 {
-        let key = [&superseded_at.to_be_bytes()[..], b"zzz"].concat();
+    for superseded_at in 1..=40 {
+        let key = kvorum_storage::journal::key(ShardId(1), Timestamp(superseded_at), b"zzz");
         batch.put(Family::History, key, vec![0; 1024 * 1024]);
     }
     engine.write(batch, Durability::Buffered).expect("writes");

@@ -150,6 +150,11 @@ const COUNTERS: &[(&str, &str)] = &[
         "kvorum_read_index_requests_total",
         "Number of requested read indexes. One message can request several.",
     ),
+    (
+        "kvorum_snapshot_read_bytes_total",
+        "Size of the rows that were read for Raft snapshots, including skipped rows of other shards.",
+    ),
+    ("kvorum_snapshot_sent_bytes_total", "Size of the rows that were sent in Raft snapshots."),
     ("kvorum_txn_recoveries_total", "Number of transactions recovered after a coordinator failure."),
     ("kvorum_replica_faults_total", "Number of faults after which a replica was restarted."),
 ];

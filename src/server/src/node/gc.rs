@@ -26,7 +26,7 @@ use kvorum_core::shard;
 use kvorum_raft::{AlignedTimer, Host, task};
 use kvorum_storage::engine::{Durability, Family, GcPolicy, SharedEngine, WriteBatch};
 use kvorum_storage::mvcc::{self, GcWatermarks};
-use kvorum_types::{Error, KeyRange, Operation, RequestId, Result, ShardId, Timestamp, limits};
+use kvorum_types::{Error, Operation, RequestId, Result, ShardId, Timestamp, limits};
 
 /// The maximum interval of garbage collection. The interval is shorter if the changelog retention is short.
 /// Each advance of a shard's safe point is written to the Raft log. So a shard advances it at most once per
@@ -161,20 +161,9 @@ pub async fn publish_all(
     }
     let (engine, host, gc_watermarks) = (engine.clone(), member.host().clone(), gc_watermarks.clone());
     let delete_files = move || {
-        let groups: HashMap<_, _> = host.all_groups().into_iter().map(|group| (group.id(), group)).collect();
-        let last_applied = |shard| groups.get(&shard).map_or(Timestamp::MAX, |group| group.state().closed);
-        let delete = |family, ranges: Vec<KeyRange>| {
-            ranges.iter().try_for_each(|range| engine.delete_files_in_range(family, range))
-        };
-        delete(Family::Changelog, gc_watermarks.deletable_changes())?;
-        let delete_versions = |ranges: Vec<KeyRange>| {
-            delete(Family::History, ranges.clone()).and_then(|()| delete(Family::Request, ranges))
-        };
-        // First delete the versions that no shard needs, whatever it applies in the meantime. Only the rest
-        // requires that nothing is applied, so that writes are delayed as little as possible.
-        delete_versions(gc_watermarks.deletable_versions(|_| Timestamp::MAX))?;
-        host.while_rows_are_unchanged(|| delete_versions(gc_watermarks.deletable_versions(last_applied)))
-            .unwrap_or(Ok(()))?;
+        for (family, range) in gc_watermarks.deletable() {
+            engine.delete_files_in_range(family, &range)?;
+        }
         delete_values(&host, &engine, &gc_watermarks)
     };
     match task::spawn_blocking(delete_files).await {
@@ -188,10 +177,10 @@ pub async fn publish_all(
 /// Deletes the large values of versions that no shard needs any more.
 fn delete_values(host: &Host, engine: &SharedEngine, gc_watermarks: &GcWatermarks) -> Result<()> {
     let Some(may_drop) = gc_watermarks.filter_for(Family::History) else { return Ok(()) };
-    let mut rest = Some(gc_watermarks.garbage_range());
-    while let Some(range) = rest {
-        let batch;
-        (batch, rest) = mvcc::delete_values(&*engine.view(), &range, &may_drop)?;
+    let mut ranges = gc_watermarks.garbage_ranges(&*engine.view())?;
+    while let Some(range) = ranges.pop() {
+        let (batch, rest) = mvcc::delete_values(&*engine.view(), &range, &may_drop)?;
+        ranges.extend(rest);
         // A snapshot that is being installed may have delivered the row of `garbage`, but not its value yet. The value
         // would then never be deleted. The next round continues instead.
         if !batch.is_empty() {

@@ -2,19 +2,20 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::changelog_row;
 use crate::engine::{Engine, Family, KeyValue, View};
+use crate::{journal, varint};
 use kvorum_types::codec::ordered;
-use kvorum_types::{Direction, Error, KeyRange, RequestId, Result, Timestamp};
+use kvorum_types::{Direction, Error, KeyRange, RequestId, Result, ShardId, Timestamp};
 
-const REQUEST_ID_BYTES: usize = 8 + 16;
+/// The size of a key in `request` without the internal key.
+pub(super) const REQUEST_PREFIX_BYTES: usize = journal::PREFIX_BYTES + 16;
 
 /// Returns the range of the rows in `family` that belong to a range of internal keys.
 ///
 /// In `current`, the key of a row is the internal key itself. In `lock`, `txn` and `value`, it starts with the ordered
 /// encoding of the internal key, so the rows are sorted like the internal keys. The other families are not
-/// organized by key, and the returned range is empty. For the history and the changelog of a shard, use
-/// [`ShardRows`].
+/// organized by key, and the returned range is empty. For the journals of a shard, use
+/// [`ShardExtent`](super::ShardExtent).
 pub fn family_range(family: Family, range: &KeyRange) -> KeyRange {
     match family {
         Family::Current => range.clone(),
@@ -36,15 +37,12 @@ pub fn approximate_bytes(engine: &dyn Engine, range: &KeyRange) -> u64 {
 
 /// The rows of one family that belong to a shard. Snapshots of the shard contain these rows.
 ///
-/// In some families, these rows are next to each other. In the others, the rows of different shards are
-/// mixed: `history`, `request` and `garbage` are sorted by time, and the changelog by the shard that wrote each
-/// row. After a split, older changes of the new shard's keys are still among the rows that the old shard
-/// wrote. To find the rows of one shard in these families, the whole family is read. This is slow, but
-/// rarely necessary.
+/// In the families that are sorted by key, these rows are next to each other. In a journal, they can be mixed with
+/// the rows of other shards. [`ShardExtent`](super::ShardExtent) narrows the search to the relevant journals.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShardRows {
     pub family: Family,
-    /// The range that contains all rows of the shard.
+    /// The range in which the rows are searched.
     pub range: KeyRange,
     /// The shard's range of internal keys, if `range` also contains rows of other shards.
     pub mixed: Option<KeyRange>,
@@ -81,9 +79,8 @@ impl ShardRows {
 /// Returns the internal key from a row key, or `None` if the family doesn't mix the rows of different shards.
 pub fn mixed_key(family: Family, row: &[u8]) -> Option<&[u8]> {
     match family {
-        Family::Changelog => changelog_row::changed_key(row),
-        Family::Request => row.get(REQUEST_ID_BYTES..),
-        Family::History | Family::Garbage => history_entry(row).map(|(_, key)| key),
+        Family::Request => row.get(REQUEST_PREFIX_BYTES..),
+        Family::History | Family::Garbage | Family::Changelog => row.get(journal::PREFIX_BYTES..),
         Family::Group | Family::Current | Family::Lock | Family::Txn | Family::Value => None,
     }
 }
@@ -102,44 +99,30 @@ pub(super) fn value_key(key: &[u8], commit_ts: Timestamp) -> Bytes {
     row.freeze()
 }
 
-/// Returns the key of a row in `request`. It begins with the first timestamp at which the request could have been
+/// Appends the key of a row in `request`. Its timestamp is the first one at which the request could have been
 /// committed. Once the safe point has reached this timestamp, the request is refused as too old. So these rows
 /// are deleted by the same rule as the rows of `history`.
-pub(super) fn request_key(key: &[u8], id: RequestId) -> Bytes {
-    let mut row = BytesMut::with_capacity(REQUEST_ID_BYTES + key.len());
-    row.put_u64(id.seen_ts.0.saturating_add(1));
-    row.put_u128(id.unique);
-    row.put_slice(key);
-    row.freeze()
+pub(super) fn put_request_key(buffer: &mut impl BufMut, shard: ShardId, key: &[u8], id: RequestId) {
+    journal::put_key(buffer, shard, Timestamp(id.seen_ts.0.saturating_add(1)), &id.unique.to_be_bytes());
+    buffer.put_slice(key);
 }
 
-/// Returns the key of a row in `history`. The row contains the version of `key` that was superseded at
-/// `superseded_at`. The rows are sorted by time, so new rows are always added at the end, which is cheap.
-pub(super) fn history_key(key: &[u8], superseded_at: Timestamp) -> Bytes {
-    let mut row = BytesMut::with_capacity(8 + key.len());
-    row.put_u64(superseded_at.0);
-    row.put_slice(key);
-    row.freeze()
+/// Appends the value of a row in `request` or `garbage`: a timestamp, as its distance from `base`.
+pub(super) fn put_ts(buffer: &mut impl BufMut, ts: Timestamp, base: Timestamp) {
+    varint::put(buffer, ts.0.wrapping_sub(base.0));
 }
 
-/// Decodes the value of a row in `request` or `garbage`.
-pub(super) fn decode_ts(value: &[u8]) -> Result<Timestamp> {
-    let malformed =
-        |_| Error::corrupt(format!("{} is not a timestamp: rebuild this replica", hex::encode(value)));
-    value.try_into().map(|bytes| Timestamp(u64::from_be_bytes(bytes))).map_err(malformed)
+/// Decodes the result of [`put_ts`].
+pub(super) fn decode_ts(value: &[u8], base: Timestamp) -> Result<Timestamp> {
+    let mut rest = value;
+    match varint::take(&mut rest) {
+        Some(distance) if rest.is_empty() => Ok(Timestamp(base.0.wrapping_add(distance))),
+        _ => Err(Error::corrupt(format!("{} is not a timestamp: rebuild this replica", hex::encode(value)))),
+    }
 }
 
 /// Splits the key of a row in `history` into the timestamp at which the version was superseded, and the
 /// internal key. Returns `None` if the row key is too short.
 pub(super) fn history_entry(row: &[u8]) -> Option<(Timestamp, &[u8])> {
-    let (superseded_at, key) = row.split_first_chunk::<8>()?;
-    Some((Timestamp(u64::from_be_bytes(*superseded_at)), key))
-}
-
-/// Returns the range of the rows in `history` whose versions were superseded after `after`, and at or before
-/// `through`.
-pub(super) fn superseded_between(after: Timestamp, through: Timestamp) -> KeyRange {
-    let next = |ts: Timestamp| ts.0.checked_add(1).map(|next| history_key(&[], Timestamp(next)));
-    let start = if after == Timestamp::ZERO { Some(Bytes::new()) } else { next(after) };
-    KeyRange { start: start.unwrap_or_default(), end: next(through) }
+    journal::timestamp(row).zip(row.get(journal::PREFIX_BYTES..))
 }

@@ -52,7 +52,7 @@ pub fn delete_values(
             return Ok((batch, Some(KeyRange::new(row, range.end.clone()))));
         }
         if let Some((_, key)) = history_entry(&row).filter(|_| may_drop(&row, &[])) {
-            batch.delete(Family::Value, value_key(key, decode_ts(&commit_ts)?));
+            batch.delete(Family::Value, value_key(key, decode_ts(&commit_ts, Timestamp::ZERO)?));
             batch.delete(Family::Garbage, row);
         }
     }
@@ -88,7 +88,7 @@ pub fn old_versions(view: &dyn View, ranges: &[KeyRange]) -> Result<Vec<Option<O
     let mut found: Vec<Option<OldVersions>> = vec![None; ranges.len()];
     for row in view.scan(Family::History, &KeyRange::all(), Direction::Forward) {
         let (row, raw) = row?;
-        let Some((newest, key)) = history_entry(&row) else { continue };
+        let Some((mut newest, key)) = history_entry(&row) else { continue };
         let position = ranges.partition_point(|range| range.start <= key).checked_sub(1);
         let Some(position) = position.filter(|position| ranges[*position].contains(key)) else { continue };
         let mut span = KeyRange::new(row.slice_ref(key), Some(kvorum_types::key_after(key)));
@@ -96,6 +96,7 @@ pub fn old_versions(view: &dyn View, ranges: &[KeyRange]) -> Result<Vec<Option<O
         if let Some(earlier) = found[position].take() {
             span = KeyRange::new(span.start.min(earlier.span.start), span.end.max(earlier.span.end));
             size_bytes += earlier.size_bytes;
+            newest = newest.max(earlier.newest);
         }
         found[position] = Some(OldVersions { span, size_bytes, newest });
     }

@@ -23,9 +23,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::ShardRows;
-use super::family::{mixed_key, superseded_between};
-use crate::changelog_row::{self, InheritedChangelog};
-use crate::engine::{Family, GcFilter, GcPolicy};
+use super::family::mixed_key;
+use crate::engine::{Family, GcFilter, GcPolicy, View};
+use crate::journal::{self, InheritedJournal};
 use kvorum_types::{Error, ErrorKind, KeyRange, Result, ShardId, Timestamp};
 
 /// Returns whether a row may be deleted. The arguments are the family, key and value of the row, and the GC
@@ -60,9 +60,9 @@ pub struct GcWatermarks {
 struct ShardWatermarks {
     /// The shards with a replica on this node.
     shards: BTreeMap<ShardId, ShardRetention>,
-    /// The changelogs of shards that have no replica on this node, for example because they were merged. Other
-    /// shards have inherited these changelogs, up to the given timestamp.
-    orphaned_changelogs: BTreeMap<ShardId, Timestamp>,
+    /// The journals of shards that have no replica on this node, for example because they were merged. Other
+    /// shards have inherited these journals, up to the given timestamp.
+    orphaned_journals: BTreeMap<ShardId, Timestamp>,
     reads: BTreeMap<Timestamp, usize>,
 }
 
@@ -71,8 +71,8 @@ struct ShardWatermarks {
 pub struct ShardRetention {
     pub range: KeyRange,
     pub watermark: GcWatermark,
-    /// The changelogs of other shards that contain changes of this shard.
-    pub inherited: Vec<InheritedChangelog>,
+    /// The journals of other shards that contain rows of this shard.
+    pub inherited: Vec<InheritedJournal>,
 }
 
 impl GcWatermarks {
@@ -85,9 +85,9 @@ impl GcWatermarks {
     /// applied state. `durable` must come from a state that is already synced.
     pub fn publish(&self, shard: ShardId, durable: ShardRetention) {
         let mut known = self.known.lock();
-        for changelog in &durable.inherited {
-            let through = known.orphaned_changelogs.entry(changelog.shard).or_default();
-            *through = changelog.through.max(*through);
+        for journal in &durable.inherited {
+            let through = known.orphaned_journals.entry(journal.shard).or_default();
+            *through = journal.through.max(*through);
         }
         known.shards.insert(shard, durable);
     }
@@ -106,47 +106,45 @@ impl GcWatermarks {
         self.known.lock().shards.remove(&shard);
     }
 
-    /// Returns the ranges of truncated changes that no shard on this node needs, and no read in progress.
+    /// Returns the parts of journals that no shard on this node needs, and no read in progress. The result has no
+    /// ranges of `garbage`, whose rows are deleted together with their values.
     ///
-    /// The rows of the changelog and of the history are written in chronological order. Compactions therefore
-    /// rarely rewrite old files, and would delete old rows late or never. With these ranges, the engine can
-    /// delete whole files.
-    pub fn deletable_changes(&self) -> Vec<KeyRange> {
+    /// Compactions rarely rewrite the old files of a journal, and would delete old rows late or never. With these
+    /// ranges, the engine can delete whole files.
+    pub fn deletable(&self) -> Vec<(Family, KeyRange)> {
         let mut known = self.known.lock();
         if known.expects_rows() {
             return Vec::new();
         }
         let read = known.first_read();
-        let changelogs = known.shards.keys().chain(known.orphaned_changelogs.keys());
-        let deletable = changelogs.flat_map(|shard| known.truncated_changes(*shard, read)).collect();
-        // Forget an orphaned changelog when the result contains all of its rows. If the engine can't delete
+        let orphans = known.orphaned_journals.keys().filter(|shard| !known.shards.contains_key(*shard));
+        let mut deletable = Vec::new();
+        for shard in known.shards.keys().chain(orphans) {
+            for family in [Family::History, Family::Request, Family::Changelog] {
+                deletable
+                    .extend(known.unneeded(*shard, family, read).into_iter().map(|range| (family, range)));
+            }
+        }
+        // Forget an orphaned journal when the result contains all of its rows. If the engine can't delete
         // some of them now, a compaction deletes them later.
-        let ShardWatermarks { shards, orphaned_changelogs, .. } = &mut *known;
-        let is_inherited = |shard| {
-            shards.values().any(|heir| heir.inherited.iter().any(|changelog| changelog.shard == shard))
-        };
-        orphaned_changelogs.retain(|shard, through| {
+        let ShardWatermarks { shards, orphaned_journals, .. } = &mut *known;
+        let is_inherited =
+            |shard| shards.values().any(|heir| heir.inherited.iter().any(|journal| journal.shard == shard));
+        orphaned_journals.retain(|shard, through| {
             !shards.contains_key(shard) && (is_inherited(*shard) || *through > read)
         });
         deletable
     }
 
-    /// Returns the ranges of `history` and `request` that no shard on this node needs, and no read in progress.
+    /// Returns the ranges of `garbage` in which values may have become deletable.
     ///
-    /// `last_applied` must return the timestamp of the last command that a shard has applied on this node. No
-    /// shard may change its rows until the caller has deleted the ranges.
-    pub fn deletable_versions(&self, last_applied: impl Fn(ShardId) -> Timestamp) -> Vec<KeyRange> {
-        let known = self.known.lock();
-        if known.expects_rows() {
-            return Vec::new();
-        }
-        known.unneeded_versions(last_applied, known.first_read())
-    }
-
-    /// Returns the range of `garbage` in which values may have become deletable.
-    pub fn garbage_range(&self) -> KeyRange {
+    /// # Errors
+    ///
+    /// The errors of [`journal::stored`].
+    pub fn garbage_ranges(&self, view: &dyn View) -> Result<Vec<KeyRange>> {
         let newest = self.known.lock().shards.values().map(|shard| shard.watermark.safe_point).max();
-        superseded_between(Timestamp::ZERO, newest.unwrap_or_default())
+        let expired = |shard| journal::between(shard, Timestamp::ZERO, newest.unwrap_or_default());
+        Ok(journal::stored(view, Family::Garbage)?.into_iter().map(expired).collect())
     }
 
     /// Protects the versions that a read at `at` needs, until the guard is dropped. Call this before creating
@@ -183,44 +181,24 @@ impl ShardWatermarks {
         self.reads.keys().next().copied().unwrap_or(Timestamp::MAX)
     }
 
-    /// Returns the parts of the history that no shard needs. The old versions of all shards are stored
-    /// together. Each shard needs those that were superseded after its safe point. An idle shard has no
-    /// versions that were superseded after its last command:
+    /// Returns the parts of the journal written by `shard` that no shard needs any more. After a split, the
+    /// new shard may need older rows than the other one:
     ///
     /// ```text
-    /// shard 1, idle      safe point 40, last command 50
-    /// shard 2            safe point 90, last command 100
-    ///                    → not needed: 0 to 40, and 50 to 90
-    /// ```
-    fn unneeded_versions(
-        &self,
-        last_applied: impl Fn(ShardId) -> Timestamp,
-        read: Timestamp,
-    ) -> Vec<KeyRange> {
-        let needed = self.shards.iter().map(|(id, shard)| (shard.watermark.safe_point, last_applied(*id)));
-        let newest = self.shards.values().map(|shard| shard.watermark.safe_point).max();
-        let unneeded = unneeded_periods(needed, newest.unwrap_or_default().min(read));
-        unneeded.into_iter().map(|(after, through)| superseded_between(after, through)).collect()
-    }
-
-    /// Returns the parts of the changelog written by `shard` that no shard needs any more. After a split, the
-    /// new shard may need changes that the other one has truncated:
-    ///
-    /// ```text
-    /// changelog of shard 1      truncated up to 90
-    /// inherited by shard 2      up to 60, the time of the split; truncated up to 20
+    /// journal of shard 1        watermark 90
+    /// inherited by shard 2      up to 60, the time of the split; watermark 20
     ///                           → not needed: 0 to 20, and 60 to 90
     /// ```
-    fn truncated_changes(&self, shard: ShardId, read: Timestamp) -> Vec<KeyRange> {
-        let own = self.shards.get(&shard).map(|own| own.watermark.truncated);
-        let Some(own) = own.or(self.orphaned_changelogs.get(&shard).copied()) else { return Vec::new() };
+    fn unneeded(&self, shard: ShardId, family: Family, read: Timestamp) -> Vec<KeyRange> {
+        let own = self.shards.get(&shard).map(|own| own.watermark.of(family));
+        let Some(own) = own.or(self.orphaned_journals.get(&shard).copied()) else { return Vec::new() };
         let own = own.min(read);
         let needed = self.shards.values().flat_map(|heir| {
-            let inherited = heir.inherited.iter().filter(|changelog| changelog.shard == shard);
-            inherited.map(|changelog| (heir.watermark.truncated, changelog.through))
+            let inherited = heir.inherited.iter().filter(|journal| journal.shard == shard);
+            inherited.map(move |journal| (heir.watermark.of(family), journal.through))
         });
         let unneeded = unneeded_periods(needed, own);
-        unneeded.into_iter().map(|(after, through)| changelog_row::between(shard, after, through)).collect()
+        unneeded.into_iter().map(|(after, through)| journal::between(shard, after, through)).collect()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Multi-version storage of keys.
 //!
 //! The latest version of a key is a row of the `current` family. When it is superseded, it moves unchanged to
-//! the `history` family, where its key begins with the timestamp of the write that superseded it:
+//! the `history` family, where it is stored under the timestamp of the write that superseded it:
 //!
 //! ```text
 //! put k=a at 10          current k → a@10
@@ -18,9 +18,9 @@
 //! get k at 5             current is @30 → 30/k is b@20 → 20/k is a@10 → 10/k is missing: no result
 //! ```
 //!
-//! Skip pointers make this fast for keys that are written very often (see `row`). The history is sorted by
-//! time, so that each write adds its row at the end, and doesn't have to search for a position among all keys
-//! (see docs/decisions/2026-12-22-history-by-time.md).
+//! Skip pointers make this fast for keys that are written very often (see `row`). Each shard adds the versions that
+//! it supersedes to its own [journal](crate::journal). A version names the shard that wrote it, and thus the journal
+//! of the previous version. So reads follow a key through splits and merges without knowing about them.
 //!
 //! A deleted key keeps a tombstone (†) in `current`. Tombstones move to the history like values. They contain
 //! the id of the request that deleted the key, by which a retry of this request is recognised (rule R8 in
@@ -43,9 +43,10 @@
 //! removed rows.
 //!
 //! The functions here use internal keys (`codec::keyspace`). They store request ids, but know nothing about
-//! shards or locks.
+//! locks.
 
 mod deleted_spans;
+mod extent;
 mod family;
 mod gc;
 mod gc_watermarks;
@@ -57,9 +58,10 @@ mod write;
 mod tests;
 
 pub use deleted_spans::{AnnouncedWrite, DeletedSpans};
+pub use extent::ShardExtent;
 pub use family::{ShardRows, approximate_bytes, family_range, mixed_key};
 pub use gc::{OldVersions, delete_values, may_drop_version, old_versions};
 pub use gc_watermarks::{GcWatermark, GcWatermarks, MayDrop, ProtectedRead, ShardRetention};
 pub use read::{ScannedKey, at, committed_at, current, latest, scan, superseded_at, written_by};
-pub use row::{StoredValue, Version, VersionRow, is_tombstone};
+pub use row::{StoredValue, Version, VersionRow, VersionSummary, is_tombstone};
 pub use write::{overwrite, write};

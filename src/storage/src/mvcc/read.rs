@@ -3,11 +3,12 @@
 
 use bytes::Bytes;
 
-use super::family::{decode_ts, history_key, request_key};
+use super::family::{REQUEST_PREFIX_BYTES, decode_ts, put_request_key};
 use super::{VersionRow, gc};
 use crate::engine::{Family, RowIter, View};
+use crate::journal::{self, Journals};
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{Direction, KeyRange, RequestId, Result, Timestamp};
+use kvorum_types::{Direction, KeyRange, RequestId, Result, ShardId, Timestamp};
 
 /// Returns the latest version of `key`, which may be a tombstone. Returns `None` if the key was never
 /// written. Also returns `None` if the key was deleted at or before the safe point, because other replicas
@@ -51,7 +52,7 @@ fn newest_at(view: &dyn View, key: &[u8], newest: VersionRow, ts: Timestamp) -> 
     let mut row = newest;
     while row.version.commit_ts > ts {
         let later = if row.skip.to > ts { row.skip.to } else { row.version.commit_ts };
-        match superseded_at(view, key, later)? {
+        match superseded_at(view, row.shard, key, later)? {
             Some(older) => row = older,
             None => return Ok(None),
         }
@@ -66,20 +67,26 @@ pub fn committed_at(view: &dyn View, key: &[u8], commit_ts: Timestamp) -> Result
     Ok(newest_at(view, key, newest, commit_ts)?.filter(|row| row.version.commit_ts == commit_ts))
 }
 
-/// Returns the version of `key` that was superseded by the write at `ts`. The result may be a tombstone.
+/// Returns the version of `key` that `shard` superseded with its write at `ts`. The result may be a tombstone.
 /// Returns `None` if the write at `ts` superseded no version. This is also the case if the previous version
 /// was a tombstone that garbage collection had already removed. `ts` must be above the safe point.
-pub fn superseded_at(view: &dyn View, key: &[u8], ts: Timestamp) -> Result<Option<VersionRow>> {
-    view.get(Family::History, &history_key(key, ts))?.map(VersionRow::decode).transpose()
+pub fn superseded_at(
+    view: &dyn View,
+    shard: ShardId,
+    key: &[u8],
+    ts: Timestamp,
+) -> Result<Option<VersionRow>> {
+    view.get(Family::History, &journal::key(shard, ts, key))?.map(VersionRow::decode).transpose()
 }
 
 /// Returns the version of `key` that the request `id` wrote, if any (rule R8 in docs/architecture/rules.md).
 /// `newest` is the latest version.
 ///
-/// Reads at most two rows, however often the key has been written. A superseded version may not be found if the
-/// request is too old to be retried (rule R7).
+/// Reads at most two rows, however often the key has been written, and one more for each journal that was inherited
+/// since the request began. A superseded version may not be found if the request is too old to be retried (rule R7).
 pub fn written_by(
     view: &dyn View,
+    journals: Journals<'_>,
     key: &[u8],
     newest: Option<&VersionRow>,
     id: RequestId,
@@ -95,10 +102,15 @@ pub fn written_by(
     if id.seen_ts < safe_point {
         return Ok(None);
     }
-    match view.get(Family::Request, &request_key(key, id))? {
-        Some(value) => superseded_at(view, key, decode_ts(&value)?),
-        None => Ok(None),
+    let mut row: Vec<u8> = Vec::with_capacity(REQUEST_PREFIX_BYTES + key.len());
+    for shard in journals.after(id.seen_ts) {
+        row.clear();
+        put_request_key(&mut row, shard, key, id);
+        if let Some(value) = view.get(Family::Request, &row)? {
+            return superseded_at(view, shard, key, decode_ts(&value, id.seen_ts)?);
+        }
     }
+    Ok(None)
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -1,32 +1,38 @@
-//! Encoding of versions in `current` and `history`: a fixed header followed by the value. The decoded value
-//! is a slice of the row, not a copy.
+//! Encoding of versions in `current` and `history`: a header followed by the value. The decoded value
+//! is a slice of the row, not a copy. Fields of size "var" are variable-length integers. The *age* of a timestamp
+//! is its distance from the commit timestamp.
 //!
 //! | bytes | content |
 //! | --- | --- |
-//! | 1 | row format, 2 |
+//! | 1 | row format, 3 |
 //! | 1 | flags: 1 = tombstone, 2 = the header is followed by a lease, 4 = the value is stored separately, 8 = restored |
 //! | 8 | commit timestamp |
-//! | 8, 16 | id of the request that wrote the version: `seen_ts`, `unique` |
-//! | 8 | create timestamp, 0 for a tombstone |
-//! | 8 | version number, 0 for a tombstone |
-//! | 8, 1 | skip pointer: commit timestamp of an earlier version, and how many versions earlier |
+//! | 1 | size of the header |
+//! | var, 16 | id of the request that wrote the version: age of `seen_ts`, `unique` |
+//! | var | age of the create timestamp; for a tombstone, the create timestamp itself, which is 0 |
+//! | var | version number, 0 for a tombstone |
+//! | var | the shard that wrote the version |
+//! | 1, var | skip pointer: how many versions it goes back; unless this is 0, the age of that version |
 //! | 8 | lease, only if its flag is set |
 //! | 8 | original commit timestamp, only in a restored version |
 //! | rest | value, empty for a tombstone; for a separate value, its size (4 bytes) |
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 
 use super::family::value_key;
 use crate::engine::{Family, View};
+use crate::varint;
 use kvorum_types::codec::ordered::{take_u64, take_u128};
-use kvorum_types::{Error, Record, RequestId, Result, Timestamp, limits};
+use kvorum_types::{Error, Record, RequestId, Result, ShardId, Timestamp, limits};
 
-const FORMAT: u8 = 2;
+const FORMAT: u8 = 3;
 const TOMBSTONE: u8 = 1;
 const LEASE: u8 = 2;
 const SEPARATE: u8 = 4;
 const RESTORED: u8 = 8;
-const HEADER_BYTES: usize = 2 + 8 + 8 + 16 + 8 + 8 + 9;
+/// The position of the byte that contains the size of the header.
+const HEADER_SIZE_AT: usize = 2 + 8;
+const MAX_HEADER_BYTES: usize = HEADER_SIZE_AT + 1 + 16 + 1 + 5 * varint::MAX_BYTES + 8 + 8;
 
 /// The maximum number of versions that a skip pointer goes back.
 const MAX_SKIP: u8 = 64;
@@ -115,31 +121,37 @@ impl Version {
         self.value.as_ref().filter(|value| value.len() > limits::MAX_INLINE_VALUE_BYTES)
     }
 
-    pub(super) fn encode(&self, skip: SkipPointer) -> Bytes {
+    pub(super) fn encode(&self, shard: ShardId, skip: SkipPointer) -> Bytes {
         // Values are much shorter than 4 GiB.
         let size = self.separate_value().map(|value| (value.len() as u32).to_be_bytes());
         let value = size.as_ref().map_or(self.value.as_deref().unwrap_or_default(), |size| size);
-        let mut buffer = BytesMut::with_capacity(HEADER_BYTES + 16 + value.len());
+        let mut buffer: Vec<u8> = Vec::with_capacity(MAX_HEADER_BYTES + value.len());
         buffer.put_u8(FORMAT);
         let tombstone = if self.value.is_none() { TOMBSTONE } else { 0 };
         let separate = if size.is_some() { SEPARATE } else { 0 };
         let restored = if self.original_ts.is_some() { RESTORED } else { 0 };
         buffer.put_u8(tombstone | separate | restored | if self.lease.is_some() { LEASE } else { 0 });
         buffer.put_u64(self.commit_ts.0);
-        buffer.put_u64(self.id.seen_ts.0);
+        buffer.put_u8(0);
+        let age = |ts: Timestamp| self.commit_ts.0.wrapping_sub(ts.0);
+        varint::put(&mut buffer, age(self.id.seen_ts));
         buffer.put_u128(self.id.unique);
-        buffer.put_u64(self.create_ts.0);
-        buffer.put_u64(self.number);
-        buffer.put_u64(skip.to.0);
+        varint::put(&mut buffer, if self.value.is_some() { age(self.create_ts) } else { self.create_ts.0 });
+        varint::put(&mut buffer, self.number);
+        varint::put(&mut buffer, shard.0);
         buffer.put_u8(skip.steps);
+        if skip.steps > 0 {
+            varint::put(&mut buffer, age(skip.to));
+        }
         if let Some(lease) = self.lease {
             buffer.put_u64(lease);
         }
         if let Some(original_ts) = self.original_ts {
             buffer.put_u64(original_ts.0);
         }
+        buffer[HEADER_SIZE_AT] = buffer.len() as u8;
         buffer.put_slice(value);
-        buffer.freeze()
+        buffer.into()
     }
 }
 
@@ -153,18 +165,21 @@ impl Version {
 /// version   1    2    3    ...   65   66   67
 /// leads to  -    1    1          1    65   65
 /// ```
+///
+/// A pointer only leads to a version that the same shard has written, so it needs no shard id of its own.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct SkipPointer {
-    /// The commit timestamp of the earlier version. Zero if there is no earlier version.
+    /// The commit timestamp of the earlier version. Zero if the pointer leads nowhere.
     pub to: Timestamp,
     /// The number of versions from the earlier version to this one.
     pub steps: u8,
 }
 
 impl SkipPointer {
-    /// Returns the pointer of the version that follows `previous`.
-    pub fn after(previous: &VersionRow) -> Self {
+    /// Returns the pointer of the version that `shard` writes after `previous`.
+    pub fn after(previous: &VersionRow, shard: ShardId) -> Self {
         match previous.skip {
+            _ if previous.shard != shard => Self::default(),
             Self { to, steps } if (1..MAX_SKIP).contains(&steps) => Self { to, steps: steps + 1 },
             _ => Self { to: previous.version.commit_ts, steps: 1 },
         }
@@ -175,6 +190,8 @@ impl SkipPointer {
 pub struct VersionRow {
     /// The decoded version. An inline value is a slice of the row.
     pub version: Version<StoredValue>,
+    /// The shard that wrote this version. Its journal contains the previous version.
+    pub(super) shard: ShardId,
     pub(super) skip: SkipPointer,
     /// The encoded row. When the version is superseded, these bytes are written to `history` unchanged.
     pub(super) raw: Bytes,
@@ -187,23 +204,8 @@ impl VersionRow {
     ///
     /// `Corrupt` if the format is unknown or the row is malformed.
     pub fn decode(raw: Bytes) -> Result<Self> {
-        match raw.first() {
-            Some(&FORMAT) => {}
-            Some(format) => {
-                return Err(Error::corrupt(format!(
-                    "a stored version has row format {format}, but this version of kvorum only supports \
-                     format {FORMAT}: start a version that is at least as new as the one that wrote it"
-                )));
-            }
-            None => return Err(Error::corrupt("a stored version is empty")),
-        }
-        let (version, skip) = decode_body(&raw).ok_or_else(|| {
-            Error::corrupt(format!(
-                "a stored version with {} bytes is malformed: rebuild this replica",
-                raw.len()
-            ))
-        })?;
-        Ok(Self { version, skip, raw })
+        let (version, shard, skip) = decode_fields(&raw).ok_or_else(|| malformed(&raw))?;
+        Ok(Self { version, shard, skip, raw })
     }
 
     /// Returns the version with its value. `key` is the key of the version, and `view` the view from which the row
@@ -266,35 +268,94 @@ pub fn is_tombstone(raw: &[u8]) -> Result<bool> {
 /// Returns the timestamp at which the key was deleted, or `None` if the encoded row is not a tombstone.
 pub(super) fn tombstone_ts(raw: &[u8]) -> Result<Option<Timestamp>> {
     match raw {
-        [FORMAT, flags, rest @ ..] if flags & TOMBSTONE == 0 || rest.len() >= 8 => {
-            let mut rest = rest;
-            Ok(if flags & TOMBSTONE == 0 { None } else { take_u64(&mut rest).map(Timestamp) })
-        }
-        _ => VersionRow::decode(Bytes::copy_from_slice(raw)).map(|_| None),
+        [FORMAT, flags, ..] if flags & TOMBSTONE == 0 => Ok(None),
+        _ => VersionSummary::of(raw).map(|summary| Some(summary.commit_ts)),
     }
 }
 
-fn decode_body(raw: &Bytes) -> Option<(Version<StoredValue>, SkipPointer)> {
-    let mut input = &raw[1..];
-    let (&flags, rest) = input.split_first()?;
-    input = rest;
-    if flags & !(TOMBSTONE | LEASE | SEPARATE | RESTORED) != 0 {
-        return None;
+/// The properties of an encoded version that can be read without decoding its header.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct VersionSummary {
+    pub commit_ts: Timestamp,
+    /// As returned by [`VersionRow::value_bytes`].
+    pub value_bytes: usize,
+    /// As returned by [`VersionRow::stored_bytes`].
+    pub stored_bytes: usize,
+}
+
+impl VersionSummary {
+    /// Reads the summary of a row in `current` or `history`.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if the format is unknown or the row is malformed.
+    pub fn of(raw: &[u8]) -> Result<Self> {
+        let RowParts { commit_ts, body, separate_bytes, .. } =
+            RowParts::of(raw).ok_or_else(|| malformed(raw))?;
+        let separate_bytes = separate_bytes.map(|size| size as usize);
+        let stored_bytes = raw.len() + separate_bytes.unwrap_or(0);
+        Ok(Self { commit_ts, value_bytes: separate_bytes.unwrap_or(body.len()), stored_bytes })
     }
-    let commit_ts = Timestamp(take_u64(&mut input)?);
-    let id = RequestId { seen_ts: Timestamp(take_u64(&mut input)?), unique: take_u128(&mut input)? };
-    let create_ts = Timestamp(take_u64(&mut input)?);
-    let number = take_u64(&mut input)?;
-    let to = Timestamp(take_u64(&mut input)?);
-    let (&steps, rest) = input.split_first()?;
-    input = rest;
-    let lease = if flags & LEASE == 0 { None } else { Some(take_u64(&mut input)?) };
-    let original_ts = if flags & RESTORED == 0 { None } else { Some(Timestamp(take_u64(&mut input)?)) };
-    let value = match flags & (TOMBSTONE | SEPARATE) {
-        0 => Some(StoredValue::Inline(raw.slice(raw.len() - input.len()..))),
-        SEPARATE => Some(StoredValue::Separate { size_bytes: u32::from_be_bytes(input.try_into().ok()?) }),
-        TOMBSTONE if input.is_empty() => None,
-        _ => return None,
+}
+
+struct RowParts<'r> {
+    flags: u8,
+    commit_ts: Timestamp,
+    /// The remaining fields of the header.
+    fields: &'r [u8],
+    /// The bytes after the header.
+    body: &'r [u8],
+    /// The size of the value, if it is stored separately.
+    separate_bytes: Option<u32>,
+}
+
+impl<'r> RowParts<'r> {
+    fn of(raw: &'r [u8]) -> Option<Self> {
+        let (header, body) = raw.split_at_checked(usize::from(*raw.get(HEADER_SIZE_AT)?))?;
+        let (&[FORMAT, flags], mut rest) = header.split_first_chunk::<2>()? else { return None };
+        let commit_ts = Timestamp(take_u64(&mut rest)?);
+        let separate_bytes = match flags & !(LEASE | RESTORED) {
+            0 => None,
+            SEPARATE => Some(u32::from_be_bytes(body.try_into().ok()?)),
+            TOMBSTONE if body.is_empty() => None,
+            _ => return None,
+        };
+        Some(Self { flags, commit_ts, fields: rest.get(1..)?, body, separate_bytes })
+    }
+}
+
+fn decode_fields(raw: &Bytes) -> Option<(Version<StoredValue>, ShardId, SkipPointer)> {
+    let RowParts { flags, commit_ts, mut fields, body, separate_bytes } = RowParts::of(raw)?;
+    let from_age = |age: u64| Timestamp(commit_ts.0.wrapping_sub(age));
+    let exists = flags & TOMBSTONE == 0;
+    let id = RequestId { seen_ts: from_age(varint::take(&mut fields)?), unique: take_u128(&mut fields)? };
+    let created = varint::take(&mut fields)?;
+    let create_ts = if exists { from_age(created) } else { Timestamp(created) };
+    let number = varint::take(&mut fields)?;
+    let shard = ShardId(varint::take(&mut fields)?);
+    let (&steps, mut fields) = fields.split_first()?;
+    let to = if steps == 0 { Timestamp::ZERO } else { from_age(varint::take(&mut fields)?) };
+    let lease = if flags & LEASE == 0 { None } else { Some(take_u64(&mut fields)?) };
+    let original_ts = if flags & RESTORED == 0 { None } else { Some(Timestamp(take_u64(&mut fields)?)) };
+    let value = match separate_bytes {
+        Some(size_bytes) => Some(StoredValue::Separate { size_bytes }),
+        None => exists.then(|| StoredValue::Inline(raw.slice(raw.len() - body.len()..))),
     };
-    Some((Version { commit_ts, id, create_ts, number, lease, original_ts, value }, SkipPointer { to, steps }))
+    let version = Version { commit_ts, id, create_ts, number, lease, original_ts, value };
+    fields.is_empty().then_some((version, shard, SkipPointer { to, steps }))
+}
+
+/// Returns the error for a row that can't be decoded.
+fn malformed(raw: &[u8]) -> Error {
+    match raw.first() {
+        Some(&FORMAT) => Error::corrupt(format!(
+            "a stored version with {} bytes is malformed: rebuild this replica",
+            raw.len()
+        )),
+        Some(format) => Error::corrupt(format!(
+            "a stored version has row format {format}, but this version of kvorum only supports \
+             format {FORMAT}: start a version that is at least as new as the one that wrote it"
+        )),
+        None => Error::corrupt("a stored version is empty"),
+    }
 }

@@ -1,15 +1,16 @@
 //! Writes versions of keys.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
-use super::family::{history_key, request_key, value_key};
+use super::family::{REQUEST_PREFIX_BYTES, put_request_key, put_ts, value_key};
 use super::row::SkipPointer;
 use super::{StoredValue, Version, VersionRow};
 use crate::engine::{Family, Overlay, WriteBatch};
-use kvorum_types::{Error, Result, Timestamp, limits};
+use crate::{journal, varint};
+use kvorum_types::{Error, Result, ShardId, Timestamp, limits};
 
-/// Writes a new version of `key` and moves the previous one to the history. `previous` is the latest version,
-/// which the caller has read with [`current`](super::current).
+/// Writes a new version of `key` and moves the previous one to the journal of `shard`. `previous` is the latest
+/// version, which the caller has read with [`current`](super::current).
 ///
 /// # Errors
 ///
@@ -17,6 +18,7 @@ use kvorum_types::{Error, Result, Timestamp, limits};
 /// timestamps don't increase, so this error means that the rows of this replica don't match its log.
 pub fn write(
     overlay: &mut Overlay<'_>,
+    shard: ShardId,
     key: &Bytes,
     previous: Option<VersionRow>,
     version: &Version,
@@ -30,26 +32,33 @@ pub fn write(
                 previous.version.commit_ts, version.commit_ts
             )));
         }
-        skip = SkipPointer::after(&previous);
-        supersede(overlay, key, previous, version.commit_ts);
+        skip = SkipPointer::after(&previous, shard);
+        supersede(overlay, shard, key, previous, version.commit_ts);
     }
     if let Some(value) = version.separate_value() {
         overlay.put(Family::Value, value_key(key, version.commit_ts), value.clone());
     }
-    overlay.put(Family::Current, key.clone(), version.encode(skip));
+    overlay.put(Family::Current, key.clone(), version.encode(shard, skip));
     Ok(())
 }
 
 /// Moves a version to the history. `at` is the commit timestamp of the next version.
-fn supersede(overlay: &mut Overlay<'_>, key: &Bytes, row: VersionRow, at: Timestamp) {
+fn supersede(overlay: &mut Overlay<'_>, shard: ShardId, key: &Bytes, row: VersionRow, at: Timestamp) {
     let Version { id, commit_ts, value, .. } = row.version;
-    let history_row = history_key(key, at);
+    // The new keys and values share one buffer.
+    let mut buffer = BytesMut::with_capacity(2 * (REQUEST_PREFIX_BYTES + key.len() + varint::MAX_BYTES));
+    journal::put_key(&mut buffer, shard, at, key);
+    let history_row = buffer.split().freeze();
     // An older request can't be retried any more (rule R7).
     if at.ms().saturating_sub(id.seen_ts.ms()) <= limits::MAX_COMMAND_AGE_MS {
-        overlay.put(Family::Request, request_key(key, id), history_row.slice(..8));
+        put_request_key(&mut buffer, shard, key, id);
+        let request_row = buffer.split().freeze();
+        put_ts(&mut buffer, at, id.seen_ts);
+        overlay.put(Family::Request, request_row, buffer.split().freeze());
     }
     if matches!(value, Some(StoredValue::Separate { .. })) {
-        overlay.put_unread(Family::Garbage, history_row.clone(), commit_ts.0.to_be_bytes().to_vec());
+        put_ts(&mut buffer, commit_ts, Timestamp::ZERO);
+        overlay.put_unread(Family::Garbage, history_row.clone(), buffer.freeze());
     }
     overlay.put(Family::History, history_row, row.raw);
 }
@@ -57,5 +66,5 @@ fn supersede(overlay: &mut Overlay<'_>, key: &Bytes, row: VersionRow, at: Timest
 /// Overwrites the latest version of `key` without keeping it in the history. Use this only for keys whose
 /// older versions are never read, and whose values are small enough to be stored inline.
 pub fn overwrite(batch: &mut WriteBatch, key: &Bytes, version: &Version) {
-    batch.put(Family::Current, key.clone(), version.encode(SkipPointer::default()));
+    batch.put(Family::Current, key.clone(), version.encode(ShardId::SYSTEM, SkipPointer::default()));
 }

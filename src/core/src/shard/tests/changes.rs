@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::shard::{self, ChangesPage, ChangesRequest};
 use kvorum_storage::engine::{Durability, Family, View};
-use kvorum_storage::mvcc::GcWatermarks;
+use kvorum_storage::mvcc::{GcWatermarks, ShardRows};
 use kvorum_types::{BeforeImage, Change, Changes, Direction, Expect, codec};
 
 const KEYS: [&str; 5] = ["\x01a", "\x01b", "\x01c\0", "\x01c\0x", "\x01z"];
@@ -271,16 +271,27 @@ impl ChangelogModel {
         for state in self.others.iter().chain([&self.state]) {
             self.gc_watermarks.publish(state.descriptor.id, state.retention());
         }
+        self.check_extents();
         self.engine.compact_all().expect("compacts");
-        let closed = |id| {
-            let mut states = self.others.iter().chain([&self.state]);
-            states.find(|state| state.descriptor.id == id).map_or(Timestamp::ZERO, |state| state.closed)
-        };
-        let versions = self.gc_watermarks.deletable_versions(closed);
-        for (family, ranges) in
-            [(Family::Changelog, self.gc_watermarks.deletable_changes()), (Family::History, versions)]
-        {
-            ranges.iter().for_each(|range| self.engine.delete_files_in_range(family, range).expect("drops"));
+        for (family, range) in self.gc_watermarks.deletable() {
+            self.engine.delete_files_in_range(family, &range).expect("drops");
+        }
+    }
+
+    /// Checks that the extent of each shard has the same rows as a search of the whole store.
+    fn check_extents(&self) {
+        let view = self.engine.view();
+        for state in self.others.iter().chain([&self.state]) {
+            for family in kvorum_storage::journal::FAMILIES {
+                let keys = |parts: Vec<ShardRows>| -> Vec<Bytes> {
+                    parts.iter().flat_map(|part| part.scan(&*view)).map(|row| row.expect("reads").0).collect()
+                };
+                let (extent, watermark) = (state.extent(), state.gc_watermark());
+                let mut expected = keys(vec![ShardRows::new(family, state.stored_range())]);
+                assert_eq!(keys(extent.all_rows(&*view, family).expect("reads")), expected);
+                expected.retain(|key| !shard::may_drop(family, key, &[], watermark.of(family)));
+                assert_eq!(keys(extent.needed_rows(&*view, family, watermark).expect("reads")), expected);
+            }
         }
     }
 
@@ -401,11 +412,40 @@ proptest! {
             model.step(step);
         }
         model.check(&KeyRange::all(), u64::MAX, 2, 10);
+        model.check_extents();
         let rows = model.engine.view().scan(Family::Changelog, &KeyRange::all(), Direction::Forward).count();
         let committed: usize = model.committed.values().map(BTreeMap::len).sum();
         if model.splits == 0 {
             prop_assert!(rows <= committed, "one row for each change");
             prop_assert_eq!(model.state.changes.entries, committed as u64);
+        }
+    }
+}
+
+#[test]
+fn retries_and_old_snapshots_follow_a_key_through_splits_and_merges() {
+    let mut model = ChangelogModel::new();
+    let put = |value: usize| Operation::Put { key: "\x01z".into(), value: value.to_string().into() };
+    let mut attempts = Vec::new();
+    for (round, shard) in [0, 1, 2, 2, 1, 0].into_iter().enumerate() {
+        match round {
+            0 => {}
+            1 => model.split("\x01b".into(), true),
+            2 => model.split("\x01c".into(), true),
+            // This truncates the changelog, but retries still need the inherited journals.
+            3 => drop(model.apply(None, Operation::DiscardHistory)),
+            _ => model.merge(false),
+        }
+        assert_eq!(model.state.descriptor.id, ShardId(shard));
+        for _ in 0..4 {
+            let id = RequestId { seen_ts: model.now, unique: 1 };
+            let (commit_ts, outcome) = model.apply(Some(id), put(attempts.len()));
+            attempts.push((id, commit_ts, outcome));
+        }
+        for (value, (id, commit_ts, outcome)) in attempts.iter().enumerate() {
+            assert_eq!(model.apply(Some(*id), put(value)).1, *outcome);
+            let row = kvorum_storage::mvcc::at(&*model.engine.view(), b"\x01z", *commit_ts).expect("reads");
+            assert_eq!(row.map(|row| row.version.id), Some(*id));
         }
     }
 }

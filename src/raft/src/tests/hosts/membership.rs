@@ -205,14 +205,18 @@ fn only_the_rows_of_the_removed_shard_are_deleted() {
         assert!(crate::create_group(&engine, shard).expect("creates"));
     }
     let mut batch = kvorum_storage::engine::WriteBatch::new();
-    for key in ["a", "z"] {
+    for (shard, key) in [(SHARD, "a"), (other.id, "z")] {
         batch.put(Family::Current, Bytes::from(key), Bytes::from("row"));
-        let superseded = [&1u64.to_be_bytes()[..], key.as_bytes()].concat();
-        batch.put(Family::History, Bytes::from(superseded), Bytes::from("row"));
+        let superseded = kvorum_storage::journal::key(shard, kvorum_types::Timestamp(1), key.as_bytes());
+        batch.put(Family::History, superseded, Bytes::from("row"));
     }
     engine.write(batch, kvorum_storage::engine::Durability::Buffered).expect("writes");
     begin_removal(&engine, SHARD, None).expect("marked");
-    assert_eq!(crate::bootstrap::delete_removed(&engine, &|_| false, &|| false).expect("deletes"), 1);
+    assert_eq!(
+        crate::bootstrap::delete_removed(&engine, &Default::default(), &|_| false, &|| false)
+            .expect("deletes"),
+        1
+    );
     assert_eq!(crate::list_groups(&engine).expect("lists"), [ShardId(6)]);
     let view = engine.view();
     for family in [Family::Current, Family::History] {

@@ -88,7 +88,8 @@ impl SurvivingData {
         {
             self.visit_rows(&range, |key, version| {
                 if let Some(value) = recovered_value(&key, &version, cluster)? {
-                    mvcc::write(&mut rows, &key, None, &version.with_value(Some(value)))?;
+                    // No history is kept, so the journal is irrelevant.
+                    mvcc::write(&mut rows, ShardId::SYSTEM, &key, None, &version.with_value(Some(value)))?;
                 }
                 if rows.batch().size_bytes() >= BATCH_BYTES {
                     progress(rows.batch().size_bytes() as u64);

@@ -21,8 +21,8 @@ impl DiskCapacity {
         usable.map(|usable| usable.saturating_add(store_bytes).max(1)).into_iter().chain(self.max_bytes).min()
     }
 
-    /// Estimates the size of a shard's old versions and changelog. The old versions of all shards share the same
-    /// files, so their exact size is unknown. This returns the lowest of three upper limits.
+    /// Estimates the size of a shard's old versions and changelog. Journals share files, and can contain rows of
+    /// other shards, so the exact size is unknown. This returns the lowest of three upper limits.
     pub fn old_bytes(&self, shard: &ShardState, store_bytes: u64) -> u64 {
         shard.changes.size_bytes.min(self.changelog_bytes).min(store_bytes)
     }

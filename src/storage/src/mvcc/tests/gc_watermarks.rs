@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 
-use crate::changelog_row::{self, ChangelogTotals, InheritedChangelog};
+use crate::changelog_row::ChangelogTotals;
 use crate::engine::{Family, GcPolicy};
-use crate::mvcc::family::history_key;
+use crate::journal::{self, InheritedJournal};
 use crate::mvcc::{self, GcWatermark, GcWatermarks, ShardRetention};
 use kvorum_types::{ErrorKind, KeyRange, ShardId, Timestamp};
 
@@ -20,14 +20,14 @@ fn watermark_at(watermarks: &GcWatermarks, family: Family, key: &'static [u8]) -
     let Some(rule) = watermarks.filter_for(family) else { return 0 };
     let range = KeyRange { start: Bytes::from_static(key), end: None };
     let row = match family {
-        Family::History => history_key(key, Timestamp(1)),
+        Family::History => journal::key(ShardId(1), Timestamp(1), key),
         _ => mvcc::family_range(family, &range).start,
     };
     (1..=100).take_while(|number| rule(&row, number.to_string().as_bytes())).count() as u64
 }
 
-fn inherited_changelog(through: Timestamp) -> InheritedChangelog {
-    InheritedChangelog { shard: ShardId(1), through, totals: ChangelogTotals::default() }
+fn inherited_journal(through: Timestamp) -> InheritedJournal {
+    InheritedJournal { shard: ShardId(1), through, totals: ChangelogTotals::default() }
 }
 
 fn watermark(safe_point: u64) -> GcWatermark {
@@ -67,70 +67,60 @@ fn changelogs_are_truncated_by_shard_and_reads_are_protected() {
     watermarks.publish(ShardId(1), retention(KeyRange::new("b", Some("m".into())), watermark(10)));
     watermarks.publish(ShardId(2), retention(KeyRange::new("m", Some("t".into())), watermark(20)));
     let rule = watermarks.filter_for(Family::Changelog).expect("a filter");
-    let row = |shard, ts| changelog_row::key(ShardId(shard), Timestamp(ts), b"n");
-    let other = |key: &[u8]| changelog_row::key(ShardId(2), Timestamp(3), key);
+    let row = |shard, ts| journal::key(ShardId(shard), Timestamp(ts), b"n");
+    let other = |key: &[u8]| journal::key(ShardId(2), Timestamp(3), key);
     assert!(rule(&row(2, 3), b"25") && !rule(&row(2, 3), b"26"));
     // A row belongs to the shard that contains the key, even if another shard has written the row.
     assert!(rule(&other(b"c"), b"15") && !rule(&other(b"c"), b"16") && !rule(&other(b"z"), b"1"));
-    let is_deletable = |family, row: Bytes| {
-        let ranges = match family {
-            Family::Changelog => watermarks.deletable_changes(),
-            _ => watermarks.deletable_versions(|_| Timestamp::MAX),
-        };
-        ranges.iter().any(|range| range.contains(&row))
+    let is_deletable = |family: Family, row: Bytes| {
+        watermarks.deletable().iter().any(|(other, range)| *other == family && range.contains(&row))
     };
     let is_truncated = |ts| is_deletable(Family::Changelog, row(2, ts));
     assert!(is_truncated(25) && !is_truncated(26));
     let _read = watermarks.protect(ShardId(1), Timestamp(22)).expect("the read is allowed");
     assert!(is_truncated(22) && !is_truncated(23), "a read protects later changes");
-    let is_superseded = |ts| is_deletable(Family::History, history_key(b"n", Timestamp(ts)));
-    assert!(is_superseded(10) && !is_superseded(11), "the history of all shards is in the same files");
-    watermarks.publish(ShardId(3), retention(KeyRange::new("t", None), GcWatermark::default()));
-    assert!(!is_superseded(1), "one shard must keep all of its rows");
 }
 
 #[test]
 fn idle_shards_do_not_keep_the_old_versions_of_other_shards() {
     let watermarks = GcWatermarks::new(by_value);
-    for (id, safe_point) in [(1, 40), (2, 90), (3, 70), (4, 5)] {
+    for (id, safe_point) in [(1, 40), (2, 90), (3, 0)] {
         watermarks.publish(ShardId(id), retention(KeyRange::all(), watermark(safe_point)));
     }
-    let deletable = |last_applied: [u64; 4]| -> Vec<u64> {
-        let ranges = watermarks.deletable_versions(|shard| Timestamp(last_applied[shard.0 as usize - 1]));
-        let is_deletable = |ts: &u64| {
-            let row = history_key(b"n", Timestamp(*ts));
-            ranges.iter().any(|range| range.contains(&row))
-        };
-        (1..110).filter(is_deletable).collect()
-    };
-    assert_eq!(deletable([50, 100, 75, 5]), (1..=40).chain(51..=70).chain(76..=90).collect::<Vec<_>>());
-    assert_eq!(deletable([50, 100, 100, 45]), (1..=5).chain(51..=70).collect::<Vec<_>>());
-    let _read = watermarks.protect(ShardId(4), Timestamp(60)).expect("the read is allowed");
-    assert_eq!(deletable([50, 100, 75, 5]), (1..=40).chain(51..=60).collect::<Vec<_>>());
+    for family in [Family::History, Family::Request] {
+        assert_eq!(deletable_timestamps(&watermarks, family), (1..=40).collect::<Vec<_>>());
+    }
+    assert!(deletable_timestamps(&watermarks, Family::Garbage).is_empty());
+    let _read = watermarks.protect(ShardId(3), Timestamp(30)).expect("the read is allowed");
+    assert_eq!(deletable_timestamps(&watermarks, Family::History), (1..=30).collect::<Vec<_>>());
+    watermarks.protect_new(ShardId(4));
+    assert!(watermarks.deletable().is_empty(), "a new replica may inherit any journal");
 }
 
-/// Returns the timestamps below 100 whose changes in the changelog of shard 1 can be deleted.
-fn deletable_timestamps(watermarks: &GcWatermarks) -> Vec<u64> {
-    let ranges = watermarks.deletable_changes();
+/// Returns the timestamps below 100 whose rows in the journal of shard 1 can be deleted.
+fn deletable_timestamps(watermarks: &GcWatermarks, family: Family) -> Vec<u64> {
+    let ranges = watermarks.deletable();
     let is_deletable = |ts: &u64| {
-        let row = changelog_row::key(ShardId(1), Timestamp(*ts), b"x");
-        ranges.iter().any(|range| range.contains(&row))
+        let row = journal::key(ShardId(1), Timestamp(*ts), b"x");
+        ranges.iter().any(|(other, range)| *other == family && range.contains(&row))
     };
     (1..100).filter(is_deletable).collect()
 }
 
 #[test]
-fn an_inherited_changelog_is_kept_as_long_as_it_is_needed() {
+fn an_inherited_journal_is_kept_as_long_as_it_is_needed() {
     let watermarks = GcWatermarks::new(by_value);
     watermarks.publish(ShardId(1), retention(KeyRange::new("a", Some("m".into())), watermark(85)));
     let through = Timestamp(60);
-    let inherited = vec![inherited_changelog(through)];
+    let inherited = vec![inherited_journal(through)];
     let heir = retention(KeyRange::new("m", None), watermark(15));
     watermarks.publish(ShardId(2), ShardRetention { inherited, ..heir.clone() });
-    let deletable = || deletable_timestamps(&watermarks);
+    let deletable = || deletable_timestamps(&watermarks, Family::Changelog);
     assert_eq!(deletable(), (1..=20).chain(61..=90).collect::<Vec<_>>());
+    let versions = deletable_timestamps(&watermarks, Family::History);
+    assert_eq!(versions, (1..=15).chain(61..=85).collect::<Vec<_>>());
     // Another shard was split off later, and is also idle.
-    let inherited = vec![inherited_changelog(Timestamp(80))];
+    let inherited = vec![inherited_journal(Timestamp(80))];
     let other = retention(KeyRange::new("f", Some("m".into())), watermark(70));
     watermarks.publish(ShardId(3), ShardRetention { inherited, ..other });
     assert_eq!(deletable(), (1..=20).chain(61..=75).chain(81..=90).collect::<Vec<_>>());
@@ -176,8 +166,8 @@ fn the_changelog_of_a_merged_shard_is_deleted_after_its_heirs_have_truncated_it(
         ..merged.clone()
     };
     let publish = |heir| watermarks.publish(ShardId(2), heir);
-    let deletable = || deletable_timestamps(&watermarks);
-    publish(heir(20, vec![inherited_changelog(Timestamp(60))]));
+    let deletable = || deletable_timestamps(&watermarks, Family::Changelog);
+    publish(heir(20, vec![inherited_journal(Timestamp(60))]));
     assert_eq!(deletable(), (1..=20).collect::<Vec<_>>());
     assert_eq!(deletable(), (1..=20).collect::<Vec<_>>());
     publish(heir(70, Vec::new()));

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::row::SkipPointer;
 use super::*;
 use crate::engine::{Engine, Family, MemoryEngine, Overlay, RowIter, View};
-use kvorum_types::{Direction, ErrorKind, KeyRange, RequestId, Timestamp};
+use kvorum_types::{Direction, ErrorKind, KeyRange, RequestId, ShardId, Timestamp};
 
 fn version(value: Option<&'static str>, lease: Option<u64>) -> Version {
     Version {
@@ -29,9 +29,15 @@ fn version(value: Option<&'static str>, lease: Option<u64>) -> Version {
 fn rows_round_trip_and_slice_their_value() {
     let restored = Version { original_ts: Some(Timestamp(4)), ..version(Some("value"), Some(9)) };
     for version in [version(Some("value"), None), restored, version(Some(""), Some(9)), version(None, None)] {
-        let raw = version.encode(SkipPointer::default());
+        let raw = version.encode(ShardId(300), SkipPointer::default());
         let row = VersionRow::decode(raw.clone()).expect("decodes");
         assert_eq!(row.version.with_value(row.inline_value().cloned()), version);
+        let (value_bytes, stored_bytes) = (row.value_bytes(), row.stored_bytes());
+        assert_eq!(
+            VersionSummary::of(&raw),
+            Ok(VersionSummary { commit_ts: Timestamp(7), value_bytes, stored_bytes })
+        );
+        assert_eq!(row.shard, ShardId(300));
         if let Some(value) = row.inline_value() {
             assert_eq!(value.as_ptr_range().end, raw.as_ptr_range().end, "the value is a slice of the row");
         }
@@ -40,13 +46,15 @@ fn rows_round_trip_and_slice_their_value() {
 
 #[test]
 fn malformed_rows_are_rejected() {
-    let raw = version(None, Some(9)).encode(SkipPointer::default());
+    let raw = version(None, Some(9)).encode(ShardId(300), SkipPointer::default());
     for length in 0..raw.len() {
         assert_eq!(VersionRow::decode(raw.slice(..length)).expect_err("truncated").kind, ErrorKind::Corrupt);
     }
     let longer: Bytes = [&raw[..], b"x"].concat().into();
     assert_eq!(VersionRow::decode(longer).expect_err("a tombstone with a value").kind, ErrorKind::Corrupt);
-    for (place, byte, says) in [(0, 3, "row format 3"), (1, 4, "malformed"), (1, 16, "malformed")] {
+    for (place, byte, says) in
+        [(0, 4, "row format 4"), (10, 3, "malformed"), (1, 4, "malformed"), (1, 16, "malformed")]
+    {
         let mut raw = raw.to_vec();
         raw[place] = byte;
         let error = VersionRow::decode(raw.into()).expect_err("unknown");
@@ -83,7 +91,7 @@ fn skip_pointers_shorten_reads_of_old_snapshots() {
         let previous = current(&overlay, &key, Timestamp::ZERO).expect("reads");
         let id = RequestId { seen_ts: Timestamp(ts), unique: 0 };
         let version = Version::put(previous.as_ref(), Timestamp(ts), id, value(ts));
-        write(&mut overlay, &key, previous, &version).expect("writes");
+        write(&mut overlay, ShardId(1), &key, previous, &version).expect("writes");
     }
     for ts in 1..=VERSIONS {
         let counting = CountingView { view: &overlay, reads: Cell::new(0) };

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes, BytesMut};
 use proptest::prelude::*;
 
+use crate::changelog_row::ChangelogTotals;
 use crate::engine::{Durability, Engine, Family, MemoryEngine, Overlay, View};
-use crate::mvcc::family::history_key;
+use crate::journal::{self, InheritedJournal, Journals};
 use crate::mvcc::{self, ShardRows, Version, family_range};
 use kvorum_types::codec::ordered;
-use kvorum_types::{Direction, KeyRange, Record, RequestId, Timestamp};
+use kvorum_types::{Direction, KeyRange, Record, RequestId, ShardId, Timestamp};
 
 /// All versions of each key in commit order. The record is `None` for a deletion.
 type Model = BTreeMap<Bytes, Vec<(Timestamp, RequestId, Option<Record>)>>;
@@ -65,7 +66,8 @@ fn write_to_overlay(overlay: &mut Overlay<'_>, write: &Write, ts: Timestamp) {
         Some(value) => Version::put(previous.as_ref(), ts, id(ts), value.clone()),
         None => Version::tombstone(ts, id(ts)),
     };
-    mvcc::write(overlay, &write.key, previous, &version).expect("writes");
+    // The keys move back and forth between two shards.
+    mvcc::write(overlay, ShardId(ts.0 / 16 % 2), &write.key, previous, &version).expect("writes");
 }
 
 fn model_at(model: &Model, key: &[u8], ts: Timestamp) -> Option<Record> {
@@ -90,12 +92,18 @@ fn record_of(view: &dyn View, key: &[u8], row: mvcc::VersionRow) -> Option<Recor
 }
 
 fn agree(view: &dyn View, model: &Model, at: impl Iterator<Item = u64>, range: &KeyRange) {
+    let inherited = [InheritedJournal {
+        shard: ShardId(0),
+        through: Timestamp(1000),
+        totals: ChangelogTotals::default(),
+    }];
+    let journals = Journals { own: ShardId(1), inherited: &inherited };
     for (key, versions) in model {
         let newest = mvcc::current(view, key, Timestamp::ZERO).expect("reads");
         let latest = mvcc::latest(view, key).expect("reads").and_then(|row| record_of(view, key, row));
         assert_eq!(latest, versions.last().and_then(|version| version.2.clone()));
         for (commit_ts, id, record) in versions {
-            let written = mvcc::written_by(view, key, newest.as_ref(), *id, Timestamp::ZERO)
+            let written = mvcc::written_by(view, journals, key, newest.as_ref(), *id, Timestamp::ZERO)
                 .expect("reads")
                 .expect("was written");
             assert_eq!(
@@ -105,7 +113,7 @@ fn agree(view: &dyn View, model: &Model, at: impl Iterator<Item = u64>, range: &
         }
         let nobody = RequestId { seen_ts: Timestamp::ZERO, unique: 0 };
         assert_eq!(
-            mvcc::written_by(view, key, newest.as_ref(), nobody, Timestamp::ZERO).expect("reads"),
+            mvcc::written_by(view, journals, key, newest.as_ref(), nobody, Timestamp::ZERO).expect("reads"),
             None
         );
     }
@@ -164,7 +172,7 @@ proptest! {
             prop_assert_eq!(family_range(family, &range).contains(&row), range.contains(&key));
         }
         let history = ShardRows::new(Family::History, &range);
-        prop_assert_eq!(history.contains(&history_key(&key, Timestamp(ts))), range.contains(&key));
+        prop_assert_eq!(history.contains(&journal::key(ShardId(1), Timestamp(ts), &key)), range.contains(&key));
         prop_assert!(family_range(Family::Changelog, &range).is_empty());
     }
 }

@@ -1,0 +1,138 @@
+//! Journals: the rows that a shard writes about its past, sorted by time.
+//!
+//! A journal has rows in four families. Their keys begin with the shard that wrote them, and a timestamp:
+//!
+//! ```text
+//! history     shard | timestamp of the next version | key
+//! garbage     shard | timestamp of the next version | key
+//! request     shard | earliest commit timestamp of the request | unique part of its id | key
+//! changelog   shard | commit timestamp | key
+//! ```
+//!
+//! A split or merge copies no rows. The new or absorbing shard *inherits* the journal of the other one, until its
+//! safe point has passed the split or merge. So a row belongs to the shard that contains its key, which is not always
+//! the shard that wrote it (see docs/decisions/2026-12-28-journals.md).
+//!
+//! A shard always writes to its own journal, even if it finishes a transaction that was committed before the split.
+
+use bytes::{BufMut, Bytes};
+use serde::{Deserialize, Serialize};
+
+use crate::changelog_row::ChangelogTotals;
+use crate::engine::{Family, View};
+use kvorum_types::codec::ordered::take_u64;
+use kvorum_types::{Direction, Error, KeyRange, Result, ShardId, Timestamp};
+
+/// The families that consist of journals.
+pub const FAMILIES: [Family; 4] = [Family::History, Family::Request, Family::Garbage, Family::Changelog];
+
+/// The size of the shard id and the timestamp at the start of each key.
+pub const PREFIX_BYTES: usize = 16;
+
+/// The journal of another shard that contains earlier rows of this shard's keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct InheritedJournal {
+    /// The shard that has written the rows.
+    pub shard: ShardId,
+    /// The timestamp of the split or merge. No inherited row has a later timestamp.
+    pub through: Timestamp,
+    /// The totals of the other shard's changelog at that time.
+    pub totals: ChangelogTotals,
+}
+
+/// The journals that a shard reads.
+#[derive(Clone, Copy, Debug)]
+pub struct Journals<'s> {
+    /// The id of the shard, and of the journal to which it writes.
+    pub own: ShardId,
+    pub inherited: &'s [InheritedJournal],
+}
+
+impl Journals<'_> {
+    /// Returns the journals that may contain rows of the shard with timestamps after `ts`.
+    pub fn after(self, ts: Timestamp) -> impl Iterator<Item = ShardId> {
+        let inherited = self.inherited.iter().filter(move |journal| journal.through > ts);
+        std::iter::once(self.own).chain(inherited.map(|journal| journal.shard))
+    }
+}
+
+/// Appends the key of a row to `buffer`.
+pub fn put_key(buffer: &mut impl BufMut, shard: ShardId, ts: Timestamp, rest: &[u8]) {
+    buffer.put_u64(shard.0);
+    buffer.put_u64(ts.0);
+    buffer.put_slice(rest);
+}
+
+pub fn key(shard: ShardId, ts: Timestamp, rest: &[u8]) -> Bytes {
+    let mut row: Vec<u8> = Vec::with_capacity(PREFIX_BYTES + rest.len());
+    put_key(&mut row, shard, ts, rest);
+    row.into()
+}
+
+/// Parses the key of a row into the arguments of [`key`].
+///
+/// # Errors
+///
+/// `Corrupt` if the key is too short.
+pub fn parse_key(row: &Bytes) -> Result<(ShardId, Timestamp, Bytes)> {
+    match take_u64(&mut &row[..]).zip(timestamp(row)) {
+        Some((shard, ts)) => Ok((ShardId(shard), ts, row.slice(PREFIX_BYTES..))),
+        None => Err(Error::corrupt(format!(
+            "the journal row key {} is too short: rebuild this replica",
+            hex::encode(row)
+        ))),
+    }
+}
+
+/// Returns the timestamp in the key of a row, or `None` if the key is too short.
+pub fn timestamp(row: &[u8]) -> Option<Timestamp> {
+    take_u64(&mut row.get(8..)?).map(Timestamp)
+}
+
+/// Returns the range of a journal's rows after `after`, up to and including `through`.
+pub fn between(shard: ShardId, after: Timestamp, through: Timestamp) -> KeyRange {
+    let from = |ts: Timestamp| key(shard, Timestamp(ts.0.saturating_add(1)), &[]);
+    KeyRange { start: from(after), end: Some(from(through)) }
+}
+
+/// Returns the journals that have rows in `family`, in ascending order. Reads one row of each.
+///
+/// # Errors
+///
+/// Errors of the engine, and `Corrupt` if a key is too short.
+pub fn stored(view: &dyn View, family: Family) -> Result<Vec<ShardId>> {
+    let (mut found, mut next) = (Vec::new(), Some(0));
+    while let Some(first) = next {
+        let rest = KeyRange::new(key(ShardId(first), Timestamp::ZERO, &[]), None);
+        let Some(row) = view.scan(family, &rest, Direction::Forward).next() else { break };
+        let (shard, ..) = parse_key(&row?.0)?;
+        found.push(shard);
+        next = shard.0.checked_add(1);
+    }
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rows_are_sorted_by_shard_and_timestamp() {
+        let row = |shard, ts, rest: &[u8]| key(ShardId(shard), Timestamp(ts), rest);
+        let rows = [
+            row(1, 9, b"z"),
+            row(2, 3, b"b"),
+            row(2, 4, b"a"),
+            row(2, 4, b"ab"),
+            row(2, 5, b""),
+            row(3, 1, b"a"),
+        ];
+        assert!(rows.is_sorted());
+        let inside = between(ShardId(2), Timestamp(3), Timestamp(4));
+        assert_eq!(rows.iter().filter(|row| inside.contains(row)).count(), 2);
+        assert_eq!(parse_key(&rows[3]), Ok((ShardId(2), Timestamp(4), Bytes::from_static(b"ab"))));
+        for length in 0..PREFIX_BYTES {
+            assert!(parse_key(&Bytes::from(vec![0; length])).is_err());
+        }
+    }
+}
