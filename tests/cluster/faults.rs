@@ -40,15 +40,22 @@ impl Process {
     /// Starts the node with a wall clock that is `offset_s` seconds ahead, or behind if the offset is negative. The
     /// monotonic clock is not affected.
     pub fn start_with_clock(&mut self, offset_s: i64) {
+        self.start_with_clock_and(offset_s, &[]);
+    }
+
+    /// Like [`start_with_clock`](Self::start_with_clock), with more environment variables.
+    pub fn start_with_clock_and(&mut self, offset_s: i64, environment: &[(&str, &str)]) {
         self.set_clock(offset_s);
         let (library, file) = (faketime_library(), self.data.with_extension("clock"));
-        self.start_with(&[
-            ("LD_PRELOAD", &library.to_string_lossy()),
-            ("FAKETIME_TIMESTAMP_FILE", &file.to_string_lossy()),
+        let (library, file) = (library.to_string_lossy(), file.to_string_lossy());
+        let clock = [
+            ("LD_PRELOAD", &*library),
+            ("FAKETIME_TIMESTAMP_FILE", &*file),
             ("FAKETIME_NO_CACHE", "1"),
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
             ("NO_FAKE_STAT", "1"),
-        ]);
+        ];
+        self.start_with(&[&clock[..], environment].concat());
     }
 
     /// Changes the wall clock of a node that was started with [`start_with_clock`](Self::start_with_clock).

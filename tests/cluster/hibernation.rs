@@ -10,7 +10,7 @@ use crate::support::{Cluster, eventually};
 const ENVIRONMENT: [(&str, &str); 1] = [("KVORUM_HIBERNATE_AFTER", "500ms")];
 
 /// Waits until all replicas of the running nodes hibernate.
-async fn wait_for_hibernation(cluster: &Cluster) {
+pub async fn wait_for_hibernation(cluster: &Cluster) {
     eventually("all shards hibernate", async || {
         for status in cluster.statuses().await.into_iter().flatten() {
             let awake: Vec<u64> = status

@@ -30,6 +30,7 @@ mod operators;
 mod placement;
 mod raw;
 mod reads;
+mod reclaim;
 mod restart;
 mod sagas;
 mod security;

@@ -109,22 +109,21 @@ pub async fn status_of(context: &CliContext, address: &str, deadline: Duration) 
 /// Returns the status of each node, or an error if another node now has its address. The error is `Conflict` if
 /// that node belongs to another cluster.
 pub async fn status_of_all(context: &CliContext, map: &GetMapReply) -> Vec<Result<GetStatusReply>> {
-    let ask = async |node: &Node| {
-        let status = status_of(context, &node.grpc_addr, context.deadline).await?;
-        if !status.cluster_id.is_empty() && status.cluster_id != map.cluster_id {
-            let message = format!(
-                "a node of another cluster ({}) runs at {} instead of node {}",
-                status.cluster_id, node.grpc_addr, node.id
-            );
-            return Err(Error::new(ErrorKind::Conflict, message));
-        }
-        if status.node.as_ref().is_some_and(|found| found.id == node.id) {
-            return Ok(status);
-        }
-        Err(Error::unavailable(format!(
-            "another node runs at {} instead of node {}",
-            node.grpc_addr, node.id
-        )))
-    };
-    join_all(map.nodes.iter().map(ask)).await
+    join_all(map.nodes.iter().map(|node| checked_status(context, map, node))).await
+}
+
+/// Like [`status_of_all`], for one node.
+pub async fn checked_status(context: &CliContext, map: &GetMapReply, node: &Node) -> Result<GetStatusReply> {
+    let status = status_of(context, &node.grpc_addr, context.deadline).await?;
+    if !status.cluster_id.is_empty() && status.cluster_id != map.cluster_id {
+        let message = format!(
+            "a node of another cluster ({}) runs at {} instead of node {}",
+            status.cluster_id, node.grpc_addr, node.id
+        );
+        return Err(Error::new(ErrorKind::Conflict, message));
+    }
+    if status.node.as_ref().is_some_and(|found| found.id == node.id) {
+        return Ok(status);
+    }
+    Err(Error::unavailable(format!("another node runs at {} instead of node {}", node.grpc_addr, node.id)))
 }

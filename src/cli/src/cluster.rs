@@ -4,7 +4,7 @@ use clap::Subcommand;
 
 use super::context::CliContext;
 use super::exit::{CliError, Exit};
-use super::{init, local, placement, recover, shards};
+use super::{compact, init, local, placement, recover, shards};
 
 #[derive(clap::Args, Debug)]
 pub struct Args {
@@ -42,6 +42,8 @@ enum Command {
     Merge(shards::MergeArgs),
     /// Distribute replicas and leaders evenly over the nodes now.
     Rebalance(shards::RebalanceArgs),
+    /// Free the disk space of deleted and overwritten data whose retention has passed.
+    Compact(compact::Args),
     /// Show or change the settings for replicas and shards.
     Settings(placement::SettingsArgs),
 }
@@ -62,6 +64,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         Command::Split(args) => shards::split(context, args).await,
         Command::Merge(args) => shards::merge(context, args).await,
         Command::Rebalance(args) => shards::rebalance(context, args).await,
+        Command::Compact(args) => compact::run(context, args).await,
         Command::Settings(args) => placement::settings(context, args).await,
     }
 }

@@ -11,6 +11,7 @@ mod cas;
 mod cert;
 mod checksum;
 mod cluster;
+mod compact;
 mod completion;
 mod confirm;
 mod consumer;

@@ -27,6 +27,8 @@ pub mod shard;
 #[cfg(feature = "server")]
 pub mod placement;
 #[cfg(feature = "server")]
+pub mod reclaim;
+#[cfg(feature = "server")]
 pub mod txn;
 
 /// Returns `None`, because the shard tests in this crate use only the in-memory engine.

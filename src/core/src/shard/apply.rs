@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{ShardState, StateVersion, TxnCounts};
+use super::{GarbageTotals, ShardState, StateVersion, TxnCounts};
 use kvorum_storage::changelog_row::ChangelogTotals;
 use kvorum_storage::engine::WriteBatch;
 use kvorum_storage::mvcc::{self, Version};
@@ -39,6 +39,8 @@ pub struct StateChange {
     pub counts: TxnCounts,
     /// The new value of [`ShardState::changes`].
     pub changes: ChangelogTotals,
+    /// The new value of [`ShardState::garbage`].
+    pub garbage: GarbageTotals,
     /// The whole new state, if other fields have changed too. Its ceiling and its checksum are not used.
     pub state: Option<ShardState>,
     /// See [`AppliedEntry::new_shards`].
@@ -113,11 +115,11 @@ pub fn apply(state: &mut ShardState, batch: &mut WriteBatch, payload: &Bytes) ->
 }
 
 fn change_state(state: &mut ShardState, change: StateChange) -> AppliedEntry {
-    let StateChange { closed, counts, changes, new_shards, absorbed, .. } = change;
+    let StateChange { closed, counts, changes, garbage, new_shards, absorbed, .. } = change;
     if let Some(new) = change.state {
         *state = ShardState { ceiling: state.ceiling, checksum: state.checksum, ..new };
     }
-    (state.closed, state.counts, state.changes) = (closed, counts, changes);
+    (state.closed, state.counts, state.changes, state.garbage) = (closed, counts, changes, garbage);
     AppliedEntry { is_ignored: false, new_shards, absorbed }
 }
 

@@ -162,6 +162,7 @@ impl Evaluator {
         let run = |(position, command)| batch.run(command, &|execute| guard(position, execute));
         let results = commands.iter().enumerate().map(run).collect();
         let BatchEvaluation { mut overlay, mut state, shards, read_rows, .. } = batch;
+        state.garbage.count(overlay.batch(), closed)?;
         changes::write_rows(&mut state, &mut overlay)?;
         let (rows, written) = overlay.into_parts();
         let engine_error = meter.engine_error.take();
@@ -199,11 +200,11 @@ fn last_timestamp(state: &ShardState, commands: &[ShardCommand]) -> Option<Times
 }
 
 fn state_change(base: &ShardState, new: &ShardState, shards: ShardChanges) -> StateChange {
-    let ShardState { closed, counts, changes, .. } = *new;
-    let has_other_changes = *new != ShardState { closed, counts, changes, ..base.clone() };
+    let ShardState { closed, counts, changes, garbage, .. } = *new;
+    let has_other_changes = *new != ShardState { closed, counts, changes, garbage, ..base.clone() };
     let state = has_other_changes.then(|| new.clone());
     let ShardChanges { new_shards, absorbed } = shards;
-    StateChange { base: base.version(), closed, counts, changes, state, new_shards, absorbed }
+    StateChange { base: base.version(), closed, counts, changes, garbage, state, new_shards, absorbed }
 }
 
 type SingleGuard<'a> = &'a dyn Fn(&mut dyn FnMut() -> Result<Outcome>) -> Result<Outcome>;

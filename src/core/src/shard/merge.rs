@@ -90,6 +90,7 @@ pub(super) fn absorb(
     state.history_start = state.history_start.max(neighbour.history_start);
     state.truncated = state.truncated.max(neighbour.truncated);
     state.inherited.retain(|journal| journal.through > state.safe_point);
+    state.garbage = state.garbage.plus(neighbour.garbage);
     state.end_since = neighbour.end_since;
     state.range_since = timestamp;
     let ShardDescriptor { range: own, epoch, .. } = &mut state.descriptor;

@@ -23,7 +23,7 @@
 //! | `salvage` | combining the replicas that have survived the loss of a majority |
 //! | `outcome` | recognising retries |
 //! | `read`, `changes`, `status` | reads of data, of the changelog, and of transactions |
-//! | `checksum`, `gc` | checksums for comparing replicas, and garbage collection |
+//! | `checksum`, `garbage`, `gc` | checksums for comparing replicas, and garbage collection |
 
 mod apply;
 mod batch;
@@ -36,6 +36,7 @@ mod counter;
 mod decide;
 mod evaluate;
 mod finish;
+mod garbage;
 mod gc;
 mod lock;
 mod mark;
@@ -63,6 +64,7 @@ pub use changes::{
 };
 pub use checksum::{RowsChecksum, checksum_at, checksum_rows};
 pub use evaluate::{CommandGuard, CommandResult, EvaluatedBatch, Evaluator, ShardCommand};
+pub use garbage::GarbageTotals;
 pub use gc::may_drop;
 pub use read::{
     KeyRead, MAX_EXAMINED_ROWS, MAX_PAGE_LOCKS, PageRead, PageRequest, ResolvedTxns, ScanPage, TxnVisibility,

@@ -56,6 +56,7 @@ pub(super) fn split(
     let (shard, totals) = (state.descriptor.id, state.changes);
     inherited.push(InheritedJournal { shard, through: timestamp, totals });
     let replicas = state.descriptor.replicas.clone();
+    state.garbage = state.garbage.half();
     let new = ShardState {
         closed: if bugs::on(Bug::SplitForgetsClosedTimestamp) { Timestamp::ZERO } else { timestamp },
         checksum: child.0 ^ timestamp.0,
@@ -64,6 +65,7 @@ pub(super) fn split(
         history_start: state.history_start,
         counts,
         changes: state.changes,
+        garbage: state.garbage,
         inherited,
         end_since: state.end_since,
         range_since: timestamp,

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::GarbageTotals;
 use kvorum_storage::changelog_row::ChangelogTotals;
 use kvorum_storage::journal::{InheritedJournal, Journals};
 use kvorum_storage::mvcc::{GcWatermark, ShardExtent, ShardRetention};
@@ -64,6 +65,8 @@ pub struct ShardState {
     /// The totals of all changes that were ever added to the changelog. The new shard of a split continues
     /// with the totals of the shard that was split.
     pub changes: ChangelogTotals,
+    /// The size of all superseded versions, and the time of the last write.
+    pub garbage: GarbageTotals,
     /// The journals of other shards that contain rows of this shard's keys, from before a split or merge. Each is
     /// listed until the safe point has passed its end.
     pub inherited: Vec<InheritedJournal>,
@@ -164,6 +167,7 @@ impl ShardState {
             truncated: Timestamp::ZERO,
             counts: TxnCounts::default(),
             changes: ChangelogTotals::default(),
+            garbage: GarbageTotals::default(),
             inherited: Vec::new(),
             replicas_changing: false,
             is_start_fixed: true,

@@ -51,6 +51,7 @@ fn put_entry(term: u64, index: u64, key: &str, value: &str) -> LogEntry {
         closed: closed(index),
         counts: Default::default(),
         changes: Default::default(),
+        garbage: Default::default(),
         state: None,
         new_shards: Vec::new(),
         absorbed: Vec::new(),

@@ -151,6 +151,12 @@ impl NodeCore {
         Ok(self.running()?.gate().clone())
     }
 
+    /// Compacts files for an operator; see [`Compactor::compact_now`](super::compaction::Compactor::compact_now).
+    pub async fn compact(&self, shard: Option<kvorum_types::ShardId>) -> Result<()> {
+        let running = self.running()?;
+        running.compactor().compact_now(running.member(), shard).await
+    }
+
     pub fn config(&self) -> &NodeConfig {
         &self.config
     }

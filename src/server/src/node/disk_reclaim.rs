@@ -11,12 +11,12 @@ use bytes::Bytes;
 use futures::StreamExt;
 use tokio::time::{Duration, Instant, sleep};
 
-use super::gc;
+use super::compaction::Compactor;
 use super::member::Member;
 use kvorum_core::disk_space::{DiskLevel, DiskUsage};
-use kvorum_raft::{Group, task};
-use kvorum_storage::engine::{Family, SharedEngine};
-use kvorum_storage::mvcc::{self, GcWatermarks, OldVersions};
+use kvorum_raft::Group;
+use kvorum_storage::journal;
+use kvorum_storage::mvcc::{self, OldVersions};
 use kvorum_types::{Error, KeyRange, Operation, RequestId, Result, ShardId, Timestamp, codec};
 
 /// The ID of the call that asks the leader of a shard to discard its history.
@@ -44,16 +44,15 @@ pub async fn answer(member: &Member, body: &[u8]) -> Result<Bytes> {
 }
 
 pub struct DiskReclaimer {
-    engine: SharedEngine,
-    gc_watermarks: Arc<GcWatermarks>,
+    compactor: Arc<Compactor>,
     /// The number of replicas when the sweep began, and the key at which it continues, or `None` if it is complete.
     sweep: Option<(usize, Option<Bytes>)>,
     follow_up_until: Instant,
 }
 
 impl DiskReclaimer {
-    pub fn new(engine: SharedEngine, gc_watermarks: Arc<GcWatermarks>) -> Self {
-        Self { engine, gc_watermarks, sweep: None, follow_up_until: Instant::now() }
+    pub fn new(compactor: Arc<Compactor>) -> Self {
+        Self { compactor, sweep: None, follow_up_until: Instant::now() }
     }
 
     pub async fn run(mut self, member: Weak<Member>) {
@@ -76,7 +75,8 @@ impl DiskReclaimer {
         groups.sort_by_cached_key(|group| group.state().stored_range().start.clone());
         let ranges: Vec<KeyRange> = groups.iter().map(|group| group.state().stored_range().clone()).collect();
         let (searched, began) = (ranges.clone(), Instant::now());
-        let old = self.on_engine(move |engine| mvcc::old_versions(&*engine.view(), &searched)).await?;
+        let old =
+            self.compactor.on_engine(move |engine| mvcc::old_versions(&*engine.view(), &searched)).await?;
         let old: Vec<_> =
             groups.into_iter().zip(old).filter_map(|(group, old)| Some((group, old?))).collect();
         if !usage.is_worth_discarding(old.iter().map(|(_, old)| old.size_bytes).sum()) {
@@ -106,15 +106,13 @@ impl DiskReclaimer {
         tracing::warn!(shards = old.len(), "discarding old versions and changes early, to free disk space");
         let calls: Vec<_> = old.iter().map(|(group, old)| ask_leader(member, group, old.newest)).collect();
         let results: Vec<_> = futures::stream::iter(calls).buffer_unordered(CONCURRENT_CALLS).collect().await;
-        gc::publish_all(member, &self.engine, &self.gc_watermarks).await?;
-        self.on_engine(|engine| {
-            let by_time = [Family::History, Family::Request, Family::Garbage, Family::Changelog];
-            engine.flush()?;
-            by_time.into_iter().try_for_each(|family| engine.compact(family, &KeyRange::all()))
-        })
-        .await?;
+        self.compactor.publish(member).await?;
+        self.compactor.on_engine(|engine| engine.flush()).await?;
+        for family in journal::FAMILIES {
+            self.compactor.compact(family, KeyRange::all()).await?;
+        }
         for (_, old) in old {
-            self.compact(member, old.span, old.size_bytes).await?;
+            self.compactor.compact_keys(member, &old.span, old.size_bytes).await?;
         }
         results.into_iter().collect()
     }
@@ -128,32 +126,7 @@ impl DiskReclaimer {
         let Some(start) = sweep.map_or(Some(Bytes::new()), |(_, next)| next) else { return Ok(()) };
         let end = ranges.iter().map(|range| &range.start).find(|next| **next > start).cloned();
         self.sweep = Some((ranges.len(), end.clone()));
-        self.compact(member, KeyRange::new(start, end), 0).await
-    }
-
-    /// Compacts a range of keys, unless there is no space for the new files.
-    async fn compact(&self, member: &Member, range: KeyRange, deleted_bytes: u64) -> Result<()> {
-        let Some(usage) = member.disk().own().usage else { return Ok(()) };
-        self.on_engine(move |engine| {
-            let kept_bytes = mvcc::approximate_bytes(&**engine, &range).saturating_sub(deleted_bytes);
-            if kept_bytes.min(16 * usage.table_file_bytes()) > usage.available_bytes() {
-                return Ok(());
-            }
-            let by_key = [Family::Value, Family::Current, Family::Lock, Family::Txn];
-            by_key
-                .into_iter()
-                .try_for_each(|family| engine.compact(family, &mvcc::family_range(family, &range)))
-        })
-        .await
-    }
-
-    async fn on_engine<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&SharedEngine) -> Result<T> + Send + 'static,
-    ) -> Result<T> {
-        let engine = self.engine.clone();
-        let done = task::spawn_blocking(move || work(&engine)).await;
-        done.map_err(|error| Error::unavailable(format!("the thread that frees disk space failed: {error}")))?
+        self.compactor.compact_keys(member, &KeyRange::new(start, end), 0).await.map(drop)
     }
 }
 

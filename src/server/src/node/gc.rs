@@ -11,6 +11,9 @@
 //! 1 h          1 h ago                      1 h ago
 //! 1 min        1 min ago                    10 min ago, for running transactions
 //! ```
+//!
+//! These times are counted back from the last write. When the writes stop, both timestamps catch up with the last write in a
+//! few large steps ([`reclaim::idle_safe_point`]), and the shard then hibernates undisturbed.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -22,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use super::config::ChangelogRetention;
 use super::member::Member;
 use super::replica::Replica;
-use kvorum_core::shard;
+use kvorum_core::{reclaim, shard};
 use kvorum_raft::{AlignedTimer, Host, task};
 use kvorum_storage::engine::{Durability, Family, GcPolicy, SharedEngine, WriteBatch};
 use kvorum_storage::mvcc::{self, GcWatermarks};
@@ -61,25 +64,31 @@ pub async fn run(
 }
 
 /// `checked` contains the shards whose safe points could not be advanced the last time, and their closed timestamps.
-/// Such a shard is checked again only after it has applied another command.
+/// Such a shard is checked again only after it has applied another command, or when its data expires.
 async fn advance_safe_points(
     member: &Member,
     changelog: ChangelogRetention,
     checked: &mut HashMap<ShardId, Timestamp>,
 ) -> Result<()> {
     let checked_before = std::mem::take(checked);
+    // Unlike a new timestamp, this estimate doesn't wake the system shard.
+    let clock = Timestamp::from_ms(member.clocks().survey().cautious_time().0);
+    let seen_ms = member.timestamps().newest_seen().ms() + member.timestamps().newest_age().map_or(0, as_ms);
+    let estimate = clock.max(Timestamp::from_ms(seen_ms));
+    let retention_ms = as_ms(changelog.time).max(limits::RETENTION_MS);
     let led = member.replicas().all().into_iter().filter(|replica| replica.check_leads().is_ok());
     for replica in led {
         let shard = replica.group().id();
-        let closed = replica.group().state().closed;
+        let state = replica.group().state();
+        let closed = state.closed;
         let is_unchanged = checked_before.get(&shard) == Some(&closed);
         let limits = if is_unchanged { Ok(None) } else { next_limits(&replica, changelog).await };
-        let (safe_point, truncated) = match limits {
-            Ok(Some(limits)) => limits,
-            Ok(None) => {
+        let limits = match limits {
+            Ok(None) if reclaim::idle_safe_point(&state, estimate, retention_ms).is_none() => {
                 checked.insert(shard, closed);
                 continue;
             }
+            Ok(limits) => limits,
             // Skip this shard and continue with the others.
             Err(error) => {
                 tracing::warn!(%shard, %error, "can't determine the size of the changelog; retrying");
@@ -87,6 +96,8 @@ async fn advance_safe_points(
             }
         };
         let now = member.timestamps().take(1).await?;
+        let idle = reclaim::idle_safe_point(&state, now, retention_ms).map(|point| (point, point));
+        let Some((safe_point, truncated)) = limits.or(idle) else { continue };
         let id = RequestId { seen_ts: now, unique: rand::random() };
         let advance = Operation::AdvanceSafePoint { safe_point, truncated, is_urgent: false };
         // If this fails, for example because the shard has no majority, continue with the other shards.
@@ -98,14 +109,14 @@ async fn advance_safe_points(
 }
 
 /// Returns the next safe point and truncation timestamp of a shard, or `None` if it is too early to advance
-/// them. The retention time is counted back from the shard's last write, so an idle shard keeps its data.
+/// them. The retention time is counted back from the shard's last write.
 async fn next_limits(
     replica: &Replica,
     changelog: ChangelogRetention,
 ) -> Result<Option<(Timestamp, Timestamp)>> {
     let rows = replica.group().replica();
     let state = rows.state();
-    let before = |ms: u64| Timestamp::from_ms(state.closed.ms().saturating_sub(ms));
+    let before = |ms: u64| Timestamp::from_ms(state.garbage.last_write.ms().saturating_sub(ms));
     let retention_ms = as_ms(changelog.time);
     let by_size = {
         let state = state.clone();
@@ -126,7 +137,7 @@ async fn next_limits(
     Ok(is_due.then_some((safe_point, truncated)))
 }
 
-fn gc_interval(changelog: ChangelogRetention) -> Duration {
+pub fn gc_interval(changelog: ChangelogRetention) -> Duration {
     MAX_INTERVAL.min(changelog.time / 4).max(MIN_INTERVAL)
 }
 

@@ -106,6 +106,7 @@ mod status;
 
 mod samples;
 
+mod compaction;
 mod disk_reclaim;
 
 mod running_member;

@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::access::{self, DelegatedClients, NameLookup, RulesCache};
 use super::calls::{self, SystemOperation};
+use super::compaction::Compactor;
 use super::config::NodeConfig;
 use super::disk_monitor::{self, DiskMonitor};
 use super::disk_reclaim::{self, DiskReclaimer};
@@ -58,6 +59,7 @@ pub struct RunningMember {
     oracle: Arc<OracleClient>,
     replicas: Arc<ReplicaManager>,
     placement: Placement,
+    compactor: Arc<Compactor>,
     dispatcher: Arc<Dispatcher>,
     gate: Arc<RequestGate>,
     client: Arc<InternalClient>,
@@ -122,6 +124,7 @@ impl RunningMember {
             oracle,
             replicas,
             placement,
+            compactor: Compactor::new(engine.clone(), gc_watermarks.clone()),
             dispatcher,
             gate,
             client,
@@ -156,7 +159,11 @@ impl RunningMember {
         task::spawn(stopping.clone().run_until_cancelled_owned(history::prefetch(member.clone())));
         task::spawn(stopping.clone().run_until_cancelled_owned(backup::watch_restores(member.clone())));
         task::spawn(registrar::run(member.clone(), stopping.clone()));
-        let reclaimer = DiskReclaimer::new(engine.clone(), gc_watermarks.clone());
+        if !config.in_memory {
+            let compactions = self.compactor.clone().run(member.clone(), gc::gc_interval(config.changelog));
+            task::spawn(stopping.clone().run_until_cancelled_owned(compactions));
+        }
+        let reclaimer = DiskReclaimer::new(self.compactor.clone());
         task::spawn(stopping.clone().run_until_cancelled_owned(reclaimer.run(member.clone())));
         task::spawn(gc::run(member.clone(), engine, gc_watermarks, config.changelog, stopping.clone()));
         task::spawn(stall_detector::run(self.member.health().clone(), stopping.clone()));
@@ -265,6 +272,10 @@ impl RunningMember {
 
     pub fn member(&self) -> &Arc<Member> {
         &self.member
+    }
+
+    pub fn compactor(&self) -> &Compactor {
+        &self.compactor
     }
 
     pub fn gate(&self) -> &Arc<RequestGate> {

@@ -15,7 +15,8 @@ use bytes::Bytes;
 use super::family::{decode_ts, history_entry, value_key};
 use super::row;
 use crate::engine::{Family, GcFilter, View, WriteBatch};
-use kvorum_types::{Direction, KeyRange, Result, Timestamp};
+use crate::journal;
+use kvorum_types::{Direction, KeyRange, Result, ShardId, Timestamp};
 
 /// The number of rows of `garbage` that one call of [`delete_values`] reads.
 const GARBAGE_PAGE_ROWS: usize = 1024;
@@ -57,6 +58,41 @@ pub fn delete_values(
         }
     }
     Ok((batch, None))
+}
+
+/// Returns whether [`delete_values`] has yet to delete a value in `keys` that `shard` superseded up to `safe_point`.
+///
+/// # Errors
+///
+/// Errors of the engine.
+pub fn has_expired_values(
+    view: &dyn View,
+    shard: ShardId,
+    keys: &KeyRange,
+    safe_point: Timestamp,
+) -> Result<bool> {
+    for row in
+        view.scan(Family::Garbage, &journal::between(shard, Timestamp::ZERO, safe_point), Direction::Forward)
+    {
+        if history_entry(&row?.0).is_some_and(|(_, key)| keys.contains(key)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns whether `keys` still has a tombstone that a compaction may remove. Reads all keys if there is none.
+///
+/// # Errors
+///
+/// Errors of the engine, and `Corrupt` if a row is malformed.
+pub fn has_expired_tombstones(view: &dyn View, keys: &KeyRange, safe_point: Timestamp) -> Result<bool> {
+    for row in view.scan(Family::Current, keys, Direction::Forward) {
+        if unless_dropped(Some(row?.1), safe_point)?.is_none() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Returns `found`, or `None` if other replicas may already have deleted this row. The row must come from the

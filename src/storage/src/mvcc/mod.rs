@@ -60,7 +60,9 @@ mod tests;
 pub use deleted_spans::{AnnouncedWrite, DeletedSpans};
 pub use extent::ShardExtent;
 pub use family::{ShardRows, approximate_bytes, family_range, mixed_key};
-pub use gc::{OldVersions, delete_values, may_drop_version, old_versions};
+pub use gc::{
+    OldVersions, delete_values, has_expired_tombstones, has_expired_values, may_drop_version, old_versions,
+};
 pub use gc_watermarks::{GcWatermark, GcWatermarks, MayDrop, ProtectedRead, ShardRetention};
 pub use read::{ScannedKey, at, committed_at, current, latest, scan, superseded_at, written_by};
 pub use row::{StoredValue, Version, VersionRow, VersionSummary, is_tombstone};

@@ -108,6 +108,18 @@ impl Cluster for ClusterService {
         computed.await.map(Response::new).map_err(|error: Error| convert::error_to_status(&error))
     }
 
+    async fn compact(
+        &self,
+        request: Request<v1::CompactRequest>,
+    ) -> Result<Response<v1::CompactReply>, Status> {
+        let shard = request.into_inner().shard.map(ShardId);
+        let target = shard.map_or_else(|| "node".to_owned(), |shard| format!("shard {shard}"));
+        let before_bytes = self.0.status().store_bytes;
+        let compacted = self.0.audited(("cluster.compact", &target), self.0.compact(shard)).await;
+        compacted.map_err(|error| convert::error_to_status(&error))?;
+        Ok(Response::new(v1::CompactReply { before_bytes, after_bytes: self.0.status().store_bytes }))
+    }
+
     async fn get_placement(
         &self,
         _request: Request<v1::GetPlacementRequest>,

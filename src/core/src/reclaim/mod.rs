@@ -1,0 +1,164 @@
+//! Decides when old data expires, and when a node compacts files to free its space.
+//!
+//! The engine compacts only in response to writes. So a node requests a compaction when enough data has expired:
+//!
+//! | Garbage | Known from | Compacted when it is |
+//! | --- | --- | --- |
+//! | deleted keys | [`GarbageTotals`] | 1/16 of the shard, and at least as much as has not expired yet |
+//! | overwritten values | [`GarbageTotals`] | half of the shard, and the overwrites have stopped |
+//! | expired parts of journals | the size of [`unneeded_ranges`] | half of their family |
+//! | removed replicas | the size of [`unneeded_ranges`] | [`MIN_GARBAGE_BYTES`] |
+
+#[cfg(test)]
+mod tests;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::shard::{GarbageTotals, ShardState};
+use kvorum_storage::engine::Family;
+use kvorum_storage::{journal, mvcc};
+use kvorum_types::{KeyRange, Timestamp};
+
+/// Less garbage is never worth a compaction.
+pub const MIN_GARBAGE_BYTES: u64 = 1 << 20;
+const MAX_SAMPLES: usize = 32;
+
+/// Returns the next safe point of a shard whose writes no longer advance it, or `None` if it is too early. Each advance
+/// wakes the shard, so there are only a few. The last one ends at the last write.
+pub fn idle_safe_point(state: &ShardState, now: Timestamp, retention_ms: u64) -> Option<Timestamp> {
+    let last_write = state.garbage.last_write;
+    let next = Timestamp::from_ms(now.ms().saturating_sub(retention_ms)).min(last_write);
+    let is_due = next == last_write || next.ms() > state.safe_point.ms() + retention_ms / 4;
+    (is_due && next > state.safe_point).then_some(next)
+}
+
+/// Returns the ranges of a family in which none of the shards needs a row.
+pub fn unneeded_ranges<'s>(
+    family: Family,
+    shards: impl IntoIterator<Item = &'s ShardState>,
+) -> Vec<KeyRange> {
+    let mut needed = Vec::new();
+    for state in shards {
+        if journal::FAMILIES.contains(&family) {
+            let after = state.gc_watermark().of(family);
+            needed.push(journal::between(state.descriptor.id, after, Timestamp::MAX));
+            needed.extend(
+                state.inherited.iter().map(|other| journal::between(other.shard, after, other.through)),
+            );
+        } else {
+            needed.push(mvcc::family_range(family, state.stored_range()));
+        }
+    }
+    let (mut unneeded, mut next) = (Vec::new(), Some(Bytes::new()));
+    for range in KeyRange::merge(needed) {
+        unneeded.extend(next.map(|start| KeyRange::new(start, Some(range.start))));
+        next = range.end;
+    }
+    unneeded.extend(next.map(|start| KeyRange::new(start, None)));
+    KeyRange::merge(unneeded)
+}
+
+/// Whether to shrink a Raft log of `file_bytes`. `recent_bytes` is the size of the entries of the shards whose last
+/// write has not expired. Such entries can save a restarting follower a snapshot.
+pub fn is_log_worth_shrinking(file_bytes: u64, recent_bytes: u64) -> bool {
+    file_bytes >= 8 * MIN_GARBAGE_BYTES && recent_bytes < MIN_GARBAGE_BYTES
+}
+
+/// Delays the repetition of compactions that leave garbage behind, for example while a snapshot is being sent.
+#[derive(Clone, Copy, Debug, Default)]
+struct CompactionBackoff {
+    failures: u32,
+    waited_rounds: u64,
+}
+
+impl CompactionBackoff {
+    fn next_round_is_due(&mut self) -> bool {
+        self.waited_rounds += 1;
+        self.waited_rounds >= 4_u64.saturating_pow(self.failures)
+    }
+
+    fn restart(&mut self, is_complete: bool) {
+        *self = Self { failures: if is_complete { 0 } else { self.failures + 1 }, waited_rounds: 0 };
+    }
+}
+
+/// Tracks how much of a replica's garbage has expired since its last compaction. A node stores it after each
+/// compaction. Losing it costs at most one additional compaction.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct GarbageLedger {
+    /// Totals from before a split or merge can't be compared with later ones.
+    range_since: Timestamp,
+    compacted: GarbageTotals,
+    expired: GarbageTotals,
+    /// Totals that the safe point has not reached yet, oldest first.
+    #[serde(skip)]
+    samples: Vec<GarbageTotals>,
+    #[serde(skip)]
+    backoff: CompactionBackoff,
+}
+
+impl GarbageLedger {
+    /// Returns whether the replica's keys should be compacted. Call this once in each round. `size_bytes` returns their
+    /// size on disk.
+    pub fn is_due(&mut self, state: &ShardState, size_bytes: impl FnOnce() -> u64) -> bool {
+        self.observe(state);
+        let (expired, retained) = (self.expired.since(self.compacted), state.garbage.since(self.expired));
+        let deleted_bytes =
+            if expired.deleted_bytes >= retained.deleted_bytes { expired.deleted_bytes } else { 0 };
+        // While overwrites continue, they cause compactions themselves.
+        let overwritten_bytes =
+            if retained.overwritten_bytes < MIN_GARBAGE_BYTES / 4 { expired.overwritten_bytes } else { 0 };
+        deleted_bytes + overwritten_bytes >= MIN_GARBAGE_BYTES
+            && deleted_bytes + overwritten_bytes / 8 >= size_bytes() / 16
+            && self.backoff.next_round_is_due()
+    }
+
+    /// Records a compaction, and whether it has removed all expired rows.
+    pub fn record(&mut self, is_complete: bool) {
+        self.backoff.restart(is_complete);
+        if is_complete {
+            self.compacted = self.expired;
+        }
+    }
+
+    fn observe(&mut self, state: &ShardState) {
+        if self.range_since != state.range_since {
+            *self = Self { range_since: state.range_since, ..Self::default() };
+        }
+        let samples = &mut self.samples;
+        if samples.last().unwrap_or(&self.expired).last_write < state.garbage.last_write {
+            samples.push(state.garbage);
+        }
+        let passed = samples.partition_point(|sample| sample.last_write <= state.safe_point);
+        self.expired = samples.drain(..passed).next_back().unwrap_or(self.expired);
+        let gap = |middle: &usize| samples[middle + 1].last_write.0 - samples[middle - 1].last_write.0;
+        if samples.len() > MAX_SAMPLES
+            && let Some(closest) = (1..MAX_SAMPLES).min_by_key(gap)
+        {
+            samples.remove(closest);
+        }
+    }
+}
+
+/// Tracks the size of the [`unneeded_ranges`] of a family. It is approximate, and may never reach zero.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct UnneededSpace {
+    left_bytes: u64,
+    backoff: CompactionBackoff,
+}
+
+impl UnneededSpace {
+    /// Returns whether the ranges should be compacted. Call this once in each round.
+    pub fn is_due(&mut self, unneeded_bytes: u64, min_bytes: u64) -> bool {
+        self.left_bytes = self.left_bytes.min(unneeded_bytes);
+        unneeded_bytes >= min_bytes.max(MIN_GARBAGE_BYTES)
+            && (unneeded_bytes > 2 * self.left_bytes || self.backoff.next_round_is_due())
+    }
+
+    /// Records the size of the ranges before and after a compaction.
+    pub fn record(&mut self, before_bytes: u64, left_bytes: u64) {
+        self.left_bytes = left_bytes;
+        self.backoff.restart(left_bytes <= before_bytes / 2);
+    }
+}

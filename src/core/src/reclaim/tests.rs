@@ -1,0 +1,117 @@
+//! Counts the compactions and wake-ups that typical workloads cause.
+
+use super::*;
+use crate::shard::{self, Evaluator, ShardCommand};
+use kvorum_storage::engine::{Durability, Engine, MemoryEngine, WriteBatch};
+use kvorum_types::{Epoch, Operation, RequestId, ShardDescriptor, ShardId, codec};
+
+const MIB: u64 = 1 << 20;
+/// A round takes one millisecond.
+const RETENTION_MS: u64 = 120;
+
+fn new_state(range: KeyRange) -> ShardState {
+    ShardState::new(ShardDescriptor { id: ShardId(1), range, epoch: Epoch(1), replicas: Vec::new() })
+}
+
+/// Returns the rounds in which a shard of 256 MiB is compacted. `load` returns the MiB that a round deletes and overwrites.
+fn compactions(is_complete: bool, load: impl Fn(u64) -> (u64, u64)) -> Vec<u64> {
+    let (mut state, mut ledger) = (new_state(KeyRange::all()), GarbageLedger::default());
+    let mut rounds = Vec::new();
+    for round in 1..=10 * RETENTION_MS {
+        let (deleted_mib, overwritten_mib) = load(round);
+        state.garbage.last_write = Timestamp::from_ms(round);
+        state.garbage.deleted_bytes += deleted_mib * MIB;
+        state.garbage.overwritten_bytes += overwritten_mib * MIB;
+        state.safe_point = Timestamp::from_ms(round.saturating_sub(RETENTION_MS));
+        if ledger.is_due(&state, || 256 * MIB) {
+            ledger.record(is_complete);
+            rounds.push(round);
+        }
+        assert!(ledger.samples.len() <= MAX_SAMPLES);
+    }
+    rounds
+}
+
+#[test]
+fn compactions_are_proportional_to_the_expired_garbage() {
+    let once = |round: u64, mib: u64| if round == 1 { mib } else { 0 };
+    assert!(compactions(true, |_| (0, 100)).is_empty(), "steady overwrites");
+    assert!(compactions(true, |round| (once(round, 10), 0)).is_empty(), "a small deletion");
+    assert_eq!(compactions(true, |round| (once(round, 100), 100)), [121], "a large deletion");
+    assert_eq!(compactions(true, |round| (0, once(round, 200))), [121], "overwrites that end");
+    assert!((7..=9).contains(&compactions(true, |_| (100, 0)).len()), "a queue");
+}
+
+#[test]
+fn useless_compactions_are_repeated_ever_more_rarely() {
+    assert_eq!(compactions(false, |round| (if round == 1 { 100 } else { 0 }, 0)), [121, 125, 141, 205, 461]);
+    let (mut space, mut rounds) = (UnneededSpace::default(), Vec::new());
+    for round in 0..100 {
+        if space.is_due(2 * MIB, 0) {
+            space.record(2 * MIB, 2 * MIB);
+            rounds.push(round);
+        }
+    }
+    assert_eq!(rounds, [0, 4, 20, 84]);
+    assert!(space.is_due(50 * MIB, 0), "new garbage doesn't wait");
+}
+
+#[test]
+fn a_stored_ledger_is_valid_until_the_range_changes() {
+    let (mut state, mut ledger) = (new_state(KeyRange::all()), GarbageLedger::default());
+    state.garbage = GarbageTotals { last_write: Timestamp(5), deleted_bytes: MIB, overwritten_bytes: 0 };
+    state.safe_point = Timestamp(5);
+    assert!(ledger.is_due(&state, || MIB));
+    ledger.record(true);
+    let mut ledger: GarbageLedger = codec::decode(&codec::encode(&ledger), "a ledger").expect("decoded");
+    assert!(!ledger.is_due(&state, || MIB));
+    state.range_since = Timestamp(6);
+    assert!(ledger.is_due(&state, || MIB));
+}
+
+#[test]
+fn an_idle_shard_wakes_a_few_times_and_then_never_again() {
+    let (mut state, mut wakes) = (new_state(KeyRange::all()), Vec::new());
+    state.garbage.last_write = Timestamp::from_ms(RETENTION_MS).plus(7);
+    for now_ms in RETENTION_MS..100 * RETENTION_MS {
+        if let Some(next) = idle_safe_point(&state, Timestamp::from_ms(now_ms), RETENTION_MS) {
+            state.safe_point = next;
+            wakes.push(now_ms);
+        }
+    }
+    assert_eq!((wakes, state.safe_point), (vec![151, 182, 213, 241], state.garbage.last_write));
+}
+
+#[test]
+fn rows_outside_of_all_shards_and_before_the_safe_point_are_unneeded() {
+    let state = ShardState { safe_point: Timestamp(5), ..new_state(KeyRange::prefix("b")) };
+    assert_eq!(
+        unneeded_ranges(Family::Current, [&state]),
+        [KeyRange::new("", Some("b".into())), KeyRange::new("c", None)]
+    );
+    let ranges = unneeded_ranges(Family::History, [&state]);
+    let rows = [(1, 5), (1, 6), (2, 6)].map(|(shard, ts)| journal::key(ShardId(shard), Timestamp(ts), b"b"));
+    assert_eq!(rows.map(|row| ranges.iter().any(|range| range.contains(&row))), [true, false, true]);
+}
+
+#[test]
+fn replicas_count_overwritten_and_deleted_values() {
+    let (engine, mut state) = (MemoryEngine::new(), new_state(KeyRange::all()));
+    let key = Bytes::from(vec![codec::keyspace::USER, b'k']);
+    let put = |size_bytes: usize| Operation::Put { key: key.clone(), value: vec![0; size_bytes].into() };
+    let advance =
+        Operation::AdvanceSafePoint { safe_point: Timestamp(30), truncated: Timestamp(30), is_urgent: true };
+    for (ts, operation) in
+        [(10, put(1000)), (20, put(50_000)), (30, Operation::Delete { key: key.clone() }), (40, advance)]
+    {
+        let command =
+            ShardCommand::new(RequestId { seen_ts: Timestamp(ts - 1), unique: 1 }, Timestamp(ts), operation);
+        let evaluated =
+            Evaluator::default().evaluate(1, (&state, &*engine.view()), &[command], &|_, run| run());
+        let (entry, mut batch) = (evaluated.expect("evaluated").entry.expect("an entry"), WriteBatch::new());
+        shard::apply(&mut state, &mut batch, &entry.encode()).expect("applied");
+        engine.write(batch, Durability::Buffered).expect("written");
+    }
+    let GarbageTotals { last_write, deleted_bytes, overwritten_bytes } = state.garbage;
+    assert_eq!((last_write, deleted_bytes / 1000, overwritten_bytes / 1000), (Timestamp(30), 50, 1));
+}

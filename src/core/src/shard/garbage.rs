@@ -1,0 +1,66 @@
+//! Counts the garbage that the writes of a shard leave behind, so that nodes know when a compaction is worth its cost.
+
+use serde::{Deserialize, Serialize};
+
+use kvorum_storage::engine::{BatchEntry, Family, WriteBatch};
+use kvorum_storage::mvcc::{self, VersionSummary};
+use kvorum_types::{Result, Timestamp};
+
+/// The uncompressed size of all versions that a shard has ever superseded. After a split, the sizes are estimates.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct GarbageTotals {
+    /// The timestamp of the last entry that wrote rows. At this safe point, all counted versions have expired.
+    pub last_write: Timestamp,
+    /// The size of the deleted versions and of their tombstones.
+    pub deleted_bytes: u64,
+    /// The size of the versions that a put has replaced.
+    pub overwritten_bytes: u64,
+}
+
+impl GarbageTotals {
+    /// Adds the rows of an entry. In them, a superseded version precedes the version that replaces it.
+    pub(super) fn count(&mut self, rows: &WriteBatch, closed: Timestamp) -> Result<()> {
+        let mut superseded_bytes = 0;
+        for entry in rows.entries() {
+            self.last_write = closed;
+            match entry {
+                BatchEntry::Put(Family::History, _, raw) => {
+                    superseded_bytes = VersionSummary::of(raw)?.stored_bytes
+                }
+                BatchEntry::Put(Family::Current, key, raw) => {
+                    let old_bytes = std::mem::take(&mut superseded_bytes);
+                    if mvcc::is_tombstone(raw)? {
+                        self.deleted_bytes += (old_bytes + key.len() + raw.len()) as u64;
+                    } else {
+                        self.overwritten_bytes += old_bytes as u64;
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the totals of each shard after a split.
+    pub(super) fn half(self) -> Self {
+        Self { deleted_bytes: self.deleted_bytes / 2, overwritten_bytes: self.overwritten_bytes / 2, ..self }
+    }
+
+    /// Returns the totals after a merge.
+    pub(super) fn plus(self, other: Self) -> Self {
+        Self {
+            last_write: self.last_write.max(other.last_write),
+            deleted_bytes: self.deleted_bytes + other.deleted_bytes,
+            overwritten_bytes: self.overwritten_bytes + other.overwritten_bytes,
+        }
+    }
+
+    /// Returns the garbage that was added after `earlier`.
+    pub fn since(self, earlier: Self) -> Self {
+        Self {
+            deleted_bytes: self.deleted_bytes.saturating_sub(earlier.deleted_bytes),
+            overwritten_bytes: self.overwritten_bytes.saturating_sub(earlier.overwritten_bytes),
+            ..self
+        }
+    }
+}
