@@ -83,7 +83,7 @@ pub struct SagaEngine {
     pub(super) timers: DueTimes,
     sagas: ObjectLocks<CachedSaga>,
     /// Callers that wait for the end of a saga, by saga id.
-    end_waiters: Mutex<HashMap<String, Vec<oneshot::Sender<()>>>>,
+    end_waiters: Mutex<HashMap<String, Vec<oneshot::Sender<ReadAt>>>>,
     pub(super) delivering: Mutex<HashSet<String>>,
     pub(super) busy_schedules: Mutex<HashSet<String>>,
     background: BackgroundWork,
@@ -447,8 +447,8 @@ impl SagaEngine {
     }
 
     /// Waits until a saga has ended. Also returns `Ok` at the time `until` and when the engine stops, so the
-    /// caller must check the saga's state.
-    pub async fn wait_for_end(&self, id: &str, until: Instant) -> Result<()> {
+    /// caller must check the saga's state. Returns the timestamp for this read.
+    pub async fn wait_for_end(&self, id: &str, until: Instant) -> Result<ReadAt> {
         let (sender, ended) = oneshot::channel();
         {
             let mut end_waiters = self.end_waiters.lock();
@@ -461,17 +461,17 @@ impl SagaEngine {
         }
         // A stopped engine sends no notifications, so don't wait for one.
         if self.stopping.is_cancelled() || self.has_ended(id, until).await? {
-            return Ok(());
+            return Ok(ReadAt::Latest);
         }
         // A timeout or a stopped engine is not an error here.
-        let _ = tokio::time::timeout_at(until, ended).await;
-        Ok(())
+        Ok(tokio::time::timeout_at(until, ended).await.ok().and_then(|at| at.ok()).unwrap_or(ReadAt::Latest))
     }
 
-    pub(super) fn notify_end(&self, id: &str) {
+    /// Wakes the callers that wait for a saga. If they read it at its last commit, they don't wait for other writes.
+    pub(super) fn notify_end(&self, id: &str, at: ReadAt) {
         for waiting in self.end_waiters.lock().remove(id).into_iter().flatten() {
             // The caller may have disconnected.
-            let _ = waiting.send(());
+            let _ = waiting.send(at);
         }
     }
 

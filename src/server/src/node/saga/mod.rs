@@ -70,7 +70,7 @@ use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_reply::What as Reply;
 use kvorum_rpc::v1::saga_request::What;
 use kvorum_rpc::v1::saga_task_report::What as End;
-use kvorum_types::{Error, Result, Timestamp, limits};
+use kvorum_types::{Error, ReadAt, Result, Timestamp, limits};
 
 /// The maximum length of the reason in a control request, in characters. Longer reasons are truncated.
 const MAX_REASON: usize = 1_000;
@@ -95,7 +95,9 @@ pub async fn serve(
 ) -> Result<v1::SagaReply> {
     let reader = || engines.reader(deadline);
     let reply = match what {
-        What::Get(get) => Reply::View(reader()?.view(valid_id(&get.id)?, get.with_payloads).await?),
+        What::Get(get) => {
+            Reply::View(reader()?.view(valid_id(&get.id)?, get.with_payloads, ReadAt::Latest).await?)
+        }
         What::History(page) => Reply::History(reader()?.history(valid_id(&page.id)?, page.from).await?),
         What::List(page) => Reply::Page(reader()?.list(&shard_key, page).await?),
         What::Schedules(_) => Reply::Schedules(reader()?.schedules(&shard_key).await?),
@@ -117,12 +119,12 @@ pub async fn serve(
             let left = deadline.saturating_duration_since(now);
             let to_read = (left / 10).min(READ_TIMEOUT);
             let until = now + Duration::from_millis(wait.wait_ms).min(left - to_read);
-            engine.wait_for_end(valid_id(&wait.id)?, until).await?;
+            let at = engine.wait_for_end(valid_id(&wait.id)?, until).await?;
             // The end of one saga can wake thousands of requests.
             let (call, patience) =
                 (CallMemory::current(), deadline.saturating_duration_since(Instant::now()));
             let _memory = call.reserve_for_read(limits::MAX_SAGA_BYTES, patience).await?;
-            Reply::View(reader()?.view(&wait.id, true).await?)
+            Reply::View(reader()?.view(&wait.id, true, at).await?)
         }
         What::Workflow(call) => Reply::Workflow(engines.workflow_engine_for(&shard_key)?.serve(&call).await?),
         What::Poll(poll) => {

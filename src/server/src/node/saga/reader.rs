@@ -65,8 +65,8 @@ impl SagaReader<'_> {
     /// # Errors
     ///
     /// `Invalid` if there is no such saga. Errors from reads are passed on.
-    pub async fn view(&self, id: &str, with_payloads: bool) -> Result<v1::SagaView> {
-        let (as_of, state, definition) = self.find(id).await?;
+    pub async fn view(&self, id: &str, with_payloads: bool, at: ReadAt) -> Result<v1::SagaView> {
+        let (as_of, state, definition) = self.find(id, at).await?;
         self.clock.note(as_of);
         let payloads = match with_payloads {
             true => {
@@ -84,15 +84,15 @@ impl SagaReader<'_> {
     ///
     /// `Invalid` if there is no such saga or step. Errors from reads are passed on.
     pub async fn step_of(&self, id: &str, name: &str) -> Result<usize> {
-        let (_, _, definition) = self.find(id).await?;
+        let (_, _, definition) = self.find(id, ReadAt::Latest).await?;
         definition.find(name).ok_or_else(|| {
             let names: Vec<&str> = definition.steps().iter().map(|step| step.name.as_str()).collect();
             Error::invalid(format!("saga {id} has no step {name:?}: its steps are {}", names.join(", ")))
         })
     }
 
-    async fn find(&self, id: &str) -> Result<(Timestamp, SagaState, Arc<Definition>)> {
-        let found = read_state(self.rows, id, ReadAt::Latest, self.deadline).await?;
+    async fn find(&self, id: &str, at: ReadAt) -> Result<(Timestamp, SagaState, Arc<Definition>)> {
+        let found = read_state(self.rows, id, at, self.deadline).await?;
         let (as_of, state) = found.ok_or_else(|| no_saga(id))?;
         let definition = self.definitions.get(self.client, &state.name, state.version).await?;
         Ok((as_of, state, definition))
@@ -104,7 +104,7 @@ impl SagaReader<'_> {
     ///
     /// `Invalid` if there is no such saga. Errors from reads are passed on.
     pub async fn history(&self, id: &str, from: u64) -> Result<v1::SagaHistoryEntries> {
-        let (as_of, _, definition) = self.find(id).await?;
+        let (as_of, _, definition) = self.find(id, ReadAt::Latest).await?;
         let whole = keyspace::saga_row_range(id, keyspace::SAGA_HISTORY);
         // A row can contain several entries. Find the row that contains the entry `from`.
         let mut start = whole.start.clone();

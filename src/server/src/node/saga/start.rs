@@ -22,6 +22,9 @@ use kvorum_types::{Error, ErrorKind, ReadAt, Result, limits};
 /// slightly old timestamp saves a request to the timestamp oracle. If another saga has taken the id since
 /// then, the commit fails with a conflict.
 const MAX_READ_AGE: Duration = Duration::from_secs(5);
+/// A read at the shard's closed timestamp doesn't wait for the writes in flight. The first attempt therefore uses this
+/// timestamp, if it is at most this much older.
+const MAX_CLOSED_LAG_MS: u64 = 100;
 
 impl SagaEngine {
     /// Starts a saga. If an earlier attempt of the same request has started the saga, does nothing and sets
@@ -65,8 +68,11 @@ impl SagaEngine {
     ) -> Result<v1::SagaStarted> {
         let id = request.id.as_str();
         for attempt in 0..MAX_CONFLICT_RETRIES {
-            let as_of = self.rows.recent(MAX_READ_AGE).await?;
+            let recent = self.rows.recent(MAX_READ_AGE).await?;
             let keys = [open_key(id), closed_key(id)];
+            let closed = self.rows.containing(&keys[0])?.closed_ts();
+            let as_of =
+                if attempt == 0 && recent.ms() <= closed.ms() + MAX_CLOSED_LAG_MS { closed } else { recent };
             let existing = read_state(&self.rows, id, ReadAt::Snapshot(as_of), deadline).await?;
             if let Some((_, existing)) = existing {
                 check_same_start(request, parent.as_ref(), &existing)?;

@@ -403,7 +403,7 @@ impl SagaEngine {
         }
         if saga.state.is_settled() {
             self.note_expiry(expires_ms(&saga.state, &saga.definition));
-            self.notify_end(id);
+            self.notify_end(id, ReadAt::Snapshot(saga.as_of));
         }
         self.evict_if_idle(id, &saga.definition, &saga.state);
     }
@@ -496,7 +496,7 @@ impl SagaEngine {
     async fn apply_to_closed(&self, id: &str, event: SagaEvent, deadline: Instant) -> Result<EventOutcome> {
         self.queues.set_ready(id, Vec::new());
         if event == SagaEvent::Tick {
-            self.notify_end(id);
+            self.notify_end(id, ReadAt::Latest);
         }
         let (as_of, found) = self.rows.read(&[closed_key(id)], ReadAt::Latest, deadline).await?;
         let record = match found.into_iter().next().flatten() {
