@@ -12,6 +12,8 @@
 //! | by attribute | attribute, 0, value, 0, start time (8 bytes), saga id | none |
 //! | by expiry | expiry time (8 bytes), saga id | none |
 //!
+//! An empty output has no row: the state contains the size of each output.
+//!
 //! A `txn` step commits its result in its own transaction. This transaction reads the step's lease and writes
 //! a committed-step row. When an attempt ends, the engine deletes its lease, so that the worker can no longer
 //! commit. The engine removes the committed-step row in the transition that completes the step. Similarly, a
@@ -330,7 +332,7 @@ pub fn transition_writes(
         let first = new.history_len - change.history.len() as u64;
         writes.push(put(history_key(id, first), codec::encode(&change.history).into()));
     }
-    for (step, output) in &change.outputs {
+    for (step, output) in change.outputs.iter().filter(|(_, output)| !output.is_empty()) {
         writes.push(put(output_key(id, *step), output.clone()));
     }
     let (now, before) = (by_status_key(id, new), old.map(|old| by_status_key(id, old)));

@@ -15,8 +15,8 @@ use super::wire::{Payloads, open_steps, record_to_proto, summary_to_proto, view_
 use crate::node::internal_rows::InternalRows;
 use kvorum_client::Client;
 use kvorum_core::saga::{
-    Definition, SagaState, SagaStatus, by_attribute_prefix, by_status_prefix, check_name, closed_key,
-    decode_attribute_key, decode_history, decode_status_key, history_key, id_from_key, open_key,
+    Definition, SagaState, SagaStatus, TaskStatus, by_attribute_prefix, by_status_prefix, check_name,
+    closed_key, decode_attribute_key, decode_history, decode_status_key, history_key, id_from_key, open_key,
     payload_step,
 };
 use kvorum_rpc::v1;
@@ -71,7 +71,7 @@ impl SagaReader<'_> {
         let payloads = match with_payloads {
             true => {
                 let timeout = self.deadline.saturating_duration_since(Instant::now());
-                Some(read_payloads(self.rows, id, as_of, timeout).await?)
+                Some(read_payloads(self.rows, id, &state, as_of, timeout).await?)
             }
             false => None,
         };
@@ -308,7 +308,7 @@ pub(super) async fn read_state(
     record.map(|record| Ok((as_of, SagaState::decode(&record.value)?))).transpose()
 }
 
-/// Reads a saga's input and outputs at a timestamp.
+/// Reads a saga's input and outputs. `state` must be its state at the timestamp `as_of`.
 ///
 /// # Errors
 ///
@@ -316,15 +316,26 @@ pub(super) async fn read_state(
 pub(super) async fn read_payloads(
     rows: &InternalRows,
     id: &str,
+    state: &SagaState,
     as_of: Timestamp,
     timeout: Duration,
 ) -> Result<Payloads> {
     let range = keyspace::saga_row_range(id, keyspace::SAGA_PAYLOAD);
     let mut payloads = Payloads::default();
-    for (key, record) in rows.all(&range, ReadAt::Snapshot(as_of), timeout).await? {
+    let stored = match state.payload_bytes() {
+        0 => Vec::new(),
+        _ => rows.all(&range, ReadAt::Snapshot(as_of), timeout).await?,
+    };
+    for (key, record) in stored {
         match payload_step(key.get(range.start.len()..).unwrap_or_default())? {
             Some(step) => drop(payloads.outputs.insert(step, record.value)),
             None => payloads.input = record.value,
+        }
+    }
+    // An empty output has no row. If the step has a row anyway, it is from before a reset.
+    for (number, step) in state.steps.iter().enumerate() {
+        if step.action.status == TaskStatus::Done && step.output_bytes == 0 {
+            payloads.outputs.insert(number, Bytes::new());
         }
     }
     Ok(payloads)

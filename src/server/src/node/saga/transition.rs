@@ -467,7 +467,7 @@ impl SagaEngine {
         memory.add(STATE_COPIES * record.value.len() + state.payload_bytes() as usize)?;
         let definition = self.definition_of(&state).await?;
         memory.add(share_bytes(&definition))?;
-        let payloads = read_payloads(&self.rows, id, as_of, TRANSITION_TIMEOUT).await?;
+        let payloads = read_payloads(&self.rows, id, &state, as_of, TRANSITION_TIMEOUT).await?;
         let mut committed_steps = Vec::new();
         let records = keyspace::saga_row_range(id, keyspace::SAGA_COMMITTED_STEP);
         for (key, record) in self.rows.all(&records, ReadAt::Snapshot(as_of), TRANSITION_TIMEOUT).await? {
@@ -515,7 +515,9 @@ impl SagaEngine {
         self.note_expiry(expires_ms(&state, &definition));
         let error = apply(&state, &definition, self.clock.now_ms(), event.clone()).err();
         let payloads = match event.inner() {
-            SagaEvent::Complete { .. } => read_payloads(&self.rows, id, as_of, TRANSITION_TIMEOUT).await?,
+            SagaEvent::Complete { .. } => {
+                read_payloads(&self.rows, id, &state, as_of, TRANSITION_TIMEOUT).await?
+            }
             _ => Payloads::default(),
         };
         Ok(outcome(&state, &payloads, &event, Some(error.unwrap_or(TransitionError::NoChange))))
