@@ -113,6 +113,10 @@ impl Zones {
     /// Creates a cluster with one shard and some keys. If this process can't create network namespaces,
     /// prints the reason and returns `None`. In CI, panics instead if the process runs as root.
     async fn start() -> Option<Self> {
+        Self::with_shards(1).await
+    }
+
+    async fn with_shards(shards: u32) -> Option<Self> {
         if !geteuid().is_root() {
             println!("skipped: network namespaces need root");
             return None;
@@ -138,7 +142,7 @@ impl Zones {
             node.start_as(network.node(zone));
             nodes.push(node);
         }
-        let cluster = Cluster::bootstrap(nodes, dir, machine, 1).await;
+        let cluster = Cluster::bootstrap(nodes, dir, machine, shards).await;
         let zones = Self { cluster, relay, network, _network_lock: network_lock };
         let loaded = zones.kvorum(0, &["bench", "get", "--keys", KEYS, "--seconds", "1"]).await;
         assert!(loaded.status.success(), "{loaded:?}");
@@ -466,6 +470,22 @@ async fn wait_for_local_reads(zones: &Zones, home: usize) {
             Some(reads) if *reads == run.ops && run.errors == 0 => Ok(()),
             _ => Err(format!("{run:?}")),
         }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn leaders_move_to_the_zone_of_the_timestamp_oracle() {
+    let Some(zones) = Zones::with_shards(3).await else { return };
+    zones.cluster.set_max_moves(2).await;
+    eventually("one node leads all shards", async || {
+        let mut leaders = vec![zones.cluster.system_leader().await];
+        for key in [b"0", b"h", b"z"] {
+            leaders.push(zones.cluster.leader_of(key).await);
+        }
+        leaders.dedup();
+        if leaders.len() == 1 { Ok(()) } else { Err(format!("the leaders are in the zones {leaders:?}")) }
     })
     .await;
 }

@@ -149,6 +149,20 @@ async fn hints_reveal_that_a_shard_was_split() {
 }
 
 #[tokio::test]
+async fn a_batch_without_results_does_not_read_what_it_overwrites() {
+    let cluster = FakeCluster::start().await;
+    let client = cluster.client().await;
+    client.put("a", "old").await.expect("put");
+    let puts = Batch::new().without_results().then_put("a", "1").then_put("z", "2");
+    assert!(client.batch(puts.clone()).await.expect("a transaction").results.is_empty());
+    assert_eq!(cluster.state.lock().commits[0].part.reads.len(), 0);
+    client.batch(puts.then_delete("a")).await.expect("a transaction");
+    assert_eq!(cluster.state.lock().commits[1].part.reads.len(), 1);
+    assert!(client.get("a").await.expect("get").is_none());
+    assert_eq!(client.get("z").await.expect("get").expect("there").value, "2");
+}
+
+#[tokio::test]
 async fn retries_keep_their_id_and_take_effect_once() {
     for fault in [NodeFault::ApplyThenDisconnect, NodeFault::ApplyThenUndetermined, NodeFault::Disconnect] {
         let cluster = FakeCluster::start().await;
