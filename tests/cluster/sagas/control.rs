@@ -256,3 +256,19 @@ async fn sagas_can_be_paused_reset_signalled_and_resolved() {
     worker.stop().await;
     store.close().await.expect("closed");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_empty_output_replaces_the_output_from_before_a_reset() {
+    let store = TestStore::open().await.expect("a store");
+    let client = store.client();
+    let saga = Saga::define("ask", 1).step(Step::signal("first", "a")).step(Step::signal("second", "b"));
+    client.define_saga(&saga.check().expect("a definition")).await.expect("defined");
+    client.start_saga(SagaStart::new("ask", "1").input("question")).await.expect("started");
+    for answer in ["", "yes", ""] {
+        client.signal_saga("1", "a", answer).await.expect("sent");
+        let steps = client.saga("1").await.expect("read").steps;
+        assert_eq!((steps[0].output.as_deref(), steps[1].output.as_deref()), (Some(answer.as_bytes()), None));
+        client.reset_saga("1", "first").await.expect("reset");
+    }
+    store.close().await.expect("closed");
+}
