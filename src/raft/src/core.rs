@@ -36,7 +36,7 @@ use super::suspend_detector::SuspendDetector;
 use super::transport::Transport;
 use super::vote_guard::VoteGuard;
 use super::{LogId, Timing, TypeConfig};
-use crate::task;
+use crate::{Opaque, task};
 use kvorum_storage::engine::{Durability, SharedEngine, WriteBatch};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, NodeId, Result, ShardId};
@@ -97,7 +97,7 @@ type Metrics = WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>;
 
 /// A running openraft instance with its log and state machine.
 pub(super) struct RaftCore {
-    pub raft: GroupRaft,
+    pub raft: Opaque<GroupRaft>,
     pub metrics: Metrics,
     pub replica: Arc<ReplicaData>,
     pub log: Arc<Log>,
@@ -179,7 +179,7 @@ impl RaftCore {
             }
             let metrics = raft.metrics();
             Ok(Self {
-                raft,
+                raft: Opaque::new(raft),
                 metrics,
                 replica,
                 log,

@@ -20,7 +20,7 @@ use super::hibernation::GroupActivity;
 use super::state_machine::{ApplyProgress, ReplicaData};
 use super::supervision;
 use super::{GroupStatus, LeaderToken, Leadership, Payload, Proposal, ProposeError, Role};
-use crate::task;
+use crate::{Opaque, task};
 use kvorum_core::shard::ShardState;
 use kvorum_storage::engine::SharedEngine;
 use kvorum_types::{Error, LeaderHint, Moved, NodeId, Result, ShardId};
@@ -50,8 +50,8 @@ pub struct ReadPoint {
 /// valid.
 pub struct Group {
     shard: ShardId,
-    pub(super) env: Arc<Env>,
-    core: RwLock<Arc<RaftCore>>,
+    pub(super) env: Opaque<Arc<Env>>,
+    core: Opaque<RwLock<Arc<RaftCore>>>,
     leadership: watch::Sender<Leadership>,
     /// Why the core last stopped, or empty if it never did.
     fault: Mutex<String>,
@@ -72,8 +72,8 @@ impl Group {
         let closing = env.witness().damage.replicas_closing.child_token();
         let group = Arc::new(Self {
             shard,
-            env,
-            core: RwLock::new(core),
+            env: Opaque::new(env),
+            core: Opaque::new(RwLock::new(core)),
             leadership: watch::Sender::new(Leadership::Following { leader: None }),
             fault: Mutex::new(String::new()),
             restarts: AtomicU64::new(0),

@@ -23,7 +23,7 @@ use super::snapshot_transfer::{ReceiveGuard, SnapshotSender, SnapshotServer};
 use super::suspend_detector::SuspendDetector;
 use super::transport::{Faults, FrameKind, FrameStream, LocalIdentity, Transport};
 use super::{Group, NewShard, PeerBook, StoredVersion, Timing, Vote, bootstrap};
-use crate::task;
+use crate::{Opaque, task};
 use kvorum_rpc::internal::v1::{Frames, SnapshotChunk, SnapshotReply};
 use kvorum_storage::engine::SharedEngine;
 use kvorum_types::{ClusterId, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId};
@@ -52,9 +52,9 @@ pub type CallHandler = Arc<dyn Fn(NodeId, u32, Bytes) -> BoxFuture<'static, Resu
 /// All Raft groups of a node, and the connections to other nodes. Call [`shutdown`](Self::shutdown) to stop
 /// the host.
 pub struct Host {
-    pub(super) env: Arc<Env>,
+    pub(super) env: Opaque<Arc<Env>>,
     pub(super) registry: Arc<GroupRegistry>,
-    inbound: Arc<RaftService>,
+    inbound: Opaque<Arc<RaftService>>,
     /// Serializes the creation of groups, so that none is started twice.
     create_lock: tokio::sync::Mutex<()>,
     /// The shards that are currently receiving a snapshot.
@@ -129,8 +129,8 @@ impl Host {
             task::spawn(health::run(Arc::clone(&registry), Arc::clone(&env)));
             task::spawn(delete_removed_replicas(Arc::clone(&env)));
             Ok(Arc::new(Self {
-                inbound: Arc::new(RaftService { registry: Arc::clone(&registry), env: Arc::clone(&env) }),
-                env,
+                inbound: Opaque::new(Arc::new(RaftService { registry: registry.clone(), env: env.clone() })),
+                env: Opaque::new(env),
                 registry,
                 create_lock: tokio::sync::Mutex::new(()),
                 receiving: Mutex::new(HashSet::new()),

@@ -37,7 +37,7 @@
 //! - `vote_guard`: prevents a restarted replica from voting while an earlier leader's lease may still be
 //!   valid.
 //! - `aligned_timer`: timers for background tasks.
-//! - [`task`]: starts tasks in a way that compiles quickly.
+//! - [`task`] and `opaque`: start tasks and hold large types in ways that compile quickly.
 //! - `write_timer`: measures the CPU time for evaluating commands and applying the log.
 //! - `hibernation`: stops the timers of groups that are not used.
 //! - `health`: measures whether the replicas can serve requests, and detects lost or damaged data.
@@ -78,6 +78,7 @@ mod log_writer;
 mod membership;
 mod network;
 mod new_shards;
+mod opaque;
 mod peers;
 mod proposal;
 mod records;
@@ -121,6 +122,7 @@ pub use log_store::{DEFAULT_CACHE_BYTES, LogStore};
 pub use log_writer::{LogWriter, LogWriterStats};
 pub use membership::GroupMembers;
 pub use new_shards::NewShard;
+pub use opaque::Opaque;
 pub use peers::PeerBook;
 pub use proposal::{Proposal, ProposeError};
 pub use records::{AppliedRecord, SnapshotMeta, StoredMembership, Vote};

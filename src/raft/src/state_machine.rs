@@ -29,7 +29,7 @@ use super::write_timer::WriteTimer;
 use super::{ApplyResponse, TypeConfig};
 use crate::task;
 use kvorum_core::shard::{AppliedEntry, ShardState};
-use kvorum_storage::engine::{Durability, Family, SharedEngine, View, WriteBatch};
+use kvorum_storage::engine::{Durability, Family, SharedEngine, View, ViewReach, WriteBatch};
 use kvorum_storage::mvcc::DeletedSpans;
 use kvorum_types::codec;
 use kvorum_types::{Error, KeyRange, Moved, NodeId, Result, ShardId, Timestamp};
@@ -39,7 +39,7 @@ const CHUNK_ENTRIES: usize = 256;
 /// No more entries are added to a batch once it has this size in bytes.
 const CHUNK_BYTES: u64 = 4 * 1024 * 1024;
 /// A batch of this size is applied on a thread for blocking work.
-const BLOCKING_BYTES: u64 = 256 * 1024;
+const BLOCKING_BYTES: u64 = 512 * 1024;
 
 pub type GroupSnapshot = openraft::Snapshot<LeaderId, NodeId, EmptyNode, SnapshotData>;
 
@@ -111,6 +111,11 @@ impl ReplicaData {
     /// `Unavailable` while a snapshot is being installed, after the replica was removed, and if the replica
     /// [has diverged](Self::has_diverged).
     pub fn view(&self) -> Result<Box<dyn View + '_>> {
+        self.view_of(ViewReach::Disk)
+    }
+
+    /// Like [`view`](Self::view), with the same errors, but can be limited to the rows in memory.
+    pub fn view_of(&self, reach: ViewReach) -> Result<Box<dyn View + '_>> {
         if self.has_diverged() {
             return Err(Error::unavailable(format!(
                 "this replica of shard {} differs from the others, and will be replaced: read from another replica",
@@ -118,7 +123,7 @@ impl ReplicaData {
             )));
         }
         let before = self.installs.load(Ordering::Acquire);
-        let view = self.deleted_spans.view(&*self.engine);
+        let view = self.deleted_spans.view(&*self.engine, reach);
         if before.is_multiple_of(2) && self.installs.load(Ordering::Acquire) == before {
             return Ok(view);
         }
@@ -141,8 +146,17 @@ impl ReplicaData {
         &self,
         contains_keys: impl Fn(&KeyRange) -> bool,
     ) -> Result<(Arc<ShardState>, Box<dyn View + '_>)> {
+        self.state_and_view_of(ViewReach::Disk, contains_keys)
+    }
+
+    /// Like [`state_and_view`](Self::state_and_view), with the same errors, but can be limited to the rows in memory.
+    pub fn state_and_view_of(
+        &self,
+        reach: ViewReach,
+        contains_keys: impl Fn(&KeyRange) -> bool,
+    ) -> Result<(Arc<ShardState>, Box<dyn View + '_>)> {
         let state = self.state();
-        let view = self.view()?;
+        let view = self.view_of(reach)?;
         // Check the range again after creating the view. If it still contains the keys, the view has no
         // writes of a new shard: the Raft group of a new shard starts only after the smaller range was
         // published.
@@ -518,7 +532,8 @@ impl RaftStateMachine<TypeConfig> for ReplicaStateMachine {
             }
             let machine = self.clone();
             let apply = move || machine.replica.write_timer.measure(|| machine.apply_chunk(chunk));
-            let applied = if bytes < BLOCKING_BYTES { apply() } else { blocking(apply).await };
+            let is_short = bytes < BLOCKING_BYTES && self.replica.engine.has_room();
+            let applied = if is_short { apply() } else { blocking(apply).await };
             applied.map_err(io::Error::other)?;
             if let Some(error) = failed {
                 return Err(error);

@@ -11,7 +11,7 @@ use rocksdb::{
 };
 
 use super::options::{self, RocksOptions};
-use kvorum_storage::engine::{CorruptionHandler, Family, GcState, KeyValue, RowIter, not_cached};
+use kvorum_storage::engine::{CorruptionHandler, Family, GcState, KeyValue, RowIter, ViewReach, not_cached};
 use kvorum_types::{Direction, Error, ErrorKind, KeyRange, Result};
 
 /// The table that RocksDB creates automatically. It remains empty.
@@ -107,11 +107,11 @@ impl Database {
 
     /// Returns a reader of the latest rows.
     pub fn reader(&self) -> TableReader<'_> {
-        TableReader { db: &self.db, snapshot: None, may_read_files: true }
+        TableReader { db: &self.db, snapshot: None, reach: ViewReach::Disk }
     }
 
-    pub fn snapshot(&self, may_read_files: bool) -> TableReader<'_> {
-        TableReader { db: &self.db, snapshot: Some(self.db.snapshot()), may_read_files }
+    pub fn snapshot(&self, reach: ViewReach) -> TableReader<'_> {
+        TableReader { db: &self.db, snapshot: Some(self.db.snapshot()), reach }
     }
 
     pub fn compact(&self, table: &str, range: &KeyRange) -> Result<()> {
@@ -153,7 +153,7 @@ fn disable_perf_counters() {
 pub(super) struct TableReader<'a> {
     db: &'a DB,
     snapshot: Option<SnapshotWithThreadMode<'a, DB>>,
-    may_read_files: bool,
+    reach: ViewReach,
 }
 
 impl TableReader<'_> {
@@ -163,7 +163,7 @@ impl TableReader<'_> {
         if let Some(snapshot) = &self.snapshot {
             options.set_snapshot(snapshot);
         }
-        if !self.may_read_files {
+        if self.reach == ViewReach::Memory {
             options.set_read_tier(ReadTier::BlockCache);
         }
         options
@@ -172,7 +172,7 @@ impl TableReader<'_> {
     pub fn get(&self, table: &ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         match self.db.get_cf_opt(table, key, &self.options()).map_err(|error| read_error(&error))? {
             // RocksDB 7.8 returns an empty value instead of an error if it would have to open a file.
-            Some(value) if value.is_empty() && !self.may_read_files => Err(not_cached()),
+            Some(value) if value.is_empty() && self.reach == ViewReach::Memory => Err(not_cached()),
             value => Ok(value.map(Bytes::from)),
         }
     }

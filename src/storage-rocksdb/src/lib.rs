@@ -38,7 +38,7 @@ pub use options::RocksOptions;
 use database::{Database, engine_error, io_error};
 use kvorum_storage::engine::{
     CorruptionHandler, Durability, Engine, EngineStats, Family, GcPause, GcPolicy, StagedName, Staging, View,
-    WriteBatch,
+    ViewReach, WriteBatch,
 };
 use kvorum_types::{KeyRange, Result};
 use write_back::BufferedDatabase;
@@ -126,11 +126,11 @@ impl Drop for RocksEngine {
 
 impl Engine for RocksEngine {
     fn view(&self) -> Box<dyn View + '_> {
-        Box::new(self.buffered.view(true))
+        Box::new(self.buffered.view(ViewReach::Disk))
     }
 
-    fn cached_view(&self) -> Box<dyn View + '_> {
-        Box::new(self.buffered.view(false))
+    fn view_of(&self, reach: ViewReach) -> Box<dyn View + '_> {
+        Box::new(self.buffered.view(reach))
     }
 
     fn has_room(&self) -> bool {
@@ -150,7 +150,7 @@ impl Engine for RocksEngine {
     }
 
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
-        self.buffered.view(true).get(family, key)
+        self.buffered.view(ViewReach::Disk).get(family, key)
     }
 
     fn stage(&self) -> Result<Box<dyn Staging>> {

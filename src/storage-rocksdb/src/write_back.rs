@@ -17,7 +17,9 @@ use super::blocks::{self, FamilyWrites};
 use super::buffer::{self, BufferPosition, BufferedBatch, WriteBuffer};
 use super::database::{Database, TableReader};
 use super::{options, rows};
-use kvorum_storage::engine::{BatchEntry, Family, KeyValue, RowIter, View, WriteBatch, merge_rows};
+use kvorum_storage::engine::{
+    BatchEntry, Family, KeyValue, RowIter, View, ViewReach, WriteBatch, merge_rows,
+};
 use kvorum_types::{Direction, KeyRange, Result};
 
 /// The batches of a buffer up to a position.
@@ -139,10 +141,10 @@ impl BufferedDatabase {
         Ok(())
     }
 
-    pub fn view(&self, may_read_files: bool) -> BufferedView<'_> {
+    pub fn view(&self, reach: ViewReach) -> BufferedView<'_> {
         // Without the lock, RocksDB's snapshot could contain later batches of the active buffer.
         let recent = self.recent.lock();
-        let reader = self.database.snapshot(may_read_files);
+        let reader = self.database.snapshot(reach);
         BufferedView {
             database: &self.database,
             recent: recent.clone(),

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use kvorum_storage::engine::{
-    Durability, Engine, Family, GcFilter, GcPolicy, KeyValue, MemoryEngine, View, WriteBatch, is_not_cached,
+    Durability, Engine, Family, GcFilter, GcPolicy, KeyValue, MemoryEngine, View, ViewReach, WriteBatch,
+    is_not_cached,
 };
 use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
 use kvorum_types::{Direction, KeyRange, Result};
@@ -226,12 +227,18 @@ fn a_cached_view_returns_the_right_row_or_a_miss() {
         engine
             .write(batch_of(&[Edit::Put { first, count: 20, step: 1, value: 7 }]), Durability::Synced)
             .expect("writes");
-        assert!(engine.cached_view().get(Family::Current, &key(first)).expect("in the buffer").is_some());
+        assert!(
+            engine
+                .view_of(ViewReach::Memory)
+                .get(Family::Current, &key(first))
+                .expect("in the buffer")
+                .is_some()
+        );
     }
     drop(engine);
     let (engine, mut misses) = (open(), 0);
     for (family, key) in (0..KEYS).flat_map(|number| FAMILIES.map(|family| (family, key(number)))) {
-        let value = engine.cached_view().get(family, &key).or_else(|error| {
+        let value = engine.view_of(ViewReach::Memory).get(family, &key).or_else(|error| {
             assert!(is_not_cached(&error), "{error}");
             misses += 1;
             engine.get(family, &key)

@@ -14,7 +14,7 @@ use std::cell::{Cell, RefCell};
 
 use bytes::Bytes;
 
-use kvorum_storage::engine::{Family, RowIter, View};
+use kvorum_storage::engine::{Family, RowIter, View, is_not_cached};
 use kvorum_types::{
     BudgetExcess, BudgetKind, Direction, Error, KeyRange, Operation, Result, Timestamp, limits,
 };
@@ -199,7 +199,9 @@ impl<'v> CommandMeter<'v> {
     }
 
     fn note_error(&self, error: &Error) {
-        self.engine_error.borrow_mut().get_or_insert_with(|| error.clone());
+        if !is_not_cached(error) {
+            self.engine_error.borrow_mut().get_or_insert_with(|| error.clone());
+        }
     }
 }
 

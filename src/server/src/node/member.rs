@@ -16,7 +16,7 @@ use super::stall_detector::NodeHealth;
 use super::timestamps::Timestamps;
 use kvorum_console::{LagHistory, TrafficRecorder};
 use kvorum_core::health::Problem;
-use kvorum_raft::Host;
+use kvorum_raft::{Host, Opaque};
 use kvorum_types::{
     ClusterId, Error, ErrorKind, NodeId, NodeRecord, Operation, Outcome, RequestId, Result, ShardId,
     Timestamp,
@@ -36,10 +36,10 @@ pub struct RebuildProgress {
 pub struct Member {
     cluster: ClusterId,
     record: NodeRecord,
-    host: Arc<Host>,
+    host: Opaque<Arc<Host>>,
     timestamps: Timestamps,
     clocks: Arc<PeerClocks>,
-    replicas: Arc<LocalReplicas>,
+    replicas: Opaque<Arc<LocalReplicas>>,
     closed_timestamps: Arc<ClosedTimestamps>,
     health: Arc<NodeHealth>,
     /// Held while replicas are created or removed, and while files with old data are deleted.
@@ -62,9 +62,9 @@ impl Member {
             cluster,
             record,
             clocks: Arc::new(PeerClocks::new(&host, timestamps.clone())),
-            host,
+            host: Opaque::new(host),
             timestamps,
-            replicas: Arc::default(),
+            replicas: Opaque::new(Arc::default()),
             closed_timestamps: Arc::default(),
             health,
             replica_changes: tokio::sync::Mutex::default(),

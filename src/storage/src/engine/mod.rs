@@ -107,6 +107,14 @@ pub trait View {
     }
 }
 
+/// Where a view looks for rows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ViewReach {
+    /// Reads never wait for the disk. They fail with [`not_cached`] instead.
+    Memory,
+    Disk,
+}
+
 /// Determines when a write returns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Durability {
@@ -148,8 +156,8 @@ pub trait Engine: Send + Sync + 'static {
     /// Returns a view of everything written so far.
     fn view(&self) -> Box<dyn View + '_>;
 
-    /// Like [`view`](Self::view), but its reads never wait for the disk. They fail with [`not_cached`] instead.
-    fn cached_view(&self) -> Box<dyn View + '_> {
+    /// Like [`view`](Self::view), but can be limited to the rows in memory.
+    fn view_of(&self, _reach: ViewReach) -> Box<dyn View + '_> {
         self.view()
     }
 
@@ -218,7 +226,7 @@ pub type SharedEngine = Arc<dyn Engine>;
 
 const NOT_CACHED: &str = "the row is not in memory";
 
-/// The error of a [cached view](Engine::cached_view). Repeat the read with a normal view, on a thread that may block.
+/// The error of a view with [`ViewReach::Memory`]. Repeat the read with a normal view, on a thread that may block.
 pub fn not_cached() -> Error {
     Error::unavailable(NOT_CACHED)
 }

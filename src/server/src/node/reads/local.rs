@@ -14,6 +14,7 @@ use crate::node::replica::Replica;
 use crate::node::wait_times::{WaitCause, WaitTimer};
 use kvorum_core::shard::{self, KeyRead, PageRead, PageRequest, ResolvedTxns, ScanPage};
 use kvorum_raft::{Leadership, ReplicaData, task};
+use kvorum_storage::engine::{ViewReach, is_not_cached};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, ErrorKind, Lock, NodeId, Record, ReplicaRole, Result, ShardId, Timestamp, limits};
 
@@ -241,11 +242,14 @@ impl Replica {
             Some(ready) => ready,
             None => Box::pin(self.ready(ReadRequirement::Latest(vec![key.clone()]), deadline)).await?,
         };
-        let replica = self.group.replica();
-        // Get the number of locks only after the wait. If the number is 0, the read does not search for
-        // locks. With an outdated number, it could miss a lock.
-        let (state, view) = replica.state_and_view(|range| range.contains(key))?;
-        let seen = match shard::read_key(&*view, state.counts, key, Timestamp::MAX, &ResolvedTxns::new())? {
+        let (replica, key) = (self.group.replica(), key.clone());
+        let read = move |reach| {
+            // Get the number of locks only after the wait. If the number is 0, the read does not search for
+            // locks. With an outdated number, it could miss a lock.
+            let (state, view) = replica.state_and_view_of(reach, |range| range.contains(&key))?;
+            shard::read_key(&*view, state.counts, &key, Timestamp::MAX, &ResolvedTxns::new())
+        };
+        let seen = match read_rows(true, read).await? {
             KeyRead::Value(record) => ReadAttempt::Read(record),
             KeyRead::Locked(lock) => ReadAttempt::Locked(vec![lock]),
         };
@@ -272,16 +276,12 @@ impl Replica {
         let at = read_ts.at;
         let hold = self.gc_watermarks.protect(self.group.id(), at)?;
         let replica = self.group.replica();
-        if keys.len() == 1 {
-            return Ok((read_keys(&replica, keys, at, resolved)?, ready));
-        }
-        let (keys, resolved) = (keys.to_vec(), resolved.clone());
-        // Many keys can cause many disk reads, which would block other tasks on this thread.
-        let seen = task::spawn_blocking(move || {
-            let _hold = hold;
-            read_keys(&replica, &keys, at, &resolved)
-        });
-        Ok((seen.await.map_err(aborted_error)??, ready))
+        let (is_short, keys, resolved) = (keys.len() == 1, keys.to_vec(), resolved.clone());
+        let read = move |reach| {
+            let _hold = &hold;
+            read_keys(&replica, reach, &keys, at, &resolved)
+        };
+        Ok((read_rows(is_short, read).await?, ready))
     }
 
     /// Reads one page of rows at `request.at`.
@@ -318,6 +318,20 @@ impl Replica {
     }
 }
 
+/// Runs a read on a thread for blocking work, unless it is short and its rows are in memory.
+async fn read_rows<T: Send + 'static>(
+    is_short: bool,
+    read: impl Fn(ViewReach) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    if is_short {
+        match read(ViewReach::Memory) {
+            Err(error) if is_not_cached(&error) => {}
+            result => return result,
+        }
+    }
+    task::spawn_blocking(move || read(ViewReach::Disk)).await.map_err(aborted_error)?
+}
+
 pub(super) fn aborted_error(error: tokio::task::JoinError) -> Error {
     Error::unavailable(format!("the read was aborted ({error}); try again"))
 }
@@ -326,13 +340,15 @@ pub(super) fn aborted_error(error: tokio::task::JoinError) -> Error {
 /// instead.
 fn read_keys(
     replica: &Arc<ReplicaData>,
+    reach: ViewReach,
     keys: &[Bytes],
     at: Timestamp,
     resolved: &ResolvedTxns,
 ) -> Result<ReadAttempt<Vec<Option<Record>>>> {
     // The caller has waited until the replica is ready, so the number of locks in this state is not outdated.
     // If the number is 0, the reads below do not search for locks.
-    let (state, view) = replica.state_and_view(|range| keys.iter().all(|key| range.contains(key)))?;
+    let (state, view) =
+        replica.state_and_view_of(reach, |range| keys.iter().all(|key| range.contains(key)))?;
     shard::check_readable(&state, at)?;
     // Check the current state as well: a snapshot from the leader may have replaced the data before the view
     // was created.

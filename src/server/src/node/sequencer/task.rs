@@ -20,12 +20,15 @@ use crate::node::round_trips::RoundTrips;
 use crate::node::timestamps::Timestamps;
 use kvorum_core::shard::{CommandResult, EvaluatedBatch, Evaluator, ShardCommand};
 use kvorum_raft::{Group, LeaderToken, Leadership, task};
+use kvorum_storage::engine::{ViewReach, is_not_cached};
 use kvorum_types::{
     Decision, Error, ErrorKind, LeaderHint, Moved, NodeId, Operation, Outcome, Result, TxnCommand, TxnId,
 };
 
 /// A batch with more keys, or with a large command, is evaluated on a thread for blocking work.
-const MAX_INLINE_KEYS: usize = 64;
+const MAX_INLINE_KEYS: usize = 512;
+/// So are this many batches after one that needed a row from the disk.
+const COLD_BATCHES: u32 = 256;
 
 type HintResolver = Box<dyn Fn(NodeId) -> Option<LeaderHint> + Send + Sync>;
 
@@ -40,6 +43,8 @@ pub struct SequencerTask {
     /// Only this task uses the evaluator, but sometimes on another thread.
     evaluator: Arc<Mutex<Evaluator>>,
     waiting: WaitingCommands,
+    /// How many of the next batches are expected to read from the disk.
+    cold_batches: u32,
     pipeline: watch::Sender<Pipeline>,
     /// The newest batch that was evaluated since the evaluator was reset, and the time at which it began.
     previous: Option<(BatchValidity, Instant)>,
@@ -74,6 +79,7 @@ impl SequencerTask {
             evaluator,
             waiting,
             pipeline,
+            cold_batches: 0,
             previous: None,
         }
     }
@@ -198,9 +204,12 @@ impl SequencerTask {
         }
     }
 
-    async fn evaluate(&self, token: LeaderToken, commands: Vec<ShardCommand>) -> Result<Evaluation> {
-        let is_short = commands.iter().all(|command| command.budget.is_small())
+    async fn evaluate(&mut self, token: LeaderToken, commands: Vec<ShardCommand>) -> Result<Evaluation> {
+        self.cold_batches = self.cold_batches.saturating_sub(1);
+        let is_short = self.cold_batches == 0
+            && commands.iter().all(|command| command.budget.is_small())
             && commands.iter().map(|command| command.operation.key_count()).sum::<usize>() <= MAX_INLINE_KEYS;
+        let reach = if is_short { ViewReach::Memory } else { ViewReach::Disk };
         let (evaluator, replica) = (self.evaluator.clone(), self.group.replica());
         let evaluate = move || {
             let state = replica.state();
@@ -208,7 +217,12 @@ impl SequencerTask {
                 contain_panic(&commands[position], execute)
             };
             let mut batch = replica.measure_evaluation(|| {
-                evaluator.lock().evaluate(token.term(), (&state, &*replica.view()?), &commands, &guard)
+                evaluator.lock().evaluate(
+                    token.term(),
+                    (&state, &*replica.view_of(reach)?),
+                    &commands,
+                    &guard,
+                )
             })?;
             metrics::counter!("kvorum_command_rows_read_total").increment(batch.read_rows as u64);
             let payload = batch.entry.take().map(|entry| entry.encode());
@@ -239,6 +253,10 @@ impl SequencerTask {
         for ((command, caller), result) in commands.into_iter().zip(callers).zip(results) {
             match result {
                 CommandResult::Outcome(_) | CommandResult::NeedsSearch => held.push((caller, result)),
+                CommandResult::Failed(ref error) if is_not_cached(error) => {
+                    self.cold_batches = COLD_BATCHES;
+                    deferred.push(QueuedCommand { command, caller });
+                }
                 CommandResult::NeedsLargerBudget | CommandResult::Failed(_) => caller.reply(Ok(result)),
                 CommandResult::Deferred => deferred.push(QueuedCommand { command, caller }),
             }

@@ -29,7 +29,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::row::tombstone_ts;
-use crate::engine::{BatchEntry, Engine, Family, RowIter, View, WriteBatch};
+use crate::engine::{BatchEntry, Engine, Family, RowIter, View, ViewReach, WriteBatch};
 use kvorum_types::{Direction, KeyRange, Result, Timestamp};
 use set::SpanSet;
 
@@ -93,9 +93,9 @@ impl DeletedSpans {
     }
 
     /// Returns a view whose [`scan_current`](View::scan_current) uses and extends the spans.
-    pub fn view<'v>(&'v self, engine: &'v dyn Engine) -> Box<dyn View + 'v> {
+    pub fn view<'v>(&'v self, engine: &'v dyn Engine, reach: ViewReach) -> Box<dyn View + 'v> {
         let generation = self.generation.load(Ordering::Acquire);
-        Box::new(SkippingView { spans: self, engine, generation, base: engine.view() })
+        Box::new(SkippingView { spans: self, engine, generation, base: engine.view_of(reach) })
     }
 
     /// Remembers `range` if it contains only tombstones. Never waits for a write: a later scan tries again.
