@@ -3,7 +3,8 @@
 usage: docs_results.py bench|jepsen DIR COMMIT
 
 Combines the results in DIR into one file in docs/results, and updates the pages. `scripts/bench --write-docs` and
-`scripts/jepsen --write-docs` call this script after their runs.
+`scripts/jepsen --write-docs` call this script after their runs. If DIR lacks a section of the benchmark, or the section
+has failed, its stored results are kept.
 """
 
 import datetime
@@ -12,12 +13,14 @@ import os
 import pathlib
 import platform
 import re
+import statistics
 import sys
 
 from docs_pages import fill, paragraph, read, table, write
 
 BENCH, JEPSEN = "docs/results/bench/results.json", "docs/results/jepsen/results.json"
 PERFORMANCE, FAULTS = "docs/reference/performance.md", "docs/reference/fault-injection.md"
+BENCHMARKS = "docs/reference/benchmarks.md"
 MAX_PERFORMANCE_LINES = 150
 COLOURS = {"kvorum": "#0969da", "etcd": "#bc4c00"}
 
@@ -44,7 +47,16 @@ PARTS = {
     "curve": ("Puts", {"put": "put"}),
     "operations": ("Other operations", OPERATIONS),
     "etcd_api": ("Through etcd's API", {"put": "put through etcd's API", "get": "get through etcd's API"}),
+    "delay": ("With a delay between the nodes", {
+        "2 ms: put": "put, round trip of 2 ms",
+        "20 ms: put": "put, round trip of 20 ms",
+        "20 ms, 6 shards: put": "put, 20 ms, six shards",
+        "20 ms, 6 shards: txn of 2 puts, 2 shards": "transaction with two puts, 20 ms, six shards",
+    }),
+    "ycsb": ("YCSB", {f"YCSB {letter}": f"YCSB {letter}" for letter in "ABCDEF"}),
 }
+# The parts that don't compare maximum rates. Their results are on the page BENCHMARKS.
+OTHER_PARTS = ["fixed_rate", "growth", "reclaim", "snapshot"]
 
 
 def origin(part):
@@ -53,9 +65,20 @@ def origin(part):
     return f"Measured at commit {part['commit']} ({part['date']}){peer}, on {part['machine']}. {part.get('note', '')}".strip()
 
 
+def deviations(part):
+    """Says how a part differs from the default method."""
+    rounds, seconds, shards = part.get("rounds", 3), part.get("round_seconds", 4), part.get("shards", 1)
+    timing = f" Rounds: {rounds}" + (f", of {seconds} s each." if part["results"] else ".")
+    return timing * ((rounds, seconds) != (3, 4)) + f" Run with `--shards {shards}`." * (shards != 1)
+
+
+def provenance(part):
+    return paragraph(origin(part) + deviations(part))
+
+
 def pairs(results, name):
     """Returns the name, the number of clients, and the rows of kvorum and etcd for each load. etcd's row may be None."""
-    rows = [row for row in results[name]["results"] if row.get("reads") in (None, "leader")]
+    rows = [row for row in results.get(name, {}).get("results", []) if row.get("reads") in (None, "leader")]
     by_load = {(row["operation"], row["clients"], row["system"]): row for row in rows}
     return [
         (label, clients, row, by_load.get((operation, clients, "etcd")))
@@ -92,12 +115,15 @@ def ratio_range(loads):
 
 
 def bench_tables(results):
-    blocks = [paragraph(origin(results["curve"]))]
+    blocks = [provenance(results["curve"])]
     for name, (title, _) in PARTS.items():
+        if not (loads := pairs(results, name)):
+            continue
         blocks.append(f"### {title}")
+        if provenance(results[name]) != blocks[0]:
+            blocks.append(provenance(results[name]))
         if name == "curve":
             blocks.append("![The table below, as a chart.](../images/performance.svg)")
-        loads = pairs(results, name)
         rows = [
             [label, f"{clients:,}", rate(own), rate(etcd), f"{ratio(own, etcd):.2f}" if etcd else "", p99(own), p99(etcd)]
             for label, clients, own, etcd in loads
@@ -106,9 +132,28 @@ def bench_tables(results):
         errors = [sum(load[side].get("errors", 0) for load in loads if load[side]) for side in (2, 3)]
         if any(errors):
             blocks.append(f"Failed operations: {errors[0]:,} in kvorum, and {errors[1]:,} in etcd.")
-    if memory := results["operations"]["peak_memory_kib"]:
-        peaks = f"The largest node of kvorum used {memory['kvorum'] >> 10} MiB of memory, and that of etcd {memory['etcd'] >> 10} MiB."
-        blocks.append(paragraph(f"{peaks} Only kvorum also ran indexes, sagas and the import."))
+        if memory := results[name]["peak_memory_kib"]:
+            peaks = f"The largest node of kvorum used {memory['kvorum'] >> 10} MiB of memory, and that of etcd {memory['etcd'] >> 10} MiB."
+            blocks.append(paragraph(f"{peaks} Only kvorum also ran indexes, sagas and the import."))
+    return "\n\n".join(blocks)
+
+
+def other_part(name, part):
+    """Returns the results of one of OTHER_PARTS."""
+    if not part:
+        return "No results are stored."
+    blocks = [provenance(part)]
+    rows = [
+        [row["operation"], row["system"], rate(row), f"{row['p50_us'] / 1000:,.1f} ms" if has_latency(row) else "", p99(row),
+         f"{row['server_cpu_us_per_op']:,.1f} µs", f"{row['errors']:,}"]
+        for row in part["results"]
+        if row["system"] != "baseline"
+    ]
+    if rows:
+        size = f"{part['growth_keys']:,} keys" if name == "growth" else f"{part['fixed_ops_per_s']:,} per second"
+        blocks.append(table([f"Operation, {size}", "System", "Per s", "p50", "p99", "Server CPU time", "Errors"], rows))
+    if part["figures"]:
+        blocks.append(table(["Figure", "Value"], [[figure, f"{value:,.1f}"] for figure, value in part["figures"].items()]))
     return "\n\n".join(blocks)
 
 
@@ -136,13 +181,15 @@ def readme_performance(results):
     puts, api = pairs(results, "curve"), pairs(results, "etcd_api")
     loads, faster, sooner = etcd_advantages(results)
     timed = [load for load in loads if has_latency(load[2])]
+    commits = sorted({results[name]["commit"] for name in PARTS if name in results})
+    api_operations = " and ".join(dict.fromkeys(f"{own['operation']}s" for _, _, own, _ in api))
     text = (
         f"With its own client, kvorum executes {ratio_range(puts)} times as many puts per second as etcd. With etcd's "
-        f"client, it executes {ratio_range(api)} times as many puts and gets. kvorum has the higher rate in "
+        f"client, it executes {ratio_range(api)} times as many {api_operations}. kvorum has the higher rate in "
         f"{len(loads) - len(faster)} of the {len(loads)} compared loads, and the lower p99 latency in "
         f"{len(timed) - len(sooner)} of {len(timed)}. "
         f"Three nodes of each system ran on one machine with {results['curve']['cores']} cores, at "
-        f"commit {results['curve']['commit']}."
+        f"commit{'s' * (len(commits) > 1)} {' and '.join(commits)}."
     )
     image = "![Puts per second and p99 latency of kvorum and etcd, by the number of clients.](docs/images/performance.svg)"
     return f"{image}\n\n{paragraph(text)}"
@@ -210,6 +257,7 @@ def files():
         sys.exit(f"error: {PERFORMANCE} would have more than {MAX_PERFORMANCE_LINES} lines")
     return {
         PERFORMANCE: performance,
+        BENCHMARKS: fill(BENCHMARKS, {name: other_part(name, bench.get(name)) for name in OTHER_PARTS}),
         "README.md": fill("README.md", {"performance": readme_performance(bench)}),
         "docs/images/performance.svg": chart(bench),
         FAULTS: fill(FAULTS, {"workloads": workload_table(jepsen["workloads"]), "bugs": bug_table(jepsen["bugs"])}),
@@ -231,16 +279,20 @@ def this_run(commit):
 
 
 def collect_bench(directory, run):
-    names = {"curve": "curve.json", "operations": "results.json", "etcd_api": "etcd-api.json"}
-    parts = {part: load(directory / name) for part, name in names.items()}
-    etcd = parts["operations"]["etcd_version"].split()[-1]
     fields = ["operation", "clients", "system", "reads", "ops_per_s", "p50_us", "p99_us", "server_cpu_us_per_op", "errors"]
     if os.environ.get("ROCKSDB_LIB_DIR"):
         run = {**run, "note": "kvorum used RocksDB as a shared library."}
-    results = {}
-    for name, part in parts.items():
-        rows = [{field: row[field] for field in fields if field in row} for row in part["results"]]
-        results[name] = {**run, "etcd": etcd, "peak_memory_kib": part.get("peak_memory_kib", {}), "results": rows}
+    settings = ["rounds", "round_seconds", "shards", "growth_keys", "fixed_ops_per_s", "peak_memory_kib"]
+    results = json.loads(read(BENCH))
+    for name in [*PARTS, *OTHER_PARTS]:
+        path = directory / f"{name.replace('_', '-')}.json"
+        if not path.exists() or (part := load(path))["error"]:
+            print(f"{path.stem}: no new results")
+            continue
+        rows = [{field: row[field] for field in fields} for row in part["results"]]
+        peer = {"etcd": part["etcd_version"].split()[-1]} if any(row["system"] == "etcd" for row in rows) else {}
+        figures = {figure: statistics.median(rounds) for figure, rounds in part["figures"].items()}
+        results[name] = {**run, **peer, **{field: part[field] for field in settings}, "figures": figures, "results": rows}
     return results
 
 

@@ -17,13 +17,12 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::load::{self, Load, Measurement};
+use crate::servers::{TIMEOUT, wait_for};
 use crate::system::System;
 use crate::{KEYS, Result, VALUE_BYTES};
 
 /// The number of writes that are made while an index is halted. The index then has to process them.
 const BACKLOG: u64 = 30_000;
-/// The maximum time to wait until an index is built, halted, deleted or up to date.
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// The key of a value that is not JSON, and therefore halts an index.
 const BAD_KEY: &str = "bench/~bad";
 
@@ -66,17 +65,6 @@ pub fn row(number: u64, random: &mut SmallRng) -> Bytes {
     row.extend((0..filled).map(|_| char::from(random.random_range(b'a'..=b'z'))));
     row.push_str("\"}");
     row.into()
-}
-
-async fn wait_for<T>(what: &str, mut poll: impl AsyncFnMut() -> Result<Option<T>>) -> Result<T> {
-    let give_up_at = Instant::now() + TIMEOUT;
-    while Instant::now() < give_up_at {
-        if let Some(found) = poll().await? {
-            return Ok(found);
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    Err(format!("timed out after {TIMEOUT:?} while waiting for {what}").into())
 }
 
 async fn create_and_wait(client: &Client, specs: &[IndexSpec]) -> Result<()> {

@@ -16,14 +16,20 @@ use tokio::time::Instant;
 
 use crate::consumers::ChangelogPosition;
 use crate::indexes::{self, IndexLoad};
+use crate::schedule::FixedRate;
 use crate::system::{Consistency, ReadTarget, System};
+use crate::ycsb::{YcsbInserts, YcsbWorkload};
 use crate::{KEYS, Result, VALUE_BYTES, consumers, sagas};
 
 /// The largest latency that a histogram can store. Longer latencies are recorded as this value. Histograms
 /// keep three significant digits of each latency.
 const MAX_LATENCY_US: u64 = 60 * 1_000_000;
 /// The number of clients that together write all keys before the first measurement.
-const LOADING_CLIENTS: u64 = 64;
+const LOADING_CLIENTS: usize = 256;
+/// At a fixed rate, operations count as failed if they are still unsent this long after the last one was due.
+const MAX_BACKLOG: Duration = Duration::from_secs(10);
+/// A measurement fails if operations are still running this long after its end.
+const MAX_OVERRUN: Duration = Duration::from_secs(60);
 
 /// An operation, and how many clients execute it.
 #[derive(Clone, Debug)]
@@ -34,15 +40,25 @@ pub struct Load {
     pub keys: Range<u64>,
     /// The changelog position from which the consumers catch up.
     pub from: Option<ChangelogPosition>,
-    /// The time between the starts of two consecutive operations of a client. If `None`, clients don't wait
-    /// between operations.
-    pub interval: Option<Duration>,
+    /// The fixed rate of all clients together. If `None`, clients don't wait between operations.
+    pub ops_per_s: Option<f64>,
+    /// The name of the clusters' configuration. Empty if the section has only one.
+    pub setup: &'static str,
 }
 
 impl Load {
     /// Returns a load on all keys, without pauses.
     pub fn new(operation: BenchOperation, clients: usize) -> Self {
-        Self { operation, clients, keys: 0..KEYS, from: None, interval: None }
+        Self { operation, clients, keys: 0..KEYS, from: None, ops_per_s: None, setup: "" }
+    }
+
+    /// Returns a name such as `20 ms: put, 64 clients`.
+    pub fn name(&self) -> String {
+        format!("{}, {}", self.operation.name_in(self.setup), self.clients_text())
+    }
+
+    pub fn clients_text(&self) -> String {
+        format!("{} client{}", self.clients, if self.clients == 1 { "" } else { "s" })
     }
 }
 
@@ -82,6 +98,9 @@ pub enum BenchOperation {
     Import,
     /// 50 % gets, 40 % puts, and 10 % transactions that write two keys.
     Mixed,
+    /// Lists the alarms through etcd's API. This is no work for kvorum, so it shows the highest rate of gRPC calls.
+    EmptyCall,
+    Ycsb(YcsbWorkload),
 }
 
 /// How many keys the read-modify-write transactions use. Each transaction chooses one of them at random.
@@ -134,12 +153,19 @@ impl BenchOperation {
             Self::SharedCounter => "txn with a shared counter, 2 shards",
             Self::Import => "import",
             Self::Mixed => "gets, puts and txns",
+            Self::EmptyCall => "empty call",
+            Self::Ycsb(workload) => workload.name(),
         }
+    }
+
+    /// Returns the name, preceded by [`Load::setup`].
+    pub fn name_in(self, setup: &str) -> String {
+        if setup.is_empty() { self.name().to_owned() } else { format!("{setup}: {}", self.name()) }
     }
 
     /// Returns whether the benchmark also measures empty calls, for comparison (see [`System::EmptyCalls`]).
     pub fn compares_with_empty_calls(self) -> bool {
-        matches!(self, Self::Put | Self::Get)
+        self == Self::Get
     }
 
     pub fn reads_one_shard(self) -> bool {
@@ -181,33 +207,23 @@ pub fn key(number: u64) -> String {
     format!("bench/{number:012}")
 }
 
-/// Returns every tenth key, each on its own line. The cluster chooses its shard boundaries from these keys.
-pub fn sample_keys() -> String {
-    (0..KEYS).step_by(10).map(|number| key(number) + "\n").collect()
+/// Returns a thousand of the keys, each on its own line. The cluster chooses its shard boundaries from them.
+pub fn sample_keys(keys: u64) -> String {
+    (0..1000).map(|nth| key(nth * keys / 1000) + "\n").collect()
 }
 
-fn value(random: &mut SmallRng) -> Bytes {
-    let mut value = vec![0; VALUE_BYTES];
-    random.fill_bytes(&mut value);
-    value.into()
+pub fn random_bytes(random: &mut SmallRng, length: usize) -> Bytes {
+    let mut bytes = vec![0; length];
+    random.fill_bytes(&mut bytes);
+    bytes.into()
+}
+
+pub fn value(random: &mut SmallRng) -> Bytes {
+    random_bytes(random, VALUE_BYTES)
 }
 
 pub async fn write_all_keys(system: &System) -> Result<()> {
-    let mut clients: JoinSet<Result<()>> = JoinSet::new();
-    for client in 0..LOADING_CLIENTS {
-        let system = system.clone();
-        clients.spawn(async move {
-            let mut random = SmallRng::seed_from_u64(client);
-            for number in (client..KEYS).step_by(LOADING_CLIENTS as usize) {
-                system.put(client as usize, key(number), value(&mut random)).await?;
-            }
-            Ok(())
-        });
-    }
-    while let Some(joined) = clients.join_next().await {
-        joined??;
-    }
-    Ok(())
+    write_round_robin(system, LOADING_CLIENTS, KEYS, |_, random| value(random)).await
 }
 
 /// Makes `count` writes, which go through all keys in order. After the last key, they continue with the first
@@ -252,13 +268,21 @@ pub async fn measure(system: &System, load: &Load, length: Duration) -> Result<M
         _ => {}
     }
     let started = Instant::now();
-    let until = started + length;
+    let shared = Arc::new(RunningLoad {
+        load: load.clone(),
+        until: started + length + load.ops_per_s.map_or(Duration::ZERO, |_| MAX_BACKLOG),
+        schedule: load.ops_per_s.map(|ops_per_s| FixedRate::start(ops_per_s, length)),
+        inserts: YcsbInserts::new(rand::random()),
+    });
     let mut tasks = JoinSet::new();
     for client in 0..load.clients {
-        tasks.spawn(run_client(system.clone(), load.clone(), client, until));
+        tasks.spawn(run_client(system.clone(), shared.clone(), client));
     }
     let mut measured = new_measurement()?;
-    while let Some(joined) = tasks.join_next().await {
+    while let Some(joined) = tokio::time::timeout_at(shared.until + MAX_OVERRUN, tasks.join_next())
+        .await
+        .map_err(|_| format!("{}: an operation has not ended within {MAX_OVERRUN:?}", load.name()))?
+    {
         let client = joined??;
         measured.latencies.add(client.latencies)?;
         measured.attempts += client.attempts;
@@ -267,6 +291,7 @@ pub async fn measure(system: &System, load: &Load, length: Duration) -> Result<M
             *measured.served.entry(node).or_default() += reads;
         }
     }
+    measured.errors += shared.schedule.as_ref().map_or(0, |schedule| schedule.remaining());
     measured.took = started.elapsed();
     Ok(measured)
 }
@@ -276,23 +301,29 @@ pub fn new_measurement() -> Result<Measurement> {
     Ok(Measurement { latencies: histogram()?, attempts: 0, served, errors: 0, took })
 }
 
-async fn run_client(system: System, load: Load, client: usize, until: Instant) -> Result<Measurement> {
-    let mut random = SmallRng::seed_from_u64(client as u64);
+/// The state that the clients of one measurement share.
+struct RunningLoad {
+    load: Load,
+    /// No operation is sent after this time.
+    until: Instant,
+    schedule: Option<Arc<FixedRate>>,
+    inserts: YcsbInserts,
+}
+
+async fn run_client(system: System, shared: Arc<RunningLoad>, client: usize) -> Result<Measurement> {
+    // With a fixed seed, each round would find the keys of the previous round in the caches.
+    let mut random = SmallRng::seed_from_u64(rand::random());
     let mut measured = new_measurement()?;
-    // Distribute the clients' first operations over the interval.
-    let mut due =
-        Instant::now() + load.interval.unwrap_or_default().mul_f64(client as f64 / load.clients as f64);
     for turn in client.. {
-        if let Some(interval) = load.interval {
-            tokio::time::sleep_until(due).await;
-            // A slow operation can delay several later ones. Execute only a few of them, and skip the rest.
-            due = (due + interval).max(Instant::now() - interval);
-        }
-        let began = Instant::now();
-        if began >= until {
+        let mut began = Instant::now();
+        if began >= shared.until {
             break;
         }
-        match execute(&system, &load, client, turn, &mut random).await {
+        if let Some(schedule) = &shared.schedule {
+            let Some(due) = schedule.take().await else { break };
+            began = due;
+        }
+        match execute(&system, &shared, client, turn, &mut random).await {
             Ok(done) => {
                 measured.attempts += u64::from(done.attempts);
                 measured.latencies.saturating_record(began.elapsed().as_micros() as u64);
@@ -320,11 +351,12 @@ struct OperationResult {
 /// `turn` selects the node.
 async fn execute(
     system: &System,
-    load: &Load,
+    shared: &RunningLoad,
     client: usize,
     turn: usize,
     random: &mut SmallRng,
 ) -> Result<OperationResult> {
+    let load = &shared.load;
     let number = random.random_range(load.keys.clone());
     let attempts = match load.operation {
         BenchOperation::Put => system.put(client, key(number), value(random)).await.map(|()| 1)?,
@@ -360,6 +392,8 @@ async fn execute(
             let counter = format!("{}/counter", key(KEYS - 1));
             system.put_and_add(own, counter, value(random)).await?
         }
+        BenchOperation::EmptyCall => system.list_alarms(client).await.map(|()| 1)?,
+        BenchOperation::Ycsb(workload) => workload.execute(system, client, &shared.inserts, random).await?,
         BenchOperation::Mixed => match random.random_range(0..10) {
             0..5 => return get(system, client, turn, key(number), Consistency::Linearizable).await,
             5..9 => system.put(client, key(number), value(random)).await.map(|()| 1)?,

@@ -3,33 +3,43 @@
 //! Three nodes of each system run on this machine. The systems take turns in short rounds, so that
 //! disturbances affect all of them. Run the benchmark with `scripts/bench`.
 
+// The futures of the sections are deeply nested.
+#![recursion_limit = "256"]
+
 mod chart;
+mod compare;
 mod consumers;
 mod curve;
-mod etcd_api;
+mod growth;
 mod hot;
 mod import;
 mod indexes;
 mod load;
+mod options;
 mod pauses;
+mod reclaim;
+mod relay;
 mod report;
 mod run;
 mod sagas;
+mod schedule;
 mod servers;
 mod soak;
 mod system;
 mod targets;
+mod ycsb;
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Instant;
 
 use clap::Parser;
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 
-use run::BenchOptions;
-use servers::Testbed;
+use options::{BenchOptions, BenchSection};
+use report::Results;
 
 /// The size of each value, in bytes.
 pub const VALUE_BYTES: usize = 256;
@@ -41,50 +51,35 @@ pub type Result<T, E = Box<dyn Error + Send + Sync>> = std::result::Result<T, E>
 
 /// Compares kvorum, etcd, and empty calls over kvorum's transport.
 ///
-/// If an option is repeated, the last value is used. `scripts/bench` sets `--out` before the user's options.
+/// If an option with one value is repeated, the last value is used. `scripts/bench` sets `--out` before the user's options.
 #[derive(Parser, Debug)]
 #[command(version, about, long_about = None, args_override_self = true)]
 struct Args {
-    /// The kvorum binary.
-    #[arg(long, env = "KVORUM", value_name = "FILE")]
-    kvorum: PathBuf,
-    /// The etcd binary. Debian's package etcd-server installs it as `etcd`.
-    #[arg(long, env = "ETCD", default_value = "etcd", value_name = "FILE")]
-    etcd: PathBuf,
-    /// The directory for all results, such as results.json and chart.svg.
+    #[command(flatten)]
+    options: BenchOptions,
+    /// The directory for the results: one JSON file for each section, and the charts.
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
-    /// Measure one round of two seconds instead of three rounds of four seconds, and import fewer records.
-    #[arg(long)]
-    quick: bool,
-    /// Measure only rows whose names contain this text, such as `saga`. Omits the measurements with a slow
-    /// node.
-    #[arg(long, value_name = "TEXT")]
-    only: Option<String>,
     /// Exit with an error if a target is not met. Targets that were not measured count as not met, except
     /// with --only.
     #[arg(long)]
     gate: bool,
-    /// Measure only puts, with 1 to 1,024 clients, and draw a chart of the throughput and the p99 latency.
-    #[arg(long, conflicts_with_all = ["only", "gate", "soak"])]
-    curve: bool,
-    /// Measure only puts and gets through etcd's API, with the same client for both systems.
-    #[arg(long, conflicts_with_all = ["only", "curve", "soak"])]
-    etcd_api: bool,
     /// Instead of comparing the systems, run gets, puts and transactions at 80 % of kvorum's maximum rate for
     /// this number of minutes, and show whether memory, open files, threads, tasks and latency
     /// level off.
-    #[arg(long, value_name = "MINUTES", conflicts_with_all = ["only", "gate", "quick"],
+    #[arg(long, value_name = "MINUTES", conflicts_with_all = ["section", "only", "targets", "gate", "quick"],
         value_parser = clap::value_parser!(u32).range(1..=1440))]
     soak: Option<u32>,
-    /// The number of shards of kvorum's cluster.
-    #[arg(long, value_name = "N", default_value_t = 1)]
-    shards: u32,
 }
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    match run(&Args::parse()).await {
+    let args = Args::parse();
+    let result = tokio::select! {
+        result = Box::pin(run(&args)) => result,
+        stopped = wait_for_signal() => Err(stopped),
+    };
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("error: {error}");
@@ -93,51 +88,71 @@ async fn main() -> ExitCode {
     }
 }
 
+/// Measures what the arguments select. The results of each section are printed and stored as soon as it ends.
 async fn run(args: &Args) -> Result<()> {
+    let options = &args.options;
     std::fs::create_dir_all(&args.out)?;
-    let testbed = Testbed::start(&args.kvorum, &args.etcd, args.shards).await?;
-    let measured = tokio::select! {
-        measured = measure(args, &testbed) => measured,
-        stopped = wait_for_signal() => Err(stopped),
-    };
-    // Stop the servers even if the measurement has failed. If stopping fails too, return the error of the
-    // measurement.
-    let stopped = testbed.stop().await;
-    measured.and(stopped)
-}
-
-/// Measures what the arguments select, prints the results, and writes them to files.
-async fn measure(args: &Args, testbed: &Testbed) -> Result<()> {
-    let options = BenchOptions::new(args.quick);
     if let Some(minutes) = args.soak {
-        let report = soak::run(testbed, minutes).await?;
+        let report = soak::run(options, minutes).await?;
         println!("{}", report.table());
         return write_json(&args.out, "soak.json", &report.json());
     }
-    if args.etcd_api {
-        let (table, rows, targets) = etcd_api::run(testbed, options).await?;
-        println!("{table}\n\n{}", targets::table(&targets));
-        let json = serde_json::json!({ "results": rows, "targets": targets::json(&targets) });
-        write_json(&args.out, "etcd-api.json", &json)?;
-        return if args.gate { Ok(targets::check(&targets, true)?) } else { Ok(()) };
+    let etcd_version = servers::etcd_version(&options.etcd)?;
+    let (mut all_targets, mut failures, mut has_results) = (Vec::new(), Vec::new(), false);
+    for &section in options.sections() {
+        let (name, began, mut results) = (section.name(), Instant::now(), Results::default());
+        let error =
+            Box::pin(measure(section, options, &mut results)).await.err().map(|error| error.to_string());
+        let targets = targets::compare(section, options, &results);
+        if !results.is_empty() || error.is_some() {
+            has_results = true;
+            println!("\n{name}, in {:.0?}\n{}", began.elapsed(), results.text());
+            let mut json = results.json(options);
+            json["etcd_version"] = etcd_version.as_str().into();
+            json["targets"] = targets::json(&targets).into();
+            json["error"] = error.clone().into();
+            write_json(&args.out, &format!("{name}.json"), &json)?;
+            write_chart(&args.out, section, &results)?;
+        }
+        if let Some(error) = error {
+            eprintln!("error: {error}");
+            failures.push(format!("the section {name} has failed: {error}"));
+        }
+        all_targets.extend(targets);
     }
-    if args.curve {
-        let results = run::curve(testbed, options).await?;
-        println!("{}", results.table());
-        write(&args.out, "curve.svg", curve::svg(&results).as_bytes())?;
-        return write_json(&args.out, "curve.json", &results.json());
+    if !all_targets.is_empty() {
+        println!("\n{}\nearlier, baseline: commit f72745e8. {etcd_version}", targets::table(&all_targets));
     }
-    let results = run::all(testbed, options, args.only.as_deref()).await?;
-    let targets = targets::compare(&results);
-    println!("{}\n{}\n\n{}", results.table(), results.notes(), targets::table(&targets));
-    write(&args.out, "chart.svg", chart::svg(&results).as_bytes())?;
-    let mut json = results.json();
-    json["targets"] = targets::json(&targets).into();
-    write_json(&args.out, "results.json", &json)?;
+    if !has_results {
+        failures.push("the options select no load: see scripts/bench --help".to_owned());
+    }
     if args.gate {
-        targets::check(&targets, args.only.is_none())?;
+        failures.extend(targets::check(&all_targets).err());
     }
-    Ok(())
+    if failures.is_empty() { Ok(()) } else { Err(failures.join("\n").into()) }
+}
+
+async fn measure(section: BenchSection, options: &BenchOptions, results: &mut Results) -> Result<()> {
+    match section {
+        BenchSection::Operations => run::all(options, results).await,
+        BenchSection::Curve => compare::curve(options, results).await,
+        BenchSection::EtcdApi => compare::etcd_api(options, results).await,
+        BenchSection::Sagas => compare::sagas(options, results).await,
+        BenchSection::Delay => compare::delay(options, results).await,
+        BenchSection::Ycsb => compare::ycsb(options, results).await,
+        BenchSection::FixedRate => compare::fixed_rate(options, results).await,
+        BenchSection::Reclaim => reclaim::run(options, results).await,
+        BenchSection::Snapshot => growth::snapshots(options, results).await,
+        BenchSection::Growth => growth::many_keys(options, results).await,
+    }
+}
+
+fn write_chart(dir: &Path, section: BenchSection, results: &Results) -> Result<()> {
+    match section {
+        BenchSection::Operations => write(dir, "operations.svg", chart::svg(results).as_bytes()),
+        BenchSection::Curve => write(dir, "curve.svg", curve::svg(results).as_bytes()),
+        _ => Ok(()),
+    }
 }
 
 fn write_json(dir: &Path, name: &str, json: &Value) -> Result<()> {
@@ -172,7 +187,7 @@ async fn wait_for_signal() -> Box<dyn Error + Send + Sync> {
 mod tests {
     use super::*;
 
-    fn parse(options: &[&str]) -> Result<Args, clap::Error> {
+    pub fn parse(options: &[&str]) -> Result<Args, clap::Error> {
         let always = ["kvorum-bench", "--kvorum", "kvorum", "--out", "default"];
         Args::try_parse_from(always.iter().chain(options))
     }
@@ -184,12 +199,27 @@ mod tests {
     }
 
     #[test]
+    fn loads_are_selected_by_name_and_by_target() {
+        let selected = |options: &[&str]| -> Vec<usize> {
+            let loads = [1, 64, 256].map(|clients| (load::BenchOperation::Put, clients));
+            let loads =
+                parse(options).expect("valid options").options.select(BenchSection::Operations, "", loads);
+            loads.iter().map(|load| load.clients).collect()
+        };
+        assert_eq!(selected(&[]), [1, 64, 256]);
+        assert_eq!(selected(&["--only", "put, 1 client", "--only", "operations: put, 64"]), [1, 64]);
+        assert!(selected(&["--only", "curve: put"]).is_empty());
+        assert_eq!(selected(&["--targets"]), [256]);
+    }
+
+    #[test]
     fn options_of_different_modes_are_rejected() {
-        for valid in [&["--gate", "--quick", "--only", "put"][..], &["--curve", "--quick"], &["--soak", "10"]]
+        for valid in
+            [&["--gate", "--quick", "--only", "put"][..], &["--section", "curve,etcd-api"], &["--soak", "10"]]
         {
             parse(valid).unwrap_or_else(|error| panic!("{valid:?}: {error}"));
         }
-        for invalid in [&["--curve", "--gate"][..], &["--soak", "10", "--curve"], &["--soak", "0"]] {
+        for invalid in [&["--rounds", "0"][..], &["--soak", "10", "--targets"], &["--soak", "0"]] {
             parse(invalid).expect_err("options that don't belong together");
         }
     }

@@ -9,25 +9,25 @@ use comfy_table::{Table, presets};
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 
-use crate::hot::HotShard;
 use crate::load::{self, BenchOperation, Load, Measurement};
-use crate::run::BenchOptions;
+use crate::options::BenchOptions;
 use crate::system::{ReadTarget, System};
+use crate::targets::median;
 use crate::{KEYS, Result, VALUE_BYTES, pauses};
 
+/// The results of one section.
+#[derive(Default)]
 pub struct Results {
-    etcd_version: String,
-    options: BenchOptions,
-    hot: HotShard,
     cells: BTreeMap<BenchRow, RowStats>,
     peak_memory_kib: BTreeMap<&'static str, u64>,
-    /// The CPU time of all servers of an idle cluster, as a share of one core.
-    idle_cpu: BTreeMap<&'static str, f64>,
+    /// The results that don't belong to a load, with one value for each round.
+    figures: BTreeMap<&'static str, Vec<f64>>,
 }
 
 /// Identifies a row of the results. Rows are sorted by these fields.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct BenchRow {
+    pub setup: &'static str,
     pub operation: BenchOperation,
     pub clients: usize,
     pub system: &'static str,
@@ -38,7 +38,13 @@ pub struct BenchRow {
 impl BenchRow {
     pub fn new(load: &Load, system: &System) -> Self {
         let reads = system.reads().filter(|_| load.operation.routes_reads());
-        Self { operation: load.operation, clients: load.clients, system: system.name(), reads }
+        Self {
+            setup: load.setup,
+            operation: load.operation,
+            clients: load.clients,
+            system: system.name(),
+            reads,
+        }
     }
 }
 
@@ -49,7 +55,7 @@ pub struct RoundResult {
     pub cpu: Duration,
     /// The CPU time of this process, which generates the load.
     pub client_cpu: Duration,
-    /// The leaders of the [hot shard](HotShard) before and after the measurement. Empty for etcd, and if the
+    /// The leaders of the [hot shard](crate::hot::HotShard) before and after the measurement. Empty for etcd, and if the
     /// load also uses other shards.
     pub leaders: Vec<u64>,
     /// The node that was slow because it was paused repeatedly. `None` if all nodes were healthy.
@@ -72,7 +78,6 @@ pub struct RowStats {
     latencies: Histogram<u64>,
     attempts: u64,
     errors: u64,
-    took: Duration,
     cpu: Duration,
     client_cpu: Duration,
     per_round: Vec<RoundStats>,
@@ -98,7 +103,6 @@ impl RowStats {
             latencies: load::histogram()?,
             attempts: 0,
             errors: 0,
-            took: Duration::ZERO,
             cpu: Duration::ZERO,
             client_cpu: Duration::ZERO,
             per_round: Vec::new(),
@@ -114,7 +118,6 @@ impl RowStats {
         self.latencies.add(measured.latencies)?;
         self.attempts += measured.attempts;
         self.errors += measured.errors;
-        self.took += measured.took;
         self.cpu += cpu;
         self.client_cpu += client_cpu;
         for (node, reads) in measured.served {
@@ -141,8 +144,9 @@ impl RowStats {
         })
     }
 
+    /// Returns the median rate of the rounds.
     pub fn ops_per_s(&self) -> f64 {
-        self.latencies.len() as f64 / self.took.as_secs_f64()
+        median(self.per_round.iter().map(|round| round.ops_per_s)).unwrap_or(f64::NAN)
     }
 
     pub fn rounds(&self) -> &[RoundStats] {
@@ -184,15 +188,8 @@ impl RoundStats {
 }
 
 impl Results {
-    pub fn new(etcd_version: &str, options: BenchOptions, hot: &HotShard) -> Self {
-        Self {
-            etcd_version: etcd_version.to_owned(),
-            options,
-            hot: hot.clone(),
-            cells: BTreeMap::new(),
-            peak_memory_kib: BTreeMap::new(),
-            idle_cpu: BTreeMap::new(),
-        }
+    pub fn is_empty(&self) -> bool {
+        self.cells.is_empty() && self.figures.is_empty()
     }
 
     pub fn add(&mut self, row: BenchRow, round: RoundResult) -> Result<()> {
@@ -207,23 +204,19 @@ impl Results {
         self.peak_memory_kib.insert(system, kib);
     }
 
-    pub fn set_idle_cpu(&mut self, system: &'static str, share: f64) {
-        self.idle_cpu.insert(system, share);
+    pub fn add_figure(&mut self, name: &'static str, value: f64) {
+        self.figures.entry(name).or_default().push(value);
     }
 
-    pub fn peak_memory_kib(&self, system: &str) -> Option<u64> {
-        self.peak_memory_kib.get(system).copied()
-    }
-
-    pub fn idle_cpu(&self, system: &str) -> Option<f64> {
-        self.idle_cpu.get(system).copied()
+    pub fn figure(&self, name: &str) -> &[f64] {
+        self.figures.get(name).map_or(&[], Vec::as_slice)
     }
 
     pub fn cells(&self) -> impl Iterator<Item = (&BenchRow, &RowStats)> {
         self.cells.iter()
     }
 
-    pub fn table(&self) -> String {
+    fn table(&self) -> String {
         let mut table = Table::new();
         table.load_preset(presets::ASCII_MARKDOWN).set_header([
             "op",
@@ -245,7 +238,7 @@ impl Results {
             let (min, max) = cell.spread();
             let served: Vec<String> = cell.shares().map(|share| share.to_string()).collect();
             table.add_row([
-                row.operation.name().to_owned(),
+                row.operation.name_in(row.setup),
                 row.clients.to_string(),
                 row.system.to_owned(),
                 row.reads.map(|reads| reads.to_string()).unwrap_or_default(),
@@ -254,8 +247,8 @@ impl Results {
                 cell.quantile(0.5).to_string(),
                 cell.quantile(0.95).to_string(),
                 cell.quantile(0.99).to_string(),
-                format!("{:.0}", cell.us_per_op(cell.cpu)),
-                format!("{:.0}", cell.us_per_op(cell.client_cpu)),
+                format!("{:.1}", cell.us_per_op(cell.cpu)),
+                format!("{:.1}", cell.us_per_op(cell.client_cpu)),
                 format!("{:.2}", cell.attempts_per_op()),
                 cell.errors.to_string(),
                 served.join(", "),
@@ -264,50 +257,45 @@ impl Results {
         table.to_string()
     }
 
-    /// Returns the explanations that are printed below the table.
-    pub fn notes(&self) -> String {
-        let idle = by_system(&self.idle_cpu, |share| format!("{:.1} %", share * 100.0));
-        let memory = by_system(&self.peak_memory_kib, |kib| format!("{} MiB", kib.div_ceil(1024)));
-        format!(
-            "one shard: shard {} with {} of {KEYS} keys; L is its leader. in turn: each read uses the next \
-             node, even if it is slow.\netcd's bounded gets are serializable reads, whose age is not \
-             limited.\none slow node: S is paused for {pause} ms of every {} ms. The measurement begins some \
-             seconds after the first pause.\nclient CPU: the CPU time of the load generator.\nCPU time of \
-             three idle nodes, as a share of one core: {idle}\npeak memory of the largest node: {memory}\n{}",
-            self.hot.id,
-            self.hot.keys.end - self.hot.keys.start,
-            2 * pauses::PAUSE.as_millis(),
-            self.etcd_version,
-            pause = pauses::PAUSE.as_millis(),
-        )
+    /// Returns the table of the loads, its explanations, and the other figures.
+    pub fn text(&self) -> String {
+        let mut lines = Vec::new();
+        if !self.cells.is_empty() {
+            lines.push(self.table());
+        }
+        if self.cells.keys().any(|row| row.operation.reads_one_shard()) {
+            lines.push(format!(
+                "one shard: the shard with the most keys; L is its leader. in turn: each read uses the next \
+                 node, even if it is slow.\netcd's bounded gets are serializable reads, whose age is not \
+                 limited.\none slow node: S is paused for {} ms of every {} ms. The measurement begins some \
+                 seconds after the first pause.",
+                pauses::PAUSE.as_millis(),
+                2 * pauses::PAUSE.as_millis(),
+            ));
+        }
+        for (system, kib) in &self.peak_memory_kib {
+            lines.push(format!("peak memory of the largest node of {system}: {} MiB", kib.div_ceil(1024)));
+        }
+        lines.extend(self.figures.iter().map(|(name, rounds)| format!("{name}: {rounds:.2?}")));
+        lines.join("\n")
     }
 
-    pub fn json(&self) -> Value {
+    pub fn json(&self, options: &BenchOptions) -> Value {
         let cells: Vec<Value> = self.cells().map(|(row, cell)| cell_json(row, cell)).collect();
         json!({
-            "etcd_version": self.etcd_version,
-            "rounds": self.options.rounds,
-            "slow_node_rounds": self.options.slow_rounds,
-            "round_seconds": self.options.length.as_secs(),
+            "rounds": options.rounds(),
+            "round_seconds": options.length().as_secs(),
             "value_bytes": VALUE_BYTES,
             "keys": KEYS,
-            "hot_shard": { "id": self.hot.id, "keys": self.hot.keys.end - self.hot.keys.start },
+            "growth_keys": options.growth_keys(),
+            "shards": options.shards,
+            "fixed_ops_per_s": options.rate,
             "cores": std::thread::available_parallelism().map_or(0, std::num::NonZero::get),
             "peak_memory_kib": self.peak_memory_kib,
-            "idle_cpu": self.idle_cpu,
+            "figures": self.figures,
             "results": cells,
         })
     }
-}
-
-/// Returns the figures of all systems as text, for example `etcd 80 MiB, kvorum 90 MiB`.
-fn by_system<T>(figures: &BTreeMap<&str, T>, format: impl Fn(&T) -> String) -> String {
-    if figures.is_empty() {
-        return "not measured".to_owned();
-    }
-    let figures: Vec<String> =
-        figures.iter().map(|(system, figure)| format!("{system} {}", format(figure))).collect();
-    figures.join(", ")
 }
 
 fn cell_json(row: &BenchRow, cell: &RowStats) -> Value {
@@ -319,7 +307,7 @@ fn cell_json(row: &BenchRow, cell: &RowStats) -> Value {
         })
         .collect();
     json!({
-        "operation": row.operation.name(),
+        "operation": row.operation.name_in(row.setup),
         "clients": row.clients,
         "system": row.system,
         "reads": row.reads.map(|reads| reads.to_string()),

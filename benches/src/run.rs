@@ -1,4 +1,4 @@
-//! Runs the benchmark: measures the loads on kvorum and on etcd.
+//! The section `operations`: measures many different loads on the same clusters of kvorum and etcd.
 
 use std::time::Duration;
 
@@ -6,12 +6,13 @@ use kvorum::client::ReadPolicy;
 use tokio::time::Instant;
 
 use crate::hot::{HotShard, Leaders};
-use crate::indexes::IndexLoad;
+use crate::indexes::{self, IndexLoad};
 use crate::load::{self, BenchOperation, Contention, Load, Measurement};
+use crate::options::{BenchOptions, BenchSection};
 use crate::report::{BenchRow, Results, RoundResult};
-use crate::servers::{Servers, Testbed, own_cpu_time};
+use crate::servers::{ServerSetup, Servers, own_cpu_time};
 use crate::system::System;
-use crate::{Result, consumers, import, pauses};
+use crate::{Result, compare, consumers, import, pauses};
 
 /// The numbers of clients for puts and gets.
 const CLIENTS: [usize; 3] = [1, 64, 256];
@@ -21,12 +22,11 @@ const TXN_CLIENTS: [usize; 2] = [1, 64];
 const MANY_CLIENTS: usize = 64;
 /// The number of clients for a second measurement of reads from one shard. `--quick` omits this measurement.
 const MAX_CLIENTS: usize = 256;
-/// The numbers of clients for transactions with a shared counter.
-const COUNTER_CLIENTS: [usize; 2] = [1, 200];
-/// The number of shards for users' keys in the cluster that [`measure_shared_counter`] starts.
-const COUNTER_SHARDS: u32 = 8;
-/// The numbers of clients for the chart of puts.
-const CURVE_CLIENTS: [usize; 6] = [1, 4, 16, 64, 256, 1024];
+/// The maximum number of rounds with a slow node.
+const SLOW_ROUNDS: u32 = 2;
+
+/// The name of a figure.
+pub const IDLE_PERCENT: &str = "CPU time of three idle nodes, % of one core";
 
 /// How long the clusters run before the CPU time of idle nodes is measured.
 const START_UP_TIME: Duration = Duration::from_secs(3);
@@ -40,33 +40,6 @@ const RECOVERY_TIME: Duration = Duration::from_secs(6);
 /// How long new clients read before the measurement begins.
 const WARM_UP: Duration = Duration::from_millis(500);
 
-#[derive(Clone, Copy, Debug)]
-pub struct BenchOptions {
-    /// The number of rounds without a slow node. Each round measures every load once.
-    pub rounds: u32,
-    /// The number of rounds with a slow node.
-    pub slow_rounds: u32,
-    /// The duration of one measurement.
-    pub length: Duration,
-    /// Whether reads of one shard are also measured with 256 clients.
-    pub with_max_clients: bool,
-    /// The number of records to import.
-    pub import_records: u64,
-}
-
-impl BenchOptions {
-    pub fn new(quick: bool) -> Self {
-        let (rounds, slow_rounds, seconds) = if quick { (1, 1, 2) } else { (3, 2, 4) };
-        Self {
-            rounds,
-            slow_rounds,
-            length: Duration::from_secs(seconds),
-            with_max_clients: !quick,
-            import_records: if quick { 50_000 } else { 1_000_000 },
-        }
-    }
-}
-
 struct Run<'a> {
     kvorum_servers: &'a Servers,
     etcd_servers: &'a Servers,
@@ -79,113 +52,75 @@ struct Run<'a> {
     map_client: kvorum::Client,
     hot: HotShard,
     length: Duration,
-    results: Results,
+    results: &'a mut Results,
 }
 
-/// Measures all rows of the report. If `only` is set, measures only the rows whose names contain this text,
-/// and no rows with a slow node.
-pub async fn all(testbed: &Testbed, options: BenchOptions, only: Option<&str>) -> Result<Results> {
-    let is_selected = |name: &str| only.is_none_or(|only| name.contains(only));
-    let mut loads = loads(options.with_max_clients);
-    loads.retain(|(operation, _)| is_selected(operation.name()));
-    let slow_rounds = if only.is_some() { 0 } else { options.slow_rounds };
-    let with_import = is_selected(BenchOperation::Import.name());
-    let with_counter = is_selected(BenchOperation::SharedCounter.name());
-    let with_idle = is_selected("idle");
-    if loads.is_empty() && !with_import && !with_counter && !with_idle {
-        return Err(format!("no row has a name that contains {:?}", only.unwrap_or_default()).into());
+/// Measures the selected loads of the section.
+pub async fn all(options: &BenchOptions, results: &mut Results) -> Result<()> {
+    on_shared_clusters(options, results).await?;
+    compare::shared_counter(options, results).await
+}
+
+async fn on_shared_clusters(options: &BenchOptions, results: &mut Results) -> Result<()> {
+    let section = BenchSection::Operations;
+    let is_selected = |operation, clients| options.selects(section, &Load::new(operation, clients).name());
+    let loads = options.select(section, "", loads(!options.quick));
+    let with_slow_node = is_selected(BenchOperation::GetWithSlowNode, MANY_CLIENTS);
+    let with_import = is_selected(BenchOperation::Import, 1);
+    let with_idle = options.selects(section, IDLE_PERCENT);
+    if loads.is_empty() && !with_slow_node && !with_import && !with_idle {
+        return Ok(());
     }
-    let idle = if with_idle { Some(measure_idle(testbed, options.length * 3).await?) } else { None };
-    let mut run = Run::start(testbed, options).await?;
-    for (system, share) in idle.into_iter().flatten() {
-        run.results.set_idle_cpu(system, share);
+    let kvorum = Servers::kvorum(&options.kvorum, ServerSetup::new(3, options.shards)).await?;
+    let etcd = Servers::etcd(&options.etcd, None).await?;
+    if with_idle {
+        measure_idle(&kvorum, &etcd, options.length() * 3, results).await?;
     }
-    for round in 1..=options.rounds {
-        for &(operation, clients) in &loads {
-            eprintln!("round {round} of {}: {}, {clients} clients", options.rounds, operation.name());
-            run.measure_load(operation, clients).await?;
+    let mut run = Run::start(&kvorum, &etcd, options.length(), results).await?;
+    for round in 1..=options.rounds() {
+        for load in &loads {
+            eprintln!("round {round} of {}: {}", options.rounds(), load.name());
+            run.measure_load(load.operation, load.clients).await?;
         }
     }
     // Make a node slow only after the loads above have been measured. The slow node may lose the leadership
     // of its shards, which would change the results of these loads.
+    let slow_rounds = if with_slow_node { options.rounds().min(SLOW_ROUNDS) } else { 0 };
     for round in 1..=slow_rounds {
         eprintln!("round {round} of {slow_rounds}: one slow node, {MANY_CLIENTS} clients");
-        if round > 1 {
-            tokio::time::sleep(RECOVERY_TIME).await;
-        }
         run.measure_slow_node().await?;
+        tokio::time::sleep(RECOVERY_TIME).await;
     }
     if with_import {
-        eprintln!("import of {} records", options.import_records);
-        if slow_rounds > 0 {
-            tokio::time::sleep(RECOVERY_TIME).await;
-        }
-        run.measure_import(testbed, options.import_records).await?;
+        run.measure_import(if options.quick { 50_000 } else { 1_000_000 }).await?;
     }
     // The peak memory depends on the measured loads. Report it only if all loads were measured, so that it
     // can be compared between runs.
-    if only.is_none() {
-        run.results.set_peak_memory("kvorum", testbed.kvorum.peak_memory_kib()?);
-        run.results.set_peak_memory("etcd", testbed.etcd.peak_memory_kib()?);
+    if options.only.is_empty() && !options.targets {
+        run.results.set_peak_memory("kvorum", kvorum.peak_memory_kib()?);
+        run.results.set_peak_memory("etcd", etcd.peak_memory_kib()?);
     }
-    if with_counter {
-        measure_shared_counter(testbed, options, &mut run.results).await?;
-    }
-    Ok(run.results)
+    Ok(())
 }
 
-/// Measures puts of kvorum and etcd with 1 to 1,024 clients.
-pub async fn curve(testbed: &Testbed, options: BenchOptions) -> Result<Results> {
-    let mut run = Run::start(testbed, options).await?;
-    for round in 1..=options.rounds {
-        for clients in CURVE_CLIENTS {
-            eprintln!("round {round} of {}: put, {clients} clients", options.rounds);
-            for system in [run.leader.clone(), run.etcd.clone()] {
-                run.measure(&system, run.load(BenchOperation::Put, clients), None).await?;
-            }
-        }
-    }
-    Ok(run.results)
-}
-
-/// Measures the CPU time of each cluster before any client connects. Returns the share of one core that each
-/// cluster uses.
-async fn measure_idle(testbed: &Testbed, length: Duration) -> Result<[(&'static str, f64); 2]> {
-    eprintln!("idle clusters");
-    tokio::time::sleep(START_UP_TIME).await;
-    let (began, kvorum, etcd) = (Instant::now(), testbed.kvorum.cpu_time()?, testbed.etcd.cpu_time()?);
-    tokio::time::sleep(length).await;
-    let (kvorum, etcd) = (testbed.kvorum.cpu_time()? - kvorum, testbed.etcd.cpu_time()? - etcd);
-    let share = |cpu: Duration| cpu.as_secs_f64() / began.elapsed().as_secs_f64();
-    Ok([("kvorum", share(kvorum)), ("etcd", share(etcd))])
-}
-
-/// Measures transactions that write to two shards and all add to the same counter. They need a cluster with
-/// several shards, which runs only during this measurement.
-async fn measure_shared_counter(
-    testbed: &Testbed,
-    options: BenchOptions,
+/// Measures the CPU time of each cluster without clients.
+async fn measure_idle(
+    kvorum: &Servers,
+    etcd: &Servers,
+    length: Duration,
     results: &mut Results,
 ) -> Result<()> {
-    let dir = testbed.dir.path().join("kvorum-shards");
-    let servers = Servers::kvorum(&testbed.program, &dir, COUNTER_SHARDS).await?;
-    let measured = async {
-        let system = System::kvorum(&servers.endpoints, ReadPolicy::Leader).await?;
-        let operation = BenchOperation::SharedCounter;
-        for round in 1..=options.rounds {
-            for clients in COUNTER_CLIENTS {
-                eprintln!("round {round} of {}: {}, {clients} clients", options.rounds, operation.name());
-                let load = Load::new(operation, clients);
-                let measured = with_cpu_time(&servers, load::measure(&system, &load, options.length)).await?;
-                results.add(BenchRow::new(&load, &system), measured)?;
-            }
-        }
-        Ok(())
-    };
-    let measured = measured.await;
-    // Stop the servers even if the measurement has failed.
-    let stopped = servers.stop().await;
-    measured.and(stopped)
+    eprintln!("idle clusters");
+    tokio::time::sleep(START_UP_TIME).await;
+    let (began, kvorum_before, etcd_before) = (Instant::now(), kvorum.cpu_time()?, etcd.cpu_time()?);
+    tokio::time::sleep(length).await;
+    let percent = |cpu: Duration| 100.0 * cpu.as_secs_f64() / began.elapsed().as_secs_f64();
+    results.add_figure(IDLE_PERCENT, percent(kvorum.cpu_time()? - kvorum_before));
+    results.add_figure(
+        "CPU time of three idle nodes of etcd, % of one core",
+        percent(etcd.cpu_time()? - etcd_before),
+    );
+    Ok(())
 }
 
 /// Executes a measurement, and measures the CPU time of the servers and of this process during it.
@@ -234,8 +169,12 @@ fn loads(with_max_clients: bool) -> Vec<(BenchOperation, usize)> {
 
 impl<'a> Run<'a> {
     /// Connects to both systems, and writes all keys.
-    async fn start(testbed: &'a Testbed, options: BenchOptions) -> Result<Self> {
-        let (kvorum, etcd) = (&testbed.kvorum, &testbed.etcd);
+    async fn start(
+        kvorum: &'a Servers,
+        etcd: &'a Servers,
+        length: Duration,
+        results: &'a mut Results,
+    ) -> Result<Self> {
         let leader = System::kvorum(&kvorum.endpoints, ReadPolicy::Leader).await?;
         let map_client = kvorum::Client::connect(kvorum.endpoints.iter().cloned()).await?;
         let hot = HotShard::choose(&map_client).await?;
@@ -245,12 +184,12 @@ impl<'a> Run<'a> {
             empty_calls: leader.empty_calls(),
             leader,
             balanced: System::kvorum(&kvorum.endpoints, ReadPolicy::Balanced).await?,
-            etcd: System::etcd(&etcd.endpoints).await?,
-            etcd_round_robin: System::etcd_round_robin(&etcd.endpoints).await?,
+            etcd: System::etcd(&etcd.etcd_endpoints).await?,
+            etcd_round_robin: System::etcd_round_robin(&etcd.etcd_endpoints).await?,
             map_client,
-            results: Results::new(&etcd.version, options, &hot),
+            results,
             hot,
-            length: options.length,
+            length,
         };
         for system in [&run.leader, &run.etcd] {
             load::write_all_keys(system).await?;
@@ -327,11 +266,11 @@ impl<'a> Run<'a> {
         self.results.add(BenchRow::new(&load, system), RoundResult { leaders, slow, ..measured })
     }
 
-    async fn measure_import(&mut self, testbed: &Testbed, records: u64) -> Result<()> {
-        let file = testbed.dir.path().join("import.ndjson");
-        import::write_file(&file, records)?;
-        let import = import::measure(&testbed.program, &testbed.kvorum.endpoints, &file, records);
-        let measured = with_cpu_time(&testbed.kvorum, import).await?;
+    async fn measure_import(&mut self, records: u64) -> Result<()> {
+        eprintln!("import of {records} records");
+        let file = import::write_file(records, indexes::row)?;
+        let import = import::measure(self.kvorum_servers, file.path(), "import/", records);
+        let measured = with_cpu_time(self.kvorum_servers, import).await?;
         let load = self.load(BenchOperation::Import, 1);
         self.results.add(BenchRow::new(&load, &self.leader), measured)
     }

@@ -1,29 +1,40 @@
 //! The server processes of kvorum and etcd, their CPU time and their memory usage.
 
 use std::fs::{self, File};
+use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use serde::Serialize;
 use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::process::{Child, Command};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 
-use crate::{Result, load};
+use crate::{KEYS, Result, load, relay};
 
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time limit of [`wait_for`].
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The servers of kvorum and etcd, and the files of the benchmark.
-pub struct Testbed {
-    /// The kvorum binary.
-    pub program: PathBuf,
-    /// The directory for all data, which is deleted at the end.
-    pub dir: TempDir,
-    pub kvorum: Servers,
-    pub etcd: Servers,
+/// The configuration of a cluster of kvorum.
+#[derive(Clone)]
+pub struct ServerSetup {
+    pub nodes: usize,
+    pub shards: u32,
+    /// The number of keys that the shards divide evenly.
+    pub keys: u64,
+    /// The time that relays add to each round trip between two nodes.
+    pub round_trip: Option<Duration>,
+    pub environment: Vec<(&'static str, String)>,
+}
+
+impl ServerSetup {
+    pub fn new(nodes: usize, shards: u32) -> Self {
+        Self { nodes, shards, keys: KEYS, round_trip: None, environment: Vec::new() }
+    }
 }
 
 /// The total resource usage of several processes.
@@ -36,166 +47,276 @@ pub struct ResourceUsage {
     pub tasks: u64,
 }
 
-pub struct Servers {
-    pub endpoints: Vec<String>,
-    /// The node ids, in the order of the endpoints. Empty for etcd.
-    pub ids: Vec<u64>,
-    pub version: String,
-    /// The addresses of etcd's API, in the order of the endpoints.
-    pub etcd_endpoints: Vec<String>,
-    /// The HTTP addresses, in the order of the endpoints. Empty for etcd.
-    http_addrs: Vec<String>,
-    /// The process ids of the servers, in the order of the endpoints.
-    pids: Vec<u32>,
-    /// The child processes: the servers of etcd, or the supervisor of kvorum's servers.
-    started: Vec<Child>,
+/// The addresses of one server.
+struct ServerPorts {
+    /// Where the server accepts connections from other nodes.
+    listen: String,
+    /// The address of the relay in front of `listen`, or `listen` itself.
+    advertise: String,
+    etcd: String,
+    http: String,
 }
 
-impl Testbed {
-    pub async fn start(program: &Path, etcd: &Path, shards: u32) -> Result<Self> {
-        let dir = tempfile::Builder::new().prefix("kvorum-bench-").tempdir()?;
-        eprintln!("starting three nodes of kvorum and of etcd in {}", dir.path().display());
-        let kvorum = Servers::kvorum(program, &dir.path().join("kvorum"), shards).await?;
-        let etcd = Servers::etcd(etcd, &dir.path().join("etcd")).await?;
-        Ok(Self { program: program.to_owned(), dir, kvorum, etcd })
-    }
+/// The servers of one cluster. Dropping them kills the processes, and deletes their data.
+pub struct Servers {
+    /// The advertised addresses of kvorum's nodes. Empty for etcd.
+    pub endpoints: Vec<String>,
+    /// The ids of kvorum's initial nodes, in the order of the endpoints.
+    pub ids: Vec<u64>,
+    /// The addresses of etcd's API, which are never delayed.
+    pub etcd_endpoints: Vec<String>,
+    /// The HTTP addresses, in the order of the endpoints.
+    http_addrs: Vec<String>,
+    program: PathBuf,
+    processes: Vec<Child>,
+    relays: JoinSet<()>,
+    dir: TempDir,
+}
 
-    pub async fn stop(self) -> Result<()> {
-        let (kvorum, etcd) = (self.kvorum.stop().await, self.etcd.stop().await);
-        kvorum.and(etcd)
+impl Drop for Servers {
+    fn drop(&mut self) {
+        for (at, process) in self.processes.iter_mut().enumerate() {
+            if let Ok(Some(status)) = process.try_wait() {
+                let log = fs::read_to_string(self.dir.path().join(format!("{at}.log"))).unwrap_or_default();
+                let lines: Vec<&str> = log.lines().collect();
+                let end = lines[lines.len().saturating_sub(20)..].join("\n");
+                eprintln!("{} has exited ({status}). The end of its log:\n{end}", self.program.display());
+            } else if let Err(error) = process.kill().and_then(|()| process.wait()) {
+                eprintln!("process {} can't be stopped: {error}", process.id());
+            }
+            // libfaketime leaves these files behind. They don't exist if the process has not used it.
+            for name in ["faketime_shm", "sem.faketime_sem"] {
+                let _ = fs::remove_file(format!("/dev/shm/{name}_{}", process.id()));
+            }
+        }
     }
 }
 
 impl Servers {
-    /// Starts kvorum's nodes with `kvorum cluster local`.
-    pub async fn kvorum(program: &Path, dir: &Path, shards: u32) -> Result<Self> {
-        fs::create_dir_all(dir)?;
-        let sample = dir.join("sample-keys");
-        fs::write(&sample, load::sample_keys())?;
-        let mut supervisor = Command::new(program)
-            .args(["--output", "json", "cluster", "local", "--nodes", "3", "--no-restart", "--etcd"])
-            .args(["--shards", &shards.to_string()])
-            .arg("--dir")
-            .arg(dir.join("nodes"))
-            .arg("--sample-keys")
-            .arg(&sample)
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .kill_on_drop(true)
-            .spawn()
-            .map_err(|error| format!("{} can't be started: {error}", program.display()))?;
-        let stdout = supervisor.stdout.take().ok_or("standard output is not piped")?;
-        let mut lines = BufReader::new(stdout).lines();
-        let ready = tokio::time::timeout(START_TIMEOUT, lines.next_line()).await??;
-        let ready: serde_json::Value =
-            serde_json::from_str(&ready.ok_or("kvorum's cluster exited immediately")?)?;
-        let nodes = ready["cluster"]["nodes"].as_array().ok_or("the ready event contains no nodes")?;
-        let endpoints = nodes.iter().filter_map(|node| node["grpc"].as_str()).map(str::to_owned).collect();
-        let http_addrs = nodes.iter().filter_map(|node| node["http"].as_str()).map(str::to_owned).collect();
-        let etcd_endpoints =
-            nodes.iter().filter_map(|node| node["etcd"].as_str()).map(str::to_owned).collect();
-        let ids = nodes.iter().filter_map(|node| node["id"].as_u64()).collect();
-        let pids = nodes.iter().filter_map(|node| node["pid"].as_u64()).map(|pid| pid as u32).collect();
-        let version = env!("CARGO_PKG_VERSION").to_owned();
-        Ok(Self { endpoints, ids, version, etcd_endpoints, http_addrs, pids, started: vec![supervisor] })
-    }
-
-    pub async fn etcd(program: &Path, dir: &Path) -> Result<Self> {
-        let version = Command::new(program)
-            .arg("--version")
-            .output()
-            .await
-            .map_err(|error| format!("{} can't be started: {error}", program.display()))?;
-        let version = String::from_utf8_lossy(&version.stdout).lines().next().unwrap_or("etcd").to_owned();
-        fs::create_dir_all(dir)?;
-        let mut listeners = Vec::new();
-        for _ in 0..6 {
-            listeners.push(TcpListener::bind("127.0.0.1:0").await?);
-        }
-        let urls: Vec<String> = listeners
-            .iter()
-            .map(|listener| Ok(format!("http://{}", listener.local_addr()?)))
-            .collect::<std::io::Result<_>>()?;
-        drop(listeners);
-        let (clients, peers) = urls.split_at(3);
-        let cluster: Vec<String> =
-            peers.iter().enumerate().map(|(at, peer)| format!("e{at}={peer}")).collect();
-        let mut started = Vec::new();
-        for at in 0..3 {
-            let log = File::create(dir.join(format!("e{at}.log")))?;
-            let child = Command::new(program)
-                .args(["--name", &format!("e{at}"), "--data-dir"])
-                .arg(dir.join(format!("e{at}")))
-                .args(["--listen-client-urls", &clients[at], "--advertise-client-urls", &clients[at]])
-                .args(["--listen-peer-urls", &peers[at], "--initial-advertise-peer-urls", &peers[at]])
-                .args(["--initial-cluster", &cluster.join(","), "--initial-cluster-state", "new"])
-                .stdin(Stdio::null())
-                .stdout(log.try_clone()?)
-                .stderr(log)
-                .kill_on_drop(true)
-                .spawn()?;
-            started.push(child);
-        }
-        let pids = started.iter().filter_map(Child::id).collect();
-        tokio::time::timeout(START_TIMEOUT, wait_for_leader(clients))
-            .await
-            .map_err(|_| format!("etcd has no leader after {START_TIMEOUT:?}; see {}", dir.display()))?;
+    fn new(program: &Path) -> Result<Self> {
         Ok(Self {
-            endpoints: clients.to_vec(),
-            etcd_endpoints: clients.to_vec(),
+            endpoints: Vec::new(),
             ids: Vec::new(),
-            version,
+            etcd_endpoints: Vec::new(),
             http_addrs: Vec::new(),
-            pids,
-            started,
+            program: program.to_owned(),
+            processes: Vec::new(),
+            relays: JoinSet::new(),
+            dir: tempfile::Builder::new().prefix("kvorum-bench-").tempdir()?,
         })
     }
 
-    pub fn pid_of(&self, node: u64) -> Option<u32> {
-        self.ids.iter().zip(&self.pids).find(|(id, _)| **id == node).map(|(_, pid)| *pid)
+    /// Starts a cluster of kvorum, and waits until every shard has a leader.
+    pub async fn kvorum(program: &Path, setup: ServerSetup) -> Result<Self> {
+        let mut servers = Self::new(program)?;
+        servers.start_nodes(&setup).await?;
+        let sample = servers.dir.path().join("sample-keys").display().to_string();
+        fs::write(&sample, load::sample_keys(setup.keys))?;
+        let shards = setup.shards.to_string();
+        servers
+            .command(&["cluster", "init", "--deadline", "60s", "--shards", &shards, "--sample-keys", &sample])
+            .await?;
+        let client = kvorum::Client::connect(servers.endpoints.iter().cloned()).await?;
+        for endpoint in &servers.endpoints {
+            let node = wait_for("kvorum's nodes to be ready", async || {
+                let status = client.status(endpoint).await?;
+                Ok(if status.is_ready() { status.node } else { None })
+            });
+            servers.ids.push(node.await?.id);
+        }
+        wait_for("kvorum's leaders", async || {
+            Ok(client.map().await?.shards.iter().all(|placement| placement.leader != 0).then_some(()))
+        })
+        .await?;
+        Ok(servers)
     }
 
-    /// Returns the user and system time of all servers since their start.
+    /// Starts another node of kvorum, and waits until it has joined the cluster.
+    pub async fn add_node(&mut self) -> Result<()> {
+        let client = kvorum::Client::connect(self.endpoints.iter().cloned()).await?;
+        self.start_nodes(&ServerSetup::new(1, 1)).await?;
+        let nodes = self.endpoints.len();
+        wait_for("a node to join", async || Ok((client.map().await?.nodes.len() == nodes).then_some(())))
+            .await
+    }
+
+    async fn start_nodes(&mut self, setup: &ServerSetup) -> Result<()> {
+        let nodes = self.choose_ports(setup.nodes, setup.round_trip).await?;
+        self.endpoints.extend(nodes.iter().map(|node| node.advertise.clone()));
+        for node in nodes {
+            let mut command = Command::new(&self.program);
+            command
+                .envs(setup.environment.iter().cloned())
+                .args(["serve", "--stop-on-stdin-eof", "--join", &self.endpoints.join(",")])
+                .args(["--listen", &node.listen, "--advertise", &node.advertise])
+                .args(["--http", &node.http, "--etcd", &node.etcd]);
+            self.spawn(command, "--data")?;
+            wait_for("a node to listen", async || {
+                self.check_running()?;
+                Ok(TcpStream::connect(&node.listen).await.ok())
+            })
+            .await?;
+            self.etcd_endpoints.push(node.etcd);
+            self.http_addrs.push(node.http);
+        }
+        Ok(())
+    }
+
+    /// Starts three nodes of etcd, and waits until they have a leader.
+    pub async fn etcd(program: &Path, round_trip: Option<Duration>) -> Result<Self> {
+        let mut servers = Self::new(program)?;
+        let nodes = servers.choose_ports(3, round_trip).await?;
+        let cluster: Vec<String> =
+            nodes.iter().enumerate().map(|(at, node)| format!("e{at}=http://{}", node.advertise)).collect();
+        for (at, node) in nodes.into_iter().enumerate() {
+            let [client, listen, advertise] =
+                [node.etcd, node.listen, node.advertise].map(|addr| format!("http://{addr}"));
+            let mut command = Command::new(program);
+            command
+                .args(["--name", &format!("e{at}")])
+                .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
+                .args(["--listen-peer-urls", &listen, "--initial-advertise-peer-urls", &advertise])
+                .args(["--initial-cluster", &cluster.join(","), "--initial-cluster-state", "new"]);
+            servers.spawn(command, "--data-dir")?;
+            servers.etcd_endpoints.push(client);
+        }
+        wait_for("etcd's leader", async || {
+            servers.check_running()?;
+            Ok(all_have_a_leader(&servers.etcd_endpoints).await.unwrap_or(false).then_some(()))
+        })
+        .await?;
+        Ok(servers)
+    }
+
+    /// Chooses free ports. With a round trip, also starts a relay for each node.
+    async fn choose_ports(&mut self, nodes: usize, round_trip: Option<Duration>) -> Result<Vec<ServerPorts>> {
+        // The listeners stay open until the end, so that no port is chosen twice.
+        let mut listeners = Vec::new();
+        let mut free_port = || -> Result<String> {
+            let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
+            let addr = listener.local_addr()?.to_string();
+            listeners.push(listener);
+            Ok(addr)
+        };
+        let mut ports = Vec::new();
+        for _ in 0..nodes {
+            let listen = free_port()?;
+            let mut advertise = listen.clone();
+            if let Some(round_trip) = round_trip {
+                let listener = TcpListener::bind("127.0.0.1:0").await?;
+                advertise = listener.local_addr()?.to_string();
+                self.relays.spawn(relay::serve(listener, listen.clone(), round_trip));
+            }
+            ports.push(ServerPorts { listen, advertise, etcd: free_port()?, http: free_port()? });
+        }
+        Ok(ports)
+    }
+
+    /// Starts a server. `data_option` is its option for the data directory.
+    fn spawn(&mut self, mut command: Command, data_option: &str) -> Result<()> {
+        let data = self.dir.path().join(self.processes.len().to_string());
+        let log = File::create(data.with_extension("log"))?;
+        command.arg(data_option).arg(data).stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log);
+        let process = command
+            .spawn()
+            .map_err(|error| format!("{} can't be started: {error}", self.program.display()))?;
+        self.processes.push(process);
+        Ok(())
+    }
+
+    fn check_running(&self) -> Result<()> {
+        self.cpu_time().map(drop)
+    }
+
+    /// Runs a command of kvorum against this cluster.
+    pub async fn command(&self, arguments: &[&str]) -> Result<()> {
+        let output = tokio::process::Command::new(&self.program)
+            .args(["--endpoints", &self.endpoints.join(",")])
+            .args(arguments)
+            .stdin(Stdio::null())
+            .kill_on_drop(true)
+            .output()
+            .await?;
+        if output.status.success() {
+            return Ok(());
+        }
+        Err(format!("`kvorum {}` failed: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr))
+            .into())
+    }
+
+    /// Prevents splits, merges and moves of kvorum's shards.
+    pub async fn pause_placement(&self) -> Result<()> {
+        self.command(&["cluster", "settings", "--max-moves", "0"]).await
+    }
+
+    fn pids(&self) -> impl Iterator<Item = u32> {
+        self.processes.iter().map(Child::id)
+    }
+
+    pub fn pid_of(&self, node: u64) -> Option<u32> {
+        self.ids.iter().zip(self.pids()).find(|(id, _)| **id == node).map(|(_, pid)| pid)
+    }
+
+    /// Returns the user and system time of all servers since their start. Fails if a server has exited.
     pub fn cpu_time(&self) -> Result<Duration> {
-        self.pids.iter().map(|pid| cpu_time(&pid.to_string(), UTIME..CUTIME)).sum()
+        self.pids().map(|pid| cpu_time(&pid.to_string(), UTIME..CUTIME)).sum()
     }
 
     /// Returns the largest amount of resident memory that any server has used since its start, in KiB.
     pub fn peak_memory_kib(&self) -> Result<u64> {
-        let mut peak = 0;
-        for pid in &self.pids {
-            peak = peak.max(read_status(*pid, "VmHWM:")?);
+        self.pids().try_fold(0, |peak, pid| Ok(read_status(pid, "VmHWM:")?.max(peak)))
+    }
+
+    /// Returns the size of the files in a subdirectory of the first node's data directory.
+    pub fn directory_bytes(&self, name: &str) -> Result<u64> {
+        let mut bytes = 0;
+        for entry in fs::read_dir(self.dir.path().join("0").join(name))? {
+            let entry = entry?;
+            bytes += match entry.metadata() {
+                Ok(found) if found.is_dir() => {
+                    self.directory_bytes(&format!("{name}/{}", entry.file_name().to_string_lossy()))?
+                }
+                Ok(found) => found.len(),
+                // The node has just deleted the file.
+                Err(error) if error.kind() == ErrorKind::NotFound => 0,
+                Err(error) => return Err(error.into()),
+            };
         }
-        Ok(peak)
+        Ok(bytes)
     }
 
     /// Returns the current resource usage of all servers together.
     pub async fn usage(&self) -> Result<ResourceUsage> {
         let mut usage = ResourceUsage::default();
-        for pid in &self.pids {
-            usage.memory_kib += read_status(*pid, "VmRSS:")?;
-            usage.threads += read_status(*pid, "Threads:")?;
+        for pid in self.pids() {
+            usage.memory_kib += read_status(pid, "VmRSS:")?;
+            usage.threads += read_status(pid, "Threads:")?;
             usage.open_files += fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u64;
         }
-        for addr in &self.http_addrs {
-            usage.tasks += read_metric(addr, "kvorum_async_tasks").await?;
+        for at in 0..self.http_addrs.len() {
+            let [tasks] = self.metrics(at, ["kvorum_async_tasks"]).await?;
+            usage.tasks += tasks.ok_or("a node has no metric kvorum_async_tasks")?;
         }
         Ok(usage)
     }
 
-    pub async fn stop(mut self) -> Result<()> {
-        for child in &self.started {
-            let pid =
-                child.id().and_then(|pid| i32::try_from(pid).ok()).and_then(rustix::process::Pid::from_raw);
-            if let Some(pid) = pid {
-                rustix::process::kill_process(pid, rustix::process::Signal::TERM)?;
-            }
-        }
-        for child in &mut self.started {
-            tokio::time::timeout(Duration::from_secs(30), child.wait()).await??;
-        }
-        Ok(())
+    /// Returns metrics without labels from the node with the endpoint at this position.
+    pub async fn metrics<const N: usize>(&self, at: usize, names: [&str; N]) -> Result<[Option<u64>; N]> {
+        let mut stream = TcpStream::connect(&self.http_addrs[at]).await?;
+        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        Ok(names.map(|name| {
+            response.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+        }))
     }
+}
+
+/// Returns the first line of `etcd --version`.
+pub fn etcd_version(program: &Path) -> Result<String> {
+    let output = Command::new(program).arg("--version").output();
+    let output = output.map_err(|error| format!("{} can't be started: {error}", program.display()))?;
+    Ok(String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or("etcd").to_owned())
 }
 
 /// Positions in /proc/PID/stat, counted from the field after the process name. The fields `utime` and `stime`
@@ -214,6 +335,9 @@ fn cpu_time(pid: &str, fields: Range<usize>) -> Result<Duration> {
         .map_err(|error| format!("process {pid} has exited: {error}"))?;
     // The second field is the name in parentheses, which may contain spaces.
     let after_name = stat.rsplit_once(')').ok_or("/proc/PID/stat has no name")?.1;
+    if after_name.starts_with(" Z") {
+        return Err(format!("process {pid} has exited").into());
+    }
     let times: Vec<&str> = after_name.split_whitespace().skip(fields.start).take(fields.len()).collect();
     let ticks = times.iter().map(|ticks| ticks.parse::<u64>()).sum::<Result<u64, _>>()?;
     Ok(Duration::from_secs_f64(ticks as f64 / rustix::param::clock_ticks_per_second() as f64))
@@ -227,23 +351,19 @@ fn read_status(pid: u32, name: &str) -> Result<u64> {
     Ok(line.trim().trim_end_matches("kB").trim().parse()?)
 }
 
-/// Returns the value of a metric without labels from the HTTP port of one of kvorum's nodes.
-async fn read_metric(addr: &str, name: &str) -> Result<u64> {
-    let mut stream = TcpStream::connect(addr).await?;
-    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response).await?;
-    let value = response.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    Ok(value.ok_or_else(|| format!("the node at {addr} has no metric {name}"))?.parse()?)
-}
-
-async fn wait_for_leader(clients: &[String]) {
-    loop {
-        if all_have_a_leader(clients).await.unwrap_or(false) {
-            return;
+/// Repeats `poll` until it returns a value or an error.
+pub async fn wait_for<T>(what: &str, mut poll: impl AsyncFnMut() -> Result<Option<T>>) -> Result<T> {
+    let polling = async {
+        loop {
+            if let Some(result) = poll().await.transpose() {
+                return result;
+            }
+            sleep(Duration::from_millis(50)).await;
         }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    };
+    timeout(TIMEOUT, polling)
+        .await
+        .map_err(|_| format!("timed out after {TIMEOUT:?} while waiting for {what}"))?
 }
 
 async fn all_have_a_leader(clients: &[String]) -> Result<bool> {

@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 
 use crate::Result;
 use crate::load::{self, BenchOperation, Load};
-use crate::servers::{ResourceUsage, Testbed};
+use crate::options::BenchOptions;
+use crate::servers::{ResourceUsage, ServerSetup, Servers};
 use crate::system::System;
 use crate::targets::median;
 
@@ -51,13 +52,14 @@ pub struct SoakReport {
     trends: Vec<Trend>,
 }
 
-pub async fn run(testbed: &Testbed, minutes: u32) -> Result<SoakReport> {
-    let system = System::kvorum(&testbed.kvorum.endpoints, ReadPolicy::Leader).await?;
+pub async fn run(options: &BenchOptions, minutes: u32) -> Result<SoakReport> {
+    let servers = Servers::kvorum(&options.kvorum, ServerSetup::new(3, options.shards)).await?;
+    let system = System::kvorum(&servers.endpoints, ReadPolicy::Leader).await?;
     load::write_all_keys(&system).await?;
     let mut load = Load::new(BenchOperation::Mixed, CLIENTS);
     eprintln!("maximum rate");
     let max_ops_per_s = load::measure(&system, &load, MAX_RATE_LENGTH).await?.ops_per_s();
-    load.interval = Some(Duration::from_secs_f64(CLIENTS as f64 / (max_ops_per_s * LOAD).max(1.0)));
+    load.ops_per_s = Some((max_ops_per_s * LOAD).max(1.0));
     let percent = LOAD * 100.0;
     eprintln!(
         "{minutes} minutes at {percent:.0} % of the maximum rate, which is {max_ops_per_s:.0} operations per second"
@@ -69,7 +71,7 @@ pub async fn run(testbed: &Testbed, minutes: u32) -> Result<SoakReport> {
             ops_per_s: measured.ops_per_s(),
             p99_us: measured.latencies.value_at_quantile(0.99) as f64,
             errors: measured.errors,
-            usage: testbed.kvorum.usage().await?,
+            usage: servers.usage().await?,
         });
     }
     let trends = trends(&samples);

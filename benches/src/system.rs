@@ -1,12 +1,13 @@
 //! A common interface to the systems that the benchmarks compare: kvorum and etcd.
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_client::{Compare, CompareOp, GetOptions, Txn, TxnOp};
-use kvorum::client::{ReadAt, ReadPolicy};
+use etcd_client::{AlarmAction, AlarmType, Compare, CompareOp, GetOptions, Txn, TxnOp};
+use kvorum::client::{ReadAt, ReadPolicy, ScanOptions};
 use kvorum::types::NodeId;
 
 use crate::Result;
@@ -183,6 +184,29 @@ impl System {
             }
         };
         if found { Ok(node) } else { Err("a key is missing, although it was written".into()) }
+    }
+
+    /// Reads up to `rows` rows of a range whose first key exists.
+    pub async fn scan(&self, client: usize, keys: Range<String>, rows: u64) -> Result<()> {
+        let found = match self {
+            Self::Kvorum(clients, _) => {
+                let options = ScanOptions::range(keys.start, keys.end).limit_rows(rows);
+                clients[0].scan(options).collect_rows().await?.len()
+            }
+            Self::Etcd(clients, _) => {
+                let options = GetOptions::new().with_range(keys.end).with_limit(rows as i64);
+                clients[client % clients.len()].kv_client().get(keys.start, Some(options)).await?.kvs().len()
+            }
+            Self::EmptyCalls(_) => return Err("scans can't be measured with empty calls".into()),
+        };
+        if found > 0 { Ok(()) } else { Err("a range is empty, although its keys were written".into()) }
+    }
+
+    pub async fn list_alarms(&self, client: usize) -> Result<()> {
+        let Self::Etcd(clients, _) = self else { return Err("only etcd's API has alarms".into()) };
+        let mut client = clients[client % clients.len()].maintenance_client();
+        client.alarm(AlarmAction::Get, AlarmType::None, None).await?;
+        Ok(())
     }
 
     /// Returns the current end of the changelog. A consumer that starts there receives only later writes.

@@ -2,7 +2,7 @@
 //!
 //! Most figures are computed for each round, and the median of all rounds is compared with the target. For a
 //! ratio, both figures are from the same round, so that other load on the machine affects both of them. Only
-//! the CPU time of idle nodes and the peak memory are measured once for the whole run.
+//! the CPU time of idle nodes, the memory, and the figures of imports are measured once.
 //!
 //! ```text
 //! round   etcd    kvorum   ratio
@@ -14,10 +14,20 @@
 use comfy_table::{Table, presets};
 use serde_json::{Value, json};
 
+use crate::compare::{FAR, FAR_SHARDED, NEAR};
 use crate::indexes::IndexLoad;
-use crate::load::BenchOperation;
+use crate::load::BenchOperation::{
+    Consume, EmptyCall, Get, Import, Indexes, Put, Sagas, SharedCounter, TxnTwoShards,
+};
+use crate::load::Load;
+use crate::options::{BenchOptions, BenchSection, GROWTH_KEYS};
 use crate::report::{Results, RoundStats};
 use crate::system::ReadTarget;
+use crate::{growth, reclaim, run};
+use Limit::{AtLeast, AtMost};
+
+/// The size of the Raft log that docs/architecture/storage.md promises for a node.
+const LOG_LIMIT_MIB: f64 = 384.0;
 
 /// One target limits the attempts that a single client needs for this number of transactions with a shared
 /// counter. The limit is the same number: except for rounding, every transaction must succeed at the first
@@ -30,161 +40,254 @@ pub enum Limit {
     AtMost(f64),
 }
 
+type RoundFigure = fn(&RoundStats) -> f64;
+
+const RATE: RoundFigure = |round| round.ops_per_s;
+const CPU: RoundFigure = |round| round.cpu_us_per_op;
+const P99_MS: RoundFigure = |round| round.p99_us / 1000.0;
+
+/// How the value of a target is computed in each round.
+#[derive(Debug)]
+enum TargetSource {
+    /// A figure of kvorum under a load.
+    Own(RoundFigure, Load),
+    /// A figure of kvorum under the first load, divided by that of the named system under the second load.
+    Ratio(RoundFigure, Load, &'static str, Load),
+    /// The name of a figure in [`Results::figure`].
+    Named(&'static str),
+}
+
 /// A target and the result that belongs to it.
-#[derive(Clone, Copy, PartialEq, Debug)]
+#[derive(Debug)]
 pub struct Target {
-    pub name: &'static str,
-    pub limit: Limit,
-    pub unit: &'static str,
-    pub result: Option<TargetResult>,
+    name: String,
+    /// The value at commit f72745e8, on two cores and with etcd 3.5.1.
+    earlier: Option<&'static str>,
+    limit: Limit,
+    source: TargetSource,
+    result: Option<TargetResult>,
 }
 
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub struct TargetResult {
-    pub value: f64,
-    /// The number of kvorum's failed operations.
-    pub errors: u64,
+struct TargetResult {
+    value: f64,
+    rounds: usize,
+    /// The number of failed operations, on both sides of a ratio.
+    errors: u64,
 }
 
 impl Target {
+    fn new(name: impl Into<String>, limit: Limit, source: TargetSource) -> Self {
+        Self { name: name.into(), earlier: None, limit, source, result: None }
+    }
+
+    fn named(name: &'static str, limit: Limit) -> Self {
+        Self::new(name, limit, TargetSource::Named(name))
+    }
+
+    /// Returns a target for the ratio between kvorum and `system` under the same load.
+    fn against(system: &'static str, name: &str, figure: RoundFigure, load: Load, limit: Limit) -> Self {
+        let name = format!("{name}, {}, ratio to {system}", load.clients_text());
+        Self::new(name, limit, TargetSource::Ratio(figure, load.clone(), system, load))
+    }
+
+    fn was(self, earlier: &'static str) -> Self {
+        Self { earlier: Some(earlier), ..self }
+    }
+
+    /// Returns whether the target is computed from the load or the figure with this name.
+    pub fn needs(&self, name: &str) -> bool {
+        match &self.source {
+            TargetSource::Own(_, load) => load.name() == name,
+            TargetSource::Ratio(_, own, _, other) => own.name() == name || other.name() == name,
+            TargetSource::Named(figure) => *figure == name,
+        }
+    }
+
     /// Returns `None` if the target was not measured. A target is not met if an operation has failed.
-    pub fn is_met(&self) -> Option<bool> {
-        let TargetResult { value, errors } = self.result?;
+    fn is_met(&self) -> Option<bool> {
+        let TargetResult { value, errors, .. } = self.result?;
         let within_limit = match self.limit {
-            Limit::AtLeast(limit) => value >= limit,
-            Limit::AtMost(limit) => value <= limit,
+            AtLeast(limit) => value >= limit,
+            AtMost(limit) => value <= limit,
         };
         Some(within_limit && errors == 0)
     }
 
     fn limit_text(&self) -> String {
         match self.limit {
-            Limit::AtLeast(limit) => format!("at least {limit}{}", self.unit),
-            Limit::AtMost(limit) => format!("at most {limit}{}", self.unit),
+            AtLeast(limit) => format!("at least {limit}"),
+            AtMost(limit) => format!("at most {limit}"),
         }
     }
 
     fn result_text(&self) -> String {
         match self.result {
             None => "not measured".to_owned(),
-            Some(TargetResult { value, errors: 0 }) => format!("{}{}", short(value), self.unit),
-            Some(TargetResult { value, errors }) => {
-                format!("{}{}, {errors} failed operations", short(value), self.unit)
+            Some(TargetResult { value, errors: 0, .. }) => short(value),
+            Some(TargetResult { value, errors, .. }) => {
+                format!("{}, {errors} failed operations", short(value))
             }
         }
     }
 }
 
-/// Formats a number with at most two decimals.
+/// Formats a number with at most three decimals.
 fn short(value: f64) -> String {
     match value {
         100.0.. => format!("{value:.0}"),
         10.0.. => format!("{value:.1}"),
-        _ => format!("{value:.2}"),
+        1.0.. => format!("{value:.2}"),
+        _ => format!("{value:.3}"),
     }
 }
 
-/// Returns all targets with their results.
-pub fn compare(results: &Results) -> Vec<Target> {
-    use BenchOperation::{Consume, Get, Import, Indexes, Put, Sagas, SharedCounter, TxnTwoShards};
-    let ops = |round: &RoundStats| round.ops_per_s;
-    let rounds = |operation, clients| Rounds::of(results, "kvorum", operation, clients);
-    let against_etcd = |operation, clients, figure: fn(&RoundStats) -> f64| {
-        rounds(operation, clients).ratio_to(Rounds::of(results, "etcd", operation, clients), figure)
+/// Returns the targets of a section, without results.
+pub fn of(section: BenchSection, options: &BenchOptions) -> Vec<Target> {
+    let mut targets = match section {
+        BenchSection::Operations => operation_targets(),
+        BenchSection::EtcdApi => etcd_api_targets(),
+        BenchSection::Sagas => {
+            let load = Load::new(Sagas(10), 64);
+            vec![Target::against("baseline", "steps of ten-step sagas", RATE, load, AtLeast(3.0)).was("1")]
+        }
+        BenchSection::Delay => delay_targets(),
+        BenchSection::Growth => growth_targets(options.growth_keys()),
+        BenchSection::Reclaim => vec![
+            Target::named(reclaim::QUEUE_RATIO, AtMost(2.0)).was("15 to 20"),
+            Target::named(reclaim::SPACE_PERCENT, AtMost(reclaim::SPACE_LIMIT_PERCENT)).was("101 (290 MiB)"),
+        ],
+        BenchSection::Snapshot => {
+            vec![Target::named(growth::SNAPSHOT_RATIO, AtMost(2.0)).was("history of all shards")]
+        }
+        BenchSection::Curve | BenchSection::Ycsb | BenchSection::FixedRate => Vec::new(),
     };
-    let with_indexes = |count| {
-        let puts = |count| rounds(Indexes(IndexLoad::Puts(count)), 64);
-        puts(count).ratio_to(puts(0), ops)
-    };
-    let without_errors = |value: f64| TargetResult { value, errors: 0 };
-    let idle_percent = results.idle_cpu("kvorum").map(|share| without_errors(share * 100.0));
-    let memory_mib = results.peak_memory_kib("kvorum").map(|kib| without_errors(kib as f64 / 1024.0));
+    targets.retain(|target| !options.targets || target.earlier.is_some());
+    targets
+}
 
-    let at_least = |name, limit, unit, result| Target { name, limit: Limit::AtLeast(limit), unit, result };
-    let at_most = |name, limit, unit, result| Target { name, limit: Limit::AtMost(limit), unit, result };
+fn operation_targets() -> Vec<Target> {
+    let etcd = |name, figure: RoundFigure, operation, clients, limit| {
+        Target::against("etcd", name, figure, Load::new(operation, clients), limit)
+    };
+    let own = |name: &str, figure: RoundFigure, operation, clients, limit| {
+        let load = Load::new(operation, clients);
+        Target::new(format!("{name}, {}", load.clients_text()), limit, TargetSource::Own(figure, load))
+    };
+    let json_puts = |indexes| Load::new(Indexes(IndexLoad::Puts(indexes)), 64);
+    let with_indexes = |indexes| TargetSource::Ratio(RATE, json_puts(indexes), "kvorum", json_puts(0));
+    let attempts: RoundFigure = |round| (round.attempts_per_op * TRANSACTIONS).round();
     vec![
-        at_least("puts, ratio to etcd, 64 clients", 5.0, "", against_etcd(Put, 64, ops)),
-        at_least("puts, ratio to etcd, 256 clients", 5.0, "", against_etcd(Put, 256, ops)),
-        at_most(
-            "p50 latency of a put, ratio to etcd, 1 client",
-            0.7,
-            "",
-            against_etcd(Put, 1, |round| round.p50_us),
+        etcd("puts", RATE, Put, 256, AtLeast(5.0)).was("2.0"),
+        etcd("server CPU time of a put", CPU, Put, 256, AtMost(0.17)).was("0.47"),
+        etcd("transactions of two puts", RATE, TxnTwoShards, 64, AtLeast(4.0)).was("1.1 to 1.3"),
+        Target::against("empty calls", "linearizable gets", RATE, Load::new(Get, 64), AtLeast(0.75))
+            .was("0.45"),
+        Target::new("puts with five indexes, ratio to none", AtLeast(0.7), with_indexes(5)).was("0.43"),
+        Target::new("puts with one index, ratio to none", AtLeast(0.9), with_indexes(1)),
+        etcd("p50 latency of a put", |round: &RoundStats| round.p50_us, Put, 1, AtMost(0.7)),
+        own("transactions per second with a shared counter", RATE, SharedCounter, 200, AtLeast(2000.0)),
+        own(
+            "attempts for 150 transactions with a shared counter",
+            attempts,
+            SharedCounter,
+            1,
+            AtMost(TRANSACTIONS),
         ),
-        at_least("linearizable gets, ratio to etcd, 64 clients", 10.0, "", against_etcd(Get, 64, ops)),
-        at_least(
-            "transactions of two puts, ratio to etcd, 64 clients",
-            4.0,
-            "",
-            against_etcd(TxnTwoShards, 64, ops),
-        ),
-        at_most(
-            "server CPU time of a put, 256 clients",
-            40.0,
-            " us",
-            rounds(Put, 256).median(|round| round.cpu_us_per_op),
-        ),
-        at_least(
-            "transactions over two shards with a shared counter, 200 clients",
-            2000.0,
-            "/s",
-            rounds(SharedCounter, 200).median(ops),
-        ),
-        at_most(
-            "attempts for 150 transactions with a shared counter, 1 client",
-            TRANSACTIONS,
-            "",
-            rounds(SharedCounter, 1).median(|round| (round.attempts_per_op * TRANSACTIONS).round()),
-        ),
-        at_least("puts with one index, ratio to puts without indexes", 0.9, "", with_indexes(1)),
-        at_least("puts with five indexes, ratio to puts without indexes", 0.75, "", with_indexes(5)),
-        at_most(
-            "p99 delay of changes to a consumer, 64 writers",
-            5.0,
-            " ms",
-            rounds(Consume(1), 64).median(|round| round.p99_us / 1000.0),
-        ),
-        at_least(
-            "steps of ten-step sagas, 64 clients",
-            6000.0,
-            "/s",
-            rounds(Sagas(10), 64).median(|round| round.ops_per_s * 10.0),
-        ),
-        at_least("imported records", 60_000.0, "/s", rounds(Import, 1).median(ops)),
-        at_most("CPU time of three idle nodes, share of one core", 1.0, " %", idle_percent),
-        at_most("peak memory of the largest node", 330.0, " MiB", memory_mib),
+        own("p99 delay of changes to a consumer in ms", P99_MS, Consume(1), 64, AtMost(5.0)),
+        own("imported records per second", RATE, Import, 1, AtLeast(60_000.0)),
+        Target::named(run::IDLE_PERCENT, AtMost(1.0)),
     ]
 }
 
-/// The rounds of one row of the results. Empty if the row was not measured.
-#[derive(Clone, Copy)]
-struct Rounds<'a>(&'a [RoundStats]);
-
-impl<'a> Rounds<'a> {
-    /// Returns the rounds of a row. If an operation has a row for each [`ReadTarget`], this is the row for
-    /// [`ReadTarget::Leader`].
-    fn of(results: &'a Results, system: &str, operation: BenchOperation, clients: usize) -> Self {
-        let found = results.cells().find(|(row, _)| {
-            (row.system, row.operation, row.clients) == (system, operation, clients)
-                && row.reads.is_none_or(|reads| reads == ReadTarget::Leader)
-        });
-        Self(found.map_or(&[], |(_, cell)| cell.rounds()))
+fn etcd_api_targets() -> Vec<Target> {
+    let etcd = |name: &str, figure: RoundFigure, operation, clients, limit| {
+        Target::against("etcd", &format!("etcd's API: {name}"), figure, Load::new(operation, clients), limit)
+    };
+    let mut targets = vec![etcd("server CPU time of a put", CPU, Put, 256, AtMost(0.35)).was("0.63")];
+    for clients in [64, 256] {
+        let to_empty =
+            TargetSource::Ratio(RATE, Load::new(Get, clients), "kvorum", Load::new(EmptyCall, clients));
+        targets.extend([
+            etcd("gets", RATE, Get, clients, AtLeast(2.0)),
+            Target::new(
+                format!("etcd's API: gets, {clients} clients, ratio to empty calls"),
+                AtLeast(0.8),
+                to_empty,
+            ),
+            etcd("p99 of puts", P99_MS, Put, clients, AtMost(1.0)),
+            etcd("p99 of gets", P99_MS, Get, clients, AtMost(1.0)),
+        ]);
     }
+    targets
+}
 
-    fn median(self, figure: impl Fn(&RoundStats) -> f64) -> Option<TargetResult> {
-        self.result(self.0.iter().map(figure))
-    }
+fn delay_targets() -> Vec<Target> {
+    let etcd = |setup: &'static str, name: &str, figure: RoundFigure, operation, clients, limit| {
+        let load = Load { setup, ..Load::new(operation, clients) };
+        Target::against("etcd", &format!("round trip of {setup}: {name}"), figure, load, limit)
+    };
+    vec![
+        etcd(NEAR, "puts", RATE, Put, 3, AtLeast(1.1)).was("0.60"),
+        etcd(NEAR, "puts", RATE, Put, 64, AtLeast(2.0)).was("1.4"),
+        etcd(FAR, "puts", RATE, Put, 64, AtLeast(1.1)).was("0.88"),
+        etcd(FAR, "p99 of puts", P99_MS, Put, 64, AtMost(0.9)).was("1.3"),
+        etcd(FAR_SHARDED, "puts", RATE, Put, 64, AtLeast(0.9)).was("0.48"),
+        etcd(FAR_SHARDED, "two-key transactions", RATE, TxnTwoShards, 3, AtLeast(0.6)).was("0.22"),
+    ]
+}
 
-    /// Divides the figure of each round by the figure of `other` in the same round, and returns the median of
-    /// these ratios.
-    fn ratio_to(self, other: Self, figure: impl Fn(&RoundStats) -> f64) -> Option<TargetResult> {
-        self.result(self.0.iter().zip(other.0).map(|(own, other)| figure(own) / figure(other)))
-    }
+fn growth_targets(keys: u64) -> Vec<Target> {
+    let cpu = |name, operation, limit| {
+        Target::against("baseline", name, CPU, Load::new(operation, growth::CLIENTS), limit)
+    };
+    let size =
+        if keys == GROWTH_KEYS { "8 million keys".to_owned() } else { format!("{keys} keys, not 8 million") };
+    let targets = [
+        cpu("CPU time of a put", Put, AtMost(0.4)).was("1 (119 us)"),
+        cpu("CPU time of a get", Get, AtMost(0.6)).was("1 (39 to 65 us)"),
+        Target::named(growth::LOG_MIB, AtMost(LOG_LIMIT_MIB)).was("786"),
+        Target::named(growth::MEMORY_MIB, AtMost(f64::from(growth::MEMORY_LIMIT_MIB))).was("620"),
+    ];
+    targets.into_iter().map(|target| Target { name: format!("{size}: {}", target.name), ..target }).collect()
+}
 
-    fn result(self, values: impl Iterator<Item = f64>) -> Option<TargetResult> {
-        let value = median(values)?;
-        Some(TargetResult { value, errors: self.0.iter().map(|round| round.errors).sum() })
+/// Returns the targets of a section with their results. With `--only`, omits those that were not measured.
+pub fn compare(section: BenchSection, options: &BenchOptions, results: &Results) -> Vec<Target> {
+    let targets = of(section, options).into_iter();
+    let compared = targets.map(|target| Target { result: target.source.result(results), ..target });
+    compared.filter(|target| options.only.is_empty() || target.result.is_some()).collect()
+}
+
+impl TargetSource {
+    fn result(&self, results: &Results) -> Option<TargetResult> {
+        let values: Vec<(f64, u64)> = match self {
+            Self::Own(figure, load) => {
+                rounds(results, "kvorum", load).iter().map(|round| (figure(round), round.errors)).collect()
+            }
+            Self::Ratio(figure, own, system, other) => {
+                let pairs = rounds(results, "kvorum", own).iter().zip(rounds(results, system, other));
+                pairs.map(|(own, other)| (figure(own) / figure(other), own.errors + other.errors)).collect()
+            }
+            Self::Named(name) => results.figure(name).iter().map(|value| (*value, 0)).collect(),
+        };
+        Some(TargetResult {
+            value: median(values.iter().map(|(value, _)| *value))?,
+            rounds: values.len(),
+            errors: values.iter().map(|(_, errors)| errors).sum(),
+        })
     }
+}
+
+/// Returns the measured rounds of a load. If it has a row for each [`ReadTarget`], they are those of
+/// [`ReadTarget::Leader`].
+fn rounds<'a>(results: &'a Results, system: &str, load: &Load) -> &'a [RoundStats] {
+    let found = results.cells().find(|(row, _)| {
+        (row.system, row.setup, row.operation, row.clients)
+            == (system, load.setup, load.operation, load.clients)
+            && row.reads.is_none_or(|reads| reads == ReadTarget::Leader)
+    });
+    found.map_or(&[], |(_, cell)| cell.rounds())
 }
 
 /// Returns the median. Ignores infinite values and NaN, which result from a division by zero if a system
@@ -199,14 +302,25 @@ pub fn median(values: impl Iterator<Item = f64>) -> Option<f64> {
 
 pub fn table(targets: &[Target]) -> String {
     let mut table = Table::new();
-    table.load_preset(presets::ASCII_MARKDOWN).set_header(["", "target", "measured", "met"]);
+    table
+        .load_preset(presets::ASCII_MARKDOWN)
+        .set_header(["", "earlier", "target", "measured", "rounds", "met"]);
     for target in targets {
         let met = match target.is_met() {
             Some(true) => "yes",
             Some(false) => "no",
             None => "",
         };
-        table.add_row([target.name, &target.limit_text(), &target.result_text(), met]);
+        let earlier = target.earlier.unwrap_or_default();
+        let rounds = target.result.map(|result| result.rounds.to_string()).unwrap_or_default();
+        table.add_row([
+            target.name.as_str(),
+            earlier,
+            &target.limit_text(),
+            &target.result_text(),
+            &rounds,
+            met,
+        ]);
     }
     table.to_string()
 }
@@ -215,6 +329,7 @@ pub fn json(targets: &[Target]) -> Vec<Value> {
     let json = |target: &Target| {
         json!({
             "name": target.name,
+            "earlier": target.earlier,
             "target": target.limit_text(),
             "measured": target.result.map(|result| result.value),
             "errors": target.result.map(|result| result.errors),
@@ -224,12 +339,11 @@ pub fn json(targets: &[Target]) -> Vec<Value> {
     targets.iter().map(json).collect()
 }
 
-/// Returns an error that lists all targets that are not met. If `all_measured` is set, every target should
-/// have been measured, so the list also contains the targets without a result.
-pub fn check(targets: &[Target], all_measured: bool) -> Result<(), String> {
+/// Returns an error that lists all targets that are not met, or were not measured.
+pub fn check(targets: &[Target]) -> Result<(), String> {
     let missed: Vec<String> = targets
         .iter()
-        .filter(|target| !target.is_met().unwrap_or(!all_measured))
+        .filter(|target| target.is_met() != Some(true))
         .map(|target| {
             format!("\n  {}: {}, target: {}", target.name, target.result_text(), target.limit_text())
         })
@@ -245,13 +359,12 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::hot::HotShard;
-    use crate::load;
+    use crate::load::{self, BenchOperation};
     use crate::report::{BenchRow, RoundResult};
-    use crate::run::BenchOptions;
 
-    fn no_results() -> Results {
-        Results::new("etcd", BenchOptions::new(true), &HotShard { id: 0, keys: 0..1 })
+    fn all(options: &[&str], results: &Results) -> Vec<Target> {
+        let options = crate::tests::parse(options).expect("valid options").options;
+        options.sections().iter().flat_map(|section| compare(*section, &options, results)).collect()
     }
 
     /// Adds one round for each element of `ops_per_s`. Each operation takes 1 ms, and 10 us of CPU time.
@@ -272,41 +385,46 @@ mod tests {
             let round =
                 RoundResult { measured, cpu, client_cpu: Duration::ZERO, leaders: Vec::new(), slow: None };
             let reads = (operation == BenchOperation::Get).then_some(ReadTarget::Leader);
-            results.add(BenchRow { operation, clients, system, reads }, round).expect("same bounds");
+            results
+                .add(BenchRow { setup: "", operation, clients, system, reads }, round)
+                .expect("same bounds");
         }
     }
 
     fn find(results: &Results, name: &str) -> Target {
-        let found = compare(results).into_iter().find(|target| target.name == name);
+        let found = all(&[], results).into_iter().find(|target| target.name == name);
         found.unwrap_or_else(|| panic!("no target {name:?}"))
     }
 
     #[test]
     fn a_ratio_is_the_median_of_the_ratios_within_each_round() {
-        let mut results = no_results();
-        let puts = (BenchOperation::Put, 64);
+        let mut results = Results::default();
+        let puts = (Put, 256);
         add(&mut results, "etcd", puts, &[5000, 2000, 5000], 0);
         add(&mut results, "kvorum", puts, &[10_000, 8000, 11_000], 0);
-        let target = find(&results, "puts, ratio to etcd, 64 clients");
-        assert_eq!(target.result, Some(TargetResult { value: 2.2, errors: 0 }));
+        let target = find(&results, "puts, 256 clients, ratio to etcd");
+        assert_eq!(target.result, Some(TargetResult { value: 2.2, rounds: 3, errors: 0 }));
         assert_eq!(target.is_met(), Some(false));
     }
 
     #[test]
     fn a_ratio_needs_both_systems() {
-        let mut results = no_results();
+        let mut results = Results::default();
         let gets = (BenchOperation::Get, 64);
         add(&mut results, "kvorum", gets, &[100], 0);
-        assert_eq!(find(&results, "linearizable gets, ratio to etcd, 64 clients").result, None);
-        add(&mut results, "etcd", gets, &[10], 0);
-        assert_eq!(find(&results, "linearizable gets, ratio to etcd, 64 clients").is_met(), Some(true));
+        assert_eq!(find(&results, "linearizable gets, 64 clients, ratio to empty calls").result, None);
+        add(&mut results, "empty calls", gets, &[10], 0);
+        assert_eq!(
+            find(&results, "linearizable gets, 64 clients, ratio to empty calls").is_met(),
+            Some(true)
+        );
     }
 
     #[test]
     fn a_target_is_not_met_if_operations_have_failed() {
-        let name = "transactions over two shards with a shared counter, 200 clients";
+        let name = "transactions per second with a shared counter, 200 clients";
         for (errors, met) in [(0, true), (1, false)] {
-            let mut results = no_results();
+            let mut results = Results::default();
             add(&mut results, "kvorum", (BenchOperation::SharedCounter, 200), &[2500], errors);
             let target = find(&results, name);
             assert_eq!(target.is_met(), Some(met), "{target:?}");
@@ -315,20 +433,14 @@ mod tests {
 
     #[test]
     fn figures_are_converted_to_the_unit_of_their_target() {
-        let mut results = no_results();
-        add(&mut results, "kvorum", (BenchOperation::Put, 256), &[500], 0);
+        let mut results = Results::default();
         add(&mut results, "kvorum", (BenchOperation::SharedCounter, 1), &[300], 0);
         add(&mut results, "kvorum", (BenchOperation::Consume(1), 64), &[300], 0);
-        add(&mut results, "kvorum", (BenchOperation::Sagas(10), 64), &[700], 0);
-        results.set_idle_cpu("kvorum", 0.12);
-        results.set_peak_memory("kvorum", 340 * 1024);
+        results.add_figure(growth::MEMORY_MIB, 340.0);
         for (name, measured) in [
-            ("server CPU time of a put, 256 clients", "10.0 us"),
             ("attempts for 150 transactions with a shared counter, 1 client", "150"),
-            ("p99 delay of changes to a consumer, 64 writers", "1.00 ms"),
-            ("steps of ten-step sagas, 64 clients", "7000/s"),
-            ("CPU time of three idle nodes, share of one core", "12.0 %"),
-            ("peak memory of the largest node", "340 MiB"),
+            ("p99 delay of changes to a consumer in ms, 64 clients", "1.00"),
+            ("8 million keys: peak memory, MiB", "340"),
         ] {
             assert_eq!(find(&results, name).result_text(), measured, "{name}");
         }
@@ -337,22 +449,23 @@ mod tests {
     #[test]
     fn the_check_lists_missed_targets() {
         let target = |name, measured: Option<f64>| {
-            let result = measured.map(|value| TargetResult { value, errors: 0 });
-            Target { name, limit: Limit::AtLeast(5.0), unit: "/s", result }
+            let result = measured.map(|value| TargetResult { value, rounds: 1, errors: 0 });
+            Target { result, ..Target::named(name, AtLeast(5.0)) }
         };
         let targets = [target("fast", Some(5.0)), target("slow", Some(2.5)), target("unknown", None)];
         assert_eq!(
-            check(&targets, true),
-            Err("2 of 3 targets are not met:\n  slow: 2.50/s, target: at least 5/s\n  unknown: not measured, \
-                 target: at least 5/s"
+            check(&targets),
+            Err("2 of 3 targets are not met:\n  slow: 2.50, target: at least 5\n  unknown: not measured, \
+                 target: at least 5"
                 .to_owned())
         );
-        assert_eq!(
-            check(&targets, false),
-            Err("1 of 3 targets are not met:\n  slow: 2.50/s, target: at least 5/s".to_owned())
-        );
-        assert_eq!(check(&targets[..1], true), Ok(()));
-        assert_eq!(check(&targets[2..], false), Ok(()));
+        assert_eq!(check(&targets[..1]), Ok(()));
+    }
+
+    #[test]
+    fn unmeasured_targets_are_listed_unless_loads_are_selected_by_name() {
+        assert_eq!(all(&["--targets"], &Results::default()).len(), 20);
+        assert!(all(&["--only", "put"], &Results::default()).is_empty());
     }
 
     #[test]

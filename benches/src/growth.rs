@@ -1,0 +1,140 @@
+//! Measures costs that grow with the amount of data on a node.
+
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use rand::Rng;
+use rand::rngs::SmallRng;
+use tokio::time::{Instant, sleep};
+
+use crate::compare::ComparedCluster;
+use crate::load::{self, BenchOperation, Load};
+use crate::options::{BenchOptions, BenchSection};
+use crate::report::Results;
+use crate::run::with_cpu_time;
+use crate::servers::{ServerSetup, Servers, wait_for};
+use crate::{KEYS, Result, VALUE_BYTES, import};
+
+/// The names of the figures.
+pub const LOG_MIB: &str = "Raft log after the import, MiB";
+pub const MEMORY_MIB: &str = "peak memory, MiB";
+pub const SNAPSHOT_RATIO: &str = "bytes read for the snapshot of one of 64 shards, ratio to its size";
+
+pub const MEMORY_LIMIT_MIB: u32 = 384;
+pub const CLIENTS: usize = 256;
+/// With the shards for the system, for indexes and for sagas, the node has seven replicas.
+const USER_SHARDS: u32 = 4;
+
+const SNAPSHOT_SHARDS: u32 = 64;
+/// How often each key is written before the snapshots are sent.
+const VERSIONS: u64 = 5;
+
+/// The time that an idle node has to purge its Raft log before the log is measured.
+const PURGE_TIME: Duration = Duration::from_secs(3);
+/// A node is idle if it uses at most a tenth of a core for this time.
+const IDLE_TIME: Duration = Duration::from_millis(500);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Imports many keys into one node of each build, and measures random gets and puts.
+pub async fn many_keys(options: &BenchOptions, results: &mut Results) -> Result<()> {
+    let section = BenchSection::Growth;
+    let loads = options.select(section, "", [(BenchOperation::Get, CLIENTS), (BenchOperation::Put, CLIENTS)]);
+    if loads.is_empty() && !options.selects(section, LOG_MIB) && !options.selects(section, MEMORY_MIB) {
+        return Ok(());
+    }
+    let keys = options.growth_keys();
+    let file = import::write_file(keys, row)?;
+    let setup = ServerSetup { keys, ..ServerSetup::new(1, USER_SHARDS) };
+    let environment = vec![("KVORUM_MEMORY_MIB", MEMORY_LIMIT_MIB.to_string())];
+    let limited = ServerSetup { environment, ..setup.clone() };
+    let mut clusters =
+        vec![start_and_import("kvorum", &options.kvorum, limited, file.path(), results).await?];
+    sleep(PURGE_TIME).await;
+    results.add_figure(LOG_MIB, clusters[0].servers.directory_bytes("log")? as f64 / 1024.0 / 1024.0);
+    if let Some(baseline) = options.baseline.as_ref().filter(|_| !loads.is_empty()) {
+        clusters.push(start_and_import("baseline", baseline, setup, file.path(), results).await?);
+    }
+    drop(file);
+    for round in 1..=options.rounds() {
+        for load in &loads {
+            eprintln!("round {round} of {}: {}", options.rounds(), load.name());
+            let load = Load { keys: 0..keys, ..load.clone() };
+            for cluster in &clusters {
+                let measurement = async {
+                    let measured = load::measure(&cluster.system, &load, options.length()).await?;
+                    // The CPU time includes the compactions that the load has started.
+                    wait_until_idle(&cluster.servers).await.map(|()| measured)
+                };
+                results.add(cluster.row(&load), with_cpu_time(&cluster.servers, measurement).await?)?;
+            }
+        }
+    }
+    results.add_figure(MEMORY_MIB, clusters[0].servers.peak_memory_kib()? as f64 / 1024.0);
+    Ok(())
+}
+
+/// Returns a JSON object with random letters, which is imported as [`load::key`] of `number`.
+fn row(number: u64, random: &mut SmallRng) -> Bytes {
+    let mut letters = [0; VALUE_BYTES];
+    random.fill_bytes(&mut letters);
+    let mut row = format!("{{\"number\":\"{number:012}\",\"more\":\"").into_bytes();
+    let used = row.len() + 2;
+    row.extend(letters[used..].iter().map(|byte| b'a' + byte % 26));
+    row.extend(b"\"}");
+    row.into()
+}
+
+async fn start_and_import(
+    name: &'static str,
+    program: &Path,
+    setup: ServerSetup,
+    file: &Path,
+    results: &mut Results,
+) -> Result<ComparedCluster> {
+    let keys = setup.keys;
+    eprintln!("import of {keys} records into {name}");
+    let cluster = ComparedCluster::kvorum(name, program, setup).await?;
+    let servers = &cluster.servers;
+    servers.pause_placement().await?;
+    let imported = with_cpu_time(servers, import::measure(servers, file, "bench/", keys)).await?;
+    results.add(cluster.row(&Load::new(BenchOperation::Import, 1)), imported)?;
+    wait_until_idle(servers).await?;
+    Ok(cluster)
+}
+
+async fn wait_until_idle(servers: &Servers) -> Result<()> {
+    let began = Instant::now();
+    while began.elapsed() < IDLE_TIMEOUT {
+        let before = servers.cpu_time()?;
+        sleep(IDLE_TIME).await;
+        if servers.cpu_time()?.saturating_sub(before) <= IDLE_TIME / 10 {
+            return Ok(());
+        }
+    }
+    Err(format!("the node is still busy {IDLE_TIMEOUT:?} after the load has ended").into())
+}
+
+/// Measures how much a node reads while it sends the first of its shards to a new node.
+pub async fn snapshots(options: &BenchOptions, results: &mut Results) -> Result<()> {
+    if !options.selects(BenchSection::Snapshot, SNAPSHOT_RATIO) {
+        return Ok(());
+    }
+    let shard_bytes = VERSIONS * KEYS * VALUE_BYTES as u64 / u64::from(SNAPSHOT_SHARDS);
+    for round in 1..=options.rounds() {
+        eprintln!("round {round} of {}: snapshots", options.rounds());
+        let ComparedCluster { system, mut servers, .. } =
+            ComparedCluster::kvorum("kvorum", &options.kvorum, ServerSetup::new(1, SNAPSHOT_SHARDS)).await?;
+        servers.pause_placement().await?;
+        load::write_round_robin(&system, 1024, VERSIONS * KEYS, |_, random| load::value(random)).await?;
+        servers.add_node().await?;
+        servers.command(&["cluster", "settings", "--replicas", "2", "--max-moves", "1"]).await?;
+        let ratio = wait_for("the snapshots of several shards", async || {
+            let names = ["kvorum_snapshot_read_bytes_total", "kvorum_snapshot_sent_bytes_total"];
+            let [Some(read), Some(sent)] = servers.metrics(0, names).await? else { return Ok(None) };
+            Ok((sent >= 3 * shard_bytes).then_some(read as f64 / sent as f64))
+        });
+        results.add_figure(SNAPSHOT_RATIO, ratio.await?);
+    }
+    Ok(())
+}
