@@ -95,13 +95,13 @@ impl DeletedSpans {
     /// Returns a view whose [`scan_current`](View::scan_current) uses and extends the spans.
     pub fn view<'v>(&'v self, engine: &'v dyn Engine, reach: ViewReach) -> Box<dyn View + 'v> {
         let generation = self.generation.load(Ordering::Acquire);
-        Box::new(SkippingView { spans: self, engine, generation, base: engine.view_of(reach) })
+        Box::new(SkippingView { spans: self, engine, reach, generation, base: engine.view_of(reach) })
     }
 
     /// Remembers `range` if it contains only tombstones. Never waits for a write: a later scan tries again.
-    fn learn(&self, engine: &dyn Engine, range: &KeyRange) -> Result<()> {
+    fn learn(&self, engine: &dyn Engine, reach: ViewReach, range: &KeyRange) -> Result<()> {
         let Some(_claim) = self.claim(range) else { return Ok(()) };
-        let newest = newest_tombstone(&*engine.view(), range);
+        let newest = newest_tombstone(&*engine.view_of(reach), range);
         self.end_claim(newest.as_ref().ok().copied().flatten());
         newest.map(drop)
     }
@@ -138,6 +138,7 @@ fn newest_tombstone(view: &dyn View, range: &KeyRange) -> Result<Option<Timestam
 struct SkippingView<'v> {
     spans: &'v DeletedSpans,
     engine: &'v dyn Engine,
+    reach: ViewReach,
     /// Spans of later generations may not be true of `base`.
     generation: u64,
     base: Box<dyn View + 'v>,
