@@ -27,7 +27,7 @@ COLOURS = {"kvorum": "#0969da", "etcd": "#bc4c00"}
 # The loads of the full benchmark that the page shows, and their names there. The curve shows the puts.
 OPERATIONS = {
     "get": "get",
-    "txn of 2 puts, 1 shard": "transaction with two puts",
+    "txn of 2 puts, 2 shards": "transaction with two puts",
     "rmw, 10000 keys": "read-modify-write, 10,000 keys",
     "rmw, 64 keys": "read-modify-write, 64 keys",
     "rmw, 1 key": "read-modify-write, one key",
