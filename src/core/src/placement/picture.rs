@@ -131,6 +131,8 @@ pub struct PlacementShard {
     pub busy_percent: u64,
     /// The number of reads per second that reach the leader. 0 if a split would not divide the load.
     pub reads_per_s: u64,
+    /// The part of `requests_per_s` that consists of writes.
+    pub writes_per_s: u64,
     /// The number of reads and writes per second that reach the leader. `None` until the leader has measured it.
     pub requests_per_s: Option<u64>,
     /// The nodes whose replicas differ from the majority.
@@ -162,6 +164,7 @@ impl PlacementShard {
             can_split: false,
             busy_percent: 0,
             reads_per_s: 0,
+            writes_per_s: 0,
             requests_per_s: None,
             diverged: Vec::new(),
             merge_into: None,

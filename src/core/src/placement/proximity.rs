@@ -9,7 +9,8 @@
 //!   to the oracle         from the oracle                   over all nodes
 //! ```
 //!
-//! The middle range is wide because clients send more requests when their latency falls.
+//! The middle range is wide because clients send more requests when their latency falls. For writes, it falls to about
+//! a third at best. A read may need no round trip at all, so reads can multiply, and never make leaders move away.
 
 use std::collections::BTreeMap;
 
@@ -42,14 +43,15 @@ impl OracleProximity {
         let has_far_nodes = round_trips_ms.keys().any(|id| is_far(*id));
         let requests_per_s: u64 = picture.shards.iter().filter_map(|shard| shard.requests_per_s).sum();
         let busy_percent: u64 = picture.shards.iter().map(|shard| shard.busy_percent).sum();
-        let fits = |factor: u64| {
-            requests_per_s <= MAX_REQUESTS_PER_S / factor && busy_percent <= MAX_TOTAL_BUSY_PERCENT / factor
+        let writes_per_s: u64 = picture.shards.iter().map(|shard| shard.writes_per_s).sum();
+        let fits = |per_s: u64, factor: u64| {
+            per_s <= MAX_REQUESTS_PER_S / factor && busy_percent <= MAX_TOTAL_BUSY_PERCENT / factor
         };
         // The load of a shard is unknown for some seconds after its leader has moved away because of this load.
         let is_unmeasured =
             |shard: &PlacementShard| shard.requests_per_s.is_none() && shard.leader.is_some_and(is_far);
-        let attracts_leaders = fits(HEADROOM) && !picture.shards.iter().any(is_unmeasured);
-        Self { round_trips_ms, has_far_nodes, keeps_leaders: fits(1), attracts_leaders }
+        let attracts_leaders = fits(requests_per_s, HEADROOM) && !picture.shards.iter().any(is_unmeasured);
+        Self { round_trips_ms, has_far_nodes, keeps_leaders: fits(writes_per_s, 1), attracts_leaders }
     }
 
     /// Returns the round trip between a node and the oracle, if it is known to be long.

@@ -36,7 +36,8 @@ fn state(name: &str) -> OperatorState {
 /// Parses the replicas of a shard. In `1 2* 3 +4`, nodes 1 to 3 are voters, node 2 is the leader, and node 4
 /// is a learner. The word `joint` sets `is_joint`, `changing` sets `is_changing`, `mib=600` sets `bytes`,
 /// `old=600` sets `old_bytes`,
-/// `busy=70` sets `busy_percent`, `reads=9` sets `reads_per_s`, `rate=9` sets `requests_per_s`, `into=1`
+/// `busy=70` sets `busy_percent`, `reads=9` sets `reads_per_s`, `writes=9` sets `writes_per_s`,
+/// `rate=9` sets `requests_per_s`, `into=1`
 /// sets `merge_into`, and `diverged=3` adds a node to `diverged`.
 fn shard(id: u64, text: &str) -> PlacementShard {
     let mut shard =
@@ -50,6 +51,7 @@ fn shard(id: u64, text: &str) -> PlacementShard {
                 "diverged" => shard.diverged.push(NodeId(value)),
                 "busy" => shard.busy_percent = value,
                 "reads" => shard.reads_per_s = value,
+                "writes" => shard.writes_per_s = value,
                 "rate" => shard.requests_per_s = Some(value),
                 "old" => shard.old_bytes = value << 20,
                 "mib" => shard.bytes = value << 20,

@@ -120,6 +120,8 @@ pub struct LedShard {
     pub requests_per_s: Option<u64>,
     /// See [`PlacementShard::reads_per_s`](kvorum_core::placement::PlacementShard::reads_per_s).
     pub reads_per_s: u64,
+    /// See [`PlacementShard::writes_per_s`](kvorum_core::placement::PlacementShard::writes_per_s).
+    pub writes_per_s: u64,
     /// See [`PlacementShard::busy_percent`](kvorum_core::placement::PlacementShard::busy_percent).
     pub busy_percent: u64,
 }
@@ -189,6 +191,7 @@ pub async fn report(
             end_age_ms: now.ms().saturating_sub(state.end_since.ms()),
             requests_per_s: load.requests_per_s,
             reads_per_s: load.reads_per_s,
+            writes_per_s: load.writes_per_s,
             busy_percent: load.busy_percent,
             is_splitting: changes.running(group.id()) == Some(PlacementAction::Split),
             failed: changes.failed(group.id()),

@@ -16,6 +16,7 @@ pub struct ShardLoad {
     /// The number of reads and writes per second. `None` until the first period has ended.
     pub requests_per_s: Option<u64>,
     pub reads_per_s: u64,
+    pub writes_per_s: u64,
     /// The CPU time for evaluating and applying writes, as a percentage of one core.
     pub busy_percent: u64,
 }
@@ -69,9 +70,11 @@ impl ShardLoads {
         } else if period >= LOAD_PERIOD {
             let per_s = |now: u64, before| now.saturating_sub(before) * 1000 / period.as_millis() as u64;
             let reads_per_s = per_s(totals.reads, last.totals.reads);
+            let writes_per_s = per_s(totals.writes, last.totals.writes);
             let worked = totals.write_time.saturating_sub(last.totals.write_time);
             let load = ShardLoad {
-                requests_per_s: Some(reads_per_s + per_s(totals.writes, last.totals.writes)),
+                requests_per_s: Some(reads_per_s + writes_per_s),
+                writes_per_s,
                 reads_per_s,
                 busy_percent: (worked.as_micros() * 100 / period.as_micros()) as u64,
             };
@@ -94,10 +97,15 @@ mod tests {
         };
         assert_eq!(at(0, 1_000, 5_000, 100), ShardLoad::default());
         assert_eq!(at(5, 2_000, 90_000, 103), ShardLoad::default());
-        let busy = ShardLoad { requests_per_s: Some(8_700), reads_per_s: 200, busy_percent: 70 };
+        let busy = ShardLoad {
+            requests_per_s: Some(8_700),
+            reads_per_s: 200,
+            writes_per_s: 8_500,
+            busy_percent: 70,
+        };
         assert_eq!(at(10, 3_000, 90_000, 107), busy);
         assert_eq!(at(15, 3_000, 90_000, 107), busy);
-        let quiet = ShardLoad { requests_per_s: Some(100), ..ShardLoad::default() };
+        let quiet = ShardLoad { requests_per_s: Some(100), writes_per_s: 100, ..ShardLoad::default() };
         assert_eq!(at(20, 3_000, 91_000, 107), quiet);
         loads.forget(ShardId(1));
         assert_eq!(at(22, 3_000, 91_000, 107), ShardLoad::default());

@@ -95,6 +95,7 @@ pub fn shards(
             can_split: shard.can_split,
             busy_percent: shard.busy_percent,
             reads_per_s: shard.reads_per_s,
+            writes_per_s: shard.writes_per_s,
             requests_per_s: shard.requests_per_s,
             diverged: diverged(descriptor.id),
             merge_into: neighbours.get(&descriptor.id).copied(),
