@@ -16,8 +16,8 @@ use crate::support::{Cluster, WITH_TEMPORAL, eventually, reserve_address};
 use comparison::{ScenarioOutput, assert_same_as_temporal};
 
 const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/temporal");
-/// How much the memory of a node may grow while it serves the largest workflows.
-const MAX_GROWTH_MIB: u64 = 400;
+/// How much the memory of a node may grow while it serves the largest workflows. 256 MiB are for the write buffers.
+const MAX_GROWTH_MIB: u64 = 336 + 256;
 
 /// Returns a Python interpreter that has the packages in `requirements.txt`.
 fn python() -> PathBuf {
