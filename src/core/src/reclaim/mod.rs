@@ -25,11 +25,13 @@ pub const MIN_GARBAGE_BYTES: u64 = 1 << 20;
 const MAX_SAMPLES: usize = 32;
 
 /// Returns the next safe point of a shard whose writes no longer advance it, or `None` if it is too early. Each advance
-/// wakes the shard, so there are only a few. The last one ends at the last write.
+/// wakes the shard, so there are only a few. The last one ends at the last write, or where the inherited journals end.
 pub fn idle_safe_point(state: &ShardState, now: Timestamp, retention_ms: u64) -> Option<Timestamp> {
     let last_write = state.garbage.last_write;
-    let next = Timestamp::from_ms(now.ms().saturating_sub(retention_ms)).min(last_write);
-    let is_due = next == last_write || next.ms() > state.safe_point.ms() + retention_ms / 4;
+    let expired = Timestamp::from_ms(now.ms().saturating_sub(retention_ms));
+    let inherited = state.inherited.iter().map(|journal| journal.through).max();
+    let next = expired.min(last_write).max(inherited.filter(|end| *end <= expired).unwrap_or_default());
+    let is_due = next >= last_write || next.ms() > state.safe_point.ms() + retention_ms / 4;
     (is_due && next > state.safe_point).then_some(next)
 }
 

@@ -115,3 +115,28 @@ fn replicas_count_overwritten_and_deleted_values() {
     let GarbageTotals { last_write, deleted_bytes, overwritten_bytes } = state.garbage;
     assert_eq!((last_write, deleted_bytes / 1000, overwritten_bytes / 1000), (Timestamp(30), 50, 1));
 }
+
+#[test]
+fn the_deletions_and_journals_that_a_split_passes_on_expire() {
+    let (engine, state) = (MemoryEngine::new(), new_state(KeyRange::all()));
+    let key = Bytes::from(vec![codec::keyspace::USER, b'k']);
+    let commands = [
+        (10, Operation::Put { key: key.clone(), value: vec![0; 1000].into() }),
+        (20, Operation::Delete { key: key.clone() }),
+        (30, Operation::Split { at: key, child: ShardId(2), by_operator: true }),
+    ]
+    .map(|(ts, operation)| {
+        ShardCommand::new(RequestId { seen_ts: Timestamp(ts - 1), unique: 1 }, Timestamp(ts), operation)
+    });
+    let evaluated = Evaluator::default().evaluate(1, (&state, &*engine.view()), &commands, &|_, run| run());
+    let Some(shard::ShardEntry::Writes(change, _)) = evaluated.expect("evaluated").entry else {
+        panic!("no writes")
+    };
+    let mut child = change.new_shards[0].clone();
+    assert_eq!((child.garbage.last_write, child.garbage.deleted_bytes / 1000), (Timestamp(30), 1));
+
+    child.garbage = GarbageTotals::default();
+    let points =
+        [0, 1].map(|ms| idle_safe_point(&child, Timestamp::from_ms(RETENTION_MS + ms), RETENTION_MS));
+    assert_eq!(points, [None, Some(Timestamp(30))]);
+}

@@ -161,8 +161,12 @@ impl Evaluator {
         };
         let run = |(position, command)| batch.run(command, &|execute| guard(position, execute));
         let results = commands.iter().enumerate().map(run).collect();
-        let BatchEvaluation { mut overlay, mut state, shards, read_rows, .. } = batch;
+        let BatchEvaluation { mut overlay, mut state, mut shards, read_rows, .. } = batch;
+        let counted = state.garbage;
         state.garbage.count(overlay.batch(), closed)?;
+        for child in &mut shards.new_shards {
+            child.garbage.inherit(state.garbage.since(counted), child.closed);
+        }
         changes::write_rows(&mut state, &mut overlay)?;
         let (rows, written) = overlay.into_parts();
         let engine_error = meter.engine_error.take();

@@ -46,6 +46,13 @@ impl GarbageTotals {
         Self { deleted_bytes: self.deleted_bytes / 2, overwritten_bytes: self.overwritten_bytes / 2, ..self }
     }
 
+    /// Adds the garbage of the batch that has split this shard off. All of it may be in this shard.
+    pub(super) fn inherit(&mut self, added: Self, split_ts: Timestamp) {
+        if added.deleted_bytes + added.overwritten_bytes > 0 {
+            *self = self.plus(Self { last_write: split_ts, ..added });
+        }
+    }
+
     /// Returns the totals after a merge.
     pub(super) fn plus(self, other: Self) -> Self {
         Self {
