@@ -24,6 +24,8 @@ use kvorum_types::{Error, Result, ShardId};
 const PURGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// If the logs are still too large after a purge and little is written, the next purge waits for this number of checks.
 const RETRY_CHECKS: u32 = 10;
+/// A leader keeps entries for connected followers within this multiple of `log_keep_bytes`.
+const CEILING_FACTOR: u64 = 4;
 
 /// Decides when the logs are purged because of their size. Each purge flushes the store, so entries that can't be purged
 /// yet must not cause a purge at every check.
@@ -92,16 +94,23 @@ pub(super) async fn purge_logs(registry: Arc<GroupRegistry>, env: Arc<Env>) {
 /// Returns the index up to which each group must be purged, so that a third of `log_keep_bytes` is left. Omits the
 /// smallest logs, up to a sixteenth of this limit in total.
 fn targets_by_size(groups: &[Arc<Group>], env: &Env) -> HashMap<ShardId, u64> {
-    let mut logs: Vec<_> = groups.iter().map(|group| (group.core().log.size_bytes(), group.id())).collect();
-    logs.sort_unstable();
+    let mut logs: Vec<_> = groups.iter().map(|group| (group.core().log.size_bytes(), group)).collect();
+    logs.sort_unstable_by_key(|(size_bytes, group)| (*size_bytes, group.id()));
     let (limit_bytes, mut total_bytes) = (env.timing.log_keep_bytes, 0);
     let large = logs.into_iter().skip_while(|(size_bytes, _)| {
         total_bytes += *size_bytes;
         total_bytes <= limit_bytes / 16
     });
-    large
-        .filter_map(|(_, shard)| Some((shard, env.writer.segments().purge_point(shard, limit_bytes / 3)?)))
-        .collect()
+    let targets = large.filter_map(|(_, group)| {
+        let point = |kept_bytes: u64| env.writer.segments().purge_point(group.id(), kept_bytes);
+        Some((group.id(), size_target(point, limit_bytes, last_unneeded(group, env))?))
+    });
+    targets.collect()
+}
+
+/// Keeps the entries after `unneeded`, up to the ceiling. `point` is the group's [`SegmentLog::purge_point`].
+fn size_target(point: impl Fn(u64) -> Option<u64>, limit_bytes: u64, unneeded: Option<u64>) -> Option<u64> {
+    point(limit_bytes / 3).min(unneeded).max(point(limit_bytes.saturating_mul(CEILING_FACTOR)))
 }
 
 /// Runs `change` on a blocking thread. If it fails, the node shuts down.
@@ -168,16 +177,17 @@ fn purge_index(
 }
 
 impl Host {
-    /// Frees as much of the log's disk space as possible. A leader keeps the entries that connected followers lack.
+    /// Purges the logs of `groups`, and frees their space. A leader keeps the entries that connected followers lack.
     /// `max_copied_bytes` limits the space that this needs; see [`SegmentLog::shrink`].
     ///
     /// # Errors
     ///
     /// `Unavailable` if the disk fails. The node must then shut down.
-    pub async fn shrink_log(&self, max_copied_bytes: u64) -> Result<()> {
-        let due =
-            self.groups().into_iter().filter_map(|group| Some((group.clone(), self.last_unneeded(&group)?)));
-        let due: Vec<_> = due.collect();
+    pub async fn shrink_log(&self, groups: Vec<Arc<Group>>, max_copied_bytes: u64) -> Result<()> {
+        let due: Vec<_> = groups
+            .into_iter()
+            .filter_map(|group| Some((group.clone(), last_unneeded(&group, &self.env)?)))
+            .collect();
         purge(&self.env, due.clone()).await;
         let (writer, deadline) = (self.env.writer.clone(), Instant::now() + PURGE_TIMEOUT);
         for (group, index) in due {
@@ -187,22 +197,31 @@ impl Host {
         }
         change_files(&self.env, move |log| log.shrink(max_copied_bytes)).await
     }
+}
 
-    fn last_unneeded(&self, group: &Group) -> Option<u64> {
-        let core = group.core();
-        let ((first, _), metrics) = (core.log.bounds()?, core.metrics());
-        let connected = metrics.replication.iter().flatten().filter(|(node, _)| self.is_connected(**node));
-        // A follower that is further behind needs a snapshot anyway.
-        let replicated =
-            connected.filter_map(|(_, id)| id.map(|id| id.index)).filter(|index| index + 1 >= first);
-        let limits = replicated.chain(self.env.snapshot_sender.purge_limit(group.id()));
-        Some(limits.fold(core.replica.applied().index(), u64::min)).filter(|index| *index >= first)
-    }
+/// Returns the last index in the log that neither this replica nor a connected follower needs.
+fn last_unneeded(group: &Group, env: &Env) -> Option<u64> {
+    let core = group.core();
+    let ((first, _), metrics) = (core.log.bounds()?, core.metrics());
+    let connected =
+        metrics.replication.iter().flatten().filter(|(node, _)| env.transport.is_connected(**node));
+    // A follower that is further behind needs a snapshot anyway.
+    let replicated = connected.filter_map(|(_, id)| id.map(|id| id.index)).filter(|index| index + 1 >= first);
+    let limits = replicated.chain(env.snapshot_sender.purge_limit(group.id()));
+    Some(limits.fold(core.replica.applied().index(), u64::min)).filter(|index| *index >= first)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn entries_that_a_follower_lacks_are_kept_up_to_the_ceiling() {
+        let point = |kept_bytes: u64| 1000_u64.checked_sub(kept_bytes);
+        let targets =
+            [Some(1000), Some(700), Some(9), None].map(|unneeded| size_target(point, 144, unneeded));
+        assert_eq!(targets, [952, 700, 424, 424].map(Some));
+    }
 
     #[test]
     fn entries_that_cannot_be_purged_do_not_cause_a_purge_at_every_check() {

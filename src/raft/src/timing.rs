@@ -25,7 +25,7 @@ pub struct Timing {
     /// A group hibernates when no client has used it for this long.
     pub hibernate_after: Duration,
     /// When the entries of all logs of the node together exceed this size in bytes, the oldest applied ones are purged
-    /// until about a third of this size is left.
+    /// until about a third of this size is left. Up to four times this size is kept for connected followers.
     pub log_keep_bytes: u64,
     /// When a log contains this many applied entries, the older half of them is purged.
     pub log_keep_entries: u64,

@@ -16,7 +16,7 @@ use kvorum_raft::{AlignedTimer, keys, task};
 use kvorum_storage::engine::{Durability, Engine, Family, SharedEngine, WriteBatch};
 use kvorum_storage::journal;
 use kvorum_storage::mvcc::{self, GcWatermarks};
-use kvorum_types::{Error, ErrorKind, KeyRange, Result, ShardId, codec};
+use kvorum_types::{Error, ErrorKind, KeyRange, Result, ShardId, Timestamp, codec};
 
 /// The number of the record with the ledgers: see [`keys::node_record`].
 const LEDGERS_RECORD: u8 = 32;
@@ -72,11 +72,13 @@ impl Compactor {
                     .await?;
             }
         }
-        let mut recent = host.groups();
-        recent.retain(|group| group.state().safe_point < group.state().garbage.last_write);
+        let (recent, expired): (Vec<_>, Vec<_>) = host
+            .groups()
+            .into_iter()
+            .partition(|group| group.state().safe_point < group.state().garbage.last_write);
         let recent_bytes = recent.into_iter().map(|group| group.log_bytes()).sum();
         if reclaim::is_log_worth_shrinking(host.log_bytes(), recent_bytes) {
-            host.shrink_log(MIN_GARBAGE_BYTES).await?;
+            host.shrink_log(expired, MIN_GARBAGE_BYTES).await?;
         }
         Ok(())
     }
@@ -96,9 +98,8 @@ impl Compactor {
             tracing::info!(%shard, "compacting a replica to free the space of expired data");
             // A snapshot or a long read can hold back garbage collection. The compaction must then be repeated.
             let keys = range.clone();
-            let had_values = self
-                .on_engine(move |engine| mvcc::has_expired_values(&*engine.view(), shard, &keys, safe_point))
-                .await?;
+            let had_values =
+                self.on_engine(move |engine| has_expired_values(engine, &keys, safe_point)).await?;
             let is_complete = self.compact_keys(member, &range, 0).await?
                 && !had_values
                 && !self
@@ -156,7 +157,7 @@ impl Compactor {
             let Some(state) = member.host().group(shard).map(|group| group.state()) else { return Ok(()) };
             had_space = self.compact_keys(member, state.stored_range(), 0).await?;
         } else {
-            member.host().shrink_log(MIN_GARBAGE_BYTES).await?;
+            member.host().shrink_log(member.host().groups(), MIN_GARBAGE_BYTES).await?;
             for family in Family::SHARD_DATA {
                 had_space &= self.compact_ranges(member, family, &unneeded_ranges(member, family)).await?;
             }
@@ -236,6 +237,17 @@ impl Compactor {
         let done = task::spawn_blocking(move || work(&*engine)).await;
         done.map_err(|error| Error::unavailable(format!("the thread that frees disk space failed: {error}")))?
     }
+}
+
+/// Searches all journals, because other shards may have written the keys before a split or merge.
+fn has_expired_values(engine: &dyn Engine, keys: &KeyRange, safe_point: Timestamp) -> Result<bool> {
+    let view = engine.view();
+    for shard in journal::stored(&*view, Family::Garbage)? {
+        if mvcc::has_expired_values(&*view, shard, keys, safe_point)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn load_ledgers(engine: &dyn Engine) -> Result<GarbageLedgers> {

@@ -134,7 +134,7 @@ impl DiskReclaimer {
 async fn shrink_log(member: &Member) -> Result<()> {
     match member.disk().own().usage {
         Some(usage) if member.host().log_bytes() > usage.spare_bytes() / 8 => {
-            member.host().shrink_log(usage.available_bytes() / 4).await?;
+            member.host().shrink_log(member.host().groups(), usage.available_bytes() / 4).await?;
             // The next step depends on whether this was enough. The first measurement may have begun too early.
             let mut measurements = member.disk().own.subscribe();
             for _ in 0..2 {
