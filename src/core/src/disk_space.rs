@@ -40,6 +40,8 @@ pub struct DiskUsage {
     pub reserve_bytes: u64,
     /// The size of the log entries that have yet to be written to the store.
     pub unapplied_bytes: u64,
+    /// The space that is missing for entries that the node refuses. The disk is full unless this is 0.
+    pub missing_bytes: u64,
     /// The operator's choice for [`limit_bytes`](Self::limit_bytes).
     pub min_free_bytes: Option<u64>,
 }
@@ -55,12 +57,16 @@ impl DiskUsage {
         self.free_bytes.saturating_sub(self.unapplied_bytes)
     }
 
-    /// The space that entries and snapshots from other nodes may use. The rest is for a flush and a compaction.
+    /// The space that entries and snapshots from other nodes may use. The rest is for a flush.
     pub fn replication_bytes(self, log_bytes: u64) -> u64 {
         // All rows in the write buffers are still in the log.
         let unflushed_bytes = log_bytes.min(4 * self.table_file_bytes());
-        let left_bytes = self.available_bytes().saturating_sub(unflushed_bytes);
-        left_bytes - (left_bytes / 2).min(12 * self.table_file_bytes())
+        self.available_bytes().saturating_sub(unflushed_bytes)
+    }
+
+    /// The part of [`replication_bytes`](Self::replication_bytes) that a follower leaves for compactions when it catches up.
+    pub fn margin_bytes(self, log_bytes: u64) -> u64 {
+        (self.replication_bytes(log_bytes) / 2).min(12 * self.table_file_bytes())
     }
 
     /// The disk is full below this spare space.
@@ -70,7 +76,9 @@ impl DiskUsage {
 
     /// A full disk accepts writes again from this spare space.
     pub fn resume_bytes(self) -> u64 {
-        self.limit_bytes().saturating_add(self.limit_bytes() / 8)
+        let needed_bytes =
+            if self.missing_bytes > 0 { self.spare_bytes().saturating_add(self.missing_bytes) } else { 0 };
+        self.limit_bytes().saturating_add(self.limit_bytes() / 8).max(needed_bytes)
     }
 
     /// Returns the level of a disk that had the level `before`.
@@ -79,7 +87,7 @@ impl DiskUsage {
         let low_bytes = (self.total_bytes / 10)
             .clamp((self.limit_bytes() / 2).saturating_mul(3), self.limit_bytes().saturating_mul(5));
         match self.spare_bytes() {
-            spare if spare < full_bytes => DiskLevel::Full,
+            spare if spare < full_bytes || self.missing_bytes > 0 => DiskLevel::Full,
             spare if spare < low_bytes => DiskLevel::Low,
             _ => DiskLevel::Normal,
         }
@@ -153,10 +161,14 @@ mod tests {
             free_bytes: 44 * MIB,
             reserve_bytes: 16 * MIB,
             unapplied_bytes: unapplied_mib * MIB,
+            missing_bytes: 0,
             min_free_bytes: None,
         });
-        assert_eq!((idle.level(Normal), idle.replication_bytes(0)), (Normal, 32 * MIB));
-        assert_eq!((behind.level(Normal), behind.replication_bytes(60 * MIB)), (Full, 5 * MIB));
+        assert_eq!((idle.level(Normal), idle.replication_bytes(0)), (Normal, 44 * MIB));
+        assert_eq!((behind.level(Normal), behind.replication_bytes(60 * MIB)), (Full, 10 * MIB));
+        assert_eq!((idle.margin_bytes(0), behind.margin_bytes(60 * MIB)), (12 * MIB, 5 * MIB));
+        let refusing = DiskUsage { missing_bytes: MIB, ..idle };
+        assert_eq!((refusing.level(Normal), refusing.resume_bytes()), (Full, 61 * MIB));
     }
 
     #[test]
@@ -170,6 +182,7 @@ mod tests {
                 free_bytes,
                 reserve_bytes: 256 * MIB,
                 unapplied_bytes: 0,
+                missing_bytes: 0,
                 min_free_bytes: None,
             }
             .level(level);

@@ -4,6 +4,7 @@
 //! An entry is written twice: to the log, and to the store. So is a snapshot: it is staged, and then copied.
 
 use parking_lot::Mutex;
+use tokio::time::{Duration, Instant};
 
 use super::Host;
 use super::entry::{LogEntry, counted_bytes};
@@ -11,6 +12,8 @@ use kvorum_types::{Error, Result};
 
 /// Smaller appends are always accepted, so that elections, leases and administration work on a full disk.
 const SMALL_APPEND_BYTES: u64 = 64 * 1024;
+/// A refusal is reported for this long. The leader repeats its request sooner.
+const REFUSAL_TTL: Duration = Duration::from_secs(3);
 
 /// The disk space that entries and snapshots from other nodes may use.
 #[derive(Default)]
@@ -22,35 +25,53 @@ struct RoomState {
     left_bytes: Option<u64>,
     /// The size of the snapshots that have yet to be copied.
     staged_bytes: u64,
+    /// The part of `left_bytes` that is only for uncommitted entries, because their shard may be waiting for this node.
+    margin_bytes: u64,
+    /// When entries were last refused, and the number of missing bytes.
+    refusal: Option<(Instant, u64)>,
+}
+
+impl RoomState {
+    /// Takes `size_bytes`, of which `backlog_bytes` are for committed data. The error is the number of missing bytes.
+    fn take(&mut self, size_bytes: u64, backlog_bytes: u64) -> std::result::Result<(), u64> {
+        let Some(left_bytes) = self.left_bytes else { return Ok(()) };
+        let cautious_bytes = if backlog_bytes > 0 { backlog_bytes + self.margin_bytes } else { 0 };
+        let needed_bytes = size_bytes.max(cautious_bytes) + self.staged_bytes;
+        if needed_bytes > left_bytes {
+            return Err(needed_bytes - left_bytes);
+        }
+        self.left_bytes = Some(left_bytes - size_bytes);
+        Ok(())
+    }
+}
+
+fn no_room(missing_bytes: u64) -> Error {
+    Error::unavailable(format!(
+        "replication needs {missing_bytes} more bytes on the receiver's disk: free or add disk space"
+    ))
 }
 
 impl DiskRoom {
-    /// Takes the space for entries from a leader.
+    /// Takes the space for entries from a leader that has committed up to the index `leader_commit`.
     ///
     /// # Errors
     ///
     /// `Unavailable` if they don't fit. The leader then sends them again.
-    pub fn admit(&self, entries: &[LogEntry]) -> Result<()> {
+    pub fn admit(&self, entries: &[LogEntry], leader_commit: u64) -> Result<()> {
         let size_bytes: u64 = entries.iter().map(counted_bytes).sum();
-        if size_bytes < SMALL_APPEND_BYTES { Ok(()) } else { self.take(2 * size_bytes) }
+        if size_bytes < SMALL_APPEND_BYTES {
+            return Ok(());
+        }
+        let backlog_bytes: u64 =
+            entries.iter().filter(|entry| entry.log_id.index <= leader_commit).map(counted_bytes).sum();
+        let mut state = self.0.lock();
+        let Err(missing_bytes) = state.take(2 * size_bytes, 2 * backlog_bytes) else { return Ok(()) };
+        state.refusal = Some((Instant::now(), missing_bytes));
+        Err(no_room(missing_bytes))
     }
 
     pub fn for_snapshot(&self) -> SnapshotRoom<'_> {
         SnapshotRoom { room: self, size_bytes: 0 }
-    }
-
-    fn take(&self, size_bytes: u64) -> Result<()> {
-        let mut state = self.0.lock();
-        let Some(left_bytes) = state.left_bytes else { return Ok(()) };
-        let needed_bytes = size_bytes + state.staged_bytes;
-        if needed_bytes > left_bytes {
-            return Err(Error::unavailable(format!(
-                "replication needs {needed_bytes} bytes on the receiver's disk, but may use only {left_bytes}: \
-                 free or add disk space"
-            )));
-        }
-        state.left_bytes = Some(left_bytes - size_bytes);
-        Ok(())
     }
 }
 
@@ -68,8 +89,9 @@ impl SnapshotRoom<'_> {
     /// `Unavailable` if it doesn't fit. The snapshot must then be discarded.
     pub fn grow(&mut self, chunk_bytes: u64) -> Result<()> {
         self.size_bytes += chunk_bytes;
-        self.room.0.lock().staged_bytes += chunk_bytes;
-        self.room.take(chunk_bytes)
+        let mut state = self.room.0.lock();
+        state.staged_bytes += chunk_bytes;
+        state.take(chunk_bytes, chunk_bytes).map_err(no_room)
     }
 }
 
@@ -81,8 +103,16 @@ impl Drop for SnapshotRoom<'_> {
 
 impl Host {
     /// Sets the disk space that entries and snapshots from other nodes may use from now on. `None` removes the limit.
-    pub fn set_disk_room(&self, room_bytes: Option<u64>) {
-        self.env.disk_room.0.lock().left_bytes = room_bytes;
+    /// Snapshots and committed entries must leave `margin_bytes` of it.
+    pub fn set_disk_room(&self, room_bytes: Option<u64>, margin_bytes: u64) {
+        let mut state = self.env.disk_room.0.lock();
+        (state.left_bytes, state.margin_bytes) = (room_bytes, margin_bytes);
+    }
+
+    /// The disk space that was missing for entries that were refused in the last seconds. 0 if there were none.
+    pub fn missing_disk_bytes(&self) -> u64 {
+        let refusal = self.env.disk_room.0.lock().refusal;
+        refusal.filter(|(at, _)| at.elapsed() < REFUSAL_TTL).map_or(0, |(_, missing_bytes)| missing_bytes)
     }
 
     /// The size of the entries that are in the log, but have yet to be written to the store.
@@ -94,6 +124,12 @@ impl Host {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_uncommitted_entries_may_use_the_margin() {
+        let mut state = RoomState { left_bytes: Some(30), margin_bytes: 12, ..RoomState::default() };
+        assert_eq!([state.take(20, 20), state.take(20, 0), state.take(20, 0)], [Err(2), Ok(()), Err(10)]);
+    }
 
     #[test]
     fn the_space_for_the_copy_of_a_snapshot_is_held_until_it_is_dropped() {

@@ -100,6 +100,22 @@ async fn write_mib(client: &Client, number: u64, value_bytes: usize) -> kvorum::
     client.batch(random.chunks(value_bytes).enumerate().fold(Batch::new(), put)).await.map(drop)
 }
 
+/// Waits until all nodes have applied the earlier writes. If a follower misses more writes than its disk has room for,
+/// deletions can't reach it.
+async fn catch_up(cluster: &Cluster) {
+    let mut target = None;
+    eventually("all nodes have applied the writes", async || {
+        let mut applied = Vec::new();
+        for status in cluster.statuses().await {
+            let replicas = status.map_err(|error| error.to_string())?.replicas;
+            applied.push(replicas.iter().map(|replica| replica.applied_index).sum::<u64>());
+        }
+        target = target.or(applied.iter().copied().max());
+        require(applied.iter().copied().min() >= target, format!("they have applied {applied:?}"))
+    })
+    .await;
+}
+
 async fn fill_and_delete(nodes: usize, value_bytes: usize) {
     let Some(disk) = SmallDisk::mount() else { return };
     let cluster = disk.cluster(nodes).await;
@@ -109,6 +125,9 @@ async fn fill_and_delete(nodes: usize, value_bytes: usize) {
     let (mut written_mib, mut refusals) = (0, 0);
     eventually("the disk stays full", async || {
         loop {
+            if written_mib % 4 == 0 {
+                catch_up(&cluster).await;
+            }
             match write_mib(&client, written_mib, value_bytes).await {
                 Ok(()) => (written_mib, refusals) = (written_mib + 1, 0),
                 Err(error) => {
@@ -125,6 +144,7 @@ async fn fill_and_delete(nodes: usize, value_bytes: usize) {
         }
     })
     .await;
+    catch_up(&cluster).await;
     // However slowly the node compacts, it now can't get enough space without deletions.
     disk.fill(24);
     wait_for_problem(small, ProblemKind::DiskFull).await;
@@ -134,6 +154,9 @@ async fn fill_and_delete(nodes: usize, value_bytes: usize) {
     runbook::run(&cluster, "disk-full#Delete keys", &[("PREFIX", "old/")]).await;
     wait_until_healthy(&cluster.nodes).await;
     for number in 0..DISK_MIB / 2 {
+        if number % 4 == 0 {
+            catch_up(&cluster).await;
+        }
         eventually("the space of the deleted keys can be used again", async || {
             write_mib(&client, number, 64 * 1024).await.map_err(|error| error.message)
         })

@@ -46,7 +46,7 @@ impl Group {
         }
         let leader_commit = request.leader_commit.map_or(0, |log_id| log_id.index);
         self.progress.leader_commit.fetch_max(leader_commit, Ordering::Relaxed);
-        self.env.disk_room.admit(&request.entries)
+        self.env.disk_room.admit(&request.entries, leader_commit)
     }
 
     /// Quarantines the node because this replica lacks `acknowledged`, which it has confirmed to its leader.

@@ -91,10 +91,15 @@ impl DiskMonitor {
         let measure = move || {
             // In this order, an entry that is applied in between counts twice instead of not at all.
             let unapplied_bytes = host.unapplied_bytes();
-            let usage = disk_space::measure(&data_dir, min_free_bytes)
-                .map(|usage| DiskUsage { unapplied_bytes, ..usage });
-            host.set_disk_room(usage.map(|usage| usage.replication_bytes(host.log_bytes())));
-            (usage, host.store_bytes() + host.log_bytes())
+            let usage = disk_space::measure(&data_dir, min_free_bytes).map(|usage| DiskUsage {
+                unapplied_bytes,
+                missing_bytes: host.missing_disk_bytes(),
+                ..usage
+            });
+            let log_bytes = host.log_bytes();
+            let margin_bytes = usage.map_or(0, |usage| usage.margin_bytes(log_bytes));
+            host.set_disk_room(usage.map(|usage| usage.replication_bytes(log_bytes)), margin_bytes);
+            (usage, host.store_bytes() + log_bytes)
         };
         // An error means that the node is stopping.
         let Ok((usage, data_bytes)) = task::spawn_blocking(measure).await else { return };

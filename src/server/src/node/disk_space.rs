@@ -40,6 +40,7 @@ pub fn measure(data_dir: &Path, min_free_bytes: Option<u64>) -> Option<DiskUsage
         free_bytes: stats.f_bavail.saturating_mul(stats.f_frsize),
         reserve_bytes: data_dir.join(RESERVE_FILE).metadata().map_or(0, |file| file.len()),
         unapplied_bytes: 0,
+        missing_bytes: 0,
         min_free_bytes,
     })
 }

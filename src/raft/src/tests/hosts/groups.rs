@@ -124,13 +124,17 @@ async fn large_entries_are_not_replicated_until_there_is_disk_space() {
     cluster.create_group().await;
     let (group, token) = cluster.leader(None).await;
     let set_room =
-        |room_bytes| cluster.nodes.keys().for_each(|id| cluster.host(*id).set_disk_room(room_bytes));
+        |room_bytes| cluster.nodes.keys().for_each(|id| cluster.host(*id).set_disk_room(room_bytes, 0));
     set_room(Some(0));
     propose_all(&group, token, 1..3).await;
     let leader = cluster.host(group.node());
     let proposal = group.propose(token, put(&group, 3, "large", 100_000)).await;
     eventually("the entry to be in the leader's log", async || leader.unapplied_bytes() >= 100_000).await;
     tokio::time::timeout(Duration::from_millis(300), proposal).await.expect_err("no follower accepts it");
+    eventually("a follower to report the refusal", async || {
+        cluster.nodes.keys().any(|id| cluster.host(*id).missing_disk_bytes() > 0)
+    })
+    .await;
     set_room(Some(10_000_000));
     cluster.converge().await;
     eventually("all entries to be applied", async || leader.unapplied_bytes() == 0).await;
