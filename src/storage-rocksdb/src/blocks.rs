@@ -12,8 +12,6 @@
 //!
 //! Blocks therefore never overlap, and the first block at or after a key is the only one that can contain it.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use rocksdb::ColumnFamily;
 
@@ -58,9 +56,33 @@ pub(super) fn value_in((_, rows): &KeyValue, key: &[u8]) -> Result<Option<Bytes>
 
 /// Returns the block that [spans] a key.
 pub(super) fn find(reader: &TableReader<'_>, blocks: &ColumnFamily, key: &[u8]) -> Result<Option<KeyValue>> {
+    Ok(next_block(reader, blocks, key)?.filter(|block| spans(block, key)))
+}
+
+/// Returns the first block at or after a key, in the stream of this key.
+fn next_block(reader: &TableReader<'_>, blocks: &ColumnFamily, key: &[u8]) -> Result<Option<KeyValue>> {
     let rest = KeyRange::new(Bytes::copy_from_slice(key), after_stream(key));
-    let next = reader.scan(blocks, &rest, Direction::Forward).next().transpose()?;
-    Ok(next.filter(|block| spans(block, key)))
+    reader.scan(blocks, &rest, Direction::Forward).next().transpose()
+}
+
+/// Returns the blocks that [span](spans) any of the keys. Seeks once for each block, because a seek may have to skip
+/// many deleted ones.
+fn find_all(reader: &TableReader<'_>, blocks: &ColumnFamily, mut keys: Vec<&[u8]>) -> Result<Vec<KeyValue>> {
+    keys.retain(|key| stream_of(key).is_some());
+    keys.sort_unstable();
+    let mut found = Vec::new();
+    for mut rest in keys.chunk_by(|a, b| stream_of(a) == stream_of(b)) {
+        while let Some(first) = rest.first()
+            && let Some(block) = next_block(reader, blocks, first)?
+        {
+            let passed;
+            (passed, rest) = rest.split_at(rest.partition_point(|key| *key <= &block.0[..]));
+            if passed.last().is_some_and(|key| spans(&block, key)) {
+                found.push(block);
+            }
+        }
+    }
+    Ok(found)
 }
 
 /// Returns the packed rows of a range.
@@ -159,13 +181,7 @@ impl FamilyWrites<'_> {
             self.rows.iter().filter(|(_, value)| value.is_none()).map(|(key, _)| *key).collect();
         let bounds =
             self.deleted.iter().flat_map(|range| [&range.start[..]].into_iter().chain(range.end.as_deref()));
-        let (mut cut, mut last) = (BTreeMap::new(), None);
-        for key in bounds.chain(keys.iter().copied()) {
-            if !last.as_ref().is_some_and(|block| spans(block, key)) {
-                last = find(reader, blocks, key)?;
-                cut.extend(last.clone());
-            }
-        }
+        let cut = find_all(reader, blocks, bounds.chain(keys.iter().copied()).collect())?;
         let is_kept = |(key, _): &RowWrite<'_>| {
             keys.binary_search(key).is_err() && !self.deleted.iter().any(|range| range.contains(key))
         };

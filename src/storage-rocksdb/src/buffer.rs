@@ -13,11 +13,12 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use foldhash::fast::RandomState;
 use indexmap::IndexMap;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use super::chunks::ChunkRing;
 use super::options;
 use super::rows::{self, EncodedRows, RowWrite};
 use kvorum_storage::engine::{BatchEntry, Family, WriteBatch};
@@ -42,16 +43,16 @@ pub(super) fn single_row(entry: &BatchEntry) -> Option<(Family, RowWrite<'_>)> {
 
 /// A copy of a batch without range deletions. The batch itself may keep much larger network buffers in memory.
 pub(super) struct BufferedBatch {
-    segments: [Vec<u8>; FAMILIES],
+    segments: [BytesMut; FAMILIES],
     rows: usize,
 }
 
 impl BufferedBatch {
-    pub fn new(batch: &WriteBatch) -> Self {
+    pub fn new(batch: &WriteBatch, chunks: &ChunkRing) -> Self {
         let writes = || batch.entries().iter().filter_map(single_row);
         let mut sizes_bytes = [0; FAMILIES];
         writes().for_each(|(family, row)| sizes_bytes[family as usize] += rows::encoded_bytes(row));
-        let mut segments = sizes_bytes.map(Vec::with_capacity);
+        let mut segments = sizes_bytes.map(|size_bytes| chunks.take(size_bytes));
         writes().for_each(|(family, row)| rows::append(&mut segments[family as usize], row));
         Self { segments, rows: batch.entries().len() }
     }

@@ -35,12 +35,7 @@ impl Database {
         std::fs::create_dir_all(path).map_err(|error| io_error("create", path, &error))?;
         let db = DB::open_cf_descriptors(&db_options, path, options.tables(&gc))
             .map_err(|error| open_error(path, &error))?;
-        let database = Self::new(db, gc, OnceLock::new());
-        for name in [Family::History, Family::Request].into_iter().flat_map(options::table_names) {
-            let configured = database.db.set_options_cf(database.table(name)?, &options::HISTORY_OPTIONS);
-            configured.map_err(|error| engine_error("configure", &error))?;
-        }
-        Ok(database)
+        Ok(Self::new(db, gc, OnceLock::new()))
     }
 
     pub fn open_read_only(path: &Path, options: &RocksOptions) -> Result<Self> {

@@ -10,6 +10,7 @@
 
 // In order of dependency: a module may only import modules above it.
 
+mod chunks;
 mod rows;
 
 mod compaction;

@@ -19,13 +19,18 @@ const TABLE_FORMAT: i32 = 5;
 /// more, the filter has at least 10 bits for each row.
 const MEMTABLE_FILTER_SHARE: f64 = 0.015;
 
-/// Options of [`Family::History`] and [`Family::Request`] that are set after the database has been opened, because the C interface of
-/// RocksDB 7.8 has no functions to set them in [`Options`].
+/// Returns the default options for a family.
 ///
-/// These families describe overwritten versions. Usually, a whole file is deleted once all of its versions are
-/// old enough. But if one shard on this node has to keep older versions than the others, only some rows of a
-/// file can be deleted. Only a compaction can do this, so files are compacted when they are an hour old.
-pub(super) const HISTORY_OPTIONS: [(&str, &str); 1] = [("periodic_compaction_seconds", "3600")];
+/// When a snapshot is released, RocksDB rewrites the files that overlap no older ones, only to reset their sequence
+/// numbers. For a journal, this would double the writes (see findings/rocksdb-snapshots-rewrite-files.sh).
+fn base_options(family: Family) -> Options {
+    const THIRTY_DAYS: &str = "bottommost_file_compaction_delay=2592000";
+    match blocks_name(family) {
+        // RocksDB 7.8 has neither this behaviour nor the option.
+        Some(_) => Options::default().get_options_from_string(THIRTY_DAYS).unwrap_or_default(),
+        None => Options::default(),
+    }
+}
 
 /// Returns the name of the column family for the blocks of a journal.
 pub(super) fn blocks_name(family: Family) -> Option<&'static str> {
@@ -129,7 +134,7 @@ impl RocksOptions {
         // amount of data.
         blocks.set_cache_index_and_filter_blocks(true);
         blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
-        let mut options = Options::default();
+        let mut options = base_options(family);
         if matches!(family, Family::Current | Family::Lock | Family::Txn) {
             // Most searches for locks and outcomes find nothing. Before a write, the search for the key's
             // previous version often finds nothing either. With this filter, such searches usually skip

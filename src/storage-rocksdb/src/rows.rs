@@ -4,6 +4,8 @@
 //! length of the key (4 bytes) | length of the value (4 bytes; all ones for a deletion) | key | value
 //! ```
 
+use bytes::BufMut;
+
 const DELETED: u32 = u32::MAX;
 const HEADER_BYTES: usize = 8;
 
@@ -14,12 +16,12 @@ pub(super) fn encoded_bytes((key, value): RowWrite<'_>) -> usize {
     HEADER_BYTES + key.len() + value.map_or(0, <[u8]>::len)
 }
 
-pub(super) fn append(buffer: &mut Vec<u8>, (key, value): RowWrite<'_>) {
+pub(super) fn append(buffer: &mut impl BufMut, (key, value): RowWrite<'_>) {
     // Keys and values are much shorter than 4 GiB.
-    buffer.extend_from_slice(&(key.len() as u32).to_le_bytes());
-    buffer.extend_from_slice(&value.map_or(DELETED, |value| value.len() as u32).to_le_bytes());
-    buffer.extend_from_slice(key);
-    buffer.extend_from_slice(value.unwrap_or_default());
+    buffer.put_slice(&(key.len() as u32).to_le_bytes());
+    buffer.put_slice(&value.map_or(DELETED, |value| value.len() as u32).to_le_bytes());
+    buffer.put_slice(key);
+    buffer.put_slice(value.unwrap_or_default());
 }
 
 /// Decodes rows. Holds the remaining bytes, which are not empty at the end if a row is malformed.

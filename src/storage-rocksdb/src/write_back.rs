@@ -15,6 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::blocks::{self, FamilyWrites};
 use super::buffer::{self, BufferPosition, BufferedBatch, WriteBuffer};
+use super::chunks::ChunkRing;
 use super::database::{Database, TableReader};
 use super::{options, rows};
 use kvorum_storage::engine::{
@@ -50,6 +51,7 @@ pub(super) struct BufferedDatabase {
     pub database: Database,
     /// A buffer of this size is full.
     buffer_bytes: usize,
+    chunks: ChunkRing,
     recent: Mutex<RecentWrites>,
     /// Held for each write to RocksDB, so that it receives the batches in order.
     writing: Mutex<()>,
@@ -57,7 +59,13 @@ pub(super) struct BufferedDatabase {
 
 impl BufferedDatabase {
     pub fn new(database: Database, buffer_bytes: usize) -> Self {
-        Self { database, buffer_bytes, recent: Mutex::default(), writing: Mutex::default() }
+        Self {
+            database,
+            buffer_bytes,
+            chunks: ChunkRing::new(2 * buffer_bytes),
+            recent: Mutex::default(),
+            writing: Mutex::default(),
+        }
     }
 
     pub fn has_room(&self) -> bool {
@@ -79,7 +87,7 @@ impl BufferedDatabase {
         if batch.encoded_bytes() > self.buffer_bytes / 2 || !batch.entries().iter().all(fits) {
             return self.write_through(batch).map(|()| false);
         }
-        let batch = BufferedBatch::new(batch);
+        let batch = BufferedBatch::new(batch, &self.chunks);
         let mut recent = self.recent.lock();
         while recent.is_pending && self.is_full(&recent) {
             MutexGuard::unlocked(&mut recent, || self.write_frozen())?;
@@ -100,11 +108,18 @@ impl BufferedDatabase {
         let outdated = if recent.is_pending { None } else { recent.frozen.take() };
         drop(recent);
         drop(outdated);
-        let mut out = rocksdb::WriteBatch::with_capacity_bytes(batch.encoded_bytes());
-        for (family, writes) in Family::ALL.into_iter().zip(by_family(batch)) {
-            writes.add_to(&mut out, &self.database, family)?;
+        self.write_families(&by_family(batch))
+    }
+
+    fn write_families(&self, families: &[FamilyWrites<'_>; Family::ALL.len()]) -> Result<()> {
+        let rows = families.iter().flat_map(|writes| &writes.rows);
+        let size_bytes: usize = rows.copied().map(rows::encoded_bytes).sum();
+        // The keys of the blocks need some more space.
+        let mut batch = rocksdb::WriteBatch::with_capacity_bytes(size_bytes + size_bytes / 16);
+        for (family, writes) in Family::ALL.into_iter().zip(families) {
+            writes.add_to(&mut batch, &self.database, family)?;
         }
-        self.database.write(out)
+        self.database.write(batch)
     }
 
     /// Writes all batches so far to RocksDB.
@@ -130,13 +145,11 @@ impl BufferedDatabase {
         let RecentWrites { frozen: Some(frozen), is_pending: true, .. } = self.recent.lock().clone() else {
             return Ok(());
         };
-        let mut out = rocksdb::WriteBatch::with_capacity_bytes(frozen.buffer.size_bytes());
-        for family in Family::ALL {
-            let segments = frozen.buffer.segments(family);
-            let writes = FamilyWrites { deleted: Vec::new(), rows: buffer::last_writes(family, &segments) };
-            writes.add_to(&mut out, &self.database, family)?;
-        }
-        self.database.write(out)?;
+        let segments = Family::ALL.map(|family| frozen.buffer.segments(family));
+        self.write_families(&Family::ALL.map(|family| FamilyWrites {
+            deleted: Vec::new(),
+            rows: buffer::last_writes(family, &segments[family as usize]),
+        }))?;
         self.recent.lock().is_pending = false;
         Ok(())
     }
