@@ -29,7 +29,9 @@ async fn stalled_backups_never_damage_the_one_that_another_command_has_finished(
     client.put("later", "").await.expect("written");
     backups.run(on(&cluster), "create --incremental");
     let manifests = || Vec::from_iter(backups.files("manifest").iter().map(|file| backups.read(file)));
-    let finished = (backups.files(""), manifests());
+    // A command may have been stopped during a write. Its temporary file, whose name has a `#`, disappears later.
+    let files = || Vec::from_iter(backups.files("").into_iter().filter(|name| !name.contains('#')));
+    let finished = (files(), manifests());
 
     assert_eq!(late.resume().await.0, 0);
     // The remaining command can no longer read at the timestamp of its backup.

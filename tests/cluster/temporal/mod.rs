@@ -16,8 +16,8 @@ use crate::support::{Cluster, WITH_TEMPORAL, eventually, reserve_address};
 use comparison::{ScenarioOutput, assert_same_as_temporal};
 
 const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/temporal");
-/// How much the memory of a node may grow while it serves the largest workflows. 256 MiB are for the write buffers.
-const MAX_GROWTH_MIB: u64 = 336 + 256;
+/// How much the memory of a node may grow while it serves the largest workflows.
+const MAX_GROWTH_MIB: u64 = 400;
 
 /// Returns a Python interpreter that has the packages in `requirements.txt`.
 fn python() -> PathBuf {
@@ -78,9 +78,13 @@ impl RealTemporal {
 
 /// Starts three nodes that serve Temporal's API. The workflows are divided among three shards.
 async fn start() -> Cluster {
+    start_with(&[WITH_TEMPORAL]).await
+}
+
+async fn start_with(variables: &[(&str, &str)]) -> Cluster {
     // Install the packages first, so that the nodes don't compete with this.
     python();
-    let cluster = Cluster::start_with(3, 3, &[WITH_TEMPORAL]).await;
+    let cluster = Cluster::start_with(3, 3, variables).await;
     for node in &cluster.nodes {
         wait_until_ready(&node.temporal).await;
     }
@@ -131,7 +135,8 @@ async fn the_largest_workflows_need_bounded_memory() {
         let output = ScenarioOutput::of("limits.py", &real.address, &[]).await;
         fs::write(&recording, output.assert_success()).expect("written");
     }
-    let cluster = start().await;
+    // With the default limit, the size of the write buffers would depend on the machine.
+    let cluster = start_with(&[WITH_TEMPORAL, ("KVORUM_MEMORY_MIB", "1024")]).await;
     cluster.nodes.iter().for_each(reset_peak);
     let before: Vec<Memory> = cluster.nodes.iter().map(Memory::of).collect();
     let output = ScenarioOutput::of("limits.py", &addresses(&cluster), &[]).await;
