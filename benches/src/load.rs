@@ -98,7 +98,7 @@ pub enum BenchOperation {
     Import,
     /// 50 % gets, 40 % puts, and 10 % transactions that write two keys.
     Mixed,
-    /// Lists the alarms through etcd's API. This is no work for kvorum, so it shows the highest rate of gRPC calls.
+    /// Lists the alarms through etcd's API. kvorum replies at once, so this shows the highest rate of gRPC calls.
     EmptyCall,
     Ycsb(YcsbWorkload),
 }
