@@ -5,6 +5,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::node::barrier::BarrierWait;
@@ -21,6 +22,9 @@ use kvorum_types::{Error, ErrorKind, Lock, NodeId, Record, ReplicaRole, Result, 
 /// How long a read waits until a follower has applied its log up to the read index. If the follower is
 /// further behind, it is faster to read from another replica.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Limits the gets of this process that read on other threads. A get reserves memory only after it has read its value.
+static COLD_GETS: Semaphore = Semaphore::const_new(16);
 
 /// The result of reading rows that may be locked.
 pub enum ReadAttempt<T> {
@@ -318,16 +322,20 @@ impl Replica {
     }
 }
 
-/// Runs a read on a thread for blocking work, unless it is short and its rows are in memory.
+/// Runs a read on a thread for blocking work, unless it is short and its rows are in memory, or [`COLD_GETS`] is used up.
 async fn read_rows<T: Send + 'static>(
     is_short: bool,
     read: impl Fn(ViewReach) -> Result<T> + Send + 'static,
 ) -> Result<T> {
+    let mut _permit = None;
     if is_short {
         match read(ViewReach::Memory) {
             Err(error) if is_not_cached(&error) => {}
             result => return result,
         }
+        // Waiting for a permit could take for ever: its holder may belong to a stream that nobody reads.
+        let Ok(permit) = COLD_GETS.try_acquire() else { return read(ViewReach::Disk) };
+        _permit = Some(permit);
     }
     task::spawn_blocking(move || read(ViewReach::Disk)).await.map_err(aborted_error)?
 }
