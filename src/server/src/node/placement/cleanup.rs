@@ -20,6 +20,29 @@ use kvorum_types::{Error, Result, ShardId};
 pub struct Cleanup(Mutex<HashSet<ShardId>>);
 
 impl Cleanup {
+    /// Checks that this node has no replica of a shard from an earlier membership. Such a replica must not rejoin the
+    /// group: it would apply the merges that it has missed, without having the rows of the absorbed shards.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if there is such a replica. It is then removed in the background.
+    pub async fn check_no_leftover(
+        self: &Arc<Self>,
+        member: &Arc<Member>,
+        manager: &Arc<ReplicaManager>,
+        shard: ShardId,
+    ) -> Result<()> {
+        // Wait for a removal in progress.
+        drop(member.lock_replica_changes().await);
+        if member.host().group(shard).is_none() || calls::ask_removal_vote(member, shard).await?.is_none() {
+            return Ok(());
+        }
+        self.start(Arc::downgrade(member), manager.clone(), shard);
+        Err(Error::unavailable(format!(
+            "this node is removing its earlier replica of shard {shard}. No replica was created: retry"
+        )))
+    }
+
     /// Removes this node's replica of a shard in the background if it no longer belongs to the group. Does
     /// nothing if the replica is already being checked.
     pub fn start(self: &Arc<Self>, member: Weak<Member>, manager: Arc<ReplicaManager>, shard: ShardId) {

@@ -129,6 +129,7 @@ impl Placement {
             calls::REPORT => calls::report(member, &self.changes, &self.disk, body).await,
             calls::CREATE_REPLICA => {
                 let (shard, range) = calls::decode_new_replica(body)?;
+                self.cleanup.check_no_leftover(member, &self.manager, shard).await?;
                 self.manager.create(shard, range).await?;
                 Ok(Bytes::new())
             }
