@@ -29,7 +29,7 @@ const FAMILIES: usize = Family::ALL.len();
 const ROW_OVERHEAD_BYTES: usize = 48;
 /// The memory for a segment, or for a key in one index.
 const ENTRY_OVERHEAD_BYTES: usize = 80;
-/// A scan holds the lock of an index for at most this many keys at a time.
+/// Once an index is built, a scan holds its lock for at most this many keys at a time.
 const MAX_SCAN_STEP: usize = 256;
 
 /// Returns the family and the row of a write, or `None` if it deletes a range.

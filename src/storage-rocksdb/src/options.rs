@@ -26,7 +26,7 @@ const MEMTABLE_FILTER_SHARE: f64 = 0.015;
 fn base_options(family: Family) -> Options {
     const THIRTY_DAYS: &str = "bottommost_file_compaction_delay=2592000";
     match blocks_name(family) {
-        // RocksDB 7.8 has neither this behaviour nor the option.
+        // RocksDB 7.8 doesn't have this option.
         Some(_) => Options::default().get_options_from_string(THIRTY_DAYS).unwrap_or_default(),
         None => Options::default(),
     }

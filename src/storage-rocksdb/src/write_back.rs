@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Only the last write of each key is written back. A buffer that has been written back still serves gets until the
-//! next one is frozen. If the active buffer is full before that, writes wait.
+//! next one is frozen. If the active buffer fills before the frozen one has been written back, writes wait.
 
 use std::cell::RefCell;
 use std::sync::Arc;

@@ -155,8 +155,8 @@ fn concurrent_writers_see_their_own_batches_and_only_whole_ones_of_others() {
 
 const WRITER_DIR: &str = "KVORUM_TEST_WRITER_DIR";
 
-/// Runs itself in a child process, which reports each batch. It is killed after another number of batches in each round:
-/// with rows only in the active buffer, while a buffer is written back, and during and after a sync.
+/// Runs itself in a child process, which reports each batch. It is killed after a different number of batches in each
+/// round. This samples the steps of a write-back, but doesn't force a kill at each of them.
 #[test]
 fn a_killed_process_keeps_a_prefix_of_whole_batches_with_all_synced_ones() {
     use std::io::BufRead;

@@ -29,7 +29,7 @@ pub enum Family {
     Group,
     /// The latest version of each key.
     Current,
-    /// Older versions, ordered by the timestamp at which they were superseded, and then by key.
+    /// Older versions, ordered by shard, by the timestamp at which they were superseded, and then by key.
     History,
     /// Locks of transactions in progress.
     Lock,

@@ -20,8 +20,8 @@ use super::in_flight::Pipeline;
 const ENOUGH_COMMANDS: usize = 128;
 /// No further batch begins while the entries in flight have this size.
 const MAX_IN_FLIGHT_BYTES: usize = 8 * 1024 * 1024;
-/// If no batch is in flight, the next one waits for more commands for half the work of the last one. If that batch was
-/// large, its clients need longer to reply: this time for each of its commands.
+/// If no batch is in flight, the next one waits for more commands. The clients of a large batch need longer to send
+/// their next commands, so the wait allows this time for each command of the last batch.
 const LINGER_PER_COMMAND: Duration = Duration::from_micros(40);
 const MAX_LINGER: Duration = Duration::from_millis(5);
 /// A batch does not wait for more commands if the wait would be shorter than this, because the runtime's

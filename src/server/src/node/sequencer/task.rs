@@ -27,7 +27,7 @@ use kvorum_types::{
 
 /// A batch with more keys, or with a large command, is evaluated on a thread for blocking work.
 const MAX_INLINE_KEYS: usize = 512;
-/// So are this many batches after one that needed a row from the disk.
+/// After a batch needed a row from the disk, this many batches are evaluated on a thread for blocking work.
 const COLD_BATCHES: u32 = 256;
 
 type HintResolver = Box<dyn Fn(NodeId) -> Option<LeaderHint> + Send + Sync>;
