@@ -1,18 +1,9 @@
 //! The parsers for the files of `kvorum import`, and for the scripts of `kvorum txn`.
 
-#[path = "../../src/cli/src/records/array.rs"]
-mod array;
-#[path = "../../src/cli/src/records/csv.rs"]
-mod csv;
-#[path = "../../src/cli/src/records/input.rs"]
-mod input;
-#[path = "../../src/cli/src/records/json.rs"]
-mod json;
-#[path = "../../src/cli/src/txn/words.rs"]
-mod words;
-
 use std::io::Cursor;
 use std::iter::from_fn;
+
+use kvorum_formats::{array, csv, input, json, words};
 
 const IN_MEMORY: &str = "the input is in memory";
 

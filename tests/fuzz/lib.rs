@@ -9,7 +9,7 @@
 mod origin;
 #[path = "../../src/console/src/text.rs"]
 mod text;
-#[path = "../../src/console/src/workflow_events.rs"]
+#[path = "../../src/console/src/handlers/workflow_events.rs"]
 mod workflow_events;
 #[path = "../../src/cli/src/saga/yaml.rs"]
 mod yaml;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use super::context::CliContext;
+use crate::context::CliContext;
 use kvorum_client::{AuthenticatedChannel, ChosenCluster, choose_cluster};
 use kvorum_rpc::v1::cluster_client::ClusterClient;
 use kvorum_rpc::v1::{GetMapReply, GetMapRequest, GetStatusReply, GetStatusRequest, Node};

@@ -15,10 +15,10 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::context::CliContext;
-use super::exit::{CliError, Exit};
-use super::output::{self, OutputFormat, print_line};
-use super::reads::ReadArgs;
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::output::{self, OutputFormat, print_line};
+use crate::reads::ReadArgs;
 use kvorum_client::{CasResult, Client, ScanOptions};
 use kvorum_types::Error;
 use kvorum_types::Result;

@@ -2,8 +2,8 @@
 
 use clap_complete::Shell;
 
-use super::exit::{CliError, Exit};
-use super::output;
+use crate::exit::{CliError, Exit};
+use crate::output;
 
 const EXAMPLES: &str = "\
 Examples:

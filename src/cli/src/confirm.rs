@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 
-use super::exit::{CliError, file_error};
+use crate::exit::{CliError, file_error};
 use kvorum_types::Error;
 
 /// Returns whether the user answers `question` with yes. Without a terminal, fails with the message `refusal`.

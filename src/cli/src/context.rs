@@ -10,8 +10,8 @@ use kvorum_types::Error;
 use kvorum_types::Result;
 use kvorum_types::limits::{DEFAULT_DEADLINE_MS, MAX_DEADLINE_MS};
 
-use super::logging::LogFormat;
-use super::output::OutputFormat;
+use crate::logging::LogFormat;
+use crate::output::OutputFormat;
 
 /// The flags that every command accepts.
 #[derive(clap::Args, Debug)]

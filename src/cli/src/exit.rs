@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use serde_json::{Map, Value, json};
 
-use super::output::{self, OutputFormat};
+use crate::output::{self, OutputFormat};
 use kvorum_types::Error;
 use kvorum_types::ErrorKind;
 

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::exit::{CliError, file_error};
+use crate::exit::{CliError, file_error};
 use kvorum_rpc::validate;
 use kvorum_types::Error;
 use kvorum_types::Result;

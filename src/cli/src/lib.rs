@@ -2,53 +2,27 @@
 //! shared.
 
 mod access;
-mod add;
 mod admin;
-mod allocator;
 mod backup;
 mod bench;
-mod cas;
-mod cert;
-mod checksum;
 mod cluster;
-mod compact;
 mod completion;
 mod confirm;
-mod consumer;
 mod context;
-mod delete;
+mod data;
 mod doctor;
 mod exit;
-mod export;
-mod get;
-mod http;
 mod import;
 mod index;
-mod init;
 mod input;
-mod lease;
-mod local;
 mod logging;
 mod output;
-mod placement;
-mod problems;
 mod progress;
-mod put;
-mod query;
 mod reads;
-mod recent_log;
 mod records;
-mod recover;
 mod saga;
-mod scan;
 mod serve;
-mod shards;
-mod status;
-mod supervise;
-mod timestamp;
-mod traces;
 mod txn;
-mod verify;
 mod watch;
 
 use std::ffi::OsString;
@@ -63,8 +37,8 @@ use context::{CliContext, GlobalArgs};
 use exit::{CliError, Exit};
 use kvorum_rpc::trace::TRACE_TARGET;
 use kvorum_types::Error;
+use logging::traces::TraceExporter;
 use output::OutputFormat;
-use traces::TraceExporter;
 
 /// How long to wait for a stopped node to close its store.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -112,51 +86,51 @@ enum Command {
     /// Bootstrap a cluster, add and remove nodes, or run a development cluster on this machine.
     Cluster(cluster::Args),
     /// Show the nodes, the shards and their leaders.
-    Status(status::Args),
+    Status(cluster::status::Args),
     /// Find the problems of a cluster or of a stopped node's directory, and show how to fix them.
     Doctor(doctor::Args),
     /// Write a value.
-    Put(put::Args),
+    Put(data::put::Args),
     /// Read a value, and write its raw bytes to standard output.
-    Get(get::Args),
+    Get(data::get::Args),
     /// Delete a key, or all keys with a prefix.
-    Delete(delete::Args),
+    Delete(data::delete::Args),
     /// Read a range of rows in key order.
-    Scan(scan::Args),
+    Scan(data::scan::Args),
     /// Compare and swap: write a key only if it has the expected value or version.
-    Cas(cas::Args),
+    Cas(data::cas::Args),
     /// Add to a counter.
-    Add(add::Args),
+    Add(data::add::Args),
     /// Grant, renew and revoke leases, which let keys expire.
-    Lease(lease::Args),
+    Lease(data::lease::Args),
     /// Subscribe to changes: committed transactions, in commit order.
     Watch(watch::Args),
     /// List and manage the named consumers of the changelog.
-    Consumer(consumer::Args),
+    Consumer(watch::consumer::Args),
     /// Create, inspect, rebuild and drop secondary indexes.
     Index(index::Args),
     /// Query a secondary index.
-    Query(query::Args),
+    Query(index::query::Args),
     /// Define, start, inspect and control sagas.
     Saga(saga::Args),
     /// Run a script as one transaction, over any keys and shards.
     Txn(txn::Args),
     /// Print a new timestamp, for consistent reads of several keys or ranges.
-    Timestamp(timestamp::Args),
+    Timestamp(data::timestamp::Args),
     /// Write the records of a file, or the keys of a running etcd, to the store.
     Import(import::Args),
     /// Write all rows, or only rows with a prefix, to standard output.
-    Export(export::Args),
+    Export(data::export::Args),
     /// Measure throughput and latency.
     Bench(bench::Args),
     /// Compare the checksums of all replicas.
-    Checksum(checksum::Args),
+    Checksum(cluster::checksum::Args),
     /// Check that every replica has the records of an imported file.
-    Verify(verify::Args),
+    Verify(data::verify::Args),
     /// Create, verify and restore backups.
     Backup(backup::Args),
     /// Create certificates for TLS.
-    Cert(cert::Args),
+    Cert(access::cert::Args),
     /// Manage users, their passwords and their quotas.
     User(access::user::Args),
     /// Manage roles and their permissions.
@@ -179,7 +153,7 @@ pub fn main() -> ExitCode {
     };
     let serves = matches!(cli.command, Command::Serve(_));
     if serves {
-        allocator::restart_with_settings();
+        serve::allocator::restart_with_settings();
     }
     let runtime = match build_runtime(serves) {
         Ok(runtime) => runtime,
@@ -234,29 +208,29 @@ async fn run(command: Command, context: &CliContext) -> Result<Exit, CliError> {
     match command {
         Command::Serve(args) => serve::run(context, *args).await,
         Command::Cluster(args) => cluster::run(context, args).await,
-        Command::Status(args) => status::run(context, args).await,
+        Command::Status(args) => cluster::status::run(context, args).await,
         Command::Doctor(args) => doctor::run(context, args).await,
-        Command::Put(args) => put::run(context, args).await,
-        Command::Get(args) => get::run(context, args).await,
-        Command::Delete(args) => delete::run(context, args).await,
-        Command::Scan(args) => scan::run(context, args).await,
-        Command::Cas(args) => cas::run(context, args).await,
-        Command::Add(args) => add::run(context, args).await,
-        Command::Lease(args) => lease::run(context, args).await,
+        Command::Put(args) => data::put::run(context, args).await,
+        Command::Get(args) => data::get::run(context, args).await,
+        Command::Delete(args) => data::delete::run(context, args).await,
+        Command::Scan(args) => data::scan::run(context, args).await,
+        Command::Cas(args) => data::cas::run(context, args).await,
+        Command::Add(args) => data::add::run(context, args).await,
+        Command::Lease(args) => data::lease::run(context, args).await,
         Command::Watch(args) => watch::run(context, args).await,
-        Command::Consumer(args) => consumer::run(context, args).await,
+        Command::Consumer(args) => watch::consumer::run(context, args).await,
         Command::Index(args) => index::run(context, args).await,
-        Command::Query(args) => query::run(context, args).await,
+        Command::Query(args) => index::query::run(context, args).await,
         Command::Saga(args) => saga::run(context, args).await,
         Command::Txn(args) => txn::run(context, args).await,
-        Command::Timestamp(args) => timestamp::run(context, args).await,
+        Command::Timestamp(args) => data::timestamp::run(context, args).await,
         Command::Import(args) => import::run(context, args).await,
-        Command::Export(args) => export::run(context, args).await,
+        Command::Export(args) => data::export::run(context, args).await,
         Command::Bench(args) => bench::run(context, args).await,
-        Command::Checksum(args) => checksum::run(context, args).await,
-        Command::Verify(args) => verify::run(context, args).await,
+        Command::Checksum(args) => cluster::checksum::run(context, args).await,
+        Command::Verify(args) => data::verify::run(context, args).await,
         Command::Backup(args) => backup::run(context, args).await,
-        Command::Cert(args) => cert::run(context, args),
+        Command::Cert(args) => access::cert::run(context, args),
         Command::User(args) => access::user::run(context, args).await,
         Command::Role(args) => access::role::run(context, args).await,
         Command::Login(args) => access::login::run(context, args).await,

@@ -6,7 +6,7 @@ use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table, presets};
 use serde_json::{Map, Value};
 
-use super::exit::CliError;
+use crate::exit::CliError;
 use kvorum_types::Record;
 
 /// The format of the output.

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 
-use super::context::CliContext;
-use super::exit::CliError;
+use crate::context::CliContext;
+use crate::exit::CliError;
 use kvorum_client::{Client, ReadPolicy};
 use kvorum_types::Error;
 use kvorum_types::Result;

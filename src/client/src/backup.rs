@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use super::Client;
-use super::request::{ReadRouting, RequestSpec, unexpected_reply};
-use super::retry::Attempts;
-use super::router::{Destination, RequestTarget};
+use crate::Client;
+use crate::routing::request::{ReadRouting, RequestSpec, unexpected_reply};
+use crate::routing::retry::Attempts;
+use crate::routing::router::{Destination, RequestTarget};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::backup_request::What;
 use kvorum_rpc::v1::session_reply::Reply;

@@ -466,8 +466,8 @@ impl FakeCluster {
         self.state.lock().addrs[&NodeId(node)].clone()
     }
 
-    pub(super) async fn client(&self) -> super::Client {
-        super::Client::connect([self.addr(1)]).await.expect("the fake cluster replies")
+    pub(super) async fn client(&self) -> crate::Client {
+        crate::Client::connect([self.addr(1)]).await.expect("the fake cluster replies")
     }
 
     pub(super) fn inject(&self, node: u64, faults: impl IntoIterator<Item = NodeFault>) {
@@ -520,24 +520,24 @@ pub(super) struct FakeDialer(pub(super) Arc<Mutex<FakeState>>);
 
 struct FakeLink(Arc<Mutex<FakeState>>, NodeId);
 
-impl super::Link for FakeLink {
+impl crate::Link for FakeLink {
     fn call(
         &self,
         request: session_request::Request,
         _deadline: tokio::time::Instant,
-    ) -> futures::future::BoxFuture<'static, Result<Reply, super::LinkError>> {
+    ) -> futures::future::BoxFuture<'static, Result<Reply, crate::LinkError>> {
         let (state, node) = (Arc::clone(&self.0), self.1);
         Box::pin(async move {
             match state.lock().serve(node, request) {
                 FakeReply::Reply(reply) => Ok(*reply),
-                FakeReply::None | FakeReply::Disconnect => Err(super::LinkError::Unknown("no reply".into())),
+                FakeReply::None | FakeReply::Disconnect => Err(crate::LinkError::Unknown("no reply".into())),
             }
         })
     }
 }
 
-impl super::Dialer for FakeDialer {
-    fn link(&self, addr: &str) -> Arc<dyn super::Link> {
+impl crate::Dialer for FakeDialer {
+    fn link(&self, addr: &str) -> Arc<dyn crate::Link> {
         let state = self.0.lock();
         let node = state.addrs.iter().find(|(_, known)| *known == addr).map_or(NodeId(0), |(node, _)| *node);
         Arc::new(FakeLink(Arc::clone(&self.0), node))

@@ -3,9 +3,9 @@
 
 use bytes::Bytes;
 
-use super::Client;
-use super::request::{ReadRouting, RequestSpec};
-use super::router::{Destination, RequestTarget};
+use crate::Client;
+use crate::routing::request::{ReadRouting, RequestSpec};
+use crate::routing::router::{Destination, RequestTarget};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::{v1, validate};

@@ -5,9 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::request::{RequestSpec, unexpected_reply};
-use super::router::{Destination, RequestTarget};
-use super::{Client, Lease};
+use crate::routing::request::{RequestSpec, unexpected_reply};
+use crate::routing::router::{Destination, RequestTarget};
+use crate::{Client, Lease};
 use kvorum_rpc::v1::lease_request::What;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;

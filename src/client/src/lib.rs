@@ -66,37 +66,19 @@
 //! - [`Denied`](ErrorKind::Denied): for example, the credentials are wrong, or the user lacks a permission.
 
 mod backup;
-mod balance;
-mod batch;
-mod batch_txn;
-mod bounded;
 mod builder;
 mod changes;
-mod credentials;
-mod delete_prefix;
-mod endpoints;
 mod forward;
 mod index;
+mod kv;
 mod lease;
-mod link;
-mod observed_timestamp;
 mod polling;
 mod projection;
-mod reads;
-mod replicas;
-mod request;
-mod retry;
-mod router;
+mod routing;
 mod saga;
-mod scan;
-mod session;
-mod shard_map;
-mod snapshot;
 mod transact;
-mod typed;
+mod transport;
 mod workflows;
-mod writes;
-mod wrong_port;
 
 use std::fmt;
 use std::sync::Arc;
@@ -104,43 +86,43 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-pub use balance::ReadPolicy;
-pub use batch::{Batch, BatchOutcome};
-pub use bounded::BoundedReads;
 pub use builder::ClientBuilder;
 pub use changes::{ChangeEvent, ChangeStream, Consumer, ConsumerStatus, Delivery, Since, SubscribeOptions};
-pub use credentials::Credentials;
-#[doc(hidden)]
-pub use credentials::{AuthenticatedChannel, BearerToken};
-#[doc(hidden)]
-pub use endpoints::{ChosenCluster, choose_cluster};
 pub use index::{
     DeadLetter, IndexDump, IndexProgress, IndexQuery, IndexSpec, IndexStatus, QueryItem, QueryPage,
 };
 #[doc(hidden)]
 pub use index::{EnsureStatus, build_halted_error};
+pub use kv::batch::{Batch, BatchOutcome};
+pub use kv::bounded::BoundedReads;
+pub use kv::reads::{GetManyResult, ReadResult};
+pub use kv::scan::{Row, Scan, ScanOptions};
+pub use kv::snapshot::Snapshot;
+pub use kv::typed::{TypedClient, TypedRecord, TypedScan};
+pub use kv::writes::{AddResult, CasResult, DeleteResult, PutResult};
+pub use kvorum_balance::ReadPolicy;
 pub use kvorum_core::changelog::{Cursor, CursorState};
 pub use kvorum_rpc::v1::Lease;
 pub use kvorum_types::{
     BatchResult, BeforeImage, Change, Changes, Conflict, ConflictReason, Expect, ReadAt, ReadInfo, ReadLevel,
     Record, ReplacedVersion, ReplicaRole, Timestamp,
 };
-pub use link::{Dialer, Link, LinkError};
 pub use projection::{Projection, ProjectionBuilder, ProjectionHandle, ProjectionStatus, clear_prefix};
-pub use reads::{GetManyResult, ReadResult};
-pub use replicas::HedgeAfter;
+#[doc(hidden)]
+pub use routing::endpoints::{ChosenCluster, choose_cluster};
+pub use routing::replicas::HedgeAfter;
 pub use saga::countermeasures;
 pub use saga::{
     SagaDefinition, SagaFilter, SagaHistoryEntry, SagaList, SagaQueue, SagaSchedule, SagaStart, SagaStarted,
     SagaTask, SagaTasks, SagaView, SagaWorker, Task, WorkerStats,
 };
-pub use scan::{Row, Scan, ScanOptions};
-pub use session::GrpcDialer;
-pub use snapshot::Snapshot;
 pub use transact::{CommitResult, Priority, TransactionBuilder, Txn, TxnScan, TypedTxn};
-pub use typed::{TypedClient, TypedRecord, TypedScan};
+pub use transport::credentials::Credentials;
+#[doc(hidden)]
+pub use transport::credentials::{AuthenticatedChannel, BearerToken};
+pub use transport::link::{Dialer, Link, LinkError};
+pub use transport::session::GrpcDialer;
 pub use workflows::WorkflowAction;
-pub use writes::{AddResult, CasResult, DeleteResult, PutResult};
 
 // Types from other crates that appear in the signatures of this crate.
 pub use bytes::Bytes;
@@ -155,9 +137,9 @@ pub use tokio_util::sync::CancellationToken;
 
 use kvorum_rpc::v1;
 use kvorum_types::limits;
-use observed_timestamp::ObservedTimestamp;
-use replicas::ReplicaSelector;
-use shard_map::MapCache;
+use routing::observed_timestamp::ObservedTimestamp;
+use routing::replicas::ReplicaSelector;
+use routing::shard_map::MapCache;
 
 /// A client of one cluster.
 ///

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use super::fake::{FakeCluster, NodeFault};
-use super::{Client, HedgeAfter, ReadAt, ReadPolicy};
+use crate::fake::{FakeCluster, NodeFault};
+use crate::{Client, HedgeAfter, ReadAt, ReadPolicy};
 use kvorum_types::ErrorKind;
 use kvorum_types::NodeId;
 

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
 
-use super::fake::{CLUSTER, FakeCluster, FakeDialer, NodeFault, new_state, shard};
-use super::{Batch, BatchResult, CasResult, Client, Expect, ReadPolicy, Row, ScanOptions};
+use crate::fake::{CLUSTER, FakeCluster, FakeDialer, NodeFault, new_state, shard};
+use crate::{Batch, BatchResult, CasResult, Client, Expect, ReadPolicy, Row, ScanOptions};
 use kvorum_types::ErrorKind;
 use kvorum_types::{ClusterId, NodeId, Timestamp, limits};
 

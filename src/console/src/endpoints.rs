@@ -4,9 +4,11 @@ use axum::http::Method;
 use futures::future::BoxFuture;
 use serde::Serialize;
 
+use crate::handlers::{
+    changes, consumers, indexes, keys, overview, problems, sagas, session, shards, workflows,
+};
 use crate::node::ConsoleRule::{self, AnyGrant, Login, ReadCluster};
 use crate::request::ApiRequest;
-use crate::{changes, consumers, indexes, keys, overview, problems, sagas, session, shards, workflows};
 use kvorum_types::{Error, Result};
 
 pub struct ApiEndpoint {

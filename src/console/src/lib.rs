@@ -28,20 +28,7 @@ mod text;
 
 mod request;
 
-// The handlers.
-mod changes;
-mod consumers;
-mod indexes;
-mod keys;
-mod sagas;
-mod session;
-mod shards;
-mod workflow_events;
-
-mod problems;
-mod workflows;
-
-mod overview;
+mod handlers;
 
 mod endpoints;
 

@@ -1,15 +1,16 @@
 //! `kvorum user`, `kvorum role` and `kvorum login`.
 
+pub mod cert;
 pub mod login;
 pub mod role;
 pub mod user;
 
 use serde_json::{Map, Value, json};
 
-use super::admin;
-use super::context::CliContext;
-use super::exit::{CliError, Exit};
-use super::output::{self, OutputFormat, print_line};
+use crate::admin;
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::output::{self, OutputFormat, print_line};
 use kvorum_client::AuthenticatedChannel;
 use kvorum_rpc::v1::access_client::AccessClient;
 use kvorum_rpc::v1::change_access_request::What;

@@ -13,10 +13,10 @@ use indicatif::ProgressBar;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::context::CliContext;
-use super::exit::{CliError, Exit, file_error};
-use super::output::{OutputFormat, print_line};
-use super::progress::{self, Unit};
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit, file_error};
+use crate::output::{OutputFormat, print_line};
+use crate::progress::{self, Unit};
 use kvorum_backup::{BackupKind, BackupLocation, BackupOptions, EncryptionKey, RestoreOptions};
 use kvorum_types::{Error, Timestamp};
 
@@ -183,9 +183,9 @@ async fn with_progress<T>(work: impl AsyncFnOnce(kvorum_backup::ReportProgress<'
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     match args.command {
         Command::Create { location, file_mib, data, allow_missing, .. } if !data.is_empty() => {
-            let data = super::recover::read(context, &data)?;
+            let data = crate::cluster::recover::read(context, &data)?;
             if !allow_missing {
-                super::recover::check_complete(&data)?;
+                crate::cluster::recover::check_complete(&data)?;
             }
             create_offline(context, &data, &location.open(true)?, file_mib).await?;
         }
@@ -246,7 +246,7 @@ async fn abandon_restore(
     let prefix = prefix.map(|prefix| parse_prefix(context, prefix)).transpose()?;
     let client = context.client().await?;
     let backup = kvorum_backup::unfinished_restore(&client, prefix.as_ref()).await?;
-    if !is_confirmed && !super::confirm::deletion(&which)? {
+    if !is_confirmed && !crate::confirm::deletion(&which)? {
         return Ok(Exit::Negative);
     }
     with_progress(async |bar| kvorum_backup::abandon_restore(&client, prefix.as_ref(), bar).await).await?;

@@ -3,8 +3,9 @@
 use futures::future::join_all;
 
 use super::{Diagnosis, archive};
+use crate::admin;
+use crate::cluster::{placement, problems, status};
 use crate::context::CliContext;
-use crate::{admin, placement, problems, status};
 use kvorum_core::health::{Problem, ProblemKind};
 use kvorum_rpc::convert::problem_to_proto;
 use kvorum_rpc::v1::{GetMapReply, GetPlacementReply, GetStatusReply, Node, NodeProblem, NodeState};

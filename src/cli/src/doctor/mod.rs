@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
+use crate::cluster::problems::{self, ReportedProblem};
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit, file_error};
 use crate::output::{OutputFormat, print_line};
-use crate::problems::{self, ReportedProblem};
 use archive::ArchivedFile;
 use kvorum_rpc::convert::problem_to_proto;
 use kvorum_server::gateway::problem_json;

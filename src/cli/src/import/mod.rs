@@ -28,11 +28,11 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinSet};
 
-use super::context::{self, CliContext};
-use super::exit::{CliError, Exit, file_error};
-use super::output::{OutputFormat, print_line};
-use super::progress;
-use super::records::{BadLine, FileFormat, InputRecord, ParsedRecord, RecordReader, SourceArgs};
+use crate::context::{self, CliContext};
+use crate::exit::{CliError, Exit, file_error};
+use crate::output::{OutputFormat, print_line};
+use crate::progress;
+use crate::records::{BadLine, FileFormat, InputRecord, ParsedRecord, RecordReader, SourceArgs};
 use groups::{Groups, MAX_GROUP_RECORDS, RUN_RECORDS};
 use kvorum_client::{Batch, BatchResult, Client};
 use kvorum_types::{Error, ErrorKind, Result, ShardId};

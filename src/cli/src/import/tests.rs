@@ -15,7 +15,7 @@ use proptest::test_runner::TestRunner;
 use serde_json::Value;
 
 use super::*;
-use crate::export::{ExportFormat, RowOptions, write_row};
+use crate::data::export::{ExportFormat, RowOptions, write_row};
 use crate::records::FileFormat;
 use kvorum_client::ScanOptions;
 use kvorum_server::testing::TestStore;

@@ -2,6 +2,7 @@
 //!
 //! The module `show` formats indexes, and `verify` checks an index against the indexed rows.
 
+pub mod query;
 mod show;
 mod verify;
 
@@ -15,10 +16,10 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::context::CliContext;
-use super::exit::{CliError, Exit};
-use super::input;
-use super::output::{self, OutputFormat, print_line};
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::input;
+use crate::output::{self, OutputFormat, print_line};
 pub(super) use show::{dead_letter_json, dead_letters_text};
 
 use kvorum_client::{Client, EnsureStatus, IndexProgress, IndexSpec, IndexStatus, build_halted_error};

@@ -1,10 +1,5 @@
 //! Reads the records of a file one at a time, from NDJSON, a JSON array, CSV or plain lines.
 
-mod array;
-mod csv;
-mod input;
-mod json;
-
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -14,9 +9,10 @@ use bytes::Bytes;
 use clap::ValueEnum;
 use serde_json::Value;
 
-use super::exit::{CliError, file_error};
-use array::ArrayScanner;
-use input::{LineReader, RawLine, trim_line_break};
+use crate::exit::{CliError, file_error};
+use kvorum_formats::array::ArrayScanner;
+use kvorum_formats::input::{self, LineReader, RawLine, trim_line_break};
+use kvorum_formats::{csv, json};
 use kvorum_types::Error;
 use kvorum_types::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
@@ -153,7 +149,7 @@ impl RecordReader {
         if format != FileFormat::Csv && args.delimiter.is_some() {
             return Err(invalid("--delimiter can only be used with CSV files: add --format csv"));
         }
-        let prefix = super::input::bound(&args.prefix, hex)?;
+        let prefix = crate::input::bound(&args.prefix, hex)?;
         let read_error = |error| file_error(&args.file, "read", &error);
         let mut input = LineReader::new(reader).map_err(read_error)?;
         if input.is_utf_16() {

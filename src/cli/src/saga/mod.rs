@@ -16,10 +16,10 @@ use bytes::Bytes;
 use clap::Subcommand;
 use serde_json::json;
 
-use super::context::CliContext;
-use super::exit::{CliError, Exit};
-use super::input;
-use super::output::{self, OutputFormat, print_line, stdout};
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::input;
+use crate::output::{self, OutputFormat, print_line, stdout};
 use kvorum_client::{Client, SagaFilter, SagaStart, SagaView};
 use kvorum_types::Error;
 

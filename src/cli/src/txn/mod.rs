@@ -2,7 +2,6 @@
 
 mod report;
 mod script;
-mod words;
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -10,8 +9,8 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use super::context::CliContext;
-use super::exit::{CliError, Exit, file_error};
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit, file_error};
 use kvorum_client::{Row, Txn};
 use kvorum_types::Error;
 use kvorum_types::Record;

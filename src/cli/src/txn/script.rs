@@ -6,9 +6,9 @@ use std::os::unix::ffi::OsStringExt;
 use bytes::Bytes;
 use clap::Parser;
 
-use super::words::{self, Word};
 use crate::input;
 use kvorum_client::ScanOptions;
+use kvorum_formats::words::{self, Word};
 use kvorum_rpc::validate;
 use kvorum_types::Error;
 use kvorum_types::Result;

@@ -1,5 +1,6 @@
 //! `kvorum watch`: subscribe to changes, and print them or run a command for each.
 
+pub mod consumer;
 mod exec;
 mod print;
 
@@ -17,10 +18,10 @@ use tokio::net::unix::pipe;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use super::consumer::AckToken;
-use super::context::CliContext;
-use super::exit::{CliError, Exit};
-use super::{input, output, serve};
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::watch::consumer::AckToken;
+use crate::{input, output, serve};
 use exec::Exec;
 use kvorum_client::{ChangeEvent, ChangeStream, Client, Consumer, Cursor, Delivery, Since, SubscribeOptions};
 use kvorum_rpc::convert;

@@ -4,9 +4,9 @@ use std::io::Write;
 
 use serde_json::{Map, Value, json};
 
-use crate::consumer::AckToken;
 use crate::exit::CliError;
 use crate::output::{self, OutputFormat};
+use crate::watch::consumer::AckToken;
 use kvorum_client::{BeforeImage, Change, ChangeEvent, Changes, Delivery, Row};
 
 pub struct Printer {

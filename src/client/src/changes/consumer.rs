@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 
 use super::{ChangeEvent, ChangeStream, Since, SubscribeOptions};
 use crate::Client;
-use crate::request::{RequestSpec, unexpected_reply};
-use crate::router::{Destination, RequestTarget};
+use crate::routing::request::{RequestSpec, unexpected_reply};
+use crate::routing::router::{Destination, RequestTarget};
 use kvorum_core::changelog::{Cursor, CursorState};
 use kvorum_rpc::v1::consumer_request::What;
 use kvorum_rpc::v1::session_reply::Reply;

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Client, Row};
+use crate::{Client, Row};
 use kvorum_core::changelog::{Cursor, CursorState};
 use kvorum_rpc::validate;
 use kvorum_types::{Change, Changes, ClusterId, Error, KeyRange, Result, Timestamp};

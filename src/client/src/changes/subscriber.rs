@@ -32,8 +32,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{ChangeEvent, Delivery, Since, StreamOrigin};
-use crate::request::{ReadRouting, RequestSpec, unexpected_reply};
-use crate::router::{Destination, RequestTarget};
+use crate::routing::request::{ReadRouting, RequestSpec, unexpected_reply};
+use crate::routing::router::{Destination, RequestTarget};
 use crate::{Client, ScanOptions};
 use kvorum_core::changelog::{ChangelogMerger, ChangelogPage, ChangelogRequest, CursorState};
 use kvorum_rpc::v1::session_reply::Reply;

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, HashMap};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::Client;
-use super::request::{ReadRouting, RequestSpec, unexpected_reply};
-use super::router::{Destination, RequestTarget};
+use crate::Client;
+use crate::routing::request::{ReadRouting, RequestSpec, unexpected_reply};
+use crate::routing::router::{Destination, RequestTarget};
 use kvorum_rpc::v1::index_catalogue_request::What as CatalogueRequest;
 use kvorum_rpc::v1::index_version_reply::What as ReplyKind;
 use kvorum_rpc::v1::index_version_request::What as RequestKind;

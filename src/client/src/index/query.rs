@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 
 use super::{DeadLetter, ReplyKind, RequestKind, unexpected_reply_kind};
 use crate::Client;
-use crate::request::ReadRouting;
+use crate::routing::request::ReadRouting;
 use kvorum_rpc::v1;
 use kvorum_types::limits::PORTABLE_REPLY_BYTES;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp, value};

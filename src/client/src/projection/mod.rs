@@ -24,8 +24,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 pub use handle::{ProjectionHandle, ProjectionStatus};
 
-use super::changes::{ChangeEvent, SubscribeOptions};
-use super::{Client, ScanOptions, Txn};
+use crate::changes::{ChangeEvent, SubscribeOptions};
+use crate::{Client, ScanOptions, Txn};
 use checkpoint::{ProjectionCheckpoint, ProjectionPosition};
 use handle::ProjectionState;
 use kvorum_rpc::{convert, validate};
@@ -92,7 +92,7 @@ const CLEAR_PAGE_KEYS: u64 = 1000;
 /// ```
 pub trait Projection: Send + Sync + 'static {
     /// Returns the keys that the read model is derived from, and the starting point of a new projection.
-    /// Called once at each start. Use [`Since::Scan`](super::Since::Scan) to include existing data.
+    /// Called once at each start. Use [`Since::Scan`](crate::Since::Scan) to include existing data.
     fn subscription(&self) -> SubscribeOptions;
 
     /// Applies an event to the read model, by reads and writes in `txn`. Progress events usually need no

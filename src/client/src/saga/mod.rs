@@ -11,10 +11,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::Client;
-use super::polling::PollDeadline;
-use super::request::{RequestSpec, unexpected_reply};
-use super::router::{Destination, RequestTarget};
+use crate::Client;
+use crate::polling::PollDeadline;
+use crate::routing::request::{RequestSpec, unexpected_reply};
+use crate::routing::router::{Destination, RequestTarget};
 use kvorum_core::saga::{Definition, check_payload};
 use kvorum_rpc::v1::saga_catalogue_request::What as CatalogueRequest;
 use kvorum_rpc::v1::saga_reply::What as ReplyKind;
@@ -87,7 +87,7 @@ impl Client {
     }
 
     /// Starts a saga. Starting it again with the same id, definition and input has no effect. To start a saga
-    /// atomically with other writes, use [`Txn::start_saga`](super::Txn::start_saga).
+    /// atomically with other writes, use [`Txn::start_saga`](crate::Txn::start_saga).
     ///
     /// # Errors
     ///

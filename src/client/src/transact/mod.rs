@@ -24,7 +24,7 @@ pub use scan::TxnScan;
 pub use txn::Txn;
 pub use typed::TypedTxn;
 
-use super::{Client, Deadline};
+use crate::{Client, Deadline};
 use backoff::Backoff;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 

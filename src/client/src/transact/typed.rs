@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{Txn, TxnScan};
-use crate::typed::{decode, decode_all, encode};
+use crate::kv::typed::{decode, decode_all, encode};
 use crate::{Row, ScanOptions, TypedRecord, TypedScan};
 use kvorum_types::Result;
 

@@ -1,0 +1,191 @@
+//! The budget for hedged reads, and the delay before they are sent. A hedged read is a copy of a read that
+//! goes to a second replica if the first replica is slow.
+//!
+//! With a budget of 5 %, every read adds a credit of 5, and a hedged read costs 100. So in the long run, at
+//! most one in 20 reads is hedged. Unused credit accumulates up to 1000, which is enough for 10 hedged reads
+//! at once.
+
+/// The number of replies that are needed to compute the delay of [`HedgeDelayUs::Auto`].
+const MIN_REPLIES: u64 = 64;
+/// The delay of [`HedgeDelayUs::Auto`] is this percentile of the recent latencies.
+const AUTO_PERCENT: u64 = 95;
+/// When the histogram contains this number of latencies, all counts are halved, so that old latencies lose
+/// weight.
+const HALVE_AFTER: u64 = 1024;
+/// The maximum credit for hedged reads. A hedged read costs 100, so up to 10 hedged reads can be sent at
+/// once.
+const MAX_CREDIT_PERCENT: u64 = 1000;
+/// The number of histogram buckets for each doubling of the latency. With 4 buckets, the upper end of a
+/// bucket is at most 25 % above its lower end.
+const BUCKETS_PER_OCTAVE: u64 = 4;
+const BUCKETS: usize = 160;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum HedgeDelayUs {
+    /// The 95th percentile of the recent latencies.
+    Auto,
+    FixedUs(u64),
+}
+
+/// Configures hedged reads: copies of slow reads that are sent to a second replica.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct HedgeConfig {
+    pub after: HedgeDelayUs,
+    /// The maximum percentage of reads that are hedged in the long run.
+    pub budget_percent: u32,
+}
+
+/// Decides when a hedged read is sent. Call [`read_started`](Self::read_started) for each read. If there is
+/// no reply after the time that [`wait_us`](Self::wait_us) returns, call [`try_spend`](Self::try_spend). If
+/// that returns `true`, send a hedged read. When the read has ended, call [`read_ended`](Self::read_ended).
+#[derive(Clone, Debug)]
+pub struct HedgeBudget {
+    hedge: HedgeConfig,
+    /// The credit for hedged reads. Each read adds `budget_percent` to it, and each hedged read costs 100.
+    credit_percent: u64,
+    /// A histogram of the recent latencies: the number of latencies in each bucket.
+    counts: Vec<u64>,
+    total: u64,
+    auto_us: Option<u64>,
+}
+
+impl HedgeBudget {
+    pub fn new(hedge: HedgeConfig) -> Self {
+        Self { hedge, credit_percent: 0, counts: vec![0; BUCKETS], total: 0, auto_us: None }
+    }
+
+    /// Adds the credit that one read earns. This credit pays for hedged reads.
+    pub fn read_started(&mut self) {
+        let earned = u64::from(self.hedge.budget_percent.min(100));
+        self.credit_percent = (self.credit_percent + earned).min(MAX_CREDIT_PERCENT);
+    }
+
+    /// Records the time from the start of a read to its first reply.
+    pub fn read_ended(&mut self, latency_us: u64) {
+        if self.hedge.after != HedgeDelayUs::Auto {
+            return;
+        }
+        self.counts[bucket(latency_us)] += 1;
+        self.total += 1;
+        if self.total >= HALVE_AFTER {
+            self.counts.iter_mut().for_each(|count| *count /= 2);
+            self.total = self.counts.iter().sum();
+        }
+        // Computing the percentile is expensive, so do it only once for every `MIN_REPLIES` replies.
+        if self.total.is_multiple_of(MIN_REPLIES) || self.auto_us.is_none() {
+            self.auto_us = self.percentile_us();
+        }
+    }
+
+    /// Returns how long to wait for a reply before a hedged read is sent. Returns `None` if no hedged read is
+    /// allowed, because there is not enough credit, or because too few latencies are known.
+    pub fn wait_us(&self) -> Option<u64> {
+        if self.credit_percent < 100 {
+            return None;
+        }
+        match self.hedge.after {
+            HedgeDelayUs::FixedUs(us) => Some(us),
+            HedgeDelayUs::Auto => self.auto_us,
+        }
+    }
+
+    /// Spends the credit for one hedged read. Returns `false` if there is not enough credit.
+    pub fn try_spend(&mut self) -> bool {
+        match self.credit_percent.checked_sub(100) {
+            Some(left) => {
+                self.credit_percent = left;
+                true
+            }
+            None => false,
+        }
+    }
+
+    fn percentile_us(&self) -> Option<u64> {
+        if self.total < MIN_REPLIES {
+            return None;
+        }
+        let mut below = 0;
+        let bucket = self.counts.iter().position(|count| {
+            below += count;
+            below * 100 >= self.total * AUTO_PERCENT
+        })?;
+        Some(upper_us(bucket))
+    }
+}
+
+fn bucket(latency_us: u64) -> usize {
+    let latency_us = latency_us.max(BUCKETS_PER_OCTAVE);
+    let octave = u64::from(latency_us.ilog2());
+    let step = (latency_us >> (octave - 2)) - BUCKETS_PER_OCTAVE;
+    usize::try_from((octave - 2) * BUCKETS_PER_OCTAVE + step).unwrap_or(BUCKETS).min(BUCKETS - 1)
+}
+
+/// Returns the latency at the upper end of a histogram bucket.
+fn upper_us(bucket: usize) -> u64 {
+    let next = bucket as u64 + 1;
+    (BUCKETS_PER_OCTAVE + next % BUCKETS_PER_OCTAVE) << (next / BUCKETS_PER_OCTAVE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn budget(after: HedgeDelayUs, budget_percent: u32) -> HedgeBudget {
+        HedgeBudget::new(HedgeConfig { after, budget_percent })
+    }
+
+    #[test]
+    fn latencies_are_in_the_right_bucket() {
+        for latency_us in (0..2000).chain([1 << 20, 123_456_789]) {
+            let bucket = bucket(latency_us);
+            assert!(latency_us < upper_us(bucket), "{latency_us}");
+            assert!(bucket == 0 || latency_us >= upper_us(bucket - 1), "{latency_us}");
+            assert!(upper_us(bucket) <= latency_us.max(BUCKETS_PER_OCTAVE) * 5 / 4 + 1, "{latency_us}");
+        }
+        assert_eq!(bucket(u64::MAX), BUCKETS - 1);
+    }
+
+    #[test]
+    fn twenty_reads_with_a_budget_of_five_percent_allow_one_copy() {
+        let mut budget = budget(HedgeDelayUs::FixedUs(700), 5);
+        for _ in 0..19 {
+            budget.read_started();
+            assert_eq!(budget.wait_us(), None);
+            assert!(!budget.try_spend());
+        }
+        budget.read_started();
+        assert_eq!(budget.wait_us(), Some(700));
+        assert!(budget.try_spend());
+        assert!(!budget.try_spend());
+    }
+
+    #[test]
+    fn at_most_ten_copies_can_accumulate() {
+        let mut rich = budget(HedgeDelayUs::FixedUs(1), 50);
+        let mut poor = budget(HedgeDelayUs::FixedUs(1), 0);
+        for _ in 0..10_000 {
+            rich.read_started();
+            poor.read_started();
+        }
+        assert_eq!((0..100).filter(|_| rich.try_spend()).count(), 10);
+        assert_eq!((poor.wait_us(), poor.try_spend()), (None, false));
+    }
+
+    #[test]
+    fn the_automatic_delay_is_the_95th_percentile_of_recent_latencies() {
+        let mut budget = budget(HedgeDelayUs::Auto, 100);
+        budget.read_started();
+        for n in 0..63 {
+            budget.read_ended(if n % 10 == 0 { 10_000 } else { 1_000 });
+            assert_eq!(budget.wait_us(), None);
+        }
+        budget.read_ended(1_000);
+        let wait_us = budget.wait_us().unwrap();
+        assert!((10_000..=12_500).contains(&wait_us), "{wait_us}");
+        for n in 0..4_096 {
+            budget.read_ended(if n % 50 == 0 { 10_000 } else { 1_000 });
+        }
+        let wait_us = budget.wait_us().unwrap();
+        assert!((1_000..=1_250).contains(&wait_us), "{wait_us}");
+    }
+}

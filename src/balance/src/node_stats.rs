@@ -1,0 +1,535 @@
+//! Statistics about one node, and the decision whether it is ejected. This module does no I/O and reads no
+//! clock.
+//!
+//! ```text
+//!            failures, or slow for some time
+//! in use  --------------------------------->  ejected: gets copies of reads as probes
+//!         <---------------------------------
+//!            enough good probes
+//! ```
+
+/// The period over which a node's latency is averaged. Older replies have little weight.
+const LATENCY_WINDOW_US: f64 = 1e6;
+/// The maximum weight of one reply in the mean latency. Without this limit, the first reply after a long
+/// break would replace the mean.
+const MAX_WEIGHT: f64 = 0.3;
+/// The minimum number of replies before a node's mean latency is used.
+const MIN_REPLIES: u32 = 3;
+/// A node's mean latency is ignored for this time after the node's first reply, and again after it was
+/// readmitted. The node has little load at first, so its first replies are faster than later ones.
+const SETTLED_US: u64 = 1_000_000;
+/// The first replies of a node have a higher weight in its mean latency: the n-th reply has a weight of at
+/// least 1/n. This is the number of these replies.
+const INITIAL_REPLIES: u32 = 10;
+/// The half-life of old measurements. When nodes are compared, a node's measured latency and load are halved
+/// for each period of this length since its last reply.
+const HALF_LIFE_US: f64 = 2e6;
+/// The number of a node's slow replies is halved for each period of this length since the last slow reply.
+const SLOW_HALF_LIFE_US: f64 = 20e6;
+/// The constants of [`outlier_bound`]. If the other replicas have a latency of `x`, a node is an outlier
+/// above `2x + min(2x + 2 ms, 6 ms)`. Differences of up to 2 ms don't matter.
+const OUTLIER_FACTOR: f64 = 2.0;
+const OUTLIER_EXCESS_US: f64 = 2_000.0;
+const MAX_EXCESS_US: f64 = 6_000.0;
+/// The recorded minimum latency of a node rises slowly towards its current latency. This is the time in which
+/// the difference shrinks to about a third.
+const MIN_LATENCY_WINDOW_US: f64 = 60e6;
+/// The minimum load ratio in [`PeerStats::probe_bound_us`]: the load of a probed node, divided by the load of
+/// another replica. A node with less load should reply faster, so a lower ratio means a lower latency limit.
+const MIN_LOAD_SHARE: f64 = 0.25;
+/// A node is ejected if its number of slow replies reaches this limit and its mean latency is high too. The
+/// number can be a fraction, because old slow replies count less; see [`SLOW_HALF_LIFE_US`].
+const SLOW_REPLIES_TO_EJECT: f64 = 2.5;
+/// A node is ejected if it has not replied to any read for this time, while other nodes have.
+const SILENT_US: u64 = 1_000_000;
+/// A node is ejected after this many failures in a row.
+const FAILURES_TO_EJECT: u32 = 3;
+/// A node is ejected if at least this share of its recent reads has failed.
+const FAILURE_RATIO_TO_EJECT: f64 = 0.5;
+/// The weight of one read in the share of failed reads. With 0.05, about the last 20 reads count.
+const FAILURE_RATIO_WEIGHT: f64 = 0.05;
+/// A node is avoided for this time after a failure. The time doubles with the second and the third failure in
+/// a row.
+const AVOIDED_US: u64 = 1_000_000;
+/// The number of good probes that readmit a slow node after its first ejection.
+const SLOW_PROBES: u32 = 12;
+/// Each further ejection raises the required number of good probes by this number.
+const SLOW_PROBES_STEP: u32 = 6;
+/// The number of ejections after which the required number of good probes no longer increases.
+const MAX_LEVEL: u32 = 3;
+/// For each period of this length without an ejection, one earlier ejection of a node is forgotten.
+const LEVEL_DECAY_US: u64 = 30_000_000;
+/// The number of good probes that a bad probe cancels out.
+const BAD_PROBE_PENALTY: u32 = 8;
+/// A slow node is readmitted early if it had no bad probe for this time, and at least
+/// [`QUICK_READMIT_PROBES`] good probes since its ejection.
+const QUICK_READMIT_US: u64 = 3_000_000;
+const QUICK_READMIT_PROBES: u32 = 5;
+/// The minimum time between two probes of a node.
+const PROBE_GAP_US: u64 = 25_000;
+/// The maximum random time that is added to [`PROBE_GAP_US`]. Without it, all probes could fall between the
+/// regular pauses of a node.
+const PROBE_JITTER_US: u64 = 150_000;
+/// A probe is due after this number of reads. A probe is a copy of a read, so this limits the additional
+/// load. If the client makes few reads, a probe is due after [`PROBE_FAILING_US`] or [`PROBE_SLOW_US`].
+const PROBE_READS: u32 = 12;
+/// The time after which a probe of a failing node is due. It is shorter than for a slow or overloaded node,
+/// because a probe of a failing node causes less load.
+const PROBE_FAILING_US: u64 = 4_000_000;
+/// The time after which a probe of a slow or overloaded node is due.
+const PROBE_SLOW_US: u64 = 10_000_000;
+/// Each reply lists the nodes that the cluster considers slow. A node no longer counts as slow if no reply
+/// has listed it for this time.
+const SLOW_REPORT_US: u64 = 10_000_000;
+/// A node counts as slow if more than this share of the recent replies report it as slow. So if one of three
+/// nodes sends false reports about a healthy node, the healthy node is still used.
+const SLOW_REPORT_SHARE: f64 = 0.7;
+/// The weight of a report about slow nodes is halved in this time. A client that reads once per second
+/// therefore acts on the latest report alone. A client that reads often acts only if most of the recent
+/// replies agree.
+const REPORT_HALF_LIFE_US: f64 = 250e3;
+/// After this time, a probe without a result is ignored, and another probe can be sent.
+const PROBE_TIMEOUT_US: u64 = 10_000_000;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReadFailure {
+    /// The read never reached the node.
+    Unreachable,
+    /// The node rejected the read because it was overloaded.
+    Overloaded,
+    /// There was no reply. The read may have reached the node.
+    NoReply,
+    /// The node could not serve reads, because its data was too old or it knew no leader.
+    Stale,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ProbeOutcome {
+    Answered {
+        latency_us: u64,
+        /// The number of reads in flight that the node reported.
+        load: u32,
+    },
+    Failed(ReadFailure),
+    /// The probe was not sent or was cancelled, so there is no result.
+    Cancelled,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum EjectionCause {
+    /// Too many reads failed, the last one for this reason.
+    Failures(ReadFailure),
+    Slow {
+        latency_us: u64,
+        /// The maximum latency of a healthy node, derived from the latency of the other replicas.
+        bound_us: u64,
+    },
+    /// The node did not reply to any read, while other nodes did.
+    Silent { waited_us: u64 },
+}
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(super) struct Ejection {
+    pub(super) cause: EjectionCause,
+    pub(super) since_us: u64,
+    pub(super) good_probes: u32,
+    pub(super) needed_probes: u32,
+    /// The time of the last bad probe. Before the first bad probe, this is the time of the ejection.
+    last_bad_us: u64,
+    /// The time of the last good probe that was counted. Before the first good probe, this is the time of the
+    /// ejection.
+    last_counted_us: u64,
+}
+
+impl Ejection {
+    pub(super) fn is_for_latency(&self) -> bool {
+        !matches!(self.cause, EjectionCause::Failures(_))
+    }
+}
+
+/// The part of a node's statistics that is needed to compare other nodes with it.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(super) struct PeerStats {
+    pub(super) mean_latency_us: f64,
+    pub(super) min_latency_us: f64,
+    pub(super) load: f64,
+}
+
+impl PeerStats {
+    /// Returns the maximum latency at which a probe counts as good. This limit is based on the latency of
+    /// another replica (`self`). It is lower if the probed node has less load (`load`) than that replica.
+    fn probe_bound_us(&self, load: f64) -> f64 {
+        let share = if self.load > load { (load / self.load).max(MIN_LOAD_SHARE) } else { 1.0 };
+        outlier_bound(self.min_latency_us + (self.mean_latency_us - self.min_latency_us) * share)
+    }
+}
+
+/// A count of reports. The weight of each report decreases with its age.
+#[derive(Clone, Debug, Default)]
+pub(super) struct DecayingCount {
+    count: f64,
+    at_us: u64,
+}
+
+impl DecayingCount {
+    fn at(&self, now_us: u64) -> f64 {
+        decayed(self.count, now_us.saturating_sub(self.at_us), REPORT_HALF_LIFE_US)
+    }
+
+    pub(super) fn add(&mut self, now_us: u64) -> f64 {
+        self.count = self.at(now_us) + 1.0;
+        self.at_us = now_us;
+        self.count
+    }
+}
+
+/// The statistics of one node. All times are in microseconds of the caller's clock.
+#[derive(Clone, Debug, Default)]
+pub(super) struct NodeStats {
+    pub(super) in_flight: u32,
+    /// The time since which the node has not replied, although reads were in flight. Only valid while
+    /// `in_flight` is not zero.
+    unanswered_since_us: u64,
+    last_reply_us: u64,
+    reply_count: u32,
+    mean_latency_us: f64,
+    min_latency_us: f64,
+    load: f64,
+    slow_replies: f64,
+    last_slow_us: u64,
+    /// The number of consecutive failures.
+    pub(super) failures: u32,
+    last_failure_us: u64,
+    failure_ratio: f64,
+    /// A reply counts as slow if its latency exceeds this limit. The limit depends on the latency of the
+    /// other replicas.
+    pub(super) bound_us: Option<f64>,
+    /// The statistics of the replica with which this node was last compared.
+    peers: Option<PeerStats>,
+    pub(super) ejected: Option<Ejection>,
+    ejection_level: u32,
+    /// The time of the first reply after the node was first used or readmitted. As long as there is no reply
+    /// after a readmission, this is the time of the readmission.
+    readmitted_us: u64,
+    probe_sent_us: Option<u64>,
+    last_probe_us: u64,
+    next_probe_us: u64,
+    reads_since_probe: u32,
+    /// The number of recent replies that reported this node as slow.
+    slow_reports: DecayingCount,
+    last_slow_report_us: u64,
+    reported_slow_until_us: u64,
+}
+
+/// Returns `value` after exponential decay: it halves with every `half_life_us` of its age.
+fn decayed(value: f64, age_us: u64, half_life_us: f64) -> f64 {
+    value * (-(age_us as f64) / half_life_us).exp2()
+}
+
+impl NodeStats {
+    pub(super) fn sent(&mut self, now_us: u64) {
+        if self.in_flight == 0 {
+            self.unanswered_since_us = now_us;
+        }
+        self.in_flight = self.in_flight.saturating_add(1);
+    }
+
+    pub(super) fn answered(&mut self, now_us: u64, latency_us: u64, load: u32) {
+        self.answered_without_latency(now_us);
+        self.record_reply(now_us, latency_us, load);
+        self.record_probe(now_us, now_us.saturating_sub(latency_us), Some((latency_us, load)));
+    }
+
+    pub(super) fn answered_without_latency(&mut self, now_us: u64) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+        self.unanswered_since_us = now_us;
+        self.failures = 0;
+        self.failure_ratio -= self.failure_ratio * FAILURE_RATIO_WEIGHT;
+    }
+
+    pub(super) fn cancelled(&mut self, now_us: u64, waited_us: u64) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+        // The latency of a cancelled read is unknown, but it is at least `waited_us`. Record this value only
+        // if it is above the mean. Otherwise, it could wrongly lower the mean.
+        if self.reply_count > 0 && waited_us as f64 > self.mean_latency_us {
+            self.record_latency(now_us, waited_us);
+        }
+    }
+
+    pub(super) fn failed(&mut self, now_us: u64, kind: ReadFailure) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+        self.unanswered_since_us = now_us;
+        self.record_failure(now_us);
+        self.failure_ratio += (1.0 - self.failure_ratio) * FAILURE_RATIO_WEIGHT;
+        if self.ejected.is_none()
+            && (self.failures >= FAILURES_TO_EJECT || self.failure_ratio >= FAILURE_RATIO_TO_EJECT)
+        {
+            self.eject(now_us, EjectionCause::Failures(kind));
+        }
+        self.record_probe(now_us, now_us, None);
+    }
+
+    fn record_failure(&mut self, now_us: u64) {
+        self.failures = self.failures.saturating_add(1);
+        self.last_failure_us = now_us;
+    }
+
+    pub(super) fn probe_ended(&mut self, now_us: u64, outcome: ProbeOutcome) {
+        let Some(sent_us) = self.probe_sent_us.take() else { return };
+        match outcome {
+            ProbeOutcome::Answered { latency_us, load } => {
+                self.failures = 0;
+                self.record_reply(now_us, latency_us, load);
+                self.record_probe(now_us, sent_us, Some((latency_us, load)));
+            }
+            ProbeOutcome::Failed(_) => {
+                self.record_failure(now_us);
+                self.record_probe(now_us, sent_us, None);
+            }
+            ProbeOutcome::Cancelled => {}
+        }
+    }
+
+    fn record_reply(&mut self, now_us: u64, latency_us: u64, load: u32) {
+        let load = f64::from(load);
+        let before = self.decayed_load(now_us);
+        self.load = if load > before { load } else { (before + load) / 2.0 };
+        self.record_latency(now_us, latency_us);
+    }
+
+    /// Updates the mean latency, which is a mean over time: each reply is weighted by the time since the
+    /// previous reply.
+    fn record_latency(&mut self, now_us: u64, latency_us: u64) {
+        let latency = latency_us as f64;
+        let since = now_us.saturating_sub(self.last_reply_us) as f64;
+        let mut weight = (1.0 - (-since / LATENCY_WINDOW_US).exp()).min(MAX_WEIGHT);
+        if self.reply_count < INITIAL_REPLIES {
+            weight = weight.max(1.0 / f64::from(self.reply_count + 1));
+        }
+        self.mean_latency_us += (latency - self.mean_latency_us) * weight;
+        let rise = (since / MIN_LATENCY_WINDOW_US).min(MAX_WEIGHT);
+        self.min_latency_us = if self.reply_count == 0 {
+            latency
+        } else {
+            latency.min(self.min_latency_us + (latency - self.min_latency_us) * rise)
+        };
+        // If several reads are in flight while the node stalls, they count as one slow reply.
+        let sent_us = now_us.saturating_sub(latency_us);
+        if self.bound_us.is_some_and(|bound| latency > bound) && sent_us >= self.last_slow_us {
+            let age_us = now_us.saturating_sub(self.last_slow_us);
+            self.slow_replies = decayed(self.slow_replies, age_us, SLOW_HALF_LIFE_US) + 1.0;
+            self.last_slow_us = now_us;
+        }
+        if self.reply_count == 0 {
+            self.readmitted_us = now_us;
+        }
+        self.reply_count = self.reply_count.saturating_add(1);
+        self.last_reply_us = now_us;
+    }
+
+    /// Counts the result of a read as a good or bad probe, if the node is ejected. Readmits the node after
+    /// enough good probes. The read was sent at `sent_us`. `reply` contains its latency and the node's load,
+    /// or is `None` if the read failed.
+    fn record_probe(&mut self, now_us: u64, sent_us: u64, reply: Option<(u64, u32)>) {
+        let peers = self.peers;
+        let Some(ejected) = self.ejected.as_mut().filter(|ejected| sent_us >= ejected.since_us) else {
+            return;
+        };
+        let for_latency = ejected.is_for_latency();
+        let is_good = |(latency_us, load): &(u64, u32)| {
+            let bound_us = peers.map_or(f64::MAX, |peers| peers.probe_bound_us(f64::from(*load)));
+            !for_latency || *latency_us as f64 <= bound_us
+        };
+        if reply.filter(is_good).is_none() {
+            ejected.last_bad_us = now_us;
+            ejected.good_probes =
+                if for_latency { ejected.good_probes.saturating_sub(BAD_PROBE_PENALTY) } else { 0 };
+            return;
+        }
+        // Good replies that arrive at almost the same time count as one probe.
+        if now_us.saturating_sub(ejected.last_counted_us) < PROBE_GAP_US {
+            return;
+        }
+        ejected.last_counted_us = now_us;
+        ejected.good_probes += 1;
+        let quick = for_latency
+            && ejected.good_probes >= QUICK_READMIT_PROBES
+            && now_us.saturating_sub(ejected.last_bad_us) >= QUICK_READMIT_US;
+        if ejected.good_probes >= ejected.needed_probes || quick {
+            self.ejected = None;
+            self.readmitted_us = now_us;
+            self.failure_ratio = 0.0;
+            self.reply_count = 0;
+            self.slow_replies = self.slow_replies.min(SLOW_REPLIES_TO_EJECT - 1.0);
+        }
+    }
+
+    fn eject(&mut self, now_us: u64, cause: EjectionCause) {
+        let forgotten = now_us.saturating_sub(self.readmitted_us) / LEVEL_DECAY_US;
+        let level = self.ejection_level.saturating_sub(u32::try_from(forgotten).unwrap_or(u32::MAX));
+        self.ejection_level = (level + 1).min(MAX_LEVEL);
+        let needed_probes = match cause {
+            EjectionCause::Failures(_) => 1 << (self.ejection_level - 1),
+            EjectionCause::Slow { .. } | EjectionCause::Silent { .. } => {
+                SLOW_PROBES + SLOW_PROBES_STEP * (self.ejection_level - 1)
+            }
+        };
+        self.ejected = Some(Ejection {
+            cause,
+            since_us: now_us,
+            good_probes: 0,
+            needed_probes,
+            last_bad_us: now_us,
+            last_counted_us: now_us,
+        });
+        self.last_probe_us = now_us;
+        self.next_probe_us = now_us + PROBE_GAP_US;
+        self.reads_since_probe = 0;
+    }
+
+    /// Records whether a reply listed this node as slow, and updates whether the node counts as slow.
+    /// `reports` is the number of recent replies, including this one.
+    pub(super) fn update_slow_reports(&mut self, now_us: u64, is_listed: bool, reports: f64) {
+        if is_listed {
+            self.slow_reports.add(now_us);
+            self.last_slow_report_us = now_us;
+        } else if !self.is_reported_slow(now_us) {
+            return;
+        }
+        let is_slow = self.slow_reports.at(now_us) > reports * SLOW_REPORT_SHARE;
+        self.reported_slow_until_us = if is_slow { self.last_slow_report_us + SLOW_REPORT_US } else { 0 };
+    }
+
+    pub(super) fn is_reported_slow(&self, now_us: u64) -> bool {
+        now_us < self.reported_slow_until_us
+    }
+
+    /// Returns the time until which the node counts as slow. Further reports can change this time.
+    pub(super) fn reported_slow_until_us(&self) -> u64 {
+        self.reported_slow_until_us
+    }
+
+    /// Computes the latency above which a reply of this node counts as slow. `peers` contains the statistics
+    /// of the replica with which this node is compared. If it is `None`, the previous values are kept.
+    pub(super) fn compare_with(&mut self, peers: Option<PeerStats>) {
+        if let Some(peers) = peers {
+            self.bound_us = Some(outlier_bound(peers.mean_latency_us));
+            self.peers = Some(peers);
+        }
+    }
+
+    /// Returns this node's statistics for comparison with another replica. Returns `None` if the statistics
+    /// are based on too few replies; see [`is_settled`](Self::is_settled).
+    pub(super) fn as_peer(&self, now_us: u64) -> Option<PeerStats> {
+        let Self { mean_latency_us, min_latency_us, load, .. } = *self;
+        self.is_settled(now_us).then_some(PeerStats { mean_latency_us, min_latency_us, load })
+    }
+
+    /// Returns a reason to eject this node if it replies much more slowly than other nodes, or not at all.
+    /// `peers_us` is the time of the last reply from any other replica.
+    pub(super) fn outlier(&self, now_us: u64, peers_us: u64) -> Option<EjectionCause> {
+        let bound_us = self.bound_us?;
+        let slow = decayed(self.slow_replies, now_us.saturating_sub(self.last_slow_us), SLOW_HALF_LIFE_US);
+        if slow >= SLOW_REPLIES_TO_EJECT && self.decayed_latency_us(now_us) > bound_us {
+            return Some(EjectionCause::Slow {
+                latency_us: self.mean_latency_us as u64,
+                bound_us: bound_us as u64,
+            });
+        }
+        let waited_us = self.unanswered_us(now_us);
+        // If no other node replies either, the problem is probably on the client's side.
+        let peers_reply = now_us.saturating_sub(peers_us) < SILENT_US / 4;
+        (waited_us >= SILENT_US && peers_reply).then_some(EjectionCause::Silent { waited_us })
+    }
+
+    pub(super) fn eject_outlier(&mut self, now_us: u64, cause: EjectionCause) {
+        self.eject(now_us, cause);
+    }
+
+    /// Returns whether this node is ejected and a probe is due. If so, records that a probe is in flight.
+    /// When the probe has ended, call [`probe_ended`](Self::probe_ended).
+    pub(super) fn take_probe(&mut self, now_us: u64, random: u64) -> bool {
+        let Some(ejected) = &self.ejected else { return false };
+        self.reads_since_probe = self.reads_since_probe.saturating_add(1);
+        if self.probe_sent_us.is_some_and(|sent_us| now_us.saturating_sub(sent_us) < PROBE_TIMEOUT_US) {
+            return false;
+        }
+        let interval_us = match ejected.cause {
+            EjectionCause::Failures(ReadFailure::Overloaded)
+            | EjectionCause::Slow { .. }
+            | EjectionCause::Silent { .. } => PROBE_SLOW_US,
+            EjectionCause::Failures(_) => PROBE_FAILING_US,
+        };
+        let due = self.reads_since_probe >= PROBE_READS
+            || now_us.saturating_sub(self.last_probe_us) >= interval_us + random % interval_us / 4;
+        if !due || now_us < self.next_probe_us {
+            return false;
+        }
+        self.probe_sent_us = Some(now_us);
+        self.last_probe_us = now_us;
+        self.next_probe_us = now_us + PROBE_GAP_US + random % PROBE_JITTER_US;
+        self.reads_since_probe = 0;
+        true
+    }
+
+    /// Returns the mean latency. Returns `None` if it is based on too few replies; see
+    /// [`is_settled`](Self::is_settled).
+    pub(super) fn latency_us(&self, now_us: u64) -> Option<f64> {
+        self.is_settled(now_us).then_some(self.mean_latency_us)
+    }
+
+    /// Returns whether at least three replies have arrived, the first of them at least a second ago. Replies
+    /// before the node's last readmission don't count.
+    fn is_settled(&self, now_us: u64) -> bool {
+        self.reply_count >= MIN_REPLIES && now_us.saturating_sub(self.readmitted_us) >= SETTLED_US
+    }
+
+    /// Returns the mean latency. It is halved for every two seconds since the last reply.
+    pub(super) fn decayed_latency_us(&self, now_us: u64) -> f64 {
+        decayed(self.mean_latency_us, now_us.saturating_sub(self.last_reply_us), HALF_LIFE_US)
+    }
+
+    /// Returns how long reads have been in flight without any reply from this node, or 0 if no reads are in
+    /// flight.
+    pub(super) fn unanswered_us(&self, now_us: u64) -> u64 {
+        if self.in_flight == 0 { 0 } else { now_us.saturating_sub(self.unanswered_since_us) }
+    }
+
+    /// Returns whether the node has left reads unanswered for longer than a healthy node needs to reply.
+    pub(super) fn is_overdue(&self, now_us: u64) -> bool {
+        self.bound_us.is_some_and(|bound| self.unanswered_us(now_us) as f64 > bound)
+    }
+
+    /// Returns the time until which the node is avoided because of failures, or 0 if its last read succeeded.
+    pub(super) fn avoided_until_us(&self) -> u64 {
+        match self.failures {
+            0 => 0,
+            failures => self.last_failure_us + (AVOIDED_US << (failures - 1).min(2)),
+        }
+    }
+
+    /// Returns the estimated number of reads in flight at the node, from all clients.
+    pub(super) fn queue(&self) -> f64 {
+        self.load.max(f64::from(self.in_flight))
+    }
+
+    /// Returns the estimated number of reads in flight at the node, from all clients. The number that the
+    /// node reported is halved for every two seconds since its last reply.
+    pub(super) fn decayed_queue(&self, now_us: u64) -> f64 {
+        self.decayed_load(now_us).max(f64::from(self.in_flight))
+    }
+
+    fn decayed_load(&self, now_us: u64) -> f64 {
+        decayed(self.load, now_us.saturating_sub(self.last_reply_us), HALF_LIFE_US)
+    }
+
+    pub(super) fn last_reply_us(&self) -> u64 {
+        self.last_reply_us
+    }
+}
+
+/// Returns the latency above which a node is an outlier, if other replicas have the latency `peers_us`.
+pub(super) fn outlier_bound(peers_us: f64) -> f64 {
+    let excess_us = (peers_us * OUTLIER_FACTOR + OUTLIER_EXCESS_US).min(MAX_EXCESS_US);
+    peers_us * OUTLIER_FACTOR + excess_us
+}

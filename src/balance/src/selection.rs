@@ -1,0 +1,388 @@
+//! The choice of a replica among the candidates: "power of two choices" with a threshold.
+//!
+//! ```text
+//! candidates: A B C   (B was ejected)
+//! pool:       A   C   the healthy ones that were not tried
+//! draw two:   C, A    C is chosen, unless it is clearly worse than A
+//! ```
+
+use std::collections::BTreeMap;
+
+use super::ReadPolicy;
+use super::node_stats::{
+    DecayingCount, Ejection, NodeStats, PeerStats, ProbeOutcome, ReadFailure, outlier_bound,
+};
+use kvorum_types::NodeId;
+
+/// The constants of [`queue_bound`]. A queue is clearly longer than another queue of length `q` if it exceeds
+/// `1.5q + min(1.5q, 32) + 8`. This is `3q + 8` for short queues, and `1.5q + 40` for long ones.
+///
+/// The constant 8 allows for random differences between short queues. The factor 3 allows for followers: a
+/// read takes twice as long at a follower, so a follower has about twice as many reads in flight as an
+/// equally busy leader. With long queues, this difference disappears, because reads then spend most of their
+/// time waiting for each other. So a factor of 1.5 is enough.
+const QUEUE_FACTOR: f64 = 1.5;
+const QUEUE_EXCESS: f64 = 8.0;
+const MAX_QUEUE_EXCESS: f64 = 32.0;
+
+/// The minimum number of reads per second at which a client ejects slow nodes. A client with fewer reads
+/// would send too few probes to readmit an ejected node soon. Such a client still avoids nodes whose recent
+/// replies were slow.
+const MIN_READS_FOR_EJECTION: f64 = 10.0;
+/// The period over which the number of reads per second is averaged.
+const READ_RATE_WINDOW_S: f64 = 2.0;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Candidate {
+    pub node: NodeId,
+    /// Whether the node leads the shard, according to the cached shard map.
+    pub is_leader: bool,
+    /// Whether the node is in the client's own zone. False if either zone is unknown.
+    pub is_same_zone: bool,
+}
+
+/// The result of [`Balancer::choose`]: the node that serves a read, and a node that is probed with a copy of
+/// the read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Selection {
+    pub node: NodeId,
+    /// An ejected node that gets a copy of the read as a probe, to find out whether the node has recovered.
+    /// Don't wait for the probe's reply before returning the result of the read. Report the outcome of the
+    /// probe with [`Balancer::probe_ended`]. The probe should have a deadline of about a second.
+    pub probe: Option<NodeId>,
+    pub reason: SelectionReason,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SelectionReason {
+    pub pool: CandidatePool,
+    pub rule: SelectionRule,
+}
+
+/// The group of candidates from which a node is chosen: the first group in this list that contains any
+/// candidates.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CandidatePool {
+    /// The leader, for [`ReadPolicy::Leader`].
+    Leader,
+    /// The healthy, untried replicas in the client's own zone, for [`ReadPolicy::Nearest`]. Replicas that the
+    /// cluster reports as slow are included only if all healthy, untried replicas of the shard are slow.
+    SameZone,
+    /// The healthy, untried replicas.
+    Healthy,
+    /// The replicas that were not tried yet. Used if none of them is healthy.
+    Untried,
+    /// The healthy replicas. Used if all replicas were tried.
+    HealthyTried,
+    /// All replicas. Used if all of them were tried and none is healthy.
+    All,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SelectionRule {
+    OnlyCandidate,
+    /// Two nodes were drawn at random. The first node was chosen, because it is not clearly worse than the
+    /// second node.
+    Random {
+        /// The node that was drawn second.
+        other: NodeId,
+    },
+    /// Two nodes were drawn at random. The node that was not chosen is clearly worse.
+    Better {
+        /// The node that was not chosen.
+        than: NodeId,
+        by: Criterion,
+    },
+}
+
+/// The criteria for comparing two nodes, usually applied in this order. The first criterion that shows a
+/// clear difference decides.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Criterion {
+    Failures,
+    /// The cluster reports the node as slow. This criterion comes before the client's own measurements, which
+    /// can be misleading: a node that stalls half of the time is fast during the other half.
+    ReportedSlow,
+    /// The node has reads in flight, but has not replied for too long.
+    Unanswered,
+    Latency,
+    /// The number of reads in flight.
+    Queue,
+}
+
+impl Criterion {
+    const ALL: [Self; 5] = [Self::Failures, Self::ReportedSlow, Self::Unanswered, Self::Latency, Self::Queue];
+    /// The order of the criteria if most nodes are reported as slow. The queues are then compared before
+    /// `ReportedSlow`. Otherwise, the few remaining nodes would be overloaded.
+    const MOSTLY_SLOW: [Self; 5] =
+        [Self::Failures, Self::Queue, Self::ReportedSlow, Self::Unanswered, Self::Latency];
+
+    /// Returns whether `a` is clearly worse than `b` by this criterion.
+    fn is_worse(self, a: &NodeStats, b: &NodeStats, now_us: u64) -> bool {
+        match self {
+            Self::Failures => now_us < a.avoided_until_us() && now_us >= b.avoided_until_us(),
+            Self::ReportedSlow => a.is_reported_slow(now_us) && !b.is_reported_slow(now_us),
+            Self::Unanswered => a.is_overdue(now_us) && !b.is_overdue(now_us),
+            Self::Latency => b
+                .latency_us(now_us)
+                .is_some_and(|other_us| a.decayed_latency_us(now_us) > outlier_bound(other_us)),
+            Self::Queue => a.decayed_queue(now_us) > queue_bound(b.queue()),
+        }
+    }
+}
+
+/// Returns a threshold for the number of reads in flight. A node above it is clearly busier than a node with
+/// `queue` reads in flight.
+fn queue_bound(queue: f64) -> f64 {
+    let part = queue * QUEUE_FACTOR;
+    part + part.min(MAX_QUEUE_EXCESS) + QUEUE_EXCESS
+}
+
+/// The load balancer of one client: statistics about the nodes, and the choice of a replica based on them.
+#[derive(Clone, Debug, Default)]
+pub struct Balancer {
+    pub(super) nodes: BTreeMap<NodeId, NodeStats>,
+    /// The number of recent reads. The weight of each read decreases with its age.
+    reads: f64,
+    reads_us: u64,
+    /// The number of recent replies with a list of slow nodes, including empty lists.
+    reports: DecayingCount,
+}
+
+impl Balancer {
+    /// Records that a read was sent to `node`. When the read has ended, call [`answered`](Self::answered),
+    /// [`answered_without_latency`](Self::answered_without_latency), [`failed`](Self::failed) or
+    /// [`cancelled`](Self::cancelled). Don't call this for probes.
+    pub fn sent(&mut self, node: NodeId, now_us: u64) {
+        self.nodes.entry(node).or_default().sent(now_us);
+    }
+
+    /// Records a reply that arrived `latency_us` after the read was sent. `load` is the number of reads in
+    /// flight that the node has reported, or 0 if it has reported none.
+    pub fn answered(&mut self, node: NodeId, now_us: u64, latency_us: u64, load: u32) {
+        if let Some(node) = self.nodes.get_mut(&node) {
+            node.answered(now_us, latency_us, load);
+        }
+    }
+
+    /// Records a reply, but not its latency. Use this for reads that take longer at every node, such as a
+    /// page with many rows.
+    pub fn answered_without_latency(&mut self, node: NodeId, now_us: u64) {
+        if let Some(node) = self.nodes.get_mut(&node) {
+            node.answered_without_latency(now_us);
+        }
+    }
+
+    pub fn failed(&mut self, node: NodeId, now_us: u64, kind: ReadFailure) {
+        if let Some(node) = self.nodes.get_mut(&node) {
+            node.failed(now_us, kind);
+        }
+    }
+
+    /// Records that the client stopped waiting for a read, because the call was cancelled or another copy of
+    /// the read was answered first. This doesn't count as a failure. `waited_us` is the time since the read
+    /// was sent. It is recorded as a latency if it is above the node's mean latency.
+    pub fn cancelled(&mut self, node: NodeId, now_us: u64, waited_us: u64) {
+        if let Some(node) = self.nodes.get_mut(&node) {
+            node.cancelled(now_us, waited_us);
+        }
+    }
+
+    /// Records the result of a probe that [`Selection::probe`] requested.
+    pub fn probe_ended(&mut self, node: NodeId, now_us: u64, outcome: ProbeOutcome) {
+        if let Some(node) = self.nodes.get_mut(&node) {
+            node.probe_ended(now_us, outcome);
+        }
+    }
+
+    /// Records which nodes the cluster currently reports as slow. Call this for every reply from any node,
+    /// even if its list of slow nodes is empty.
+    pub fn slow_nodes_reported(&mut self, slow: &[NodeId], now_us: u64) {
+        let reports = self.reports.add(now_us);
+        self.nodes
+            .iter_mut()
+            .for_each(|(id, node)| node.update_slow_reports(now_us, slow.contains(id), reports));
+    }
+
+    /// Removes the statistics of all nodes that are not in `nodes`. If the result of a read at a removed node
+    /// is reported later, it is ignored.
+    pub fn retain(&mut self, nodes: &[NodeId]) {
+        self.nodes.retain(|node, _| nodes.contains(node));
+    }
+
+    /// Chooses the replica for a read. `tried` contains the nodes where earlier attempts failed. Returns
+    /// `None` only if there are no candidates. All bits of `random` must be random.
+    pub fn choose(
+        &mut self,
+        policy: ReadPolicy,
+        candidates: &[Candidate],
+        tried: &[NodeId],
+        now_us: u64,
+        random: u64,
+    ) -> Option<Selection> {
+        self.count_read(now_us);
+        let leader = candidates.iter().find(|candidate| candidate.is_leader);
+        if policy == ReadPolicy::Leader
+            && let Some(leader) = leader.filter(|leader| !tried.contains(&leader.node))
+        {
+            let reason = SelectionReason { pool: CandidatePool::Leader, rule: SelectionRule::OnlyCandidate };
+            return Some(Selection { node: leader.node, probe: None, reason });
+        }
+        self.eject_outliers(candidates, now_us);
+        let (pool, nodes) = self.pool(policy, candidates, tried, now_us)?;
+        let (node, rule) = self.draw(&nodes, now_us, random)?;
+        let probe = if policy == ReadPolicy::Leader || !tried.is_empty() {
+            None
+        } else {
+            self.take_probe(candidates, node, now_us, random)
+        };
+        Some(Selection { node, probe, reason: SelectionReason { pool, rule } })
+    }
+
+    fn count_read(&mut self, now_us: u64) {
+        self.reads = self.reads_per_second(now_us) * READ_RATE_WINDOW_S + 1.0;
+        self.reads_us = now_us;
+    }
+
+    fn reads_per_second(&self, now_us: u64) -> f64 {
+        let age_us = now_us.saturating_sub(self.reads_us) as f64;
+        self.reads * (-age_us / (READ_RATE_WINDOW_S * 1e6)).exp() / READ_RATE_WINDOW_S
+    }
+
+    /// Ejects candidates that are much slower than the others. At most half of the candidates are ejected for
+    /// this reason.
+    fn eject_outliers(&mut self, candidates: &[Candidate], now_us: u64) {
+        let is_frequent = self.reads_per_second(now_us) >= MIN_READS_FOR_EJECTION;
+        for candidate in candidates {
+            self.nodes.entry(candidate.node).or_default();
+        }
+        for candidate in candidates {
+            let (peers, peers_answered_us) = self.peers(candidates, candidate.node, now_us);
+            let ejected = self.ejected(candidates).filter(|ejected| ejected.is_for_latency()).count();
+            let Some(node) = self.nodes.get_mut(&candidate.node) else { continue };
+            node.compare_with(peers);
+            if is_frequent
+                && node.ejected.is_none()
+                && ejected < candidates.len() / 2
+                && let Some(cause) = node.outlier(now_us, peers_answered_us)
+            {
+                node.eject_outlier(now_us, cause);
+            }
+        }
+    }
+
+    /// Compares all candidates except `node` and the ejected ones. Returns the statistics of the candidate
+    /// with the median latency, and the time of the last reply from any of them. If two candidates are in the
+    /// middle, the faster one is the median.
+    fn peers(&self, candidates: &[Candidate], node: NodeId, now_us: u64) -> (Option<PeerStats>, u64) {
+        let others = || {
+            let others = candidates.iter().filter(move |other| other.node != node);
+            others.filter_map(|other| self.nodes.get(&other.node)).filter(|other| other.ejected.is_none())
+        };
+        let mut known: Vec<PeerStats> = others().filter_map(|other| other.as_peer(now_us)).collect();
+        known.sort_by(|a, b| a.mean_latency_us.total_cmp(&b.mean_latency_us));
+        let middle = known.len().saturating_sub(1) / 2;
+        (known.get(middle).copied(), others().map(NodeStats::last_reply_us).max().unwrap_or(0))
+    }
+
+    fn ejected(&self, candidates: &[Candidate]) -> impl Iterator<Item = &Ejection> {
+        candidates.iter().filter_map(|candidate| self.nodes.get(&candidate.node)?.ejected.as_ref())
+    }
+
+    /// Returns the first [`CandidatePool`] that is not empty, and its nodes.
+    fn pool(
+        &self,
+        policy: ReadPolicy,
+        candidates: &[Candidate],
+        tried: &[NodeId],
+        now_us: u64,
+    ) -> Option<(CandidatePool, Vec<NodeId>)> {
+        // Ignore ejections for latency if they affect more than half of the shard's replicas. A single read
+        // ejects at most half of its shard's replicas. But an ejection applies to all shards, so reads of
+        // different shards can together eject more.
+        let slow = self.ejected(candidates).filter(|ejected| ejected.is_for_latency()).count();
+        let too_many = slow > candidates.len() / 2;
+        let is_healthy = |candidate: &Candidate| {
+            let ejected = self.nodes.get(&candidate.node).and_then(|node| node.ejected.as_ref());
+            ejected.is_none_or(|ejected| too_many && ejected.is_for_latency())
+        };
+        let is_untried = |candidate: &Candidate| !tried.contains(&candidate.node);
+        let is_fast = |candidate: &Candidate| !self.is_reported_slow(candidate.node, now_us);
+        let is_good = |candidate: &Candidate| is_untried(candidate) && is_healthy(candidate);
+        // If every healthy replica is reported as slow, stay in the client's zone, because the replicas in
+        // other zones are slow too.
+        let any_fast = candidates.iter().any(|candidate| is_good(candidate) && is_fast(candidate));
+        let pools = [
+            CandidatePool::SameZone,
+            CandidatePool::Healthy,
+            CandidatePool::Untried,
+            CandidatePool::HealthyTried,
+            CandidatePool::All,
+        ];
+        pools.into_iter().find_map(|pool| {
+            let is_in = |candidate: &&Candidate| match pool {
+                CandidatePool::Leader => false,
+                CandidatePool::SameZone => {
+                    let is_same_zone = policy == ReadPolicy::Nearest && candidate.is_same_zone;
+                    is_same_zone && is_good(candidate) && (is_fast(candidate) || !any_fast)
+                }
+                CandidatePool::Healthy => is_good(candidate),
+                CandidatePool::Untried => is_untried(candidate),
+                CandidatePool::HealthyTried => is_healthy(candidate),
+                CandidatePool::All => true,
+            };
+            let nodes: Vec<NodeId> =
+                candidates.iter().filter(is_in).map(|candidate| candidate.node).collect();
+            (!nodes.is_empty()).then_some((pool, nodes))
+        })
+    }
+
+    /// Draws two nodes and chooses the first one, unless it is clearly worse. If possible, the second node is
+    /// a node that is not reported as slow, so that there is an alternative to a slow first node.
+    fn draw(&self, pool: &[NodeId], now_us: u64, random: u64) -> Option<(NodeId, SelectionRule)> {
+        let (high, low) = ((random >> 32) as usize, (random & 0xffff_ffff) as usize);
+        let index = high.checked_rem(pool.len())?;
+        let first = pool[index];
+        let others = || (1..pool.len()).map(|step| pool[(index + step) % pool.len()]);
+        let fast = || others().filter(|node| !self.is_reported_slow(*node, now_us));
+        let second = low.checked_rem(fast().count()).and_then(|index| fast().nth(index));
+        let any = || low.checked_rem(others().count()).and_then(|index| others().nth(index));
+        let Some(second) = second.or_else(any) else { return Some((first, SelectionRule::OnlyCandidate)) };
+        let (Some(a), Some(b)) = (self.nodes.get(&first), self.nodes.get(&second)) else {
+            return Some((first, SelectionRule::Random { other: second }));
+        };
+        let slow = pool.iter().filter(|node| self.is_reported_slow(**node, now_us)).count();
+        let mostly_slow = slow > pool.len() / 2;
+        for by in if mostly_slow { Criterion::MOSTLY_SLOW } else { Criterion::ALL } {
+            if by.is_worse(a, b, now_us) {
+                return Some((second, SelectionRule::Better { than: first, by }));
+            }
+            if by.is_worse(b, a, now_us) {
+                return Some((first, SelectionRule::Better { than: second, by }));
+            }
+        }
+        Some((first, SelectionRule::Random { other: second }))
+    }
+
+    fn is_reported_slow(&self, node: NodeId, now_us: u64) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.is_reported_slow(now_us))
+    }
+
+    fn take_probe(
+        &mut self,
+        candidates: &[Candidate],
+        chosen: NodeId,
+        now_us: u64,
+        random: u64,
+    ) -> Option<NodeId> {
+        let mut probe = None;
+        for candidate in candidates.iter().filter(|candidate| candidate.node != chosen) {
+            if probe.is_none()
+                && self.nodes.get_mut(&candidate.node).is_some_and(|node| node.take_probe(now_us, random))
+            {
+                probe = Some(candidate.node);
+            }
+        }
+        probe
+    }
+}

@@ -1,0 +1,118 @@
+//! `kvorum cert`: create certificates for TLS.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use clap::Subcommand;
+use serde_json::json;
+
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::output::{OutputFormat, print_line};
+use kvorum_core::access::{NODE_USER, ROOT_USER, check_user_name};
+use kvorum_tls::Authority;
+use kvorum_types::{Error, Result};
+
+const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
+const CA_YEARS: u32 = 10;
+const MAX_YEARS: u32 = 100;
+
+const EXAMPLES: &str = "\
+Examples:
+  kvorum cert create-ca                                   writes certs/ca.crt and certs/ca.key
+  kvorum cert create-node db1.example 10.0.0.1 --name db1 writes certs/db1.crt and certs/db1.key
+  kvorum cert create-client root                          writes certs/root.crt and certs/root.key
+  kvorum serve --tls-ca certs/ca.crt --tls-cert certs/db1.crt --tls-key certs/db1.key
+  kvorum status --tls-ca certs/ca.crt --tls-cert certs/root.crt --tls-key certs/root.key
+
+Everyone who has ca.key can create certificates for any user, so don't copy this file to the nodes. To renew a \
+certificate, create it again with --overwrite. Nodes load changed files within a second.";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {
+    #[command(subcommand)]
+    command: Command,
+    /// The directory for the certificates and keys.
+    #[arg(long, global = true, value_name = "DIR", default_value = "certs")]
+    dir: PathBuf,
+    /// How long the certificate is valid, such as 90d. [default: 10 years for the CA, otherwise 1 year]
+    #[arg(long, global = true, value_name = "TIME", value_parser = humantime::parse_duration)]
+    lifetime: Option<Duration>,
+    /// Replace existing files.
+    #[arg(long, global = true)]
+    overwrite: bool,
+}
+
+#[derive(Subcommand, Debug)]
+enum Command {
+    /// Create a certificate authority (CA) for a cluster.
+    #[command(name = "create-ca")]
+    Ca,
+    /// Create the certificate of a node.
+    #[command(name = "create-node")]
+    Node {
+        /// All host names and IP addresses with which clients and other nodes connect to the node.
+        #[arg(required = true, value_name = "HOST")]
+        hosts: Vec<String>,
+        /// The name of the files, without .crt and .key.
+        #[arg(long, value_name = "NAME", default_value = NODE_USER)]
+        name: String,
+    },
+    /// Create the certificate of a user.
+    #[command(name = "create-client")]
+    Client {
+        /// The user: root, who may do everything, or a user from `kvorum user create`.
+        #[arg(value_name = "USER")]
+        name: String,
+    },
+}
+
+pub fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    let lifetime =
+        args.lifetime.unwrap_or(if matches!(args.command, Command::Ca) { YEAR * CA_YEARS } else { YEAR });
+    if lifetime.is_zero() || lifetime > YEAR * MAX_YEARS {
+        let lifetime = humantime::format_duration(lifetime);
+        return Err(Error::invalid(format!(
+            "--lifetime is {lifetime}, but must be from 1s to {MAX_YEARS} years"
+        ))
+        .into());
+    }
+    let expires = SystemTime::now() + lifetime;
+    let (name, issued) = match &args.command {
+        Command::Ca => ("ca", Authority::create(expires)?),
+        Command::Node { name, .. } | Command::Client { name } if name == "ca" || name.contains('/') => {
+            return Err(
+                Error::invalid(format!("the files can't be named {name:?}: choose another name")).into()
+            );
+        }
+        Command::Node { hosts, name } => {
+            (name.as_str(), Authority::open(&args.dir)?.issue(NODE_USER, hosts, expires)?)
+        }
+        Command::Client { name } => {
+            check_user_name(name)?;
+            (name.as_str(), Authority::open(&args.dir)?.issue(name, &[], expires)?)
+        }
+    };
+    let [certificate, key] =
+        issued.write(&args.dir, name, args.overwrite)?.map(|path| path.display().to_string());
+    let expires = humantime::format_rfc3339_seconds(expires).to_string();
+    print_line(match context.output {
+        OutputFormat::Text => format!("created {certificate} and {key}, valid until {expires}"),
+        OutputFormat::Json => {
+            json!({ "certificate": certificate, "key": key, "expires": expires }).to_string()
+        }
+    })?;
+    Ok(Exit::Success)
+}
+
+/// Creates a CA, a certificate for all nodes on this machine, and one for the user root.
+pub fn create_for_local_cluster(dir: &Path) -> Result<()> {
+    let expires = SystemTime::now() + YEAR * CA_YEARS;
+    Authority::create(expires)?.write(dir, "ca", true)?;
+    let authority = Authority::open(dir)?;
+    authority
+        .issue(NODE_USER, &["127.0.0.1".into(), "localhost".into()], expires)?
+        .write(dir, NODE_USER, true)?;
+    authority.issue(ROOT_USER, &[], expires)?.write(dir, ROOT_USER, true).map(drop)
+}

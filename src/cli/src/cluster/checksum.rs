@@ -1,0 +1,180 @@
+//! `kvorum checksum`: check that the replicas of each shard are equal.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::admin;
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::output::{self, OutputFormat, print_line};
+use kvorum_rpc::convert;
+use kvorum_rpc::v1::{ChecksumRequest, Node, ReplicaChecksum};
+use kvorum_types::Error;
+use kvorum_types::Result;
+
+const EXAMPLES: &str = "\
+Examples:
+  kvorum checksum               compare now, ignoring replicas that lag behind
+  kvorum checksum --wait 30s    wait until all replicas have caught up, then compare
+
+Exit code 1: replicas differ, or with --wait, some did not catch up in time.";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {
+    /// Wait until all replicas of each shard have applied the same log index, but no longer than TIME.
+    /// Without TIME, the limit is 30s.
+    #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "30s", value_parser = humantime::parse_duration)]
+    wait: Option<Duration>,
+}
+
+/// For each shard ID, the checksums of the shard's replicas. Each checksum has the ID of its node.
+type ShardChecksums = BTreeMap<u64, Vec<(u64, ReplicaChecksum)>>;
+
+/// The result of comparing the replicas of a shard. Only replicas that have applied the same log index can be
+/// compared.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ReplicaAgreement {
+    /// All replicas have applied the same log index and are equal.
+    Equal,
+    /// Some replicas lag behind. Replicas that have applied the same log index are equal.
+    Behind,
+    /// Two replicas that have applied the same log index differ.
+    Differ,
+}
+
+impl ReplicaAgreement {
+    fn of(replicas: &[(u64, ReplicaChecksum)]) -> Self {
+        let mut first_at: BTreeMap<u64, &ReplicaChecksum> = BTreeMap::new();
+        for (_, replica) in replicas {
+            let first = first_at.entry(replica.applied_index).or_insert(replica);
+            let content = |one: &ReplicaChecksum| (one.running, one.rows_checksum, one.rows);
+            if content(first) != content(replica) {
+                return Self::Differ;
+            }
+        }
+        if first_at.len() <= 1 { Self::Equal } else { Self::Behind }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Equal => "equal",
+            Self::Behind => "behind",
+            Self::Differ => "DIFFER",
+        }
+    }
+}
+
+pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    let map = admin::get_map(context).await?;
+    let deadline = args.wait.map(|wait| Instant::now() + wait);
+    let is_behind = |replicas: &Vec<_>| ReplicaAgreement::of(replicas) == ReplicaAgreement::Behind;
+    let shards = loop {
+        let shards = checksums(context, &map.nodes).await;
+        let have_caught_up = matches!(&shards, Ok(shards) if !shards.values().any(is_behind));
+        if have_caught_up || deadline.is_none_or(|at| Instant::now() >= at) {
+            break shards?;
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    };
+    let verdicts: Vec<ReplicaAgreement> =
+        shards.values().map(|replicas| ReplicaAgreement::of(replicas)).collect();
+    print_line(match context.output {
+        OutputFormat::Text => text(&shards),
+        OutputFormat::Json => json(&shards, &verdicts).to_string(),
+    })?;
+    let worst = if args.wait.is_some() { ReplicaAgreement::Behind } else { ReplicaAgreement::Differ };
+    let bad = verdicts.iter().any(|verdict| *verdict == ReplicaAgreement::Differ || *verdict == worst);
+    Ok(if bad { Exit::Negative } else { Exit::Success })
+}
+
+/// Returns the checksums of all replicas.
+///
+/// # Errors
+/// `Unavailable` if a node is unreachable.
+async fn checksums(context: &CliContext, nodes: &[Node]) -> Result<ShardChecksums> {
+    // Use a longer deadline than for other operations, because the nodes read all of their rows from disk.
+    let deadline = context.deadline.max(Duration::from_secs(120));
+    let replies = try_join_all(nodes.iter().map(|node| async move {
+        let mut client = admin::connect(context, &node.grpc_addr, deadline).await?;
+        let reply = client
+            .checksum(ChecksumRequest { shard: None })
+            .await
+            .map_err(|status| convert::error_from_status(&status))?;
+        Ok::<_, Error>((node.id, reply.into_inner().replicas))
+    }))
+    .await?;
+    let mut shards = ShardChecksums::new();
+    for (node, replicas) in replies {
+        for replica in replicas {
+            shards.entry(replica.shard).or_default().push((node, replica));
+        }
+    }
+    Ok(shards)
+}
+
+fn text(shards: &ShardChecksums) -> String {
+    let mut table =
+        output::table(&["SHARD", "NODE", "APPLIED", "ROWS", "ROWS CHECKSUM", "RUNNING", "REPLICAS"]);
+    for (shard, replicas) in shards {
+        let verdict = ReplicaAgreement::of(replicas);
+        for (node, replica) in replicas {
+            table.add_row([
+                shard.to_string(),
+                node.to_string(),
+                replica.applied_index.to_string(),
+                replica.rows.to_string(),
+                format!("{:016x}", replica.rows_checksum),
+                format!("{:016x}", replica.running),
+                verdict.name().to_owned(),
+            ]);
+        }
+    }
+    table.to_string()
+}
+
+fn json(shards: &ShardChecksums, verdicts: &[ReplicaAgreement]) -> Value {
+    let list: Vec<Value> = shards
+        .iter()
+        .map(|(shard, replicas)| {
+            let replicas_json: Vec<Value> = replicas
+                .iter()
+                .map(|(node, replica)| {
+                    json!({
+                        "node": node,
+                        "applied_index": replica.applied_index,
+                        "rows": replica.rows,
+                        "rows_checksum": format!("{:016x}", replica.rows_checksum),
+                        "running": format!("{:016x}", replica.running),
+                    })
+                })
+                .collect();
+            let verdict = ReplicaAgreement::of(replicas).name().to_lowercase();
+            json!({ "shard": shard, "verdict": verdict, "replicas": replicas_json })
+        })
+        .collect();
+    json!({ "equal": verdicts.iter().all(|verdict| *verdict == ReplicaAgreement::Equal), "shards": list })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn replica(node: u64, applied_index: u64, rows_checksum: u64) -> (u64, ReplicaChecksum) {
+        (node, ReplicaChecksum { applied_index, rows_checksum, ..ReplicaChecksum::default() })
+    }
+
+    #[test]
+    fn only_replicas_at_the_same_index_can_differ() {
+        assert_eq!(ReplicaAgreement::of(&[replica(1, 5, 9), replica(2, 5, 9)]), ReplicaAgreement::Equal);
+        assert_eq!(ReplicaAgreement::of(&[replica(1, 5, 9), replica(2, 4, 8)]), ReplicaAgreement::Behind);
+        assert_eq!(
+            ReplicaAgreement::of(&[replica(1, 4, 7), replica(2, 5, 9), replica(3, 4, 8)]),
+            ReplicaAgreement::Differ
+        );
+    }
+}

@@ -1,0 +1,106 @@
+//! `kvorum cluster compact`: free the disk space of expired data now.
+
+use std::time::Duration;
+
+use indicatif::ProgressBar;
+use serde_json::json;
+
+use crate::admin;
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::output::{self, OutputFormat, print_line};
+use crate::progress::{self, Unit};
+use kvorum_rpc::v1::{CompactReply, CompactRequest, GetMapReply, Node};
+use kvorum_types::{Error, Result};
+
+/// The time limit for one replica, unless the deadline of requests is longer.
+const STEP_TIMEOUT: Duration = Duration::from_secs(3600);
+
+const EXAMPLES: &str = "\
+Examples:
+  kvorum cluster compact             compact all nodes, one after the other
+  kvorum cluster compact --node 2    compact only node 2
+
+Nodes free large amounts of expired data by themselves. This command also frees small amounts, but rewrites all keys \
+and values. Reads and writes continue, and it is safe to interrupt the command.
+
+Deleted data expires after the nodes' --changelog-retention, and no sooner than after ten minutes.
+
+If a node fails, the command continues with the others, and then exits with the first error.";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {
+    /// Compact only the node with this ID.
+    #[arg(long, value_name = "ID")]
+    node: Option<u64>,
+}
+
+pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    let map = admin::get_map(context).await?;
+    let nodes: Vec<&Node> =
+        map.nodes.iter().filter(|node| args.node.is_none_or(|id| id == node.id)).collect();
+    if let Some(id) = args.node.filter(|_| nodes.is_empty()) {
+        let message = format!("the cluster has no node {id}. Nothing was done: see `kvorum cluster nodes`");
+        return Err(Error::invalid(message).into());
+    }
+    let mut results = Vec::new();
+    for (number, node) in nodes.iter().enumerate() {
+        let shards = map.shards.iter().filter_map(|placement| placement.shard.as_ref());
+        let shards: Vec<u64> =
+            shards.filter(|shard| shard.replicas.contains(&node.id)).map(|shard| shard.id).collect();
+        let bar = progress::bar(Some(shards.len() as u64), Unit::Shards);
+        bar.set_message(format!("node {} ({} of {})", node.id, number + 1, nodes.len()));
+        results.push((node.id, compact_node(context, &map, node, &shards, &bar).await));
+        bar.finish_and_clear();
+    }
+    print_line(report(context.output, &results))?;
+    results.into_iter().try_for_each(|(_, result)| result.map(drop))?;
+    Ok(Exit::Success)
+}
+
+/// Returns the sizes before the first step and after the last one.
+async fn compact_node(
+    context: &CliContext,
+    map: &GetMapReply,
+    node: &Node,
+    shards: &[u64],
+    bar: &ProgressBar,
+) -> Result<CompactReply> {
+    // This fails quickly if the node hangs, or if another node has its address.
+    admin::checked_status(context, map, node).await?;
+    let mut client = admin::connect(context, &node.grpc_addr, context.deadline.max(STEP_TIMEOUT)).await?;
+    let reply = client.compact(CompactRequest { shard: None }).await;
+    let mut sizes = admin::read_reply(context, &node.grpc_addr, reply).await?;
+    for shard in shards {
+        let reply = client.compact(CompactRequest { shard: Some(*shard) }).await;
+        sizes.after_bytes = admin::read_reply(context, &node.grpc_addr, reply).await?.after_bytes;
+        bar.inc(1);
+    }
+    Ok(sizes)
+}
+
+fn report(format: OutputFormat, results: &[(u64, Result<CompactReply>)]) -> String {
+    let (mut table, mut nodes) = (output::table(&["NODE", "BEFORE", "AFTER", "RESULT"]), Vec::new());
+    for (node, result) in results {
+        let before_bytes = result.as_ref().ok().map(|sizes| sizes.before_bytes);
+        let after_bytes = result.as_ref().ok().map(|sizes| sizes.after_bytes);
+        let error = result.as_ref().err().map(ToString::to_string);
+        nodes.push(
+            json!({"node": node, "before_bytes": before_bytes, "after_bytes": after_bytes, "error": error}),
+        );
+        let cell = |bytes: Option<u64>| bytes.map_or_else(|| "-".to_owned(), output::mebibytes);
+        table.add_row([
+            node.to_string(),
+            cell(before_bytes),
+            cell(after_bytes),
+            error.unwrap_or_else(|| "ok".to_owned()),
+        ]);
+    }
+    match format {
+        OutputFormat::Text => {
+            format!("{table}\n\nDeleted data keeps its space until its retention has passed.")
+        }
+        OutputFormat::Json => json!({ "nodes": nodes }).to_string(),
+    }
+}

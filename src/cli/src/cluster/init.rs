@@ -1,0 +1,143 @@
+//! `kvorum cluster init`: bootstrap a cluster.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde_json::json;
+
+use crate::context::{CliContext, check_address};
+use crate::exit::{CliError, Exit};
+use crate::output::{OutputFormat, print_line};
+use crate::records::{FileFormat, RecordReader, SourceArgs};
+use crate::{admin, input};
+use kvorum_rpc::convert;
+use kvorum_rpc::v1::{InitReply, InitRequest};
+use kvorum_types::Error;
+use kvorum_types::Result;
+use kvorum_types::limits::MAX_SHARDS;
+
+/// The maximum number of sample keys that are sent. If the file has more keys, only every n-th key is sent.
+const MAX_SAMPLE_KEYS: usize = 8_192;
+
+const EXAMPLES: &str = "\
+Examples:
+  On each machine, with its own address after --listen, and its certificate in the configuration file:
+    kvorum serve --config kvorum.toml --listen 10.0.0.1:7400 --join 10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400
+  Then once, on any machine:
+    kvorum cluster init --nodes 10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400 --shards 8
+
+  kvorum cluster init --split-key h --split-key p          three shards: before h, h to p, from p
+  kvorum cluster init --shards 8 --sample-keys keys.txt    eight shards with similar numbers of keys
+
+If the command fails, run it again. The error \"this node already belongs to cluster ...\" means that the \
+cluster exists: see `kvorum status`.";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {
+    /// The gRPC addresses of all nodes. [default: the addresses of --endpoints]
+    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
+    nodes: Vec<String>,
+    /// The number of shards for your keys. The keyspace is divided evenly, or according to --sample-keys.
+    /// With more than one shard, the cluster also creates shards for its own records, for indexes and for
+    /// sagas. [default: 1]
+    #[arg(long, value_name = "N", conflicts_with = "split_key", value_parser = clap::value_parser!(u32).range(1..=MAX_SHARDS as i64))]
+    shards: Option<u32>,
+    /// The first key of an additional shard. Repeat the option for more shards, in ascending key order.
+    #[arg(long, value_name = "KEY")]
+    split_key: Vec<OsString>,
+    /// A file with sample keys, one per line. Each shard gets about the same number of them.
+    #[arg(long, value_name = "FILE", requires = "shards")]
+    sample_keys: Option<PathBuf>,
+    /// The number of replicas of each shard, at most 7. [default: 3, or the number of nodes if that is less]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=7))]
+    replicas: Option<u32>,
+}
+
+impl Args {
+    fn request(&self, context: &CliContext) -> Result<InitRequest, CliError> {
+        let nodes = if self.nodes.is_empty() { context.endpoints.clone() } else { self.nodes.clone() };
+        nodes.iter().try_for_each(|node| check_address(node, "--nodes"))?;
+        let split_keys: Vec<Bytes> =
+            self.split_key.iter().map(|key| input::key(key, context.hex)).collect::<Result<_>>()?;
+        let sample_keys = match &self.sample_keys {
+            Some(file) => sample_keys(file.clone())?,
+            None => Vec::new(),
+        };
+        Ok(InitRequest {
+            nodes,
+            split_keys,
+            shards: self.shards.unwrap_or(0),
+            sample_keys,
+            replicas: self.replicas.unwrap_or(0),
+        })
+    }
+}
+
+/// Reads at most [`MAX_SAMPLE_KEYS`] sample keys from a file. If the file has more keys, they are taken at
+/// regular intervals.
+pub fn sample_keys(file: PathBuf) -> Result<Vec<Bytes>, CliError> {
+    let format = Some(FileFormat::Lines);
+    let source = SourceArgs { file, format, key: None, prefix: OsString::new(), delimiter: None };
+    let mut keys: Vec<Bytes> = Vec::new();
+    let mut keep_every = 1;
+    for (at, next) in RecordReader::open(&source, false)?.enumerate() {
+        let next = next.map_err(|error| crate::exit::file_error(&source.file, "read", &error))?;
+        let record = next.map_err(|bad| {
+            Error::invalid(format!("line {} of {}: {}", bad.line, source.file.display(), bad.reason))
+        })?;
+        if at % keep_every == 0 {
+            keys.push(record.key);
+        }
+        if keys.len() > MAX_SAMPLE_KEYS {
+            let mut nth = 0;
+            keys.retain(|_| {
+                nth += 1;
+                nth % 2 == 1
+            });
+            keep_every *= 2;
+        }
+    }
+    Ok(keys)
+}
+
+pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    let request = args.request(context)?;
+    let reply = init(context, request, context.deadline).await?;
+    print_line(match context.output {
+        OutputFormat::Text => describe(&reply),
+        OutputFormat::Json => json!({
+            "cluster_id": reply.cluster_id,
+            "nodes": reply.nodes.iter().map(node_json).collect::<Vec<_>>(),
+            "shards": reply.shards.len(),
+        })
+        .to_string(),
+    })?;
+    Ok(Exit::Success)
+}
+
+fn node_json(node: &kvorum_rpc::v1::Node) -> serde_json::Value {
+    json!({ "id": node.id, "grpc": node.grpc_addr, "http": node.http_addr })
+}
+
+fn describe(reply: &InitReply) -> String {
+    let nodes: Vec<String> =
+        reply.nodes.iter().map(|node| format!("  node {}: {}", node.id, node.grpc_addr)).collect();
+    format!(
+        "created cluster {}: {} nodes, {} shards\n{}",
+        reply.cluster_id,
+        reply.nodes.len(),
+        reply.shards.len(),
+        nodes.join("\n")
+    )
+}
+
+pub async fn init(context: &CliContext, request: InitRequest, deadline: Duration) -> Result<InitReply> {
+    let Some(first) = request.nodes.first().cloned() else {
+        return Err(Error::invalid("a cluster needs at least one node: give --nodes"));
+    };
+    let reply = admin::connect(context, &first, deadline).await?.init(request).await;
+    Ok(reply.map_err(|status| convert::error_from_status(&status))?.into_inner())
+}

@@ -1,0 +1,413 @@
+//! `kvorum cluster nodes`, `drain`, `decommission` and others: show and change which nodes hold the replicas of
+//! the shards.
+
+use std::time::{Duration, Instant, SystemTime};
+
+use serde_json::{Value, json};
+
+use crate::admin;
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::output::{self, OutputFormat, print_line};
+use kvorum_rpc::convert;
+use kvorum_rpc::v1::change_placement_request::What;
+use kvorum_rpc::v1::{
+    ChangePlacementRequest, GetPlacementReply, GetPlacementRequest, NodeState, PlacedNode, PlacementSettings,
+    PlacementStep, SetNodeState,
+};
+use kvorum_types::{Error, ErrorKind, Result, Timestamp};
+
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The time after which a command stops waiting if no moves are planned or in progress.
+pub(crate) const STUCK_TIMEOUT: Duration = Duration::from_secs(60);
+const OBSTACLE_PATIENCE: Duration = Duration::from_secs(3);
+
+const NODE_EXAMPLES: &str = "\
+Examples:
+  kvorum cluster drain 3 --dry-run      show what would happen
+  kvorum cluster drain 3                before a restart: other nodes take over the shards that node 3 leads
+  kvorum cluster activate 3             after the restart
+  kvorum cluster decommission 3         move all replicas to other nodes, and remove node 3 from the cluster
+  kvorum cluster mark-lost 3            node 3 is stopped and its data is lost: replace its replicas now
+
+Exit code 1 of drain: a shard would lose its majority if the node stopped now.";
+
+const SETTINGS_EXAMPLES: &str = "\
+Examples:
+  kvorum cluster settings                     show the settings
+  kvorum cluster settings --replicas 5        keep five replicas of each shard
+  kvorum cluster settings --grace 15m         replace a node's replicas after 15 minutes of downtime
+  kvorum cluster settings --max-moves 0       pause all changes of replicas
+  kvorum cluster settings --max-shard-size 256   split shards that are larger than 256 MiB";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = NODE_EXAMPLES)]
+pub struct NodeArgs {
+    /// The ID of the node. `kvorum cluster nodes` lists all nodes.
+    node: u64,
+    /// Show the next steps without changing anything.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = NODE_EXAMPLES)]
+pub struct LeaveArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Return immediately, instead of waiting until the node has nothing left to hand over.
+    #[arg(long)]
+    no_wait: bool,
+}
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = SETTINGS_EXAMPLES)]
+pub struct SettingsArgs {
+    /// The number of replicas of each shard, from 1 to 7.
+    #[arg(long, value_name = "N")]
+    replicas: Option<u32>,
+    /// How long a node must be down before its replicas are replaced, such as `5m`; at least `5s`.
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    grace: Option<Duration>,
+    /// The maximum number of shards whose replicas are moved or replaced at the same time. 0 pauses
+    /// these changes, automatic splits and merges, and the balancing of leaders.
+    #[arg(long, value_name = "N")]
+    max_moves: Option<u32>,
+    /// The size at which a shard is split in two, in MiB. Older versions of the keys are not counted.
+    #[arg(long, value_name = "MIB")]
+    max_shard_size: Option<u64>,
+    /// Only show what the new settings would lead to.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+pub async fn nodes(context: &CliContext) -> Result<Exit, CliError> {
+    let placement = get(context).await?;
+    print_line(match context.output {
+        OutputFormat::Text => nodes_text(&placement),
+        OutputFormat::Json => json!({
+            "nodes": placement.nodes.iter().map(node_json).collect::<Vec<_>>(),
+            "next": placement.next.iter().map(step_json).collect::<Vec<_>>(),
+            "moving": placement.moving,
+            "cluster_version": placement.cluster_version,
+        })
+        .to_string(),
+    })?;
+    Ok(Exit::Success)
+}
+
+pub async fn events(context: &CliContext) -> Result<Exit, CliError> {
+    let placement = get(context).await?;
+    let mut table = output::table(&["TIME", "SHARD", "DECISION", "REASON"]);
+    for event in &placement.events {
+        let step = event.step.clone().unwrap_or_default();
+        let time = SystemTime::UNIX_EPOCH + Duration::from_millis(Timestamp(event.ts).unix_ms());
+        let time = humantime::format_rfc3339_seconds(time).to_string();
+        match context.output {
+            OutputFormat::Text => {
+                table.add_row([time, step.shard.to_string(), step.action, step.reason]);
+            }
+            OutputFormat::Json => {
+                let mut line = step_json(&step);
+                line["time"] = time.into();
+                print_line(line)?;
+            }
+        }
+    }
+    if context.output == OutputFormat::Text {
+        print_line(table)?;
+    }
+    Ok(Exit::Success)
+}
+
+pub async fn drain(context: &CliContext, args: LeaveArgs) -> Result<Exit, CliError> {
+    let node = args.node.node;
+    if let Some(obstacle) = stop_obstacle(context, node).await? {
+        return refuse_stop(context, node, &obstacle, "Nothing was changed");
+    }
+    set_state(context, &args.node, NodeState::Draining).await?;
+    if args.node.dry_run || args.no_wait {
+        return Ok(Exit::Success);
+    }
+    // A node that doesn't reply may still lead shards, so it doesn't count as drained.
+    let left = |node: &PlacedNode| if node.down_ms.is_some() { node.leaders.max(1) } else { node.leaders };
+    wait(context, node, NodeState::Draining, left).await?;
+    if let Some(obstacle) = stop_obstacle(context, node).await? {
+        return refuse_stop(context, node, &obstacle, "The node stays drained");
+    }
+    report(context, node, "drained", &format!("node {node} leads no shards: it can be stopped"))
+}
+
+/// Returns why a node can't be stopped. Asks for up to [`OBSTACLE_PATIENCE`], because each election is a brief obstacle.
+async fn stop_obstacle(context: &CliContext, id: u64) -> Result<Option<String>> {
+    let began = Instant::now();
+    loop {
+        let obstacle = get(context).await.map(|placement| {
+            let mut nodes = placement.nodes.into_iter();
+            let node = nodes.find(|placed| placed.node.as_ref().is_some_and(|node| node.id == id));
+            node.map(|node| node.stop_obstacle).filter(|obstacle| !obstacle.is_empty())
+        });
+        let is_final =
+            obstacle.as_ref().map_or_else(|error| error.kind == ErrorKind::Denied, Option::is_none);
+        if is_final || began.elapsed() >= OBSTACLE_PATIENCE {
+            return obstacle;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn refuse_stop(context: &CliContext, node: u64, obstacle: &str, effect: &str) -> Result<Exit, CliError> {
+    print_line(match context.output {
+        OutputFormat::Text => {
+            format!("don't stop node {node} now: {obstacle}. {effect}; repeat the command later")
+        }
+        OutputFormat::Json => {
+            json!({ "node": node, "state": "needed", "stop_obstacle": obstacle }).to_string()
+        }
+    })?;
+    Ok(Exit::Negative)
+}
+
+pub async fn decommission(context: &CliContext, args: LeaveArgs) -> Result<Exit, CliError> {
+    let node = args.node.node;
+    set_state(context, &args.node, NodeState::Decommissioning).await?;
+    if args.node.dry_run || args.no_wait {
+        return Ok(Exit::Success);
+    }
+    wait(context, node, NodeState::Decommissioning, |node| node.replicas.max(1)).await?;
+    let done = format!("node {node} was removed from the cluster: stop it, and delete its data directory");
+    report(context, node, "decommissioned", &done)
+}
+
+pub async fn activate(context: &CliContext, args: NodeArgs) -> Result<Exit, CliError> {
+    set_state(context, &args, NodeState::Active).await?;
+    Ok(Exit::Success)
+}
+
+pub async fn mark_lost(context: &CliContext, args: NodeArgs) -> Result<Exit, CliError> {
+    set_state(context, &args, NodeState::Lost).await?;
+    Ok(Exit::Success)
+}
+
+pub async fn settings(context: &CliContext, args: SettingsArgs) -> Result<Exit, CliError> {
+    let wanted = PlacementSettings {
+        replicas: args.replicas,
+        grace_ms: args.grace.map(|grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX)),
+        max_moves: args.max_moves,
+        max_shard_bytes: args.max_shard_size.map(|mib| mib.saturating_mul(1 << 20)),
+    };
+    if wanted == PlacementSettings::default() {
+        let settings = get(context).await?.settings.unwrap_or_default();
+        print_line(settings_text(context.output, &settings))?;
+        return Ok(Exit::Success);
+    }
+    let next = change(context, What::Settings(wanted), args.dry_run).await?;
+    print_steps(context, &next, args.dry_run)?;
+    Ok(Exit::Success)
+}
+
+async fn set_state(context: &CliContext, args: &NodeArgs, state: NodeState) -> Result<(), CliError> {
+    let wanted = SetNodeState { node: args.node, state: state.into() };
+    let next = change(context, What::NodeState(wanted), args.dry_run).await?;
+    print_steps(context, &next, args.dry_run)
+}
+
+/// Waits until a node has no shards left to hand over, or until the node was removed from the cluster. `left`
+/// returns the number of these shards. On a terminal, this number is shown.
+///
+/// # Errors
+///
+/// `Conflict` if another command has changed the state of the node. `Unavailable` if no
+/// moves are planned or in progress for [`STUCK_TIMEOUT`].
+async fn wait(
+    context: &CliContext,
+    id: u64,
+    state: NodeState,
+    left: impl Fn(&PlacedNode) -> u32,
+) -> Result<(), CliError> {
+    let bar = crate::progress::bar(None, crate::progress::Unit::Shards);
+    let mut last_progress = Instant::now();
+    loop {
+        match get(context).await {
+            Ok(placement) => {
+                let is_wanted = |node: &&PlacedNode| node.node.as_ref().is_some_and(|node| node.id == id);
+                let Some(node) = placement.nodes.iter().find(is_wanted) else { break };
+                if node.state() != state {
+                    let now = state_name(node);
+                    let message = format!("node {id} is {now} now: another command has changed its state");
+                    return Err(Error::new(ErrorKind::Conflict, message).into());
+                }
+                let count = left(node);
+                if count == 0 {
+                    break;
+                }
+                if !placement.next.is_empty() || !placement.moving.is_empty() {
+                    last_progress = Instant::now();
+                }
+                if last_progress.elapsed() >= STUCK_TIMEOUT {
+                    return Err(Error::unavailable(format!(
+                        "node {id} is still {}, but no shards can be moved away from it at the moment. Check with `kvorum \
+                         cluster nodes` whether enough other nodes are running, and with `kvorum cluster settings` \
+                         whether changes are paused. The cluster retries automatically, so you don't have to repeat \
+                         the command",
+                        state_name(node)
+                    ))
+                    .into());
+                }
+                bar.set_position(count.into());
+                bar.set_message("");
+            }
+            // The leader of the system shard may be changing, so try again.
+            Err(error) => {
+                last_progress = Instant::now();
+                bar.set_message(error.message);
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    bar.finish_and_clear();
+    Ok(())
+}
+
+fn report(context: &CliContext, node: u64, state: &str, text: &str) -> Result<Exit, CliError> {
+    print_line(match context.output {
+        OutputFormat::Text => text.to_owned(),
+        OutputFormat::Json => json!({ "node": node, "state": state }).to_string(),
+    })?;
+    Ok(Exit::Success)
+}
+
+pub(crate) async fn get(context: &CliContext) -> Result<GetPlacementReply> {
+    admin::try_each(context, async |endpoint| {
+        let reply = admin::connect(context, endpoint, context.deadline)
+            .await?
+            .get_placement(GetPlacementRequest {})
+            .await;
+        Ok(reply.map_err(|status| convert::error_from_status(&status))?.into_inner())
+    })
+    .await
+}
+
+/// Sends a change to the first endpoint that can be reached. Returns the next steps of the placement driver.
+pub(crate) async fn change(context: &CliContext, what: What, dry_run: bool) -> Result<Vec<PlacementStep>> {
+    let connect = async |endpoint: &str| admin::connect(context, endpoint, context.deadline).await;
+    let mut node = admin::try_each(context, connect).await?;
+    let reply = node.change_placement(ChangePlacementRequest { what: Some(what), dry_run }).await;
+    Ok(reply.map_err(|status| convert::error_from_status(&status))?.into_inner().next)
+}
+
+pub(crate) fn print_steps(
+    context: &CliContext,
+    next: &[PlacementStep],
+    dry_run: bool,
+) -> Result<(), CliError> {
+    if context.output == OutputFormat::Json {
+        let steps: Vec<Value> = next.iter().map(step_json).collect();
+        return print_line(json!({ "dry_run": dry_run, "next": steps }));
+    }
+    let title = match (dry_run, next.is_empty()) {
+        (true, true) => "nothing would change",
+        (true, false) => "the next steps would be:",
+        (false, true) => "accepted: nothing is moved now",
+        (false, false) => "the next steps are:",
+    };
+    print_line(title)?;
+    next.iter().try_for_each(|step| print_line(step_text(step)))
+}
+
+pub(crate) fn step_text(step: &PlacementStep) -> String {
+    format!("  shard {}: {} ({})", step.shard, step.action, step.reason)
+}
+
+pub(crate) fn step_json(step: &PlacementStep) -> Value {
+    json!({ "shard": step.shard, "action": step.action, "reason": step.reason })
+}
+
+fn nodes_text(placement: &GetPlacementReply) -> String {
+    let mut table = output::table(&[
+        "NODE", "ADDRESS", "ZONE", "STATE", "REPLICAS", "LEADS", "ON DISK", "CAPACITY", "DOWN FOR",
+    ]);
+    for placed in &placement.nodes {
+        let node = placed.node.clone().unwrap_or_default();
+        let down = placed.down_ms.map(|ms| humantime::format_duration(Duration::from_secs(ms / 1000)));
+        table.add_row([
+            node.id.to_string(),
+            node.grpc_addr,
+            output::dash(&node.zone),
+            state_name(placed).to_owned(),
+            placed.replicas.to_string(),
+            placed.leaders.to_string(),
+            output::mebibytes(placed.store_bytes),
+            output::dash(&placed.capacity_bytes.map(output::mebibytes).unwrap_or_default()),
+            output::dash(&down.map(|down| down.to_string()).unwrap_or_default()),
+        ]);
+    }
+    let mut text = format!("{table}{}", upgrade_text(placement));
+    if !placement.moving.is_empty() {
+        let shards: Vec<String> = placement.moving.iter().map(u64::to_string).collect();
+        text += &format!("\n\nmoving now: replicas or leaders of shards {}", shards.join(", "));
+    }
+    if !placement.next.is_empty() {
+        let steps: Vec<String> = placement.next.iter().map(step_text).collect();
+        text += &format!("\n\nnext steps:\n{}", steps.join("\n"));
+    }
+    text
+}
+
+/// Describes an unfinished upgrade. Returns an empty text if the cluster already has the newest version that any
+/// of its nodes supports.
+fn upgrade_text(placement: &GetPlacementReply) -> String {
+    let (current, versions) =
+        (placement.cluster_version, placement.nodes.iter().map(|node| node.max_cluster_version));
+    let Some(newest) = versions.max().flatten().filter(|newest| *newest > current) else {
+        return String::new();
+    };
+    let behind = placement.nodes.iter().filter(|placed| placed.max_cluster_version != Some(newest));
+    let behind: Vec<String> =
+        behind.filter_map(|placed| Some(placed.node.as_ref()?.id.to_string())).collect();
+    let condition = match behind.is_empty() {
+        true => "in a moment".to_owned(),
+        false => format!("when these nodes are upgraded and running: {}", behind.join(", ")),
+    };
+    format!("\n\nthe cluster version is {current}, and will rise to {newest} {condition}")
+}
+
+fn state_name(node: &PlacedNode) -> &'static str {
+    match node.state() {
+        NodeState::Unspecified | NodeState::Active => "active",
+        NodeState::Draining => "draining",
+        NodeState::Decommissioning => "decommissioning",
+        NodeState::Lost => "lost",
+    }
+}
+
+fn node_json(placed: &PlacedNode) -> Value {
+    let node = placed.node.clone().unwrap_or_default();
+    json!({
+        "id": node.id, "grpc": node.grpc_addr, "zone": node.zone, "state": state_name(placed),
+        "replicas": placed.replicas, "leaders": placed.leaders, "store_bytes": placed.store_bytes,
+        "capacity_bytes": placed.capacity_bytes, "down_ms": placed.down_ms,
+        "max_cluster_version": placed.max_cluster_version,
+        "stop_obstacle": (!placed.stop_obstacle.is_empty()).then_some(&placed.stop_obstacle),
+    })
+}
+
+fn settings_text(format: OutputFormat, settings: &PlacementSettings) -> String {
+    let (replicas, max_moves, grace_ms) = (settings.replicas(), settings.max_moves(), settings.grace_ms());
+    let max_shard_bytes = settings.max_shard_bytes();
+    match format {
+        OutputFormat::Json => {
+            let (replicas, grace_ms) = (json!(replicas), json!(grace_ms));
+            json!({
+                "replicas": replicas, "grace_ms": grace_ms, "max_moves": max_moves,
+                "max_shard_bytes": max_shard_bytes,
+            })
+            .to_string()
+        }
+        OutputFormat::Text => format!(
+            "replicas        {replicas}\ngrace           {}\nmax-moves       {max_moves}\nmax-shard-size  {} MiB",
+            humantime::format_duration(Duration::from_millis(grace_ms)),
+            max_shard_bytes >> 20
+        ),
+    }
+}

@@ -1,0 +1,164 @@
+//! `kvorum cluster recover`: create a working cluster from the data directories of surviving nodes.
+
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use serde_json::{Value, json};
+
+use crate::confirm;
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::output::{self, OutputFormat, print_line};
+use crate::progress::{self, Unit};
+use kvorum_server::node::{RangeSource, SurvivingData};
+use kvorum_types::{Error, KeyRange, Timestamp};
+
+const EXAMPLES: &str = "\
+Examples:
+  kvorum cluster recover --data /var/lib/kvorum --dry-run            show what may be lost
+  kvorum cluster recover --data /var/lib/kvorum --into /srv/kvorum
+  kvorum cluster recover --data node-4 --data node-5 --into new      use the newest replica of each shard
+
+Stop the surviving nodes first. Their directories are not changed. The result is a single-node cluster with a new ID: \
+start it with `kvorum serve`, and let empty nodes join it. If the command is interrupted, run it again. \
+docs/runbooks/majority-lost.md describes all steps.";
+
+const CONSEQUENCES: &str = "\
+Writes after LAST WRITE are lost, even if they were acknowledged. A transaction over several shards can then be incomplete.
+Old versions and the changelog are dropped: consumers and watches must start again, and indexes are rebuilt.";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {
+    /// The data directory of a stopped node, or a copy of it. Repeat this option for each surviving node.
+    #[arg(long, value_name = "DIR", required = true)]
+    data: Vec<PathBuf>,
+    /// The data directory to create. It needs space for one copy of all keys.
+    #[arg(long, value_name = "DIR", required_unless_present = "dry_run")]
+    into: Option<PathBuf>,
+    /// Continue even if some keys have no intact replica in these directories.
+    #[arg(long)]
+    allow_missing: bool,
+    /// Only show what may be lost.
+    #[arg(long)]
+    dry_run: bool,
+    /// Don't ask for confirmation.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub fn run(context: &CliContext, args: &Args) -> Result<Exit, CliError> {
+    args.into.as_deref().map_or(Ok(()), SurvivingData::check_target)?;
+    let data = read(context, &args.data)?;
+    let shown = print_line(match context.output {
+        OutputFormat::Text => plan_text(&data),
+        OutputFormat::Json => plan_json(&data).to_string(),
+    });
+    let Some(target) = args.into.as_ref().filter(|_| !args.dry_run) else {
+        return shown.map(|()| Exit::Success);
+    };
+    shown.map_err(|_| Error::unavailable("can't write the output. Nothing was done"))?;
+    if !args.allow_missing {
+        check_complete(&data)?;
+    }
+    let refusal =
+        "a recovery can lose writes. Nothing was done. To recover without a confirmation, add --yes";
+    if !args.yes
+        && !confirm::ask("Are the other nodes gone for good, and do you accept these losses?", refusal)?
+    {
+        return Ok(Exit::Negative);
+    }
+    let bar = progress::bar(None, Unit::Bytes).with_message("copying");
+    let cluster = data.recover_into(target, &|bytes| bar.inc(bytes));
+    bar.finish_and_clear();
+    let (cluster, target) = (cluster?.to_string(), target.display().to_string());
+    print_line(match context.output {
+        OutputFormat::Text => format!(
+            "\nrecovered as cluster {cluster}: start it with `kvorum serve --data {target}`, and let empty nodes join it"
+        ),
+        OutputFormat::Json => json!({ "cluster_id": cluster, "data": target }).to_string(),
+    })?;
+    Ok(Exit::Success)
+}
+
+/// Reads the data directories of stopped nodes.
+pub fn read(context: &CliContext, directories: &[PathBuf]) -> Result<SurvivingData, Error> {
+    let spinner = progress::spinner("reading the Raft logs".to_owned());
+    spinner.enable_steady_tick(Duration::from_millis(100));
+    let data = SurvivingData::read(directories)?;
+    match context.cluster_id.filter(|expected| *expected != data.cluster) {
+        Some(expected) => Err(Error::denied(format!(
+            "the data belongs to cluster {}, but --cluster-id is {expected}. Nothing was done",
+            data.cluster
+        ))),
+        None => Ok(data),
+    }
+}
+
+/// Checks that all keys have an intact replica.
+pub fn check_complete(data: &SurvivingData) -> Result<(), Error> {
+    let mut missing =
+        data.ranges.iter().filter(|(_, source)| source.as_ref().is_none_or(|source| source.has_diverged));
+    let Some((first, _)) = missing.next() else { return Ok(()) };
+    let [start, end] = bounds(first);
+    Err(Error::invalid(format!(
+        "{} of {} key ranges have no intact replica in these directories; the first is from {start} to {end}. Nothing \
+         was done: add the directories of other nodes with --data, or accept the loss with --allow-missing",
+        missing.count() + 1,
+        data.ranges.len()
+    )))
+}
+
+fn bounds(range: &KeyRange) -> [String; 2] {
+    [
+        output::shard_bound(&range.start),
+        range.end.as_deref().map_or_else(|| "(end)".to_owned(), output::shard_bound),
+    ]
+}
+
+fn plan_text(data: &SurvivingData) -> String {
+    let mut table =
+        output::table(&["START", "END", "SHARD", "FROM NODE", "REPLICAS", "LAST WRITE", "MAY BE LOST"]);
+    for (range, source) in &data.ranges {
+        let lost = || ["-", "-", "0", "-", "all keys"].map(str::to_owned);
+        table.add_row(bounds(range).into_iter().chain(source.as_ref().map_or_else(lost, source_cells)));
+    }
+    let SurvivingData { cluster, committed_txns, rolled_back_txns, .. } = data;
+    format!(
+        "cluster {cluster}\n\n{table}\n\nOpen transactions: {committed_txns} to complete, {rolled_back_txns} to roll back.\n{CONSEQUENCES}"
+    )
+}
+
+fn source_cells(source: &RangeSource) -> [String; 5] {
+    let last_write = match source.last_write_ts {
+        Timestamp::ZERO => "none".to_owned(),
+        ts => humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + Duration::from_millis(ts.unix_ms()))
+            .to_string(),
+    };
+    let loss = if source.has_diverged { "any key: the replica is damaged" } else { "later writes" };
+    let replicas = format!("{} of {}", source.surviving_replicas, source.replicas);
+    [source.shard.to_string(), source.node.to_string(), replicas, last_write, loss.to_owned()]
+}
+
+fn plan_json(data: &SurvivingData) -> Value {
+    let range = |(range, source): &(KeyRange, Option<RangeSource>)| {
+        let source = source.as_ref().map(|source| {
+            json!({
+                "shard": source.shard.0,
+                "node": source.node.0,
+                "replicas": source.replicas,
+                "surviving_replicas": source.surviving_replicas,
+                "last_write_ts": source.last_write_ts.0,
+                "diverged": source.has_diverged,
+            })
+        });
+        let [start, end] = bounds(range);
+        json!({ "start": start, "end": end, "source": source })
+    };
+    json!({
+        "old_cluster_id": data.cluster.to_string(),
+        "ranges": data.ranges.iter().map(range).collect::<Vec<_>>(),
+        "completed_transactions": data.committed_txns,
+        "rolled_back_transactions": data.rolled_back_txns,
+    })
+}

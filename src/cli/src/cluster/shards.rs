@@ -1,0 +1,331 @@
+//! `kvorum cluster shards`, `move`, `split`, `merge` and `rebalance`: show and change shards.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::time::Instant;
+
+use serde_json::{Value, json};
+
+use crate::cluster::placement::{
+    POLL_INTERVAL, STUCK_TIMEOUT, change, get, print_steps, step_json, step_text,
+};
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::output::{self, OutputFormat, print_line};
+use crate::{input, progress};
+use kvorum_rpc::v1::change_placement_request::What;
+use kvorum_rpc::v1::{
+    GetPlacementReply, MergeShard, MoveReplica, PlacedShard, PlacementStep, Rebalance, SplitShard,
+};
+use kvorum_types::{Error, ErrorKind, Result};
+
+/// The number of polls in a row in which nothing must be moving before a command stops waiting. One poll is not
+/// enough, because the nodes report at slightly different times.
+const IDLE_POLLS: u32 = 3;
+
+const MOVE_EXAMPLES: &str = "\
+Examples:
+  kvorum cluster move 7 --from 2 --to 4              move the replica of shard 7 from node 2 to node 4
+  kvorum cluster move 7 --from 2 --to 4 --no-wait    only start the move";
+
+const SPLIT_EXAMPLES: &str = "\
+Examples:
+  kvorum cluster split 1                 split shard 1 into two parts of about the same size
+  kvorum cluster split 1 --at user/m     the new shard begins at the key user/m";
+
+const MERGE_EXAMPLES: &str = "\
+Examples:
+  kvorum cluster merge 1                 merge shard 1 with the shard that contains the following keys
+  kvorum cluster merge 1 --dry-run       only check whether this is possible
+
+Both shards must have replicas on the same nodes. While they are merged, requests for keys of the second shard
+wait for a moment.";
+
+const REBALANCE_EXAMPLES: &str = "\
+Examples:
+  kvorum cluster rebalance               balance replicas and leaders, and wait until this is complete
+  kvorum cluster rebalance --dry-run     show the first steps
+
+The cluster also rebalances automatically. This command starts immediately, and works even if automatic changes are \
+paused (`kvorum cluster settings --max-moves 0`).";
+
+#[derive(clap::Args, Debug)]
+pub struct ChangeOptions {
+    /// Only check whether this is possible, and show the next steps.
+    #[arg(long)]
+    dry_run: bool,
+    /// Return as soon as the change has started, instead of waiting until it is complete.
+    #[arg(long)]
+    no_wait: bool,
+}
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = MOVE_EXAMPLES)]
+pub struct MoveArgs {
+    /// The ID of the shard. `kvorum cluster shards` lists all shards.
+    shard: u64,
+    /// The node whose replica is removed.
+    #[arg(long, value_name = "NODE")]
+    from: u64,
+    /// The node that receives a replica.
+    #[arg(long, value_name = "NODE")]
+    to: u64,
+    #[command(flatten)]
+    options: ChangeOptions,
+}
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = SPLIT_EXAMPLES)]
+pub struct SplitArgs {
+    /// The ID of the shard. `kvorum cluster shards` lists all shards.
+    shard: u64,
+    /// The first key of the new shard. By default, both shards get about the same amount of data.
+    #[arg(long = "at", value_name = "KEY")]
+    key: Option<OsString>,
+    #[command(flatten)]
+    options: ChangeOptions,
+}
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = MERGE_EXAMPLES)]
+pub struct MergeArgs {
+    /// The ID of the first of the two shards. `kvorum cluster shards` lists all shards.
+    shard: u64,
+    #[command(flatten)]
+    options: ChangeOptions,
+}
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = REBALANCE_EXAMPLES)]
+pub struct RebalanceArgs {
+    /// Show the first steps without changing anything.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+pub async fn list(context: &CliContext) -> Result<Exit, CliError> {
+    let placement = get(context).await?;
+    let is_changing = |shard: &PlacedShard| placement.moving.contains(&shard.id);
+    if context.output == OutputFormat::Json {
+        placement.shards.iter().try_for_each(|shard| print_line(shard_json(shard, is_changing(shard))))?;
+        return Ok(Exit::Success);
+    }
+    let mut table =
+        output::table(&["SHARD", "FROM", "TO", "LEADER", "REPLICAS", "SIZE", "REQUESTS/S", "STATE"]);
+    for shard in &placement.shards {
+        let voters = shard.voters.iter().map(u64::to_string);
+        let replicas: Vec<String> =
+            voters.chain(shard.learners.iter().map(|node| format!("+{node}"))).collect();
+        let state = match shard {
+            _ if is_changing(shard) => "changing".to_owned(),
+            PlacedShard { leader: 0, .. } => "no leader".to_owned(),
+            PlacedShard { last_error, .. } if !last_error.is_empty() => {
+                format!("last change failed: {last_error}")
+            }
+            _ => "ok".to_owned(),
+        };
+        table.add_row([
+            shard.id.to_string(),
+            output::shard_bound(&shard.start),
+            shard.end.as_deref().map_or_else(|| "end".to_owned(), output::shard_bound),
+            if shard.leader == 0 { "none".to_owned() } else { shard.leader.to_string() },
+            replicas.join(","),
+            output::mebibytes(shard.size_bytes),
+            output::dash(&shard.requests_per_s.map(|rate| rate.to_string()).unwrap_or_default()),
+            state,
+        ]);
+    }
+    print_line(table)?;
+    Ok(Exit::Success)
+}
+
+fn shard_json(shard: &PlacedShard, is_changing: bool) -> Value {
+    json!({
+        "id": shard.id, "start_hex": hex::encode(&shard.start), "end_hex": shard.end.as_deref().map(hex::encode),
+        "leader": (shard.leader != 0).then_some(shard.leader), "replicas": shard.voters, "learners": shard.learners,
+        "size_bytes": shard.size_bytes, "requests_per_s": shard.requests_per_s, "changing": is_changing,
+        "last_error": (!shard.last_error.is_empty()).then_some(&shard.last_error),
+    })
+}
+
+pub async fn move_replica(context: &CliContext, args: MoveArgs) -> Result<Exit, CliError> {
+    let MoveArgs { shard, from, to, options } = args;
+    let has_moved =
+        |_: &PlacedShard, now: &[PlacedShard]| now[0].voters.contains(&to) && !now[0].voters.contains(&from);
+    change_shard(context, shard, What::MoveReplica(MoveReplica { shard, from, to }), &options, has_moved)
+        .await
+}
+
+pub async fn split(context: &CliContext, args: SplitArgs) -> Result<Exit, CliError> {
+    let at = args.key.map(|key| input::key(&key, context.hex)).transpose()?;
+    let is_split = |before: &PlacedShard, now: &[PlacedShard]| match now {
+        [old, new, ..] => ends_before(old, before) && old.end.as_ref() == Some(&new.start) && new.leader != 0,
+        _ => false,
+    };
+    let what = What::SplitShard(SplitShard { shard: args.shard, at });
+    change_shard(context, args.shard, what, &args.options, is_split).await
+}
+
+pub async fn merge(context: &CliContext, args: MergeArgs) -> Result<Exit, CliError> {
+    let what = What::MergeShard(MergeShard { shard: args.shard });
+    change_shard(context, args.shard, what, &args.options, |before, now| ends_before(before, &now[0])).await
+}
+
+/// Returns whether the range of `a` ends at a lower key than the range of `b`.
+fn ends_before(a: &PlacedShard, b: &PlacedShard) -> bool {
+    a.end.as_ref().is_some_and(|a| b.end.as_ref().is_none_or(|b| a < b))
+}
+
+/// Returns the shard `id`, followed by all shards with higher keys.
+fn shards_from(placement: &GetPlacementReply, id: u64) -> Option<&[PlacedShard]> {
+    placement.shards.iter().position(|shard| shard.id == id).map(|at| &placement.shards[at..])
+}
+
+/// Starts a change of the shard `id`, and waits until it is complete. `is_complete` receives the shard before the
+/// change, and the current result of [`shards_from`].
+async fn change_shard(
+    context: &CliContext,
+    id: u64,
+    what: What,
+    options: &ChangeOptions,
+    is_complete: impl Fn(&PlacedShard, &[PlacedShard]) -> bool,
+) -> Result<Exit, CliError> {
+    let before = get(context).await?;
+    let next = change(context, what, options.dry_run).await?;
+    let waits = !options.dry_run && !options.no_wait;
+    let (Some([before, ..]), Some(step), true) = (shards_from(&before, id), next.first(), waits) else {
+        print_steps(context, &next, options.dry_run)?;
+        return Ok(Exit::Success);
+    };
+    wait(context, step, |now| shards_from(now, id).is_some_and(|now| is_complete(before, now))).await?;
+    print_line(match context.output {
+        OutputFormat::Text => format!("done: shard {}: {}", step.shard, step.action),
+        OutputFormat::Json => json!({ "done": [step_json(step)] }).to_string(),
+    })?;
+    Ok(Exit::Success)
+}
+
+/// Waits until `is_complete` has returned true, and the shard accepts another change.
+///
+/// # Errors
+///
+/// `Unavailable` if the step has ended without this result. `Undetermined` if the state of the shard is unknown
+/// for [`STUCK_TIMEOUT`].
+async fn wait(
+    context: &CliContext,
+    step: &PlacementStep,
+    is_complete: impl Fn(&GetPlacementReply) -> bool,
+) -> Result<()> {
+    let what = format!("shard {}: {}", step.shard, step.action);
+    let spinner = progress::spinner(what.clone());
+    // The placement driver may change the shard again right afterwards, so remember a success.
+    let mut was_complete = false;
+    let (mut idle_polls, mut last_seen) = (0, Instant::now());
+    while last_seen.elapsed() < STUCK_TIMEOUT {
+        // After an error, try again, because the leader of the system shard may be changing.
+        if let Ok(placement) = get(context).await {
+            let is_moving = placement.moving.contains(&step.shard);
+            was_complete |= is_complete(&placement);
+            if was_complete && !is_moving {
+                return Ok(());
+            }
+            // After a split, the next shard is the new one. It may still be electing its leader.
+            if let Some([shard, following @ ..]) = shards_from(&placement, step.shard)
+                && shard.leader != 0
+                && (is_moving
+                    || following.first().is_none_or(|next| next.leader != 0)
+                    || !shard.last_error.is_empty())
+            {
+                last_seen = Instant::now();
+                idle_polls = if is_moving { 0 } else { idle_polls + 1 };
+                if idle_polls == IDLE_POLLS {
+                    return Err(failure(&what, shard));
+                }
+            }
+        }
+        spinner.tick();
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    let message = format!(
+        "{what}: the change has started, but a shard has had no known leader for {} s. `kvorum cluster shards` \
+         shows whether the change is complete",
+        STUCK_TIMEOUT.as_secs()
+    );
+    Err(Error::new(ErrorKind::Undetermined, message))
+}
+
+fn failure(what: &str, shard: &PlacedShard) -> Error {
+    let why = if shard.last_error.is_empty() { "the change was interrupted" } else { &shard.last_error };
+    Error::unavailable(format!(
+        "{what}: not completed ({why}). No data is lost. Check `kvorum cluster shards`, and repeat the command if \
+         necessary"
+    ))
+}
+
+pub async fn rebalance(context: &CliContext, args: RebalanceArgs) -> Result<Exit, CliError> {
+    let mut next = change(context, What::Rebalance(Rebalance {}), args.dry_run).await?;
+    if args.dry_run {
+        print_steps(context, &next, true)?;
+        return Ok(Exit::Success);
+    }
+    let spinner = progress::spinner("balancing".to_owned());
+    let mut steps: Vec<PlacementStep> = Vec::new();
+    let (mut idle_polls, mut last_reply) = (0, Instant::now());
+    let placement = loop {
+        for step in next.drain(..) {
+            if context.output == OutputFormat::Text {
+                spinner.suspend(|| print_line(step_text(&step)))?;
+            }
+            steps.push(step);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let poll = async {
+            Ok::<_, Error>((
+                get(context).await?,
+                change(context, What::Rebalance(Rebalance {}), false).await?,
+            ))
+        };
+        match poll.await {
+            Ok((placement, more)) => {
+                check_steps(&placement, &steps)?;
+                let is_busy =
+                    !placement.moving.is_empty() || placement.shards.iter().any(|shard| shard.paused);
+                idle_polls = if more.is_empty() && !is_busy { idle_polls + 1 } else { 0 };
+                if idle_polls == IDLE_POLLS {
+                    break placement;
+                }
+                spinner.set_message(format!(
+                    "{} steps started, {} shards changing",
+                    steps.len(),
+                    placement.moving.len()
+                ));
+                (next, last_reply) = (more, Instant::now());
+            }
+            // The leader of the system shard may be changing, so try again.
+            Err(_) if last_reply.elapsed() < STUCK_TIMEOUT => idle_polls = 0,
+            Err(error) => return Err(error.into()),
+        }
+    };
+    drop(spinner);
+    if let Some(PlacedShard { id, .. }) = placement.shards.iter().find(|shard| shard.leader == 0) {
+        let message = format!(
+            "shard {id} has no leader, so it was not balanced: check `kvorum status`, and repeat the command"
+        );
+        return Err(Error::unavailable(message).into());
+    }
+    print_line(match context.output {
+        OutputFormat::Text => "done: nothing is left to move".to_owned(),
+        OutputFormat::Json => json!({ "done": steps.iter().map(step_json).collect::<Vec<_>>() }).to_string(),
+    })?;
+    Ok(Exit::Success)
+}
+
+/// Checks that none of the steps has failed.
+fn check_steps(placement: &GetPlacementReply, steps: &[PlacementStep]) -> Result<()> {
+    let changed: BTreeSet<u64> = steps.iter().map(|step| step.shard).collect();
+    let has_failed = |shard: &&PlacedShard| changed.contains(&shard.id) && !shard.last_error.is_empty();
+    match placement.shards.iter().find(has_failed) {
+        Some(shard) => Err(failure(&format!("balancing shard {}", shard.id), shard)),
+        None => Ok(()),
+    }
+}

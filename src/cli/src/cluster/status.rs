@@ -1,0 +1,283 @@
+//! `kvorum status`: show the nodes, the shards and their leaders.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::io::IsTerminal;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::admin;
+use crate::cluster::{placement, problems};
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::output::{self, OutputFormat, print_line};
+use kvorum_core::health::ProblemKind;
+use kvorum_rpc::v1::{GetMapReply, GetPlacementReply, GetStatusReply, Placement, ReplicaStatus};
+use kvorum_server::gateway::status_json;
+use kvorum_types::Result;
+use kvorum_types::{Error, ErrorKind};
+
+const EXAMPLES: &str = "\
+Examples:
+  kvorum status
+  kvorum status --watch               update the output every second, for example during repairs
+  kvorum --output json status | jq '.nodes[] | select(.reachable | not)'
+
+Exit code 1: a node is unreachable or not ready, or a shard has no leader.";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {
+    /// Update the output every second until Ctrl-C.
+    #[arg(long)]
+    watch: bool,
+}
+
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// Moves the cursor to the top left corner of the terminal, and clears the terminal.
+const CLEAR: &str = "\x1b[H\x1b[2J";
+
+pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    if !args.watch {
+        return show(context, "").await;
+    }
+    let is_screen = context.output == OutputFormat::Text && std::io::stdout().is_terminal();
+    let clear = if is_screen { CLEAR } else { "" };
+    let mut last = Exit::Success;
+    let watching = async {
+        loop {
+            // The cluster may be unreachable for a moment, so continue after an error.
+            match show(context, clear).await {
+                Err(CliError::Error(error)) => print_line(format!("{clear}{}", error.message))?,
+                shown => last = shown?,
+            }
+            tokio::time::sleep(WATCH_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        ended = watching => ended,
+        _ = tokio::signal::ctrl_c() => Ok(last),
+    }
+}
+
+/// Prints the status once, after `prefix`.
+async fn show(context: &CliContext, prefix: &str) -> Result<Exit, CliError> {
+    let mut map = match admin::get_map(context).await {
+        Ok(map) => map,
+        Err(error) if error.kind == ErrorKind::Denied => return Err(error.into()),
+        Err(error) => return report_without_map(context, error).await,
+    };
+    let statuses = admin::status_of_all(context, &map).await;
+    check_permitted(&statuses)?;
+    confirm_leaders(&mut map, &statuses);
+    let all_ready = statuses.iter().all(|status| matches!(status, Ok(status) if status.is_ready()));
+    let all_have_leaders = map.shards.iter().all(|placement| placement.leader != 0);
+    let problems = problems::summary(&problems::of_nodes(&map.nodes, &statuses));
+    let replication = Replication::new(&map, &statuses, placement::get(context).await.ok());
+    match context.output {
+        OutputFormat::Text => {
+            print_line(format!("{prefix}{}{problems}{replication}", text(&map, &statuses)))?
+        }
+        OutputFormat::Json => {
+            let mut status = json(&map, &statuses);
+            status["replication"] = replication.to_json();
+            print_line(status)?;
+        }
+    }
+    Ok(if all_ready && all_have_leaders { Exit::Success } else { Exit::Negative })
+}
+
+/// Fails if all nodes have denied the request for their status.
+pub(crate) fn check_permitted(statuses: &[Result<GetStatusReply>]) -> Result<()> {
+    let is_denied = |status: &Result<_>| status.as_ref().is_err_and(|error| error.kind == ErrorKind::Denied);
+    match statuses.first() {
+        Some(Err(error)) if statuses.iter().all(is_denied) => Err(error.clone()),
+        _ => Ok(()),
+    }
+}
+
+/// How many shards have all of their replicas.
+struct Replication {
+    shards: usize,
+    /// The number of replicas that each shard should have. `None` if the settings can't be read.
+    wanted: Option<usize>,
+    /// The number of shards with at least `wanted` replicas that are running and up to date.
+    complete: usize,
+    /// The number of shards that are being changed.
+    changing: usize,
+}
+
+impl Replication {
+    fn new(
+        map: &GetMapReply,
+        statuses: &[Result<GetStatusReply>],
+        placement: Option<GetPlacementReply>,
+    ) -> Self {
+        let running: BTreeSet<(u64, u64)> = serving(statuses).map(|(node, shard, _)| (node, shard)).collect();
+        let settings = placement.as_ref().and_then(|placement| placement.settings.as_ref());
+        let wanted = settings.and_then(|settings| settings.replicas).map(|replicas| {
+            // With fewer nodes than replicas, each shard has the largest possible odd number of replicas.
+            let largest_odd = map.nodes.len().saturating_sub(1) | 1;
+            if map.nodes.len() < replicas as usize { largest_odd } else { replicas as usize }
+        });
+        let is_complete = |placement: &&Placement| {
+            let replicas =
+                placement.shard.iter().flat_map(|shard| shard.replicas.iter().map(|node| (*node, shard.id)));
+            wanted
+                .is_some_and(|wanted| replicas.filter(|replica| running.contains(replica)).count() >= wanted)
+        };
+        Self {
+            shards: map.shards.len(),
+            wanted,
+            complete: map.shards.iter().filter(is_complete).count(),
+            changing: placement.map_or(0, |placement| placement.moving.len()),
+        }
+    }
+
+    fn to_json(&self) -> Value {
+        json!({ "wanted": self.wanted, "complete_shards": self.complete, "changing_shards": self.changing })
+    }
+}
+
+impl fmt::Display for Replication {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(wanted) = self.wanted else { return Ok(()) };
+        let replicas = if wanted == 1 { "a running replica" } else { &format!("{wanted} running replicas") };
+        write!(f, "\n\n{} of {} shards have {replicas}", self.complete, self.shards)?;
+        if self.changing > 0 {
+            write!(f, "; shards that are being changed: {}", self.changing)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the replicas that serve requests, with the IDs of their nodes and shards.
+fn serving(statuses: &[Result<GetStatusReply>]) -> impl Iterator<Item = (u64, u64, &ReplicaStatus)> {
+    statuses.iter().flatten().flat_map(|status| {
+        let replicas = status.replicas.iter().filter(|replica| replica.serving);
+        replicas.filter_map(|replica| Some((status.node.as_ref()?.id, replica.shard.as_ref()?.id, replica)))
+    })
+}
+
+/// Replaces the leaders in the map, which one node remembers, with those that serving replicas follow now.
+pub(crate) fn confirm_leaders(map: &mut GetMapReply, statuses: &[Result<GetStatusReply>]) {
+    let mut newest: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
+    for (_, shard, replica) in serving(statuses) {
+        let known = newest.entry(shard).or_default();
+        *known = (replica.term, replica.leader).max(*known);
+    }
+    for placement in &mut map.shards {
+        let known = placement.shard.as_ref().and_then(|shard| newest.get(&shard.id));
+        placement.leader = known.map_or(0, |(_, leader)| *leader);
+    }
+}
+
+/// Shows the state of the nodes at `--endpoints` if at least one of them is not bootstrapped yet, or is in the wrong
+/// cluster. Otherwise, returns `map_error`, which says why the cluster map can't be read.
+async fn report_without_map(context: &CliContext, map_error: Error) -> Result<Exit, CliError> {
+    let mut table = output::table(&["NODE", "STATE"]);
+    let mut nodes = Vec::new();
+    let mut is_uninitialized = false;
+    let mut foreign = None;
+    for endpoint in &context.endpoints {
+        let status = admin::status_of(context, endpoint, context.deadline).await;
+        is_uninitialized |= matches!(&status, Ok(status) if status.cluster_id.is_empty());
+        let state = status.as_ref().map_or_else(|error| error.message.clone(), |status| status.state.clone());
+        table.add_row([endpoint.as_str(), &state]);
+        let mut problems = status.iter().flat_map(|status| &status.problems);
+        if let Some(problem) = problems.find(|problem| problem.kind == ProblemKind::ForeignCluster.name()) {
+            foreign = Some(format!("error ({}, reported by {endpoint}): {}", problem.kind, problem.message));
+        }
+        nodes.push(json!({ "grpc": endpoint, "reachable": status.is_ok(), "state": state }));
+    }
+    let reason = match foreign {
+        Some(problem) => problem,
+        None if is_uninitialized => {
+            "the cluster is not bootstrapped yet: run `kvorum cluster init`".to_owned()
+        }
+        None => return Err(map_error.into()),
+    };
+    print_line(match context.output {
+        OutputFormat::Text => {
+            format!("{reason}\n\n{table}")
+        }
+        OutputFormat::Json => {
+            json!({ "cluster_id": null, "nodes": nodes, "shards": [], "reason": reason }).to_string()
+        }
+    })?;
+    Ok(Exit::Negative)
+}
+
+fn text(map: &GetMapReply, statuses: &[Result<GetStatusReply>]) -> String {
+    let mut nodes =
+        output::table(&["NODE", "ADDRESS", "HTTP", "ZONE", "VERSION", "STATE", "LEADS", "UPTIME", "ON DISK"]);
+    for (node, status) in map.nodes.iter().zip(statuses) {
+        let leads = map.shards.iter().filter(|placement| placement.leader == node.id).count();
+        let (state, uptime, bytes) = match status {
+            Ok(status) => {
+                let state = status.state.clone();
+                let uptime = std::time::Duration::from_secs(status.uptime_s);
+                (state, humantime::format_duration(uptime).to_string(), output::mebibytes(status.store_bytes))
+            }
+            Err(_) => ("unreachable".to_owned(), "-".to_owned(), "-".to_owned()),
+        };
+        nodes.add_row([
+            node.id.to_string(),
+            node.grpc_addr.clone(),
+            output::dash(&node.http_addr),
+            output::dash(&node.zone),
+            node.version.clone(),
+            state,
+            leads.to_string(),
+            uptime,
+            bytes,
+        ]);
+    }
+    let mut shards = output::table(&["SHARD", "FROM", "TO", "LEADER", "REPLICAS"]);
+    for placement in &map.shards {
+        let shard = placement.shard.clone().unwrap_or_default();
+        let replicas: Vec<String> = shard.replicas.iter().map(u64::to_string).collect();
+        shards.add_row([
+            shard.id.to_string(),
+            output::shard_bound(&shard.start),
+            shard.end.as_deref().map_or_else(|| "end".to_owned(), output::shard_bound),
+            if placement.leader == 0 { "none".to_owned() } else { placement.leader.to_string() },
+            replicas.join(","),
+        ]);
+    }
+    format!("cluster {}\n\n{nodes}\n\n{shards}", map.cluster_id)
+}
+
+fn json(map: &GetMapReply, statuses: &[Result<GetStatusReply>]) -> Value {
+    let nodes: Vec<Value> = map
+        .nodes
+        .iter()
+        .zip(statuses)
+        .map(|(node, status)| {
+            let mut object = json!({
+                "id": node.id, "grpc": node.grpc_addr, "http": node.http_addr, "zone": node.zone,
+                "version": node.version, "reachable": status.is_ok(),
+            });
+            match status {
+                Ok(status) => object["status"] = status_json(status),
+                Err(error) => object["error"] = error.message.clone().into(),
+            }
+            object
+        })
+        .collect();
+    let shards: Vec<Value> = map.shards.iter().map(placement_json).collect();
+    json!({ "cluster_id": map.cluster_id, "nodes": nodes, "shards": shards })
+}
+
+fn placement_json(placement: &Placement) -> Value {
+    let shard = placement.shard.clone().unwrap_or_default();
+    json!({
+        "id": shard.id,
+        "start_hex": hex::encode(&shard.start),
+        "end_hex": shard.end.as_deref().map(hex::encode),
+        "epoch": shard.epoch,
+        "leader": (placement.leader != 0).then_some(placement.leader),
+        "replicas": shard.replicas,
+    })
+}

@@ -1,0 +1,39 @@
+//! `kvorum add`: add to a counter.
+
+use std::ffi::OsString;
+
+use serde_json::json;
+
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::input;
+use crate::output::{OutputFormat, print_line};
+
+const EXAMPLES: &str = "\
+Examples:
+  kvorum add visits                            add 1
+  kvorum add stock/apples -3
+  kvorum add -- -key 1                         a key that begins with -
+
+A counter is a signed 64-bit integer, stored as decimal text. A key that does not exist counts as 0. If the \
+value is not a number or the sum is out of range, the command fails and nothing is written.";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {
+    /// The key.
+    key: OsString,
+    /// The number to add; may be negative.
+    #[arg(default_value_t = 1, allow_negative_numbers = true)]
+    delta: i64,
+}
+
+pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    let key = input::key(&args.key, context.hex)?;
+    let added = context.client().await?.add(key, args.delta).await?;
+    print_line(match context.output {
+        OutputFormat::Text => added.value.to_string(),
+        OutputFormat::Json => json!({ "value": added.value, "commit_ts": added.commit_ts.0 }).to_string(),
+    })?;
+    Ok(Exit::Success)
+}

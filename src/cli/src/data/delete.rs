@@ -1,0 +1,124 @@
+//! `kvorum delete`: delete a key, or all keys with a prefix.
+
+use std::ffi::OsString;
+use std::io::{self, IsTerminal, Write};
+
+use bytes::Bytes;
+use serde_json::json;
+
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::output::{self, OutputFormat, print_line};
+use crate::{input, progress};
+use kvorum_client::{Client, ScanOptions};
+use kvorum_types::Error;
+
+const EXAMPLES: &str = "\
+Examples:
+  kvorum delete greeting
+  kvorum delete --prefix user/                 delete all keys with this prefix, after you confirm
+  kvorum delete --prefix user/ --yes           don't ask for confirmation, for scripts
+  kvorum delete --all                          delete every key in the store
+
+Deleting a prefix is not atomic: readers see some of the keys deleted before others. All keys that exist \
+when you confirm are deleted. Keys that are created later are kept. After an error, repeat the command to \
+delete the rest.
+
+Exit code 1: no key was deleted, because none existed or you did not confirm.";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {
+    /// The key.
+    #[arg(required_unless_present_any = ["prefix", "all"], conflicts_with_all = ["prefix", "all"])]
+    key: Option<OsString>,
+    /// Delete all keys with this prefix.
+    #[arg(long, value_name = "PREFIX", conflicts_with = "all")]
+    prefix: Option<OsString>,
+    /// Delete every key in the store.
+    #[arg(long)]
+    all: bool,
+    /// Don't ask for confirmation.
+    #[arg(long, short)]
+    yes: bool,
+}
+
+pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    if let Some(key) = &args.key {
+        return delete_key(context, input::key(key, context.hex)?).await;
+    }
+    let prefix = input::bound(&args.prefix.unwrap_or_default(), context.hex)?;
+    if prefix.is_empty() && !args.all {
+        return Err(Error::invalid(
+            "an empty prefix would delete every key in the store. Nothing was deleted. To delete all keys, \
+             use --all",
+        )
+        .into());
+    }
+    delete_prefix(context, prefix, args.yes).await
+}
+
+async fn delete_key(context: &CliContext, key: Bytes) -> Result<Exit, CliError> {
+    let deleted = context.client().await?.delete(key).await?;
+    print_line(match (context.output, deleted.existed) {
+        (OutputFormat::Text, true) => format!("ok: deleted, committed at {}", deleted.commit_ts),
+        (OutputFormat::Text, false) => format!("key not found at {}", deleted.commit_ts),
+        (OutputFormat::Json, existed) => {
+            json!({ "existed": existed, "commit_ts": deleted.commit_ts.0 }).to_string()
+        }
+    })?;
+    Ok(if deleted.existed { Exit::Success } else { Exit::Negative })
+}
+
+async fn delete_prefix(
+    context: &CliContext,
+    prefix: Bytes,
+    skip_confirmation: bool,
+) -> Result<Exit, CliError> {
+    let client = context.client().await?;
+    // Count the keys only if the confirmation or the progress bar needs their number.
+    let total = match skip_confirmation && !io::stderr().is_terminal() {
+        true => None,
+        false => Some(count(&client, &prefix).await?),
+    };
+    if let Some(total) = total.filter(|total| *total > 0 && !skip_confirmation)
+        && !confirm(context, &prefix, total)?
+    {
+        writeln!(io::stderr(), "nothing was deleted")?;
+        return Ok(Exit::Negative);
+    }
+    let bar = progress::bar(total, progress::Unit::Keys);
+    let result = client.delete_prefix_with(&prefix, |deleted| bar.set_position(deleted)).await;
+    bar.finish_and_clear();
+    let deleted = result?;
+    print_line(match context.output {
+        OutputFormat::Text => format!("deleted {deleted} keys"),
+        OutputFormat::Json => json!({ "deleted": deleted }).to_string(),
+    })?;
+    Ok(if deleted > 0 { Exit::Success } else { Exit::Negative })
+}
+
+async fn count(client: &Client, prefix: &Bytes) -> Result<u64, CliError> {
+    let bar = progress::bar(None, progress::Unit::Keys);
+    let mut rows = client.scan(ScanOptions::prefix(prefix).keys_only());
+    let mut total = 0;
+    while let Some(row) = rows.next().await {
+        row?;
+        total += 1;
+        bar.set_position(total);
+    }
+    bar.finish_and_clear();
+    Ok(total)
+}
+
+/// Asks the user to confirm the deletion.
+///
+/// # Errors
+/// `Invalid` if standard input or standard error is not a terminal.
+fn confirm(context: &CliContext, prefix: &[u8], total: u64) -> Result<bool, CliError> {
+    let which = match prefix {
+        [] => format!("all {total} keys in the store"),
+        _ => format!("all {total} keys with the prefix {}", output::line_bytes(prefix, context.hex)),
+    };
+    crate::confirm::deletion(&which)
+}

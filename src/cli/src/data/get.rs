@@ -1,0 +1,129 @@
+//! `kvorum get`: read a value.
+
+use std::ffi::OsString;
+use std::io::Write;
+
+use serde_json::{Map, Value};
+
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::input;
+use crate::output::{self, OutputFormat, print_line};
+use crate::reads::ReadArgs;
+use kvorum_client::ReadResult;
+use kvorum_types::{Record, Timestamp};
+
+const EXAMPLES: &str = "\
+Examples:
+  kvorum get greeting
+  kvorum get photo > photo.jpg
+  kvorum --output json get greeting            also print the timestamps and the version
+  kvorum get greeting --at 244140625000000     the value at a commit timestamp
+  ts=$(kvorum timestamp)
+  kvorum get greeting --at $ts                 the value at that timestamp
+  kvorum get greeting --level bounded --max-staleness 2s
+                                               from any replica, at most 2 s old
+  kvorum get greeting --explain                also show which replica served the read, and why
+
+Exit code 1: the key does not exist.";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {
+    /// The key.
+    key: OsString,
+    /// Read the value at this timestamp instead of the latest value.
+    #[arg(long, value_name = "TIMESTAMP")]
+    at: Option<Timestamp>,
+    #[command(flatten)]
+    reads: ReadArgs,
+    /// Also show which replica served the read, and why. With text output, this is written to standard error.
+    #[arg(long)]
+    explain: bool,
+}
+
+pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    let key = input::key(&args.key, context.hex)?;
+    let at = args.reads.read_at(args.at)?;
+    let client = args.reads.client(context).await?;
+    let got = client.get_explained(key.clone(), at).await?;
+    if args.explain && context.output == OutputFormat::Text {
+        explain(&got)?;
+    }
+    let Some(record) = &got.record else {
+        if context.output == OutputFormat::Json {
+            print_line("null")?;
+        } else {
+            writeln!(std::io::stderr(), "key not found: {}", output::line_bytes(&key, context.hex))?;
+        }
+        return Ok(Exit::Negative);
+    };
+    print(context, &key, record, args.explain.then_some(&got))?;
+    Ok(Exit::Success)
+}
+
+/// Prints how the read was served, on standard error.
+fn explain(got: &ReadResult) -> Result<(), CliError> {
+    let mut err = std::io::stderr();
+    for step in &got.route {
+        writeln!(err, "{step}")?;
+    }
+    if let Some(served) = &got.read_info {
+        let how = if served.asked_leader { ", after fetching the read index from the leader" } else { "" };
+        let age = match served.staleness_ms {
+            0 => String::new(),
+            age_ms => format!(", at most {age_ms} ms old"),
+        };
+        writeln!(
+            err,
+            "served by node {} ({}){how}: {} at {}{age}",
+            served.node, served.role, served.level, served.at_ts
+        )?;
+    }
+    Ok(())
+}
+
+fn explain_json(got: &ReadResult) -> Map<String, Value> {
+    let mut object = Map::new();
+    if let Some(served) = &got.read_info {
+        object.insert("node".to_owned(), served.node.0.into());
+        object.insert("role".to_owned(), served.role.name().into());
+        object.insert("level".to_owned(), served.level.name().into());
+        object.insert("at_ts".to_owned(), served.at_ts.0.into());
+        object.insert("staleness_ms".to_owned(), served.staleness_ms.into());
+        object.insert("asked_leader".to_owned(), served.asked_leader.into());
+    }
+    object.insert("route".to_owned(), got.route.clone().into());
+    object
+}
+
+fn print(
+    context: &CliContext,
+    key: &[u8],
+    record: &Record,
+    got: Option<&ReadResult>,
+) -> Result<(), CliError> {
+    match context.output {
+        OutputFormat::Json => {
+            let mut object = Map::new();
+            output::put_bytes(&mut object, "key", key, context.hex);
+            output::put_record(&mut object, record, context.hex);
+            if let Some(got) = got {
+                object.insert("served".to_owned(), explain_json(got).into());
+            }
+            print_line(serde_json::Value::from(object))
+        }
+        OutputFormat::Text if context.hex => print_line(hex::encode(&record.value)),
+        OutputFormat::Text => {
+            let mut out = output::stdout();
+            out.write_all(&record.value)?;
+            // On a terminal, add a line break, so that the shell's next prompt starts on a new line. In a
+            // pipe or file, the output is exactly the value.
+            if output::stdout_is_terminal() && !record.value.ends_with(b"\n") {
+                out.write_all(b"\n")?;
+            }
+            out.flush()?;
+            Ok(())
+        }
+    }
+}

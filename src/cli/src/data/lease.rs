@@ -1,0 +1,131 @@
+//! `kvorum lease`: grant, renew, inspect and revoke leases.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use serde_json::{Map, Value, json};
+
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::output::{self, OutputFormat, print_line};
+use kvorum_client::Lease;
+
+const EXAMPLES: &str = "\
+Examples:
+  id=$(kvorum lease grant 10s)
+  kvorum put workers/7 10.0.0.7:8080 --lease $id
+  kvorum lease keep-alive $id                    keep the key while this command runs
+  kvorum lease show $id
+  kvorum lease revoke $id                        delete the lease and its keys now
+
+A lease expires unless it is kept alive. Its keys are then deleted in one transaction.
+
+Exit code 1: the lease does not exist, or has expired.";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand, Debug)]
+enum Command {
+    /// Create a lease, and print its ID.
+    Grant {
+        /// The time to live, such as 10s or 2h. The minimum is 1s.
+        #[arg(value_parser = humantime::parse_duration)]
+        ttl: Duration,
+    },
+    /// Renew a lease regularly, until this command is stopped or the lease is lost.
+    KeepAlive {
+        /// The ID of the lease.
+        id: u64,
+        /// Renew the lease only once.
+        #[arg(long)]
+        once: bool,
+    },
+    /// Show the remaining time and the keys of a lease.
+    Show {
+        /// The ID of the lease.
+        id: u64,
+    },
+    /// List the leases.
+    List,
+    /// Delete a lease and its keys.
+    Revoke {
+        /// The ID of the lease.
+        id: u64,
+    },
+}
+
+pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    let client = context.client().await?;
+    let (text, json) = match args.command {
+        Command::Grant { ttl } => {
+            let lease = client.grant_lease(ttl).await?;
+            (lease.id.to_string(), as_json(&lease))
+        }
+        Command::KeepAlive { id, once } => match client.keep_lease_alive(id).await? {
+            None => return Ok(not_found(id)),
+            Some(lease) if once => (format!("lease {id} expires in {}", time(lease.ttl_ms)), as_json(&lease)),
+            Some(_) => match client.hold_lease(id).await {
+                error if error.kind == kvorum_types::ErrorKind::Invalid => return Ok(not_found(id)),
+                error => return Err(error.into()),
+            },
+        },
+        Command::Show { id } => match client.lease(id).await? {
+            None => return Ok(not_found(id)),
+            Some(lease) => show(context, &lease),
+        },
+        Command::List => {
+            let leases = client.leases().await?;
+            (table(&leases), json!({ "leases": leases.iter().map(as_json).collect::<Vec<_>>() }))
+        }
+        Command::Revoke { id } => match client.revoke_lease(id).await? {
+            None => return Ok(not_found(id)),
+            Some(at) => (format!("revoked lease {id} at {at}"), json!({ "id": id, "commit_ts": at.0 })),
+        },
+    };
+    print_line(if context.output == OutputFormat::Json { json.to_string() } else { text })?;
+    Ok(Exit::Success)
+}
+
+fn not_found(id: u64) -> Exit {
+    eprintln!("lease {id} does not exist, or has expired");
+    Exit::Negative
+}
+
+fn time(ms: u64) -> String {
+    humantime::format_duration(Duration::from_millis(ms)).to_string()
+}
+
+fn table(leases: &[Lease]) -> String {
+    let mut table = output::table(&["ID", "TTL", "REMAINING", "OWNER"]);
+    for lease in leases {
+        table.add_row([
+            lease.id.to_string(),
+            time(lease.ttl_ms),
+            time(lease.remaining_ms),
+            output::dash(&lease.owner),
+        ]);
+    }
+    table.to_string()
+}
+
+fn show(context: &CliContext, lease: &Lease) -> (String, Value) {
+    let (mut text, mut json) = (table(std::slice::from_ref(lease)) + "\n\nkeys:", as_json(lease));
+    let mut keys = Vec::new();
+    for key in &lease.keys {
+        text += &format!("\n  {}", output::line_bytes(key, context.hex));
+        let mut object = Map::new();
+        output::put_bytes(&mut object, "key", key, context.hex);
+        keys.push(object);
+    }
+    json["keys"] = keys.into();
+    (if lease.keys.is_empty() { text + " none" } else { text }, json)
+}
+
+fn as_json(lease: &Lease) -> Value {
+    json!({ "id": lease.id, "ttl_ms": lease.ttl_ms, "remaining_ms": lease.remaining_ms, "owner": lease.owner })
+}

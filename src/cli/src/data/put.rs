@@ -1,0 +1,66 @@
+//! `kvorum put`: write a value.
+
+use std::ffi::OsString;
+
+use serde_json::json;
+
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::input;
+use crate::output::{OutputFormat, print_line};
+use kvorum_rpc::validate;
+
+const EXAMPLES: &str = "\
+Examples:
+  kvorum put greeting hello
+  kvorum put session/7 ada --ttl 30m           a key that expires
+  kvorum put photo @photo.jpg                  the content of a file
+  generate | kvorum put report -               standard input
+  kvorum --hex put 00ff 0102                   binary data, in hexadecimal
+  kvorum put contact @@ada                     the value `@ada`
+  kvorum put -- -key value                     a key that begins with -";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {
+    /// The key: 1 to 4,096 bytes.
+    key: OsString,
+    /// The value, at most 2 MiB; `-` reads standard input, `@FILE` reads a file, `@@TEXT` is the literal
+    /// `@TEXT`.
+    #[arg(allow_hyphen_values = true)]
+    value: OsString,
+    /// Delete the key when this lease ends. See `kvorum lease --help`.
+    #[arg(long, value_name = "ID")]
+    lease: Option<u64>,
+    /// Delete the key after this time, with a new lease. The minimum is 1s.
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, conflicts_with = "lease")]
+    ttl: Option<std::time::Duration>,
+}
+
+pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    let key = input::key(&args.key, context.hex)?;
+    let value = input::value(&args.value, context.hex)?;
+    validate::value(&key, &value)?;
+    let client = context.client().await?;
+    let lease = match args.ttl {
+        Some(ttl) => Some(client.grant_lease(ttl).await?.id),
+        None => args.lease,
+    };
+    if let Some(lease) = lease {
+        let commit_ts = client.put_with_lease(key, value, lease).await?;
+        print_line(match context.output {
+            OutputFormat::Text => format!("ok: lease {lease}, committed at {commit_ts}"),
+            OutputFormat::Json => json!({ "commit_ts": commit_ts.0, "lease": lease }).to_string(),
+        })?;
+        return Ok(Exit::Success);
+    }
+    let put = client.put(key, value).await?;
+    print_line(match context.output {
+        OutputFormat::Text => format!("ok: version {}, committed at {}", put.version, put.commit_ts),
+        OutputFormat::Json => json!({
+            "commit_ts": put.commit_ts.0, "create_ts": put.create_ts.0, "version": put.version,
+        })
+        .to_string(),
+    })?;
+    Ok(Exit::Success)
+}

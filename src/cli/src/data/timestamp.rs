@@ -1,0 +1,31 @@
+//! `kvorum timestamp`: print a new timestamp, for consistent reads of several keys or ranges.
+
+use serde_json::json;
+
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::output::{OutputFormat, print_line};
+
+const EXAMPLES: &str = "\
+Examples:
+  ts=$(kvorum timestamp)
+  kvorum export --at $ts > monday.ndjson       a consistent snapshot, unaffected by later writes
+  kvorum get balance/ada --at $ts              a value from the same snapshot
+  kvorum --output json timestamp               also print the wall-clock time
+
+The timestamp is greater than all earlier timestamps, so a read at this timestamp sees every write that was \
+acknowledged before this command. Old versions are kept for the changelog retention of the nodes: 1 hour by \
+default, at least 10 minutes. Reads at older timestamps fail with exit code 6.";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {}
+
+pub async fn run(context: &CliContext, _args: Args) -> Result<Exit, CliError> {
+    let ts = context.client().await?.timestamp().await?;
+    print_line(match context.output {
+        OutputFormat::Text => ts.to_string(),
+        OutputFormat::Json => json!({ "ts": ts.0, "unix_ms": ts.unix_ms() }).to_string(),
+    })?;
+    Ok(Exit::Success)
+}

@@ -1,0 +1,168 @@
+//! `kvorum verify`: check that every replica has the records of a file.
+//!
+//! Reads the rows of each replica directly, not through the leader, so that it finds a replica that has
+//! missed a write. If several records have the same key, only the last one is compared, because an import
+//! overwrites the others.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde_json::json;
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::admin;
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit, file_error};
+use crate::output::{self, OutputFormat, print_line};
+use crate::records::{RecordReader, SourceArgs};
+use kvorum_rpc::convert;
+use kvorum_rpc::v1::{GetMapReply, Placement, ReplicaScanRequest, Row};
+use kvorum_types::Error;
+use kvorum_types::Result;
+use kvorum_types::codec::keyspace;
+
+/// The maximum number of wrong records that are listed for each replica.
+const MAX_EXAMPLES: usize = 10;
+
+const EXAMPLES: &str = "\
+Examples:
+  kvorum verify users.ndjson --key id --prefix user/
+  kvorum verify /usr/share/dict/words --format lines --prefix word/
+
+Rows that are not in the file are ignored. For each record, the command needs memory for the key and about \
+100 more bytes.
+
+Exit code 1: a record is missing from a replica or has a different value.";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {
+    #[command(flatten)]
+    source: SourceArgs,
+}
+
+/// The records of the file: each key, with a checksum of its value.
+type ExpectedRecords = HashMap<Bytes, u128>;
+
+#[derive(Default, Debug)]
+struct ReplicaDiff {
+    present: u64,
+    wrong: u64,
+    missing: u64,
+    examples: Vec<String>,
+}
+
+impl ReplicaDiff {
+    fn add_example(&mut self, problem: &str, key: &[u8]) {
+        if self.examples.len() < MAX_EXAMPLES {
+            self.examples.push(format!("{problem} {}", output::line_bytes(key, false)));
+        }
+    }
+}
+
+pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    let hex = context.hex;
+    let (expected, bad_lines) = tokio::task::spawn_blocking(move || read_expected(&args.source, hex))
+        .await
+        .map_err(|error| Error::unavailable(format!("the reading thread failed: {error}")))??;
+    let map = admin::get_map(context).await?;
+    let mut table = output::table(&["SHARD", "NODE", "RECORDS", "PRESENT", "WRONG", "MISSING"]);
+    let mut list = Vec::new();
+    let (mut replicas, mut bad) = (0_u64, 0_u64);
+    for placement in &map.shards {
+        let Some(shard) = placement.shard.as_ref().filter(|shard| holds_user_keys(shard)) else { continue };
+        let expected_count = expected.keys().filter(|key| covers(placement, key)).count() as u64;
+        for node in &shard.replicas {
+            let diff = compare(context, &map, *node, placement, &expected, expected_count).await?;
+            replicas += 1;
+            bad += diff.wrong + diff.missing;
+            table.add_row(
+                [shard.id, *node, expected_count, diff.present, diff.wrong, diff.missing]
+                    .map(|n| n.to_string()),
+            );
+            list.push(json!({
+                "shard": shard.id, "node": node, "records": expected_count, "present": diff.present,
+                "wrong": diff.wrong, "missing": diff.missing, "examples": diff.examples,
+            }));
+        }
+    }
+    let records = expected.len();
+    print_line(match context.output {
+        OutputFormat::Text => format!(
+            "{table}\n\ncompared {records} records with {replicas} replicas: {bad} wrong or missing; \
+             {bad_lines} invalid lines skipped"
+        ),
+        OutputFormat::Json => json!({
+            "records": records, "ok": bad == 0, "bad": bad, "bad_lines": bad_lines, "replicas": list,
+        })
+        .to_string(),
+    })?;
+    Ok(if bad == 0 { Exit::Success } else { Exit::Negative })
+}
+
+/// Reads the records of the file, and counts the lines without a valid record. These are the lines that
+/// `import --on-error skip` skips.
+fn read_expected(source: &SourceArgs, hex: bool) -> Result<(ExpectedRecords, u64), CliError> {
+    let (mut expected, mut bad_lines) = (ExpectedRecords::new(), 0);
+    for next in RecordReader::open(source, hex)? {
+        match next.map_err(|error| file_error(&source.file, "read", &error))? {
+            Ok(record) => _ = expected.insert(record.key, xxh3_128(&record.value)),
+            Err(_) => bad_lines += 1,
+        }
+    }
+    Ok((expected, bad_lines))
+}
+
+fn holds_user_keys(shard: &kvorum_rpc::v1::Shard) -> bool {
+    shard.end.as_deref().is_none_or(|end| end > &[keyspace::USER][..])
+}
+
+fn covers(placement: &Placement, key: &[u8]) -> bool {
+    let inner = [&[keyspace::USER], key].concat();
+    placement.shard.as_ref().is_some_and(|shard| {
+        inner >= shard.start.to_vec() && shard.end.as_deref().is_none_or(|end| inner.as_slice() < end)
+    })
+}
+
+async fn compare(
+    context: &CliContext,
+    map: &GetMapReply,
+    node: u64,
+    placement: &Placement,
+    expected: &ExpectedRecords,
+    expected_count: u64,
+) -> Result<ReplicaDiff> {
+    let shard = placement.shard.clone().unwrap_or_default().id;
+    let Some(address) = map.nodes.iter().find(|one| one.id == node).map(|one| one.grpc_addr.clone()) else {
+        return Err(Error::unavailable(format!(
+            "shard {shard} has a replica on node {node}, which is missing from the cluster map"
+        )));
+    };
+    let mut client =
+        admin::connect(context, &address, context.deadline.max(Duration::from_secs(300))).await?;
+    let mut rows = client
+        .replica_scan(ReplicaScanRequest { shard })
+        .await
+        .map_err(|status| convert::error_from_status(&status))?
+        .into_inner();
+    let mut diff = ReplicaDiff::default();
+    while let Some(reply) = rows.message().await.map_err(|status| convert::error_from_status(&status))? {
+        for row in &reply.rows {
+            compare_row(&mut diff, row, expected);
+        }
+    }
+    diff.missing = expected_count.saturating_sub(diff.present + diff.wrong);
+    Ok(diff)
+}
+
+fn compare_row(diff: &mut ReplicaDiff, row: &Row, expected: &ExpectedRecords) {
+    let Some(checksum) = expected.get(&row.key) else { return };
+    let value = row.record.as_ref().map(|record| record.value.as_ref()).unwrap_or_default();
+    if xxh3_128(value) == *checksum {
+        diff.present += 1;
+    } else {
+        diff.wrong += 1;
+        diff.add_example("different value:", &row.key);
+    }
+}

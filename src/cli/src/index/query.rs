@@ -1,0 +1,233 @@
+//! `kvorum query`: query a secondary index.
+
+use std::io::Write;
+
+use bytes::Bytes;
+use serde_json::{Map, Value, json};
+
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::index::{dead_letter_json, dead_letters_text};
+use crate::output::{self, OutputFormat};
+use crate::reads::ReadArgs;
+use kvorum_client::{IndexQuery, QueryItem, QueryPage};
+use kvorum_types::{Error, ReadAt, Timestamp};
+
+const EXAMPLES: &str = "\
+Examples:
+  kvorum query by_team --where 'team = \"blue\" and name prefix \"A\"' --order 'name' --limit 10
+  kvorum query per_team                                      all groups with their counts
+  kvorum query spent --group-by '' --aggregates sum          the sum over all rows
+  kvorum query by_mail --duplicates                          duplicate values in a unique index
+  kvorum query by_team --where 'team = \"blue\"' --at-least $ts  include all changes up to $ts
+  kvorum query by_team --where 'team = \"blue\"' --rows        also return the rows
+  kvorum query by_team --where 'team = \"blue\"' --explain     also show how the query is executed
+
+The comparison operators are =, !=, <, <=, >, >=, `prefix` and `in (...)`. Combine conditions with `and`. \
+Values are written as in JSON.
+
+Each line of output is a row's key with its indexed fields, or a group. With --output json, each line is an \
+object. The last object contains the timestamp of the results (watermark) and, if there are more results, \
+the token of the next page (page_token).
+
+Numbers keep all of their digits. If a 64-bit integer or a double would lose some of them, the number is \
+printed as a string, such as \"89490200001234567890\". In --where, write it as a number: \
+iccid = 89490200001234567890.
+
+Rows that can't be indexed are missing from the results. Their number is reported in a warning on standard \
+error, and as \"dead_letters\" in JSON. Exit code 1: the index has halted, so the results are out of date.";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {
+    /// The index's name.
+    name: String,
+    /// The conditions that results must meet.
+    #[arg(long = "where", value_name = "CONDITIONS", default_value = "")]
+    filter: String,
+    /// The order of the results, such as `score desc, name`. Must be the order of the index or its exact
+    /// reverse.
+    #[arg(long, value_name = "FIELDS", default_value = "")]
+    order: String,
+    /// Group by these fields: the first field of the index, the first two, and so on. '' groups all rows
+    /// together.
+    #[arg(long, value_name = "FIELDS")]
+    group_by: Option<String>,
+    /// The aggregates to return: `count`, `sum`, `min` or `max`, depending on the kind of the index. Separate
+    /// several with commas.
+    #[arg(long, value_name = "NAMES", default_value = "")]
+    aggregates: String,
+    /// Return only values that occur in more than one row. Requires an index of the kind unique. Rows with a
+    /// null field don't count as duplicates.
+    #[arg(long)]
+    duplicates: bool,
+    /// The maximum number of results.
+    #[arg(long, value_name = "COUNT", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
+    limit: u32,
+    /// Continue after an earlier page of results.
+    #[arg(long, value_name = "TOKEN")]
+    page_token: Option<String>,
+    /// Wait until the index includes all changes up to this timestamp. Without this option, the latest
+    /// changes can be missing, even with `--level linearizable`. Fails after --deadline.
+    #[arg(long, value_name = "TIMESTAMP")]
+    at_least: Option<Timestamp>,
+    /// Also return the value of each row, as of the timestamp of the results.
+    #[arg(long)]
+    rows: bool,
+    /// Also show how the query is executed, and the timestamp of the results.
+    #[arg(long)]
+    explain: bool,
+    #[command(flatten)]
+    reads: ReadArgs,
+}
+
+/// The parts of a result, in the order in which they are printed.
+const PARTS: [&str; 7] = ["fields", "measure", "covering", "count", "sum", "min", "max"];
+/// The maximum number of results that one request returns.
+const PAGE_LIMIT: u32 = 1_000;
+
+pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    let client = args.reads.client(context).await?;
+    let mut query =
+        client.query(&args.name).filter(&args.filter).order(&args.order).aggregates(&args.aggregates);
+    if let Some(fields) = &args.group_by {
+        query = query.group_by(fields);
+    }
+    if args.duplicates {
+        query = query.duplicates();
+    }
+    if args.rows {
+        query = query.with_rows();
+    }
+    if args.explain {
+        query = query.explain();
+    }
+    if let Some(ts) = args.at_least {
+        query = query.at_least(ts);
+    }
+    if let ReadAt::Bounded { max_staleness_ms } = args.reads.read_at(None)? {
+        query = query.max_staleness_ms(u32::try_from(max_staleness_ms).unwrap_or(u32::MAX));
+    }
+    if let Some(token) = &args.page_token {
+        let token = hex::decode(token).map_err(|error| {
+            Error::invalid(format!("invalid --page-token: it is not hexadecimal: {error}"))
+        })?;
+        query = query.page_token(token);
+    }
+    print_pages(context, &args.name, query, (args.limit, args.explain)).await
+}
+
+async fn print_pages(
+    context: &CliContext,
+    name: &str,
+    query: IndexQuery,
+    (limit, explain): (u32, bool),
+) -> Result<Exit, CliError> {
+    let mut out = output::stdout();
+    let (mut query, mut remaining) = (query, limit);
+    loop {
+        let page = query.clone().limit(remaining.min(PAGE_LIMIT)).page().await?;
+        if explain && remaining == limit {
+            for line in &page.explain {
+                match context.output {
+                    OutputFormat::Text => eprintln!("{line}"),
+                    OutputFormat::Json => writeln!(out, "{}", json!({ "explain": line }))?,
+                }
+            }
+        }
+        for item in &page.items {
+            print(&mut out, context, item)?;
+        }
+        out.flush()?;
+        remaining = remaining.saturating_sub(u32::try_from(page.items.len()).unwrap_or(u32::MAX));
+        match page.next.clone().filter(|_| remaining > 0) {
+            Some(next) => query = query.page_token(next).at_least(Timestamp::ZERO),
+            None => {
+                print_summary(&mut out, context, name, &page, explain)?;
+                return Ok(if page.halted.is_some() { Exit::Negative } else { Exit::Success });
+            }
+        }
+    }
+}
+
+fn print(out: &mut impl Write, context: &CliContext, item: &QueryItem) -> Result<(), CliError> {
+    match context.output {
+        OutputFormat::Text => {
+            let parts: Vec<String> =
+                PARTS.iter().flat_map(|name| part_texts(name, item.json.get(*name))).collect();
+            let key =
+                item.key.as_ref().map(|key| output::line_bytes(key, context.hex) + "\t").unwrap_or_default();
+            let value =
+                item.value.as_ref().map(|value| format!("\t{}", output::line_bytes(value, context.hex)));
+            writeln!(out, "{key}{}{}", parts.join("\t"), value.unwrap_or_default())?;
+        }
+        OutputFormat::Json => {
+            let mut object = Map::new();
+            if let Some(key) = &item.key {
+                output::put_bytes(&mut object, "key", key, context.hex);
+            }
+            object.extend(item.json.clone());
+            if let Some(value) = &item.value {
+                output::put_bytes(&mut object, "value", value, context.hex);
+            }
+            writeln!(out, "{}", Value::from(object))?;
+        }
+    }
+    Ok(())
+}
+
+/// Formats a part of a result as `name=value`. If the part is an object, formats each of its fields in this
+/// way.
+fn part_texts(name: &str, part: Option<&Value>) -> Vec<String> {
+    match part {
+        None => Vec::new(),
+        Some(Value::Object(fields)) => fields.iter().map(|(name, value)| format!("{name}={value}")).collect(),
+        Some(value) => vec![format!("{name}={value}")],
+    }
+}
+
+/// Prints warnings, the watermark and the token of the next page.
+fn print_summary(
+    out: &mut impl Write,
+    context: &CliContext,
+    name: &str,
+    page: &QueryPage,
+    explain: bool,
+) -> Result<(), CliError> {
+    let next = page.next.as_ref().map(|token: &Bytes| hex::encode(token));
+    match context.output {
+        OutputFormat::Text => {
+            if let Some(halted) = &page.halted {
+                eprintln!("warning: results as of {}: index {name}: {halted}", page.watermark);
+            }
+            if page.dead_letters > 0 {
+                let first = page.first_dead_letter.as_ref();
+                eprintln!("warning: {}", dead_letters_text(name, page.dead_letters, first));
+            }
+            if explain {
+                eprintln!(
+                    "index version {}, watermark {}, read at {}",
+                    page.version, page.watermark, page.read_ts
+                );
+            }
+            if let Some(next) = next {
+                eprintln!("more results: --page-token {next}");
+            }
+        }
+        OutputFormat::Json => {
+            let first = page.first_dead_letter.as_ref().map(|letter| dead_letter_json(letter, context.hex));
+            let end = json!({
+                "watermark": page.watermark.0,
+                "read_ts": page.read_ts.0,
+                "version": page.version,
+                "halted": page.halted,
+                "dead_letters": page.dead_letters,
+                "first_dead_letter": first,
+                "page_token": next,
+            });
+            writeln!(out, "{end}")?;
+        }
+    }
+    out.flush()?;
+    Ok(())
+}

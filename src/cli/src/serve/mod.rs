@@ -1,0 +1,543 @@
+//! `kvorum serve`: run a node until it receives SIGTERM or Ctrl-C.
+
+pub mod allocator;
+pub mod http;
+
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::Deserialize;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::sync::CancellationToken;
+
+use crate::context::{CliContext, TlsArgs, check_address};
+use crate::exit::{CliError, Exit, file_error};
+use crate::serve::http::HttpListeners;
+use kvorum_client::TlsFiles;
+use kvorum_server::node::{
+    ChangelogRetention, Node, NodeConfig, check_memory_mib, default_memory_mib, needs_restart,
+};
+use kvorum_types::{ClusterVersion, Error, Result};
+
+const DEFAULT_DATA: &str = "./kvorum-data";
+const DEFAULT_LISTEN: &str = "127.0.0.1:7400";
+const DEFAULT_HTTP: &str = "127.0.0.1:7480";
+/// The minimum retention time of the changelog.
+const MIN_RETENTION: Duration = Duration::from_secs(1);
+const MIN_COMPARE_INTERVAL: Duration = Duration::from_secs(1);
+
+const EXAMPLES: &str = "\
+Examples:
+  kvorum serve                                      run a single-node store in ./kvorum-data
+  kvorum serve --etcd 127.0.0.1:2379                also accept the clients of etcd
+  kvorum serve --temporal 127.0.0.1:7233            also accept the clients and workers of Temporal
+  kvorum serve --data /var/lib/kvorum --config /etc/kvorum.toml
+  kvorum serve --listen 10.0.0.1:7400 --join 10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400 \\
+      --tls-ca ca.crt --tls-cert node.crt --tls-key node.key
+                                                    run one of three nodes; once all are running,
+                                                    bootstrap the cluster with `kvorum cluster init`
+  kvorum serve --listen 10.0.0.4:7400 --join 10.0.0.1:7400 --insecure
+                                                    add a node to a running cluster without TLS
+
+With TLS, the node also checks users and their permissions, and keeps an audit log. Without TLS, it listens only on \
+loopback addresses, unless you add --insecure.
+
+Flags take precedence over environment variables (KVORUM_DATA, KVORUM_LISTEN, ...), which take precedence \
+over the configuration file. The file is in TOML, with these keys: data, listen, advertise, http, join, \
+zone, changelog_retention, changelog_mib, compare_interval, memory_mib, max_disk_mib, snapshot_mib_per_s, \
+max_cluster_version, tls_ca, tls_cert, tls_key, insecure, audit_log, probes, max_requests, slow_request, \
+min_free_disk_mib, trace_ratio, etcd, etcd_prefix, temporal.
+
+SIGTERM and Ctrl-C stop the node cleanly. If the disk is almost full, the node refuses writes that need space. \
+If a write to disk fails, \
+the node stops with exit code 3. Restart it, or have a supervisor restart it.";
+
+#[derive(clap::Args, Debug, Default)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {
+    /// The data directory. [default: ./kvorum-data]
+    #[arg(long, env = "KVORUM_DATA", value_name = "DIR")]
+    data: Option<PathBuf>,
+    /// The gRPC address to listen on. Port 0 selects a free port. [default: 127.0.0.1:7400]
+    #[arg(long, env = "KVORUM_LISTEN", value_name = "HOST:PORT")]
+    listen: Option<String>,
+    /// The gRPC address at which clients and other nodes reach this node. [default: the address of --listen]
+    #[arg(long, env = "KVORUM_ADVERTISE", value_name = "HOST:PORT")]
+    advertise: Option<String>,
+    /// The HTTP address for the console, health checks and metrics, or `none` to disable HTTP. [default:
+    /// 127.0.0.1:7480]
+    #[arg(long, env = "KVORUM_HTTP", value_name = "HOST:PORT")]
+    http: Option<String>,
+    /// Serve etcd's v3 API, over gRPC and JSON, at this address. etcd's usual port is 2379.
+    #[arg(long, env = "KVORUM_ETCD", value_name = "HOST:PORT")]
+    etcd: Option<String>,
+    /// Store the keys of etcd's clients with this prefix. Use the same prefix on all nodes. [default: none]
+    #[arg(long, env = "KVORUM_ETCD_PREFIX", value_name = "PREFIX")]
+    etcd_prefix: Option<String>,
+    /// Serve Temporal's gRPC API at this address. Temporal's usual port is 7233.
+    #[arg(long, env = "KVORUM_TEMPORAL", value_name = "HOST:PORT")]
+    temporal: Option<String>,
+    /// The gRPC addresses of the cluster's nodes. A new node joins this cluster. If the cluster does not exist
+    /// yet, the node waits for `kvorum cluster init`. Without this option, a new node bootstraps a single-node
+    /// cluster.
+    #[arg(long, env = "KVORUM_JOIN", value_name = "HOST:PORT,...", value_delimiter = ',')]
+    join: Option<Vec<String>>,
+    /// The failure domain of the node, such as a datacenter or a rack.
+    #[arg(long, env = "KVORUM_ZONE", value_name = "NAME")]
+    zone: Option<String>,
+    /// How long to keep changes for subscribers, and old versions for reads at a timestamp. Old versions
+    /// are kept for at least 10 minutes, because transactions need them. [default: 1h]
+    #[arg(long, env = "KVORUM_CHANGELOG_RETENTION", value_name = "TIME", value_parser = humantime::parse_duration)]
+    changelog_retention: Option<Duration>,
+    /// The maximum size of the changes that each shard keeps for subscribers, in MiB. [default: 1024]
+    #[arg(long, env = "KVORUM_CHANGELOG_MIB", value_name = "MIB")]
+    changelog_mib: Option<u64>,
+    /// How often to compare the replicas of each shard. Replicas with wrong data are replaced. [default: 1day]
+    #[arg(long, env = "KVORUM_COMPARE_INTERVAL", value_name = "TIME", value_parser = humantime::parse_duration)]
+    compare_interval: Option<Duration>,
+    /// The memory limit of the node in MiB, for its caches and for the calls on all ports. At least 384. [default: a
+    /// quarter of the machine's memory, or three quarters of the limit of the process's cgroup]
+    #[arg(long, env = "KVORUM_MEMORY_MIB", value_name = "MIB")]
+    memory_mib: Option<u64>,
+    /// The disk capacity of this node in MiB, used only for placing replicas. Writes to existing
+    /// replicas are not limited. [default: all free space]
+    #[arg(long, env = "KVORUM_MAX_DISK_MIB", value_name = "MIB")]
+    max_disk_mib: Option<u64>,
+    /// Refuse writes that need space while the disk has less free space than this, in MiB. Deletions and compactions use
+    /// the rest. [default: a fifth of the file system, but at most 2048]
+    #[arg(long, env = "KVORUM_MIN_FREE_DISK_MIB", value_name = "MIB")]
+    min_free_disk_mib: Option<u64>,
+    /// The maximum rate at which this node sends data to new or lagging replicas, in MiB per second. [default: 64]
+    #[arg(long, env = "KVORUM_SNAPSHOT_MIB_PER_S", value_name = "MIB")]
+    snapshot_mib_per_s: Option<u64>,
+    /// Prevent the cluster version from rising above N, so that you can still downgrade after an upgrade.
+    /// [default: the newest version that this release supports]
+    #[arg(long, env = "KVORUM_MAX_CLUSTER_VERSION", value_name = "N")]
+    max_cluster_version: Option<u32>,
+    /// Allow the node to listen without TLS on addresses that other machines can reach. Everyone who can reach the
+    /// node can then read, change and delete all data.
+    #[arg(long, env = "KVORUM_INSECURE", value_parser = clap::builder::BoolishValueParser::new())]
+    insecure: bool,
+    /// The audit log of a node with TLS. [default: audit.log in the data directory]
+    #[arg(long, env = "KVORUM_AUDIT_LOG", value_name = "FILE")]
+    audit_log: Option<PathBuf>,
+    /// An address at which /livez and /readyz need neither TLS nor credentials, and return only a status code.
+    #[arg(long, env = "KVORUM_PROBES", value_name = "HOST:PORT")]
+    probes: Option<String>,
+    /// The maximum number of writes in progress. Further writes are rejected, and clients retry them after a pause.
+    /// The same limit applies to gRPC calls outside of sessions. [default: 16384]
+    #[arg(long, env = "KVORUM_MAX_REQUESTS", value_name = "N")]
+    max_requests: Option<u32>,
+    /// Log requests that take at least this long, with the reason. [default: 1s]
+    #[arg(long, env = "KVORUM_SLOW_REQUEST", value_name = "TIME", value_parser = humantime::parse_duration)]
+    slow_request: Option<Duration>,
+    /// With --otlp-endpoint: the share of requests to trace, from 0 to 1, in addition to those that their clients
+    /// trace. [default: 0]
+    #[arg(long, env = "KVORUM_TRACE_RATIO", value_name = "RATIO")]
+    trace_ratio: Option<f64>,
+    /// A configuration file in TOML.
+    #[arg(long, env = "KVORUM_CONFIG", value_name = "FILE.toml")]
+    config: Option<PathBuf>,
+    /// For tests: let shards hibernate when no client has used them for this long. [default: 10s]
+    #[arg(long, env = "KVORUM_HIBERNATE_AFTER", value_name = "TIME", value_parser = humantime::parse_duration, hide = true)]
+    hibernate_after: Option<Duration>,
+    /// Stop cleanly at the end of standard input, so that the node also stops if its supervisor crashes.
+    #[arg(long, hide = true)]
+    stop_on_stdin_eof: bool,
+}
+
+/// The configuration file. Unknown keys are rejected, so that a misspelt key is not silently ignored.
+#[derive(Deserialize, Default, Debug)]
+#[serde(deny_unknown_fields)]
+struct ConfigFile {
+    data: Option<PathBuf>,
+    listen: Option<String>,
+    advertise: Option<String>,
+    http: Option<String>,
+    temporal: Option<String>,
+    etcd: Option<String>,
+    etcd_prefix: Option<String>,
+    join: Option<Vec<String>>,
+    zone: Option<String>,
+    #[serde(default, deserialize_with = "duration")]
+    changelog_retention: Option<Duration>,
+    changelog_mib: Option<u64>,
+    #[serde(default, deserialize_with = "duration")]
+    compare_interval: Option<Duration>,
+    memory_mib: Option<u64>,
+    max_disk_mib: Option<u64>,
+    min_free_disk_mib: Option<u64>,
+    snapshot_mib_per_s: Option<u64>,
+    max_cluster_version: Option<u32>,
+    tls_ca: Option<PathBuf>,
+    tls_cert: Option<PathBuf>,
+    tls_key: Option<PathBuf>,
+    #[serde(default)]
+    insecure: bool,
+    audit_log: Option<PathBuf>,
+    probes: Option<String>,
+    max_requests: Option<u32>,
+    #[serde(default, deserialize_with = "duration")]
+    slow_request: Option<Duration>,
+    trace_ratio: Option<f64>,
+}
+
+/// The effective settings, merged from flags, environment variables, the configuration file and the defaults.
+#[derive(Debug)]
+struct ServeSettings {
+    data: PathBuf,
+    listen: String,
+    advertise: Option<String>,
+    http: Option<String>,
+    temporal: Option<String>,
+    etcd: Option<String>,
+    etcd_prefix: String,
+    join: Vec<String>,
+    zone: String,
+    changelog: ChangelogRetention,
+    compare_interval: Duration,
+    memory_mib: Option<u64>,
+    max_disk_mib: Option<u64>,
+    min_free_disk_mib: Option<u64>,
+    snapshot_mib_per_s: Option<u64>,
+    max_cluster_version: ClusterVersion,
+    hibernate_after: Option<Duration>,
+    tls: Option<TlsFiles>,
+    insecure: bool,
+    audit_log: Option<PathBuf>,
+    probes: Option<String>,
+    max_requests: Option<u32>,
+    slow_request: Option<Duration>,
+    trace_ratio: f64,
+}
+
+impl ServeSettings {
+    fn new(args: &Args, tls: TlsArgs, file: ConfigFile) -> Result<Self> {
+        let either = |flag: &Option<String>, file: Option<String>| flag.clone().or(file);
+        let http = either(&args.http, file.http).unwrap_or_else(|| DEFAULT_HTTP.to_owned());
+        let default = ChangelogRetention::default();
+        let mib = args.changelog_mib.or(file.changelog_mib);
+        let settings = Self {
+            data: args.data.clone().or(file.data).unwrap_or_else(|| DEFAULT_DATA.into()),
+            listen: either(&args.listen, file.listen).unwrap_or_else(|| DEFAULT_LISTEN.to_owned()),
+            advertise: either(&args.advertise, file.advertise),
+            http: (http != "none" && !http.is_empty()).then_some(http),
+            temporal: either(&args.temporal, file.temporal),
+            etcd: either(&args.etcd, file.etcd),
+            etcd_prefix: either(&args.etcd_prefix, file.etcd_prefix).unwrap_or_default(),
+            join: args.join.clone().or(file.join).unwrap_or_default(),
+            zone: either(&args.zone, file.zone).unwrap_or_default(),
+            changelog: ChangelogRetention {
+                time: args.changelog_retention.or(file.changelog_retention).unwrap_or(default.time),
+                size_bytes: mib.map_or(default.size_bytes, mib_to_bytes),
+            },
+            compare_interval: args
+                .compare_interval
+                .or(file.compare_interval)
+                .unwrap_or_else(|| NodeConfig::new("").compare_interval),
+            memory_mib: args.memory_mib.or(file.memory_mib),
+            max_disk_mib: args.max_disk_mib.or(file.max_disk_mib),
+            min_free_disk_mib: args.min_free_disk_mib.or(file.min_free_disk_mib),
+            snapshot_mib_per_s: args.snapshot_mib_per_s.or(file.snapshot_mib_per_s),
+            max_cluster_version: args
+                .max_cluster_version
+                .or(file.max_cluster_version)
+                .map_or(ClusterVersion::NEWEST, ClusterVersion),
+            hibernate_after: args.hibernate_after,
+            tls: TlsFiles::from_options(
+                tls.tls_ca.or(file.tls_ca),
+                tls.tls_cert.or(file.tls_cert),
+                tls.tls_key.or(file.tls_key),
+            )?,
+            insecure: args.insecure || file.insecure,
+            audit_log: args.audit_log.clone().or(file.audit_log),
+            probes: either(&args.probes, file.probes),
+            max_requests: args.max_requests.or(file.max_requests),
+            slow_request: args.slow_request.or(file.slow_request),
+            trace_ratio: args.trace_ratio.or(file.trace_ratio).unwrap_or(0.0),
+        };
+        settings.check()?;
+        Ok(settings)
+    }
+
+    fn check(&self) -> Result<()> {
+        check_address(&self.listen, "--listen")?;
+        self.advertise.iter().try_for_each(|address| check_address(address, "--advertise"))?;
+        check_retention(self.changelog)?;
+        check_minimum("--compare-interval", self.compare_interval, MIN_COMPARE_INTERVAL)?;
+        self.memory_mib.map_or(Ok(()), check_memory_mib)?;
+        check_not_zero("--max-disk-mib", self.max_disk_mib)?;
+        check_not_zero("--min-free-disk-mib", self.min_free_disk_mib)?;
+        check_not_zero("--snapshot-mib-per-s", self.snapshot_mib_per_s)?;
+        check_not_zero("--max-requests", self.max_requests.map(u64::from))?;
+        if !(0.0..=1.0).contains(&self.trace_ratio) {
+            return Err(Error::invalid(format!(
+                "--trace-ratio is {}, but must be from 0 to 1",
+                self.trace_ratio
+            )));
+        }
+        self.probes.iter().try_for_each(|address| check_address(address, "--probes"))?;
+        self.temporal.iter().try_for_each(|address| check_address(address, "--temporal"))?;
+        self.etcd.iter().try_for_each(|address| check_address(address, "--etcd"))?;
+        kvorum_rpc::validate::bound("--etcd-prefix", self.etcd_prefix.as_bytes())?;
+        check_cluster_version(self.max_cluster_version)?;
+        self.http.iter().try_for_each(|address| check_address(address, "--http"))?;
+        self.join.iter().try_for_each(|address| check_address(address, "--join"))
+    }
+
+    fn node_config(self) -> NodeConfig {
+        let mut config = NodeConfig::new(self.data);
+        config.timing.hibernate_after = self.hibernate_after.unwrap_or(config.timing.hibernate_after);
+        config.timing.snapshot_bytes_per_s =
+            self.snapshot_mib_per_s.map_or(config.timing.snapshot_bytes_per_s, mib_to_bytes);
+        NodeConfig {
+            memory_mib: self.memory_mib.unwrap_or_else(default_memory_mib),
+            max_disk_bytes: self.max_disk_mib.map(mib_to_bytes),
+            min_free_disk_bytes: self.min_free_disk_mib.map(mib_to_bytes),
+            max_cluster_version: self.max_cluster_version,
+            listen: self.listen,
+            advertise: self.advertise,
+            temporal: self.temporal,
+            etcd: self.etcd,
+            etcd_prefix: self.etcd_prefix.into(),
+            tls: self.tls,
+            insecure: self.insecure,
+            audit_log: self.audit_log,
+            max_requests: self.max_requests.unwrap_or(config.max_requests),
+            slow_request: self.slow_request.unwrap_or(config.slow_request),
+            trace_ratio: self.trace_ratio,
+            join: self.join,
+            zone: self.zone,
+            changelog: self.changelog,
+            compare_interval: self.compare_interval,
+            ..config
+        }
+    }
+}
+
+fn check_minimum(option: &str, value: Duration, minimum: Duration) -> Result<()> {
+    if value >= minimum {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "{option} is {}, but the minimum is {}",
+        humantime::format_duration(value),
+        humantime::format_duration(minimum)
+    )))
+}
+
+fn check_retention(changelog: ChangelogRetention) -> Result<()> {
+    check_minimum("--changelog-retention", changelog.time, MIN_RETENTION)?;
+    check_not_zero("--changelog-mib", Some(changelog.size_bytes))
+}
+
+fn check_not_zero(option: &str, value: Option<u64>) -> Result<()> {
+    match value {
+        Some(0) => Err(Error::invalid(format!("{option} is 0, but the minimum is 1"))),
+        _ => Ok(()),
+    }
+}
+
+fn check_cluster_version(version: ClusterVersion) -> Result<()> {
+    let (oldest, newest) = (ClusterVersion::OLDEST, ClusterVersion::NEWEST);
+    if (oldest..=newest).contains(&version) {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "--max-cluster-version is {version}, but this release supports only the versions {oldest} to {newest}"
+    )))
+}
+
+const fn mib_to_bytes(mib: u64) -> u64 {
+    mib.saturating_mul(1024 * 1024)
+}
+
+/// Deserializes a duration with its unit, such as `90m`.
+fn duration<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
+    let text = String::deserialize(from)?;
+    humantime::parse_duration(&text).map(Some).map_err(serde::de::Error::custom)
+}
+
+fn read_file(path: &Path) -> Result<ConfigFile, CliError> {
+    let text = std::fs::read_to_string(path).map_err(|error| file_error(path, "read", &error))?;
+    let file = toml::from_str(&text).map_err(|error| {
+        Error::invalid(format!(
+            "{} is not a valid configuration: {}",
+            path.display(),
+            error.to_string().trim_end()
+        ))
+    })?;
+    Ok(file)
+}
+
+pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    let file = args.config.as_deref().map(read_file).transpose()?.unwrap_or_default();
+    let settings = ServeSettings::new(&args, context.tls.clone(), file)?;
+    inject_bug()?;
+    let stop = CancellationToken::new();
+    stop_on_signals(&stop)?;
+    if args.stop_on_stdin_eof {
+        stop_on_stdin_eof(stop.clone())?;
+    }
+    let (http, probes) = (settings.http.clone(), settings.probes.clone());
+    let mut config = settings.node_config();
+    let listeners = HttpListeners::start(&mut config, http.as_deref(), probes.as_deref(), &stop).await?;
+    let (http, tls, memory_mib) = (config.http_addr.clone(), config.tls.is_some(), config.memory_mib);
+    let data_dir = config.data_dir.clone();
+    let was_restarted = needs_restart(&data_dir);
+    let node = Node::start(config).await.inspect_err(|error| {
+        // If the last restart has not helped, another one wouldn't either.
+        if !was_restarted {
+            restart_for_rebuild(&data_dir, error);
+        }
+    })?;
+    tracing::info!(grpc = %node.grpc_addr(), %http, etcd = node.etcd_addr().map(display), temporal = node.temporal_addr().map(display), tls, memory_mib, "the node has started");
+    listeners.set_node(&node);
+    let failed = tokio::select! {
+        () = stop.cancelled() => None,
+        error = node.failed() => Some(error),
+    };
+    match &failed {
+        None => tracing::info!("stopping"),
+        Some(error) => tracing::error!(%error, "the node has failed and is stopping"),
+    }
+    stop.cancel();
+    let stopped = node.shutdown().await;
+    listeners.finish().await?;
+    if let Some(error) = failed {
+        restart_for_rebuild(&data_dir, &error);
+        return Err(error.into());
+    }
+    stopped?;
+    tracing::info!("stopped");
+    Ok(Exit::Success)
+}
+
+/// Replaces the process with the same command if the node has stopped in order to be rebuilt.
+fn restart_for_rebuild(data_dir: &Path, cause: &Error) {
+    if needs_restart(data_dir) {
+        tracing::warn!(%cause, "restarting to rebuild this node");
+        let error = crate::serve::allocator::restart(&[]);
+        tracing::error!(%error, "can't restart: start the node again");
+    }
+}
+
+/// Activates the injected bug that `KVORUM_BUG` names. Tests use this to prove that they detect the bug.
+#[cfg(feature = "sim-bugs")]
+fn inject_bug() -> Result<()> {
+    use kvorum_types::bugs::{self, Bug};
+    let Some(name) = std::env::var("KVORUM_BUG").ok().filter(|name| !name.is_empty()) else { return Ok(()) };
+    let bug = Bug::from_name(&name).ok_or_else(|| {
+        Error::invalid(format!(
+            "KVORUM_BUG={name} is not a known bug; expected one of {:?} or {:?}",
+            Bug::IN_STATE_MACHINES,
+            Bug::IN_DRIVERS
+        ))
+    })?;
+    tracing::warn!(?bug, "running with an injected bug, for tests only: this node may lose data");
+    bugs::set_for_process(bug);
+    Ok(())
+}
+
+/// Rejects `KVORUM_BUG`, because this build has no injected bugs. Otherwise, a test could run without the bug
+/// that it must detect.
+#[cfg(not(feature = "sim-bugs"))]
+fn inject_bug() -> Result<()> {
+    match std::env::var("KVORUM_BUG") {
+        Ok(name) if !name.is_empty() => Err(Error::invalid(format!(
+            "KVORUM_BUG={name} has no effect in this build: build with --features sim-bugs"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Cancels `stop` at the first SIGTERM or SIGINT.
+pub fn stop_on_signals(stop: &CancellationToken) -> Result<()> {
+    let signal_error = |error| Error::unavailable(format!("can't install a signal handler: {error}"));
+    let mut terminate = signal(SignalKind::terminate()).map_err(signal_error)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(signal_error)?;
+    let stop = stop.clone();
+    tokio::spawn(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+        stop.cancel();
+    });
+    Ok(())
+}
+
+/// Cancels `stop` at the end of standard input. Reads on a separate thread, because a blocked read on a
+/// thread of the runtime would delay the runtime's shutdown.
+fn stop_on_stdin_eof(stop: CancellationToken) -> Result<()> {
+    let wait = move || {
+        let mut ignored = [0_u8; 64];
+        while matches!(std::io::stdin().read(&mut ignored), Ok(read) if read > 0) {}
+        stop.cancel();
+    };
+    let thread = std::thread::Builder::new().name("stdin".to_string()).spawn(wait);
+    thread
+        .map(|_| ())
+        .map_err(|error| Error::unavailable(format!("can't start the thread for standard input: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flags_override_the_file_and_the_file_overrides_the_defaults() {
+        let file: ConfigFile =
+            toml::from_str("listen = \"a:1\"\nzone = \"z\"\nhttp = \"none\"").expect("valid");
+        let flags = Args { listen: Some("b:2".to_owned()), ..Args::default() };
+        let settings = ServeSettings::new(&flags, TlsArgs::default(), file).expect("valid");
+        assert_eq!((settings.listen.as_str(), settings.zone.as_str(), settings.http), ("b:2", "z", None));
+        assert_eq!(settings.data, Path::new(DEFAULT_DATA));
+    }
+
+    #[test]
+    fn the_memory_limit_is_passed_to_the_node() {
+        let limit_mib = |memory_mib| {
+            let settings = ServeSettings::new(
+                &Args { memory_mib, ..Args::default() },
+                TlsArgs::default(),
+                ConfigFile::default(),
+            );
+            settings.expect("valid").node_config().memory_mib
+        };
+        assert_eq!((limit_mib(Some(600)), limit_mib(None)), (600, default_memory_mib()));
+    }
+
+    #[test]
+    fn unknown_keys_and_invalid_values_are_rejected() {
+        toml::from_str::<ConfigFile>("lisen = \"a:1\"").expect_err("misspelt key");
+        toml::from_str::<ConfigFile>("changelog_retention = \"soon\"").expect_err("not a duration");
+        for (file, wrong) in [
+            ("changelog_retention = \"10ms\"", "10ms, but the minimum is 1s"),
+            ("changelog_mib = 0", "minimum is 1"),
+            ("compare_interval = \"0s\"", "0s, but the minimum is 1s"),
+            ("trace_ratio = 2.0", "--trace-ratio is 2"),
+            ("tls_cert = \"node.crt\"", "--tls-ca"),
+            ("memory_mib = 100", "--memory-mib is 100, but the minimum is 384"),
+            ("max_disk_mib = 0", "--max-disk-mib is 0"),
+            ("snapshot_mib_per_s = 0", "--snapshot-mib-per-s is 0"),
+            ("max_cluster_version = 99", "--max-cluster-version is 99"),
+        ] {
+            let file = toml::from_str(file).expect("valid");
+            assert!(
+                ServeSettings::new(&Args::default(), TlsArgs::default(), file)
+                    .expect_err("too small")
+                    .message
+                    .contains(wrong)
+            );
+        }
+        let flags = Args { join: Some(vec!["nowhere".to_owned()]), ..Args::default() };
+        assert!(
+            ServeSettings::new(&flags, TlsArgs::default(), ConfigFile::default())
+                .expect_err("no port")
+                .message
+                .contains("--join")
+        );
+    }
+}

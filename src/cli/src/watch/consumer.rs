@@ -1,0 +1,185 @@
+//! `kvorum consumer`: list and manage the named consumers of the changelog.
+
+use std::fmt;
+use std::str::FromStr;
+
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::output::{self, OutputFormat, print_line};
+use kvorum_client::{Client, ConsumerStatus, Cursor};
+use kvorum_types::{Error, Result as Checked};
+
+const EXAMPLES: &str = "\
+Examples:
+  kvorum consumer list
+  kvorum consumer ack billing \"$ack\"     acknowledge an event from `watch --ack manual`
+  kvorum consumer drop billing
+
+Consumers are created by `kvorum watch --consumer NAME`, and by programs that use the client library. The \
+state TRUNCATED means that the consumer fell behind by more than the changelog retention, and has missed \
+changes. Restart it with a scan: `kvorum watch --consumer NAME --restart --since scan`.";
+
+#[derive(clap::Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand, Debug)]
+enum Command {
+    /// List the consumers and their lag.
+    List,
+    /// Acknowledge an event and all events before it. The consumer does not receive them again.
+    Ack {
+        /// The consumer's name.
+        name: String,
+        /// The event's token: the first column in the output of `kvorum watch --ack manual`, or the field
+        /// `ack` in its JSON output.
+        #[arg(value_name = "ACK")]
+        token: AckToken,
+    },
+    /// Delete a consumer and its position.
+    Drop {
+        /// The consumer's name.
+        name: String,
+    },
+}
+
+pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    let client = context.client().await?;
+    match args.command {
+        Command::List => {
+            let consumers = client.consumers().await?;
+            print_line(match context.output {
+                OutputFormat::Text => table(&consumers),
+                OutputFormat::Json => {
+                    json!({ "consumers": consumers.iter().map(as_json).collect::<Vec<_>>() }).to_string()
+                }
+            })?;
+            Ok(Exit::Success)
+        }
+        Command::Ack { name, token } => {
+            acknowledge(&client, &name, &token).await?;
+            // Don't print a text message, because scripts may run this command for every event.
+            if context.output == OutputFormat::Json {
+                print_line(json!({ "acknowledged": true }))?;
+            }
+            Ok(Exit::Success)
+        }
+        Command::Drop { name } => {
+            let existed = client.drop_consumer(&name).await?;
+            print_line(match context.output {
+                OutputFormat::Text if existed => format!("dropped consumer {name}"),
+                OutputFormat::Text => format!("consumer {name} does not exist"),
+                OutputFormat::Json => json!({ "existed": existed }).to_string(),
+            })?;
+            Ok(if existed { Exit::Success } else { Exit::Negative })
+        }
+    }
+}
+
+/// A token that acknowledges an event of a consumer, printed as `EPOCH-CURSOR` or `CURSOR`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AckToken {
+    /// The [epoch](kvorum_client::Consumer::epoch) in which the event was delivered. The token is rejected if
+    /// the consumer has been opened again since. A token without an epoch is valid in every epoch.
+    pub epoch: Option<u64>,
+    pub cursor: Cursor,
+}
+
+impl fmt::Display for AckToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.epoch {
+            Some(epoch) => write!(f, "{epoch}-{}", self.cursor),
+            None => self.cursor.fmt(f),
+        }
+    }
+}
+
+impl FromStr for AckToken {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Checked<Self> {
+        let (epoch, cursor) = match text.split_once('-') {
+            Some((epoch, cursor)) => (Some(epoch), cursor),
+            None => (None, text),
+        };
+        let epoch = epoch.map(u64::from_str).transpose().map_err(|error| {
+            Error::invalid(format!(
+                "the token does not begin with a number ({error}): give the first column of a line of \
+                 `kvorum watch --ack manual`"
+            ))
+        })?;
+        Ok(Self { epoch, cursor: cursor.parse()? })
+    }
+}
+
+async fn acknowledge(client: &Client, name: &str, token: &AckToken) -> Checked<()> {
+    let epoch = match token.epoch {
+        Some(epoch) => epoch,
+        None => {
+            let record = client.find_consumer(name).await?.ok_or_else(|| {
+                Error::invalid(format!("consumer {name} does not exist: see `kvorum consumer list`"))
+            })?;
+            record.epoch
+        }
+    };
+    client.acknowledge_for(name, epoch, &token.cursor).await
+}
+
+fn table(consumers: &[ConsumerStatus]) -> String {
+    let mut table = output::table(&["CONSUMER", "EPOCH", "ACKED TS", "LAG", "LAG CHANGES", "STATE"]);
+    for consumer in consumers {
+        let record = &consumer.record;
+        let lag = consumer.lag_ms.map_or_else(|| "-".to_owned(), |ms| format!("{:.1} s", ms as f64 / 1000.0));
+        table.add_row([
+            record.name.clone(),
+            record.epoch.to_string(),
+            if record.done_ts == 0 { "-".to_owned() } else { record.done_ts.to_string() },
+            lag,
+            consumer.lag_entries.map_or_else(|| "-".to_owned(), |entries| entries.to_string()),
+            if consumer.truncated { "TRUNCATED" } else { "ok" }.to_owned(),
+        ]);
+    }
+    table.to_string()
+}
+
+fn as_json(consumer: &ConsumerStatus) -> Value {
+    let record = &consumer.record;
+    json!({
+        "name": record.name,
+        "epoch": record.epoch,
+        "done_ts": record.done_ts,
+        "created_ts": record.created_ts,
+        "acknowledged_ts": record.acknowledged_ts,
+        "cursor": hex::encode(&record.cursor),
+        "lag_ms": consumer.lag_ms,
+        "lag_entries": consumer.lag_entries,
+        "truncated": consumer.truncated,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_client::CursorState;
+    use kvorum_types::{ClusterId, Timestamp};
+
+    #[test]
+    fn tokens_round_trip_through_text() {
+        let cursor = Cursor::new(ClusterId(7), &[], CursorState::Streaming { after: Timestamp(5) });
+        for epoch in [None, Some(0), Some(u64::MAX)] {
+            let token = AckToken { epoch, cursor: cursor.clone() };
+            assert_eq!(token.to_string().parse(), Ok(token));
+        }
+        for invalid in
+            [String::new(), "-".to_owned(), format!("-{cursor}"), format!("x-{cursor}"), "1-2".to_owned()]
+        {
+            assert!(invalid.parse::<AckToken>().is_err(), "{invalid:?}");
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! Deletion of all keys with a prefix.
+
+use bytes::Bytes;
+
+use crate::{Batch, BatchResult, Client, Row, ScanOptions};
+use kvorum_types::{Error, ErrorKind, Result};
+
+/// The maximum number of keys that are read and deleted at a time.
+const PAGE_KEYS: u64 = 1000;
+/// The maximum total size of these keys.
+const PAGE_KEY_BYTES: u64 = 1024 * 1024;
+
+impl Client {
+    /// Deletes all keys that begin with `prefix`, and returns the number of deleted keys. An empty prefix
+    /// deletes every key.
+    ///
+    /// **This is not a transaction**: it reads up to 1,000 keys or 1 MiB of keys at a time, without their
+    /// values, and deletes them in one batch for each shard. So readers see the keys disappear gradually. This
+    /// keeps memory use bounded and doesn't block other writes. To delete a few keys atomically, scan and
+    /// delete them in [`transact`](Self::transact).
+    ///
+    /// Concurrent writes have these effects:
+    /// - A key that existed when the call began is deleted, even if its value has changed since.
+    /// - A key that is created after the call began is kept, even if this call has already deleted an older
+    ///   key with the same name. There is one exception. This call first reads a group of keys and then
+    ///   deletes them. If another client deletes one of these keys and creates it again between the two
+    ///   steps, the new key is deleted too.
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvorum::Client) -> kvorum::Result<()> {
+    /// let deleted = client.delete_prefix("session/").await?;
+    /// println!("{deleted} sessions deleted");
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// The errors of [`scan`](Self::scan) and [`batch`](Self::batch). The client's deadline applies to each
+    /// read and each batch, but not to the whole call.
+    ///
+    /// After an error, some of the keys may have been deleted. The error message contains the number of keys
+    /// that are known to be deleted. Call this again to delete the rest.
+    pub async fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<u64> {
+        self.delete_prefix_with(prefix, |_| ()).await
+    }
+
+    /// Like [`delete_prefix`](Self::delete_prefix). Calls `progress` after each batch with the number of keys
+    /// deleted so far.
+    ///
+    /// # Errors
+    /// As for [`delete_prefix`](Self::delete_prefix).
+    pub async fn delete_prefix_with(
+        &self,
+        prefix: impl AsRef<[u8]>,
+        mut progress: impl FnMut(u64),
+    ) -> Result<u64> {
+        let mut deleted = 0;
+        match self.delete_pages(ScanOptions::prefix(prefix), &mut deleted, &mut progress).await {
+            Ok(()) => Ok(deleted),
+            Err(error) if deleted == 0 => Err(error),
+            Err(error) => Err(Error {
+                message: format!(
+                    "{}. {deleted} keys were deleted before the error; call this again to delete the rest",
+                    error.message
+                ),
+                ..error
+            }),
+        }
+    }
+
+    async fn delete_pages(
+        &self,
+        options: ScanOptions,
+        deleted: &mut u64,
+        progress: &mut impl FnMut(u64),
+    ) -> Result<()> {
+        options.key_range()?;
+        let mut options = options.keys_only().limit_rows(PAGE_KEYS).limit_bytes(PAGE_KEY_BYTES);
+        let began = self.timestamp().await?;
+        loop {
+            // Read each page at a new timestamp. If all pages were read at one timestamp, the versions at
+            // this timestamp could be garbage-collected before the last page is read.
+            let rows = self.scan(options.clone()).collect_rows().await?;
+            let Some(last) = rows.last() else { return Ok(()) };
+            options.start = [&last.key, &[0][..]].concat().into();
+            let existed = |row: Row| (row.record.create_ts <= began).then_some(row.key);
+            let keys: Vec<Bytes> = rows.into_iter().filter_map(existed).collect();
+            let mut left = keys.as_slice();
+            while !left.is_empty() {
+                let count = self.in_one_shard(left);
+                match self.delete_batch(&left[..count]).await {
+                    Ok(existed) => {
+                        *deleted += existed;
+                        left = &left[count..];
+                        progress(*deleted);
+                    }
+                    // The shard was split, so the keys are now in several shards. Retry with fewer keys.
+                    Err(error) if error.kind == ErrorKind::Invalid && self.in_one_shard(left) < count => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+    }
+
+    /// Returns the number of keys at the start of `keys` that are in the same shard, according to the cached
+    /// shard map.
+    fn in_one_shard(&self, keys: &[Bytes]) -> usize {
+        let router = self.shared.map.router();
+        let shard = |key: &Bytes| router.shard_of(key).map(|(id, _)| id);
+        let first = keys.first().and_then(shard);
+        keys.iter().take_while(|key| shard(key) == first).count()
+    }
+
+    /// Deletes keys in one shard and returns how many of them existed.
+    async fn delete_batch(&self, keys: &[Bytes]) -> Result<u64> {
+        let batch = keys.iter().fold(Batch::new(), |batch, key| batch.then_delete(key));
+        let results = self.batch_in_one_shard(&batch).await?.results;
+        let existed = |result: &&BatchResult| matches!(result, BatchResult::Delete { existed: true });
+        Ok(results.iter().filter(existed).count() as u64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fake::{FakeCluster, NodeFault, shard};
+
+    async fn fill(client: &Client, prefix: &str, count: usize) {
+        for n in 0..count {
+            client.put(format!("{prefix}{n:04}"), "v").await.expect("put");
+        }
+    }
+
+    async fn keys(client: &Client) -> Vec<String> {
+        let rows = client.scan(ScanOptions::all()).collect_rows().await.expect("scanned");
+        rows.iter().map(|row| String::from_utf8_lossy(&row.key).into_owned()).collect()
+    }
+
+    #[tokio::test]
+    async fn only_keys_with_the_prefix_are_deleted() {
+        let cluster = FakeCluster::start().await;
+        let client = cluster.client().await;
+        cluster.state.lock().page_rows = 700;
+        fill(&client, "user/", 1500).await;
+        for key in ["user", "user.", "user0", "a", "z"] {
+            client.put(key, "kept").await.expect("put");
+        }
+        let mut progress = Vec::new();
+        let deleted =
+            client.delete_prefix_with("user/", |deleted| progress.push(deleted)).await.expect("deleted");
+        assert_eq!((deleted, progress), (1500, vec![1000, 1500]));
+        assert_eq!(keys(&client).await, ["a", "user", "user.", "user0", "z"]);
+        assert_eq!(client.delete_prefix("user/").await.expect("nothing there"), 0);
+        assert_eq!(client.delete_prefix("").await.expect("over three shards"), 5);
+        assert_eq!(client.delete_prefix([b'x'; 5000]).await.expect_err("too long").kind, ErrorKind::Invalid);
+    }
+
+    #[tokio::test]
+    async fn long_keys_are_deleted_in_smaller_steps() {
+        let cluster = FakeCluster::start().await;
+        let client = cluster.client().await;
+        cluster.state.lock().page_rows = 700;
+        fill(&client, &"b".repeat(4092), 300).await;
+        let mut progress = Vec::new();
+        client.delete_prefix_with("b", |deleted| progress.push(deleted)).await.expect("deleted");
+        assert_eq!(progress, [256, 300]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn keys_created_during_the_deletion_are_kept() {
+        let cluster = FakeCluster::start().await;
+        let client = cluster.client().await;
+        fill(&client, "b", 1001).await;
+        let others = |deleted| {
+            if deleted == 1000 {
+                let write = async {
+                    for key in ["b0000", "b1000", "b9999"] {
+                        client.put(key, "new").await.expect("put");
+                    }
+                };
+                tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(write));
+            }
+        };
+        assert_eq!(client.delete_prefix_with("b", others).await.expect("deleted"), 1001);
+        assert_eq!(keys(&client).await, ["b0000", "b9999"]);
+    }
+
+    #[tokio::test]
+    async fn shards_may_be_split_during_the_deletion() {
+        let cluster = FakeCluster::start().await;
+        let client = cluster.client().await;
+        for prefix in ["b", "i", "n"] {
+            fill(&client, prefix, 3).await;
+        }
+        let split = |deleted| {
+            if deleted == 3 {
+                let mut state = cluster.state.lock();
+                let (mut left, mut right) =
+                    (shard(2, Some("h"), Some("m"), 2), shard(9, Some("m"), Some("p"), 3));
+                left.descriptor.epoch.0 = 2;
+                right.descriptor.epoch.0 = 2;
+                state.shards[2] = left;
+                state.shards.push(right);
+            }
+        };
+        assert_eq!(client.delete_prefix_with("", split).await.expect("deleted"), 9);
+        assert_eq!(keys(&client).await, [""; 0]);
+    }
+
+    #[tokio::test]
+    async fn errors_contain_the_number_of_deleted_keys() {
+        let cluster = FakeCluster::start().await;
+        let client = cluster.client().await;
+        fill(&client, "b", 2).await;
+        fill(&client, "k", 2).await;
+        let refuse = |deleted| {
+            assert_eq!(deleted, 2);
+            cluster.inject(2, [NodeFault::Reply(ErrorKind::Denied)]);
+        };
+        let error = client.delete_prefix_with("", refuse).await.expect_err("denied");
+        assert!(error.kind == ErrorKind::Denied && error.message.contains("2 keys were deleted"), "{error}");
+        assert_eq!(client.delete_prefix("").await.expect("the rest"), 2);
+    }
+}

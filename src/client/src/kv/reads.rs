@@ -1,0 +1,445 @@
+//! Reads of one or more keys, at every read level.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use futures::stream::{self, StreamExt};
+use tokio::time::Instant;
+
+use crate::routing::request::{ReadRouting, RequestSpec, unexpected_reply};
+use crate::routing::router::{Destination, RequestTarget};
+use crate::{Client, ClientInner};
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_rpc::{convert, v1, validate};
+use kvorum_types::{Error, NodeId, ReadAt, ReadInfo, Record, Result, ShardId, Timestamp};
+
+/// The maximum number of shards that `get_many` reads concurrently.
+const SHARDS_AT_A_TIME: usize = 16;
+
+/// The result of [`Client::read`] and [`Client::get_explained`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ReadResult {
+    /// The key's value; `None` if the key did not exist.
+    pub record: Option<Record>,
+    /// The node that served the read, the timestamp of the read, and other details.
+    pub read_info: Option<ReadInfo>,
+    /// Lines of text that explain which nodes the client contacted, and why. Empty unless the read was made
+    /// with [`Client::get_explained`].
+    pub route: Vec<String>,
+}
+
+/// The result of [`Client::get_many`]: the values of several keys at one timestamp.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct GetManyResult {
+    /// The timestamp of the read, the same for all keys.
+    pub at_ts: Timestamp,
+    /// The values, in the order of the requested keys; `None` for each key that did not exist.
+    pub records: Vec<Option<Record>>,
+    /// For each shard, the node that served the read, and other details. A shard has several entries if it
+    /// was read several times.
+    pub read_info: Vec<ReadInfo>,
+}
+
+impl Client {
+    /// Reads the latest value of a key; `None` if the key does not exist. The read sees every write that was
+    /// acknowledged before the call began.
+    ///
+    /// # Errors
+    /// - `Unavailable` if no node could serve the read before the deadline.
+    /// - `Invalid` if the key is empty or too long.
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Record>> {
+        Ok(self.get_as_of(key.as_ref(), ReadAt::Latest, None).await?.record)
+    }
+
+    /// Reads the value that a key had at the timestamp `at`; `None` if the key did not exist then.
+    ///
+    /// # Errors
+    /// As for [`get`](Self::get). Also `TooOld` if the data at that timestamp has been garbage-collected, and
+    /// `Invalid` if the timestamp is in the future.
+    pub async fn get_at(&self, key: impl AsRef<[u8]>, at: Timestamp) -> Result<Option<Record>> {
+        Ok(self.get_as_of(key.as_ref(), snapshot_level(at)?, None).await?.record)
+    }
+
+    /// Reads a value at the read level `at`: the latest value, the value at a timestamp, or a value that may
+    /// be slightly stale. Also returns which node served the read.
+    ///
+    /// # Errors
+    /// As for [`get_at`](Self::get_at). Also `Invalid` if a staleness bound is out of range.
+    pub async fn read(&self, key: impl AsRef<[u8]>, at: ReadAt) -> Result<ReadResult> {
+        self.get_as_of(key.as_ref(), checked_level(at)?, None).await
+    }
+
+    /// Like [`read`](Self::read), but also explains in [`ReadResult::route`] why the client chose the nodes
+    /// that it contacted.
+    ///
+    /// # Errors
+    /// As for [`read`](Self::read).
+    pub async fn get_explained(&self, key: impl AsRef<[u8]>, at: ReadAt) -> Result<ReadResult> {
+        let route = parking_lot::Mutex::new(Vec::new());
+        let mut got = self.get_as_of(key.as_ref(), checked_level(at)?, Some(&route)).await?;
+        got.route = route.into_inner();
+        Ok(got)
+    }
+
+    pub(crate) async fn get_as_of(
+        &self,
+        key: &[u8],
+        at: ReadAt,
+        route: Option<&parking_lot::Mutex<Vec<String>>>,
+    ) -> Result<ReadResult> {
+        validate::key(key)?;
+        let key = Bytes::copy_from_slice(key);
+        let (at_ts, max_staleness_ms) = level_to_proto(at);
+        let build = |header, _: &RequestTarget| {
+            let key = key.clone();
+            Ok(Request::Get(v1::GetRequest { header: Some(header), key, at_ts, max_staleness_ms }))
+        };
+        let read = Some(ReadRouting { policy: self.policy, prefer: None, route, is_long_poll: false });
+        match self
+            .send_read(RequestSpec { destination: Destination::Key(&key), build: &build, fresh: false, read })
+            .await?
+        {
+            Reply::Get(reply) => Ok(ReadResult {
+                record: reply.record.map(convert::record_from_proto),
+                read_info: reply.read_info.as_ref().and_then(convert::read_info_from_proto),
+                route: Vec::new(),
+            }),
+            other => Err(unexpected_reply(&other)),
+        }
+    }
+
+    /// Reads the latest values of several keys, all at the same timestamp. The read sees every write that was
+    /// acknowledged before the call began. The keys may be in different shards.
+    ///
+    /// # Errors
+    /// - `Unavailable` if a shard could not be read before the deadline.
+    /// - `Invalid` if there are more than [`MAX_GET_KEYS`](kvorum_types::limits::MAX_GET_KEYS) keys, or if
+    ///   keys and values together exceed [`MAX_GET_BYTES`](kvorum_types::limits::MAX_GET_BYTES). To read more
+    ///   at the same timestamp, use [`snapshot`](Self::snapshot).
+    pub async fn get_many<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> Result<GetManyResult> {
+        self.get_many_as_of(keys, ReadAt::Latest).await
+    }
+
+    /// Reads the values that several keys had at the timestamp `at`.
+    ///
+    /// # Errors
+    /// As for [`get_many`](Self::get_many). Also `TooOld` if the data at that timestamp has been
+    /// garbage-collected, and `Invalid` if the timestamp is in the future.
+    pub async fn get_many_at<K: AsRef<[u8]>>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+        at: Timestamp,
+    ) -> Result<GetManyResult> {
+        let at = snapshot_level(at)?;
+        self.get_many_as_of(keys, at).await
+    }
+
+    /// Reads the first of `keys` at the timestamp `at`, until their values exceed `max_bytes`. Returns at least one
+    /// record, unless `keys` is empty. Only a single record can be larger than `max_bytes`.
+    #[doc(hidden)]
+    pub async fn get_first_at(
+        &self,
+        keys: &[Bytes],
+        at: Timestamp,
+        max_bytes: usize,
+    ) -> Result<Vec<Option<Record>>> {
+        /// Each shard returns a page, and only the page of the first shard is certainly needed.
+        const CONCURRENT_SHARDS: usize = 4;
+        let (at, until) = (snapshot_level(at)?, self.deadline.until()?);
+        let reading = ReadRouting { policy: self.policy, prefer: None, route: None, is_long_poll: false };
+        let value_bytes = |record: &Option<Record>| record.as_ref().map_or(0, |record| record.value.len());
+        let (mut found, mut read_bytes) = (vec![None; keys.len()], 0);
+        while read_bytes <= max_bytes {
+            let left: Vec<usize> = (0..keys.len()).filter(|index| found[*index].is_none()).collect();
+            if left.is_empty() {
+                break;
+            }
+            let mut groups = self.shared.group_by_shard(keys, &left);
+            groups.sort_unstable_by_key(|group| group[0]);
+            groups.truncate(CONCURRENT_SHARDS);
+            let reads =
+                groups.iter().map(|group| self.shared.get_from_shard(keys, group, at, reading, until));
+            for (group, reply) in groups.iter().zip(futures::future::try_join_all(reads).await?) {
+                for (index, entry) in group.iter().zip(reply.into_iter().flat_map(|reply| reply.records)) {
+                    let record = entry.record.map(convert::record_from_proto);
+                    read_bytes += value_bytes(&record);
+                    found[*index] = Some(record);
+                }
+            }
+            if found[0].is_none() {
+                // The shard of the first key was split. Forget the other records, so that the key is read again.
+                (found, read_bytes) = (vec![None; keys.len()], 0);
+            }
+        }
+        let mut size_bytes = 0;
+        let fitting =
+            found.into_iter().map_while(|record| record).enumerate().take_while(|(index, record)| {
+                size_bytes += value_bytes(record);
+                *index == 0 || size_bytes <= max_bytes
+            });
+        Ok(fitting.map(|(_, record)| record).collect())
+    }
+
+    /// Reads several keys at any read level. The limits and errors of [`get_many`](Self::get_many) apply.
+    pub(crate) async fn get_many_as_of<K: AsRef<[u8]>>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+        at: ReadAt,
+    ) -> Result<GetManyResult> {
+        let until = self.deadline.until()?;
+        let keys: Vec<_> = keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect();
+        validate::keys(&keys)?;
+        let mut multi_get = MultiGet {
+            client: self,
+            keys: &keys,
+            until,
+            at,
+            found: vec![None; keys.len()],
+            read_bytes: 0,
+            read_info: Vec::new(),
+        };
+        let mut left: Vec<usize> = (0..keys.len()).collect();
+        // Repeat until all keys were read at the same timestamp. `fetch` reads keys, and returns the keys
+        // that are still missing. When all keys were read, `settle_timestamp` chooses one timestamp, and
+        // returns the keys that must be read again at this timestamp.
+        while !left.is_empty() {
+            left = multi_get.fetch(left).await?;
+            if left.is_empty() {
+                left = multi_get.settle_timestamp();
+            }
+        }
+        Ok(multi_get.into_result())
+    }
+}
+
+#[derive(Clone)]
+struct KeyReadResult {
+    record: Option<Record>,
+    /// The timestamp of the read.
+    at: Timestamp,
+    /// The node that served the read. If the key must be read again at another timestamp, this node is
+    /// preferred.
+    by: Option<NodeId>,
+}
+
+/// Returns the total size of the values in a reply. Ignores keys that were already read in an earlier round.
+fn new_bytes(found: &[Option<KeyReadResult>], group: &[usize], reply: &v1::GetManyReply) -> usize {
+    let records = group.iter().zip(&reply.records).filter(|(index, _)| found[**index].is_none());
+    records.filter_map(|(_, record)| record.record.as_ref()).map(|record| record.value.len()).sum()
+}
+
+/// The state of a `get_many` call.
+///
+/// Each round reads the remaining keys, grouped by shard, and returns the keys that must be read again. For
+/// example, a bounded read of `a` and `b` in two shards:
+///
+/// ```text
+/// round 1: a at 70, b at 50     each shard chose its newest closed timestamp
+/// round 2: a at 50              the smallest timestamp is available in both shards
+/// result:  a and b at 50
+/// ```
+struct MultiGet<'a> {
+    client: &'a Client,
+    keys: &'a [Bytes],
+    until: Instant,
+    at: ReadAt,
+    found: Vec<Option<KeyReadResult>>,
+    read_bytes: usize,
+    read_info: Vec<ReadInfo>,
+}
+
+impl MultiGet<'_> {
+    /// Reads the remaining keys, and returns the keys that must be read again. Reads a limited number of
+    /// shards at a time, so that an oversized result is rejected before all of it is in memory.
+    async fn fetch(&mut self, left: Vec<usize>) -> Result<Vec<usize>> {
+        let shared = &self.client.shared;
+        let groups = shared.group_by_shard(self.keys, &left);
+        // A read of the latest values in several shards needs one timestamp for all shards (rule R2 in
+        // docs/architecture/rules.md).
+        if groups.len() > 1 && self.at == ReadAt::Latest {
+            self.at = ReadAt::Snapshot(Timestamp(shared.timestamp(self.until).await?));
+        }
+        let (at, keys, until) = (self.at, self.keys, self.until);
+        let (policy, found) = (self.client.policy, &self.found);
+        // Prefer one node for all shards. If this node has replicas of all these shards, it usually reads all
+        // keys at the same timestamp, and no second round is needed.
+        let one_node = match at {
+            ReadAt::Bounded { .. } if groups.len() > 1 => {
+                let reading = ReadRouting { policy, prefer: None, route: None, is_long_poll: false };
+                let destination = Destination::Key(&keys[groups[0][0]]);
+                shared.choose_replica(destination, &reading, &[]).map(|chosen| chosen.target.node)
+            }
+            _ => None,
+        };
+        let mut answers = stream::iter(groups)
+            .map(|group| async move {
+                let prefer = found[group[0]].as_ref().and_then(|found| found.by).or(one_node);
+                let reading = ReadRouting { policy, prefer, route: None, is_long_poll: false };
+                let answer = shared.get_from_shard(keys, &group, at, reading, until).await;
+                (group, answer)
+            })
+            .buffer_unordered(SHARDS_AT_A_TIME);
+        let (mut replies, mut left) = (Vec::new(), Vec::new());
+        let mut read_bytes = self.read_bytes;
+        while let Some((group, answer)) = answers.next().await {
+            match answer? {
+                Some(reply) => {
+                    read_bytes += new_bytes(found, &group, &reply);
+                    validate::read_bytes(read_bytes)?;
+                    // A reply has a limited size, so the last records may be missing. Request them again.
+                    left.extend(&group[reply.records.len()..]);
+                    replies.push((group, reply));
+                }
+                None => left.extend(group),
+            }
+        }
+        drop(answers);
+        for (group, reply) in replies {
+            self.record_reply(&group, reply)?;
+        }
+        Ok(left)
+    }
+
+    fn record_reply(&mut self, group: &[usize], reply: v1::GetManyReply) -> Result<()> {
+        let at = Timestamp(reply.at_ts);
+        // If the latest values don't fit into one reply, read the other keys at the timestamp of the first
+        // reply.
+        if self.at == ReadAt::Latest {
+            self.at = ReadAt::Snapshot(at);
+        }
+        let read_info = reply.read_info.iter().filter_map(convert::read_info_from_proto);
+        let before = self.read_info.len();
+        self.read_info.extend(read_info);
+        let by = self.read_info.get(before).map(|info| info.node);
+        for (index, record) in group.iter().zip(reply.records) {
+            let record = record.record.map(convert::record_from_proto);
+            let value_bytes =
+                |record: &Option<Record>| record.as_ref().map_or(0, |record| record.value.len());
+            // If the key was already read in an earlier round, subtract the size of the old value, so that
+            // the key counts only once.
+            match &self.found[*index] {
+                Some(old) => self.read_bytes -= value_bytes(&old.record),
+                None => self.read_bytes += self.keys[*index].len(),
+            }
+            self.read_bytes += value_bytes(&record);
+            self.found[*index] = Some(KeyReadResult { record, at, by });
+        }
+        validate::read_bytes(self.read_bytes)
+    }
+
+    /// Makes a bounded read consistent if the shards chose different timestamps. Sets the read timestamp to
+    /// the smallest of these timestamps, which all shards can serve. Returns the keys that were read at a
+    /// higher timestamp and must be read again.
+    fn settle_timestamp(&mut self) -> Vec<usize> {
+        let least = self.found.iter().flatten().map(|found| found.at).min().unwrap_or_default();
+        let differs = |found: &Option<KeyReadResult>| found.as_ref().is_some_and(|found| found.at != least);
+        self.at = ReadAt::Snapshot(least);
+        (0..self.found.len()).filter(|index| differs(&self.found[*index])).collect()
+    }
+
+    fn into_result(self) -> GetManyResult {
+        let at_ts = self.found.iter().flatten().map(|found| found.at).min().unwrap_or_default();
+        let records = self.found.into_iter().map(|found| found.and_then(|found| found.record)).collect();
+        GetManyResult { at_ts, records, read_info: self.read_info }
+    }
+}
+
+impl ClientInner {
+    /// Groups the remaining keys by shard. A key that belongs to no shard in the cached map forms its own
+    /// group.
+    fn group_by_shard(&self, keys: &[Bytes], left: &[usize]) -> Vec<Vec<usize>> {
+        let router = self.map.router();
+        let mut groups: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
+        let mut alone = Vec::new();
+        for index in left {
+            match router.shard_of(&keys[*index]) {
+                Some((shard, _)) => groups.entry(shard).or_default().push(*index),
+                None => alone.push(vec![*index]),
+            }
+        }
+        groups.into_values().chain(alone).collect()
+    }
+
+    /// Reads keys of one shard. Returns `None` if a newer map shows that the keys are now in several shards.
+    async fn get_from_shard(
+        self: &Arc<Self>,
+        keys: &[Bytes],
+        group: &[usize],
+        at: ReadAt,
+        reading: ReadRouting<'_>,
+        until: Instant,
+    ) -> Result<Option<v1::GetManyReply>> {
+        let split = AtomicBool::new(false);
+        let (at_ts, max_staleness_ms) = level_to_proto(at);
+        let build = |header, target: &RequestTarget| {
+            let inside = |index: &usize| match &target.shard {
+                Some((_, range)) => range.contains(&kvorum_types::codec::keyspace::user_key(&keys[*index])),
+                None => true,
+            };
+            if !group.iter().all(inside) {
+                split.store(true, Ordering::Relaxed);
+                return Err(Error::moved("the keys are no longer in one shard", Default::default()));
+            }
+            let keys = group.iter().map(|index| keys[*index].clone()).collect();
+            Ok(Request::GetMany(v1::GetManyRequest {
+                header: Some(header),
+                keys,
+                at_ts,
+                max_staleness_ms,
+                limit_bytes: None,
+            }))
+        };
+        let spec = RequestSpec {
+            destination: Destination::Key(&keys[group[0]]),
+            build: &build,
+            fresh: at == ReadAt::Latest,
+            read: Some(reading),
+        };
+        match self.execute(spec, None, until).await {
+            Ok(Reply::GetMany(reply)) if (1..=group.len()).contains(&reply.records.len()) => Ok(Some(reply)),
+            Ok(Reply::GetMany(reply)) => Err(Error::corrupt(format!(
+                "a node replied to a read of {} keys with {} records",
+                group.len(),
+                reply.records.len()
+            ))),
+            Ok(other) => Err(unexpected_reply(&other)),
+            Err(_) if split.load(Ordering::Relaxed) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Returns the read level for a timestamp that the caller chose. Rejects 0, which means "latest" in the
+/// protocol.
+pub(crate) fn snapshot_level(at: Timestamp) -> Result<ReadAt> {
+    if at == Timestamp::ZERO {
+        return Err(Error::invalid(
+            "the read timestamp is 0, which is before every commit: pass a timestamp that the cluster \
+             returned",
+        ));
+    }
+    validate::timestamp("at_ts", at.0).map(ReadAt::Snapshot)
+}
+
+/// Validates a read level that the caller chose.
+pub(crate) fn checked_level(at: ReadAt) -> Result<ReadAt> {
+    match at {
+        ReadAt::Latest => Ok(at),
+        ReadAt::Snapshot(at) => snapshot_level(at),
+        ReadAt::Bounded { max_staleness_ms } => validate::staleness(max_staleness_ms).map(|_| at),
+    }
+}
+
+/// Returns the request fields `at_ts` and `max_staleness_ms` for a read level.
+pub(crate) fn level_to_proto(at: ReadAt) -> (u64, Option<u32>) {
+    match at {
+        ReadAt::Latest => (0, None),
+        ReadAt::Snapshot(at) => (at.0, None),
+        ReadAt::Bounded { max_staleness_ms } => {
+            (0, Some(u32::try_from(max_staleness_ms).unwrap_or(u32::MAX)))
+        }
+    }
+}

@@ -1,0 +1,445 @@
+//! Range scans: one stream of rows over all shards, read page by page at one timestamp.
+//!
+//! Example: a scan of `a..z`. Shard 1 contains the keys below `m`, and shard 2 the other keys.
+//!
+//! ```text
+//! page 1: a..m in shard 1, chooses timestamp 70; full after key f
+//! page 2: f..m in shard 1 at 70; complete
+//! page 3: m..z in shard 2 at 70; complete
+//! ```
+
+use std::collections::VecDeque;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use futures::Stream;
+use parking_lot::Mutex;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::routing::request::{ReadRouting, RequestSpec, unexpected_reply};
+use crate::routing::router::{Destination, RequestTarget};
+use crate::{Client, ClientInner, Deadline, ReadPolicy};
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_rpc::{convert, v1, validate};
+use kvorum_types::codec::keyspace::USER;
+use kvorum_types::{Error, KeyRange, NodeId, ReadAt, ReadInfo, Record, Result, Timestamp};
+
+/// The range and the options of a scan. By default, a scan returns all keys in ascending order, as they are
+/// when the scan begins.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[must_use]
+pub struct ScanOptions {
+    /// The start of the range, inclusive. An empty key means that the range starts at the first key of the
+    /// store.
+    pub start: Bytes,
+    /// The end of the range, exclusive; `None` means no end.
+    pub end: Option<Bytes>,
+    /// Only keys with this prefix are returned. The keys must also be between `start` and `end`. An empty
+    /// prefix matches all keys.
+    pub prefix: Bytes,
+    /// Whether to return the rows in descending order of keys.
+    pub reverse: bool,
+    /// Whether to return the keys without their values.
+    pub keys_only: bool,
+    /// The maximum number of rows, at least 1.
+    pub limit_rows: Option<u64>,
+    /// The maximum total size of keys and values in bytes, at least 1. The first row is returned even if it
+    /// is larger.
+    pub limit_bytes: Option<u64>,
+    /// The timestamp to read at. With `None`, the scan reads the latest data.
+    pub at: Option<Timestamp>,
+}
+
+impl ScanOptions {
+    /// Selects all keys.
+    pub fn all() -> Self {
+        Self::default()
+    }
+
+    /// Selects the keys that begin with `prefix`.
+    pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
+        Self { prefix: Bytes::copy_from_slice(prefix.as_ref()), ..Self::default() }
+    }
+
+    /// Selects the keys from `start` (inclusive) to `end` (exclusive).
+    pub fn range(start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> Self {
+        let end = Some(Bytes::copy_from_slice(end.as_ref()));
+        Self { start: Bytes::copy_from_slice(start.as_ref()), end, ..Self::default() }
+    }
+
+    /// Selects `start` and all keys after it.
+    pub fn from(start: impl AsRef<[u8]>) -> Self {
+        Self { start: Bytes::copy_from_slice(start.as_ref()), ..Self::default() }
+    }
+
+    /// Makes the scan return the rows in descending order of keys.
+    pub fn reverse(mut self) -> Self {
+        self.reverse = true;
+        self
+    }
+
+    /// Makes the scan return the keys without their values.
+    pub fn keys_only(mut self) -> Self {
+        self.keys_only = true;
+        self
+    }
+
+    /// Sets the maximum number of rows, at least 1.
+    pub fn limit_rows(mut self, rows: u64) -> Self {
+        self.limit_rows = Some(rows);
+        self
+    }
+
+    /// Sets the maximum total size of keys and values in bytes, at least 1. The first row is returned even if
+    /// it is larger.
+    pub fn limit_bytes(mut self, bytes: u64) -> Self {
+        self.limit_bytes = Some(bytes);
+        self
+    }
+
+    /// Sets the timestamp to read at. By default, the scan reads the latest data.
+    pub fn at(mut self, at: Timestamp) -> Self {
+        self.at = Some(at);
+        self
+    }
+
+    /// Returns the range of the keys that have the prefix and are between `start` and `end`. Returns `None`
+    /// if this range is empty. Fails with `Invalid` if a bound or a limit is invalid.
+    pub(crate) fn key_range(&self) -> Result<Option<KeyRange>> {
+        validate::range(&self.start, self.end.as_deref())?;
+        validate::bound("prefix", &self.prefix)?;
+        validate::limit("limit_rows", self.limit_rows)?;
+        validate::limit("limit_bytes", self.limit_bytes)?;
+        let bounds = KeyRange::new(self.start.clone(), self.end.clone());
+        Ok(bounds.intersect(&KeyRange::prefix(self.prefix.clone())))
+    }
+}
+
+/// A row of a scan.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Row {
+    /// The key.
+    pub key: Bytes,
+    /// The value and its version. The value is empty in scans with `keys_only`.
+    pub record: Record,
+}
+
+impl Row {
+    fn bytes(&self) -> u64 {
+        (self.key.len() + self.record.value.len()) as u64
+    }
+}
+
+/// A stream of the rows of a scan, in order of their keys. Created by [`Client::scan`].
+///
+/// Rows are fetched in pages. While the application processes a page, the client fetches the next page, but
+/// no further pages, so memory use is bounded. The client's deadline applies to each page, not to the whole
+/// scan. After an error, the stream ends. To continue, start another scan after the last row, at the
+/// timestamp [`at_ts`](Scan::at_ts).
+pub struct Scan {
+    rows: VecDeque<Row>,
+    stage: ScanStage,
+    at_ts: Option<Timestamp>,
+    read_info: Option<ReadInfo>,
+    more: bool,
+}
+
+enum ScanStage {
+    /// No page has been requested yet.
+    Ready(Box<ScanCursor>),
+    /// A page has been requested. It may already have arrived.
+    Fetching(AbortOnDropHandle<Result<FetchedPage>>),
+    /// The scan has ended. If the scan failed, this field contains the error until the stream returns it.
+    Done(Option<Error>),
+}
+
+/// The remaining part of a scan.
+#[derive(Clone)]
+struct ScanCursor {
+    shared: Arc<ClientInner>,
+    deadline: Deadline,
+    start: Bytes,
+    end: Option<Bytes>,
+    reverse: bool,
+    keys_only: bool,
+    rows_left: Option<u64>,
+    bytes_left: Option<u64>,
+    policy: ReadPolicy,
+    at: ReadAt,
+    /// The node that served the previous page. This node can serve the next page at the same timestamp
+    /// without contacting the leader.
+    by: Option<NodeId>,
+    /// Whether at least one row was returned.
+    begun: bool,
+}
+
+struct FetchedPage {
+    rows: Vec<Row>,
+    at_ts: Timestamp,
+    read_info: Option<ReadInfo>,
+    /// The remaining part of the scan; `None` if this is the last page.
+    left: Option<Box<ScanCursor>>,
+    /// Whether the scan ends after this page because it has reached a limit.
+    limited: bool,
+}
+
+impl Client {
+    /// Scans a range of keys at one timestamp, over all shards. If the options are invalid, the stream yields
+    /// only an error.
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvorum::Client) -> kvorum::Result<()> {
+    /// use kvorum::client::ScanOptions;
+    ///
+    /// let mut users = client.scan(ScanOptions::prefix("user/"));
+    /// while let Some(row) = users.next().await {
+    ///     let row = row?;
+    ///     println!("{:?}: {:?}", row.key, row.record.value);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn scan(&self, options: ScanOptions) -> Scan {
+        let at = options.at.map_or(Ok(ReadAt::Latest), crate::kv::reads::snapshot_level);
+        match at {
+            Ok(at) => self.scan_as_of(options, at),
+            Err(error) => Scan::failed(error),
+        }
+    }
+
+    /// Starts a scan at any read level. Ignores `options.at`.
+    pub(crate) fn scan_as_of(&self, options: ScanOptions, at: ReadAt) -> Scan {
+        match self.cursor(options, at) {
+            Ok(Some(cursor)) => Scan::new(ScanStage::Ready(Box::new(cursor))),
+            Ok(None) => Scan::new(ScanStage::Done(None)),
+            Err(error) => Scan::failed(error),
+        }
+    }
+
+    fn cursor(&self, options: ScanOptions, at: ReadAt) -> Result<Option<ScanCursor>> {
+        let at = crate::kv::reads::checked_level(at)?;
+        let Some(range) = options.key_range()? else { return Ok(None) };
+        Ok(Some(ScanCursor {
+            shared: Arc::clone(&self.shared),
+            deadline: self.deadline,
+            start: range.start,
+            end: range.end,
+            reverse: options.reverse,
+            keys_only: options.keys_only,
+            rows_left: options.limit_rows,
+            bytes_left: options.limit_bytes,
+            policy: self.policy,
+            at,
+            by: None,
+            begun: false,
+        }))
+    }
+}
+
+impl Scan {
+    fn new(stage: ScanStage) -> Self {
+        Self { rows: VecDeque::new(), stage, at_ts: None, read_info: None, more: false }
+    }
+
+    /// Returns a scan that only yields an error.
+    pub(crate) fn failed(error: Error) -> Self {
+        Self::new(ScanStage::Done(Some(error)))
+    }
+
+    /// Returns the next row, or `None` at the end.
+    pub async fn next(&mut self) -> Option<Result<Row>> {
+        futures::StreamExt::next(self).await
+    }
+
+    /// Collects the remaining rows in memory. Intended for scans that are known to be small.
+    pub async fn collect_rows(mut self) -> Result<Vec<Row>> {
+        let mut rows = Vec::new();
+        while let Some(row) = self.next().await {
+            rows.push(row?);
+        }
+        Ok(rows)
+    }
+
+    /// Returns the timestamp of the scan, which is known once the first row has been returned.
+    pub fn at_ts(&self) -> Option<Timestamp> {
+        self.at_ts
+    }
+
+    /// Returns details about how the latest rows were read, such as the node that served them.
+    pub fn read_info(&self) -> Option<ReadInfo> {
+        self.read_info
+    }
+
+    /// Returns whether the scan ended because it reached a limit. If so, the range may contain more rows.
+    /// Call this after the stream has ended.
+    pub fn more(&self) -> bool {
+        self.more
+    }
+
+    fn accept(&mut self, page: FetchedPage) {
+        self.at_ts = Some(page.at_ts);
+        self.read_info = page.read_info;
+        self.rows.extend(page.rows);
+        self.more = page.limited;
+        self.stage = page.left.map_or(ScanStage::Done(None), |left| ScanStage::Fetching(left.fetch()));
+    }
+}
+
+impl Stream for Scan {
+    type Item = Result<Row>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        loop {
+            if let Some(row) = self.rows.pop_front() {
+                return Poll::Ready(Some(Ok(row)));
+            }
+            match &mut self.stage {
+                ScanStage::Ready(cursor) => self.stage = ScanStage::Fetching(cursor.clone().fetch()),
+                ScanStage::Fetching(page) => match ready!(Pin::new(page).poll(cx)) {
+                    Ok(Ok(page)) => self.accept(page),
+                    Ok(Err(error)) => self.stage = ScanStage::Done(Some(error)),
+                    Err(stopped) => {
+                        let why = format!("the task of the scan stopped: {stopped}; start the scan again");
+                        self.stage = ScanStage::Done(Some(Error::unavailable(why)));
+                    }
+                },
+                ScanStage::Done(error) => return Poll::Ready(error.take().map(Err)),
+            }
+        }
+    }
+}
+
+impl ScanCursor {
+    fn fetch(self: Box<Self>) -> AbortOnDropHandle<Result<FetchedPage>> {
+        AbortOnDropHandle::new(tokio::spawn(kvorum_memory::inherit(self.page())))
+    }
+
+    async fn page(mut self: Box<Self>) -> Result<FetchedPage> {
+        let until = self.deadline.until()?;
+        // The range that the latest attempt requested. It is the part of the remaining range that is in one
+        // shard.
+        let clip = Mutex::new((Bytes::new(), None));
+        let build = |header, target: &RequestTarget| {
+            let part = self.clip_to_shard(target);
+            *clip.lock() = part.clone();
+            Ok(self.request(header, part))
+        };
+        let destination = if self.reverse {
+            Destination::Below(self.end.as_deref())
+        } else {
+            Destination::Key(&self.start)
+        };
+        let read =
+            Some(ReadRouting { policy: self.policy, prefer: self.by, route: None, is_long_poll: false });
+        let spec = RequestSpec { destination, build: &build, fresh: self.at == ReadAt::Latest, read };
+        let reply = match self.shared.execute(spec, None, until).await? {
+            Reply::ScanPage(reply) => reply,
+            other => return Err(unexpected_reply(&other)),
+        };
+        let clip = clip.into_inner();
+        let at_ts = Timestamp(reply.at_ts);
+        let read_info = reply.read_info.as_ref().and_then(convert::read_info_from_proto);
+        self.by = read_info.map(|info| info.node);
+        // The timestamp is 0 if the requested range was empty.
+        if at_ts > Timestamp::ZERO {
+            self.at = crate::kv::reads::snapshot_level(at_ts)?;
+        }
+        let (rows, mut limited) = self.apply_limits(reply.rows)?;
+        let done = !self.advance(clip, reply.next)?;
+        limited |= reply.limited || (self.rows_left == Some(0) && !done);
+        let left = (!done && !limited).then_some(self);
+        Ok(FetchedPage { rows, at_ts, read_info, left, limited })
+    }
+
+    /// Returns the part of the range that is in the target's shard.
+    fn clip_to_shard(&self, target: &RequestTarget) -> (Bytes, Option<Bytes>) {
+        let mine = KeyRange::new(self.start.clone(), self.end.clone());
+        let Some((_, shard)) = &target.shard else { return (mine.start, mine.end) };
+        let user = |bound: &Bytes| (bound.first() == Some(&USER)).then(|| bound.slice(1..));
+        // The shard may start or end in another keyspace. Ignore such a boundary, because all user keys are
+        // on the same side of it.
+        let shard = KeyRange::new(user(&shard.start).unwrap_or_default(), shard.end.as_ref().and_then(user));
+        let clip = mine.intersect(&shard).unwrap_or(mine);
+        (clip.start, clip.end)
+    }
+
+    fn request(&self, header: v1::Header, (start, end): (Bytes, Option<Bytes>)) -> Request {
+        let (at_ts, max_staleness_ms) = crate::kv::reads::level_to_proto(self.at);
+        let scan = v1::ScanRequest {
+            header: Some(header),
+            start,
+            end,
+            prefix: Bytes::new(),
+            reverse: self.reverse,
+            keys_only: self.keys_only,
+            limit_rows: self.rows_left,
+            limit_bytes: self.bytes_left,
+            at_ts,
+            max_staleness_ms,
+        };
+        Request::ScanPage(v1::ScanPageRequest { scan: Some(scan) })
+    }
+
+    /// Applies the scan's limits to the rows of a page. Returns the rows to keep, and whether a limit has
+    /// been reached.
+    fn apply_limits(&mut self, rows: Vec<v1::Row>) -> Result<(Vec<Row>, bool)> {
+        let mut kept = Vec::with_capacity(rows.len());
+        for row in rows {
+            let (key, record) = convert::row_from_proto(row)?;
+            let row = Row { key, record };
+            // The first row is returned even if it exceeds the limit.
+            let too_large = self.bytes_left.is_some_and(|left| row.bytes() > left);
+            if self.rows_left == Some(0) || (too_large && self.begun) {
+                return Ok((kept, true));
+            }
+            self.begun = true;
+            self.rows_left = self.rows_left.map(|left| left - 1);
+            self.bytes_left = self.bytes_left.map(|left| left.saturating_sub(row.bytes()));
+            kept.push(row);
+        }
+        // End the scan if the size limit is used up, because nodes reject requests with a limit of 0 bytes.
+        let full = self.bytes_left == Some(0);
+        Ok((kept, full))
+    }
+
+    /// Shortens the remaining range by the part that a page has covered. Returns whether there is more to
+    /// read.
+    fn advance(&mut self, clip: (Bytes, Option<Bytes>), next: Option<Bytes>) -> Result<bool> {
+        let stuck = |next: &Bytes| {
+            Error::corrupt(format!(
+                "a node returned a page that continues at {}, outside of the requested range",
+                convert::printable(next)
+            ))
+        };
+        if self.reverse {
+            let next = match next {
+                Some(next) if next < clip.0 || self.end.as_ref().is_some_and(|end| next >= *end) => {
+                    return Err(stuck(&next));
+                }
+                Some(next) => next,
+                None => clip.0,
+            };
+            let has_more = next > self.start;
+            self.end = Some(next);
+            Ok(has_more)
+        } else {
+            let next = match (next, clip.1) {
+                (Some(next), clip_end)
+                    if next <= self.start || clip_end.as_ref().is_some_and(|end| next > *end) =>
+                {
+                    return Err(stuck(&next));
+                }
+                (Some(next), _) => next,
+                (None, Some(clip_end)) => clip_end,
+                (None, None) => return Ok(false),
+            };
+            let has_more = self.end.as_ref().is_none_or(|end| next < *end);
+            self.start = next;
+            Ok(has_more)
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! Single-key writes, batches and timestamps.
+
+use bytes::Bytes;
+
+use crate::kv::batch::{Batch, BatchOutcome};
+use crate::routing::request::{RequestSpec, unexpected_reply};
+use crate::routing::router::{Destination, RequestTarget};
+use crate::{Client, ClientInner};
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_rpc::{convert, v1, validate};
+use kvorum_types::{Error, ErrorKind, Expect, Outcome, Record, Result, ShardId, Timestamp};
+
+/// The result of [`Client::put`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PutResult {
+    /// The commit timestamp of the write.
+    pub commit_ts: Timestamp,
+    /// The number of the new version. It is 1 if the key did not exist.
+    pub version: u64,
+    /// The timestamp at which the key was created.
+    pub create_ts: Timestamp,
+}
+
+/// The result of [`Client::delete`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct DeleteResult {
+    /// The commit timestamp of the deletion.
+    pub commit_ts: Timestamp,
+    /// Whether the key existed.
+    pub existed: bool,
+}
+
+/// The result of [`Client::add`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct AddResult {
+    /// The commit timestamp of the addition.
+    pub commit_ts: Timestamp,
+    /// The counter's new value.
+    pub value: i64,
+}
+
+/// The result of [`Client::compare_and_swap`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum CasResult {
+    /// The condition was met, and the new value was written.
+    Written(PutResult),
+    /// The condition was met, and the key was deleted.
+    Deleted {
+        /// The commit timestamp of the deletion.
+        commit_ts: Timestamp,
+    },
+    /// The condition was not met, and nothing was written.
+    Mismatch {
+        /// The timestamp at which the condition was checked.
+        commit_ts: Timestamp,
+        /// The key's current value; `None` if the key does not exist.
+        current: Option<Record>,
+    },
+}
+
+impl CasResult {
+    /// Returns whether the condition was met and the change was made.
+    pub fn swapped(&self) -> bool {
+        !matches!(self, Self::Mismatch { .. })
+    }
+}
+
+impl Client {
+    /// Writes a value. Creates the key if it does not exist.
+    ///
+    /// # Errors
+    /// - `Unavailable` if the value was not written before the deadline.
+    /// - `Conflict` if a transaction held the key locked until the deadline. Nothing was written.
+    /// - `Undetermined` if the value may or may not have been written.
+    /// - `Invalid` if the key is empty, or if the key or the value is too long.
+    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Result<PutResult> {
+        let (key, value) = (Bytes::copy_from_slice(key.as_ref()), value.into());
+        validate::key(&key)?;
+        validate::value(&key, &value)?;
+        let build = |header, _: &RequestTarget| {
+            Ok(Request::Put(v1::PutRequest { header: Some(header), key: key.clone(), value: value.clone() }))
+        };
+        match self.send_command(&key, &build).await? {
+            Outcome::Put { commit_ts, version, create_ts } => Ok(PutResult { commit_ts, version, create_ts }),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Deletes a key. Deleting a key that does not exist is not an error; see [`DeleteResult::existed`].
+    ///
+    /// # Errors
+    /// As for [`put`](Self::put).
+    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<DeleteResult> {
+        let key = Bytes::copy_from_slice(key.as_ref());
+        validate::key(&key)?;
+        let build = |header, _: &RequestTarget| {
+            Ok(Request::Delete(v1::DeleteRequest { header: Some(header), key: key.clone() }))
+        };
+        match self.send_command(&key, &build).await? {
+            Outcome::Deleted { commit_ts, existed } => Ok(DeleteResult { commit_ts, existed }),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Writes `value` if the key's current value meets the condition `expect`. With `None` as the value,
+    /// deletes the key instead.
+    ///
+    /// # Errors
+    /// As for [`put`](Self::put). An unmet condition is not an error: the call then returns
+    /// [`CasResult::Mismatch`].
+    pub async fn compare_and_swap(
+        &self,
+        key: impl AsRef<[u8]>,
+        expect: Expect,
+        value: Option<Bytes>,
+    ) -> Result<CasResult> {
+        let key = Bytes::copy_from_slice(key.as_ref());
+        validate::key(&key)?;
+        if let Some(value) = &value {
+            validate::value(&key, value)?;
+        }
+        let expect = Some(convert::expect_to_proto(expect));
+        validate::expect_bytes(&key, expect.as_ref())?;
+        let build = |header, _: &RequestTarget| {
+            Ok(Request::CompareAndSwap(v1::CompareAndSwapRequest {
+                header: Some(header),
+                key: key.clone(),
+                expect: expect.clone(),
+                value: value.clone(),
+            }))
+        };
+        match self.send_command(&key, &build).await? {
+            Outcome::Put { commit_ts, version, create_ts } => {
+                Ok(CasResult::Written(PutResult { commit_ts, version, create_ts }))
+            }
+            Outcome::Deleted { commit_ts, .. } => Ok(CasResult::Deleted { commit_ts }),
+            Outcome::NotMatched { commit_ts, current } => Ok(CasResult::Mismatch { commit_ts, current }),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Adds `delta` to a counter. A counter is a value that consists of a decimal number; a missing key
+    /// counts as 0.
+    ///
+    /// # Errors
+    /// As for [`put`](Self::put). Also `Invalid` if the current value is not a number, or if the sum does not
+    /// fit into 64 bits.
+    pub async fn add(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<AddResult> {
+        let key = Bytes::copy_from_slice(key.as_ref());
+        validate::key(&key)?;
+        let build = |header, _: &RequestTarget| {
+            Ok(Request::Add(v1::AddRequest { header: Some(header), key: key.clone(), delta }))
+        };
+        match self.send_command(&key, &build).await? {
+            Outcome::Added { commit_ts, value } => Ok(AddResult { commit_ts, value }),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Executes a conditional batch atomically: its `then` steps if all of its conditions are met, otherwise
+    /// its `otherwise` steps.
+    ///
+    /// If all keys are in one shard, this is a single request. Otherwise, the batch is executed as a
+    /// transaction, which is slower. Shards are split as they grow, so keys that are in one shard now may
+    /// later be in several.
+    ///
+    /// # Errors
+    /// As for [`put`](Self::put). Also `Invalid` if the batch has no steps or exceeds a limit. If the keys
+    /// are in several shards, also the errors of [`transact`](Self::transact), and the limits of transactions
+    /// apply: at most 10,000 keys, where a written key counts twice.
+    pub async fn batch(&self, batch: Batch) -> Result<BatchOutcome> {
+        let client = self.with_deadline_at(self.deadline.until()?.into_std());
+        match client.batch_in_one_shard(&batch).await {
+            // The keys are in several shards, according to the cached map or to the node. Nothing was
+            // written.
+            Err(error)
+                if error.kind == ErrorKind::Invalid
+                    && (error.moved.is_some() || client.shared.check_one_shard(&batch).is_err()) =>
+            {
+                Box::pin(client.batch_as_transaction(&batch)).await
+            }
+            result => result,
+        }
+    }
+
+    /// Like [`batch`](Self::batch), but fails with `Invalid` if the keys are in several shards.
+    pub(crate) async fn batch_in_one_shard(&self, batch: &Batch) -> Result<BatchOutcome> {
+        validate::batch(&batch.request)?;
+        let Some(first) = batch.keys().next().cloned() else {
+            return Err(Error::invalid("the batch has no keys"));
+        };
+        let build = |header, _: &RequestTarget| {
+            // The shard may have been split since the last attempt.
+            self.shared.check_one_shard(batch)?;
+            Ok(Request::Batch(v1::BatchRequest { header: Some(header), ..batch.request.clone() }))
+        };
+        match self.send_command(&first, &build).await? {
+            Outcome::Batch { commit_ts, succeeded, results } => {
+                let results = if batch.omits_results { Vec::new() } else { results };
+                Ok(BatchOutcome { succeeded, commit_ts, results })
+            }
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Returns the shard that contains a key, according to the cached shard map. Use this to group keys into
+    /// batches, because a batch within one shard needs only one request.
+    #[doc(hidden)]
+    pub fn cached_shard(&self, key: &[u8]) -> Option<ShardId> {
+        self.shared.map.router().shard_of(key).map(|(shard, _)| shard)
+    }
+
+    /// Returns a new timestamp, which is higher than every timestamp issued before the call. Pass it to
+    /// [`snapshot`](Self::snapshot) to make several reads at the same timestamp.
+    pub async fn timestamp(&self) -> Result<Timestamp> {
+        self.shared.timestamp(self.deadline.until()?).await.map(Timestamp)
+    }
+
+    /// Sends `payload` to a node. The node ignores the payload and sends an empty reply. Used to measure the
+    /// overhead of the transport.
+    pub async fn empty(&self, payload: impl Into<Bytes>) -> Result<()> {
+        let payload = payload.into();
+        let build = |_, _: &RequestTarget| Ok(Request::Empty(v1::EmptyRequest { payload: payload.clone() }));
+        match self
+            .send_read(RequestSpec { destination: Destination::Any, build: &build, fresh: false, read: None })
+            .await?
+        {
+            Reply::Empty(_) => Ok(()),
+            other => Err(unexpected_reply(&other)),
+        }
+    }
+
+    async fn send_command(
+        &self,
+        key: &[u8],
+        build: crate::routing::request::BuildRequest<'_>,
+    ) -> Result<Outcome> {
+        convert::outcome_from_reply(self.send_write(Destination::Key(key), build).await?)
+    }
+}
+
+impl ClientInner {
+    /// Fails with `Invalid` if the keys of a batch are in several shards according to the cached map.
+    fn check_one_shard(&self, batch: &Batch) -> Result<()> {
+        let router = self.map.router();
+        let mut first: Option<(&Bytes, ShardId)> = None;
+        for key in batch.keys() {
+            let Some((shard, _)) = router.shard_of(key) else { continue };
+            match first {
+                Some((other, theirs)) if theirs != shard => {
+                    return Err(Error::invalid(format!(
+                        "the batch's keys are in several shards: {} is in shard {theirs} and {} in shard {shard}",
+                        convert::printable(other),
+                        convert::printable(key)
+                    )));
+                }
+                _ => first = Some((key, shard)),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn unexpected(outcome: &Outcome) -> Error {
+    Error::undetermined(format!("the node replied with {outcome:?}, which does not match the request"))
+}

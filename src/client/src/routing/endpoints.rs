@@ -1,0 +1,192 @@
+//! Chooses the cluster of a new client. Its endpoints can disagree, for example after a node has lost its disk and
+//! has created a new cluster.
+//!
+//! ```text
+//! endpoint 1   endpoint 2   endpoint 3      result
+//! cluster A    cluster A    not asked       A
+//! cluster B    cluster A    cluster A       A
+//! cluster A    down         down            A
+//! cluster B    cluster A    down            denied
+//! ```
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::Dialer;
+use kvorum_rpc::v1::GetMapReply;
+use kvorum_types::{Error, ErrorKind, Result};
+
+/// If a node has not returned the map after this delay, the client also requests it from the next node.
+pub(crate) const HEDGE_DELAY: Duration = Duration::from_millis(300);
+/// How long to wait for a slow endpoint that may belong to another cluster than those that have replied.
+const STRANGER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The cluster to which most endpoints belong.
+pub struct ChosenCluster {
+    /// The map from the first of these endpoints.
+    pub map: GetMapReply,
+    /// The endpoints that have replied as members of this cluster.
+    pub endpoints: Vec<Arc<str>>,
+}
+
+/// Asks the endpoints for their clusters, until a majority agrees or no more replies are expected.
+///
+/// # Errors
+/// `Denied` if no cluster has a majority of the replies. If there is no reply, the errors of all endpoints.
+pub async fn choose_cluster(
+    dialer: &dyn Dialer,
+    endpoints: &[Arc<str>],
+    until: Instant,
+) -> Result<ChosenCluster> {
+    let distinct = endpoints.iter().enumerate().filter(|(at, addr)| !endpoints[..*at].contains(addr));
+    let endpoints: Vec<Arc<str>> = distinct.map(|(_, addr)| addr.clone()).collect();
+    let majority = endpoints.len() / 2 + 1;
+    let (mut rest, mut requests) = (endpoints.iter(), FuturesUnordered::new());
+    let (mut replies, mut failures) = (EndpointReplies::default(), Vec::new());
+    while replies.most_votes() < majority {
+        while replies.most_votes() + requests.len() < majority
+            && let Some(addr) = rest.next()
+        {
+            requests.push(fetch_map(dialer, addr.clone(), until));
+        }
+        let has_asked_all = rest.as_slice().is_empty();
+        let patience =
+            if has_asked_all && !replies.cover(&endpoints) { STRANGER_TIMEOUT } else { HEDGE_DELAY };
+        tokio::select! {
+            reply = requests.next() => match reply {
+                Some((addr, Ok(map))) => replies.0.push((addr, map)),
+                Some((addr, Err(error))) => failures.push((addr, error)),
+                None => break,
+            },
+            () = sleep(patience) => match rest.next() {
+                Some(addr) => requests.push(fetch_map(dialer, addr.clone(), until)),
+                None if replies.winner().is_some() => break,
+                None => {}
+            },
+        }
+    }
+    if replies.0.is_empty() {
+        return Err(no_map_error(failures));
+    }
+    replies.0.sort_by_key(|(addr, _)| endpoints.iter().position(|endpoint| endpoint == addr));
+    replies.decide()
+}
+
+#[derive(Default)]
+struct EndpointReplies(Vec<(Arc<str>, GetMapReply)>);
+
+impl EndpointReplies {
+    fn members(&self, cluster: &str) -> impl Iterator<Item = &Arc<str>> {
+        self.0.iter().filter(move |(_, map)| map.cluster_id == cluster).map(|(addr, _)| addr)
+    }
+
+    fn most_votes(&self) -> usize {
+        self.0.iter().map(|(_, map)| self.members(&map.cluster_id).count()).max().unwrap_or(0)
+    }
+
+    fn winner(&self) -> Option<&GetMapReply> {
+        self.0.iter().map(|(_, map)| map).find(|map| 2 * self.members(&map.cluster_id).count() > self.0.len())
+    }
+
+    /// Whether the winning cluster has enough nodes to account for all endpoints.
+    fn cover(&self, endpoints: &[Arc<str>]) -> bool {
+        self.winner().is_some_and(|map| map.nodes.len() >= endpoints.len())
+    }
+
+    fn decide(&self) -> Result<ChosenCluster> {
+        let clusters: Vec<_> =
+            self.0.iter().map(|(addr, map)| format!("{addr}: {}", map.cluster_id)).collect();
+        let disagreement = format!("the endpoints belong to different clusters ({})", clusters.join("; "));
+        let map = self.winner().ok_or_else(|| {
+            Error::denied(format!(
+                "{disagreement}, and none of them has a majority. Nothing was done: correct the endpoints, or set the \
+                 id of the cluster, for example in KVORUM_CLUSTER_ID"
+            ))
+        })?;
+        let endpoints: Vec<_> = self.members(&map.cluster_id).cloned().collect();
+        if endpoints.len() < self.0.len() {
+            tracing::warn!("{disagreement}: using the cluster of the majority");
+        }
+        Ok(ChosenCluster { map: map.clone(), endpoints })
+    }
+}
+
+/// Requests the map from one node. Returns the address together with the result.
+pub(crate) async fn fetch_map(
+    dialer: &dyn Dialer,
+    addr: Arc<str>,
+    until: Instant,
+) -> (Arc<str>, Result<GetMapReply>) {
+    let reply = match timeout_at(until, dialer.map(&addr)).await {
+        Ok(Ok(map)) if map.cluster_id.is_empty() => Err(Error::unavailable(
+            "the node doesn't belong to a cluster yet: create one with `kvorum cluster init`",
+        )),
+        Ok(reply) => reply,
+        Err(_) => Err(Error::unavailable("no reply within the deadline")),
+    };
+    (addr, reply)
+}
+
+/// Returns the error for a client that couldn't get the shard map from any node. It is `Denied` if all nodes
+/// belong to another cluster, and `Invalid` if none of the addresses is the gRPC port of a node. Otherwise,
+/// it is `Unavailable`, and a retry may succeed.
+pub(crate) fn no_map_error(failures: Vec<(Arc<str>, Error)>) -> Error {
+    let all_are = |kind| !failures.is_empty() && failures.iter().all(|(_, error)| error.kind == kind);
+    let kind = [ErrorKind::Denied, ErrorKind::Invalid].into_iter().find(|kind| all_are(*kind));
+    let kind = kind.unwrap_or(ErrorKind::Unavailable);
+    let details: Vec<_> = failures.iter().map(|(addr, error)| format!("{addr}: {error}")).collect();
+    Error::new(kind, format!("no node provided the shard map ({})", details.join("; ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::BoxFuture;
+
+    use super::*;
+    use crate::Link;
+    use kvorum_rpc::v1::GetStatusReply;
+
+    /// The node at `CLUSTER:DELAY` replies after this number of milliseconds. All other nodes are down.
+    struct DelayedMaps;
+
+    impl Dialer for DelayedMaps {
+        fn link(&self, _: &str) -> Arc<dyn Link> {
+            unreachable!("only maps are requested")
+        }
+
+        fn map(&self, addr: &str) -> BoxFuture<'static, Result<GetMapReply>> {
+            let addr = addr.to_owned();
+            Box::pin(async move {
+                let (cluster, delay_ms) = addr.split_once(':').ok_or_else(|| Error::unavailable("down"))?;
+                sleep(Duration::from_millis(delay_ms.parse().expect("a number"))).await;
+                Ok(GetMapReply { cluster_id: cluster.to_owned(), ..GetMapReply::default() })
+            })
+        }
+
+        fn status(&self, _: &str) -> BoxFuture<'static, Result<GetStatusReply>> {
+            unreachable!("only maps are requested")
+        }
+    }
+
+    #[tokio::test]
+    async fn the_majority_wins_even_if_it_is_slower() {
+        for (endpoints, expected) in [
+            ("b:0 a:400 a:800", Ok("a")),
+            ("b:0 b:0 b:0 a:1 a:2", Ok("a")),
+            ("b:99999 down a:0", Ok("a")),
+            ("b:0 a:400 down", Err(ErrorKind::Denied)),
+            ("a:0 b:0 c:0", Err(ErrorKind::Denied)),
+            ("down", Err(ErrorKind::Unavailable)),
+        ] {
+            let addresses: Vec<Arc<str>> = endpoints.split(' ').map(Arc::from).collect();
+            let chosen =
+                choose_cluster(&DelayedMaps, &addresses, Instant::now() + Duration::from_secs(60)).await;
+            let found = chosen.as_ref().map(|chosen| &*chosen.map.cluster_id).map_err(|error| error.kind);
+            assert_eq!(found, expected, "{endpoints}");
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! The newest timestamp that the client has received. Every request id consists of this timestamp, a counter
+//! and random bits (rule R8 in docs/architecture/rules.md).
+
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use kvorum_rpc::v1::saga_reply::What as ReplyKind;
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_types::{RequestId, Timestamp};
+
+/// If the client has received no new timestamp for this long, it requests one before its next write.
+///
+/// The timestamp becomes part of the write's id. To detect a repeated write, a node searches all versions of
+/// the key since this timestamp, which takes long if the timestamp is old (rule R8). If the timestamp is too
+/// old, the node rejects the write (rule R7).
+const STALE_AFTER: Duration = Duration::from_secs(1);
+
+pub(crate) struct ObservedTimestamp {
+    newest: AtomicU64,
+    /// The time when the client last received a new timestamp: the number of milliseconds since `started`,
+    /// plus 1. 0 if the client has not received any timestamp.
+    fresh_ms: AtomicU64,
+    started: Instant,
+    /// The number of ids created so far.
+    created: AtomicU32,
+    /// Held while a new timestamp is requested, so that concurrent writes share the request.
+    pub(crate) refreshing: Mutex<()>,
+}
+
+impl Default for ObservedTimestamp {
+    fn default() -> Self {
+        Self {
+            newest: AtomicU64::new(0),
+            fresh_ms: AtomicU64::new(0),
+            started: Instant::now(),
+            created: AtomicU32::new(0),
+            refreshing: Mutex::new(()),
+        }
+    }
+}
+
+impl ObservedTimestamp {
+    /// Records a timestamp that may be old, such as the commit timestamp of a record.
+    pub(crate) fn observe(&self, ts: u64) {
+        // An invalid timestamp beyond the maximum would make every id invalid, so ignore it.
+        if ts <= Timestamp::MAX.0 {
+            self.newest.fetch_max(ts, Ordering::Relaxed);
+        }
+    }
+
+    /// Records a timestamp that the cluster has just issued. Ignores 0, which means that there is none.
+    pub(crate) fn observe_fresh(&self, ts: u64) {
+        if ts == 0 {
+            return;
+        }
+        self.observe(ts);
+        let now = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX - 1);
+        self.fresh_ms.fetch_max(now + 1, Ordering::Relaxed);
+    }
+
+    /// Records the timestamp that a reply contains. `fresh` is true if the cluster issued the timestamp for
+    /// this request, and false if the timestamp was part of the request.
+    pub(crate) fn observe_reply(&self, reply: &Reply, fresh: bool) {
+        let ts = match reply {
+            Reply::Put(put) => put.commit_ts,
+            Reply::Delete(delete) => delete.commit_ts,
+            Reply::CompareAndSwap(swap) => swap.commit_ts,
+            Reply::Add(add) => add.commit_ts,
+            Reply::Batch(batch) => batch.commit_ts,
+            Reply::Commit(commit) => commit.commit_ts,
+            Reply::GetMany(many) => many.at_ts,
+            Reply::ScanPage(page) => page.at_ts,
+            Reply::Lease(lease) => lease.ts,
+            Reply::Timestamp(timestamp) => timestamp.ts,
+            Reply::Get(get) => return self.observe(get.record.as_ref().map_or(0, |record| record.commit_ts)),
+            // Ignore the timestamp of a page without `read_info`. This timestamp may be copied from the
+            // request, and the node has not checked that the cluster has already issued it.
+            Reply::ChangesPage(page) => {
+                return self.observe(page.read_info.as_ref().map_or(0, |_| page.through_ts));
+            }
+            Reply::Error(_)
+            | Reply::Empty(_)
+            | Reply::Backup(_)
+            | Reply::Consumer(_)
+            | Reply::IndexCatalogue(_)
+            | Reply::IndexVersion(_)
+            | Reply::SagaCatalogue(_) => return,
+            // The worker may execute a task in a transaction, which must not start before the task's lease. A
+            // transaction without reads starts at the newest observed timestamp, so observe the start of the
+            // lease.
+            Reply::Saga(reply) => {
+                let newest = match &reply.what {
+                    Some(ReplyKind::Tasks(tasks)) => tasks.tasks.iter().map(|task| task.lease_ts).max(),
+                    Some(ReplyKind::Update(update)) => update.next_task.as_ref().map(|task| task.lease_ts),
+                    _ => None,
+                };
+                return self.observe(newest.unwrap_or_default());
+            }
+        };
+        if fresh { self.observe_fresh(ts) } else { self.observe(ts) }
+    }
+
+    /// Returns whether a new timestamp is needed before the next write.
+    pub(crate) fn is_stale(&self) -> bool {
+        let fresh_ms = self.fresh_ms.load(Ordering::Relaxed);
+        fresh_ms == 0 || self.started.elapsed() > Duration::from_millis(fresh_ms) + STALE_AFTER
+    }
+
+    /// Makes [`is_stale`](Self::is_stale) return true. Called after a node rejected an id as too old.
+    pub(crate) fn invalidate(&self) {
+        self.fresh_ms.store(0, Ordering::Relaxed);
+    }
+
+    /// Creates the id of a new write.
+    pub(crate) fn request_id(&self) -> RequestId {
+        RequestId { seen_ts: Timestamp(self.newest.load(Ordering::Relaxed)), unique: self.unique() }
+    }
+
+    /// Creates the unique part of an id: a counter, followed by random bits. If two ids of this client have
+    /// the same timestamp, the counter makes the later id larger. The later transaction can then wait for the
+    /// locks of the earlier one, because a transaction over several shards waits only for transactions with
+    /// smaller ids (rule R9).
+    pub(crate) fn unique(&self) -> u128 {
+        let created = self.created.fetch_add(1, Ordering::Relaxed);
+        (u128::from(created) << 96) | (rand::random::<u128>() >> 32)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_rpc::v1;
+
+    #[test]
+    fn ids_contain_the_newest_timestamp_and_are_unique() {
+        let seen = ObservedTimestamp::default();
+        seen.observe_fresh(0);
+        assert!(seen.is_stale());
+        seen.observe_fresh(7);
+        seen.observe(5);
+        seen.observe(u64::MAX);
+        let (one, two) = (seen.request_id(), seen.request_id());
+        assert_eq!((one.seen_ts, two.seen_ts), (Timestamp(7), Timestamp(7)));
+        assert!(one < two);
+        assert!(!seen.is_stale());
+        seen.invalidate();
+        assert!(seen.is_stale());
+    }
+
+    #[test]
+    fn the_timestamps_of_records_are_not_fresh() {
+        let seen = ObservedTimestamp::default();
+        let record = v1::Record { commit_ts: 9, ..Default::default() };
+        seen.observe_reply(&Reply::Get(v1::GetReply { record: Some(record), read_info: None }), true);
+        assert!(seen.is_stale());
+        assert_eq!(seen.request_id().seen_ts, Timestamp(9));
+        seen.observe_reply(&Reply::Timestamp(v1::TimestampReply { ts: 12 }), true);
+        assert!(!seen.is_stale());
+    }
+}

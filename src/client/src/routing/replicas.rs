@@ -1,0 +1,375 @@
+//! Sends reads to the replicas that the load balancer has chosen, and reports the results to the load
+//! balancer.
+//!
+//! In two cases, a copy of a read goes to another node:
+//! - A *probe* goes to an ejected node: a node that the load balancer no longer uses, because it was slow or
+//!   its reads failed. The probe shows whether the node has recovered. The client doesn't wait for the reply.
+//! - A *hedged read* goes to a second replica if the first replica is slow. The first successful reply wins.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout_at};
+
+use crate::routing::request::ReadRouting;
+use crate::routing::router::{Destination, RequestTarget};
+use crate::{ClientInner, LinkError, ReadPolicy};
+use kvorum_balance::{
+    Balancer, Candidate, HedgeBudget, HedgeConfig, HedgeDelayUs, ProbeOutcome, ReadFailure, Selection,
+};
+use kvorum_rpc::v1::index_version_reply::What;
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_rpc::{convert, v1};
+use kvorum_types::{ErrorKind, NodeId};
+
+/// The time limit for the first attempt of a read. After that, the read is sent to another replica. The limit
+/// doubles with each attempt, because some reads take long at every replica.
+const FIRST_ATTEMPT: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(crate) type LinkResult = Result<Reply, LinkError>;
+
+/// Chooses a replica for each read of a client. Contains the load balancer and the budget for hedged reads.
+pub(crate) struct ReplicaSelector {
+    balancer: Mutex<Balancer>,
+    hedging: Option<Mutex<HedgeBudget>>,
+    /// The start of the load balancer's clock.
+    began: Instant,
+}
+
+/// How long to wait for a reply before a read is also sent to a second replica; see
+/// [`ClientBuilder::hedge`](crate::ClientBuilder::hedge).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum HedgeAfter {
+    /// The 95th percentile of the latencies of this client's recent reads.
+    Auto,
+    /// A fixed time.
+    Fixed(Duration),
+}
+
+pub(crate) struct ChosenReplica {
+    pub(crate) target: RequestTarget,
+    /// An ejected node that gets a copy of the read as a probe.
+    probe: Option<RequestTarget>,
+    /// The number of replicas among which this one was chosen.
+    pub(crate) replicas: usize,
+}
+
+impl ReplicaSelector {
+    /// Creates a selector without statistics. `hedge` contains the delay of hedged reads, and the maximum
+    /// share of reads that are hedged, in percent.
+    pub(crate) fn new(hedge: Option<(HedgeAfter, u32)>) -> Self {
+        let budget = |(after, budget_percent): (HedgeAfter, u32)| {
+            let after = match after {
+                HedgeAfter::Auto => HedgeDelayUs::Auto,
+                HedgeAfter::Fixed(wait) => HedgeDelayUs::FixedUs(as_us(wait)),
+            };
+            Mutex::new(HedgeBudget::new(HedgeConfig { after, budget_percent }))
+        };
+        Self { balancer: Mutex::default(), hedging: hedge.map(budget), began: Instant::now() }
+    }
+
+    /// Removes the statistics of nodes that are not in `nodes`.
+    pub(crate) fn retain(&self, nodes: &[NodeId]) {
+        self.balancer.lock().retain(nodes);
+    }
+
+    fn now_us(&self) -> u64 {
+        as_us(self.began.elapsed())
+    }
+
+    fn choose(
+        &self,
+        reading: &ReadRouting<'_>,
+        candidates: &[Candidate],
+        tried: &[NodeId],
+    ) -> Option<Selection> {
+        let now_us = self.now_us();
+        let mut balancer = self.balancer.lock();
+        let selection = balancer.choose(reading.policy, candidates, tried, now_us, rand::random())?;
+        if let Some(route) = reading.route {
+            let explanation = balancer.explain(selection, candidates, now_us).to_string();
+            route.lock().extend(explanation.lines().map(str::to_owned));
+        }
+        Some(selection)
+    }
+}
+
+fn as_us(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// A read that was sent to a node. Its result is reported to the load balancer. If this struct is dropped
+/// before there is a result, a cancellation is reported.
+struct InFlightRead<'a> {
+    replicas: &'a ReplicaSelector,
+    node: NodeId,
+    sent_us: u64,
+    reported: bool,
+}
+
+impl<'a> InFlightRead<'a> {
+    fn new(replicas: &'a ReplicaSelector, node: NodeId) -> Self {
+        let mut balancer = replicas.balancer.lock();
+        let sent_us = replicas.now_us();
+        balancer.sent(node, sent_us);
+        Self { replicas, node, sent_us, reported: false }
+    }
+
+    fn ended(mut self, result: &LinkResult) {
+        self.reported = true;
+        let (replicas, now_us) = (self.replicas, self.replicas.now_us());
+        let latency_us = now_us.saturating_sub(self.sent_us);
+        let mut balancer = replicas.balancer.lock();
+        match node_feedback(result) {
+            NodeFeedback::Healthy { load, slow } => {
+                // Only record the latencies of single-key gets. Other reads take longer at every replica, so
+                // their latency says nothing about the node.
+                match result {
+                    Ok(Reply::Get(_)) => balancer.answered(self.node, now_us, latency_us, load),
+                    _ => balancer.answered_without_latency(self.node, now_us),
+                }
+                balancer.slow_nodes_reported(&slow, now_us);
+            }
+            NodeFeedback::Failed(kind) => balancer.failed(self.node, now_us, kind),
+            NodeFeedback::Neutral => balancer.cancelled(self.node, now_us, latency_us),
+        }
+    }
+}
+
+impl Drop for InFlightRead<'_> {
+    fn drop(&mut self) {
+        if !self.reported {
+            let now_us = self.replicas.now_us();
+            self.replicas.balancer.lock().cancelled(self.node, now_us, now_us.saturating_sub(self.sent_us));
+        }
+    }
+}
+
+/// A probe in flight. Reports its outcome to the load balancer when it is dropped.
+struct InFlightProbe {
+    shared: Arc<ClientInner>,
+    node: NodeId,
+    outcome: ProbeOutcome,
+}
+
+impl Drop for InFlightProbe {
+    fn drop(&mut self) {
+        let replicas = &self.shared.replicas;
+        replicas.balancer.lock().probe_ended(self.node, replicas.now_us(), self.outcome);
+    }
+}
+
+/// What the result of a call says about the health of the node.
+enum NodeFeedback {
+    /// The node replied. `slow` contains the nodes that the cluster considers slow.
+    Healthy {
+        load: u32,
+        slow: Vec<NodeId>,
+    },
+    Failed(ReadFailure),
+    /// The result says nothing about the node.
+    Neutral,
+}
+
+fn node_feedback(result: &LinkResult) -> NodeFeedback {
+    if let Ok(Reply::IndexVersion(v1::IndexVersionReply { what: Some(What::Page(page)) })) = result {
+        return NodeFeedback::Healthy {
+            load: page.load,
+            slow: page.slow_nodes.iter().map(|node| NodeId(*node)).collect(),
+        };
+    }
+    let read_info = match result {
+        Ok(Reply::Get(get)) => get.read_info.as_ref(),
+        Ok(Reply::GetMany(many)) => many.read_info.first(),
+        Ok(Reply::ScanPage(page)) => page.read_info.as_ref(),
+        Ok(Reply::ChangesPage(page)) => page.read_info.as_ref(),
+        Ok(Reply::Error(error)) => {
+            return match convert::kind_from_name(&error.kind) {
+                Some(ErrorKind::Unavailable) if error.overloaded => {
+                    NodeFeedback::Failed(ReadFailure::Overloaded)
+                }
+                Some(ErrorKind::Unavailable) => NodeFeedback::Failed(ReadFailure::Stale),
+                // An invalid or misrouted request says nothing about the node.
+                _ => NodeFeedback::Neutral,
+            };
+        }
+        Ok(_) => None,
+        Err(LinkError::NotSent(_)) => return NodeFeedback::Failed(ReadFailure::Unreachable),
+        Err(LinkError::Unknown(_)) => return NodeFeedback::Failed(ReadFailure::NoReply),
+    };
+    let slow = read_info.map(|info| info.slow_nodes.iter().map(|node| NodeId(*node)).collect());
+    NodeFeedback::Healthy { load: read_info.map_or(0, |info| info.load), slow: slow.unwrap_or_default() }
+}
+
+impl ClientInner {
+    /// Chooses the replica for a read. `tried` contains the nodes where earlier attempts failed. Returns
+    /// `None` if the cached map doesn't contain the shard.
+    pub(crate) fn choose_replica(
+        &self,
+        destination: Destination<'_>,
+        reading: &ReadRouting<'_>,
+        tried: &[NodeId],
+    ) -> Option<ChosenReplica> {
+        let router = self.map.router();
+        let candidates = router.candidates(destination, &self.zone);
+        let replicas = candidates.len();
+        let chosen = |target, probe| Some(ChosenReplica { target, probe, replicas });
+        let is_here = |node: &NodeId| candidates.iter().any(|candidate| candidate.node == *node);
+        let leads = |node: &NodeId| candidates.iter().any(|one| one.node == *node && one.is_leader);
+        let may_prefer =
+            |node: &NodeId| is_here(node) && (reading.policy != ReadPolicy::Leader || leads(node));
+        let preferred =
+            reading.prefer.or(self.prefer).filter(|node| may_prefer(node) && !tried.contains(node));
+        if let Some(node) = preferred {
+            if let Some(route) = reading.route {
+                route.lock().push(format!("node {node}: the preferred node"));
+            }
+            return chosen(router.target(destination, node)?, None);
+        }
+        let selection = self.replicas.choose(reading, &candidates, tried)?;
+        let probe = selection.probe.and_then(|node| router.target(destination, node));
+        chosen(router.target(destination, selection.node)?, probe)
+    }
+
+    /// Sends a read to the chosen replica, and possibly a hedged read to a second replica. Returns the reply
+    /// and the node that sent it.
+    pub(crate) async fn call_replica(
+        self: &Arc<Self>,
+        chosen: &ChosenReplica,
+        reading: &ReadRouting<'_>,
+        destination: Destination<'_>,
+        request: Request,
+        until: Instant,
+    ) -> (RequestTarget, LinkResult) {
+        if reading.is_long_poll {
+            if let Some(probe) = &chosen.probe {
+                // A long poll is not copied to the ejected node. Report the probe as cancelled, so that the
+                // balancer soon requests another one.
+                drop(InFlightProbe {
+                    shared: Arc::clone(self),
+                    node: probe.node,
+                    outcome: ProbeOutcome::Cancelled,
+                });
+            }
+            return (chosen.target.clone(), self.call(&chosen.target, request, until).await);
+        }
+        if let Some(probe) = &chosen.probe {
+            self.send_probe(probe, request.clone());
+        }
+        let target = &chosen.target;
+        let Some(hedging) = &self.replicas.hedging else {
+            return (target.clone(), self.call_tracked(target, request, until).await);
+        };
+        let wait_us = {
+            let mut budget = hedging.lock();
+            budget.read_started();
+            budget.wait_us()
+        };
+        let began = Instant::now();
+        let reply = match wait_us {
+            None => (target.clone(), self.call_tracked(target, request, until).await),
+            Some(wait_us) => {
+                let hedge_at = began + Duration::from_micros(wait_us);
+                self.call_hedged(chosen, reading, destination, request, hedge_at, until).await
+            }
+        };
+        hedging.lock().read_ended(as_us(began.elapsed()));
+        reply
+    }
+
+    /// Sends the read to a second replica if the first replica has not replied by `hedge_at`. Returns the
+    /// first successful reply.
+    async fn call_hedged(
+        self: &Arc<Self>,
+        chosen: &ChosenReplica,
+        reading: &ReadRouting<'_>,
+        destination: Destination<'_>,
+        request: Request,
+        hedge_at: Instant,
+        until: Instant,
+    ) -> (RequestTarget, LinkResult) {
+        let target = &chosen.target;
+        let mut first = Box::pin(self.call_tracked(target, request.clone(), until));
+        if let Ok(result) = timeout_at(hedge_at, &mut first).await {
+            return (target.clone(), result);
+        }
+        let second = ReadRouting { prefer: None, ..*reading };
+        let other = self.choose_replica(destination, &second, &[target.node]);
+        let other = other.map(|other| other.target).filter(|other| other.node != target.node);
+        let in_budget = || self.replicas.hedging.as_ref().is_some_and(|hedging| hedging.lock().try_spend());
+        let Some(other) = other.filter(|_| in_budget()) else { return (target.clone(), first.await) };
+        if let Some(route) = reading.route {
+            route
+                .lock()
+                .push(format!("node {} is slow: sent a hedged read to node {}", target.node, other.node));
+        }
+        let mut copy = Box::pin(self.call_tracked(&other, request, until));
+        // If one of the two requests fails, wait for the other request.
+        let is_reply = |result: &LinkResult| {
+            matches!(node_feedback(result), NodeFeedback::Healthy { .. } | NodeFeedback::Neutral)
+        };
+        tokio::select! {
+            result = &mut first => match is_reply(&result) {
+                true => (target.clone(), result),
+                false => (other.clone(), copy.await),
+            },
+            result = &mut copy => match is_reply(&result) {
+                true => (other.clone(), result),
+                false => (target.clone(), first.await),
+            },
+        }
+    }
+
+    /// Whether a read needs only [`call_tracked`](Self::call_tracked): no copy is sent, and its latency counts.
+    pub(crate) fn needs_one_call(&self, chosen: &ChosenReplica, reading: &ReadRouting<'_>) -> bool {
+        chosen.probe.is_none() && self.replicas.hedging.is_none() && !reading.is_long_poll
+    }
+
+    /// Sends a read, and reports its result to the load balancer.
+    pub(crate) fn call_tracked<'a>(
+        &'a self,
+        target: &RequestTarget,
+        request: Request,
+        until: Instant,
+    ) -> impl Future<Output = LinkResult> + Send + use<'a> {
+        let (sent, call) =
+            (InFlightRead::new(&self.replicas, target.node), self.call(target, request, until));
+        async move {
+            let result = call.await;
+            sent.ended(&result);
+            result
+        }
+    }
+
+    fn send_probe(self: &Arc<Self>, target: &RequestTarget, request: Request) {
+        let probe =
+            InFlightProbe { shared: Arc::clone(self), node: target.node, outcome: ProbeOutcome::Cancelled };
+        let target = target.clone();
+        tokio::spawn(async move {
+            // Move the whole `InFlightProbe` into the task, not only some of its fields. When the task ends,
+            // the probe is dropped and reports its outcome.
+            let mut probe = probe;
+            let (sent, until) = (Instant::now(), Instant::now() + PROBE_TIMEOUT);
+            let result = probe.shared.call(&target, request, until).await;
+            probe.outcome = match node_feedback(&result) {
+                NodeFeedback::Healthy { load, .. } if matches!(result, Ok(Reply::Get(_))) => {
+                    ProbeOutcome::Answered { latency_us: as_us(sent.elapsed()), load }
+                }
+                // Only the latencies of single-key gets can be compared. For any other read, a successful
+                // reply counts as fast.
+                NodeFeedback::Healthy { load, .. } => ProbeOutcome::Answered { latency_us: 0, load },
+                NodeFeedback::Failed(kind) => ProbeOutcome::Failed(kind),
+                NodeFeedback::Neutral => ProbeOutcome::Cancelled,
+            };
+        });
+    }
+}
+
+/// Returns the deadline of the next attempt of a read. `attempts` is the number of earlier attempts, and
+/// `until` is the deadline of the whole call.
+pub(crate) fn attempt_until(now: Instant, attempts: u32, until: Instant) -> Instant {
+    until.min(now + FIRST_ATTEMPT * (1 << attempts.min(8)))
+}

@@ -1,0 +1,474 @@
+//! Executes one logical request: sends it, and retries it after failures until its deadline.
+//!
+//! ```text
+//! choose a node (router or load balancer) -> send -> reply: done
+//!       ^                                      |
+//!       +---- wait, if necessary <---- failure: `retry` decides what to do
+//! ```
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use crate::routing::replicas::{ChosenReplica, LinkResult, attempt_until};
+use crate::routing::retry::{AttemptFailure, Attempts, RetryDecision};
+use crate::routing::router::{Destination, RequestTarget};
+use crate::{Client, ClientInner, LinkError, ReadPolicy};
+use kvorum_core::saga::TaskToken;
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_rpc::validate::is_from_other_cluster;
+use kvorum_rpc::{convert, v1};
+use kvorum_types::codec::keyspace;
+use kvorum_types::limits::DEFAULT_DEADLINE_MS;
+use kvorum_types::{Error, ErrorKind, NodeId, RequestId, Result, Timestamp};
+
+/// The pause before the next attempt if the cached map doesn't contain the shard.
+const MAP_REFRESH_PAUSE: Duration = Duration::from_millis(20);
+
+/// The maximum time that the first attempt of a write waits for its reply.
+///
+/// A leader that has lost contact with the other replicas may never reply, although a new leader could. After
+/// this time, the write is sent again with the same id, so it still takes effect once. The limit doubles
+/// after each attempt that takes more than half of it, because otherwise a large write over a slow connection
+/// would never succeed. This limit doesn't apply to the commit of a transaction. A node that can't finish a
+/// commit before the attempt's deadline aborts the transaction, so a short limit would cause unnecessary
+/// aborts.
+const FIRST_WRITE_ATTEMPT: Duration = Duration::from_millis(DEFAULT_DEADLINE_MS);
+
+/// A function that creates the request for each attempt, from the header and the target node. If it returns
+/// an error, the call fails without another attempt.
+pub(crate) type BuildRequest<'a> = &'a (dyn Fn(v1::Header, &RequestTarget) -> Result<Request> + Send + Sync);
+
+/// A logical request, which may be sent several times.
+pub(crate) struct RequestSpec<'a> {
+    pub(crate) destination: Destination<'a>,
+    pub(crate) build: BuildRequest<'a>,
+    /// Whether the timestamps in the reply are new, that is, issued after the request was sent.
+    pub(crate) fresh: bool,
+    /// How to choose a replica, for reads that any replica can serve. `None` sends the request to the leader.
+    pub(crate) read: Option<ReadRouting<'a>>,
+}
+
+enum SelectedNode {
+    /// The leader of the shard or, if the leader is unknown, a node that may know it.
+    Leader(RequestTarget),
+    /// A replica that the load balancer has chosen for a read.
+    Replica(ChosenReplica),
+}
+
+impl SelectedNode {
+    /// Returns the target, and the number of replicas that could serve the read. That number is 0 if only the
+    /// leader can serve the request.
+    fn parts(&self) -> (&RequestTarget, usize) {
+        match self {
+            Self::Leader(target) => (target, 0),
+            Self::Replica(chosen) => (&chosen.target, chosen.replicas),
+        }
+    }
+}
+
+/// How to choose the replica that serves a read.
+#[derive(Clone, Copy)]
+pub(crate) struct ReadRouting<'a> {
+    pub(crate) policy: ReadPolicy,
+    /// The node to try first, if it has a replica of the shard. With [`ReadPolicy::Leader`], this applies
+    /// only if the node leads the shard.
+    pub(crate) prefer: Option<NodeId>,
+    /// Collects lines of text that explain which nodes were contacted, and why.
+    pub(crate) route: Option<&'a Mutex<Vec<String>>>,
+    /// Whether the node waits for an event before it replies. If so, the latency says nothing about the speed
+    /// of the node.
+    pub(crate) is_long_poll: bool,
+}
+
+impl Client {
+    /// Sends a read. It is retried until the client's deadline.
+    pub(crate) async fn send_read(&self, spec: RequestSpec<'_>) -> Result<Reply> {
+        self.shared.execute(spec, None, self.deadline.until()?).await
+    }
+
+    /// Sends a write that needs no id, because repeating it has no further effect.
+    pub(crate) async fn send_idempotent(&self, spec: RequestSpec<'_>) -> Result<Reply> {
+        self.shared.run_attempts(Attempts::idempotent(), spec, None, self.deadline.until()?).await
+    }
+
+    /// Sends a write. All attempts have the same id, so the write takes effect at most once (rule R8 in
+    /// docs/architecture/rules.md).
+    pub(crate) async fn send_write(
+        &self,
+        destination: Destination<'_>,
+        build: BuildRequest<'_>,
+    ) -> Result<Reply> {
+        let until = self.deadline.until()?;
+        let id = self.shared.new_id(until).await?;
+        self.shared
+            .execute(RequestSpec { destination, build, fresh: true, read: None }, Some(id), until)
+            .await
+    }
+}
+
+impl ClientInner {
+    /// Sends a request, and retries it after failures until its deadline. `id` is `None` for a read. For a
+    /// write, it is an id that was created for this call.
+    pub(crate) async fn execute(
+        self: &Arc<Self>,
+        spec: RequestSpec<'_>,
+        id: Option<RequestId>,
+        until: Instant,
+    ) -> Result<Reply> {
+        self.run_attempts(Attempts::new(id.is_some()), spec, id, until).await
+    }
+
+    /// Like [`execute`](Self::execute), for a write whose `id` was chosen by the caller and may have been
+    /// sent before.
+    pub(crate) async fn execute_as(
+        self: &Arc<Self>,
+        spec: RequestSpec<'_>,
+        id: RequestId,
+        until: Instant,
+    ) -> Result<Reply> {
+        self.run_attempts(Attempts::with_external_id(), spec, Some(id), until).await
+    }
+
+    /// Sends a commit to the leader of the shard with the primary key, which is the smallest written key. All
+    /// attempts have the same `id`, so the transaction is committed at most once.
+    ///
+    /// # Errors
+    /// - `Conflict` if the transaction was aborted.
+    /// - `TooOld` if the transaction has saga operations, and the data at its start timestamp has been
+    ///   garbage-collected. Nothing was done.
+    /// - `Undetermined` if it is unknown whether the transaction was committed, because the deadline was
+    ///   reached, or because the id is too old (rule R7).
+    pub(crate) async fn commit(
+        self: &Arc<Self>,
+        commit: v1::CommitRequest,
+        id: RequestId,
+        until: Instant,
+    ) -> Result<Timestamp> {
+        let primary = commit.writes.iter().filter_map(written_key).min().cloned();
+        // Saga rows sort after all user keys. So the primary key is a saga row only if the transaction writes
+        // no user keys.
+        let saga_key = first_saga_key(&commit);
+        let destination = match (&primary, &saga_key) {
+            (Some(primary), _) => Destination::Key(primary),
+            (None, Some(rows)) => Destination::Internal(rows),
+            (None, None) => {
+                return Err(Error::invalid("the transaction has no writes, so it needs no commit"));
+            }
+        };
+        let build = |header, _: &RequestTarget| {
+            Ok(Request::Commit(v1::CommitRequest { header: Some(header), ..commit.clone() }))
+        };
+        let spec = RequestSpec { destination, build: &build, fresh: true, read: None };
+        match self.run_attempts(Attempts::for_commit(), spec, Some(id), until).await? {
+            Reply::Commit(reply) => Ok(Timestamp(reply.commit_ts)),
+            other => Err(unexpected_reply(&other)),
+        }
+    }
+
+    /// The future is boxed, so that the retry loop is compiled once, and not again for each caller.
+    pub(crate) fn run_attempts<'a>(
+        self: &'a Arc<Self>,
+        attempts: Attempts,
+        spec: RequestSpec<'a>,
+        id: Option<RequestId>,
+        until: Instant,
+    ) -> BoxFuture<'a, Result<Reply>> {
+        Box::pin(self.retry_loop(attempts, spec, id, until))
+    }
+
+    async fn retry_loop(
+        self: &Arc<Self>,
+        mut attempts: Attempts,
+        spec: RequestSpec<'_>,
+        mut id: Option<RequestId>,
+        until: Instant,
+    ) -> Result<Reply> {
+        let mut tried: Vec<NodeId> = Vec::new();
+        let mut made = 0;
+        let mut write_limit = FIRST_WRITE_ATTEMPT;
+        let salt = rand::random::<u32>() as usize;
+        loop {
+            let now = Instant::now();
+            if !attempts.has_time(until.saturating_duration_since(now)) {
+                return Err(attempts.deadline_error());
+            }
+            let Some(selected) = self.select_node(&spec, &tried, salt.wrapping_add(tried.len())) else {
+                self.refresh_map();
+                sleep_until((now + MAP_REFRESH_PAUSE).min(until)).await;
+                continue;
+            };
+            let (target, replicas) = selected.parts();
+            let attempt_until = match spec.read {
+                Some(_) => attempt_until(now, made, until),
+                None if id.is_some() && !attempts.is_commit() => until.min(now + write_limit),
+                None => until,
+            };
+            made += 1;
+            let header = self.header(id, attempt_until - now);
+            let request = (spec.build)(header, target).map_err(|e| attempts.final_error(e))?;
+            let hedged;
+            let (target, result) = match (&selected, &spec.read) {
+                (SelectedNode::Replica(chosen), Some(reading)) if self.needs_one_call(chosen, reading) => {
+                    (target, self.call_tracked(target, request, attempt_until).await)
+                }
+                (SelectedNode::Replica(chosen), Some(reading)) => {
+                    let call = self.call_replica(chosen, reading, spec.destination, request, attempt_until);
+                    // Boxed because this future is large and rarely needed.
+                    let (answered, result) = Box::pin(call).await;
+                    hedged = answered;
+                    (&hedged, result)
+                }
+                _ => (target, self.call(target, request, attempt_until).await),
+            };
+            let failure = match self.classify(target, result) {
+                Ok(reply) => {
+                    self.observed.observe_reply(&reply, spec.fresh);
+                    return Ok(reply);
+                }
+                Err(failure) => failure,
+            };
+            tracing::debug!(node = target.node.0, addr = &*target.addr, ?failure, "an attempt failed");
+            write_limit = next_write_limit(write_limit, now.elapsed());
+            let is_overload =
+                matches!(&failure, AttemptFailure::ErrorReply { error, .. } if error.overloaded);
+            // An overloaded leader is still the leader. Searching for another one would only add load.
+            if !is_overload || spec.read.is_some() {
+                self.record_failure(target, &failure, &mut tried);
+            }
+            // After a failed read, try another replica immediately. But wait after an overload, because the
+            // other replicas may soon be overloaded too.
+            let has_other_replica = spec.read.is_some() && tried.len() < replicas && !is_overload;
+            match attempts.on_failure(failure, rand::random()) {
+                RetryDecision::Now => {}
+                RetryDecision::After(_) if has_other_replica => {}
+                RetryDecision::After(wait) => sleep_until((Instant::now() + wait).min(until)).await,
+                RetryDecision::RenewId => {
+                    self.observed.invalidate();
+                    Box::pin(self.refresh_observed(until)).await?;
+                    id = Some(self.observed.request_id());
+                }
+                RetryDecision::Fail(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Chooses the node for the next attempt. Returns `None` if the cached map doesn't contain the shard.
+    fn select_node(&self, spec: &RequestSpec<'_>, tried: &[NodeId], salt: usize) -> Option<SelectedNode> {
+        match &spec.read {
+            Some(reading) => self.choose_replica(spec.destination, reading, tried).map(SelectedNode::Replica),
+            None => self.map.pick(spec.destination, tried, salt).map(SelectedNode::Leader),
+        }
+    }
+
+    /// Sends one attempt. This is not an `async fn`, so that its future doesn't contain the request.
+    pub(crate) fn call<'a>(
+        &'a self,
+        target: &RequestTarget,
+        request: Request,
+        until: Instant,
+    ) -> impl Future<Output = LinkResult> + Send + use<'a> {
+        let result = self.map.link(&target.addr).call(request, until);
+        async move {
+            match result.await {
+                // Another cluster has taken over this address. Treat the node as down, and try the others.
+                Ok(Reply::Error(error))
+                    if is_from_other_cluster(&error) && !self.map.is_denied_everywhere() =>
+                {
+                    Err(LinkError::NotSent(error.message))
+                }
+                result => result,
+            }
+        }
+    }
+
+    /// Returns the node's reply, or an [`AttemptFailure`] if there is no reply or if the reply is an error.
+    /// If the error contains a hint about the shard or its leader, updates the cached map.
+    fn classify(&self, target: &RequestTarget, result: LinkResult) -> Result<Reply, AttemptFailure> {
+        match result {
+            Ok(Reply::Error(error)) => {
+                let error = convert::error_from_proto(error);
+                let names_leader = match &error.moved {
+                    Some(moved) => self.map.apply_hint(target.shard.as_ref().map(|(id, _)| *id), moved),
+                    None => false,
+                };
+                Err(AttemptFailure::ErrorReply { error, names_leader })
+            }
+            Ok(reply) => Ok(reply),
+            Err(LinkError::NotSent(reason)) => {
+                Err(AttemptFailure::NotSent(format!("{}: {reason}", target.addr)))
+            }
+            Err(LinkError::Unknown(reason)) => {
+                Err(AttemptFailure::NoReply(format!("{}: {reason}", target.addr)))
+            }
+        }
+    }
+
+    /// Updates the map and the list of tried nodes after a failure.
+    fn record_failure(
+        self: &Arc<Self>,
+        target: &RequestTarget,
+        failure: &AttemptFailure,
+        tried: &mut Vec<NodeId>,
+    ) {
+        let (node_failed, names_leader) = match failure {
+            AttemptFailure::NotSent(_) | AttemptFailure::NoReply(_) => (true, false),
+            AttemptFailure::ErrorReply { error, names_leader } => (
+                matches!(error.kind, ErrorKind::Moved | ErrorKind::Unavailable | ErrorKind::Undetermined),
+                *names_leader,
+            ),
+        };
+        if names_leader {
+            // Allow all nodes again, because the new leader may be a node that was tried before its election.
+            tried.clear();
+        }
+        if !node_failed {
+            return;
+        }
+        if let Some((shard, _)) = &target.shard
+            && !names_leader
+        {
+            self.map.forget_leader(*shard, target.node);
+        }
+        tried.push(target.node);
+        if !names_leader {
+            self.refresh_map();
+        }
+    }
+
+    /// Refreshes the map in the background, unless a refresh is already running.
+    pub(crate) fn refresh_map(self: &Arc<Self>) {
+        if self.map.begin_refresh() {
+            let shared = Arc::clone(self);
+            tokio::spawn(async move {
+                shared.map.refresh().await;
+                shared.replicas.retain(&shared.map.router().nodes());
+            });
+        }
+    }
+
+    /// Returns an id for a new write, with a recent timestamp.
+    pub(crate) async fn new_id(self: &Arc<Self>, until: Instant) -> Result<RequestId> {
+        if self.observed.is_stale() {
+            Box::pin(self.refresh_observed(until)).await?;
+        }
+        Ok(self.observed.request_id())
+    }
+
+    /// Requests a new timestamp. Concurrent callers share one request.
+    async fn refresh_observed(self: &Arc<Self>, until: Instant) -> Result<()> {
+        let Ok(_refreshing) = timeout_at(until, self.observed.refreshing.lock()).await else {
+            return Err(Error::unavailable(
+                "the deadline passed before the client got a timestamp for the request's id; nothing was \
+                 sent",
+            ));
+        };
+        if self.observed.is_stale() {
+            self.timestamp(until).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns a new timestamp, which is higher than every timestamp issued before.
+    pub(crate) async fn timestamp(self: &Arc<Self>, until: Instant) -> Result<u64> {
+        let build =
+            |header, _: &RequestTarget| Ok(Request::Timestamp(v1::TimestampRequest { header: Some(header) }));
+        // If the cached map doesn't contain the system shard, ask any node. That node gets the timestamp from
+        // the leader of the system shard.
+        let destination = if self.map.pick(Destination::System, &[], 0).is_some() {
+            Destination::System
+        } else {
+            Destination::Any
+        };
+        let spec = RequestSpec { destination, build: &build, fresh: true, read: None };
+        match Box::pin(self.execute(spec, None, until)).await? {
+            Reply::Timestamp(reply) => Ok(reply.ts),
+            other => Err(unexpected_reply(&other)),
+        }
+    }
+
+    fn header(&self, id: Option<RequestId>, left: Duration) -> v1::Header {
+        // Give the node a slightly earlier deadline, so that its reply arrives in time.
+        let served = left - (left / 20).min(Duration::from_millis(100));
+        v1::Header {
+            cluster_id: self.map.cluster_id(),
+            deadline_ms: u32::try_from(served.as_millis()).unwrap_or(u32::MAX).max(1),
+            request_id: id.map(convert::request_id_to_proto),
+            trace_parent: kvorum_rpc::trace::current().unwrap_or_default(),
+            on_behalf_of: String::new(),
+        }
+    }
+}
+
+/// Returns the time limit for the next attempt of a write. `limit` and `took` are the time limit and the
+/// duration of the previous attempt.
+///
+/// The limit doubles if the previous attempt took more than half of it. Such an attempt has probably run out
+/// of time, even if it ended before the limit: nodes reply shortly before their deadline.
+fn next_write_limit(limit: Duration, took: Duration) -> Duration {
+    if took > limit / 2 { limit * 2 } else { limit }
+}
+
+/// Returns the start of the first partition in which a commit writes saga rows, or `None` if it writes no
+/// saga rows.
+fn first_saga_key(commit: &v1::CommitRequest) -> Option<Bytes> {
+    let step = commit.saga_step.as_ref().and_then(|step| TaskToken::from_text(&step.token).ok());
+    let started = commit.saga_starts.iter().map(|start| keyspace::saga_partition(&start.id));
+    let workflows = commit.workflow_operations.iter().map(|it| keyspace::saga_partition(&it.workflow_id));
+    let partitions = started.chain(step.map(|(id, _)| keyspace::saga_partition(&id))).chain(workflows);
+    partitions.min().map(|partition| keyspace::saga_prefix(partition, 0).freeze())
+}
+
+fn written_key(write: &v1::Write) -> Option<&Bytes> {
+    use v1::write::Write;
+    write.write.as_ref().map(|write| match write {
+        Write::Put(v1::PutStep { key, .. }) | Write::LeasedPut(v1::LeasedPut { key, .. }) => key,
+        Write::Delete(key) => key,
+        Write::Add(add) => &add.key,
+    })
+}
+
+/// Returns the error for a reply of the wrong type. The outcome of the request is unknown.
+pub(crate) fn unexpected_reply(reply: &Reply) -> Error {
+    let name = match reply {
+        Reply::Error(_) => "an error",
+        Reply::Put(_) => "the result of a put",
+        Reply::Get(_) => "the result of a get",
+        Reply::GetMany(_) => "the result of a get_many",
+        Reply::Delete(_) => "the result of a delete",
+        Reply::CompareAndSwap(_) => "the result of a compare_and_swap",
+        Reply::Add(_) => "the result of an add",
+        Reply::Batch(_) => "the result of a batch",
+        Reply::ScanPage(_) => "a scan page",
+        Reply::Commit(_) => "the result of a commit",
+        Reply::ChangesPage(_) => "a page of changes",
+        Reply::Consumer(_) => "information about consumers",
+        Reply::IndexCatalogue(_) => "information about indexes",
+        Reply::IndexVersion(_) => "information about an index version",
+        Reply::SagaCatalogue(_) => "saga definitions",
+        Reply::Saga(_) => "information about a saga",
+        Reply::Backup(_) => "rows for a backup",
+        Reply::Lease(_) => "information about leases",
+        Reply::Timestamp(_) => "a timestamp",
+        Reply::Empty(_) => "an empty reply",
+    };
+    Error::undetermined(format!("the node replied with {name}, which does not match the request"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_attempts_double_the_time_limit() {
+        let first = FIRST_WRITE_ATTEMPT;
+        assert!(first <= Duration::from_secs(10), "a dead node must not use up a long deadline");
+        assert_eq!(next_write_limit(first, Duration::from_millis(5)), first);
+        assert_eq!(next_write_limit(first, first - Duration::from_millis(100)), 2 * first);
+    }
+}

@@ -1,0 +1,367 @@
+//! The retry policy: decides what to do after a failed attempt. This module doesn't read the clock or create
+//! random numbers: callers pass the remaining time and the jitter.
+//!
+//! The difficult case is a write whose first attempt got no reply. That attempt may have taken effect, even
+//! if a later attempt fails:
+//!
+//! ```text
+//! attempt 1: no reply       may or may not have taken effect
+//! attempt 2: unavailable    attempt 2 had no effect
+//! deadline                  undetermined
+//! ```
+//!
+//! If attempt 2 succeeds instead, its result counts, because both attempts have the same id and the write
+//! takes effect only once.
+
+use std::time::Duration;
+
+use kvorum_types::{Error, ErrorKind};
+
+const MIN_BACKOFF_MS: u64 = 8;
+const MAX_BACKOFF_MS: u64 = 250;
+/// The minimum time that must be left for another attempt. A shorter attempt would probably get no reply
+/// before the deadline, and the outcome of a write without a reply is unknown.
+const MIN_RETRY_TIME: Duration = Duration::from_millis(10);
+/// The maximum number of consecutive leader hints that are followed without a pause. A longer series of hints
+/// probably means that two nodes name each other as the leader.
+const MAX_HOPS: u32 = 3;
+/// The maximum number of times that a write gets a new id after a node rejected its id as too old.
+const MAX_RENEWALS: u32 = 3;
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum AttemptFailure {
+    /// The request never reached a node.
+    NotSent(String),
+    /// The request may have reached a node, but there was no reply.
+    NoReply(String),
+    ErrorReply {
+        error: Error,
+        /// Whether the error contains a hint that names the leader.
+        names_leader: bool,
+    },
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum RetryDecision {
+    Now,
+    After(Duration),
+    /// Retry with a new timestamp and a new id. Nothing was done under the old id.
+    RenewId,
+    /// Return this error to the caller.
+    Fail(Error),
+}
+
+/// The state of a logical request across its attempts.
+#[derive(Debug)]
+pub(crate) struct Attempts {
+    write: bool,
+    /// Whether this is the commit of a transaction. After a conflict, the whole transaction must run again,
+    /// not only the commit.
+    commit: bool,
+    /// Whether the request can be repeated without further effects and with the same result. If so, the
+    /// result of any attempt is valid for all attempts.
+    idempotent: bool,
+    failures: u32,
+    hops: u32,
+    renewals: u32,
+    /// The reason why an attempt got no reply. If this is set, a write may have taken effect.
+    no_reply: Option<String>,
+    last: Option<Error>,
+}
+
+impl Attempts {
+    /// Creates the state of a read, or of a write whose id may be renewed.
+    pub(crate) fn new(write: bool) -> Self {
+        let (failures, hops, renewals) = (0, 0, 0);
+        Self { write, commit: false, idempotent: false, failures, hops, renewals, no_reply: None, last: None }
+    }
+
+    /// Creates the state of a write whose id was chosen by the caller. The id is never renewed, because the
+    /// caller may have sent the write before this call. With a new id, the write could take effect a second
+    /// time (rule R8 in docs/architecture/rules.md).
+    pub(crate) fn with_external_id() -> Self {
+        Self { renewals: MAX_RENEWALS, ..Self::new(true) }
+    }
+
+    /// Creates the state of a write that needs no id, because repeating it has no further effect and returns
+    /// the same result.
+    pub(crate) fn idempotent() -> Self {
+        Self { idempotent: true, ..Self::with_external_id() }
+    }
+
+    /// Creates the state of a transaction's commit. The id of a commit is never renewed, because it contains
+    /// the transaction's start timestamp.
+    pub(crate) fn for_commit() -> Self {
+        Self { commit: true, ..Self::with_external_id() }
+    }
+
+    pub(crate) fn is_commit(&self) -> bool {
+        self.commit
+    }
+
+    /// Returns whether there is enough time for another attempt. The first attempt is made even if only
+    /// little time is left.
+    pub(crate) fn has_time(&self, left: Duration) -> bool {
+        left >= if self.last.is_some() { MIN_RETRY_TIME } else { Duration::from_nanos(1) }
+    }
+
+    /// Decides what to do after a failure. `jitter` is a random number from 0 to 1.
+    pub(crate) fn on_failure(&mut self, failure: AttemptFailure, jitter: f64) -> RetryDecision {
+        let (error, names_leader) = match failure {
+            AttemptFailure::NotSent(why) => (Error::unavailable(why), false),
+            AttemptFailure::NoReply(why) => {
+                self.no_reply.get_or_insert_with(|| why.clone());
+                (Error::unavailable(why), false)
+            }
+            AttemptFailure::ErrorReply { error, names_leader } => (error, names_leader),
+        };
+        let decision = match self.decide(&error, names_leader, jitter) {
+            // Add jitter to the node's recommendation too, so that rejected clients don't all return together.
+            RetryDecision::After(pause) => {
+                let recommended = Duration::from_millis(error.retry_after_ms.into());
+                RetryDecision::After(pause.max(recommended.mul_f64(1.0 + jitter.clamp(0.0, 1.0))))
+            }
+            decision => decision,
+        };
+        self.last = Some(error);
+        decision
+    }
+
+    fn decide(&mut self, error: &Error, names_leader: bool, jitter: f64) -> RetryDecision {
+        // A final conflict means that the transaction was aborted for good. This also settles the outcome of
+        // earlier attempts without a reply: none of them has committed the transaction (rule R8).
+        let is_final = error.conflict.as_ref().is_some_and(|conflict| conflict.is_final);
+        match error.kind {
+            _ if self.commit && is_final => RetryDecision::Fail(error.clone()),
+            _ if error.disk_full => RetryDecision::Fail(self.final_error(error.clone())),
+            // After a conflict, the whole transaction must run again. But if an earlier attempt got no reply,
+            // the commit may have succeeded. To find out, send the same commit again.
+            ErrorKind::Conflict if self.commit && !self.has_unknown_outcome() => {
+                RetryDecision::Fail(error.clone())
+            }
+            ErrorKind::Moved if names_leader && self.hops < MAX_HOPS => {
+                self.hops += 1;
+                RetryDecision::Now
+            }
+            ErrorKind::Moved | ErrorKind::Unavailable | ErrorKind::Conflict => self.back_off(jitter),
+            ErrorKind::Undetermined => {
+                self.no_reply.get_or_insert_with(|| error.message.clone());
+                self.back_off(jitter)
+            }
+            // Renew the id only if every earlier attempt got a reply. Otherwise, the write may already have
+            // taken effect, and with a new id it could take effect again (rule R7).
+            ErrorKind::TooOld
+                if self.write && !self.has_unknown_outcome() && self.renewals < MAX_RENEWALS =>
+            {
+                self.renewals += 1;
+                RetryDecision::RenewId
+            }
+            // These errors don't tell whether an earlier attempt without a reply has taken effect, because a
+            // node can reject a request without asking the shard.
+            ErrorKind::Invalid | ErrorKind::TooOld | ErrorKind::Denied | ErrorKind::Corrupt => {
+                RetryDecision::Fail(self.final_error(error.clone()))
+            }
+        }
+    }
+
+    fn back_off(&mut self, jitter: f64) -> RetryDecision {
+        self.hops = 0;
+        let doubled = MIN_BACKOFF_MS << self.failures.min(16);
+        self.failures += 1;
+        let longest = Duration::from_millis(doubled.min(MAX_BACKOFF_MS));
+        RetryDecision::After(longest.mul_f64(0.5 + 0.5 * jitter.clamp(0.0, 1.0)))
+    }
+
+    fn has_unknown_outcome(&self) -> bool {
+        self.write && self.no_reply.is_some()
+    }
+
+    /// Returns the error for a call whose last attempt failed with `error`. This is `error` itself, or
+    /// `Undetermined` if an earlier attempt may have taken effect.
+    pub(crate) fn final_error(&self, error: Error) -> Error {
+        match &self.no_reply {
+            Some(why) if self.write && !self.idempotent => Error::undetermined(format!(
+                "the write may or may not have taken effect: one attempt got no reply ({why}), and a retry \
+                 failed: {}. Read before you write again",
+                error.message
+            )),
+            _ => error,
+        }
+    }
+
+    pub(crate) fn deadline_error(&self) -> Error {
+        let last = self.last.as_ref().map_or("no attempt got a reply", |error| error.message.as_str());
+        match (&self.no_reply, &self.last) {
+            (Some(why), _) if self.write => Error::undetermined(format!(
+                "the write may or may not have taken effect: one attempt got no reply ({why}), and no retry \
+                 could determine the outcome before the deadline (last error: {last}). Read before you \
+                 write again"
+            )),
+            (_, Some(error)) if error.kind == ErrorKind::Conflict => Error {
+                message: format!(
+                    "other operations conflicted until the deadline; nothing was done (last error: {last})"
+                ),
+                ..error.clone()
+            },
+            _ => Error::unavailable(format!(
+                "no node could serve the request before the deadline; nothing was done (last error: {last}). \
+                 Retry later"
+            )),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_types::{Conflict, ConflictReason, Moved};
+
+    fn error_reply(kind: ErrorKind) -> AttemptFailure {
+        AttemptFailure::ErrorReply { error: Error::new(kind, "test"), names_leader: false }
+    }
+
+    fn no_reply() -> AttemptFailure {
+        AttemptFailure::NoReply("the stream broke".into())
+    }
+
+    #[test]
+    fn only_a_few_hints_in_a_row_are_followed_immediately() {
+        let mut attempts = Attempts::new(true);
+        let moved = || AttemptFailure::ErrorReply {
+            error: Error::moved("elsewhere", Moved::default()),
+            names_leader: true,
+        };
+        for _ in 0..MAX_HOPS {
+            assert_eq!(attempts.on_failure(moved(), 0.0), RetryDecision::Now);
+        }
+        assert!(matches!(attempts.on_failure(moved(), 0.0), RetryDecision::After(_)));
+        assert_eq!(attempts.on_failure(moved(), 0.0), RetryDecision::Now);
+        assert_eq!(attempts.deadline_error().kind, ErrorKind::Unavailable);
+    }
+
+    #[test]
+    fn backoff_doubles_up_to_the_maximum() {
+        let mut attempts = Attempts::new(false);
+        let waits: Vec<_> = (0..8)
+            .map(|_| match attempts.on_failure(AttemptFailure::NotSent("down".into()), 1.0) {
+                RetryDecision::After(wait) => wait.as_millis(),
+                other => panic!("{other:?}"),
+            })
+            .collect();
+        assert_eq!(waits, [8, 16, 32, 64, 128, 250, 250, 250]);
+        assert_eq!(
+            attempts.on_failure(AttemptFailure::NotSent("down".into()), 0.0),
+            RetryDecision::After(Duration::from_millis(125))
+        );
+    }
+
+    #[test]
+    fn writes_are_undetermined_only_after_an_attempt_without_a_reply() {
+        let mut attempts = Attempts::new(true);
+        assert_eq!(attempts.deadline_error().kind, ErrorKind::Unavailable);
+        attempts.on_failure(AttemptFailure::NotSent("refused".into()), 0.5);
+        attempts.on_failure(error_reply(ErrorKind::Unavailable), 0.5);
+        assert_eq!(attempts.deadline_error().kind, ErrorKind::Unavailable);
+        assert!(matches!(attempts.on_failure(no_reply(), 0.5), RetryDecision::After(_)));
+        attempts.on_failure(error_reply(ErrorKind::Unavailable), 0.5);
+        assert_eq!(attempts.deadline_error().kind, ErrorKind::Undetermined);
+    }
+
+    #[test]
+    fn the_result_of_an_idempotent_request_is_valid_for_all_attempts() {
+        let mut attempts = Attempts::idempotent();
+        attempts.on_failure(no_reply(), 0.5);
+        assert_eq!(attempts.deadline_error().kind, ErrorKind::Undetermined);
+        for kind in [ErrorKind::Invalid, ErrorKind::Denied] {
+            let mut attempts = Attempts::idempotent();
+            attempts.on_failure(no_reply(), 0.5);
+            let decision = attempts.on_failure(error_reply(kind), 0.5);
+            assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == kind));
+        }
+    }
+
+    #[test]
+    fn there_is_no_retry_without_enough_time() {
+        let mut attempts = Attempts::new(true);
+        assert!(attempts.has_time(Duration::from_millis(1)));
+        assert!(!attempts.has_time(Duration::ZERO));
+        attempts.on_failure(error_reply(ErrorKind::Unavailable), 0.5);
+        assert!(attempts.has_time(MIN_RETRY_TIME));
+        assert!(!attempts.has_time(Duration::from_millis(1)));
+        assert_eq!(attempts.deadline_error().kind, ErrorKind::Unavailable, "the write was not made");
+    }
+
+    #[test]
+    fn undetermined_errors_count_as_missing_replies() {
+        let mut attempts = Attempts::new(true);
+        assert!(matches!(
+            attempts.on_failure(error_reply(ErrorKind::Undetermined), 0.5),
+            RetryDecision::After(_)
+        ));
+        assert_eq!(attempts.deadline_error().kind, ErrorKind::Undetermined);
+    }
+
+    #[test]
+    fn reads_are_never_undetermined() {
+        let mut attempts = Attempts::new(false);
+        assert!(matches!(attempts.on_failure(no_reply(), 0.5), RetryDecision::After(_)));
+        assert_eq!(attempts.deadline_error().kind, ErrorKind::Unavailable);
+        let decision = attempts.on_failure(error_reply(ErrorKind::TooOld), 0.5);
+        assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::TooOld));
+    }
+
+    #[test]
+    fn external_ids_are_never_renewed() {
+        let decision = Attempts::with_external_id().on_failure(error_reply(ErrorKind::TooOld), 0.5);
+        assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::TooOld));
+    }
+
+    #[test]
+    fn outdated_ids_are_renewed_only_if_every_attempt_got_a_reply() {
+        let mut first = Attempts::new(true);
+        for _ in 0..MAX_RENEWALS {
+            assert_eq!(first.on_failure(error_reply(ErrorKind::TooOld), 0.5), RetryDecision::RenewId);
+        }
+        let last = first.on_failure(error_reply(ErrorKind::TooOld), 0.5);
+        assert!(matches!(last, RetryDecision::Fail(error) if error.kind == ErrorKind::TooOld));
+        let mut later = Attempts::new(true);
+        later.on_failure(no_reply(), 0.5);
+        let decision = later.on_failure(error_reply(ErrorKind::TooOld), 0.5);
+        assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::Undetermined));
+    }
+
+    #[test]
+    fn aborted_commits_are_retried_only_if_an_earlier_attempt_may_take_effect() {
+        let conflict = |is_final| {
+            let conflict = Conflict { reason: ConflictReason::Locked, key: None, ts: None, is_final };
+            AttemptFailure::ErrorReply { error: Error::conflict("locked", conflict), names_leader: false }
+        };
+        for is_final in [false, true] {
+            let decision = Attempts::for_commit().on_failure(conflict(is_final), 0.5);
+            assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::Conflict));
+        }
+        let mut attempts = Attempts::for_commit();
+        attempts.on_failure(no_reply(), 0.5);
+        assert!(matches!(attempts.on_failure(conflict(false), 0.5), RetryDecision::After(_)));
+        assert_eq!(attempts.deadline_error().kind, ErrorKind::Undetermined);
+        let decision = attempts.on_failure(conflict(true), 0.5);
+        assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::Conflict));
+        // After a conflict, a single-key write is retried until its deadline.
+        assert!(matches!(Attempts::new(true).on_failure(conflict(false), 0.5), RetryDecision::After(_)));
+    }
+
+    #[test]
+    fn invalid_requests_are_not_retried() {
+        for kind in [ErrorKind::Invalid, ErrorKind::Denied, ErrorKind::Corrupt] {
+            let decision = Attempts::new(true).on_failure(error_reply(kind), 0.5);
+            assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == kind));
+        }
+        // If an earlier attempt got no reply, the outcome is still unknown after one of these errors.
+        for kind in [ErrorKind::Invalid, ErrorKind::Denied, ErrorKind::Corrupt] {
+            let mut attempts = Attempts::new(true);
+            attempts.on_failure(no_reply(), 0.5);
+            let decision = attempts.on_failure(error_reply(kind), 0.5);
+            assert!(matches!(decision, RetryDecision::Fail(error) if error.kind == ErrorKind::Undetermined));
+        }
+    }
+}

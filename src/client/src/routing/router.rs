@@ -1,0 +1,291 @@
+//! Routing: finds the node for a request in the cached shard map. This module does no I/O, and uses no clock
+//! and no random numbers.
+//!
+//! If the cached map is outdated, a request can reach the wrong node. This node rejects the request and names
+//! the leader, and the client corrects its map:
+//!
+//! ```text
+//! client                      node 1                   node 2
+//!   |---- put("k", ...) ------->|                         |
+//!   |<--- moved: leader is 2 ---|                         |
+//!   |---- put("k", ...) --------------------------------->|
+//! ```
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use kvorum_balance::Candidate;
+use kvorum_rpc::{convert, v1};
+use kvorum_types::codec::keyspace::{USER, user_range};
+use kvorum_types::{KeyRange, Moved, NodeId, Result, ShardDescriptor, ShardId};
+
+/// The part of the cluster that a request is for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Destination<'a> {
+    /// The shard that contains this user key.
+    Key(&'a [u8]),
+    /// The shard that contains the user keys directly before this bound. `None` stands for the end of all
+    /// user keys. Used by scans in descending order.
+    Below(Option<&'a [u8]>),
+    /// The shard that contains this internal key. The key begins with its keyspace byte.
+    Internal(&'a [u8]),
+    System,
+    Any,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct RequestTarget {
+    /// The node's id, or 0 if only its address is known.
+    pub(crate) node: NodeId,
+    pub(crate) addr: Arc<str>,
+    /// The shard and its range. `None` if the request can go to any node.
+    pub(crate) shard: Option<(ShardId, KeyRange)>,
+}
+
+#[derive(Clone, Debug)]
+struct ShardRoute {
+    shard: ShardDescriptor,
+    leader: Option<NodeId>,
+}
+
+/// The shard map as the client knows it. It may be outdated.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ShardRouter {
+    nodes: BTreeMap<NodeId, Arc<str>>,
+    /// The zones of the nodes. Nodes without a zone are missing.
+    zones: BTreeMap<NodeId, Arc<str>>,
+    /// The known shards, sorted by key. Their ranges don't overlap.
+    routes: Vec<ShardRoute>,
+}
+
+impl ShardRouter {
+    /// Creates a router from a new map. If `old` contains a newer version of a shard (with a higher epoch),
+    /// keeps that version. If the map names no leader for a shard, keeps the leader from `old`.
+    pub(crate) fn from_map(map: &v1::GetMapReply, old: &ShardRouter) -> Result<Self> {
+        let mut router = Self::default();
+        // A node has no address while the others search for it.
+        for node in map.nodes.iter().filter(|node| !node.grpc_addr.is_empty()) {
+            router.nodes.insert(NodeId(node.id), node.grpc_addr.as_str().into());
+            if !node.zone.is_empty() {
+                router.zones.insert(NodeId(node.id), node.zone.as_str().into());
+            }
+        }
+        for placement in &map.shards {
+            let Some(shard) = placement.shard.clone() else { continue };
+            let shard = convert::descriptor_from_proto(shard)?;
+            let leader = match placement.leader {
+                0 => old.route(shard.id).and_then(|route| route.leader),
+                node => Some(NodeId(node)),
+            };
+            router.insert(ShardRoute { shard, leader });
+        }
+        for route in &old.routes {
+            let is_outdated = |new: &ShardRoute| new.shard.epoch < route.shard.epoch;
+            let overlaps = |new: &&ShardRoute| new.shard.range.intersect(&route.shard.range).is_some();
+            // After a split, some nodes don't know the new shard yet. Its epoch is higher than the old one of
+            // the shard that was split.
+            let is_newest = match router.route(route.shard.id) {
+                Some(new) => is_outdated(new),
+                None => router.routes.iter().filter(overlaps).all(is_outdated),
+            };
+            if is_newest {
+                router.insert(route.clone());
+            }
+        }
+        Ok(router)
+    }
+
+    pub(crate) fn nodes(&self) -> Vec<NodeId> {
+        self.nodes.keys().copied().collect()
+    }
+
+    /// Returns the replicas of the destination's shard, and marks the replicas in `zone`. Returns an empty
+    /// list if the map doesn't contain the shard.
+    pub(crate) fn candidates(&self, destination: Destination<'_>, zone: &str) -> Vec<Candidate> {
+        let Some(route) = self.locate(destination) else { return Vec::new() };
+        let known = route.shard.replicas.iter().filter(|node| self.nodes.contains_key(node));
+        known
+            .map(|node| Candidate {
+                node: *node,
+                is_leader: route.leader == Some(*node),
+                is_same_zone: !zone.is_empty() && self.zones.get(node).is_some_and(|other| **other == *zone),
+            })
+            .collect()
+    }
+
+    /// Returns the target for a request to `node`, or `None` if the map doesn't contain the node.
+    pub(crate) fn target(&self, destination: Destination<'_>, node: NodeId) -> Option<RequestTarget> {
+        let addr = Arc::clone(self.nodes.get(&node)?);
+        let shard = self.locate(destination).map(|route| (route.shard.id, route.shard.range.clone()));
+        Some(RequestTarget { node, addr, shard })
+    }
+
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.nodes.values()
+    }
+
+    /// Returns the shard that contains a user key, and the shard's range with keyspace bytes; `None` if the
+    /// map doesn't contain the shard.
+    pub(crate) fn shard_of(&self, key: &[u8]) -> Option<(ShardId, &KeyRange)> {
+        self.locate(Destination::Key(key)).map(|route| (route.shard.id, &route.shard.range))
+    }
+
+    /// Chooses the node for a request: the shard's leader, or another replica if the leader is unknown or in
+    /// `tried`. If all replicas were tried, returns any of them. If several nodes are possible, the random
+    /// number `salt` selects one of them. Returns `None` if the map doesn't contain the shard.
+    pub(crate) fn pick(
+        &self,
+        destination: Destination<'_>,
+        tried: &[NodeId],
+        salt: usize,
+    ) -> Option<RequestTarget> {
+        let route = match destination {
+            Destination::Any => None,
+            _ => Some(self.locate(destination)?),
+        };
+        let shard = route.map(|route| (route.shard.id, route.shard.range.clone()));
+        if let Some(leader) = route.and_then(|route| route.leader).filter(|leader| !tried.contains(leader))
+            && let Some(addr) = self.nodes.get(&leader)
+        {
+            return Some(RequestTarget { node: leader, addr: Arc::clone(addr), shard });
+        }
+        let mut known = route.map_or_else(|| self.nodes(), |route| route.shard.replicas.clone());
+        known.retain(|node| self.nodes.contains_key(node));
+        let fresh: Vec<NodeId> = known.iter().copied().filter(|node| !tried.contains(node)).collect();
+        let among = if fresh.is_empty() { &known } else { &fresh };
+        let node = *among.get(salt.checked_rem(among.len())?)?;
+        Some(RequestTarget { node, addr: Arc::clone(self.nodes.get(&node)?), shard })
+    }
+
+    /// Updates the map with the information that a node returned when it rejected a request for `shard`.
+    /// Returns whether this information names the leader.
+    pub(crate) fn apply_hint(&mut self, shard: Option<ShardId>, moved: &Moved) -> bool {
+        let mut about = shard;
+        // A shard with an empty range is being merged. Its keys may already belong to another shard.
+        if let Some(hinted) = moved.shard.as_ref().filter(|shard| !shard.range.is_empty()) {
+            about = Some(hinted.id);
+            let known = self.route(hinted.id).map(|route| (route.shard.epoch, route.leader));
+            if known.is_none_or(|(epoch, _)| epoch < hinted.epoch) {
+                let leader = known.and_then(|(_, leader)| leader);
+                self.insert(ShardRoute { shard: hinted.clone(), leader });
+            }
+        }
+        let Some(hint) = &moved.leader else { return false };
+        self.nodes.insert(hint.node, hint.grpc_addr.as_str().into());
+        match about.and_then(|about| self.routes.iter_mut().find(|route| route.shard.id == about)) {
+            Some(route) => {
+                route.leader = Some(hint.node);
+                true
+            }
+            None => false,
+        }
+    }
+
+    /// Forgets that `node` leads `shard`, after the node was unreachable or replied that it is not the
+    /// leader.
+    pub(crate) fn forget_leader(&mut self, shard: ShardId, node: NodeId) {
+        if let Some(route) = self.routes.iter_mut().find(|route| route.shard.id == shard)
+            && route.leader == Some(node)
+        {
+            route.leader = None;
+        }
+    }
+
+    /// Splits a range of user keys at the shard boundaries in the map.
+    pub(crate) fn split_by_shard(&self, range: &KeyRange) -> Vec<KeyRange> {
+        let internal = user_range(range);
+        let starts = self.routes.iter().map(|route| &route.shard.range.start);
+        let inside = |start: &&Bytes| **start > internal.start && internal.contains(start);
+        let mut pieces = Vec::new();
+        let mut from = internal.start.clone();
+        for start in starts.filter(inside) {
+            pieces.push(KeyRange::new(from, Some(start.clone())));
+            from = start.clone();
+        }
+        pieces.push(KeyRange::new(from, internal.end.clone()));
+        pieces.iter().map(convert::user_range_of).collect()
+    }
+
+    /// Splits `range` at the shard boundaries in the map, and returns the start of each part. All keys
+    /// include their keyspace byte.
+    pub(crate) fn shard_starts(&self, range: &KeyRange) -> Vec<Bytes> {
+        let inside = self.routes.iter().filter_map(|route| route.shard.range.intersect(range));
+        inside.map(|part| part.start).collect()
+    }
+
+    fn route(&self, shard: ShardId) -> Option<&ShardRoute> {
+        self.routes.iter().find(|route| route.shard.id == shard)
+    }
+
+    fn locate(&self, destination: Destination<'_>) -> Option<&ShardRoute> {
+        // The shards are sorted by key. Only the last shard that starts at or before the key can contain it.
+        // For `Below`, this is the last shard that starts before the bound.
+        let count = match destination {
+            Destination::Key(key) => {
+                self.routes.partition_point(|route| starts_at_or_before(&route.shard.range, key))
+            }
+            Destination::Below(bound) => {
+                let end = user_range(&KeyRange::new(Bytes::new(), bound.map(Bytes::copy_from_slice))).end?;
+                self.routes.partition_point(|route| route.shard.range.start < end)
+            }
+            Destination::Internal(key) => self.routes.partition_point(|route| route.shard.range.start <= key),
+            Destination::System => return self.route(ShardId::SYSTEM),
+            Destination::Any => return None,
+        };
+        let route = self.routes.get(count.checked_sub(1)?)?;
+        let holds = match (destination, &route.shard.range.end) {
+            (_, None) => true,
+            (Destination::Key(key), Some(end)) => {
+                !starts_at_or_before(&KeyRange::new(end.clone(), None), key)
+            }
+            (Destination::Internal(key), Some(end)) => *key < **end,
+            (Destination::Below(bound), Some(end)) => {
+                let internal =
+                    user_range(&KeyRange::new(Bytes::new(), bound.map(Bytes::copy_from_slice))).end?;
+                *end >= internal
+            }
+            _ => true,
+        };
+        holds.then_some(route)
+    }
+
+    /// Inserts a shard. The new entry replaces the previous entry with the same id. The shard's range is
+    /// removed from all other entries.
+    fn insert(&mut self, new: ShardRoute) {
+        let range = new.shard.range.clone();
+        let mut routes = Vec::with_capacity(self.routes.len() + 1);
+        for route in self.routes.drain(..).filter(|route| route.shard.id != new.shard.id) {
+            if route.shard.range.intersect(&range).is_none() {
+                routes.push(route);
+                continue;
+            }
+            let old = route.shard.range.clone();
+            let mut parts = vec![KeyRange::new(old.start.clone(), Some(range.start.clone()))];
+            parts.extend(range.end.clone().map(|end| KeyRange::new(end, old.end.clone())));
+            for part in parts.into_iter().filter_map(|part| part.intersect(&old)) {
+                let mut left = route.clone();
+                left.shard.range = part;
+                routes.push(left);
+            }
+        }
+        routes.push(new);
+        routes.sort_by(|a, b| a.shard.range.start.cmp(&b.shard.range.start));
+        self.routes = routes;
+    }
+}
+
+/// Returns whether `range` starts at or before a user key. The bounds of `range` include their keyspace byte,
+/// but `key` does not.
+fn starts_at_or_before(range: &KeyRange, key: &[u8]) -> bool {
+    match range.start.split_first() {
+        None => true,
+        Some((&USER, rest)) => rest <= key,
+        Some((space, _)) => *space < USER,
+    }
+}
+
+#[cfg(test)]
+#[path = "router_tests.rs"]
+mod tests;

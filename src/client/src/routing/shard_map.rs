@@ -1,0 +1,197 @@
+//! The cached shard map, how it is fetched, and the links to the nodes.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use parking_lot::RwLock;
+use rand::seq::SliceRandom;
+use tokio::time::{Instant, sleep};
+
+use crate::routing::endpoints::{HEDGE_DELAY, choose_cluster, fetch_map, no_map_error};
+use crate::routing::router::{Destination, RequestTarget, ShardRouter};
+use crate::{Dialer, Link};
+use kvorum_rpc::v1;
+use kvorum_types::{ClusterId, Error, ErrorKind, Moved, NodeId, Result, ShardId};
+
+/// The time limit for a refresh in the background.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The minimum pause between two refreshes of the shard map.
+const REFRESH_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+pub(crate) struct MapCache {
+    dialer: Arc<dyn Dialer>,
+    endpoints: Vec<Arc<str>>,
+    router: RwLock<Arc<ShardRouter>>,
+    links: RwLock<BTreeMap<Arc<str>, Arc<dyn Link>>>,
+    /// The id of the expected cluster. If the options don't specify one, this is the cluster of most
+    /// endpoints.
+    cluster: OnceLock<String>,
+    refreshing: AtomicBool,
+    is_denied_everywhere: AtomicBool,
+}
+
+impl MapCache {
+    pub(crate) fn new(
+        dialer: Arc<dyn Dialer>,
+        endpoints: Vec<Arc<str>>,
+        expected: Option<ClusterId>,
+    ) -> Self {
+        let cluster = OnceLock::new();
+        if let Some(expected) = expected {
+            cluster.get_or_init(|| expected.to_string());
+        }
+        Self {
+            dialer,
+            endpoints,
+            router: RwLock::default(),
+            links: RwLock::default(),
+            cluster,
+            refreshing: AtomicBool::new(false),
+            is_denied_everywhere: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn dialer(&self) -> &dyn Dialer {
+        &*self.dialer
+    }
+
+    pub(crate) fn cluster_id(&self) -> String {
+        self.cluster.get().cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn router(&self) -> Arc<ShardRouter> {
+        Arc::clone(&self.router.read())
+    }
+
+    pub(crate) fn pick(
+        &self,
+        destination: Destination<'_>,
+        tried: &[NodeId],
+        salt: usize,
+    ) -> Option<RequestTarget> {
+        self.router.read().pick(destination, tried, salt)
+    }
+
+    pub(crate) fn link(&self, addr: &Arc<str>) -> Arc<dyn Link> {
+        if let Some(link) = self.links.read().get(addr) {
+            return Arc::clone(link);
+        }
+        let mut links = self.links.write();
+        Arc::clone(links.entry(Arc::clone(addr)).or_insert_with(|| self.dialer.link(addr)))
+    }
+
+    pub(crate) fn apply_hint(&self, shard: Option<ShardId>, moved: &Moved) -> bool {
+        Arc::make_mut(&mut *self.router.write()).apply_hint(shard, moved)
+    }
+
+    pub(crate) fn forget_leader(&self, shard: ShardId, node: NodeId) {
+        Arc::make_mut(&mut *self.router.write()).forget_leader(shard, node);
+    }
+
+    /// Fetches the map. Retries until a node provides it or the deadline passes.
+    pub(crate) async fn fetch_until(&self, until: Instant) -> Result<v1::GetMapReply> {
+        loop {
+            match self.fetch(until).await {
+                Err(error)
+                    // Retry only if there is enough time for another attempt. Otherwise, return this error,
+                    // because it is more specific than a timeout.
+                    if error.kind == ErrorKind::Unavailable && Instant::now() + 2 * RETRY_PAUSE < until =>
+                {
+                    sleep(RETRY_PAUSE).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Fetches the map. The first successful call chooses the cluster, unless the options specify it.
+    pub(crate) async fn fetch(&self, until: Instant) -> Result<v1::GetMapReply> {
+        if self.cluster.get().is_none() {
+            let map = choose_cluster(self.dialer(), &self.endpoints, until).await?.map;
+            return self.install(&map).map(|()| map);
+        }
+        let map = self.fetch_from_any(until).await;
+        let is_denied = map.as_ref().is_err_and(|error| error.kind == ErrorKind::Denied);
+        self.is_denied_everywhere.store(is_denied, Ordering::Relaxed);
+        map
+    }
+
+    /// Whether all nodes have denied the last request for the map, for example because another cluster has replaced
+    /// this one.
+    pub(crate) fn is_denied_everywhere(&self) -> bool {
+        self.is_denied_everywhere.load(Ordering::Relaxed)
+    }
+
+    /// Requests the map from one node after the other until one of them provides it.
+    async fn fetch_from_any(&self, until: Instant) -> Result<v1::GetMapReply> {
+        let mut rest = self.candidates().into_iter().peekable();
+        let mut requests = FuturesUnordered::new();
+        let mut failures = Vec::new();
+        loop {
+            match rest.next() {
+                Some(addr) => requests.push(fetch_map(self.dialer(), addr, until)),
+                None if requests.is_empty() => return Err(no_map_error(failures)),
+                None => {}
+            }
+            tokio::select! {
+                Some((addr, reply)) = requests.next() => {
+                    match reply.and_then(|map| self.install(&map).map(|()| map)) {
+                        Ok(map) => return Ok(map),
+                        Err(error) => failures.push((addr, error)),
+                    }
+                }
+                () = sleep(HEDGE_DELAY), if rest.peek().is_some() => {}
+            }
+        }
+    }
+
+    /// Returns the addresses to ask for the map: the known nodes in random order, then the remaining
+    /// endpoints.
+    fn candidates(&self) -> Vec<Arc<str>> {
+        let mut addresses: Vec<_> = self.router.read().addresses().map(Arc::clone).collect();
+        addresses.shuffle(&mut rand::rng());
+        for endpoint in &self.endpoints {
+            if !addresses.contains(endpoint) {
+                addresses.push(Arc::clone(endpoint));
+            }
+        }
+        addresses
+    }
+
+    /// Replaces the cached map. Fails if the new map is from another cluster.
+    fn install(&self, map: &v1::GetMapReply) -> Result<()> {
+        let expected = self.cluster.get_or_init(|| map.cluster_id.clone());
+        if *expected != map.cluster_id {
+            return Err(Error::denied(format!(
+                "the node belongs to cluster {}, but cluster {expected} is expected: connect to a node of \
+                 that cluster",
+                map.cluster_id
+            )));
+        }
+        let mut router = self.router.write();
+        let new = ShardRouter::from_map(map, &router)?;
+        self.links.write().retain(|addr, _| new.addresses().any(|known| known == addr));
+        *router = Arc::new(new);
+        Ok(())
+    }
+
+    /// Returns whether the caller should refresh the map. If so, the caller must call
+    /// [`refresh`](Self::refresh). Returns false while another refresh is running.
+    pub(crate) fn begin_refresh(&self) -> bool {
+        !self.refreshing.swap(true, Ordering::AcqRel)
+    }
+
+    /// Refreshes the map, after [`begin_refresh`](Self::begin_refresh) returned true.
+    pub(crate) async fn refresh(&self) {
+        if let Err(error) = self.fetch(Instant::now() + REFRESH_TIMEOUT).await {
+            tracing::debug!(%error, "the shard map could not be refreshed");
+        }
+        sleep(REFRESH_PAUSE).await;
+        self.refreshing.store(false, Ordering::Release);
+    }
+}

@@ -1,0 +1,53 @@
+//! The transport between a client and the nodes: gRPC, or direct calls within the same process.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use tokio::time::Instant;
+
+use kvorum_rpc::v1;
+use kvorum_types::Result;
+
+/// The reason why a call has no reply. It tells whether the request may have taken effect.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum LinkError {
+    /// The request never reached the node, so it had no effect.
+    #[error("not sent: {0}")]
+    NotSent(String),
+    /// The request may have reached the node, so it may or may not have taken effect.
+    #[error("no reply: {0}")]
+    Unknown(String),
+}
+
+/// A connection to one node that carries many concurrent calls.
+pub trait Link: Send + Sync + 'static {
+    /// Sends a request and waits for its reply until `deadline`. The link must enforce the deadline, because the
+    /// client has no timer of its own.
+    ///
+    /// An error that the node returns is `Ok(Reply::Error(..))`. A [`LinkError`] means that there was no
+    /// reply: [`NotSent`](LinkError::NotSent) if the request was certainly not sent, otherwise
+    /// [`Unknown`](LinkError::Unknown).
+    ///
+    /// The returned future may be dropped at any time, but the request may still take effect.
+    fn call(
+        &self,
+        request: v1::session_request::Request,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<v1::session_reply::Reply, LinkError>>;
+}
+
+/// Creates links to nodes, and fetches the shard map and the status of nodes. The default is
+/// [`GrpcDialer`](crate::GrpcDialer). A program with an embedded store uses a dialer that calls the store
+/// directly, within the process.
+pub trait Dialer: Send + Sync + 'static {
+    /// Returns a link to the node at `addr` (`host:port`). This method doesn't connect yet: the link connects
+    /// on its first call, and reconnects after a failure. The client keeps the link and uses it for all calls
+    /// to that address.
+    fn link(&self, addr: &str) -> Arc<dyn Link>;
+
+    /// Fetches the shard map from the node at `addr`. The returned future may be dropped at any time.
+    fn map(&self, addr: &str) -> BoxFuture<'static, Result<v1::GetMapReply>>;
+
+    /// Fetches the status of the node at `addr`. The returned future may be dropped at any time.
+    fn status(&self, addr: &str) -> BoxFuture<'static, Result<v1::GetStatusReply>>;
+}

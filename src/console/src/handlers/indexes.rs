@@ -1,0 +1,107 @@
+//! Query indexes: their definitions and progress, and queries.
+
+use serde_json::{Value, json};
+
+use crate::clock::HISTORY_S;
+use crate::handlers::consumers::{RECENT_LAG_S, lag_json};
+use crate::lag::LagSource;
+use crate::node::ConsoleCaller;
+use crate::request::ApiRequest;
+use crate::text::{key_text, non_empty};
+use kvorum_client::QueryItem;
+use kvorum_core::access::AccessLevel;
+use kvorum_rpc::v1;
+use kvorum_types::{KeyRange, Result};
+
+/// The active version of an index, or the version that is being built.
+pub struct ListedIndex {
+    pub spec: v1::IndexSpec,
+    pub is_active: bool,
+    pub progress: v1::IndexProgress,
+}
+
+impl ListedIndex {
+    pub fn lag_source(&self) -> LagSource {
+        LagSource::Index(self.spec.name.clone(), self.progress.version)
+    }
+}
+
+/// Returns the versions of all indexes that the caller may read, together with their keys.
+pub async fn versions(caller: &dyn ConsoleCaller) -> Result<Vec<ListedIndex>> {
+    let (client, mut all) = (caller.client().await?, Vec::new());
+    for record in client.indexes().await?.into_iter().filter(|record| !record.dropped) {
+        for (is_active, version) in [(true, record.active), (false, record.building)] {
+            let Some(v1::IndexVersion { number, spec: Some(spec) }) = version else { continue };
+            if !caller.permissions().allows_range(AccessLevel::Read, &KeyRange::prefix(spec.prefix.clone())) {
+                continue;
+            }
+            let progress =
+                v1::IndexProgress { version: number, ..client.index_progress(record.id, number).await? };
+            all.push(ListedIndex {
+                spec: v1::IndexSpec { name: record.name.clone(), ..spec },
+                is_active,
+                progress,
+            });
+        }
+    }
+    Ok(all)
+}
+
+pub async fn list(request: &ApiRequest) -> Result<Value> {
+    let seconds = request.number("seconds", 1..=HISTORY_S, RECENT_LAG_S)?;
+    let versions = versions(&*request.caller).await?;
+    let lag = request.cluster.lag(seconds).await?;
+    let index = |index: &ListedIndex| {
+        let ListedIndex { spec, progress, .. } = index;
+        json!({
+            "name": spec.name,
+            "version": progress.version,
+            "is_active": index.is_active,
+            "kind": spec.kind,
+            "prefix": key_text(&spec.prefix),
+            "on": spec.on,
+            "measure": non_empty(&spec.measure),
+            "covering": spec.covering,
+            "state": non_empty(&progress.state).unwrap_or("waiting"),
+            "error": non_empty(&progress.halted_reason).or(non_empty(&progress.failing)),
+            "dead_letters": progress.dead_letters,
+            "lag": lag_json(&lag, &index.lag_source()),
+        })
+    };
+    Ok(json!({ "indexes": versions.iter().map(index).collect::<Value>() }))
+}
+
+pub async fn query(request: &ApiRequest) -> Result<Value> {
+    let limit = request.number("limit", 1..=200, 50)?;
+    let query = request.caller.client().await?.query(request.text("index")).limit(limit as u32).explain();
+    let mut query = query
+        .filter(request.text("where"))
+        .order(request.text("order"))
+        .aggregates(request.text("aggregates"));
+    if let Some(fields) = request.parameters.get("group_by") {
+        query = query.group_by(fields);
+    }
+    let page = query.page_token(request.page_token()?).page().await?;
+    Ok(json!({
+        "items": page.items.iter().map(item_json).collect::<Value>(),
+        "plan": page.explain,
+        "watermark_ts": page.watermark.0,
+        "halted": page.halted,
+        "dead_letters": page.dead_letters,
+        "next_page": page.next.map(hex::encode),
+    }))
+}
+
+/// The cells contain JSON as text, because browsers would round large numbers.
+fn item_json(item: &QueryItem) -> Value {
+    let mut cells = Vec::new();
+    let mut add = |name: &str, value: &Value| cells.push(json!({ "name": name, "json": value.to_string() }));
+    for part in ["fields", "measure", "covering", "count", "sum", "min", "max"] {
+        match item.json.get(part) {
+            Some(Value::Object(fields)) => fields.iter().for_each(|(name, value)| add(name, value)),
+            Some(value) => add(part, value),
+            None => {}
+        }
+    }
+    json!({ "key": item.key.as_deref().map(key_text), "cells": cells })
+}

@@ -1,0 +1,17 @@
+//! The handlers of the HTTP API.
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+pub mod changes;
+pub mod consumers;
+pub mod indexes;
+pub mod keys;
+pub mod sagas;
+pub mod session;
+pub mod shards;
+pub mod workflow_events;
+
+pub mod problems;
+pub mod workflows;
+
+pub mod overview;

@@ -1,0 +1,104 @@
+//! The overview of the cluster: its nodes, its traffic and its problems.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::clock::HISTORY_S;
+use crate::cluster::{ClusterSample, RECENT_S};
+use crate::handlers::problems;
+use crate::node::NodeSample;
+use crate::request::ApiRequest;
+use crate::text::non_empty;
+use crate::traffic::{INTERVAL_MS, TrafficClass, TrafficInterval};
+use kvorum_rpc::v1;
+use kvorum_types::{ErrorKind, NodeRecord, Result};
+
+/// The overview must report a failed node promptly, even if this node has led the system shard.
+const SURVEY_PATIENCE: Duration = Duration::from_millis(250);
+const SURVEY_AGE_PER_SHARD: Duration = Duration::from_millis(30);
+
+pub async fn get(request: &ApiRequest) -> Result<Value> {
+    let (cluster, seconds) = (&request.cluster, request.number("seconds", 0..=HISTORY_S, RECENT_S)?);
+    let (sample, cached) =
+        tokio::join!(cluster.traffic(seconds), cluster.survey(SURVEY_PATIENCE, SURVEY_AGE_PER_SHARD));
+    let (sample, placement) = (sample?, cached.survey.as_ref().map(|survey| &survey.placement));
+    let end_unix_ms = sample.unix_ms - sample.unix_ms % INTERVAL_MS;
+    let node = |(record, reply): &(NodeRecord, Result<NodeSample>)| {
+        let mut placed = placement.into_iter().flat_map(|placement| &placement.nodes);
+        let placed = placed.find(|placed| placed.node.as_ref().is_some_and(|node| node.id == record.id.0));
+        node_json(record, reply, placed, end_unix_ms)
+    };
+    Ok(json!({
+        "cluster_id": cluster.node.members()?.0.to_string(),
+        "served_by": cluster.node.record().id.0,
+        "nodes": sample.nodes.iter().map(node).collect::<Value>(),
+        "shards": placement.map(|placement| placement.shards.len()),
+        "traffic": traffic_json(&sample, end_unix_ms, seconds),
+        "problems": problems::of_cluster(&sample, &cached),
+    }))
+}
+
+fn node_json(
+    record: &NodeRecord,
+    reply: &Result<NodeSample>,
+    placed: Option<&v1::PlacedNode>,
+    end_unix_ms: u64,
+) -> Value {
+    let state = match (reply, placed.map(v1::PlacedNode::state)) {
+        (Err(error), _) if error.kind == ErrorKind::Unavailable => "unreachable",
+        (Err(_), _) => "unknown",
+        (Ok(_), Some(v1::NodeState::Draining)) => "draining",
+        (Ok(_), Some(v1::NodeState::Decommissioning | v1::NodeState::Lost)) => "decommissioning",
+        (Ok(sample), _) if sample.problems.iter().all(|problem| problem.is_warning) => "serving",
+        (Ok(_), _) => "not ready",
+    };
+    let sample = reply.as_ref().ok();
+    let last = sample.map(|sample| {
+        let last =
+            sample.traffic.iter().rfind(|interval| interval.start_unix_ms + INTERVAL_MS == end_unix_ms);
+        last.cloned().unwrap_or_default()
+    });
+    let running = placed.filter(|placed| placed.down_ms.is_none() && state != "unreachable");
+    let executed = [TrafficClass::Read, TrafficClass::Write, TrafficClass::Other];
+    json!({
+        "id": record.id.0,
+        "address": record.grpc_addr,
+        "zone": non_empty(&record.zone),
+        "version": record.version,
+        "state": state,
+        "uptime_s": sample.map(|sample| sample.uptime_s),
+        "requests_per_s": last.as_ref().map(|last| executed.iter().map(|class| last.per_s(*class)).sum::<f64>()),
+        "p99_ms": last.and_then(|last| last.quantile_ms(0.99)),
+        "replicas": placed.map(|placed| placed.replicas),
+        "leaders": running.map(|placed| placed.leaders),
+        "store_bytes": running.map(|placed| placed.store_bytes),
+        "capacity_bytes": running.and_then(|placed| placed.capacity_bytes),
+    })
+}
+
+/// Adds up the requests of all nodes. The series starts when the oldest of the running nodes was started.
+fn traffic_json(sample: &ClusterSample, end_unix_ms: u64, seconds: u64) -> Value {
+    let known_s = sample.replies().map(|reply| reply.uptime_s).max().unwrap_or_default();
+    let starts = (1..=seconds.min(known_s) * 1000 / INTERVAL_MS)
+        .map(|age| end_unix_ms.saturating_sub(age * INTERVAL_MS));
+    let mut sums: BTreeMap<u64, TrafficInterval> =
+        starts.map(|start| (start, TrafficInterval::default())).collect();
+    for interval in sample.replies().flat_map(|reply| &reply.traffic) {
+        if let Some(sum) = sums.get_mut(&interval.start_unix_ms) {
+            sum.add(interval);
+        }
+    }
+    let point = |(start_unix_ms, sum): (u64, TrafficInterval)| {
+        json!({
+            "unix_ms": start_unix_ms + INTERVAL_MS,
+            "reads_per_s": sum.per_s(TrafficClass::Read),
+            "writes_per_s": sum.per_s(TrafficClass::Write),
+            "other_per_s": sum.per_s(TrafficClass::Other),
+            "p50_ms": sum.quantile_ms(0.5),
+            "p99_ms": sum.quantile_ms(0.99),
+        })
+    };
+    sums.into_iter().map(point).collect()
+}

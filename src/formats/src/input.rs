@@ -1,0 +1,156 @@
+//! Reads a file line by line, and counts the lines. Skips a byte order mark, and lines that are too long.
+//! Such a line is never buffered as a whole.
+
+use std::io::{self, BufRead, Cursor, Read};
+
+use kvorum_types::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+
+/// The maximum length of a line or record, in bytes. It allows for the longest key and value in JSON, where
+/// each byte can take up to six bytes (`\u0000`), and for 1,024 bytes of field names.
+pub const MAX_LINE_BYTES: usize = 6 * (MAX_VALUE_BYTES + MAX_KEY_BYTES) + 1024;
+
+pub const BOM: &[u8] = b"\xef\xbb\xbf";
+/// The UTF-16 byte order marks, little-endian and big-endian.
+pub const UTF_16_BOMS: [&[u8]; 2] = [b"\xff\xfe", b"\xfe\xff"];
+
+pub struct LineReader {
+    reader: Rewind,
+    line: u64,
+    is_utf_16: bool,
+}
+
+/// A reader to which bytes can be returned, so that they are read again.
+struct Rewind {
+    returned: Cursor<Vec<u8>>,
+    rest: Box<dyn BufRead + Send>,
+    /// A lower bound for the number of unread bytes in the buffer of `rest`.
+    buffered: usize,
+}
+
+impl Read for Rewind {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match self.returned.read(buffer)? {
+            0 => {
+                self.buffered = 0;
+                self.rest.read(buffer)
+            }
+            count => Ok(count),
+        }
+    }
+}
+
+impl BufRead for Rewind {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        if !self.returned.fill_buf()?.is_empty() {
+            return self.returned.fill_buf();
+        }
+        let buffer = self.rest.fill_buf()?;
+        self.buffered = buffer.len();
+        Ok(buffer)
+    }
+
+    fn consume(&mut self, count: usize) {
+        // Consume the bytes where `fill_buf` has found them: in `returned` or, if that is empty, in `rest`.
+        match self.returned.fill_buf() {
+            Ok(returned) if !returned.is_empty() => self.returned.consume(count),
+            _ => {
+                self.buffered = self.buffered.saturating_sub(count);
+                self.rest.consume(count);
+            }
+        }
+    }
+}
+
+pub enum RawLine {
+    /// The line, including its line break.
+    Read(Vec<u8>),
+    /// The line was longer than [`MAX_LINE_BYTES`] and was skipped.
+    TooLong,
+}
+
+impl LineReader {
+    /// Starts reading, and skips a UTF-8 byte order mark.
+    pub fn new(mut reader: Box<dyn BufRead + Send>) -> io::Result<Self> {
+        let mut start = Vec::new();
+        reader.by_ref().take(BOM.len() as u64).read_to_end(&mut start)?;
+        let is_utf_16 = UTF_16_BOMS.iter().any(|bom| start.starts_with(bom));
+        if start == BOM {
+            start.clear();
+        }
+        Ok(Self {
+            reader: Rewind { returned: Cursor::new(start), rest: reader, buffered: 0 },
+            line: 0,
+            is_utf_16,
+        })
+    }
+
+    /// Goes back to the end of the line with the number `line`. `bytes` must contain everything that was read
+    /// after this line.
+    pub fn go_back(&mut self, line: u64, mut bytes: Vec<u8>) {
+        let returned = &self.reader.returned;
+        let position = usize::try_from(returned.position()).unwrap_or(usize::MAX);
+        bytes.extend_from_slice(returned.get_ref().get(position..).unwrap_or_default());
+        self.reader.returned = Cursor::new(bytes);
+        self.line = line;
+    }
+
+    pub fn is_utf_16(&self) -> bool {
+        self.is_utf_16
+    }
+
+    /// The number of the last line that was read, starting at 1.
+    pub fn line(&self) -> u64 {
+        self.line
+    }
+
+    /// Increases the line number by the number of line breaks that were read through
+    /// [`reader`](Self::reader).
+    pub fn count_lines(&mut self, lines: u64) {
+        self.line += lines;
+    }
+
+    /// The unread part of the file. After reading from it, call `count_lines` with the number of line breaks.
+    pub fn reader(&mut self) -> &mut dyn BufRead {
+        &mut self.reader
+    }
+
+    /// Returns whether a line can be read without waiting for input.
+    pub fn has_buffered_line(&mut self) -> bool {
+        // `fill_buf` returns the remaining buffer without reading from the file, unless the buffer is empty.
+        self.reader.buffered > 0 && self.reader.fill_buf().is_ok_and(|buffer| buffer.contains(&b'\n'))
+    }
+
+    pub fn read_line(&mut self) -> io::Result<Option<RawLine>> {
+        let mut bytes = Vec::new();
+        self.reader.by_ref().take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut bytes)?;
+        if bytes.is_empty() {
+            return Ok(None);
+        }
+        self.line += 1;
+        if bytes.len() <= MAX_LINE_BYTES {
+            return Ok(Some(RawLine::Read(bytes)));
+        }
+        if !bytes.ends_with(b"\n") {
+            self.reader.skip_until(b'\n')?;
+        }
+        Ok(Some(RawLine::TooLong))
+    }
+
+    /// Skips whitespace and returns the next byte without consuming it.
+    pub fn peek(&mut self) -> io::Result<Option<u8>> {
+        loop {
+            let Some(byte) = self.reader.fill_buf()?.first().copied() else { return Ok(None) };
+            if !byte.is_ascii_whitespace() {
+                return Ok(Some(byte));
+            }
+            self.reader.consume(1);
+            self.line += u64::from(byte == b'\n');
+        }
+    }
+}
+
+/// Removes the line break, `\n` or `\r\n`.
+pub fn trim_line_break(line: &[u8]) -> &[u8] {
+    let line = line.strip_suffix(b"\n").unwrap_or(line);
+    line.strip_suffix(b"\r").unwrap_or(line)
+}

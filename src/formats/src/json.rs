@@ -1,0 +1,249 @@
+//! Extracts keys and values from JSON objects. Numbers are copied as text, so that they keep all digits.
+
+use std::borrow::Cow;
+use std::collections::HashSet;
+use std::fmt;
+
+use serde::de::{Deserialize, Deserializer, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde_json::{Map, Value};
+
+/// The fields of a row in the output of `export` and `scan --output json`.
+const EXPORTED_FIELDS: [&str; 7] =
+    ["key", "key_hex", "value", "value_hex", "commit_ts", "create_ts", "version"];
+
+/// Checks that `text` is a JSON object. The field names in this object and in each nested object must be
+/// unique, because most programs would read only one of two fields with the same name.
+pub fn check_object(text: &[u8]) -> Result<&str, String> {
+    let text = std::str::from_utf8(text)
+        .map_err(|error| format!("the text is not UTF-8 at byte {}", error.valid_up_to() + 1))?;
+    serde_json::from_str::<UniqueNames>(text).map_err(|error| {
+        let message = error.to_string();
+        let reason = message.rsplit_once(" at line ").map_or(message.as_str(), |(reason, _)| reason);
+        match error.classify() {
+            serde_json::error::Category::Eof => format!(
+                "incomplete JSON value ({reason}): write each record on one line, for example with `jq -c .`"
+            ),
+            serde_json::error::Category::Data => reason.to_owned(),
+            _ => format!(
+                "invalid JSON ({reason} at byte {}): for CSV or plain text, use --format csv or --format \
+                 lines",
+                error.column()
+            ),
+        }
+    })?;
+    if !text.trim_ascii_start().starts_with('{') {
+        return Err("the value is not a JSON object".to_owned());
+    }
+    Ok(text)
+}
+
+/// Returns the key of a valid object: the string or number in `field`. A number is returned exactly as in the
+/// file. `field` is a name, or a JSON pointer such as `/address/city`.
+pub fn key(object: &str, field: &str) -> Result<String, String> {
+    let found = match field.strip_prefix('/') {
+        None => child(object, field),
+        Some(path) => path
+            .split('/')
+            .try_fold(object, |value, name| child(value, &name.replace("~1", "/").replace("~0", "~"))),
+    };
+    match found {
+        None => Err(format!("the object has no field {field:?}")),
+        Some(text) if text.starts_with('"') => {
+            serde_json::from_str(text).map_err(|error| format!("field {field:?} is not a string: {error}"))
+        }
+        Some(number) if number.starts_with(|first: char| first == '-' || first.is_ascii_digit()) => {
+            Ok(number.to_owned())
+        }
+        Some(_) => Err(format!("field {field:?} is neither a string nor a number")),
+    }
+}
+
+/// Returns the key and the value of a row in the format of `export`.
+pub fn exported_row(object: &str) -> Result<(Vec<u8>, Vec<u8>), String> {
+    let object: Map<String, Value> =
+        serde_json::from_str(object).map_err(|error| format!("invalid JSON: {error}"))?;
+    if let Some(name) = object.keys().find(|name| !EXPORTED_FIELDS.contains(&name.as_str())) {
+        return Err(format!(
+            "the object has the field {name:?}, which exported rows don't have: for other objects, name the \
+             field that is the key with --key"
+        ));
+    }
+    Ok((exported_bytes(&object, "key")?, exported_bytes(&object, "value")?))
+}
+
+/// Returns the key or the value of an exported row; `name` is `key` or `value`. The row has either a field
+/// with this name, which contains text, or the field `{name}_hex`, which contains hexadecimal digits.
+fn exported_bytes(object: &Map<String, Value>, name: &str) -> Result<Vec<u8>, String> {
+    let hex_name = format!("{name}_hex");
+    match (object.get(name), object.get(&hex_name)) {
+        (Some(Value::String(text)), None) => Ok(text.clone().into_bytes()),
+        (None, Some(Value::String(digits))) => {
+            hex::decode(digits).map_err(|error| format!("field {hex_name:?} is not hexadecimal: {error}"))
+        }
+        _ => Err(format!(
+            "an exported row must have a string in either {name:?} or {hex_name:?}: for other objects, name \
+             the field that is the key with --key"
+        )),
+    }
+}
+
+/// Removes whitespace between the tokens of valid JSON.
+pub fn compact(json: &str) -> String {
+    let (mut in_string, mut after_backslash) = (false, false);
+    let keep = |character: &char| {
+        let is_escaped = after_backslash;
+        after_backslash = in_string && !is_escaped && *character == '\\';
+        if *character == '"' && !is_escaped {
+            in_string = !in_string;
+        }
+        in_string || !character.is_ascii_whitespace()
+    };
+    json.chars().filter(keep).collect()
+}
+
+/// Returns the JSON text of the field `name` of an object, or of the element with the index `name` of an
+/// array. `json` must be valid.
+fn child<'a>(json: &'a str, name: &str) -> Option<&'a str> {
+    let json = json.trim_ascii_start();
+    let is_object = json.starts_with('{');
+    let mut rest = json.strip_prefix(['{', '['])?;
+    for index in 0_usize.. {
+        rest = rest.trim_start_matches(|next: char| next == ',' || next.is_ascii_whitespace());
+        let is_wanted = if is_object {
+            let (field, after) = split_value(rest)?;
+            rest = after.trim_ascii_start().strip_prefix(':')?.trim_ascii_start();
+            serde_json::from_str::<String>(field).ok()? == name
+        } else {
+            index.to_string() == name
+        };
+        let (value, after) = split_value(rest)?;
+        if is_wanted {
+            return Some(value);
+        }
+        rest = after;
+    }
+    None
+}
+
+/// Splits `text` after the JSON value at its start. Returns `None` if there is no value, for example at the
+/// end of an object or array.
+fn split_value(text: &str) -> Option<(&str, &str)> {
+    let mut values = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
+    values.next()?.ok()?;
+    Some(text.split_at(values.byte_offset()))
+}
+
+/// A JSON value without duplicate field names. Deserializing it only checks the field names, and stores
+/// nothing.
+struct UniqueNames;
+
+/// A field name. It is only copied if it contains escape sequences.
+#[derive(serde::Deserialize)]
+struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
+
+impl<'de> Deserialize<'de> for UniqueNames {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(Self)
+    }
+}
+
+impl<'de> Visitor<'de> for UniqueNames {
+    type Value = Self;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a JSON value")
+    }
+
+    fn visit_bool<E>(self, _: bool) -> Result<Self, E> {
+        Ok(self)
+    }
+
+    fn visit_i64<E>(self, _: i64) -> Result<Self, E> {
+        Ok(self)
+    }
+
+    fn visit_u64<E>(self, _: u64) -> Result<Self, E> {
+        Ok(self)
+    }
+
+    fn visit_f64<E>(self, _: f64) -> Result<Self, E> {
+        Ok(self)
+    }
+
+    fn visit_str<E>(self, _: &str) -> Result<Self, E> {
+        Ok(self)
+    }
+
+    fn visit_unit<E>(self) -> Result<Self, E> {
+        Ok(self)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Self, A::Error> {
+        while elements.next_element::<Self>()?.is_some() {}
+        Ok(self)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self, A::Error> {
+        let mut names = HashSet::new();
+        while let Some(FieldName(name)) = fields.next_key()? {
+            if let Some(name) = names.replace(name) {
+                return Err(A::Error::custom(format!(
+                    "duplicate field {name:?}: rename one of the two fields, or one of them would be ignored"
+                )));
+            }
+            fields.next_value::<Self>()?;
+        }
+        Ok(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_keep_their_digits() {
+        for digits in ["89490200001234567890", "1.50", "-0", "1e3", "0.1000000000000000055511151231257827"] {
+            let object = format!(r#"{{"a":[1,{{"id" : {digits} }}],"id":{digits}}}"#);
+            assert_eq!(key(check_object(object.as_bytes()).expect("valid"), "id").expect("a key"), digits);
+            assert_eq!(key(&object, "/a/1/id").expect("a key"), digits);
+        }
+    }
+
+    #[test]
+    fn fields_are_found_by_name_and_path() {
+        let object =
+            r#" { "x/y" : {"~" : "a\"b"}, "n\u0061me":"c", "list": ["d", {}], "no": null, "": "e" }"#;
+        check_object(object.as_bytes()).expect("valid");
+        for (field, expected) in
+            [("/x~1y/~0", "a\"b"), ("name", "c"), ("/list/0", "d"), ("/name", "c"), ("", "e"), ("/", "e")]
+        {
+            assert_eq!(key(object, field).as_deref(), Ok(expected), "{field}");
+        }
+        for field in ["missing", "/list/2", "/list/00", "/name/x", "no", "list"] {
+            assert!(key(object, field).is_err(), "{field}");
+        }
+    }
+
+    #[test]
+    fn objects_that_would_lose_data_are_rejected() {
+        let reason = |text: &str| check_object(text.as_bytes()).map(str::to_owned).expect_err(text);
+        assert!(reason(r#"{"a":1,"b":2,"a":3}"#).contains("\"a\""));
+        assert!(reason(r#"{"list":[{"\u0061":1,"a":3}]}"#).contains("\"a\""));
+        assert!(reason("[1]").contains("object"));
+        assert!(reason("{").contains("one line"));
+        assert!(reason("id;name").contains("--format"));
+        assert!(check_object(b"{\"a\":\"\xff\"}").is_err());
+        assert!(exported_row(r#"{"key":"a","value":"b","phone":"c"}"#).expect_err("lost").contains("phone"));
+        assert!(exported_row(r#"{"key":"a","key_hex":"61","value":"b"}"#).is_err());
+        assert!(exported_row(r#"{"key":"a","value":7}"#).expect_err("a number").contains("--key"));
+    }
+
+    #[test]
+    fn only_whitespace_between_tokens_is_removed() {
+        let json = "{ \"a b\" :\t[ 1.50 , \"\\\\\" ],\r\n \"\\\" x\": \" \\\\\\\" \" }";
+        assert_eq!(compact(json), "{\"a b\":[1.50,\"\\\\\"],\"\\\" x\":\" \\\\\\\" \"}");
+        let value = |text: &str| serde_json::from_str::<Value>(text).expect("valid");
+        assert_eq!(value(json), value(&compact(json)));
+    }
+}
