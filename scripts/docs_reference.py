@@ -13,22 +13,22 @@ Option = collections.namedtuple("Option", "syntax meaning variable default")
 # Options of all commands that also configure a node.
 GLOBAL_SETTINGS = ["--tls-ca", "--tls-cert", "--tls-key", "--otlp-endpoint", "--log-format"]
 
-NODE = "src/server/src/node/"
+NODE = "src/node/src/requests/"
 # Limits that are defined next to the code that enforces them: the constant, its file, and what it limits.
 NODE_LIMITS = [
-    ("MAX_CONNECTIONS", NODE + "connections.rs", "Connections to all gRPC ports; fewer with little memory or few files."),
-    ("MAX_CONNECTIONS", "src/server/src/gateway/listener.rs", "Connections to the HTTP port."),
+    ("MAX_CONNECTIONS", "src/api/src/connections.rs", "Connections to all gRPC ports; fewer with little memory or few files."),
+    ("MAX_CONNECTIONS", "src/server/src/http/listener.rs", "Connections to the HTTP port."),
     ("MAX_READS", NODE + "dispatch.rs", "Reads in progress."),
     ("MAX_WAITS", NODE + "dispatch.rs", "Requests that wait, for example for changes."),
     ("MAX_WAITING_CALLS", NODE + "overload.rs", "Calls of Temporal's API, plus the streams and waiting calls of etcd's API."),
     ("MAX_LOGINS", NODE + "overload.rs", "Logins in progress."),
-    ("MAX_STREAMS", NODE + "services/changelog.rs", "Concurrent calls of `Subscribe`."),
+    ("MAX_STREAMS", "src/api/src/services/changelog.rs", "Concurrent calls of `Subscribe`."),
     ("MAX_FIELDS", "src/memory/src/decode.rs", "Fields and elements in one message."),
 ]
 CLUSTER_LIMITS = [
     ("MAX_REPLICAS", "src/core/src/placement/policy.rs", "Replicas of a shard."),
     ("MAX_CONSUMERS", NODE + "consumers.rs", "Named consumers."),
-    ("MAX_INDEXES", NODE + "index/catalogue.rs", "Query indexes."),
+    ("MAX_INDEXES", "src/index-engine/src/catalogue.rs", "Query indexes."),
 ]
 
 
@@ -142,19 +142,19 @@ def metric_labels():
                 labels[name] |= set(re.findall(r'\("(\w+)",', re.search(r"let labels = ([^;]*)", text)[1]))
             labels[name] |= set(re.findall(r'"(\w+)" =>', rest.split("metrics::")[0]))
     # `set_replica` sets a list of gauges in a loop.
-    for name in re.findall(r'\("(kvorum_replica_\w+)",', read("src/server/src/gateway/gauges.rs")):
+    for name in re.findall(r'\("(kvorum_replica_\w+)",', read("src/server/src/http/gauges.rs")):
         labels[name].add("shard")
     return labels
 
 
 def metrics():
     labels, rows = metric_labels(), {}
-    histograms, gauges, counters = re.split(r"const (?:GAUGES|COUNTERS)", read("src/server/src/gateway/help.rs"))
+    histograms, gauges, counters = re.split(r"const (?:GAUGES|COUNTERS)", read("src/server/src/http/help.rs"))
     for kind, text in [("histogram", histograms), ("gauge", gauges), ("counter", counters)]:
         for name, meaning in re.findall(r'\(\s*"(kvorum_\w+)",\s*"([^"]+)"(?! =>)', text):
             rows[name] = [code(name), kind, ", ".join(map(code, sorted(labels[name]))), escape(meaning)]
     if missing := sorted(set(labels) - set(rows)):
-        sys.exit(f"error: these metrics have no help text in src/server/src/gateway/help.rs: {missing}")
+        sys.exit(f"error: these metrics have no help text in src/server/src/http/help.rs: {missing}")
     return {"metrics": table(["Metric", "Type", "Labels", "Meaning"], [rows[name] for name in sorted(rows)])}
 
 

@@ -63,7 +63,7 @@ fn modules_import_only_modules_above_them_in_their_list() {
     let sources = sources("src", "rs");
     let tests = files::test_modules(&sources);
     let lists: Vec<&Source> = sources.iter().filter(|source| source.text.contains(MARK)).collect();
-    for expected in ["src/storage/src/lib.rs", "src/core/src/lib.rs", "src/server/src/node/mod.rs"] {
+    for expected in ["src/storage/src/lib.rs", "src/core/src/lib.rs", "src/node/src/lib.rs"] {
         assert!(lists.iter().any(|list| list.path == expected), "{expected} has no ordered list of modules");
     }
     let mut found = Vec::new();

@@ -11,10 +11,8 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::clock::now_unix_ms;
-use crate::lag::{LagPoint, LagSource};
 use crate::node::{ConsoleNode, NodeSample, ReplicaSample, SampleRequest};
-use crate::traffic::INTERVAL_MS;
+use kvorum_node::measurements::{INTERVAL_MS, LagPoint, LagSource, now_unix_ms};
 use kvorum_rpc::v1;
 use kvorum_types::{Error, ErrorKind, NodeRecord, Result};
 

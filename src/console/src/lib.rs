@@ -12,11 +12,6 @@
 
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
-// The measurements of a node.
-mod clock;
-mod lag;
-mod traffic;
-
 mod node;
 
 mod cluster;
@@ -35,12 +30,9 @@ mod endpoints;
 mod service;
 
 pub use assets::asset_paths;
-pub use clock::now_unix_ms;
 pub use endpoints::endpoint_rules;
-pub use lag::{LagHistory, LagSource};
 pub use node::{
     ConsoleCaller, ConsoleNode, ConsoleRefusal, ConsoleRule, NodeSample, ProblemSample, ReplicaSample,
     SampleRequest,
 };
 pub use service::Console;
-pub use traffic::{TrafficClass, TrafficRecorder};

@@ -9,11 +9,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use crate::lag::{LagPoint, LagSource};
-use crate::traffic::TrafficInterval;
 use kvorum_client::Client;
 use kvorum_core::access::{GrantScope, Permissions};
 use kvorum_core::health::{Impact, Problem};
+use kvorum_node::measurements::{LagPoint, LagSource, TrafficInterval};
 use kvorum_rpc::v1;
 use kvorum_tls::RemotePeer;
 use kvorum_types::{ClusterId, Error, NodeId, NodeRecord, Result};

@@ -1,10 +1,25 @@
-//! A kvorum node. The state machines in `kvorum-core` make all decisions; this crate runs them, and provides
-//! the clocks, tasks, network connections and storage.
+//! Assembles a kvorum node from the store, its features and its APIs.
 
-pub mod gateway;
-pub mod node;
-mod request_kind;
-mod socket;
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+mod etcd;
+pub mod http;
+mod temporal;
+
+mod console;
+mod server;
+
+mod embedded;
 pub mod testing;
 
-pub use node::Embedded;
+pub use embedded::Embedded;
+pub use kvorum_cluster::membership::rebuild::needs_restart;
+#[cfg(feature = "rocksdb")]
+pub use kvorum_cluster::offline::{
+    DirectoryReport, DirectorySummary, RangeSource, StoredReplicaSummary, SurvivingData, check_directory,
+};
+pub use kvorum_cluster::replica_problems::node_down;
+pub use kvorum_node::config::{ChangelogRetention, NodeConfig};
+pub use kvorum_node::memory_plan::{check_memory_mib, default_memory_mib};
+pub use kvorum_node::security::check_exposure;
+pub use server::{Node, NodeHandle};

@@ -9,7 +9,7 @@ use kvorum_rpc::v1;
 use kvorum_rpc::v1::changelog_client::ChangelogClient;
 use kvorum_rpc::v1::index_client::IndexClient;
 use kvorum_rpc::v1::kv_client::KvClient;
-use kvorum_server::node::{Node, NodeConfig};
+use kvorum_server::{Node, NodeConfig};
 use kvorum_types::limits;
 
 const ROWS: usize = 6;

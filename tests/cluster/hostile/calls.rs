@@ -121,7 +121,7 @@ fn http_calls() -> Vec<Call> {
         http_call(Port::Http, verb, path)
     });
     // All other static files have the same handler as `/`.
-    let pages = kvorum_server::gateway::paths().into_iter().chain(["/"]);
+    let pages = kvorum_server::http::paths().into_iter().chain(["/"]);
     endpoints.chain(pages.map(|path| http_call(Port::Http, "GET", path))).collect()
 }
 

@@ -190,7 +190,7 @@ async fn a_node_starts_on_a_disk_that_another_program_has_filled() {
     }
     cluster.kill(0);
     disk.fill(0);
-    let report = kvorum_server::node::check_directory(&cluster.nodes[0].data).expect("checked");
+    let report = kvorum_server::check_directory(&cluster.nodes[0].data).expect("checked");
     assert_eq!(
         report.problems.iter().map(|problem| problem.kind).collect::<Vec<_>>(),
         [ProblemKind::DiskFull]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use kvorum::client::ScanOptions;
 use kvorum::{Client, ErrorKind};
 use kvorum_core::health::ProblemKind;
-use kvorum_server::node::check_directory;
+use kvorum_server::check_directory;
 use kvorum_types::{Record, Timestamp};
 
 use super::{command, require, runbook, wait_for_problem, wait_until_healthy};

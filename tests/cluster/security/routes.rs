@@ -249,7 +249,7 @@ async fn every_session_request_and_every_http_path_needs_the_right_role() {
     cluster.create_user("monitoring", "read cluster");
     cluster.create_user("application", OTHER_OBJECTS);
     let (right, wrong) = (cluster.token("monitoring", "1h"), cluster.token("application", "1h"));
-    for path in kvorum_server::gateway::paths() {
+    for path in kvorum_server::http::paths() {
         let mut codes = Vec::new();
         for token in [None, Some(&wrong), Some(&right)] {
             codes.push(cluster.https_get(path, token.map(String::as_str)).await.0);

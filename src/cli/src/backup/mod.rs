@@ -222,7 +222,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
 
 async fn create_offline(
     context: &CliContext,
-    data: &kvorum_server::node::SurvivingData,
+    data: &kvorum_server::SurvivingData,
     location: &BackupLocation,
     file_mib: u16,
 ) -> Result<(), CliError> {

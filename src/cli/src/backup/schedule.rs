@@ -10,7 +10,7 @@ use crate::context::CliContext;
 use crate::exit::CliError;
 use crate::serve::stop_on_signals;
 use kvorum_backup::{BackupKind, BackupLocation, BackupOptions};
-use kvorum_server::node::ChangelogRetention;
+use kvorum_server::ChangelogRetention;
 use kvorum_types::{Error, ErrorKind, Timestamp};
 
 const MIN_INTERVAL: Duration = Duration::from_secs(1);

@@ -3,7 +3,7 @@
 use kvorum_core::health::{Problem, ProblemKind};
 use kvorum_rpc::convert::problem_to_proto;
 use kvorum_rpc::v1::{GetStatusReply, Node, NodeProblem};
-use kvorum_server::node::node_down;
+use kvorum_server::node_down;
 use kvorum_types::{ErrorKind, NodeId, Result};
 
 /// A problem, and the nodes that report it. The list is empty if the command has found the problem itself.

@@ -10,7 +10,7 @@ use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::output::{self, OutputFormat, print_line};
 use crate::progress::{self, Unit};
-use kvorum_server::node::{RangeSource, SurvivingData};
+use kvorum_server::{RangeSource, SurvivingData};
 use kvorum_types::{Error, KeyRange, Timestamp};
 
 const EXAMPLES: &str = "\

@@ -14,7 +14,7 @@ use crate::exit::{CliError, Exit};
 use crate::output::{self, OutputFormat, print_line};
 use kvorum_core::health::ProblemKind;
 use kvorum_rpc::v1::{GetMapReply, GetPlacementReply, GetStatusReply, Placement, ReplicaStatus};
-use kvorum_server::gateway::status_json;
+use kvorum_server::http::status_json;
 use kvorum_types::Result;
 use kvorum_types::{Error, ErrorKind};
 

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::admin;
 use crate::context::CliContext;
 use kvorum_rpc::v1::{GetDiagnosticsReply, GetDiagnosticsRequest, GetStatusReply, Node};
-use kvorum_server::gateway::status_json;
+use kvorum_server::http::status_json;
 use kvorum_types::Result;
 
 /// The fields of a replica's status that can contain keys.

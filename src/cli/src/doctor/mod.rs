@@ -13,8 +13,8 @@ use crate::exit::{CliError, Exit, file_error};
 use crate::output::{OutputFormat, print_line};
 use archive::ArchivedFile;
 use kvorum_rpc::convert::problem_to_proto;
-use kvorum_server::gateway::problem_json;
-use kvorum_server::node::check_directory;
+use kvorum_server::check_directory;
+use kvorum_server::http::problem_json;
 
 const EXAMPLES: &str = "\
 Examples:

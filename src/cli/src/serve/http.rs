@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 
 use kvorum_console::Console;
 use kvorum_rpc::v1::{GetDiagnosticsReply, GetStatusReply};
-use kvorum_server::gateway::{self, HttpHandler, StatusSource};
-use kvorum_server::node::{Node, NodeConfig, NodeHandle, check_exposure};
+use kvorum_server::http::{self, HttpHandler, StatusSource};
+use kvorum_server::{Node, NodeConfig, NodeHandle, check_exposure};
 use kvorum_tls::{Acceptor, RemotePeer};
 use kvorum_types::{Error, Result};
 
@@ -44,17 +44,11 @@ impl HttpListeners {
             check_exposure(config, "--http", bound)?;
             config.http_addr = bound.to_string();
             let (tls, node) = (config.tls.clone().map(Acceptor::new).transpose()?, listeners.node.clone());
-            listeners.tasks.spawn(gateway::serve(
-                listener,
-                tls,
-                node,
-                metrics,
-                stop.clone().cancelled_owned(),
-            ));
+            listeners.tasks.spawn(http::serve(listener, tls, node, metrics, stop.clone().cancelled_owned()));
         }
         if let Some(address) = probes {
             let (listener, _) = bind(address, "--probes").await?;
-            listeners.tasks.spawn(gateway::serve_probes(
+            listeners.tasks.spawn(http::serve_probes(
                 listener,
                 listeners.node.clone(),
                 stop.clone().cancelled_owned(),
@@ -67,7 +61,7 @@ impl HttpListeners {
         self.node.0.get_or_init(|| node.handle());
         let metrics = self.metrics.clone();
         node.set_diagnostics(Box::new(move |status| GetDiagnosticsReply {
-            metrics: gateway::render_metrics(&metrics, Some(status)),
+            metrics: http::render_metrics(&metrics, Some(status)),
             log: crate::logging::recent_log::text(),
         }));
     }

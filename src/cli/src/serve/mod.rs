@@ -15,7 +15,7 @@ use crate::context::{CliContext, TlsArgs, check_address};
 use crate::exit::{CliError, Exit, file_error};
 use crate::serve::http::HttpListeners;
 use kvorum_client::TlsFiles;
-use kvorum_server::node::{
+use kvorum_server::{
     ChangelogRetention, Node, NodeConfig, check_memory_mib, default_memory_mib, needs_restart,
 };
 use kvorum_types::{ClusterVersion, Error, Result};

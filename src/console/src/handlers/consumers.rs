@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use crate::clock::HISTORY_S;
-use crate::lag::{LagPoint, LagSource};
 use crate::request::ApiRequest;
 use crate::text::{key_text, non_zero};
 use kvorum_client::Client;
+use kvorum_node::measurements::{HISTORY_S, LagPoint, LagSource};
 use kvorum_rpc::v1;
 use kvorum_types::Result;
 

@@ -2,14 +2,13 @@
 
 use serde_json::{Value, json};
 
-use crate::clock::HISTORY_S;
 use crate::handlers::consumers::{RECENT_LAG_S, lag_json};
-use crate::lag::LagSource;
 use crate::node::ConsoleCaller;
 use crate::request::ApiRequest;
 use crate::text::{key_text, non_empty};
 use kvorum_client::QueryItem;
 use kvorum_core::access::AccessLevel;
+use kvorum_node::measurements::{HISTORY_S, LagSource};
 use kvorum_rpc::v1;
 use kvorum_types::{KeyRange, Result};
 

@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::clock::HISTORY_S;
 use crate::cluster::{ClusterSample, RECENT_S};
 use crate::handlers::problems;
 use crate::node::NodeSample;
 use crate::request::ApiRequest;
 use crate::text::non_empty;
-use crate::traffic::{INTERVAL_MS, TrafficClass, TrafficInterval};
+use kvorum_node::measurements::{HISTORY_S, INTERVAL_MS, TrafficClass, TrafficInterval};
 use kvorum_rpc::v1;
 use kvorum_types::{ErrorKind, NodeRecord, Result};
 

@@ -9,12 +9,11 @@ use crate::cluster::{CachedSurvey, ClusterSample, ShardSurvey};
 use crate::handlers::consumers::{self, RECENT_LAG_S};
 use crate::handlers::indexes::{self, ListedIndex};
 use crate::handlers::sagas::NewestSagas;
-use crate::lag::{LagPoint, LagSource};
 use crate::request::ApiRequest;
 use crate::text::non_empty;
-use crate::traffic::TrafficClass;
 use kvorum_core::access::{AccessLevel, GrantScope};
 use kvorum_core::health::ProblemKind;
+use kvorum_node::measurements::{LagPoint, LagSource, TrafficClass};
 use kvorum_rpc::v1;
 use kvorum_types::Result;
 

@@ -118,7 +118,7 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
         && request.caller.permissions().allows(AccessLevel::Write, GrantScope::Namespace, namespace);
     Ok(json!({
         "workflow": summary_json(&info),
-        "now_unix_ms": crate::clock::now_unix_ms(),
+        "now_unix_ms": kvorum_node::measurements::now_unix_ms(),
         "pending_activities": described.pending_activities.iter().map(pending_json).collect::<Value>(),
         "event_count": info.history_length,
         "events": page.history.iter().flat_map(|history| &history.events).map(event_json).collect::<Value>(),

@@ -1,0 +1,436 @@
+//! Accepts connections up to a limit. A connection is closed if the client doesn't send the HTTP/2 preface in
+//! time.
+//!
+//! Connections and the files of the store share the process's limit on open files. If connections used up the
+//! whole limit, the node could no longer write. So part of the limit is reserved for the store, and excess
+//! connections are closed immediately.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures::Stream;
+use parking_lot::Mutex;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, Sleep, sleep};
+use tonic::transport::server::Connected;
+
+use kvorum_memory::{CallMemory, MemoryAccount, MemoryLimit, Purpose, Reservation};
+use kvorum_node::memory_plan::CONNECTION_BYTES;
+use kvorum_rpc::batching::AfterReadyTasks;
+use kvorum_tls::{Acceptor, HttpVersion, RemotePeer, ServerStream};
+use kvorum_types::Result;
+
+/// The maximum number of connections. The actual limit is lower if the process can open only a few files, or has little
+/// memory.
+const MAX_CONNECTIONS: usize = 16 * 1024;
+/// The data that a client can send on all streams of a connection before the node reads it. h2 0.4.20 also derives from it
+/// how many small frames may be unread: one for each 512 bytes. It closes a connection that has more.
+pub const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+/// The limit on open files that a node requests from the operating system.
+const TARGET_FILES: u64 = 64 * 1024;
+/// The maximum number of open files of the store.
+const MAX_STORE_FILES: usize = 1024;
+const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
+const PREFACE_BYTES: usize = 24;
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// A connection that combines its writes doesn't delay those of at least this size.
+const COMBINED_BYTES: usize = 8 * 1024;
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How the process's limit on open files is divided between the store and connections.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct FileBudget {
+    /// The maximum number of open files of the store.
+    pub store_files: u32,
+    /// The maximum number of connections from clients and other nodes.
+    pub connections: usize,
+}
+
+impl FileBudget {
+    /// Raises the process's limit on open files to [`TARGET_FILES`], or to the maximum that the system
+    /// allows. Then divides this number between the store and connections.
+    pub fn raise_limit() -> Self {
+        let limit = getrlimit(Resource::Nofile);
+        // `None` means unlimited.
+        let target = limit.maximum.map_or(TARGET_FILES, |maximum| maximum.min(TARGET_FILES));
+        if limit.current.is_some_and(|files| files < target)
+            && let Err(error) =
+                setrlimit(Resource::Nofile, Rlimit { current: Some(target), maximum: limit.maximum })
+        {
+            tracing::warn!(%error, ?limit, "can't raise the limit of open files");
+        }
+        Self::current()
+    }
+
+    /// Divides the process's current limit on open files between the store and connections. Does not raise
+    /// the limit, because the store may be embedded in another program.
+    pub fn current() -> Self {
+        let files = getrlimit(Resource::Nofile).current.unwrap_or(TARGET_FILES);
+        Self::distribute(usize::try_from(files).unwrap_or(usize::MAX))
+    }
+
+    /// Divides `files`: up to one half for the store, up to one eighth for logs, outgoing connections and
+    /// HTTP, and the rest for incoming connections.
+    fn distribute(files: usize) -> Self {
+        let store = MAX_STORE_FILES.min(files / 2);
+        let other = 1024.min(files / 8);
+        Self {
+            store_files: u32::try_from(store).unwrap_or(u32::MAX),
+            connections: MAX_CONNECTIONS.min(files.saturating_sub(store + other)),
+        }
+    }
+}
+
+/// The connections that a node can still accept, on all gRPC ports together.
+#[derive(Clone)]
+pub struct ConnectionSlots {
+    permits: Arc<Semaphore>,
+    memory: Arc<MemoryLimit>,
+}
+
+impl ConnectionSlots {
+    pub fn new(count: usize, memory: Arc<MemoryLimit>) -> Self {
+        Self { permits: Arc::new(Semaphore::new(count)), memory }
+    }
+
+    fn take(&self) -> Option<ConnectionSlot> {
+        let _permit = self.permits.clone().try_acquire_owned().ok()?;
+        let mut buffers = self.memory.node_account().reservation(Purpose::Connections);
+        buffers.force_size(CONNECTION_BYTES);
+        Some(ConnectionSlot { _permit, _buffers: buffers, account: self.memory.connection_account() })
+    }
+}
+
+struct ConnectionSlot {
+    _permit: OwnedSemaphorePermit,
+    _buffers: Reservation,
+    account: MemoryAccount,
+}
+
+/// An accepted connection. It counts towards the maximum number of connections until it is dropped.
+pub struct IncomingConnection {
+    stream: ServerStream,
+    slot: ConnectionSlot,
+    /// The number of bytes of the HTTP/2 preface that are still missing, and the deadline for receiving them.
+    /// `None` when the preface is complete.
+    preface: Option<(usize, Pin<Box<Sleep>>)>,
+    /// What the next small write waits for, if writes are combined.
+    write_turn: Option<AfterReadyTasks>,
+}
+
+impl IncomingConnection {
+    /// Lets the other ready tasks run before each small write, so that their responses share one system call.
+    pub fn combine_writes(self) -> Self {
+        Self { write_turn: Some(AfterReadyTasks::default()), ..self }
+    }
+
+    fn poll_write_in_turn(
+        &mut self,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        // h2 passes a large payload as a second slice, and adds nothing until that has been written.
+        if let (Some(turn), [slice]) = (&mut self.write_turn, slices)
+            && slice.len() < COMBINED_BYTES
+        {
+            ready!(Pin::new(turn).poll(context));
+        }
+        // A blocked write keeps its turn. Otherwise, the task would wake itself again and again.
+        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices));
+        if let Some(turn) = &mut self.write_turn {
+            *turn = AfterReadyTasks::default();
+        }
+        Poll::Ready(written)
+    }
+}
+
+/// Returns a stream of accepted connections. Each open connection holds one of the `slots`. The stream never
+/// ends.
+pub fn incoming(
+    listener: TcpListener,
+    tls: Option<Acceptor>,
+    version: HttpVersion,
+    slots: ConnectionSlots,
+) -> impl Stream<Item = io::Result<IncomingConnection>> {
+    async_stream::stream! {
+        let mut last_warning: Option<Instant> = None;
+        loop {
+            let reason = match listener.accept().await {
+                Ok(accepted) => match slots.take() {
+                    Some(slot) => {
+                        yield connection(accepted, (tls.as_ref(), version), slot, PREFACE_TIMEOUT);
+                        continue;
+                    }
+                    // Dropping `stream` closes the connection, so that the client can immediately try another
+                    // node.
+                    None => format!(
+                        "the limit of connections is reached ({MAX_CONNECTIONS}, or less with a low `ulimit -n` or \
+                         --memory-mib)"
+                    ),
+                },
+                Err(error) if is_connection_error(&error) => continue,
+                Err(error) => {
+                    sleep(ACCEPT_RETRY_DELAY).await;
+                    format!("the system can't accept connections: {error}")
+                }
+            };
+            if last_warning.is_none_or(|last| last.elapsed() > WARNING_INTERVAL) {
+                last_warning = Some(Instant::now());
+                tracing::warn!(
+                    reason,
+                    "rejecting connections: close idle connections, or raise the limit of open files (ulimit \
+                     -n)"
+                );
+            }
+        }
+    }
+}
+
+fn connection(
+    (stream, addr): (TcpStream, SocketAddr),
+    (tls, version): (Option<&Acceptor>, HttpVersion),
+    slot: ConnectionSlot,
+    preface_timeout: Duration,
+) -> io::Result<IncomingConnection> {
+    crate::socket::configure(&stream)?;
+    let stream = ServerStream::new(stream, addr, tls, version);
+    let preface = Some((PREFACE_BYTES, Box::pin(sleep(preface_timeout))));
+    Ok(IncomingConnection { stream, slot, preface, write_turn: None })
+}
+
+/// Whether an error of `accept` affects only one connection, for example because the client has already
+/// closed it.
+fn is_connection_error(error: &io::Error) -> bool {
+    use io::ErrorKind::{ConnectionAborted, ConnectionReset, Interrupted};
+    matches!(error.kind(), ConnectionAborted | ConnectionReset | Interrupted)
+}
+
+/// The state that all calls of a connection share.
+#[derive(Clone)]
+pub struct ConnectionInfo {
+    pub peer: Arc<RemotePeer>,
+    /// Without TLS, the memory of the calls counts towards this account.
+    pub account: MemoryAccount,
+    /// For each user of the connection, a value that is dropped when the connection is closed.
+    attached: Arc<Mutex<HashMap<String, Box<dyn Send>>>>,
+    windows: Arc<Mutex<ConnectionWindows>>,
+}
+
+/// The memory for the data that a client can send while its streams are paused.
+#[derive(Default)]
+struct ConnectionWindows {
+    /// The sum of the windows of the streams. The window of the connection may be smaller.
+    streams_bytes: usize,
+    /// Counts towards the caller of the first of these streams.
+    memory: Option<Reservation>,
+}
+
+/// Keeps the memory for the flow-control window of a stream reserved.
+pub struct StreamWindow {
+    connection: Arc<Mutex<ConnectionWindows>>,
+    size_bytes: usize,
+}
+
+impl Drop for StreamWindow {
+    fn drop(&mut self) {
+        let ConnectionWindows { streams_bytes, memory } = &mut *self.connection.lock();
+        *streams_bytes -= self.size_bytes;
+        memory.take_if(|memory| {
+            memory.shrink_to(*streams_bytes);
+            *streams_bytes == 0
+        });
+    }
+}
+
+impl ConnectionInfo {
+    /// Reserves the memory for a stream of the current call whose flow-control window has `size_bytes`.
+    pub fn reserve_window(&self, size_bytes: usize) -> Result<StreamWindow> {
+        let ConnectionWindows { streams_bytes, memory } = &mut *self.windows.lock();
+        memory
+            .get_or_insert_with(|| CallMemory::current().reservation(Purpose::Connections))
+            .resize((*streams_bytes + size_bytes).min(CONNECTION_WINDOW_BYTES as usize))?;
+        *streams_bytes += size_bytes;
+        Ok(StreamWindow { connection: self.windows.clone(), size_bytes })
+    }
+
+    /// If this is the first call of a user on the connection, keeps the result of `create` until the connection is
+    /// closed.
+    pub fn attach_once<T: Send + 'static>(
+        &self,
+        user: &str,
+        create: impl FnOnce() -> Result<T>,
+    ) -> Result<()> {
+        let mut attached = self.attached.lock();
+        if !attached.contains_key(user) {
+            attached.insert(user.to_owned(), Box::new(create()?));
+        }
+        Ok(())
+    }
+}
+
+impl Connected for IncomingConnection {
+    type ConnectInfo = ConnectionInfo;
+
+    fn connect_info(&self) -> ConnectionInfo {
+        ConnectionInfo {
+            peer: self.stream.peer().clone(),
+            account: self.slot.account.clone(),
+            attached: Arc::default(),
+            windows: Arc::default(),
+        }
+    }
+}
+
+impl AsyncRead for IncomingConnection {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        match Pin::new(&mut self.stream).poll_read(context, buffer) {
+            Poll::Pending => match &mut self.preface {
+                None => Poll::Pending,
+                Some((_, deadline)) => {
+                    ready!(deadline.as_mut().poll(context));
+                    Poll::Ready(Err(io::Error::new(
+                        io::ErrorKind::TimedOut,
+                        "the client did not send the HTTP/2 preface in time",
+                    )))
+                }
+            },
+            Poll::Ready(read) => {
+                let received = buffer.filled().len() - before;
+                self.preface = match self.preface.take() {
+                    Some((missing, deadline)) if missing > received => Some((missing - received, deadline)),
+                    _ => None,
+                };
+                Poll::Ready(read)
+            }
+        }
+    }
+}
+
+impl AsyncWrite for IncomingConnection {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_in_turn(context, &[io::IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_in_turn(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::StreamExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    fn two_slots() -> ConnectionSlots {
+        ConnectionSlots::new(2, Arc::new(MemoryLimit::new(1 << 30)))
+    }
+
+    #[test]
+    fn files_are_distributed_between_store_and_connections() {
+        let distribute = |files| {
+            let budget = FileBudget::distribute(files);
+            assert!(budget.store_files as usize + budget.connections < files, "{files}");
+            (budget.store_files, budget.connections)
+        };
+        assert_eq!(distribute(1024), (512, 384));
+        assert_eq!(distribute(20_000), (1024, MAX_CONNECTIONS));
+        assert_eq!(distribute(1 << 20), (1024, MAX_CONNECTIONS));
+    }
+
+    #[tokio::test]
+    async fn connections_over_the_limit_are_closed_until_others_end() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let addr = listener.local_addr().expect("bound");
+        let mut accepted = Box::pin(incoming(listener, None, HttpVersion::Http2, two_slots()));
+        let mut clients = Vec::new();
+        let mut connections = Vec::new();
+        for _ in 0..2 {
+            clients.push(TcpStream::connect(addr).await.expect("connected"));
+            connections.push(accepted.next().await.expect("endless").expect("accepted"));
+        }
+        let mut third = TcpStream::connect(addr).await.expect("connected");
+        let closed = async { third.read(&mut [0]).await };
+        tokio::select! {
+            read = closed => assert!(matches!(read, Ok(0) | Err(_)), "{read:?}"),
+            _ = accepted.next() => panic!("a third connection was accepted"),
+        }
+        connections.pop();
+        let _fourth = TcpStream::connect(addr).await.expect("connected");
+        accepted.next().await.expect("endless").expect("accepted after another connection was closed");
+    }
+
+    #[tokio::test]
+    async fn each_small_write_lets_the_ready_tasks_run_first() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let mut client = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connected");
+        let mut accepted = Box::pin(incoming(listener, None, HttpVersion::Both, two_slots()));
+        let mut connection = accepted.next().await.expect("endless").expect("accepted").combine_writes();
+        for byte in 0..3 {
+            let mut write = Box::pin(connection.write_u8(byte));
+            assert!(futures::poll!(&mut write).is_pending());
+            write.await.expect("written");
+            assert_eq!(client.read_u8().await.expect("received"), byte);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_connection_without_a_preface_times_out() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let addr = listener.local_addr().expect("bound");
+        let slots = two_slots();
+        let mut client = TcpStream::connect(addr).await.expect("connected");
+        let accepted = listener.accept().await.expect("accepted");
+        let permit = slots.take().expect("a slot");
+        let mut silent = connection(accepted, (None, HttpVersion::Http2), permit, Duration::from_millis(1))
+            .expect("a connection");
+        client.write_all(&[1; PREFACE_BYTES - 1]).await.expect("written");
+        let error = silent.read_exact(&mut [0; PREFACE_BYTES]).await.expect_err("one byte is missing");
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+        drop(silent);
+        assert_eq!(slots.permits.available_permits(), 2, "the permit is returned");
+
+        let mut client = TcpStream::connect(addr).await.expect("connected");
+        let accepted = listener.accept().await.expect("accepted");
+        let permit = slots.take().expect("a slot");
+        let mut active =
+            connection(accepted, (None, HttpVersion::Http2), permit, PREFACE_TIMEOUT).expect("a connection");
+        client.write_all(&[1; PREFACE_BYTES]).await.expect("written");
+        active.read_exact(&mut [0; PREFACE_BYTES]).await.expect("received");
+        assert!(active.preface.is_none(), "the preface is complete");
+    }
+}

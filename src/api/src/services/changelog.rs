@@ -1,0 +1,251 @@
+//! The public changelog service, for callers in any language. Requests are handled by the node's internal
+//! client, which sends them to the right nodes.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use futures::Stream;
+use tonic::{Request, Response, Status};
+
+use kvorum_client::{ChangeEvent, ChangeStream, Client, Cursor, Delivery, Since, SubscribeOptions};
+use kvorum_cluster::lifecycle::NodeCore;
+use kvorum_node::access::QuotaPermit;
+use kvorum_node::requests::overload::ConcurrencyLimit;
+use kvorum_rpc::v1::changelog_server::Changelog;
+use kvorum_rpc::v1::consumer_request::What;
+use kvorum_rpc::v1::subscribe_request::From;
+use kvorum_rpc::{convert, v1, validate};
+use kvorum_types::{BeforeImage, Changes, Error, Result, limits};
+
+const MAX_MESSAGE_EVENTS: usize = 512;
+/// The maximum size of a message with several events. A larger event is sent alone.
+const MAX_MESSAGE_BYTES: usize = 256 * 1024;
+/// Events of up to this size fit into 4 MiB, the default limit of gRPC libraries for messages.
+const PORTABLE_EVENT_BYTES: usize = 4 * 1024 * 1024 - 16 * 1024;
+
+const MAX_STREAMS: u32 = 1024;
+
+pub struct ChangelogService {
+    core: Arc<NodeCore>,
+    streams: ConcurrencyLimit,
+}
+
+impl ChangelogService {
+    pub fn new(core: Arc<NodeCore>) -> Self {
+        Self { core, streams: ConcurrencyLimit::new("change streams", MAX_STREAMS) }
+    }
+
+    /// Validates the header, and returns a client with the caller's permissions and deadline.
+    async fn client(&self, header: Option<&v1::Header>) -> Result<Client> {
+        let header = validate::header(header)?;
+        header.check_cluster(self.core.member()?.cluster())?;
+        Ok(self.core.client_for_caller().await?.with_deadline(header.deadline))
+    }
+
+    async fn consumer_request(
+        &self,
+        header: Option<&v1::Header>,
+        what: What,
+    ) -> Result<Vec<v1::ConsumerRecord>> {
+        self.client(header).await?.consumer_request(what).await
+    }
+
+    async fn open(&self, request: v1::OpenConsumerRequest) -> Result<v1::ConsumerRecord> {
+        let open =
+            request.open.ok_or_else(|| Error::invalid("the request has no consumer to open: set `open`"))?;
+        let records = self.consumer_request(request.header.as_ref(), What::Open(open)).await?;
+        records
+            .into_iter()
+            .next()
+            .ok_or_else(|| Error::corrupt("the opened consumer is missing in the reply"))
+    }
+
+    async fn acknowledge(&self, request: v1::AcknowledgeRequest) -> Result<v1::AcknowledgeReply> {
+        let acknowledge = request
+            .acknowledge
+            .ok_or_else(|| Error::invalid("the request has no position to acknowledge: set `acknowledge`"))?;
+        self.consumer_request(request.header.as_ref(), What::Acknowledge(acknowledge)).await?;
+        Ok(v1::AcknowledgeReply {})
+    }
+
+    async fn list(&self, request: v1::ListConsumersRequest) -> Result<v1::ListConsumersReply> {
+        let consumers = self.client(request.header.as_ref()).await?.consumers().await?;
+        let consumers = consumers.into_iter().map(|status| v1::Consumer {
+            record: Some(status.record),
+            lag_ms: status.lag_ms,
+            lag_entries: status.lag_entries,
+            truncated: status.truncated,
+        });
+        Ok(v1::ListConsumersReply { consumers: consumers.collect() })
+    }
+
+    async fn drop(&self, request: v1::DropConsumerRequest) -> Result<v1::DropConsumerReply> {
+        let existed = self.client(request.header.as_ref()).await?.drop_consumer(&request.name).await?;
+        Ok(v1::DropConsumerReply { existed })
+    }
+
+    async fn start_subscription(&self, request: v1::SubscribeRequest) -> Result<ChangeStream> {
+        let since = match request.from {
+            Some(From::Cursor(cursor)) => Since::Cursor(Cursor::decode(&cursor)?),
+            Some(From::AfterTs(ts)) => Since::Timestamp(validate::timestamp("after_ts", ts)?),
+            Some(From::Scan(true)) => Since::Scan,
+            Some(From::Oldest(true)) => Since::Oldest,
+            Some(From::Now(true)) | None => Since::Now,
+            Some(From::Scan(false) | From::Oldest(false) | From::Now(false)) => {
+                return Err(Error::invalid(
+                    "the start position is set to false; set one of scan, oldest and now to true, or set \
+                     cursor or after_ts",
+                ));
+            }
+        };
+        let ranges = convert::subscribed_ranges(request.ranges, request.prefixes)?;
+        let client = self.client(request.header.as_ref()).await?;
+        client.subscribe(SubscribeOptions { ranges, since, before_images: request.before_images })
+    }
+}
+
+fn status(error: Error) -> Status {
+    convert::error_to_status(&error)
+}
+
+type SubscribeReplyStream = Pin<Box<dyn Stream<Item = Result<v1::SubscribeReply, Status>> + Send>>;
+
+#[tonic::async_trait]
+impl Changelog for ChangelogService {
+    type SubscribeStream = SubscribeReplyStream;
+
+    async fn subscribe(
+        &self,
+        request: Request<v1::SubscribeRequest>,
+    ) -> Result<Response<SubscribeReplyStream>, Status> {
+        let permit = self.streams.admit().map_err(status)?;
+        let changes = self.start_subscription(request.into_inner()).await.map_err(status)?;
+        Ok(Response::new(Box::pin(reply_stream(changes, permit, self.core.stopping().clone()))))
+    }
+
+    async fn open_consumer(
+        &self,
+        request: Request<v1::OpenConsumerRequest>,
+    ) -> Result<Response<v1::ConsumerRecord>, Status> {
+        self.open(request.into_inner()).await.map(Response::new).map_err(status)
+    }
+
+    async fn acknowledge(
+        &self,
+        request: Request<v1::AcknowledgeRequest>,
+    ) -> Result<Response<v1::AcknowledgeReply>, Status> {
+        self.acknowledge(request.into_inner()).await.map(Response::new).map_err(status)
+    }
+
+    async fn list_consumers(
+        &self,
+        request: Request<v1::ListConsumersRequest>,
+    ) -> Result<Response<v1::ListConsumersReply>, Status> {
+        self.list(request.into_inner()).await.map(Response::new).map_err(status)
+    }
+
+    async fn drop_consumer(
+        &self,
+        request: Request<v1::DropConsumerRequest>,
+    ) -> Result<Response<v1::DropConsumerReply>, Status> {
+        self.drop(request.into_inner()).await.map(Response::new).map_err(status)
+    }
+}
+
+/// Returns the events of a subscription, combined into messages. Only one message is prepared at a time, so
+/// that events don't pile up in memory if the client reads slowly.
+fn reply_stream(
+    mut changes: ChangeStream,
+    permit: QuotaPermit,
+    stopping: tokio_util::sync::CancellationToken,
+) -> impl Stream<Item = Result<v1::SubscribeReply, Status>> + Send {
+    async_stream::stream! {
+        let _permit = permit;
+        let mut events = Vec::new();
+        let mut size_bytes = 0;
+        loop {
+            let next = match events.is_empty() {
+                true => tokio::select! {
+                    next = changes.next() => Some(next),
+                    () = stopping.cancelled() => {
+                        let error = Error::unavailable("the node is stopping; subscribe at another node");
+                        yield Err(status(error));
+                        return;
+                    }
+                },
+                // Add the events that are available without waiting.
+                false => changes.try_next(),
+            };
+            match next {
+                Some(Ok(mut delivery)) => {
+                    if let ChangeEvent::Changes(changes) = &mut delivery.event {
+                        omit_large_before_images(changes);
+                    }
+                    let added_bytes = event_bytes(&delivery.event);
+                    if !events.is_empty() && size_bytes + added_bytes > MAX_MESSAGE_BYTES {
+                        size_bytes = 0;
+                        yield Ok(v1::SubscribeReply { events: std::mem::take(&mut events) });
+                    }
+                    size_bytes += added_bytes;
+                    events.push(event_to_proto(delivery));
+                    if events.len() < MAX_MESSAGE_EVENTS && size_bytes < MAX_MESSAGE_BYTES {
+                        continue;
+                    }
+                }
+                Some(Err(error)) => {
+                    // First send the events that precede the error.
+                    if !events.is_empty() {
+                        yield Ok(v1::SubscribeReply { events });
+                    }
+                    yield Err(status(error));
+                    return;
+                }
+                None => {}
+            }
+            size_bytes = 0;
+            yield Ok(v1::SubscribeReply { events: std::mem::take(&mut events) });
+        }
+    }
+}
+
+/// Omits some of the previous values in a transaction if all of them together are too large for one message.
+/// Each shard limits the size of the previous values in its part of the transaction, but the parts of several
+/// shards can exceed the limit together. If a transaction fits into the default limit of gRPC libraries without
+/// its previous values, it also fits with those that remain.
+fn omit_large_before_images(changes: &mut Changes) {
+    let before_bytes = changes.changes.iter().map(|change| match &change.before {
+        BeforeImage::Value(value) => value.len(),
+        BeforeImage::NotRequested | BeforeImage::Absent | BeforeImage::TooLarge => 0,
+    });
+    let room = PORTABLE_EVENT_BYTES.checked_sub(changes.encoded_bytes() - before_bytes.sum::<usize>());
+    let mut left = room.unwrap_or(usize::MAX).min(limits::MAX_BEFORE_IMAGE_BYTES);
+    for change in &mut changes.changes {
+        if let BeforeImage::Value(value) = &change.before {
+            match left.checked_sub(value.len()) {
+                Some(rest) => left = rest,
+                None => change.before = BeforeImage::TooLarge,
+            }
+        }
+    }
+}
+
+fn event_bytes(event: &ChangeEvent) -> usize {
+    match event {
+        ChangeEvent::Row(row) => row.key.len() + row.record.value.len(),
+        ChangeEvent::Changes(changes) => changes.encoded_bytes(),
+        ChangeEvent::Progress(_) => 0,
+    }
+}
+
+fn event_to_proto(delivery: Delivery) -> v1::ChangeEvent {
+    use v1::change_event::Event as Proto;
+    let cursor = delivery.cursor().encode();
+    let event = match delivery.event {
+        ChangeEvent::Row(row) => {
+            Proto::Row(v1::Row { key: row.key, record: Some(convert::record_to_proto(row.record)) })
+        }
+        ChangeEvent::Changes(changes) => Proto::Changes(convert::changes_to_proto(changes)),
+        ChangeEvent::Progress(ts) => Proto::ProgressTs(ts.0),
+    };
+    v1::ChangeEvent { event: Some(event), cursor }
+}

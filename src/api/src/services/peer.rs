@@ -1,0 +1,89 @@
+//! The internal service between nodes: bootstrap, joining, and the connections that carry Raft messages.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use futures::Stream;
+use tonic::{Request, Response, Status, Streaming};
+
+use kvorum_cluster::lifecycle::NodeCore;
+use kvorum_cluster::membership::{addresses, bootstrap};
+use kvorum_cluster::placement;
+use kvorum_raft::task;
+use kvorum_rpc::convert;
+use kvorum_rpc::internal::v1::node_server::Node;
+use kvorum_rpc::internal::v1::{
+    AdoptReply, AdoptRequest, Frames, JoinReply, JoinRequest, ProbeReply, ProbeRequest, RetireReply,
+    RetireRequest, SnapshotChunk, SnapshotReply,
+};
+use kvorum_types::{Error, codec};
+
+pub struct PeerService(pub Arc<NodeCore>);
+
+#[tonic::async_trait]
+impl Node for PeerService {
+    async fn probe(&self, request: Request<ProbeRequest>) -> Result<Response<ProbeReply>, Status> {
+        Ok(Response::new(match self.0.member() {
+            Ok(member) => addresses::answer_probe(&member, request.into_inner(), self.0.probe()),
+            Err(_) => self.0.probe(),
+        }))
+    }
+
+    async fn adopt(&self, request: Request<AdoptRequest>) -> Result<Response<AdoptReply>, Status> {
+        let core = self.0.clone();
+        // Assign this node to the cluster in a separate task, so that the assignment is completed even if the
+        // caller disconnects. An incomplete assignment would leave the node unusable.
+        let adopting = task::spawn(async move {
+            core.adopt(bootstrap::parse_assignment(core.record().store, request.into_inner())?).await
+        });
+        let adopted = adopting
+            .await
+            .map_err(|error| Status::internal(format!("the assignment to a cluster was aborted: {error}")))?;
+        adopted.map(|()| Response::new(AdoptReply {})).map_err(|error| convert::error_to_status(&error))
+    }
+
+    async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
+        let JoinRequest { node, forwarded } = request.into_inner();
+        let joining = node
+            .ok_or_else(|| Error::invalid("the join request has no node: set `node`"))
+            .and_then(bootstrap::peer_from_proto)
+            .map_err(|error| convert::error_to_status(&error))?;
+        let addr = joining.grpc_addr.clone();
+        let reply = self.0.audited(("cluster.join", &addr), self.0.register_node(joining, forwarded)).await;
+        reply.map(Response::new).map_err(|error| convert::error_to_status(&error))
+    }
+
+    async fn retire(&self, request: Request<RetireRequest>) -> Result<Response<RetireReply>, Status> {
+        let retire = async {
+            let node = request
+                .into_inner()
+                .node
+                .ok_or_else(|| Error::invalid("the request has no node: set `node`"))?;
+            let body = codec::encode(&bootstrap::peer_from_proto(node)?);
+            self.0.member()?.call_system_leader(placement::RETIRE, body.into()).await
+        };
+        retire.await.map(|_| Response::new(RetireReply {})).map_err(|error| convert::error_to_status(&error))
+    }
+
+    type ChannelStream = Pin<Box<dyn Stream<Item = Result<Frames, Status>> + Send>>;
+
+    async fn channel(
+        &self,
+        request: Request<Streaming<Frames>>,
+    ) -> Result<Response<Self::ChannelStream>, Status> {
+        let member = self.0.member().map_err(|error| convert::error_to_status(&error))?;
+        let frames = member.host().accept_channel(request.into_inner()).await?;
+        Ok(Response::new(Box::pin(frames)))
+    }
+
+    async fn snapshot(
+        &self,
+        request: Request<Streaming<SnapshotChunk>>,
+    ) -> Result<Response<SnapshotReply>, Status> {
+        let member = self.0.member().map_err(|error| convert::error_to_status(&error))?;
+        if member.disk().own().if_full().is_some() {
+            return Err(Status::unavailable("the disk of this node is too full for a snapshot"));
+        }
+        member.host().accept_snapshot(request.into_inner()).await.map(Response::new)
+    }
+}

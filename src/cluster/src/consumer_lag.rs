@@ -1,0 +1,77 @@
+//! Metrics for the lag of the changelog's named consumers, reported by the leader of the system shard.
+
+use std::collections::HashSet;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use crate::lifecycle::NodeCore;
+use kvorum_client::ConsumerStatus;
+use kvorum_node::measurements::{LagHistory, LagSource, now_unix_ms};
+use kvorum_raft::AlignedTimer;
+use kvorum_replica::system_cache::SystemCache;
+use kvorum_types::Result;
+
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// Updates the metrics until the node stops.
+pub async fn run(core: Weak<NodeCore>, stopping: CancellationToken) {
+    let mut timer = AlignedTimer::new(INTERVAL);
+    // The names of the consumers in the last report. If a consumer is missing from the next report, its
+    // metrics are set to NaN.
+    let mut reported = HashSet::new();
+    let has_consumers = SystemCache::default();
+    loop {
+        tokio::select! {
+            () = stopping.cancelled() => return,
+            () = timer.tick() => {}
+        }
+        let Some(core) = core.upgrade() else { return };
+        let consumers = match consumers(&core, &has_consumers).await {
+            Ok(consumers) => consumers,
+            Err(error) => {
+                tracing::debug!(%error, "can't read the lag of the consumers; retrying");
+                Vec::new()
+            }
+        };
+        let names: HashSet<String> = consumers.iter().map(|consumer| consumer.record.name.clone()).collect();
+        if let Ok(member) = core.member() {
+            consumers.iter().for_each(|consumer| report(member.lag(), consumer));
+        }
+        reported.difference(&names).for_each(|name| set(name, f64::NAN, f64::NAN));
+        reported = names;
+    }
+}
+
+/// Returns all consumers if this node leads the system shard, otherwise an empty list.
+async fn consumers(core: &Arc<NodeCore>, has_consumers: &SystemCache<bool>) -> Result<Vec<ConsumerStatus>> {
+    let Ok(member) = core.member() else { return Ok(Vec::new()) };
+    if !member.leads_system() {
+        return Ok(Vec::new());
+    }
+    let client = core.client().await?;
+    // Cache only whether there are any consumers. Their lag must always be read, because it also changes
+    // without writes to the system shard.
+    let has_any = async { Ok(!client.consumers().await?.is_empty()) };
+    match has_consumers.get(member.replicas(), has_any).await? {
+        true => client.consumers().await,
+        false => Ok(Vec::new()),
+    }
+}
+
+fn report(history: &LagHistory, consumer: &ConsumerStatus) {
+    let seconds = consumer.lag_ms.map_or(f64::NAN, |ms| ms as f64 / 1000.0);
+    let entries = match consumer.truncated {
+        // The consumer has missed changes that are no longer in the changelog.
+        true => f64::INFINITY,
+        false => consumer.lag_entries.map_or(f64::NAN, |entries| entries as f64),
+    };
+    set(&consumer.record.name, seconds, entries);
+    history.record(LagSource::Consumer(consumer.record.name.clone()), now_unix_ms(), seconds, entries);
+}
+
+fn set(name: &str, seconds: f64, entries: f64) {
+    metrics::gauge!("kvorum_consumer_lag_seconds", "consumer" => name.to_owned()).set(seconds);
+    metrics::gauge!("kvorum_consumer_lag_entries", "consumer" => name.to_owned()).set(entries);
+}

@@ -1,0 +1,238 @@
+//! Admits requests to the [`Dispatcher`]. Every request for data passes through here, on the node that executes it.
+//!
+//! ```text
+//! find the user -> quotas -> permissions -> overload -> memory -> dispatcher -> filter the reply -> audit log, metrics
+//! ```
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tracing::{Instrument, Span};
+
+use crate::dispatch::Dispatcher;
+use kvorum_memory::CallMemory;
+use kvorum_node::access::{self, NameLookup, Quotas, RequestCheck, RulesCache, UserRights};
+use kvorum_node::audit::AuditLog;
+use kvorum_node::caller::{Caller, Principal};
+use kvorum_node::config::NodeConfig;
+use kvorum_node::measurements::{TrafficClass, TrafficRecorder, now_unix_ms};
+use kvorum_node::requests::overload::ConcurrencyLimit;
+use kvorum_node::requests::reply_memory::{self, ReplyForecast, ReplyMemory};
+use kvorum_node::requests::request_kind::{self, RequestKind};
+use kvorum_replica::wait_times::WaitTimes;
+use kvorum_rpc::trace::{self, TRACE_TARGET};
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_rpc::{convert, v1};
+use kvorum_types::{Error, ErrorKind, Result};
+
+/// The minimum time between two log lines about slow requests. All of them are counted in the metrics.
+const SLOW_LOG_INTERVAL: Duration = Duration::from_millis(100);
+
+pub struct RequestGate {
+    dispatcher: Arc<Dispatcher>,
+    rules: Arc<RulesCache>,
+    quotas: Quotas,
+    lookup: NameLookup,
+    audit: AuditLog,
+    traffic: Arc<TrafficRecorder>,
+    writes: ConcurrencyLimit,
+    slow_request: Duration,
+    trace_ratio: f64,
+    slow_logged_at: Mutex<Option<Instant>>,
+}
+
+impl RequestGate {
+    pub fn new(
+        dispatcher: Arc<Dispatcher>,
+        rules: Arc<RulesCache>,
+        lookup: NameLookup,
+        audit: AuditLog,
+        traffic: Arc<TrafficRecorder>,
+        config: &NodeConfig,
+    ) -> Self {
+        Self {
+            dispatcher,
+            rules,
+            quotas: Quotas::default(),
+            lookup,
+            audit,
+            traffic,
+            writes: ConcurrencyLimit::new("writes", config.max_requests),
+            slow_request: config.slow_request,
+            trace_ratio: config.trace_ratio,
+            slow_logged_at: Mutex::default(),
+        }
+    }
+
+    pub fn rules(&self) -> &Arc<RulesCache> {
+        &self.rules
+    }
+
+    pub fn quotas(&self) -> &Quotas {
+        &self.quotas
+    }
+
+    /// Handles a request. Errors are returned as replies. Afterwards, `memory` covers the reply.
+    ///
+    /// The request is boxed. Otherwise, each of the nested futures would contain and copy it.
+    pub async fn call(&self, caller: &Caller, request: Box<Request>, memory: &mut ReplyMemory) -> Reply {
+        let (began, kind, is_wait) =
+            (Instant::now(), RequestKind::of(&request), request_kind::is_wait(&request));
+        let class = request_kind::traffic_class(&request);
+        let delegated = delegated_user(caller, &request)
+            .map(|user| Caller { principal: Principal::named(user), addr: None });
+        let caller = delegated.as_ref().unwrap_or(caller);
+        let (span, waits) = (self.span(&request, kind, is_wait), WaitTimes::default());
+        let result = match caller.principal {
+            Principal::Node => waits.clone().scope(self.dispatch(request, memory)).instrument(span).await,
+            Principal::Anonymous => waits.clone().scope(self.execute(request, memory)).instrument(span).await,
+            Principal::Root | Principal::User { .. } => {
+                let call = Box::pin(self.call_as_user(caller, delegated.is_some(), request, memory));
+                waits.clone().scope(call).instrument(span).await
+            }
+        };
+        let took = began.elapsed();
+        kind.record(took, result.as_ref().err());
+        match &result {
+            Err(error) if error.overloaded => {
+                self.traffic.record(now_unix_ms(), TrafficClass::Rejected, took)
+            }
+            Err(error) if error.kind == ErrorKind::Moved => {}
+            _ if is_wait => {}
+            _ => self.traffic.record(now_unix_ms(), class, took),
+        }
+        if took >= self.slow_request && !is_wait {
+            self.log_slow(caller, kind, took, &waits, result.as_ref().err());
+        }
+        result.unwrap_or_else(|error| Reply::Error(convert::error_to_proto(&error)))
+    }
+
+    async fn call_as_user(
+        &self,
+        caller: &Caller,
+        is_delegated: bool,
+        mut request: Box<Request>,
+        memory: &mut ReplyMemory,
+    ) -> Result<Reply> {
+        let kind = RequestKind::of(&request).name;
+        let action = request_kind::administrative_action(&request);
+        let denied =
+            |error| self.audit.denied(caller, action.as_ref().map_or(kind, |(action, _)| action), error);
+        let user = self.rules.rights(&caller.principal).await.map_err(denied)?;
+        // The node that has received a delegated request has already counted it.
+        if !is_delegated {
+            self.quotas.count_request(&user)?;
+            // The quota may have changed since the session was admitted.
+            if let Some(account) = CallMemory::current().account() {
+                account.set_quota(user.memory_quota_bytes());
+            }
+        }
+        self.authorize(&user, &request).await.map_err(denied)?;
+        if let Request::Lease(lease) = &mut *request
+            && !user.permissions.is_unrestricted()
+        {
+            lease.user = user.name.clone();
+        }
+        let waiting = request_kind::is_wait(&request).then(|| request.clone());
+        let is_list = matches!(
+            &*request,
+            Request::Consumer(v1::ConsumerRequest { what: Some(v1::consumer_request::What::List(_)), .. })
+        );
+        let result = match &action {
+            None => self.execute(request, memory).await,
+            Some((action, target)) => {
+                Box::pin(self.audit.record(caller, (action, target), self.execute(request, memory))).await
+            }
+        };
+        // The user may have lost the permission while the request was waiting.
+        if let (Some(request), Ok(_)) = (waiting, &result) {
+            let user = self.rules.rights(&caller.principal).await.map_err(denied)?;
+            self.authorize(&user, &request).await.map_err(denied)?;
+        }
+        let mut reply = result.map_err(|error| access::filter_error(&user.permissions, error))?;
+        access::filter_reply(&user.permissions, is_list, &mut reply);
+        Ok(reply)
+    }
+
+    async fn authorize(&self, user: &UserRights, request: &Request) -> Result<()> {
+        if user.permissions.is_unrestricted() {
+            return Ok(());
+        }
+        access::authorize(RequestCheck { user, lookup: &self.lookup }, request).await
+    }
+
+    /// Executes a client's request. Rejects a write if too many are in progress: a longer queue would only add
+    /// latency. The dispatcher has its own limits for reads.
+    async fn execute(&self, request: Box<Request>, memory: &mut ReplyMemory) -> Result<Reply> {
+        let _permit = request_kind::is_write(&request).then(|| self.writes.admit()).transpose()?;
+        self.dispatch(request, memory).await
+    }
+
+    async fn dispatch(&self, mut request: Box<Request>, memory: &mut ReplyMemory) -> Result<Reply> {
+        let mut forecast = ReplyForecast::of(&request);
+        // Most values are small, so a get reserves nothing in advance. If there is no memory for its value, it waits
+        // for enough, and reads again.
+        let mut again = matches!(*request, Request::Get(_)).then(|| request.clone());
+        // Otherwise, each of thousands of gets would read a large value only to drop it.
+        if again.take_if(|_| reply_memory::has_no_room_for_a_value()).is_some() {
+            forecast = ReplyForecast::PAGE;
+        }
+        loop {
+            memory.reserve(forecast).await?;
+            let reply = self.dispatcher.call(*request).await.inspect_err(|_| memory.release())?;
+            match (memory.settle(forecast, reply), again.take()) {
+                (Err(_), Some(get)) => (request, forecast) = (get, ReplyForecast::PAGE),
+                (settled, _) => return settled,
+            }
+        }
+    }
+
+    /// Returns the span of a request. It is disabled unless the caller traces the request, or it is sampled here.
+    fn span(&self, request: &Request, kind: &RequestKind, is_wait: bool) -> Span {
+        if !trace::is_enabled() {
+            return Span::none();
+        }
+        let parent = convert::raw_header(request).map_or("", |header| &header.trace_parent);
+        if parent.is_empty() && (is_wait || rand::random::<f64>() >= self.trace_ratio) {
+            return Span::none();
+        }
+        let span = tracing::info_span!(target: TRACE_TARGET, parent: None, "request", otel.name = kind.name, otel.kind = "server");
+        trace::set_parent(&span, parent);
+        span
+    }
+
+    fn log_slow(
+        &self,
+        caller: &Caller,
+        kind: &RequestKind,
+        took: Duration,
+        waits: &WaitTimes,
+        error: Option<&Error>,
+    ) {
+        metrics::counter!("kvorum_slow_requests_total", "kind" => kind.name).increment(1);
+        let mut logged_at = self.slow_logged_at.lock();
+        if logged_at.is_some_and(|at| at.elapsed() < SLOW_LOG_INTERVAL) {
+            return;
+        }
+        *logged_at = Some(Instant::now());
+        drop(logged_at);
+        let (reason, reason_time) = waits.main_reason(took);
+        tracing::warn!(
+            kind = kind.name,
+            user = caller.principal.name(),
+            took_ms = took.as_millis() as u64,
+            reason,
+            reason_ms = reason_time.as_millis() as u64,
+            outcome = error.map(|error| error.kind).map_or("ok", ErrorKind::name),
+            "slow request"
+        );
+    }
+}
+
+/// Returns the user for whom a node has forwarded a request, if any.
+pub fn delegated_user<'a>(caller: &Caller, request: &'a Request) -> Option<&'a str> {
+    let user = convert::raw_header(request)?.on_behalf_of.as_str();
+    (matches!(caller.principal, Principal::Node) && !user.is_empty()).then_some(user)
+}

@@ -1,0 +1,35 @@
+//! The lifecycle of a node in its cluster: joining, starting and stopping, placing replicas, and maintaining the store.
+
+// An internal crate: only items that need an explanation have one, and it may refer to private items.
+#![allow(missing_docs, rustdoc::private_intra_doc_links)]
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+pub mod etcd_record;
+pub mod identity;
+mod leadership_transfer;
+mod peer_client;
+mod replica_manager;
+pub mod replica_problems;
+pub mod responses;
+pub mod store;
+
+mod dispatch;
+pub mod gate;
+mod maintenance;
+pub mod membership;
+pub mod placement;
+
+#[cfg(feature = "rocksdb")]
+pub mod offline;
+pub mod status;
+
+pub mod samples;
+
+mod running_member;
+
+mod local_dialer;
+
+pub mod lifecycle;
+
+pub mod consumer_lag;

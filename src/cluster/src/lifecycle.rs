@@ -1,0 +1,570 @@
+//! The lifecycle of a node: it waits for its cluster, becomes a member, and shuts down.
+//!
+//! A node becomes a member in one of these ways:
+//!
+//! - It has no `join` addresses: it bootstraps a single-node cluster.
+//! - `kvorum cluster init` on this node: [`NodeCore::init`] creates the plan and sends each node its
+//!   assignment.
+//! - `kvorum cluster init` on another node, which sends this node its assignment: [`NodeCore::adopt`].
+//! - One of its `join` addresses belongs to a member of a cluster, which registers this node:
+//!   [`NodeCore::register_node`].
+
+use std::collections::HashMap;
+use std::sync::{Arc, OnceLock, Weak};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
+
+use crate::gate::RequestGate;
+use crate::identity::{self, Identity, Membership};
+use crate::local_dialer::{LocalNode, NodeDialer};
+use crate::membership::bootstrap::{self, BootstrapPlan, NodeAssignment};
+use crate::membership::{addresses, foreign_cluster, rebuild, registration};
+use crate::responses::OpenResponses;
+use crate::running_member::{MemberNetwork, RunningMember};
+use crate::store::OpenStore;
+use crate::{peer_client, placement, status};
+use kvorum_client::{Client, GrpcDialer};
+use kvorum_memory::MemoryLimit;
+use kvorum_node::access::UserRights;
+use kvorum_node::caller::{Caller, Principal};
+use kvorum_node::config::NodeConfig;
+use kvorum_node::member::Member;
+use kvorum_node::memory_plan::MemoryPlan;
+use kvorum_node::requests::overload::CallLimits;
+use kvorum_node::security::NodeSecurity;
+use kvorum_raft::{self as raft, SegmentDirectory, task};
+use kvorum_rpc::{convert, internal::v1 as internal, v1};
+use kvorum_storage::engine::{Durability, Family, SharedEngine, WriteBatch};
+use kvorum_types::{ClusterId, ClusterVersion, Error, ErrorKind, KeyRange, NodeId, NodeRecord, Result};
+
+/// How long `init` waits for the new shards to elect their leaders.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
+const SETTINGS_RETRY_DELAY: Duration = Duration::from_millis(50);
+const JOIN_RETRY_DELAY: Duration = Duration::from_millis(500);
+
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Returns the metrics and the log of the process. The argument is the current status of the node.
+pub type DiagnosticsSource = Box<dyn Fn(&v1::GetStatusReply) -> v1::GetDiagnosticsReply + Send + Sync>;
+
+/// The state that all services of a node share.
+pub struct NodeCore {
+    config: NodeConfig,
+    security: NodeSecurity,
+    engine: SharedEngine,
+    log: Arc<dyn SegmentDirectory>,
+    /// A weak reference that expires when the store is closed. `close` waits until it has expired.
+    store_open: Weak<()>,
+    identity: Mutex<Identity>,
+    /// The registry record of this node, always with the ID 0. [`record`](Self::record) returns it with the
+    /// assigned ID.
+    own: NodeRecord,
+    member: watch::Sender<Option<Arc<RunningMember>>>,
+    /// Held while this node bootstraps or joins a cluster.
+    membership_change: tokio::sync::Mutex<()>,
+    memory: Arc<MemoryLimit>,
+    call_limits: CallLimits,
+    responses: OpenResponses,
+    pub diagnostics: OnceLock<DiagnosticsSource>,
+    started: Instant,
+    stopping: CancellationToken,
+}
+
+impl NodeCore {
+    /// Creates the core of a node on an open store. The node does nothing until [`start`](Self::start) is
+    /// called.
+    pub fn new(
+        config: NodeConfig,
+        security: NodeSecurity,
+        store: OpenStore,
+        identity: Identity,
+        own: NodeRecord,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            memory: Arc::new(MemoryLimit::new(MemoryPlan::new(config.memory_mib).calls_bytes)),
+            call_limits: CallLimits::new(config.max_requests),
+            responses: OpenResponses::default(),
+            diagnostics: OnceLock::new(),
+            config,
+            security,
+            engine: store.engine,
+            log: store.log,
+            store_open: store.is_open,
+            identity: Mutex::new(identity),
+            own,
+            member: watch::Sender::new(None),
+            membership_change: tokio::sync::Mutex::new(()),
+            started: Instant::now(),
+            stopping: CancellationToken::new(),
+        })
+    }
+
+    /// Starts the node. A node that belongs to a cluster resumes its work. A new node with `join` addresses
+    /// waits for its cluster. A new node without `join` addresses bootstraps a single-node cluster.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if stored data can't be read.
+    pub async fn start(self: &Arc<Self>) -> Result<()> {
+        let membership = self.identity.lock().membership;
+        match membership {
+            Some(membership) => self.run(membership, Vec::new()).await,
+            None if self.config.join.is_empty() => {
+                let plan = BootstrapPlan::single(self.own.clone());
+                let own =
+                    plan.nodes.first().ok_or_else(|| Error::corrupt("the bootstrap plan has no nodes"))?;
+                let assignment = bootstrap::parse_assignment(self.own.store, plan.assignment_for(own))?;
+                self.adopt(assignment).await?;
+                self.member()?.host().peers().impostors().record_founding();
+                Ok(())
+            }
+            None => {
+                tracing::info!(
+                    "waiting for a cluster: run `kvorum cluster init` once on any node, or wait until one of \
+                     {:?} belongs to a cluster",
+                    self.config.join
+                );
+                task::spawn(self.clone().join_with_retries());
+                Ok(())
+            }
+        }
+    }
+
+    /// Returns the state of this node as a member of its cluster.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` while the node waits for its cluster, and when it is stopping.
+    pub fn member(&self) -> Result<Arc<Member>> {
+        Ok(self.running()?.member().clone())
+    }
+
+    /// Returns the gate, which handles client requests.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`member`](Self::member).
+    pub fn gate(&self) -> Result<Arc<RequestGate>> {
+        Ok(self.running()?.gate().clone())
+    }
+
+    /// Compacts files for an operator; see [`Compactor::compact_now`](crate::maintenance::compaction::Compactor::compact_now).
+    pub async fn compact(&self, shard: Option<kvorum_types::ShardId>) -> Result<()> {
+        let running = self.running()?;
+        running.compactor().compact_now(running.member(), shard).await
+    }
+
+    pub fn config(&self) -> &NodeConfig {
+        &self.config
+    }
+
+    pub fn security(&self) -> &NodeSecurity {
+        &self.security
+    }
+
+    /// Returns the current rights of a principal. Root and nodes have theirs even before the cluster exists.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`RulesCache::rights`](kvorum_node::access::RulesCache::rights).
+    pub async fn rights(&self, principal: &Principal) -> Result<Arc<UserRights>> {
+        match principal {
+            Principal::User { .. } => self.gate()?.rules().rights(principal).await,
+            Principal::Anonymous | Principal::Node | Principal::Root => Ok(UserRights::root()),
+        }
+    }
+
+    /// Runs an administrative action for the caller of the current gRPC call, and writes it to the audit log.
+    pub async fn audited<T>(&self, action: (&str, &str), run: impl Future<Output = Result<T>>) -> Result<T> {
+        self.security.audit.record(&Caller::current()?, action, run).await
+    }
+
+    /// Like [`client`](Self::client), but with the permissions of the caller of the current gRPC call.
+    pub async fn client_for_caller(&self) -> Result<Client> {
+        match Caller::current()?.principal.name() {
+            Some(user) => self.running()?.delegated_clients().get(user).await,
+            None if self.security.uses_tls() => Err(Error::denied("the request has no credentials")),
+            None => self.client().await,
+        }
+    }
+
+    /// Returns a client whose requests are all denied, because no user can have its name.
+    pub async fn client_without_rights(&self) -> Result<Client> {
+        self.running()?.delegated_clients().get("(anonymous)").await
+    }
+
+    /// Returns a client that calls this node without a network connection. If another node leads the
+    /// requested shard, the client sends the request to that node.
+    pub async fn client(&self) -> Result<Client> {
+        let client = self.running()?.client().clone();
+        client.get().await
+    }
+
+    /// Returns the registry record of this node. Its ID is 0 while the node waits for its cluster.
+    pub fn record(&self) -> NodeRecord {
+        match &*self.member.borrow() {
+            Some(running) => running.member().record().clone(),
+            None => self.own.clone(),
+        }
+    }
+
+    /// The memory for the calls on all ports.
+    pub fn memory(&self) -> &Arc<MemoryLimit> {
+        &self.memory
+    }
+
+    pub fn call_limits(&self) -> &CallLimits {
+        &self.call_limits
+    }
+
+    pub fn responses(&self) -> &OpenResponses {
+        &self.responses
+    }
+
+    /// A token that is cancelled when the node starts to shut down.
+    pub fn stopping(&self) -> &CancellationToken {
+        &self.stopping
+    }
+
+    pub fn status(&self) -> v1::GetStatusReply {
+        let state = if self.stopping.is_cancelled() { "stopping" } else { "waiting" };
+        let status = v1::GetStatusReply {
+            node: Some(convert::node_to_proto(&self.record())),
+            state: state.to_string(),
+            uptime_s: self.started.elapsed().as_secs(),
+            store_bytes: self.engine.stats().size_bytes
+                + self.member().map_or(0, |member| member.host().log_bytes()),
+            ..Default::default()
+        };
+        let mut status = match self.member() {
+            Ok(member) => status::add_member(&member, status),
+            Err(_) => v1::GetStatusReply {
+                problems: vec![status::not_member(self.stopping.is_cancelled())],
+                ..status
+            },
+        };
+        let warnings = self.security.problems(std::time::SystemTime::now());
+        status.problems.extend(warnings.into_iter().map(convert::problem_to_proto));
+        status
+    }
+
+    /// Returns the identity and the addresses of this node. Other nodes request them before they bootstrap or
+    /// join a cluster.
+    pub fn probe(&self) -> internal::ProbeReply {
+        let record = self.record();
+        let membership = self.identity.lock().membership;
+        internal::ProbeReply {
+            cluster_id: membership.map(|membership| membership.cluster_id.to_string()).unwrap_or_default(),
+            node_id: membership.map_or(0, |membership| membership.node_id.0),
+            store_id: record.store.to_string(),
+            version: record.version,
+            grpc_addr: record.grpc_addr,
+            http_addr: record.http_addr,
+            zone: record.zone,
+            cluster_version: self.member().map_or(0, |member| member.host().version().get().0),
+            process_id: raft::process_id(),
+            connected: Vec::new(),
+        }
+    }
+
+    /// Bootstraps a cluster with the nodes in the request, and waits until all shards have leaders.
+    ///
+    /// # Errors
+    ///
+    /// `Denied` if one of the nodes already belongs to a cluster; `Invalid` for an invalid request;
+    /// `Unavailable` if a node is unreachable, in which case the request can be repeated. Also `Unavailable`
+    /// if a shard has no leader in time, although the cluster has been created.
+    pub async fn init(self: &Arc<Self>, request: v1::InitRequest) -> Result<BootstrapPlan> {
+        let plan = {
+            let _guard = self.membership_change.lock().await;
+            if let Some(membership) = self.identity.lock().membership {
+                return Err(Error::denied(format!(
+                    "this node already belongs to cluster {}, as node {}. To add more nodes to the cluster, \
+                     start them with `kvorum serve --join`",
+                    membership.cluster_id, membership.node_id
+                )));
+            }
+            let plan =
+                bootstrap::plan(&self.security.connector, &self.config.data_dir, &self.own, &request).await?;
+            bootstrap::assign_others(&self.security.connector, &plan, self.own.store).await?;
+            plan
+        };
+        let own = plan.nodes.iter().find(|node| node.store == self.own.store);
+        let own =
+            own.ok_or_else(|| Error::corrupt("the stored bootstrap plan does not contain this node"))?;
+        self.adopt(bootstrap::parse_assignment(self.own.store, plan.assignment_for(own))?).await?;
+        // Do this before waiting for the leaders, because the placement driver waits only a few seconds for
+        // the settings.
+        self.store_settings((request.replicas != 0).then_some(request.replicas)).await?;
+        self.wait_for_leaders().await?;
+        Ok(plan)
+    }
+
+    /// Stores the number of replicas, as soon as the system shard has a leader.
+    async fn store_settings(&self, replicas: Option<u32>) -> Result<()> {
+        let member = self.member()?;
+        let deadline = Instant::now() + ELECTION_TIMEOUT;
+        while let Err(error) = placement::set_replicas(&member, replicas).await {
+            if Instant::now() >= deadline {
+                return Err(Error::unavailable(format!(
+                    "the cluster is bootstrapped, but its settings are not stored ({error}): run `kvorum cluster \
+                     settings --replicas N`"
+                )));
+            }
+            tokio::time::sleep(SETTINGS_RETRY_DELAY).await;
+        }
+        Ok(())
+    }
+
+    async fn wait_for_leaders(&self) -> Result<()> {
+        let member = self.member()?;
+        let deadline = Instant::now() + ELECTION_TIMEOUT;
+        for group in member.host().groups() {
+            let mut leadership = group.watch_leadership();
+            let has_leader = leadership.wait_for(|now| now.token().is_some() || now.other_leader().is_some());
+            if !matches!(tokio::time::timeout_at(deadline, has_leader).await, Ok(Ok(_))) {
+                return Err(Error::unavailable(format!(
+                    "the cluster is bootstrapped, but shard {} has no leader after {} s: see `kvorum status`",
+                    group.id(),
+                    ELECTION_TIMEOUT.as_secs()
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes this node a member of a cluster. Repeating the call with the same assignment has no effect.
+    ///
+    /// # Errors
+    ///
+    /// `Denied` if this node belongs to another cluster or has another ID; `Unavailable` while this node
+    /// itself bootstraps or joins a cluster.
+    pub async fn adopt(self: &Arc<Self>, assignment: NodeAssignment) -> Result<()> {
+        // Don't wait for the lock. Otherwise, two nodes would deadlock if each of them bootstrapped a cluster
+        // that includes the other one.
+        let _guard = self.membership_change.try_lock().map_err(|_| {
+            Error::unavailable(format!(
+                "the node at {} is bootstrapping or joining a cluster at the moment: retry later",
+                self.own.grpc_addr
+            ))
+        })?;
+        let new = Membership { cluster_id: assignment.cluster, node_id: assignment.node };
+        let current = self.identity.lock().membership;
+        match current {
+            Some(membership) if membership != new => {
+                return Err(Error::denied(format!(
+                    "this node belongs to cluster {} as node {}, so it can't become node {} of cluster {}",
+                    membership.cluster_id, membership.node_id, new.node_id, new.cluster_id
+                )));
+            }
+            Some(_) if self.member.borrow().is_some() => return Ok(()),
+            // An earlier call stored the membership, but could not start the node. Try to start it again.
+            Some(_) => {}
+            None => {
+                self.create_replicas(&assignment)?;
+                let identity = Identity { store_id: self.own.store, membership: Some(new) };
+                identity::write(&self.config.data_dir, &identity)?;
+                *self.identity.lock() = identity;
+            }
+        }
+        self.run(new, assignment.peers).await
+    }
+
+    /// Deletes all data in the store, and then creates the assigned replicas. Existing data can only come
+    /// from an earlier attempt that was interrupted before its replicas were used.
+    fn create_replicas(&self, assignment: &NodeAssignment) -> Result<()> {
+        let mut clean = WriteBatch::new();
+        for family in Family::ALL {
+            clean.delete_range(family, KeyRange::all());
+        }
+        self.engine.write(clean, Durability::Synced)?;
+        raft::SegmentLog::create(self.log.as_ref())?;
+        raft::create_groups(&*self.engine, &assignment.shards)?;
+        // Store the peers before the identity: a member without peers could not find its cluster after a
+        // restart.
+        let others: Vec<NodeRecord> =
+            assignment.peers.iter().filter(|peer| peer.id != assignment.node).cloned().collect();
+        raft::PeerBook::open(self.engine.clone(), assignment.node, &others)?;
+        self.engine.write(WriteBatch::new(), Durability::Synced)
+    }
+
+    async fn run(self: &Arc<Self>, membership: Membership, peers: Vec<NodeRecord>) -> Result<()> {
+        let record = NodeRecord { id: membership.node_id, ..self.own.clone() };
+        addresses::claim(&self.security.connector, &self.config, &self.engine, &record).await?;
+        let peers = peers.into_iter().filter(|peer| peer.id != record.id).collect();
+        let node: Weak<dyn LocalNode> = Arc::<Self>::downgrade(self);
+        let others = GrpcDialer::new(self.config.tls.clone(), None)?;
+        let dialer = Arc::new(NodeDialer::new(node, self.own.grpc_addr.clone(), others, self.memory.clone()));
+        let network = MemberNetwork { dialer, security: self.security.clone(), memory: self.memory.clone() };
+        let (engine, log, cluster) = (self.engine.clone(), self.log.clone(), membership.cluster_id);
+        let running =
+            RunningMember::start(engine, log, cluster, record, peers, &self.config, network).await?;
+        tracing::info!(cluster = %membership.cluster_id, node = %membership.node_id, "the node is a member \
+                                                                                      of its cluster");
+        rebuild::attach(&self.config, &self.engine, running.member())?;
+        self.member.send_replace(Some(running.clone()));
+        running.start_engines(&self.stopping);
+        let (connector, join) = (self.security.connector.clone(), self.config.join.clone());
+        let search = addresses::search(connector, join, Arc::downgrade(running.member()));
+        task::spawn(self.stopping.clone().run_until_cancelled_owned(search));
+        Ok(())
+    }
+
+    async fn join_with_retries(self: Arc<Self>) {
+        let mut reported = HashMap::new();
+        loop {
+            for addr in &self.config.join {
+                if self.stopping.is_cancelled() || self.member.borrow().is_some() {
+                    return;
+                }
+                match self.join_through(addr).await {
+                    Ok(true) => return,
+                    Ok(false) => {}
+                    // Report each error only once.
+                    Err(error) if reported.get(addr) == Some(&error.message) => {}
+                    Err(error) if error.kind == ErrorKind::Denied => {
+                        tracing::error!(through = addr, %error, "the cluster has rejected this node");
+                        reported.insert(addr, error.message);
+                    }
+                    Err(error) => {
+                        tracing::info!(through = addr, %error, "can't join the cluster yet; retrying");
+                        reported.insert(addr, error.message);
+                    }
+                }
+            }
+            tokio::select! {
+                () = self.stopping.cancelled() => return,
+                () = tokio::time::sleep(JOIN_RETRY_DELAY) => {}
+            }
+        }
+    }
+
+    /// Joins the cluster of the node at `addr`. Returns `false` if the node at `addr` doesn't belong to a
+    /// cluster, or if `addr` is the address of this node.
+    async fn join_through(self: &Arc<Self>, addr: &str) -> Result<bool> {
+        let node = peer_client::probe(&self.security.connector, addr).await?;
+        let Some(cluster) = bootstrap::parse_optional::<ClusterId>(&node.cluster_id)? else {
+            return Ok(false);
+        };
+        if node.store_id == self.own.store.to_string() {
+            return Ok(false);
+        }
+        raft::check_version(
+            ClusterVersion(node.cluster_version),
+            "this node",
+            self.config.max_cluster_version,
+        )?;
+        let reply =
+            peer_client::join(&self.security.connector, addr, bootstrap::peer_to_proto(&self.own), false)
+                .await?;
+        let peers = reply.peers.into_iter().map(bootstrap::peer_from_proto).collect::<Result<Vec<_>>>()?;
+        let assignment = NodeAssignment { cluster, node: NodeId(reply.node_id), peers, shards: Vec::new() };
+        self.adopt(assignment).await?;
+        Ok(true)
+    }
+
+    /// Adds a node to the cluster; see [`registration::register`].
+    pub async fn register_node(&self, joining: NodeRecord, forwarded: bool) -> Result<internal::JoinReply> {
+        registration::register(&self.security.connector, &self.member()?, joining, forwarded).await
+    }
+
+    /// Waits until the node can't continue, and returns the reason; see `Node::failed` in `kvorum-server`.
+    pub async fn failed(&self) -> Error {
+        let mut member = self.member.subscribe();
+        let Ok(Some(running)) = member.wait_for(Option::is_some).await.map(|member| member.clone()) else {
+            return std::future::pending().await;
+        };
+        let member = running.member();
+        let disk_failed = async {
+            let error = member.host().disk_failed().await;
+            // A compaction has found a damaged file. It would find it again after a restart.
+            if error.kind == ErrorKind::Corrupt {
+                member.host().report_corruption(&error);
+                std::future::pending::<()>().await;
+            }
+            error
+        };
+        tokio::select! {
+            error = rebuild::run(&self.security.connector, &self.config, member) => error,
+            error = disk_failed => Error::unavailable(format!(
+                "a write to the data directory {} failed: {}. The node has stopped; no acknowledged write is lost. \
+                 Check that the disk is healthy and has free space, and restart the node",
+                self.config.data_dir.display(),
+                error.message
+            )),
+            error = addresses::refused_as_copy(&self.config, member) => error,
+            error = foreign_cluster::detect(&self.security.connector, &self.config, member) => error,
+        }
+    }
+
+    /// Shuts the node down in the background, unless it is already stopping. Must be called when the owner of
+    /// the node is dropped. Without this, the Raft groups would keep running and use the store until the
+    /// runtime stops.
+    pub fn stop_in_background(self: &Arc<Self>) {
+        if self.stopping.is_cancelled() {
+            return;
+        }
+        self.stopping.cancel();
+        // If this fails, the runtime has already stopped, and the node's tasks with it.
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            let core = self.clone();
+            runtime.spawn(async move {
+                if let Err(error) = core.shutdown().await {
+                    tracing::error!(%error, "the shutdown of a dropped node failed");
+                }
+            });
+        }
+    }
+
+    /// Shuts the node down, and waits until the store is closed, so that it can be opened again.
+    pub async fn close(self: Arc<Self>) -> Result<()> {
+        let stopped = self.shutdown().await;
+        let open = self.store_open.clone();
+        drop(self);
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        // The remaining tasks release the store one after another. Poll, because there is no notification
+        // when the last task has released it.
+        while open.strong_count() > 0 {
+            if Instant::now() >= deadline {
+                return Err(Error::unavailable(format!(
+                    "the store has stopped, but is still in use after {} s",
+                    CLOSE_TIMEOUT.as_secs()
+                )));
+            }
+            tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
+        }
+        stopped
+    }
+
+    /// Stops all tasks and flushes the store.
+    pub async fn shutdown(&self) -> Result<()> {
+        self.stopping.cancel();
+        let member = self.member.borrow().clone();
+        match member {
+            Some(member) => member.shutdown().await,
+            None => self.engine.flush(),
+        }
+    }
+}
+
+impl LocalNode for NodeCore {
+    fn running(&self) -> Result<Arc<RunningMember>> {
+        if self.stopping.is_cancelled() {
+            return Err(Error::unavailable("the node is stopping: retry on another node"));
+        }
+        self.member.borrow().clone().ok_or_else(|| {
+            Error::unavailable(format!(
+                "the node at {} does not belong to a cluster yet: run `kvorum cluster init` once on any node",
+                self.own.grpc_addr
+            ))
+        })
+    }
+
+    fn status(&self) -> v1::GetStatusReply {
+        self.status()
+    }
+}

@@ -1,0 +1,135 @@
+//! The dialer of a node's internal client. It calls this node directly, and all other nodes over gRPC. The
+//! replies count towards the memory of the call that has asked for them.
+
+use std::sync::{Arc, Weak};
+
+use futures::future::BoxFuture;
+use tokio::time::{Instant, timeout_at};
+
+use crate::gate;
+use crate::running_member::RunningMember;
+use kvorum_client::{Dialer, GrpcDialer, Link, LinkError};
+use kvorum_memory::{CallMemory, MemoryLimit};
+use kvorum_node::caller::Caller;
+use kvorum_node::cluster_map;
+use kvorum_node::requests::reply_memory::{ReplyForecast, ReplyMemory};
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_rpc::{convert, v1};
+use kvorum_types::{Error, Result};
+
+/// The node that a [`NodeDialer`] calls directly.
+pub trait LocalNode: Send + Sync + 'static {
+    /// Returns the running cluster member, or an error while the node does not belong to a cluster or is
+    /// stopping.
+    fn running(&self) -> Result<Arc<RunningMember>>;
+
+    fn status(&self) -> v1::GetStatusReply;
+}
+
+/// Connects to the local node without a socket, and to all other addresses over gRPC.
+pub struct NodeDialer {
+    node: Weak<dyn LocalNode>,
+    own_addr: String,
+    others: GrpcDialer,
+    memory: Arc<MemoryLimit>,
+}
+
+impl NodeDialer {
+    /// Creates a dialer for a node with the advertised address `own_addr`.
+    pub fn new(
+        node: Weak<dyn LocalNode>,
+        own_addr: String,
+        others: GrpcDialer,
+        memory: Arc<MemoryLimit>,
+    ) -> Self {
+        Self { node, own_addr, others, memory }
+    }
+}
+
+fn stopped() -> Error {
+    Error::unavailable("the node has stopped")
+}
+
+impl Dialer for NodeDialer {
+    fn link(&self, addr: &str) -> Arc<dyn Link> {
+        if addr == self.own_addr {
+            Arc::new(InProcessLink { node: self.node.clone(), memory: self.memory.clone() })
+        } else {
+            Arc::new(RemoteLink { link: self.others.link(addr), memory: self.memory.clone() })
+        }
+    }
+
+    fn map(&self, addr: &str) -> BoxFuture<'static, Result<v1::GetMapReply>> {
+        if addr != self.own_addr {
+            return self.others.map(addr);
+        }
+        let node = self.node.clone();
+        Box::pin(async move {
+            let running = node.upgrade().ok_or_else(stopped)?.running()?;
+            cluster_map::read(running.member()).await
+        })
+    }
+
+    fn status(&self, addr: &str) -> BoxFuture<'static, Result<v1::GetStatusReply>> {
+        if addr != self.own_addr {
+            return self.others.status(addr);
+        }
+        let node = self.node.clone();
+        Box::pin(async move { Ok(node.upgrade().ok_or_else(stopped)?.status()) })
+    }
+}
+
+/// Returns the memory for the reply to a request of the current task. The request may wait for it for half of its time.
+fn reply_memory(limit: &MemoryLimit, request: &Request, deadline: Instant) -> ReplyMemory {
+    let patience = deadline.saturating_duration_since(Instant::now()) / 2;
+    match (CallMemory::current().account(), gate::delegated_user(&Caller::THIS_NODE, request)) {
+        (Some(account), _) => ReplyMemory::new(account, patience),
+        (None, Some(user)) => ReplyMemory::new(&limit.user_account(user), patience),
+        (None, None) => ReplyMemory::new(limit.node_account(), patience),
+    }
+}
+
+struct InProcessLink {
+    node: Weak<dyn LocalNode>,
+    memory: Arc<MemoryLimit>,
+}
+
+impl Link for InProcessLink {
+    fn call(&self, request: Request, deadline: Instant) -> BoxFuture<'static, Result<Reply, LinkError>> {
+        let (node, mut memory) = (self.node.clone(), reply_memory(&self.memory, &request, deadline));
+        let request = Box::new(request);
+        Box::pin(async move {
+            let not_sent = |error: Error| LinkError::NotSent(error.message);
+            let running =
+                node.upgrade().ok_or_else(stopped).and_then(|node| node.running()).map_err(not_sent)?;
+            let mut reply =
+                timeout_at(deadline, running.gate().call(&Caller::THIS_NODE, request, &mut memory))
+                    .await
+                    .map_err(|_| LinkError::Unknown("no reply within the deadline".to_owned()))?;
+            memory.hand_over(&mut reply);
+            Ok(reply)
+        })
+    }
+}
+
+struct RemoteLink {
+    link: Arc<dyn Link>,
+    memory: Arc<MemoryLimit>,
+}
+
+impl Link for RemoteLink {
+    fn call(&self, request: Request, deadline: Instant) -> BoxFuture<'static, Result<Reply, LinkError>> {
+        let (link, mut memory) = (self.link.clone(), reply_memory(&self.memory, &request, deadline));
+        Box::pin(async move {
+            let forecast = ReplyForecast::of(&request);
+            let reply = match memory.reserve(forecast).await {
+                Ok(()) => memory.settle(forecast, link.call(request, deadline).await?),
+                Err(error) => Err(error),
+            };
+            let mut reply = reply.unwrap_or_else(|error| Reply::Error(convert::error_to_proto(&error)));
+            memory.hand_over(&mut reply);
+            Ok(reply)
+        })
+    }
+}

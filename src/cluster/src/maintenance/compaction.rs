@@ -1,0 +1,285 @@
+//! Compacts files to free the space of expired data: in the background, for an operator, and on a full disk.
+//! [`reclaim`] decides when a compaction is worth its cost. The GC watermarks alone decide which rows it may remove.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+
+use super::gc;
+use kvorum_core::disk_space::DiskLevel;
+use kvorum_core::reclaim::{self, GarbageLedger, MIN_GARBAGE_BYTES, UnneededSpace};
+use kvorum_core::shard::ShardState;
+use kvorum_node::member::Member;
+use kvorum_raft::{AlignedTimer, keys, task};
+use kvorum_storage::engine::{Durability, Engine, Family, SharedEngine, WriteBatch};
+use kvorum_storage::journal;
+use kvorum_storage::mvcc::{self, GcWatermarks};
+use kvorum_types::{Error, ErrorKind, KeyRange, Result, ShardId, Timestamp, codec};
+
+/// The number of the record with the ledgers: see [`keys::node_record`].
+const LEDGERS_RECORD: u8 = 32;
+const FAMILIES_BY_KEY: [Family; 4] = [Family::Value, Family::Current, Family::Lock, Family::Txn];
+
+type GarbageLedgers = BTreeMap<ShardId, GarbageLedger>;
+
+pub struct Compactor {
+    engine: SharedEngine,
+    gc_watermarks: Arc<GcWatermarks>,
+    /// Held during a compaction, because each one needs a core and free space.
+    turn: Arc<Mutex<()>>,
+    /// Held during an operator's request.
+    request: Mutex<()>,
+}
+
+impl Compactor {
+    pub fn new(engine: SharedEngine, gc_watermarks: Arc<GcWatermarks>) -> Arc<Self> {
+        Arc::new(Self { engine, gc_watermarks, turn: Arc::default(), request: Mutex::default() })
+    }
+
+    /// Compacts in the background until the member is dropped.
+    pub async fn run(self: Arc<Self>, member: Weak<Member>, interval: Duration) {
+        let mut ledgers = self.on_engine(load_ledgers).await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "can't read which shards were compacted; some will be compacted again");
+            GarbageLedgers::new()
+        });
+        let (mut timer, mut spaces) = (AlignedTimer::new(interval), HashMap::new());
+        loop {
+            timer.tick().await;
+            let Some(member) = member.upgrade() else { return };
+            // On a full disk, `disk_reclaim` decides what the remaining space is used for.
+            if member.disk().own().level != DiskLevel::Full
+                && let Err(error) = self.round(&member, &mut ledgers, &mut spaces).await
+            {
+                tracing::warn!(%error, "can't free the space of expired data; retrying");
+            }
+        }
+    }
+
+    async fn round(
+        &self,
+        member: &Member,
+        ledgers: &mut GarbageLedgers,
+        spaces: &mut HashMap<Family, UnneededSpace>,
+    ) -> Result<()> {
+        let has_compacted = self.compact_due_shards(member, ledgers).await?;
+        let host = member.host();
+        for family in Family::SHARD_DATA {
+            // The rows of a replica that is not running yet would look unneeded.
+            if !host.has_new_shards() && host.all_groups().iter().all(|group| group.has_data()) {
+                self.compact_unneeded(member, family, spaces.entry(family).or_default(), has_compacted)
+                    .await?;
+            }
+        }
+        let (recent, expired): (Vec<_>, Vec<_>) = host
+            .groups()
+            .into_iter()
+            .partition(|group| group.state().safe_point < group.state().garbage.last_write);
+        let recent_bytes = recent.into_iter().map(|group| group.log_bytes()).sum();
+        if reclaim::is_log_worth_shrinking(host.log_bytes(), recent_bytes) {
+            host.shrink_log(expired, MIN_GARBAGE_BYTES).await?;
+        }
+        Ok(())
+    }
+
+    /// Compacts the replicas that have enough expired garbage. Returns whether there were any.
+    async fn compact_due_shards(&self, member: &Member, ledgers: &mut GarbageLedgers) -> Result<bool> {
+        let (states, known) = (shard_states(member), std::mem::take(ledgers));
+        let (known, due) = self.on_engine(move |engine| Ok(due_shards(engine, states, known))).await?;
+        *ledgers = known;
+        if due.is_empty() {
+            return Ok(false);
+        }
+        self.publish(member).await?;
+        for state in due {
+            let (shard, range, safe_point) =
+                (state.descriptor.id, state.stored_range().clone(), state.safe_point);
+            tracing::info!(%shard, "compacting a replica to free the space of expired data");
+            // A snapshot or a long read can hold back garbage collection. The compaction must then be repeated.
+            let keys = range.clone();
+            let had_values =
+                self.on_engine(move |engine| has_expired_values(engine, &keys, safe_point)).await?;
+            let is_complete = self.compact_keys(member, &range, 0).await?
+                && !had_values
+                && !self
+                    .on_engine(move |engine| {
+                        mvcc::has_expired_tombstones(&*engine.view(), &range, safe_point)
+                    })
+                    .await?;
+            ledgers.entry(shard).or_default().record(is_complete);
+        }
+        let mut batch = WriteBatch::new();
+        batch.put(Family::Group, keys::node_record(LEDGERS_RECORD), codec::encode(&*ledgers));
+        self.on_engine(move |engine| engine.write(batch, Durability::Buffered)).await?;
+        Ok(true)
+    }
+
+    /// Compacts the ranges of a family that no replica needs, if they are large enough. With `is_eager`, journals are
+    /// compacted even if less than half of their family has expired.
+    async fn compact_unneeded(
+        &self,
+        member: &Member,
+        family: Family,
+        space: &mut UnneededSpace,
+        is_eager: bool,
+    ) -> Result<()> {
+        let family_bytes = self.size_bytes(family, vec![KeyRange::all()]).await?;
+        if family_bytes < MIN_GARBAGE_BYTES {
+            return Ok(());
+        }
+        let ranges = unneeded_ranges(member, family);
+        let before_bytes = self.size_bytes(family, ranges.clone()).await?;
+        let min_bytes = if journal::FAMILIES.contains(&family) && !is_eager { family_bytes / 2 } else { 0 };
+        if space.is_due(before_bytes, min_bytes) {
+            self.publish(member).await?;
+            self.compact_ranges(member, family, &ranges).await?;
+            space.record(before_bytes, self.size_bytes(family, ranges).await?);
+        }
+        Ok(())
+    }
+
+    /// Compacts the keys of a shard, or with `None`, everything that belongs to no replica.
+    ///
+    /// # Errors
+    ///
+    /// `Conflict` during another request. `Unavailable` if there is too little space, or if the disk fails.
+    pub async fn compact_now(&self, member: &Member, shard: Option<ShardId>) -> Result<()> {
+        let node = member.record().id;
+        let _request = self.request.try_lock().map_err(|_| {
+            let message =
+                format!("node {node} is compacting for another request. Nothing was done: retry later");
+            Error::new(ErrorKind::Conflict, message)
+        })?;
+        self.publish(member).await?;
+        let mut had_space = true;
+        if let Some(shard) = shard {
+            let Some(state) = member.host().group(shard).map(|group| group.state()) else { return Ok(()) };
+            had_space = self.compact_keys(member, state.stored_range(), 0).await?;
+        } else {
+            member.host().shrink_log(member.host().groups(), MIN_GARBAGE_BYTES).await?;
+            for family in Family::SHARD_DATA {
+                had_space &= self.compact_ranges(member, family, &unneeded_ranges(member, family)).await?;
+            }
+        }
+        if had_space {
+            return Ok(());
+        }
+        Err(Error::unavailable(format!(
+            "node {node} has too little free disk space for the new files, so the compaction is incomplete: free some \
+             space, and retry"
+        )))
+    }
+
+    /// Lets the engine remove everything that has expired so far.
+    pub async fn publish(&self, member: &Member) -> Result<()> {
+        gc::publish_all(member, &self.engine, &self.gc_watermarks).await
+    }
+
+    /// Compacts a range of keys, of which `deleted_bytes` are known to be garbage. Returns false if there is no space for
+    /// the new files.
+    pub async fn compact_keys(&self, member: &Member, range: &KeyRange, deleted_bytes: u64) -> Result<bool> {
+        let keys = range.clone();
+        let size_bytes = self.on_engine(move |engine| Ok(mvcc::approximate_bytes(engine, &keys))).await?;
+        if !has_space(member, size_bytes.saturating_sub(deleted_bytes)) {
+            return Ok(false);
+        }
+        for family in FAMILIES_BY_KEY {
+            self.compact(family, mvcc::family_range(family, range)).await?;
+        }
+        Ok(true)
+    }
+
+    /// Compacts the ranges, except for the smallest ones. Returns false if there is no space for the new files.
+    async fn compact_ranges(&self, member: &Member, family: Family, ranges: &[KeyRange]) -> Result<bool> {
+        let total_bytes = self.size_bytes(family, ranges.to_vec()).await?;
+        let kept_bytes = self.size_bytes(family, vec![KeyRange::all()]).await?.saturating_sub(total_bytes);
+        for range in ranges {
+            // Measure again: the previous compaction may have rewritten the same files.
+            if self.size_bytes(family, vec![range.clone()]).await? > total_bytes / (32 * ranges.len() as u64)
+            {
+                if !has_space(member, kept_bytes) {
+                    return Ok(false);
+                }
+                self.compact(family, range.clone()).await?;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Compacts rows without checking the free space.
+    pub async fn compact(&self, family: Family, range: KeyRange) -> Result<()> {
+        if range.is_empty() {
+            return Ok(());
+        }
+        let turn = self.turn.clone().lock_owned().await;
+        self.on_engine(move |engine| {
+            // The compaction continues even if the caller is cancelled.
+            let _turn = turn;
+            engine.compact(family, &range)
+        })
+        .await
+    }
+
+    async fn size_bytes(&self, family: Family, ranges: Vec<KeyRange>) -> Result<u64> {
+        self.on_engine(move |engine| {
+            Ok(ranges.iter().map(|range| engine.approximate_bytes(family, range)).sum())
+        })
+        .await
+    }
+
+    /// Runs `work` on a thread for blocking work.
+    pub async fn on_engine<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&dyn Engine) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let engine = self.engine.clone();
+        let done = task::spawn_blocking(move || work(&*engine)).await;
+        done.map_err(|error| Error::unavailable(format!("the thread that frees disk space failed: {error}")))?
+    }
+}
+
+/// Searches all journals, because other shards may have written the keys before a split or merge.
+fn has_expired_values(engine: &dyn Engine, keys: &KeyRange, safe_point: Timestamp) -> Result<bool> {
+    let view = engine.view();
+    for shard in journal::stored(&*view, Family::Garbage)? {
+        if mvcc::has_expired_values(&*view, shard, keys, safe_point)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn load_ledgers(engine: &dyn Engine) -> Result<GarbageLedgers> {
+    let stored = engine.get(Family::Group, &keys::node_record(LEDGERS_RECORD))?;
+    stored.map_or(Ok(GarbageLedgers::new()), |stored| codec::decode(&stored, "the record of compactions"))
+}
+
+/// Returns the updated ledgers of `states`, and the shards that should be compacted.
+fn due_shards(
+    engine: &dyn Engine,
+    mut states: Vec<Arc<ShardState>>,
+    mut known: GarbageLedgers,
+) -> (GarbageLedgers, Vec<Arc<ShardState>>) {
+    let mut ledgers = GarbageLedgers::new();
+    states.retain(|state| {
+        let shard = state.descriptor.id;
+        let ledger = ledgers.entry(shard).or_insert(known.remove(&shard).unwrap_or_default());
+        ledger.is_due(state, || mvcc::approximate_bytes(engine, state.stored_range()))
+    });
+    (ledgers, states)
+}
+
+fn shard_states(member: &Member) -> Vec<Arc<ShardState>> {
+    member.host().groups().iter().map(|group| group.state()).collect()
+}
+
+fn unneeded_ranges(member: &Member, family: Family) -> Vec<KeyRange> {
+    reclaim::unneeded_ranges(family, shard_states(member).iter().map(|state| &**state))
+}
+
+/// The engine compacts a few files at a time, so it never needs space for all of a large range.
+fn has_space(member: &Member, kept_bytes: u64) -> bool {
+    let usage = member.disk().own().usage;
+    usage.is_none_or(|usage| kept_bytes.min(16 * usage.table_file_bytes()) <= usage.available_bytes())
+}

@@ -1,0 +1,164 @@
+//! Frees space on a full disk. A deleted value is still in the Raft log, in the history, and in table files that have not
+//! been compacted. Each round removes it from all three:
+//!
+//! ```text
+//! shrink the log -> find the old versions -> wait -> the leaders discard them -> delete and compact files
+//! ```
+
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use futures::StreamExt;
+use tokio::time::{Duration, Instant, sleep};
+
+use super::compaction::Compactor;
+use kvorum_core::disk_space::{DiskLevel, DiskUsage};
+use kvorum_node::member::Member;
+use kvorum_raft::Group;
+use kvorum_storage::journal;
+use kvorum_storage::mvcc::{self, OldVersions};
+use kvorum_types::{Error, KeyRange, Operation, RequestId, Result, ShardId, Timestamp, codec};
+
+/// The ID of the call that asks the leader of a shard to discard its history.
+pub const CALL: u32 = 51;
+const PAUSE: Duration = Duration::from_millis(500);
+/// Transactions and consumers have this long to finish with old versions.
+const GRACE: Duration = Duration::from_secs(5);
+/// The deletions that free a full disk may continue after it accepts writes again. So the rounds continue for this long
+/// while the space is low.
+const FOLLOW_UP: Duration = Duration::from_secs(600);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const CONCURRENT_CALLS: usize = 32;
+
+/// Handles [`CALL`]. Returns a log index at which the history has been discarded.
+pub async fn answer(member: &Member, body: &[u8]) -> Result<Bytes> {
+    let (shard, through): (ShardId, Timestamp) = codec::decode(body, "a request to discard old versions")?;
+    let replica = member
+        .replicas()
+        .of(shard)
+        .ok_or_else(|| Error::unavailable(format!("this node has no replica of shard {shard}")))?;
+    let id = RequestId { seen_ts: member.timestamps().take(1).await?, unique: rand::random() };
+    let advance = Operation::AdvanceSafePoint { safe_point: through, truncated: through, is_urgent: true };
+    replica.execute(id, advance, Instant::now() + CALL_TIMEOUT).await?;
+    Ok(codec::encode(&replica.group().replica().applied().index()).into())
+}
+
+pub struct DiskReclaimer {
+    compactor: Arc<Compactor>,
+    /// The number of replicas when the sweep began, and the key at which it continues, or `None` if it is complete.
+    sweep: Option<(usize, Option<Bytes>)>,
+    follow_up_until: Instant,
+}
+
+impl DiskReclaimer {
+    pub fn new(compactor: Arc<Compactor>) -> Self {
+        Self { compactor, sweep: None, follow_up_until: Instant::now() }
+    }
+
+    pub async fn run(mut self, member: Weak<Member>) {
+        let Some(mut disk) = member.upgrade().map(|member| member.disk().own.subscribe()) else { return };
+        while disk.wait_for(|disk| disk.level != DiskLevel::Normal).await.is_ok() {
+            let Some(member) = member.upgrade() else { return };
+            match self.round(&member).await {
+                Ok(()) => member.disk().own.send_modify(|own| own.baseline_bytes = None),
+                Err(error) => tracing::warn!(%error, "can't free disk space; retrying"),
+            }
+            sleep(PAUSE).await;
+            self.sweep.take_if(|_| member.disk().own().level != DiskLevel::Full);
+        }
+    }
+
+    async fn round(&mut self, member: &Member) -> Result<()> {
+        shrink_log(member).await?;
+        let Some(usage) = self.usage_if_short(member) else { return Ok(()) };
+        let mut groups = member.host().groups();
+        groups.sort_by_cached_key(|group| group.state().stored_range().start.clone());
+        let ranges: Vec<KeyRange> = groups.iter().map(|group| group.state().stored_range().clone()).collect();
+        let (searched, began) = (ranges.clone(), Instant::now());
+        let old =
+            self.compactor.on_engine(move |engine| mvcc::old_versions(&*engine.view(), &searched)).await?;
+        let old: Vec<_> =
+            groups.into_iter().zip(old).filter_map(|(group, old)| Some((group, old?))).collect();
+        if !usage.is_worth_discarding(old.iter().map(|(_, old)| old.size_bytes).sum()) {
+            // Don't spend all the time on searching a long history.
+            sleep(GRACE.min(began.elapsed() * 4)).await;
+            return self.continue_sweep(member, &ranges).await;
+        }
+        sleep(GRACE).await;
+        shrink_log(member).await?;
+        if member.disk().own().level == DiskLevel::Full {
+            self.follow_up_until = Instant::now() + FOLLOW_UP;
+        }
+        if self.usage_if_short(member).is_some() {
+            self.discard(member, old).await?;
+        }
+        shrink_log(member).await
+    }
+
+    /// Returns the usage of the disk if old versions may be discarded.
+    fn usage_if_short(&self, member: &Member) -> Option<DiskUsage> {
+        let level = if Instant::now() < self.follow_up_until { DiskLevel::Low } else { DiskLevel::Full };
+        let own = member.disk().own();
+        own.usage.filter(|_| own.level >= level)
+    }
+
+    async fn discard(&self, member: &Member, old: Vec<(Arc<Group>, OldVersions)>) -> Result<()> {
+        tracing::warn!(shards = old.len(), "discarding old versions and changes early, to free disk space");
+        let calls: Vec<_> = old.iter().map(|(group, old)| ask_leader(member, group, old.newest)).collect();
+        let results: Vec<_> = futures::stream::iter(calls).buffer_unordered(CONCURRENT_CALLS).collect().await;
+        self.compactor.publish(member).await?;
+        self.compactor.on_engine(|engine| engine.flush()).await?;
+        for family in journal::FAMILIES {
+            self.compactor.compact(family, KeyRange::all()).await?;
+        }
+        for (_, old) in old {
+            self.compactor.compact_keys(member, &old.span, old.size_bytes).await?;
+        }
+        results.into_iter().collect()
+    }
+
+    /// Compacts the next part of the store. This frees the space of older deletions, and of replicas that have moved away.
+    async fn continue_sweep(&mut self, member: &Member, ranges: &[KeyRange]) -> Result<()> {
+        if member.disk().own().level != DiskLevel::Full {
+            return Ok(());
+        }
+        let sweep = self.sweep.clone().filter(|(replicas, _)| *replicas == ranges.len());
+        let Some(start) = sweep.map_or(Some(Bytes::new()), |(_, next)| next) else { return Ok(()) };
+        let end = ranges.iter().map(|range| &range.start).find(|next| **next > start).cloned();
+        self.sweep = Some((ranges.len(), end.clone()));
+        self.compactor.compact_keys(member, &KeyRange::new(start, end), 0).await.map(drop)
+    }
+}
+
+/// Shrinks the Raft log if it is large compared with the space that is left.
+async fn shrink_log(member: &Member) -> Result<()> {
+    match member.disk().own().usage {
+        Some(usage) if member.host().log_bytes() > usage.spare_bytes() / 8 => {
+            member.host().shrink_log(member.host().groups(), usage.available_bytes() / 4).await?;
+            // The next step depends on whether this was enough. The first measurement may have begun too early.
+            let mut measurements = member.disk().own.subscribe();
+            for _ in 0..2 {
+                measurements.changed().await.map_err(|_| Error::unavailable("the node is shutting down"))?;
+            }
+            Ok(())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Has the leader discard the history of a shard, and waits until this node's replica has applied that.
+async fn ask_leader(member: &Member, group: &Group, through: Timestamp) -> Result<()> {
+    if group.state().safe_point >= through {
+        return Ok(());
+    }
+    let (shard, leader) = (group.id(), group.leadership().other_leader().unwrap_or(member.record().id));
+    let reply =
+        member.host().call(leader, CALL, codec::encode(&(shard, through)).into(), CALL_TIMEOUT).await?;
+    let applied = tokio::time::timeout(
+        CALL_TIMEOUT,
+        group.replica().wait_applied(codec::decode(&reply, "a log index")?),
+    )
+    .await;
+    applied
+        .map_err(|_| Error::unavailable(format!("this node's replica of shard {shard} is behind its leader")))
+}

@@ -1,0 +1,206 @@
+//! Garbage collection. Leaders advance the safe points of their shards, and every node lets its storage
+//! engine delete old data once the new safe points are durable.
+//!
+//! Each shard has two timestamps. The changelog is truncated up to the *truncation timestamp*. Versions that
+//! were overwritten before the *safe point* are deleted. The changelog contains no values: they are read from
+//! the versions. So versions are kept at least as long as the changelog, and the safe point is never newer
+//! than the truncation timestamp:
+//!
+//! ```text
+//! retention    changelog truncated up to    safe point
+//! 1 h          1 h ago                      1 h ago
+//! 1 min        1 min ago                    10 min ago, for running transactions
+//! ```
+//!
+//! These times are counted back from the last write. When the writes stop, both timestamps catch up with the last write in a
+//! few large steps ([`reclaim::idle_safe_point`]), and the shard then hibernates undisturbed.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use kvorum_core::{reclaim, shard};
+use kvorum_node::config::ChangelogRetention;
+use kvorum_node::member::Member;
+use kvorum_raft::{AlignedTimer, Host, task};
+use kvorum_replica::replica::Replica;
+use kvorum_storage::engine::{Durability, Family, GcPolicy, SharedEngine, WriteBatch};
+use kvorum_storage::mvcc::{self, GcWatermarks};
+use kvorum_types::{Error, Operation, RequestId, Result, ShardId, Timestamp, limits};
+
+/// The maximum interval of garbage collection. The interval is shorter if the changelog retention is short.
+/// Each advance of a shard's safe point is written to the Raft log. So a shard advances it at most once per
+/// interval, unless the changelog is too large.
+const MAX_INTERVAL: Duration = Duration::from_secs(30);
+const MIN_INTERVAL: Duration = Duration::from_millis(250);
+const ADVANCE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Runs garbage collection until the node stops.
+pub async fn run(
+    member: Weak<Member>,
+    engine: SharedEngine,
+    gc_watermarks: Arc<GcWatermarks>,
+    changelog: ChangelogRetention,
+    stopping: CancellationToken,
+) {
+    let mut timer = AlignedTimer::new(gc_interval(changelog));
+    let mut checked = HashMap::new();
+    loop {
+        tokio::select! {
+            () = stopping.cancelled() => return,
+            () = timer.tick() => {}
+        }
+        let Some(member) = member.upgrade() else { return };
+        if let Err(error) = advance_safe_points(&member, changelog, &mut checked).await {
+            tracing::debug!(%error, "can't advance the safe points; retrying");
+        }
+        if let Err(error) = publish_all(&member, &engine, &gc_watermarks).await {
+            tracing::warn!(%error, "can't sync the safe points; no old data is deleted until the next attempt");
+        }
+    }
+}
+
+/// `checked` contains the shards whose safe points could not be advanced the last time, and their closed timestamps.
+/// Such a shard is checked again only after it has applied another command, or when its data expires.
+async fn advance_safe_points(
+    member: &Member,
+    changelog: ChangelogRetention,
+    checked: &mut HashMap<ShardId, Timestamp>,
+) -> Result<()> {
+    let checked_before = std::mem::take(checked);
+    // Unlike a new timestamp, this estimate doesn't wake the system shard.
+    let clock = Timestamp::from_ms(member.clocks().survey().cautious_time().0);
+    let seen_ms = member.timestamps().newest_seen().ms() + member.timestamps().newest_age().map_or(0, as_ms);
+    let estimate = clock.max(Timestamp::from_ms(seen_ms));
+    let retention_ms = as_ms(changelog.time).max(limits::RETENTION_MS);
+    let led = member.replicas().all().into_iter().filter(|replica| replica.check_leads().is_ok());
+    for replica in led {
+        let shard = replica.group().id();
+        let state = replica.group().state();
+        let closed = state.closed;
+        let is_unchanged = checked_before.get(&shard) == Some(&closed);
+        let limits = if is_unchanged { Ok(None) } else { next_limits(&replica, changelog).await };
+        let limits = match limits {
+            Ok(None) if reclaim::idle_safe_point(&state, estimate, retention_ms).is_none() => {
+                checked.insert(shard, closed);
+                continue;
+            }
+            Ok(limits) => limits,
+            // Skip this shard and continue with the others.
+            Err(error) => {
+                tracing::warn!(%shard, %error, "can't determine the size of the changelog; retrying");
+                continue;
+            }
+        };
+        let now = member.timestamps().take(1).await?;
+        let idle = reclaim::idle_safe_point(&state, now, retention_ms).map(|point| (point, point));
+        let Some((safe_point, truncated)) = limits.or(idle) else { continue };
+        let id = RequestId { seen_ts: now, unique: rand::random() };
+        let advance = Operation::AdvanceSafePoint { safe_point, truncated, is_urgent: false };
+        // If this fails, for example because the shard has no majority, continue with the other shards.
+        if let Err(error) = replica.execute(id, advance, Instant::now() + ADVANCE_TIMEOUT).await {
+            tracing::debug!(%shard, %error, "can't advance the safe point; retrying");
+        }
+    }
+    Ok(())
+}
+
+/// Returns the next safe point and truncation timestamp of a shard, or `None` if it is too early to advance
+/// them. The retention time is counted back from the shard's last write.
+async fn next_limits(
+    replica: &Replica,
+    changelog: ChangelogRetention,
+) -> Result<Option<(Timestamp, Timestamp)>> {
+    let rows = replica.group().replica();
+    let state = rows.state();
+    let before = |ms: u64| Timestamp::from_ms(state.garbage.last_write.ms().saturating_sub(ms));
+    let retention_ms = as_ms(changelog.time);
+    let by_size = {
+        let state = state.clone();
+        let max_bytes = changelog.size_bytes;
+        let find = move || shard::truncation_point(&*rows.view()?, &state, max_bytes);
+        task::spawn_blocking(find).await.map_err(|error| {
+            Error::unavailable(format!("the thread that reads the changelog failed: {error}"))
+        })??
+    };
+    let truncated = before(retention_ms).max(by_size.unwrap_or_default());
+    // Keep the versions that the remaining changelog refers to.
+    let safe_point = before(limits::RETENTION_MS).min(truncated.max(state.truncated));
+    let interval_ms = as_ms(gc_interval(changelog));
+    let has_advanced = |new: Timestamp, old: Timestamp| new.ms() > old.ms() + interval_ms;
+    let is_due = has_advanced(safe_point, state.safe_point)
+        || has_advanced(truncated, state.truncated)
+        || by_size.is_some();
+    Ok(is_due.then_some((safe_point, truncated)))
+}
+
+pub fn gc_interval(changelog: ChangelogRetention) -> Duration {
+    MAX_INTERVAL.min(changelog.time / 4).max(MIN_INTERVAL)
+}
+
+fn as_ms(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Syncs the applied state of all replicas to disk. Then lets the storage engine delete the data that is
+/// older than the replicas' safe points.
+pub async fn publish_all(
+    member: &Member,
+    engine: &SharedEngine,
+    gc_watermarks: &Arc<GcWatermarks>,
+) -> Result<()> {
+    // Without this lock, a new replica could receive rows that are then deleted, because the ranges below
+    // were determined before the replica existed.
+    let _no_new_replicas = member.lock_replica_changes().await;
+    let applied: Vec<_> =
+        member.host().all_groups().into_iter().map(|group| (group.id(), group.state())).collect();
+    let synced = engine.clone();
+    // Syncing an empty batch also makes all earlier writes durable.
+    task::spawn_blocking(move || synced.write(WriteBatch::new(), Durability::Synced))
+        .await
+        .map_err(|error| Error::unavailable(format!("the thread that syncs the store failed: {error}")))??;
+    for (shard, state) in applied {
+        gc_watermarks.publish(shard, state.retention());
+    }
+    // A shard that was just split off may need old data, but its watermark is not published yet. Until then,
+    // don't delete any files.
+    if member.host().has_new_shards() {
+        return Ok(());
+    }
+    let (engine, host, gc_watermarks) = (engine.clone(), member.host().clone(), gc_watermarks.clone());
+    let delete_files = move || {
+        for (family, range) in gc_watermarks.deletable() {
+            engine.delete_files_in_range(family, &range)?;
+        }
+        delete_values(&host, &engine, &gc_watermarks)
+    };
+    match task::spawn_blocking(delete_files).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::warn!(%error, "can't delete old data; retrying"),
+        Err(error) => tracing::debug!(%error, "the thread that deletes files with old data failed"),
+    }
+    Ok(())
+}
+
+/// Deletes the large values of versions that no shard needs any more.
+fn delete_values(host: &Host, engine: &SharedEngine, gc_watermarks: &GcWatermarks) -> Result<()> {
+    let Some(may_drop) = gc_watermarks.filter_for(Family::History) else { return Ok(()) };
+    let mut ranges = gc_watermarks.garbage_ranges(&*engine.view())?;
+    while let Some(range) = ranges.pop() {
+        let (batch, rest) = mvcc::delete_values(&*engine.view(), &range, &may_drop)?;
+        ranges.extend(rest);
+        // A snapshot that is being installed may have delivered the row of `garbage`, but not its value yet. The value
+        // would then never be deleted. The next round continues instead.
+        if !batch.is_empty() {
+            let Some(written) = host.while_rows_are_unchanged(|| engine.write(batch, Durability::Buffered))
+            else {
+                return Ok(());
+            };
+            written?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,8 @@
+//! Background tasks that free disk space.
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+pub mod gc;
+
+pub mod compaction;
+pub mod disk_reclaim;

@@ -1,0 +1,209 @@
+//! Finds members at new addresses, and keeps copies of data directories away from the original cluster.
+//!
+//! Before a node at a new address sends any Raft message, it checks whether it is a copy:
+//!
+//! ```text
+//! the node still runs at its old address     this is a copy: refuse to start
+//! --join contains only unknown addresses     all nodes have moved, or all are copies: forget the old addresses
+//! no --join, and no other member runs        the same
+//! otherwise                                  this node has moved: connect to the others, which learn its address
+//! ```
+//!
+//! While a member is unreachable, the node searches for it through `--join` and the other members.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::future::join_all;
+use rand::seq::IndexedRandom;
+
+use super::bootstrap;
+use crate::{identity, peer_client};
+use kvorum_core::health::{Problem, ProblemKind};
+use kvorum_node::config::NodeConfig;
+use kvorum_node::member::Member;
+use kvorum_raft::{NodeCopy, PeerBook, task};
+use kvorum_rpc::internal::v1::{Peer, ProbeReply, ProbeRequest};
+use kvorum_storage::engine::SharedEngine;
+use kvorum_tls::Connector;
+use kvorum_types::{Error, NodeRecord, Result};
+
+/// Marks a data directory as a copy. Without it, a supervisor that keeps restarting the copy would succeed as soon as
+/// the original is down.
+const COPY_FILE: &str = "copy.json";
+const MIN_SEARCH_PAUSE: Duration = Duration::from_millis(500);
+const MAX_SEARCH_PAUSE: Duration = Duration::from_secs(4);
+
+/// Checks and stores the address of a member. Call this before its replicas are started.
+///
+/// # Errors
+///
+/// `Denied` if the data directory is a copy, and the original has been seen running.
+pub async fn claim(
+    connector: &Connector,
+    config: &NodeConfig,
+    engine: &SharedEngine,
+    own: &NodeRecord,
+) -> Result<()> {
+    check_unmarked(config)?;
+    let book = PeerBook::open(engine.clone(), own.id, &[])?;
+    let peers = book.all();
+    match book.own_address()? {
+        Some(old) if old == own.grpc_addr => return Ok(()),
+        // A copy of a single node connects to no other node, so it is harmless.
+        Some(old) if !peers.is_empty() => {
+            refuse_copy(connector, config, own, &old).await?;
+            tracing::info!(old, new = own.grpc_addr, "the address of this node has changed");
+            if !may_use_old_addresses(connector, &config.join, own, &old, &peers).await {
+                tracing::warn!(
+                    "no longer using the old addresses of the other nodes: list their current ones in --join"
+                );
+                book.forget_addresses()?;
+            }
+        }
+        _ => {}
+    }
+    book.set_own_address(&own.grpc_addr)
+}
+
+async fn refuse_copy(
+    connector: &Connector,
+    config: &NodeConfig,
+    own: &NodeRecord,
+    old_addr: &str,
+) -> Result<()> {
+    let copy = NodeCopy::new(&NodeRecord { grpc_addr: old_addr.to_owned(), ..own.clone() }, &own.grpc_addr);
+    let request = ProbeRequest { moved: Some(bootstrap::peer_to_proto(own)) };
+    let reply = peer_client::probe_with(connector, old_addr, request).await;
+    if reply.is_ok_and(|node| node.store_id == own.store.to_string()) {
+        return Err(mark_as_copy(config, copy.refusal()));
+    }
+    Ok(())
+}
+
+/// Whether there is a sign that a moved node is meant to work with the nodes at the addresses that it knows.
+async fn may_use_old_addresses(
+    connector: &Connector,
+    join: &[String],
+    own: &NodeRecord,
+    old_addr: &str,
+    peers: &[NodeRecord],
+) -> bool {
+    let is_known = |addr: &String| addr == old_addr || peers.iter().any(|peer| peer.grpc_addr == *addr);
+    if join.iter().chain([&own.grpc_addr]).any(is_known) {
+        return true;
+    }
+    if join.iter().any(|addr| *addr != own.grpc_addr) {
+        return false;
+    }
+    let replies = join_all(peers.iter().map(|peer| peer_client::probe(connector, &peer.grpc_addr))).await;
+    replies
+        .into_iter()
+        .zip(peers)
+        .any(|(reply, peer)| reply.is_ok_and(|node| node.store_id == peer.store.to_string()))
+}
+
+/// Waits until another node refuses this process as a copy, and marks the data directory. Returns the refusal.
+pub async fn refused_as_copy(config: &NodeConfig, member: &Member) -> Error {
+    let refusal = member.host().peers().impostors().refused_as_copy().await;
+    mark_as_copy(config, refusal)
+}
+
+fn mark_as_copy(config: &NodeConfig, refusal: Error) -> Error {
+    if let Err(error) = identity::write_atomically(&config.data_dir, COPY_FILE, &refusal.message) {
+        tracing::error!(%error, "can't mark the data directory as a copy: don't start this node again");
+    }
+    refusal
+}
+
+fn check_unmarked(config: &NodeConfig) -> Result<()> {
+    let marker = config.data_dir.join(COPY_FILE);
+    if !marker.exists() {
+        return Ok(());
+    }
+    Err(Error::denied(format!(
+        "{} shows that another process has continued to run as this node, so this data directory is an outdated copy. \
+         To create a separate cluster from it, run `kvorum cluster recover`. To move the node, stop the other process, \
+         and copy its data directory",
+        marker.display()
+    )))
+}
+
+/// Completes the reply to a probe, and records the caller if it is a copy of this node.
+pub fn answer_probe(member: &Member, request: ProbeRequest, reply: ProbeReply) -> ProbeReply {
+    let host = member.host();
+    if let Some(copy) = request.moved.filter(|moved| moved.store_id == reply.store_id) {
+        host.peers().impostors().record_copy(NodeCopy::new(member.record(), &copy.grpc_addr));
+    }
+    let peers = host.peers().all();
+    let connected =
+        peers.iter().filter(|peer| host.is_connected(peer.id)).map(bootstrap::peer_to_proto).collect();
+    ProbeReply { connected, ..reply }
+}
+
+/// Returns a warning if this node has recently refused a copy of a node.
+pub fn problem(member: &Member) -> Option<Problem> {
+    let copy = member.host().peers().impostors().recent_copy()?;
+    Some(Problem::new(
+        ProblemKind::DuplicateNode,
+        format!("{copy}. The copy was refused within the last minute"),
+        "don't start the copy again. To create a separate cluster from it, run `kvorum cluster recover --data COPY \
+         --into DIR`",
+    ))
+}
+
+/// Searches for the members to which this node has no connection.
+pub async fn search(connector: Connector, join: Vec<String>, member: Weak<Member>) {
+    let mut pause = MIN_SEARCH_PAUSE;
+    loop {
+        tokio::time::sleep(pause).await;
+        let Some(member) = member.upgrade() else { return };
+        let addresses = places_to_ask(&member, &join);
+        pause = if addresses.is_empty() { 2 * MIN_SEARCH_PAUSE } else { (2 * pause).min(MAX_SEARCH_PAUSE) };
+        join_all(addresses.iter().map(async |addr| {
+            if let Err(error) = ask(&connector, &member, addr).await {
+                tracing::debug!(addr, %error, "can't ask this node for the addresses of the members");
+            }
+        }))
+        .await;
+    }
+}
+
+/// Returns no addresses if all members are connected.
+fn places_to_ask(member: &Member, join: &[String]) -> BTreeSet<String> {
+    let host = member.host();
+    let (connected, missing): (Vec<_>, Vec<_>) =
+        host.peers().all().into_iter().partition(|peer| host.is_connected(peer.id));
+    if missing.is_empty() || member.is_removed() {
+        return BTreeSet::new();
+    }
+    // Another member may now run at the address of a missing one.
+    let mut addresses: BTreeSet<String> =
+        missing.into_iter().map(|peer| peer.grpc_addr).chain(join.iter().cloned()).collect();
+    addresses.retain(|addr| {
+        !addr.is_empty() && connected.iter().chain([member.record()]).all(|node| node.grpc_addr != *addr)
+    });
+    addresses.extend(connected.choose(&mut rand::rng()).map(|peer| peer.grpc_addr.clone()));
+    addresses
+}
+
+/// Tries to connect to the node at `addr`, and to the members to which that node is connected.
+async fn ask(connector: &Connector, member: &Arc<Member>, addr: &str) -> Result<()> {
+    let ProbeReply { cluster_id, node_id, store_id, version, grpc_addr, http_addr, zone, connected, .. } =
+        peer_client::probe(connector, addr).await?;
+    if cluster_id != member.cluster().to_string() || node_id == member.record().id.0 {
+        return Ok(());
+    }
+    let asked = Peer { node_id, store_id, grpc_addr, http_addr, zone, version };
+    for peer in std::iter::once(asked).chain(connected) {
+        let (record, host) = (bootstrap::peer_from_proto(peer)?, member.host().clone());
+        if !host.is_connected(record.id) && !host.peers().is_removed(record.id) {
+            host.peers().suggest(record.id, record.grpc_addr.clone());
+            let added = task::spawn_blocking(move || host.add_peer(&record)).await;
+            added
+                .map_err(|error| Error::unavailable(format!("storing a node was interrupted: {error}")))??;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,298 @@
+//! The bootstrap of a cluster: one node creates a plan, and sends each node its assignment.
+//!
+//! ```text
+//! node 1   init: store the plan in init.json
+//! node 2   adopt: become node 2 of the cluster, create replicas
+//! node 3   adopt: become node 3 of the cluster, create replicas
+//! node 1   adopt: become node 1 of the cluster, create replicas
+//! ```
+//!
+//! The plan is stored before it is executed, and every step can be repeated. So an interrupted `init` can be
+//! repeated with the same result: the same cluster ID, node IDs and shards.
+
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::initial_shards::{self, SplitPolicy};
+use crate::identity;
+use crate::peer_client;
+use kvorum_core::placement::MAX_REPLICAS;
+use kvorum_rpc::internal::v1 as internal;
+use kvorum_rpc::{convert, v1};
+use kvorum_tls::Connector;
+use kvorum_types::{ClusterId, Error, NodeId, NodeRecord, Result, ShardDescriptor, StoreId};
+
+const PLAN_FILE: &str = "init.json";
+const DEFAULT_REPLICAS: usize = 3;
+const ADOPT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The nodes and shards of a new cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BootstrapPlan {
+    pub cluster: ClusterId,
+    pub nodes: Vec<NodeRecord>,
+    pub shards: Vec<ShardDescriptor>,
+}
+
+impl BootstrapPlan {
+    /// Returns the plan for a single-node cluster.
+    pub fn single(mut node: NodeRecord) -> Self {
+        node.id = NodeId(1);
+        let shards = initial_shards::initial_shards(&[], &[node.id], 1);
+        Self { cluster: ClusterId(rand::random()), nodes: vec![node], shards }
+    }
+
+    fn load(data_dir: &Path) -> Result<Option<Self>> {
+        let path = data_dir.join(PLAN_FILE);
+        match std::fs::read(&path) {
+            Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|error| {
+                Error::corrupt(format!(
+                    "{} is damaged: {error}. Delete the data directories of all nodes, and repeat `kvorum \
+                     cluster init`",
+                    path.display()
+                ))
+            }),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(Error::corrupt(format!("can't read {}: {error}", path.display()))),
+        }
+    }
+
+    fn store(&self, data_dir: &Path) -> Result<()> {
+        identity::write_atomically(data_dir, PLAN_FILE, self)
+    }
+
+    pub fn assignment_for(&self, node: &NodeRecord) -> internal::AdoptRequest {
+        internal::AdoptRequest {
+            cluster_id: self.cluster.to_string(),
+            node_id: node.id.0,
+            store_id: node.store.to_string(),
+            peers: self.nodes.iter().map(peer_to_proto).collect(),
+            shards: self
+                .shards
+                .iter()
+                .filter(|shard| shard.replicas.contains(&node.id))
+                .map(convert::descriptor_to_proto)
+                .collect(),
+        }
+    }
+}
+
+/// Creates and stores the plan for a `kvorum cluster init`. If an earlier `init` on this node was
+/// interrupted, reuses the stored plan of that `init`.
+///
+/// # Errors
+///
+/// `Invalid` for an invalid request; `Unavailable` if a node is unreachable; `Denied` if a node already
+/// belongs to a cluster. After an error, nothing has changed on any node.
+pub async fn plan(
+    connector: &Connector,
+    data_dir: &Path,
+    own: &NodeRecord,
+    request: &v1::InitRequest,
+) -> Result<BootstrapPlan> {
+    let split_keys = initial_shards::split_keys(split_policy(request)?)?;
+    let stored = BootstrapPlan::load(data_dir)?;
+    let mut nodes =
+        probe_all(connector, own, &request.nodes, stored.as_ref().map(|plan| plan.cluster)).await?;
+    if let Some(mut plan) = stored {
+        let same = |a: &NodeRecord, b: &NodeRecord| a.store == b.store;
+        let complete = plan.nodes.len() == nodes.len()
+            && plan.nodes.iter().all(|planned| nodes.iter().any(|probed| same(planned, probed)));
+        if !complete {
+            return Err(Error::denied(format!(
+                "an unfinished `kvorum cluster init` on this node was for other nodes ({}): repeat it with \
+                 exactly these nodes, or delete the data directories of all nodes",
+                plan.nodes.iter().map(|node| node.grpc_addr.as_str()).collect::<Vec<_>>().join(", ")
+            )));
+        }
+        for planned in &mut plan.nodes {
+            if let Some(probed) = nodes.iter().find(|probed| same(planned, probed)) {
+                *planned = NodeRecord { id: planned.id, ..probed.clone() };
+            }
+        }
+        plan.store(data_dir)?;
+        return Ok(plan);
+    }
+    for (position, node) in nodes.iter_mut().enumerate() {
+        node.id = NodeId(position as u64 + 1);
+    }
+    if request.replicas > MAX_REPLICAS {
+        return Err(Error::invalid(format!(
+            "{} replicas per shard are more than the limit of {MAX_REPLICAS}. Nothing was done",
+            request.replicas
+        )));
+    }
+    let replicas = match request.replicas as usize {
+        0 => DEFAULT_REPLICAS.min(nodes.len()),
+        replicas if replicas <= nodes.len() => replicas,
+        replicas => {
+            return Err(Error::invalid(format!(
+                "{replicas} replicas per shard need at least {replicas} nodes, but there are only {}",
+                nodes.len()
+            )));
+        }
+    };
+    let ids: Vec<NodeId> = nodes.iter().map(|node| node.id).collect();
+    let shards = initial_shards::initial_shards(&split_keys, &ids, replicas);
+    let plan = BootstrapPlan { cluster: ClusterId(rand::random()), nodes, shards };
+    plan.store(data_dir)?;
+    Ok(plan)
+}
+
+fn split_policy(request: &v1::InitRequest) -> Result<SplitPolicy> {
+    if request.nodes.is_empty() {
+        return Err(Error::invalid(
+            "the request has no nodes: give the gRPC addresses of all nodes, including this one",
+        ));
+    }
+    if request.split_keys.is_empty() {
+        let shards = (request.shards as usize).max(1);
+        return Ok(SplitPolicy::Evenly { shards, sample: request.sample_keys.clone() });
+    }
+    if request.shards != 0 || !request.sample_keys.is_empty() {
+        return Err(Error::invalid(
+            "split keys can't be combined with a number of shards or sample keys: remove one or the other",
+        ));
+    }
+    Ok(SplitPolicy::At(request.split_keys.clone()))
+}
+
+/// Asks the nodes at `addrs` for their identities, and returns their records for the node registry. Fails if
+/// a node already belongs to a cluster other than `current`, the cluster of an interrupted `init`.
+async fn probe_all(
+    connector: &Connector,
+    own: &NodeRecord,
+    addrs: &[String],
+    current: Option<ClusterId>,
+) -> Result<Vec<NodeRecord>> {
+    let mut nodes: Vec<NodeRecord> = Vec::new();
+    for addr in addrs {
+        let reply = peer_client::probe(connector, addr).await?;
+        let cluster = parse_optional::<ClusterId>(&reply.cluster_id)?;
+        if cluster.is_some() && cluster != current {
+            return Err(Error::denied(format!(
+                "the node at {addr} already belongs to cluster {} (as node {}): remove it from the request, \
+                 repeat an unfinished `kvorum cluster init` on the node where it was started, or delete the \
+                 data directory of the node",
+                reply.cluster_id, reply.node_id
+            )));
+        }
+        let record = NodeRecord {
+            id: NodeId(0),
+            store: reply.store_id.parse()?,
+            // Use the address from the `init` request, because the call to this address has just succeeded.
+            grpc_addr: addr.clone(),
+            http_addr: reply.http_addr,
+            zone: reply.zone,
+            version: reply.version,
+        };
+        if let Some(duplicate) = nodes.iter().find(|known| known.store == record.store) {
+            return Err(Error::invalid(format!(
+                "{} and {addr} are the same node: give each node once",
+                duplicate.grpc_addr
+            )));
+        }
+        nodes.push(record);
+    }
+    if !nodes.iter().any(|node| node.store == own.store) {
+        return Err(Error::invalid(format!(
+            "the request was sent to the node at {}, but its list of nodes does not contain this node: add \
+             this node to the list, or send the request to a node in the list",
+            own.grpc_addr
+        )));
+    }
+    Ok(nodes)
+}
+
+/// Sends the assignments in `plan` to all nodes except this node, which has the store ID `own`. This node
+/// must adopt its own assignment last. Once it belongs to a cluster, it rejects `init`, so a failed `init`
+/// could not be repeated.
+///
+/// # Errors
+///
+/// `Unavailable` if a node is unreachable. The `init` can then be repeated.
+pub async fn assign_others(connector: &Connector, plan: &BootstrapPlan, own: StoreId) -> Result<()> {
+    let requests = plan.nodes.iter().filter(|node| node.store != own).map(|node| async {
+        peer_client::adopt(connector, &node.grpc_addr, plan.assignment_for(node), ADOPT_TIMEOUT)
+            .await
+            .map_err(|error| {
+                Error::unavailable(format!(
+                    "the node at {} did not join the new cluster ({error}): repeat `kvorum cluster init`",
+                    node.grpc_addr
+                ))
+            })
+    });
+    for result in futures::future::join_all(requests).await {
+        result?;
+    }
+    Ok(())
+}
+
+/// The information that a node needs to become a member of a cluster.
+pub struct NodeAssignment {
+    pub cluster: ClusterId,
+    pub node: NodeId,
+    /// The other nodes of the cluster. The list may also contain the assigned node itself.
+    pub peers: Vec<NodeRecord>,
+    /// The shards of which the node stores a replica.
+    pub shards: Vec<ShardDescriptor>,
+}
+
+/// Parses and validates an assignment from another node. `own` is the ID of this node's data directory.
+///
+/// # Errors
+///
+/// `Denied` if the assignment is for another data directory; `Invalid` for a malformed request.
+pub fn parse_assignment(own: StoreId, request: internal::AdoptRequest) -> Result<NodeAssignment> {
+    let expected: StoreId = request.store_id.parse()?;
+    if expected != own {
+        return Err(Error::denied(format!(
+            "the data directory of this node changed during the bootstrap (from {expected} to {own}): \
+             repeat `kvorum cluster init`"
+        )));
+    }
+    if request.node_id == 0 {
+        return Err(Error::invalid("the node ID is 0, but IDs start at 1"));
+    }
+    Ok(NodeAssignment {
+        cluster: request.cluster_id.parse()?,
+        node: NodeId(request.node_id),
+        peers: request.peers.into_iter().map(peer_from_proto).collect::<Result<_>>()?,
+        shards: request.shards.into_iter().map(convert::descriptor_from_proto).collect::<Result<_>>()?,
+    })
+}
+
+pub fn peer_to_proto(record: &NodeRecord) -> internal::Peer {
+    internal::Peer {
+        node_id: record.id.0,
+        store_id: record.store.to_string(),
+        grpc_addr: record.grpc_addr.clone(),
+        http_addr: record.http_addr.clone(),
+        zone: record.zone.clone(),
+        version: record.version.clone(),
+    }
+}
+
+pub fn peer_from_proto(peer: internal::Peer) -> Result<NodeRecord> {
+    Ok(NodeRecord {
+        id: NodeId(peer.node_id),
+        store: peer.store_id.parse()?,
+        grpc_addr: peer.grpc_addr,
+        http_addr: peer.http_addr,
+        zone: peer.zone,
+        version: peer.version,
+    })
+}
+
+/// Parses an ID, or returns `None` for an empty string.
+pub fn parse_optional<T: std::str::FromStr<Err = Error>>(text: &str) -> Result<Option<T>> {
+    if text.is_empty() { Ok(None) } else { text.parse().map(Some) }
+}
+
+/// Returns the key of the counter that assigns the IDs of joining nodes.
+pub fn last_node_id_key() -> Bytes {
+    Bytes::from_static(kvorum_types::codec::keyspace::LAST_NODE_ID)
+}

@@ -1,0 +1,243 @@
+//! Rebuilds a node whose data is damaged or has been rolled back. All replicas of a node share its files, and lost
+//! votes can't be restored, so the whole node is replaced:
+//!
+//! ```text
+//! 1. The node asks the cluster to mark it as lost. The cluster agrees once no shard needs it.
+//! 2. The node writes `rebuild.json`, and restarts.
+//! 3. It moves its data to `damaged/`, and joins the cluster with a new ID.
+//! 4. When the cluster has replaced all old replicas, the node deletes `damaged/` and `rebuild.json`.
+//! ```
+//!
+//! A node with acknowledged writes that the cluster has lost is never rebuilt, because it has their only copy.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde::{Deserialize, Serialize};
+
+use super::bootstrap;
+use crate::{identity, leadership_transfer, peer_client, replica_problems};
+use kvorum_node::config::NodeConfig;
+use kvorum_node::member::Member;
+use kvorum_raft::{DamageKind, NodeDamage, task};
+use kvorum_storage::engine::SharedEngine;
+use kvorum_tls::Connector;
+use kvorum_types::{Error, ErrorKind, NodeId, NodeRecord, Result};
+
+const FILE_NAME: &str = "rebuild.json";
+/// Marks a forked node outside of its store, which may become unreadable later.
+const FORK_FILE_NAME: &str = "forked.json";
+const OLD_DATA: &str = "damaged";
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a node that can't start asks to be marked as lost. The other nodes may first have to elect leaders.
+const ATTEMPTS_AT_START: usize = 10;
+/// The old data is kept during a rebuild only if the free space is at least this multiple of its size.
+const FREE_SPACE_FACTOR: u64 = 3;
+
+#[derive(Serialize, Deserialize)]
+struct RebuildRecord {
+    old_id: NodeId,
+    damage: NodeDamage,
+    /// The addresses of other nodes, because the node may have no `--join`.
+    join: Vec<String>,
+    has_moved_data: bool,
+}
+
+fn read(data_dir: &Path) -> Result<Option<RebuildRecord>> {
+    let path = data_dir.join(FILE_NAME);
+    if !path.exists() {
+        return Ok(None);
+    }
+    let record = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+    record.map(Some).map_err(|error| Error::corrupt(format!("can't read {}: {error}", path.display())))
+}
+
+/// Whether a node has stopped in order to be rebuilt, and must now be started again.
+pub fn needs_restart(data_dir: &Path) -> bool {
+    matches!(read(data_dir), Ok(Some(record)) if !record.has_moved_data)
+}
+
+/// Carries out step 3 if a rebuild has begun. Call this before the data directory is opened.
+pub fn prepare_directory(config: &mut NodeConfig) -> Result<()> {
+    let Some(record) = read(&config.data_dir)? else { return Ok(()) };
+    config.join.retain(|address| !record.join.contains(address));
+    config.join.splice(0..0, record.join.iter().cloned());
+    if record.has_moved_data {
+        return Ok(());
+    }
+    let old = config.data_dir.join(OLD_DATA).join(format!("node-{}", record.old_id));
+    move_data(&config.data_dir, &old).map_err(|error| {
+        Error::unavailable(format!("can't move the damaged data to {}: {error}", old.display()))
+    })?;
+    identity::write_atomically(&config.data_dir, FILE_NAME, &RebuildRecord { has_moved_data: true, ..record })
+}
+
+fn move_data(data_dir: &Path, old: &Path) -> io::Result<()> {
+    fs::create_dir_all(old)?;
+    let parts = |dir| [identity::store_dir(dir), identity::log_dir(dir), dir.join(identity::FILE_NAME)];
+    let mut size_bytes = 0;
+    for (from, to) in parts(data_dir).into_iter().zip(parts(old)) {
+        if from.exists() {
+            fs::rename(from, &to)?;
+        }
+        if to.is_dir() {
+            size_bytes +=
+                fs::read_dir(to)?.map(|file| Ok(file?.metadata()?.len())).sum::<io::Result<u64>>()?;
+        }
+    }
+    File::open(old)?.sync_all()?;
+    let disk = rustix::fs::statvfs(data_dir)?;
+    if disk.f_bavail.saturating_mul(disk.f_frsize) < FREE_SPACE_FACTOR * size_bytes {
+        tracing::warn!(size_bytes, "deleting the damaged data now, because the rebuild needs its space");
+        fs::remove_dir_all(old)?;
+    }
+    File::open(data_dir)?.sync_all()
+}
+
+/// Lets a member notice damaged files, and report an unfinished rebuild. Call this before it serves requests.
+pub fn attach(config: &NodeConfig, engine: &SharedEngine, member: &Arc<Member>) -> Result<()> {
+    if config.in_memory {
+        return Ok(());
+    }
+    if let Some(record) = read(&config.data_dir)? {
+        let mut problem = replica_problems::of_damage(record.old_id, &record.damage);
+        problem.message = format!("this node is being rebuilt, because {}", problem.message);
+        // A rebuild can end between two scrapes of the metrics. This gauge remains, so that an alert still fires.
+        metrics::gauge!("kvorum_rebuild_timestamp_seconds", "kind" => problem.kind.name())
+            .set(UNIX_EPOCH.elapsed().unwrap_or_default());
+        member.rebuild().unfinished = Some(problem);
+    }
+    let member = Arc::downgrade(member);
+    engine.on_corruption(Box::new(move |error| {
+        let Some(member) = member.upgrade() else { return error };
+        member.host().report_corruption(&error);
+        let NodeRecord { id, grpc_addr, .. } = member.record();
+        // After `Unavailable`, clients try the other replicas.
+        let kind =
+            if member.host().peers().all().is_empty() { ErrorKind::Corrupt } else { ErrorKind::Unavailable };
+        Error::new(
+            kind,
+            format!("node {id} at {grpc_addr} has a damaged file ({}): run `kvorum doctor`", error.message),
+        )
+    }));
+    Ok(())
+}
+
+/// Carries out steps 1, 2 and 4 when they are due. Returns only when the node has to stop.
+pub async fn run(connector: &Connector, config: &NodeConfig, member: &Arc<Member>) -> Error {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        if member.rebuild().unfinished.is_some() {
+            let (data_dir, member) = (config.data_dir.clone(), member.clone());
+            let finished = task::spawn_blocking(move || finish(&data_dir, &member)).await;
+            if let Err(error) = finished.map_err(io::Error::other).flatten() {
+                tracing::warn!(%error, "can't delete the damaged data after a rebuild; retrying");
+            }
+        }
+        let Some(damage) = member.host().damage() else { continue };
+        if damage.kind == DamageKind::Forked {
+            return match identity::write_atomically(&config.data_dir, FORK_FILE_NAME, &damage) {
+                Ok(()) => std::future::pending().await,
+                Err(error) => error,
+            };
+        }
+        leadership_transfer::transfer_all(member.host(), member.record().id).await;
+        let peers = member
+            .host()
+            .peers()
+            .all()
+            .into_iter()
+            .map(|peer| peer.grpc_addr)
+            .filter(|address| !address.is_empty())
+            .collect();
+        match begin(connector, &config.data_dir, member.record(), damage, peers).await {
+            Ok(restart) => return restart,
+            Err(refusal) => member.rebuild().obstacle = Some(refusal.message),
+        }
+    }
+}
+
+/// Begins the rebuild of a member that can't start because of `error`, if the error is damage and the nodes in `--join`
+/// agree. Returns the error with which the node stops.
+pub async fn after_failed_start(
+    connector: &Connector,
+    config: &NodeConfig,
+    node: &NodeRecord,
+    error: Error,
+) -> Error {
+    let others: Vec<String> =
+        config.join.iter().filter(|address| **address != node.grpc_addr).cloned().collect();
+    if error.kind != ErrorKind::Corrupt || others.is_empty() || config.data_dir.join(FORK_FILE_NAME).exists()
+    {
+        return error;
+    }
+    let damage =
+        NodeDamage { kind: DamageKind::Corrupt, evidence: error.message.clone(), is_quarantined: true };
+    let mut obstacle = String::new();
+    for _ in 0..ATTEMPTS_AT_START {
+        match begin(connector, &config.data_dir, node, damage.clone(), others.clone()).await {
+            Ok(restart) => return restart,
+            Err(refusal) => {
+                obstacle = refusal.message;
+                if refusal.kind == ErrorKind::Denied {
+                    break;
+                }
+            }
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+    Error::corrupt(format!(
+        "{}. Node {} can't be rebuilt automatically now: {obstacle}",
+        error.message, node.id
+    ))
+}
+
+/// Carries out steps 1 and 2. If this succeeds, returns the error with which the node stops.
+async fn begin(
+    connector: &Connector,
+    data_dir: &Path,
+    node: &NodeRecord,
+    damage: NodeDamage,
+    join: Vec<String>,
+) -> Result<Error> {
+    retire(connector, node, &join).await?;
+    let cause = replica_problems::of_damage(node.id, &damage).message;
+    let record = RebuildRecord { old_id: node.id, damage, join, has_moved_data: false };
+    identity::write_atomically(data_dir, FILE_NAME, &record)?;
+    Ok(Error::corrupt(format!("{cause}. At its next start, the node is rebuilt from the other nodes")))
+}
+
+/// Asks the nodes at `addresses` until one agrees. A refusal is not final, because it may come from another cluster.
+async fn retire(connector: &Connector, node: &NodeRecord, addresses: &[String]) -> Result<()> {
+    let mut errors = Vec::new();
+    for address in addresses {
+        match peer_client::retire(connector, address, bootstrap::peer_to_proto(node)).await {
+            Ok(()) => return Ok(()),
+            Err(error) => errors.push(error),
+        }
+    }
+    let most_useful = errors
+        .into_iter()
+        .max_by_key(|error| (error.kind == ErrorKind::Conflict, error.kind == ErrorKind::Denied));
+    Err(most_useful.unwrap_or_else(|| {
+        Error::denied("it knows no other node. Start it with an empty directory, and either use --join, or run `kvorum backup restore`")
+    }))
+}
+
+fn finish(data_dir: &Path, member: &Member) -> io::Result<()> {
+    if let Some(record) = read(data_dir).map_err(io::Error::other)? {
+        if !member.host().peers().is_removed(record.old_id) {
+            return Ok(());
+        }
+        if data_dir.join(OLD_DATA).exists() {
+            fs::remove_dir_all(data_dir.join(OLD_DATA))?;
+        }
+        fs::remove_file(data_dir.join(FILE_NAME))?;
+        tracing::info!(node = %record.old_id, "all replicas of the damaged node have been replaced");
+    }
+    member.rebuild().unfinished = None;
+    Ok(())
+}

@@ -1,0 +1,161 @@
+//! The registration of nodes that join a running cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::bootstrap;
+use crate::peer_client;
+use kvorum_node::cluster_map;
+use kvorum_node::member::Member;
+use kvorum_raft::task;
+use kvorum_rpc::internal::v1::JoinReply;
+use kvorum_tls::Connector;
+use kvorum_types::codec::{self, keyspace};
+use kvorum_types::{
+    Error, ErrorKind, Expect, NodeId, NodeRecord, Operation, Outcome, Result, ShardId, StoreId,
+};
+
+/// The time limit for each node to which a request is passed on.
+const PASS_ON_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Adds a node to the cluster and assigns its ID. A node that repeats the request gets the same ID again.
+///
+/// Only a node with a replica of the system shard can register new nodes. Any other node passes the request
+/// on, unless `forwarded` is true.
+///
+/// # Errors
+///
+/// `Denied` if the address of `joining` belongs to another node that is running. `Unavailable` if the system
+/// shard can't be reached.
+pub async fn register(
+    connector: &Connector,
+    member: &Arc<Member>,
+    joining: NodeRecord,
+    forwarded: bool,
+) -> Result<JoinReply> {
+    member.check_no_rival()?;
+    let mut peers = member.host().peers().all();
+    peers.push(member.record().clone());
+    if member.host().group(ShardId::SYSTEM).is_none() {
+        return match forwarded {
+            true => Err(Error::unavailable("this node has no replica of the node registry")),
+            false => pass_on(connector, member, &joining).await,
+        };
+    }
+    check_address(member, &peers, &joining)?;
+    let known = peers.iter().find(|peer| peer.store == joining.store).map(|peer| peer.id);
+    let id = match registry(member)?.into_iter().find(|record| record.store == joining.store) {
+        Some(registered) => registered.id,
+        None => match known {
+            Some(id) => return Err(unfinished(id)),
+            None => allocate_node_id(member, &peers, joining.store).await?,
+        },
+    };
+    let record = NodeRecord { id, ..joining };
+    let put = Operation::Put { key: keyspace::node_record(id), value: codec::encode(&record).into() };
+    member.write_system(put).await?;
+    // Add the peer only after its registration. If the node were added first, and its registration then
+    // failed, all its further attempts would be rejected, because it would be a known peer without a
+    // registration.
+    let registering = Arc::clone(member);
+    task::spawn_blocking(move || registering.host().add_peer(&record))
+        .await
+        .map_err(|error| Error::unavailable(format!("storing the new node was interrupted: {error}")))??;
+    Ok(JoinReply {
+        cluster_id: member.cluster().to_string(),
+        node_id: id.0,
+        peers: peers.iter().map(bootstrap::peer_to_proto).collect(),
+    })
+}
+
+/// Passes a request on to the other nodes, until one of them can register the new node.
+async fn pass_on(connector: &Connector, member: &Member, joining: &NodeRecord) -> Result<JoinReply> {
+    let mut last =
+        Error::unavailable("this node has no replica of the node registry, and knows no other node");
+    let (connected, others): (Vec<_>, Vec<_>) =
+        member.host().peers().all().into_iter().partition(|peer| member.host().is_connected(peer.id));
+    for peer in connected.into_iter().chain(others).filter(|peer| !peer.grpc_addr.is_empty()) {
+        let request = peer_client::join(connector, &peer.grpc_addr, bootstrap::peer_to_proto(joining), true);
+        match tokio::time::timeout(PASS_ON_TIMEOUT, request).await {
+            Ok(Err(error)) if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Undetermined) => {
+                last = error;
+            }
+            Ok(reply) => return reply,
+            Err(_) => {
+                last = Error::unavailable(format!("node {} has not registered the new node in time", peer.id))
+            }
+        }
+    }
+    Err(last)
+}
+
+/// Checks that no other running node has the address of the new node. The address of a node that is down is
+/// allowed: the new node may be the same node, started again after its data was deleted.
+fn check_address(member: &Member, peers: &[NodeRecord], joining: &NodeRecord) -> Result<()> {
+    let is_running = |peer: &NodeRecord| peer.id == member.record().id || member.host().is_connected(peer.id);
+    let is_used = |peer: &&NodeRecord| peer.grpc_addr == joining.grpc_addr && peer.store != joining.store;
+    match peers.iter().filter(is_used).find(|peer| is_running(peer)) {
+        None => Ok(()),
+        Some(other) => Err(Error::denied(format!(
+            "address {} belongs to node {} with data directory {}, but the new node has data directory {}: \
+             start the new node with an address of its own (--advertise)",
+            joining.grpc_addr, other.id, other.store, joining.store
+        ))),
+    }
+}
+
+fn registry(member: &Member) -> Result<Vec<NodeRecord>> {
+    let system = member
+        .host()
+        .group(ShardId::SYSTEM)
+        .ok_or_else(|| Error::unavailable("this node has no replica of the node registry"))?;
+    cluster_map::registry(&system)
+}
+
+/// The error for a node that has an ID but is not registered. Such a node belongs to a cluster whose `init`
+/// is unfinished. The node must wait for `init`: if it joined instead, it would not create its replicas.
+fn unfinished(id: NodeId) -> Error {
+    Error::unavailable(format!(
+        "node {id} belongs to a cluster that is still being bootstrapped: repeat `kvorum cluster init` on the node \
+         where it was started"
+    ))
+}
+
+/// Allocates a node ID for a data directory. If a node sends join requests to several members of the cluster,
+/// all of them return the same ID.
+async fn allocate_node_id(member: &Arc<Member>, known: &[NodeRecord], store: StoreId) -> Result<NodeId> {
+    let id = next_node_id(member, known).await?;
+    let bind = Operation::CompareAndSwap {
+        key: keyspace::store_record(store),
+        expect: Expect::Absent,
+        value: Some(codec::encode(&id).into()),
+    };
+    match member.write_system(bind).await? {
+        Outcome::Put { .. } => Ok(id),
+        Outcome::NotMatched { current: Some(bound), .. } => {
+            codec::decode(&bound.value, "the node ID of a data directory")
+        }
+        other => Err(Error::corrupt(format!("unexpected outcome of allocating a node ID: {other:?}"))),
+    }
+}
+
+async fn next_node_id(member: &Arc<Member>, known: &[NodeRecord]) -> Result<NodeId> {
+    let highest = known.iter().map(|node| node.id.0).max().unwrap_or(0);
+    loop {
+        // `init` assigns the first IDs without this counter, so skip IDs that are or were in use.
+        let increment = Operation::Add { key: bootstrap::last_node_id_key(), delta: 1 };
+        match member.write_system(increment).await? {
+            Outcome::Added { value, .. } => {
+                let id = NodeId(value as u64);
+                if id.0 > highest && !member.host().peers().is_removed(id) {
+                    return Ok(id);
+                }
+            }
+            other => {
+                return Err(Error::corrupt(format!(
+                    "unexpected outcome of incrementing the last node ID: {other:?}"
+                )));
+            }
+        }
+    }
+}

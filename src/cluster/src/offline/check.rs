@@ -1,0 +1,144 @@
+//! Checks the data directory of a stopped node.
+
+use std::path::Path;
+
+use serde::Serialize;
+
+use super::directory::StoppedDirectory;
+use crate::{identity, replica_problems};
+use kvorum_core::disk_space::DiskLevel;
+use kvorum_core::health::{Problem, ProblemKind};
+use kvorum_node::disk_space;
+use kvorum_raft::{SegmentLog, StoppedReplica};
+use kvorum_storage::engine::{Engine, Family};
+use kvorum_types::{Direction, KeyRange, Result, ShardId};
+
+const REPLACE: &str = "if the other nodes have a majority, move this directory away, and start the node with \
+                       `kvorum serve --join ADDRESS`; otherwise, use `kvorum backup restore LOCATION` in a new cluster";
+
+/// The result of [`check_directory`]. It contains no keys or values.
+#[derive(Clone, Debug, Default)]
+pub struct DirectoryReport {
+    /// The problems. Empty if the directory is intact, and its disk has enough space.
+    pub problems: Vec<Problem>,
+    /// What the directory contains.
+    pub summary: DirectorySummary,
+}
+
+/// The contents of a data directory. Unknown values are `None`.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct DirectorySummary {
+    /// The format of the directory.
+    pub format: Option<u32>,
+    /// The ID of the directory.
+    pub store_id: Option<String>,
+    /// The cluster of the node.
+    pub cluster_id: Option<String>,
+    /// The node's ID in its cluster.
+    pub node_id: Option<u64>,
+    /// The free space of the file system, including the node's reserve.
+    pub disk_free_bytes: Option<u64>,
+    /// The size of the file system.
+    pub disk_total_bytes: Option<u64>,
+    /// The number of stored rows whose checksums were verified.
+    pub verified_rows: u64,
+    /// The replicas that have data, and could be read.
+    pub replicas: Vec<StoredReplicaSummary>,
+}
+
+/// A replica in a data directory.
+#[derive(Clone, Debug, Serialize)]
+pub struct StoredReplicaSummary {
+    /// The ID of the shard.
+    pub shard: u64,
+    /// The index of the last log entry whose rows are in the store.
+    pub applied_index: u64,
+    /// The index of the last log entry.
+    pub last_log_index: u64,
+    /// The timestamp of the last write.
+    pub closed_ts: u64,
+    /// The nodes with replicas of the shard.
+    pub voters: Vec<u64>,
+}
+
+/// Reads all rows and the whole Raft log of a stopped node, and verifies their checksums. Blocks, and changes nothing.
+/// The directory must not be open in this process.
+///
+/// # Errors
+///
+/// `Invalid` if `dir` is not a data directory; `Unavailable` if its node is running. Damage is part of the report.
+pub fn check_directory(dir: &Path) -> Result<DirectoryReport> {
+    let (directory, mut report) = (StoppedDirectory::lock(dir)?, DirectoryReport::default());
+    report.check_data(&directory);
+    if let Some(usage) = disk_space::measure(dir, None) {
+        report.summary.disk_free_bytes = Some(usage.spare_bytes());
+        report.summary.disk_total_bytes = Some(usage.total_bytes);
+        report.problems.extend(disk_space::problem(usage, usage.level(DiskLevel::Normal)));
+    }
+    Ok(report)
+}
+
+impl DirectoryReport {
+    fn check_data(&mut self, directory: &StoppedDirectory) {
+        // Without the identity, the format of the other files is unknown.
+        let Some(identity) = self.note(directory.identity()) else { return };
+        self.summary.format = Some(identity::DATA_FORMAT);
+        self.summary.store_id = Some(identity.store_id.to_string());
+        let Some(membership) = identity.membership else {
+            let fix = "start the node with `kvorum serve --join ADDRESS`";
+            return self.problems.push(Problem::new(
+                ProblemKind::NotMember,
+                "the node has not joined a cluster",
+                fix,
+            ));
+        };
+        self.summary.cluster_id = Some(membership.cluster_id.to_string());
+        self.summary.node_id = Some(membership.node_id.0);
+        let log = self.note(directory.log());
+        let Some(store) = self.note(directory.store()) else { return };
+        let damage = self.note(kvorum_raft::stored_damage(&store, membership.cluster_id)).flatten();
+        self.problems.extend(damage.map(|damage| replica_problems::of_damage(membership.node_id, &damage)));
+        for family in Family::ALL {
+            let view = store.view();
+            let rows = view
+                .scan(family, &KeyRange::all(), Direction::Forward)
+                .try_fold(0, |rows, row| row.map(|_| rows + 1));
+            self.summary.verified_rows += self.note(rows).unwrap_or_default();
+        }
+        let Some(log) = log else { return };
+        for shard in self.note(kvorum_raft::list_groups(&store)).unwrap_or_default() {
+            self.check_replica(&store, &log, shard);
+        }
+    }
+
+    fn check_replica(&mut self, store: &dyn Engine, log: &SegmentLog, shard: ShardId) {
+        let Some(replica) = self.note(StoppedReplica::read(&*store.view(), log, shard)) else { return };
+        let Some(replica) = replica else {
+            let (message, fix) =
+                ("the replica has not received all of its data", "start the node with `kvorum serve`");
+            return self.problems.push(Problem::new(ProblemKind::CatchingUp, message, fix).of_shard(shard));
+        };
+        if replica.copies.iter().any(|copy| copy.has_diverged) {
+            let message = "the replica was found to differ from the other replicas";
+            self.problems.push(Problem::new(ProblemKind::CorruptData, message, REPLACE).of_shard(shard));
+        }
+        self.summary.replicas.push(StoredReplicaSummary {
+            shard: shard.0,
+            applied_index: replica.applied_index,
+            last_log_index: replica.last_index,
+            closed_ts: replica.state.closed.0,
+            voters: replica.state.descriptor.replicas.iter().map(|node| node.0).collect(),
+        });
+    }
+
+    /// Turns an error into a problem.
+    fn note<T>(&mut self, result: Result<T>) -> Option<T> {
+        let problem = result
+            .as_ref()
+            .err()
+            .map(|error| Problem::new(ProblemKind::CorruptData, &error.message, REPLACE));
+        let new = problem.filter(|problem| !self.problems.contains(problem));
+        self.problems.extend(new);
+        result.ok()
+    }
+}

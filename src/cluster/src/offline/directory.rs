@@ -1,0 +1,64 @@
+//! Opens the parts of a stopped node's data directory for reading.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustix::fs::{FlockOperation, fcntl_lock};
+use rustix::io::Errno;
+
+use crate::identity::{self, Identity};
+use kvorum_raft::{DiskSegments, SegmentLog};
+use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
+use kvorum_types::{Error, Result};
+
+/// Several stores must fit into the usual limit of 1,024 open files.
+pub fn store_options() -> RocksOptions {
+    RocksOptions { block_cache_bytes: 32 << 20, max_open_files: 64, ..RocksOptions::default() }
+}
+
+/// A data directory. No other process can start a node on it until this value is dropped.
+pub struct StoppedDirectory {
+    pub path: PathBuf,
+    _lock: Option<File>,
+}
+
+impl StoppedDirectory {
+    /// # Errors
+    ///
+    /// `Invalid` if `path` is not a data directory; `Unavailable` if its node is running.
+    pub fn lock(path: &Path) -> Result<Self> {
+        let (store, shown) = (identity::store_dir(path), path.display());
+        if !store.exists() && !identity::log_dir(path).exists() && identity::read(path)?.is_none() {
+            return Err(Error::invalid(format!(
+                "{shown} is not a data directory: give the value of `kvorum serve --data`"
+            )));
+        }
+        // A running node has an exclusive lock on this file of RocksDB.
+        let lock = match File::open(store.join("LOCK")) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+            opened => Some(opened.map_err(|error| Error::invalid(format!("can't read {shown}: {error}")))?),
+        };
+        match lock.as_ref().map_or(Ok(()), |file| fcntl_lock(file, FlockOperation::NonBlockingLockShared)) {
+            Ok(()) => Ok(Self { path: path.to_owned(), _lock: lock }),
+            Err(Errno::AGAIN | Errno::ACCESS) => Err(Error::unavailable(format!(
+                "a node is running on {shown}. Nothing was done: stop it first"
+            ))),
+            Err(error) => Err(Error::unavailable(format!("can't lock {shown}: {error}"))),
+        }
+    }
+
+    pub fn identity(&self) -> Result<Identity> {
+        identity::read(&self.path)?
+            .ok_or_else(|| Error::corrupt(format!("{} has no node.json", self.path.display())))
+    }
+
+    pub fn store(&self) -> Result<RocksEngine> {
+        RocksEngine::open_read_only(&identity::store_dir(&self.path), &store_options())
+    }
+
+    /// Reads the whole log, and verifies its checksums.
+    pub fn log(&self) -> Result<SegmentLog> {
+        SegmentLog::open(Arc::new(DiskSegments::read_only(&identity::log_dir(&self.path))))
+    }
+}

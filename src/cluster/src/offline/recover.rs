@@ -1,0 +1,179 @@
+//! Writes surviving data into the data directory of a new single-node cluster.
+//!
+//! `node.json` is written last, and a node refuses a store without it. So an interrupted recovery is never served, and
+//! can be repeated. The cluster gets a new ID, so the nodes of the old cluster can't connect to it.
+
+use std::fs::{self, File};
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+
+use super::directory::store_options;
+use super::survivors::SurvivingData;
+use crate::identity::{self, Identity, Membership};
+use crate::placement::PlacementRecord;
+use kvorum_core::index::CatalogueEntry;
+use kvorum_core::oracle::{CEILING_AHEAD_MS, PhysicalMs};
+use kvorum_core::shard::ShardState;
+use kvorum_node::requests::consumers;
+use kvorum_raft::{DiskSegments, SegmentLog};
+use kvorum_storage::engine::{Durability, Engine, MemoryEngine, Overlay, WriteBatch};
+use kvorum_storage::mvcc::{self, Version};
+use kvorum_storage_rocksdb::RocksEngine;
+use kvorum_types::codec::{self, keyspace};
+use kvorum_types::{
+    ClusterId, Epoch, Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId, StoreId, Timestamp,
+};
+
+const NODE: NodeId = NodeId(1);
+/// Marks a directory whose contents another recovery may replace.
+const UNFINISHED: &str = "recovery.unfinished";
+const BATCH_BYTES: usize = 1 << 20;
+
+impl SurvivingData {
+    /// Checks that a recovery may write to `target`.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` unless the directory is missing, is empty, or contains an interrupted recovery.
+    pub fn check_target(target: &Path) -> Result<()> {
+        let is_empty = match fs::read_dir(target) {
+            Ok(mut entries) => {
+                entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found"))
+            }
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => true,
+            Err(error) => return Err(Error::invalid(format!("can't read {}: {error}", target.display()))),
+        };
+        if is_empty || (target.join(UNFINISHED).exists() && identity::read(target)?.is_none()) {
+            return Ok(());
+        }
+        Err(Error::invalid(format!(
+            "{} is not empty. Nothing was done: choose a new directory",
+            target.display()
+        )))
+    }
+
+    /// Creates the data directory `target`, and returns the ID of its cluster. Ranges without a source are empty.
+    /// `progress` receives the number of bytes that were copied since its last call.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`check_target`](Self::check_target); `Corrupt` if rows are damaged; `Unavailable` if a write fails.
+    pub fn recover_into(&self, target: &Path, progress: &dyn Fn(u64)) -> Result<ClusterId> {
+        let failed = |error| Error::unavailable(format!("can't write to {}: {error}", target.display()));
+        Self::check_target(target)?;
+        let _marker = prepare(target).map_err(failed)?;
+        let cluster_id = ClusterId(rand::random());
+        let store = RocksEngine::open(&identity::store_dir(target), &store_options())?;
+        self.copy_rows(&store, cluster_id, progress)?;
+        store.write(self.new_shards(), Durability::Synced)?;
+        drop(store);
+        SegmentLog::create(&DiskSegments::open(&identity::log_dir(target))?)?;
+        kvorum_replica::failpoint::reached("recovery_copied");
+        let membership = Some(Membership { cluster_id, node_id: NODE });
+        identity::write(target, &Identity { store_id: StoreId(rand::random()), membership })?;
+        fs::remove_file(target.join(UNFINISHED)).map_err(failed)?;
+        Ok(cluster_id)
+    }
+
+    fn copy_rows(&self, store: &dyn Engine, cluster: ClusterId, progress: &dyn Fn(u64)) -> Result<()> {
+        let nothing = MemoryEngine::new();
+        let empty = nothing.view();
+        let mut rows = Overlay::new(&*empty);
+        // Indexes are built again, because their shards may be newer or older than the data.
+        for range in
+            [keyspace::system_range(), keyspace::user_range(&KeyRange::all()), keyspace::saga_range()]
+        {
+            self.visit_rows(&range, |key, version| {
+                if let Some(value) = recovered_value(&key, &version, cluster)? {
+                    // No history is kept, so the journal is irrelevant.
+                    mvcc::write(&mut rows, ShardId::SYSTEM, &key, None, &version.with_value(Some(value)))?;
+                }
+                if rows.batch().size_bytes() >= BATCH_BYTES {
+                    progress(rows.batch().size_bytes() as u64);
+                    store.write(
+                        std::mem::replace(&mut rows, Overlay::new(&*empty)).into_batch(),
+                        Durability::Buffered,
+                    )?;
+                }
+                Ok(ControlFlow::Continue(()))
+            })?;
+        }
+        store.write(rows.into_batch(), Durability::Buffered)
+    }
+
+    /// Returns the records of one shard for each range. Everything before the start of these shards is too old to read.
+    fn new_shards(&self) -> WriteBatch {
+        let (start, mut batch) = (self.start_ts(), WriteBatch::new());
+        for ((range, source), id) in self.ranges.iter().zip((0..).map(ShardId)) {
+            let state = ShardState {
+                closed: start,
+                safe_point: start,
+                truncated: start,
+                history_start: start,
+                ceiling: if id == ShardId::SYSTEM { start } else { Timestamp::ZERO },
+                is_start_fixed: source.as_ref().is_some_and(|source| source.is_start_fixed),
+                ..ShardState::new(ShardDescriptor {
+                    id,
+                    range: range.clone(),
+                    epoch: Epoch(1),
+                    replicas: vec![NODE],
+                })
+            };
+            kvorum_raft::put_group(&mut batch, state);
+        }
+        kvorum_raft::PeerBook::put_predecessor(&mut batch, self.cluster);
+        batch
+    }
+
+    /// Returns a timestamp above all that the old cluster has issued. The lost nodes may have continued until now, with
+    /// a ceiling that no survivor knows.
+    fn start_ts(&self) -> Timestamp {
+        let unix_ms =
+            SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
+        let by_clock = Timestamp::from_ms(PhysicalMs::from_unix_ms(unix_ms).0 + CEILING_AHEAD_MS);
+        let known = self.replicas().map(|replica| replica.state.ceiling.max(replica.state.closed));
+        known.fold(by_clock, Timestamp::max).plus(1)
+    }
+}
+
+/// Marks the directory as unfinished, and deletes the store of an earlier attempt. Returns the locked marker.
+fn prepare(target: &Path) -> std::io::Result<File> {
+    identity::create_dir_durably(target)?;
+    let marker = File::create(target.join(UNFINISHED))?;
+    marker
+        .try_lock()
+        .map_err(|error| std::io::Error::other(format!("another recovery is using it ({error})")))?;
+    File::open(target)?.sync_all()?;
+    let store = identity::store_dir(target);
+    fs::create_dir_all(&store)?;
+    fs::read_dir(store)?.try_for_each(|entry| fs::remove_file(entry?.path()))?;
+    Ok(marker)
+}
+
+/// Returns the value of a row in the new cluster, or `None` if the row describes the old cluster's nodes or shards.
+fn recovered_value(key: &[u8], version: &Version, cluster: ClusterId) -> Result<Option<Bytes>> {
+    let Some(value) = version.value.as_ref().filter(|_| key.first() == Some(&keyspace::SYSTEM)) else {
+        return Ok(version.value.clone());
+    };
+    if keyspace::consumers().contains(key) {
+        return consumers::recovered_record(value, cluster).map(Some);
+    }
+    if keyspace::index_records().contains(key) {
+        let old: CatalogueEntry = codec::decode(value, "an index")?;
+        let new =
+            old.active.or(old.building).map(|version| CatalogueEntry::create(version.spec, old.created));
+        return Ok(new.transpose()?.map(|new| codec::encode(&new).into()));
+    }
+    if key == keyspace::PLACEMENT {
+        let PlacementRecord { policy, .. } = codec::decode(value, "the settings of the cluster")?;
+        return Ok(Some(codec::encode(&PlacementRecord { policy, ..PlacementRecord::default() }).into()));
+    }
+    let is_kept = key == keyspace::SPLIT_COUNTER
+        || key.starts_with(keyspace::RESTORE_PROGRESS)
+        || keyspace::attachments().contains(key)
+        || keyspace::backed_up_records().iter().any(|range| range.contains(key));
+    Ok(is_kept.then(|| value.clone()))
+}

@@ -1,0 +1,220 @@
+//! The newest data in the directories of one or more stopped nodes. [`shard::newest_copies`] chooses the replicas.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::directory::StoppedDirectory;
+use crate::identity::Membership;
+use kvorum_core::shard::{self, RangeCopy};
+use kvorum_node::requests::backup;
+use kvorum_raft::StoppedReplica;
+use kvorum_rpc::v1;
+use kvorum_storage::engine::{Engine, Layered, View, WrittenRows};
+use kvorum_storage::mvcc::{self, Version};
+use kvorum_storage_rocksdb::RocksEngine;
+use kvorum_types::{ClusterId, Direction, Error, KeyRange, NodeId, Result, ShardId, Timestamp, codec};
+
+const PAGE_BYTES: usize = 8 << 20;
+const ROW_OVERHEAD_BYTES: usize = 64;
+
+struct SurvivingNode {
+    membership: Membership,
+    store: RocksEngine,
+    replicas: Vec<StoppedReplica>,
+    directory: StoppedDirectory,
+}
+
+impl SurvivingNode {
+    fn read(directory: StoppedDirectory) -> Result<Self> {
+        let membership = directory
+            .identity()?
+            .membership
+            .ok_or_else(|| Error::invalid("its node has never joined a cluster"))?;
+        let (store, log, mut replicas) = (directory.store()?, directory.log()?, Vec::new());
+        for shard in kvorum_raft::list_groups(&store)? {
+            replicas.extend(StoppedReplica::read(&*store.view(), &log, shard)?);
+        }
+        Ok(Self { membership, store, replicas, directory })
+    }
+}
+
+/// The replica from which a range of keys is taken.
+pub struct RangeSource {
+    /// The shard of the replica.
+    pub shard: ShardId,
+    /// The node of the replica.
+    pub node: NodeId,
+    /// The timestamp of the replica's last write, or zero. Later writes are lost.
+    pub last_write_ts: Timestamp,
+    /// The number of the shard's replicas that were found.
+    pub surviving_replicas: usize,
+    /// The number of replicas that the shard had.
+    pub replicas: usize,
+    /// Whether the replica was found to differ from the other replicas.
+    pub has_diverged: bool,
+    pub(super) is_start_fixed: bool,
+    /// The positions of the node, and of the replica on it.
+    position: (usize, usize),
+    /// The versions of the open transactions that were committed.
+    finished: WrittenRows,
+}
+
+/// The data of a cluster, as far as the directories of stopped nodes contain it. Its methods block.
+pub struct SurvivingData {
+    /// The cluster to which the nodes belonged.
+    pub cluster: ClusterId,
+    /// All ranges of internal keys, in order. A range without a source is lost.
+    pub ranges: Vec<(KeyRange, Option<RangeSource>)>,
+    /// The number of open transactions that are completed.
+    pub committed_txns: usize,
+    /// The number of open transactions that are rolled back.
+    pub rolled_back_txns: usize,
+    nodes: Vec<SurvivingNode>,
+}
+
+impl SurvivingData {
+    /// Reads the directories, which must not be open in this process. No node can start on them until the result is dropped.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if a node is running; `Invalid` unless all directories belong to one cluster; `Corrupt` if one
+    /// of them is damaged.
+    pub fn read(directories: &[PathBuf]) -> Result<Self> {
+        let read = |path: &PathBuf| {
+            SurvivingNode::read(StoppedDirectory::lock(path)?)
+                .map_err(|error| Error::new(error.kind, format!("can't use {}: {error}", path.display())))
+        };
+        let nodes = directories.iter().map(read).collect::<Result<Vec<_>>>()?;
+        let first = nodes.first().ok_or_else(|| Error::invalid("give at least one data directory"))?;
+        let cluster = first.membership.cluster_id;
+        if let Some(other) = nodes.iter().find(|node| node.membership.cluster_id != cluster) {
+            return Err(Error::invalid(format!(
+                "{} belongs to cluster {cluster}, but {} belongs to cluster {}. Nothing was done: omit one of them",
+                first.directory.path.display(),
+                other.directory.path.display(),
+                other.membership.cluster_id
+            )));
+        }
+        let mut data =
+            Self { cluster, ranges: choose_sources(&nodes), committed_txns: 0, rolled_back_txns: 0, nodes };
+        let ended = data.with_views(shard::end_open_txns)?;
+        (data.committed_txns, data.rolled_back_txns) = (ended.committed, ended.rolled_back);
+        for (source, rows) in data.ranges.iter_mut().filter_map(|(_, source)| source.as_mut()).zip(ended.rows)
+        {
+            source.finished = rows;
+        }
+        Ok(data)
+    }
+
+    /// The timestamp of the newest write.
+    pub fn last_write_ts(&self) -> Timestamp {
+        self.replicas().map(|replica| replica.state.closed).max().unwrap_or_default()
+    }
+
+    /// The cluster ID for backups of this data. It differs from the real one, so that no incremental backup can
+    /// build on data that may lack writes. The same data always has the same ID, so a backup can be resumed.
+    pub fn backup_cluster_id(&self) -> ClusterId {
+        let sources: Vec<_> = self.sources().map(|(range, source)| (range, source.last_write_ts)).collect();
+        ClusterId(xxh3_128(&codec::encode(&(self.cluster, sources))))
+    }
+
+    /// Returns the first rows of a range for a backup.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if the rows are damaged.
+    pub fn backup_page(&self, range: &KeyRange) -> Result<v1::BackupReply> {
+        let (mut page, mut size_bytes) = (v1::BackupReply::default(), 0);
+        self.visit_rows(range, |key, version| {
+            if size_bytes >= PAGE_BYTES {
+                page.next = Some(key);
+                return Ok(ControlFlow::Break(()));
+            }
+            if let Some(record) = version.record() {
+                size_bytes += ROW_OVERHEAD_BYTES + key.len() + record.value.len();
+                page.rows.push(backup::row(key, record)?);
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(page)
+    }
+
+    /// Calls `visit` with the newest version of each existing key in a range, in order.
+    pub(super) fn visit_rows(
+        &self,
+        wanted: &KeyRange,
+        mut visit: impl FnMut(Bytes, Version) -> Result<ControlFlow<()>>,
+    ) -> Result<()> {
+        self.with_views(|views| {
+            for (range, view) in
+                views.iter().filter_map(|(range, view)| Some((range.intersect(wanted)?, *view)))
+            {
+                for scanned in mvcc::scan(view, &range, Direction::Forward, Timestamp::MAX) {
+                    let mvcc::ScannedKey { key, row: Some(row) } = scanned? else { continue };
+                    if visit(key.clone(), row.load(view, &key)?)?.is_break() {
+                        return Ok(());
+                    }
+                }
+            }
+            Ok(())
+        })
+    }
+
+    pub(super) fn replicas(&self) -> impl Iterator<Item = &StoppedReplica> {
+        self.nodes.iter().flat_map(|node| &node.replicas)
+    }
+
+    fn sources(&self) -> impl Iterator<Item = (&KeyRange, &RangeSource)> {
+        self.ranges.iter().filter_map(|(range, source)| Some((range, source.as_ref()?)))
+    }
+
+    /// Calls `read` with a view of each range that has a source.
+    fn with_views<T>(&self, read: impl FnOnce(&[(&KeyRange, &dyn View)]) -> T) -> T {
+        let stores: Vec<_> = self.nodes.iter().map(|node| node.store.view()).collect();
+        let mut views = Vec::new();
+        for (range, RangeSource { position: (node, replica), finished, .. }) in self.sources() {
+            let layers = vec![&self.nodes[*node].replicas[*replica].rows, finished];
+            views.push((range, Layered { base: &*stores[*node], layers }));
+        }
+        read(&views.iter().map(|(range, view)| (*range, view as &dyn View)).collect::<Vec<_>>())
+    }
+}
+
+fn choose_sources(nodes: &[SurvivingNode]) -> Vec<(KeyRange, Option<RangeSource>)> {
+    let (mut copies, mut positions) = (Vec::<RangeCopy>::new(), Vec::new());
+    for (node_at, node) in nodes.iter().enumerate() {
+        for (replica_at, replica) in node.replicas.iter().enumerate() {
+            copies.extend_from_slice(&replica.copies);
+            positions.resize(copies.len(), (node_at, replica_at));
+        }
+    }
+    let source = |chosen: usize| {
+        let (RangeCopy { shard, has_diverged, .. }, position) = (copies[chosen].clone(), positions[chosen]);
+        let state = &nodes[position.0].replicas[position.1].state;
+        let of_shard = copies.iter().zip(&positions).filter(|(copy, _)| copy.shard == shard);
+        let holders: BTreeSet<NodeId> =
+            of_shard.map(|(_, (node, _))| nodes[*node].membership.node_id).collect();
+        RangeSource {
+            shard,
+            node: nodes[position.0].membership.node_id,
+            last_write_ts: state.closed,
+            surviving_replicas: state
+                .descriptor
+                .replicas
+                .iter()
+                .filter(|node| holders.contains(node))
+                .count(),
+            replicas: state.descriptor.replicas.len(),
+            has_diverged,
+            is_start_fixed: state.is_start_fixed
+                && state.descriptor.range.start == copies[chosen].range.start,
+            position,
+            finished: WrittenRows::default(),
+        }
+    };
+    shard::newest_copies(&copies).into_iter().map(|(range, chosen)| (range, chosen.map(source))).collect()
+}

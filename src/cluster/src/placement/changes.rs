@@ -1,0 +1,397 @@
+//! Changes the replicas of the shards that this node leads, and splits and merges these shards.
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::time::{Duration, Instant};
+
+use super::calls::{self, PlacementOrder};
+use super::load::{ShardLoad, ShardLoads};
+use super::{merge, split};
+use kvorum_core::placement::{FailedChange, MAX_BUSY_PERCENT, MAX_READS_PER_S, PlacementAction};
+use kvorum_node::member::Member;
+use kvorum_raft::{Group, task};
+use kvorum_replica::failpoint;
+use kvorum_replica::replica::Replica;
+use kvorum_storage::mvcc;
+use kvorum_types::bugs::{self, Bug};
+use kvorum_types::codec;
+use kvorum_types::{Error, NodeId, Result, ShardId};
+
+/// A new replica becomes a voter when it lacks at most this number of log entries.
+const VOTER_LAG_ENTRIES: u64 = 500;
+const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// If the load of a shard could not be divided, the next attempt is made after this time.
+const HOT_PAUSE: Duration = Duration::from_secs(600);
+/// A change is abandoned if the node with the new replica is disconnected for this long.
+const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(10);
+/// A change is abandoned after this number of failed snapshot transfers.
+const MAX_FAILED_SNAPSHOTS: u64 = 20;
+/// While a new replica has no data, the leader repeats the call that creates it at this interval, because the
+/// node may have lost the replica.
+const CREATE_INTERVAL: Duration = Duration::from_secs(5);
+/// How long the driver waits after a failure before it orders another change of the shard.
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(20);
+/// If a replica could not be added on a node, the driver prefers other nodes for the shard's new replicas
+/// during this time.
+const AVOID_AFTER_FAILURE: Duration = Duration::from_secs(300);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time limit for committing a new set of voters.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The [`PlacementOrder`]s that this node is carrying out, at most one for each shard, and those that have
+/// failed.
+#[derive(Default)]
+pub struct ReplicaChanges {
+    running: Mutex<HashMap<ShardId, PlacementAction>>,
+    /// The last failure of each shard.
+    failed: Mutex<HashMap<ShardId, FailedOrder>>,
+    /// The shards that could not be split, with their sizes at that time in bytes.
+    unsplittable: Mutex<HashMap<ShardId, u64>>,
+    /// The busy shards that could not be split, and when this was noticed.
+    hot: Mutex<HashMap<ShardId, Instant>>,
+    loads: ShardLoads,
+}
+
+struct FailedOrder {
+    at: Instant,
+    /// The node that should have received a replica.
+    add: Option<NodeId>,
+    /// The error message. `None` after another order for the shard has begun.
+    message: Option<String>,
+}
+
+impl ReplicaChanges {
+    /// Returns what this node is doing with a shard.
+    pub fn running(&self, shard: ShardId) -> Option<PlacementAction> {
+        self.running.lock().get(&shard).copied()
+    }
+
+    /// Returns the last failed change, if it failed within the last few minutes.
+    pub fn failed(&self, shard: ShardId) -> Option<FailedChange> {
+        let mut failed = self.failed.lock();
+        failed.retain(|_, order| order.at.elapsed() < AVOID_AFTER_FAILURE);
+        let order = failed.get(&shard)?;
+        Some(FailedChange { add: order.add, is_recent: order.at.elapsed() < PAUSE_AFTER_FAILURE })
+    }
+
+    /// Returns why the last order for a shard has failed, if it failed within the last few minutes.
+    pub fn last_error(&self, shard: ShardId) -> Option<String> {
+        self.failed.lock().get(&shard)?.message.clone()
+    }
+
+    /// Returns whether it makes sense to split a shard of this size. If there was no key at which the shard
+    /// could be split, the next search begins when the shard has twice the size.
+    pub fn can_split(&self, shard: ShardId, size_bytes: u64) -> bool {
+        self.unsplittable.lock().get(&shard).is_none_or(|before| size_bytes > 2 * before)
+    }
+
+    /// Returns the load of a shard that this node leads. Must be called regularly. If the load could not be
+    /// divided recently, because most requests use the same key, [`ShardLoad::busy_percent`] and
+    /// [`ShardLoad::reads_per_s`] are 0.
+    pub fn load(&self, replica: &Replica) -> ShardLoad {
+        let load = self.loads.of(replica);
+        let mut hot = self.hot.lock();
+        hot.retain(|_, noticed| noticed.elapsed() < HOT_PAUSE);
+        match hot.contains_key(&replica.group().id()) {
+            true => ShardLoad { busy_percent: 0, reads_per_s: 0, ..load },
+            false => load,
+        }
+    }
+
+    /// Starts to carry out an order, and returns immediately.
+    ///
+    /// # Errors
+    ///
+    /// `Moved` or `Unavailable` if this node doesn't lead the shard. `Conflict` if it is still carrying out
+    /// another order for the shard.
+    pub fn start(self: &Arc<Self>, member: &Arc<Member>, order: PlacementOrder) -> Result<()> {
+        let PlacementOrder { shard, action, split_at, by_operator } = order;
+        let replica = member.replicas().of(shard).ok_or_else(|| {
+            Error::unavailable(format!("node {} has no replica of shard {shard}", member.record().id))
+        })?;
+        replica.check_leads()?;
+        let running = self.begin(shard, action)?;
+        self.failed.lock().entry(shard).and_modify(|order| order.message = None);
+        let member = Arc::downgrade(member);
+        task::spawn(async move {
+            // Move `running` into this task. When it is dropped, the shard no longer counts as changing.
+            let running = running;
+            let began = Instant::now();
+            let group = replica.group();
+            let result = match action {
+                PlacementAction::TransferLeader { to } => group.transfer_leader(to, TRANSFER_TIMEOUT).await,
+                PlacementAction::ChangeReplicas { add, remove } => {
+                    change_replicas(&member, group, add, remove).await
+                }
+                PlacementAction::Split => {
+                    running.changes.split(&member, &replica, split_at, by_operator).await
+                }
+                PlacementAction::Merge { into } => match upgrade(&member) {
+                    Ok(member) => merge::merge(&member, &replica, into).await,
+                    Err(error) => Err(error),
+                },
+            };
+            match result {
+                Ok(()) => {
+                    tracing::info!(%shard, %action, took = ?began.elapsed(), "changed the shard");
+                    // Otherwise, a shard that was split would still seem busy, and would be split again.
+                    running.changes.loads.forget(shard);
+                }
+                Err(error) => {
+                    tracing::warn!(%shard, %action, %error, "can't change the shard");
+                    let add = match action {
+                        PlacementAction::ChangeReplicas { add, .. } => add,
+                        PlacementAction::TransferLeader { .. }
+                        | PlacementAction::Split
+                        | PlacementAction::Merge { .. } => None,
+                    };
+                    let failed = FailedOrder { at: Instant::now(), add, message: Some(error.message) };
+                    running.changes.failed.lock().insert(shard, failed);
+                }
+            }
+        });
+        Ok(())
+    }
+
+    /// Registers a change. No other change of the shard can begin on this node until the result is dropped.
+    ///
+    /// # Errors
+    ///
+    /// `Conflict` if another change is running.
+    pub fn begin(self: &Arc<Self>, shard: ShardId, action: PlacementAction) -> Result<RunningChange> {
+        match self.running.lock().entry(shard) {
+            Entry::Vacant(free) => drop(free.insert(action)),
+            Entry::Occupied(running) => {
+                let message =
+                    format!("shard {shard} is already being changed ({}): retry later", running.get());
+                return Err(Error::new(kvorum_types::ErrorKind::Conflict, message));
+            }
+        }
+        Ok(RunningChange { changes: self.clone(), shard })
+    }
+
+    async fn split(
+        &self,
+        member: &Weak<Member>,
+        replica: &Arc<Replica>,
+        at: Option<Bytes>,
+        by_operator: bool,
+    ) -> Result<()> {
+        // The requests that the split should divide. If there are none, it divides the data.
+        let requests = match self.load(replica) {
+            _ if by_operator => None,
+            load if load.busy_percent > MAX_BUSY_PERCENT => Some(&replica.recent_writes),
+            load => (load.reads_per_s > MAX_READS_PER_S).then_some(&replica.recent_reads),
+        };
+        let at = match (at, requests) {
+            (Some(at), _) => Some(at),
+            (None, Some(requests)) => {
+                let at = requests.middle(&replica.group().state().descriptor.range);
+                if at.is_none() {
+                    tracing::warn!(shard = %replica.group().id(), "most requests use the same key, so a split would not help");
+                    self.hot.lock().insert(replica.group().id(), Instant::now());
+                    return Ok(());
+                }
+                at
+            }
+            (None, None) => split::middle_key(replica).await?,
+        };
+        failpoint::reached("split_key_found");
+        let member = upgrade(member)?;
+        let group = replica.group();
+        let Some(at) = at else {
+            let range = group.state().descriptor.range.clone();
+            let size_bytes = mvcc::approximate_bytes(&**group.engine(), &range);
+            self.unsplittable.lock().insert(group.id(), size_bytes);
+            let problem = format!("shard {} has no key at which it can be split", group.id());
+            if by_operator {
+                return Err(Error::invalid(format!("{problem}: choose a key with --at")));
+            }
+            tracing::warn!("{problem}");
+            return Ok(());
+        };
+        let child = split::split(&member, replica, at, by_operator).await?;
+        tracing::info!(shard = %group.id(), new = %child, "split a shard");
+        Ok(())
+    }
+}
+
+/// A registered change of a shard.
+pub struct RunningChange {
+    changes: Arc<ReplicaChanges>,
+    shard: ShardId,
+}
+
+impl Drop for RunningChange {
+    fn drop(&mut self) {
+        self.changes.running.lock().remove(&self.shard);
+    }
+}
+
+/// Adds and removes replicas. If this is interrupted, the group keeps a learner or a joint membership. The
+/// placement driver notices that, and sends another order.
+async fn change_replicas(
+    member: &Weak<Member>,
+    group: &Arc<Group>,
+    add: Option<NodeId>,
+    remove: Option<NodeId>,
+) -> Result<()> {
+    let members = group.members();
+    if members.is_joint && !members.next_voters.contains(&group.node()) {
+        return hand_over(group, members.next_voters).await;
+    }
+    let mut voters: BTreeSet<NodeId> = members.next_voters.iter().copied().collect();
+    if let Some(node) = add {
+        // The node may have lost its replica, so create it even if the node is already a learner.
+        if !members.voters.contains(&node) {
+            create_replica(member, node, group).await?;
+        }
+        if !members.contains(node) {
+            failpoint::reached("replica_created");
+            check_unfrozen(group)?;
+            group.add_learner(node).await?;
+        }
+        failpoint::reached("learner_added");
+        if !bugs::on(Bug::LearnerPromotedEarly) {
+            wait_until_caught_up(member, group, node).await?;
+        }
+        voters.insert(node);
+    }
+    // The leader can't remove its own replica. The placement driver orders this only if the shard has no
+    // other replica. In this case, the leader adds the new replica, and transfers the leadership to it. The
+    // driver then orders the removal of the old replica.
+    let next_leader = add.filter(|_| remove == Some(group.node()));
+    let remove = remove.filter(|node| *node != group.node());
+    if let Some(node) = remove {
+        voters.remove(&node);
+    }
+    if members.is_joint || voters.iter().ne(members.next_voters.iter()) {
+        if !members.is_joint {
+            check_majority(member, group, &voters)?;
+        }
+        failpoint::reached("voters_changing");
+        check_unfrozen(group)?;
+        tokio::time::timeout(COMMIT_TIMEOUT, group.change_voters(voters)).await.map_err(|_| {
+            Error::unavailable(format!(
+                "a majority of the replicas has not confirmed the change within {COMMIT_TIMEOUT:?}"
+            ))
+        })??;
+    }
+    if let Some(next) = next_leader {
+        return group.transfer_leader(next, TRANSFER_TIMEOUT).await;
+    }
+    let Some(node) = remove else { return Ok(()) };
+    if group.members().learners.contains(&node) {
+        check_unfrozen(group)?;
+        group.remove_learner(node).await?;
+    }
+    failpoint::reached("replica_removed");
+    // Tell the node that its replica was removed from the group, so that the node deletes the replica. If the
+    // node can't be reached, the placement driver tells it later.
+    if let Err(error) = call(member, node, calls::REMOVED, codec::encode(&group.id())).await {
+        tracing::debug!(%node, %error, "can't tell a node that its replica was removed");
+    }
+    Ok(())
+}
+
+/// Checks that the shard is not frozen. The left neighbour absorbs a frozen shard only if both have the same
+/// replicas, so these must not change. Only a leader that has applied all earlier entries can check this.
+fn check_unfrozen(group: &Group) -> Result<()> {
+    match group.leadership().token().is_some() && group.state().frozen.is_none() {
+        true => Ok(()),
+        false => Err(Error::unavailable(format!(
+            "can't change the replicas of shard {} now: it is being merged, or another node leads it",
+            group.id()
+        ))),
+    }
+}
+
+/// Checks that this node is connected to a majority of the new voters. Otherwise, the change might neither be
+/// committed nor reverted.
+fn check_majority(member: &Weak<Member>, group: &Group, voters: &BTreeSet<NodeId>) -> Result<()> {
+    let member = upgrade(member)?;
+    let is_connected = |node: &&NodeId| **node == group.node() || member.host().is_connected(**node);
+    let connected = voters.iter().filter(is_connected).count();
+    if connected > voters.len() / 2 {
+        return Ok(());
+    }
+    Err(Error::unavailable(format!(
+        "this node is connected to only {connected} of the {} new voters of shard {}",
+        voters.len(),
+        group.id()
+    )))
+}
+
+/// Transfers the leadership to one of the voters that remain after an interrupted change, so that the new
+/// leader can complete the change. This node can't complete it, because the change removes this node's
+/// replica.
+async fn hand_over(group: &Arc<Group>, mut voters: Vec<NodeId>) -> Result<()> {
+    voters.sort_by_key(|node| group.lag_of(*node).unwrap_or(u64::MAX));
+    let mut result = Err(Error::unavailable("the group has no voter that could take over the leadership"));
+    for node in voters {
+        result = group.transfer_leader(node, TRANSFER_TIMEOUT).await;
+        if result.is_ok() {
+            break;
+        }
+    }
+    result
+}
+
+async fn create_replica(member: &Weak<Member>, node: NodeId, group: &Group) -> Result<()> {
+    let range = group.state().descriptor.range.clone();
+    call(member, node, calls::CREATE_REPLICA, codec::encode(&(group.id(), range))).await.map(drop)
+}
+
+async fn call(member: &Weak<Member>, node: NodeId, kind: u32, body: Vec<u8>) -> Result<Bytes> {
+    upgrade(member)?.host().call(node, kind, body.into(), CALL_TIMEOUT).await
+}
+
+fn upgrade(member: &Weak<Member>) -> Result<Arc<Member>> {
+    member.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))
+}
+
+async fn wait_until_caught_up(member: &Weak<Member>, group: &Group, node: NodeId) -> Result<()> {
+    let failures = group.failed_snapshots(node);
+    let (mut connected, mut without_data) = (Instant::now(), Instant::now());
+    loop {
+        match group.lag_of(node) {
+            Some(entries) if entries <= VOTER_LAG_ENTRIES => return Ok(()),
+            Some(u64::MAX) => {}
+            Some(_) => without_data = Instant::now(),
+            None => {
+                return Err(Error::unavailable(format!(
+                    "this node no longer sends the log of shard {} to node {node}",
+                    group.id()
+                )));
+            }
+        }
+        if upgrade(member)?.host().is_connected(node) {
+            connected = Instant::now();
+        }
+        if connected.elapsed() >= DISCONNECTED_TIMEOUT {
+            return Err(Error::unavailable(format!(
+                "node {node} has been disconnected for {DISCONNECTED_TIMEOUT:?}, so it can't receive a replica"
+            )));
+        }
+        let failures = group.failed_snapshots(node) - failures;
+        if failures > MAX_FAILED_SNAPSHOTS {
+            return Err(Error::unavailable(format!(
+                "node {node} has not received its replica in {failures} attempts; its log and the log of this \
+                 node show why"
+            )));
+        }
+        // The node may have lost its replica in the meantime. Creating it again has no effect if it exists.
+        if without_data.elapsed() >= CREATE_INTERVAL {
+            without_data = Instant::now();
+            if let Err(error) = create_replica(member, node, group).await {
+                tracing::debug!(%node, %error, "can't check whether a node still has its new replica");
+            }
+        }
+        tokio::time::sleep(LAG_CHECK_INTERVAL).await;
+    }
+}

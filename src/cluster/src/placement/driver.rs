@@ -1,0 +1,532 @@
+//! The placement driver. It runs on the leader of the system shard.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
+
+use super::calls::{self, NodeReport, PlacementOrder, ReportRequest};
+use super::record::{PlacementEvent, PlacementRecord};
+use super::survey::{Survey, shards};
+use super::version;
+use kvorum_core::placement::{
+    self, ClusterPicture, OperatorState, PlacementAction, PlacementDecision, PlacementNode, PlacementShard,
+};
+use kvorum_node::cluster_map;
+use kvorum_node::measurements::now_unix_ms;
+use kvorum_node::member::Member;
+use kvorum_node::reads::ReplicaReader;
+use kvorum_node::system_records::SystemRecords;
+use kvorum_node::txn::TxnRouter;
+use kvorum_raft::{AlignedTimer, LeaderToken, task};
+use kvorum_replica::replica::Replica;
+use kvorum_replica::system_cache::SystemCache;
+use kvorum_types::codec::{self, keyspace};
+use kvorum_types::{ClusterVersion, Error, ErrorKind, NodeId, NodeRecord, Operation, Result, ShardId};
+
+/// How often the driver collects the state of the cluster, and decides what to change.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// The CPU time of a round grows with the number of shards. So after a round with nothing to do, the driver waits
+/// this long for each shard, within the limits of [`idle_interval`].
+const IDLE_INTERVAL_PER_SHARD: Duration = Duration::from_millis(8);
+const MAX_INTERVAL: Duration = Duration::from_secs(8);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+const ORDER_TIMEOUT: Duration = Duration::from_secs(2);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(10);
+/// After this node has become the leader of the system shard, the driver waits this long before it balances
+/// leaderships. Other shards may still be electing their leaders, and an unnecessary transfer would interrupt
+/// a shard's writes for a moment.
+const BALANCE_AFTER: Duration = Duration::from_secs(30);
+/// How long the driver of a new node waits for `kvorum cluster init` to write the settings.
+const INIT_TIME: Duration = Duration::from_secs(10);
+/// If more time than this has passed since the last survey of the nodes, the driver doesn't know how long
+/// each node has been down. It then counts the time from the new survey.
+const MAX_SURVEY_PAUSE: Duration = Duration::from_secs(15);
+/// If a node is down for this long, and another node has its address, the data of the node that is down is
+/// considered lost. If the node had only moved to a new address, it would have replied from there much
+/// earlier.
+const REPLACED_AFTER_MS: u64 = 20_000;
+
+pub struct PlacementDriver {
+    member: Weak<Member>,
+    router: TxnRouter,
+    created: Instant,
+    replies: Mutex<LastReplies>,
+    record: SystemCache<Option<PlacementRecord>>,
+    version: SystemCache<ClusterVersion>,
+    last_survey: Mutex<Option<Arc<KeptSurvey>>>,
+    /// Held from a survey until the resulting orders are sent, so that no move is planned twice.
+    planning: tokio::sync::Mutex<()>,
+    /// Notified when an operator has changed something.
+    pub(super) changed: tokio::sync::Notify,
+}
+
+/// A survey that is kept for the console, so that the console doesn't cause additional surveys.
+pub struct KeptSurvey {
+    pub unix_ms: u64,
+    pub survey: Survey,
+    pub record: PlacementRecord,
+    term: Option<LeaderToken>,
+    made: Instant,
+}
+
+/// The time at which each node last replied in the current leader term. If a node has not replied yet, this
+/// is the time at which it became known.
+struct LastReplies {
+    term: Option<LeaderToken>,
+    /// The time of the last survey.
+    surveyed: Instant,
+    /// The nodes that replied to the last survey.
+    running: BTreeSet<NodeId>,
+    /// When the leader term began.
+    began: Instant,
+    at: HashMap<NodeId, Instant>,
+}
+
+impl PlacementDriver {
+    pub fn new(member: Weak<Member>, router: TxnRouter) -> Self {
+        let created = Instant::now();
+        let replies = LastReplies {
+            term: None,
+            surveyed: created,
+            running: BTreeSet::new(),
+            began: created,
+            at: HashMap::new(),
+        };
+        Self {
+            member,
+            router,
+            created,
+            replies: Mutex::new(replies),
+            record: SystemCache::default(),
+            version: SystemCache::default(),
+            last_survey: Mutex::default(),
+            planning: tokio::sync::Mutex::default(),
+            changed: tokio::sync::Notify::new(),
+        }
+    }
+
+    /// Moves replicas and leaders, and splits and merges shards, until the node stops. Does nothing while
+    /// another node leads the system shard.
+    pub async fn run(self: Arc<Self>, stopping: CancellationToken) {
+        let mut every = AlignedTimer::new(INTERVAL);
+        loop {
+            tokio::select! {
+                () = stopping.cancelled() => return,
+                () = every.tick() => {}
+                () = self.changed.notified() => {
+                    // There may be work now, so end a long interval.
+                    every.set_period(INTERVAL);
+                    continue;
+                }
+            }
+            let Some(member) = self.member.upgrade() else { return };
+            every.set_period(INTERVAL);
+            if !member.leads_system() {
+                continue;
+            }
+            match self.round(&member).await {
+                Ok(interval) => every.set_period(interval),
+                Err(error) => tracing::debug!(%error, "can't check the placement of replicas now; retrying"),
+            }
+        }
+    }
+
+    /// Collects the state of the cluster, decides what to change, and sends the orders to the leaders. Returns
+    /// the interval until the next round.
+    async fn round(&self, member: &Arc<Member>) -> Result<Duration> {
+        let system = system(member)?;
+        let records = self.records(member, &system, Instant::now() + ROUND_TIMEOUT);
+        let record = match self.record.get(member.replicas(), find_record(&records)).await? {
+            Some(record) => record,
+            // Give `kvorum cluster init` time to write the record.
+            None if self.created.elapsed() < INIT_TIME => {
+                // A single node has no such record, and needs the current version for leases.
+                let record = PlacementRecord::default();
+                if member.host().peers().all().iter().all(|peer| peer.id == member.record().id) {
+                    version::raise(member, &records, &record, &mut self.survey(member, &record).await?).await;
+                }
+                return Ok(INTERVAL);
+            }
+            None => PlacementRecord::default(),
+        };
+        let _planning = self.lock_planning().await;
+        let mut survey = self.survey(member, &record).await?;
+        version::raise(member, &records, &record, &mut survey).await;
+        let decisions = placement::plan(&survey.picture, &record.policy);
+        let corrections = corrections(&survey);
+        let has_work = !decisions.is_empty() || !corrections.is_empty();
+        if has_work {
+            // The record may be from the cache, so another node may lead the system shard by now.
+            system.group().ensure_leader().await?;
+        }
+        send_corrections(member, corrections);
+        self.carry_out(member, &records, &survey, decisions).await?;
+        let interval =
+            if has_work { INTERVAL } else { idle_interval(&survey.picture, record.policy.grace_ms) };
+        self.keep_survey(&system, survey, record);
+        Ok(interval)
+    }
+
+    /// Replaces the last survey.
+    pub fn keep_survey(&self, system: &Replica, survey: Survey, record: PlacementRecord) -> Arc<KeptSurvey> {
+        let term = system.group().leadership().token();
+        let kept = KeptSurvey { unix_ms: now_unix_ms(), survey, record, term, made: Instant::now() };
+        self.last_survey.lock().insert(Arc::new(kept)).clone()
+    }
+
+    /// Returns the last survey, unless it is from another leader term, or the next one is overdue.
+    pub fn last_survey(&self, system: &Replica) -> Option<Arc<KeptSurvey>> {
+        let term = system.group().leadership().token();
+        let last = self.last_survey.lock().clone();
+        last.filter(|last| last.term == term && last.made.elapsed() < MAX_INTERVAL + INTERVAL)
+    }
+
+    /// Prevents other tasks from planning moves until the guard is dropped.
+    pub async fn lock_planning(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.planning.lock().await
+    }
+
+    /// Sends decisions to the leaders of their shards, and records them as events.
+    pub async fn carry_out(
+        &self,
+        member: &Arc<Member>,
+        records: &SystemRecords<'_>,
+        survey: &Survey,
+        decisions: Vec<PlacementDecision>,
+    ) -> Result<()> {
+        // Transfer the leadership of the system shard last: after that, this node can't record the other
+        // decisions any more.
+        let hands_over = |decision: &PlacementDecision| {
+            decision.shard == ShardId::SYSTEM
+                && matches!(decision.action, PlacementAction::TransferLeader { .. })
+        };
+        let (last, first): (Vec<_>, Vec<_>) = decisions.into_iter().partition(hands_over);
+        let mut ordered = self.send_orders(member, survey, first).await;
+        ordered.extend(&last);
+        self.update_record(member, records, survey, &ordered).await?;
+        self.send_orders(member, survey, last).await;
+        Ok(())
+    }
+
+    /// Sends decisions to the leaders of their shards. Returns the decisions that were accepted.
+    async fn send_orders(
+        &self,
+        member: &Member,
+        survey: &Survey,
+        decisions: Vec<PlacementDecision>,
+    ) -> Vec<PlacementDecision> {
+        let mut accepted = Vec::new();
+        for decision in decisions {
+            let PlacementDecision { shard, action, .. } = decision;
+            let order = PlacementOrder { shard, action, split_at: None, by_operator: false };
+            match send_order(member, survey, order).await {
+                Ok(()) => accepted.push(decision),
+                Err(error) => {
+                    tracing::debug!(shard = %decision.shard, %error, "a leader has not accepted an order")
+                }
+            }
+        }
+        accepted
+    }
+
+    /// Records the decisions. Also marks replaced nodes as lost, and removes decommissioned and lost nodes
+    /// that have no replicas left.
+    async fn update_record(
+        &self,
+        member: &Arc<Member>,
+        records: &SystemRecords<'_>,
+        survey: &Survey,
+        decisions: &[PlacementDecision],
+    ) -> Result<()> {
+        let empty = nodes_without_replicas(&survey.picture);
+        let replaced = replaced_nodes(survey);
+        if decisions.is_empty() && empty.is_empty() && replaced.is_empty() {
+            return Ok(());
+        }
+        let update = |old: Option<PlacementRecord>, now| {
+            let mut record = old.unwrap_or_default();
+            decisions.iter().for_each(|decision| record.add_event(PlacementEvent::new(now, decision)));
+            replaced.iter().for_each(|node| record.set_state(*node, OperatorState::Lost));
+            // Check the states again, because an operator may have activated one of these nodes after the
+            // survey.
+            for node in &empty {
+                if leaves(record.state(*node)) {
+                    record.remove(*node);
+                }
+            }
+            Ok(Some(record))
+        };
+        let record = change_record(records, update).await?;
+        for node in empty.into_iter().filter(|node| record.removed.contains(node)) {
+            member.write_system(Operation::Delete { key: keyspace::node_record(node) }).await?;
+            // Tell the node that it was removed, so that its status shows this. Ignore errors, because the
+            // removal is complete without this call.
+            let _ =
+                member.host().call(node, calls::REPORT, survey_request(&[], &record), REPORT_TIMEOUT).await;
+        }
+        Ok(())
+    }
+
+    /// Collects the state of all nodes and shards.
+    ///
+    /// # Errors
+    ///
+    /// `Moved` if this node doesn't lead the system shard.
+    pub async fn survey(&self, member: &Arc<Member>, record: &PlacementRecord) -> Result<Survey> {
+        let system = system(member)?;
+        let term = system.group().leadership().token();
+        let records = self.records(member, &system, Instant::now() + VERSION_TIMEOUT);
+        let version = self.version.get(member.replicas(), version::read(&records)).await?;
+        let mut nodes: BTreeMap<NodeId, NodeRecord> =
+            cluster_map::registry(system.group())?.into_iter().map(|node| (node.id, node)).collect();
+        // The nodes' own records are newer than those in the registry, so they replace them.
+        let connected = member.host().peers().all().into_iter().chain([member.record().clone()]);
+        nodes.extend(connected.map(|node| (node.id, node)));
+        nodes.retain(|id, _| !record.removed.contains(id));
+        let nodes: Vec<NodeRecord> = nodes.into_values().collect();
+        let request = survey_request(&nodes, record);
+        let ask = async |node: &NodeRecord| {
+            let reply = member.host().call(node.id, calls::REPORT, request.clone(), REPORT_TIMEOUT).await;
+            (node.id, reply.and_then(|reply| codec::decode::<NodeReport>(&reply, "a placement report")))
+        };
+        let replies = join_all(nodes.iter().map(ask)).await;
+        // A node that replies with an error is running. For example, it may run another version.
+        let is_reply = |reply: &Result<NodeReport>| {
+            reply.as_ref().err().is_none_or(|error| error.kind != ErrorKind::Unavailable)
+        };
+        let running = replies.iter().filter(|(_, reply)| is_reply(reply)).map(|(node, _)| *node).collect();
+        self.record_replies(term, &nodes, running);
+        let reports: BTreeMap<_, _> =
+            replies.into_iter().filter_map(|(node, reply)| Some((node, reply.ok()?))).collect();
+        let (shards, ranges) = shards(cluster_map::catalogue(system.group())?, &reports);
+        let is_settled = self.replies.lock().began.elapsed() >= BALANCE_AFTER;
+        let picture = ClusterPicture {
+            nodes: self.picture_of(member, &nodes, record, &reports),
+            shards,
+            is_settled,
+            version,
+        };
+        Ok(Survey { picture, nodes, reports, ranges })
+    }
+
+    fn record_replies(&self, term: Option<LeaderToken>, nodes: &[NodeRecord], running: BTreeSet<NodeId>) {
+        let mut replies = self.replies.lock();
+        let now = Instant::now();
+        // After a change of the leader or an outage, this node doesn't know how long the others were down. So
+        // the grace period starts again.
+        if replies.term != term || now - replies.surveyed > MAX_SURVEY_PAUSE {
+            replies.at.clear();
+        }
+        if replies.term != term {
+            replies.began = now;
+        }
+        replies.term = term;
+        replies.surveyed = now;
+        for node in nodes {
+            let last = replies.at.entry(node.id).or_insert(now);
+            if running.contains(&node.id) {
+                *last = now;
+            }
+        }
+        replies.running = running;
+    }
+
+    fn picture_of(
+        &self,
+        member: &Member,
+        nodes: &[NodeRecord],
+        record: &PlacementRecord,
+        reports: &BTreeMap<NodeId, NodeReport>,
+    ) -> Vec<PlacementNode> {
+        let replies = self.replies.lock();
+        let down_ms = |id: NodeId| {
+            let last = replies.at.get(&id).filter(|_| !replies.running.contains(&id))?;
+            Some(last.elapsed().as_millis() as u64)
+        };
+        let of = |node: &NodeRecord| PlacementNode {
+            id: node.id,
+            zone: node.zone.clone(),
+            state: record.state(node.id),
+            down_ms: down_ms(node.id),
+            store_bytes: reports.get(&node.id).map_or(0, |report| report.store_bytes),
+            capacity_bytes: reports.get(&node.id).and_then(|report| report.capacity_bytes),
+            oracle_round_trip_ms: match node.id == member.record().id {
+                true => Some(0),
+                false => member.clocks().round_trips().of_peer(node.id).map(|trip| trip.as_millis() as u64),
+            },
+        };
+        nodes.iter().map(of).collect()
+    }
+
+    /// Returns access to the system records. `system` must be this node's replica of the system shard.
+    pub fn records<'a>(
+        &'a self,
+        member: &Member,
+        system: &'a Arc<Replica>,
+        deadline: Instant,
+    ) -> SystemRecords<'a> {
+        let node_wide = member.closed_timestamps().node_wide();
+        let reads = ReplicaReader { replica: system, router: &self.router, node_wide, deadline };
+        SystemRecords { system, reads, deadline }
+    }
+
+    pub fn member(&self) -> Result<Arc<Member>> {
+        self.member.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))
+    }
+}
+
+/// Returns the interval after a round that has found nothing to do.
+fn idle_interval(picture: &ClusterPicture, grace_ms: u64) -> Duration {
+    let is_stable = picture.nodes.iter().all(|node| node.down_ms.is_none())
+        && picture.shards.iter().all(|shard| shard.leader.is_some() && !shard.is_changing);
+    if !is_stable {
+        return INTERVAL;
+    }
+    // The grace period of a node begins with its last reply, so the interval must be much shorter.
+    let by_grace = Duration::from_millis(grace_ms / 10);
+    IDLE_INTERVAL_PER_SHARD.mul_f64(picture.shards.len() as f64).min(by_grace).clamp(INTERVAL, MAX_INTERVAL)
+}
+
+/// Returns this node's replica of the system shard.
+///
+/// # Errors
+///
+/// `Moved` or `Unavailable` if this node doesn't lead the system shard.
+pub fn system(member: &Member) -> Result<Arc<Replica>> {
+    let system = member
+        .replicas()
+        .of(ShardId::SYSTEM)
+        .ok_or_else(|| Error::unavailable("this node has no replica of the system shard"))?;
+    system.check_leads()?;
+    Ok(system)
+}
+
+async fn find_record(records: &SystemRecords<'_>) -> Result<Option<PlacementRecord>> {
+    records.find(&Bytes::from_static(keyspace::PLACEMENT), "the record of the placement driver").await
+}
+
+pub async fn read_record(records: &SystemRecords<'_>) -> Result<PlacementRecord> {
+    Ok(find_record(records).await?.unwrap_or_default())
+}
+
+/// Changes the record of the placement driver, and returns the new record.
+pub async fn change_record(
+    records: &SystemRecords<'_>,
+    change: impl Fn(Option<PlacementRecord>, kvorum_types::Timestamp) -> Result<Option<PlacementRecord>>,
+) -> Result<PlacementRecord> {
+    let key = Bytes::from_static(keyspace::PLACEMENT);
+    let (_, new) = records.change(&key, "the record of the placement driver", change).await?;
+    Ok(new.unwrap_or_default())
+}
+
+/// Sends an order to the leader of its shard.
+///
+/// # Errors
+///
+/// `Unavailable` if the shard has no known leader; otherwise the errors of the leader.
+pub async fn send_order(member: &Member, survey: &Survey, order: PlacementOrder) -> Result<()> {
+    let leader = survey.picture.shards.iter().find(|shard| shard.id == order.shard);
+    let leader = leader.and_then(|shard| shard.leader).ok_or_else(|| {
+        Error::unavailable(format!("shard {} has no known leader: retry later", order.shard))
+    })?;
+    let body = Bytes::from(codec::encode(&order));
+    member.host().call(leader, calls::ORDER, body, ORDER_TIMEOUT).await.map(drop)
+}
+
+/// Tells a node that it lacks a replica, or has a replica that is not a member of the shard's Raft group.
+struct ReplicaCorrection {
+    node: NodeId,
+    call: u32,
+    body: Bytes,
+}
+
+/// Compares the replicas of each node with the members of the Raft groups, and returns the differences. For
+/// example:
+///
+/// - A node was down when its replica was replaced. The node asks the shard's leader before it deletes the
+///   replica.
+/// - The shard of this replica was merged in the meantime, so no leader knows it.
+/// - A node was down during a split, and has then received the old shard in a snapshot. It has to create a
+///   replica of the new shard. The shard may need the vote of this replica to elect a leader.
+fn corrections(survey: &Survey) -> Vec<ReplicaCorrection> {
+    let mut corrections = Vec::new();
+    let known: HashSet<ShardId> = survey.picture.shards.iter().map(|shard| shard.id).collect();
+    for (node, report) in &survey.reports {
+        let replicas: BTreeSet<ShardId> = report.replicas.iter().copied().collect();
+        for shard in &survey.picture.shards {
+            let is_member = shard.voters.contains(node) || shard.learners.contains(node);
+            if shard.is_changing || is_member == replicas.contains(&shard.id) {
+                continue;
+            }
+            let (call, body) = match survey.ranges.get(&shard.id) {
+                Some(range) if is_member => (calls::CREATE_REPLICA, codec::encode(&(shard.id, range))),
+                // The members of a shard are certain only if its leader has replied.
+                _ if is_member || shard.leader.is_none() => continue,
+                _ => (calls::REMOVED, codec::encode(&shard.id)),
+            };
+            corrections.push(ReplicaCorrection { node: *node, call, body: body.into() });
+        }
+        for shard in replicas.iter().filter(|id| !known.contains(id)) {
+            corrections.push(ReplicaCorrection {
+                node: *node,
+                call: calls::REMOVED,
+                body: codec::encode(shard).into(),
+            });
+        }
+    }
+    corrections
+}
+
+fn send_corrections(member: &Arc<Member>, corrections: Vec<ReplicaCorrection>) {
+    for ReplicaCorrection { node, call, body } in corrections {
+        let member = member.clone();
+        task::spawn(async move {
+            // If this fails, the next round tries again.
+            let _ = member.host().call(node, call, body, ORDER_TIMEOUT).await;
+        });
+    }
+}
+
+/// Returns whether a node in this state is removed when it has no replicas left.
+fn leaves(state: OperatorState) -> bool {
+    matches!(state, OperatorState::Decommissioning | OperatorState::Lost)
+}
+
+/// Returns the decommissioned and lost nodes that have no replicas left.
+fn nodes_without_replicas(picture: &ClusterPicture) -> Vec<NodeId> {
+    // The replicas of a shard are only known if its leader has reported them, and if they aren't changing.
+    let is_changing = |shard: &PlacementShard| shard.is_changing && !shard.is_splitting;
+    if picture.shards.iter().any(|shard| shard.leader.is_none() || is_changing(shard)) {
+        return Vec::new();
+    }
+    let has_replica = |id: NodeId| {
+        picture.shards.iter().any(|shard| shard.voters.contains(&id) || shard.learners.contains(&id))
+    };
+    let left = picture.nodes.iter().filter(|node| leaves(node.state)).map(|node| node.id);
+    left.filter(|id| !has_replica(*id)).collect()
+}
+
+/// Returns the nodes that are down, and whose address a newer node now uses. Their data is considered lost.
+fn replaced_nodes(survey: &Survey) -> Vec<NodeId> {
+    let nodes = || survey.nodes.iter().zip(&survey.picture.nodes);
+    let is_taken = |record: &NodeRecord| {
+        nodes().any(|(other, node)| {
+            other.id > record.id && other.grpc_addr == record.grpc_addr && node.down_ms.is_none()
+        })
+    };
+    let is_down = |node: &PlacementNode| {
+        node.state != OperatorState::Lost && node.down_ms.is_some_and(|down_ms| down_ms >= REPLACED_AFTER_MS)
+    };
+    nodes().filter(|(record, node)| is_down(node) && is_taken(record)).map(|(record, _)| record.id).collect()
+}
+
+fn survey_request(nodes: &[NodeRecord], record: &PlacementRecord) -> Bytes {
+    let removed = record.removed.iter().copied().collect();
+    codec::encode(&ReportRequest { nodes: nodes.to_vec(), removed }).into()
+}

@@ -1,0 +1,114 @@
+//! Measures the load of the shards that this node leads.
+
+use std::collections::HashMap;
+
+use parking_lot::Mutex;
+use tokio::time::{Duration, Instant};
+
+use kvorum_replica::replica::Replica;
+use kvorum_types::ShardId;
+
+const LOAD_PERIOD: Duration = Duration::from_secs(10);
+
+/// The load of a shard in the last period of at least [`LOAD_PERIOD`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ShardLoad {
+    /// The number of reads and writes per second. `None` until the first period has ended.
+    pub requests_per_s: Option<u64>,
+    pub reads_per_s: u64,
+    pub writes_per_s: u64,
+    /// The CPU time for evaluating and applying writes, as a percentage of one core.
+    pub busy_percent: u64,
+}
+
+/// The work that a replica has done since it was started.
+#[derive(Clone, Copy)]
+struct WorkTotals {
+    reads: u64,
+    writes: u64,
+    /// The CPU time for evaluating commands and applying log entries.
+    write_time: Duration,
+}
+
+#[derive(Clone)]
+struct MeasuredLoad {
+    /// The end of the period.
+    measured: Instant,
+    /// The totals at the end of the period.
+    totals: WorkTotals,
+    load: ShardLoad,
+}
+
+/// The loads of all shards.
+#[derive(Default)]
+pub struct ShardLoads(Mutex<HashMap<ShardId, MeasuredLoad>>);
+
+impl ShardLoads {
+    /// Returns the load of a shard. Must be called regularly.
+    pub fn of(&self, replica: &Replica) -> ShardLoad {
+        let totals = WorkTotals {
+            reads: replica.recent_reads.requests(),
+            writes: replica.recent_writes.requests(),
+            write_time: replica.group().replica().write_time(),
+        };
+        self.update(replica.group().id(), Instant::now(), totals)
+    }
+
+    /// Forgets the load of a shard, because it has changed.
+    pub fn forget(&self, shard: ShardId) {
+        self.0.lock().remove(&shard);
+    }
+
+    fn update(&self, shard: ShardId, now: Instant, totals: WorkTotals) -> ShardLoad {
+        let mut all = self.0.lock();
+        let unknown = MeasuredLoad { measured: now, totals, load: ShardLoad::default() };
+        let last = all.entry(shard).or_insert_with(|| unknown.clone());
+        let period = now - last.measured;
+        if period > 2 * LOAD_PERIOD {
+            // Another node has led the shard in the meantime.
+            *last = unknown;
+        } else if period >= LOAD_PERIOD {
+            let per_s = |now: u64, before| now.saturating_sub(before) * 1000 / period.as_millis() as u64;
+            let reads_per_s = per_s(totals.reads, last.totals.reads);
+            let writes_per_s = per_s(totals.writes, last.totals.writes);
+            let worked = totals.write_time.saturating_sub(last.totals.write_time);
+            let load = ShardLoad {
+                requests_per_s: Some(reads_per_s + writes_per_s),
+                writes_per_s,
+                reads_per_s,
+                busy_percent: (worked.as_micros() * 100 / period.as_micros()) as u64,
+            };
+            *last = MeasuredLoad { measured: now, totals, load };
+        }
+        last.load
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_load_is_measured_over_a_period() {
+        let (loads, start) = (ShardLoads::default(), Instant::now());
+        let at = |s: u64, reads, writes, applied_s| {
+            let totals = WorkTotals { reads, writes, write_time: Duration::from_secs(applied_s) };
+            loads.update(ShardId(1), start + Duration::from_secs(s), totals)
+        };
+        assert_eq!(at(0, 1_000, 5_000, 100), ShardLoad::default());
+        assert_eq!(at(5, 2_000, 90_000, 103), ShardLoad::default());
+        let busy = ShardLoad {
+            requests_per_s: Some(8_700),
+            reads_per_s: 200,
+            writes_per_s: 8_500,
+            busy_percent: 70,
+        };
+        assert_eq!(at(10, 3_000, 90_000, 107), busy);
+        assert_eq!(at(15, 3_000, 90_000, 107), busy);
+        let quiet = ShardLoad { requests_per_s: Some(100), writes_per_s: 100, ..ShardLoad::default() };
+        assert_eq!(at(20, 3_000, 91_000, 107), quiet);
+        loads.forget(ShardId(1));
+        assert_eq!(at(22, 3_000, 91_000, 107), ShardLoad::default());
+        assert_eq!(at(3_600, 3_000, 91_000, 107), ShardLoad::default());
+    }
+}

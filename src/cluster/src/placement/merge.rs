@@ -1,0 +1,320 @@
+//! Merges a shard that this node leads into its left neighbour, which absorbs it.
+//!
+//! ```text
+//! freeze the shard                     it refuses all requests from now on
+//! wait for all replicas                each one has applied the freeze, and synced its rows
+//! send the final state to the leader   this leader executes the merge. No rows are copied, because both
+//! of the left neighbour                shards have replicas on the same nodes
+//! ```
+//!
+//! If a step before the last one fails, or if the left neighbour refuses the merge, the shard is unfrozen
+//! immediately. If the outcome of the last step is unknown, or if the leader has crashed, [`settle`] finds
+//! out whether the shards were merged. Every node regularly calls it for its frozen replicas.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::try_join_all;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Duration, Instant};
+
+use super::calls;
+use crate::replica_manager::ReplicaManager;
+use kvorum_core::shard::ShardState;
+use kvorum_node::candidates::{Candidates, TimeLimit};
+use kvorum_node::member::Member;
+use kvorum_raft::{Group, task};
+use kvorum_replica::failpoint;
+use kvorum_replica::read_index::ReadRequirement;
+use kvorum_replica::replica::Replica;
+use kvorum_rpc::convert;
+use kvorum_storage::engine::{Durability, WriteBatch};
+use kvorum_types::codec::{self, keyspace};
+use kvorum_types::{
+    Error, ErrorKind, MergeObstacle, NodeId, Operation, Outcome, Refusal, RequestId, Result, ShardDescriptor,
+    ShardId, Timestamp,
+};
+
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the leader waits for all replicas to apply the freeze. The neighbour needs the remaining time
+/// before the deadline of the merge.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+const ABSORB_TIMEOUT: Duration = Duration::from_secs(3);
+const BOUNDARY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What happened to a frozen shard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum MergeOutcome {
+    /// Another shard has absorbed it.
+    Absorbed,
+    /// No shard has absorbed it, and none will.
+    Separate,
+}
+
+/// Asks whether a shard was absorbed.
+#[derive(Serialize, Deserialize)]
+struct MergeQuestion {
+    shard: ShardId,
+    /// The first key of the shard.
+    start: Bytes,
+    /// The shard existed at this time. If the boundary at its start is newer, it was absorbed in the meantime.
+    existed_at: Timestamp,
+    /// After this time, the shard can't be absorbed any more.
+    deadline: Timestamp,
+}
+
+/// Merges a shard that this node leads into its left neighbour `into`.
+///
+/// # Errors
+///
+/// `Conflict` or `Unavailable` if the shards can't be merged now. `Undetermined` if they may have been merged.
+pub async fn merge(member: &Arc<Member>, replica: &Arc<Replica>, into: ShardId) -> Result<()> {
+    let group = replica.group();
+    let neighbour = check(member, group, into)?;
+    let at = match execute(member, replica, Operation::Freeze { into }).await? {
+        Outcome::Frozen { at } => at,
+        other => return Err(unexpected(&other)),
+    };
+    failpoint::reached("shard_frozen");
+    let refused = match confirm_freeze(member, group, at).await {
+        Ok(()) => {
+            failpoint::reached("freeze_confirmed");
+            let state = group.state();
+            // If this node has lost the leadership, the next leader may have unfrozen the shard, and frozen
+            // it again. The replicas have not confirmed the second freeze.
+            if state.frozen.as_ref().is_none_or(|frozen| frozen.at != at) {
+                return Err(Error::unavailable(
+                    "the leader of the shard has changed during the merge: retry",
+                ));
+            }
+            let state = Bytes::from(codec::encode(&*state));
+            let leader = neighbour.leadership().other_leader().unwrap_or(group.node());
+            let body = Bytes::from(codec::encode(&(into, state)));
+            let reply = member.host().call(leader, calls::ABSORB, body, ABSORB_TIMEOUT).await;
+            let reply = reply.map_err(|error| {
+                Error::undetermined(format!("the left neighbour may have absorbed the shard: {error}"))
+            })?;
+            let refused: Option<String> = codec::decode(&reply, "a reply to a merge")?;
+            let Some(refused) = refused else { return Ok(()) };
+            Error::new(ErrorKind::Conflict, refused)
+        }
+        Err(error) => error,
+    };
+    execute(member, replica, Operation::Unfreeze { frozen_at: at }).await?;
+    Err(refused)
+}
+
+/// Checks whether the shard of `group` can be merged into the shard `into`. Returns this node's replica of
+/// `into`.
+fn check(member: &Member, group: &Group, into: ShardId) -> Result<Arc<Group>> {
+    let refuse = |obstacle| Err(convert::refusal_to_error(&Refusal::CannotAbsorb(obstacle)));
+    let Some(neighbour) = member.host().group(into) else { return refuse(MergeObstacle::DifferentReplicas) };
+    let (ours, theirs) = (group.state(), neighbour.state());
+    if theirs.descriptor.range.end.as_ref() != Some(&ours.descriptor.range.start) {
+        return refuse(MergeObstacle::NotAdjacent);
+    }
+    let (members, others) = (group.members(), neighbour.members());
+    if members != others {
+        return refuse(MergeObstacle::DifferentReplicas);
+    }
+    if members.is_joint || !members.learners.is_empty() {
+        return Err(convert::refusal_to_error(&Refusal::ReplicasChanging));
+    }
+    let is_down = |node: &&NodeId| **node != group.node() && !member.host().is_connected(**node);
+    match members.voters.iter().find(is_down) {
+        None => Ok(neighbour),
+        Some(node) => Err(Error::unavailable(format!(
+            "node {node} has a replica of shard {}, but is not connected. All replicas must be available for a merge",
+            group.id()
+        ))),
+    }
+}
+
+async fn execute(member: &Member, replica: &Replica, operation: Operation) -> Result<Outcome> {
+    let id = RequestId { seen_ts: member.timestamps().take(1).await?, unique: rand::random() };
+    match replica.execute(id, operation, Instant::now() + COMMAND_TIMEOUT).await? {
+        Outcome::Refused(refusal) => Err(convert::refusal_to_error(&refusal)),
+        outcome => Ok(outcome),
+    }
+}
+
+fn unexpected(outcome: &Outcome) -> Error {
+    Error::corrupt(format!("unexpected outcome of a merge: {outcome:?}"))
+}
+
+/// Waits until all replicas of the shard have applied the freeze, and have synced their rows. After that, none
+/// of them serves a request, even after a crash.
+async fn confirm_freeze(member: &Member, group: &Group, at: Timestamp) -> Result<()> {
+    let body = Bytes::from(codec::encode(&(group.id(), at)));
+    let confirm = |node| member.host().call(node, calls::CONFIRM_FREEZE, body.clone(), CONFIRM_TIMEOUT);
+    try_join_all(group.state().descriptor.replicas.iter().copied().map(confirm)).await.map(drop)
+}
+
+/// Answers [`calls::CONFIRM_FREEZE`].
+pub async fn answer_confirm_freeze(member: &Arc<Member>, body: &[u8]) -> Result<Bytes> {
+    let (shard, at): (ShardId, Timestamp) = codec::decode(body, "a question about a frozen shard")?;
+    let group = member.host().group(shard).ok_or_else(|| {
+        Error::unavailable(format!("node {} has no replica of shard {shard}", member.record().id))
+    })?;
+    let mut applied = group.watch_applied();
+    let is_applied = applied.wait_for(|progress| progress.closed >= at);
+    let is_applied = matches!(tokio::time::timeout(CONFIRM_TIMEOUT, is_applied).await, Ok(Ok(_)));
+    if !is_applied || group.state().frozen.as_ref().is_none_or(|frozen| frozen.at != at) {
+        return Err(Error::unavailable(format!(
+            "the replica of shard {shard} on node {} is not frozen",
+            member.record().id
+        )));
+    }
+    let engine = group.engine().clone();
+    // Syncing an empty batch also makes all earlier writes durable.
+    task::spawn_blocking(move || engine.write(WriteBatch::new(), Durability::Synced))
+        .await
+        .map_err(|error| Error::unavailable(format!("the thread that syncs the store failed: {error}")))??;
+    Ok(Bytes::new())
+}
+
+/// Answers [`calls::ABSORB`]. The reply contains the reason if the shard was certainly not absorbed.
+///
+/// # Errors
+///
+/// `Undetermined` if the shard may have been absorbed.
+pub async fn answer_absorb(member: &Arc<Member>, body: &[u8]) -> Result<Bytes> {
+    let (shard, state): (ShardId, Bytes) = codec::decode(body, "a request to absorb a shard")?;
+    let absorbed = match member.replicas().of(shard) {
+        Some(replica) => execute(member, &replica, Operation::Absorb { state }).await,
+        None => Err(Error::unavailable(format!("this node has no replica of shard {shard}"))),
+    };
+    let refused = match absorbed {
+        Ok(Outcome::Absorbed { shard }) => {
+            failpoint::reached("shard_absorbed");
+            // If this fails, the leader of the shard does it within a second.
+            if let Err(error) = add_to_catalogue(member, &shard).await {
+                tracing::debug!(shard = %shard.id, %error, "can't update the shard catalogue after a merge; retrying");
+            }
+            None
+        }
+        Ok(other) => return Err(unexpected(&other)),
+        Err(error) if error.kind == ErrorKind::Undetermined => return Err(error),
+        Err(error) => Some(error.message),
+    };
+    Ok(codec::encode(&refused).into())
+}
+
+async fn add_to_catalogue(member: &Member, shard: &ShardDescriptor) -> Result<()> {
+    let key = keyspace::shard_record(&shard.range.start);
+    member.write_system(Operation::Put { key, value: codec::encode(shard).into() }).await.map(drop)
+}
+
+/// Finds out what happened to a frozen shard. If it was not absorbed, unfreezes it. If it was absorbed, but
+/// this node has missed the merge, removes this node's replica. Does nothing before the deadline of the
+/// merge.
+///
+/// # Errors
+///
+/// `Unavailable` if no node can tell yet what has happened to the shard.
+pub async fn settle(member: &Arc<Member>, manager: &ReplicaManager, replica: &Arc<Replica>) -> Result<()> {
+    let group = replica.group();
+    let Some(frozen) = group.state().frozen.clone() else { return Ok(()) };
+    let leads = group.leadership().token().is_some();
+    if member.timestamps().take(1).await? <= frozen.deadline() {
+        return Ok(());
+    }
+    let (deadline, start) = (frozen.deadline(), frozen.range.start.clone());
+    let question = MergeQuestion { shard: group.id(), start, existed_at: frozen.at, deadline };
+    match find_outcome(member, &question).await? {
+        MergeOutcome::Separate if leads => {
+            tracing::info!(shard = %group.id(), "the shard was not merged, so it serves its keys again");
+            execute(member, replica, Operation::Unfreeze { frozen_at: frozen.at }).await.map(drop)
+        }
+        MergeOutcome::Separate => Ok(()),
+        MergeOutcome::Absorbed => {
+            // This node may still have to apply the merge, for which it needs the rows.
+            if let Some(neighbour) = member.replicas().of(frozen.into) {
+                let deadline = Instant::now() + BOUNDARY_TIMEOUT;
+                neighbour.ready(ReadRequirement::Latest(Vec::new()), deadline).await?;
+            }
+            let is_left = member.host().group(group.id()).is_some_and(|left| Arc::ptr_eq(&left, group));
+            if is_left && !member.host().is_absorbed(group.id()) {
+                manager.remove_leftover(group.id()).await?;
+            }
+            Ok(())
+        }
+    }
+}
+
+async fn find_outcome(member: &Member, question: &MergeQuestion) -> Result<MergeOutcome> {
+    let body = Bytes::from(codec::encode(question));
+    let own = member.record().id;
+    let nodes = member.host().peers().all().into_iter().map(|peer| peer.id).chain([own]).collect();
+    let reply = Candidates { nodes, limit: TimeLimit::Each(BOUNDARY_TIMEOUT), follow_hints: false }
+        .try_each("this node knows no other node", |node, timeout| {
+            member.host().call(node, calls::FIND_MERGE, body.clone(), timeout)
+        })
+        .await?;
+    codec::decode(&reply, "a reply about a merge")
+}
+
+/// Removes a replica that is not frozen, but whose shard was merged. This happens if the replica was removed from
+/// its group while this node was down, and the shard was merged before the node returned. No replica on this node
+/// needs the rows: a merge requires that all members of the group are frozen.
+///
+/// # Errors
+///
+/// `Unavailable` if no node can tell what has happened to the shard.
+pub async fn remove_if_merged(member: &Member, manager: &ReplicaManager, shard: ShardId) -> Result<()> {
+    let Some(replica) = member.replicas().of(shard) else { return Ok(()) };
+    let state = replica.group().state();
+    if state.frozen.is_some() {
+        return Ok(());
+    }
+    let start = state.descriptor.range.start.clone();
+    let question = MergeQuestion { shard, start, existed_at: state.closed, deadline: state.closed };
+    match find_outcome(member, &question).await? {
+        MergeOutcome::Absorbed => manager.remove_leftover(shard).await,
+        MergeOutcome::Separate => Ok(()),
+    }
+}
+
+/// Answers [`calls::FIND_MERGE`]: finds out whether a shard was absorbed. Only the leader of the shard that now
+/// contains its first key, or of the shard that ends at this key, can answer.
+///
+/// # Errors
+///
+/// `Unavailable` if this node can't answer.
+pub async fn answer_find_merge(member: &Arc<Member>, body: &[u8]) -> Result<Bytes> {
+    let MergeQuestion { shard, start, existed_at, deadline } =
+        codec::decode(body, "a question about a merge")?;
+    let touches = |state: &ShardState| {
+        let range = &state.descriptor.range;
+        // Frozen shards can't answer. They may have been absorbed themselves before `shard` existed.
+        state.descriptor.id != shard
+            && state.frozen.is_none()
+            && (range.contains(&start) || range.end.as_ref() == Some(&start))
+    };
+    for replica in member.replicas().all() {
+        let group = replica.group();
+        if !touches(&group.state()) || group.leadership().token().is_none() {
+            continue;
+        }
+        // Wait for all commands that may have been sequenced before the deadline of the merge.
+        let now = member.timestamps().take(1).await?;
+        if now <= deadline {
+            break;
+        }
+        let batches = replica.barrier().before_snapshot(now);
+        replica.confirm_leadership(batches, Instant::now() + BOUNDARY_TIMEOUT).await?;
+        let state = group.state();
+        if touches(&state) {
+            let is_boundary = state.descriptor.range.end.as_ref() == Some(&start);
+            let outcome = match is_boundary && state.end_since <= existed_at {
+                true => MergeOutcome::Separate,
+                false => MergeOutcome::Absorbed,
+            };
+            return Ok(codec::encode(&outcome).into());
+        }
+    }
+    Err(Error::unavailable(format!(
+        "node {} doesn't know what happened to shard {shard}",
+        member.record().id
+    )))
+}

@@ -1,0 +1,93 @@
+//! The stored state of the placement driver: one record in the system keyspace.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use prost::Message;
+use serde::{Deserialize, Serialize};
+
+use super::calls;
+use kvorum_core::placement::{OperatorState, PlacementDecision, PlacementPolicy};
+use kvorum_node::member::Member;
+use kvorum_rpc::v1;
+use kvorum_rpc::v1::change_placement_request::What;
+use kvorum_types::{NodeId, Result, ShardId, Timestamp};
+
+/// The number of events that are kept.
+const MAX_EVENTS: usize = 200;
+const REPEATED_MS: u64 = 60_000;
+
+/// The settings of the placement driver and its last decisions.
+///
+/// If you change the fields, also change the record's key. Otherwise, decoding an existing record would fail.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub struct PlacementRecord {
+    pub policy: PlacementPolicy,
+    /// The states of all nodes that are not active.
+    pub states: BTreeMap<NodeId, OperatorState>,
+    /// The nodes that were removed from the cluster.
+    pub removed: BTreeSet<NodeId>,
+    /// The last decisions, oldest first.
+    pub events: VecDeque<PlacementEvent>,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct PlacementEvent {
+    pub ts: Timestamp,
+    pub shard: ShardId,
+    pub action: String,
+    pub reason: String,
+}
+
+impl PlacementEvent {
+    pub fn new(ts: Timestamp, decision: &PlacementDecision) -> Self {
+        let (action, reason) = (decision.action.to_string(), decision.reason.to_string());
+        Self { ts, shard: decision.shard, action, reason }
+    }
+}
+
+impl PlacementRecord {
+    pub fn state(&self, node: NodeId) -> OperatorState {
+        self.states.get(&node).copied().unwrap_or_default()
+    }
+
+    pub fn set_state(&mut self, node: NodeId, state: OperatorState) {
+        match state {
+            OperatorState::Active => self.states.remove(&node),
+            other => self.states.insert(node, other),
+        };
+    }
+
+    /// Removes a node that has no replicas left.
+    pub fn remove(&mut self, node: NodeId) {
+        self.states.remove(&node);
+        self.removed.insert(node);
+    }
+
+    /// Adds an event. Ignores it if the last event of the shard has the same action and is younger than
+    /// [`REPEATED_MS`]: the action has then probably failed, and is being repeated.
+    pub fn add_event(&mut self, event: PlacementEvent) {
+        let last = self.events.iter().rev().find(|last| last.shard == event.shard);
+        let is_recent = |last: &PlacementEvent| event.ts.ms().saturating_sub(last.ts.ms()) < REPEATED_MS;
+        if last.is_some_and(|last| last.action == event.action && is_recent(last)) {
+            return;
+        }
+        self.events.push_back(event);
+        while self.events.len() > MAX_EVENTS {
+            self.events.pop_front();
+        }
+    }
+}
+
+/// Stores the settings of a new cluster. `replicas` is the number of replicas of each shard, or `None` for
+/// the default.
+///
+/// # Errors
+///
+/// `Invalid` if the number is out of range. `Unavailable` if the leader of the system shard can't be reached.
+pub async fn set_replicas(member: &Member, replicas: Option<u32>) -> Result<()> {
+    let settings = v1::PlacementSettings { replicas, ..Default::default() };
+    let request = v1::ChangePlacementRequest { what: Some(What::Settings(settings)), dry_run: false };
+    let body = Bytes::from(request.encode_to_vec());
+    member.call_system_leader(calls::CHANGE_PLACEMENT, body).await.map(drop)
+}

@@ -1,0 +1,388 @@
+//! Requests of operators about the placement of replicas. The leader of the system shard answers them.
+
+use bytes::Bytes;
+use prost::Message;
+use tokio::time::{Duration, Instant};
+
+use super::calls::PlacementOrder;
+use super::driver::{PlacementDriver, change_record, read_record, send_order, system};
+use super::record::{PlacementEvent, PlacementRecord};
+use super::replies::{placement_to_proto, step_to_proto, survey_to_proto};
+use super::survey::Survey;
+use super::version;
+use kvorum_core::placement::{
+    OperatorState, PlacementAction, PlacementPolicy, PlacementShard, check_decommission, check_space, plan,
+    plan_rebalance,
+};
+use kvorum_node::member::Member;
+use kvorum_node::system_records::SystemRecords;
+use kvorum_rpc::v1::change_placement_request::What;
+use kvorum_rpc::{convert, v1};
+use kvorum_types::codec::{self, keyspace};
+use kvorum_types::limits::MAX_SHARDS;
+use kvorum_types::{ClusterVersion, Error, ErrorKind, NodeId, Result};
+
+const TIMEOUT: Duration = Duration::from_secs(4);
+/// The minimum of [`PlacementPolicy::grace_ms`].
+const MIN_GRACE_MS: u64 = 5_000;
+/// The minimum of [`PlacementPolicy::max_shard_bytes`].
+const MIN_SHARD_BYTES: u64 = 1 << 20;
+
+impl PlacementDriver {
+    /// Returns an encoded [`v1::GetPlacementReply`].
+    pub async fn answer_get(&self) -> Result<Bytes> {
+        let member = self.member()?;
+        let system = system(&member)?;
+        let records = self.records(&member, &system, Instant::now() + TIMEOUT);
+        let record = read_record(&records).await?;
+        let survey = self.survey(&member, &record).await?;
+        Ok(placement_to_proto(&survey, &record).encode_to_vec().into())
+    }
+
+    /// Returns the time of the last survey and an encoded [`v1::GetPlacementReply`], or `None` if the caller already
+    /// has this survey.
+    pub async fn answer_last_survey(&self, body: &[u8]) -> Result<Bytes> {
+        let known_unix_ms: u64 = codec::decode(body, "a request for the last survey")?;
+        let member = self.member()?;
+        let system = system(&member)?;
+        let last = match self.last_survey(&system) {
+            Some(last) => last,
+            None => {
+                let record = read_record(&self.records(&member, &system, Instant::now() + TIMEOUT)).await?;
+                self.keep_survey(&system, self.survey(&member, &record).await?, record)
+            }
+        };
+        let encoded = || Bytes::from(survey_to_proto(&last.survey, &last.record).encode_to_vec());
+        Ok(codec::encode(&(last.unix_ms != known_unix_ms).then(|| (last.unix_ms, encoded()))).into())
+    }
+
+    /// Carries out an encoded [`v1::ChangePlacementRequest`], and returns the encoded reply.
+    pub async fn answer_change(&self, body: &[u8]) -> Result<Bytes> {
+        let request = v1::ChangePlacementRequest::decode(body)
+            .map_err(|error| Error::invalid(format!("can't decode a change of the placement: {error}")))?;
+        let member = self.member()?;
+        let system = system(&member)?;
+        let records = self.records(&member, &system, Instant::now() + TIMEOUT);
+        let record = read_record(&records).await?;
+        let _planning = match request.what {
+            Some(What::Rebalance(_)) => Some(self.lock_planning().await),
+            _ => None,
+        };
+        let mut survey = self.survey(&member, &record).await?;
+        // Don't wait for the next round, so that a new cluster can use all features immediately.
+        if !request.dry_run {
+            version::raise(&member, &records, &record, &mut survey).await;
+            self.changed.notify_one();
+        }
+        let next = match request.what {
+            None => return Err(Error::invalid("the request has no change: set one of its fields")),
+            Some(What::MoveReplica(wanted)) => {
+                let order = check_move(&survey, &wanted)?;
+                vec![send_and_record(&member, &records, &survey, order, request.dry_run).await?]
+            }
+            Some(What::SplitShard(wanted)) => {
+                let order = check_split(&survey, wanted)?;
+                vec![send_and_record(&member, &records, &survey, order, request.dry_run).await?]
+            }
+            Some(What::MergeShard(wanted)) => {
+                let order = check_merge(&survey, wanted.shard)?;
+                vec![send_and_record(&member, &records, &survey, order, request.dry_run).await?]
+            }
+            Some(What::Rebalance(v1::Rebalance {})) => {
+                let decisions = plan_rebalance(&survey.picture, &record.policy);
+                let next = decisions.iter().map(step_to_proto).collect();
+                if !request.dry_run {
+                    self.carry_out(&member, &records, &survey, decisions).await?;
+                }
+                next
+            }
+            Some(What::Settings(settings)) => {
+                let policy = change_policy(record.policy, &settings)?;
+                if !request.dry_run {
+                    let update = |old: Option<PlacementRecord>, _| {
+                        let old = old.unwrap_or_default();
+                        Ok(Some(PlacementRecord { policy: change_policy(old.policy, &settings)?, ..old }))
+                    };
+                    change_record(&records, update).await?;
+                }
+                plan(&survey.picture, &policy).iter().map(step_to_proto).collect()
+            }
+            Some(What::NodeState(wanted)) => {
+                let (node, state) = check_node_state(&survey, &record, &wanted)?;
+                if !request.dry_run {
+                    let update = |old: Option<PlacementRecord>, _| {
+                        let mut record = old.unwrap_or_default();
+                        // Check again, because another operator may have changed the state of a node in the
+                        // meantime.
+                        check_node_state(&survey.with_states(&record), &record, &wanted)?;
+                        record.set_state(node, state);
+                        Ok(Some(record))
+                    };
+                    change_record(&records, update).await?;
+                }
+                let changed = survey.picture.nodes.iter_mut().find(|known| known.id == node);
+                changed.into_iter().for_each(|known| known.state = state);
+                plan(&survey.picture, &record.policy).iter().map(step_to_proto).collect()
+            }
+        };
+        Ok(v1::ChangePlacementReply { next }.encode_to_vec().into())
+    }
+}
+
+/// Sends an operator's order to the leader of the shard, and records it as an event. If `dry_run` is true,
+/// only returns the step that would be carried out.
+async fn send_and_record(
+    member: &Member,
+    records: &SystemRecords<'_>,
+    survey: &Survey,
+    order: PlacementOrder,
+    dry_run: bool,
+) -> Result<v1::PlacementStep> {
+    let (shard, action, reason) = (order.shard, order.action.to_string(), "an operator has requested it");
+    if !dry_run {
+        send_order(member, survey, order).await?;
+        let update = |old: Option<PlacementRecord>, ts| {
+            let mut record = old.unwrap_or_default();
+            record.add_event(PlacementEvent { ts, shard, action: action.clone(), reason: reason.to_owned() });
+            Ok(Some(record))
+        };
+        // The change has begun, so don't report an error if only its event can't be stored.
+        if let Err(error) = change_record(records, update).await {
+            tracing::warn!(%error, "can't store the event of a change");
+        }
+    }
+    Ok(v1::PlacementStep { shard: shard.0, action, reason: reason.to_owned() })
+}
+
+fn refuse<T>(why: String) -> Result<T> {
+    Err(Error::invalid(format!("{why}. Nothing was changed")))
+}
+
+fn find_shard(survey: &Survey, id: u64) -> Result<&PlacementShard> {
+    let shard = survey.picture.shards.iter().find(|shard| shard.id.0 == id);
+    shard
+        .ok_or_else(|| Error::invalid(format!("shard {id} does not exist; `kvorum status` lists all shards")))
+}
+
+/// Checks that the replicas of a shard aren't being changed.
+fn check_unchanging(shard: &PlacementShard) -> Result<()> {
+    if !shard.is_changing && !shard.is_joint {
+        return Ok(());
+    }
+    Err(Error::new(
+        ErrorKind::Conflict,
+        format!("shard {} is being changed. Nothing was done: retry later", shard.id),
+    ))
+}
+
+/// Checks a request to split a shard.
+fn check_split(survey: &Survey, wanted: v1::SplitShard) -> Result<PlacementOrder> {
+    let shard = find_shard(survey, wanted.shard)?;
+    let split_at = wanted.at.map(|key| keyspace::user_key(&key));
+    let Some(range) = survey.ranges.get(&shard.id).filter(|_| shard.leader.is_some()) else {
+        return Err(Error::unavailable(format!("shard {} has no known leader: retry later", shard.id)));
+    };
+    if survey.picture.shards.len() >= MAX_SHARDS {
+        return refuse(format!("the cluster already has {MAX_SHARDS} shards, which is the limit"));
+    }
+    // The size is 0 if all rows are still in memory. It then doesn't show whether the shard has grown since
+    // the last search for a split key.
+    if split_at.is_none() && !shard.can_split && shard.bytes > 0 {
+        return refuse(format!(
+            "shard {} has no key at which it can be split, because all of its rows must stay together",
+            shard.id
+        ));
+    }
+    if let Some(at) = split_at.as_ref().filter(|at| !range.contains(at) || **at == range.start) {
+        return refuse(format!(
+            "shard {} can't be split at {}: choose a key inside the shard's range that is not its first key; \
+             `kvorum status` shows the range",
+            shard.id,
+            convert::printable_internal(at)
+        ));
+    }
+    check_unchanging(shard)?;
+    Ok(PlacementOrder { shard: shard.id, action: PlacementAction::Split, split_at, by_operator: true })
+}
+
+/// Checks a request to merge a shard with its right neighbour. The leader of the neighbour carries it out.
+fn check_merge(survey: &Survey, id: u64) -> Result<PlacementOrder> {
+    version::require(survey, ClusterVersion::MERGES, "merging shards")?;
+    let left = find_shard(survey, id)?;
+    let end = match survey.ranges.get(&left.id).map(|range| &range.end) {
+        Some(Some(end)) => end,
+        Some(None) => {
+            return refuse(format!(
+                "shard {id} contains the last keys, so there is no next shard to merge it with; `kvorum status` shows \
+                 the ranges of all shards"
+            ));
+        }
+        None => return Err(Error::unavailable(format!("the range of shard {id} is unknown: retry later"))),
+    };
+    let follows =
+        |shard: &&PlacementShard| survey.ranges.get(&shard.id).is_some_and(|range| range.start == *end);
+    let Some(right) = survey.picture.shards.iter().find(follows) else {
+        return Err(Error::unavailable(format!("the shard after shard {id} is unknown: retry later")));
+    };
+    for shard in [left, right] {
+        if shard.leader.is_none() {
+            return Err(Error::unavailable(format!("shard {} has no known leader: retry later", shard.id)));
+        }
+        check_unchanging(shard)?;
+    }
+    let only_in = |a: &PlacementShard, b: &PlacementShard| -> Option<NodeId> {
+        a.voters.iter().copied().find(|node| !b.voters.contains(node))
+    };
+    match (only_in(right, left), only_in(left, right)) {
+        (None, None) => {}
+        (from, to) => {
+            let how = match (from, to) {
+                (Some(from), Some(to)) => {
+                    format!("move a replica (`kvorum cluster move {} --from {from} --to {to}`)", right.id)
+                }
+                _ => "wait until both have the same number of replicas".to_owned(),
+            };
+            return refuse(format!(
+                "shard {id} has replicas on nodes {}, but the next shard ({}) has replicas on nodes {}. Shards \
+                 can be merged only if their replicas are on the same nodes: {how}, and repeat the command",
+                list(&left.voters),
+                right.id,
+                list(&right.voters)
+            ));
+        }
+    }
+    let is_down = |node: &&NodeId| {
+        survey.picture.nodes.iter().any(|known| known.id == **node && known.down_ms.is_some())
+    };
+    if let Some(node) = right.voters.iter().find(is_down) {
+        return refuse(format!(
+            "node {node} is down. All nodes with replicas of the two shards must be running for a merge"
+        ));
+    }
+    let action = PlacementAction::Merge { into: left.id };
+    Ok(PlacementOrder { shard: right.id, action, split_at: None, by_operator: true })
+}
+
+/// Checks a request to move a replica.
+fn check_move(survey: &Survey, wanted: &v1::MoveReplica) -> Result<PlacementOrder> {
+    let (from, to) = (NodeId(wanted.from), NodeId(wanted.to));
+    let shard = find_shard(survey, wanted.shard)?;
+    if !shard.voters.contains(&from) {
+        return refuse(format!(
+            "shard {} has no replica on node {from}: its replicas are on nodes {}",
+            shard.id,
+            list(&shard.voters)
+        ));
+    }
+    if shard.voters.contains(&to) {
+        return refuse(format!("shard {} already has a replica on node {to}", shard.id));
+    }
+    let Some(target) = survey.picture.nodes.iter().find(|node| node.id == to) else {
+        return refuse(unknown_node(survey, to));
+    };
+    if target.state != OperatorState::Active {
+        return refuse(format!("node {to} is {} and receives no replicas", target.state));
+    }
+    if let Some(down_ms) = target.down_ms {
+        return refuse(format!("node {to} has not replied for {} s", down_ms.div_ceil(1000)));
+    }
+    check_unchanging(shard)?;
+    check_space(target, shard)?;
+    if shard.leader == Some(from) {
+        return refuse(format!(
+            "node {from} leads shard {}: drain the node first (`kvorum cluster drain {from}`), or move another \
+             replica",
+            shard.id
+        ));
+    }
+    let action = PlacementAction::ChangeReplicas { add: Some(to), remove: Some(from) };
+    Ok(PlacementOrder { shard: shard.id, action, split_at: None, by_operator: true })
+}
+
+/// Checks a request to change the state of a node.
+fn check_node_state(
+    survey: &Survey,
+    record: &PlacementRecord,
+    wanted: &v1::SetNodeState,
+) -> Result<(NodeId, OperatorState)> {
+    let node = NodeId(wanted.node);
+    let state = match v1::NodeState::try_from(wanted.state) {
+        Ok(v1::NodeState::Active) => OperatorState::Active,
+        Ok(v1::NodeState::Draining) => OperatorState::Draining,
+        Ok(v1::NodeState::Decommissioning) => OperatorState::Decommissioning,
+        Ok(v1::NodeState::Lost) => OperatorState::Lost,
+        Ok(v1::NodeState::Unspecified) | Err(_) => {
+            return Err(Error::invalid(format!("{} is not a state of a node", wanted.state)));
+        }
+    };
+    let Some(known) = survey.picture.nodes.iter().find(|known| known.id == node) else {
+        return Err(Error::invalid(format!("{}. Nothing was changed", unknown_node(survey, node))));
+    };
+    // A node that is marked as lost can get another state only while it is running. A running node still has
+    // its data: when a node connects, the other nodes check that it has the same data directory as before.
+    if known.state == OperatorState::Lost && state != OperatorState::Lost && known.down_ms.is_some() {
+        return Err(Error::invalid(format!(
+            "the data of node {node} is recorded as lost, so the node can't become {state}. Start it with an empty \
+             data directory: it then joins as a new node"
+        )));
+    }
+    if known.state == OperatorState::Decommissioning && state == OperatorState::Draining {
+        return Err(Error::new(
+            ErrorKind::Conflict,
+            format!(
+                "node {node} is being decommissioned, which includes draining it. Nothing was changed. To keep the \
+                 node, run `kvorum cluster activate {node}`"
+            ),
+        ));
+    }
+    if state == OperatorState::Lost && known.down_ms.is_none() {
+        return Err(Error::invalid(format!(
+            "node {node} is running, so its data can't be lost. Nothing was changed. To remove the node, run \
+             `kvorum cluster decommission {node}`"
+        )));
+    }
+    if let Some(down_ms) = known.down_ms.filter(|_| state == OperatorState::Draining) {
+        return Err(Error::invalid(format!(
+            "node {node} has not replied for {} s, so it can't hand over shards. Nothing was changed",
+            down_ms.div_ceil(1000)
+        )));
+    }
+    if state == OperatorState::Decommissioning {
+        check_decommission(&survey.picture, &record.policy, node)?;
+    }
+    Ok((node, state))
+}
+
+fn unknown_node(survey: &Survey, node: NodeId) -> String {
+    let known: Vec<NodeId> = survey.nodes.iter().map(|node| node.id).collect();
+    format!("node {node} does not exist: the cluster has nodes {}", list(&known))
+}
+
+fn list(nodes: &[NodeId]) -> String {
+    nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
+}
+
+/// Returns a copy of the policy with the changes from a request.
+fn change_policy(old: PlacementPolicy, settings: &v1::PlacementSettings) -> Result<PlacementPolicy> {
+    let policy = PlacementPolicy {
+        replicas: settings.replicas.unwrap_or(old.replicas),
+        grace_ms: settings.grace_ms.unwrap_or(old.grace_ms),
+        max_moves: settings.max_moves.unwrap_or(old.max_moves),
+        max_shard_bytes: settings.max_shard_bytes.unwrap_or(old.max_shard_bytes),
+    };
+    policy.check()?;
+    if policy.max_shard_bytes < MIN_SHARD_BYTES {
+        return refuse(format!(
+            "the maximum size of a shard is {} bytes, but must be at least {MIN_SHARD_BYTES}",
+            policy.max_shard_bytes
+        ));
+    }
+    if policy.grace_ms < MIN_GRACE_MS {
+        return Err(Error::invalid(format!(
+            "the grace period is {} ms, but the minimum is {MIN_GRACE_MS} ms: a busy node may not reply for a few \
+             seconds. Nothing was changed",
+            policy.grace_ms
+        )));
+    }
+    Ok(policy)
+}

@@ -1,0 +1,85 @@
+//! Splits a shard that this node leads.
+//!
+//! ```text
+//! choose the first key of the new shard        reads all current rows, unless an operator has chosen the key
+//! allocate the ID of the new shard
+//! execute the split                            all replicas of the shard create replicas of the new one
+//! add the new shard to the catalogue
+//! ```
+//!
+//! If this is interrupted, the shard is either split completely or unchanged. If the new shard is missing
+//! from the catalogue, its leader adds it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::time::{Duration, Instant};
+
+use kvorum_core::shard;
+use kvorum_node::member::Member;
+use kvorum_raft::task;
+use kvorum_replica::failpoint;
+use kvorum_replica::replica::Replica;
+use kvorum_rpc::convert;
+use kvorum_types::codec::{self, keyspace};
+use kvorum_types::{Error, Expect, Operation, Outcome, RequestId, Result, ShardDescriptor, ShardId};
+
+/// The ID of a new shard is this number plus the value of the counter [`keyspace::SPLIT_COUNTER`]. The
+/// initial shards of a cluster have lower IDs.
+const ID_OFFSET: u64 = 10_000;
+const SPLIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns the key that splits the shard into two parts of about the same size, or `None` if the shard can't
+/// be split. Reads all current rows.
+pub async fn middle_key(replica: &Replica) -> Result<Option<Bytes>> {
+    let data = replica.group().replica();
+    let search = move || {
+        let (state, view) = data.state_and_view(|_| true)?;
+        shard::middle_key(&*view, &state.descriptor.range)
+    };
+    task::spawn_blocking(search)
+        .await
+        .map_err(|error| Error::unavailable(format!("the search for a split key was aborted: {error}")))?
+}
+
+/// Splits a shard. The new shard begins at the key `at`. `by_operator` is stored; see
+/// [`ShardState::is_start_fixed`](kvorum_core::shard::ShardState::is_start_fixed).
+///
+/// # Errors
+///
+/// `Invalid` if the shard can't be split at this key. `Conflict` if its replicas are being changed. `Moved`
+/// if this node doesn't lead the shard. `Undetermined` if the shard may have been split.
+pub async fn split(member: &Member, replica: &Arc<Replica>, at: Bytes, by_operator: bool) -> Result<ShardId> {
+    let id = allocate_id(member).await?;
+    failpoint::reached("shard_id_allocated");
+    let request = RequestId { seen_ts: member.timestamps().take(1).await?, unique: rand::random() };
+    let operation = Operation::Split { at, child: id, by_operator };
+    let new = match replica.execute(request, operation, Instant::now() + SPLIT_TIMEOUT).await? {
+        Outcome::Split { child } => child,
+        Outcome::Refused(refusal) => return Err(convert::refusal_to_error(&refusal)),
+        other => return Err(Error::corrupt(format!("unexpected outcome of a split: {other:?}"))),
+    };
+    failpoint::reached("shard_split");
+    // If this fails, the leader of the new shard does it within a second.
+    if let Err(error) = add_to_catalogue(member, &new).await {
+        tracing::debug!(shard = %id, %error, "can't add a new shard to the catalogue yet");
+    }
+    Ok(id)
+}
+
+async fn allocate_id(member: &Member) -> Result<ShardId> {
+    let increment = Operation::Add { key: Bytes::from_static(keyspace::SPLIT_COUNTER), delta: 1 };
+    match member.write_system(increment).await? {
+        Outcome::Added { value, .. } => Ok(ShardId(ID_OFFSET + value as u64)),
+        other => Err(Error::corrupt(format!(
+            "unexpected outcome of incrementing the counter for shard IDs: {other:?}"
+        ))),
+    }
+}
+
+/// Adds a new shard to the catalogue, unless its leader has already done so.
+async fn add_to_catalogue(member: &Member, shard: &ShardDescriptor) -> Result<()> {
+    let key = keyspace::shard_record(&shard.range.start);
+    let value = Some(codec::encode(shard).into());
+    member.write_system(Operation::CompareAndSwap { key, expect: Expect::Absent, value }).await.map(drop)
+}

@@ -1,0 +1,106 @@
+//! The state of the cluster, as the placement driver assembles it from the reports of all nodes.
+
+use std::collections::BTreeMap;
+
+use super::calls::{LedShard, NodeReport};
+use super::record::PlacementRecord;
+use kvorum_core::placement::{ClusterPicture, PlacementShard, stop_obstacle};
+use kvorum_node::cluster_map;
+use kvorum_types::{ClusterVersion, KeyRange, NodeId, NodeRecord, ShardDescriptor, ShardId};
+
+/// The minimum age of the boundary between two shards before they are merged automatically.
+const MERGE_AFTER_MS: u64 = 60_000;
+/// Shards are merged automatically only if each receives at most this number of requests per second.
+const MAX_QUIET_PER_S: u64 = 100;
+
+/// The state of the cluster, as collected from all nodes.
+#[derive(Clone)]
+pub struct Survey {
+    pub picture: ClusterPicture,
+    /// The records of all nodes, in order of their IDs.
+    pub nodes: Vec<NodeRecord>,
+    /// The reports of the nodes that have replied.
+    pub reports: BTreeMap<NodeId, NodeReport>,
+    /// The ranges of all shards. If the leader of a shard has not replied, the range may be outdated.
+    pub ranges: BTreeMap<ShardId, KeyRange>,
+}
+
+impl Survey {
+    /// Returns a copy of the survey in which the nodes have the states from `record`.
+    pub fn with_states(&self, record: &PlacementRecord) -> Self {
+        let mut survey = self.clone();
+        survey.picture.nodes.iter_mut().for_each(|node| node.state = record.state(node.id));
+        survey
+    }
+
+    /// Returns why a shard would become unavailable if `node` stopped now.
+    pub fn stop_obstacle(&self, node: NodeId) -> Option<String> {
+        let serves =
+            |voter, shard| self.reports.get(&voter).is_some_and(|report| report.serving.contains(&shard));
+        stop_obstacle(&self.picture, node, serves)
+    }
+
+    /// Returns the newest cluster version that a node supports, or `None` if the node has not replied.
+    pub fn max_version(&self, node: NodeId) -> Option<ClusterVersion> {
+        self.reports.get(&node).map(|report| report.max_version)
+    }
+}
+
+/// Returns all shards that are in the catalogue or in a leader's report, in key order, and their ranges. If
+/// both contain a shard, the report is used, because it is newer.
+pub fn shards(
+    catalogue: Vec<ShardDescriptor>,
+    reports: &BTreeMap<NodeId, NodeReport>,
+) -> (Vec<PlacementShard>, BTreeMap<ShardId, KeyRange>) {
+    let mut led: BTreeMap<ShardId, (NodeId, &LedShard)> = BTreeMap::new();
+    for (node, shard) in reports.iter().flat_map(|(node, report)| report.led.iter().map(|led| (*node, led))) {
+        let newest = led.entry(shard.descriptor.id).or_insert((node, shard));
+        if newest.1.term < shard.term {
+            *newest = (node, shard);
+        }
+    }
+    let mut known: BTreeMap<ShardId, ShardDescriptor> =
+        catalogue.into_iter().map(|descriptor| (descriptor.id, descriptor)).collect();
+    known.extend(led.iter().map(|(id, (_, shard))| (*id, shard.descriptor.clone())));
+    let known = cluster_map::without_merged(known.into_values().collect(), |descriptor| descriptor);
+    let is_quiet = |shard: &LedShard| shard.requests_per_s.is_some_and(|rate| rate <= MAX_QUIET_PER_S);
+    // The left neighbour into which a shard may be merged automatically.
+    let neighbours: BTreeMap<ShardId, ShardId> = known
+        .windows(2)
+        .filter(|pair| pair[0].range.end.as_ref() == Some(&pair[1].range.start))
+        .filter_map(|pair| {
+            let ((_, left), (_, right)) = (led.get(&pair[0].id)?, led.get(&pair[1].id)?);
+            let is_old = left.end_age_ms >= MERGE_AFTER_MS;
+            (is_old && !right.is_start_fixed && is_quiet(left) && is_quiet(right))
+                .then_some((pair[1].id, pair[0].id))
+        })
+        .collect();
+    let ranges = known.iter().map(|descriptor| (descriptor.id, descriptor.range.clone())).collect();
+    let diverged = |shard: ShardId| {
+        let nodes = reports.iter().filter(|(_, report)| report.diverged.contains(&shard));
+        nodes.map(|(node, _)| *node).collect()
+    };
+    let shard = |descriptor: ShardDescriptor| match led.get(&descriptor.id) {
+        Some((leader, shard)) => PlacementShard {
+            id: descriptor.id,
+            voters: shard.voters.clone(),
+            learners: shard.learners.clone(),
+            is_joint: shard.is_joint,
+            leader: Some(*leader),
+            is_changing: shard.is_changing,
+            is_splitting: shard.is_splitting,
+            failed: shard.failed,
+            bytes: shard.size_bytes,
+            old_bytes: shard.old_bytes,
+            can_split: shard.can_split,
+            busy_percent: shard.busy_percent,
+            reads_per_s: shard.reads_per_s,
+            writes_per_s: shard.writes_per_s,
+            requests_per_s: shard.requests_per_s,
+            diverged: diverged(descriptor.id),
+            merge_into: neighbours.get(&descriptor.id).copied(),
+        },
+        None => PlacementShard::new(descriptor.id, descriptor.replicas),
+    };
+    (known.into_iter().map(shard).collect(), ranges)
+}

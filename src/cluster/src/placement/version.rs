@@ -1,0 +1,98 @@
+//! Raises the cluster version when all nodes support a newer one.
+//!
+//! ```text
+//! all nodes report that they support version 2
+//! each node stores version 2          it can't be downgraded any more, and rejects older nodes
+//! check that no node has joined       such a node could have connected before the others stored the version
+//! write version 2 to the system keyspace       from now on, its formats are used
+//! ```
+//!
+//! If this is interrupted, the next round of the placement driver repeats it.
+
+use bytes::Bytes;
+use futures::future::try_join_all;
+use tokio::time::Duration;
+
+use super::calls;
+use super::record::PlacementRecord;
+use super::survey::Survey;
+use kvorum_node::cluster_map;
+use kvorum_node::member::Member;
+use kvorum_node::system_records::SystemRecords;
+use kvorum_raft::task;
+use kvorum_types::codec::{self, keyspace};
+use kvorum_types::{ClusterVersion, Error, Result};
+
+const STORE_TIMEOUT: Duration = Duration::from_secs(2);
+const WHAT: &str = "the cluster version";
+
+pub async fn read(records: &SystemRecords<'_>) -> Result<ClusterVersion> {
+    Ok(records.find(&Bytes::from_static(keyspace::CLUSTER_VERSION), WHAT).await?.unwrap_or_default())
+}
+
+/// Raises the cluster version to the newest one that all nodes support, and updates `survey`. Does nothing if a
+/// node has not replied. If a step fails, some nodes may already have stored the new version, and the next
+/// round retries.
+pub async fn raise(
+    member: &Member,
+    records: &SystemRecords<'_>,
+    record: &PlacementRecord,
+    survey: &mut Survey,
+) {
+    // `None` is less than any version.
+    let common = survey.nodes.iter().map(|node| survey.max_version(node.id)).min().flatten();
+    let Some(version) = common.filter(|common| *common > survey.picture.version) else { return };
+    match raise_to(version, member, records, record, survey).await {
+        Ok(()) => {
+            tracing::info!(%version, "raised the cluster version");
+            survey.picture.version = version;
+        }
+        Err(error) => tracing::info!(%version, %error, "can't raise the cluster version yet; retrying"),
+    }
+}
+
+async fn raise_to(
+    version: ClusterVersion,
+    member: &Member,
+    records: &SystemRecords<'_>,
+    record: &PlacementRecord,
+    survey: &Survey,
+) -> Result<()> {
+    let body = Bytes::from(codec::encode(&version));
+    let store = |node| member.host().call(node, calls::STORE_VERSION, body.clone(), STORE_TIMEOUT);
+    try_join_all(survey.nodes.iter().map(|node| store(node.id))).await?;
+    let system = records.system.group();
+    system.ensure_leader().await?;
+    let is_known = |id| record.removed.contains(&id) || survey.nodes.iter().any(|node| node.id == id);
+    if let Some(new) = cluster_map::registry(system)?.iter().find(|node| !is_known(node.id)) {
+        return Err(Error::unavailable(format!("node {} has just joined", new.id)));
+    }
+    let raise = |old: Option<ClusterVersion>, _| Ok(old.max(Some(version)));
+    records.change(&Bytes::from_static(keyspace::CLUSTER_VERSION), WHAT, raise).await.map(drop)
+}
+
+/// Answers [`calls::STORE_VERSION`].
+pub async fn answer_store(member: &Member, body: &[u8]) -> Result<Bytes> {
+    let (version, stored) = (codec::decode(body, WHAT)?, member.host().version().clone());
+    task::spawn_blocking(move || stored.raise(version)).await.map_err(|error| {
+        Error::unavailable(format!("storing the cluster version was interrupted: {error}"))
+    })??;
+    Ok(Bytes::new())
+}
+
+/// Checks that the cluster may use a feature. `feature` is its name in the error message.
+///
+/// # Errors
+///
+/// `Invalid` if the cluster version is older than `needed`.
+pub fn require(survey: &Survey, needed: ClusterVersion, feature: &str) -> Result<()> {
+    let version = survey.picture.version;
+    if version >= needed {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "{feature} requires cluster version {needed}, but the cluster has version {version}. Nothing was changed: \
+         upgrade all nodes, and make sure that they are running. `kvorum --output json cluster nodes` shows the \
+         newest version that each node supports"
+    )))
+}

@@ -1,0 +1,219 @@
+//! Creates, starts and removes the replicas of this node.
+//!
+//! A new replica of an existing shard starts empty. It serves requests only after it has received its data
+//! from the shard's leader.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio_util::sync::CancellationToken;
+
+use kvorum_node::member::Member;
+use kvorum_node::oracle_client::OracleClient;
+use kvorum_raft::{Group, NewShard, Vote, task};
+use kvorum_replica::oracle_server::OracleServer;
+use kvorum_replica::replica::{Replica, ReplicaContext};
+use kvorum_types::{Error, KeyRange, Result, ShardId};
+
+/// How often the manager checks whether a new replica has received its data.
+const DATA_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+const NEW_SHARD_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+pub struct ReplicaManager {
+    member: Weak<Member>,
+    oracle: Arc<OracleClient>,
+    context: ReplicaContext,
+}
+
+impl ReplicaManager {
+    pub fn new(member: &Arc<Member>, oracle: Arc<OracleClient>, context: ReplicaContext) -> Arc<Self> {
+        Arc::new(Self { member: Arc::downgrade(member), oracle, context })
+    }
+
+    /// Starts all replicas that are stored on this node.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if a replica can't be read.
+    pub async fn open_all(self: &Arc<Self>) -> Result<()> {
+        for group in self.member()?.host().open_groups().await? {
+            self.start(group)?;
+        }
+        Ok(())
+    }
+
+    /// Starts the replica of each new shard that a split creates on this node, and removes each replica that
+    /// another one absorbs. Runs until the node stops.
+    pub async fn run(self: Arc<Self>, stopping: CancellationToken) {
+        loop {
+            let Ok(member) = self.member() else { return };
+            let new = tokio::select! {
+                () = stopping.cancelled() => return,
+                new = member.host().next_new_shard() => new,
+                absorbed = member.host().next_absorbed() => {
+                    if let Err(error) = self.remove_absorbed(&member, absorbed).await {
+                        tracing::error!(shard = %absorbed, %error, "can't remove a replica after a merge; retrying");
+                        tokio::time::sleep(NEW_SHARD_RETRY_DELAY).await;
+                    }
+                    continue;
+                }
+            };
+            if let Err(error) = self.start_new(&member, new).await {
+                tracing::warn!(shard = %new.id, %error, "can't start a new shard; retrying");
+                tokio::time::sleep(NEW_SHARD_RETRY_DELAY).await;
+            }
+        }
+    }
+
+    async fn start_new(self: &Arc<Self>, member: &Arc<Member>, new: NewShard) -> Result<()> {
+        let _guard = member.lock_replica_changes().await;
+        // Protect the shard before `open_new_shard` removes it from the list of new shards. Otherwise,
+        // garbage collection could delete files with rows that the shard still needs.
+        self.context.gc_watermarks.protect_new(new.id);
+        self.start(member.host().open_new_shard(new).await?)
+    }
+
+    async fn remove_absorbed(&self, member: &Arc<Member>, shard: ShardId) -> Result<()> {
+        let _guard = member.lock_replica_changes().await;
+        member.replicas().remove(shard);
+        // Protect the rows of the merged shard before forgetting the old one. `remove_absorbed` syncs these
+        // states.
+        let groups = member.host().all_groups().into_iter().filter(|group| group.id() != shard);
+        let states: Vec<_> = groups.map(|group| (group.id(), group.state())).collect();
+        member.host().remove_absorbed(shard).await?;
+        for (other, state) in states {
+            self.context.gc_watermarks.publish(other, state.retention());
+        }
+        self.context.gc_watermarks.forget(shard);
+        Ok(())
+    }
+
+    /// Removes a replica that is left on this node after its shard was absorbed; see
+    /// [`Host::remove_leftover`](kvorum_raft::Host::remove_leftover).
+    ///
+    /// # Errors
+    ///
+    /// The errors of `Host::remove_leftover`.
+    pub async fn remove_leftover(&self, shard: ShardId) -> Result<()> {
+        let member = self.member()?;
+        let _guard = member.lock_replica_changes().await;
+        member.replicas().remove(shard);
+        member.host().remove_leftover(shard).await?;
+        self.context.gc_watermarks.forget(shard);
+        tracing::info!(%shard, "removed a replica that had missed a merge");
+        Ok(())
+    }
+
+    /// Creates an empty replica of an existing shard with the range `range`. Has no effect if this node
+    /// already has a replica of the shard.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the node is stopping, or if it still has rows in the range; see
+    /// [`Host::create_empty_replica`](kvorum_raft::Host::create_empty_replica). Errors of the store.
+    pub async fn create(self: &Arc<Self>, shard: ShardId, range: KeyRange) -> Result<()> {
+        let member = self.member()?;
+        let _guard = member.lock_replica_changes().await;
+        if let Some(existing) = member.host().all_groups().iter().find(|group| group.id() == shard) {
+            if existing.replica().has_diverged() {
+                return Err(Error::unavailable(format!(
+                    "this node still has a replica of shard {shard} with wrong data: wait until it has been removed"
+                )));
+            }
+            return Ok(());
+        }
+        self.context.gc_watermarks.protect_new(shard);
+        let created = member.host().create_empty_replica(shard, range).await;
+        let group = created.inspect_err(|_| self.context.gc_watermarks.forget(shard))?;
+        tracing::info!(%shard, "created an empty replica");
+        self.start(group)
+    }
+
+    /// Removes this node's replica of a shard if the node is not a member of the shard's group. Returns
+    /// whether the replica was removed. `is_removed` must return the result of [`Group::removal_vote`] at the
+    /// shard's leader.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Host::remove_replica`](kvorum_raft::Host::remove_replica).
+    pub async fn remove(
+        self: &Arc<Self>,
+        shard: ShardId,
+        is_removed: impl Fn() -> BoxFuture<'static, Result<Option<Vote>>> + Send + Sync,
+    ) -> Result<bool> {
+        let member = self.member()?;
+        let _guard = member.lock_replica_changes().await;
+        let find = || member.host().all_groups().into_iter().find(|group| group.id() == shard);
+        let before = find();
+        if before.is_none() {
+            return Ok(false);
+        }
+        let removed = member.host().remove_replica(shard, is_removed).await;
+        let after = find();
+        let is_unchanged = match (&before, &after) {
+            (Some(before), Some(after)) => Arc::ptr_eq(before, after),
+            _ => false,
+        };
+        if is_unchanged {
+            return removed;
+        }
+        // The replica has stopped. It was either removed, or started again.
+        member.replicas().remove(shard);
+        if shard == ShardId::SYSTEM {
+            self.oracle.set_local(None);
+        }
+        match after {
+            Some(group) => self.start(group)?,
+            None => {
+                self.context.gc_watermarks.forget(shard);
+                tracing::info!(%shard, "removed the replica");
+            }
+        }
+        removed
+    }
+
+    /// Starts to serve requests with a replica, as soon as it has its data.
+    fn start(self: &Arc<Self>, group: Arc<Group>) -> Result<()> {
+        if group.has_data() {
+            return self.serve(group);
+        }
+        let manager = Arc::downgrade(self);
+        task::spawn(async move {
+            loop {
+                tokio::time::sleep(DATA_CHECK_INTERVAL).await;
+                let Some(manager) = manager.upgrade() else { return };
+                let Ok(member) = manager.member() else { return };
+                let _guard = member.lock_replica_changes().await;
+                // Stop waiting if the replica was removed in the meantime.
+                if !member.host().all_groups().iter().any(|running| Arc::ptr_eq(running, &group)) {
+                    return;
+                }
+                if group.has_data() {
+                    // An error means that the node is stopping.
+                    let _ = manager.serve(group);
+                    return;
+                }
+            }
+        });
+        Ok(())
+    }
+
+    fn serve(&self, group: Arc<Group>) -> Result<()> {
+        let member = self.member()?;
+        // Another task may already have started the replica. Don't start it again: a second `Replica` would
+        // have its own read barrier, so its reads wouldn't wait for the writes of the first one.
+        if member.replicas().of(group.id()).is_some_and(|replica| Arc::ptr_eq(replica.group(), &group)) {
+            return Ok(());
+        }
+        if group.id() == ShardId::SYSTEM {
+            self.oracle.set_local(Some(OracleServer::start(group.clone(), member.clocks().clone())));
+        }
+        member.replicas().add(Arc::new(Replica::start(group, self.context.clone())));
+        Ok(())
+    }
+
+    fn member(&self) -> Result<Arc<Member>> {
+        self.member.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))
+    }
+}

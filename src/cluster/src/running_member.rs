@@ -1,0 +1,336 @@
+//! Starts and stops the components of a cluster member: replicas, request handling and background tasks.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use prost::Message;
+use tokio::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+use crate::dispatch::Dispatcher;
+use crate::gate::RequestGate;
+use crate::maintenance::compaction::Compactor;
+use crate::maintenance::disk_reclaim::{self, DiskReclaimer};
+use crate::maintenance::gc;
+use crate::membership::own_record;
+use crate::placement::{self, Placement};
+use crate::replica_manager::ReplicaManager;
+use crate::{etcd_record, leadership_transfer, samples};
+use kvorum_client::Dialer;
+use kvorum_core::shard;
+use kvorum_node::access::{self, DelegatedClients, NameLookup, RulesCache};
+use kvorum_node::calls::{self, SystemOperation};
+use kvorum_node::config::NodeConfig;
+use kvorum_node::disk_monitor::{self, DiskMonitor};
+use kvorum_node::internal_client::InternalClient;
+use kvorum_node::member::Member;
+use kvorum_node::memory_plan::MemoryPlan;
+use kvorum_node::oracle_client::OracleClient;
+use kvorum_node::requests::{backup, history};
+use kvorum_node::security::NodeSecurity;
+use kvorum_node::txn::{self, TxnRouter};
+use kvorum_node::{cluster_map, reads, stall_detector};
+use kvorum_raft::{
+    ELECTION_INTERVAL, Group, Host, HostConfig, SegmentDirectory, StoredVersion, Timing, task,
+};
+use kvorum_replica::clocks;
+use kvorum_replica::read_index::{self, ReadIndexes};
+use kvorum_replica::replica::{AddressResolver, ReplicaContext};
+use kvorum_replica::sequencer::RowAllowance;
+use kvorum_replica::timestamps::Timestamps;
+use kvorum_storage::engine::SharedEngine;
+use kvorum_storage::mvcc::GcWatermarks;
+use kvorum_types::{ClusterId, Error, LeaderHint, NodeId, NodeRecord, Result};
+
+/// The time limit for allocating timestamps at the request of another node. After this time, the other node
+/// no longer waits for the reply.
+const ALLOCATE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What a member shares with the rest of its node: connections to other nodes, and memory.
+pub struct MemberNetwork {
+    /// Connects the node's internal clients to this node and to its peers.
+    pub dialer: Arc<dyn Dialer>,
+    pub security: NodeSecurity,
+    /// The memory from which the caches of sagas and the subscriptions of indexes draw.
+    pub memory: Arc<kvorum_memory::MemoryLimit>,
+}
+
+pub struct RunningMember {
+    member: Arc<Member>,
+    oracle: Arc<OracleClient>,
+    replicas: Arc<ReplicaManager>,
+    placement: Placement,
+    compactor: Arc<Compactor>,
+    dispatcher: Arc<Dispatcher>,
+    gate: Arc<RequestGate>,
+    client: Arc<InternalClient>,
+    delegated_clients: DelegatedClients,
+    security: NodeSecurity,
+    stopping: CancellationToken,
+}
+
+impl RunningMember {
+    /// Starts a member and all replicas that are stored on this node.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if stored data can't be read. `Denied` if this node doesn't support the cluster version.
+    pub async fn start(
+        engine: SharedEngine,
+        log: Arc<dyn SegmentDirectory>,
+        cluster: ClusterId,
+        record: NodeRecord,
+        peers: Vec<NodeRecord>,
+        config: &NodeConfig,
+        MemberNetwork { dialer, security, memory }: MemberNetwork,
+    ) -> Result<Arc<Self>> {
+        let version = Arc::new(StoredVersion::open(engine.clone(), config.max_cluster_version)?);
+        let gc_watermarks = GcWatermarks::new(shard::may_drop);
+        engine.set_gc_policy(gc_watermarks.clone());
+        let log_caches_bytes = MemoryPlan::new(config.memory_mib).log_caches_bytes as u64;
+        let host = Host::start(HostConfig {
+            engine: engine.clone(),
+            log,
+            cluster,
+            node: record.clone(),
+            peers,
+            timing: Timing { log_caches_bytes, ..config.timing.clone() },
+            version,
+            connector: security.connector.clone(),
+        })
+        .await?;
+        let oracle = Arc::new(OracleClient::new(&host, record.id));
+        let timestamps = Timestamps::start(oracle.clone());
+        let client = Arc::new(InternalClient::new(dialer.clone(), record.clone()));
+        let delegated_clients = DelegatedClients::new(dialer, record.clone());
+        let member = Arc::new(Member::new(cluster, record, host, timestamps));
+        let stopping = CancellationToken::new();
+        let router = TxnRouter::new(Arc::downgrade(&member), stopping.clone());
+        let dispatcher =
+            Arc::new(Dispatcher::new(member.clone(), router.clone(), &memory, config.skips_saga_waits));
+        let (rules, lookup) = (RulesCache::new(member.clone()), NameLookup::new(client.clone()));
+        let gate = Arc::new(RequestGate::new(
+            dispatcher.clone(),
+            rules,
+            lookup,
+            security.audit.clone(),
+            member.traffic().clone(),
+            config,
+        ));
+        let context = replica_context(&member, gc_watermarks.clone(), config);
+        let replicas = ReplicaManager::new(&member, oracle.clone(), context);
+        let placement = Placement::new(&member, replicas.clone(), router.clone(), config);
+        let running = Arc::new(Self {
+            member,
+            oracle,
+            replicas,
+            placement,
+            compactor: Compactor::new(engine.clone(), gc_watermarks.clone()),
+            dispatcher,
+            gate,
+            client,
+            delegated_clients,
+            security,
+            stopping,
+        });
+        running.register_call_handler();
+        // Measure the disk before the replicas receive entries.
+        let monitor =
+            if config.in_memory { None } else { Some(DiskMonitor::start(&running.member, config).await) };
+        running.replicas.open_all().await?;
+        if let Some(monitor) = monitor {
+            let monitor = monitor.run(Arc::downgrade(&running.member));
+            task::spawn(running.stopping.clone().run_until_cancelled_owned(monitor));
+        }
+        running.start_elections().await;
+        running.start_tasks(engine, gc_watermarks, router, config);
+        Ok(running)
+    }
+
+    fn start_tasks(
+        &self,
+        engine: SharedEngine,
+        gc_watermarks: Arc<GcWatermarks>,
+        router: TxnRouter,
+        config: &NodeConfig,
+    ) {
+        let (member, stopping) = (Arc::downgrade(&self.member), &self.stopping);
+        task::spawn(self.replicas.clone().run(stopping.clone()));
+        task::spawn(stopping.clone().run_until_cancelled_owned(self.member.clocks().clone().run()));
+        task::spawn(stopping.clone().run_until_cancelled_owned(history::prefetch(member.clone())));
+        task::spawn(stopping.clone().run_until_cancelled_owned(backup::watch_restores(member.clone())));
+        task::spawn(own_record::run(member.clone(), stopping.clone()));
+        if !config.in_memory {
+            let compactions = self.compactor.clone().run(member.clone(), gc::gc_interval(config.changelog));
+            task::spawn(stopping.clone().run_until_cancelled_owned(compactions));
+        }
+        let reclaimer = DiskReclaimer::new(self.compactor.clone());
+        task::spawn(stopping.clone().run_until_cancelled_owned(reclaimer.run(member.clone())));
+        task::spawn(gc::run(member.clone(), engine, gc_watermarks, config.changelog, stopping.clone()));
+        task::spawn(stall_detector::run(self.member.health().clone(), stopping.clone()));
+        task::spawn(reads::run_closed_timestamp_updates(member.clone(), stopping.clone()));
+        self.placement.start_tasks(member.clone(), config.compare_interval, stopping);
+        task::spawn(txn::run_recovery(member, router));
+    }
+
+    /// Starts the tasks that update indexes, expire leases and run sagas for the shards that this node leads. They run until
+    /// `stopping` is cancelled.
+    pub fn start_engines(&self, stopping: &CancellationToken) {
+        let client = Arc::downgrade(&self.client);
+        let (indexes, projectors) = (self.dispatcher.indexes().clone(), self.dispatcher.projectors().clone());
+        task::spawn(kvorum_index_engine::run(
+            client.clone(),
+            indexes,
+            projectors,
+            self.member.lag().clone(),
+            stopping.clone(),
+        ));
+        task::spawn(kvorum_lease::run(client.clone(), self.dispatcher.leases().clone(), stopping.clone()));
+        task::spawn(kvorum_saga_engine::run(client, self.dispatcher.sagas().clone(), stopping.clone()));
+    }
+
+    /// Starts elections without waiting for the election timeout, in shards that this node is expected to
+    /// lead: those with a single replica, and new shards whose first replica is on this node.
+    async fn start_elections(&self) {
+        let mut new = Vec::new();
+        for group in self.member.host().groups() {
+            let status = group.status();
+            let is_first = group.state().descriptor.replicas.first() == Some(&self.member.record().id);
+            if status.voters.len() == 1 {
+                elect(&group).await;
+            } else if is_first && status.term == 0 {
+                new.push(group);
+            }
+        }
+        task::spawn(async move {
+            for group in new {
+                elect(&group).await;
+                // Many elections at the same time would take so long that other replicas would campaign too.
+                tokio::time::sleep(ELECTION_INTERVAL).await;
+            }
+        });
+    }
+
+    fn register_call_handler(self: &Arc<Self>) {
+        let member = Arc::downgrade(self);
+        self.member.host().on_call(Arc::new(move |_from, kind, body| -> BoxFuture<'static, Result<Bytes>> {
+            let member = member.clone();
+            Box::pin(async move {
+                let member = member.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))?;
+                member.handle_call(kind, &body).await
+            })
+        }));
+    }
+
+    async fn handle_call(self: &Arc<Self>, kind: u32, body: &[u8]) -> Result<Bytes> {
+        match kind {
+            calls::ALLOCATE_TIMESTAMPS => {
+                let oracle = self
+                    .oracle
+                    .local()
+                    .ok_or_else(|| Error::unavailable("this node has no replica of the system shard"))?;
+                // Limit the time: without a majority, the allocation would never complete.
+                let allocation = oracle.allocate(calls::decode_count(body)?);
+                let first = tokio::time::timeout(ALLOCATE_TIMEOUT, allocation).await;
+                first
+                    .map_err(|_| Error::unavailable("can't raise the timestamp ceiling in time"))?
+                    .map(calls::encode_timestamp)
+            }
+            // Don't forward this request to another node. Otherwise, two nodes without a replica of the
+            // system shard would forward it to each other again and again.
+            calls::GET_MAP if cluster_map::readable_system(&self.member).is_none() => {
+                Err(Error::unavailable("this node has no replica of the system shard"))
+            }
+            calls::GET_MAP => Ok(Bytes::from(cluster_map::read(&self.member).await?.encode_to_vec())),
+            calls::SYSTEM_OPERATION => {
+                let SystemOperation { id, operation } =
+                    kvorum_types::codec::decode(body, "an operation on the system keyspace")?;
+                let outcome = self.member.execute_here(id, operation).await?;
+                Ok(calls::encode_outcome(&outcome))
+            }
+            txn::CALL | txn::WAITING_CALL => txn::answer(self.member.replicas(), body).await,
+            txn::TRACED_CALL | txn::TRACED_WAITING_CALL => {
+                txn::answer_traced(self.member.replicas(), body).await
+            }
+            access::GET_RULES | access::CHANGE_RULES | etcd_record::CALL => {
+                self.dispatcher.answer_record_call(kind, body).await
+            }
+            disk_monitor::CALL => disk_monitor::answer(&self.member, body),
+            disk_reclaim::CALL => disk_reclaim::answer(&self.member, body).await,
+            clocks::CALL => Ok(self.member.clocks().answer()),
+            history::CALL => history::answer(&self.oracle, body).await,
+            read_index::CALL => reads::answer_read_indexes(self.member.replicas(), body).await,
+            reads::CLOSED_TIMESTAMP_CALL => reads::answer_closed_timestamp_request(&self.member, body).await,
+            samples::CALL => samples::answer(&self.member, &self.security, body),
+            kind if placement::is_call(kind) => self.placement.answer(&self.member, kind, body).await,
+            unknown => Err(Error::invalid(format!(
+                "this node (version {}) does not support call {unknown}: upgrade all nodes to the same \
+                 version",
+                self.member.record().version
+            ))),
+        }
+    }
+
+    pub fn member(&self) -> &Arc<Member> {
+        &self.member
+    }
+
+    pub fn compactor(&self) -> &Compactor {
+        &self.compactor
+    }
+
+    pub fn gate(&self) -> &Arc<RequestGate> {
+        &self.gate
+    }
+
+    pub fn delegated_clients(&self) -> &DelegatedClients {
+        &self.delegated_clients
+    }
+
+    /// Returns the client that calls this node without a network connection.
+    pub fn client(&self) -> &Arc<InternalClient> {
+        &self.client
+    }
+
+    /// Transfers the leadership of this node's shards, stops all tasks and Raft groups, and flushes the
+    /// store.
+    pub async fn shutdown(&self) -> Result<()> {
+        leadership_transfer::transfer_all(self.member.host(), self.member.record().id).await;
+        self.stopping.cancel();
+        let stopped = self.member.host().shutdown().await;
+        // The oracle and its client refer to each other, and would keep the store open.
+        self.oracle.set_local(None);
+        stopped
+    }
+}
+
+async fn elect(group: &Group) {
+    // If this fails, the replica starts an election later, after its election timeout.
+    if let Err(error) = group.elect().await {
+        tracing::debug!(shard = %group.id(), %error, "can't start an election yet");
+    }
+}
+
+fn replica_context(member: &Member, gc_watermarks: Arc<GcWatermarks>, config: &NodeConfig) -> ReplicaContext {
+    ReplicaContext {
+        round_trips: member.clocks().round_trips().clone(),
+        timestamps: member.timestamps().clone(),
+        rows: RowAllowance::new(MemoryPlan::new(config.memory_mib).limit_bytes / 16),
+        gc_watermarks,
+        read_indexes: Arc::new(ReadIndexes::new(member.host())),
+        closed_timestamps: member.closed_timestamps().clone(),
+        resolve: resolver(member),
+    }
+}
+
+/// Returns a function that finds the address of a node. Errors that name the leader of a shard include this
+/// address.
+fn resolver(member: &Member) -> AddressResolver {
+    let peers = member.host().peers().clone();
+    let own = member.record().clone();
+    Arc::new(move |node: NodeId| {
+        let grpc_addr = if node == own.id { own.grpc_addr.clone() } else { peers.get(node)?.grpc_addr };
+        Some(LeaderHint { node, grpc_addr })
+    })
+}

@@ -1,0 +1,113 @@
+//! The status of a node's replicas, as shown by `kvorum status`.
+
+use crate::membership::{addresses, foreign_cluster};
+use crate::replica_problems;
+use kvorum_core::health::{Impact, Problem, ProblemKind};
+use kvorum_node::member::Member;
+use kvorum_raft::{Group, Role};
+use kvorum_replica::replica::Replica;
+use kvorum_rpc::{convert, v1};
+use kvorum_types::ShardDescriptor;
+use kvorum_types::bugs::{self, Bug};
+
+/// Whether a node that belongs to a cluster can serve requests.
+pub fn is_serving(member: &Member) -> bool {
+    problems(member).iter().all(|problem| problem.kind.impact() == Impact::Warning)
+}
+
+/// Returns all problems of a node that belongs to a cluster, worst first. This function doesn't block.
+pub fn problems(member: &Member) -> Vec<Problem> {
+    if bugs::on(Bug::AlwaysReady) {
+        return Vec::new();
+    }
+    let mut problems = problems_of_replicas(member);
+    problems.extend(kvorum_node::requests::backup::unfinished_restore(member));
+
+    problems.extend(member.disk().problems(member.record().id, member.host()));
+    problems.extend(addresses::problem(member));
+    problems.extend(foreign_cluster::problem(member));
+    problems.extend(member.clocks().problems());
+    problems.sort_by_key(|problem| std::cmp::Reverse(problem.kind.impact()));
+    problems
+}
+
+fn problems_of_replicas(member: &Member) -> Vec<Problem> {
+    if member.is_removed() {
+        let fix = "stop the node (`systemctl stop kvorum`), and delete its data directory";
+        return vec![Problem::new(ProblemKind::NotMember, "the node was removed from its cluster", fix)];
+    }
+    let health = member.host().health();
+    let rebuild = member.rebuild();
+    let damage = health.damage.as_ref().map(|damage| {
+        let mut problem = replica_problems::of_damage(member.record().id, damage);
+        if let Some(obstacle) = rebuild.obstacle.as_ref().filter(|_| problem.kind != ProblemKind::Forked) {
+            problem.fix =
+                format!("the node can't be rebuilt yet: {obstacle}. `kvorum status` shows the other nodes");
+        }
+        problem
+    });
+    damage.into_iter().chain(rebuild.unfinished.clone()).chain(replica_problems::describe(&health)).collect()
+}
+
+/// Returns the problem of a node that is stopping, or waits for its cluster.
+pub fn not_member(is_stopping: bool) -> v1::NodeProblem {
+    let (message, fix) = if is_stopping {
+        ("the node is stopping", "when it has stopped, run `systemctl start kvorum`")
+    } else {
+        (
+            "the node doesn't belong to a cluster yet",
+            "run `kvorum cluster init` for a new cluster, or correct --join",
+        )
+    };
+    convert::problem_to_proto(Problem::new(ProblemKind::NotMember, message, fix))
+}
+
+/// Adds the cluster id, the replicas and the state to the status of a node that belongs to a cluster.
+pub fn add_member(member: &Member, status: v1::GetStatusReply) -> v1::GetStatusReply {
+    let disk = member.disk().own().usage;
+    let (disk_free_bytes, disk_total_bytes) = disk.map(|disk| (disk.spare_bytes(), disk.total_bytes)).unzip();
+    let status = v1::GetStatusReply { disk_free_bytes, disk_total_bytes, ..status };
+    let problems: Vec<_> = problems(member).into_iter().map(convert::problem_to_proto).collect();
+    let serving = member.host().serving_shards();
+    let describe = |group: &Group| {
+        replica_status(group, member.replicas().of(group.id()).as_deref(), serving.contains(&group.id()))
+    };
+    let replicas = member.host().groups().iter().map(|group| describe(group)).collect();
+    let state = match problems.iter().all(|problem| problem.is_warning) {
+        _ if member.is_removed() => "removed",
+        true => "serving",
+        false => "not_ready",
+    };
+    let state = state.to_string();
+    v1::GetStatusReply { cluster_id: member.cluster().to_string(), replicas, state, problems, ..status }
+}
+
+fn replica_status(group: &Group, reads: Option<&Replica>, serving: bool) -> v1::ReplicaStatus {
+    let status = group.status();
+    let state = group.state();
+    let closed = reads.map_or(state.closed, Replica::closed_ts);
+    let leads = group.leadership().token().is_some();
+    // A frozen shard has an empty range. Show the range of its rows instead.
+    let shard = ShardDescriptor { range: state.stored_range().clone(), ..state.descriptor.clone() };
+    v1::ReplicaStatus {
+        shard: Some(convert::descriptor_to_proto(&shard)),
+        // A new leader serves requests only after it has applied an entry of its own term. Until then, show
+        // it as a candidate.
+        role: if status.role == Role::Leader && !leads { Role::Candidate } else { status.role }
+            .name()
+            .to_string(),
+        term: status.term,
+        leader: status.leader.map_or(0, |leader| leader.0),
+        last_log_index: status.last_log_index,
+        applied_index: status.applied_index,
+        first_log_index: status.first_log_index,
+        closed_ts: closed.0,
+        closed_age_ms: reads.and_then(|reads| reads.age_ms(closed)),
+        locks: state.counts.locks,
+        safe_point_ts: state.safe_point.0,
+        checksum: state.checksum,
+        fault: status.fault,
+        hibernating: status.is_hibernating,
+        serving,
+    }
+}

@@ -1,0 +1,76 @@
+//! Opens the storage engine and the Raft log of a node.
+
+use std::path::Path;
+use std::sync::{Arc, Weak};
+
+use crate::identity;
+use kvorum_node::config::NodeConfig;
+use kvorum_raft::{DiskSegments, MemorySegments, SegmentDirectory};
+use kvorum_storage::engine::{MemoryEngine, SharedEngine};
+use kvorum_types::Result;
+
+/// The open data of a node.
+pub struct OpenStore {
+    pub engine: SharedEngine,
+    /// The directory of the Raft log.
+    pub log: Arc<dyn SegmentDirectory>,
+    /// A weak reference that expires when the engine is closed. The data directory can then be opened again.
+    pub is_open: Weak<()>,
+}
+
+/// Opens the data of a node, either in memory or in its data directory.
+///
+/// # Errors
+///
+/// `Corrupt` if the store is damaged; `Unavailable` if another process uses it, or if the disk is not writable;
+/// `Invalid` for a store on disk in a build without RocksDB.
+pub async fn open(config: &NodeConfig, max_open_files: u32) -> Result<OpenStore> {
+    if config.in_memory {
+        let log = Arc::new(MemorySegments::default());
+        return Ok(OpenStore { engine: Arc::new(MemoryEngine::new()), log, is_open: Weak::new() });
+    }
+    kvorum_node::disk_space::check_writable(&config.data_dir)?;
+    // The engine locks the data directory, so open the engine first.
+    let (engine, is_open) =
+        open_engine(config, &identity::store_dir(&config.data_dir), max_open_files).await?;
+    let log = Arc::new(DiskSegments::open(&identity::log_dir(&config.data_dir))?);
+    Ok(OpenStore { engine, log, is_open })
+}
+
+#[cfg(feature = "rocksdb")]
+async fn open_engine(
+    config: &NodeConfig,
+    directory: &Path,
+    max_open_files: u32,
+) -> Result<(SharedEngine, Weak<()>)> {
+    use kvorum_raft::task;
+    use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
+
+    let plan = kvorum_node::memory_plan::MemoryPlan::new(config.memory_mib);
+    let disk = kvorum_node::disk_space::measure(&config.data_dir, None);
+    let file_bytes = disk.map_or(RocksOptions::default().file_bytes, |disk| disk.table_file_bytes());
+    let options = RocksOptions {
+        block_cache_bytes: plan.block_cache_bytes,
+        // The buffers must fit on a disk that has just become full.
+        write_buffer_bytes: plan.write_buffer_bytes.min(4 * file_bytes as usize),
+        file_bytes,
+        max_open_files,
+        ..RocksOptions::default()
+    };
+    let directory = directory.to_owned();
+    let engine =
+        task::spawn_blocking(move || RocksEngine::open(&directory, &options)).await.map_err(|error| {
+            kvorum_types::Error::corrupt(format!("the thread that opens the store failed: {error}"))
+        })??;
+    let is_open = engine.open_marker();
+    Ok((Arc::new(engine), is_open))
+}
+
+#[cfg(not(feature = "rocksdb"))]
+async fn open_engine(_: &NodeConfig, directory: &Path, _: u32) -> Result<(SharedEngine, Weak<()>)> {
+    Err(kvorum_types::Error::invalid(format!(
+        "can't open the store at {}: this program was built without RocksDB; enable the feature `server` of \
+         kvorum",
+        directory.display()
+    )))
+}

@@ -1,0 +1,201 @@
+//! The catalogue of indexes. It consists of records in the system keyspace, which only the leader of the
+//! system shard changes.
+
+use bytes::Bytes;
+
+use crate::wire::record_to_proto;
+use kvorum_core::index::CatalogueEntry;
+use kvorum_node::system_records::SystemRecords;
+use kvorum_rpc::convert::{index_spec_from_proto, is_same_index};
+use kvorum_rpc::v1;
+use kvorum_rpc::v1::index_catalogue_request::What;
+use kvorum_rpc::validate;
+use kvorum_types::codec::keyspace;
+use kvorum_types::{Error, Result, Timestamp};
+
+/// The maximum number of indexes in a cluster. There is a limit because each index has its own projector,
+/// which processes all changes to the indexed rows.
+const MAX_INDEXES: usize = 200;
+/// The maximum length of the stored reason for a rebuild, in characters. Longer reasons are truncated.
+const MAX_REASON: usize = 500;
+
+/// Serves requests about the catalogue of indexes.
+pub struct IndexCatalogue<'a>(pub SystemRecords<'a>);
+
+impl IndexCatalogue<'_> {
+    /// Serves one request. Repeating a request has no further effect, except for a rebuild without
+    /// `after_version`.
+    ///
+    /// # Errors
+    ///
+    /// `Moved` if this node doesn't lead the system shard. `Invalid` if the index doesn't exist, or if the
+    /// request isn't valid in the index's current state.
+    pub async fn serve(&self, what: What) -> Result<v1::IndexCatalogueReply> {
+        self.0.check_leads()?;
+        let indexes = match what {
+            What::List(_) => self.list().await?,
+            What::Find(name) => self.find(&name).await?.into_iter().collect(),
+            What::Create(spec) => vec![self.create(spec).await?],
+            What::Drop(version) => self.drop(&version).await?.into_iter().collect(),
+            What::Rebuild(rebuild) => vec![self.rebuild(rebuild).await?],
+            What::Swap(version) => {
+                vec![self.user_change(&version, |index| index.swap(version.version)).await?]
+            }
+            What::Cancel(version) => {
+                vec![self.user_change(&version, |index| index.cancel(version.version)).await?]
+            }
+            What::Built(version) => {
+                self.projector_change(&version, |index| {
+                    index.mark_built(version.version);
+                    Ok(false)
+                })
+                .await?
+            }
+            What::Cleared(version) => {
+                self.projector_change(&version, |index| Ok(index.mark_deleted(version.version))).await?
+            }
+            What::Restart(version) => {
+                let reason: String = version.reason.chars().take(MAX_REASON).collect();
+                self.projector_change(&version, |index| {
+                    index.restart(version.version, &reason)?;
+                    Ok(false)
+                })
+                .await?
+            }
+        };
+        Ok(v1::IndexCatalogueReply { indexes })
+    }
+
+    async fn list(&self) -> Result<Vec<v1::IndexRecord>> {
+        let found =
+            self.0.list::<CatalogueEntry>(&keyspace::index_records(), "the record of an index").await?;
+        let named =
+            |(name, index): (Bytes, CatalogueEntry)| record_to_proto(&String::from_utf8_lossy(&name), &index);
+        Ok(found.into_iter().map(named).collect())
+    }
+
+    async fn find(&self, name: &str) -> Result<Option<v1::IndexRecord>> {
+        validate::name("an index", name)?;
+        let found = self.0.find::<CatalogueEntry>(&keyspace::index_record(name), &record_of(name)).await?;
+        Ok(found.map(|index| record_to_proto(name, &index)))
+    }
+
+    async fn create(&self, requested: v1::IndexSpec) -> Result<v1::IndexRecord> {
+        let spec = index_spec_from_proto(requested.clone())?;
+        let name = spec.name.clone();
+        if self.find(&name).await?.is_none() && self.list().await?.len() >= MAX_INDEXES {
+            return Err(Error::invalid(format!(
+                "the cluster already has {MAX_INDEXES} indexes, which is the limit; drop one that is no \
+                 longer needed"
+            )));
+        }
+        let create = |old: Option<CatalogueEntry>, now| match old {
+            None => Ok(Some(CatalogueEntry::create(spec.clone(), now)?)),
+            Some(old) if old.dropped => Err(Error::invalid(format!(
+                "index {name} was dropped, and its rows are still being deleted; try again when that is done"
+            ))),
+            Some(old) => {
+                // A repeated request with the same definition succeeds.
+                for version in old.active.iter().chain(&old.building) {
+                    if is_same_index(&requested, &version.spec)? {
+                        return Ok(Some(old));
+                    }
+                }
+                Err(Error::invalid(format!(
+                    "index {name} already exists with another definition, and was not changed; rebuild it \
+                     with the new one (`ensure_index`, or `kvorum index create --if-changed`), or drop it \
+                     first"
+                )))
+            }
+        };
+        self.change(&name, create).await?.ok_or_else(|| gone(&name))
+    }
+
+    /// Drops the index that `version` refers to. Does nothing if that index no longer exists, even if a newer
+    /// index has the same name.
+    async fn drop(&self, version: &v1::IndexVersionRef) -> Result<Option<v1::IndexRecord>> {
+        validate::name("an index", &version.name)?;
+        let drop = |old: Option<CatalogueEntry>, _| {
+            Ok(old.map(|mut index| {
+                if has_id(&index, version) {
+                    index.mark_dropped();
+                }
+                index
+            }))
+        };
+        self.change(&version.name, drop).await
+    }
+
+    async fn rebuild(&self, rebuild: v1::RebuildIndex) -> Result<v1::IndexRecord> {
+        let v1::RebuildIndex { name, spec, hold, after_version } = rebuild;
+        validate::name("an index", &name)?;
+        let spec = spec.map(index_spec_from_proto).transpose()?;
+        let change = |old: Option<CatalogueEntry>, _| {
+            let mut index = old.ok_or_else(|| gone(&name))?;
+            let is_done = after_version > 0 && index.rebuilt_after(after_version, spec.as_ref()).is_some();
+            if !is_done {
+                index.rebuild(spec.clone(), hold)?;
+            }
+            Ok(Some(index))
+        };
+        self.change(&name, change).await?.ok_or_else(|| gone(&name))
+    }
+
+    /// Changes an index at the request of a user. Returns an error if the index doesn't exist.
+    async fn user_change(
+        &self,
+        version: &v1::IndexVersionRef,
+        change: impl Fn(&mut CatalogueEntry) -> Result<()>,
+    ) -> Result<v1::IndexRecord> {
+        let name = &version.name;
+        validate::name("an index", name)?;
+        let changed = |old: Option<CatalogueEntry>, _| {
+            let mut index = old.filter(|index| has_id(index, version)).ok_or_else(|| gone(name))?;
+            change(&mut index)?;
+            Ok(Some(index))
+        };
+        self.change(name, changed).await?.ok_or_else(|| gone(name))
+    }
+
+    /// Changes the record of the index that `version` refers to, at the request of a background task. Does
+    /// nothing if that index no longer exists, even if a newer index has the same name. If `change` returns
+    /// true, the record is deleted.
+    async fn projector_change(
+        &self,
+        version: &v1::IndexVersionRef,
+        change: impl Fn(&mut CatalogueEntry) -> Result<bool>,
+    ) -> Result<Vec<v1::IndexRecord>> {
+        validate::name("an index", &version.name)?;
+        let changed = |old: Option<CatalogueEntry>, _| {
+            let Some(mut index) = old else { return Ok(None) };
+            if has_id(&index, version) && change(&mut index)? {
+                return Ok(None);
+            }
+            Ok(Some(index))
+        };
+        Ok(self.change(&version.name, changed).await?.into_iter().collect())
+    }
+
+    async fn change(
+        &self,
+        name: &str,
+        change: impl Fn(Option<CatalogueEntry>, Timestamp) -> Result<Option<CatalogueEntry>>,
+    ) -> Result<Option<v1::IndexRecord>> {
+        let (_, index) = self.0.change(&keyspace::index_record(name), &record_of(name), change).await?;
+        Ok(index.map(|index| record_to_proto(name, &index)))
+    }
+}
+
+/// Whether a request refers to this index, and not to an earlier index with the same name. An id of 0 refers
+/// to any index.
+fn has_id(index: &CatalogueEntry, version: &v1::IndexVersionRef) -> bool {
+    version.id == 0 || version.id == index.id
+}
+
+fn record_of(name: &str) -> String {
+    format!("the record of index {name}")
+}
+
+fn gone(name: &str) -> Error {
+    Error::invalid(format!("there is no index {name}; `kvorum index list` shows all of them"))
+}

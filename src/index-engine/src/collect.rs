@@ -1,0 +1,189 @@
+//! Combines changes into steps. The projector of an index writes each step in one transaction.
+
+use bytes::Bytes;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+
+use crate::feed::ProjectorStream;
+use kvorum_client::{ChangeEvent, Client, Delivery};
+use kvorum_core::changelog::CursorState;
+use kvorum_core::index::{IndexCheckpoint, IndexDefinition, ProjectionStep};
+use kvorum_runtime::ComputeTurns;
+use kvorum_types::{BeforeImage, Changes, ErrorKind, Result, Timestamp, limits};
+
+/// The projector combines changes into one transaction until the transaction exceeds this number of index
+/// rows or bytes. Larger transactions would not be faster.
+const MAX_STEP_ROWS: usize = 4_000;
+pub(super) const MAX_STEP_BYTES: usize = 1024 * 1024;
+/// A user transaction with more changes or bytes than this starts a new step. Its index rows may be too many
+/// for one transaction of the projector. `StepCollector::check_size` detects this, but only if the step
+/// contains no other changes.
+const LARGE_TXN_CHANGES: usize = 1_000;
+const LARGE_TXN_BYTES: usize = 512 * 1024;
+/// The maximum size of a step's index rows. A tenth of the limit is left for overhead that isn't counted.
+const MAX_WRITTEN_BYTES: usize = limits::MAX_INTERNAL_TXN_BYTES / 10 * 9;
+/// Values of up to this total size are parsed on a thread of the async runtime.
+const MAX_INLINE_BYTES: usize = 32 * 1024;
+/// Larger values are parsed one at a time on each node, because a parsed value can need 64 MiB.
+static PARSING: ComputeTurns = ComputeTurns::new();
+
+/// Runs `work`, which parses values of `size_bytes` in total.
+pub(super) async fn parse<T>(size_bytes: usize, work: impl FnOnce() -> T) -> T {
+    if size_bytes <= MAX_INLINE_BYTES { work() } else { PARSING.run(work).await }
+}
+
+fn lacks_before_images(changes: &Changes) -> bool {
+    changes.changes.iter().any(|change| change.before == BeforeImage::TooLarge)
+}
+
+/// Collects the events for one step.
+pub(super) struct StepCollector<'a> {
+    pub client: &'a Client,
+    pub definition: &'a IndexDefinition,
+    /// The checkpoint before the step.
+    pub from: &'a IndexCheckpoint,
+    /// The highest timestamp that the index should reach, because a caller waits for it.
+    pub target: watch::Receiver<Timestamp>,
+    /// The time until which to wait for more events.
+    pub until: Instant,
+}
+
+impl StepCollector<'_> {
+    /// Adds `first` to `step`, and then all events that are already available or arrive before `until`. If an
+    /// event doesn't fit into the step, stops and returns this event.
+    pub(super) async fn collect(
+        &mut self,
+        step: &mut ProjectionStep,
+        first: Delivery,
+        stream: &mut ProjectorStream,
+    ) -> Result<Option<Delivery>> {
+        let mut next = Some(first);
+        while let Some(delivery) = next {
+            let is_large = match &delivery.event {
+                ChangeEvent::Changes(changes) => {
+                    changes.changes.len() > LARGE_TXN_CHANGES
+                        || changes.size_bytes() > LARGE_TXN_BYTES
+                        || lacks_before_images(changes)
+                }
+                ChangeEvent::Row(_) | ChangeEvent::Progress(_) => false,
+            };
+            if is_large && !step.is_empty() {
+                return Ok(Some(delivery));
+            }
+            match self.add_to_step(step, &delivery).await {
+                Ok(()) => {}
+                // The combined changes to a group's count or sum would overflow, so leave this event for the
+                // next step.
+                Err(error) if error.kind == ErrorKind::Invalid && !step.is_empty() => {
+                    return Ok(Some(delivery));
+                }
+                Err(error) => return Err(error),
+            }
+            if let (ChangeEvent::Changes(changes), true) = (&delivery.event, is_large) {
+                self.check_size(step, changes);
+            }
+            if step.is_halted() || step.len() > MAX_STEP_ROWS || step.size_bytes() > MAX_STEP_BYTES {
+                return Ok(None);
+            }
+            // Ignore an error here, and write what has been collected. An error ends the stream, so the
+            // projector then subscribes again. If the cause of the error persists, the new subscription fails
+            // too.
+            next = match stream.try_next() {
+                Some(delivery) => delivery.ok(),
+                None => self.wait_for_next(step, stream).await,
+            };
+        }
+        Ok(None)
+    }
+
+    /// Waits for the next event until the time limit. Returns `None` earlier if a caller waits for a
+    /// timestamp that the step has reached.
+    async fn wait_for_next(
+        &mut self,
+        step: &ProjectionStep,
+        stream: &mut ProjectorStream,
+    ) -> Option<Delivery> {
+        while Instant::now() < self.until {
+            let target = *self.target.borrow_and_update();
+            if target > self.from.watermark && target <= step.checkpoint().watermark {
+                return None;
+            }
+            stream.request_progress(target);
+            tokio::select! {
+                delivery = stream.next() => return delivery.ok(),
+                changed = self.target.changed() => changed.ok()?,
+                () = sleep_until(self.until) => {}
+            }
+        }
+        None
+    }
+
+    async fn add_to_step(&self, step: &mut ProjectionStep, delivery: &Delivery) -> Result<()> {
+        let cursor = delivery.cursor();
+        match &delivery.event {
+            ChangeEvent::Row(row) => {
+                let at = match cursor.state() {
+                    CursorState::Scanning { at, .. } => *at,
+                    CursorState::Streaming { after } => *after,
+                };
+                let value = &row.record.value;
+                parse(value.len(), || step.add_row(&row.key, value, at, cursor.encode())).await
+            }
+            ChangeEvent::Changes(changes)
+                if changes.size_bytes() > MAX_INLINE_BYTES || lacks_before_images(changes) =>
+            {
+                self.add_in_parts(step, changes, cursor.encode()).await
+            }
+            ChangeEvent::Changes(changes) => step.add_changes(changes, cursor.encode()),
+            ChangeEvent::Progress(ts) => {
+                step.advance_watermark(*ts, cursor.encode());
+                Ok(())
+            }
+        }
+    }
+
+    /// Halts the index if a single user transaction causes more index rows than one transaction can write.
+    /// `changes` are the changes of the user transaction. `step` must contain only the index rows for them.
+    fn check_size(&self, step: &mut ProjectionStep, changes: &Changes) {
+        let (rows, size_bytes) = (step.len(), step.size_bytes());
+        // `rows` includes the new checkpoint. One more key is needed to read the old checkpoint.
+        if rows < limits::MAX_INTERNAL_TXN_KEYS && size_bytes <= MAX_WRITTEN_BYTES {
+            return;
+        }
+        *step = ProjectionStep::new(self.definition.clone(), self.from.clone());
+        let key = changes.changes.first().map(|change| change.key.clone()).unwrap_or_default();
+        step.halt(
+            key,
+            changes.commit_ts,
+            format!(
+                "its transaction with {} changes would write at least {rows} rows and {size_bytes} bytes to the \
+                 index, but one transaction is limited to {} rows and {} bytes; rebuild the index with fewer \
+                 covering fields",
+                changes.changes.len(),
+                limits::MAX_INTERNAL_TXN_KEYS,
+                limits::MAX_INTERNAL_TXN_BYTES
+            ),
+        );
+    }
+
+    /// Adds a transaction, with only about 1 MiB of its previous values in memory at a time. Events omit previous
+    /// values that are too large, so this method reads them.
+    async fn add_in_parts(&self, step: &mut ProjectionStep, changes: &Changes, cursor: Bytes) -> Result<()> {
+        let mut left = changes.changes.iter().peekable();
+        // If the index rows are too large, `check_size` discards the step. So the remaining changes are not needed.
+        while left.peek().is_some() && step.staged_bytes() <= MAX_WRITTEN_BYTES {
+            let (mut part, mut size_bytes) = (Vec::new(), 0);
+            while let Some(change) = left.next_if(|_| size_bytes < MAX_STEP_BYTES) {
+                let mut change = change.clone();
+                if change.before == BeforeImage::TooLarge {
+                    let before = self.client.value_before(changes.commit_ts, &change).await?;
+                    change.before = before.map_or(BeforeImage::Absent, BeforeImage::Value);
+                }
+                size_bytes += change.size_bytes();
+                part.push(change);
+            }
+            parse(size_bytes, || part.iter().try_for_each(|change| step.stage(change))).await?;
+        }
+        step.add_staged(changes.commit_ts, cursor)
+    }
+}

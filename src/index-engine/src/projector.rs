@@ -1,0 +1,512 @@
+//! The projector, which keeps one version of an index up to date.
+//!
+//! It receives the changes of the indexed rows from a [`ProjectorStream`], and combines several changes into
+//! one [`ProjectionStep`]. One transaction then writes the resulting changes of the index, and a checkpoint
+//! with the position in the changelog:
+//!
+//! ```text
+//! checkpoint: after 100                        commit at 250: index rows, checkpoint: after 230
+//!      |                                            ^  reads the old checkpoint
+//!      +-> changes at 120, 180, 230 -> one step ----+
+//! ```
+//!
+//! The transaction also reads the previous checkpoint, so it fails if another projector has replaced that
+//! checkpoint. A step is never written a second time: if the outcome of a transaction is unknown, the
+//! projector reads the checkpoint again and continues from there. So each change takes effect once.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::collect::{MAX_STEP_BYTES, StepCollector, parse};
+use crate::feed::{ChangeFeeds, ProjectorStream, subscribe_options};
+use crate::store::IndexStore;
+use crate::wire;
+use kvorum_client::{Client, Delivery, Since};
+use kvorum_core::changelog::{Cursor, CursorState};
+use kvorum_core::index::{
+    DeadLetter, IndexCheckpoint, IndexDefinition, IndexFormat, IndexState, ProjectionStep, checkpoint_key,
+    dead_letter_range, definition_key,
+};
+use kvorum_rpc::v1;
+use kvorum_rpc::v1::index_catalogue_request::What;
+use kvorum_types::bugs::{self, Bug};
+use kvorum_types::{Direction, Error, ErrorKind, ReadAt, Result, Timestamp, TxnWrite};
+
+/// How long the projector collects changes before it writes them: this time, multiplied by the number of rows
+/// that changed in the previous step, but at most [`MAX_STEP_WAIT`]. So if many rows change, the projector
+/// writes fewer and larger transactions. These write fewer index rows in total, because changes to the same
+/// group are combined. If a caller waits for the index, the projector writes earlier.
+const STEP_WAIT_PER_CHANGE: Duration = Duration::from_millis(2);
+const MAX_STEP_WAIT: Duration = Duration::from_millis(100);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often the checkpoint is written while no indexed row changes. An old checkpoint is useless once the
+/// changelog has been truncated past it: the next projector would have to rebuild the index.
+const IDLE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
+/// How long the commit timestamp of the last checkpoint can serve as the start timestamp of the next
+/// transaction. A transaction with an older start timestamp may be rejected.
+const MAX_START_AGE: Duration = Duration::from_secs(30);
+/// How often a halted projector reads the checkpoint again, in case another node has continued the index.
+const HALTED_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+const REBUILT: &str = "the index is rebuilt as soon as no other version of it is being built or held; until \
+                       then, queries return the data as of its watermark";
+const OLD_FORMAT: &str = "it was written by an earlier build of kvorum, which rounded numbers";
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
+
+/// The progress of a projector.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ProjectorStatus {
+    /// The commit timestamp of the current checkpoint.
+    pub checkpoint_ts: Timestamp,
+    /// The index contains all changes up to this timestamp if it is read at `checkpoint_ts` or later. 0 until
+    /// the index is built.
+    pub watermark: Timestamp,
+    /// Why the index has halted, and how to continue it.
+    pub halted: Option<String>,
+    /// The last error, if the projector has failed and is retrying.
+    pub failing: Option<String>,
+}
+
+pub enum ProjectorCommand {
+    /// Continue an index that has halted.
+    Resume(v1::ResumeVersion, oneshot::Sender<Result<()>>),
+    /// Retry the rows that could not be indexed, which are stored as dead letters.
+    Replay(oneshot::Sender<Result<()>>),
+}
+
+/// Keeps one version of an index up to date.
+pub struct Projector {
+    pub store: IndexStore,
+    /// Used to subscribe to changes, and for requests to the catalogue.
+    pub client: Client,
+    /// The subscriptions that the projectors of this node share.
+    pub feeds: Arc<ChangeFeeds>,
+    pub definition: IndexDefinition,
+    /// The highest timestamp that the index should reach, because a caller waits for it.
+    pub target: watch::Receiver<Timestamp>,
+    pub status: watch::Sender<ProjectorStatus>,
+    pub commands: mpsc::Receiver<ProjectorCommand>,
+}
+
+struct CurrentCheckpoint {
+    commit_ts: Timestamp,
+    checkpoint: IndexCheckpoint,
+    /// When this node wrote or read the checkpoint.
+    at: Instant,
+    /// Whether this node wrote the checkpoint. If so, `commit_ts` was assigned shortly before `at`.
+    is_own: bool,
+}
+
+/// Whether `error` means that the data after the checkpoint has been deleted. This data consists of changes
+/// in the changelog or, during the initial scan, of old versions of the rows.
+fn is_truncated(error: &Error, checkpoint: &IndexCheckpoint) -> bool {
+    let is_scanning = checkpoint.watermark == Timestamp::ZERO;
+    error.kind == ErrorKind::TooOld && (error.oldest.is_some() || is_scanning)
+}
+
+/// Why a projector stopped consuming changes.
+enum ProjectorStopReason {
+    /// Another writer may have changed the stored checkpoint, so the projector must read it again.
+    CheckpointChanged,
+    /// The version was dropped or replaced.
+    Dropped,
+    /// The changes after the checkpoint no longer exist.
+    ChangelogTruncated(Error),
+    /// An earlier build of kvorum has written the rows in an old format, so the index must be rebuilt.
+    OldFormat,
+    Failed(Error),
+}
+
+impl From<Error> for ProjectorStopReason {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
+    }
+}
+
+impl Projector {
+    /// Runs until the version is dropped. The caller aborts the task when this node no longer leads the
+    /// shard.
+    pub async fn run(mut self) {
+        let mut pause = MIN_BACKOFF;
+        let (name, version) = (self.definition.name().to_owned(), self.definition.version());
+        loop {
+            let began = Instant::now();
+            let Err(end) = self.project().await else { continue };
+            match end {
+                ProjectorStopReason::CheckpointChanged => sleep(MIN_BACKOFF).await,
+                ProjectorStopReason::Dropped => return,
+                ProjectorStopReason::ChangelogTruncated(error) => {
+                    let why = "the changelog no longer contains the changes that the index needs next";
+                    self.restart(why, &error.message).await;
+                }
+                ProjectorStopReason::OldFormat => self.restart(OLD_FORMAT, OLD_FORMAT).await,
+                ProjectorStopReason::Failed(error) => {
+                    tracing::warn!(index = name, version, %error, "can't update an index now; retrying");
+                    self.status.send_modify(|status| status.failing = Some(error.message.clone()));
+                    if began.elapsed() > MAX_BACKOFF {
+                        pause = MIN_BACKOFF;
+                    }
+                    sleep(pause).await;
+                    pause = (pause * 2).min(MAX_BACKOFF);
+                }
+            }
+        }
+    }
+
+    /// Requests a rebuild of the index as a new version, because this version can't continue.
+    async fn restart(&mut self, why: &str, reason: &str) {
+        let (index, version) = (self.definition.name(), self.definition.version());
+        tracing::warn!(index, version, reason, "an index can't continue from its checkpoint, and is rebuilt");
+        self.status.send_modify(|status| status.failing = Some(format!("{why}: {REBUILT}")));
+        if let Err(error) =
+            self.client.index_catalogue_request(self.version_request(What::Restart, reason)).await
+        {
+            tracing::warn!(index, version, %error, "can't start the rebuild of an index; retrying");
+        }
+        let next = Instant::now() + MAX_BACKOFF;
+        // This version will be replaced, so there is nothing to resume or replay. Confirm these commands
+        // anyway, so that their callers don't wait until the deadline.
+        while let Ok(Some(command)) = tokio::time::timeout_at(next, self.commands.recv()).await {
+            let (ProjectorCommand::Resume(_, answer) | ProjectorCommand::Replay(answer)) = command;
+            // The caller may have disconnected.
+            let _ = answer.send(Ok(()));
+        }
+        sleep_until(next).await;
+    }
+
+    fn version_request(&self, what: fn(v1::IndexVersionRef) -> What, reason: &str) -> What {
+        what(v1::IndexVersionRef {
+            name: self.definition.name().to_owned(),
+            id: self.definition.id(),
+            version: self.definition.version(),
+            reason: reason.to_owned(),
+        })
+    }
+
+    async fn project(&mut self) -> Result<(), ProjectorStopReason> {
+        let mut current = match self.load_checkpoint().await? {
+            Some(current) => current,
+            None => self.create_checkpoint().await?,
+        };
+        self.publish_status(&current);
+        if current.checkpoint.format != IndexFormat::default() {
+            return Err(ProjectorStopReason::OldFormat);
+        }
+        while let IndexState::Halted { .. } = current.checkpoint.state {
+            match tokio::time::timeout(HALTED_RECHECK_INTERVAL, self.commands.recv()).await {
+                Ok(Some(command)) => self.handle_command(&mut current, command).await?,
+                Ok(None) => return Err(ProjectorStopReason::Dropped),
+                // Another node may have continued the index, so read the checkpoint again.
+                Err(_) => return Err(ProjectorStopReason::CheckpointChanged),
+            }
+        }
+        if current.checkpoint.state == IndexState::Ready {
+            self.report_built().await?;
+        }
+        self.consume_changes(current).await
+    }
+
+    async fn load_checkpoint(&self) -> Result<Option<CurrentCheckpoint>> {
+        let key = self.checkpoint_key();
+        let (_, found) = self.store.read(&[key], ReadAt::Latest, Instant::now() + WRITE_TIMEOUT).await?;
+        let Some(record) = found.into_iter().next().flatten() else { return Ok(None) };
+        let checkpoint = IndexCheckpoint::decode(&record.value)?;
+        Ok(Some(CurrentCheckpoint {
+            commit_ts: record.commit_ts,
+            checkpoint,
+            at: Instant::now(),
+            is_own: false,
+        }))
+    }
+
+    fn checkpoint_key(&self) -> Bytes {
+        checkpoint_key(self.definition.id(), self.definition.version())
+    }
+
+    /// Writes the first checkpoint.
+    ///
+    /// If the version was deleted, its checkpoint is missing too, and must not be written again. So this
+    /// method first takes the transaction's start timestamp, and then checks that the catalogue still has the
+    /// version. If the version is deleted after the start timestamp, the commit fails, because the deletion
+    /// writes a tombstone for the checkpoint.
+    async fn create_checkpoint(&self) -> Result<CurrentCheckpoint, ProjectorStopReason> {
+        let start = self.store.now().await?;
+        let key = self.checkpoint_key();
+        let deadline = Instant::now() + WRITE_TIMEOUT;
+        let (_, found) =
+            self.store.read(std::slice::from_ref(&key), ReadAt::Snapshot(start), deadline).await?;
+        if found.into_iter().flatten().next().is_some() {
+            return Err(ProjectorStopReason::CheckpointChanged);
+        }
+        let records =
+            self.client.index_catalogue_request(What::Find(self.definition.name().to_owned())).await?;
+        let is_wanted = records.iter().any(|record| {
+            let versions = record.active.iter().chain(&record.building);
+            record.id == self.definition.id()
+                && versions.map(|version| version.number).any(|number| number == self.definition.version())
+        });
+        if !is_wanted {
+            return Err(ProjectorStopReason::Dropped);
+        }
+        let cluster = self.client.cluster()?;
+        let delivery = subscribe_options(&self.definition.spec().prefix).key_ranges()?;
+        let scan = CursorState::Scanning { at: start, next: Bytes::new() };
+        let cursor = Cursor::new(cluster, &delivery, scan).encode();
+        let checkpoint = IndexCheckpoint { cursor, ..IndexCheckpoint::new() };
+        let definition = definition_key(self.definition.id(), self.definition.version());
+        let writes = vec![
+            TxnWrite::Put { key: key.clone(), value: checkpoint.encode() },
+            TxnWrite::Put { key: definition, value: self.definition.encode() },
+        ];
+        let commit_ts = self.store.commit(start, vec![key], writes, deadline).await?;
+        Ok(CurrentCheckpoint { commit_ts, checkpoint, at: Instant::now(), is_own: true })
+    }
+
+    async fn report_built(&self) -> Result<()> {
+        self.client.index_catalogue_request(self.version_request(What::Built, "")).await?;
+        Ok(())
+    }
+
+    async fn consume_changes(&mut self, mut current: CurrentCheckpoint) -> Result<(), ProjectorStopReason> {
+        let cursor = Cursor::decode(&current.checkpoint.cursor)?;
+        let (client, prefix) = (self.client.clone(), self.definition.spec().prefix.clone());
+        let mut stream = ProjectorStream::new(client, self.feeds.clone(), prefix, Since::Cursor(cursor))?;
+        stream.request_progress(*self.target.borrow_and_update());
+        let (mut pending, mut next_step) = (None, Instant::now());
+        loop {
+            let first = match pending.take() {
+                Some(delivery) => delivery,
+                None => match self.next(&mut stream, &mut current).await {
+                    Ok(delivery) => delivery,
+                    Err(ProjectorStopReason::Failed(error)) if is_truncated(&error, &current.checkpoint) => {
+                        return Err(ProjectorStopReason::ChangelogTruncated(error));
+                    }
+                    Err(end) => return Err(end),
+                },
+            };
+            stream.request_progress(*self.target.borrow_and_update());
+            let mut step = ProjectionStep::new(self.definition.clone(), current.checkpoint.clone());
+            let was_building = current.checkpoint.state == IndexState::Building;
+            let mut collector = StepCollector {
+                client: &self.client,
+                definition: &self.definition,
+                from: &current.checkpoint,
+                target: self.target.clone(),
+                until: next_step,
+            };
+            pending = collector.collect(&mut step, first, &mut stream).await?;
+            let changed = step.checkpoint().changed_rows.saturating_sub(current.checkpoint.changed_rows);
+            let wait = STEP_WAIT_PER_CHANGE.saturating_mul(u32::try_from(changed).unwrap_or(u32::MAX));
+            next_step = Instant::now() + wait.min(MAX_STEP_WAIT);
+            self.apply_step(&mut current, step).await?;
+            match &current.checkpoint.state {
+                IndexState::Halted { .. } => return Err(ProjectorStopReason::CheckpointChanged),
+                IndexState::Ready if was_building => self.report_built().await?,
+                IndexState::Ready | IndexState::Building => {}
+            }
+        }
+    }
+
+    /// Returns the next event of the stream. Handles commands while there is no event. When `target` changes,
+    /// asks the stream to report its progress up to that timestamp.
+    async fn next(
+        &mut self,
+        stream: &mut ProjectorStream,
+        current: &mut CurrentCheckpoint,
+    ) -> Result<Delivery, ProjectorStopReason> {
+        loop {
+            tokio::select! {
+                delivery = stream.next() => return Ok(delivery?),
+                changed = self.target.changed() => match changed {
+                    Ok(()) => stream.request_progress(*self.target.borrow_and_update()),
+                    Err(_) => return Err(ProjectorStopReason::Dropped),
+                },
+                Some(command) = self.commands.recv() => self.handle_command(current, command).await?,
+            }
+        }
+    }
+
+    /// Writes a step to the index. If the step only advances the watermark, it is written only every
+    /// [`IDLE_CHECKPOINT_INTERVAL`].
+    async fn apply_step(
+        &self,
+        current: &mut CurrentCheckpoint,
+        step: ProjectionStep,
+    ) -> Result<(), ProjectorStopReason> {
+        let is_same_state = step.checkpoint().state == current.checkpoint.state
+            && current.checkpoint.state == IndexState::Ready;
+        if step.is_empty() && is_same_state && current.at.elapsed() < IDLE_CHECKPOINT_INTERVAL {
+            current.checkpoint = step.checkpoint().clone();
+            self.publish_status(current);
+            return Ok(());
+        }
+        self.write(current, step).await
+    }
+
+    async fn write(
+        &self,
+        current: &mut CurrentCheckpoint,
+        step: ProjectionStep,
+    ) -> Result<(), ProjectorStopReason> {
+        let deadline = Instant::now() + WRITE_TIMEOUT;
+        // On a full disk, a built index still follows the deletions, but the initial scan must wait.
+        if current.checkpoint.watermark == Timestamp::ZERO {
+            self.store.check_space(&self.checkpoint_key()).await?;
+        }
+        let start = self.start(current, deadline).await?;
+        let groups: Vec<Bytes> = step.group_keys().cloned().collect();
+        let stored = match groups.is_empty() {
+            true => BTreeMap::new(),
+            false => {
+                let (_, records) = self.store.read(&groups, ReadAt::Snapshot(start), deadline).await?;
+                let found = groups.into_iter().zip(records);
+                found.filter_map(|(key, record)| Some((key, record?.value))).collect()
+            }
+        };
+        let (writes, checkpoint) = step.into_writes(&stored)?;
+        let mut reads = vec![self.checkpoint_key()];
+        if bugs::on(Bug::IndexIgnoresCheckpoint) {
+            reads.clear();
+        }
+        match self.store.commit(start, reads, writes, deadline).await {
+            Ok(commit_ts) => {
+                *current = CurrentCheckpoint { commit_ts, checkpoint, at: Instant::now(), is_own: true };
+                self.publish_status(current);
+                Ok(())
+            }
+            // Another projector has written a checkpoint. Or an earlier transaction of this projector, whose
+            // outcome was unknown, has been committed.
+            Err(error) if error.kind == ErrorKind::Conflict => Err(ProjectorStopReason::CheckpointChanged),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Returns the start timestamp of the next transaction. Fails with `CheckpointChanged` if the stored
+    /// checkpoint is no longer `current` at this timestamp.
+    async fn start(
+        &self,
+        current: &CurrentCheckpoint,
+        deadline: Instant,
+    ) -> Result<Timestamp, ProjectorStopReason> {
+        if current.is_own && current.at.elapsed() < MAX_START_AGE {
+            return Ok(current.commit_ts);
+        }
+        let recent = self.store.recent(Duration::from_secs(1)).await?.max(current.commit_ts);
+        let key = self.checkpoint_key();
+        let (start, found) = self.store.read(&[key], ReadAt::Snapshot(recent), deadline).await?;
+        match found.into_iter().next().flatten() {
+            Some(record) if record.commit_ts == current.commit_ts => Ok(start),
+            _ => Err(ProjectorStopReason::CheckpointChanged),
+        }
+    }
+
+    fn publish_status(&self, current: &CurrentCheckpoint) {
+        let halted = match &current.checkpoint.state {
+            IndexState::Halted { key, commit_ts, reason } => {
+                Some(wire::halted(self.definition.name(), key, *commit_ts, reason))
+            }
+            IndexState::Building | IndexState::Ready => None,
+        };
+        let (checkpoint_ts, mut watermark) = (current.commit_ts, current.checkpoint.watermark);
+        if bugs::on(Bug::IndexWatermarkAhead) {
+            watermark = watermark.max(*self.target.borrow());
+        }
+        self.status.send_replace(ProjectorStatus { checkpoint_ts, watermark, halted, failing: None });
+    }
+
+    async fn handle_command(
+        &self,
+        current: &mut CurrentCheckpoint,
+        command: ProjectorCommand,
+    ) -> Result<(), ProjectorStopReason> {
+        let answer = match &command {
+            ProjectorCommand::Resume(_, answer) | ProjectorCommand::Replay(answer) => answer,
+        };
+        if answer.is_closed() {
+            // Skip the command, because its caller no longer waits for the result.
+            return Ok(());
+        }
+        let (done, answer) = match command {
+            ProjectorCommand::Resume(resume, answer) => (self.resume(current, &resume).await, answer),
+            ProjectorCommand::Replay(answer) => (self.replay(current).await, answer),
+        };
+        let (status, end) = match done {
+            Ok(()) => (Ok(()), Ok(())),
+            // The command may or may not have taken effect, so read the checkpoint again.
+            Err(ProjectorStopReason::Failed(error)) if error.kind == ErrorKind::Undetermined => {
+                (Err(error), Err(ProjectorStopReason::CheckpointChanged))
+            }
+            Err(ProjectorStopReason::Failed(error) | ProjectorStopReason::ChangelogTruncated(error)) => {
+                (Err(error), Ok(()))
+            }
+            Err(
+                end @ (ProjectorStopReason::CheckpointChanged
+                | ProjectorStopReason::Dropped
+                | ProjectorStopReason::OldFormat),
+            ) => (Err(Error::unavailable("another node is updating the index now; try again")), Err(end)),
+        };
+        // The caller may have disconnected.
+        let _ = answer.send(status);
+        end
+    }
+
+    /// Continues an index that has halted. Does nothing if the index is not halted at the row that `resume`
+    /// names.
+    async fn resume(
+        &self,
+        current: &mut CurrentCheckpoint,
+        resume: &v1::ResumeVersion,
+    ) -> Result<(), ProjectorStopReason> {
+        let mut checkpoint = current.checkpoint.clone();
+        match &checkpoint.state {
+            IndexState::Halted { key, commit_ts, .. }
+                if *key == resume.halted_key && commit_ts.0 == resume.halted_ts => {}
+            _ => return Ok(()),
+        }
+        checkpoint.resume(resume.skip_row);
+        self.write(current, ProjectionStep::new(self.definition.clone(), checkpoint)).await
+    }
+
+    /// Retries the rows that could not be indexed (dead letters), with their values at the watermark.
+    async fn replay(&self, current: &mut CurrentCheckpoint) -> Result<(), ProjectorStopReason> {
+        let watermark = current.checkpoint.watermark;
+        if watermark == Timestamp::ZERO {
+            return Err(
+                Error::unavailable("the index is still being built; try again when it is ready").into()
+            );
+        }
+        let whole = dead_letter_range(self.definition.id(), self.definition.version());
+        let prefix_bytes = whole.start.len();
+        let mut range = whole;
+        let at = ReadAt::Snapshot(current.commit_ts);
+        loop {
+            let deadline = Instant::now() + WRITE_TIMEOUT;
+            let page = self.store.page(range.clone(), Direction::Forward, at, 500, deadline).await?;
+            let mut step = ProjectionStep::new(self.definition.clone(), current.checkpoint.clone());
+            for (key, record) in &page.rows {
+                DeadLetter::decode(&record.value)?;
+                let key = key.slice(prefix_bytes..);
+                let row = self.client.get_at(&key, watermark).await?;
+                let value = row.map(|row| row.value);
+                let size_bytes = value.as_ref().map_or(0, Bytes::len);
+                parse(size_bytes, || step.retry_dead_letter(&key, value.as_ref())).await?;
+                if step.size_bytes() > MAX_STEP_BYTES {
+                    self.write(current, step).await?;
+                    step = ProjectionStep::new(self.definition.clone(), current.checkpoint.clone());
+                }
+            }
+            if !step.is_empty() {
+                self.write(current, step).await?;
+            }
+            match page.next {
+                Some(next) => range.start = next,
+                None => return Ok(()),
+            }
+        }
+    }
+}

@@ -1,0 +1,269 @@
+//! Index queries. Any replica of the index's shard can serve them.
+//!
+//! All pages of a query, and the index's checkpoint, are read at the same timestamp. So the checkpoint's
+//! watermark is valid for every returned row.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::store::IndexStore;
+use crate::wire;
+use kvorum_core::index::{
+    DeadLetter, IndexCheckpoint, IndexDefinition, IndexFormat, IndexReader, IndexState, Query, QueryPlan,
+    QueryText, ResultItem, ScanAction, checkpoint_key, dead_letter_range, definition_key, plan,
+};
+use kvorum_rpc::{v1, validate};
+use kvorum_types::codec::keyspace;
+use kvorum_types::{Direction, Error, ErrorKind, KeyRange, ReadAt, Record, Result, Timestamp, limits};
+
+/// A page ends after this number of index rows has been read, even if the page has fewer results than
+/// requested.
+const MAX_ROWS_READ: usize = 50_000;
+/// A page ends when the total size of its results reaches this limit. The limit is checked after each read of
+/// index rows, so the results of the last read may exceed it.
+const MAX_ITEM_BYTES: usize = 1024 * 1024;
+/// The number of index rows in the first read for a page. Each further read for the page is four times as
+/// large, up to [`limits::MAX_PAGE_ROWS`].
+const INITIAL_ROWS: usize = 128;
+/// The time after which a page ends, even if it has fewer results than requested.
+const MAX_DURATION: Duration = Duration::from_millis(500);
+
+/// Answers a query on one version of an index.
+///
+/// # Errors
+///
+/// `Invalid` if the index can't answer the query. `TooOld` if the version was deleted, or if the timestamp of
+/// the page token is too old. `Unavailable` while the index is being built. Errors from reads are passed on.
+pub async fn query(
+    store: &IndexStore,
+    id: (u64, u32),
+    request: v1::IndexQuery,
+    deadline: Instant,
+) -> Result<v1::IndexPage> {
+    let query = parse(&request)?;
+    let at = validate::read_at(request.read_ts, request.max_staleness_ms)?;
+    let definition = definition(store, id, at, deadline).await?;
+    let plan = plan(&definition, &query)?;
+    // Read all pages at the timestamp of the first page, which the page token contains.
+    let at = plan.snapshot().map_or(at, |(read_ts, _)| ReadAt::Snapshot(read_ts));
+    let (read_ts, checkpoint) = checkpoint(store, id, at, deadline).await?;
+    let watermark_hint = plan.snapshot().map_or(Timestamp(request.watermark), |(_, watermark)| watermark);
+    let watermark = checkpoint.watermark.max(watermark_hint);
+    let mut page = v1::IndexPage {
+        watermark: watermark.0,
+        read_ts: read_ts.0,
+        version: id.1,
+        explain: if request.explain { plan.explain() } else { Vec::new() },
+        ..Default::default()
+    };
+    if let IndexState::Halted { key, commit_ts, reason } = &checkpoint.state {
+        page.halted = wire::halted(definition.name(), key, *commit_ts, reason);
+    }
+    if checkpoint.dead_letters > 0 {
+        page.dead_letters = checkpoint.dead_letters;
+        page.first_dead_letter = first_dead_letter(store, id, read_ts, deadline).await?;
+    }
+    let (items, page_token) = QueryExecutor { store, at: read_ts, watermark, deadline }.page(plan).await?;
+    page.items = items;
+    page.page_token = page_token.unwrap_or_default();
+    Ok(page)
+}
+
+async fn first_dead_letter(
+    store: &IndexStore,
+    id: (u64, u32),
+    at: Timestamp,
+    deadline: Instant,
+) -> Result<Option<v1::DeadLetter>> {
+    let letters = dead_letter_page(store, id, (b"", 1), ReadAt::Snapshot(at), deadline).await?;
+    Ok(letters.letters.into_iter().next())
+}
+
+/// Returns up to `limit` dead letters of a version, in the order of their rows' keys, starting at key `from`.
+pub(super) async fn dead_letter_page(
+    store: &IndexStore,
+    (id, version): (u64, u32),
+    (from, limit): (&[u8], usize),
+    at: ReadAt,
+    deadline: Instant,
+) -> Result<v1::DeadLetters> {
+    let whole = dead_letter_range(id, version);
+    let prefix_bytes = whole.start.len();
+    let range = KeyRange::new([&whole.start[..], from].concat(), whole.end);
+    if range.is_empty() {
+        return Ok(v1::DeadLetters::default());
+    }
+    let page = store.page(range, Direction::Forward, at, limit, deadline).await?;
+    let letter = |(key, record): (Bytes, Record)| {
+        let DeadLetter { commit_ts, reason } = DeadLetter::decode(&record.value)?;
+        Ok(v1::DeadLetter { key: key.slice(prefix_bytes..), commit_ts: commit_ts.0, reason })
+    };
+    let letters = page.rows.into_iter().map(letter).collect::<Result<_>>()?;
+    Ok(v1::DeadLetters { letters, next: page.next.map(|next| next.slice(prefix_bytes..)) })
+}
+
+fn parse(request: &v1::IndexQuery) -> Result<Query> {
+    Query::parse(&QueryText {
+        filter: &request.filter,
+        order: &request.order,
+        group_by: request.group_by.as_deref(),
+        aggregates: &request.aggregates,
+        duplicates: request.duplicates,
+        limit: (request.limit > 0).then_some(request.limit as usize),
+        page_token: (!request.page_token.is_empty()).then(|| request.page_token.clone()),
+        with_rows: request.with_rows,
+    })
+}
+
+async fn definition(
+    store: &IndexStore,
+    id: (u64, u32),
+    at: ReadAt,
+    deadline: Instant,
+) -> Result<IndexDefinition> {
+    if let Some(known) = store.known_definition(id) {
+        return Ok(known);
+    }
+    let (_, found) = store.read(&[definition_key(id.0, id.1)], at, deadline).await?;
+    let record = found.into_iter().next().flatten().ok_or_else(|| deleted_error(id.1))?;
+    let definition = IndexDefinition::decode(&record.value)?;
+    store.keep_definition(&definition);
+    Ok(definition)
+}
+
+/// Checks that a version of an index has not been deleted.
+///
+/// # Errors
+///
+/// `TooOld` if the version was deleted. Errors from reads are passed on.
+pub(super) async fn check_exists(store: &IndexStore, id: (u64, u32), deadline: Instant) -> Result<()> {
+    let key = checkpoint_key(id.0, id.1);
+    let (_, found) = store.read(&[key], ReadAt::Latest, deadline).await?;
+    found.into_iter().next().flatten().map(|_| ()).ok_or_else(|| deleted_error(id.1))
+}
+
+async fn checkpoint(
+    store: &IndexStore,
+    id: (u64, u32),
+    at: ReadAt,
+    deadline: Instant,
+) -> Result<(Timestamp, IndexCheckpoint)> {
+    let key = checkpoint_key(id.0, id.1);
+    let (read_ts, found) = store.read(&[key], at, deadline).await?;
+    Ok((read_ts, decode_checkpoint(id, at, found.into_iter().next().flatten())?))
+}
+
+/// Decodes the checkpoint of an index version. Returns an error if the version was not built yet at the time
+/// `at`.
+fn decode_checkpoint(id: (u64, u32), at: ReadAt, record: Option<Record>) -> Result<IndexCheckpoint> {
+    let checkpoint = IndexCheckpoint::decode(&record.ok_or_else(|| deleted_error(id.1))?.value)?;
+    match (checkpoint.watermark, at) {
+        (Timestamp::ZERO, ReadAt::Snapshot(at)) => Err(Error::invalid(format!(
+            "version {} of the index was not built yet at {at}; read it at a later timestamp",
+            id.1
+        ))),
+        (Timestamp::ZERO, _) => Err(Error::unavailable(format!(
+            "version {} of the index is still being built; `kvorum index status` shows its progress",
+            id.1
+        ))),
+        _ => Ok(checkpoint),
+    }
+}
+
+fn deleted_error(version: u32) -> Error {
+    Error::new(
+        ErrorKind::TooOld,
+        format!("version {version} of the index no longer exists: it was dropped or replaced"),
+    )
+}
+
+/// Returns a page of the stored entries and groups of one index version.
+///
+/// # Errors
+///
+/// `TooOld` if the version was deleted. `Unavailable` while the version is being built. Errors from reads are
+/// passed on.
+pub async fn dump(
+    store: &IndexStore,
+    id: (u64, u32),
+    from: v1::DumpIndex,
+    deadline: Instant,
+) -> Result<v1::IndexDump> {
+    let at = validate::read_at(from.read_ts, None)?;
+    let (read_ts, checkpoint) = checkpoint(store, id, at, deadline).await?;
+    if checkpoint.format != IndexFormat::default() {
+        return Err(Error::unavailable(format!(
+            "version {} of the index was written by an earlier build of kvorum in another format, and is \
+             being rebuilt; try again when that is done",
+            id.1
+        )));
+    }
+    let rows = |kind| KeyRange::prefix(keyspace::index_prefix(id.0, id.1, kind).freeze());
+    // Read entries and groups as one range, because groups directly follow entries in the key order.
+    let mut range = KeyRange::new(rows(keyspace::INDEX_ENTRY).start, rows(keyspace::INDEX_GROUP).end);
+    if !from.from.is_empty() {
+        range.start = range.start.max([&[keyspace::INDEX], &from.from[..]].concat().into());
+    }
+    let mut dump =
+        v1::IndexDump { read_ts: read_ts.0, watermark: checkpoint.watermark.0, ..Default::default() };
+    if range.is_empty() {
+        return Ok(dump);
+    }
+    let at = ReadAt::Snapshot(read_ts);
+    let page = store.page(range, Direction::Forward, at, limits::MAX_PAGE_ROWS, deadline).await?;
+    let row = |(key, record): (Bytes, Record)| v1::StoredRow { key: key.slice(1..), value: record.value };
+    dump.rows = page.rows.into_iter().map(row).collect();
+    dump.next = page.next.map(|next| next.slice(1..));
+    Ok(dump)
+}
+
+struct QueryExecutor<'a> {
+    store: &'a IndexStore,
+    at: Timestamp,
+    watermark: Timestamp,
+    deadline: Instant,
+}
+
+impl QueryExecutor<'_> {
+    async fn page(&self, plan: QueryPlan) -> Result<(Vec<v1::IndexItem>, Option<Bytes>)> {
+        let (direction, began) = (plan.direction(), Instant::now());
+        let (mut reader, mut next) = IndexReader::start(plan);
+        let (mut items, mut size_bytes, mut rows_read) = (Vec::new(), 0, 0);
+        let mut batch_rows = INITIAL_ROWS;
+        while let ScanAction::SeekTo(range) = next {
+            let at = ReadAt::Snapshot(self.at);
+            let page = self.store.page(range.clone(), direction, at, batch_rows, self.deadline).await?;
+            rows_read += page.rows.len();
+            batch_rows = (batch_rows * 4).min(limits::MAX_PAGE_ROWS);
+            let rows = page.rows.into_iter().map(|(key, record)| (key, record.value));
+            next = reader.push_page(range, rows, page.next)?;
+            for item in reader.take_items() {
+                let item = item_to_proto(item);
+                size_bytes += item.key.as_ref().map_or(0, Bytes::len) + item.json.len();
+                items.push(item);
+            }
+            let is_enough =
+                rows_read >= MAX_ROWS_READ || size_bytes >= MAX_ITEM_BYTES || began.elapsed() >= MAX_DURATION;
+            if next != ScanAction::Done && is_enough && reader.has_progress() {
+                reader.stop();
+                break;
+            }
+            // Let other tasks run.
+            tokio::task::yield_now().await;
+        }
+        Ok((items, reader.page_token(self.at, self.watermark)))
+    }
+}
+
+fn item_to_proto(item: ResultItem) -> v1::IndexItem {
+    match item {
+        ResultItem::Entry(entry) => {
+            v1::IndexItem { json: entry.to_json().to_string(), key: Some(entry.key), value: None }
+        }
+        ResultItem::Group(group) => {
+            v1::IndexItem { key: None, json: group.to_json().to_string(), value: None }
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! The keeper's background tasks: they start the timers of stored leases, delete expired leases, and remove outdated
+//! attachments. Without leases, they only read the local replica, so that the system shard can hibernate.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use crate::keeper::{KeeperTerm, LeaseKeeper};
+use crate::rows::{EndCause, LeaseRows, decode};
+use kvorum_client::Client;
+use kvorum_core::lease::LeaseInstance;
+use kvorum_node::internal_client::InternalClient;
+use kvorum_node::internal_rows::local_rows;
+use kvorum_raft::AlignedTimer;
+use kvorum_types::codec::keyspace;
+use kvorum_types::{Error, KeyRange, ReadAt, Result, Timestamp, key_after};
+
+const TICK: Duration = Duration::from_millis(500);
+/// How often the records are searched for leases without a timer, such as restored ones.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(20);
+/// The pause after a sweep is at least this multiple of its duration.
+const SWEEP_PAUSE_FACTOR: u32 = 50;
+const MAX_CONCURRENT_EXPIRIES: usize = 64;
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Runs the tasks until the node stops.
+pub async fn run(client: Weak<InternalClient>, keeper: Arc<LeaseKeeper>, stopping: CancellationToken) {
+    let tasks = KeeperTasks { client, keeper };
+    stopping.run_until_cancelled(async { tokio::join!(tasks.search(), tasks.expire(), tasks.sweep()) }).await;
+}
+
+struct KeeperTasks {
+    client: Weak<InternalClient>,
+    keeper: Arc<LeaseKeeper>,
+}
+
+impl KeeperTasks {
+    async fn client(&self) -> Result<Client> {
+        self.client.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))?.get().await
+    }
+
+    fn rows<'a>(&'a self, client: &'a Client) -> LeaseRows<'a> {
+        LeaseRows { rows: &self.keeper.rows, client, deadline: Instant::now() + STEP_TIMEOUT }
+    }
+
+    /// Returns a value that changes with each write to the system shard, or `None` if this node doesn't lead it.
+    fn led_version(&self) -> Option<Timestamp> {
+        let system =
+            self.keeper.system().ok().filter(|system| system.group().leadership().token().is_some())?;
+        Some(system.group().state().closed)
+    }
+
+    async fn local_rows(&self, range: KeyRange, max_rows: usize) -> Result<Vec<(Bytes, Bytes)>> {
+        local_rows(&*self.keeper.system()?, range, max_rows).await
+    }
+
+    async fn is_restoring(&self) -> Result<bool> {
+        let record = KeyRange::new(keyspace::RESTORE_PROGRESS, Some(key_after(keyspace::RESTORE_PROGRESS)));
+        Ok(!self.local_rows(record, 1).await?.is_empty())
+    }
+
+    /// No lease expires during a restore, because its client can't renew it yet.
+    async fn may_expire(&self) -> bool {
+        let is_restoring = self.is_restoring().await;
+        is_restoring.inspect_err(|error| tracing::debug!(%error, "can't check for a restore; retrying"))
+            == Ok(false)
+    }
+
+    async fn search(&self) {
+        let mut timer = AlignedTimer::new(TICK);
+        // The keeper's epoch, the version of the system shard, and the time of the last search.
+        let mut last: Option<(Option<u128>, Timestamp, Instant)> = None;
+        loop {
+            timer.tick().await;
+            let epoch = self.keeper.current_term().map(|term| term.epoch);
+            let Some(version) = self.led_version() else {
+                last = None;
+                continue;
+            };
+            let is_due = last.is_none_or(|(last_epoch, last_version, at)| {
+                last_epoch != epoch || (last_version != version && at.elapsed() >= SEARCH_INTERVAL)
+            });
+            if is_due {
+                match self.start_timers().await {
+                    Ok(()) => last = Some((epoch, version, Instant::now())),
+                    Err(error) => tracing::debug!(%error, "can't start the timers of the leases; retrying"),
+                }
+            }
+        }
+    }
+
+    async fn start_timers(&self) -> Result<()> {
+        let records = self.local_rows(keyspace::lease_records(), usize::MAX).await?;
+        if records.is_empty() {
+            return Ok(());
+        }
+        let term = self.keeper.take_over(Instant::now() + STEP_TIMEOUT).await?;
+        for (key, value) in records {
+            let id = keyspace::lease_of_record(&key)
+                .ok_or_else(|| Error::corrupt("a lease has a malformed key"))?;
+            term.timers.lock().track(id, &decode(&value)?, term.now_ms());
+            tokio::task::consume_budget().await;
+        }
+        Ok(())
+    }
+
+    async fn expire(&self) {
+        let (mut timer, mut ending) = (AlignedTimer::new(TICK), FuturesUnordered::new());
+        loop {
+            tokio::select! {
+                () = timer.tick() => {}
+                Some(()) = ending.next() => {}
+            }
+            let term = self.keeper.current_term();
+            let count = term.as_ref().map_or(0, |term| term.timers.lock().count()) as f64;
+            // Only the leader of the system shard knows the number.
+            metrics::gauge!("kvorum_leases").set(self.led_version().map_or(f64::NAN, |_| count));
+            let Some(term) = term else { continue };
+            let has_due = term.timers.lock().has_due(term.now_ms());
+            if !has_due || (ending.is_empty() && !self.may_expire().await) {
+                continue;
+            }
+            while ending.len() < MAX_CONCURRENT_EXPIRIES {
+                let Some(lease) = term.timers.lock().next_expired(term.now_ms()) else { break };
+                ending.push(self.delete_expired(term.clone(), lease));
+            }
+        }
+    }
+
+    async fn delete_expired(&self, term: Arc<KeeperTerm>, (id, grant): LeaseInstance) {
+        let delete = async {
+            let client = self.client().await?;
+            let ended = self.rows(&client).end(id, EndCause::Expired { grant, epoch: term.epoch }).await;
+            if ended.is_err() && self.rows(&client).read(id, ReadAt::Latest).await?.epoch != Some(term.epoch)
+            {
+                self.keeper.resign(&term);
+            }
+            ended
+        };
+        match delete.await {
+            Ok(_) => term.timers.lock().forget((id, grant)),
+            Err(error) => {
+                tracing::debug!(lease = id, %error, "can't delete an expired lease; retrying");
+                term.timers.lock().retry_at((id, grant), term.now_ms() + TICK.as_millis() as u64);
+            }
+        }
+    }
+
+    async fn sweep(&self) {
+        let (mut pause, mut swept) = (SWEEP_INTERVAL, None);
+        loop {
+            sleep(pause).await;
+            let (began, version) = (Instant::now(), self.led_version());
+            if version.is_some() && version != swept {
+                match self.sweep_once().await {
+                    Ok(()) => swept = version,
+                    Err(error) => tracing::debug!(%error, "can't check the attachments of leases; retrying"),
+                }
+            }
+            pause = (began.elapsed() * SWEEP_PAUSE_FACTOR).clamp(SWEEP_INTERVAL, SWEEP_INTERVAL * 30);
+        }
+    }
+
+    /// Deletes outdated attachments, and the keys of leases that have no record.
+    async fn sweep_once(&self) -> Result<()> {
+        let mut range = keyspace::attachments();
+        if self.local_rows(range.clone(), 1).await?.is_empty() {
+            return Ok(());
+        }
+        let client = self.client().await?;
+        loop {
+            let at = self.keeper.rows.now().await?;
+            let (attachments, next) = self.rows(&client).attachments(&range, at, &mut None).await?;
+            // A restore may write the keys before their leases.
+            if self.is_restoring().await? {
+                return Ok(());
+            }
+            self.rows(&client).prune(&attachments, at).await?;
+            for of_lease in attachments.chunk_by(|a, b| a.lease == b.lease) {
+                // This does nothing if the lease has a record.
+                self.rows(&client).end(of_lease[0].lease, EndCause::Orphaned).await?;
+            }
+            let Some(next) = next else { return Ok(()) };
+            range.start = next;
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! Handles requests about leases on the leader of the system shard.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::rows::{EndCause, LeaseRows, LeaseSnapshot, decode, not_keeper};
+use kvorum_client::Client;
+use kvorum_core::lease::{LeaseRecord, LeaseRenewal, LeaseTimers};
+use kvorum_node::internal_rows::InternalRows;
+use kvorum_raft::LeaderToken;
+use kvorum_replica::replica::Replica;
+use kvorum_rpc::v1::lease_request::What;
+use kvorum_rpc::{convert, lease, v1, validate};
+use kvorum_types::codec::{self, keyspace};
+use kvorum_types::{
+    ClusterVersion, Error, Expect, KeyRange, Operation, Outcome, ReadAt, RequestId, Result, Timestamp, limits,
+};
+
+/// The time during which this node keeps the leases. It ends with the leader term.
+pub struct KeeperTerm {
+    pub leadership: LeaderToken,
+    pub epoch: u128,
+    began: Instant,
+    pub timers: Mutex<LeaseTimers>,
+}
+
+impl KeeperTerm {
+    /// Returns the time for the timers.
+    pub fn now_ms(&self) -> u64 {
+        self.began.elapsed().as_millis() as u64
+    }
+}
+
+pub struct LeaseKeeper {
+    pub(super) rows: InternalRows,
+    term: Mutex<Option<Arc<KeeperTerm>>>,
+    taking_over: tokio::sync::Mutex<()>,
+}
+
+impl LeaseKeeper {
+    pub fn new(rows: InternalRows) -> Self {
+        Self { rows, term: Mutex::default(), taking_over: tokio::sync::Mutex::default() }
+    }
+
+    pub(super) fn system(&self) -> Result<Arc<Replica>> {
+        self.rows.containing(keyspace::LEASE_KEEPER)
+    }
+
+    /// Returns the current term, if this node has already taken over.
+    pub(super) fn current_term(&self) -> Option<Arc<KeeperTerm>> {
+        let leadership = self.system().ok().and_then(|system| system.group().leadership().token());
+        let mut term = self.term.lock();
+        term.take_if(|term| Some(term.leadership) != leadership);
+        term.clone()
+    }
+
+    /// Returns the current term. If necessary, first takes over from the previous keeper.
+    pub(super) async fn take_over(&self, deadline: Instant) -> Result<Arc<KeeperTerm>> {
+        if let Some(term) = self.current_term() {
+            return Ok(term);
+        }
+        let _alone =
+            tokio::time::timeout_at(deadline, self.taking_over.lock()).await.map_err(|_| not_keeper())?;
+        if let Some(term) = self.current_term() {
+            return Ok(term);
+        }
+        let (leadership, epoch) = (self.system()?.leader_token()?, rand::random::<u128>());
+        self.check_version(deadline).await?;
+        let put = Operation::Put { key: keyspace::LEASE_KEEPER.into(), value: codec::encode(&epoch).into() };
+        let id = RequestId { seen_ts: self.rows.now().await?, unique: epoch };
+        match self.system()?.execute(id, put, deadline).await {
+            Ok(Outcome::Put { .. }) => {}
+            // The caller's request has not had an effect, even if the outcome of this write is unknown.
+            _ => return Err(not_keeper()),
+        }
+        let term =
+            Arc::new(KeeperTerm { leadership, epoch, began: Instant::now(), timers: Mutex::default() });
+        *self.term.lock() = Some(term.clone());
+        Ok(term)
+    }
+
+    /// Ends a term, because another epoch has been written.
+    pub(super) fn resign(&self, term: &KeeperTerm) {
+        self.term.lock().take_if(|current| current.epoch == term.epoch);
+    }
+
+    async fn check_version(&self, deadline: Instant) -> Result<()> {
+        let (_, mut records) =
+            self.rows.read(&[keyspace::CLUSTER_VERSION.into()], ReadAt::Latest, deadline).await?;
+        let stored =
+            records.pop().flatten().map(|record| codec::decode(&record.value, "the cluster version"));
+        ClusterVersion::LEASES.check_reached(stored.transpose()?.unwrap_or_default(), "leases")
+    }
+
+    /// Handles a request. `request_id` identifies the attempts of a grant.
+    pub async fn serve(
+        &self,
+        client: &Client,
+        request: v1::LeaseRequest,
+        request_id: Option<RequestId>,
+        deadline: Instant,
+    ) -> Result<v1::LeaseReply> {
+        let what = request.what.ok_or_else(|| {
+            Error::invalid("the lease request is empty: set one of its operations, such as keep_alive")
+        })?;
+        let (id, rows) = (request.id, LeaseRows { rows: &self.rows, client, deadline });
+        if !matches!(what, What::List(_)) {
+            lease::check_id(id)?;
+        }
+        let renews = matches!(what, What::KeepAlive(_));
+        let call = async || {
+            let term = self.take_over(deadline).await?;
+            Ok::<_, Error>(KeeperCall { keeper: self, term, rows: &rows, id, user: &request.user, renews })
+        };
+        match what {
+            What::GrantTtlMs(ttl_ms) => {
+                lease::check_ttl(ttl_ms)?;
+                call().await?.grant(ttl_ms, request_id).await
+            }
+            What::KeepAlive(_) => call().await?.keep_alive().await,
+            What::Revoke(_) => call().await?.revoke().await,
+            What::GetWithKeys(with_keys) => call().await?.get(with_keys).await,
+            What::List(_) => call().await?.list().await,
+            What::ExistsAtTs(at) => {
+                let lease = rows.read(id, ReadAt::Snapshot(validate::timestamp("exists_at_ts", at)?)).await?;
+                let found = lease.record.filter(|record| !record.is_ending);
+                Ok(reply(found.map(|_| v1::Lease { id, ..v1::Lease::default() }), lease.at))
+            }
+        }
+    }
+}
+
+struct KeeperCall<'a> {
+    keeper: &'a LeaseKeeper,
+    term: Arc<KeeperTerm>,
+    rows: &'a LeaseRows<'a>,
+    id: u64,
+    /// Empty if the caller may use all leases.
+    user: &'a str,
+    renews: bool,
+}
+
+impl KeeperCall<'_> {
+    async fn grant(&self, ttl_ms: u64, request_id: Option<RequestId>) -> Result<v1::LeaseReply> {
+        let request_id = match request_id {
+            Some(request_id) => request_id,
+            None => RequestId { seen_ts: self.keeper.rows.now().await?, unique: rand::random() },
+        };
+        if self.term.timers.lock().count() >= limits::MAX_LEASES {
+            return Err(Error::invalid(format!(
+                "the cluster already has {} leases, which is the limit. Nothing was done: revoke leases, or let several \
+                 keys share one",
+                limits::MAX_LEASES
+            )));
+        }
+        let record =
+            LeaseRecord { ttl_ms, owner: self.user.into(), grant: request_id.unique, is_ending: false };
+        let (key, value) = (keyspace::lease_record(self.id), Some(codec::encode(&record).into()));
+        let create = Operation::CompareAndSwap { key, expect: Expect::Absent, value };
+        match self.keeper.system()?.execute(request_id, create, self.rows.deadline).await? {
+            Outcome::Put { commit_ts, .. } => {
+                self.term.timers.lock().renew(self.id, &record, self.term.now_ms());
+                Ok(reply(Some(describe(self.id, &record, ttl_ms)), commit_ts))
+            }
+            Outcome::NotMatched { commit_ts, .. } => Ok(reply(None, commit_ts)),
+            Outcome::Refused(refusal) => Err(convert::refusal_to_error(&refusal)),
+            _ => Err(Error::invalid("the request id was used before: generate a new id for each grant")),
+        }
+    }
+
+    /// Reads the lease, and checks that this node is still the keeper, and that the caller may use the lease.
+    async fn read(&self) -> Result<LeaseSnapshot> {
+        let lease = self.rows.read(self.id, ReadAt::Latest).await?;
+        if lease.epoch != Some(self.term.epoch) {
+            self.keeper.resign(&self.term);
+            return Err(not_keeper());
+        }
+        match &lease.record {
+            Some(record) if !self.may_use(record) => Err(Error::denied(format!(
+                "user {} has no permission for lease {}, which was granted to another user. Nothing was done",
+                self.user, self.id
+            ))),
+            _ => Ok(lease),
+        }
+    }
+
+    fn may_use(&self, record: &LeaseRecord) -> bool {
+        self.user.is_empty()
+            || record.owner == self.user
+            || (self.renews && record.owner == lease::SHARED_OWNER)
+    }
+
+    async fn keep_alive(&self) -> Result<v1::LeaseReply> {
+        loop {
+            let LeaseSnapshot { at, record, .. } = self.read().await?;
+            let Some(record) = record else { return Ok(reply(None, at)) };
+            let renewal = self.term.timers.lock().renew(self.id, &record, self.term.now_ms());
+            match renewal {
+                LeaseRenewal::Renewed => {
+                    return Ok(reply(Some(describe(self.id, &record, record.ttl_ms)), at));
+                }
+                LeaseRenewal::Expired => return Ok(reply(None, at)),
+                LeaseRenewal::Started => {}
+            }
+        }
+    }
+
+    async fn revoke(&self) -> Result<v1::LeaseReply> {
+        let LeaseSnapshot { at, record, .. } = self.read().await?;
+        let Some(record) = record else { return Ok(reply(None, at)) };
+        match self.rows.end(self.id, EndCause::Revoked { grant: record.grant }).await {
+            Ok(ended) => {
+                self.term.timers.lock().forget((self.id, record.grant));
+                Ok(reply(Some(describe(self.id, &record, 0)), ended))
+            }
+            // The first of several transactions may have been committed.
+            Err(error) => Err(Error::undetermined(format!(
+                "lease {} may or may not have been revoked ({error}): revoke it again",
+                self.id
+            ))),
+        }
+    }
+
+    async fn get(&self, with_keys: bool) -> Result<v1::LeaseReply> {
+        let LeaseSnapshot { at, record, .. } = self.read().await?;
+        let Some(mut lease) = record.and_then(|record| self.running(self.id, &record)) else {
+            return Ok(reply(None, at));
+        };
+        let mut rest = with_keys.then(|| KeyRange::prefix(keyspace::attachment(self.id, b"")));
+        let mut turn = None;
+        while let Some(range) = rest {
+            let (attachments, next) = self.rows.attachments(&range, at, &mut turn).await?;
+            kvorum_memory::charge(
+                attachments.iter().map(|one| 2 * one.key.len() + size_of::<Bytes>()).sum(),
+            )?;
+            lease.keys.extend(attachments.into_iter().filter(|one| one.is_current).map(|one| one.key));
+            if lease.keys.iter().map(|key: &Bytes| key.len() + 3).sum::<usize>() > limits::MAX_GET_BYTES {
+                return Err(Error::invalid(format!(
+                    "the keys of lease {} can't be listed, because their total size exceeds {} bytes",
+                    self.id,
+                    limits::MAX_GET_BYTES
+                )));
+            }
+            rest = next.map(|next| KeyRange::new(next, range.end));
+        }
+        Ok(reply(Some(lease), at))
+    }
+
+    async fn list(&self) -> Result<v1::LeaseReply> {
+        let at = self.keeper.rows.now().await?;
+        let within: Duration = self.rows.deadline.saturating_duration_since(Instant::now());
+        let range = keyspace::lease_records();
+        let (mut leases, mut from) = (Vec::new(), Some(range.start.clone()));
+        while let Some(rows) = self.keeper.rows.next(&range, &mut from, ReadAt::Snapshot(at), within).await? {
+            let listed = leases.len();
+            for (key, row) in rows {
+                let record = decode(&row.value)?;
+                let id = keyspace::lease_of_record(&key).filter(|_| self.may_use(&record));
+                leases.extend(id.and_then(|id| self.running(id, &record)));
+            }
+            kvorum_memory::charge((leases.len() - listed) * 2 * size_of::<v1::Lease>())?;
+        }
+        Ok(v1::LeaseReply { leases, ts: at.0 })
+    }
+
+    /// Describes a lease, unless it has expired.
+    fn running(&self, id: u64, record: &LeaseRecord) -> Option<v1::Lease> {
+        let remaining_ms = self.term.timers.lock().track(id, record, self.term.now_ms())?;
+        Some(describe(id, record, remaining_ms))
+    }
+}
+
+fn describe(id: u64, record: &LeaseRecord, remaining_ms: u64) -> v1::Lease {
+    v1::Lease { id, ttl_ms: record.ttl_ms, remaining_ms, owner: record.owner.clone(), keys: Vec::new() }
+}
+
+fn reply(lease: Option<v1::Lease>, at: Timestamp) -> v1::LeaseReply {
+    v1::LeaseReply { leases: lease.into_iter().collect(), ts: at.0 }
+}

@@ -1,0 +1,223 @@
+//! Reads the rows of leases, and commits the transactions that delete them.
+
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use tokio::time::{Instant, timeout_at};
+
+use kvorum_client::Client;
+use kvorum_core::lease::LeaseRecord;
+use kvorum_memory::{CallMemory, FairTurn, FairTurns};
+use kvorum_node::internal_rows::InternalRows;
+use kvorum_types::codec::{self, keyspace};
+use kvorum_types::{
+    Direction, Error, ErrorKind, KeyRange, ReadAt, Result, Timestamp, TxnPart, TxnWrite, limits,
+};
+
+/// The limits for the keys that one transaction deletes. The size limit may be exceeded slightly.
+const MAX_KEYS: usize = limits::MAX_TXN_KEYS;
+const MAX_KEY_BYTES: usize = 4 * 1024 * 1024;
+/// The number of keys whose leases are requested at once. With large values, the reply contains fewer.
+const CHECKED_KEYS: usize = 256;
+/// Work on this many attachments, or on longer ones, needs a turn of [`LARGE_LEASES`], and keeps it for as long as it has their keys.
+const FEW_KEYS: usize = 16;
+const FEW_KEY_BYTES: usize = 2 * 1024;
+static LARGE_LEASES: LazyLock<FairTurns> = LazyLock::new(|| FairTurns::new(2));
+/// Each read of attached keys may return 2 MiB of values.
+static KEY_READS: LazyLock<FairTurns> = LazyLock::new(|| FairTurns::new(16));
+
+pub fn decode(value: &[u8]) -> Result<LeaseRecord> {
+    codec::decode(value, "a lease")
+}
+
+/// A lease and the keeper's epoch at one timestamp.
+pub struct LeaseSnapshot {
+    pub at: Timestamp,
+    pub record: Option<LeaseRecord>,
+    pub epoch: Option<u128>,
+}
+
+/// A key that was written with a lease.
+pub struct Attachment {
+    pub lease: u64,
+    pub key: Bytes,
+    /// Whether the key still has this lease.
+    pub is_current: bool,
+}
+
+/// Why a lease is deleted.
+#[derive(Clone, Copy)]
+pub enum EndCause {
+    Revoked {
+        grant: u128,
+    },
+    Expired {
+        grant: u128,
+        epoch: u128,
+    },
+    /// The lease has attachments but no record. This happens after a restore.
+    Orphaned,
+}
+
+/// Access to the rows on behalf of one request.
+pub struct LeaseRows<'a> {
+    pub rows: &'a InternalRows,
+    pub client: &'a Client,
+    pub deadline: Instant,
+}
+
+impl LeaseRows<'_> {
+    pub async fn read(&self, id: u64, at: ReadAt) -> Result<LeaseSnapshot> {
+        let keys = [keyspace::lease_record(id), Bytes::from_static(keyspace::LEASE_KEEPER)];
+        let (at, mut records) = self.rows.read(&keys, at, self.deadline).await?;
+        let epoch = records.pop().flatten().map(|epoch| codec::decode(&epoch.value, "the lease keeper"));
+        let record = records.pop().flatten().map(|record| decode(&record.value));
+        Ok(LeaseSnapshot { at, record: record.transpose()?, epoch: epoch.transpose()? })
+    }
+
+    async fn wait_for_turn(&self, turns: &FairTurns) -> Result<FairTurn> {
+        timeout_at(self.deadline, turns.acquire(&CallMemory::current())).await.map_err(|_| {
+            Error::overloaded(
+                "the node was busy with the keys of other leases until the deadline: retry later",
+            )
+        })
+    }
+
+    /// Returns the first attachments in a range, and the key at which the range continues. If there are many, first waits
+    /// for a turn, unless `turn` has one.
+    pub async fn attachments(
+        &self,
+        range: &KeyRange,
+        at: Timestamp,
+        turn: &mut Option<FairTurn>,
+    ) -> Result<(Vec<Attachment>, Option<Bytes>)> {
+        let (mut found, mut size_bytes, mut next) = (Vec::new(), 0, Some(range.start.clone()));
+        while found.len() < MAX_KEYS && size_bytes < MAX_KEY_BYTES {
+            let Some(start) = next.take() else { break };
+            let max_rows = if turn.is_some() { MAX_KEYS } else { FEW_KEYS } - found.len();
+            let rest = KeyRange::new(start, range.end.clone());
+            let page = self
+                .rows
+                .page(rest, Direction::Forward, ReadAt::Snapshot(at), max_rows, self.deadline)
+                .await?;
+            for (row, _) in &page.rows {
+                let (lease, key) = keyspace::parse_attachment(row)
+                    .ok_or_else(|| Error::corrupt("an attachment of a lease has a malformed key"))?;
+                size_bytes += row.len();
+                found.push(Attachment { lease, key, is_current: false });
+            }
+            next = page.next;
+            if turn.is_none() && (found.len() >= FEW_KEYS || size_bytes > FEW_KEY_BYTES) {
+                // Thousands of requests may wait here, so they keep nothing, and start over.
+                drop(page.rows);
+                (found, size_bytes, next) = (Vec::new(), 0, Some(range.start.clone()));
+                *turn = Some(self.wait_for_turn(&LARGE_LEASES).await?);
+            }
+        }
+        // Large values take long to read. Leave half of the time for the caller's transaction.
+        let until = Instant::now() + self.deadline.saturating_duration_since(Instant::now()) / 2;
+        let mut checked = 0;
+        while checked < found.len() {
+            checked += self.check_first(&mut found[checked..], at).await?;
+            if Instant::now() >= until {
+                break;
+            }
+        }
+        let unchecked = found.get(checked).map(|first| keyspace::attachment(first.lease, &first.key));
+        found.truncate(checked);
+        Ok((found, unchecked.or(next)))
+    }
+
+    /// Finds out whether the first attachments are current. Returns how many were checked.
+    async fn check_first(&self, attachments: &mut [Attachment], at: Timestamp) -> Result<usize> {
+        let keys: Vec<Bytes> = attachments.iter().take(CHECKED_KEYS).map(|first| first.key.clone()).collect();
+        let _turn = self.wait_for_turn(&KEY_READS).await?;
+        let records = self.client.get_first_at(&keys, at, limits::MAX_VALUE_BYTES - 1).await?;
+        for (attachment, record) in attachments.iter_mut().zip(&records) {
+            attachment.is_current = record.as_ref().is_some_and(|record| record.lease == attachment.lease);
+        }
+        Ok(records.len())
+    }
+
+    /// Deletes a lease and its keys. Returns the timestamp from which they no longer exist.
+    ///
+    /// Usually, this takes one transaction. If there are too many keys, or if the transaction conflicts with writes
+    /// that attach more keys, the lease is first marked as ending. No key can be attached after that.
+    pub async fn end(&self, id: u64, cause: EndCause) -> Result<Timestamp> {
+        let (mut had_conflict, mut turn) = (false, None);
+        loop {
+            let lease = self.read(id, ReadAt::Latest).await?;
+            let mut part = TxnPart { reads: vec![keyspace::lease_record(id)], ..TxnPart::default() };
+            match (cause, &lease.record) {
+                (EndCause::Orphaned, None) => {}
+                (EndCause::Revoked { grant }, Some(record)) if record.grant == grant => {}
+                (EndCause::Expired { grant, epoch }, Some(record)) if record.grant == grant => {
+                    if lease.epoch != Some(epoch) {
+                        return Err(not_keeper());
+                    }
+                    part.reads.push(Bytes::from_static(keyspace::LEASE_KEEPER));
+                }
+                _ => return Ok(lease.at),
+            }
+            let only_marks = had_conflict && lease.record.as_ref().is_some_and(|record| !record.is_ending);
+            let is_last = !only_marks && self.delete_keys(id, lease.at, &mut part, &mut turn).await?;
+            let key = keyspace::lease_record(id);
+            part.writes.push(match lease.record.filter(|_| !is_last) {
+                Some(record) => TxnWrite::Put {
+                    key,
+                    value: codec::encode(&LeaseRecord { is_ending: true, ..record }).into(),
+                },
+                None => TxnWrite::Delete { key },
+            });
+            match self.rows.commit_part(lease.at, part, self.deadline).await {
+                Ok(commit_ts) if is_last => return Ok(commit_ts),
+                Ok(_) => {}
+                Err(error) if error.kind == ErrorKind::Conflict && Instant::now() < self.deadline => {
+                    had_conflict = true
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Adds the deletions of a lease's first keys to a transaction. Returns whether these are all of its keys.
+    async fn delete_keys(
+        &self,
+        id: u64,
+        at: Timestamp,
+        part: &mut TxnPart,
+        turn: &mut Option<FairTurn>,
+    ) -> Result<bool> {
+        let range = KeyRange::prefix(keyspace::attachment(id, b""));
+        let (attachments, next) = self.attachments(&range, at, turn).await?;
+        for Attachment { key, is_current, .. } in attachments {
+            part.writes.push(TxnWrite::Delete { key: keyspace::attachment(id, &key) });
+            if is_current {
+                part.reads.push(keyspace::user_key(&key));
+                part.writes.push(TxnWrite::Delete { key: keyspace::user_key(&key) });
+            }
+        }
+        part.ranges.push(range);
+        Ok(next.is_none())
+    }
+
+    /// Deletes those of the attachments whose keys no longer had the lease at the timestamp `at`.
+    pub async fn prune(&self, attachments: &[Attachment], at: Timestamp) -> Result<()> {
+        let outdated = attachments.iter().filter(|attachment| !attachment.is_current);
+        // If a key is attached again in the meantime, its row changes, and the transaction is aborted.
+        let rows: Vec<Bytes> = outdated.map(|old| keyspace::attachment(old.lease, &old.key)).collect();
+        if rows.is_empty() {
+            return Ok(());
+        }
+        let writes = rows.iter().map(|row| TxnWrite::Delete { key: row.clone() }).collect();
+        match self.rows.commit(at, rows, writes, self.deadline).await {
+            Err(error) if error.kind != ErrorKind::Conflict => Err(error),
+            // After a conflict, the rows are left for the next time.
+            _ => Ok(()),
+        }
+    }
+}
+
+pub fn not_keeper() -> Error {
+    Error::unavailable("the leader of the system shard has changed: retry")
+}

@@ -1,0 +1,199 @@
+//! This node's copy of the users and roles.
+//!
+//! A change must take effect within a second, even on a node that is cut off from the others. So the copy may be used
+//! only for a short time after it was read. While requests arrive, it is refreshed in the background. An idle node
+//! doesn't refresh it, so that the system shard can hibernate.
+//!
+//! ```text
+//! age of the copy:   0 ------- 300 ms ---------------- 900 ms ------------------->
+//! a request:         uses it   uses it, and starts     waits for a refresh, and
+//!                              a refresh               fails if there is none
+//! ```
+
+use std::collections::HashMap;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use parking_lot::RwLock;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::record::read_rules;
+use super::tokens::{unix_now_s, verify_token};
+use crate::caller::Principal;
+use crate::member::Member;
+use kvorum_core::access::{AccessRules, Permissions, ROOT_USER, UserRecord};
+use kvorum_raft::task;
+use kvorum_replica::wait_times::{WaitCause, WaitTimer};
+use kvorum_types::{Error, Result, Timestamp};
+
+const REFRESH_AGE: Duration = Duration::from_millis(300);
+const MAX_AGE: Duration = Duration::from_millis(900);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// How long a request waits for a refresh.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A user, and what this user may do.
+pub struct UserRights {
+    pub name: String,
+    pub record: UserRecord,
+    pub permissions: Permissions,
+}
+
+impl UserRights {
+    /// Returns the user's quota for memory, or 0 if there is none.
+    pub fn memory_quota_bytes(&self) -> usize {
+        usize::try_from(u64::from(self.record.quota.memory_mib) << 20).unwrap_or(usize::MAX)
+    }
+
+    pub fn root() -> Arc<Self> {
+        static ROOT: LazyLock<Arc<UserRights>> = LazyLock::new(|| {
+            let permissions = Permissions::unrestricted();
+            Arc::new(UserRights { name: ROOT_USER.into(), record: UserRecord::default(), permissions })
+        });
+        ROOT.clone()
+    }
+}
+
+#[derive(Default)]
+pub struct RulesSnapshot {
+    version: Timestamp,
+    pub rules: AccessRules,
+    pub users: HashMap<String, Arc<UserRights>>,
+}
+
+impl RulesSnapshot {
+    fn new(version: Timestamp, rules: AccessRules) -> Self {
+        let rights = |(name, record): (&String, &UserRecord)| {
+            let rights = UserRights {
+                name: name.clone(),
+                record: record.clone(),
+                permissions: rules.permissions(record),
+            };
+            (name.clone(), Arc::new(rights))
+        };
+        Self { version, users: rules.users.iter().map(rights).collect(), rules }
+    }
+}
+
+pub struct RulesCache {
+    member: Arc<Member>,
+    /// The copy, and the time at which the read that confirmed it began.
+    current: RwLock<(Arc<RulesSnapshot>, Option<Instant>)>,
+    refreshing: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl RulesCache {
+    pub fn new(member: Arc<Member>) -> Arc<Self> {
+        Arc::new(Self { member, current: RwLock::default(), refreshing: Arc::default() })
+    }
+
+    /// Returns the principal of a token.
+    ///
+    /// # Errors
+    ///
+    /// `Denied` if the token is invalid or has expired. `Unavailable` if the rules can't be read.
+    pub async fn authenticate(self: &Arc<Self>, token: &str) -> Result<Principal> {
+        let verify = |snapshot: &RulesSnapshot| {
+            verify_token(token, |user| snapshot.users.get(user).map(|rights| rights.record.token_key))
+        };
+        let verified = match verify(&*self.recent().await?) {
+            Some(verified) => verified,
+            // Another node may have issued the token after a change that this node doesn't know yet.
+            None => verify(&*self.latest().await?).ok_or_else(invalid_token)?,
+        };
+        let principal = Principal::User { name: verified.0.into(), token: Some(verified.1) };
+        self.rights(&principal).await?;
+        Ok(principal)
+    }
+
+    /// Returns the current rights of a principal. Only users are restricted.
+    ///
+    /// # Errors
+    ///
+    /// `Denied` if the user doesn't exist, or if the token is no longer valid. `Unavailable` if the rules can't be
+    /// read.
+    pub async fn rights(self: &Arc<Self>, principal: &Principal) -> Result<Arc<UserRights>> {
+        let Principal::User { name, token } = principal else { return Ok(UserRights::root()) };
+        let rights = match self.recent().await?.users.get(&**name) {
+            Some(rights) => rights.clone(),
+            None => self.latest().await?.users.get(&**name).cloned().ok_or_else(|| {
+                Error::denied(format!("there is no user {name:?}: create it with `kvorum user create`"))
+            })?,
+        };
+        match token {
+            Some(token) if token.key != rights.record.token_key => Err(invalid_token()),
+            Some(token) if token.expires_unix_s < unix_now_s() => {
+                Err(Error::denied("the token has expired: get a new one with `kvorum login`"))
+            }
+            _ => Ok(rights),
+        }
+    }
+
+    /// Returns rules that include all changes that were made before this call.
+    pub async fn latest(&self) -> Result<Arc<RulesSnapshot>> {
+        Box::pin(self.read_after(Instant::now(), Duration::ZERO)).await
+    }
+
+    async fn recent(self: &Arc<Self>) -> Result<Arc<RulesSnapshot>> {
+        let now = Instant::now();
+        let (snapshot, read_at) = self.current.read().clone();
+        let age = read_at.map_or(Duration::MAX, |read_at| now.duration_since(read_at));
+        if age > MAX_AGE {
+            return Box::pin(self.read_after(now, MAX_AGE)).await;
+        }
+        if age > REFRESH_AGE
+            && let Ok(refreshing) = self.refreshing.clone().try_lock_owned()
+        {
+            let cache = self.clone();
+            task::spawn(async move {
+                if let Err(error) = cache.refresh().await {
+                    tracing::debug!(%error, "can't refresh the users and roles");
+                    sleep(RETRY_PAUSE).await;
+                }
+                drop(refreshing);
+            });
+        }
+        Ok(snapshot)
+    }
+
+    /// Waits for rules that were read at most `max_age` before `now`. Concurrent callers share one read.
+    async fn read_after(&self, now: Instant, max_age: Duration) -> Result<Arc<RulesSnapshot>> {
+        let _timer = WaitTimer::start(WaitCause::AccessRules);
+        let mut last_error = "no reply".to_owned();
+        let read = async {
+            let _refreshing = self.refreshing.lock().await;
+            loop {
+                let (snapshot, read_at) = self.current.read().clone();
+                if read_at.is_some_and(|read_at| read_at + max_age >= now) {
+                    return snapshot;
+                }
+                if let Err(error) = self.refresh().await {
+                    last_error = error.message;
+                    sleep(RETRY_PAUSE).await;
+                }
+            }
+        };
+        timeout(WAIT_TIMEOUT, read).await.map_err(|_| {
+            Error::unavailable(format!(
+                "this node can't check permissions, because it can't read the users and roles from the leader of the \
+                 system shard ({last_error}). Nothing was done: retry on another node"
+            ))
+        })
+    }
+
+    async fn refresh(&self) -> Result<()> {
+        let (began, old) = (Instant::now(), self.current.read().0.clone());
+        let read = timeout(ATTEMPT_TIMEOUT, read_rules(&self.member, old.version)).await;
+        let changed = read.map_err(|_| Error::unavailable("no reply"))??;
+        let snapshot = changed.map_or(old, |(version, rules)| Arc::new(RulesSnapshot::new(version, rules)));
+        *self.current.write() = (snapshot, Some(began));
+        Ok(())
+    }
+}
+
+fn invalid_token() -> Error {
+    Error::denied(
+        "the token is invalid, or the user's password has changed: get a new token with `kvorum login`",
+    )
+}

@@ -1,0 +1,106 @@
+//! Forwards requests on behalf of users.
+//!
+//! Most gRPC calls are handled by a client inside the node, which sends session requests to the right nodes. Each user
+//! has such a client, which puts the user's name into every request. The node that executes a request checks it
+//! against this user's permissions. So the handlers of these gRPC calls need no checks of their own.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::internal_client::InternalClient;
+use kvorum_client::{Client, Dialer, Link, LinkError};
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_rpc::{convert, v1};
+use kvorum_types::{NodeRecord, Result};
+
+/// When there are this many clients, all are discarded. Requests in progress keep their clients.
+const MAX_CLIENTS: usize = 1024;
+
+/// The node's internal clients, by user.
+pub struct DelegatedClients {
+    dialer: Arc<SharedLinks>,
+    own: NodeRecord,
+    clients: Mutex<HashMap<String, Arc<InternalClient>>>,
+}
+
+impl DelegatedClients {
+    pub fn new(dialer: Arc<dyn Dialer>, own: NodeRecord) -> Self {
+        Self {
+            dialer: Arc::new(SharedLinks { dialer, links: Mutex::default() }),
+            own,
+            clients: Mutex::default(),
+        }
+    }
+
+    /// Returns the client of a user.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if no node is reachable.
+    pub async fn get(&self, user: &str) -> Result<Client> {
+        let client = {
+            let mut clients = self.clients.lock();
+            if clients.len() >= MAX_CLIENTS {
+                clients.clear();
+            }
+            let create = || {
+                let dialer = DelegatingDialer { shared: self.dialer.clone(), user: user.into() };
+                Arc::new(InternalClient::new(Arc::new(dialer), self.own.clone()))
+            };
+            clients.entry(user.to_owned()).or_insert_with(create).clone()
+        };
+        client.get().await
+    }
+}
+
+/// The clients of all users share one connection to each node.
+struct SharedLinks {
+    dialer: Arc<dyn Dialer>,
+    links: Mutex<HashMap<String, std::sync::Weak<dyn Link>>>,
+}
+
+struct DelegatingDialer {
+    shared: Arc<SharedLinks>,
+    user: Arc<str>,
+}
+
+impl Dialer for DelegatingDialer {
+    fn link(&self, addr: &str) -> Arc<dyn Link> {
+        let mut links = self.shared.links.lock();
+        let link = links
+            .get(addr)
+            .and_then(std::sync::Weak::upgrade)
+            .unwrap_or_else(|| self.shared.dialer.link(addr));
+        links.insert(addr.to_owned(), Arc::downgrade(&link));
+        Arc::new(DelegatingLink { link, user: self.user.clone() })
+    }
+
+    fn map(&self, addr: &str) -> BoxFuture<'static, Result<v1::GetMapReply>> {
+        self.shared.dialer.map(addr)
+    }
+
+    fn status(&self, addr: &str) -> BoxFuture<'static, Result<v1::GetStatusReply>> {
+        self.shared.dialer.status(addr)
+    }
+}
+
+struct DelegatingLink {
+    link: Arc<dyn Link>,
+    user: Arc<str>,
+}
+
+impl Link for DelegatingLink {
+    fn call(&self, mut request: Request, deadline: Instant) -> BoxFuture<'static, Result<Reply, LinkError>> {
+        let Some(header) = convert::raw_header_mut(&mut request) else {
+            // Without the user's name, the request would run with the permissions of the node.
+            return Box::pin(async { Err(LinkError::NotSent("the request has no header".into())) });
+        };
+        header.on_behalf_of = self.user.to_string();
+        self.link.call(request, deadline)
+    }
+}

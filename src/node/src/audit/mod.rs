@@ -1,0 +1,263 @@
+//! The audit log: administrative actions, logins and denied requests, as JSON lines.
+//!
+//! Old entries are deleted when the files are full. So that no caller can push out the entries of others, there are
+//! three files, which are rotated separately:
+//!
+//! | file | entries | entries over the caller's budget |
+//! | --- | --- | --- |
+//! | `audit.log` | actions and logins | are counted, and written to `audit-excess.log` |
+//! | `audit-denied.log` | denials | are only counted |
+
+mod budget;
+mod files;
+
+use std::net::{IpAddr, Ipv6Addr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Instant, SystemTime};
+
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tokio::sync::oneshot;
+
+use self::budget::{AuditBudgets, ByteRate};
+use self::files::{AuditFile, LostLines};
+use crate::caller::Caller;
+use kvorum_types::{Error, ErrorKind, Result};
+
+/// Longer texts are truncated, because callers control their length.
+const MAX_TEXT_BYTES: usize = 512;
+/// A longer action is not the path of any gRPC method.
+const MAX_ACTION_BYTES: usize = 128;
+/// With these rates, the old files cover at least three weeks.
+const USER_ACTIONS: ByteRate = ByteRate { burst_bytes: 1024 * 1024, bytes_per_s: 16 };
+const ALL_ACTIONS: ByteRate = ByteRate { burst_bytes: 16 * 1024 * 1024, bytes_per_s: 192 };
+const CALLER_DENIALS: ByteRate = ByteRate { burst_bytes: 32 * 1024, bytes_per_s: 16 };
+const ALL_DENIALS: ByteRate = ByteRate { burst_bytes: 1024 * 1024, bytes_per_s: 192 };
+
+/// The audit log of a node. The default records nothing. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct AuditLog(Option<Arc<AuditFiles>>);
+
+struct AuditFiles {
+    actions: BudgetedFile,
+    excess: AuditFile,
+    denials: BudgetedFile,
+}
+
+struct BudgetedFile {
+    file: AuditFile,
+    budgets: Arc<Mutex<AuditBudgets>>,
+}
+
+impl BudgetedFile {
+    fn open(path: &Path, lost: LostLines, budgets: AuditBudgets) -> Result<Self> {
+        let budgets = Arc::new(Mutex::new(budgets));
+        let counted = budgets.clone();
+        let summary = move || {
+            let omitted = counted.lock().summarise(Instant::now());
+            let line =
+                || format!("{}\n", json!({ "time": now(), "action": "audit.omitted", "omitted": omitted }));
+            (!omitted.is_empty()).then(line)
+        };
+        Ok(Self { file: AuditFile::open(path, lost, summary)?, budgets })
+    }
+
+    fn admits(&self, caller: &str, line: &str) -> bool {
+        self.budgets.lock().take(caller, line.len(), Instant::now())
+    }
+}
+
+impl AuditLog {
+    /// Opens or creates the file, and the two files next to it.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if a file can't be written.
+    pub fn open(path: PathBuf) -> Result<Self> {
+        let (actions, denials) =
+            (AuditBudgets::new(USER_ACTIONS, ALL_ACTIONS), AuditBudgets::new(CALLER_DENIALS, ALL_DENIALS));
+        Ok(Self(Some(Arc::new(AuditFiles {
+            actions: BudgetedFile::open(&path, LostLines::Logged, actions)?,
+            excess: AuditFile::open(&sibling(&path, "-excess"), LostLines::Counted, || None)?,
+            denials: BudgetedFile::open(&sibling(&path, "-denied"), LostLines::Counted, denials)?,
+        }))))
+    }
+
+    /// Runs an administrative action, and returns when its outcome is in the log. If the future is dropped, for
+    /// example because the caller disconnects, the outcome is logged as `undetermined`.
+    pub async fn record<T>(
+        &self,
+        caller: &Caller,
+        (action, target): (&str, &str),
+        run: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let Some(files) = &self.0 else { return run.await };
+        let mut unfinished = UnfinishedAction { files, entry: Some(entry(caller, action, target)) };
+        let result = run.await;
+        let error = result.as_ref().err();
+        // After `Moved`, the client repeats the request on another node, which logs it.
+        if let Some(entry) =
+            unfinished.entry.take().filter(|_| error.is_none_or(|error| error.kind != ErrorKind::Moved))
+        {
+            let (on_disk, written) = oneshot::channel();
+            files.push_action(entry, error, Some(on_disk));
+            // The channel is only ever closed, so this always returns an error.
+            let _ = written.await;
+        }
+        result
+    }
+
+    /// Logs that a request was refused, if `error` is `Denied`. Returns the error.
+    pub fn denied(&self, caller: &Caller, action: &str, error: Error) -> Error {
+        self.denied_for(caller, (action, ""), error)
+    }
+
+    /// Like [`denied`](Self::denied), for an action with a target.
+    pub fn denied_for(&self, caller: &Caller, (action, target): (&str, &str), error: Error) -> Error {
+        if error.kind != ErrorKind::Denied {
+            return error;
+        }
+        metrics::counter!("kvorum_denied_requests_total").increment(1);
+        if let Some(files) = &self.0 {
+            let line = line(entry(caller, action, target), Some(&error));
+            if files.denials.admits(&denied_caller(caller, action), &line) {
+                files.denials.file.push(line, None);
+            }
+        }
+        error
+    }
+}
+
+/// Returns the path with a suffix before its extension.
+fn sibling(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.file_stem().unwrap_or_default().to_owned();
+    name.push(suffix);
+    if let Some(extension) = path.extension() {
+        name.push(".");
+        name.push(extension);
+    }
+    path.with_file_name(name)
+}
+
+/// Returns whose budget a denial uses: the user's, or that of the address if there are no valid credentials.
+fn denied_caller(caller: &Caller, action: &str) -> String {
+    match (
+        caller.principal.name().filter(|_| action != "login"),
+        caller.addr.map(|addr| addr.ip().to_canonical()),
+    ) {
+        (Some(user), _) => truncated(user).to_owned(),
+        // A single machine can usually use all addresses of a /64 network.
+        (None, Some(IpAddr::V6(addr))) => Ipv6Addr::from_bits(addr.to_bits() >> 64 << 64).to_string(),
+        (None, addr) => addr.map(|addr| addr.to_string()).unwrap_or_default(),
+    }
+}
+
+fn now() -> String {
+    humantime::format_rfc3339_millis(SystemTime::now()).to_string()
+}
+
+fn entry(caller: &Caller, action: &str, target: &str) -> Value {
+    let is_plain = action.len() <= MAX_ACTION_BYTES
+        && action.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._- ".contains(&byte));
+    json!({
+        "time": now(),
+        "user": caller.principal.name().map(truncated),
+        "from": caller.addr.map(|addr| addr.to_string()),
+        "action": if is_plain { action } else { "unknown" },
+        "target": truncated(target),
+    })
+}
+
+fn line(mut entry: Value, error: Option<&Error>) -> String {
+    entry["outcome"] = error.map_or("ok", |error| error.kind.name()).into();
+    if let Some(error) = error {
+        entry["reason"] = truncated(&error.message).into();
+    }
+    format!("{entry}\n")
+}
+
+fn truncated(text: &str) -> &str {
+    (0..=MAX_TEXT_BYTES.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
+}
+
+struct UnfinishedAction<'a> {
+    files: &'a AuditFiles,
+    entry: Option<Value>,
+}
+
+impl Drop for UnfinishedAction<'_> {
+    fn drop(&mut self) {
+        if let Some(entry) = self.entry.take() {
+            self.files.push_action(
+                entry,
+                Some(&Error::undetermined("the caller did not wait for the outcome")),
+                None,
+            );
+        }
+    }
+}
+
+impl AuditFiles {
+    fn push_action(&self, entry: Value, error: Option<&Error>, on_disk: Option<oneshot::Sender<()>>) {
+        let user = entry["user"].as_str().unwrap_or_default().to_owned();
+        let line = line(entry, error);
+        let file = if self.actions.admits(&user, &line) { &self.actions.file } else { &self.excess };
+        file.push(line, on_disk);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::caller::Principal;
+
+    #[tokio::test]
+    async fn floods_use_only_the_budget_of_their_caller() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = AuditLog::open(dir.path().join("audit.log")).unwrap();
+        let user = |name| Caller { principal: Principal::named(name), addr: None };
+        let stranger = Caller { principal: Principal::Anonymous, addr: Some(([10, 0, 0, 1], 1).into()) };
+        let long = "x".repeat(10_000);
+        for _ in 0..2_000 {
+            log.denied(&stranger, &long, Error::denied("no credentials"));
+        }
+        log.denied(&user("ada"), "put", Error::denied("no grant"));
+        let eve = user("eve");
+        for _ in 0..4 {
+            let actions = (0..500).map(|_| log.record(&eve, ("console.put", &long), async { Ok(()) }));
+            futures::future::try_join_all(actions).await.unwrap();
+        }
+        log.record(&user("root"), ("role.create", "shop"), async { Ok(()) }).await.unwrap();
+        let (on_disk, written) = oneshot::channel();
+        log.0.as_ref().unwrap().denials.file.push("\n".into(), Some(on_disk));
+        let _ = written.await;
+
+        let [actions, excess, denials] = ["audit.log", "audit-excess.log", "audit-denied.log"]
+            .map(|name| fs::read_to_string(dir.path().join(name)).unwrap());
+        assert!(
+            actions.len() < 1030 * 1024 && actions.contains("role.create") && !actions.contains("denied")
+        );
+        let of_eve = |text: &str| text.matches("console.put").count();
+        assert!(of_eve(&excess) > 0 && of_eve(&actions) + of_eve(&excess) == 2_000, "no action is lost");
+        assert!(denials.len() < 36 * 1024 && denials.contains("no grant") && !denials.contains("xxx"));
+    }
+
+    #[tokio::test]
+    async fn a_caller_cannot_avoid_the_log_by_disconnecting() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("audit.log");
+        let log = AuditLog::open(path.clone()).unwrap();
+        let abandoned = log.record(&Caller::THIS_NODE, ("first", ""), std::future::pending::<Result<()>>());
+        assert!(abandoned.now_or_never().is_none());
+        log.record(&Caller::THIS_NODE, ("second", ""), async { Ok(()) }).await.unwrap();
+        let text = fs::read_to_string(path).unwrap();
+        let outcomes: Vec<Value> =
+            text.lines().map(|line| line.parse::<Value>().unwrap()["outcome"].take()).collect();
+        assert_eq!(outcomes, ["undetermined", "ok"]);
+    }
+}

@@ -1,0 +1,297 @@
+//! Access to the internal rows of indexes and sagas. These rows are read from the replicas of this node, and
+//! written by transactions.
+
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::reads::ReplicaReader;
+use crate::txn::{self, TxnRouter};
+use kvorum_core::disk_space::SpaceNeed;
+use kvorum_core::shard::{PageRequest, ScanPage};
+use kvorum_core::txn::TxnCommit;
+use kvorum_raft::task;
+use kvorum_replica::closed_timestamps::ClosedTimestamps;
+use kvorum_replica::local_replicas::LocalReplicas;
+use kvorum_replica::replica::Replica;
+use kvorum_replica::timestamps::Timestamps;
+use kvorum_storage::mvcc;
+use kvorum_types::{
+    Direction, Error, KeyRange, Moved, ReadAt, Record, RequestId, Result, Timestamp, TxnPart, TxnWrite,
+    limits,
+};
+
+/// The maximum number of rows in a page that [`InternalRows::next`] returns.
+const PAGE_ROWS: usize = 1_000;
+/// The maximum number of keys that [`InternalRows::read`] requests from a replica at once.
+const MAX_KEYS: usize = 2_000;
+
+/// The internal rows in the replicas of this node. Cheap to clone.
+#[derive(Clone)]
+pub struct InternalRows {
+    replicas: Arc<LocalReplicas>,
+    timestamps: Timestamps,
+    router: TxnRouter,
+    closed_timestamps: Arc<ClosedTimestamps>,
+}
+
+impl InternalRows {
+    pub fn new(
+        replicas: Arc<LocalReplicas>,
+        timestamps: Timestamps,
+        router: TxnRouter,
+        closed_timestamps: Arc<ClosedTimestamps>,
+    ) -> Self {
+        Self { replicas, timestamps, router, closed_timestamps }
+    }
+
+    /// Returns all replicas of this node.
+    pub fn replicas(&self) -> &LocalReplicas {
+        &self.replicas
+    }
+
+    /// Returns the replicas whose shards overlap a range.
+    pub fn replicas_in(&self, range: &KeyRange) -> Vec<Arc<Replica>> {
+        self.replicas.overlapping(range)
+    }
+
+    /// Whether this node leads a shard that overlaps a range.
+    pub fn leads_any(&self, range: &KeyRange) -> bool {
+        self.replicas_in(range).iter().any(|replica| replica.check_leads().is_ok())
+    }
+
+    /// Checks that this node leads the shard that contains a key.
+    ///
+    /// # Errors
+    ///
+    /// `Moved` if another node leads the shard.
+    pub fn check_leads(&self, key: &Bytes) -> Result<()> {
+        self.containing(key)?.check_leads()
+    }
+
+    /// Returns this node's replica of the shard that contains a key.
+    ///
+    /// # Errors
+    ///
+    /// `Moved` if this node has no replica of the shard.
+    pub fn containing(&self, key: &[u8]) -> Result<Arc<Replica>> {
+        self.replicas.containing(key).ok_or_else(|| {
+            Error::moved(
+                "this node has no replica of the requested shard: refresh the cluster map",
+                Moved::default(),
+            )
+        })
+    }
+
+    /// Returns a new timestamp, larger than all earlier ones.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the oracle does not reply in time.
+    pub async fn now(&self) -> Result<Timestamp> {
+        self.timestamps.take(1).await
+    }
+
+    /// Returns `ts`, or a new timestamp if `ts` is in the future.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`now`](Self::now).
+    pub async fn at_most_now(&self, ts: Timestamp) -> Result<Timestamp> {
+        match ts <= self.timestamps.newest_seen() {
+            true => Ok(ts),
+            false => Ok(ts.min(self.now().await?)),
+        }
+    }
+
+    /// Returns a timestamp that is at most `max_age` old.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`now`](Self::now).
+    pub async fn recent(&self, max_age: Duration) -> Result<Timestamp> {
+        self.timestamps.recent(max_age).await
+    }
+
+    /// Reads several keys at the same timestamp. Returns the timestamp and the records.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`ReplicaReader::get_many`]; `Moved` if this node has no replica of a key's shard.
+    pub async fn read(
+        &self,
+        keys: &[Bytes],
+        at: ReadAt,
+        deadline: Instant,
+    ) -> Result<(Timestamp, Vec<Option<Record>>)> {
+        let (mut read_ts, mut records) = self.read_first(keys, at, deadline).await?;
+        while records.len() < keys.len() {
+            let (at, more) =
+                self.read_first(&keys[records.len()..], ReadAt::Snapshot(read_ts), deadline).await?;
+            read_ts = at;
+            records.extend(more);
+        }
+        Ok((read_ts, records))
+    }
+
+    /// Like [`read`](Self::read), but returns only the first records: at least one, and about 1 MiB at most.
+    pub async fn read_first(
+        &self,
+        keys: &[Bytes],
+        at: ReadAt,
+        deadline: Instant,
+    ) -> Result<(Timestamp, Vec<Option<Record>>)> {
+        count_read();
+        let Some(first) = keys.first() else { return Ok((Timestamp::ZERO, Vec::new())) };
+        let replica = self.containing(first)?;
+        let range = replica.group().state().descriptor.range.clone();
+        let in_shard = keys.iter().take(MAX_KEYS).take_while(|key| range.contains(key)).count();
+        let response = self.reads(&replica, deadline).get_many(&keys[..in_shard.max(1)], at).await?;
+        Ok((response.at, response.value))
+    }
+
+    /// Reads a page of rows from the first shard of a range, or from its last shard in the reverse direction.
+    /// When the page reaches the end of this shard, and the range continues in another shard, the page's
+    /// `next` is the boundary between the two shards.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`ReplicaReader::page`]; `Moved` if this node has no replica of the shard.
+    pub async fn page(
+        &self,
+        range: KeyRange,
+        direction: Direction,
+        at: ReadAt,
+        max_rows: usize,
+        deadline: Instant,
+    ) -> Result<ScanPage> {
+        count_read();
+        let replica = match direction {
+            Direction::Forward => self.containing(&range.start)?,
+            Direction::Reverse => match self.replicas.containing_below(range.end.as_ref()) {
+                Some(replica) => replica,
+                None => self.containing(&range.start)?,
+            },
+        };
+        let shard = replica.group().state().descriptor.range.clone();
+        let Some(here) = shard.intersect(&range) else {
+            return Err(replica.moved(None));
+        };
+        let request = PageRequest {
+            range: here.clone(),
+            direction,
+            keys_only: false,
+            at: Timestamp::ZERO,
+            max_rows,
+            max_bytes: limits::MAX_PAGE_BYTES,
+        };
+        let mut page = self.reads(&replica, deadline).page(request, at).await?.value;
+        page.next = page.next.or_else(|| rest(&here, &range, direction));
+        Ok(page)
+    }
+
+    /// Reads the page that starts at `from`, and moves `from` to the start of the next page. Returns `None`
+    /// after the last page. The range must be within one shard. `within` is the time limit for the page.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`page`](Self::page).
+    pub async fn next(
+        &self,
+        range: &KeyRange,
+        from: &mut Option<Bytes>,
+        at: ReadAt,
+        within: Duration,
+    ) -> Result<Option<Vec<(Bytes, Record)>>> {
+        let Some(start) = from.take() else { return Ok(None) };
+        let rest = KeyRange::new(start, range.end.clone());
+        let page = self.page(rest, Direction::Forward, at, PAGE_ROWS, Instant::now() + within).await?;
+        *from = page.next.filter(|next| range.contains(next));
+        Ok(Some(page.rows))
+    }
+
+    /// Reads all rows of a small range within one shard. `within` is the time limit for each page.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`page`](Self::page).
+    pub async fn all(&self, range: &KeyRange, at: ReadAt, within: Duration) -> Result<Vec<(Bytes, Record)>> {
+        let (mut rows, mut from) = (Vec::new(), Some(range.start.clone()));
+        while let Some(page) = self.next(range, &mut from, at, within).await? {
+            rows.extend(page);
+        }
+        Ok(rows)
+    }
+
+    fn reads<'a>(&'a self, replica: &'a Arc<Replica>, deadline: Instant) -> ReplicaReader<'a> {
+        ReplicaReader {
+            replica,
+            router: &self.router,
+            node_wide: self.closed_timestamps.node_wide(),
+            deadline,
+        }
+    }
+
+    /// Checks that the shard of a key has disk space for new data. Commits check this only for user keys and sagas.
+    pub async fn check_space(&self, key: &Bytes) -> Result<()> {
+        self.router.check_space(|| vec![(key, SpaceNeed::Lasting)]).await
+    }
+
+    /// Commits a transaction that has read the keys `reads` at the timestamp `start`. Returns its commit
+    /// timestamp.
+    ///
+    /// # Errors
+    ///
+    /// `Conflict` if one of the keys has changed after `start`; `Undetermined` if the outcome is unknown;
+    /// `Invalid` if the transaction is too large.
+    pub async fn commit(
+        &self,
+        start: Timestamp,
+        reads: Vec<Bytes>,
+        writes: Vec<TxnWrite>,
+        deadline: Instant,
+    ) -> Result<Timestamp> {
+        self.commit_part(start, TxnPart { reads, ranges: Vec::new(), writes }, deadline).await
+    }
+
+    /// Like [`commit`](Self::commit), for a transaction that may also have read ranges.
+    pub async fn commit_part(&self, start: Timestamp, part: TxnPart, deadline: Instant) -> Result<Timestamp> {
+        let id = RequestId { seen_ts: start, unique: rand::random() };
+        let commit = TxnCommit { id, part }.normalise_internal()?;
+        txn::commit(&self.router, commit, deadline).await
+    }
+}
+
+/// Returns the first rows of a range as the replica has applied them, without waking the shard.
+pub async fn local_rows(replica: &Replica, range: KeyRange, max_rows: usize) -> Result<Vec<(Bytes, Bytes)>> {
+    let replica = replica.group().replica();
+    let read = task::spawn_blocking(move || {
+        let view = replica.view()?;
+        let rows = mvcc::scan(&*view, &range, Direction::Forward, Timestamp::MAX);
+        let existing = |mvcc::ScannedKey { key, row }| {
+            let version = row.map(|row| row.load(&*view, &key)).transpose()?;
+            Ok(version.and_then(|version| Some((key, version.value?))))
+        };
+        rows.filter_map(|row| row.and_then(existing).transpose()).take(max_rows).collect()
+    });
+    read.await.map_err(|error| Error::unavailable(format!("a read was interrupted: {error}")))?
+}
+
+/// Returns the key from which a scan of `range` continues in the next shard, or `None` if the scan is
+/// complete. `part` is the part of `range` in the current shard.
+pub fn rest(part: &KeyRange, range: &KeyRange, direction: Direction) -> Option<Bytes> {
+    match direction {
+        Direction::Forward if part.end != range.end => part.end.clone(),
+        Direction::Reverse if part.start != range.start => Some(part.start.clone()),
+        _ => None,
+    }
+}
+
+/// Counts a read in the metrics. Tests use this metric to check that idle sagas and indexes cause no reads.
+fn count_read() {
+    static READS: LazyLock<metrics::Counter> =
+        LazyLock::new(|| metrics::counter!("kvorum_internal_reads_total"));
+    READS.increment(1);
+}

@@ -1,0 +1,44 @@
+//! A member of a cluster: executes requests and transactions on its replicas. A request passes through:
+//!
+//! ```text
+//! kvorum_api           admits the call, decodes the request, and forwards it if necessary
+//! requests::gate       checks the permissions and the quotas of the caller
+//! requests::dispatch   validates it, and finds the replica that contains the key, or the feature that handles it
+//! kvorum_replica       executes it
+//! ```
+
+// An internal crate: only items that need an explanation have one, and it may refer to private items.
+#![allow(missing_docs, rustdoc::private_intra_doc_links)]
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+// Configuration, and everything that a node needs before it belongs to a cluster.
+pub mod caller;
+pub mod memory_plan;
+
+pub mod audit;
+pub mod calls;
+pub mod candidates;
+pub mod config;
+pub mod disk_space;
+pub mod measurements;
+pub mod security;
+pub mod stall_detector;
+
+// State that the components of a member share.
+pub mod internal_client;
+pub mod leader_tasks;
+pub mod member;
+pub mod oracle_client;
+
+// Transactions across shards, and the cluster map, which shows where each shard is.
+pub mod cluster_map;
+pub mod disk_monitor;
+pub mod txn;
+
+pub mod reads;
+pub mod system_records;
+
+pub mod access;
+pub mod internal_rows;
+pub mod requests;

@@ -1,0 +1,177 @@
+//! The number and latency of a node's recent requests, in intervals of two seconds.
+//!
+//! The recorder needs no timer: the first request of an interval closes the previous one. Intervals are aligned to
+//! the wall clock, and latencies are counted in fixed buckets, so the intervals of several nodes can be added up.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::clock::HISTORY_S;
+
+pub const INTERVAL_MS: u64 = 2_000;
+const MAX_INTERVALS: usize = (HISTORY_S * 1000 / INTERVAL_MS) as usize;
+/// There are four buckets for each power of two, from 4 µs to about a minute.
+const BUCKETS: usize = 96;
+
+/// A class of requests.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TrafficClass {
+    /// A get or a scan.
+    Read,
+    /// A write of keys, or a commit.
+    Write,
+    /// Any other request that was executed.
+    Other,
+    /// A request that was rejected because of overload. Its latency is ignored.
+    Rejected,
+}
+
+/// The requests of one interval.
+#[derive(Clone, Default, Serialize, Deserialize, Debug)]
+pub struct TrafficInterval {
+    pub start_unix_ms: u64,
+    /// The number of requests in each [`TrafficClass`].
+    counts: [u32; 4],
+    /// The number of requests in each latency bucket. Empty buckets are omitted.
+    latencies: BTreeMap<u8, u32>,
+}
+
+impl TrafficInterval {
+    pub fn add(&mut self, other: &Self) {
+        for (sum, count) in self.counts.iter_mut().zip(other.counts) {
+            *sum = sum.saturating_add(count);
+        }
+        for (bucket, count) in &other.latencies {
+            let sum = self.latencies.entry(*bucket).or_default();
+            *sum = sum.saturating_add(*count);
+        }
+    }
+
+    pub fn per_s(&self, class: TrafficClass) -> f64 {
+        f64::from(self.counts[class as usize]) * 1000.0 / INTERVAL_MS as f64
+    }
+
+    /// Estimates a quantile of the latency. Returns `None` if there were no requests.
+    pub fn quantile_ms(&self, quantile: f64) -> Option<f64> {
+        let mut rank = quantile * self.latencies.values().copied().map(f64::from).sum::<f64>();
+        for (bucket, count) in self.latencies.iter().map(|(bucket, count)| (*bucket, f64::from(*count))) {
+            if rank <= count {
+                let width_us = 2f64.powi(i32::from(bucket / 4));
+                return Some((width_us * (f64::from(4 + bucket % 4) + rank / count)).round() / 1000.0);
+            }
+            rank -= count;
+        }
+        None
+    }
+}
+
+fn bucket_of(latency: Duration) -> usize {
+    let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).max(4);
+    let octave = micros.ilog2() - 2;
+    (octave as usize * 4 + (micros >> octave) as usize % 4).min(BUCKETS - 1)
+}
+
+/// Counts the requests of a node.
+pub struct TrafficRecorder {
+    start_unix_ms: AtomicU64,
+    counts: [AtomicU32; 4],
+    latencies: [AtomicU32; BUCKETS],
+    closed: Mutex<VecDeque<TrafficInterval>>,
+}
+
+impl Default for TrafficRecorder {
+    fn default() -> Self {
+        Self {
+            start_unix_ms: AtomicU64::default(),
+            counts: Default::default(),
+            latencies: std::array::from_fn(|_| AtomicU32::default()),
+            closed: Mutex::default(),
+        }
+    }
+}
+
+impl TrafficRecorder {
+    /// Counts a request that has just ended.
+    pub fn record(&self, now_unix_ms: u64, class: TrafficClass, latency: Duration) {
+        self.advance(now_unix_ms);
+        self.counts[class as usize].fetch_add(1, Relaxed);
+        if class != TrafficClass::Rejected {
+            self.latencies[bucket_of(latency)].fetch_add(1, Relaxed);
+        }
+    }
+
+    /// Returns the complete intervals that began at or after `since_unix_ms`. Intervals without requests are omitted.
+    pub fn since(&self, now_unix_ms: u64, since_unix_ms: u64) -> Vec<TrafficInterval> {
+        self.advance(now_unix_ms);
+        self.closed
+            .lock()
+            .iter()
+            .filter(|interval| interval.start_unix_ms >= since_unix_ms)
+            .cloned()
+            .collect()
+    }
+
+    /// Closes the current interval if it has ended. Concurrent requests may be counted in either interval.
+    fn advance(&self, now_unix_ms: u64) {
+        let start_unix_ms = now_unix_ms - now_unix_ms % INTERVAL_MS;
+        // Another thread may have read the clock a moment later. A larger difference means that the clock was set back.
+        let is_current =
+            || (start_unix_ms..=start_unix_ms + INTERVAL_MS).contains(&self.start_unix_ms.load(Relaxed));
+        if is_current() {
+            return;
+        }
+        let mut closed = self.closed.lock();
+        if is_current() {
+            return;
+        }
+        let latencies = (0..).zip(self.latencies.iter().map(|count| count.swap(0, Relaxed)));
+        let interval = TrafficInterval {
+            start_unix_ms: self.start_unix_ms.swap(start_unix_ms, Relaxed),
+            counts: self.counts.each_ref().map(|count| count.swap(0, Relaxed)),
+            latencies: latencies.filter(|(_, count)| *count > 0).collect(),
+        };
+        if interval.counts != [0; 4] {
+            closed.push_back(interval);
+        }
+        if closed.len() > MAX_INTERVALS {
+            closed.pop_front();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quantiles_of_several_nodes_are_close_to_the_exact_values() {
+        let nodes = [TrafficRecorder::default(), TrafficRecorder::default()];
+        for latency_ms in 1..=1000 {
+            let node = &nodes[usize::from(latency_ms > 900)];
+            node.record(10_000, TrafficClass::Read, Duration::from_millis(latency_ms));
+        }
+        nodes[0].record(11_999, TrafficClass::Rejected, Duration::MAX);
+        assert!(nodes[0].since(11_999, 0).is_empty());
+        let mut sum = TrafficInterval::default();
+        nodes.iter().flat_map(|node| node.since(12_000, 0)).for_each(|interval| sum.add(&interval));
+        assert_eq!((sum.per_s(TrafficClass::Read), sum.per_s(TrafficClass::Rejected)), (500.0, 0.5));
+        for (quantile, exact_ms) in [(0.5, 500.0), (0.99, 990.0)] {
+            let estimate_ms = sum.quantile_ms(quantile).unwrap();
+            assert!((estimate_ms / exact_ms - 1.0).abs() < 0.06, "{estimate_ms}");
+        }
+        assert_eq!(TrafficInterval::default().quantile_ms(0.5), None);
+    }
+
+    #[test]
+    fn old_intervals_are_deleted() {
+        let recorder = TrafficRecorder::default();
+        (10..3_600).for_each(|second| recorder.record(second * 1000, TrafficClass::Write, Duration::MAX));
+        let intervals = recorder.since(4_000_000, 0);
+        assert_eq!((intervals.len(), intervals[0].start_unix_ms), (MAX_INTERVALS, 2_700_000));
+        assert_eq!(recorder.since(4_000_000, 3_596_000).len(), 2);
+    }
+}

@@ -1,0 +1,236 @@
+//! The state that the components of a cluster member share.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use tokio::time::{Duration, Instant};
+
+use crate::calls::{self, SystemOperation};
+use crate::candidates::{Candidates, TimeLimit};
+use crate::disk_space::DiskSpace;
+use crate::measurements::{LagHistory, TrafficRecorder};
+use crate::stall_detector::NodeHealth;
+use kvorum_core::health::Problem;
+use kvorum_raft::{Host, Opaque};
+use kvorum_replica::clocks::PeerClocks;
+use kvorum_replica::closed_timestamps::ClosedTimestamps;
+use kvorum_replica::local_replicas::LocalReplicas;
+use kvorum_replica::timestamps::Timestamps;
+use kvorum_types::{
+    ClusterId, Error, ErrorKind, NodeId, NodeRecord, Operation, Outcome, RequestId, Result, ShardId,
+    Timestamp,
+};
+
+const SYSTEM_OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The state of the automatic rebuild of a damaged node.
+#[derive(Default)]
+pub struct RebuildProgress {
+    /// Why the cluster has refused to begin it.
+    pub obstacle: Option<String>,
+    /// What the node reports after it has joined again, until all of its old replicas are replaced.
+    pub unfinished: Option<Problem>,
+}
+
+pub struct Member {
+    cluster: ClusterId,
+    record: NodeRecord,
+    host: Opaque<Arc<Host>>,
+    timestamps: Timestamps,
+    clocks: Arc<PeerClocks>,
+    replicas: Opaque<Arc<LocalReplicas>>,
+    closed_timestamps: Arc<ClosedTimestamps>,
+    health: Arc<NodeHealth>,
+    /// Held while replicas are created or removed, and while files with old data are deleted.
+    replica_changes: tokio::sync::Mutex<()>,
+    disk: DiskSpace,
+    is_removed: AtomicBool,
+    rebuild: parking_lot::Mutex<RebuildProgress>,
+    history_start: OnceLock<Timestamp>,
+    is_restoring: AtomicBool,
+    started: Instant,
+    traffic: Arc<TrafficRecorder>,
+    lag: Arc<LagHistory>,
+}
+
+impl Member {
+    /// Creates a member without replicas.
+    pub fn new(cluster: ClusterId, record: NodeRecord, host: Arc<Host>, timestamps: Timestamps) -> Self {
+        let health = Arc::new(NodeHealth::new(record.id));
+        Self {
+            cluster,
+            record,
+            clocks: Arc::new(PeerClocks::new(&host, timestamps.clone())),
+            host: Opaque::new(host),
+            timestamps,
+            replicas: Opaque::new(Arc::default()),
+            closed_timestamps: Arc::default(),
+            health,
+            replica_changes: tokio::sync::Mutex::default(),
+            disk: DiskSpace::default(),
+            is_removed: AtomicBool::new(false),
+            rebuild: parking_lot::Mutex::default(),
+            history_start: OnceLock::new(),
+            is_restoring: AtomicBool::new(false),
+            started: Instant::now(),
+            traffic: Arc::default(),
+            lag: Arc::default(),
+        }
+    }
+
+    /// Executes an operation on the system keyspace with this node's replica of the system shard.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if this node has no replica of the system shard; otherwise the errors of
+    /// [`Replica::execute`](kvorum_replica::replica::Replica::execute).
+    pub async fn execute_here(&self, id: RequestId, operation: Operation) -> Result<Outcome> {
+        let keys = operation.keys();
+        let replica = keys
+            .first()
+            .and_then(|key| self.replicas.containing(key))
+            .filter(|replica| replica.group().id() == ShardId::SYSTEM)
+            .ok_or_else(|| Error::unavailable("this node has no replica of the system shard"))?;
+        replica.execute(id, operation, Instant::now() + SYSTEM_OPERATION_TIMEOUT).await
+    }
+
+    /// Executes an operation on the system keyspace. If another node leads the system shard, sends the
+    /// operation to that node.
+    pub async fn execute_system(&self, id: RequestId, operation: Operation) -> Result<Outcome> {
+        if self.leads_system() {
+            return self.execute_here(id, operation).await;
+        }
+        let body = Bytes::from(kvorum_types::codec::encode(&SystemOperation { id, operation }));
+        calls::decode_outcome(&self.call_system_leader(calls::SYSTEM_OPERATION, body).await?)
+    }
+
+    /// Like [`execute_system`](Self::execute_system), but also creates the request id.
+    pub async fn write_system(&self, operation: Operation) -> Result<Outcome> {
+        let id = RequestId { seen_ts: self.timestamps.take(1).await?, unique: rand::random() };
+        self.execute_system(id, operation).await
+    }
+
+    /// Whether this node leads the system shard.
+    pub fn leads_system(&self) -> bool {
+        self.host.group(ShardId::SYSTEM).is_some_and(|group| group.leadership().token().is_some())
+    }
+
+    /// Sends a call to the leader of the system shard, which may be this node.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the leader is unknown or can't be reached; otherwise the errors of the call.
+    pub async fn call_system_leader(&self, kind: u32, body: Bytes) -> Result<Bytes> {
+        let nodes: Vec<NodeId> = match self.host.group(ShardId::SYSTEM).map(|group| group.leadership()) {
+            Some(leadership) if leadership.token().is_some() => vec![self.record.id],
+            Some(leadership) => leadership.other_leader().into_iter().collect(),
+            None => self.host.peers().all().into_iter().map(|peer| peer.id).collect(),
+        };
+        let limit = TimeLimit::Each(SYSTEM_OPERATION_TIMEOUT);
+        Candidates { nodes, limit, follow_hints: false }
+            .try_each("the leader of the system shard is unknown: retry", async |node, timeout| {
+                match self.host.call(node, kind, body.clone(), timeout).await {
+                    // Don't try the other nodes, because the request would fail there too.
+                    Err(error) if !matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Moved) => {
+                        Ok(Err(error))
+                    }
+                    reply => reply.map(Ok),
+                }
+            })
+            .await?
+    }
+
+    pub fn cluster(&self) -> ClusterId {
+        self.cluster
+    }
+
+    pub fn record(&self) -> &NodeRecord {
+        &self.record
+    }
+
+    pub fn host(&self) -> &Arc<Host> {
+        &self.host
+    }
+
+    pub fn timestamps(&self) -> &Timestamps {
+        &self.timestamps
+    }
+
+    pub fn clocks(&self) -> &Arc<PeerClocks> {
+        &self.clocks
+    }
+
+    /// Fails with `Unavailable` if this node has taken the place of a member of another cluster. Its clients most
+    /// likely mean that cluster, and not all of them can tell the difference.
+    pub fn check_no_rival(&self) -> Result<()> {
+        let Some(rival) = self.host.peers().rival_cluster() else { return Ok(()) };
+        Err(Error::unavailable(format!(
+            "this node belongs to cluster {}, but runs at the address of a member of cluster {}, so it refuses \
+             requests. Nothing was done: use another node, and see `kvorum status`",
+            self.cluster, rival.cluster
+        )))
+    }
+
+    pub fn replicas(&self) -> &Arc<LocalReplicas> {
+        &self.replicas
+    }
+
+    pub fn health(&self) -> &Arc<NodeHealth> {
+        &self.health
+    }
+
+    pub fn rebuild(&self) -> parking_lot::MutexGuard<'_, RebuildProgress> {
+        self.rebuild.lock()
+    }
+
+    pub fn disk(&self) -> &DiskSpace {
+        &self.disk
+    }
+
+    /// The start of the cluster's history when this node first looked it up. Shards may have a later one.
+    pub fn history_start(&self) -> &OnceLock<Timestamp> {
+        &self.history_start
+    }
+
+    /// Whether this node's replica of the system shard contains the record of an unfinished restore.
+    pub fn is_restoring(&self) -> &AtomicBool {
+        &self.is_restoring
+    }
+
+    pub fn uptime(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    /// The recent requests of this node, for the console.
+    pub fn traffic(&self) -> &Arc<TrafficRecorder> {
+        &self.traffic
+    }
+
+    /// The lag of consumers and indexes that this node has measured recently, for the console.
+    pub fn lag(&self) -> &Arc<LagHistory> {
+        &self.lag
+    }
+
+    /// Records that this node was removed from the cluster.
+    pub fn set_removed(&self) {
+        if !self.is_removed.swap(true, Ordering::Relaxed) {
+            tracing::warn!("this node was removed from the cluster: stop it, and delete its data directory");
+        }
+    }
+
+    /// Whether this node was removed from the cluster.
+    pub fn is_removed(&self) -> bool {
+        self.is_removed.load(Ordering::Relaxed)
+    }
+
+    /// Prevents other tasks from creating or removing replicas, and from deleting files with old data, until
+    /// the guard is dropped.
+    pub async fn lock_replica_changes(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.replica_changes.lock().await
+    }
+
+    pub fn closed_timestamps(&self) -> &Arc<ClosedTimestamps> {
+        &self.closed_timestamps
+    }
+}

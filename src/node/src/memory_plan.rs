@@ -1,0 +1,137 @@
+//! Divides the memory limit of a node, and finds its default.
+//!
+//! | Part | At 512 MiB | Of each further MiB |
+//! | --- | --- | --- |
+//! | calls and connections of all ports | 256 MiB | 1/2 |
+//! | block cache | 32 MiB | 1/4 |
+//! | write buffers | 32 MiB | 1/16, up to 256 MiB in total |
+//! | log caches of all replicas | 16 MiB | 1/32 |
+//! | the rest: the program, replication, compactions, the allocator's reserve | 176 MiB | the rest |
+//!
+//! Below 512 MiB, only the calls and the log caches get less.
+
+use std::fs;
+use std::path::Path;
+
+use kvorum_types::{Error, Result};
+
+const MIB: usize = 1024 * 1024;
+const MIN_MEMORY_MIB: u64 = 384;
+/// With less memory, a user's share is not enough for the largest transaction.
+const MIN_DEFAULT_MIB: u64 = 512;
+/// No machine has more. The limit keeps all computations from overflowing.
+const MAX_MEMORY_MIB: u64 = 1 << 30;
+const MAX_WRITE_BUFFER_BYTES: usize = 256 * MIB;
+/// The memory for the buffers of a connection without calls.
+pub const CONNECTION_BYTES: usize = 48 * 1024;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct MemoryPlan {
+    pub limit_bytes: usize,
+    pub calls_bytes: usize,
+    pub block_cache_bytes: usize,
+    pub write_buffer_bytes: usize,
+    pub log_caches_bytes: usize,
+}
+
+impl MemoryPlan {
+    pub fn new(memory_mib: u64) -> Self {
+        let mib = memory_mib.clamp(MIN_MEMORY_MIB, MAX_MEMORY_MIB);
+        let limit_bytes = usize::try_from(mib << 20).unwrap_or(usize::MAX / 2);
+        Self {
+            limit_bytes,
+            calls_bytes: (limit_bytes / 2).min(limit_bytes - 256 * MIB),
+            block_cache_bytes: (limit_bytes / 4 - 96 * MIB).max(32 * MIB),
+            write_buffer_bytes: (limit_bytes / 16).clamp(32 * MIB, MAX_WRITE_BUFFER_BYTES),
+            log_caches_bytes: limit_bytes / 32,
+        }
+    }
+
+    /// Connections may use a quarter of the memory for calls.
+    pub fn max_connections(&self) -> usize {
+        self.calls_bytes / 4 / CONNECTION_BYTES
+    }
+
+    /// Returns the name and the size of each part.
+    pub fn parts(&self) -> [(&'static str, usize); 5] {
+        let Self { limit_bytes, calls_bytes, block_cache_bytes, write_buffer_bytes, log_caches_bytes } =
+            *self;
+        [
+            ("calls", calls_bytes),
+            ("block_cache", block_cache_bytes),
+            ("write_buffers", write_buffer_bytes),
+            ("log_caches", log_caches_bytes),
+            ("other", limit_bytes - calls_bytes - block_cache_bytes - write_buffer_bytes - log_caches_bytes),
+        ]
+    }
+}
+
+/// Checks the value of [`NodeConfig::memory_mib`](crate::config::NodeConfig::memory_mib).
+///
+/// # Errors
+///
+/// `Invalid` if it is below the minimum.
+pub fn check_memory_mib(memory_mib: u64) -> Result<()> {
+    if memory_mib >= MIN_MEMORY_MIB {
+        return Ok(());
+    }
+    Err(Error::invalid(format!("--memory-mib is {memory_mib}, but the minimum is {MIN_MEMORY_MIB}")))
+}
+
+/// Returns the default memory limit of `kvorum serve` in MiB: a quarter of the machine's memory or, if the process's
+/// cgroup has a lower limit than the machine, three quarters of that limit. Without `/proc`, returns 1024.
+pub fn default_memory_mib() -> u64 {
+    default_mib(|path| fs::read_to_string(path).ok())
+}
+
+fn default_mib(read: impl Fn(&Path) -> Option<String>) -> u64 {
+    let machine_kib = read(Path::new("/proc/meminfo")).and_then(|info| {
+        info.lines()
+            .find_map(|line| line.strip_prefix("MemTotal:")?.trim_end_matches("kB").trim().parse().ok())
+    });
+    let Some(machine_mib) = machine_kib.map(|kib: u64| kib >> 10) else { return 1024 };
+    let mut cgroup_mib = u64::MAX;
+    for line in read(Path::new("/proc/self/cgroup")).unwrap_or_default().lines() {
+        let (root, file, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", group] => ("/sys/fs/cgroup", "memory.max", group),
+            [_, "memory", group] => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
+            _ => continue,
+        };
+        // The limits of all ancestors apply, too.
+        for group in Path::new(group.trim_start_matches('/')).ancestors() {
+            let limit_bytes =
+                read(&Path::new(root).join(group).join(file)).and_then(|it| it.trim().parse().ok());
+            cgroup_mib = cgroup_mib.min(limit_bytes.unwrap_or(u64::MAX) >> 20);
+        }
+    }
+    (if cgroup_mib < machine_mib { cgroup_mib / 4 * 3 } else { machine_mib / 4 }).max(MIN_DEFAULT_MIB)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_parts_add_up_to_the_limit() {
+        let parts_mib = |mib| MemoryPlan::new(mib).parts().map(|(_, size_bytes)| size_bytes / MIB);
+        assert_eq!(parts_mib(384), [128, 32, 32, 12, 180]);
+        assert_eq!(parts_mib(512), [256, 32, 32, 16, 176]);
+        assert_eq!(parts_mib(4096), [2048, 928, 256, 128, 736]);
+    }
+
+    #[test]
+    fn the_default_depends_on_the_machine_and_the_cgroup() {
+        let default = |files: &[(&str, &str)]| {
+            let files = [&[("/proc/meminfo", "MemTotal:  16777216 kB\n")], files].concat();
+            default_mib(|path| files.iter().find(|file| Path::new(file.0) == path).map(|file| file.1.into()))
+        };
+        assert_eq!(default(&[]), 4096);
+        let (v2, unlimited) =
+            (("/proc/self/cgroup", "0::/a/b\n"), ("/sys/fs/cgroup/a/b/memory.max", "max\n"));
+        assert_eq!(default(&[v2, unlimited]), 4096);
+        assert_eq!(default(&[v2, unlimited, ("/sys/fs/cgroup/a/memory.max", "4294967296\n")]), 3072);
+        let v1 =
+            [("/proc/self/cgroup", "4:memory:/a\n"), ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "1000")];
+        assert_eq!(default(&v1), MIN_DEFAULT_MIB);
+    }
+}

@@ -1,0 +1,143 @@
+//! The client of the timestamp oracle. The oracle runs on the leader of the system shard.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use parking_lot::{Mutex, RwLock};
+
+use crate::calls;
+use crate::candidates::{Candidates, TimeLimit};
+use kvorum_raft::{Group, Host, Leadership};
+use kvorum_replica::oracle_server::OracleServer;
+use kvorum_replica::timestamps::TimestampSource;
+use kvorum_types::{Error, ErrorKind, NodeId, Result, ShardId, Timestamp};
+
+/// The time limit for a request to the oracle if the leader of the system shard is known.
+const LEADER_TIMEOUT: Duration = Duration::from_millis(700);
+/// The time limit for a request to each node if the leader of the system shard is unknown.
+const CANDIDATE_TIMEOUT: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+
+pub struct OracleClient {
+    host: Weak<Host>,
+    own: NodeId,
+    local: RwLock<Option<Arc<OracleServer>>>,
+    /// The node that returned the last timestamps. Reset to `None` when a request to this node fails.
+    last_leader: Mutex<Option<NodeId>>,
+    /// Increases with each request, so that each request tries the nodes in a different order.
+    rotation: AtomicUsize,
+}
+
+impl OracleClient {
+    /// Creates a client. It keeps only a weak reference to the host, so that background tasks that use the
+    /// client don't keep the host alive.
+    pub fn new(host: &Arc<Host>, own: NodeId) -> Self {
+        Self {
+            host: Arc::downgrade(host),
+            own,
+            local: RwLock::default(),
+            last_leader: Mutex::new(None),
+            rotation: AtomicUsize::new(0),
+        }
+    }
+
+    /// Sets the oracle that runs on this node. `server` must be `None` if the node has no replica of the
+    /// system shard.
+    pub fn set_local(&self, server: Option<Arc<OracleServer>>) {
+        *self.local.write() = server;
+    }
+
+    /// Returns the oracle that runs on this node, or `None` if the node has no replica of the system shard.
+    pub fn local(&self) -> Option<Arc<OracleServer>> {
+        self.local.read().clone()
+    }
+
+    async fn allocate_with_retries(&self, count: u64) -> Result<Timestamp> {
+        loop {
+            match self.try_allocate(count).await {
+                Ok(first) => return Ok(first),
+                Err(error) if error.kind == ErrorKind::Invalid => return Err(error),
+                Err(error) => {
+                    tracing::debug!(%error, "can't allocate timestamps; retrying");
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+
+    /// Tries once to allocate timestamps: first on this node, and then on the other nodes that may lead the
+    /// system shard.
+    async fn try_allocate(&self, count: u64) -> Result<Timestamp> {
+        let host = self.host.upgrade().ok_or_else(node_stopping)?;
+        if let Some(local) = self.local().filter(|_| running_system_group(&host).is_some()) {
+            match local.allocate(count).await {
+                Err(error) if error.kind == ErrorKind::Moved => {}
+                result => return result,
+            }
+        }
+        let nodes = self.candidates(&host);
+        let limit = TimeLimit::Each(if nodes.len() == 1 { LEADER_TIMEOUT } else { CANDIDATE_TIMEOUT });
+        let first = Candidates { nodes, limit, follow_hints: false }
+            .try_each("the leader of the system shard is unknown: retry", |node, timeout| {
+                self.allocate_from(&host, node, count, timeout)
+            })
+            .await?;
+        calls::decode_timestamp(&first)
+    }
+
+    async fn allocate_from(&self, host: &Host, node: NodeId, count: u64, timeout: Duration) -> Result<Bytes> {
+        // Reset `last_leader` before the call, so that a cancelled call counts as failed.
+        let was_leader = self.last_leader.lock().take_if(|leader| *leader == node).is_some();
+        let reply = host.call(node, calls::ALLOCATE_TIMESTAMPS, calls::encode_count(count), timeout).await;
+        match &reply {
+            Ok(_) => *self.last_leader.lock() = Some(node),
+            Err(error) => tracing::debug!(%node, was_leader, %error, "can't get timestamps from this node"),
+        }
+        reply
+    }
+
+    fn candidates(&self, host: &Host) -> Vec<NodeId> {
+        if let Some(group) = running_system_group(host) {
+            return group.leadership().other_leader().into_iter().collect();
+        }
+        let first = *self.last_leader.lock();
+        let mut others: Vec<NodeId> = host.peers().all().into_iter().map(|peer| peer.id).collect();
+        others.retain(|id| Some(*id) != first && *id != self.own);
+        if !others.is_empty() {
+            // Start with another node each time. Otherwise, unreachable nodes could use up the time before
+            // the leader is tried.
+            let rotation = self.rotation.fetch_add(1, Ordering::Relaxed) % others.len();
+            others.rotate_left(rotation);
+        }
+        first.into_iter().chain(others).collect()
+    }
+}
+
+fn node_stopping() -> Error {
+    Error::unavailable("the node is stopping: retry on another node")
+}
+
+/// Returns this node's replica of the system shard. Returns `None` if the replica has stopped, for example
+/// because it is being removed.
+fn running_system_group(host: &Host) -> Option<Arc<Group>> {
+    let is_running = |group: &Arc<Group>| !matches!(group.leadership(), Leadership::Stopped { .. });
+    host.group(ShardId::SYSTEM).filter(is_running)
+}
+
+impl TimestampSource for OracleClient {
+    fn allocate(&self, count: u64) -> BoxFuture<'_, Result<Timestamp>> {
+        Box::pin(async move {
+            let stopping = self.host.upgrade().ok_or_else(node_stopping)?.stopping();
+            // A stopping node can't reach the oracle any more. Fail now, so that clients retry on another node
+            // without waiting for a timeout.
+            tokio::select! {
+                biased;
+                first = self.allocate_with_retries(count) => first,
+                () = stopping => Err(node_stopping()),
+            }
+        })
+    }
+}

@@ -1,0 +1,203 @@
+//! Requests for closed-timestamp updates, and the leader's replies.
+//!
+//! Each node sends a small request to each leader a few times a second. An update consists of a timestamp,
+//! and a log index for each shard; see [`closed_timestamps`](kvorum_replica::closed_timestamps). The messages
+//! also contain reports about nodes that stall; see [`stall_detector`](crate::stall_detector).
+//!
+//! Shards that no client uses receive no updates, so that they can hibernate. The leader doesn't notice reads
+//! that other nodes serve, so these nodes tell it which of their replicas clients use.
+//!
+//! ```text
+//! node 2 -> node 1: shards 4, 7?
+//! node 1:           takes timestamp 500 from the oracle, then waits for earlier writes in both shards
+//! node 1 -> node 2: 500; shard 4 at index 81, shard 7 at index 1203
+//! node 2:           applies the log of shard 4 up to 81, and then has all changes of shard 4 up to 500
+//! ```
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::member::Member;
+use crate::stall_detector::StallReports;
+use kvorum_raft::{AlignedTimer, Leadership, task};
+use kvorum_replica::closed_timestamps::ClosedTimestampUpdate;
+use kvorum_replica::read_index::ReadRequirement;
+use kvorum_replica::replica::Replica;
+use kvorum_types::codec;
+use kvorum_types::{Error, NodeId, Result, ShardId, Timestamp};
+
+/// The ID of calls that request closed-timestamp updates. It must differ from the IDs in `calls`, `txn` and
+/// `read_index`.
+pub const CALL: u32 = 6;
+
+/// The interval of requests for closed timestamps. Bounded-staleness reads usually return data of about this
+/// age.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a node checks whether it must request closed timestamps again, while all of its shards hibernate.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The time for which the leader waits for concurrent writes in a shard. If these writes take longer, the
+/// reply omits the shard.
+const BARRIER_TIMEOUT: Duration = Duration::from_millis(100);
+const ORACLE_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long the request and the reply may take on the network. The time limits for the leader are added to
+/// this time.
+const NETWORK_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// A request to a leader for the closed timestamps of `shards`.
+#[derive(Serialize, Deserialize)]
+struct ClosedTimestampRequest {
+    from: NodeId,
+    shards: Vec<ShardId>,
+    /// The shards whose replicas on the sender have recently served reads. Some of them may hibernate.
+    used: Vec<ShardId>,
+    /// Reports about stalls: the sender's own measurement, and the measurements that it has received directly
+    /// from other nodes.
+    health: StallReports,
+}
+
+/// The reply of a leader: a timestamp, and a log index for each requested shard that the node leads and that is
+/// in use. The timestamp is 0 if there is no such shard.
+#[derive(Serialize, Deserialize)]
+struct ClosedTimestampReply {
+    closed: Timestamp,
+    indexes: Vec<(ShardId, u64)>,
+    /// Reports about stalls: the sender's own measurement, and the measurements that it has received directly
+    /// from other nodes.
+    health: StallReports,
+}
+
+/// Requests closed-timestamp updates for all replicas of this node until the node stops.
+pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
+    let mut every = AlignedTimer::new(REQUEST_INTERVAL);
+    loop {
+        tokio::select! {
+            () = stopping.cancelled() => return,
+            () = every.tick() => {}
+        }
+        let Some(member) = member.upgrade() else { return };
+        // Nothing is read from frozen shards.
+        let serves = |replica: &Replica| is_active(replica) && replica.group().state().frozen.is_none();
+        let replicas: Vec<_> = member.replicas().matching(&member.host().active_groups(), serves);
+        every.set_period(if replicas.is_empty() { IDLE_INTERVAL } else { REQUEST_INTERVAL });
+        let resolved_ts: Result<Vec<_>> = replicas.iter().map(|replica| replica.resolved_ts()).collect();
+        match resolved_ts {
+            Ok(resolved_ts) => member.closed_timestamps().update_node_wide(resolved_ts.into_iter()),
+            Err(error) => tracing::debug!(%error, "can't read a replica's locks now; retrying"),
+        }
+        member.health().refresh();
+        // Send the requests in parallel, so that a slow leader doesn't delay the others. Each leader has at
+        // most one pending request.
+        for (leader, shards) in shards_by_leader(member.record().id, &replicas) {
+            let Some(guard) = member.closed_timestamps().start_request(leader) else { continue };
+            let member = Arc::clone(&member);
+            task::spawn(async move {
+                if let Err(error) = request_update(&member, leader, shards).await {
+                    tracing::debug!(%leader, %error, "can't get closed timestamps from a leader; retrying");
+                }
+                drop(guard);
+            });
+        }
+    }
+}
+
+/// Whether the shard is awake, or must be woken because this replica has served reads.
+fn is_active(replica: &Replica) -> bool {
+    !replica.group().is_hibernating() || replica.group().is_in_use()
+}
+
+/// Returns the shards of the given replicas, grouped by leader. Shards whose leader is unknown are omitted.
+fn shards_by_leader(own: NodeId, replicas: &[Arc<Replica>]) -> BTreeMap<NodeId, Vec<ShardId>> {
+    let mut shards: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
+    for replica in replicas {
+        let leader = match replica.group().leadership() {
+            Leadership::Leading(_) => Some(own),
+            Leadership::Following { leader } => leader,
+            Leadership::Stopped { .. } => None,
+        };
+        if let Some(leader) = leader {
+            shards.entry(leader).or_default().push(replica.group().id());
+        }
+    }
+    shards
+}
+
+async fn request_update(member: &Arc<Member>, leader: NodeId, shards: Vec<ShardId>) -> Result<()> {
+    let requested_at = Instant::now();
+    let reply = if leader == member.record().id {
+        create_reply(member, shards).await?
+    } else {
+        let is_used =
+            |shard: &ShardId| member.replicas().of(*shard).is_some_and(|replica| replica.group().is_in_use());
+        let used = shards.iter().copied().filter(is_used).collect();
+        let (from, health) = (member.record().id, member.health().reports());
+        let request = ClosedTimestampRequest { from, shards, used, health };
+        let body = Bytes::from(codec::encode(&request));
+        let timeout = ORACLE_TIMEOUT + BARRIER_TIMEOUT + NETWORK_TIMEOUT;
+        let body = member.host().call(leader, CALL, body, timeout).await?;
+        let reply: ClosedTimestampReply = codec::decode(&body, "a reply with closed timestamps")?;
+        member.health().receive(leader, &reply.health);
+        reply
+    };
+    if reply.closed == Timestamp::ZERO {
+        return Ok(());
+    }
+    member.closed_timestamps().record(reply.closed, requested_at);
+    for (shard, index) in reply.indexes {
+        if let Some(replica) = member.replicas().of(shard) {
+            replica.apply_closed_timestamp_update(ClosedTimestampUpdate { closed: reply.closed, index });
+        }
+    }
+    Ok(())
+}
+
+/// Handles a request of another node for closed-timestamp updates.
+///
+/// # Errors
+///
+/// `Corrupt` if the request can't be decoded. `Unavailable` if the oracle doesn't return a timestamp in time.
+pub async fn answer(member: &Arc<Member>, body: &[u8]) -> Result<Bytes> {
+    let ClosedTimestampRequest { from, shards, used, health } =
+        codec::decode(body, "a request for closed timestamps")?;
+    member.health().receive(from, &health);
+    for replica in used.into_iter().filter_map(|shard| member.replicas().of(shard)) {
+        replica.group().mark_used();
+    }
+    Ok(codec::encode(&create_reply(member, shards).await?).into())
+}
+
+/// Creates an update for the shards that this node leads.
+///
+/// This first takes a timestamp, then waits for all batches of writes that may have smaller timestamps, and
+/// then checks that this node is still the leader. In this order, every later batch gets a larger timestamp,
+/// even if another node becomes the leader.
+async fn create_reply(member: &Arc<Member>, shards: Vec<ShardId>) -> Result<ClosedTimestampReply> {
+    let replicas: Vec<_> = shards.into_iter().filter_map(|shard| member.replicas().of(shard)).collect();
+    let used: Vec<_> = replicas.into_iter().filter(|replica| replica.group().is_in_use()).collect();
+    if used.is_empty() {
+        let (closed, indexes) = (Timestamp::ZERO, Vec::new());
+        return Ok(ClosedTimestampReply { closed, indexes, health: member.health().reports() });
+    }
+    let closed =
+        tokio::time::timeout(ORACLE_TIMEOUT, member.timestamps().take(1)).await.map_err(|_| {
+            Error::unavailable(format!(
+                "the timestamp oracle didn't answer within {} ms",
+                ORACLE_TIMEOUT.as_millis()
+            ))
+        })??;
+    let deadline = Instant::now() + BARRIER_TIMEOUT;
+    let need = ReadRequirement::Snapshot(closed);
+    let index_of = async |replica: Arc<Replica>| {
+        let index = replica.read_index_in_background(&need, deadline);
+        let index = tokio::time::timeout_at(deadline, index).await.ok()?.ok()?;
+        Some((replica.group().id(), index))
+    };
+    let indexes = join_all(used.into_iter().map(index_of)).await.into_iter().flatten().collect();
+    Ok(ClosedTimestampReply { closed, indexes, health: member.health().reports() })
+}

@@ -1,0 +1,308 @@
+//! Reads on this node's replicas.
+//!
+//! | Read | At the leader | At a follower |
+//! | --- | --- | --- |
+//! | newest value | checks its lease | asks the leader for a read index, and catches up to it |
+//! | at a closed timestamp | reads immediately | reads immediately |
+//! | at a newer timestamp | checks its lease | asks the leader for a read index, and catches up to it |
+//! | with bounded staleness | reads at a recent closed timestamp | reads at a recent closed timestamp |
+//!
+//! If a read finds locks, it determines the outcome of their transactions, and reads the keys again (rules R3
+//! and R4 in docs/architecture/rules.md):
+//!
+//! ```text
+//! get a, b at 100 -> b is locked since 90 by transaction T
+//!                    ask the shard of T's primary key: committed at 95
+//! get a, b at 100 -> a, and the value of b that T has staged
+//! ```
+//!
+//! [`kvorum_replica::reads`] reads one replica and [`ReplicaReader`] resolves the locks, `closed_timestamp_updates` requests
+//! closed timestamps from the leaders, and [`kvorum_replica::changes`] reads the changelog.
+
+mod batch;
+mod closed_timestamp_updates;
+
+use std::sync::{Arc, LazyLock};
+
+use bytes::Bytes;
+use tokio::time::{Duration, Instant};
+
+use crate::txn::{TxnRouter, resolve};
+use kvorum_core::shard::{PageRequest, ResolvedTxns, ScanPage};
+use kvorum_replica::local_replicas::LocalReplicas;
+use kvorum_replica::read_index;
+use kvorum_replica::reads::{ReadAttempt, ReadSource, ReadTimestamp};
+use kvorum_replica::replica::Replica;
+use kvorum_replica::wait_times::{WaitCause, WaitTimer};
+use kvorum_types::{
+    Error, ErrorKind, Lock, NodeId, ReadAt, ReadInfo, ReadLevel, Record, ReplicaRole, Result, Timestamp,
+};
+
+pub use closed_timestamp_updates::{
+    CALL as CLOSED_TIMESTAMP_CALL, answer as answer_closed_timestamp_request,
+    run as run_closed_timestamp_updates,
+};
+
+/// The time limit for getting a new timestamp for a bounded-staleness read. Such a read needs a new timestamp
+/// only if no closed timestamp of the replica is recent enough. The limit is short, because another replica
+/// may be able to serve the read.
+const FRESH_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Handles a request of another node for read indexes.
+///
+/// # Errors
+///
+/// `Corrupt` if the request can't be decoded.
+pub async fn answer_read_indexes(replicas: &LocalReplicas, body: &[u8]) -> Result<Bytes> {
+    let answer = |shard, need, deadline| async move {
+        let replica = replicas.of(shard).ok_or_else(|| {
+            Error::new(ErrorKind::Moved, format!("this node has no replica of shard {shard}"))
+        })?;
+        replica.read_index(&need, deadline).await
+    };
+    read_index::serve(body, answer).await
+}
+
+/// The result of a read, and how it was obtained.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ReadResponse<T> {
+    pub value: T,
+    /// The timestamp at which the value was read. If the newest version of a single key was read without a
+    /// timestamp, this is the closed timestamp of the replica.
+    pub at: Timestamp,
+    ready: ReadSource,
+    level: ReadLevel,
+    staleness_ms: u64,
+}
+
+impl<T> ReadResponse<T> {
+    /// Creates the response for data that was read at the timestamp `at` without a [`ReplicaReader`].
+    pub fn from_snapshot(value: T, at: Timestamp, ready: ReadSource) -> Self {
+        Self { value, at, ready, level: ReadLevel::Snapshot, staleness_ms: 0 }
+    }
+
+    /// Returns information for the client about how the read was served, and counts the read in the metrics.
+    /// `load` is the number of reads in progress on this node.
+    pub fn read_info(&self, node: NodeId, load: u32) -> ReadInfo {
+        count_read(self.level, self.ready.role);
+        ReadInfo {
+            node,
+            role: self.ready.role,
+            level: self.level,
+            at_ts: self.at,
+            staleness_ms: self.staleness_ms,
+            asked_leader: self.ready.asked_leader,
+            load,
+        }
+    }
+}
+
+fn count_read(level: ReadLevel, role: ReplicaRole) {
+    // Look up the counters only once, since there are many reads. The metrics recorder is installed before
+    // the first read.
+    static COUNTERS: LazyLock<Vec<metrics::Counter>> = LazyLock::new(|| {
+        let kinds = ReadLevel::ALL.into_iter().flat_map(|level| ReplicaRole::ALL.map(|role| (level, role)));
+        kinds
+            .map(|(level, role)| {
+                metrics::counter!("kvorum_reads_total", "level" => level.name(), "role" => role.name())
+            })
+            .collect()
+    });
+    let position =
+        |level: ReadLevel, role: ReplicaRole| level as usize * ReplicaRole::ALL.len() + role as usize;
+    if let Some(counter) = COUNTERS.get(position(level, role)) {
+        counter.increment(1);
+    }
+}
+
+/// The timestamp and consistency level of a read. The timestamp may change when the read finds locks.
+struct ReadPlan {
+    read_ts: ReadTimestamp,
+    level: ReadLevel,
+    /// The maximum and the actual staleness of a bounded-staleness read, in milliseconds. `None` for other
+    /// reads.
+    bound: Option<(u64, u64)>,
+}
+
+/// Reads one replica, and resolves the locks that it finds.
+pub struct ReplicaReader<'a> {
+    pub replica: &'a Arc<Replica>,
+    /// Used to determine the outcomes of the transactions that hold locks.
+    pub router: &'a TxnRouter,
+    /// A timestamp at which all replicas of this node can be read without finding locks, or 0 if there is
+    /// none.
+    pub node_wide: Timestamp,
+    pub deadline: Instant,
+}
+
+impl ReplicaReader<'_> {
+    /// Reads one key.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Replica::get_latest`]; `Unavailable` if the outcome of a transaction that has locked
+    /// the key can't be determined before the deadline.
+    pub async fn get(&self, key: &Bytes, at: ReadAt) -> Result<ReadResponse<Option<Record>>> {
+        let keys = std::slice::from_ref(key);
+        if at != ReadAt::Latest {
+            return Ok(Box::pin(self.get_many(keys, at)).await?.map(|mut records| records.pop().flatten()));
+        }
+        // Determine the timestamp before the read, so that the result includes all writes up to it.
+        let at = self.replica.closed_ts();
+        let (seen, ready) = self.replica.get_latest(key, self.deadline).await?;
+        match seen {
+            ReadAttempt::Read(value) => {
+                Ok(ReadResponse { value, at, ready, level: ReadLevel::Linearizable, staleness_ms: 0 })
+            }
+            // Read again at a new timestamp. If the transaction that holds the lock commits after this
+            // timestamp, the read can ignore its writes (rule R3).
+            ReadAttempt::Locked(_) => Ok(Box::pin(self.get_many(keys, ReadAt::Latest))
+                .await?
+                .map(|mut records| records.pop().flatten())),
+        }
+    }
+
+    /// Reads several keys at the same timestamp. For [`ReadAt::Latest`], this is a new timestamp (rule R2).
+    /// The result may have fewer records than keys; see [`Replica::get_at`].
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`get`](Self::get); `TooOld` for a timestamp below the safe point.
+    pub async fn get_many(&self, keys: &[Bytes], at: ReadAt) -> Result<ReadResponse<Vec<Option<Record>>>> {
+        let mut plan = self.plan(at).await?;
+        let mut resolved = ResolvedTxns::default();
+        loop {
+            let (seen, ready) = self.replica.get_at(keys, plan.read_ts, &resolved, self.deadline).await?;
+            match seen {
+                ReadAttempt::Read(records) => return Ok(plan.response(records, ready)),
+                // Locks are rare. Box the future that resolves them, so that the future of every read stays
+                // small.
+                ReadAttempt::Locked(locks) => {
+                    Box::pin(self.resolve_locks(&mut plan, &mut resolved, locks)).await?
+                }
+            }
+        }
+    }
+
+    /// Reads one page of rows. `request.at` is ignored: `at` determines the timestamp.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`get_many`](Self::get_many).
+    pub async fn page(&self, mut request: PageRequest, at: ReadAt) -> Result<ReadResponse<ScanPage>> {
+        let mut plan = self.plan(at).await?;
+        let mut resolved = ResolvedTxns::default();
+        loop {
+            request.at = plan.read_ts.at;
+            let confirm = plan.read_ts.confirm;
+            let (seen, ready) =
+                self.replica.scan_page(request.clone(), confirm, &resolved, self.deadline).await?;
+            match seen {
+                ReadAttempt::Read(page) => return Ok(plan.response(page, ready)),
+                // Locks are rare. Box the future that resolves them, so that the future of every read stays
+                // small.
+                ReadAttempt::Locked(locks) => {
+                    Box::pin(self.resolve_locks(&mut plan, &mut resolved, locks)).await?
+                }
+            }
+        }
+    }
+
+    async fn plan(&self, at: ReadAt) -> Result<ReadPlan> {
+        let plan =
+            |at, level, bound| ReadPlan { read_ts: ReadTimestamp { at, confirm: false }, level, bound };
+        match at {
+            ReadAt::Latest => {
+                let now = self.replica.read_timestamp(Timestamp::ZERO).await?;
+                Ok(plan(now, ReadLevel::Linearizable, None))
+            }
+            // A closed timestamp is never in the future, so it needs no check with the oracle.
+            ReadAt::Snapshot(at) if at <= self.replica.closed_ts() => Ok(plan(at, ReadLevel::Snapshot, None)),
+            ReadAt::Snapshot(at) => {
+                let at = self.replica.read_timestamp(at).await?;
+                Ok(plan(at, ReadLevel::Snapshot, None))
+            }
+            ReadAt::Bounded { max_staleness_ms } => {
+                if let Some((at, age_ms)) = self.replica.closed_within(self.node_wide, max_staleness_ms) {
+                    return Ok(plan(at, ReadLevel::Bounded, Some((max_staleness_ms, age_ms))));
+                }
+                // No closed timestamp of this replica is recent enough, so read at a new timestamp.
+                let fresh = self.replica.read_timestamp(Timestamp::ZERO);
+                match tokio::time::timeout(FRESH_TIMEOUT, fresh).await {
+                    Ok(Ok(now)) => Ok(plan(now, ReadLevel::Bounded, Some((max_staleness_ms, 0)))),
+                    Ok(Err(_)) | Err(_) => Err(self.too_stale(max_staleness_ms)),
+                }
+            }
+        }
+    }
+
+    fn too_stale(&self, max_staleness_ms: u64) -> Error {
+        let group = self.replica.group();
+        let age = match self.replica.age_ms(self.replica.closed_ts()) {
+            Some(age_ms) => format!("is {age_ms} ms old"),
+            None => "is of unknown age".to_owned(),
+        };
+        Error::unavailable(format!(
+            "the data of shard {} on node {} {age}, but the read permits {max_staleness_ms} ms, and no new \
+             timestamp is available; permit a larger staleness, or read from another replica",
+            group.id(),
+            group.node()
+        ))
+    }
+
+    /// Prepares the next attempt of a read that has found locks. A bounded-staleness read moves to a
+    /// timestamp before the locks, if that timestamp is recent enough. In all other cases, this method
+    /// determines the outcomes of the transactions that hold the locks, and adds them to `resolved`. These
+    /// outcomes are valid only for the current read timestamp.
+    async fn resolve_locks(
+        &self,
+        plan: &mut ReadPlan,
+        resolved: &mut ResolvedTxns,
+        locks: Vec<Lock>,
+    ) -> Result<()> {
+        let _timer = WaitTimer::start(WaitCause::Lock);
+        if let Some((max_staleness_ms, _)) = plan.bound
+            && let Some(first) = locks.iter().map(|lock| lock.prepare_ts).min()
+            && first <= plan.read_ts.at
+        {
+            let before = first.prev();
+            if let Some(age_ms) = self.replica.age_ms(before).filter(|age_ms| *age_ms <= max_staleness_ms) {
+                *plan = ReadPlan {
+                    read_ts: ReadTimestamp { at: before, confirm: false },
+                    bound: Some((max_staleness_ms, age_ms)),
+                    level: plan.level,
+                };
+                *resolved = ResolvedTxns::default();
+                return Ok(());
+            }
+        }
+        let mut holders: Vec<Lock> = Vec::new();
+        for lock in locks {
+            if !holders.iter().any(|known| known.txn == lock.txn) {
+                holders.push(lock);
+            }
+        }
+        let requests = holders.iter().map(|lock| resolve(self.router, lock, plan.read_ts.at, self.deadline));
+        let resolutions = futures::future::try_join_all(requests).await?;
+        // A follower may still have locks that the leader released long ago. In this case, the next attempt
+        // needs a read index from the leader (rule R6).
+        plan.read_ts.confirm |= resolutions.iter().any(|resolution| resolution.confirm);
+        let visibilities = resolutions.iter().map(|resolution| resolution.visibility);
+        resolved.extend(holders.iter().map(|lock| lock.txn).zip(visibilities));
+        Ok(())
+    }
+}
+
+impl ReadPlan {
+    fn response<T>(&self, value: T, ready: ReadSource) -> ReadResponse<T> {
+        let staleness_ms = self.bound.map_or(0, |(_, age_ms)| age_ms);
+        ReadResponse { value, at: self.read_ts.at, ready, level: self.level, staleness_ms }
+    }
+}
+
+impl<T> ReadResponse<T> {
+    fn map<U>(self, change: impl FnOnce(T) -> U) -> ReadResponse<U> {
+        let Self { value, at, ready, level, staleness_ms } = self;
+        ReadResponse { value: change(value), at, ready, level, staleness_ms }
+    }
+}

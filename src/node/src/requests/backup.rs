@@ -1,0 +1,181 @@
+//! Reads rows for backups, and converts the rows of a backup to writes. `kvorum_backup` decides what to read and write.
+
+use std::sync::Weak;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::access::new_token_key;
+use crate::internal_rows::{InternalRows, local_rows};
+use crate::member::Member;
+use bytes::Bytes;
+use kvorum_core::access::{AccessRules, TokenKey};
+use kvorum_core::health::{Problem, ProblemKind};
+use kvorum_core::txn::TxnCommit;
+use kvorum_raft::AlignedTimer;
+use kvorum_rpc::convert::{backup_row, printable};
+use kvorum_rpc::{v1, validate};
+use kvorum_types::codec::{self, keyspace};
+use kvorum_types::{
+    Direction, Error, KeyRange, ReadAt, Record, RequestId, Result, ShardId, Timestamp, TxnPart, TxnWrite,
+    VersionOrigin, limits,
+};
+
+const ACCESS_RECORD: &str = "the record of users and roles";
+const RESTORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Reads a page of rows.
+///
+/// # Errors
+///
+/// `Invalid` if the range is not part of backups. Otherwise, the errors of [`InternalRows::page`].
+pub async fn read(rows: &InternalRows, read: v1::BackupRead, deadline: Instant) -> Result<v1::BackupReply> {
+    let range = KeyRange::new(read.start, Some(read.end));
+    if range.is_empty() || !accessible_ranges().any(|accessible| accessible.covers(&range)) {
+        return Err(not_in_backups(&range.start));
+    }
+    let at = match read.at_ts {
+        0 => ReadAt::Latest,
+        at_ts => ReadAt::Snapshot(validate::timestamp("at_ts", at_ts)?),
+    };
+    let page = rows.page(range, Direction::Forward, at, limits::MAX_PAGE_ROWS, deadline).await?;
+    let rows = page.rows.into_iter().map(|(key, record)| row(key, record));
+    Ok(v1::BackupReply { rows: rows.collect::<Result<_>>()?, next: page.next })
+}
+
+/// Converts a record to the row of a backup.
+pub fn row(key: Bytes, record: Record) -> Result<v1::BackupRow> {
+    // Omit the keys for tokens. With them, everyone who can read a backup could act as any user.
+    let value = replace_token_keys(&key, record.value, TokenKey::default)?;
+    Ok(backup_row(key, Record { value, ..record }))
+}
+
+/// Converts restored rows to a transaction.
+///
+/// # Errors
+///
+/// `Invalid` if a row is not part of backups, or has impossible metadata.
+pub async fn transaction(
+    rows: &InternalRows,
+    id: RequestId,
+    restored: v1::RestoreWrite,
+    deadline: Instant,
+) -> Result<TxnCommit> {
+    if let Some(guard) = restored.guard.as_ref().filter(|key| !key.starts_with(keyspace::RESTORE_PROGRESS)) {
+        return Err(not_in_backups(guard));
+    }
+    // Indexes are created again instead, because their rows are not in backups.
+    let writable: Vec<KeyRange> =
+        accessible_ranges().filter(|range| *range != keyspace::index_records()).collect();
+    let mut part = TxnPart { reads: restored.guard.into_iter().collect(), ..TxnPart::default() };
+    for row in restored.rows {
+        if !writable.iter().any(|range| range.contains(&row.key)) {
+            return Err(not_in_backups(&row.key));
+        }
+        if row.key == keyspace::RESTORE_PROGRESS && row.value.is_none() {
+            // The keeper then starts a new term, in which all leases have their full time to live again.
+            part.writes.push(TxnWrite::Delete { key: keyspace::LEASE_KEEPER.into() });
+        }
+        part.writes.push(write(row, id.seen_ts)?);
+    }
+    let users = part.writes.iter_mut().find(|write| write.key() == keyspace::ACCESS_RULES);
+    if let Some(TxnWrite::Put { key, value }) = users {
+        let (_, mut found) =
+            rows.read(std::slice::from_ref(key), ReadAt::Snapshot(id.seen_ts), deadline).await?;
+        let existing =
+            found.pop().flatten().map(|record| codec::decode::<AccessRules>(&record.value, ACCESS_RECORD));
+        let (merged, _) =
+            existing.transpose()?.unwrap_or_default().merge(codec::decode(value, ACCESS_RECORD)?)?;
+        *value = codec::encode(&merged).into();
+        part.reads.push(key.clone());
+    }
+    TxnCommit { id, part }.normalise_internal()
+}
+
+fn write(row: v1::BackupRow, start_ts: Timestamp) -> Result<TxnWrite> {
+    let v1::BackupRow { key, value, lease, original_ts, create_ts, version, .. } = row;
+    let user_key = keyspace::strip_user(&key);
+    user_key.iter().try_for_each(|user_key| validate::key(user_key))?;
+    let Some(value) = value else { return Ok(TxnWrite::Delete { key }) };
+    let Some(user_key) = user_key else {
+        return Ok(TxnWrite::Put { value: replace_token_keys(&key, value, new_token_key)?, key });
+    };
+    validate::value(&user_key, &value)?;
+    if version == 0 {
+        return Ok(if lease == 0 {
+            TxnWrite::Put { key, value }
+        } else {
+            TxnWrite::LeasedPut { key, value, lease }
+        });
+    }
+    if ![1, create_ts, original_ts, start_ts.0].is_sorted() || version > Timestamp::MAX.0 {
+        return Err(Error::invalid(format!(
+            "the key {} can't have version {version}, created at {create_ts} and changed at {original_ts}, at the \
+             timestamp {start_ts}. Nothing was written",
+            printable(&user_key)
+        )));
+    }
+    let origin =
+        VersionOrigin { commit_ts: Timestamp(original_ts), create_ts: Timestamp(create_ts), version };
+    Ok(TxnWrite::RestoredPut { key, value, lease, origin: Box::new(origin) })
+}
+
+/// Keeps [`Member::is_restoring`] up to date. Reads only the local replica, so that the system shard can hibernate.
+pub async fn watch_restores(member: Weak<Member>) {
+    let (mut timer, mut checked) = (AlignedTimer::new(RESTORE_CHECK_INTERVAL), None);
+    loop {
+        timer.tick().await;
+        let Some(member) = member.upgrade() else { return };
+        let version = member.replicas().system_version();
+        if version == checked {
+            continue;
+        }
+        let records = match member.replicas().of(ShardId::SYSTEM) {
+            Some(system) => local_rows(&system, KeyRange::prefix(keyspace::RESTORE_PROGRESS), 1).await,
+            None => Ok(Vec::new()),
+        };
+        match records {
+            Ok(records) => {
+                member.is_restoring().store(!records.is_empty(), Ordering::Relaxed);
+                checked = version;
+            }
+            Err(error) => tracing::debug!(%error, "can't check whether a backup is being restored; retrying"),
+        }
+    }
+}
+
+/// Reports an unfinished restore. Only the nodes with a replica of the system shard know about it.
+pub fn unfinished_restore(member: &Member) -> Option<Problem> {
+    member.is_restoring().load(Ordering::Relaxed).then(|| {
+        Problem::new(
+            ProblemKind::RestoreUnfinished,
+            "a restore is running or was interrupted, so the data is incomplete",
+            "if it is not running, repeat `kvorum backup restore` with the same arguments, or delete its data with \
+             `kvorum backup abandon-restore`",
+        )
+    })
+}
+
+fn accessible_ranges() -> impl Iterator<Item = KeyRange> {
+    let others = [
+        keyspace::user_range(&KeyRange::all()),
+        keyspace::saga_range(),
+        KeyRange::prefix(keyspace::RESTORE_PROGRESS),
+    ];
+    keyspace::backed_up_records().into_iter().chain(others)
+}
+
+fn not_in_backups(key: &[u8]) -> Error {
+    Error::invalid(format!("the rows at the internal key {} are not part of backups", printable(key)))
+}
+
+/// If `key` is the record of users, gives each user a key from `new_key`. Otherwise, returns `value` unchanged.
+fn replace_token_keys(key: &[u8], value: Bytes, new_key: impl Fn() -> TokenKey) -> Result<Bytes> {
+    if key != keyspace::ACCESS_RULES {
+        return Ok(value);
+    }
+    let mut rules: AccessRules = codec::decode(&value, ACCESS_RECORD)?;
+    rules.users.values_mut().for_each(|user| user.token_key = new_key());
+    Ok(codec::encode(&rules).into())
+}

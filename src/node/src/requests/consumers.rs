@@ -1,0 +1,365 @@
+//! Named consumers of the changelog, whose cursors are stored in the cluster.
+//!
+//! A consumer is a record in the system keyspace (see `system_records`). Opening a consumer increases its
+//! epoch, which fences off earlier processes: acknowledgements with an older epoch are rejected. The cursor
+//! moves backwards only if the consumer is opened with `reset`.
+//!
+//! ```text
+//! process A   open: epoch 5     acknowledge 100                               acknowledge 110: denied
+//! process B                                       open: epoch 6, cursor 100
+//! ```
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::system_records::SystemRecords;
+use kvorum_core::changelog::{Cursor, CursorState};
+use kvorum_rpc::v1::consumer_request::What;
+use kvorum_rpc::{convert, v1, validate};
+use kvorum_types::codec::keyspace;
+use kvorum_types::{ClusterId, Error, ErrorKind, KeyRange, Result, Timestamp};
+
+const MAX_CONSUMERS: usize = 1000;
+/// The maximum total size of the start and end keys of a consumer's ranges. It is limited because a list of
+/// all consumers must fit into one reply.
+const MAX_RANGE_BYTES: usize = 8 * 1024;
+/// The maximum length of [`ConsumerOpening::id`].
+const MAX_OPENING_BYTES: usize = 16;
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct ConsumerState {
+    epoch: u64,
+    /// The last acknowledged cursor, encoded. Until the first acknowledgement, this is the start cursor from
+    /// the request that opened the consumer, which may be empty.
+    cursor: Bytes,
+    created: Timestamp,
+    acknowledged: Timestamp,
+    /// The subscribed ranges of user keys. An empty list stands for all keys.
+    ranges: Vec<KeyRange>,
+    /// The ID of the last request that opened the consumer. Another request with this ID has no effect,
+    /// because it is a retry.
+    opening: Bytes,
+}
+
+impl ConsumerState {
+    /// Returns the new state of a consumer that is being opened. `old` is `None` if the consumer does not
+    /// exist yet.
+    fn open(old: Option<Self>, open: &ConsumerOpening, now: Timestamp) -> Self {
+        let new = || Self {
+            epoch: 0,
+            cursor: Bytes::new(),
+            created: now,
+            acknowledged: Timestamp::ZERO,
+            ranges: Vec::new(),
+            opening: Bytes::new(),
+        };
+        let mut consumer = old.unwrap_or_else(new);
+        if !open.id.is_empty() && consumer.opening == open.id {
+            return consumer;
+        }
+        // Use at least the current timestamp as the epoch. Otherwise, a consumer that is dropped and created
+        // again could reuse an earlier epoch.
+        consumer.epoch = (consumer.epoch + 1).max(now.0);
+        consumer.ranges.clone_from(&open.ranges);
+        consumer.opening.clone_from(&open.id);
+        if open.reset || consumer.cursor.is_empty() {
+            consumer.cursor.clone_from(&open.start);
+            consumer.acknowledged = Timestamp::ZERO;
+        }
+        consumer
+    }
+
+    fn acknowledge(
+        mut self,
+        name: &str,
+        epoch: u64,
+        cursor: (&Cursor, Bytes),
+        now: Timestamp,
+    ) -> Result<Self> {
+        if epoch != self.epoch {
+            return Err(Error::new(
+                ErrorKind::Denied,
+                format!(
+                    "consumer {name} has been opened by another process (epoch {}), so an acknowledgement \
+                     with epoch {epoch} is rejected: stop this process, or open the consumer again",
+                    self.epoch
+                ),
+            ));
+        }
+        let (cursor, bytes) = cursor;
+        if !self.cursor.is_empty() {
+            let current = Cursor::decode(&self.cursor)?;
+            if position(cursor.state()) < position(current.state()) {
+                return Err(Error::invalid(format!(
+                    "consumer {name} has already acknowledged a later cursor: acknowledge events in order, \
+                     or open the consumer with `reset` to start again"
+                )));
+            }
+        }
+        self.cursor = bytes;
+        self.acknowledged = now;
+        Ok(self)
+    }
+
+    /// Returns the timestamp up to which all changes are acknowledged, or zero while the initial scan is
+    /// running.
+    fn done_ts(&self) -> Result<Timestamp> {
+        if self.cursor.is_empty() {
+            return Ok(Timestamp::ZERO);
+        }
+        Ok(match Cursor::decode(&self.cursor)?.state() {
+            CursorState::Streaming { after } => *after,
+            CursorState::Scanning { .. } => Timestamp::ZERO,
+        })
+    }
+
+    fn to_proto(&self, name: &str) -> Result<v1::ConsumerRecord> {
+        Ok(v1::ConsumerRecord {
+            name: name.to_owned(),
+            epoch: self.epoch,
+            cursor: self.cursor.clone(),
+            done_ts: self.done_ts()?.0,
+            created_ts: self.created.0,
+            acknowledged_ts: self.acknowledged.0,
+            ranges: self.ranges.iter().cloned().map(convert::range_to_proto).collect(),
+        })
+    }
+}
+
+#[derive(Default)]
+struct ConsumerOpening {
+    /// An ID that the client assigns to this request. Retries use the same ID. Empty if the client doesn't
+    /// retry.
+    id: Bytes,
+    ranges: Vec<KeyRange>,
+    reset: bool,
+    /// The encoded start cursor of a new or reset consumer. May be empty.
+    start: Bytes,
+}
+
+/// Returns the sort key of a cursor. Cursors are sorted by timestamp. At the same timestamp, cursors of the
+/// initial scan come before cursors of the change stream.
+fn position(state: &CursorState) -> (Timestamp, bool, &[u8]) {
+    match state {
+        CursorState::Scanning { at, next } => (*at, false, next),
+        CursorState::Streaming { after } => (*after, true, &[]),
+    }
+}
+
+/// Handles requests about consumers, on the leader of the system shard.
+pub struct Consumers<'a> {
+    /// The cluster of this node. Cursors of other clusters are rejected.
+    pub cluster: ClusterId,
+    pub records: SystemRecords<'a>,
+}
+
+impl Consumers<'_> {
+    /// Handles a request.
+    ///
+    /// # Errors
+    ///
+    /// `Moved` if this node does not lead the system shard; `Denied` if another process has opened the
+    /// consumer; `Invalid` if the consumer does not exist, or the cursor is malformed or earlier than the
+    /// acknowledged one.
+    pub async fn handle(&self, what: What) -> Result<v1::ConsumerReply> {
+        self.records.check_leads()?;
+        let consumers = match what {
+            What::List(_) => self.list().await?,
+            What::Open(open) => vec![self.open(open).await?],
+            What::Acknowledge(acknowledge) => vec![self.acknowledge(acknowledge).await?],
+            What::Drop(name) => self.drop(&name).await?.into_iter().collect(),
+        };
+        Ok(v1::ConsumerReply { consumers })
+    }
+
+    async fn open(&self, open: v1::OpenConsumer) -> Result<v1::ConsumerRecord> {
+        let v1::OpenConsumer { name, ranges, reset, start, opening } = open;
+        validate::name("a consumer", &name)?;
+        let ranges = match ranges.is_empty() {
+            true => Vec::new(),
+            false => convert::subscribed_ranges(ranges, Vec::new())?,
+        };
+        let size_bytes = |range: &KeyRange| range.start.len() + range.end.as_ref().map_or(0, Bytes::len);
+        let range_bytes: usize = ranges.iter().map(size_bytes).sum();
+        if range_bytes > MAX_RANGE_BYTES || opening.len() > MAX_OPENING_BYTES {
+            return Err(Error::invalid(format!(
+                "the ranges of consumer {name} have {range_bytes} bytes (limit {MAX_RANGE_BYTES}), and the \
+                 ID of the request has {} bytes (limit {MAX_OPENING_BYTES}): subscribe to fewer, larger \
+                 ranges, and ignore changes that you don't need",
+                opening.len()
+            )));
+        }
+        if !start.is_empty() {
+            let start = Cursor::decode(&start)?;
+            start.check(self.cluster, &validate::subscribed_ranges(&ranges)?)?;
+            check_not_future(&start, self.records.now().await?)?;
+        }
+        let opening = ConsumerOpening { id: opening, ranges, reset, start };
+        if self.find(&name).await?.is_none() && self.list().await?.len() >= MAX_CONSUMERS {
+            return Err(Error::invalid(format!(
+                "the cluster already has {MAX_CONSUMERS} consumers, which is the limit: delete one with \
+                 `kvorum consumer drop`"
+            )));
+        }
+        let key_ranges = validate::subscribed_ranges(&opening.ranges)?;
+        let change = |old: Option<ConsumerState>, now| {
+            // The client library checks this too, but another process may have created the consumer since
+            // then.
+            if let Some(old) = &old
+                && !opening.reset
+                && validate::subscribed_ranges(&old.ranges)? != key_ranges
+            {
+                return Err(Error::invalid(format!(
+                    "consumer {name} already exists and subscribes to other keys, so nothing was done: use \
+                     the same keys, choose another consumer name, or reset the consumer"
+                )));
+            }
+            Ok(ConsumerState::open(old, &opening, now))
+        };
+        self.change(&name, change).await
+    }
+
+    async fn acknowledge(&self, acknowledge: v1::Acknowledge) -> Result<v1::ConsumerRecord> {
+        let v1::Acknowledge { name, epoch, cursor: bytes } = acknowledge;
+        validate::name("a consumer", &name)?;
+        let cursor = Cursor::decode(&bytes)?;
+        let change = |old: Option<ConsumerState>, now| {
+            let consumer = old.ok_or_else(|| {
+                Error::invalid(format!("consumer {name} does not exist: open it before acknowledging events"))
+            })?;
+            cursor.check(self.cluster, &validate::subscribed_ranges(&consumer.ranges)?)?;
+            check_not_future(&cursor, now)?;
+            consumer.acknowledge(&name, epoch, (&cursor, bytes.clone()), now)
+        };
+        self.change(&name, change).await
+    }
+
+    async fn drop(&self, name: &str) -> Result<Option<v1::ConsumerRecord>> {
+        validate::name("a consumer", name)?;
+        let drop = |_: Option<ConsumerState>, _| Ok(None);
+        let (dropped, _) = self.records.change(&keyspace::consumer(name), &record_of(name), drop).await?;
+        dropped.map(|consumer| consumer.to_proto(name)).transpose()
+    }
+
+    async fn change(
+        &self,
+        name: &str,
+        change: impl Fn(Option<ConsumerState>, Timestamp) -> Result<ConsumerState>,
+    ) -> Result<v1::ConsumerRecord> {
+        let change = |old, now| change(old, now).map(Some);
+        let (_, consumer) = self.records.change(&keyspace::consumer(name), &record_of(name), change).await?;
+        let consumer =
+            consumer.ok_or_else(|| Error::corrupt("a consumer is missing after it was written"))?;
+        consumer.to_proto(name)
+    }
+
+    async fn find(&self, name: &str) -> Result<Option<ConsumerState>> {
+        self.records.find(&keyspace::consumer(name), &record_of(name)).await
+    }
+
+    async fn list(&self) -> Result<Vec<v1::ConsumerRecord>> {
+        let consumers =
+            self.records.list::<ConsumerState>(&keyspace::consumers(), "the record of a consumer").await?;
+        let to_proto =
+            |(name, consumer): (Bytes, ConsumerState)| consumer.to_proto(&String::from_utf8_lossy(&name));
+        consumers.into_iter().map(to_proto).collect()
+    }
+}
+
+fn record_of(name: &str) -> String {
+    format!("the record of consumer {name}")
+}
+
+/// Rejects a cursor whose timestamp is in the future. The changelog never returns such a cursor, but a client
+/// can construct one.
+fn check_not_future(cursor: &Cursor, now: Timestamp) -> Result<()> {
+    let (ts, _, _) = position(cursor.state());
+    match ts <= now {
+        true => Ok(()),
+        false => Err(Error::invalid(format!(
+            "the cursor is in the future: its timestamp is {ts}, but the newest one is {now}. Use a cursor \
+             from an event"
+        ))),
+    }
+}
+
+/// Converts the stored record of a consumer for a recovered cluster. The consumer keeps its position, so that it
+/// receives `TooOld` instead of skipping changes.
+pub fn recovered_record(record: &[u8], cluster: ClusterId) -> Result<Bytes> {
+    let mut consumer: ConsumerState = kvorum_types::codec::decode(record, "a consumer")?;
+    if !consumer.cursor.is_empty() {
+        consumer.cursor = Cursor::decode(&consumer.cursor)?.in_cluster(cluster).encode();
+    }
+    Ok(kvorum_types::codec::encode(&consumer).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CLUSTER: ClusterId = ClusterId(7);
+
+    fn streaming(after: u64) -> Cursor {
+        Cursor::new(CLUSTER, &[], CursorState::Streaming { after: Timestamp(after) })
+    }
+
+    fn scanning(at: u64, next: &'static [u8]) -> Cursor {
+        let next = Bytes::from_static(next);
+        Cursor::new(CLUSTER, &[], CursorState::Scanning { at: Timestamp(at), next })
+    }
+
+    fn acknowledge(consumer: &ConsumerState, epoch: u64, cursor: &Cursor) -> Result<ConsumerState> {
+        consumer.clone().acknowledge("c", epoch, (cursor, cursor.encode()), Timestamp(99))
+    }
+
+    #[test]
+    fn a_cursor_never_moves_backwards() {
+        let opened = ConsumerState::open(None, &ConsumerOpening::default(), Timestamp(5));
+        assert_eq!((opened.epoch, opened.created, opened.done_ts()), (5, Timestamp(5), Ok(Timestamp::ZERO)));
+        let steps = [scanning(10, b""), scanning(10, b"k"), streaming(10), streaming(11), scanning(20, b"a")];
+        let mut consumer = opened;
+        for (position, cursor) in steps.iter().enumerate() {
+            consumer = acknowledge(&consumer, 5, cursor).expect("the cursor moves forward");
+            consumer = acknowledge(&consumer, 5, cursor).expect("repeating an acknowledgement succeeds");
+            for earlier in &steps[..position] {
+                assert_eq!(
+                    acknowledge(&consumer, 5, earlier).expect_err("the cursor would move backwards").kind,
+                    ErrorKind::Invalid
+                );
+            }
+        }
+        assert_eq!((consumer.done_ts(), consumer.acknowledged), (Ok(Timestamp::ZERO), Timestamp(99)));
+    }
+
+    #[test]
+    fn opening_a_consumer_fences_off_earlier_processes() {
+        let first = ConsumerState::open(None, &ConsumerOpening::default(), Timestamp(5));
+        let first = acknowledge(&first, 5, &streaming(10)).expect("the current epoch");
+        let opening = |id: &'static [u8], start: &Cursor| ConsumerOpening {
+            id: Bytes::from_static(id),
+            start: start.encode(),
+            ..ConsumerOpening::default()
+        };
+        let second = ConsumerState::open(Some(first), &opening(b"second", &streaming(3)), Timestamp(6));
+        assert_eq!(
+            ConsumerState::open(Some(second.clone()), &opening(b"second", &streaming(3)), Timestamp(7)),
+            second
+        );
+        assert_eq!((second.epoch, second.created, second.done_ts()), (6, Timestamp(5), Ok(Timestamp(10))));
+        assert_eq!(
+            acknowledge(&second, 5, &streaming(11)).expect_err("an old epoch").kind,
+            ErrorKind::Denied
+        );
+        acknowledge(&second, 6, &streaming(11)).expect("the current epoch");
+        let reset = ConsumerOpening { reset: true, ..opening(b"third", &streaming(4)) };
+        let reset = ConsumerState::open(Some(second), &reset, Timestamp(6));
+        assert_eq!(
+            (reset.epoch, reset.done_ts()),
+            (7, Ok(Timestamp(4))),
+            "the start cursor counts as acknowledged"
+        );
+        acknowledge(&reset, 7, &streaming(5)).expect("after the reset");
+        let again = ConsumerState::open(None, &opening(b"fourth", &streaming(1)), Timestamp(8));
+        assert_eq!(again.epoch, 8, "a new consumer does not reuse epochs");
+    }
+}

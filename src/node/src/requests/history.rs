@@ -1,0 +1,129 @@
+//! The start of the cluster's history.
+//!
+//! Timestamps come from the clock, so those of a lost cluster look valid in the cluster that replaces it. A client that
+//! continued with such a timestamp would miss everything that was lost. These timestamps are therefore too old:
+//!
+//! ```text
+//! before the cluster's first timestamp    each node rejects them, with `check`
+//! before the end of a restore             each shard rejects them, after `discard`
+//! ```
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::calls;
+use crate::internal_rows::InternalRows;
+use crate::member::Member;
+use crate::oracle_client::OracleClient;
+use kvorum_core::shard::check_in_history;
+use kvorum_rpc::convert::{self, ValidatedRequest};
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::{v1, validate};
+use kvorum_types::{Error, Operation, Outcome, ReadAt, RequestId, Result, ShardId, Timestamp};
+
+/// The ID of the call for [`advance_past`].
+pub const CALL: u32 = 60;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// Returns the timestamp at which a request reads, if its client has chosen one. The position 0 in the changelog
+/// belongs to no cluster: it stands for the beginning.
+pub fn chosen_timestamp(request: &ValidatedRequest) -> Option<Timestamp> {
+    let at = match request {
+        ValidatedRequest::Get { at, .. } | ValidatedRequest::GetMany { at, .. } => *at,
+        ValidatedRequest::ScanPage(scan) => scan.at,
+        ValidatedRequest::ChangesPage(query) => ReadAt::Snapshot(query.after),
+        ValidatedRequest::Commit { start_ts, part, .. } if part.has_reads() => ReadAt::Snapshot(*start_ts),
+        ValidatedRequest::Backup(v1::backup_request::What::Read(read)) => {
+            ReadAt::Snapshot(Timestamp(read.at_ts))
+        }
+        _ => return None,
+    };
+    match at {
+        ReadAt::Snapshot(ts) if ts != Timestamp::ZERO => Some(ts),
+        _ => None,
+    }
+}
+
+/// Checks that `at` is not before the start of the cluster.
+///
+/// # Errors
+///
+/// `TooOld` if it is. `Unavailable` if this node can't find out.
+pub async fn check(member: &Member, at: Timestamp, deadline: Instant) -> Result<()> {
+    match member.history_start().get() {
+        Some(start) => check_in_history(at, *start),
+        None => check_in_history(at, Box::pin(find_start(member, deadline)).await?),
+    }
+}
+
+async fn find_start(member: &Member, deadline: Instant) -> Result<Timestamp> {
+    let local = member.host().group(ShardId::SYSTEM).map(|group| group.state());
+    let start = match local.filter(|state| state.ceiling != Timestamp::ZERO) {
+        Some(state) => state.history_start,
+        None => advance_past(member, Timestamp::ZERO, deadline).await?,
+    };
+    Ok(*member.history_start().get_or_init(|| start))
+}
+
+/// Finds the start of the history in advance, so that the node can still serve snapshots if it is cut off later.
+pub async fn prefetch(member: Weak<Member>) {
+    loop {
+        sleep(RETRY_PAUSE).await;
+        let Some(member) = member.upgrade() else { return };
+        match find_start(&member, Instant::now() + CALL_TIMEOUT).await {
+            Ok(_) => return,
+            Err(error) => tracing::debug!(%error, "can't find the start of the history; retrying"),
+        }
+    }
+}
+
+/// Handles a restore's request to move the time past `ts`.
+pub async fn advance(member: &Member, ts: u64, deadline: Instant) -> Result<Reply> {
+    advance_past(member, validate::timestamp("advance_past_ts", ts)?, deadline).await?;
+    Ok(Reply::Backup(v1::BackupReply::default()))
+}
+
+/// Makes sure that all new timestamps are above `ts`. Returns the start of the history.
+async fn advance_past(member: &Member, ts: Timestamp, deadline: Instant) -> Result<Timestamp> {
+    let reply = timeout_at(deadline, member.call_system_leader(CALL, calls::encode_timestamp(ts))).await;
+    calls::decode_timestamp(&reply.map_err(|_| no_oracle())??)
+}
+
+/// Handles [`CALL`].
+pub async fn answer(oracle: &OracleClient, body: &[u8]) -> Result<Bytes> {
+    let oracle = oracle.local().ok_or_else(no_oracle)?;
+    let start = tokio::time::timeout(CALL_TIMEOUT, oracle.advance_past(calls::decode_timestamp(body)?)).await;
+    start.map_err(|_| no_oracle())?.map(calls::encode_timestamp)
+}
+
+fn no_oracle() -> Error {
+    Error::unavailable("the timestamp oracle doesn't reply: retry")
+}
+
+/// Discards the history of the shard that contains `key`, unless this was done after the request's `id` was created.
+/// Returns the end of the shard.
+pub async fn discard(
+    rows: &InternalRows,
+    key: Bytes,
+    id: Option<RequestId>,
+    deadline: Instant,
+) -> Result<Reply> {
+    let replica = rows.containing(&key)?;
+    let (state, reply) =
+        (replica.group().state(), |next| Reply::Backup(v1::BackupReply { rows: Vec::new(), next }));
+    if id.is_some_and(|id| id.seen_ts < state.history_start) && state.descriptor.range.contains(&key) {
+        return Ok(reply(state.descriptor.range.end.clone()));
+    }
+    let id = RequestId { seen_ts: rows.now().await?, unique: rand::random() };
+    match replica.execute(id, Operation::DiscardHistory, deadline).await? {
+        Outcome::HistoryDiscarded { range } if range.contains(&key) => Ok(reply(range.end)),
+        Outcome::Refused(refusal) => Err(convert::refusal_to_error(&refusal)),
+        // The shard was split in the meantime.
+        _ => Err(replica.moved(None)),
+    }
+}

@@ -1,0 +1,10 @@
+//! Admits and executes the requests of clients.
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+pub mod backup;
+pub mod consumers;
+pub mod history;
+pub mod overload;
+pub mod reply_memory;
+pub mod request_kind;

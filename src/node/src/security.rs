@@ -1,0 +1,143 @@
+//! The TLS settings of a node. With TLS, a node also checks users and keeps an audit log.
+
+use std::net::SocketAddr;
+use std::time::{Duration, SystemTime};
+
+use tokio_util::sync::CancellationToken;
+
+use crate::audit::AuditLog;
+use crate::config::NodeConfig;
+use kvorum_core::access::NODE_USER;
+use kvorum_core::health::{Problem, ProblemKind};
+use kvorum_raft::AlignedTimer;
+use kvorum_tls::{Acceptor, Connector};
+use kvorum_types::{Error, Result};
+
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+const DAY: Duration = Duration::from_secs(24 * 3600);
+const CERTIFICATE_WARNING_DAYS: u32 = 14;
+/// A new CA has to be installed on all nodes and clients, so its warning comes earlier.
+const CA_WARNING_DAYS: u32 = 60;
+
+/// The default is a node without TLS. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct NodeSecurity {
+    pub acceptor: Option<Acceptor>,
+    pub connector: Connector,
+    pub audit: AuditLog,
+}
+
+impl NodeSecurity {
+    /// Reads the certificates, and opens the audit log. The data directory must exist.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if a file can't be used, or if the certificate is not valid for the advertised address.
+    pub fn open(config: &NodeConfig, advertised: &str) -> Result<Self> {
+        let Some(files) = &config.tls else { return Ok(Self::default()) };
+        let acceptor = Acceptor::new(files.clone())?;
+        check_name(&acceptor)?;
+        acceptor.check_address(advertised)?;
+        let audit =
+            AuditLog::open(config.audit_log.clone().unwrap_or_else(|| config.data_dir.join("audit.log")))?;
+        Ok(Self { acceptor: Some(acceptor), connector: Connector::new(Some(files.clone()))?, audit })
+    }
+
+    pub fn uses_tls(&self) -> bool {
+        self.acceptor.is_some()
+    }
+
+    /// Returns a warning for each certificate that expires soon, or has expired.
+    pub fn problems(&self, now: SystemTime) -> Vec<Problem> {
+        let Some(acceptor) = &self.acceptor else { return Vec::new() };
+        let (own, ca) = (acceptor.certificate(), acceptor.authority());
+        let own = describe_expiry(own.expires, CERTIFICATE_WARNING_DAYS, now).map(|expiry| {
+            Problem::new(
+                ProblemKind::CertificateExpiring,
+                format!("the node's certificate {expiry}"),
+                "run `kvorum cert create-node HOST --overwrite`, and replace the node's certificate and key",
+            )
+        });
+        let ca = describe_expiry(ca.expires, CA_WARNING_DAYS, now).map(|expiry| {
+            Problem::new(
+                ProblemKind::CertificateExpiring,
+                format!("the certificate of the CA {:?} {expiry}", ca.name),
+                "run `kvorum cert create-ca --dir new-certs`, and replace the CA as the runbook describes",
+            )
+        });
+        own.into_iter().chain(ca).collect()
+    }
+
+    /// Reloads the certificates whenever their files change, until the node stops.
+    pub async fn reload_certificates(self, stopping: CancellationToken) {
+        let Some(acceptor) = self.acceptor else { return };
+        let mut timer = AlignedTimer::new(RELOAD_INTERVAL);
+        let mut last_error = None;
+        publish_expiry(&acceptor);
+        while stopping.run_until_cancelled(timer.tick()).await.is_some() {
+            let reloaded =
+                acceptor.reload().and_then(|has_changed| check_name(&acceptor).map(|()| has_changed));
+            let expires = acceptor.certificate().expires;
+            match &reloaded {
+                Ok(true) => {
+                    tracing::info!(expires = %humantime::format_rfc3339_seconds(expires), "reloaded the certificates");
+                }
+                Err(error) if last_error.as_ref() != Some(error) => {
+                    tracing::warn!(%error, "can't reload the certificates");
+                }
+                Ok(false) | Err(_) => {}
+            }
+            last_error = reloaded.err();
+            publish_expiry(&acceptor);
+        }
+    }
+}
+
+/// Says when a certificate expires. Returns `None` if it is valid for at least `warning_days`.
+fn describe_expiry(expires: SystemTime, warning_days: u32, now: SystemTime) -> Option<String> {
+    let time = humantime::format_rfc3339_seconds(expires);
+    match expires.duration_since(now) {
+        Ok(left) if left >= DAY * warning_days => None,
+        Ok(_) => Some(format!("expires at {time}, in less than {warning_days} days")),
+        Err(_) => Some(format!("expired at {time}")),
+    }
+}
+
+fn publish_expiry(acceptor: &Acceptor) {
+    let unix_s =
+        |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+    metrics::gauge!("kvorum_certificate_expiry_timestamp_seconds")
+        .set(unix_s(acceptor.certificate().expires));
+    metrics::gauge!("kvorum_ca_expiry_timestamp_seconds").set(unix_s(acceptor.authority().expires));
+}
+
+fn check_name(acceptor: &Acceptor) -> Result<()> {
+    match acceptor.certificate().name {
+        name if name == NODE_USER => Ok(()),
+        name => Err(Error::invalid(format!(
+            "the certificate in --tls-cert has the common name {name:?}, but a node needs the name {NODE_USER:?}: \
+             create one with `kvorum cert create-node`"
+        ))),
+    }
+}
+
+/// Checks that a node may listen on `addr`. `option` names the setting in the error.
+///
+/// # Errors
+///
+/// `Invalid` if other machines can reach the address, and neither [`NodeConfig::tls`] nor [`NodeConfig::insecure`]
+/// is set.
+pub fn check_exposure(config: &NodeConfig, option: &str, addr: SocketAddr) -> Result<()> {
+    if config.tls.is_some() || addr.ip().to_canonical().is_loopback() {
+        return Ok(());
+    }
+    if config.insecure {
+        tracing::warn!(%addr, "listening without TLS: everyone who can reach this address has full access");
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "{option} {addr} can be reached from other machines, but the node has no TLS and checks no users. The node \
+         was not started: set --tls-ca, --tls-cert and --tls-key (see `kvorum cert --help`), or add --insecure if you \
+         trust the network"
+    )))
+}

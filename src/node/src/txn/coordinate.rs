@@ -1,0 +1,124 @@
+//! Commits clients' transactions. The coordinator of a transaction runs on the node that leads the shard of
+//! the smallest written key.
+
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::time::Instant;
+use tracing::{Instrument, Span};
+
+use super::drive::{DriveDeadlines, drive};
+use super::router::TxnRouter;
+use kvorum_core::disk_space::needs_of_writes;
+use kvorum_core::txn::{Coordinator, TxnCommit, TxnResult};
+use kvorum_memory::CallMemory;
+use kvorum_raft::task;
+use kvorum_replica::wait_times::WaitTimes;
+use kvorum_rpc::convert;
+use kvorum_rpc::trace::{self, TRACE_TARGET};
+use kvorum_types::{Error, KeyRange, Outcome, Result, Timestamp, TxnOutcome, key_after, limits};
+
+/// How long a coordinator continues to release locks after its client's deadline. If any locks remain after
+/// this time, the recovery of the transaction releases them.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// If a transaction is still undecided this long before the client's deadline, it is rolled back, so that the
+/// client receives an answer in time. If the client allows less than four seconds for the commit, the
+/// transaction is rolled back when a quarter of the allowed time is left.
+const ROLLBACK_MARGIN: Duration = Duration::from_secs(1);
+
+/// Commits a transaction, which must have been normalised with [`TxnCommit::normalise`]. If it needs locks or
+/// retries, a coordinator runs in the background, and completes it even if the caller disconnects.
+///
+/// # Errors
+///
+/// `Conflict` if the transaction was aborted. `Invalid` if the commit is invalid. `Unavailable` if the commit
+/// was not started. `Undetermined` if the transaction may have been committed.
+pub async fn commit(router: &TxnRouter, commit: TxnCommit, deadline: Instant) -> Result<Timestamp> {
+    router.check_space(|| needs_of_writes(&commit.part.writes)).await?;
+    let txn = commit.id;
+    // The memory of the request stays reserved until the coordinator has ended. Work outside of calls has none.
+    let call = CallMemory::current();
+    let permit =
+        call.account().is_none().then(|| router.reserve_memory(commit.part.size_bytes())).transpose()?;
+    let give_up = deadline - ROLLBACK_MARGIN.min(deadline.saturating_duration_since(Instant::now()) / 4);
+    let span = trace::child(|| tracing::info_span!(target: TRACE_TARGET, "coordinator", %txn));
+    // A single command leaves nothing to clean up, so it needs no task. Traced commits need the coordinator's spans.
+    let attempt = if span.is_none() { router.commit_here(&commit, give_up).await } else { None };
+    let was_sent = match attempt {
+        Some(Ok(Outcome::Txn(TxnOutcome::Committed { commit_ts }))) => return Ok(commit_ts),
+        Some(Ok(Outcome::Txn(TxnOutcome::Aborted { reason }))) => {
+            return to_reply(TxnResult::Aborted { reason });
+        }
+        // The coordinator sends the command again, and the shard recognises the retry.
+        Some(_) => true,
+        None => false,
+    };
+    let shards = router.shard_ranges(&spans(&commit)).await.map_err(|error| match was_sent {
+        true => Error::undetermined(format!(
+            "the transaction may have been committed, and a retry has failed ({error}); send the same commit again"
+        )),
+        false => error,
+    })?;
+    Box::pin(run_coordinator(router, commit, &shards, (call, permit), (give_up, deadline), span)).await
+}
+
+async fn run_coordinator(
+    router: &TxnRouter,
+    commit: TxnCommit,
+    shards: &[KeyRange],
+    memory: (CallMemory, Option<OwnedSemaphorePermit>),
+    (give_up, deadline): (Instant, Instant),
+    span: Span,
+) -> Result<Timestamp> {
+    let txn = commit.id;
+    let (mut coordinator, first) = Coordinator::start(commit, shards);
+    let (sender, receiver) = oneshot::channel();
+    let router = router.clone();
+    let coordinate = async move {
+        let _memory = memory;
+        let deadlines = DriveDeadlines { give_up, end: deadline + COMPLETION_TIMEOUT };
+        let mut sender = Some(sender);
+        let acknowledge = |result| {
+            if let Some(sender) = sender.take() {
+                // The client may have disconnected. It can send the same commit again.
+                let _ = sender.send(result);
+            }
+        };
+        drive(&router, txn, &mut coordinator, first, &deadlines, acknowledge).await;
+    };
+    task::spawn(WaitTimes::current().scope(coordinate).instrument(span));
+    match tokio::time::timeout_at(deadline, receiver).await {
+        Ok(Ok(result)) => to_reply(result),
+        Ok(Err(_)) | Err(_) => Err(Error::undetermined(
+            "the transaction's outcome was not known at the deadline: it may have been committed, or may \
+             still be committed later; send the same commit again, or read the data before you repeat the \
+             transaction",
+        )),
+    }
+}
+
+fn spans(commit: &TxnCommit) -> Vec<KeyRange> {
+    let points = commit.part.keys().into_iter().map(|key| {
+        let end = Some(key_after(&key));
+        KeyRange::new(key, end)
+    });
+    points.chain(commit.part.ranges.iter().cloned()).collect()
+}
+
+fn to_reply(result: TxnResult) -> Result<Timestamp> {
+    let outcome = match result {
+        TxnResult::Committed { commit_ts } => return Ok(commit_ts),
+        TxnResult::Aborted { reason } => Outcome::Txn(TxnOutcome::Aborted { reason }),
+        TxnResult::Refused(refusal) => Outcome::Refused(refusal),
+        TxnResult::Undetermined => {
+            return Err(Error::undetermined(format!(
+                "the transaction started more than {} ms ago, or its old versions were discarded to free a full disk, \
+                 so it can't be determined any more whether an \
+                 earlier attempt was committed; read the data before you repeat the transaction",
+                limits::MAX_COMMAND_AGE_MS
+            )));
+        }
+    };
+    convert::commit_reply(outcome).map(|reply| Timestamp(reply.commit_ts))
+}

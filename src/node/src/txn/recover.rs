@@ -1,0 +1,241 @@
+//! Recovery of transactions that their coordinator did not complete, for example because its node crashed.
+//!
+//! Each leader regularly scans its shards for expired locks, and for COMMITTED records of transactions that
+//! may still hold locks (rules R5 and R11 in docs/architecture/rules.md). It then runs a [`Recovery`] for each
+//! transaction that it has found. The oracle's clock determines whether a lock has expired.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use super::drive::{DriveDeadlines, drive};
+use super::router::TxnRouter;
+use crate::member::Member;
+use kvorum_core::shard;
+use kvorum_core::txn::{Recovery, TxnAction};
+use kvorum_raft::{AlignedTimer, AppliedRecord, LeaderToken, ReplicaScan, task};
+use kvorum_replica::replica::Replica;
+use kvorum_types::{Epoch, Error, KeyRange, Lock, Result, ShardId, Timestamp, TxnId, limits};
+
+/// How often leaders scan their shards for expired locks.
+const SCAN_INTERVAL: Duration = Duration::from_millis(500);
+/// How often a leader scans its COMMITTED records for unfinished transactions. A new leader also scans them
+/// at the start of its term. More frequent scans are not necessary, because coordinators usually finish their
+/// transactions themselves.
+const RECORD_SCAN_INTERVAL: Duration = Duration::from_secs(10);
+/// The maximum number of expired locks, and also of COMMITTED records, that one scan of a shard returns.
+/// Transactions that are already being recovered are skipped.
+const MAX_PER_SCAN: usize = 256;
+const MAX_RECOVERIES: usize = 64;
+/// The time limit for one recovery. An unfinished transaction is found again by a later scan.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Recovers transactions in the shards that this node leads, until the node stops.
+pub async fn run(member: Weak<Member>, router: TxnRouter) {
+    let stopping = router.stopping().clone();
+    let mut recoveries = Recoveries {
+        router,
+        running: Arc::default(),
+        permits: Arc::new(Semaphore::new(MAX_RECOVERIES)),
+        last_record_scans: HashMap::new(),
+        replicas: ReplicaScan::default(),
+    };
+    let mut every = AlignedTimer::new(SCAN_INTERVAL);
+    loop {
+        tokio::select! {
+            () = stopping.cancelled() => return,
+            () = every.tick() => {}
+        }
+        let Some(member) = member.upgrade() else { return };
+        if let Err(error) = recoveries.scan(&member).await {
+            tracing::debug!(%error, "can't scan for transactions to recover; retrying");
+        }
+    }
+}
+
+struct Recoveries {
+    router: TxnRouter,
+    running: Arc<Mutex<HashSet<TxnId>>>,
+    permits: Arc<Semaphore>,
+    /// The last scan of the COMMITTED records of each shard.
+    last_record_scans: HashMap<ShardId, RecordScan>,
+    replicas: ReplicaScan,
+}
+
+struct RecordScan {
+    leadership: Option<LeaderToken>,
+    at: Instant,
+    epoch: Epoch,
+    /// The number by which `TxnCounts::committed` is too high, because a split copies this count to both
+    /// shards. The number stays the same until the shard's epoch changes, for example with the next split.
+    overcount: u64,
+}
+
+/// The next scan of a shard.
+struct PlannedScan {
+    leadership: Option<LeaderToken>,
+    /// Whether the next scan of the COMMITTED records is due.
+    due: bool,
+    /// Whether to scan the COMMITTED records: the scan is due, and there may be such records.
+    records: bool,
+    epoch: Epoch,
+    /// See [`RecordScan::overcount`].
+    overcount: u64,
+}
+
+impl Recoveries {
+    async fn scan(&mut self, member: &Member) -> Result<()> {
+        let groups = self.replicas.next(member.host());
+        let is_due = |replica: &Replica| replica.may_hold_locks() && self.next_scan(replica).is_some();
+        let led = member.replicas().matching(&groups, is_due);
+        if led.is_empty() {
+            return Ok(());
+        }
+        let now = member.timestamps().take(1).await?;
+        let before = Timestamp::from_ms(now.ms().saturating_sub(limits::LOCK_TTL_MS));
+        for replica in led {
+            // Don't let one unavailable replica block the other shards.
+            if let Err(error) = self.scan_shard(&replica, before).await {
+                let shard = replica.group().id();
+                tracing::debug!(%shard, %error, "can't scan a shard for transactions to recover; retrying");
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns what to scan in a shard now, or `None` if there is nothing to scan.
+    fn next_scan(&self, replica: &Replica) -> Option<PlannedScan> {
+        let group = replica.group();
+        let leadership = group.leadership().token();
+        let state = group.state();
+        let last = self.last_record_scans.get(&group.id());
+        let overcount =
+            last.filter(|last| last.epoch == state.descriptor.epoch).map_or(0, |last| last.overcount);
+        let due = last
+            .is_none_or(|last| last.leadership != leadership || last.at.elapsed() >= RECORD_SCAN_INTERVAL);
+        let records = due && state.counts.committed > overcount;
+        let epoch = state.descriptor.epoch;
+        (records || state.counts.locks > 0).then_some(PlannedScan {
+            leadership,
+            due,
+            records,
+            epoch,
+            overcount,
+        })
+    }
+
+    async fn scan_shard(&mut self, replica: &Arc<Replica>, before: Timestamp) -> Result<()> {
+        let Some(PlannedScan { leadership, due, records, epoch, overcount }) = self.next_scan(replica) else {
+            return Ok(());
+        };
+        let running = self.running.lock().clone();
+        let found = find_unfinished(replica, before, records, running).await?;
+        for (txn, found) in found.txns {
+            self.start_recovery(txn, found).await?;
+        }
+        if due {
+            let (epoch, overcount) = found.overcount.unwrap_or((epoch, overcount));
+            let scan = RecordScan { leadership, at: Instant::now(), epoch, overcount };
+            self.last_record_scans.insert(replica.group().id(), scan);
+        }
+        Ok(())
+    }
+
+    async fn start_recovery(&self, txn: TxnId, found: RecoveryTarget) -> Result<()> {
+        if !self.running.lock().insert(txn) {
+            return Ok(());
+        }
+        let running = ActiveRecovery { txn, all: self.running.clone() };
+        let shards = self.router.shard_ranges(&[KeyRange::all()]).await?;
+        let (recovery, first) = found.start(txn, &shards);
+        let (router, permits) = (self.router.clone(), self.permits.clone());
+        task::spawn(async move {
+            let _running = running;
+            // Can't fail: the semaphore is never closed.
+            let Ok(_permit) = permits.acquire().await else { return };
+            tracing::info!(%txn, "recovering an abandoned transaction");
+            metrics::counter!("kvorum_txn_recoveries_total").increment(1);
+            let end = Instant::now() + RECOVERY_TIMEOUT;
+            let mut recovery = recovery;
+            drive(&router, txn, &mut recovery, first, &DriveDeadlines { give_up: end, end }, |_| {}).await;
+        });
+        Ok(())
+    }
+}
+
+/// Keeps a transaction in the set of running recoveries while this guard exists.
+struct ActiveRecovery {
+    txn: TxnId,
+    all: Arc<Mutex<HashSet<TxnId>>>,
+}
+
+impl Drop for ActiveRecovery {
+    fn drop(&mut self) {
+        self.all.lock().remove(&self.txn);
+    }
+}
+
+/// The lock or record by which a scan has found an abandoned transaction.
+enum RecoveryTarget {
+    Lock(Lock),
+    Committed(shard::UnfinishedTxn),
+}
+
+impl RecoveryTarget {
+    fn start(self, txn: TxnId, shards: &[KeyRange]) -> (Recovery, Vec<TxnAction>) {
+        match self {
+            Self::Lock(lock) => Recovery::start(&lock, shards),
+            Self::Committed(record) => {
+                Recovery::resume(txn, record.primary, record.commit_ts, record.spans, shards)
+            }
+        }
+    }
+}
+
+#[derive(Default)]
+struct FoundTxns {
+    txns: HashMap<TxnId, RecoveryTarget>,
+    /// The epoch of the shard, and the new value of [`RecordScan::overcount`]. `None` if not all COMMITTED
+    /// records were read.
+    overcount: Option<(Epoch, u64)>,
+}
+
+/// Returns the transactions that may need recovery: those with a lock from before the timestamp `before` and,
+/// if `records` is true, those with a COMMITTED record. Transactions in `running` are omitted.
+async fn find_unfinished(
+    replica: &Arc<Replica>,
+    before: Timestamp,
+    records: bool,
+    running: HashSet<TxnId>,
+) -> Result<FoundTxns> {
+    let group = replica.group().clone();
+    let search = move || -> Result<FoundTxns> {
+        let replica = group.replica();
+        let view = replica.view()?;
+        // The state must match the rows exactly, so read it from the same view.
+        let Some(applied) = AppliedRecord::read(&*view, group.id())? else { return Ok(FoundTxns::default()) };
+        let (descriptor, counts) = (&applied.state.descriptor, applied.state.counts);
+        let range = &descriptor.range;
+        let mut found = FoundTxns::default();
+        let known = |txn: TxnId| running.contains(&txn);
+        for lock in shard::expired_locks(&*view, range, before, MAX_PER_SCAN, known)? {
+            found.txns.entry(lock.txn).or_insert(RecoveryTarget::Lock(lock));
+        }
+        if records {
+            let committed = shard::unfinished_txns(&*view, range, MAX_PER_SCAN, known)?;
+            found.overcount =
+                committed.total.map(|total| (descriptor.epoch, counts.committed.saturating_sub(total)));
+            for record in committed.unfinished {
+                found.txns.insert(record.txn, RecoveryTarget::Committed(record));
+            }
+        }
+        Ok(found)
+    };
+    task::spawn_blocking(search)
+        .await
+        .map_err(|error| Error::unavailable(format!("the scan was aborted: {error}")))?
+}

@@ -1,0 +1,225 @@
+//! Routes the requests of transactions: finds the leader of a key's shard, and sends the request to that
+//! node.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
+
+use super::wire::{self, TxnMessage, TxnReply, TxnRequest};
+use crate::candidates::{Candidates, TimeLimit};
+use crate::cluster_map;
+use crate::disk_monitor;
+use crate::member::Member;
+use kvorum_core::disk_space::SpaceNeed;
+use kvorum_core::txn::TxnCommit;
+use kvorum_raft::Leadership;
+use kvorum_replica::wait_times::{WaitCause, WaitTimer};
+use kvorum_rpc::trace;
+use kvorum_types::codec;
+use kvorum_types::{
+    Error, ErrorKind, KeyRange, NodeId, Operation, Outcome, Refusal, Result, TxnCommand, TxnId,
+};
+
+/// The time limit for one attempt to send a request, which may try several nodes.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The result of [`TxnRouter::attempt`].
+pub enum AttemptResult {
+    Answered(TxnReply),
+    /// The request was sent to the wrong shard, and had no effect.
+    WrongShard,
+    /// The request had no effect, or its outcome is unknown.
+    Failed(Error),
+}
+
+/// Sends requests to the leaders of shards. Cheap to clone.
+#[derive(Clone)]
+pub struct TxnRouter {
+    member: Weak<Member>,
+    /// Limits the total memory of the commits that this node coordinates for its own background work.
+    commit_memory_kib: Arc<Semaphore>,
+    stopping: CancellationToken,
+}
+
+/// The maximum memory of these commits together.
+const MAX_COMMIT_MEMORY_KIB: usize = 256 * 1024;
+
+impl TxnRouter {
+    /// Creates a router. The router has only a weak reference to the member, so that it doesn't keep the
+    /// member alive.
+    pub fn new(member: Weak<Member>, stopping: CancellationToken) -> Self {
+        Self { member, commit_memory_kib: Arc::new(Semaphore::new(MAX_COMMIT_MEMORY_KIB)), stopping }
+    }
+
+    /// Returns a token that is cancelled when the node stops. Pending transactions are then left to other
+    /// nodes, which recover them.
+    pub fn stopping(&self) -> &CancellationToken {
+        &self.stopping
+    }
+
+    /// Checks that all replicas have the disk space for a write; see [`disk_monitor::admit`].
+    pub async fn check_space<'k>(&self, needs: impl FnOnce() -> Vec<(&'k Bytes, SpaceNeed)>) -> Result<()> {
+        let member = self.member.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))?;
+        disk_monitor::admit(&member, needs).await
+    }
+
+    /// Reserves memory for a commit until the permit is dropped.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if too many commits are pending.
+    pub fn reserve_memory(&self, size_bytes: usize) -> Result<OwnedSemaphorePermit> {
+        // Count the commit's size twice, for the coordinator and its requests, and add 4 KiB.
+        let kib = size_bytes / 512 + 4;
+        self.commit_memory_kib.clone().try_acquire_many_owned(kib as u32).map_err(|_| {
+            Error::unavailable(format!(
+                "this node is already processing {MAX_COMMIT_MEMORY_KIB} KiB of commits; nothing was \
+                 started, try again later"
+            ))
+        })
+    }
+
+    /// Makes one attempt to commit a transaction with a single command, if this node leads a shard without locks that
+    /// contains all of its keys. Returns `None` otherwise.
+    pub async fn commit_here(&self, commit: &TxnCommit, deadline: Instant) -> Option<Result<Outcome>> {
+        let primary = commit.primary()?;
+        let replica = self.member.upgrade()?.replicas().containing(primary)?;
+        let state = replica.group().state();
+        let range = &state.descriptor.range;
+        let is_inside = commit.part.named_keys().all(|key| range.contains(key))
+            && commit.part.ranges.iter().all(|read| range.covers(read));
+        if !is_inside || state.counts.locks > 0 || replica.group().leadership().token().is_none() {
+            return None;
+        }
+        let operation =
+            Operation::Txn(TxnCommand::Commit { primary: primary.clone(), part: commit.part.clone() });
+        replica.execute_once(commit.id, &operation, deadline.min(Instant::now() + ATTEMPT_TIMEOUT)).await
+    }
+
+    /// Sends a request to the leader of the shard that contains the key `to`. If this node doesn't know the
+    /// current leader, tries the shard's replicas in turn, and any node that they name as the leader.
+    pub async fn attempt(&self, txn: TxnId, to: &Bytes, request: TxnRequest) -> AttemptResult {
+        let Some(member) = self.member.upgrade() else {
+            return AttemptResult::Failed(Error::unavailable("the node is stopping"));
+        };
+        let nodes = match candidates(&member, to).await {
+            Ok(nodes) => nodes,
+            Err(error) => return AttemptResult::Failed(error),
+        };
+        let limit = TimeLimit::Total(ATTEMPT_TIMEOUT);
+        // Trying another node is safe, because a repeated request is recognised.
+        let answer = Candidates { nodes, limit, follow_hints: true }
+            .try_each("the leader of the shard is unknown; try again", |node, timeout| {
+                let timeout_ms = timeout.as_millis() as u64;
+                self.request(
+                    &member,
+                    node,
+                    TxnMessage { txn, to: to.clone(), timeout_ms, request: request.clone() },
+                    timeout,
+                )
+            })
+            .await;
+        match answer {
+            Ok(TxnReply::Outcome(Outcome::Refused(Refusal::OutOfRange))) => AttemptResult::WrongShard,
+            Ok(answer) => AttemptResult::Answered(answer),
+            Err(error) => AttemptResult::Failed(error),
+        }
+    }
+
+    async fn request(
+        &self,
+        member: &Member,
+        node: NodeId,
+        call: TxnMessage,
+        timeout: Duration,
+    ) -> Result<TxnReply> {
+        if node == member.record().id {
+            let span = trace::child(|| wire::span(member.replicas(), &call));
+            return wire::serve(member.replicas(), call, Instant::now() + timeout).instrument(span).await;
+        }
+        let _timer = WaitTimer::start(WaitCause::OtherNode);
+        let id = call.request.call_id();
+        if let Some(trace_parent) = trace::current() {
+            let body = Bytes::from(codec::encode(&(trace_parent, &call)));
+            match member.host().call(node, wire::traced(id), body, timeout).await {
+                // An older node doesn't know traced calls.
+                Err(error) if error.kind == ErrorKind::Invalid => {}
+                reply => return wire::decode_reply(&reply?),
+            }
+        }
+        wire::decode_reply(&member.host().call(node, id, codec::encode(&call).into(), timeout).await?)
+    }
+
+    /// Returns the ranges of the shards that contain `spans`. The result may be outdated, and may include
+    /// other shards.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the node is stopping, or if the catalogue can't be read.
+    pub async fn shard_ranges(&self, spans: &[KeyRange]) -> Result<Vec<KeyRange>> {
+        let member = self.member.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))?;
+        let mut shard_ranges = Vec::new();
+        for span in spans {
+            let mut at = span.start.clone();
+            loop {
+                let Some(replica) = member.replicas().containing(&at) else {
+                    // This node doesn't have all of these shards, so use the catalogue.
+                    let shards = cluster_map::placements(&member).await?;
+                    return Ok(shards.into_iter().map(|(descriptor, _)| descriptor.range).collect());
+                };
+                let range = replica.group().state().descriptor.range.clone();
+                let end = range.end.clone();
+                if shard_ranges.last() != Some(&range) {
+                    shard_ranges.push(range);
+                }
+                match end {
+                    Some(end) if span.end.as_ref().is_none_or(|wanted| end < *wanted) => at = end,
+                    _ => break,
+                }
+            }
+        }
+        shard_ranges.sort_unstable_by(|a, b| a.start.cmp(&b.start));
+        shard_ranges.dedup();
+        Ok(shard_ranges)
+    }
+
+    /// Returns the ranges of all shards. Call this after a shard has refused a key. Unlike
+    /// [`shard_ranges`](Self::shard_ranges), this also reads the catalogue, because this node's replicas may
+    /// not have applied the latest split.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`shard_ranges`](Self::shard_ranges).
+    pub async fn newest_ranges(&self) -> Result<Vec<KeyRange>> {
+        let member = self.member.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))?;
+        let shards = cluster_map::placements(&member).await?;
+        Ok(shards.into_iter().map(|(descriptor, _)| descriptor.range).collect())
+    }
+}
+
+/// Returns the nodes that may lead the shard of `key`, starting with the most likely one. The information
+/// comes from this node's replica or from the catalogue, and may be outdated.
+async fn candidates(member: &Member, key: &[u8]) -> Result<Vec<NodeId>> {
+    let (leader, replicas) = if let Some(replica) = member.replicas().containing(key) {
+        let leader = match replica.group().leadership() {
+            Leadership::Leading(_) => Some(member.record().id),
+            Leadership::Following { leader } => leader,
+            Leadership::Stopped { .. } => None,
+        };
+        (leader, replica.group().state().descriptor.replicas.clone())
+    } else {
+        let shards = cluster_map::placements(member).await?;
+        match shards.into_iter().find(|(descriptor, _)| descriptor.range.contains(key)) {
+            Some((descriptor, leader)) => {
+                (Some(leader).filter(|leader| *leader != NodeId(0)), descriptor.replicas)
+            }
+            None => (None, Vec::new()),
+        }
+    };
+    Ok(leader.into_iter().chain(replicas).collect())
+}

@@ -1,0 +1,226 @@
+//! Compares this node's wall clock with those of the other nodes. [`ClockSurvey`] evaluates the result.
+//!
+//! Every node asks all others once per second, so a new leader of the system shard already knows the majority's time.
+//! These calls also measure the [`RoundTrips`].
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::round_trips::RoundTrips;
+use crate::timestamps::Timestamps;
+use kvorum_core::health::{Problem, ProblemKind};
+use kvorum_core::oracle::{ClockSample, ClockSurvey, MAX_CLOCK_OFFSET_MS, PhysicalClock, PhysicalMs};
+use kvorum_raft::{AlignedTimer, Host, task};
+use kvorum_types::{Error, NodeId, Result, codec};
+
+/// The ID of the call that returns the clock of a node.
+pub const CALL: u32 = 70;
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum time between two rounds of calls while the oracle waits for clocks.
+const MIN_INTERVAL: Duration = Duration::from_millis(20);
+/// The pause between calls to a node whose round trip is not known yet.
+const PROBE_PAUSE: Duration = Duration::from_millis(100);
+/// Slower replies are discarded, so this is also the largest error of a sample.
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_SAMPLE_AGE: Duration = Duration::from_secs(4);
+/// For this long after the node has started, the oracle waits for missing clocks that could change its time.
+const STARTUP_PERIOD: Duration = Duration::from_secs(3);
+/// The limit for the difference between timestamps and clocks. After a change of the leader, timestamps are
+/// normally a few seconds ahead.
+const MAX_TIMESTAMP_OFFSET_MS: u64 = 60_000;
+/// An older timestamp doesn't show the current time of the cluster.
+const MAX_TIMESTAMP_AGE: Duration = Duration::from_secs(30);
+
+/// The clocks of all nodes, as this node knows them.
+pub struct PeerClocks {
+    host: Weak<Host>,
+    timestamps: Timestamps,
+    started: Instant,
+    own: Mutex<PhysicalClock>,
+    /// The last reply of each node, and when it arrived. The time in transit is not added, so a clock never seems to
+    /// be later than it is.
+    samples: Mutex<HashMap<NodeId, (ClockSample, Instant)>>,
+    round_trips: Arc<RoundTrips>,
+    nodes: AtomicUsize,
+    next_round: Mutex<Instant>,
+}
+
+impl PeerClocks {
+    pub fn new(host: &Arc<Host>, timestamps: Timestamps) -> Self {
+        Self {
+            host: Arc::downgrade(host),
+            timestamps,
+            own: Mutex::new(PhysicalClock::new(wall_unix_ms(), 0)),
+            started: Instant::now(),
+            samples: Mutex::default(),
+            round_trips: Arc::default(),
+            nodes: AtomicUsize::new(host.peers().all().len() + 1),
+            next_round: Mutex::new(Instant::now()),
+        }
+    }
+
+    /// Keeps the samples and the metric up to date, and logs new problems. Never returns.
+    #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; offsets stay far below 2^53")]
+    pub async fn run(self: Arc<Self>) {
+        let (mut timer, mut logged) = (AlignedTimer::new(INTERVAL), Vec::new());
+        loop {
+            self.request_samples();
+            let offset_ms = self.survey().offset_ms(self.cluster_unix_ms());
+            metrics::gauge!("kvorum_clock_offset_seconds")
+                .set(offset_ms.map_or(f64::NAN, |ms| ms as f64 / 1000.0));
+            let problems = self.problems();
+            for problem in problems.iter().filter(|problem| !logged.contains(&problem.kind)) {
+                tracing::error!("{}: {}", problem.message, problem.fix);
+            }
+            logged = problems.iter().map(|problem| problem.kind).collect();
+            timer.tick().await;
+        }
+    }
+
+    pub fn round_trips(&self) -> &Arc<RoundTrips> {
+        &self.round_trips
+    }
+
+    /// Answers [`CALL`].
+    pub fn answer(&self) -> Bytes {
+        codec::encode(&self.own_sample()).into()
+    }
+
+    pub fn survey(&self) -> ClockSurvey {
+        let (own, samples) = (self.own_sample(), self.samples.lock());
+        let others = samples.values().filter_map(|(sample, received)| {
+            let age = received.elapsed();
+            (age <= MAX_SAMPLE_AGE).then(|| sample.after(age.as_millis() as u64))
+        });
+        ClockSurvey::new(own, others, self.nodes.load(Ordering::Relaxed))
+    }
+
+    /// Returns the time for a new leader of the system shard, which has `voters` voting replicas.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if too few clocks are known. They have been requested, so a retry will soon succeed.
+    pub fn time_for_new_leader(self: &Arc<Self>, voters: usize) -> Result<PhysicalMs> {
+        let survey = self.survey();
+        // The system shard can work while most other nodes are down.
+        if survey.is_conclusive() || (survey.clocks() > voters / 2 && self.started.elapsed() > STARTUP_PERIOD)
+        {
+            return Ok(survey.cautious_time());
+        }
+        self.request_samples();
+        Err(Error::unavailable("the timestamp oracle is waiting for the clocks of the other nodes: retry"))
+    }
+
+    pub fn problems(&self) -> Vec<Problem> {
+        let (survey, cluster_unix_ms) = (self.survey(), self.cluster_unix_ms());
+        let own = survey.offset_ms(cluster_unix_ms).filter(|ms| ms.unsigned_abs() > MAX_CLOCK_OFFSET_MS);
+        let is_current = self.timestamps.newest_age().is_some_and(|age| age <= MAX_TIMESTAMP_AGE);
+        let cluster = survey
+            .median_unix_ms(cluster_unix_ms)
+            .map(|median| cluster_unix_ms.wrapping_sub(median).cast_signed())
+            .filter(|ms| is_current && ms.unsigned_abs() > MAX_TIMESTAMP_OFFSET_MS);
+        own.map(|ms| clock_skew(ms, survey.clocks())).into_iter().chain(cluster.map(cluster_time)).collect()
+    }
+
+    /// Estimates the time in new timestamps. Returns the earliest possible time if the node has not received any.
+    fn cluster_unix_ms(&self) -> u64 {
+        self.timestamps.newest_seen().unix_ms()
+            + self.timestamps.newest_age().unwrap_or_default().as_millis() as u64
+    }
+
+    fn own_sample(&self) -> ClockSample {
+        let wall_unix_ms = wall_unix_ms();
+        let reading = self.own.lock().read(wall_unix_ms, self.started.elapsed().as_millis() as u64);
+        if let Some(jump_ms) = reading.ignored_jump_ms {
+            tracing::warn!(jump_ms, "the wall clock has jumped ahead");
+        }
+        ClockSample { wall_unix_ms, steady_ms: reading.now.0 }
+    }
+
+    fn request_samples(self: &Arc<Self>) {
+        let mut next_round = self.next_round.lock();
+        let Some(host) = self.host.upgrade().filter(|_| *next_round <= Instant::now()) else { return };
+        *next_round = Instant::now() + MIN_INTERVAL;
+        let peers: Vec<NodeId> = host.peers().all().into_iter().map(|peer| peer.id).collect();
+        self.nodes.store(peers.len() + 1, Ordering::Relaxed);
+        self.samples.lock().retain(|node, _| peers.contains(node));
+        self.round_trips.retain(&peers);
+        for peer in peers {
+            task::spawn(self.clone().probe(host.clone(), peer));
+        }
+    }
+
+    /// Requests one sample, and further ones until the round trip is known.
+    async fn probe(self: Arc<Self>, host: Arc<Host>, peer: NodeId) {
+        while self.request_sample(&host, peer).await && self.round_trips.of_peer(peer).is_none() {
+            if tokio::time::timeout(PROBE_PAUSE, host.stopping()).await.is_ok() {
+                return;
+            }
+        }
+    }
+
+    /// Returns whether the node has replied in time.
+    async fn request_sample(&self, host: &Host, peer: NodeId) -> bool {
+        let sent = Instant::now();
+        let reply = host.call(peer, CALL, Bytes::new(), CALL_TIMEOUT).await;
+        let received = Instant::now();
+        match reply.and_then(|body| codec::decode(&body, "the clock of a node")) {
+            // If this process was paused, a late reply can be handled before its timeout.
+            Ok(_) if received - sent > CALL_TIMEOUT => {}
+            Ok(sample) => {
+                self.samples.lock().insert(peer, (sample, received));
+                self.round_trips.record(peer, received - sent);
+                return true;
+            }
+            Err(error) => tracing::debug!(%peer, %error, "can't read the clock of this node"),
+        }
+        false
+    }
+}
+
+fn clock_skew(offset_ms: i64, clocks: usize) -> Problem {
+    Problem::new(
+        ProblemKind::ClockSkew,
+        format!(
+            "this node's clock is {} the median of {clocks} nodes; the limit is {} s",
+            describe_offset(offset_ms),
+            MAX_CLOCK_OFFSET_MS / 1000
+        ),
+        "correct the clock, for example with `chronyc makestep`. The node needs no restart",
+    )
+}
+
+fn cluster_time(offset_ms: i64) -> Problem {
+    let message = format!(
+        "the cluster's timestamps are {} the clocks of most nodes; the limit is {} s",
+        describe_offset(offset_ms),
+        MAX_TIMESTAMP_OFFSET_MS / 1000
+    );
+    let remedy = if offset_ms > 0 {
+        "stop all nodes for that long, or move the data to a new cluster: timestamps can't go back"
+    } else {
+        "restart one node to confirm the new time"
+    };
+    let fix = format!("check the clocks with `date --utc`, and correct them. If they are correct, {remedy}");
+    Problem::new(ProblemKind::ClusterTime, message, fix)
+}
+
+fn describe_offset(offset_ms: i64) -> String {
+    const DAY_S: u64 = 24 * 60 * 60;
+    let direction = if offset_ms > 0 { "ahead of" } else { "behind" };
+    match (offset_ms.unsigned_abs() + 500) / 1000 {
+        seconds if seconds < 2 * DAY_S => format!("{seconds} s {direction}"),
+        seconds => format!("{} days {direction}", (seconds + DAY_S / 2) / DAY_S),
+    }
+}
+
+/// The wall-clock time in milliseconds since the Unix epoch, or zero if the clock is before 1970.
+fn wall_unix_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}

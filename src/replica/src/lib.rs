@@ -1,0 +1,38 @@
+//! A replica of one shard: runs the state machine in [`kvorum_core::shard`] on a Raft group. A write passes through:
+//!
+//! ```text
+//! replica       waits for locks, and retries
+//! sequencer     collects concurrent writes into a batch with timestamps from the oracle, and evaluates it
+//! kvorum_raft   replicates and applies its rows
+//! ```
+
+// An internal crate: only items that need an explanation have one, and it may refer to private items.
+#![allow(missing_docs, rustdoc::private_intra_doc_links)]
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+pub mod failpoint;
+pub mod wait_times;
+
+// Concurrency control in a shard: what commands and reads must wait for.
+pub mod barrier;
+pub mod closed_timestamps;
+pub mod lock_queue;
+pub mod read_index;
+pub mod round_trips;
+pub mod timestamps;
+
+pub mod clocks;
+pub mod oracle_server;
+mod recent_keys;
+pub mod sequencer;
+
+pub mod replica;
+#[cfg(test)]
+mod single_replica;
+
+pub mod local_replicas;
+pub mod reads;
+pub mod system_cache;
+
+pub mod changes;

@@ -1,0 +1,104 @@
+//! The replicas on this node, indexed by key and by shard.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::RwLock;
+
+use crate::replica::Replica;
+use kvorum_raft::Group;
+use kvorum_types::{KeyRange, ShardId, Timestamp};
+
+/// The replicas on this node, in two maps: by the start key of their shard, and by the ID of their shard.
+#[derive(Default)]
+pub struct LocalReplicas(RwLock<BTreeMap<Bytes, Arc<Replica>>>, RwLock<HashMap<ShardId, Arc<Replica>>>);
+
+impl LocalReplicas {
+    pub fn add(&self, replica: Arc<Replica>) {
+        let start = replica.group().state().descriptor.range.start.clone();
+        self.1.write().insert(replica.group().id(), replica.clone());
+        self.0.write().insert(start, replica);
+    }
+
+    pub fn remove(&self, shard: ShardId) {
+        if let Some(removed) = self.1.write().remove(&shard) {
+            self.0.write().retain(|_, replica| !Arc::ptr_eq(replica, &removed));
+        }
+    }
+
+    /// Returns all replicas in key order.
+    pub fn all(&self) -> Vec<Arc<Replica>> {
+        self.0.read().values().cloned().collect()
+    }
+
+    /// Returns the replicas of `groups` for which `predicate` returns true.
+    pub fn matching(&self, groups: &[Arc<Group>], predicate: impl Fn(&Replica) -> bool) -> Vec<Arc<Replica>> {
+        let replicas = groups.iter().filter_map(|group| self.of(group.id()));
+        replicas.filter(|replica| predicate(replica)).collect()
+    }
+
+    /// Returns the replicas whose shards overlap a range, in key order.
+    pub fn overlapping(&self, range: &KeyRange) -> Vec<Arc<Replica>> {
+        use std::ops::Bound::{Excluded, Included, Unbounded};
+        let replicas = self.0.read();
+        // The replica with the last start key at or before the range may also overlap it. Skip frozen shards: if
+        // they were merged, the replica before them contains their keys.
+        let mut before = replicas.range::<[u8], _>((Unbounded, Included(range.start.as_ref()))).rev();
+        let before = before.find(|(_, replica)| replica.group().state().frozen.is_none());
+        let end = range.end.as_ref().map_or(Unbounded, |end| Excluded(end.as_ref()));
+        let inside = match &range.end {
+            Some(end) if *end <= range.start => None,
+            _ => Some(replicas.range::<[u8], _>((Excluded(range.start.as_ref()), end))),
+        };
+        let overlaps =
+            |replica: &&Arc<Replica>| replica.group().state().descriptor.range.intersect(range).is_some();
+        let found = before.into_iter().chain(inside.into_iter().flatten()).map(|(_, replica)| replica);
+        found.filter(overlaps).cloned().collect()
+    }
+
+    pub fn of(&self, shard: ShardId) -> Option<Arc<Replica>> {
+        self.1.read().get(&shard).cloned()
+    }
+
+    /// Returns the timestamp of the last command that this node's replica of the system shard has applied, or
+    /// `None` if the node has no such replica. The data of the replica changes only if this timestamp
+    /// changes.
+    pub fn system_version(&self) -> Option<Timestamp> {
+        self.of(ShardId::SYSTEM).map(|system| system.group().state().closed)
+    }
+
+    pub fn containing(&self, key: &[u8]) -> Option<Arc<Replica>> {
+        let replicas = self.0.read();
+        let before = replicas.range::<[u8], _>((std::ops::Bound::Unbounded, std::ops::Bound::Included(key)));
+        for (_, replica) in before.rev() {
+            let state = replica.group().state();
+            if state.descriptor.range.contains(key) {
+                return Some(replica.clone());
+            }
+            // The range of a frozen shard is empty. If it was merged, the replica before it contains the key.
+            if state.frozen.is_none() {
+                break;
+            }
+        }
+        None
+    }
+
+    /// Returns the replica in which a reverse scan from `end` starts. Its shard contains the largest keys
+    /// below `end`. If `end` is `None`, this is the last shard.
+    pub fn containing_below(&self, end: Option<&Bytes>) -> Option<Arc<Replica>> {
+        use std::ops::Bound::{Excluded, Unbounded};
+        let replicas = self.0.read();
+        let upper = end.map_or(Unbounded, |end| Excluded(end.as_ref()));
+        // Skip frozen shards, because their ranges are empty.
+        let mut before = replicas.range::<[u8], _>((Unbounded, upper)).rev().map(|(_, replica)| replica);
+        let replica = before.find(|replica| replica.group().state().frozen.is_none())?;
+        let range = replica.group().state().descriptor.range.clone();
+        let reaches = match (&range.end, end) {
+            (None, _) => true,
+            (Some(mine), Some(end)) => end <= mine,
+            (Some(_), None) => false,
+        };
+        reaches.then(|| replica.clone())
+    }
+}

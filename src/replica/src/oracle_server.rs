@@ -1,0 +1,244 @@
+//! Runs the timestamp oracle on the leader of the system shard. The leader allocates timestamps up to a
+//! ceiling, which it raises by writing to the shard's log.
+//!
+//! ```text
+//! leader 1   ceiling 3000                                 allocates 1000, 1001, 1002, and crashes
+//! leader 2   finds the ceiling 3000, raises it to 8000    allocates 3001
+//! ```
+//!
+//! A new leader starts above the last ceiling, so no timestamp is allocated twice. After each allocation, the
+//! leader checks its lease. If another node may have become the leader, the allocation fails.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::clocks::PeerClocks;
+use crate::timestamps::MAX_COUNT;
+use kvorum_core::oracle::{CEILING_AHEAD_MS, Oracle, OracleClock, PhysicalMs};
+use kvorum_core::shard::ShardEntry;
+use kvorum_raft::{AlignedTimer, Group, LeaderToken, Leadership, ProposeError, task};
+use kvorum_types::{Error, Moved, Result, Timestamp};
+
+/// How often the leader checks whether it must raise the ceiling, which is the limit for allocated
+/// timestamps.
+const RAISE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// How far a restore may move the time ahead.
+const MAX_ADVANCE_DAYS: u64 = 1000;
+
+struct LeaderTerm {
+    token: LeaderToken,
+    oracle: Oracle,
+    /// The newest allocated timestamp at the time when the ceiling was last raised. The ceiling is raised in
+    /// advance only if newer timestamps have been allocated since then.
+    last_at_raise: Timestamp,
+}
+
+/// The timestamp oracle on a node with a replica of the system shard.
+pub struct OracleServer {
+    group: Arc<Group>,
+    peer_clocks: Arc<PeerClocks>,
+    clock: Mutex<OracleClock>,
+    started: Instant,
+    term: Mutex<Option<LeaderTerm>>,
+    raise_lock: tokio::sync::Mutex<()>,
+}
+
+impl OracleServer {
+    /// Starts the oracle. It allocates timestamps while this node leads the system shard.
+    pub fn start(group: Arc<Group>, peer_clocks: Arc<PeerClocks>) -> Arc<Self> {
+        let started = Instant::now();
+        let server = Arc::new(Self {
+            group,
+            peer_clocks,
+            clock: Mutex::default(),
+            started,
+            term: Mutex::new(None),
+            raise_lock: tokio::sync::Mutex::new(()),
+        });
+        task::spawn(Self::raise_ahead(Arc::downgrade(&server)));
+        server
+    }
+
+    /// Allocates `count` consecutive timestamps, larger than all earlier ones, and returns the first.
+    ///
+    /// # Errors
+    ///
+    /// `Moved` if this node does not lead the system shard; `Unavailable` if it can't confirm its leadership
+    /// or raise the ceiling; `Invalid` if the count is zero or too large.
+    pub async fn allocate(&self, count: u64) -> Result<Timestamp> {
+        if count == 0 || count > MAX_COUNT {
+            return Err(Error::invalid(format!(
+                "the number of timestamps is {count}, but must be from 1 to {MAX_COUNT}"
+            )));
+        }
+        let token = self.leader_token()?;
+        self.start_term(token).await?;
+        loop {
+            let now = self.now();
+            let allocation = {
+                let mut term = self.term.lock();
+                let term = term.as_mut().filter(|term| term.token == token).ok_or_else(replaced)?;
+                term.oracle.allocate(now, count)
+            };
+            match allocation {
+                Ok(block) => {
+                    // The block depends on no entry that is still unapplied, so don't wait for a slow store.
+                    self.group.read_point_in_background().await?;
+                    if self.leader_token()? != token {
+                        return Err(replaced());
+                    }
+                    return Ok(block.first);
+                }
+                Err(_) => self.raise(token).await?,
+            }
+        }
+    }
+
+    /// Moves the time past `ts`, and returns the start of the history. The time continues from there at normal speed.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if `ts` is too far ahead. Otherwise, the errors of [`allocate`](Self::allocate).
+    pub async fn advance_past(&self, ts: Timestamp) -> Result<Timestamp> {
+        let now = self.allocate(1).await?;
+        let ahead_days = ts.ms().saturating_sub(now.ms()) / 86_400_000;
+        if ahead_days > MAX_ADVANCE_DAYS {
+            return Err(Error::invalid(format!(
+                "timestamp {ts} is {ahead_days} days ahead of the cluster's time, but the limit is \
+                 {MAX_ADVANCE_DAYS} days. Nothing was done: correct the clocks of the nodes"
+            )));
+        }
+        if ts >= now {
+            tracing::warn!(from = %now, to = %ts, "moving the cluster's time ahead, past that of restored data");
+            self.clock.lock().advance_to(PhysicalMs(ts.ms() + 1), self.monotonic_ms());
+            // The allocation stores a ceiling above `ts`, so later leaders continue from there.
+            if self.allocate(1).await? <= ts {
+                return Err(replaced());
+            }
+        }
+        Ok(self.group.state().history_start)
+    }
+
+    fn leader_token(&self) -> Result<LeaderToken> {
+        match self.group.leadership() {
+            Leadership::Leading(token) => Ok(token),
+            Leadership::Following { leader } => Err(Error::moved(
+                match leader {
+                    Some(node) => format!("the timestamp oracle is on node {node}: send the request there"),
+                    None => "the leader of the system shard is unknown: retry".to_string(),
+                },
+                Moved { shard: Some(self.group.state().descriptor.clone()), leader: None },
+            )),
+            Leadership::Stopped { fault } => Err(Error::unavailable(format!(
+                "this node's replica of the system shard has stopped: {fault}"
+            ))),
+        }
+    }
+
+    /// Creates the oracle for a new leader term. The new oracle allocates timestamps above the ceiling of the
+    /// previous leaders.
+    async fn start_term(&self, token: LeaderToken) -> Result<()> {
+        if self.term.lock().as_ref().is_some_and(|term| term.token == token) {
+            return Ok(());
+        }
+        // After this check, all entries of earlier leaders are applied, so their ceiling is final.
+        if self.group.ensure_leader_in_background().await?.token != token {
+            return Err(replaced());
+        }
+        let mut term = self.term.lock();
+        // Check again after locking `term`. If another call has already created the oracle, a second oracle
+        // would allocate the same timestamps again. A newer leader term may also have started.
+        if term.as_ref().is_some_and(|term| term.token == token) || self.leader_token()? != token {
+            return Ok(());
+        }
+        let ceiling = self.group.state().ceiling;
+        self.set_clock(ceiling)?;
+        *term = Some(LeaderTerm { token, oracle: Oracle::new(ceiling), last_at_raise: ceiling });
+        Ok(())
+    }
+
+    /// Advances the clock to the time of the majority, or to the time that the previous leader had reached if that
+    /// is later.
+    fn set_clock(&self, ceiling: Timestamp) -> Result<()> {
+        let agreed = self.peer_clocks.time_for_new_leader(self.group.status().voters.len())?;
+        let reached = PhysicalMs(ceiling.ms().saturating_sub(CEILING_AHEAD_MS));
+        let days = agreed.0.saturating_sub(reached.0) / DAY_MS;
+        if days > 0 && ceiling != Timestamp::ZERO {
+            tracing::warn!(
+                days,
+                "according to the clocks of the nodes, the last timestamp is more than a day old"
+            );
+        }
+        self.clock.lock().advance_to(agreed.max(reached), self.monotonic_ms());
+        Ok(())
+    }
+
+    /// Raises the ceiling. The new ceiling takes effect when its log entry is applied.
+    async fn raise(&self, token: LeaderToken) -> Result<()> {
+        let _guard = self.raise_lock.lock().await;
+        let now = self.now();
+        let ceiling = {
+            let term = self.term.lock();
+            let term = term.as_ref().filter(|term| term.token == token).ok_or_else(replaced)?;
+            term.oracle.next_ceiling(now)
+        };
+        match ceiling {
+            Some(ceiling) => self.propose_ceiling(token, ceiling).await,
+            // Another call has raised the ceiling while this call waited for the lock.
+            None => Ok(()),
+        }
+    }
+
+    async fn propose_ceiling(&self, token: LeaderToken, ceiling: Timestamp) -> Result<()> {
+        let failed = |error: ProposeError| {
+            Error::unavailable(format!("can't raise the timestamp ceiling ({error}): retry"))
+        };
+        let body = ShardEntry::RaiseCeiling { ceiling }.encode();
+        self.group.propose_in_background(token, body).await.await.map_err(failed)?;
+        if let Some(term) = self.term.lock().as_mut().filter(|term| term.token == token) {
+            term.oracle.raise_ceiling(ceiling);
+            term.last_at_raise = term.oracle.last();
+        }
+        Ok(())
+    }
+
+    /// Raises the ceiling before the timestamps run out, so that requests don't have to wait until a log
+    /// entry is applied.
+    async fn raise_ahead(server: std::sync::Weak<Self>) {
+        let mut tick = AlignedTimer::new(RAISE_CHECK_INTERVAL);
+        loop {
+            tick.tick().await;
+            let Some(server) = server.upgrade() else { return };
+            let Ok(token) = server.leader_token() else { continue };
+            let is_in_use =
+                |term: &&LeaderTerm| term.token == token && term.oracle.last() > term.last_at_raise;
+            if server.term.lock().as_ref().filter(is_in_use).is_some()
+                && let Err(error) = server.raise(token).await
+            {
+                tracing::debug!(%error, "can't raise the timestamp ceiling in advance; retrying");
+            }
+        }
+    }
+
+    fn now(&self) -> PhysicalMs {
+        let agreed = self.peer_clocks.survey().majority_time();
+        let (mut clock, monotonic_ms) = (self.clock.lock(), self.monotonic_ms());
+        if let Some(agreed) = agreed {
+            clock.advance_to(agreed, monotonic_ms);
+        }
+        clock.now(monotonic_ms)
+    }
+
+    fn monotonic_ms(&self) -> u64 {
+        self.started.elapsed().as_millis() as u64
+    }
+}
+
+fn replaced() -> Error {
+    Error::unavailable("the leader of the system shard changed during the allocation of timestamps: retry")
+}

@@ -1,0 +1,382 @@
+//! Reads from one replica on this node, which may be the leader or a follower. A read first waits until the
+//! replica can serve it, and then reads the rows.
+
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use crate::barrier::BarrierWait;
+use crate::closed_timestamps::ClosedTimestampUpdate;
+use crate::read_index::ReadRequirement;
+use crate::replica::Replica;
+use crate::wait_times::{WaitCause, WaitTimer};
+use kvorum_core::shard::{self, KeyRead, PageRead, PageRequest, ResolvedTxns, ScanPage};
+use kvorum_raft::{Leadership, ReplicaData, task};
+use kvorum_storage::engine::{ViewReach, is_not_cached};
+use kvorum_types::bugs::{self, Bug};
+use kvorum_types::{Error, ErrorKind, Lock, NodeId, Record, ReplicaRole, Result, ShardId, Timestamp, limits};
+
+/// How long a read waits until a follower has applied its log up to the read index. If the follower is
+/// further behind, it is faster to read from another replica.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Limits the gets of this process that read on other threads. A get reserves memory only after it has read its value.
+static COLD_GETS: Semaphore = Semaphore::const_new(16);
+
+/// The result of reading rows that may be locked.
+pub enum ReadAttempt<T> {
+    Read(T),
+    /// Locks that hide the data. The reader must first determine the outcome of their transactions.
+    Locked(Vec<Lock>),
+}
+
+/// Which replica served a read, and whether it needed the leader.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ReadSource {
+    pub role: ReplicaRole,
+    /// Whether the replica asked the leader for a read index.
+    pub asked_leader: bool,
+}
+
+/// The timestamp of a read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ReadTimestamp {
+    /// The timestamp. Must not be in the future.
+    pub at: Timestamp,
+    /// Whether the replica must get a read index from the leader, even if the timestamp is closed. This is
+    /// necessary if the read has found a lock that the leader may already have released (rule R6 in
+    /// docs/architecture/rules.md).
+    pub confirm: bool,
+}
+
+impl Replica {
+    /// Applies a closed-timestamp update from the leader.
+    pub fn apply_closed_timestamp_update(&self, update: ClosedTimestampUpdate) {
+        self.closed_timestamp_tracker.lock().receive(update);
+    }
+
+    /// The closed timestamp: this replica has all changes up to this timestamp, and all later changes have
+    /// larger timestamps.
+    pub fn closed_ts(&self) -> Timestamp {
+        let applied = self.group.replica().progress();
+        self.closed_timestamp_tracker.lock().closed(applied)
+    }
+
+    /// Returns an upper bound for the age of the data at the timestamp `at`, in milliseconds, or `None` if
+    /// the age is unknown.
+    pub fn age_ms(&self, at: Timestamp) -> Option<u64> {
+        // Read the clock before calling `awake_for`. If the machine is suspended between the two calls,
+        // `awake_for` detects this.
+        let now = Instant::now();
+        let age = self.closed_timestamps.age(at, now, self.group.awake_for())?;
+        // Round up, because this is an upper bound.
+        Some(age.as_millis() as u64 + 1)
+    }
+
+    /// The resolved timestamp: the newest timestamp at which this replica can be read without finding the
+    /// lock of an unfinished transaction.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` or `Unavailable` if the locks can't be read.
+    pub fn resolved_ts(&self) -> Result<Timestamp> {
+        // Take the closed timestamp before reading the locks. Otherwise, a new lock at or below it could be
+        // missed.
+        let closed = self.closed_ts();
+        let replica = self.group.replica();
+        let state = replica.state();
+        shard::resolved_ts(&*replica.view()?, &state, closed)
+    }
+
+    /// Returns a closed timestamp that is at most `max_staleness_ms` old, and its age in milliseconds.
+    /// Prefers `node_wide`, because all replicas on this node can be read at that timestamp.
+    pub fn closed_within(&self, node_wide: Timestamp, max_staleness_ms: u64) -> Option<(Timestamp, u64)> {
+        let closed = self.closed_ts();
+        let fresh = |at: &Timestamp| *at > Timestamp::ZERO && *at <= closed;
+        [node_wide, closed].into_iter().filter(fresh).find_map(|at| {
+            let age_ms = self.age_ms(at).filter(|age_ms| *age_ms <= max_staleness_ms)?;
+            Some((at, age_ms))
+        })
+    }
+
+    /// Returns the read index for the requirement `need`: a replica that has applied its log up to this index
+    /// can serve the read. The index is valid only for reads that arrived before this call.
+    ///
+    /// # Errors
+    ///
+    /// `Moved` or `Unavailable` if this node doesn't lead the shard. `Unavailable` if the read must wait for
+    /// a concurrent write whose outcome isn't known before the deadline.
+    pub async fn read_index(&self, need: &ReadRequirement, deadline: Instant) -> Result<u64> {
+        if let ReadRequirement::Latest(keys) = need {
+            keys.iter().for_each(|key| self.recent_reads.record(|| Some(key)));
+        }
+        self.group.mark_used();
+        self.read_index_in_background(need, deadline).await
+    }
+
+    /// Like [`read_index`](Self::read_index), but keeps the shard awake only briefly.
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`read_index`](Self::read_index).
+    pub async fn read_index_in_background(&self, need: &ReadRequirement, deadline: Instant) -> Result<u64> {
+        let token = self.leader_token()?;
+        self.wait_for(need).wait(deadline).await?;
+        // Determine the index after the wait, so that it includes the batches that were waited for.
+        let point = self.group.read_point_in_background().await.map_err(|error| self.with_hint(error))?;
+        self.check_same_term(token, &point)?;
+        Ok(point.index)
+    }
+
+    fn wait_for(&self, need: &ReadRequirement) -> BarrierWait {
+        match need {
+            ReadRequirement::Latest(keys) => self.barrier().before_latest(keys),
+            ReadRequirement::Snapshot(at) => self.barrier().before_snapshot(*at),
+        }
+    }
+
+    /// Waits until this replica can serve a read. The result is valid only for reads that arrived before this
+    /// call.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the replica can't serve the read before the deadline. Another replica may be able to
+    /// serve it.
+    pub async fn ready(&self, need: ReadRequirement, deadline: Instant) -> Result<ReadSource> {
+        self.recent_reads.record(|| match &need {
+            ReadRequirement::Latest(keys) => keys.first(),
+            ReadRequirement::Snapshot(_) => None,
+        });
+        let (began, _timer) = (Instant::now(), WaitTimer::start(WaitCause::ReadBarrier));
+        self.group.mark_used();
+        let ready = match self.group.leadership() {
+            Leadership::Leading(_) => self.wait_as_leader(need, deadline).await,
+            Leadership::Following { leader } => Box::pin(self.wait_as_follower(leader, need, deadline)).await,
+            Leadership::Stopped { .. } => Err(self.not_ready("has stopped")),
+        };
+        if let Ok(ReadSource { asked_leader: true, .. }) = ready {
+            static WAITS: LazyLock<metrics::Histogram> =
+                LazyLock::new(|| metrics::histogram!("kvorum_read_index_wait_seconds"));
+            WAITS.record(began.elapsed().as_secs_f64());
+        }
+        ready
+    }
+
+    /// Like [`ready`](Self::ready) for the newest version of a key, but returns `None` instead of waiting. The checks
+    /// and their order are those of [`confirm_leadership`](Self::confirm_leadership).
+    fn ready_now(&self, key: &Bytes) -> Option<ReadSource> {
+        let token = self.group.leadership().token()?;
+        self.group.mark_used();
+        if !self.barrier().before_latest(std::slice::from_ref(key)).is_empty()
+            || !self.group.can_read_now(token)
+        {
+            return None;
+        }
+        self.recent_reads.record(|| Some(key));
+        Some(ReadSource { role: ReplicaRole::Leader, asked_leader: false })
+    }
+
+    async fn wait_as_leader(&self, need: ReadRequirement, deadline: Instant) -> Result<ReadSource> {
+        match self.confirm_leadership(self.wait_for(&need), deadline).await {
+            Ok(()) => Ok(ReadSource { role: ReplicaRole::Leader, asked_leader: false }),
+            // This replica is no longer the leader, so ask the new leader.
+            Err(error) if error.kind == ErrorKind::Moved => {
+                let leader = self.group.leadership().other_leader();
+                Box::pin(self.wait_as_follower(leader, need, deadline)).await
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn wait_as_follower(
+        &self,
+        leader: Option<NodeId>,
+        need: ReadRequirement,
+        deadline: Instant,
+    ) -> Result<ReadSource> {
+        let ready = ReadSource { role: ReplicaRole::Follower, asked_leader: true };
+        if bugs::on(Bug::FollowerReadWithoutReadIndex) {
+            return Ok(ready);
+        }
+        let leader = leader.ok_or_else(|| self.not_ready("has no known leader"))?;
+        let index = self.read_indexes.fetch(leader, self.group.id(), need, deadline).await?;
+        if self.group.applied_index() < index {
+            let left = deadline.saturating_duration_since(Instant::now());
+            self.group.wait_applied(index, left.min(CATCH_UP_TIMEOUT)).await?;
+        }
+        Ok(ready)
+    }
+
+    /// Waits until this replica can be read at a timestamp. If the timestamp is closed, no other node is
+    /// contacted, unless [`ReadTimestamp::confirm`] is set.
+    pub(crate) async fn wait_readable_at(
+        &self,
+        read_ts: ReadTimestamp,
+        deadline: Instant,
+    ) -> Result<ReadSource> {
+        if !read_ts.confirm && read_ts.at <= self.closed_ts() {
+            self.group.mark_used();
+            let leads = matches!(self.group.leadership(), Leadership::Leading(_));
+            let role = if leads { ReplicaRole::Leader } else { ReplicaRole::Follower };
+            return Ok(ReadSource { role, asked_leader: false });
+        }
+        self.ready(ReadRequirement::Snapshot(read_ts.at), deadline).await
+    }
+
+    pub(crate) fn not_ready(&self, why: &str) -> Error {
+        let (shard, node): (ShardId, NodeId) = (self.group.id(), self.group.node());
+        Error::unavailable(format!("the replica of shard {shard} on node {node} {why}; use another replica"))
+    }
+
+    /// Reads the newest version of a key. The read is linearizable: it sees every write that was acknowledged
+    /// before the read arrived, and every write that an earlier snapshot read may have seen (rule R1).
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`ready`](Self::ready); `Moved` if the key doesn't belong to the shard.
+    pub async fn get_latest(
+        &self,
+        key: &Bytes,
+        deadline: Instant,
+    ) -> Result<(ReadAttempt<Option<Record>>, ReadSource)> {
+        let ready = match self.ready_now(key) {
+            Some(ready) => ready,
+            None => Box::pin(self.ready(ReadRequirement::Latest(vec![key.clone()]), deadline)).await?,
+        };
+        let (replica, key) = (self.group.replica(), key.clone());
+        let read = move |reach| {
+            // Get the number of locks only after the wait. If the number is 0, the read does not search for
+            // locks. With an outdated number, it could miss a lock.
+            let (state, view) = replica.state_and_view_of(reach, |range| range.contains(&key))?;
+            shard::read_key(&*view, state.counts, &key, Timestamp::MAX, &ResolvedTxns::new())
+        };
+        let seen = match read_rows(true, read).await? {
+            KeyRead::Value(record) => ReadAttempt::Read(record),
+            KeyRead::Locked(lock) => ReadAttempt::Locked(vec![lock]),
+        };
+        Ok((seen, ready))
+    }
+
+    /// Reads several keys at a timestamp. Like a page of a scan, the result ends after the record with which
+    /// the values reach [`limits::MAX_PAGE_BYTES`]. The caller must then request the remaining keys.
+    ///
+    /// The limit is small because callers read many shards concurrently, and can check the total size only
+    /// afterwards.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`get_latest`](Self::get_latest); `TooOld` for a timestamp below the safe point.
+    pub async fn get_at(
+        &self,
+        keys: &[Bytes],
+        read_ts: ReadTimestamp,
+        resolved: &ResolvedTxns,
+        deadline: Instant,
+    ) -> Result<(ReadAttempt<Vec<Option<Record>>>, ReadSource)> {
+        let ready = self.wait_readable_at(read_ts, deadline).await?;
+        let at = read_ts.at;
+        let hold = self.gc_watermarks.protect(self.group.id(), at)?;
+        let replica = self.group.replica();
+        let (is_short, keys, resolved) = (keys.len() == 1, keys.to_vec(), resolved.clone());
+        let read = move |reach| {
+            let _hold = &hold;
+            read_keys(&replica, reach, &keys, at, &resolved)
+        };
+        Ok((read_rows(is_short, read).await?, ready))
+    }
+
+    /// Reads one page of rows at `request.at`.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`get_at`](Self::get_at).
+    pub async fn scan_page(
+        &self,
+        request: PageRequest,
+        confirm: bool,
+        resolved: &ResolvedTxns,
+        deadline: Instant,
+    ) -> Result<(ReadAttempt<ScanPage>, ReadSource)> {
+        let ready = self.wait_readable_at(ReadTimestamp { at: request.at, confirm }, deadline).await?;
+        let replica = self.group.replica();
+        let resolved = resolved.clone();
+        let hold = self.gc_watermarks.protect(self.group.id(), request.at)?;
+        // A page can cause many disk reads, which would block other tasks on this thread.
+        let seen = task::spawn_blocking(move || {
+            let _hold = hold;
+            let (state, view) = replica.state_and_view(|range| range.covers(&request.range))?;
+            shard::check_readable(&state, request.at)?;
+            // Check the current state as well: a snapshot from the leader may have replaced the data before
+            // the view was created.
+            shard::check_readable(&replica.state(), request.at)?;
+            shard::scan_page(&*view, state.counts, &request, &resolved)
+        });
+        let seen = match seen.await.map_err(aborted_error)?? {
+            PageRead::Page(page) => ReadAttempt::Read(page),
+            PageRead::Locked(locks) => ReadAttempt::Locked(locks),
+        };
+        Ok((seen, ready))
+    }
+}
+
+/// Runs a read on a thread for blocking work, unless it is short and its rows are in memory, or [`COLD_GETS`] is used up.
+async fn read_rows<T: Send + 'static>(
+    is_short: bool,
+    read: impl Fn(ViewReach) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let mut _permit = None;
+    if is_short {
+        match read(ViewReach::Memory) {
+            Err(error) if is_not_cached(&error) => {}
+            result => return result,
+        }
+        // Waiting for a permit could take for ever: its holder may belong to a stream that nobody reads.
+        let Ok(permit) = COLD_GETS.try_acquire() else { return read(ViewReach::Disk) };
+        _permit = Some(permit);
+    }
+    task::spawn_blocking(move || read(ViewReach::Disk)).await.map_err(aborted_error)?
+}
+
+pub(crate) fn aborted_error(error: tokio::task::JoinError) -> Error {
+    Error::unavailable(format!("the read was aborted ({error}); try again"))
+}
+
+/// Returns the records of the first `keys`, up to the size of a page. If keys are locked, returns the locks
+/// instead.
+fn read_keys(
+    replica: &Arc<ReplicaData>,
+    reach: ViewReach,
+    keys: &[Bytes],
+    at: Timestamp,
+    resolved: &ResolvedTxns,
+) -> Result<ReadAttempt<Vec<Option<Record>>>> {
+    // The caller has waited until the replica is ready, so the number of locks in this state is not outdated.
+    // If the number is 0, the reads below do not search for locks.
+    let (state, view) =
+        replica.state_and_view_of(reach, |range| keys.iter().all(|key| range.contains(key)))?;
+    shard::check_readable(&state, at)?;
+    // Check the current state as well: a snapshot from the leader may have replaced the data before the view
+    // was created.
+    shard::check_readable(&replica.state(), at)?;
+    let mut size_bytes = 0;
+    let mut records = Vec::with_capacity(keys.len());
+    let mut locks = Vec::new();
+    for key in keys {
+        let record = match shard::read_key(&*view, state.counts, key, at, resolved)? {
+            KeyRead::Value(record) => record,
+            KeyRead::Locked(lock) => {
+                locks.push(lock);
+                continue;
+            }
+        };
+        size_bytes += record.as_ref().map_or(0, |record| record.value.len());
+        records.push(record);
+        if size_bytes >= limits::MAX_PAGE_BYTES {
+            break;
+        }
+    }
+    Ok(if locks.is_empty() { ReadAttempt::Read(records) } else { ReadAttempt::Locked(locks) })
+}

@@ -1,0 +1,410 @@
+//! A replica of a shard: executes commands, and returns the status of locks and transactions. The module
+//! `reads` adds the methods that read rows.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::barrier::{Barrier, BarrierWait};
+use crate::closed_timestamps::{ClosedTimestampTracker, ClosedTimestamps};
+use crate::lock_queue::{LockQueue, LockWaiter};
+use crate::read_index::ReadIndexes;
+use crate::recent_keys::RecentKeys;
+use crate::round_trips::RoundTrips;
+use crate::sequencer::{RowAllowance, Sequencer};
+use crate::timestamps::Timestamps;
+use crate::wait_times::{WaitCause, WaitTimer};
+use kvorum_core::shard;
+use kvorum_raft::{Group, LeaderToken, Leadership, ReadPoint};
+use kvorum_storage::mvcc::GcWatermarks;
+use kvorum_types::{
+    Error, ErrorKind, LeaderHint, Moved, NodeId, Operation, Outcome, Refusal, RequestId, Result, Timestamp,
+    TxnCommand, TxnId, TxnOutcome, TxnStatus,
+};
+
+/// Determines how long a commit waits for a lock of another transaction. The last `1 / REPLY_SHARE` of the
+/// time until the commit's deadline is reserved for reporting the lock to the client.
+const REPLY_SHARE: u32 = 4;
+
+/// A function that returns the address of a node, or `None` if the node is unknown.
+pub type AddressResolver = Arc<dyn Fn(NodeId) -> Option<LeaderHint> + Send + Sync>;
+
+/// A replica of a shard on this node.
+pub struct Replica {
+    pub(crate) group: Arc<Group>,
+    sequencer: Sequencer,
+    locks: Arc<LockQueue>,
+    pub(crate) timestamps: Timestamps,
+    pub gc_watermarks: Arc<GcWatermarks>,
+    pub(crate) read_indexes: Arc<ReadIndexes>,
+    pub(crate) closed_timestamp_tracker: Mutex<ClosedTimestampTracker>,
+    pub(crate) closed_timestamps: Arc<ClosedTimestamps>,
+    resolve: AddressResolver,
+    /// The reads of this replica. On the leader, this includes the reads for which followers request a read
+    /// index.
+    pub recent_reads: RecentKeys,
+    pub recent_writes: RecentKeys,
+}
+
+/// The state that all replicas of a node share.
+#[derive(Clone)]
+pub struct ReplicaContext {
+    pub timestamps: Timestamps,
+    pub rows: RowAllowance,
+    /// Protects versions from garbage collection while they are read.
+    pub gc_watermarks: Arc<GcWatermarks>,
+    pub read_indexes: Arc<ReadIndexes>,
+    pub closed_timestamps: Arc<ClosedTimestamps>,
+    pub round_trips: Arc<RoundTrips>,
+    pub resolve: AddressResolver,
+}
+
+/// The result of waiting for a lock.
+enum LockWait<'a> {
+    /// The queue has woken the command, so it can be executed now. The commands behind it wait until the
+    /// `LockWaiter` is dropped.
+    Woken(LockWaiter<'a>),
+    /// There is no reason to wait any more: the lock was already released, or this node's leader term has
+    /// ended.
+    Released,
+    TimedOut,
+}
+
+impl Replica {
+    /// Starts a replica on a running Raft group.
+    pub fn start(group: Arc<Group>, context: ReplicaContext) -> Self {
+        let ReplicaContext {
+            timestamps,
+            rows,
+            gc_watermarks,
+            read_indexes,
+            closed_timestamps,
+            round_trips,
+            resolve,
+        } = context;
+        let hint = resolve.clone();
+        let locks = Arc::new(LockQueue::default());
+        let sequencer = Sequencer::start(
+            group.clone(),
+            timestamps.clone(),
+            round_trips,
+            rows,
+            locks.clone(),
+            move |node| hint(node),
+        );
+        Self {
+            group,
+            sequencer,
+            locks,
+            timestamps,
+            gc_watermarks,
+            read_indexes,
+            closed_timestamp_tracker: Mutex::default(),
+            closed_timestamps,
+            resolve,
+            recent_reads: RecentKeys::default(),
+            recent_writes: RecentKeys::default(),
+        }
+    }
+
+    pub fn group(&self) -> &Arc<Group> {
+        &self.group
+    }
+
+    /// Executes a command. If a key is locked by a transaction, waits until the lock is released, and then
+    /// executes the command again (rule R9 in docs/architecture/rules.md).
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Sequencer::execute`]; `Conflict` if a lock is not released before the deadline.
+    pub async fn execute(&self, id: RequestId, operation: Operation, deadline: Instant) -> Result<Outcome> {
+        match self.execute_unlocked(id, &operation, deadline, deadline).await? {
+            Outcome::Refused(Refusal::Locked(lock)) => Err(Error::new(
+                ErrorKind::Conflict,
+                format!(
+                    "a key was locked by another transaction (since {}) until the deadline. Nothing was done: retry",
+                    lock.prepare_ts
+                ),
+            )),
+            outcome => Ok(outcome),
+        }
+    }
+
+    /// Executes a command of a transaction's commit. If another transaction has locked a key, waits until the
+    /// lock is released. If the wait takes too long, returns the lock as the outcome, early enough for the
+    /// coordinator to report the lock to the client.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Sequencer::execute`].
+    pub async fn execute_txn(&self, txn: TxnId, command: TxnCommand, deadline: Instant) -> Result<Outcome> {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let lock_deadline = deadline - remaining / REPLY_SHARE;
+        self.execute_unlocked(txn, &Operation::Txn(command), deadline, lock_deadline).await
+    }
+
+    /// Executes a command once, without waiting for locks. Does nothing, and returns `None`, if it could overtake a
+    /// command that waits for a lock.
+    pub async fn execute_once(
+        &self,
+        id: RequestId,
+        operation: &Operation,
+        deadline: Instant,
+    ) -> Option<Result<Outcome>> {
+        if self.locks.has_queued_keys() {
+            return None;
+        }
+        self.recent_writes.record(|| operation.keys().first().copied());
+        self.group.mark_used();
+        let _timer = WaitTimer::start(WaitCause::Replication);
+        Some(self.sequencer.execute(id, operation, deadline).await)
+    }
+
+    /// Executes a command as soon as its keys are not locked. Returns `Locked` if they are still locked at
+    /// `lock_deadline`.
+    async fn execute_unlocked(
+        &self,
+        id: RequestId,
+        operation: &Operation,
+        deadline: Instant,
+        lock_deadline: Instant,
+    ) -> Result<Outcome> {
+        self.recent_writes.record(|| operation.keys().first().copied());
+        // If the leader failed while the shard was hibernating, this starts the election of a new leader.
+        self.group.mark_used();
+        let mut turn = None;
+        if let Some(waiter) = self.locks.join_others(id, operation)
+            && let LockWait::Woken(woken) = Box::pin(self.wait_for_lock(waiter, lock_deadline)).await?
+        {
+            turn = Some(woken);
+        }
+        loop {
+            let timer = WaitTimer::start(WaitCause::Replication);
+            let outcome = self.sequencer.execute(id, operation, deadline).await?;
+            drop(timer);
+            match outcome {
+                Outcome::Refused(Refusal::Locked(lock)) => {
+                    let waiter = self.locks.join(id, operation, &lock);
+                    // Wake the commands behind this one, because they might not need the locked key.
+                    drop(turn.take());
+                    match Box::pin(self.wait_for_lock(waiter, lock_deadline)).await? {
+                        LockWait::Woken(woken) => turn = Some(woken),
+                        LockWait::Released => {}
+                        LockWait::TimedOut => return Ok(Outcome::Refused(Refusal::Locked(lock))),
+                    }
+                }
+                outcome => {
+                    if let (Outcome::Txn(TxnOutcome::Prepared { .. }), Some(turn)) = (&outcome, turn) {
+                        turn.hold();
+                    }
+                    return Ok(outcome);
+                }
+            }
+        }
+    }
+
+    async fn wait_for_lock<'a>(&self, mut waiter: LockWaiter<'a>, deadline: Instant) -> Result<LockWait<'a>> {
+        let _timer = WaitTimer::start(WaitCause::Lock);
+        let mut leadership = self.group.watch_leadership();
+        let token = leadership.borrow().token();
+        // Only the leader is notified when locks are released. If this node isn't the leader, don't wait: it
+        // refuses the command anyway.
+        if token.is_none() {
+            return Ok(LockWait::Released);
+        }
+        // Check again, because the lock may have been released before the command joined the queue.
+        if let Some((key, holder)) = waiter.awaited_lock()
+            && !self.is_locked(key, holder)?
+        {
+            return Ok(LockWait::Released);
+        }
+        // Also end the wait when the leader term changes. Another node may then have released the lock
+        // without a notification on this node.
+        let term_ended = leadership.wait_for(|now| now.token() != token);
+        tokio::select! {
+            () = waiter.woken() => {}
+            _ = term_ended => return Ok(LockWait::Released),
+            () = tokio::time::sleep_until(deadline) => return Ok(LockWait::TimedOut),
+        }
+        Ok(LockWait::Woken(waiter))
+    }
+
+    /// Returns whether a transaction has locked a key in this shard. If a split has moved the key to another
+    /// shard, returns `false`: the command must then be executed there.
+    fn is_locked(&self, key: &Bytes, holder: TxnId) -> Result<bool> {
+        match self.group.replica().state_and_view(|range| range.contains(key)) {
+            Ok((_, view)) => Ok(shard::locked_at(&*view, key, holder)?.is_some()),
+            Err(error) if error.kind == ErrorKind::Moved => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the status of a transaction whose primary key is in this shard (rule R4). If `at` is given,
+    /// first waits for all concurrent commands that may get a timestamp at or below `at`.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`confirm_leadership`](Self::confirm_leadership); `Moved` if this shard does not contain
+    /// the key.
+    pub async fn txn_status(
+        &self,
+        primary: &Bytes,
+        txn: TxnId,
+        at: Option<Timestamp>,
+        deadline: Instant,
+    ) -> Result<TxnStatus> {
+        self.confirm_leadership(self.batches_before(primary, at), deadline).await?;
+        let replica = self.group.replica();
+        let (state, view) = replica.state_and_view(|range| range.contains(primary))?;
+        shard::txn_status(&*view, &state, primary, txn)
+    }
+
+    /// Returns the timestamp at which a transaction has locked `key`, or `None` if it has not locked the key.
+    /// `at` has the same meaning as in [`txn_status`](Self::txn_status).
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`confirm_leadership`](Self::confirm_leadership); `Moved` if this shard does not contain
+    /// the key.
+    pub async fn locked_at(
+        &self,
+        key: &Bytes,
+        txn: TxnId,
+        at: Option<Timestamp>,
+        deadline: Instant,
+    ) -> Result<Option<Timestamp>> {
+        self.confirm_leadership(self.batches_before(key, at), deadline).await?;
+        let replica = self.group.replica();
+        let (_, view) = replica.state_and_view(|range| range.contains(key))?;
+        shard::locked_at(&*view, key, txn)
+    }
+
+    /// Returns the batches of writes that a query about a lock on `key` must wait for (rules R1 and R4). The
+    /// outcome of these batches is not known yet. With a timestamp `at`, these are the batches that may have
+    /// timestamps at or below `at`. Without it, these are the batches that touch `key`.
+    fn batches_before(&self, key: &Bytes, at: Option<Timestamp>) -> BarrierWait {
+        match at {
+            Some(at) => self.barrier().before_snapshot(at),
+            None => self.barrier().before_latest(std::slice::from_ref(key)),
+        }
+    }
+
+    pub fn barrier(&self) -> &Barrier {
+        self.sequencer.barrier()
+    }
+
+    fn has_transactions(&self) -> bool {
+        let counts = self.group.state().counts;
+        counts.locks > 0 || counts.committed > 0
+    }
+
+    /// Whether this replica is the leader and may have locks or status records of transactions.
+    pub fn may_hold_locks(&self) -> bool {
+        self.group.leadership().token().is_some() && self.has_transactions()
+    }
+
+    /// Returns the timestamp for a read; see [`read_timestamp`].
+    pub async fn read_timestamp(&self, at: Timestamp) -> Result<Timestamp> {
+        read_timestamp(&self.timestamps, at).await
+    }
+
+    /// Waits for the given batches, and then confirms that this replica is still the leader. When this
+    /// succeeds, the replica has applied all writes that were acknowledged before the call.
+    ///
+    /// # Errors
+    ///
+    /// `Moved` if another node leads the shard; `Unavailable` if the leadership can't be confirmed before the
+    /// deadline, or has changed.
+    pub async fn confirm_leadership(&self, batches: BarrierWait, deadline: Instant) -> Result<()> {
+        let token = self.leader_token()?;
+        batches.wait(deadline).await?;
+        match tokio::time::timeout_at(deadline, self.group.ensure_leader()).await {
+            Ok(Ok(point)) => self.check_same_term(token, &point),
+            Ok(Err(error)) => Err(self.with_hint(error)),
+            Err(_) => Err(Error::unavailable(
+                "the leader of the shard did not receive replies from a majority before the deadline: retry",
+            )),
+        }
+    }
+
+    pub fn leader_token(&self) -> Result<LeaderToken> {
+        self.check_leads()?;
+        self.group.leadership().token().ok_or_else(|| self.moved(None))
+    }
+
+    /// Checks that no new leader term has started since the caller got `token`. The caller has waited only
+    /// for the pending writes of that term. In a newer term, there may be others that it must wait for.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the term has changed.
+    pub(crate) fn check_same_term(&self, token: LeaderToken, point: &ReadPoint) -> Result<()> {
+        if point.token == token {
+            return Ok(());
+        }
+        Err(Error::unavailable(format!(
+            "the leader of shard {} changed during the read: retry",
+            self.group.id()
+        )))
+    }
+
+    /// Checks that this replica considers itself the leader, without confirming this with the other replicas.
+    ///
+    /// # Errors
+    ///
+    /// `Moved`, with the address of the leader if it is known; `Unavailable` if the replica has stopped.
+    pub fn check_leads(&self) -> Result<()> {
+        match self.group.leadership() {
+            Leadership::Leading(_) => Ok(()),
+            Leadership::Following { leader } => Err(self.moved(leader)),
+            Leadership::Stopped { fault } => {
+                Err(Error::unavailable(format!("this replica has stopped ({fault}): retry on another node")))
+            }
+        }
+    }
+
+    /// Adds the address of the leader to `error` if it is a `Moved` error.
+    pub(crate) fn with_hint(&self, error: Error) -> Error {
+        match error.kind {
+            ErrorKind::Moved => self.moved(self.group.leadership().other_leader()),
+            _ => error,
+        }
+    }
+
+    pub fn moved(&self, leader: Option<NodeId>) -> Error {
+        let shard = self.group.state().descriptor.clone();
+        let message = match leader {
+            Some(node) => format!("shard {} is led by node {node}: send the request there", shard.id),
+            None => format!(
+                "the leader of shard {} is unknown, or the shard does not contain the key: refresh the cluster map",
+                shard.id
+            ),
+        };
+        let leader = leader.and_then(|node| (self.resolve)(node));
+        Error::moved(message, Moved { shard: Some(shard), leader })
+    }
+}
+
+/// Returns the timestamp for a read: `at`, or a new timestamp if `at` is zero (rule R2).
+///
+/// # Errors
+///
+/// `Invalid` if `at` is in the future.
+pub async fn read_timestamp(timestamps: &Timestamps, at: Timestamp) -> Result<Timestamp> {
+    let _timer = WaitTimer::start(WaitCause::Timestamp);
+    if at != Timestamp::ZERO && at <= timestamps.newest_seen() {
+        return Ok(at);
+    }
+    let now = timestamps.take(1).await?;
+    if at == Timestamp::ZERO {
+        return Ok(now);
+    }
+    if at > now {
+        return Err(Error::invalid(format!(
+            "timestamp {at} is in the future: the newest one is {now}. Use 0 to read the latest values"
+        )));
+    }
+    Ok(at)
+}

@@ -1,0 +1,290 @@
+//! Batches that have been evaluated, until their results can be released.
+//!
+//! A result may depend on the rows of earlier batches. It is valid once the batch's own entry has been applied: a
+//! replica applies an entry only on the state on which it was evaluated. A batch without an entry is a read. Its
+//! results are valid once the batch before it is valid, and the leader has confirmed that it still leads.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::queue::{CommandCaller, fail_all};
+use crate::barrier::{BatchSettlement, BatchTicket};
+use crate::lock_queue::LockQueue;
+use kvorum_core::shard::CommandResult;
+use kvorum_raft::{ApplyResponse, Group, LeaderToken, Leadership, Proposal, ProposeError};
+use kvorum_types::{Error, Outcome, TxnId};
+
+/// The interval of quorum checks while a batch is in flight.
+pub const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// After this number of consecutive failed quorum checks, the leader is considered to have lost its quorum,
+/// and waiting commands are rejected.
+const MAX_FAILED_CHECKS: u32 = 3;
+
+/// The batches of a shard that are in flight.
+#[derive(Clone, Copy, Default)]
+pub struct Pipeline {
+    pub batches: usize,
+    pub commands: usize,
+    /// The size of their entries.
+    pub size_bytes: usize,
+    /// Whether the evaluator has a pending entry that was not applied.
+    pub is_broken: bool,
+    pub last_batch: LastBatch,
+}
+
+/// The size and duration of the last entry that was applied.
+#[derive(Clone, Copy, Default)]
+pub struct LastBatch {
+    pub commands: usize,
+    pub duration: Duration,
+    pub settled: Option<Instant>,
+}
+
+/// Whether the results of a batch are valid. `None` while it is in flight.
+pub type BatchValidity = watch::Receiver<Option<bool>>;
+
+/// The place of a batch in the [`Pipeline`]. Unless the batch was marked as valid, dropping it breaks the pipeline.
+pub struct PipelineSlot {
+    pipeline: watch::Sender<Pipeline>,
+    commands: usize,
+    size_bytes: usize,
+    validity: watch::Sender<Option<bool>>,
+    is_valid: bool,
+    applied: Option<LastBatch>,
+}
+
+impl PipelineSlot {
+    pub fn new(
+        pipeline: &watch::Sender<Pipeline>,
+        commands: usize,
+        size_bytes: usize,
+    ) -> (Self, BatchValidity) {
+        pipeline.send_modify(|pipeline| {
+            pipeline.batches += 1;
+            pipeline.commands += commands;
+            pipeline.size_bytes += size_bytes;
+        });
+        let (validity, receiver) = watch::channel(None);
+        (
+            Self {
+                pipeline: pipeline.clone(),
+                commands,
+                size_bytes,
+                validity,
+                is_valid: false,
+                applied: None,
+            },
+            receiver,
+        )
+    }
+}
+
+impl Drop for PipelineSlot {
+    fn drop(&mut self) {
+        self.pipeline.send_modify(|pipeline| {
+            pipeline.batches -= 1;
+            pipeline.commands -= self.commands;
+            pipeline.size_bytes -= self.size_bytes;
+            pipeline.is_broken |= !self.is_valid;
+            pipeline.last_batch = self.applied.unwrap_or(pipeline.last_batch);
+        });
+        self.validity.send_replace(Some(self.is_valid));
+    }
+}
+
+#[derive(Default)]
+pub struct QuorumCheck {
+    failures: u32,
+}
+
+impl QuorumCheck {
+    /// Checks whether the leader can reach a majority of the replicas. Returns `true` after
+    /// [`MAX_FAILED_CHECKS`] consecutive failed checks. It doesn't wait until entries are applied, because a slow
+    /// store says nothing about the other replicas.
+    pub async fn has_lost_quorum(&mut self, group: &Group) -> bool {
+        match tokio::time::timeout(QUORUM_CHECK_INTERVAL, group.read_point()).await {
+            Ok(Ok(_)) => self.failures = 0,
+            Ok(Err(_)) | Err(_) => self.failures += 1,
+        }
+        self.failures >= MAX_FAILED_CHECKS
+    }
+
+    async fn wait_until_lost(group: &Group) {
+        let mut check = Self::default();
+        loop {
+            tokio::time::sleep(QUORUM_CHECK_INTERVAL).await;
+            if check.has_lost_quorum(group).await {
+                return;
+            }
+        }
+    }
+}
+
+pub fn quorum_error(group: &Group) -> Error {
+    Error::unavailable(format!(
+        "the leader of shard {} can't reach a majority of its replicas. Nothing was done: retry on another node, \
+         which may have become the leader",
+        group.id()
+    ))
+}
+
+/// An evaluated batch whose results can't be released yet.
+pub struct InFlightBatch {
+    pub group: Arc<Group>,
+    pub token: LeaderToken,
+    pub slot: PipelineSlot,
+    pub locks: Arc<LockQueue>,
+    pub results: Vec<(CommandCaller, CommandResult)>,
+    /// The transactions that the batch ends in this shard, and whether it aborts them.
+    pub ended_txns: Vec<(TxnId, bool)>,
+}
+
+impl InFlightBatch {
+    /// Waits until the batch's entry has been applied, and sends the results to the callers.
+    pub async fn complete_write(mut self, mut proposal: Proposal, ticket: BatchTicket) {
+        let proposed = Instant::now();
+        let response = tokio::select! {
+            response = &mut proposal => response,
+            () = QuorumCheck::wait_until_lost(&self.group) => {
+                // Return an error now, so that the callers can retry on the next leader. The batch stays
+                // registered in the read barrier until its outcome is known.
+                self.fail(&unknown_outcome("it can't reach a majority of its replicas"));
+                proposal.await
+            }
+        };
+        match response {
+            Ok(ApplyResponse::Applied) => {
+                let (commands, settled) = (self.results.len(), Instant::now());
+                self.slot.applied =
+                    Some(LastBatch { commands, duration: settled - proposed, settled: Some(settled) });
+                ticket.settle(BatchSettlement::Settled);
+                self.release();
+            }
+            Ok(ApplyResponse::Ignored) => {
+                ticket.settle(BatchSettlement::Settled);
+                self.evaluate_again();
+            }
+            Err(ProposeError::NotLeader { .. }) => {
+                ticket.settle(BatchSettlement::Settled);
+                self.fail(&self.not_leader());
+            }
+            Err(ProposeError::Unknown { reason }) => {
+                self.fail(&unknown_outcome(&reason));
+                // Until the term ends, the entry may still be applied, and reads must not miss its writes (rule R1
+                // in docs/architecture/rules.md). An error means that the group has stopped, which also ends the term.
+                let has_ended = |now: &Leadership| now.token() != Some(self.token);
+                let _ = self.group.watch_leadership().wait_for(has_ended).await;
+                ticket.settle(BatchSettlement::Unknown);
+            }
+        }
+    }
+
+    /// Sends the results of a batch without an entry to the callers. `previous` belongs to the batch before it.
+    pub async fn complete_read(mut self, previous: Option<BatchValidity>) {
+        let confirm = async {
+            if let Some(mut previous) = previous
+                && !previous.wait_for(Option::is_some).await.is_ok_and(|is_valid| *is_valid == Some(true))
+            {
+                return None;
+            }
+            Some(self.group.ensure_leader().await.is_ok_and(|point| point.token == self.token))
+        };
+        let is_confirmed = tokio::select! {
+            is_confirmed = confirm => is_confirmed,
+            () = QuorumCheck::wait_until_lost(&self.group) => return self.fail(&quorum_error(&self.group)),
+        };
+        match is_confirmed {
+            Some(true) => self.release(),
+            Some(false) => self.fail(&self.not_leader()),
+            None => self.evaluate_again(),
+        }
+    }
+
+    fn release(mut self) {
+        self.slot.is_valid = true;
+        let has_moved_keys = |(_, result): &(_, CommandResult)| {
+            matches!(result, CommandResult::Outcome(Outcome::Split { .. } | Outcome::Frozen { .. }))
+        };
+        if self.results.iter().any(has_moved_keys) {
+            self.locks.wake_all();
+        }
+        for (txn, _) in self.ended_txns.iter().filter(|(_, is_aborted)| *is_aborted) {
+            self.locks.wake_aborted(*txn);
+        }
+        for (txn, _) in &self.ended_txns {
+            self.locks.release(*txn);
+        }
+        drop(self.slot);
+        for (caller, result) in self.results {
+            caller.reply(Ok(result));
+        }
+    }
+
+    /// Lets the callers submit their commands again, because the commands had no effect.
+    fn evaluate_again(self) {
+        drop(self.slot);
+        for (caller, _) in self.results {
+            caller.reply(Ok(CommandResult::Deferred));
+        }
+    }
+
+    fn fail(&mut self, error: &Error) {
+        fail_all(self.results.drain(..).map(|(caller, _)| caller), error);
+    }
+
+    fn not_leader(&self) -> Error {
+        let shard = self.group.state().descriptor.clone();
+        let message = format!("the leader of shard {} is unknown: retry", shard.id);
+        Error::moved(message, kvorum_types::Moved { shard: Some(shard), leader: None })
+    }
+}
+
+fn unknown_outcome(reason: &str) -> Error {
+    Error::undetermined(format!(
+        "the leader of the shard may have changed before the outcome of the command was known ({reason}): \
+         the command may have taken effect. Retry with the same request ID, or read the data before \
+         repeating it"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::{Duration, MAX_FAILED_CHECKS, QuorumCheck};
+    use crate::single_replica::SingleReplica;
+    use kvorum_core::shard::ShardEntry;
+    use kvorum_raft::task;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    async fn a_slow_store_is_not_reported_as_a_lost_quorum() {
+        let single = SingleReplica::start().await;
+        let (host, group) = (single.host.clone(), single.replica.group().clone());
+        let token = group.ensure_leader().await.expect("leads").token;
+
+        let ((stalled, is_stalled), (resume, is_resumed)) = (mpsc::channel(), mpsc::channel::<()>());
+        let stall = task::spawn_blocking(move || {
+            let wait = || (stalled.send(()).is_ok(), is_resumed.recv().is_err());
+            while host.while_rows_are_unchanged(wait).is_none() {}
+        });
+        is_stalled.recv().expect("stalls");
+        let entry = ShardEntry::RaiseCeiling { ceiling: group.state().ceiling }.encode();
+        let proposer = group.clone();
+        let proposal = task::spawn(async move { proposer.propose_in_background(token, entry).await.await });
+        while group.read_point().await.expect("leads").index <= group.applied_index() {
+            // Don't use the runtime's timers: the stall blocks one of its threads.
+            std::thread::sleep(Duration::from_millis(1));
+        }
+
+        let mut check = QuorumCheck::default();
+        for _ in 0..MAX_FAILED_CHECKS {
+            assert!(!check.has_lost_quorum(&group).await);
+        }
+        drop(resume);
+        stall.await.expect("ends");
+        proposal.await.expect("joined").expect("applied");
+    }
+}

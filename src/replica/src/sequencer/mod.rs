@@ -1,0 +1,193 @@
+//! The sequencer of a shard: collects concurrent commands into a batch, gets timestamps for them, evaluates them,
+//! and proposes their rows as one log entry. Several entries can be in flight:
+//!
+//! ```text
+//! commands a, b, c   timestamps 11-13 ── evaluate ── propose ───────── applied ── reply
+//! commands d, e                            timestamps 17-18 ── evaluate ── propose ───────── applied ── reply
+//! ```
+//!
+//! Batches are proposed in the order of their timestamps, and only in the leader term in which the timestamps
+//! were requested. So the timestamps in a shard's log are strictly increasing, even when the leader changes.
+//!
+//! The sequencer does a limited amount of work for each command. The caller's task waits for everything else: for
+//! the memory of a large command, and for the search of long ranges.
+
+// In order of dependency.
+mod queue;
+
+mod in_flight;
+mod searches;
+
+mod pacing;
+
+mod task;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::time::{Instant, timeout_at};
+
+use crate::barrier::Barrier;
+use crate::lock_queue::LockQueue;
+use crate::round_trips::RoundTrips;
+use crate::timestamps::Timestamps;
+use kvorum_core::shard::{CommandBudget, CommandResult, RangeSearch, ShardCommand};
+use kvorum_memory::{CallMemory, Purpose};
+use kvorum_raft::Group;
+use kvorum_types::{Error, LeaderHint, NodeId, Operation, Outcome, RequestId, Result, Timestamp, limits};
+use queue::QueuedCommand;
+use searches::{SearchTurn, ShardSearches};
+use task::SequencerTask;
+
+/// The maximum number of commands in the sequencer's channel. Further commands wait until there is space.
+const QUEUE_LENGTH: usize = 4096;
+/// How long a command waits for the memory for its outcome.
+const MEMORY_PATIENCE: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// Limits the rows that the large commands of all shards on a node write at the same time. These rows can be much
+/// larger than the requests, because they contain the replaced versions.
+#[derive(Clone)]
+pub struct RowAllowance {
+    available_kib: Arc<Semaphore>,
+    limit_kib: usize,
+}
+
+impl RowAllowance {
+    pub fn new(limit_bytes: usize) -> Self {
+        let limit_kib = (limit_bytes / 1024).max(1);
+        Self { available_kib: Arc::new(Semaphore::new(limit_kib)), limit_kib }
+    }
+
+    async fn take(&self, size_bytes: usize, deadline: Instant) -> Result<OwnedSemaphorePermit> {
+        // A command that exceeds the whole limit runs alone.
+        let size_kib = (size_bytes / 1024).min(self.limit_kib) as u32;
+        match timeout_at(deadline, self.available_kib.clone().acquire_many_owned(size_kib)).await {
+            Ok(Ok(permit)) => Ok(permit),
+            _ => Err(Error::overloaded(
+                "the node was busy with other large writes until the deadline. Nothing was done: retry later, or \
+                 write fewer keys at once",
+            )
+            .retry_after(RETRY_PAUSE)),
+        }
+    }
+}
+
+/// The sequencer of a shard on this node.
+pub struct Sequencer {
+    queue: mpsc::Sender<QueuedCommand>,
+    rows: RowAllowance,
+    searches: ShardSearches,
+    barrier: Arc<Barrier>,
+}
+
+impl Sequencer {
+    /// Starts the task that proposes the batches. It runs until the sequencer is dropped.
+    pub fn start(
+        group: Arc<Group>,
+        timestamps: Timestamps,
+        round_trips: Arc<RoundTrips>,
+        rows: RowAllowance,
+        locks: Arc<LockQueue>,
+        resolve: impl Fn(NodeId) -> Option<LeaderHint> + Send + Sync + 'static,
+    ) -> Self {
+        let (queue, commands) = mpsc::channel(QUEUE_LENGTH);
+        let barrier = Arc::new(Barrier::default());
+        let task = SequencerTask::new(
+            group.clone(),
+            timestamps,
+            round_trips,
+            locks,
+            barrier.clone(),
+            Box::new(resolve),
+        );
+        kvorum_raft::task::spawn(task.run(commands));
+        Self { queue, rows, searches: ShardSearches::new(group), barrier }
+    }
+
+    pub fn barrier(&self) -> &Barrier {
+        &self.barrier
+    }
+
+    /// Executes a command, and returns its outcome when its rows have been applied.
+    ///
+    /// # Errors
+    ///
+    /// `Moved` if this node does not lead the shard; `Unavailable` if the command was not proposed, so that
+    /// it certainly has no effect; `Undetermined` if it was proposed but its outcome is unknown; `Corrupt` if its
+    /// evaluation has failed.
+    pub async fn execute(&self, id: RequestId, operation: &Operation, deadline: Instant) -> Result<Outcome> {
+        let mut budget = CommandBudget::initial(operation);
+        let mut turn: Option<SearchTurn> = None;
+        loop {
+            let search = turn.as_ref().map(SearchTurn::search);
+            match self.attempt(id, operation, (budget, search), deadline).await? {
+                CommandResult::Outcome(outcome) => {
+                    turn.into_iter().for_each(SearchTurn::end);
+                    return Ok(outcome);
+                }
+                CommandResult::Failed(error) => return Err(error),
+                CommandResult::Deferred => {}
+                CommandResult::NeedsLargerBudget => budget = budget.larger(),
+                // Boxed because these futures are large and rarely needed.
+                CommandResult::NeedsSearch => match &turn {
+                    None => turn = Some(Box::pin(self.searches.begin(id, operation, deadline)).await?),
+                    Some(turn) => Box::pin(self.searches.read_all(turn, deadline)).await?,
+                },
+            }
+        }
+    }
+
+    async fn wait_for_room(&self, deadline: Instant) -> Result<mpsc::Permit<'_, QueuedCommand>> {
+        let room = timeout_at(deadline, self.queue.reserve()).await.map_err(|_| not_proposed())?;
+        room.map_err(|_| Error::unavailable("the node is stopping: retry on another node"))
+    }
+
+    /// Reserves the memory that the budget allows, and has the command evaluated once.
+    async fn attempt(
+        &self,
+        id: RequestId,
+        operation: &Operation,
+        (budget, search): (CommandBudget, Option<Arc<RangeSearch>>),
+        deadline: Instant,
+    ) -> Result<CommandResult> {
+        let (mut _outcome_memory, mut rows) = (None, None);
+        if !budget.is_small() {
+            // The gate has reserved the results of batches. A compare-and-swap rarely returns a large value.
+            if matches!(operation, Operation::CompareAndSwap { .. }) {
+                let (call, size_bytes) =
+                    (CallMemory::current(), budget.returned_bytes.min(limits::MAX_VALUE_BYTES));
+                _outcome_memory =
+                    Some(Box::pin(call.reserve_within(Purpose::Results, size_bytes, MEMORY_PATIENCE)).await?);
+            }
+            rows = Some(Box::pin(self.rows.take(budget.written_bytes, deadline)).await?);
+        }
+        let room = match self.queue.try_reserve() {
+            Ok(room) => room,
+            Err(_) => Box::pin(self.wait_for_room(deadline)).await?,
+        };
+        // The sequencer sets the timestamp.
+        let command =
+            ShardCommand { id, timestamp: Timestamp::ZERO, operation: operation.clone(), budget, search };
+        let (result, receiver) = oneshot::channel();
+        let claimed = Arc::new(AtomicBool::new(false));
+        room.send(QueuedCommand::new(command, deadline, result, claimed.clone(), rows));
+        match timeout_at(deadline, receiver).await {
+            Ok(Ok(result)) => result,
+            _ if !claimed.swap(true, Ordering::AcqRel) => Err(not_proposed()),
+            Ok(Err(_)) => Err(Error::undetermined(
+                "the node stopped before the outcome of the command was known: the command may have taken effect",
+            )),
+            Err(_) => Err(Error::undetermined(
+                "the outcome of the command was not known before the deadline: it may still take effect. \
+                 Retry with the same request ID, or read the data before repeating the command",
+            )),
+        }
+    }
+}
+
+fn not_proposed() -> Error {
+    Error::unavailable("the command was not started before the deadline. Nothing was done: retry")
+}

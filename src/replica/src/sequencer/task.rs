@@ -1,0 +1,307 @@
+//! The task of a sequencer: collects the commands of a batch, and evaluates and proposes them.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until};
+
+use super::in_flight::{
+    BatchValidity, InFlightBatch, Pipeline, PipelineSlot, QUORUM_CHECK_INTERVAL, QuorumCheck, quorum_error,
+};
+use super::pacing::{BatchPacing, BatchWait};
+use super::queue::{CommandCaller, QueuedCommand, WaitingCommands, fail_all};
+use crate::barrier::{Barrier, TouchedKeys};
+use crate::failpoint;
+use crate::lock_queue::LockQueue;
+use crate::round_trips::RoundTrips;
+use crate::timestamps::Timestamps;
+use kvorum_core::shard::{CommandResult, EvaluatedBatch, Evaluator, ShardCommand};
+use kvorum_raft::{Group, LeaderToken, Leadership, task};
+use kvorum_storage::engine::{ViewReach, is_not_cached};
+use kvorum_types::{
+    Decision, Error, ErrorKind, LeaderHint, Moved, NodeId, Operation, Outcome, Result, TxnCommand, TxnId,
+};
+
+/// A batch with more keys, or with a large command, is evaluated on a thread for blocking work.
+const MAX_INLINE_KEYS: usize = 512;
+/// After a batch needed a row from the disk, this many batches are evaluated on a thread for blocking work.
+const COLD_BATCHES: u32 = 256;
+
+type HintResolver = Box<dyn Fn(NodeId) -> Option<LeaderHint> + Send + Sync>;
+
+pub struct SequencerTask {
+    group: Arc<Group>,
+    timestamps: Timestamps,
+    round_trips: Arc<RoundTrips>,
+    pacing: BatchPacing,
+    locks: Arc<LockQueue>,
+    barrier: Arc<Barrier>,
+    resolve: HintResolver,
+    /// Only this task uses the evaluator, but sometimes on another thread.
+    evaluator: Arc<Mutex<Evaluator>>,
+    waiting: WaitingCommands,
+    /// How many of the next batches are expected to read from the disk.
+    cold_batches: u32,
+    pipeline: watch::Sender<Pipeline>,
+    /// The newest batch that was evaluated since the evaluator was reset, and the time at which it began.
+    previous: Option<(BatchValidity, Instant)>,
+}
+
+/// A batch with its results, and its encoded entry if it has one.
+struct Evaluation {
+    commands: Vec<ShardCommand>,
+    batch: EvaluatedBatch,
+    payload: Option<Bytes>,
+}
+
+impl SequencerTask {
+    pub fn new(
+        group: Arc<Group>,
+        timestamps: Timestamps,
+        round_trips: Arc<RoundTrips>,
+        locks: Arc<LockQueue>,
+        barrier: Arc<Barrier>,
+        resolve: HintResolver,
+    ) -> Self {
+        let (evaluator, waiting, pipeline) = Default::default();
+        let pacing = BatchPacing::new(None);
+        Self {
+            group,
+            timestamps,
+            round_trips,
+            pacing,
+            locks,
+            barrier,
+            resolve,
+            evaluator,
+            waiting,
+            pipeline,
+            cold_batches: 0,
+            previous: None,
+        }
+    }
+
+    pub async fn run(mut self, mut queue: mpsc::Receiver<QueuedCommand>) {
+        while self.wait_for_turn(&mut queue).await.is_some() {
+            match self.leader_token() {
+                Ok(token) => self.run_batch(token).await,
+                Err(error) => self.waiting.fail_all(&error),
+            }
+        }
+    }
+
+    /// Receives commands until the next batch should begin. Returns `None` if the sequencer was dropped.
+    ///
+    /// If the leader has lost its quorum, this can take a long time. In this case, rejects the waiting commands, so
+    /// that clients can try another node.
+    async fn wait_for_turn(&mut self, queue: &mut mpsc::Receiver<QueuedCommand>) -> Option<()> {
+        let mut changes = self.pipeline.subscribe();
+        let (mut quorum_check, mut check_at) = (QuorumCheck::default(), None);
+        // The number of commands for which the batch lingers.
+        let mut expected = None;
+        loop {
+            while let Ok(next) = queue.try_recv() {
+                self.waiting.push(next);
+            }
+            let (pipeline, now) = (*changes.borrow_and_update(), Instant::now());
+            if pipeline.batches == 0 && expected.is_none() {
+                self.forget_batches(pipeline.is_broken);
+                expected = Some(self.waiting.len() + pipeline.last_batch.commands);
+                continue;
+            }
+            let began = self.previous.as_ref().map_or(now, |(_, began)| *began);
+            let wait = expected.map_or(BatchWait::Spacing(began), BatchWait::Commands);
+            let start_at = self.pacing.start_time(&pipeline, self.waiting.len(), wait, now);
+            let start_at = start_at.filter(|_| !self.waiting.is_empty());
+            if start_at.is_some_and(|start_at| start_at <= now) {
+                return Some(());
+            }
+            let wake_at = start_at.unwrap_or_else(|| *check_at.get_or_insert(now + QUORUM_CHECK_INTERVAL));
+            let is_idle = self.waiting.is_empty();
+            check_at = check_at.filter(|_| !is_idle);
+            // While nothing can begin, commands stay in the channel, so that each of them doesn't wake this task.
+            tokio::select! {
+                next = queue.recv(), if is_idle || start_at.is_some() => self.waiting.push(next?),
+                _ = changes.changed() => {}
+                () = sleep_until(wake_at), if !is_idle => if start_at.is_none() {
+                    check_at = None;
+                    self.waiting.drop_abandoned(Instant::now());
+                    if quorum_check.has_lost_quorum(&self.group).await {
+                        self.waiting.fail_all(&quorum_error(&self.group));
+                    }
+                },
+            }
+        }
+    }
+
+    /// Frees the rows of the earlier batches, none of which is in flight any more.
+    fn forget_batches(&mut self, is_broken: bool) {
+        if is_broken {
+            self.evaluator.lock().reset();
+            self.pipeline.send_modify(|pipeline| pipeline.is_broken = false);
+        }
+        self.evaluator.lock().forget_applied(&self.group.state());
+        self.previous = None;
+    }
+
+    fn leader_token(&self) -> Result<LeaderToken> {
+        let shard = self.group.id();
+        match self.group.leadership() {
+            Leadership::Following { leader } => Err(self.moved(leader)),
+            Leadership::Stopped { fault } => {
+                Err(Error::unavailable(format!("this replica has stopped ({fault}): retry on another node")))
+            }
+            Leadership::Leading(_) if self.group.replica().has_diverged() => {
+                Err(Error::unavailable(format!(
+                    "the leader of shard {shard} has wrong data, and another node will replace it. Nothing was done: retry"
+                )))
+            }
+            Leadership::Leading(token) => Ok(token),
+        }
+    }
+
+    async fn run_batch(&mut self, token: LeaderToken) {
+        let began = Instant::now();
+        let (mut commands, callers) = self.waiting.take_batch(began);
+        if commands.is_empty() {
+            return;
+        }
+        self.pacing = BatchPacing::new(self.round_trips.of_majority(&self.group.state().descriptor.replicas));
+        let mut touched = TouchedKeys::default();
+        commands.iter().for_each(|command| touched.add(&command.operation));
+        let mut ticket = self.barrier.open(touched);
+        let first = match self.timestamps.take(commands.len() as u64).await {
+            Ok(first) => first,
+            Err(error) => return fail_all(callers, &error),
+        };
+        ticket.set_timestamp(first);
+        for (command, position) in commands.iter_mut().zip(0..) {
+            command.timestamp = first.plus(position);
+        }
+        let Evaluation { commands, batch, payload } = match self.evaluate(token, commands).await {
+            Ok(evaluation) => evaluation,
+            Err(error) => {
+                self.pipeline.send_modify(|pipeline| pipeline.is_broken = true);
+                return fail_all(callers, &error);
+            }
+        };
+        let ended_txns = ended_txns(&commands, &batch.results);
+        let results = self.sort_results(commands, callers, batch.results);
+        let (slot, validity) =
+            PipelineSlot::new(&self.pipeline, results.len(), payload.as_ref().map_or(0, Bytes::len));
+        let previous = self.previous.replace((validity, began)).map(|(validity, _)| validity);
+        let (group, locks) = (self.group.clone(), self.locks.clone());
+        let in_flight = InFlightBatch { group, token, slot, locks, results, ended_txns };
+        if let Some(payload) = payload {
+            ticket.mark_proposed();
+            let proposal = self.group.propose(token, payload).await;
+            task::spawn(in_flight.complete_write(proposal, ticket));
+        } else {
+            task::spawn(in_flight.complete_read(previous));
+        }
+    }
+
+    async fn evaluate(&mut self, token: LeaderToken, commands: Vec<ShardCommand>) -> Result<Evaluation> {
+        self.cold_batches = self.cold_batches.saturating_sub(1);
+        let is_short = self.cold_batches == 0
+            && commands.iter().all(|command| command.budget.is_small())
+            && commands.iter().map(|command| command.operation.key_count()).sum::<usize>() <= MAX_INLINE_KEYS;
+        let reach = if is_short { ViewReach::Memory } else { ViewReach::Disk };
+        let (evaluator, replica) = (self.evaluator.clone(), self.group.replica());
+        let evaluate = move || {
+            let state = replica.state();
+            let guard = |position: usize, execute: &mut dyn FnMut() -> Result<Outcome>| {
+                contain_panic(&commands[position], execute)
+            };
+            let mut batch = replica.measure_evaluation(|| {
+                evaluator.lock().evaluate(
+                    token.term(),
+                    (&state, &*replica.view_of(reach)?),
+                    &commands,
+                    &guard,
+                )
+            })?;
+            metrics::counter!("kvorum_command_rows_read_total").increment(batch.read_rows as u64);
+            let payload = batch.entry.take().map(|entry| entry.encode());
+            Ok(Evaluation { commands, batch, payload })
+        };
+        let evaluation = if is_short { evaluate() } else { blocking(evaluate).await }?;
+        // The other replicas don't read, so they would never notice that the files of their leader are damaged.
+        if let Some(error) =
+            evaluation.batch.engine_error.as_ref().filter(|error| error.kind == ErrorKind::Corrupt)
+            && self.group.state().descriptor.replicas.len() > 1
+        {
+            tracing::error!(shard = %self.group.id(), %error, "the data of this replica is damaged; it will be replaced");
+            let replica = self.group.replica();
+            blocking(move || replica.set_diverged()).await?;
+            self.leader_token()?;
+        }
+        Ok(evaluation)
+    }
+
+    /// Handles the results that don't depend on other commands, and returns the others.
+    fn sort_results(
+        &mut self,
+        commands: Vec<ShardCommand>,
+        callers: Vec<CommandCaller>,
+        results: Vec<CommandResult>,
+    ) -> Vec<(CommandCaller, CommandResult)> {
+        let (mut held, mut deferred) = (Vec::with_capacity(results.len()), Vec::new());
+        for ((command, caller), result) in commands.into_iter().zip(callers).zip(results) {
+            match result {
+                CommandResult::Outcome(_) | CommandResult::NeedsSearch => held.push((caller, result)),
+                CommandResult::Failed(ref error) if is_not_cached(error) => {
+                    self.cold_batches = COLD_BATCHES;
+                    deferred.push(QueuedCommand { command, caller });
+                }
+                CommandResult::NeedsLargerBudget | CommandResult::Failed(_) => caller.reply(Ok(result)),
+                CommandResult::Deferred => deferred.push(QueuedCommand { command, caller }),
+            }
+        }
+        self.waiting.put_back(deferred);
+        held
+    }
+
+    fn moved(&self, leader: Option<NodeId>) -> Error {
+        let shard = self.group.state().descriptor.clone();
+        let message = match leader {
+            Some(node) => format!("shard {} is led by node {node}: send the request there", shard.id),
+            None => format!("the leader of shard {} is unknown: retry", shard.id),
+        };
+        let leader = leader.and_then(|node| (self.resolve)(node));
+        Error::moved(message, Moved { shard: Some(shard), leader })
+    }
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    let aborted =
+        |error| Error::unavailable(format!("the evaluation was aborted ({error}). Nothing was done: retry"));
+    task::spawn_blocking(work).await.map_err(aborted)?
+}
+
+/// Executes a command, and turns a panic into an error. The evaluator then undoes the command's changes.
+fn contain_panic(command: &ShardCommand, execute: &mut dyn FnMut() -> Result<Outcome>) -> Result<Outcome> {
+    let run = || execute().inspect(|_| failpoint::after_evaluation(&command.operation));
+    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| {
+        metrics::counter!("kvorum_command_panics_total").increment(1);
+        Err(Error::corrupt(
+            "the command has failed because of a bug in kvorum. Nothing was done, and no data is damaged: report \
+             this with the log of the shard's leader",
+        ))
+    })
+}
+
+/// Returns the transactions that a batch ends in its shard, and whether it aborts them.
+fn ended_txns(commands: &[ShardCommand], results: &[CommandResult]) -> Vec<(TxnId, bool)> {
+    use TxnCommand::{Abort, Finish};
+    let executed =
+        commands.iter().zip(results).filter(|(_, result)| matches!(result, CommandResult::Outcome(_)));
+    let ends = executed.map(|(command, _)| command).filter(|command| command.operation.ends_txn());
+    let aborts = |operation: &Operation| {
+        matches!(operation, Operation::Txn(Abort { .. } | Finish { decision: Decision::Aborted, .. }))
+    };
+    ends.map(|command| (command.id, aborts(&command.operation))).collect()
+}

@@ -1,0 +1,107 @@
+//! For unit tests: a replica that leads its shard, without the rest of a node, which would take minutes to compile.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use tokio::time::Instant;
+
+use crate::read_index::ReadIndexes;
+use crate::replica::{Replica, ReplicaContext};
+use crate::sequencer::RowAllowance;
+use crate::timestamps::{TimestampSource, Timestamps};
+use kvorum_core::shard;
+use kvorum_raft::{Host, HostConfig, MemorySegments, SegmentLog, StoredVersion, Timing};
+use kvorum_storage::engine::{MemoryEngine, SharedEngine};
+use kvorum_storage::mvcc::GcWatermarks;
+use kvorum_types::codec::keyspace;
+use kvorum_types::{
+    ClusterId, ClusterVersion, Epoch, KeyRange, NodeId, NodeRecord, Operation, Outcome, RequestId, Result,
+    ShardDescriptor, ShardId, StoreId, Timestamp,
+};
+
+const NODE: NodeId = NodeId(1);
+
+struct CountingOracle(AtomicU64);
+
+impl TimestampSource for CountingOracle {
+    fn allocate(&self, count: u64) -> BoxFuture<'_, Result<Timestamp>> {
+        Box::pin(async move { Ok(Timestamp(self.0.fetch_add(count, Ordering::Relaxed))) })
+    }
+}
+
+/// The only replica of a shard with all keys. Its data is in memory.
+pub struct SingleReplica {
+    pub host: Arc<Host>,
+    pub replica: Replica,
+}
+
+impl SingleReplica {
+    pub async fn start() -> Self {
+        let host = start_host().await;
+        let (range, replicas) = (KeyRange::all(), vec![NODE]);
+        let descriptor = ShardDescriptor { id: ShardId(1), range, epoch: Epoch::default(), replicas };
+        let group = host.create_group(descriptor).await.expect("a group");
+        group.watch_leadership().wait_for(|now| now.token().is_some()).await.expect("a leader");
+        let oracle = CountingOracle(AtomicU64::new(Timestamp::from_ms(1_000_000_000).0));
+        let context = ReplicaContext {
+            timestamps: Timestamps::start(Arc::new(oracle)),
+            rows: RowAllowance::new(1024 * 1024),
+            gc_watermarks: GcWatermarks::new(shard::may_drop),
+            read_indexes: Arc::new(ReadIndexes::new(&host)),
+            closed_timestamps: Arc::default(),
+            round_trips: Arc::default(),
+            resolve: Arc::new(|_| None),
+        };
+        Self { host, replica: Replica::start(group, context) }
+    }
+
+    pub async fn timestamp(&self) -> Timestamp {
+        self.replica.timestamps.take(1).await.expect("a timestamp")
+    }
+
+    /// Writes a user key, and returns the commit timestamp.
+    pub async fn put(&self, key: &str) -> Timestamp {
+        let id = RequestId { seen_ts: self.timestamp().await, unique: rand::random() };
+        let put = Operation::Put { key: keyspace::user_key(key.as_bytes()), value: Bytes::from_static(b"1") };
+        let outcome = self.replica.execute(id, put, Instant::now() + Duration::from_secs(60)).await;
+        match outcome.expect("an outcome") {
+            Outcome::Put { commit_ts, .. } => commit_ts,
+            other => panic!("unexpected outcome: {other:?}"),
+        }
+    }
+
+    pub async fn stop(self) {
+        self.host.shutdown().await.expect("stopped");
+    }
+}
+
+async fn start_host() -> Arc<Host> {
+    let engine: SharedEngine = Arc::new(MemoryEngine::new());
+    let log = Arc::new(MemorySegments::default());
+    SegmentLog::create(log.as_ref()).expect("a log");
+    let version = Arc::new(StoredVersion::open(engine.clone(), ClusterVersion::NEWEST).expect("a version"));
+    let node = NodeRecord {
+        id: NODE,
+        store: StoreId(1),
+        grpc_addr: "127.0.0.1:1".into(),
+        http_addr: String::new(),
+        zone: String::new(),
+        version: String::new(),
+    };
+    let (cluster, timing) = (ClusterId(1), Timing::default());
+    Host::start(HostConfig {
+        engine,
+        log,
+        cluster,
+        node,
+        peers: Vec::new(),
+        timing,
+        version,
+        connector: Default::default(),
+    })
+    .await
+    .expect("a host")
+}

@@ -1,0 +1,42 @@
+//! A cache for data of the system keyspace that background tasks need regularly.
+
+use std::future::Future;
+
+use parking_lot::Mutex;
+
+use crate::local_replicas::LocalReplicas;
+use kvorum_types::{Result, Timestamp};
+
+/// A value that was read from the system keyspace. It is read again when this node's replica of the system
+/// shard has applied another command. So a task that needs the value regularly doesn't use the system shard
+/// while nothing changes, and the shard can hibernate.
+///
+/// On a node without a replica of the system shard, the value is read each time.
+pub struct SystemCache<T>(Mutex<Option<(Timestamp, T)>>);
+
+impl<T> Default for SystemCache<T> {
+    fn default() -> Self {
+        Self(Mutex::new(None))
+    }
+}
+
+impl<T: Clone> SystemCache<T> {
+    /// Returns the cached value, or reads it with `read`. The value may be out of date if this node's replica
+    /// has not applied the last changes yet.
+    ///
+    /// # Errors
+    ///
+    /// The errors of `read`.
+    pub async fn get(&self, replicas: &LocalReplicas, read: impl Future<Output = Result<T>>) -> Result<T> {
+        // Get the version before the read. If the value changes in between, it is read again the next time.
+        let version = replicas.system_version();
+        let cached =
+            self.0.lock().as_ref().filter(|(at, _)| Some(*at) == version).map(|(_, value)| value.clone());
+        if let Some(value) = cached {
+            return Ok(value);
+        }
+        let value = read.await?;
+        *self.0.lock() = version.map(|version| (version, value.clone()));
+        Ok(value)
+    }
+}

@@ -1,0 +1,183 @@
+//! Delivery of messages between sagas: a parent starts, cancels or terminates its children, and a child
+//! notifies its parent when it has ended.
+//!
+//! A message stays in the outbox, which is part of the sender's stored state, until its delivery has been
+//! recorded there. After a crash or a lost reply, a message may be sent again. A repeated message has no
+//! effect.
+//!
+//! ```text
+//! parent: step 2 starts -> outbox [StartChild]      child: ends -> outbox [NotifyParent]
+//!         deliver to the child's shard                     deliver to the parent's shard
+//!         outbox []                                        outbox []
+//! ```
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::cached::CachedSaga;
+use crate::engine::{SagaEngine, TRANSITION_TIMEOUT};
+use kvorum_core::saga::{
+    Definition, OutboxEntry, ParentSaga, SagaEvent, SagaMessage, SagaOutcome, SagaState, StepKind, TaskRef,
+    TaskToken, check_id, child_id,
+};
+use kvorum_memory::REQUEST_COPIES;
+use kvorum_raft::task;
+use kvorum_rpc::v1;
+use kvorum_rpc::v1::saga_request::What;
+use kvorum_runtime::WorkKind;
+use kvorum_types::{Error, ErrorKind, Result};
+
+/// The properties of a saga that are needed to deliver its messages.
+struct OutboxContext {
+    id: String,
+    created_ms: u64,
+    /// The steps that are child sagas, each with the name and version of the child's definition.
+    children: Vec<(TaskRef, String, u32)>,
+    input: Bytes,
+    output: Bytes,
+    priority: u8,
+    parent: Option<ParentSaga>,
+    outcome: Option<SagaOutcome>,
+    messages: Vec<OutboxEntry>,
+}
+
+impl OutboxContext {
+    fn new(id: &str, now: &CachedSaga) -> Self {
+        let CachedSaga { state, definition, payloads, .. } = now;
+        Self {
+            id: id.to_owned(),
+            created_ms: state.created_ms,
+            children: children_of(definition, state),
+            input: payloads.input.clone(),
+            output: payloads.outputs.last_key_value().map(|(_, output)| output.clone()).unwrap_or_default(),
+            priority: state.priority,
+            parent: state.parent.clone(),
+            outcome: state.outcome(),
+            messages: state.outbox.clone(),
+        }
+    }
+
+    /// Estimates the memory for this value, and for one request at a time.
+    fn memory_bytes(&self) -> usize {
+        const DELIVERY_BYTES: usize = 8 * 1024;
+        const ENTRY_BYTES: usize = 256;
+        let entries = self.messages.len() + self.children.len();
+        DELIVERY_BYTES + ENTRY_BYTES * entries + REQUEST_COPIES * (self.input.len() + self.output.len())
+    }
+}
+
+fn children_of(definition: &Definition, state: &SagaState) -> Vec<(TaskRef, String, u32)> {
+    let steps = definition.steps().iter().enumerate().take(state.steps.len());
+    let child = steps.filter_map(|(step, defined)| match &defined.kind {
+        StepKind::Child { saga, version } => {
+            let task = TaskRef { step, kind: kvorum_core::saga::TaskKind::Action };
+            Some((task, saga.clone(), version.unwrap_or_default()))
+        }
+        StepKind::Task(_) | StepKind::Sleep { .. } | StepKind::Signal { .. } => None,
+    });
+    child.collect()
+}
+
+impl SagaEngine {
+    /// Delivers the messages in a saga's outbox in the background. Does nothing if a delivery is already in
+    /// progress.
+    pub(super) fn deliver_outbox(&self, id: &str, now: &CachedSaga) {
+        let Some(engine) = self.shared() else { return };
+        if !self.delivering.lock().insert(id.to_owned()) {
+            return;
+        }
+        let sender = OutboxContext::new(id, now);
+        task::spawn(async move {
+            let mut memory = engine.caches.work_memory(WorkKind::Coordination);
+            let delivered = match memory.add(sender.memory_bytes()) {
+                Ok(()) => engine.deliver_all(&sender).await,
+                refused => refused,
+            };
+            engine.delivering.lock().remove(&sender.id);
+            match delivered {
+                // More messages may have been added in the meantime, so process the saga again at once.
+                Ok(()) => engine.timers.set(&sender.id, Some(0)),
+                Err(error) => {
+                    tracing::debug!(id = sender.id, %error, "can't deliver a saga's message; retrying");
+                    engine.retry_later(&sender.id);
+                }
+            }
+        });
+    }
+
+    async fn deliver_all(&self, sender: &OutboxContext) -> Result<()> {
+        for entry in &sender.messages {
+            self.deliver_message(sender, &entry.message).await?;
+            let event = SagaEvent::MessageDelivered { id: entry.id };
+            self.apply_event(&sender.id, event, Instant::now() + TRANSITION_TIMEOUT).await?;
+        }
+        Ok(())
+    }
+
+    async fn deliver_message(&self, sender: &OutboxContext, message: &SagaMessage) -> Result<()> {
+        match message {
+            SagaMessage::StartChild { token } => match self.send_to_child(sender, *token, "").await {
+                // The child was not started, and another attempt would fail too. So the step fails.
+                Err(error) if error.kind == ErrorKind::Invalid => {
+                    tracing::warn!(id = sender.id, %error, "can't start a child saga");
+                    let (created_ms, why) = (sender.created_ms, error.message);
+                    let event = SagaEvent::ChildStartFailed { token: *token, created_ms, why };
+                    self.apply_event(&sender.id, event, Instant::now() + TRANSITION_TIMEOUT).await?;
+                    Ok(())
+                }
+                result => result,
+            },
+            SagaMessage::CancelChild { token } => self.end_child(sender, *token, "cancel").await,
+            SagaMessage::TerminateChild { token } => self.end_child(sender, *token, "terminate").await,
+            SagaMessage::NotifyParent => {
+                let (Some(parent), Some(outcome)) = (&sender.parent, sender.outcome) else { return Ok(()) };
+                let closed = v1::SagaChildClosed {
+                    parent: parent.id.clone(),
+                    parent_created_unix_ms: parent.created_ms,
+                    token: parent.token.to_text(&parent.id),
+                    outcome: outcome.name().to_owned(),
+                    output: sender.output.clone(),
+                };
+                match self.client.saga_request(&parent.id, What::ChildClosed(closed)).await {
+                    // The parent no longer exists, or its id belongs to a newer saga. So the message is no
+                    // longer needed.
+                    Err(error) if matches!(error.kind, ErrorKind::Invalid | ErrorKind::Denied) => Ok(()),
+                    result => result.map(drop),
+                }
+            }
+        }
+    }
+
+    /// Cancels or terminates a child saga. Succeeds if the child has already ended or was never started.
+    async fn end_child(&self, sender: &OutboxContext, token: TaskToken, end: &str) -> Result<()> {
+        match self.send_to_child(sender, token, end).await {
+            Err(error) if error.kind == ErrorKind::Invalid => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Sends a request about a child saga. If `end` is empty, the request starts the child. Otherwise, `end`
+    /// is `cancel` or `terminate`.
+    async fn send_to_child(&self, sender: &OutboxContext, token: TaskToken, end: &str) -> Result<()> {
+        let child = sender.children.iter().find(|(task, _, _)| *task == token.task);
+        let (_, name, version) = child.ok_or_else(|| Error::invalid("the step is not a child saga"))?;
+        let id = child_id(&sender.id, sender.created_ms, token);
+        check_id(&id)?;
+        let start = v1::SagaStart {
+            id: id.clone(),
+            name: name.clone(),
+            version: *version,
+            input: sender.input.clone(),
+            priority: u32::from(sender.priority),
+            ..v1::SagaStart::default()
+        };
+        let child = v1::SagaChildStart {
+            start: Some(start),
+            parent: sender.id.clone(),
+            parent_created_unix_ms: sender.created_ms,
+            token: token.to_text(&sender.id),
+            end: end.to_owned(),
+        };
+        self.client.saga_request(&id, What::StartChild(child)).await.map(drop)
+    }
+}

@@ -1,0 +1,191 @@
+//! Users' transactions that start sagas, or that are steps of sagas.
+//!
+//! The user's transaction also writes the rows of these sagas, so the user's data and the saga rows are
+//! committed atomically. For a step, the transaction also reads the row of the step's lease. That row is
+//! deleted when the lease ends, so a late commit fails with a conflict.
+//!
+//! ```text
+//! user's transaction     reads:  lease of "trip-17", step 3
+//!                        writes: "ledger/trips", committed-step record of "trip-17", step 3
+//!                                                     |
+//!                                                     v
+//! saga engine            is notified of the record, marks step 3 as done, deletes the record
+//! ```
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::definition_cache::DefinitionCache;
+use crate::engines::SagaEngines;
+use crate::start::{check_start, start_options};
+use kvorum_client::Client;
+use kvorum_core::saga::{
+    CommittedStep, Definition, Failure, SagaState, TaskKind, TaskRef, TaskToken, check_id,
+    check_not_reserved, check_payload, closed_key, committed_start_key, committed_step_key, lease_fence,
+    lease_key, open_key, start, start_writes, task_definition,
+};
+use kvorum_node::internal_rows::InternalRows;
+use kvorum_rpc::convert::{SagaPart, failure_to_proto};
+use kvorum_rpc::v1;
+use kvorum_rpc::v1::saga_request::What;
+use kvorum_rpc::v1::saga_task_report::What as End;
+use kvorum_runtime::EngineClock;
+use kvorum_types::bugs::{self, Bug};
+use kvorum_types::codec;
+use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp, TxnPart, TxnWrite, limits};
+
+/// Adds reads and writes to `part`, so that the transaction also starts the sagas and completes the saga
+/// step in `sagas`. `start_ts` is the start timestamp of the transaction.
+///
+/// # Errors
+///
+/// `Invalid` if a saga can't be started with the given options, if its id is in use, or if the output of the
+/// completed step is too large. `Denied` if the worker's attempt is no longer valid. Errors from reads are
+/// passed on.
+pub async fn add_to_commit(
+    client: &Client,
+    definitions: &DefinitionCache,
+    clock: &EngineClock,
+    sagas: SagaPart,
+    start_ts: Timestamp,
+    part: &mut TxnPart,
+) -> Result<()> {
+    clock.note(start_ts);
+    for request in &sagas.starts {
+        check_start(request)?;
+        check_not_reserved(&request.id)?;
+        let definition = definitions.get(client, &request.name, request.version).await?;
+        let id = request.id.as_str();
+        // Use `start_ts` as the time, so that a retried commit writes exactly the same rows (rule R8).
+        let (state, change) = start(&definition, start_options(request, None), start_ts.unix_ms());
+        // The commit fails if a saga with this id appears after `start_ts`.
+        part.reads.extend([open_key(id), closed_key(id)]);
+        part.writes.extend(start_writes(id, &definition, &state, &change, request.input.clone()));
+        part.writes.push(TxnWrite::Put { key: committed_start_key(id), value: Default::default() });
+        let free = v1::SagaIdCheck { start: Some(request.clone()), at_ts: start_ts.0 };
+        client.saga_request(id, What::CheckId(free)).await?;
+    }
+    let Some(step) = sagas.step else { return Ok(()) };
+    let token = step.token.clone();
+    let added = add_step(client, step, start_ts, part).await;
+    if let Err(error) = &added
+        && error.kind == ErrorKind::Invalid
+    {
+        fail_step(client, &token, error).await;
+    }
+    added
+}
+
+/// Adds two operations to a user's transaction: a write of the committed-step record, and a read of the
+/// step's lease.
+async fn add_step(
+    client: &Client,
+    step: v1::SagaStepDone,
+    start_ts: Timestamp,
+    part: &mut TxnPart,
+) -> Result<()> {
+    let (id, token) = TaskToken::from_text(&step.token)?;
+    let output = match token.task.kind {
+        // Drop the output of a compensation if it is too large. It is not stored anyway.
+        TaskKind::Compensation if check_payload("the step's output", step.output.len()).is_err() => {
+            Bytes::new()
+        }
+        _ => step.output,
+    };
+    check_payload("the step's output", output.len())?;
+    if !bugs::on(Bug::SagaTxnWithoutLease) {
+        let held =
+            v1::SagaLeaseCheck { token: step.token, at_ts: start_ts.0, output_bytes: output.len() as u64 };
+        client.saga_request(&id, What::CheckLease(held)).await?;
+        part.reads.push(lease_key(&id, token.task));
+    }
+    let done = CommittedStep { token, output };
+    part.writes
+        .push(TxnWrite::Put { key: committed_step_key(&id, token.task), value: codec::encode(&done).into() });
+    Ok(())
+}
+
+/// Marks an attempt as failed because its output was rejected. Without this, the step would be attempted
+/// again, with the same result.
+async fn fail_step(client: &Client, token: &str, error: &Error) {
+    let failure = failure_to_proto(Failure::invalid_result(&error.message).did_nothing());
+    if let Err(error) = client.report_saga_task(token, End::Failure(failure)).await {
+        tracing::debug!(%error, "can't mark a step as failed after its output was rejected");
+    }
+}
+
+/// Checks that no saga with this id existed at the timestamp `at`.
+///
+/// # Errors
+///
+/// `Invalid` if a saga with this id existed. Errors from reads are passed on.
+pub async fn check_free(rows: &InternalRows, id: &str, at: Timestamp, deadline: Instant) -> Result<()> {
+    check_id(id)?;
+    let (_, found) = rows.read(&[open_key(id), closed_key(id)], ReadAt::Snapshot(at), deadline).await?;
+    match found.into_iter().flatten().next() {
+        None => Ok(()),
+        Some(_) => Err(Error::invalid(format!(
+            "saga id {id:?} is already in use, and nothing was committed; use another id, or check whether \
+             this saga is the one that you want to start"
+        ))),
+    }
+}
+
+/// Checks that a worker held a step's lease at a timestamp, and that the step's output isn't too large.
+///
+/// # Errors
+///
+/// `Denied` if the worker didn't hold the lease. `Invalid` if the output is too large. Errors from reads are
+/// passed on.
+pub async fn check_lease(
+    engines: &SagaEngines,
+    token: &str,
+    output_bytes: u64,
+    at: Timestamp,
+    deadline: Instant,
+) -> Result<()> {
+    let rows = engines.rows();
+    let (id, token) = TaskToken::from_text(token)?;
+    let mut keys = vec![lease_key(&id, token.task)];
+    // Also read the state of the saga, to check that the output of an action fits into it. The output of a
+    // compensation is not stored.
+    if output_bytes > 0 && token.task.kind == TaskKind::Action {
+        keys.push(open_key(&id));
+    }
+    let (_, found) = rows.read(&keys, ReadAt::Snapshot(at), deadline).await?;
+    let mut found = found.into_iter();
+    let fence = found.next().flatten().map(|record| lease_fence(&record.value)).transpose()?;
+    if fence == Some(token.fence) {
+        let Some(record) = found.next().flatten() else { return Ok(()) };
+        let state = SagaState::decode(&record.value)?;
+        let definition = engines.definitions().get(engines.client()?, &state.name, state.version).await?;
+        return check_output(&id, &definition, &state, output_bytes);
+    }
+    Err(Error::denied(match fence {
+        Some(_) => {
+            "the lease of this attempt has expired and the task was dispatched again; nothing was committed"
+        }
+        None => "the lease of this attempt has expired; nothing was committed",
+    }))
+}
+
+/// Checks that a step's output fits into the saga. The space that is left is divided equally between parallel
+/// steps, because their transactions don't see each other's outputs.
+fn check_output(id: &str, definition: &Definition, state: &SagaState, output_bytes: u64) -> Result<()> {
+    let left = (limits::MAX_SAGA_BYTES as u64).saturating_sub(state.carried_bytes());
+    let is_txn = |step: usize| {
+        let at = TaskRef { step, kind: TaskKind::Action };
+        task_definition(definition, at).is_some_and(|call| call.is_txn)
+    };
+    let open = state.steps.iter().enumerate().filter(|(step, tasks)| tasks.action.is_open() && is_txn(*step));
+    let available = left / (open.count().max(1) as u64);
+    if output_bytes <= available {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "the step's output has {output_bytes} bytes, but only {available} are left in saga {id}: its input, \
+         outputs and signals are limited to {} in total; store large values under their own keys and pass \
+         these keys",
+        limits::MAX_SAGA_BYTES
+    )))
+}

@@ -1,0 +1,128 @@
+//! A single-node store in the process of another program, without a network port.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use tokio::time::{Duration, Instant};
+
+use crate::server;
+use kvorum_api::connections::FileBudget;
+use kvorum_client::Client;
+use kvorum_cluster::lifecycle::NodeCore;
+use kvorum_node::config::NodeConfig;
+use kvorum_types::{Error, Result};
+
+/// The address of the embedded node in its cluster map. Nothing listens at this address.
+const ADDR: &str = "embedded:1";
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A complete single-node store in this process.
+///
+/// It works like a cluster with one node, with the same durability and the same [`Client`]. The data
+/// directory also has the same format: `kvorum serve` can later serve it, and `Embedded` can open the
+/// directory of a single-node cluster.
+///
+/// ```no_run
+/// # async fn example() -> kvorum::Result<()> {
+/// let store = kvorum::Embedded::open("./my-data").await?;
+/// let client = store.client();
+/// client.put("colour", "blue").await?;
+/// store.close().await
+/// # }
+/// ```
+pub struct Embedded {
+    core: Arc<NodeCore>,
+    client: Client,
+}
+
+impl Embedded {
+    /// Opens the store at `path`, or creates it if it does not exist. Requires a multi-threaded Tokio
+    /// runtime.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if the data directory is damaged or has an unknown format; `Unavailable` if another process
+    /// uses it or the store does not become ready in time.
+    pub async fn open(path: impl AsRef<Path>) -> Result<Self> {
+        Self::open_with(NodeConfig::new(path.as_ref())).await
+    }
+
+    /// Opens a store with the given configuration. The network settings in `config` are ignored.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`open`](Self::open).
+    pub(crate) fn open_with(config: NodeConfig) -> BoxFuture<'static, Result<Self>> {
+        Box::pin(async move {
+            let core = server::open(config, ADDR.to_string(), FileBudget::current()).await?;
+            wait_until_serving(&core).await?;
+            let client = core.client().await?;
+            Ok(Self { core, client })
+        })
+    }
+
+    /// Returns a client for the store. After the store is closed, all calls fail with `Unavailable`.
+    pub fn client(&self) -> Client {
+        self.client.clone()
+    }
+
+    /// Flushes and closes the store. Its directory can then be opened again, by any process.
+    ///
+    /// If the store is dropped instead, it is closed in the background. Acknowledged writes are not lost in
+    /// either case.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the store can't be flushed, or `Unavailable` if it is still in use after 30
+    /// seconds.
+    pub async fn close(self) -> Result<()> {
+        let core = self.core.clone();
+        core.stopping().cancel();
+        drop(self);
+        core.close().await
+    }
+}
+
+impl Embedded {
+    /// Serves the Temporal API on a free port of the loopback interface, until the store is closed.
+    pub(crate) async fn serve_temporal(&self) -> Result<std::net::SocketAddr> {
+        const MAX_CONNECTIONS: usize = 256;
+        let (listener, addr) = server::bind("the Temporal API", "127.0.0.1:0").await?;
+        let served = crate::temporal::serve(
+            self.core.clone(),
+            listener,
+            kvorum_api::connections::ConnectionSlots::new(MAX_CONNECTIONS, self.core.memory().clone()),
+        );
+        // Don't wait for workers to disconnect when the store is closed.
+        kvorum_raft::task::spawn(self.core.stopping().clone().run_until_cancelled_owned(async {
+            served.await.unwrap_or_else(
+                |error| tracing::error!(%error, "the Temporal API of a test store has failed"),
+            );
+        }));
+        Ok(addr)
+    }
+}
+
+impl Drop for Embedded {
+    fn drop(&mut self) {
+        self.core.stop_in_background();
+    }
+}
+
+async fn wait_until_serving(core: &Arc<NodeCore>) -> Result<()> {
+    let deadline = Instant::now() + OPEN_TIMEOUT;
+    for group in core.member()?.host().groups() {
+        let mut leadership = group.watch_leadership();
+        let leads = leadership.wait_for(|now| now.token().is_some());
+        if !matches!(tokio::time::timeout_at(deadline, leads).await, Ok(Ok(_))) {
+            return Err(Error::unavailable(format!(
+                "shard {} of the store is not ready after {} s. If this node belongs to a cluster with \
+                 several nodes, start it with `kvorum serve`",
+                group.id(),
+                OPEN_TIMEOUT.as_secs()
+            )));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,160 @@
+//! The help texts of all metrics, and the series that exist from the start.
+
+use metrics::Label;
+
+use kvorum_node::requests::request_kind::RequestKind;
+use kvorum_types::{ReadLevel, ReplicaRole};
+
+/// Registers the help texts with the installed metrics recorder, and creates all counters and histograms. Prometheus
+/// can't see the increase from a missing series to its first value, so `rate()` would miss the first error.
+pub fn register() {
+    describe_gauges();
+    for &(name, help) in COUNTERS {
+        metrics::describe_counter!(name, help);
+        for labels in label_sets(name) {
+            metrics::counter!(name, labels).increment(0);
+        }
+    }
+    for &kind in RequestKind::NAMES {
+        drop(metrics::histogram!("kvorum_request_duration_seconds", "kind" => kind));
+    }
+    drop(metrics::histogram!("kvorum_read_index_wait_seconds"));
+    metrics::gauge!("kvorum_etcd_watchers").increment(0);
+    metrics::describe_histogram!(
+        "kvorum_request_duration_seconds",
+        "Time that the node needed for requests, by kind."
+    );
+    metrics::describe_histogram!(
+        "kvorum_read_index_wait_seconds",
+        "Time that reads on followers waited to get the leader's read index and to apply the log up to it."
+    );
+}
+
+pub fn describe_gauges() {
+    for &(name, help) in GAUGES {
+        metrics::describe_gauge!(name, help);
+    }
+}
+
+/// Returns all combinations of labels that a counter can have.
+fn label_sets(counter: &str) -> Vec<Vec<Label>> {
+    let kinds = RequestKind::NAMES.iter().map(|&kind| Label::new("kind", kind));
+    match counter {
+        "kvorum_requests_total" => kinds
+            .flat_map(|kind| {
+                RequestKind::outcomes().map(move |outcome| vec![kind.clone(), Label::new("outcome", outcome)])
+            })
+            .collect(),
+        "kvorum_slow_requests_total" => kinds.map(|kind| vec![kind]).collect(),
+        "kvorum_reads_total" => ReadLevel::ALL
+            .into_iter()
+            .flat_map(|level| {
+                ReplicaRole::ALL
+                    .map(|role| vec![Label::new("level", level.name()), Label::new("role", role.name())])
+            })
+            .collect(),
+        "kvorum_etcd_calls_total" | "kvorum_temporal_calls_total" => (0..=tonic::Code::Unauthenticated
+            as i32)
+            .map(|code| vec![Label::new("code", format!("{:?}", tonic::Code::from_i32(code)))])
+            .collect(),
+        _ => vec![Vec::new()],
+    }
+}
+
+const GAUGES: &[(&str, &str)] = &[
+    ("kvorum_leases", "Number of leases. Only the leader of the system shard reports them."),
+    ("kvorum_workflows_in_memory", "Number of Temporal workflows that this node has in memory."),
+    ("kvorum_workflow_timers", "Number of workflows and schedules that wait for a time."),
+    (
+        "kvorum_workflow_tasks_ready",
+        "Number of workflow tasks, activities and queries that wait for a worker.",
+    ),
+    (
+        "kvorum_clock_offset_seconds",
+        "How far the node's clock is ahead of the median of all reachable nodes.",
+    ),
+    ("kvorum_etcd_watchers", "Number of watchers of the etcd API."),
+    (
+        "kvorum_certificate_expiry_timestamp_seconds",
+        "Unix time at which the certificate of the node expires.",
+    ),
+    ("kvorum_ready", "1 if the node can serve requests, otherwise 0."),
+    ("kvorum_problems", "Number of problems that the node reports, by kind."),
+    (
+        "kvorum_ca_expiry_timestamp_seconds",
+        "Unix time at which the first certificate of a trusted or intermediate CA expires.",
+    ),
+    ("kvorum_disk_free_bytes", "Disk space that the node can still use."),
+    (
+        "kvorum_disk_size_bytes",
+        "Size of the node's file system, or its limit for disk space if that is less.",
+    ),
+    (
+        "kvorum_rebuild_timestamp_seconds",
+        "Unix time at which this process began to rebuild the node, by kind of problem. Missing without a rebuild.",
+    ),
+    ("kvorum_uptime_seconds", "Time since the node started."),
+    ("kvorum_memory_limit_bytes", "Memory limit of the node."),
+    ("kvorum_memory_budget_bytes", "Size of each part of the memory limit."),
+    ("kvorum_memory_used_bytes", "Memory that calls and connections have reserved, by purpose."),
+    ("kvorum_store_bytes", "Size of the node's table files and Raft log."),
+    ("kvorum_async_tasks", "Number of asynchronous tasks in the node's process."),
+    ("kvorum_replicas", "Number of replicas on this node."),
+    ("kvorum_shards_led", "Number of shards that this node leads."),
+    (
+        "kvorum_replicas_hibernating",
+        "Number of replicas that hibernate, because no client uses their shards.",
+    ),
+    ("kvorum_replica_is_leader", "1 if the replica leads its shard, otherwise 0."),
+    ("kvorum_replica_stopped", "1 if the replica has stopped because of a fault, otherwise 0."),
+    ("kvorum_replica_term", "Current Raft term."),
+    ("kvorum_replica_first_log_index", "Index of the first entry in the Raft log."),
+    ("kvorum_replica_last_log_index", "Index of the last entry in the Raft log."),
+    ("kvorum_replica_applied_index", "Index of the last applied log entry."),
+    (
+        "kvorum_replica_closed_timestamp",
+        "Newest timestamp at which the replica can be read without the leader.",
+    ),
+    ("kvorum_replica_safe_point_timestamp", "Oldest timestamp at which the replica can be read."),
+    ("kvorum_replica_locks", "Number of locks held by transactions."),
+    ("kvorum_replica_closed_timestamp_age_seconds", "Maximum age of the data at the closed timestamp."),
+    ("kvorum_consumer_lag_seconds", "Time by which the consumer is behind the newest change."),
+    ("kvorum_consumer_lag_entries", "Approximate number of changes that the consumer has not acknowledged."),
+    ("kvorum_index_lag_seconds", "Time by which the index is behind the newest change."),
+    ("kvorum_index_lag_entries", "Approximate number of changes that the index does not contain yet."),
+    ("kvorum_sagas_in_memory", "Number of sagas in memory."),
+    ("kvorum_saga_timers", "Number of sagas and schedules that wait for a timer."),
+    ("kvorum_saga_tasks_ready", "Number of saga tasks that wait for a worker."),
+];
+
+const COUNTERS: &[(&str, &str)] = &[
+    ("kvorum_temporal_calls_total", "Number of calls of the Temporal API, by gRPC code."),
+    ("kvorum_etcd_calls_total", "Number of calls of the etcd API, by gRPC code."),
+    ("kvorum_requests_total", "Number of requests by kind and outcome."),
+    (
+        "kvorum_slow_requests_total",
+        "Number of requests that took longer than the threshold for slow requests.",
+    ),
+    ("kvorum_denied_requests_total", "Number of requests with wrong credentials or without a permission."),
+    (
+        "kvorum_unread_responses_total",
+        "Number of calls that were cancelled because their clients did not read.",
+    ),
+    ("kvorum_command_rows_read_total", "Number of stored rows that this node has read to evaluate commands."),
+    ("kvorum_command_panics_total", "Number of commands that failed because of a bug in their evaluation."),
+    ("kvorum_audit_errors_total", "Number of failures to write to the audit log."),
+    ("kvorum_reads_total", "Number of reads by consistency level and role of the replica."),
+    ("kvorum_internal_reads_total", "Number of reads by sagas and indexes."),
+    ("kvorum_read_index_messages_total", "Number of messages that request read indexes."),
+    (
+        "kvorum_read_index_requests_total",
+        "Number of requested read indexes. One message can request several.",
+    ),
+    (
+        "kvorum_snapshot_read_bytes_total",
+        "Size of the rows that were read for Raft snapshots, including skipped rows of other shards.",
+    ),
+    ("kvorum_snapshot_sent_bytes_total", "Size of the rows that were sent in Raft snapshots."),
+    ("kvorum_txn_recoveries_total", "Number of transactions recovered after a coordinator failure."),
+    ("kvorum_replica_faults_total", "Number of faults after which a replica was restarted."),
+];
