@@ -15,8 +15,13 @@ const IMPURE_LIBRARIES: [&str; 8] =
 
 /// Libraries that only one crate may depend on, each with the name of this crate. No other crate may use
 /// them, not even in tests.
-const CONFINED: [(&str, &str); 3] =
-    [("rocksdb", "storage-rocksdb"), ("openraft", "raft"), ("bincode", "types")];
+const CONFINED: [(&str, &str); 5] = [
+    ("rocksdb", "storage-rocksdb"),
+    ("openraft", "raft"),
+    ("bincode", "types"),
+    ("backon", "pacing"),
+    ("governor", "pacing"),
+];
 
 /// The manifests of the crates in `src`, by directory.
 type Manifests = BTreeMap<String, Table>;

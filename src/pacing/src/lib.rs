@@ -1,0 +1,10 @@
+//! The retry policy ([`Backoff`]) and the rate limiter ([`RateLimiter`]).
+//!
+//! A simulation can control both. A backoff sleeps on tokio's clock, and [`seed_jitter`] makes its delays
+//! repeatable. A rate limiter reads no clock: callers pass the time.
+
+mod backoff;
+mod rate;
+
+pub use backoff::{Backoff, jitter, seed_jitter};
+pub use rate::RateLimiter;

@@ -1,0 +1,167 @@
+//! A token bucket, on governor's generic cell rate algorithm.
+//!
+//! The only state is the time at which the bucket is full again. It is stored here, not in governor, whose own
+//! limiters can't change their rate, refund tokens, or check without taking.
+
+use std::cell::Cell;
+use std::num::NonZeroU32;
+use std::time::{Duration, Instant};
+
+use governor::Quota;
+use governor::middleware::NoOpMiddleware;
+use governor::nanos::Nanos;
+use governor::state::{NotKeyed, StateStore};
+
+/// An empty bucket fills within this time, however low its rate is. governor's times overflow after 584 years.
+const MAX_FILL_TIME: Duration = Duration::from_secs(10 * 365 * 86_400);
+
+/// A token bucket that starts full. The interval between tokens is rounded to nanoseconds, so rates above ten
+/// million per second are inexact: count KiB instead of bytes.
+#[derive(Clone, Debug)]
+pub struct RateLimiter {
+    quota: Quota,
+    full_at: Option<Instant>,
+}
+
+impl RateLimiter {
+    /// Returns a bucket that gains `rate_per_s` tokens per second, and holds `burst` tokens, but at least one.
+    pub fn new(rate_per_s: f64, burst: u32) -> Self {
+        let burst = NonZeroU32::new(burst).unwrap_or(NonZeroU32::MIN);
+        let interval = Duration::try_from_secs_f64(1.0 / rate_per_s).unwrap_or(Duration::MAX);
+        let interval = interval.clamp(Duration::from_nanos(1), MAX_FILL_TIME / burst.get());
+        let quota = Quota::with_period(interval).expect("the interval is positive").allow_burst(burst);
+        Self { quota, full_at: None }
+    }
+
+    /// Returns a bucket that holds the tokens of one second.
+    pub fn per_second(rate_per_s: f64) -> Self {
+        Self::new(rate_per_s, rate_per_s as u32)
+    }
+
+    /// Changes the rate and the size to those of [`Self::per_second`]. Keeps the tokens that are left.
+    pub fn set_rate(&mut self, rate_per_s: f64, now: Instant) {
+        let quota = Self::per_second(rate_per_s).quota;
+        if quota != self.quota {
+            let saved = self.quota.burst_size_replenished_in().saturating_sub(self.fill_time(now));
+            let tokens = saved.div_duration_f64(self.quota.replenish_interval());
+            let missing = (f64::from(quota.burst_size().get()) - tokens).max(0.0);
+            *self = Self { quota, full_at: Some(now + quota.replenish_interval().mul_f64(missing)) };
+        }
+    }
+
+    /// Takes all `tokens`, or returns the time until they are available: ten years if they exceed the bucket's size.
+    pub fn take(&mut self, tokens: u32, now: Instant) -> Result<(), Duration> {
+        let Some(tokens) = NonZeroU32::new(tokens) else { return Ok(()) };
+        if tokens > self.quota.burst_size() {
+            return Err(MAX_FILL_TIME);
+        }
+        let state = FillTime(Cell::new(self.fill_time(now).into()));
+        let limiter =
+            governor::RateLimiter::<_, _, _, NoOpMiddleware<Duration>>::new(self.quota, state, ZeroClock);
+        limiter.check_n(tokens).map_err(|_| MAX_FILL_TIME)?.map_err(|refusal| refusal.earliest_possible())?;
+        self.full_at = Some(now + Duration::from(limiter.into_state_store().0.get()));
+        Ok(())
+    }
+
+    /// Like [`Self::take`], but leaves the tokens in the bucket.
+    pub fn check(&self, tokens: u32, now: Instant) -> Result<(), Duration> {
+        self.clone().take(tokens, now)
+    }
+
+    /// Takes any number of tokens in advance. Returns how long the caller must wait before it uses them.
+    pub fn reserve(&mut self, tokens: u32, now: Instant) -> Duration {
+        let fill_time = self.fill_time(now) + self.quota.replenish_interval() * tokens;
+        self.full_at = Some(now + fill_time.min(MAX_FILL_TIME));
+        fill_time.saturating_sub(self.quota.burst_size_replenished_in())
+    }
+
+    /// Puts back tokens that were taken but not used.
+    pub fn refund(&mut self, tokens: u32) {
+        self.full_at = self.full_at.and_then(|at| at.checked_sub(self.quota.replenish_interval() * tokens));
+    }
+
+    /// Returns the time until the bucket is full.
+    pub fn fill_time(&self, now: Instant) -> Duration {
+        self.full_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now))
+    }
+}
+
+/// Makes governor's times relative to the time of the call.
+struct ZeroClock;
+
+impl governor::clock::Clock for ZeroClock {
+    type Instant = Duration;
+
+    fn now(&self) -> Duration {
+        Duration::ZERO
+    }
+}
+
+struct FillTime(Cell<Nanos>);
+
+impl StateStore for FillTime {
+    type Key = NotKeyed;
+
+    fn measure_and_replace<T, F, E>(&self, _: &NotKeyed, decide: F) -> Result<T, E>
+    where
+        F: Fn(Option<Nanos>) -> Result<(T, Nanos), E>,
+    {
+        let (outcome, fill_time) = decide(Some(self.0.get()))?;
+        self.0.set(fill_time);
+        Ok(outcome)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn drain(limiter: &mut RateLimiter, at: Instant) -> usize {
+        (0..1000).filter(|_| limiter.take(1, at).is_ok()).count()
+    }
+
+    #[test]
+    fn the_rate_allows_a_burst_of_one_second_and_says_how_long_to_wait() {
+        let (mut limiter, start) = (RateLimiter::per_second(100.0), Instant::now());
+        assert_eq!(drain(&mut limiter, start), 100);
+        assert_eq!(drain(&mut limiter, start + Duration::from_millis(250)), 25);
+        let later = start + Duration::from_secs(60);
+        assert_eq!(drain(&mut limiter, later), 100);
+        assert_eq!(limiter.take(1, later), Err(Duration::from_millis(10)));
+    }
+
+    #[test]
+    fn reservations_share_the_rate_and_idle_time_saves_only_the_burst() {
+        let (mut limiter, start) = (RateLimiter::new(1000.0, 1), Instant::now());
+        let mut wait_ms =
+            |tokens, at_ms| limiter.reserve(tokens, start + Duration::from_millis(at_ms)).as_millis();
+        assert_eq!(wait_ms(501, 0), 500);
+        assert_eq!(wait_ms(500, 0), 1000);
+        assert_eq!(wait_ms(250, 500), 750);
+        assert_eq!(wait_ms(2001, 60_000), 2000);
+    }
+
+    #[test]
+    fn checks_refunds_and_new_rates_keep_the_tokens() {
+        let (mut limiter, now) = (RateLimiter::per_second(10.0), Instant::now());
+        assert_eq!((limiter.check(10, now), limiter.take(8, now)), (Ok(()), Ok(())));
+        limiter.refund(3);
+        limiter.set_rate(100.0, now);
+        assert_eq!(drain(&mut limiter, now), 5);
+        assert_eq!(drain(&mut limiter, now + Duration::from_millis(500)), 50);
+    }
+
+    #[test]
+    fn extreme_rates_do_not_overflow() {
+        let now = Instant::now();
+        for rate_per_s in [0.0, -1.0, f64::NAN, f64::MIN_POSITIVE] {
+            let mut limiter = RateLimiter::per_second(f64::INFINITY);
+            assert_eq!(drain(&mut limiter, now), 1000);
+            limiter.set_rate(rate_per_s, now);
+            assert_eq!(drain(&mut limiter, now), 1);
+            assert!(limiter.take(u32::MAX, now).is_err());
+            limiter.set_rate(10.0, now);
+            assert_eq!(limiter.check(1, now), Err(Duration::from_millis(100)));
+        }
+    }
+}
