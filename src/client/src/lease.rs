@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::routing::request::{RequestSpec, unexpected_reply};
 use crate::routing::router::{Destination, RequestTarget};
 use crate::{Client, Lease};
+use kvorum_pacing::Backoff;
 use kvorum_rpc::v1::lease_request::What;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
@@ -16,7 +17,6 @@ use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
 /// New ids are below this limit, so that JSON represents them exactly.
 const ID_LIMIT: u64 = 1 << 53;
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 impl Client {
     /// Creates a lease. Unless it is kept alive, it expires after `ttl`, and its keys are deleted.
@@ -71,6 +71,7 @@ impl Client {
     /// in time and may have expired, and with `Denied` if it belongs to another user.
     pub async fn hold_lease(&self, id: u64) -> Error {
         let mut expires = None;
+        let mut backoff = Backoff::REQUEST;
         loop {
             let (sent, renewal) = (Instant::now(), self.keep_lease_alive(id));
             let renewed = match expires {
@@ -84,11 +85,12 @@ impl Client {
                 Ok(Some(lease)) => {
                     let ttl = Duration::from_millis(lease.ttl_ms);
                     expires = Some(sent + ttl);
+                    backoff.reset();
                     sleep_until(sent + ttl / 3).await;
                 }
                 Ok(None) => return lease::not_found(id),
                 Err(error) if error.kind == ErrorKind::Unavailable && expires.is_some() => {
-                    sleep_until(sent + RETRY_PAUSE).await;
+                    sleep_until(sent + backoff.next_delay()).await;
                 }
                 Err(error) => return error,
             }

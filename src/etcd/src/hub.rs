@@ -19,6 +19,7 @@ use crate::turns::LIGHT_WORK_BYTES;
 use crate::window::{BATCH_BYTES, RevisionWindow, StreamId};
 use kvorum_client::{ChangeEvent, ChangeStream, Changes, Client, Since, SubscribeOptions};
 use kvorum_memory::{CallMemory, FairTurns, Purpose, Reservation};
+use kvorum_pacing::Backoff;
 use kvorum_types::{Error, KeyRange, Result};
 
 const MAX_WINDOW_BYTES: usize = 32 * 1024 * 1024;
@@ -30,7 +31,6 @@ const CATCH_UP_STEP: Duration = Duration::from_secs(3);
 const SUBSCRIPTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the subscription is kept after the last stream was closed.
 const LINGER: Duration = Duration::from_secs(5);
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 pub struct WatchHub {
     node: Arc<dyn EtcdNode>,
@@ -96,7 +96,7 @@ impl WatchHub {
             loop {
                 let Err(error) = self.subscribe(&mut memory).await;
                 tracing::debug!(%error, "the subscription for etcd's watches has failed; retrying");
-                sleep(RETRY_PAUSE).await;
+                sleep(Backoff::REQUEST.steady_delay()).await;
             }
         };
         tokio::select! {

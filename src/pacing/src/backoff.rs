@@ -50,10 +50,12 @@ impl Backoff {
         Self::new(Duration::from_millis(first_ms), Duration::from_millis(max_ms))
     }
 
-    /// Returns the first delay after it was doubled `doublings` times, without jitter.
+    /// Returns the first delay after it was doubled `doublings` times, without jitter, in whole milliseconds.
     pub fn ceiling(&self, doublings: u32) -> Duration {
         let delays = ExponentialBuilder::new().with_min_delay(self.first).with_max_delay(self.max);
-        delays.with_max_times(64).build().nth(doublings as usize).unwrap_or(self.max)
+        let delay = delays.with_max_times(64).build().nth(doublings as usize).unwrap_or(self.max);
+        // backon multiplies in `f32`: twice 20 ms is 39.999999 ms.
+        Duration::from_millis((delay.as_secs_f64() * 1000.0).round() as u64)
     }
 
     /// Counts a failure, and returns the delay before the next attempt.

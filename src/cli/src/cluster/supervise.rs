@@ -17,14 +17,13 @@ use crate::admin;
 use crate::cluster::local::{ClusterFile, NodeEntry};
 use crate::context::CliContext;
 use crate::exit::{CliError, file_error};
+use kvorum_pacing::Backoff;
 use kvorum_rpc::v1::GetStatusReply;
 use kvorum_types::Error;
 use kvorum_types::Result;
 
-/// The delay before the first restart of a node. It doubles with each further restart, up to [`MAX_BACKOFF`].
-/// If a process has run for at least [`RESET_BACKOFF_AFTER`], the delay starts at this value again.
-const FIRST_BACKOFF: Duration = Duration::from_millis(200);
-const MAX_BACKOFF: Duration = Duration::from_secs(10);
+const RESTART_BACKOFF: Backoff = Backoff::from_millis(200, 10_000);
+/// If a process has run for this long, the delays before its restarts begin at the minimum again.
 const RESET_BACKOFF_AFTER: Duration = Duration::from_secs(10);
 /// How long to wait for a node to stop before killing it.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -51,7 +50,7 @@ pub struct Supervisor {
 
 struct SupervisedNode {
     state: ProcessState,
-    backoff: Duration,
+    backoff: Backoff,
 }
 
 enum ProcessState {
@@ -79,7 +78,7 @@ impl Supervisor {
         let mut supervisor = Self { program, nodes, processes: Vec::new(), restart };
         for index in 0..supervisor.nodes.len() {
             match supervisor.spawn(index) {
-                Ok(state) => supervisor.processes.push(SupervisedNode { state, backoff: FIRST_BACKOFF }),
+                Ok(state) => supervisor.processes.push(SupervisedNode { state, backoff: RESTART_BACKOFF }),
                 Err(error) => {
                     supervisor.stop().await;
                     return Err(error);
@@ -211,10 +210,9 @@ impl Supervisor {
         if let ProcessState::Running { since, .. } = &node.state
             && since.elapsed() >= RESET_BACKOFF_AFTER
         {
-            node.backoff = FIRST_BACKOFF;
+            node.backoff.reset();
         }
-        let delay = node.backoff;
-        node.backoff = (delay * 2).min(MAX_BACKOFF);
+        let delay = node.backoff.next_delay_with(1.0);
         let restart_at = self.restart.then(|| Instant::now() + delay);
         node.state = ProcessState::Exited { restart_at };
         let next = match restart_at {

@@ -10,12 +10,12 @@ use tonic::{Code, Request, Status};
 
 use kvorum_etcd::pb::AuthenticateRequest;
 use kvorum_etcd::pb::auth_client::AuthClient;
+use kvorum_pacing::Backoff;
 use kvorum_tls::{Connector, TlsFiles};
 use kvorum_types::{Error, ErrorKind, Result};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const PASSWORD: &str = "KVORUM_ETCD_PASSWORD";
 
 #[derive(clap::Args, Debug, Default)]
@@ -122,7 +122,7 @@ impl EtcdSource {
         tracing::info!(%error, "retrying");
         self.current = None;
         self.addresses.rotate_left(1);
-        sleep(RETRY_PAUSE).await;
+        sleep(Backoff::REQUEST.steady_delay()).await;
         Ok(())
     }
 

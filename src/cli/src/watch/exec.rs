@@ -16,11 +16,8 @@ use crate::context::CliContext;
 use crate::exit::CliError;
 use crate::output;
 use kvorum_client::ChangeEvent;
+use kvorum_pacing::Backoff;
 use kvorum_types::{Error, Timestamp};
-
-/// The delay before the first retry. It doubles with each retry, up to [`MAX_BACKOFF`].
-const FIRST_BACKOFF: Duration = Duration::from_secs(1);
-const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Runs a shell command for every change of an event.
 pub struct Exec<'a> {
@@ -138,7 +135,7 @@ impl Exec<'_> {
 }
 
 fn backoff(failures: u32) -> Duration {
-    FIRST_BACKOFF.saturating_mul(2_u32.saturating_pow(failures - 1)).min(MAX_BACKOFF)
+    Backoff::from_millis(1000, 60_000).ceiling(failures - 1)
 }
 
 #[cfg(test)]

@@ -36,6 +36,7 @@ use crate::routing::request::{ReadRouting, RequestSpec, unexpected_reply};
 use crate::routing::router::{Destination, RequestTarget};
 use crate::{Client, ScanOptions};
 use kvorum_core::changelog::{ChangelogMerger, ChangelogPage, ChangelogRequest, CursorState};
+use kvorum_pacing::Backoff;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::{convert, v1};
@@ -51,18 +52,11 @@ const ROUND_PAUSE: Duration = Duration::from_millis(2);
 /// With many shards, the pause is longer: this time multiplied by the number of shards, because each round
 /// sends a request to every shard.
 const ROUND_PAUSE_PER_SHARD: Duration = Duration::from_micros(250);
-/// The first pause if no shard can make progress because of locks. The pause doubles each time, up to
-/// [`MAX_LOCKED_PAUSE`].
-const MIN_LOCKED_PAUSE: Duration = Duration::from_millis(2);
-const MAX_LOCKED_PAUSE: Duration = Duration::from_millis(100);
+/// The pauses while no shard can make progress because of locks. Most locks are released within milliseconds.
+const LOCKED_BACKOFF: Backoff = Backoff::from_millis(2, 100);
 /// How long a replica waits for changes before it replies that there are none. This determines the interval
 /// between progress events.
 const WAIT_MS: u32 = 500;
-/// The pause after a failed long poll. Without it, long polls that fail immediately would be repeated in a
-/// busy loop.
-const FAILED_PAUSE: Duration = Duration::from_millis(20);
-/// The pause after a transient error.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The interval between warnings about a persistent error.
 const WARN_EVERY: Duration = Duration::from_secs(10);
 const MAX_BATCH_EVENTS: usize = 512;
@@ -190,7 +184,7 @@ impl Subscriber {
     async fn fetch_up_to(&self, merger: &mut ChangelogMerger, target: Timestamp) -> Result<bool, StreamEnd> {
         let mut sent_any = false;
         let mut warned = Instant::now();
-        let mut pause = MIN_LOCKED_PAUSE;
+        let mut locked = LOCKED_BACKOFF;
         while merger.watermark() < target {
             let share = BUFFER_BYTES / merger.ranges().len().max(1);
             let wanted = merger.next_requests(share).into_iter().filter(|request| request.after < target);
@@ -218,14 +212,13 @@ impl Subscriber {
             sent_any |= self.deliver(merger).await?;
             if let Some(error) = failed {
                 warn_occasionally(&mut warned, &error);
-                sleep(RETRY_PAUSE).await;
+                sleep(Backoff::REQUEST.steady_delay()).await;
             } else if advanced {
-                pause = MIN_LOCKED_PAUSE;
+                locked.reset();
             } else {
                 // No shard has made progress, because running transactions hold locks. Wait for these
                 // transactions to end.
-                sleep(pause).await;
-                pause = (pause * 2).min(MAX_LOCKED_PAUSE);
+                locked.wait().await;
             }
             if merger.watermark() > before {
                 self.send_progress(merger).await?;
@@ -366,7 +359,7 @@ impl Subscriber {
                     if self.sender.is_closed() {
                         return Err(StreamEnd::Dropped);
                     }
-                    sleep(RETRY_PAUSE).await;
+                    sleep(Backoff::REQUEST.steady_delay()).await;
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -384,7 +377,9 @@ impl Subscriber {
             // After an error, continue after the last delivered row.
             while let Err(error) = self.scan_range(at, &mut start, range.end.clone()).await {
                 match error {
-                    StreamEnd::Failed(error) if is_transient(&error) => sleep(RETRY_PAUSE).await,
+                    StreamEnd::Failed(error) if is_transient(&error) => {
+                        sleep(Backoff::REQUEST.steady_delay()).await
+                    }
                     end => return Err(end),
                 }
             }
@@ -456,7 +451,7 @@ fn wait_for_changes(client: Client, request: ChangelogRequest, wait: v1::Changes
         };
         let waited = waited.await;
         if waited.is_err() {
-            sleep(FAILED_PAUSE).await;
+            sleep(Backoff::URGENT.steady_delay()).await;
         }
         (request.range, waited)
     })

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::Projection;
 use super::checkpoint::ProjectionPosition;
@@ -16,11 +16,9 @@ use super::handle::ProjectionState;
 use super::writer::{BatchError, ProjectionWriter, QueuedEvent, is_transient};
 use crate::changes::{ChangeEvent, ChangeStream, Delivery, Since};
 use kvorum_core::changelog::Cursor;
+use kvorum_pacing::Backoff;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
-/// The pause after the first transient error. It doubles with each further error, up to [`MAX_PAUSE`].
-const MIN_PAUSE: Duration = Duration::from_millis(50);
-const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// The interval between warnings about a persistent error.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -40,7 +38,7 @@ pub(super) struct ProjectionTask<P> {
     target: watch::Receiver<Timestamp>,
     /// The current maximum number of events in a batch. It is reduced after failures.
     batch_events: usize,
-    pause: Duration,
+    backoff: Backoff,
     last_checkpoint: Instant,
     warned: Option<Instant>,
 }
@@ -72,7 +70,7 @@ impl<P: Projection> ProjectionTask<P> {
             watermark,
             target,
             batch_events,
-            pause: MIN_PAUSE,
+            backoff: Backoff::BACKGROUND,
             last_checkpoint,
             warned: None,
         }
@@ -253,7 +251,7 @@ impl<P: Projection> ProjectionTask<P> {
 
     fn record_success(&mut self, events: usize) {
         self.last_checkpoint = Instant::now();
-        self.pause = MIN_PAUSE;
+        self.backoff.reset();
         self.batch_events = (self.batch_events * 2).min(self.limits.events);
         self.shared.record_commit(events);
         self.publish_watermark(self.writer.expected.position.watermark());
@@ -279,8 +277,7 @@ impl<P: Projection> ProjectionTask<P> {
             self.warned = Some(Instant::now());
         }
         self.shared.set_retry_error(error);
-        sleep(self.pause).await;
-        self.pause = (self.pause * 2).min(MAX_PAUSE);
+        self.backoff.wait().await;
     }
 }
 

@@ -244,7 +244,7 @@ impl ClientInner {
             // After a failed read, try another replica immediately. But wait after an overload, because the
             // other replicas may soon be overloaded too.
             let has_other_replica = spec.read.is_some() && tried.len() < replicas && !is_overload;
-            match attempts.on_failure(failure, rand::random()) {
+            match attempts.on_failure(failure, kvorum_pacing::jitter()) {
                 RetryDecision::Now => {}
                 RetryDecision::After(_) if has_other_replica => {}
                 RetryDecision::After(wait) => sleep_until((Instant::now() + wait).min(until)).await,

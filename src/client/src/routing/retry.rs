@@ -15,10 +15,9 @@
 
 use std::time::Duration;
 
+use kvorum_pacing::Backoff;
 use kvorum_types::{Error, ErrorKind};
 
-const MIN_BACKOFF_MS: u64 = 8;
-const MAX_BACKOFF_MS: u64 = 250;
 /// The minimum time that must be left for another attempt. A shorter attempt would probably get no reply
 /// before the deadline, and the outcome of a write without a reply is unknown.
 const MIN_RETRY_TIME: Duration = Duration::from_millis(10);
@@ -61,7 +60,7 @@ pub(crate) struct Attempts {
     /// Whether the request can be repeated without further effects and with the same result. If so, the
     /// result of any attempt is valid for all attempts.
     idempotent: bool,
-    failures: u32,
+    backoff: Backoff,
     hops: u32,
     renewals: u32,
     /// The reason why an attempt got no reply. If this is set, a write may have taken effect.
@@ -72,8 +71,8 @@ pub(crate) struct Attempts {
 impl Attempts {
     /// Creates the state of a read, or of a write whose id may be renewed.
     pub(crate) fn new(write: bool) -> Self {
-        let (failures, hops, renewals) = (0, 0, 0);
-        Self { write, commit: false, idempotent: false, failures, hops, renewals, no_reply: None, last: None }
+        let (backoff, hops, renewals) = (Backoff::REQUEST, 0, 0);
+        Self { write, commit: false, idempotent: false, backoff, hops, renewals, no_reply: None, last: None }
     }
 
     /// Creates the state of a write whose id was chosen by the caller. The id is never renewed, because the
@@ -166,10 +165,7 @@ impl Attempts {
 
     fn back_off(&mut self, jitter: f64) -> RetryDecision {
         self.hops = 0;
-        let doubled = MIN_BACKOFF_MS << self.failures.min(16);
-        self.failures += 1;
-        let longest = Duration::from_millis(doubled.min(MAX_BACKOFF_MS));
-        RetryDecision::After(longest.mul_f64(0.5 + 0.5 * jitter.clamp(0.0, 1.0)))
+        RetryDecision::After(self.backoff.next_delay_with(jitter))
     }
 
     fn has_unknown_outcome(&self) -> bool {

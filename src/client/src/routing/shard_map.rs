@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 use crate::routing::endpoints::{HEDGE_DELAY, choose_cluster, fetch_map, no_map_error};
 use crate::routing::router::{Destination, RequestTarget, ShardRouter};
 use crate::{Dialer, Link};
+use kvorum_pacing::Backoff;
 use kvorum_rpc::v1;
 use kvorum_types::{ClusterId, Error, ErrorKind, Moved, NodeId, Result, ShardId};
 
@@ -21,7 +22,6 @@ use kvorum_types::{ClusterId, Error, ErrorKind, Moved, NodeId, Result, ShardId};
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The minimum pause between two refreshes of the shard map.
 const REFRESH_PAUSE: Duration = Duration::from_millis(100);
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 pub(crate) struct MapCache {
     dialer: Arc<dyn Dialer>,
@@ -95,18 +95,12 @@ impl MapCache {
 
     /// Fetches the map. Retries until a node provides it or the deadline passes.
     pub(crate) async fn fetch_until(&self, until: Instant) -> Result<v1::GetMapReply> {
-        loop {
-            match self.fetch(until).await {
-                Err(error)
-                    // Retry only if there is enough time for another attempt. Otherwise, return this error,
-                    // because it is more specific than a timeout.
-                    if error.kind == ErrorKind::Unavailable && Instant::now() + 2 * RETRY_PAUSE < until =>
-                {
-                    sleep(RETRY_PAUSE).await;
-                }
-                result => return result,
-            }
-        }
+        // Retry only if there is enough time for another attempt. Otherwise, return the last error, because it is
+        // more specific than a timeout.
+        let has_time = || Instant::now() + Backoff::REQUEST.ceiling(u32::MAX) + REFRESH_PAUSE < until;
+        Backoff::REQUEST
+            .retry(|| self.fetch(until), |error| error.kind == ErrorKind::Unavailable && has_time())
+            .await
     }
 
     /// Fetches the map. The first successful call chooses the cluster, unless the options specify it.

@@ -10,6 +10,7 @@ use super::{SagaTask, update_reply};
 use crate::Client;
 use crate::polling::PollDeadline;
 use kvorum_core::saga::{Failure, TaskKind, TaskToken, check_payload};
+use kvorum_pacing::Backoff;
 use kvorum_rpc::convert::failure_to_proto;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_reply::What as ReplyKind;
@@ -19,8 +20,6 @@ use kvorum_types::{Error, ErrorKind, Result, limits};
 
 /// The maximum time that a poll waits at one shard.
 pub(super) const POLL_WAIT: Duration = Duration::from_secs(10);
-/// The pause after a failed poll.
-pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The time limit of a poll that doesn't wait for new tasks, but returns only the tasks that a shard has now.
 const SHARD_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -46,7 +45,7 @@ impl Client {
             && let Some(wait) = poll_deadline.next_wait(Instant::now(), POLL_WAIT)
         {
             if client.wait_for_saga_tasks(queue, worker, wait).await.is_err() {
-                sleep(RETRY_PAUSE.min(wait)).await;
+                sleep(Backoff::REQUEST.steady_delay().min(wait)).await;
             }
             let again = client.poll_ready_tasks(queue, worker, max).await;
             // Ignore a temporary error of a later poll if an earlier poll has succeeded.
@@ -97,7 +96,7 @@ impl Client {
         let has_tasks = matches!(peeked?, ReplyKind::Tasks(v1::SagaTasks { has_tasks: true, .. }));
         if !has_tasks && started.elapsed() < wait / 2 {
             // The shard replied early, because too many workers are waiting. Pause before the next request.
-            sleep(RETRY_PAUSE.min(wait)).await;
+            sleep(Backoff::REQUEST.steady_delay().min(wait)).await;
         }
         Ok(())
     }

@@ -15,10 +15,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use super::task::Task;
-use super::task_queue::{POLL_WAIT, RETRY_PAUSE, new_poll, sendable_output};
+use super::task_queue::{POLL_WAIT, new_poll, sendable_output};
 use super::{SagaTask, unexpected_reply_kind};
 use crate::{Client, CommitResult, Txn};
 use kvorum_core::saga::{Failure, TaskToken};
+use kvorum_pacing::Backoff;
 use kvorum_rpc::convert::failure_to_proto;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_reply::What as ReplyKind;
@@ -310,7 +311,7 @@ impl RunningWorker {
 
     async fn pause(&self, error: &Error) {
         tracing::debug!(queue = self.worker.queue, %error, "cannot poll saga tasks; retrying");
-        sleep(RETRY_PAUSE).await;
+        sleep(Backoff::REQUEST.steady_delay()).await;
     }
 
     async fn poll_shard(

@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::Priority;
+use kvorum_pacing::Backoff;
 use kvorum_types::Error;
 
 /// The upper limit of the first wait is the duration of the failed attempt, but at least this value. With a
@@ -30,7 +31,7 @@ const MAX_CEILING_MS: u64 = 2000;
 const PRIORITY_FACTOR: u32 = 4;
 
 #[derive(Debug)]
-pub(super) struct Backoff {
+pub(super) struct ConflictBackoff {
     priority: Priority,
     /// How many times the upper limit was doubled.
     doublings: u32,
@@ -38,7 +39,7 @@ pub(super) struct Backoff {
     last_key: Option<Bytes>,
 }
 
-impl Backoff {
+impl ConflictBackoff {
     pub(super) fn new(priority: Priority) -> Self {
         Self { priority, doublings: 0, last_key: None }
     }
@@ -52,13 +53,12 @@ impl Backoff {
     pub(super) fn next_wait(&mut self, error: &Error, attempt_time: Duration, jitter: f64) -> Duration {
         let attempt_ms = u64::try_from(attempt_time.as_millis()).unwrap_or(u64::MAX);
         let base = attempt_ms.clamp(MIN_BASE_MS, MAX_BASE_MS);
-        let factor = (1 << self.doublings.min(16)).min(MAX_FACTOR);
-        let ceiling = (base * factor).min(MAX_CEILING_MS);
+        let ceiling =
+            Backoff::from_millis(base, (base * MAX_FACTOR).min(MAX_CEILING_MS)).ceiling(self.doublings);
         let key = error.conflict.as_ref().and_then(|conflict| conflict.key.clone());
         let same_key = key.is_some() && key == self.last_key;
         self.doublings += if same_key { 2 } else { 1 };
         self.last_key = key;
-        let ceiling = Duration::from_millis(ceiling);
         let ceiling = match self.priority {
             Priority::Low => ceiling * PRIORITY_FACTOR,
             Priority::Normal => ceiling,
@@ -84,7 +84,7 @@ mod tests {
     }
 
     fn ceilings(priority: Priority, attempt_ms: u64, conflicts: &[&'static str]) -> Vec<u128> {
-        let mut backoff = Backoff::new(priority);
+        let mut backoff = ConflictBackoff::new(priority);
         let attempt_time = Duration::from_millis(attempt_ms);
         conflicts.iter().map(|key| backoff.next_wait(&on(key), attempt_time, 1.0).as_millis()).collect()
     }
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn jitter_covers_the_whole_range() {
-        let mut backoff = Backoff::new(Priority::Normal);
+        let mut backoff = ConflictBackoff::new(Priority::Normal);
         assert_eq!(backoff.next_wait(&on("a"), Duration::ZERO, 0.0), Duration::ZERO);
         assert_eq!(backoff.next_wait(&on("b"), Duration::ZERO, 0.5), Duration::from_millis(4));
     }

@@ -25,7 +25,7 @@ pub use txn::Txn;
 pub use typed::TypedTxn;
 
 use crate::{Client, Deadline};
-use backoff::Backoff;
+use backoff::ConflictBackoff;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
 /// The minimum time that must be left for another attempt.
@@ -64,7 +64,7 @@ struct TxnAttempts {
     attempts: u32,
     /// The start of the current attempt.
     began: Instant,
-    backoff: Backoff,
+    backoff: ConflictBackoff,
     last: Option<Error>,
 }
 
@@ -254,7 +254,7 @@ impl TransactionBuilder {
             until,
             attempts: 0,
             began: Instant::now(),
-            backoff: Backoff::new(self.priority),
+            backoff: ConflictBackoff::new(self.priority),
             last: None,
         };
         loop {
@@ -306,7 +306,7 @@ impl TransactionBuilder {
         if state.attempts >= self.max_attempts || left < MIN_ATTEMPT_TIME {
             return Err(self.give_up_error(error, state.attempts));
         }
-        let wait = state.backoff.next_wait(&error, state.began.elapsed(), rand::random());
+        let wait = state.backoff.next_wait(&error, state.began.elapsed(), kvorum_pacing::jitter());
         state.last = Some(error);
         // Leave time for the next attempt.
         Ok(wait.min(left / 2))

@@ -27,6 +27,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::transport::credentials::{AuthenticatedChannel, Credentials, TokenSource};
 use crate::transport::wrong_port;
 use crate::{Dialer, Link, LinkError};
+use kvorum_pacing::Backoff;
 use kvorum_rpc::batching::AfterReadyTasks;
 use kvorum_rpc::v1::cluster_client::ClusterClient;
 use kvorum_rpc::v1::kv_client::KvClient;
@@ -46,9 +47,8 @@ const MESSAGE_BYTES: usize = 256 * 1024;
 /// other requests of up to `MESSAGE_BYTES` in total. 4 KiB are reserved for the encoding of the message.
 const MAX_REQUEST_BYTES: usize = limits::MAX_MESSAGE_BYTES - MESSAGE_BYTES - 4 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-const MIN_RECONNECT_PAUSE: Duration = Duration::from_millis(20);
 /// In a rolling restart, a node becomes a leader soon after it has started. Its clients must reconnect by then.
-const MAX_RECONNECT_PAUSE: Duration = Duration::from_millis(400);
+const RECONNECT_BACKOFF: Backoff = Backoff::from_millis(20, 400);
 /// The interval between pings, which detect that a node's machine has lost power. With this interval and
 /// [`PING_TIMEOUT`], detection takes about as long as the election of a new leader.
 const PING_INTERVAL: Duration = Duration::from_millis(1500);
@@ -175,9 +175,8 @@ struct SessionCore {
 #[derive(Default)]
 struct SessionState {
     phase: SessionPhase,
-    /// The length of the last pause between connection attempts. The next pause is twice as long. Reset to
-    /// zero when a reply arrives.
-    pause: Duration,
+    /// The number of failed connections since the last reply.
+    failures: u32,
 }
 
 #[derive(Default)]
@@ -310,8 +309,9 @@ impl SessionState {
     }
 
     fn back_off(&mut self, reason: &Error) {
-        self.pause = (self.pause * 2).clamp(MIN_RECONNECT_PAUSE, MAX_RECONNECT_PAUSE);
-        self.phase = SessionPhase::Backoff { until: Instant::now() + self.pause, reason: reason.clone() };
+        let until = Instant::now() + RECONNECT_BACKOFF.ceiling(self.failures);
+        self.failures = self.failures.saturating_add(1);
+        self.phase = SessionPhase::Backoff { until, reason: reason.clone() };
     }
 }
 
@@ -523,7 +523,7 @@ impl ReplyReader {
                     if std::mem::take(&mut first)
                         && let Some(core) = self.core.upgrade()
                     {
-                        core.state.lock().pause = Duration::ZERO;
+                        core.state.lock().failures = 0;
                     }
                     for reply in message.replies {
                         self.calls.resolve(reply.call, reply.reply);

@@ -177,7 +177,7 @@ async fn unreachable_nodes_are_not_dialled_for_every_call() {
         SessionPhase::Backoff { until: far(), reason: Error::unavailable("remembered") };
     let second = link.call(request(1), far()).await.expect_err("gone");
     assert_eq!(second, LinkError::NotSent("remembered".into()));
-    assert!(core.state.lock().pause >= MIN_RECONNECT_PAUSE);
+    assert!(core.state.lock().failures >= 1);
 }
 
 #[tokio::test]

@@ -1,14 +1,11 @@
 //! One step of catching up, for all watchers of a stream that are behind.
 
-use std::time::Duration;
-
 use crate::call::{EtcdCall, MEMORY_PATIENCE};
 use crate::hub::CaughtUp;
 use crate::range_set::RangeSet;
 use kvorum_memory::{Purpose, Reservation};
+use kvorum_pacing::Backoff;
 use kvorum_types::{ErrorKind, Result};
-
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Revisions from the changelog. They count towards the memory of the caller.
 pub struct ReservedRevisions {
@@ -39,7 +36,7 @@ pub async fn step(
                 memory.grow_within(needed_bytes, MEMORY_PATIENCE).await?;
             }
             Err(error) if error.kind == ErrorKind::Unavailable => {
-                tokio::time::sleep(RETRY_PAUSE).await;
+                tokio::time::sleep(Backoff::REQUEST.steady_delay()).await;
                 return Err(error);
             }
             Err(error) => return Err(error),
