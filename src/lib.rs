@@ -36,7 +36,7 @@ pub use kvorum_types::{self as types, Error, ErrorKind, Result};
 #[cfg(feature = "client")]
 pub use kvorum_client::{self as client, Client};
 #[cfg(feature = "client")]
-pub use kvorum_core::saga;
+pub use kvorum_definitions::saga;
 #[cfg(feature = "server")]
 pub use kvorum_server::Embedded;
 #[cfg(feature = "testing")]

@@ -23,11 +23,11 @@ use serde::de::DeserializeOwned;
 use kvorum_backup::{Manifest, unseal};
 use kvorum_core::access::{AccessRules, Grant, Permissions};
 use kvorum_core::changelog::Cursor;
-use kvorum_core::index::{CatalogueEntry, IndexDefinition, Query, QueryText, from_scan, plan};
-use kvorum_core::saga::{Definition, SagaState, ScheduleSpec, TaskToken};
+use kvorum_index_core::{CatalogueEntry, IndexDefinition, Query, QueryText, from_scan, plan};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::{convert, v1, validate};
+use kvorum_saga_core::{Definition, SagaState, ScheduleSpec, TaskToken};
 use kvorum_types::{Operation, Result, codec};
 
 /// A decoder.

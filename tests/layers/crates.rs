@@ -7,7 +7,8 @@ use crate::libraries::dependencies;
 use crate::{assert_none, read, root};
 
 /// Crates that use no clocks, randomness, I/O or metrics.
-pub(crate) const PURE: [&str; 4] = ["types", "storage", "core", "workflow"];
+pub(crate) const PURE: [&str; 7] =
+    ["types", "storage", "core", "definitions", "index-core", "saga-core", "workflow"];
 
 /// A row of the table of crates or of the table of modules.
 pub(crate) struct Row {

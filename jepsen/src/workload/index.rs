@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum::client::{IndexSpec, QueryItem, Row, ScanOptions};
 use kvorum::{Client, Error};
-use kvorum_core::index::{IndexDefinition, from_scan};
+use kvorum_index_core::{IndexDefinition, from_scan};
 use kvorum_rpc::convert::index_spec_from_proto;
 use kvorum_types::codec::keyspace;
 use rand::RngExt;

@@ -16,7 +16,7 @@ use crate::restore_record::{RestoreOptions, RestoreProgress, RestoreWriter, unfi
 use crate::target::{has_keys_outside, has_rows, key_range, read_value};
 use kvorum_client::Client;
 use kvorum_core::access::{AccessRules, NameCollisions};
-use kvorum_core::index::CatalogueEntry;
+use kvorum_definitions::index::CatalogueEntry;
 use kvorum_rpc::convert;
 use kvorum_rpc::v1::BackupRow;
 use kvorum_types::codec::{self, keyspace};

@@ -126,8 +126,8 @@ pub use workflows::WorkflowAction;
 
 // Types from other crates that appear in the signatures of this crate.
 pub use bytes::Bytes;
-pub use kvorum_core::index::IndexKind;
-pub use kvorum_core::saga::SagaStatus;
+pub use kvorum_definitions::index::IndexKind;
+pub use kvorum_definitions::saga::SagaStatus;
 pub use kvorum_rpc::trace::{TracePropagator, set_trace_propagator};
 /// The messages of the gRPC protocol. Some methods of this crate take or return them.
 pub use kvorum_rpc::v1 as proto;

@@ -15,12 +15,10 @@ pub mod changelog;
 #[cfg(feature = "server")]
 pub mod disk_space;
 pub mod health;
-pub mod index;
 #[cfg(feature = "server")]
 pub mod lease;
 #[cfg(feature = "server")]
 pub mod oracle;
-pub mod saga;
 #[cfg(feature = "server")]
 pub mod shard;
 

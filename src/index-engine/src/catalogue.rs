@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use crate::wire::record_to_proto;
-use kvorum_core::index::CatalogueEntry;
+use kvorum_index_core::CatalogueEntry;
 use kvorum_node::system_records::SystemRecords;
 use kvorum_rpc::convert::{index_spec_from_proto, is_same_index};
 use kvorum_rpc::v1;

@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::store::IndexStore;
 use kvorum_client::Client;
-use kvorum_core::index::checkpoint_key;
+use kvorum_index_core::checkpoint_key;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::index_catalogue_request::What;
 use kvorum_types::codec::keyspace;

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::feed::ProjectorStream;
 use kvorum_client::{ChangeEvent, Client, Delivery};
 use kvorum_core::changelog::CursorState;
-use kvorum_core::index::{IndexCheckpoint, IndexDefinition, ProjectionStep};
+use kvorum_index_core::{IndexCheckpoint, IndexDefinition, ProjectionStep};
 use kvorum_runtime::ComputeTurns;
 use kvorum_types::{BeforeImage, Changes, ErrorKind, Result, Timestamp, limits};
 

@@ -39,7 +39,7 @@ pub use store::IndexStore;
 
 use tokio::time::Instant;
 
-use kvorum_core::index::{IndexCheckpoint, checkpoint_key};
+use kvorum_index_core::{IndexCheckpoint, checkpoint_key};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::index_version_request::What;
 use kvorum_types::{Error, ReadAt, Result, Timestamp};

@@ -28,7 +28,7 @@ use crate::store::IndexStore;
 use crate::wire;
 use kvorum_client::{Client, Delivery, Since};
 use kvorum_core::changelog::{Cursor, CursorState};
-use kvorum_core::index::{
+use kvorum_index_core::{
     DeadLetter, IndexCheckpoint, IndexDefinition, IndexFormat, IndexState, ProjectionStep, checkpoint_key,
     dead_letter_range, definition_key,
 };

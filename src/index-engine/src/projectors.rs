@@ -17,7 +17,7 @@ use crate::projector::{Projector, ProjectorCommand, ProjectorStatus};
 use crate::store::IndexStore;
 use crate::wire;
 use kvorum_client::Client;
-use kvorum_core::index::{IndexDefinition, checkpoint_key};
+use kvorum_index_core::{IndexDefinition, checkpoint_key};
 use kvorum_node::internal_client::InternalClient;
 use kvorum_node::leader_tasks::{LeaderTask, LeaderTasks};
 use kvorum_node::measurements::{LagHistory, LagSource, now_unix_ms};

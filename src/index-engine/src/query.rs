@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::store::IndexStore;
 use crate::wire;
-use kvorum_core::index::{
+use kvorum_index_core::{
     DeadLetter, IndexCheckpoint, IndexDefinition, IndexFormat, IndexReader, IndexState, Query, QueryPlan,
     QueryText, ResultItem, ScanAction, checkpoint_key, dead_letter_range, definition_key, plan,
 };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use kvorum_core::index::IndexDefinition;
+use kvorum_index_core::IndexDefinition;
 use kvorum_node::internal_rows::InternalRows;
 
 /// When the cache has this number of definitions, it is cleared.

@@ -1,6 +1,6 @@
 //! Conversions of indexes to protobuf messages.
 
-use kvorum_core::index::{CatalogueEntry, IndexCheckpoint, IndexDefinition, IndexState, SpecVersion};
+use kvorum_index_core::{CatalogueEntry, IndexCheckpoint, IndexDefinition, IndexState, SpecVersion};
 use kvorum_rpc::convert::{index_spec_from_proto, index_spec_to_proto};
 use kvorum_rpc::v1;
 use kvorum_types::{Error, Result, Timestamp};

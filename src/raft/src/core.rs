@@ -13,26 +13,26 @@ use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Instant, Membership, RaftMetrics};
 use tokio_util::sync::CancellationToken;
 
-use super::absorbed::AbsorbedReplicas;
-use super::byte_semaphore::ByteSemaphore;
 use super::disk_room::DiskRoom;
 use super::group::ReadPoint;
 use super::health::PulseTable;
 use super::hibernation::Hibernation;
 use super::keys::RecordKind;
 use super::leadership::leading_token;
-use super::log_cache::LogCacheBudget;
-use super::log_reader::Log;
-use super::log_store::{DEFAULT_CACHE_BYTES, LogStore};
-use super::log_writer::LogWriter;
-use super::network::NetworkFactory;
-use super::new_shards::NewShards;
-use super::records::{self, AppliedRecord, ReplicaRecord};
-use super::reserved_ranges::ReservedRanges;
-use super::row_write_lock::RowWriteLock;
-use super::snapshot_transfer::SnapshotSender;
-use super::state_machine::{ReplicaData, ReplicaStateMachine};
-use super::suspend_detector::SuspendDetector;
+use super::log::cache::LogCacheBudget;
+use super::log::reader::Log;
+use super::log::store::{DEFAULT_CACHE_BYTES, LogStore};
+use super::log::writer::LogWriter;
+use super::net::network::NetworkFactory;
+use super::net::snapshot_transfer::SnapshotSender;
+use super::replica::absorbed::AbsorbedReplicas;
+use super::replica::new_shards::NewShards;
+use super::replica::records::{self, AppliedRecord, ReplicaRecord};
+use super::replica::reserved_ranges::ReservedRanges;
+use super::replica::row_write_lock::RowWriteLock;
+use super::replica::state_machine::{ReplicaData, ReplicaStateMachine};
+use super::support::byte_semaphore::ByteSemaphore;
+use super::support::suspend_detector::SuspendDetector;
 use super::transport::Transport;
 use super::vote_guard::VoteGuard;
 use super::{LogId, Timing, TypeConfig};
@@ -101,7 +101,7 @@ pub(super) struct RaftCore {
     pub metrics: Metrics,
     pub replica: Arc<ReplicaData>,
     pub log: Arc<Log>,
-    /// See [`ReplicaRecord::is_first_on_node`](super::records::ReplicaRecord::is_first_on_node).
+    /// See [`ReplicaRecord::is_first_on_node`](super::replica::records::ReplicaRecord::is_first_on_node).
     is_first_on_node: bool,
     pub vote_guard: VoteGuard,
     /// The last entry that the log showed as committed when the core was started.

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::core::{Env, RaftCore};
 use super::health::GroupProgress;
 use super::hibernation::GroupActivity;
-use super::state_machine::{ApplyProgress, ReplicaData};
+use super::replica::state_machine::{ApplyProgress, ReplicaData};
 use super::supervision;
 use super::{GroupStatus, LeaderToken, Leadership, Payload, Proposal, ProposeError, Role};
 use crate::{Opaque, task};

@@ -14,15 +14,16 @@ use tonic::{Status, Streaming};
 use super::core::Env;
 use super::health::{self, DamageState, LogWitness, PulseTable};
 use super::hibernation::{self, Hibernation};
-use super::inbound::{GroupRegistry, RaftService};
-use super::log_purge::purge_logs;
-use super::log_writer::{LogWriter, LogWriterStats};
-use super::removed_replicas::delete_removed_replicas;
+use super::log::purge::purge_logs;
+use super::log::writer::{LogWriter, LogWriterStats};
+use super::net::inbound::{GroupRegistry, RaftService};
+use super::net::snapshot_transfer::{ReceiveGuard, SnapshotSender, SnapshotServer};
+use super::replica::bootstrap;
+use super::replica::removed_replicas::delete_removed_replicas;
 use super::segments::{SegmentDirectory, SegmentLog};
-use super::snapshot_transfer::{ReceiveGuard, SnapshotSender, SnapshotServer};
-use super::suspend_detector::SuspendDetector;
+use super::support::suspend_detector::SuspendDetector;
 use super::transport::{Faults, FrameKind, FrameStream, LocalIdentity, Transport};
-use super::{Group, NewShard, PeerBook, StoredVersion, Timing, Vote, bootstrap};
+use super::{Group, NewShard, PeerBook, StoredVersion, Timing, Vote};
 use crate::{Opaque, task};
 use kvorum_rpc::internal::v1::{Frames, SnapshotChunk, SnapshotReply};
 use kvorum_storage::engine::SharedEngine;
@@ -106,8 +107,8 @@ impl Host {
             let env = Arc::new(Env {
                 engine,
                 writer,
-                log_caches: super::log_cache::LogCacheBudget::new(timing.log_caches_bytes),
-                large_applies: super::byte_semaphore::ByteSemaphore::new(timing.log_caches_bytes),
+                log_caches: super::log::cache::LogCacheBudget::new(timing.log_caches_bytes),
+                large_applies: super::support::byte_semaphore::ByteSemaphore::new(timing.log_caches_bytes),
                 disk_room: super::disk_room::DiskRoom::default(),
                 transport,
                 snapshot_sender,

@@ -42,7 +42,7 @@
 //! - `hibernation`: stops the timers of groups that are not used.
 //! - `health`: measures whether the replicas can serve requests, and detects lost or damaged data.
 //! - `suspend_detector`: detects that the machine was suspended.
-//! - `log_purge`: limits the size of the logs.
+//! - `log::purge`: limits the size of the logs.
 //! - `disk_room`: refuses entries and snapshots that don't fit on the disk.
 //! - `membership`: adds and removes members of a group.
 //! - `absorbed`: prevents absorbed replicas from writing, until they are stopped.
@@ -53,88 +53,64 @@
 
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 
-mod absorbed;
-mod aligned_timer;
-mod append_stream;
-mod bootstrap;
-mod byte_semaphore;
 mod core;
 mod disk_room;
-mod entry;
 mod group;
 mod health;
 mod hibernation;
 mod host;
-mod impostors;
-mod inbound;
-mod key_subscribers;
 pub mod keys;
 mod leadership;
-mod log_cache;
-mod log_purge;
-mod log_reader;
-mod log_store;
-mod log_writer;
+mod log;
 mod membership;
-mod network;
-mod new_shards;
-mod opaque;
-mod peers;
+mod net;
 mod proposal;
-mod records;
-mod removed_replicas;
-mod reserved_ranges;
-mod row_deletion;
-mod row_write_lock;
+mod replica;
 mod segments;
-mod snapshot;
-mod snapshot_transfer;
-mod state_machine;
 mod status;
-mod stopped_replica;
 mod stored_version;
 mod supervision;
-mod suspend_detector;
+mod support;
 pub mod task;
 #[cfg(test)]
 mod tests;
-mod throttle;
 mod timing;
 mod transport;
 mod types;
 mod vote_guard;
-mod write_timer;
 
-pub use aligned_timer::AlignedTimer;
-pub use bootstrap::{
-    create_empty_replica, create_group, create_groups, exists, list_groups, put_group, recover,
-};
-pub use entry::{LeaderId, LogEntry, LogId};
 pub use group::{Group, ReadPoint};
 pub use health::{DamageKind, HostHealth, NodeDamage, ReplicaOutage, stored_damage};
 pub use hibernation::{ELECTION_INTERVAL, ReplicaScan};
 pub use host::{CallHandler, Host, HostConfig};
-pub use impostors::{ForeignCallers, Impostors, NodeCopy, process_id};
-pub use key_subscribers::KeyChange;
 pub use leadership::{LeaderToken, Leadership};
-pub use log_reader::{Log, LogReader};
-pub use log_store::{DEFAULT_CACHE_BYTES, LogStore};
-pub use log_writer::{LogWriter, LogWriterStats};
+pub use log::entry::{LeaderId, LogEntry, LogId};
+pub use log::reader::{Log, LogReader};
+pub use log::store::{DEFAULT_CACHE_BYTES, LogStore};
+pub use log::writer::{LogWriter, LogWriterStats};
 pub use membership::GroupMembers;
-pub use new_shards::NewShard;
-pub use opaque::Opaque;
-pub use peers::PeerBook;
+pub use net::impostors::{ForeignCallers, Impostors, NodeCopy, process_id};
+pub use net::peers::PeerBook;
 pub use proposal::{Proposal, ProposeError};
-pub use records::{AppliedRecord, SnapshotMeta, StoredMembership, Vote};
-pub use segments::{DiskSegments, MemorySegments, SegmentDirectory, SegmentFile, SegmentLog};
-pub use snapshot::{
+pub use replica::bootstrap::{
+    create_empty_replica, create_group, create_groups, exists, list_groups, put_group, recover,
+};
+pub use replica::key_subscribers::KeyChange;
+pub use replica::new_shards::NewShard;
+pub use replica::records::{AppliedRecord, SnapshotMeta, StoredMembership, Vote};
+pub use replica::snapshot::{
     ReceivedSnapshot, SnapshotData, SnapshotPart, SnapshotReceiver, SnapshotRow, SnapshotSource,
     family_number,
 };
-pub use state_machine::{ApplyProgress, GroupSnapshot, ReplicaData, ReplicaStateMachine, SnapshotBuilder};
+pub use replica::state_machine::{
+    ApplyProgress, GroupSnapshot, ReplicaData, ReplicaStateMachine, SnapshotBuilder,
+};
+pub use replica::stopped_replica::StoppedReplica;
+pub use segments::{DiskSegments, MemorySegments, SegmentDirectory, SegmentFile, SegmentLog};
 pub use status::{GroupStatus, Role};
-pub use stopped_replica::StoppedReplica;
 pub use stored_version::{StoredVersion, check_version};
+pub use support::aligned_timer::AlignedTimer;
+pub use support::opaque::Opaque;
 pub use timing::Timing;
 pub use transport::{Faults, FrameStream, MAX_MESSAGE_BYTES, STREAM_WINDOW_BYTES};
 pub use types::{ApplyResponse, Payload, TypeConfig};

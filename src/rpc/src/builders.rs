@@ -1,7 +1,7 @@
 //! Constructors and builder methods for messages that users of the client library create.
 
 use bytes::Bytes;
-use kvorum_core::saga::SagaStatus;
+use kvorum_definitions::saga::SagaStatus;
 use kvorum_types::{Error, Result};
 use serde::Serialize;
 
@@ -11,7 +11,7 @@ impl SagaView {
     /// The parsed status.
     ///
     /// ```
-    /// use kvorum_core::saga::SagaStatus;
+    /// use kvorum_definitions::saga::SagaStatus;
     /// use kvorum_rpc::v1::SagaView;
     ///
     /// let saga = SagaView { status: "completed".into(), ..SagaView::default() };
@@ -85,7 +85,7 @@ impl SagaStart {
 
 impl IndexSpec {
     /// Creates the definition of an index over all rows. The kind is `value`, `unique`, `count`, `sum`, `min`
-    /// or `max`, or an [`IndexKind`](kvorum_core::index::IndexKind). Add at least one field with
+    /// or `max`, or an [`IndexKind`](kvorum_definitions::index::IndexKind). Add at least one field with
     /// [`on`](Self::on).
     ///
     /// ```

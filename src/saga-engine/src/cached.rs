@@ -8,8 +8,9 @@ use tokio::time::Instant;
 
 use crate::definition_cache::share_bytes;
 use crate::wire::Payloads;
-use kvorum_core::saga::{CommittedStep, Definition, Failure, SagaState, StepState};
 use kvorum_runtime::{CacheTicket, LockedObject};
+use kvorum_saga_core::{CommittedStep, Definition, Failure, SagaState, StepState};
+use kvorum_saga_core::{CommittedStep, Definition, Failure, SagaState, StepState};
 use kvorum_types::Timestamp;
 
 pub(super) struct CachedSaga {

@@ -8,9 +8,9 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use kvorum_client::Client;
-use kvorum_core::saga::{Definition, StepDefinition, StepKind};
 use kvorum_memory::{CallMemory, FairTurns};
 use kvorum_rpc::v1::saga_catalogue_request::What;
+use kvorum_saga_core::{Definition, StepDefinition, StepKind};
 use kvorum_types::{Error, Result};
 
 /// How long the cache keeps the number of a definition's newest version.

@@ -26,9 +26,6 @@ use crate::definition_cache::DefinitionCache;
 use crate::queues::{SagaPoller, SagaTaskId, ready_tasks};
 use crate::{restore, schedules};
 use kvorum_client::Client;
-use kvorum_core::saga::{
-    Definition, SagaEvent, SagaState, TaskRef, id_from_key, is_open_key, is_schedule_key,
-};
 use kvorum_node::internal_rows::InternalRows;
 use kvorum_raft::{KeyChange, task};
 use kvorum_replica::replica::Replica;
@@ -36,6 +33,12 @@ use kvorum_rpc::v1;
 use kvorum_runtime::{
     BackgroundWork, CacheBudget, DueTimes, EngineClock, ObjectLocks, OwnWrites, PollResult, PolledTasks,
     TaskQueues,
+};
+use kvorum_saga_core::{
+    Definition, SagaEvent, SagaState, TaskRef, id_from_key, is_open_key, is_schedule_key,
+};
+use kvorum_saga_core::{
+    Definition, SagaEvent, SagaState, TaskRef, id_from_key, is_open_key, is_schedule_key,
 };
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind, KeyRange, ReadAt, Result, limits};
@@ -143,7 +146,7 @@ impl SagaEngine {
         let all = async {
             // Subscribe before reading, so that no change is missed.
             let subscribe =
-                || self.replica.group().replica().subscribe_to_keys(kvorum_core::saga::is_engine_input);
+                || self.replica.group().replica().subscribe_to_keys(kvorum_saga_core::is_engine_input);
             let changes = restore::subscribe_when_finished(&self.client, subscribe).await;
             let work = async {
                 while let Err(error) = self.take_over().await {
@@ -217,7 +220,7 @@ impl SagaEngine {
     /// Queues the ready tasks of a saga, and sets the saga's timer. If the saga has messages in its outbox,
     /// the timer fires immediately.
     fn register(&self, id: &str, definition: &Definition, state: &SagaState) {
-        let known = kvorum_core::saga::apply(state, definition, self.clock.now_ms(), SagaEvent::TakenOver);
+        let known = kvorum_saga_core::apply(state, definition, self.clock.now_ms(), SagaEvent::TakenOver);
         let state = known.as_ref().map_or(state, |(state, _)| state);
         // The saga may have changed since `state` was read, so only add entries, and never remove any.
         for ready in ready_tasks(state, definition) {
@@ -339,7 +342,7 @@ impl SagaEngine {
 
     /// Makes a dispatched task ready again, because it didn't reach its worker.
     async fn return_task(&self, task: &v1::SagaTask) {
-        let Ok((id, token)) = kvorum_core::saga::TaskToken::from_text(&task.token) else { return };
+        let Ok((id, token)) = kvorum_saga_core::TaskToken::from_text(&task.token) else { return };
         let deadline = Instant::now() + TRANSITION_TIMEOUT;
         if let Err(error) = self.apply_event(&id, SagaEvent::Return { token }, deadline).await {
             // No retry is needed: when the lease expires, the task is attempted again.
@@ -509,7 +512,7 @@ impl SagaEngine {
     ///
     /// `Invalid` if the saga or schedule belongs to another shard.
     pub fn check_in_shard(&self, name: &str) -> Result<()> {
-        if self.range().contains(&kvorum_core::saga::open_key(name)) {
+        if self.range().contains(&kvorum_saga_core::open_key(name)) {
             return Ok(());
         }
         Err(Error::invalid(format!(

@@ -1,7 +1,7 @@
 //! Bugs that can be switched on to verify that the tests detect them. They work by changing the events that
-//! are passed to [`kvorum_core::saga`]. In normal builds, these functions do nothing.
+//! are passed to [`kvorum_saga_core as saga`]. In normal builds, these functions do nothing.
 
-use kvorum_core::saga::{
+use kvorum_saga_core::{
     Definition, Failure, SagaEvent, SagaState, TaskKind, TaskRef, TaskStatus, TaskToken, task_definition,
 };
 use kvorum_types::bugs::{self, Bug};

@@ -1,4 +1,4 @@
-//! The saga engine: stores the transitions that [`kvorum_core::saga`] computes, dispatches tasks to workers,
+//! The saga engine: stores the transitions that [`kvorum_saga_core as saga`] computes, dispatches tasks to workers,
 //! and runs timers.
 //!
 //! Each shard of the saga keyspace has one engine, which runs on the node that leads the shard. Everything
@@ -63,9 +63,6 @@ use tokio::time::{Duration, Instant};
 
 use self::engine::SagaEngine;
 use self::transition::EventReply;
-use kvorum_core::saga::{
-    ParentSaga, SagaEvent, Signal, TaskToken, check_id, check_name, check_not_reserved, check_payload,
-};
 use kvorum_memory::CallMemory;
 use kvorum_raft::task;
 use kvorum_rpc::convert::failure_from_proto;
@@ -73,6 +70,9 @@ use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_reply::What as Reply;
 use kvorum_rpc::v1::saga_request::What;
 use kvorum_rpc::v1::saga_task_report::What as End;
+use kvorum_saga_core::{
+    ParentSaga, SagaEvent, Signal, TaskToken, check_id, check_name, check_not_reserved, check_payload,
+};
 use kvorum_types::{Error, ReadAt, Result, Timestamp, limits};
 
 /// The maximum length of the reason in a control request, in characters. Longer reasons are truncated.

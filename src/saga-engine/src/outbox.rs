@@ -16,15 +16,19 @@ use tokio::time::Instant;
 
 use crate::cached::CachedSaga;
 use crate::engine::{SagaEngine, TRANSITION_TIMEOUT};
-use kvorum_core::saga::{
-    Definition, OutboxEntry, ParentSaga, SagaEvent, SagaMessage, SagaOutcome, SagaState, StepKind, TaskRef,
-    TaskToken, check_id, child_id,
-};
 use kvorum_memory::REQUEST_COPIES;
 use kvorum_raft::task;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_request::What;
 use kvorum_runtime::WorkKind;
+use kvorum_saga_core::{
+    Definition, OutboxEntry, ParentSaga, SagaEvent, SagaMessage, SagaOutcome, SagaState, StepKind, TaskRef,
+    TaskToken, check_id, child_id,
+};
+use kvorum_saga_core::{
+    Definition, OutboxEntry, ParentSaga, SagaEvent, SagaMessage, SagaOutcome, SagaState, StepKind, TaskRef,
+    TaskToken, check_id, child_id,
+};
 use kvorum_types::{Error, ErrorKind, Result};
 
 /// The properties of a saga that are needed to deliver its messages.
@@ -70,7 +74,7 @@ fn children_of(definition: &Definition, state: &SagaState) -> Vec<(TaskRef, Stri
     let steps = definition.steps().iter().enumerate().take(state.steps.len());
     let child = steps.filter_map(|(step, defined)| match &defined.kind {
         StepKind::Child { saga, version } => {
-            let task = TaskRef { step, kind: kvorum_core::saga::TaskKind::Action };
+            let task = TaskRef { step, kind: kvorum_saga_core::TaskKind::Action };
             Some((task, saga.clone(), version.unwrap_or_default()))
         }
         StepKind::Task(_) | StepKind::Sleep { .. } | StepKind::Signal { .. } => None,

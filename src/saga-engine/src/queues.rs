@@ -1,8 +1,8 @@
 //! The task queues of sagas.
 
-use kvorum_core::saga::{Definition, SagaState, TaskRef};
 use kvorum_rpc::v1::SagaTask;
 use kvorum_runtime::{Poller, QueuedTaskId, ReadyTask};
+use kvorum_saga_core::{Definition, SagaState, TaskRef};
 
 /// The estimated size of the message that sends a task to a worker, without the saga's input and outputs.
 const TASK_OVERHEAD_BYTES: u64 = 1_024;

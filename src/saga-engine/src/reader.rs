@@ -13,14 +13,16 @@ use crate::start::check_attribute;
 use crate::transition::no_saga;
 use crate::wire::{Payloads, open_steps, record_to_proto, summary_to_proto, view_to_proto};
 use kvorum_client::Client;
-use kvorum_core::saga::{
+use kvorum_node::internal_rows::InternalRows;
+use kvorum_rpc::v1;
+use kvorum_rpc::v1;
+use kvorum_runtime::EngineClock;
+use kvorum_runtime::EngineClock;
+use kvorum_saga_core::{
     Definition, SagaState, SagaStatus, TaskStatus, by_attribute_prefix, by_status_prefix, check_name,
     closed_key, decode_attribute_key, decode_history, decode_status_key, history_key, id_from_key, open_key,
     payload_step,
 };
-use kvorum_node::internal_rows::InternalRows;
-use kvorum_rpc::v1;
-use kvorum_runtime::EngineClock;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Direction, Error, KeyRange, ReadAt, Result, Timestamp, limits};
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use crate::engine::{SagaEngine, TRANSITION_TIMEOUT};
-use kvorum_core::saga::{SagaState, by_expiry_prefix, closed_key, closed_saga_keys, decode_expiry_key};
+use kvorum_saga_core::{SagaState, by_expiry_prefix, closed_key, closed_saga_keys, decode_expiry_key};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Direction, ErrorKind, KeyRange, ReadAt, Result, TxnWrite};
 

@@ -13,11 +13,12 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::engine::{SagaEngine, TRANSITION_TIMEOUT};
-use kvorum_core::saga::{OverlapPolicy, Schedule, ScheduleSpec, ScheduledRun, check_name};
 use kvorum_memory::REQUEST_COPIES;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_request::What;
 use kvorum_runtime::{ComputeTurns, WorkKind, WorkMemory};
+use kvorum_saga_core::{OverlapPolicy, Schedule, ScheduleSpec, ScheduledRun, check_name};
+use kvorum_saga_core::{OverlapPolicy, Schedule, ScheduleSpec, ScheduledRun, check_name};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp, TxnWrite, limits};
 

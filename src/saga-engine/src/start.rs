@@ -11,11 +11,14 @@ use crate::engine::SagaEngine;
 use crate::reader::read_state;
 use crate::transition::{MAX_CONFLICT_RETRIES, Transition, no_saga};
 use crate::wire::Payloads;
-use kvorum_core::saga::{
-    Definition, ParentSaga, SagaState, StartOptions, closed_key, open_key, start, start_writes,
-};
 use kvorum_rpc::v1;
 use kvorum_runtime::WorkKind;
+use kvorum_saga_core::{
+    Definition, ParentSaga, SagaState, StartOptions, closed_key, open_key, start, start_writes,
+};
+use kvorum_saga_core::{
+    Definition, ParentSaga, SagaState, StartOptions, closed_key, open_key, start, start_writes,
+};
 use kvorum_types::{Error, ErrorKind, ReadAt, Result, limits};
 
 /// The maximum age of the timestamp at which the engine checks whether the id of a new saga is free. A
@@ -141,9 +144,9 @@ impl SagaEngine {
 ///
 /// `Invalid`. The message names the invalid field.
 pub(super) fn check_start(start: &v1::SagaStart) -> Result<()> {
-    kvorum_core::saga::check_id(&start.id)?;
-    kvorum_core::saga::check_name("the saga", &start.name)?;
-    kvorum_core::saga::check_payload(&format!("the input of saga {}", start.id), start.input.len())?;
+    kvorum_saga_core::check_id(&start.id)?;
+    kvorum_saga_core::check_name("the saga", &start.name)?;
+    kvorum_saga_core::check_payload(&format!("the input of saga {}", start.id), start.input.len())?;
     if start.priority > limits::MAX_SAGA_PRIORITY {
         return Err(Error::invalid(format!(
             "the priority of saga {} is {}; it must be between 0 and {}",
@@ -169,7 +172,7 @@ pub(super) fn check_start(start: &v1::SagaStart) -> Result<()> {
 ///
 /// `Invalid` if the name is malformed, or if the value is too long or has control characters.
 pub(super) fn check_attribute(name: &str, value: &str) -> Result<()> {
-    kvorum_core::saga::check_name("an attribute", name)?;
+    kvorum_saga_core::check_name("an attribute", name)?;
     if value.len() > limits::MAX_SAGA_ATTRIBUTE_BYTES || value.chars().any(char::is_control) {
         return Err(Error::invalid(format!(
             "the value of attribute {name} has {} bytes; the limit is {}, and control characters are not \

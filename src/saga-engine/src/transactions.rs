@@ -19,17 +19,22 @@ use crate::definition_cache::DefinitionCache;
 use crate::engines::SagaEngines;
 use crate::start::{check_start, start_options};
 use kvorum_client::Client;
-use kvorum_core::saga::{
-    CommittedStep, Definition, Failure, SagaState, TaskKind, TaskRef, TaskToken, check_id,
-    check_not_reserved, check_payload, closed_key, committed_start_key, committed_step_key, lease_fence,
-    lease_key, open_key, start, start_writes, task_definition,
-};
 use kvorum_node::internal_rows::InternalRows;
 use kvorum_rpc::convert::{SagaPart, failure_to_proto};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_request::What;
 use kvorum_rpc::v1::saga_task_report::What as End;
 use kvorum_runtime::EngineClock;
+use kvorum_saga_core::{
+    CommittedStep, Definition, Failure, SagaState, TaskKind, TaskRef, TaskToken, check_id,
+    check_not_reserved, check_payload, closed_key, committed_start_key, committed_step_key, lease_fence,
+    lease_key, open_key, start, start_writes, task_definition,
+};
+use kvorum_saga_core::{
+    CommittedStep, Definition, Failure, SagaState, TaskKind, TaskRef, TaskToken, check_id,
+    check_not_reserved, check_payload, closed_key, committed_start_key, committed_step_key, lease_fence,
+    lease_key, open_key, start, start_writes, task_definition,
+};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec;
 use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp, TxnPart, TxnWrite, limits};

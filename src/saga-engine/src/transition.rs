@@ -29,12 +29,10 @@ use crate::injected_bugs;
 use crate::queues::{SagaPoller, SagaTaskId, ready_tasks};
 use crate::reader::read_payloads;
 use crate::wire::{Payloads, task_to_proto};
-use kvorum_core::saga::{
+use kvorum_saga_core::{
     CommittedStep, Definition, SagaChange, SagaEvent, SagaState, TaskRef, TaskToken, TransitionError, apply,
     closed_key, committed_start_key, expires_ms, is_open_key, open_key, transition_reads, transition_writes,
 };
-use kvorum_rpc::v1;
-use kvorum_runtime::{ReadyTask, WorkKind, WorkMemory};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp, TxnWrite};
 
@@ -555,8 +553,8 @@ fn outcome(
     event: &SagaEvent,
     error: Option<TransitionError>,
 ) -> EventOutcome {
-    let is_action = |token: &TaskToken| token.task.kind == kvorum_core::saga::TaskKind::Action;
-    let is_halting = matches!(state.phase, kvorum_core::saga::SagaPhase::Halting { .. });
+    let is_action = |token: &TaskToken| token.task.kind == kvorum_saga_core::TaskKind::Action;
+    let is_halting = matches!(state.phase, kvorum_saga_core::SagaPhase::Halting { .. });
     let mut reply =
         EventReply { no_change: error == Some(TransitionError::NoChange), ..EventReply::default() };
     match event {

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use kvorum_core::saga::{
+use kvorum_rpc::convert::failure_to_proto;
+use kvorum_rpc::v1;
+use kvorum_saga_core::{
     Definition, HistoryEntry, HistoryEntryKind, PauseCause, SagaOutcome, SagaState, StepKind, TaskDefinition,
     TaskKind, TaskRef, TaskState, TaskStatus, TaskToken, task_definition,
 };
-use kvorum_rpc::convert::failure_to_proto;
-use kvorum_rpc::v1;
 use kvorum_types::Timestamp;
 
 /// A saga's input and the outputs of its steps.

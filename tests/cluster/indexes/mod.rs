@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kvorum::Client;
 use kvorum::client::{IndexSpec, IndexStatus, Row, ScanOptions, Timestamp};
-use kvorum_core::index::{IndexDefinition, RowErrorPolicy, from_scan};
+use kvorum_index_core::{IndexDefinition, RowErrorPolicy, from_scan};
 use kvorum_rpc::convert::index_spec_from_proto;
 
 use crate::support::eventually;

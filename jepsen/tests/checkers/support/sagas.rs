@@ -4,11 +4,6 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
-use kvorum::saga::{
-    Definition, Failure, HistoryEntryKind, PauseCause, SagaChange, SagaEvent, SagaOutcome, SagaState,
-    SagaStatus, Signal, StartOptions, StepDefinition, TaskKind, TaskRef, TaskToken, TransitionError, apply,
-    start,
-};
 use kvorum_jepsen::check::saga::{
     CHILD, COMPENSATED, SAGA_TEMPLATES, SagaTemplate, StepWork, count_key, row_key,
 };
@@ -17,6 +12,11 @@ use kvorum_jepsen::history::saga::{
 };
 use kvorum_jepsen::history::{Function, Op, OpValue};
 use kvorum_jepsen::workload::saga_definition;
+use kvorum_saga_core::{
+    Definition, Failure, HistoryEntryKind, PauseCause, SagaChange, SagaEvent, SagaOutcome, SagaState,
+    SagaStatus, Signal, StartOptions, StepDefinition, TaskKind, TaskRef, TaskToken, TransitionError, apply,
+    start,
+};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 

@@ -10,7 +10,7 @@ use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::output::{OutputFormat, line_bytes, print_line};
 use kvorum_client::{Client, IndexDump, ScanOptions};
-use kvorum_core::index::{IndexDefinition, RowErrorPolicy, from_scan};
+use kvorum_index_core::{IndexDefinition, RowErrorPolicy, from_scan};
 use kvorum_rpc::convert;
 use kvorum_types::Result;
 

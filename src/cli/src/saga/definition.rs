@@ -4,7 +4,7 @@ use std::io::Read;
 use std::path::Path;
 
 use crate::exit::{CliError, file_error};
-use kvorum_core::saga::Definition;
+use kvorum_definitions::saga::Definition;
 use kvorum_types::limits;
 
 /// Reads and validates a definition. The file `-` is standard input.

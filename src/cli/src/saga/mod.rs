@@ -346,7 +346,7 @@ async fn definitions(context: &CliContext, client: &Client, name: Option<String>
         }
         (OutputFormat::Text, Some(_)) => {
             for one in &found {
-                let definition = kvorum_core::saga::Definition::from_json(&one.json)?;
+                let definition = kvorum_definitions::saga::Definition::from_json(&one.json)?;
                 print_line(format!("{} version {}\n{}", one.name, one.version, show::outline(&definition)))?;
             }
         }

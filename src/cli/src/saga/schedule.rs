@@ -11,7 +11,7 @@ use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::output::{self, OutputFormat, print_line};
 use kvorum_client::{Client, SagaSchedule, SagaStart};
-use kvorum_core::saga::OverlapPolicy;
+use kvorum_saga_core::OverlapPolicy;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -4,7 +4,7 @@ use serde_json::{Map, Value, json};
 
 use crate::output::{self, put_bytes};
 use kvorum_client::{SagaDefinition, SagaHistoryEntry, SagaView};
-use kvorum_core::saga::{Definition, StepDefinition, StepKind};
+use kvorum_definitions::saga::{Definition, StepDefinition, StepKind};
 use kvorum_rpc::v1::{SagaStepView, SagaTaskView};
 
 /// The header for the lines of [`list_line`].

@@ -2,7 +2,7 @@
 //!
 //! The fuzzer includes this file, so it must not use other modules of this crate.
 
-use kvorum_core::saga::{Definition, SagaSpec};
+use kvorum_definitions::saga::{Definition, SagaSpec};
 use kvorum_types::{Error, limits};
 use serde_json::Value;
 

@@ -219,7 +219,7 @@ pub fn build_halted_error(name: &str, halted: &IndexProgress) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_core::index::{CatalogueEntry, SpecVersion};
+    use kvorum_definitions::index::{CatalogueEntry, SpecVersion};
     use kvorum_types::Timestamp;
     use proptest::prelude::*;
 

@@ -18,7 +18,7 @@ use crate::routing::replicas::{ChosenReplica, LinkResult, attempt_until};
 use crate::routing::retry::{AttemptFailure, Attempts, RetryDecision};
 use crate::routing::router::{Destination, RequestTarget};
 use crate::{Client, ClientInner, LinkError, ReadPolicy};
-use kvorum_core::saga::TaskToken;
+use kvorum_definitions::saga::TaskToken;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::validate::is_from_other_cluster;

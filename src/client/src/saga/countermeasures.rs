@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::task::{Task, to_json};
 use super::worker::SagaWorker;
 use crate::{Record, Timestamp, Txn};
-use kvorum_core::saga::Failure;
+use kvorum_definitions::saga::Failure;
 use kvorum_types::Result;
 
 /// The suffix that turns the key of a record into the key of its lock. It begins with a zero byte, so the

@@ -15,7 +15,7 @@ use crate::Client;
 use crate::polling::PollDeadline;
 use crate::routing::request::{RequestSpec, unexpected_reply};
 use crate::routing::router::{Destination, RequestTarget};
-use kvorum_core::saga::{Definition, check_payload};
+use kvorum_definitions::saga::{Definition, check_payload};
 use kvorum_rpc::v1::saga_catalogue_request::What as CatalogueRequest;
 use kvorum_rpc::v1::saga_reply::What as ReplyKind;
 use kvorum_rpc::v1::saga_request::What as RequestKind;

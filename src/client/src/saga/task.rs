@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
 use super::SagaTask;
-use kvorum_core::saga::Failure;
+use kvorum_definitions::saga::Failure;
 use kvorum_types::{Error, Result};
 
 /// A task for a handler of a [`SagaWorker`](super::SagaWorker): one attempt at a step, at its compensation,

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use super::{SagaTask, update_reply};
 use crate::Client;
 use crate::polling::PollDeadline;
-use kvorum_core::saga::{Failure, TaskKind, TaskToken, check_payload};
+use kvorum_definitions::saga::{Failure, TaskKind, TaskToken, check_payload};
 use kvorum_pacing::Backoff;
 use kvorum_rpc::convert::failure_to_proto;
 use kvorum_rpc::v1;
@@ -36,7 +36,7 @@ impl Client {
     ///
     /// `Invalid` if the queue's name is invalid; `Unavailable` if no shard with sagas replies.
     pub async fn poll_saga_tasks(&self, queue: &str, worker: &str, max: usize) -> Result<Vec<SagaTask>> {
-        kvorum_core::saga::check_name("the queue", queue)?;
+        kvorum_definitions::saga::check_name("the queue", queue)?;
         let until = self.deadline.until()?;
         let client = self.with_deadline_at(until.into_std());
         let poll_deadline = PollDeadline::new(Instant::now(), until);

@@ -18,7 +18,7 @@ use super::task::Task;
 use super::task_queue::{POLL_WAIT, new_poll, sendable_output};
 use super::{SagaTask, unexpected_reply_kind};
 use crate::{Client, CommitResult, Txn};
-use kvorum_core::saga::{Failure, TaskToken};
+use kvorum_definitions::saga::{Failure, TaskToken};
 use kvorum_pacing::Backoff;
 use kvorum_rpc::convert::failure_to_proto;
 use kvorum_rpc::v1;
@@ -167,7 +167,7 @@ impl SagaWorker {
     ///
     /// `Invalid` if the name of the queue or the worker is invalid. Connection errors are retried.
     pub async fn run(self, stop: CancellationToken) -> Result<()> {
-        kvorum_core::saga::check_name("the queue", &self.queue)?;
+        kvorum_definitions::saga::check_name("the queue", &self.queue)?;
         if self.name.len() > limits::MAX_SAGA_ID_BYTES {
             return Err(Error::invalid(format!(
                 "the worker's name has {} bytes with its random suffix, over the limit of {}: give a shorter \

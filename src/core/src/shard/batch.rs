@@ -6,7 +6,7 @@ use std::collections::btree_map::Entry;
 use bytes::Bytes;
 
 use super::command::{CommandContext, outcome_too_costly};
-use super::lock::{self, Access};
+use super::txn::lock::{self, Access};
 use super::{outcome, single};
 use crate::batch::BatchDraft;
 use kvorum_storage::engine::{Overlay, View};

@@ -12,7 +12,8 @@ use std::iter::Peekable;
 
 use bytes::{Bytes, BytesMut};
 
-use super::{ShardState, lock};
+use super::ShardState;
+use super::txn::lock;
 use kvorum_storage::changelog_row::ChangelogValue;
 use kvorum_storage::engine::{BatchEntry, Family, KeyValue, Overlay, RowIter, View};
 use kvorum_storage::journal::{self, InheritedJournal};

@@ -1,12 +1,11 @@
 //! Executes one command: checks whether it is admissible, and then calls the function for its operation.
 
 use super::budget::CommandMeter;
-use super::range_locks::RangeLocks;
+use super::ranges::{merge, split};
 use super::search::RangeSearch;
-use super::{
-    ShardCommand, ShardState, TxnCounts, batch, commit, counter, decide, finish, gc, mark, merge, prepare,
-    single, split,
-};
+use super::txn::range_locks::RangeLocks;
+use super::txn::{commit, decide, finish, mark, prepare};
+use super::{ShardCommand, ShardState, TxnCounts, batch, counter, gc, single};
 use kvorum_storage::engine::Overlay;
 use kvorum_storage::journal::Journals;
 use kvorum_types::bugs::{self, Bug};

@@ -23,8 +23,8 @@ use std::sync::Arc;
 
 use super::budget::{CommandBudget, CommandMeter, Interruption};
 use super::command::{self, CommandSupport, ShardChanges};
-use super::range_locks::RangeLocks;
 use super::search::{ActiveSearches, RangeSearch};
+use super::txn::range_locks::RangeLocks;
 use super::{ShardEntry, ShardState, StateChange, changes};
 use kvorum_storage::engine::{BatchEntry, Family, Layered, Overlay, View, WrittenRows};
 use kvorum_types::bugs::{self, Bug};

@@ -2,7 +2,8 @@
 
 use serde::Deserialize;
 
-use super::{ShardState, lock, record};
+use super::ShardState;
+use super::txn::{lock, record};
 use kvorum_storage::engine::{Family, View};
 use kvorum_storage::journal;
 use kvorum_storage::mvcc;

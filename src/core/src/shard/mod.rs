@@ -14,15 +14,13 @@
 //! | Files | Content |
 //! | --- | --- |
 //! | `evaluate`, `apply` | the entry points for the leader, and for all replicas |
-//! | `budget`, `search`, `range_locks` | limits for the work of a command, and how commands stay within them |
+//! | `budget`, `search` | limits for the work of a command, and how commands stay within them |
 //! | `command` | checks the range and the age of a command, and dispatches it |
 //! | `single`, `counter`, `batch` | commands without a transaction |
-//! | `commit`, `prepare`, `decide`, `mark`, `finish` | the commands of the commit protocol |
-//! | `lock`, `record`, `validate` | locks, transaction records, and the validation of transactions |
-//! | `split`, `merge` | splitting a shard in two, and merging two shards |
-//! | `salvage` | combining the replicas that have survived the loss of a majority |
+//! | `txn/` | the commands of the commit protocol, locks, transaction records and validation |
+//! | `ranges/` | splitting and merging shards; combining the replicas that have survived the loss of a majority |
 //! | `outcome` | recognising retries |
-//! | `read`, `changes`, `status` | reads of data, of the changelog, and of transactions |
+//! | `read`, `changes` | reads of data and of the changelog |
 //! | `checksum`, `garbage`, `gc` | checksums for comparing replicas, and garbage collection |
 
 mod apply;
@@ -31,28 +29,17 @@ mod budget;
 mod changes;
 mod checksum;
 mod command;
-mod commit;
 mod counter;
-mod decide;
 mod evaluate;
-mod finish;
 mod garbage;
 mod gc;
-mod lock;
-mod mark;
-mod merge;
 mod outcome;
-mod prepare;
-mod range_locks;
+mod ranges;
 mod read;
-mod record;
-mod salvage;
 mod search;
 mod single;
-mod split;
 mod state;
-mod status;
-mod validate;
+mod txn;
 
 #[cfg(test)]
 mod tests;
@@ -66,14 +53,14 @@ pub use checksum::{RowsChecksum, checksum_at, checksum_rows};
 pub use evaluate::{CommandGuard, CommandResult, EvaluatedBatch, Evaluator, ShardCommand};
 pub use garbage::GarbageTotals;
 pub use gc::may_drop;
+pub use ranges::salvage::{OwnershipProof, RangeCopy, SalvagedTxns, end_open_txns, newest_copies};
+pub use ranges::split::{middle_key, middle_of_sample};
 pub use read::{
     KeyRead, MAX_EXAMINED_ROWS, MAX_PAGE_LOCKS, PageRead, PageRequest, ResolvedTxns, ScanPage, TxnVisibility,
     check_in_history, check_readable, read_key, scan_page,
 };
-pub use salvage::{OwnershipProof, RangeCopy, SalvagedTxns, end_open_txns, newest_copies};
 pub use search::RangeSearch;
-pub use split::{middle_key, middle_of_sample};
 pub use state::{FrozenShard, ShardState, StateVersion, TxnCounts};
-pub use status::{
+pub use txn::status::{
     CommittedRecords, UnfinishedTxn, expired_locks, locked_at, resolved_ts, txn_status, unfinished_txns,
 };

@@ -17,7 +17,7 @@
 //! write looks only for a recorded outcome.
 
 use super::command::CommandContext;
-use super::record::{self, TxnRow};
+use super::txn::record::{self, TxnRow};
 use kvorum_storage::engine::{Overlay, View};
 use kvorum_storage::mvcc::Version;
 use kvorum_types::{Outcome, Result};

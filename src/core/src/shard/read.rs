@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::lock::{self, LockKind, StoredLock};
+use super::txn::lock::{self, LockKind, StoredLock};
 use super::{ShardState, TxnCounts};
 use kvorum_storage::engine::View;
 use kvorum_storage::mvcc::{self, Version, VersionRow};

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::command::{CommandContext, outcome_too_costly};
-use super::lock::{self, Access};
 use super::outcome;
+use super::txn::lock::{self, Access};
 use kvorum_storage::engine::{Overlay, View};
 use kvorum_storage::mvcc::{self, Version, VersionRow};
 use kvorum_types::bugs::{self, Bug};

@@ -3,7 +3,7 @@
 use super::check::{RequestCheck, lacks};
 use kvorum_core::access::AccessLevel::{self, Admin, Read, Write};
 use kvorum_core::access::GrantScope::{Namespace, Queue, Saga};
-use kvorum_core::saga::{Definition, StepKind, TaskToken};
+use kvorum_definitions::saga::{Definition, StepKind, TaskToken};
 use kvorum_rpc::convert::printable;
 use kvorum_rpc::v1;
 use kvorum_types::{Error, Result};

@@ -175,7 +175,7 @@ fn index_action(what: &index_catalogue_request::What) -> Option<(&'static str, S
 }
 
 fn defined_name(json: &str) -> String {
-    let definition = kvorum_core::saga::Definition::from_json(json);
+    let definition = kvorum_definitions::saga::Definition::from_json(json);
     definition
         .map(|definition| format!("{} version {}", definition.name(), definition.version()))
         .unwrap_or_default()

@@ -30,7 +30,7 @@ pub(super) use witness::LogWitness;
 pub use witness::stored_damage;
 
 use super::core::Env;
-use super::inbound::GroupRegistry;
+use super::net::inbound::GroupRegistry;
 use super::{AlignedTimer, Host, hibernation, task};
 use kvorum_types::{Error, NodeId, Result, ShardId, codec};
 use pulse::Pulse;

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::messages::{HibernationReply, HibernationRequest, IdleGroup};
 use crate::core::Env;
-use crate::inbound::GroupRegistry;
+use crate::net::inbound::GroupRegistry;
 use crate::transport::FrameKind;
 use crate::{Group, task};
 use kvorum_types::codec;

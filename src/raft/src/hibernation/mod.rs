@@ -47,7 +47,7 @@ pub use scan::ReplicaScan;
 pub(super) use scan::active_groups;
 
 use super::core::Env;
-use super::inbound::GroupRegistry;
+use super::net::inbound::GroupRegistry;
 use super::{AlignedTimer, Group, Timing};
 use crate::task;
 use kvorum_types::codec;

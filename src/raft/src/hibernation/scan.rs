@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::table::HibernationTable;
 use crate::core::Env;
-use crate::inbound::GroupRegistry;
+use crate::net::inbound::GroupRegistry;
 use crate::{Group, Host};
 
 /// How often a [`ReplicaScan`] returns all replicas.

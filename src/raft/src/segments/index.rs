@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::record::LogChange;
-use crate::entry::LogId;
-use crate::records::Vote;
+use crate::log::entry::LogId;
+use crate::replica::records::Vote;
 use kvorum_types::{Error, Result, ShardId};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

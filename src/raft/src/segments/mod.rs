@@ -30,8 +30,8 @@ pub use files::{DiskSegments, MemorySegments, SegmentDirectory, SegmentFile};
 pub use index::IndexedEntry;
 pub use record::{LogChange, RecordPosition};
 
-use super::entry::{self, LogId, StoredEntry};
-use super::records::Vote;
+use super::log::entry::{self, LogId, StoredEntry};
+use super::replica::records::Vote;
 use index::{GroupIndex, LogIndex};
 use kvorum_types::{Error, Result, ShardId};
 use record::HEADER;

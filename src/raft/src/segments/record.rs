@@ -17,8 +17,8 @@ use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::index::{EntryLocation, IndexChange, IndexedEntry};
-use crate::entry::{self, LogEntry, LogId};
-use crate::records::Vote;
+use crate::log::entry::{self, LogEntry, LogId};
+use crate::replica::records::Vote;
 use kvorum_types::codec;
 use kvorum_types::{Error, Result, ShardId};
 

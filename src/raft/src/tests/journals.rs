@@ -6,12 +6,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::rows;
-use crate::bootstrap::{begin_removal, delete_removed};
 use crate::keys::{self, RecordKind};
-use crate::records::InstallingRecord;
-use crate::row_deletion::delete_unshared_journals;
-use crate::row_write_lock::RowWriteLock;
-use crate::snapshot::stream_rows;
+use crate::replica::bootstrap::{begin_removal, delete_removed};
+use crate::replica::records::InstallingRecord;
+use crate::replica::row_deletion::delete_unshared_journals;
+use crate::replica::row_write_lock::RowWriteLock;
+use crate::replica::snapshot::stream_rows;
 use crate::{AppliedRecord, SnapshotPart, put_group};
 use kvorum_core::shard::{self, Evaluator, ShardCommand, ShardState};
 use kvorum_storage::engine::{Durability, Engine, Family, MemoryEngine, RowIter, View, WriteBatch};

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use openraft::impls::EntryPayload;
 use openraft::storage::RaftStateMachine;
 
-use super::state_machine::ReplicaStateMachine;
+use super::replica::state_machine::ReplicaStateMachine;
 use super::{LeaderId, LogEntry, LogId, LogWriter, MemorySegments, Payload, SegmentDirectory, SegmentLog};
 use kvorum_core::shard::{ShardEntry, StateChange, StateVersion};
 use kvorum_storage::engine::{Engine, Family, KeyValue, WriteBatch};

@@ -13,7 +13,7 @@ use super::connection::{CallError, PeerConnection};
 use super::processes::superseded;
 use super::send_queue::{QueuedMessages, send_queue};
 use super::{Initiator, MAX_MESSAGE_BYTES, TransportShared};
-use crate::byte_semaphore::ByteSemaphore;
+use crate::support::byte_semaphore::ByteSemaphore;
 use crate::task;
 use kvorum_rpc::internal::v1::Frames;
 use kvorum_rpc::internal::v1::node_client::NodeClient;

@@ -4,7 +4,7 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::frame::frame_bytes;
-use crate::byte_semaphore::{BytePermit, ByteSemaphore};
+use crate::support::byte_semaphore::{BytePermit, ByteSemaphore};
 use kvorum_rpc::internal::v1::{Frame, Frames};
 
 /// Once a message has this size, no more frames are added to it.

@@ -1,7 +1,7 @@
 //! Conversions of index definitions from and to protobuf messages.
 
 use crate::v1;
-use kvorum_core::index::{Field, IndexDefinition, IndexSpec, MissingFieldPolicy, RowErrorPolicy};
+use kvorum_definitions::index::{Field, IndexDefinition, IndexSpec, MissingFieldPolicy, RowErrorPolicy};
 use kvorum_types::Result;
 
 /// Converts and validates an index definition.

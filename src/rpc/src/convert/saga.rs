@@ -1,7 +1,7 @@
 //! Conversions of task failures.
 
 use crate::v1;
-use kvorum_core::saga::Failure;
+use kvorum_definitions::saga::Failure;
 
 /// The maximum size of [`Failure::message`] in bytes. The failures of all tasks of a saga are stored in one
 /// row, which has a limited size.

@@ -8,3 +8,4 @@ pub mod ordered;
 mod versioned;
 
 pub use versioned::{FORMAT_VERSION, decode, decode_prefix, encode, encode_into};
+pub use versioned::{decode as decode_message, encode as encode_message};

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use futures::future::BoxFuture;
 
 use super::*;
-use crate::bootstrap::begin_removal;
+use crate::replica::bootstrap::begin_removal;
 use crate::{GroupMembers, Vote, task};
 use kvorum_storage::engine::{Engine, Family, MemoryEngine};
 use kvorum_types::{Direction, ErrorKind, Result};
@@ -213,7 +213,7 @@ fn only_the_rows_of_the_removed_shard_are_deleted() {
     engine.write(batch, kvorum_storage::engine::Durability::Buffered).expect("writes");
     begin_removal(&engine, SHARD, None).expect("marked");
     assert_eq!(
-        crate::bootstrap::delete_removed(&engine, &Default::default(), &|_| false, &|| false)
+        crate::replica::bootstrap::delete_removed(&engine, &Default::default(), &|_| false, &|| false)
             .expect("deletes"),
         1
     );

@@ -10,7 +10,7 @@ use openraft::network::{NetStreamAppend, RPCOption};
 use openraft::raft::AppendEntriesRequest;
 
 use super::*;
-use crate::network::NetworkFactory;
+use crate::net::network::NetworkFactory;
 use kvorum_rpc::internal::v1::node_client::NodeClient;
 use kvorum_rpc::internal::v1::{Frame, Frames, Hello, SnapshotChunk, SnapshotHead};
 use kvorum_types::{Error, ErrorKind, Result as KvResult};

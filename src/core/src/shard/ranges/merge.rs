@@ -1,0 +1,147 @@
+//! Merging two neighbouring shards: the left one absorbs the right one.
+//!
+//! ```text
+//! shard 1, keys a to m     shard 2, keys m to z
+//!                          Freeze       refuses all reads and commands from now on
+//!                                       all its replicas apply this command, and sync their rows
+//! Absorb                                contains the final state of shard 2
+//! shard 1, keys a to z
+//! ```
+//!
+//! No rows are copied, because both shards have replicas on the same nodes, and each row belongs to the shard
+//! that contains its key.
+//!
+//! If shard 1 refuses `Absorb`, shard 2 is unfrozen. If the outcome is unknown, shard 2 stays frozen until it
+//! is certain that shard 1 has not absorbed it, and never will:
+//!
+//! - `Absorb` has an effect only until a deadline ([`FrozenShard::deadline`]), and only if the range of shard
+//!   1 has not changed since the freeze.
+//! - After the deadline, the leader of shard 2 asks its left neighbour how old the boundary between them is
+//!   ([`ShardState::end_since`]). The neighbour answers only after it has applied all commands up to the
+//!   deadline. If the boundary is older than the freeze, the shards were not merged: a merge removes the
+//!   boundary, and a later split creates a new one.
+
+use bytes::Bytes;
+
+use crate::shard::{FrozenShard, ShardState, TxnCounts, changes};
+use kvorum_storage::journal::InheritedJournal;
+use kvorum_types::bugs::{self, Bug};
+use kvorum_types::codec;
+use kvorum_types::{
+    Epoch, KeyRange, MergeObstacle, NodeId, Outcome, Refusal, Result, ShardDescriptor, ShardId, Timestamp,
+};
+
+/// The maximum of [`TxnCounts::committed`] after a merge, which is far above any real number of records.
+/// Without this limit, the count could overflow, because a split and a subsequent merge can double it.
+const MAX_COMMITTED: u64 = 1 << 48;
+
+/// Freezes the shard. `timestamp` is the timestamp of the command.
+pub(in crate::shard) fn freeze(state: &mut ShardState, timestamp: Timestamp, into: ShardId) -> Outcome {
+    if state.replicas_changing {
+        return Outcome::Refused(Refusal::ReplicasChanging);
+    }
+    let range = state.descriptor.range.clone();
+    state.frozen = Some(FrozenShard { into, range: range.clone(), at: timestamp });
+    if !bugs::on(Bug::MergeWithoutFreeze) {
+        state.descriptor.range = KeyRange::new(range.start.clone(), Some(range.start));
+    }
+    state.descriptor.epoch = Epoch(state.descriptor.epoch.0 + 1);
+    Outcome::Frozen { at: timestamp }
+}
+
+/// Lets the shard serve its keys again if it is still frozen by the command with the timestamp `frozen_at`.
+pub(in crate::shard) fn unfreeze(state: &mut ShardState, frozen_at: Timestamp) -> Outcome {
+    if let Some(frozen) = state.frozen.take_if(|frozen| frozen.at == frozen_at) {
+        state.descriptor.range = frozen.range;
+        state.descriptor.epoch = Epoch(state.descriptor.epoch.0 + 1);
+    }
+    Outcome::Unfrozen
+}
+
+/// Adds the keys of the frozen right neighbour to the shard, and returns the ID of the neighbour. `neighbour`
+/// is the encoded state of the neighbour, and `timestamp` the timestamp of the command.
+///
+/// # Errors
+///
+/// `Corrupt` if `neighbour` can't be decoded.
+pub(in crate::shard) fn absorb(
+    state: &mut ShardState,
+    timestamp: Timestamp,
+    neighbour: &Bytes,
+) -> Result<Result<ShardId, Refusal>> {
+    let neighbour: ShardState = codec::decode(neighbour, "the state of a shard that is being merged")?;
+    if state.replicas_changing {
+        return Ok(Err(Refusal::ReplicasChanging));
+    }
+    let range = match check(state, timestamp, &neighbour) {
+        Ok(range) => range,
+        Err(obstacle) => return Ok(Err(Refusal::CannotAbsorb(obstacle))),
+    };
+    let absorbed = neighbour.descriptor.id;
+    state.inherited = inherited(state, &neighbour);
+    let (ours, theirs) = (state.counts, neighbour.counts);
+    state.counts = TxnCounts {
+        locks: ours.locks + theirs.locks,
+        read_locks: ours.read_locks + theirs.read_locks,
+        range_locks: ours.range_locks + theirs.range_locks,
+        committed: (ours.committed + theirs.committed).min(MAX_COMMITTED),
+    };
+    state.safe_point = state.safe_point.max(neighbour.safe_point);
+    state.history_start = state.history_start.max(neighbour.history_start);
+    state.truncated = state.truncated.max(neighbour.truncated);
+    state.inherited.retain(|journal| journal.through > state.safe_point);
+    state.garbage = state.garbage.plus(neighbour.garbage);
+    state.end_since = neighbour.end_since;
+    state.range_since = timestamp;
+    let ShardDescriptor { range: own, epoch, .. } = &mut state.descriptor;
+    own.end = range.end;
+    *epoch = Epoch(epoch.0.max(neighbour.descriptor.epoch.0) + 1);
+    Ok(Ok(absorbed))
+}
+
+/// Returns the range of the neighbour if the shard can absorb it.
+fn check(
+    state: &ShardState,
+    timestamp: Timestamp,
+    neighbour: &ShardState,
+) -> Result<KeyRange, MergeObstacle> {
+    let frozen = neighbour.frozen.as_ref().filter(|frozen| frozen.into == state.descriptor.id);
+    let frozen = frozen.ok_or(MergeObstacle::NotAdjacent)?;
+    // The range of this shard must not have changed since the freeze. Otherwise, this shard may already have
+    // absorbed the neighbour, or the neighbour may have been unfrozen because another shard confirmed the
+    // boundary.
+    let is_adjacent = state.descriptor.range.end.as_ref() == Some(&frozen.range.start);
+    if !is_adjacent || state.range_since > frozen.at {
+        return Err(MergeObstacle::NotAdjacent);
+    }
+    if sorted(&state.descriptor.replicas) != sorted(&neighbour.descriptor.replicas) {
+        return Err(MergeObstacle::DifferentReplicas);
+    }
+    if timestamp > frozen.deadline() {
+        return Err(MergeObstacle::TooLate);
+    }
+    Ok(frozen.range.clone())
+}
+
+fn sorted(nodes: &[NodeId]) -> Vec<NodeId> {
+    let mut nodes = nodes.to_vec();
+    nodes.sort_unstable();
+    nodes
+}
+
+/// Returns the journals of other shards that contain earlier rows of the merged shard. Each shard occurs
+/// only once. The journal of the absorbing shard itself is not inherited.
+fn inherited(state: &ShardState, neighbour: &ShardState) -> Vec<InheritedJournal> {
+    let mut inherited: Vec<InheritedJournal> = state.inherited.clone();
+    for journal in changes::changelogs(neighbour, neighbour.closed) {
+        if journal.shard == state.descriptor.id {
+            continue;
+        }
+        match inherited.iter_mut().find(|known| known.shard == journal.shard) {
+            Some(known) if known.through < journal.through => *known = journal,
+            Some(_) => {}
+            None => inherited.push(journal),
+        }
+    }
+    inherited
+}

@@ -1,0 +1,5 @@
+//! Changes of a shard's key range: splits, merges, and salvage after the loss of a majority.
+
+pub(super) mod merge;
+pub(super) mod salvage;
+pub(super) mod split;

@@ -1,0 +1,216 @@
+//! Combines the replicas that have survived the loss of a majority.
+//!
+//! A survivor doesn't know which of its last log entries were committed. All of them are used, because any may have been
+//! acknowledged. But only committed states decide which shard has owned a key last:
+//!
+//! ```text
+//! node 1   shard 7, a to z, applied until 100; its log ends with a split at m, in term 3
+//! node 2   shard 7, a to z, applied until 90;  its log ends with a write to x, in term 4    newest for a to z
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use bytes::Bytes;
+
+use crate::shard::txn::lock::{self, LockKind, StoredLock};
+use crate::shard::txn::record::{self, TxnRow};
+use kvorum_storage::engine::{Family, Overlay, View, WrittenRows};
+use kvorum_storage::journal;
+use kvorum_storage::mvcc::{self, Version, VersionRow};
+use kvorum_types::{Direction, KeyRange, NodeId, Result, ShardId, Timestamp, TxnId};
+
+/// What shows that a shard owns a range. For the same timestamp, a later variant overrules an earlier one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum OwnershipProof {
+    /// The applied state of the shard contains the range.
+    Applied,
+    /// The range was frozen, and an entry that may not be committed absorbs it.
+    Absorbed,
+    /// The range was frozen, and an entry unfreezes it. Such an entry exists only if the merge has failed.
+    Unfrozen,
+}
+
+/// The rows that one replica has for a range, including those in its log.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RangeCopy {
+    /// The shard of the replica.
+    pub shard: ShardId,
+    /// The range. Splits that were not applied don't reduce it.
+    pub range: KeyRange,
+    /// The closed timestamp of the last applied state with this range, and how `shard` has come to own it.
+    pub owned: (Timestamp, OwnershipProof),
+    /// The term, the leader and the index of the last log entry. Raft compares logs in this order.
+    pub last_entry: (u64, NodeId, u64),
+    /// Whether the replica was found to differ from the others. It is then used only if there is no other copy.
+    pub has_diverged: bool,
+}
+
+/// Divides all keys into sorted ranges. Returns each with the position of its newest copy, or `None` if it has no copy.
+pub fn newest_copies(copies: &[RangeCopy]) -> Vec<(KeyRange, Option<usize>)> {
+    let bounds = copies.iter().flat_map(|copy| copy.range.end.iter().chain([&copy.range.start]));
+    let starts: BTreeSet<Bytes> = bounds.cloned().chain([Bytes::new()]).collect();
+    let mut ranges: Vec<(KeyRange, Option<usize>)> = Vec::new();
+    for start in starts {
+        let newest = newest_copy(copies, &start);
+        match ranges.last_mut() {
+            Some((_, previous)) if *previous == newest => continue,
+            Some((range, _)) => range.end = Some(start.clone()),
+            None => {}
+        }
+        ranges.push((KeyRange::new(start, None), newest));
+    }
+    ranges
+}
+
+fn newest_copy(copies: &[RangeCopy], key: &[u8]) -> Option<usize> {
+    let with_key = || copies.iter().enumerate().filter(|(_, copy)| copy.range.contains(key));
+    let (_, owner) = with_key().max_by_key(|(_, copy)| (!copy.has_diverged, copy.owned))?;
+    let of_owner = with_key().filter(|(_, copy)| copy.shard == owner.shard);
+    of_owner.max_by_key(|(_, copy)| (!copy.has_diverged, copy.last_entry)).map(|(position, _)| position)
+}
+
+/// The result of [`end_open_txns`].
+pub struct SalvagedTxns {
+    /// For each range, the versions of the committed transactions.
+    pub rows: Vec<WrittenRows>,
+    /// The number of transactions that were completed.
+    pub committed: usize,
+    /// The number of transactions that were rolled back.
+    pub rolled_back: usize,
+}
+
+type RangeViews<'r, 'v> = [(&'r KeyRange, &'v dyn View)];
+
+/// Ends the transactions that hold write locks in the given ranges. A transaction is completed if any range proves its
+/// commit. Unlike in a running cluster, the range with the primary key may be older than the others, or missing.
+///
+/// # Errors
+///
+/// Errors of the engine, and `Corrupt` if a row is malformed.
+pub fn end_open_txns(ranges: &RangeViews<'_, '_>) -> Result<SalvagedTxns> {
+    let mut primaries = BTreeMap::new();
+    for held in ranges.iter().flat_map(|(range, view)| lock::scan(*view, range, Direction::Forward)) {
+        let held = held?;
+        if held.is_write() {
+            primaries.insert(held.txn, held.primary);
+        }
+    }
+    let mut committed = HashMap::new();
+    for (txn, primary) in &primaries {
+        committed.extend(commit_ts_at_primary(ranges, primary, *txn)?.map(|commit_ts| (*txn, commit_ts)));
+    }
+    for (range, view) in ranges {
+        if committed.len() == primaries.len() {
+            break;
+        }
+        // Any version that a transaction has written proves its commit (rule R6).
+        let since = primaries.keys().next().map_or(Timestamp::ZERO, |oldest| oldest.seen_ts);
+        let history = journal::stored(*view, Family::History)?.into_iter().flat_map(|shard| {
+            view.scan(Family::History, &journal::between(shard, since, Timestamp::MAX), Direction::Forward)
+        });
+        for row in view.scan(Family::Current, range, Direction::Forward).chain(history) {
+            let Version { id, commit_ts, .. } = VersionRow::decode(row?.1)?.version;
+            committed.extend(primaries.contains_key(&id).then_some((id, commit_ts)));
+        }
+    }
+    let rows = ranges
+        .iter()
+        .map(|(range, view)| write_committed(*view, range, &committed))
+        .collect::<Result<_>>()?;
+    Ok(SalvagedTxns { rows, committed: committed.len(), rolled_back: primaries.len() - committed.len() })
+}
+
+/// Returns the commit timestamp if the transaction record proves the commit (rule R4).
+fn commit_ts_at_primary(
+    ranges: &RangeViews<'_, '_>,
+    primary: &[u8],
+    txn: TxnId,
+) -> Result<Option<Timestamp>> {
+    let view_of = |key: &[u8]| ranges.iter().find(|(range, _)| range.contains(key)).map(|(_, view)| *view);
+    let Some(view) = view_of(primary) else { return Ok(None) };
+    match record::get(view, primary, txn, Timestamp::ZERO)? {
+        Some(TxnRow::Committed { commit_ts, .. }) => Ok(Some(commit_ts)),
+        Some(TxnRow::Staging { listed }) => {
+            let mut commit_ts = None;
+            for key in &listed {
+                let held = view_of(key).map(|view| lock::own_lock(view, key, txn)).transpose()?.flatten();
+                let Some(held) = held else { return Ok(None) };
+                commit_ts = commit_ts.max(Some(held.prepare_ts));
+            }
+            Ok(commit_ts)
+        }
+        _ => Ok(None),
+    }
+}
+
+fn write_committed(
+    view: &dyn View,
+    range: &KeyRange,
+    committed: &HashMap<TxnId, Timestamp>,
+) -> Result<WrittenRows> {
+    let mut overlay = Overlay::new(view);
+    for held in lock::scan(view, range, Direction::Forward) {
+        let StoredLock { key, txn, kind: LockKind::Write { value, metadata }, .. } = held? else { continue };
+        let Some(&commit_ts) = committed.get(&txn) else { continue };
+        let previous = mvcc::current(view, &key, Timestamp::ZERO)?;
+        let version = match value {
+            Some(value) => metadata.apply_to(Version::put(previous.as_ref(), commit_ts, txn, value)),
+            None => Version::tombstone(commit_ts, txn),
+        };
+        // No history is kept, so the journal is irrelevant.
+        mvcc::write(&mut overlay, ShardId::SYSTEM, &key, None, &version)?;
+    }
+    Ok(overlay.into_parts().1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::OwnershipProof::{Absorbed, Applied, Unfrozen};
+    use super::*;
+
+    fn copy(
+        shard: u64,
+        keys: &'static str,
+        (ts, proof): (u64, OwnershipProof),
+        (term, index): (u64, u64),
+    ) -> RangeCopy {
+        let range = KeyRange::new(&keys[..1], Some(keys[1..].into()));
+        let (owned, last_entry) = ((Timestamp(ts), proof), (term, NodeId(1), index));
+        RangeCopy { shard: ShardId(shard), range, owned, last_entry, has_diverged: false }
+    }
+
+    /// Returns the bounds of the ranges, with the chosen copies between them.
+    fn chosen(copies: &[RangeCopy]) -> String {
+        let show = |(range, copy): (KeyRange, Option<usize>)| {
+            format!("{}{}", range.start.escape_ascii(), copy.map_or("-".into(), |copy| copy.to_string()))
+        };
+        newest_copies(copies).into_iter().map(show).collect()
+    }
+
+    #[test]
+    fn a_newer_term_wins_over_a_longer_log_unless_its_replica_has_diverged() {
+        let mut copies = [copy(7, "az", (90, Applied), (4, 51)), copy(7, "az", (100, Applied), (3, 60))];
+        assert_eq!(chosen(&copies), "-a0z-");
+        copies[0].has_diverged = true;
+        assert_eq!(chosen(&copies), "-a1z-");
+    }
+
+    #[test]
+    fn a_replica_from_before_a_split_or_merge_only_fills_gaps() {
+        let (old, left) = (copy(7, "az", (10, Applied), (9, 50)), copy(7, "am", (30, Applied), (9, 70)));
+        let right = copy(8, "mz", (20, Applied), (1, 2));
+        assert_eq!(chosen(&[old.clone(), left.clone()]), "-a1m0z-");
+        assert_eq!(chosen(&[right.clone(), old.clone(), left]), "-a2m0z-");
+        assert_eq!(chosen(&[copy(7, "az", (40, Applied), (9, 80)), right, old]), "-a0z-");
+    }
+
+    #[test]
+    fn a_merge_in_the_log_counts_unless_the_shard_was_unfrozen() {
+        let absorbed = copy(7, "mz", (20, Absorbed), (1, 9));
+        for (owned, expected) in
+            [((20, Applied), "-m0z-"), ((20, Unfrozen), "-m1z-"), ((21, Applied), "-m1z-")]
+        {
+            assert_eq!(chosen(&[absorbed.clone(), copy(8, "mz", owned, (1, 5))]), expected);
+        }
+    }
+}

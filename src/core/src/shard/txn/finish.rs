@@ -1,0 +1,161 @@
+//! Finishing a transaction in a shard: releases its locks, and writes the staged values if it was committed.
+
+use bytes::Bytes;
+
+use super::lock::{self, LockKind, StagedMetadata, StoredLock};
+use super::record::{self, TxnRow};
+use crate::shard::command::TxnExecution;
+use kvorum_storage::mvcc::{self, Version};
+use kvorum_types::bugs::{self, Bug};
+use kvorum_types::{AbortReason, Decision, KeyRange, Outcome, Result, Timestamp, TxnOutcome};
+
+/// Finishes the transaction in the part of `span` that belongs to this shard.
+///
+/// A prepare that arrives later must find the decision, so that it does not lock the keys again (rule R8 in
+/// docs/architecture/rules.md). Usually, a version that the transaction wrote proves the commit. If the transaction
+/// released locks without writing a version, or if it was aborted, the decision is recorded in a separate
+/// row.
+pub(in crate::shard) fn finish(
+    exec: &mut TxnExecution<'_, '_>,
+    span: &KeyRange,
+    decision: Decision,
+) -> Result<Outcome> {
+    let mut covered = exec.range.intersect(span);
+    if let Some(covered) = &mut covered {
+        let released = release(exec, covered, decision)?;
+        if let Some(rest) = &released.rest {
+            covered.end = Some(rest.clone());
+        }
+        record_decision(exec, covered, released, decision)?;
+    }
+    let covered = covered.unwrap_or_else(|| KeyRange::new(span.start.clone(), Some(span.start.clone())));
+    Ok(Outcome::Txn(TxnOutcome::Finished { covered }))
+}
+
+/// The locks that a command has released.
+#[derive(Default)]
+pub(in crate::shard) struct ReleasedLocks {
+    /// The key of the first released lock. For a range lock, this is the start of the range.
+    first: Option<Bytes>,
+    wrote: bool,
+    /// The first key that is still locked, if the command has reached its limit.
+    rest: Option<Bytes>,
+}
+
+impl ReleasedLocks {
+    pub(in crate::shard) fn any(&self) -> bool {
+        self.first.is_some()
+    }
+}
+
+/// Releases the transaction's locks in `span`, in the order of their keys. The staged values of a committed
+/// transaction must be written, but may not fit into one log entry. The command then stops after a key, and a `Finish`
+/// command continues there.
+pub(in crate::shard) fn release(
+    exec: &mut TxnExecution<'_, '_>,
+    span: &KeyRange,
+    decision: Decision,
+) -> Result<ReleasedLocks> {
+    let mut released = ReleasedLocks::default();
+    if exec.counts.locks == 0 {
+        return Ok(released);
+    }
+    let locks = lock::own_locks_in(&*exec.overlay, span, exec.context.id)?;
+    let has_several_prepares = has_several_prepares(&locks, exec.context.range_since);
+    let mut previous = None;
+    for held in locks {
+        if let Decision::Committed { commit_ts } = decision {
+            if previous.replace(held.key.clone()).is_some_and(|previous| previous != held.key)
+                && exec.is_full()
+            {
+                released.rest = Some(held.key);
+                break;
+            }
+            if has_several_prepares && !held.is_write() {
+                record_commit(exec, &held.key, commit_ts)?;
+            }
+        }
+        lock::remove(exec, &held);
+        if let (LockKind::Write { value, metadata }, Decision::Committed { commit_ts }) =
+            (&held.kind, decision)
+        {
+            // A transaction is never committed below its prepare timestamps. So if this lock's prepare
+            // timestamp is above the commit timestamp, the lock belongs to another transaction, for which the
+            // client has used the same id. The value in the lock is then not part of this commit.
+            if held.prepare_ts > commit_ts {
+                continue;
+            }
+            write_version(exec, &held.key, value.as_ref(), *metadata, commit_ts)?;
+            released.wrote = true;
+        }
+        released.first.get_or_insert(held.key);
+    }
+    Ok(released)
+}
+
+/// Returns whether the locks may come from several `Prepare` commands. This is possible after a merge. The commit
+/// is then recorded at each key that was only read, because a command that has locked keys only for reading leaves
+/// no version that proves the commit. If this command is repeated later, it finds the record instead. Locks from
+/// before the last split or merge may always come from several commands.
+fn has_several_prepares(locks: &[StoredLock], range_since: Timestamp) -> bool {
+    locks.iter().any(|held| held.prepare_ts < range_since || held.prepare_ts != locks[0].prepare_ts)
+}
+
+/// Records at a key that the transaction was committed.
+fn record_commit(exec: &mut TxnExecution<'_, '_>, key: &Bytes, commit_ts: Timestamp) -> Result<()> {
+    if bugs::on(Bug::ReadOnlyFinishNotRecorded) {
+        return Ok(());
+    }
+    let existing = record::get(&*exec.overlay, key, exec.context.id, exec.context.safe_point)?;
+    if existing.is_none() {
+        let committed = TxnRow::Outcome(Outcome::Txn(TxnOutcome::Committed { commit_ts }));
+        record::put(exec, key, None, &committed);
+    }
+    Ok(())
+}
+
+/// Records the decision if no version proves it.
+pub(in crate::shard) fn record_decision(
+    exec: &mut TxnExecution<'_, '_>,
+    covered: &KeyRange,
+    released: ReleasedLocks,
+    decision: Decision,
+) -> Result<()> {
+    match decision {
+        Decision::Committed { .. } if released.wrote => Ok(()),
+        Decision::Committed { commit_ts } => match released.first {
+            Some(key) => record_commit(exec, &key, commit_ts),
+            None => Ok(()),
+        },
+        // Record the abort even if there were no locks, because the prepare may still be waiting for the lock
+        // of another transaction. Without locks, store the record at the start of the range. This is the
+        // first key of the prepare, so the prepare will find the record.
+        Decision::Aborted => {
+            let key = released.first.as_ref().unwrap_or(&covered.start);
+            record::put_aborted(exec, key, AbortReason::RolledBack)
+        }
+    }
+}
+
+/// Writes a new version of a key, or a tombstone if `value` is `None`. A tombstone is written even if the key
+/// does not exist, because it proves the commit. If the current version already has the command's id, nothing
+/// is written.
+pub(in crate::shard) fn write_version(
+    exec: &mut TxnExecution<'_, '_>,
+    key: &Bytes,
+    value: Option<&Bytes>,
+    metadata: StagedMetadata,
+    commit_ts: Timestamp,
+) -> Result<()> {
+    let id = exec.context.id;
+    let previous = mvcc::current(&*exec.overlay, key, exec.context.safe_point)?;
+    if previous.as_ref().is_some_and(|row| row.version.id == id) {
+        return Ok(());
+    }
+    let version = match value {
+        Some(value) => metadata.apply_to(Version::put(previous.as_ref(), commit_ts, id, value.clone())),
+        None => Version::tombstone(commit_ts, id),
+    };
+    mvcc::write(exec.overlay, exec.context.journals.own, key, previous, &version)?;
+    exec.check_written()
+}

@@ -1,0 +1,466 @@
+//! Transaction locks: their storage format, and which accesses conflict with them.
+//!
+//! Between prepare and finish, a transaction holds a lock on every key that it read or writes, and on every
+//! range that it read. A write lock contains the staged value. A key that is both read and written has only a
+//! write lock. Reads never conflict with each other. A write conflicts with reads and with other writes:
+//!
+//! | Lock of another transaction | reading a key | writing a key | reading a range |
+//! | --- | --- | --- | --- |
+//! | read lock on a key | | conflict | |
+//! | write lock on a key | conflict | conflict | conflict if the key is in the range |
+//! | lock on a range | | conflict if the key is in the range | |
+//!
+//! The rows of the family `lock` start with the encoded key, or the start of the range, followed by one byte
+//! for the kind. Locks are therefore sorted like their keys. A key has at most one write lock, whose row key
+//! does not contain the transaction id. The lock is therefore found with a single lookup. A scan would be
+//! slower, because it would also have to skip the deleted rows of earlier locks. The row keys of read and
+//! range locks end with the transaction id, and for ranges also with the end of the range.
+
+use std::collections::HashSet;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
+
+use crate::shard::TxnCounts;
+use crate::shard::command::{CommandContext, TxnExecution};
+use kvorum_storage::engine::{Family, Overlay, View};
+use kvorum_storage::mvcc::{self, Version};
+use kvorum_types::bugs::{self, Bug};
+use kvorum_types::codec::{self, ordered};
+use kvorum_types::{
+    Direction, Error, KeyRange, Lock, Result, Timestamp, TxnId, TxnWrite, VersionOrigin, key_after,
+};
+
+const WRITE_LOCK: u8 = 1;
+const READ_LOCK: u8 = 2;
+const RANGE_LOCK: u8 = 3;
+/// In the row key of a range lock, this byte precedes the end of the range. If the range has no end, the byte
+/// `UNBOUNDED` is there instead.
+const BOUNDED: u8 = 1;
+const UNBOUNDED: u8 = 0;
+
+/// The metadata that a write specifies for its new version.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(in crate::shard) struct StagedMetadata {
+    lease: Option<u64>,
+    origin: Option<VersionOrigin>,
+}
+
+impl StagedMetadata {
+    pub(in crate::shard) fn of(write: &TxnWrite) -> Self {
+        let origin = if let TxnWrite::RestoredPut { origin, .. } = write { Some(**origin) } else { None };
+        Self { lease: write.lease(), origin }
+    }
+
+    pub(in crate::shard) fn apply_to(self, mut new: Version) -> Version {
+        if let Some(VersionOrigin { commit_ts, create_ts, version }) = self.origin {
+            (new.original_ts, new.create_ts, new.number) = (Some(commit_ts), create_ts, version);
+        }
+        Version { lease: self.lease, ..new }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(in crate::shard) enum LockKind {
+    Read,
+    Write {
+        /// The value to write, or `None` to delete the key.
+        value: Option<Bytes>,
+        metadata: StagedMetadata,
+    },
+    /// A lock on a range that was read. The range starts at `StoredLock::key`.
+    Range {
+        /// The first key after the range, or `None` if it is unbounded.
+        end: Option<Bytes>,
+    },
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(in crate::shard) struct StoredLock {
+    /// The locked key, or the start of the locked range.
+    pub key: Bytes,
+    pub txn: TxnId,
+    /// The transaction's primary key, where its record is stored.
+    pub primary: Bytes,
+    pub prepare_ts: Timestamp,
+    pub kind: LockKind,
+    /// The row keys of all other locks that the same command acquired. With this list, a `Finish` command
+    /// finds the locks without a search. Only the first lock of the command has this list, and only if it is
+    /// not a range lock.
+    pub others: Option<Vec<Bytes>>,
+}
+
+impl StoredLock {
+    /// Returns the information that is reported to blocked readers and commands.
+    pub(in crate::shard) fn to_lock(&self) -> Lock {
+        Lock {
+            key: self.key.clone(),
+            txn: self.txn,
+            primary: self.primary.clone(),
+            prepare_ts: self.prepare_ts,
+        }
+    }
+
+    pub(in crate::shard) fn is_write(&self) -> bool {
+        matches!(self.kind, LockKind::Write { .. })
+    }
+
+    /// Applies `change` to the counts that include this lock: the number of all locks and, for a read or
+    /// range lock, the number of locks of this kind.
+    fn count(&self, counts: &mut TxnCounts, change: impl Fn(&mut u64)) {
+        change(&mut counts.locks);
+        match self.kind {
+            LockKind::Write { .. } => {}
+            LockKind::Read => change(&mut counts.read_locks),
+            LockKind::Range { .. } => change(&mut counts.range_locks),
+        }
+    }
+}
+
+/// The value of a lock's row. The [`StagedMetadata`] follows, unless it is empty.
+#[derive(Serialize, Deserialize)]
+struct LockValue {
+    txn: TxnId,
+    primary: Bytes,
+    prepare_ts: Timestamp,
+    /// The staged value of a write lock; `None` for deletions and for other kinds of locks.
+    staged: Option<Bytes>,
+    others: Option<Vec<Bytes>>,
+}
+
+fn row_of_kind(key: &[u8], kind: u8) -> BytesMut {
+    let mut row = BytesMut::with_capacity(key.len() + 2 + 1 + 8 + 16);
+    ordered::put_bytes(&mut row, key);
+    row.put_u8(kind);
+    row
+}
+
+fn put_id(row: &mut BytesMut, id: TxnId) {
+    row.put_u64(id.seen_ts.0);
+    row.put_u128(id.unique);
+}
+
+fn write_row(key: &[u8]) -> Bytes {
+    row_of_kind(key, WRITE_LOCK).freeze()
+}
+
+fn read_row(key: &[u8], id: TxnId) -> Bytes {
+    let mut row = row_of_kind(key, READ_LOCK);
+    put_id(&mut row, id);
+    row.freeze()
+}
+
+fn range_row(start: &[u8], end: Option<&Bytes>, id: TxnId) -> Bytes {
+    let mut row = row_of_kind(start, RANGE_LOCK);
+    put_id(&mut row, id);
+    match end {
+        Some(end) => {
+            row.put_u8(BOUNDED);
+            row.put_slice(end);
+        }
+        None => row.put_u8(UNBOUNDED),
+    }
+    row.freeze()
+}
+
+fn row_of(held: &StoredLock) -> Bytes {
+    match &held.kind {
+        LockKind::Write { .. } => write_row(&held.key),
+        LockKind::Read => read_row(&held.key, held.txn),
+        LockKind::Range { end } => range_row(&held.key, end.as_ref(), held.txn),
+    }
+}
+
+pub(in crate::shard) fn is_range_row(mut row: &[u8]) -> bool {
+    ordered::take_bytes(&mut row).is_some() && row.first() == Some(&RANGE_LOCK)
+}
+
+pub(in crate::shard) fn decode(row: &Bytes, value: &[u8]) -> Result<StoredLock> {
+    let (LockValue { txn, primary, prepare_ts, staged, others }, used) =
+        codec::decode_prefix(value, "a lock")?;
+    let malformed = || Error::corrupt(format!("the row {} is not a lock", hex::encode(row)));
+    let metadata = match &value[used..] {
+        [] => StagedMetadata::default(),
+        rest => codec::decode(rest, "a lock")?,
+    };
+    let mut input = &row[..];
+    let key = ordered::take_bytes(&mut input).ok_or_else(malformed)?;
+    let (&kind, rest) = input.split_first().ok_or_else(malformed)?;
+    input = rest;
+    let kind = if kind == WRITE_LOCK {
+        LockKind::Write { value: staged, metadata }
+    } else {
+        let seen = ordered::take_u64(&mut input).map(Timestamp).ok_or_else(malformed)?;
+        let unique = ordered::take_u128(&mut input).ok_or_else(malformed)?;
+        if (TxnId { seen_ts: seen, unique }) != txn {
+            return Err(malformed());
+        }
+        match (kind, input) {
+            (READ_LOCK, []) => LockKind::Read,
+            (RANGE_LOCK, [UNBOUNDED]) => LockKind::Range { end: None },
+            (RANGE_LOCK, [BOUNDED, end @ ..]) => LockKind::Range { end: Some(Bytes::copy_from_slice(end)) },
+            _ => return Err(malformed()),
+        }
+    };
+    Ok(StoredLock { key, txn, primary, prepare_ts, kind, others })
+}
+
+/// Returns the locks whose key or start lies in `range`, sorted by key in the given direction.
+pub(in crate::shard) fn scan<'v>(
+    view: &'v dyn View,
+    range: &KeyRange,
+    direction: Direction,
+) -> impl Iterator<Item = Result<StoredLock>> + use<'v> {
+    rows(view, &mvcc::family_range(Family::Lock, range), direction)
+}
+
+fn rows<'v>(
+    view: &'v dyn View,
+    rows: &KeyRange,
+    direction: Direction,
+) -> impl Iterator<Item = Result<StoredLock>> + use<'v> {
+    view.scan(Family::Lock, rows, direction).map(|row| row.and_then(|(row, value)| decode(&row, &value)))
+}
+
+fn get(view: &dyn View, row: &Bytes) -> Result<Option<StoredLock>> {
+    view.get(Family::Lock, row)?.map(|value| decode(row, &value)).transpose()
+}
+
+pub(in crate::shard) fn write_lock(view: &dyn View, key: &[u8]) -> Result<Option<StoredLock>> {
+    get(view, &write_row(key))
+}
+
+/// Returns the smallest prepare timestamp of all write locks in a range. The staged values, which may be
+/// large, are not decoded.
+pub(in crate::shard) fn oldest_write_lock(
+    view: &dyn View,
+    counts: TxnCounts,
+    range: &KeyRange,
+) -> Result<Option<Timestamp>> {
+    if counts.write_locks() == 0 {
+        return Ok(None);
+    }
+    let mut oldest = None;
+    for row in view.scan(Family::Lock, &mvcc::family_range(Family::Lock, range), Direction::Forward) {
+        let (row, value) = row?;
+        let mut input = &row[..];
+        if ordered::take_bytes(&mut input).is_none() || input.first() != Some(&WRITE_LOCK) {
+            continue;
+        }
+        let ((_, _, prepare_ts), _): ((TxnId, Bytes, Timestamp), usize) =
+            codec::decode_prefix(&value, "a lock")?;
+        if oldest.is_none_or(|oldest| prepare_ts < oldest) {
+            oldest = Some(prepare_ts);
+        }
+    }
+    Ok(oldest)
+}
+
+pub(in crate::shard) fn range_locks_from<'v>(
+    view: &'v dyn View,
+    start: &[u8],
+) -> impl Iterator<Item = Result<StoredLock>> + use<'v> {
+    let mut prefix = BytesMut::with_capacity(start.len() + 3);
+    ordered::put_bytes(&mut prefix, start);
+    prefix.put_u8(RANGE_LOCK);
+    rows(view, &KeyRange::prefix(prefix.freeze()), Direction::Forward)
+}
+
+pub(in crate::shard) fn own_lock(view: &dyn View, key: &[u8], id: TxnId) -> Result<Option<StoredLock>> {
+    match write_lock(view, key)? {
+        Some(held) if held.txn == id => Ok(Some(held)),
+        _ => get(view, &read_row(key, id)),
+    }
+}
+
+pub(in crate::shard) fn own_range_lock(
+    view: &dyn View,
+    range: &KeyRange,
+    id: TxnId,
+) -> Result<Option<StoredLock>> {
+    get(view, &range_row(&range.start, range.end.as_ref(), id))
+}
+
+/// Returns the locks that transaction `id` holds in a range, sorted by key. If the first key has a lock with
+/// a list of other locks, these are read directly, and only the keys after them are searched. Usually, there
+/// are no such keys. A search can be slow because of deleted rows and the locks of other transactions.
+pub(in crate::shard) fn own_locks_in(view: &dyn View, span: &KeyRange, id: TxnId) -> Result<Vec<StoredLock>> {
+    let mut held = Vec::new();
+    let mut rest = Some(span.clone());
+    let first = own_lock(view, &span.start, id)?;
+    if let Some(others) = first.as_ref().and_then(|first| first.others.clone()) {
+        held.extend(first);
+        for row in &others {
+            held.extend(get(view, row)?.filter(|other| other.txn == id && span.contains(&other.key)));
+        }
+        // After a merge, the transaction can have more locks in the range. They were acquired by another
+        // command, when their keys were still in another shard.
+        rest = end_of(&held).and_then(|end| span.intersect(&KeyRange::new(end, None)));
+    }
+    for other in rest.iter().flat_map(|rest| scan(view, rest, Direction::Forward)) {
+        let other = other?;
+        if other.txn == id {
+            held.push(other);
+        }
+    }
+    Ok(held)
+}
+
+/// Returns the first key after all given locks, or `None` if one of them has no end.
+fn end_of(locks: &[StoredLock]) -> Option<Bytes> {
+    let ends = locks.iter().map(|held| match &held.kind {
+        LockKind::Range { end } => end.clone(),
+        LockKind::Read | LockKind::Write { .. } => Some(key_after(&held.key)),
+    });
+    ends.collect::<Option<Vec<_>>>()?.into_iter().max()
+}
+
+#[derive(Clone, Copy)]
+pub(in crate::shard) enum Access<'k> {
+    Read(&'k [u8]),
+    /// Writing a key, or checking a condition before writing it.
+    Write(&'k [u8]),
+    Range(&'k KeyRange),
+}
+
+/// Returns a lock that conflicts with the access.
+///
+/// A prepare ignores the locks of its own transaction, since it may be a retry. For any other command, a
+/// lock with the command's request id is also a conflict, because the client must have used that id twice.
+///
+/// If the shard has no locks of a conflicting kind, returns `None` without reading any rows.
+pub(in crate::shard) fn find_conflict(
+    view: &dyn View,
+    context: CommandContext<'_>,
+    access: Access<'_>,
+) -> Result<Option<Lock>> {
+    let counts = context.counts;
+    let found = match access {
+        Access::Read(key) => write_conflict(view, context, key)?,
+        Access::Range(range) if counts.write_locks() > 0 => {
+            first_conflict(scan(view, range, Direction::Forward), context, StoredLock::is_write)?
+        }
+        Access::Range(_) => None,
+        Access::Write(key) => {
+            let mut found = write_conflict(view, context, key)?;
+            if found.is_none() && counts.read_locks > 0 && !bugs::on(Bug::ReadLocksIgnored) {
+                let readers = KeyRange::prefix(row_of_kind(key, READ_LOCK).freeze());
+                found = first_conflict(rows(view, &readers, Direction::Forward), context, |_| true)?;
+            }
+            if found.is_none() && counts.range_locks > 0 && !bugs::on(Bug::RangeLocksIgnored) {
+                let mut covering = context.support.range_locks.covering(key);
+                found = covering.find(|held| context.ignore_locks_of != Some(held.txn)).cloned();
+            }
+            found
+        }
+    };
+    Ok(found.map(|held| held.to_lock()))
+}
+
+fn write_conflict(view: &dyn View, context: CommandContext<'_>, key: &[u8]) -> Result<Option<StoredLock>> {
+    if context.counts.write_locks() == 0 {
+        return Ok(None);
+    }
+    Ok(write_lock(view, key)?.filter(|held| context.ignore_locks_of != Some(held.txn)))
+}
+
+fn first_conflict(
+    locks: impl Iterator<Item = Result<StoredLock>>,
+    context: CommandContext<'_>,
+    conflicts: impl Fn(&StoredLock) -> bool,
+) -> Result<Option<StoredLock>> {
+    for held in locks {
+        let held = held?;
+        if context.ignore_locks_of != Some(held.txn) && conflicts(&held) {
+            return Ok(Some(held));
+        }
+    }
+    Ok(None)
+}
+
+/// Acquires the locks of a transaction's part in this shard. If the transaction already holds one of the
+/// locks, that lock is replaced and not counted again.
+pub(in crate::shard) fn acquire_all(
+    exec: &mut TxnExecution<'_, '_>,
+    mut part: Vec<StoredLock>,
+) -> Result<()> {
+    part.sort_by_cached_key(row_of);
+    let others = part.iter().skip(1).map(row_of).collect();
+    if let Some(first) = part.first_mut().filter(|first| !matches!(first.kind, LockKind::Range { .. })) {
+        first.others = Some(others);
+    }
+    for held in part {
+        // Each lock contains the primary key, so the rows can be much larger than the request.
+        exec.check_written()?;
+        if bugs::on(Bug::OneLockPerKey) {
+            let readers = KeyRange::prefix(row_of_kind(&held.key, READ_LOCK).freeze());
+            let others = rows(&*exec.overlay, &readers, Direction::Forward).collect::<Result<Vec<_>>>()?;
+            others.iter().filter(|other| other.txn != held.txn).for_each(|other| remove(exec, other));
+        }
+        if exec.overlay.get(Family::Lock, &row_of(&held))?.is_none() {
+            held.count(exec.counts, |count| *count += 1);
+        }
+        put(exec.overlay, held);
+    }
+    Ok(())
+}
+
+fn put(overlay: &mut Overlay<'_>, held: StoredLock) {
+    let row = row_of(&held);
+    let StoredLock { txn, primary, prepare_ts, kind, others, .. } = held;
+    let (staged, metadata) = match kind {
+        LockKind::Read | LockKind::Range { .. } => (None, StagedMetadata::default()),
+        LockKind::Write { value, metadata } => (value, metadata),
+    };
+    let mut value = codec::encode(&LockValue { txn, primary, prepare_ts, staged, others });
+    if metadata != StagedMetadata::default() {
+        value.extend(codec::encode(&metadata));
+    }
+    overlay.put(Family::Lock, row, value);
+}
+
+/// Returns the number of locks of each kind in a range.
+pub(in crate::shard) fn count(view: &dyn View, range: &KeyRange) -> Result<TxnCounts> {
+    let mut counts = TxnCounts::default();
+    for held in scan(view, range, Direction::Forward) {
+        held?.count(&mut counts, |count| *count += 1);
+    }
+    Ok(counts)
+}
+
+/// Divides each range lock that contains the key `at` into two locks: one ends at `at`, and the other one
+/// begins there. `before` is the part of the shard before `at`.
+pub(in crate::shard) fn split_range_locks(
+    overlay: &mut Overlay<'_>,
+    before: &KeyRange,
+    at: &Bytes,
+) -> Result<()> {
+    let is_affected =
+        |held: &StoredLock| held.others.is_some() || matches!(held.kind, LockKind::Range { .. });
+    let locks =
+        scan(&*overlay, before, Direction::Forward).filter(|held| held.as_ref().map_or(true, is_affected));
+    let locks = locks.collect::<Result<Vec<_>>>()?;
+    let mut divided = HashSet::new();
+    for held in &locks {
+        let LockKind::Range { end } = &held.kind else { continue };
+        if end.as_ref().is_some_and(|end| end <= at) {
+            continue;
+        }
+        overlay.delete(Family::Lock, row_of(held));
+        put(overlay, StoredLock { kind: LockKind::Range { end: Some(at.clone()) }, ..held.clone() });
+        put(overlay, StoredLock { key: at.clone(), ..held.clone() });
+        divided.insert(held.txn);
+    }
+    // The first lock of each transaction in `divided` lists row keys that no longer exist. Remove this list,
+    // so that the locks are found by a search.
+    for held in locks.into_iter().filter(|held| held.others.is_some() && divided.contains(&held.txn)) {
+        put(overlay, StoredLock { others: None, ..held });
+    }
+    Ok(())
+}
+
+/// Removes a lock, which must exist.
+pub(in crate::shard) fn remove(exec: &mut TxnExecution<'_, '_>, held: &StoredLock) {
+    held.count(exec.counts, |count| *count = count.saturating_sub(1));
+    exec.overlay.delete(Family::Lock, row_of(held));
+}

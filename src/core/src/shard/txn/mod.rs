@@ -1,0 +1,12 @@
+//! A shard's part of the commit protocol: its commands, locks and transaction records.
+
+pub(super) mod commit;
+pub(super) mod decide;
+pub(super) mod finish;
+pub(super) mod lock;
+pub(super) mod mark;
+pub(super) mod prepare;
+pub(super) mod range_locks;
+pub(super) mod record;
+pub(super) mod status;
+pub(super) mod validate;

@@ -1,0 +1,80 @@
+//! The range locks of a shard, in the memory of its leader.
+//!
+//! Any range lock that starts before a key may cover it. Without this copy, each write would have to read all locks
+//! before its key.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::lock::{self, LockKind, StoredLock};
+use kvorum_storage::engine::{BatchEntry, Family, View};
+use kvorum_storage::mvcc;
+use kvorum_types::{Direction, KeyRange, Result};
+
+#[derive(Default)]
+pub(in crate::shard) struct RangeLocks {
+    /// The locks, by the keys of their rows.
+    locks: BTreeMap<Bytes, (KeyRange, StoredLock)>,
+    /// The union of the locked ranges, sorted.
+    locked: Vec<KeyRange>,
+}
+
+impl RangeLocks {
+    /// Reads the range locks of a shard with the given range.
+    pub fn load(view: &dyn View, range: &KeyRange) -> Result<Self> {
+        let mut locks = Self::default();
+        for row in view.scan(Family::Lock, &mvcc::family_range(Family::Lock, range), Direction::Forward) {
+            let (row, value) = row?;
+            locks.insert(&row, &value)?;
+        }
+        locks.compute_union();
+        Ok(locks)
+    }
+
+    /// Adds and removes the range locks that a command has written and deleted.
+    pub fn update(&mut self, written: &[BatchEntry]) -> Result<()> {
+        let mut has_changed = false;
+        for entry in written {
+            has_changed |= match entry {
+                BatchEntry::Put(Family::Lock, row, value) => self.insert(row, value)?,
+                BatchEntry::Delete(Family::Lock, row) => self.locks.remove(row).is_some(),
+                _ => false,
+            };
+        }
+        if has_changed {
+            self.compute_union();
+        }
+        Ok(())
+    }
+
+    /// Returns the locks that cover a key.
+    pub fn covering<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = &'a StoredLock> {
+        let after = self.locked.partition_point(|range| range.start <= key);
+        let is_locked = after.checked_sub(1).is_some_and(|place| self.locked[place].contains(key));
+        let locks = self.locks.values().take(if is_locked { usize::MAX } else { 0 });
+        locks.filter(move |(range, _)| range.contains(key)).map(|(_, held)| held)
+    }
+
+    /// Adds the lock in a row if it is a range lock, and returns whether it is.
+    fn insert(&mut self, row: &Bytes, value: &[u8]) -> Result<bool> {
+        if lock::is_range_row(row) {
+            let held = lock::decode(row, value)?;
+            if let LockKind::Range { end } = &held.kind {
+                self.locks.insert(row.clone(), (KeyRange::new(held.key.clone(), end.clone()), held));
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn compute_union(&mut self) {
+        self.locked.clear();
+        for (range, _) in self.locks.values() {
+            match self.locked.last_mut().filter(|last| last.contains(&range.start)) {
+                Some(last) => last.end = last.end.take().zip(range.end.clone()).map(|(a, b)| a.max(b)),
+                None => self.locked.push(range.clone()),
+            }
+        }
+    }
+}

@@ -1,0 +1,384 @@
+//! The definition of an index: the rows that it covers, its fields, and what to do with rows that can't be
+//! indexed.
+
+use std::str::FromStr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{DatumType, Field, IndexFormat, SortOrder};
+use kvorum_types::codec::keyspace::index_version_range;
+use kvorum_types::limits::{MAX_INDEX_COVERING_FIELDS, MAX_INDEX_FIELDS, MAX_KEY_BYTES, MAX_NAME_BYTES};
+use kvorum_types::{Error, KeyRange, Result, is_valid_name};
+
+/// The kind of an index, which determines the queries that it supports.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum IndexKind {
+    /// Lists rows by their fields.
+    Value,
+    /// Like `Value`, and also finds duplicates: field values that occur in several rows. As in SQL, rows with
+    /// a null field are never duplicates.
+    Unique,
+    /// Counts the rows for each combination of field values.
+    Count,
+    /// Like `Count`, and also sums up a field, the measure.
+    Sum,
+    /// Finds the smallest measure for each combination of field values.
+    Min,
+    /// Finds the largest measure for each combination of field values.
+    Max,
+}
+
+impl From<IndexKind> for String {
+    fn from(kind: IndexKind) -> Self {
+        kind.name().to_owned()
+    }
+}
+
+impl IndexKind {
+    const ALL: [Self; 6] = [Self::Value, Self::Unique, Self::Count, Self::Sum, Self::Min, Self::Max];
+
+    /// Returns the kind's name, such as `value`.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Value => "value",
+            Self::Unique => "unique",
+            Self::Count => "count",
+            Self::Sum => "sum",
+            Self::Min => "min",
+            Self::Max => "max",
+        }
+    }
+
+    /// Whether indexes of this kind have a measure.
+    pub const fn has_measure(self) -> bool {
+        matches!(self, Self::Sum | Self::Min | Self::Max)
+    }
+
+    /// Whether indexes of this kind have an entry for each user row.
+    pub const fn has_entries(self) -> bool {
+        !matches!(self, Self::Count | Self::Sum)
+    }
+
+    /// Whether indexes of this kind have group rows. Each group row counts the user rows that have the same
+    /// field values.
+    pub const fn has_groups(self) -> bool {
+        matches!(self, Self::Unique | Self::Count | Self::Sum)
+    }
+}
+
+/// What to do with a row that lacks one of the fields in `on`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MissingFieldPolicy {
+    /// The row is not in the index.
+    #[default]
+    Skip,
+    /// The field counts as null.
+    Null,
+}
+
+/// What to do with a row that can't be indexed. With every policy, the row is left out of the index.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RowErrorPolicy {
+    /// The index stops before the transaction that wrote the row. It receives no further updates until it is
+    /// resumed or rebuilt.
+    Halt,
+    /// The index continues without the row and records it as a dead letter. Query results contain the number
+    /// of dead letters.
+    #[default]
+    DeadLetter,
+    /// The index continues without the row and does not report it.
+    Skip,
+}
+
+impl MissingFieldPolicy {
+    const ALL: [Self; 2] = [Self::Skip, Self::Null];
+
+    /// Returns the policy's name, such as `skip`.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Skip => "skip",
+            Self::Null => "null",
+        }
+    }
+}
+
+impl RowErrorPolicy {
+    const ALL: [Self; 3] = [Self::Halt, Self::DeadLetter, Self::Skip];
+
+    /// Returns the policy's name, such as `dead-letter`.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Halt => "halt",
+            Self::DeadLetter => "dead-letter",
+            Self::Skip => "skip",
+        }
+    }
+}
+
+impl FromStr for IndexKind {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        by_name("kind of index", text, Self::ALL.map(|kind| (kind.name(), kind)))
+    }
+}
+
+impl FromStr for MissingFieldPolicy {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        by_name("policy for missing fields", text, Self::ALL.map(|policy| (policy.name(), policy)))
+    }
+}
+
+impl FromStr for RowErrorPolicy {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        by_name(
+            "policy for rows that can't be indexed",
+            text,
+            Self::ALL.map(|policy| (policy.name(), policy)),
+        )
+    }
+}
+
+fn by_name<T, const N: usize>(what: &str, text: &str, known: [(&'static str, T); N]) -> Result<T> {
+    let names = known.each_ref().map(|(name, _)| *name).join(", ");
+    let found = known.into_iter().find(|(name, _)| *name == text);
+    found
+        .map(|(_, value)| value)
+        .ok_or_else(|| Error::invalid(format!("unknown {what} {text:?}: use one of {names}")))
+}
+
+/// The definition of an index as the user specifies it. [`IndexDefinition::new`] validates it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct IndexSpec {
+    /// The index's name: 1 to 64 characters from a-z, 0-9, `_` and `-`.
+    pub name: String,
+    /// The prefix of the user keys to index; empty for all rows.
+    pub prefix: Bytes,
+    /// The kind of the index.
+    pub kind: IndexKind,
+    /// The 1 to 8 fields that the index is ordered or grouped by.
+    pub on: Vec<Field>,
+    /// The field that is summed up or compared. Required for the kinds `sum`, `min` and `max`, and not
+    /// allowed for other kinds. A row whose measure is null or missing is not in the index. The measure of a
+    /// `sum` index must be a number with an absolute value below 10^27 and at most 36 decimal places.
+    #[serde(default)]
+    pub measure: Option<Field>,
+    /// Up to 16 additional fields that are stored in the entries, so that queries don't have to read the
+    /// rows. Not allowed for the kinds `count` and `sum`, which have no entries. A missing covering field
+    /// counts as null, regardless of `missing`.
+    #[serde(default)]
+    pub covering: Vec<Field>,
+    /// What to do with a row that lacks one of the fields in `on`.
+    #[serde(default)]
+    pub missing: MissingFieldPolicy,
+    /// What to do with a row that can't be indexed.
+    #[serde(default)]
+    pub on_error: RowErrorPolicy,
+}
+
+/// A validated definition of an index. Cheap to clone.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(try_from = "StoredDefinition", into = "StoredDefinition")]
+pub struct IndexDefinition(Arc<StoredDefinition>);
+
+/// The serialized form of an [`IndexDefinition`]. Deserializing it validates the definition.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct StoredDefinition {
+    id: u64,
+    version: u32,
+    spec: IndexSpec,
+    /// Not serialized as a field, because [`IndexFormat::encode`] stores the format after all fields.
+    #[serde(skip)]
+    format: IndexFormat,
+}
+
+impl IndexDefinition {
+    /// Creates a definition after validating `spec`. Each definition needs a unique combination of id and
+    /// version, because the keys of the index's rows contain both.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the definition has an error. The message says what is allowed.
+    pub fn new(id: u64, version: u32, mut spec: IndexSpec) -> Result<Self> {
+        check_names(&spec)?;
+        check_counts(&spec)?;
+        check_measure(&mut spec)?;
+        if let Some(field) = spec.covering.iter().find(|field| field.order == SortOrder::Desc) {
+            return Err(Error::invalid(format!(
+                "the covering field {} can't be desc: only the fields in `on` have an order",
+                field.name
+            )));
+        }
+        Ok(Self(Arc::new(StoredDefinition { id, version, spec, format: IndexFormat::default() })))
+    }
+
+    /// Returns the index's id.
+    pub fn id(&self) -> u64 {
+        self.0.id
+    }
+
+    /// Returns the version of the definition.
+    pub fn version(&self) -> u32 {
+        self.0.version
+    }
+
+    /// Returns the format in which the index's rows are stored.
+    pub fn format(&self) -> IndexFormat {
+        self.0.format
+    }
+
+    /// Returns the definition as the user specified it.
+    pub fn spec(&self) -> &IndexSpec {
+        &self.0.spec
+    }
+
+    /// Returns the index's name.
+    pub fn name(&self) -> &str {
+        &self.0.spec.name
+    }
+
+    /// Returns a copy that records a dead letter for each row that can't be indexed.
+    pub fn with_dead_letters(&self) -> Self {
+        let mut lenient = StoredDefinition::clone(&self.0);
+        lenient.spec.on_error = RowErrorPolicy::DeadLetter;
+        Self(Arc::new(lenient))
+    }
+
+    /// Encodes the definition for storage.
+    pub fn encode(&self) -> Bytes {
+        self.0.format.encode(&*self.0).into()
+    }
+
+    /// Decodes a stored definition.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if the bytes are malformed. `Invalid` if the definition is invalid, which only happens if
+    /// another build of kvorum has stored it.
+    pub fn decode(stored: &[u8]) -> Result<Self> {
+        let (stored, format): (StoredDefinition, _) =
+            IndexFormat::decode(stored, "the definition of an index")?;
+        let Self(checked) = Self::new(stored.id, stored.version, stored.spec)?;
+        Ok(Self(Arc::new(StoredDefinition { format, ..Arc::unwrap_or_clone(checked) })))
+    }
+
+    /// Returns the key range that contains all rows of this index version.
+    pub fn range(&self) -> KeyRange {
+        index_version_range(self.id(), self.version())
+    }
+
+    /// Returns the fields that entries are ordered by: first the fields in `on`, then the measure of a `min`
+    /// or `max` index.
+    pub fn entry_columns(&self) -> impl Iterator<Item = &Field> {
+        let spec = self.spec();
+        let measure = spec.measure.as_ref().filter(|_| spec.kind.has_entries());
+        spec.on.iter().chain(measure)
+    }
+}
+
+impl TryFrom<StoredDefinition> for IndexDefinition {
+    type Error = Error;
+
+    fn try_from(stored: StoredDefinition) -> Result<Self> {
+        Self::new(stored.id, stored.version, stored.spec)
+    }
+}
+
+impl From<IndexDefinition> for StoredDefinition {
+    fn from(definition: IndexDefinition) -> Self {
+        Arc::unwrap_or_clone(definition.0)
+    }
+}
+
+fn check_names(spec: &IndexSpec) -> Result<()> {
+    let name = &spec.name;
+    if !is_valid_name(name) {
+        return Err(Error::invalid(format!(
+            "invalid index name {:?}: a name has 1 to {MAX_NAME_BYTES} characters from a-z, 0-9, _ and -",
+            name.chars().take(2 * MAX_NAME_BYTES).collect::<String>()
+        )));
+    }
+    if spec.prefix.len() > MAX_KEY_BYTES {
+        return Err(Error::invalid(format!(
+            "the prefix of index {name} has {} bytes, over the limit of {MAX_KEY_BYTES}",
+            spec.prefix.len()
+        )));
+    }
+    let mut seen = Vec::new();
+    for field in spec.on.iter().chain(&spec.measure).chain(&spec.covering) {
+        field.check()?;
+        if seen.contains(&&field.name) {
+            return Err(Error::invalid(format!(
+                "index {name} has two fields named {0}: rename one of them with NAME={1}",
+                field.name, field.source
+            )));
+        }
+        seen.push(&field.name);
+    }
+    Ok(())
+}
+
+fn check_counts(spec: &IndexSpec) -> Result<()> {
+    let (name, kind) = (&spec.name, spec.kind.name());
+    if spec.on.is_empty() || spec.on.len() > MAX_INDEX_FIELDS {
+        return Err(Error::invalid(format!(
+            "index {name} is on {} fields, but must be on 1 to {MAX_INDEX_FIELDS}",
+            spec.on.len()
+        )));
+    }
+    if spec.covering.len() > MAX_INDEX_COVERING_FIELDS {
+        return Err(Error::invalid(format!(
+            "index {name} has {} covering fields, over the limit of {MAX_INDEX_COVERING_FIELDS}",
+            spec.covering.len()
+        )));
+    }
+    if !spec.covering.is_empty() && !spec.kind.has_entries() {
+        return Err(Error::invalid(format!(
+            "index {name} can't have covering fields, since a {kind} index has no entries: remove them, or \
+             use the kind value"
+        )));
+    }
+    Ok(())
+}
+
+/// Validates the measure, and sets its type to number for a `sum` index.
+fn check_measure(spec: &mut IndexSpec) -> Result<()> {
+    let (name, kind) = (&spec.name, spec.kind);
+    match &mut spec.measure {
+        None if kind.has_measure() => Err(Error::invalid(format!(
+            "index {name} needs a measure: the field to find the {} of, such as $.amount",
+            kind.name()
+        ))),
+        Some(measure) if !kind.has_measure() => Err(Error::invalid(format!(
+            "index {name} can't have the measure {}, since it is a {} index: use the kind sum, min or max, \
+             or add the field to `covering`",
+            measure.name,
+            kind.name()
+        ))),
+        Some(measure) if measure.order == SortOrder::Desc => Err(Error::invalid(format!(
+            "the measure {} of index {name} can't be desc: measures are always stored in ascending order",
+            measure.name
+        ))),
+        Some(measure) if kind == IndexKind::Sum => match measure.known_type() {
+            None | Some(DatumType::Number) => {
+                measure.datum_type = Some(DatumType::Number);
+                Ok(())
+            }
+            Some(other) => Err(Error::invalid(format!(
+                "the measure {} of index {name} is {}, but must be a number",
+                measure.name,
+                other.described()
+            ))),
+        },
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,175 @@
+//! A field of an index: its name, source, order and type.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use super::FieldSource;
+use kvorum_types::limits::MAX_NAME_BYTES;
+use kvorum_types::{Error, Result};
+
+/// The order of a field's values in an index.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SortOrder {
+    /// Ascending.
+    #[default]
+    Asc,
+    /// Descending.
+    Desc,
+}
+
+impl SortOrder {
+    /// Returns the opposite order.
+    #[must_use]
+    pub fn reversed(self) -> Self {
+        match self {
+            Self::Asc => Self::Desc,
+            Self::Desc => Self::Asc,
+        }
+    }
+}
+
+impl fmt::Display for SortOrder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Asc => "asc",
+            Self::Desc => "desc",
+        })
+    }
+}
+
+/// The type of a field's values. Null is allowed for every type.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DatumType {
+    /// Strings.
+    String,
+    /// Numbers.
+    Number,
+    /// Booleans.
+    Bool,
+}
+
+impl DatumType {
+    const ALL: [Self; 3] = [Self::String, Self::Number, Self::Bool];
+
+    /// Returns the type's name, as in the text form of a [`Field`].
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::String => "string",
+            Self::Number => "number",
+            Self::Bool => "bool",
+        }
+    }
+
+    /// Returns the type for error messages, such as `a string`.
+    pub const fn described(self) -> &'static str {
+        match self {
+            Self::String => "a string",
+            Self::Number => "a number",
+            Self::Bool => "a bool",
+        }
+    }
+}
+
+/// A field of an index. Its text form is `[NAME=]SOURCE[:TYPE][ asc| desc]`, for example
+/// `country=$.country:string` or `$.score:number desc`. The default name is the last name in the path. If the
+/// value comes from the row's key, the default name is `key` or, for example, `key_part_1`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Field {
+    /// The name that queries use: 1 to 64 letters, digits, `_` and `-`, starting with a letter or `_`.
+    pub name: String,
+    /// Where the value comes from.
+    pub source: FieldSource,
+    /// The order of the values in the index. Only the fields in [`on`](super::IndexSpec::on) have an order.
+    #[serde(default)]
+    pub order: SortOrder,
+    /// The only allowed type; `None` allows all types.
+    #[serde(default)]
+    pub datum_type: Option<DatumType>,
+}
+
+impl Field {
+    pub(super) fn check(&self) -> Result<()> {
+        let name = &self.name;
+        if !is_field_name(name) {
+            return Err(Error::invalid(format!(
+                "invalid field name {name:?}: a name has 1 to {MAX_NAME_BYTES} letters, digits, _ and -, and \
+                 starts with a letter or _; set another one with NAME={}",
+                self.source
+            )));
+        }
+        match (self.source.fixed_type(), self.datum_type) {
+            (Some(fixed), Some(wanted)) if fixed != wanted => Err(Error::invalid(format!(
+                "the field {name} can't be a {}: parts of keys are strings",
+                wanted.name()
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the type that all values of the field have, apart from null. Returns `None` if several types
+    /// are possible.
+    pub fn known_type(&self) -> Option<DatumType> {
+        self.datum_type.or(self.source.fixed_type())
+    }
+}
+
+fn is_field_name(name: &str) -> bool {
+    let bytes = name.as_bytes();
+    bytes.len() <= MAX_NAME_BYTES
+        && bytes.first().is_some_and(|byte| byte.is_ascii_alphabetic() || *byte == b'_')
+        && bytes.iter().all(|byte| is_name_byte(*byte))
+}
+
+/// Returns whether a field name can contain the byte. The first byte of a name has stricter rules.
+pub fn is_name_byte(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-')
+}
+
+impl fmt::Display for Field {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}={}", self.name, self.source)?;
+        if let Some(datum_type) = self.datum_type {
+            write!(f, ":{}", datum_type.name())?;
+        }
+        match self.order {
+            SortOrder::Asc => Ok(()),
+            SortOrder::Desc => f.write_str(" desc"),
+        }
+    }
+}
+
+impl FromStr for Field {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let rest = text.trim();
+        let (name, rest) = match rest.split_once('=') {
+            Some((name, rest)) if !name.starts_with('$') => (Some(name.trim().to_owned()), rest.trim()),
+            _ => (None, rest),
+        };
+        let (rest, order) = match (rest.strip_suffix(" asc"), rest.strip_suffix(" desc")) {
+            (Some(rest), _) => (rest.trim_end(), SortOrder::Asc),
+            (_, Some(rest)) => (rest.trim_end(), SortOrder::Desc),
+            _ => (rest, SortOrder::Asc),
+        };
+        let mut typed = DatumType::ALL
+            .into_iter()
+            .filter_map(|datum_type| Some((strip_type(rest, datum_type)?, Some(datum_type))));
+        let (rest, datum_type) = typed.next().unwrap_or((rest, None));
+        let source: FieldSource = rest.parse()?;
+        let name = name
+            .or_else(|| source.default_name())
+            .ok_or_else(|| Error::invalid(format!("the field {text:?} needs a name: use NAME={rest}")))?;
+        let field = Self { name, source, order, datum_type };
+        field.check()?;
+        Ok(field)
+    }
+}
+
+fn strip_type(text: &str, datum_type: DatumType) -> Option<&str> {
+    text.strip_suffix(datum_type.name())?.strip_suffix(':')
+}

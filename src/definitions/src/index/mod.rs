@@ -1,0 +1,16 @@
+//! Definitions of query indexes, and their entries in the catalogue.
+
+mod catalogue;
+mod definition;
+mod field;
+mod format;
+mod source;
+
+#[cfg(test)]
+mod tests;
+
+pub use catalogue::{CatalogueEntry, SpecVersion};
+pub use definition::{IndexDefinition, IndexKind, IndexSpec, MissingFieldPolicy, RowErrorPolicy};
+pub use field::{DatumType, Field, SortOrder, is_name_byte};
+pub use format::IndexFormat;
+pub use source::{FieldPath, FieldSource};

@@ -1,0 +1,292 @@
+//! The source of a field: a JSON path into the row's value, or a part of its key.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+use serde_json_path::JsonPath;
+
+use super::DatumType;
+use kvorum_types::limits::MAX_INDEX_PATH_BYTES;
+use kvorum_types::{Error, Result};
+
+const DEFAULT_SEPARATOR: u8 = b'/';
+
+/// Where the value of a field comes from. The text form is `$.json.path`, `key-part:1`, `key-part:1(-)` or
+/// `key`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum FieldSource {
+    /// The part of the row's JSON value that this path selects.
+    Path(FieldPath),
+    /// A part of the user key. The index's prefix is removed from the key, and the rest is split at each
+    /// separator. In the text form, a separator other than `/` follows in parentheses, either as a character
+    /// or as a hexadecimal code such as `\x1f`.
+    KeyPart {
+        /// The position of the part in the key, from 0.
+        part: u16,
+        /// The byte that separates the parts.
+        separator: u8,
+    },
+    /// The rest of the user key after the index's prefix.
+    Key,
+}
+
+/// A JSON path (RFC 9535) to the single value of a field. The path can contain names, indexes, slices and
+/// wildcards, but no filters or lists of selectors. `..` is allowed only once, so that the path is evaluated
+/// in linear time.
+#[derive(Clone, Debug)]
+pub struct FieldPath {
+    text: String,
+    compiled: JsonPath,
+    names: Option<Vec<String>>,
+}
+
+impl PartialEq for FieldPath {
+    fn eq(&self, other: &Self) -> bool {
+        self.text == other.text
+    }
+}
+
+impl Eq for FieldPath {}
+
+impl FieldPath {
+    /// Parses a path.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the path is malformed or not supported. If only quotes around a name are missing, the
+    /// message shows the corrected path.
+    pub fn parse(text: &str) -> Result<Self> {
+        if text.len() > MAX_INDEX_PATH_BYTES {
+            return Err(Error::invalid(format!(
+                "the JSON path has {} bytes, over the limit of {MAX_INDEX_PATH_BYTES}",
+                text.len()
+            )));
+        }
+        let quoted = match with_quoted_names(text) {
+            Some(quoted) => {
+                format!("; names with characters other than letters, digits and _ must be quoted: {quoted}")
+            }
+            None => String::new(),
+        };
+        let (plain, _) = without_quoted_names(text);
+        for (part, what) in [("?", "a filter"), (",", "a list of selectors"), ("(", "a function")] {
+            if plain.contains(part) {
+                return Err(Error::invalid(format!(
+                    "the JSON path {text:?} has {what}, but must select a single value, as $.address.country \
+                     does{quoted}"
+                )));
+            }
+        }
+        if plain.matches("..").count() > 1 {
+            return Err(Error::invalid(format!(
+                "the JSON path {text:?} has `..` more than once, which is not supported"
+            )));
+        }
+        let compiled = compile(text).map_err(|error| {
+            Error::invalid(format!(
+                "invalid JSON path {text:?}: {error}; a valid one is $.address.country{quoted}"
+            ))
+        })?;
+        Ok(Self { text: text.to_owned(), compiled, names: plain_names(text) })
+    }
+
+    /// Returns the last name in the path, or `None` if there is none. An index or wildcard after the name is
+    /// part of the result, as in `tags[0]`. Such a result is not a valid field name, so the user must choose
+    /// another name.
+    fn last_name(&self) -> Option<&str> {
+        let quoted = |quote: char| {
+            let inner = self.text.strip_suffix(']')?.trim_end().strip_suffix(quote)?;
+            // An escaped quote belongs to the name and does not mark its start.
+            inner.rsplit_once(quote).filter(|(before, _)| !before.ends_with('\\')).map(|(_, name)| name)
+        };
+        let plain = || self.text.rsplit_once('.').map(|(_, name)| name);
+        quoted('\'').or_else(|| quoted('"')).or_else(plain)
+    }
+
+    /// Returns the parts of `value` that the path selects.
+    pub fn select<'v>(&self, value: &'v serde_json::Value) -> Vec<&'v serde_json::Value> {
+        self.compiled.query(value).all()
+    }
+
+    /// Returns the steps of a path such as `$.address.country`, or `None` if the path has any other syntax.
+    pub fn names(&self) -> Option<&[String]> {
+        self.names.as_deref()
+    }
+}
+
+fn plain_names(path: &str) -> Option<Vec<String>> {
+    let is_plain =
+        |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    path.strip_prefix("$.")?.split('.').map(|name| is_plain(name).then(|| name.to_owned())).collect()
+}
+
+/// Returns the path with quotes around the names that need them, such as `$['first-name']` for
+/// `$.first-name`. Also corrects `$[first-name]`, because a shell may have removed the quotes. Returns `None`
+/// if no name needs quotes, or if the path is invalid even with quotes.
+fn with_quoted_names(text: &str) -> Option<String> {
+    let (mut quoted, mut is_changed) = (String::from("$"), false);
+    let mut rest = text.strip_prefix('$')?;
+    while !rest.is_empty() {
+        let (name, behind) = if let Some(steps) = rest.strip_prefix("..").or_else(|| rest.strip_prefix('.')) {
+            if rest.starts_with("..") {
+                quoted.push_str("..");
+            }
+            steps.split_at(steps.find(['.', '[']).unwrap_or(steps.len()))
+        } else {
+            let (inner, behind) = rest.strip_prefix('[')?.split_once(']')?;
+            if inner.starts_with(['\'', '"', '*', '?'])
+                || inner.parse::<i64>().is_ok()
+                || inner.contains([':', ','])
+            {
+                quoted.push_str(&rest[..rest.len() - behind.len()]);
+                rest = behind;
+                continue;
+            }
+            (inner, behind)
+        };
+        rest = behind;
+        let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || !c.is_ascii())
+            && !name.starts_with(|c: char| c.is_ascii_digit());
+        match name {
+            // In `..[`, no name follows the dots.
+            "" => {}
+            _ if is_plain || name == "*" => {
+                quoted.push_str(if quoted.ends_with("..") { "" } else { "." });
+                quoted.push_str(name);
+            }
+            _ => {
+                quoted.push_str(&format!("['{}']", name.replace('\\', "\\\\").replace('\'', "\\'")));
+                is_changed = true;
+            }
+        }
+    }
+    (is_changed && compile(&quoted).is_ok()).then_some(quoted)
+}
+
+/// Parses a path with `serde_json_path`. Version 0.7.2 panics on some malformed paths, so the quotes are checked first.
+fn compile(text: &str) -> Result<JsonPath, String> {
+    match without_quoted_names(text) {
+        (_, Some(quote)) => Err(format!("the closing {quote} is missing")),
+        (_, None) => JsonPath::parse(text).map_err(|error| error.to_string()),
+    }
+}
+
+/// Returns the path without its quoted names. The rest can then be searched for unsupported syntax. Also returns the
+/// last opening quote if it is not closed.
+fn without_quoted_names(text: &str) -> (String, Option<char>) {
+    let (mut out, mut quote, mut escaped) = (String::new(), None, false);
+    for character in text.chars() {
+        match quote {
+            Some(_) if escaped => escaped = false,
+            Some(_) if character == '\\' => escaped = true,
+            Some(open) if character == open => quote = None,
+            Some(_) => {}
+            None if matches!(character, '\'' | '"') => quote = Some(character),
+            None => out.push(character),
+        }
+    }
+    (out, quote)
+}
+
+impl FieldSource {
+    /// Returns the default name of a field with this source: the last name of a path, `key`, or `key_part_1`.
+    pub(super) fn default_name(&self) -> Option<String> {
+        match self {
+            Self::Path(path) => path.last_name().map(str::to_owned),
+            Self::KeyPart { part, .. } => Some(format!("key_part_{part}")),
+            Self::Key => Some("key".into()),
+        }
+    }
+
+    /// Whether the source is in the row's value, and not in its key.
+    pub fn reads_value(&self) -> bool {
+        matches!(self, Self::Path(_))
+    }
+
+    /// Returns the type that all values from this source have, or `None` if several types are possible.
+    pub(super) fn fixed_type(&self) -> Option<DatumType> {
+        (!self.reads_value()).then_some(DatumType::String)
+    }
+}
+
+impl fmt::Display for FieldSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Path(path) => f.write_str(&path.text),
+            Self::KeyPart { part, separator: DEFAULT_SEPARATOR } => write!(f, "key-part:{part}"),
+            Self::KeyPart { part, separator } if separator.is_ascii_graphic() => {
+                write!(f, "key-part:{part}({})", char::from(*separator))
+            }
+            Self::KeyPart { part, separator } => write!(f, "key-part:{part}(\\x{separator:02x})"),
+            Self::Key => f.write_str("key"),
+        }
+    }
+}
+
+impl FromStr for FieldSource {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        if text.starts_with('$') {
+            return FieldPath::parse(text).map(Self::Path);
+        }
+        if text == "key" {
+            return Ok(Self::Key);
+        }
+        let invalid = || {
+            Error::invalid(format!(
+                "invalid source {text:?} of a field: use a JSON path ($.country), a part of the key counted \
+                 from 0 (key-part:1, or key-part:1(-) if - separates the parts), or key for the whole key"
+            ))
+        };
+        let rest = text.strip_prefix("key-part:").ok_or_else(invalid)?;
+        let (part, separator) = match rest.split_once('(') {
+            None => (rest, DEFAULT_SEPARATOR),
+            Some((part, separator)) => {
+                let separator = separator.strip_suffix(')').and_then(separator_byte);
+                (part, separator.ok_or_else(invalid)?)
+            }
+        };
+        let is_number = !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+        let part = part.parse().ok().filter(|_| is_number).ok_or_else(invalid)?;
+        Ok(Self::KeyPart { part, separator })
+    }
+}
+
+/// Parses a separator: a character such as `-`, or its code such as `\x2d`.
+fn separator_byte(text: &str) -> Option<u8> {
+    match text.as_bytes() {
+        [byte] if byte.is_ascii_graphic() => Some(*byte),
+        [b'\\', b'x', high, low] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
+            u8::from_str_radix(&text[2..], 16).ok()
+        }
+        _ => None,
+    }
+}
+
+impl From<FieldSource> for String {
+    fn from(source: FieldSource) -> Self {
+        source.to_string()
+    }
+}
+
+impl TryFrom<String> for FieldSource {
+    type Error = Error;
+
+    fn try_from(text: String) -> Result<Self> {
+        text.parse()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quotes_are_checked_before_the_path_is_parsed() {
+        assert!(FieldPath::parse("$['a").unwrap_err().message.contains("the closing ' is missing"));
+        FieldPath::parse(r#"$["it's"]"#).expect("a quote inside other quotes");
+    }
+}

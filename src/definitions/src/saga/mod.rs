@@ -1,0 +1,19 @@
+//! Definitions of sagas, and the values that their workers exchange with the cluster.
+//!
+//! A saga is a list of steps, which workers execute. If a step fails, the steps that took effect are compensated.
+//! [`Saga`] builds a [`SagaSpec`], and validation turns it into a [`Definition`].
+
+mod definition;
+mod spec;
+mod status;
+mod task;
+
+#[cfg(test)]
+mod tests;
+
+pub use definition::{Definition, StepDefinition, StepKind, TaskDefinition, check_name};
+pub use spec::{
+    ChildSaga, CompensationOrder, Parallel, RetryPolicy, Saga, SagaSpec, StageSpec, Step, TaskSpec, Timeouts,
+};
+pub use status::SagaStatus;
+pub use task::{Failure, TaskKind, TaskRef, TaskToken, check_payload};

@@ -1,0 +1,207 @@
+//! A field's value, and its order-preserving encoding in index keys.
+
+use std::fmt;
+
+use bytes::{BufMut, BytesMut};
+use serde_json::Value;
+
+use super::rounded::{encode_rounded, take_rounded};
+use super::{DatumType, IndexFormat, Number, SortOrder, number};
+use kvorum_types::KeyRange;
+use kvorum_types::codec::ordered;
+
+// The first byte of an encoded value is a tag for its type. The tags determine the order of the types. No tag
+// is 0x00 or 0xff. A key with 0x00 in place of the tag therefore sorts before all values, and a key with 0xff
+// sorts after them.
+const NULL: u8 = 0x10;
+const FALSE: u8 = 0x20;
+const TRUE: u8 = 0x21;
+/// The tag of numbers in [`IndexFormat::Rounded`]. In [`IndexFormat::Exact`], numbers have the tags
+/// [`number::TAGS`].
+const ROUNDED_NUMBER: u8 = 0x30;
+const STRING: u8 = 0x40;
+
+/// Messages show at most this many characters of a value.
+const SHOWN_CHARS: usize = 40;
+
+/// A value that an index can be ordered by. The order is null < false < true < numbers < strings. Strings are
+/// ordered by their UTF-8 bytes.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Datum {
+    /// JSON null, or a missing field that counts as null.
+    Null,
+    /// A boolean.
+    Bool(bool),
+    /// A number with all its digits.
+    Number(Number),
+    /// A string.
+    String(String),
+}
+
+impl Datum {
+    /// Returns whether a field of this type can have the value. Null is always allowed.
+    pub fn fits(&self, datum_type: DatumType) -> bool {
+        self.datum_type().is_none_or(|found| found == datum_type)
+    }
+
+    /// Converts a JSON value. Returns `None` for arrays and objects.
+    pub fn from_json(value: &Value) -> Option<Self> {
+        Some(match value {
+            Value::Null => Self::Null,
+            Value::Bool(value) => Self::Bool(*value),
+            Value::Number(number) => Self::Number(Number::from_json(number)?),
+            Value::String(text) => Self::String(text.clone()),
+            Value::Array(_) | Value::Object(_) => return None,
+        })
+    }
+
+    /// Returns the value as JSON. Many programs read JSON numbers as 64-bit integers or `f64`s. If a number
+    /// would lose digits in such a program, it is returned as a string with all digits.
+    pub fn to_json(&self) -> Value {
+        match self {
+            Self::Null => Value::Null,
+            Self::Bool(value) => Value::from(*value),
+            Self::Number(number) => number.to_json(),
+            Self::String(text) => Value::from(text.as_str()),
+        }
+    }
+
+    /// Returns the value's type; `None` for null, which belongs to every type.
+    pub fn datum_type(&self) -> Option<DatumType> {
+        match self {
+            Self::Null => None,
+            Self::Bool(_) => Some(DatumType::Bool),
+            Self::Number(_) => Some(DatumType::Number),
+            Self::String(_) => Some(DatumType::String),
+        }
+    }
+
+    /// Appends the encoded value. Encoded values sort like the values themselves, or in reverse if `order` is
+    /// descending. No encoded value is a prefix of another one.
+    pub fn encode(&self, order: SortOrder, format: IndexFormat, buffer: &mut BytesMut) {
+        let start = buffer.len();
+        match self {
+            Self::Null => buffer.put_u8(NULL),
+            Self::Bool(false) => buffer.put_u8(FALSE),
+            Self::Bool(true) => buffer.put_u8(TRUE),
+            Self::Number(number) if format == IndexFormat::Rounded => {
+                buffer.put_u8(ROUNDED_NUMBER);
+                encode_rounded(number, buffer);
+            }
+            Self::Number(number) => number.encode(buffer),
+            Self::String(text) => {
+                buffer.put_u8(STRING);
+                ordered::put_bytes(buffer, text.as_bytes());
+            }
+        }
+        invert_if_desc(order, &mut buffer[start..]);
+    }
+
+    /// Decodes a value at the start of `input` and advances `input` past it. Returns `None` if the bytes are
+    /// not a value that was encoded with this order and format.
+    pub fn take(order: SortOrder, format: IndexFormat, input: &mut &[u8]) -> Option<Self> {
+        match order {
+            SortOrder::Asc => Self::take_ascending(format, input),
+            SortOrder::Desc => {
+                let mut inverted = input.to_vec();
+                invert_if_desc(order, &mut inverted);
+                let mut rest = inverted.as_slice();
+                let datum = Self::take_ascending(format, &mut rest)?;
+                *input = &input[inverted.len() - rest.len()..];
+                Some(datum)
+            }
+        }
+    }
+
+    fn take_ascending(format: IndexFormat, input: &mut &[u8]) -> Option<Self> {
+        let (&tag, mut rest) = input.split_first()?;
+        if format == IndexFormat::Exact && number::TAGS.contains(&tag) {
+            return Number::take(input).map(Self::Number);
+        }
+        let datum = match tag {
+            NULL => Self::Null,
+            FALSE => Self::Bool(false),
+            TRUE => Self::Bool(true),
+            ROUNDED_NUMBER if format == IndexFormat::Rounded => Self::Number(take_rounded(&mut rest)?),
+            STRING => Self::String(String::from_utf8(ordered::take_bytes(&mut rest)?.to_vec()).ok()?),
+            _ => return None,
+        };
+        *input = rest;
+        Some(datum)
+    }
+}
+
+impl fmt::Display for Datum {
+    /// Formats the value as JSON, without rounding numbers.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Number(number) => number.fmt(f),
+            other => other.to_json().fmt(f),
+        }
+    }
+}
+
+impl Datum {
+    pub(super) fn describe(&self) -> String {
+        match self {
+            Self::Number(number) => describe_number(&number.to_string()),
+            other => describe(&other.to_json()),
+        }
+    }
+}
+
+pub(super) fn describe(value: &Value) -> String {
+    match value {
+        Value::Null => "null".into(),
+        Value::Bool(value) => format!("the bool {value}"),
+        Value::Number(number) => format!("the number {number}"),
+        Value::String(text) if text.chars().count() <= SHOWN_CHARS => format!("the string {text:?}"),
+        Value::String(text) => {
+            let shown: String = text.chars().take(SHOWN_CHARS).collect();
+            format!("a string of {} bytes that starts with {shown:?}", text.len())
+        }
+        Value::Array(items) => format!("an array of {} items", items.len()),
+        Value::Object(members) => format!("an object of {} members", members.len()),
+    }
+}
+
+/// Describes a JSON number for messages. Long numbers are shortened, because a number can have as many digits
+/// as fit into a row.
+pub(super) fn describe_number(text: &str) -> String {
+    match text.get(..SHOWN_CHARS) {
+        Some(shown) if text.len() > SHOWN_CHARS => {
+            format!("a number of {} characters that starts with {shown}", text.len())
+        }
+        _ => format!("the number {text}"),
+    }
+}
+
+fn invert_if_desc(order: SortOrder, bytes: &mut [u8]) {
+    if order == SortOrder::Desc {
+        bytes.iter_mut().for_each(|byte| *byte = !*byte);
+    }
+}
+
+/// Returns the range of all keys that start with `base`, followed by a value of the given type.
+pub(super) fn type_range(base: &[u8], order: SortOrder, datum_type: DatumType) -> KeyRange {
+    let (mut first, mut last) = match datum_type {
+        DatumType::Bool => ([FALSE], [TRUE]),
+        DatumType::Number => ([ROUNDED_NUMBER], [*number::TAGS.end()]),
+        DatumType::String => ([STRING], [STRING]),
+    };
+    invert_if_desc(order, &mut first);
+    invert_if_desc(order, &mut last);
+    let (first, last) = (first.min(last), first.max(last));
+    KeyRange { start: [base, &first].concat().into(), end: KeyRange::prefix([base, &last].concat()).end }
+}
+
+/// Returns the range of all keys that start with `base`, followed by a string that starts with `prefix`.
+pub(super) fn string_prefix_range(base: &[u8], order: SortOrder, prefix: &str) -> KeyRange {
+    let mut buffer = BytesMut::from(base);
+    buffer.put_u8(STRING);
+    ordered::put_bytes(&mut buffer, prefix.as_bytes());
+    // Remove the two bytes that terminate a string, so that the range also contains longer strings.
+    buffer.truncate(buffer.len() - 2);
+    invert_if_desc(order, &mut buffer[base.len()..]);
+    KeyRange::prefix(buffer)
+}

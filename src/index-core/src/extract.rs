@@ -1,0 +1,231 @@
+//! Extraction of an index's fields from a user row.
+
+use std::cell::OnceCell;
+use std::fmt;
+
+use bytes::Bytes;
+
+use super::fixed_decimal::SUMMAND;
+use super::json::JsonDocument;
+use super::layout::{self, KeyLayout};
+use super::lookup::{self, FieldLookup};
+use super::members::JsonMembers;
+use super::{Datum, Field, FixedDecimal, IndexDefinition, IndexKind, MissingFieldPolicy};
+use kvorum_types::Error;
+use kvorum_types::codec::keyspace::{INDEX_ENTRY, INDEX_GROUP};
+use kvorum_types::limits::{MAX_INDEX_COVERING_BYTES, MAX_INDEX_KEY_BYTES};
+
+/// The reason why a row can't be indexed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RowError {
+    /// The row's user key.
+    pub key: Bytes,
+    /// The name of the field that can't be indexed.
+    pub field: String,
+    /// A description of the field's value, such as `the string "12.50"`.
+    pub found: String,
+    /// A description of the values that are allowed, such as `a number`.
+    pub expected: String,
+}
+
+impl RowError {
+    /// Returns the error message without the row's key. Dead letters contain this text.
+    pub fn reason(&self) -> String {
+        format!("the field {} is {}, but must be {}", self.field, self.found, self.expected)
+    }
+}
+
+impl fmt::Display for RowError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the row \"{}\" can't be indexed: {}", self.key.escape_ascii(), self.reason())
+    }
+}
+
+impl std::error::Error for RowError {}
+
+impl From<RowError> for Error {
+    fn from(error: RowError) -> Self {
+        Error::invalid(format!(
+            "{error}; correct the row, or set the index's `on_error` to `dead-letter` or `skip`"
+        ))
+    }
+}
+
+/// What an index stores for one user row. Both fields are `None` if the user row is not in the index.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(super) struct RowContribution {
+    /// The key and value of the row's entry.
+    pub entry: Option<(Bytes, Bytes)>,
+    /// The key of the row's group, and the number that the row adds to the group's sum.
+    pub group: Option<(Bytes, Option<FixedDecimal>)>,
+}
+
+struct UserRow<'r> {
+    definition: &'r IndexDefinition,
+    key: &'r [u8],
+    /// The part of the key after the index's prefix.
+    key_suffix: &'r [u8],
+    value: &'r [u8],
+    members: OnceCell<Option<JsonMembers<'r>>>,
+    /// The parsed value, or the error of the JSON parser. Only needed if `members` can't provide a field.
+    document: OnceCell<Result<JsonDocument, String>>,
+}
+
+enum ExtractedField {
+    /// The field is missing, so the row is not in the index.
+    Missing,
+    Datum(Datum),
+}
+
+/// Returns the entry and the group of a user row. Both are `None` if the row is not in the index.
+///
+/// Fields are extracted in the order of the definition. Extraction stops at the first field that can't be
+/// indexed. It also stops if a field is missing and the index leaves out such rows.
+///
+/// # Errors
+///
+/// Returns a [`RowError`] for the first field that can't be indexed.
+pub(super) fn index_rows(
+    definition: &IndexDefinition,
+    key: &[u8],
+    value: &[u8],
+) -> Result<RowContribution, RowError> {
+    let spec = definition.spec();
+    let Some(key_suffix) = key.strip_prefix(&spec.prefix[..]) else { return Ok(RowContribution::default()) };
+    let row =
+        UserRow { definition, key, key_suffix, value, members: OnceCell::new(), document: OnceCell::new() };
+    let mut fields = Vec::with_capacity(spec.on.len() + 1);
+    for field in &spec.on {
+        match row.extract(field, spec.missing)? {
+            ExtractedField::Datum(datum) => fields.push(datum),
+            ExtractedField::Missing => return Ok(RowContribution::default()),
+        }
+    }
+    let mut sum = None;
+    if let Some(measure) = &spec.measure {
+        match row.extract(measure, MissingFieldPolicy::Skip)? {
+            ExtractedField::Missing | ExtractedField::Datum(Datum::Null) => {
+                return Ok(RowContribution::default());
+            }
+            ExtractedField::Datum(datum) if spec.kind == IndexKind::Sum => {
+                sum = Some(row.summand(measure, &datum)?)
+            }
+            ExtractedField::Datum(datum) => fields.push(datum),
+        }
+    }
+    let mut covering = Vec::with_capacity(spec.covering.len());
+    for field in &spec.covering {
+        match row.extract(field, MissingFieldPolicy::Null)? {
+            ExtractedField::Datum(datum) => covering.push(datum),
+            ExtractedField::Missing => covering.push(Datum::Null),
+        }
+    }
+    row.assemble(&fields, &covering, sum)
+}
+
+impl UserRow<'_> {
+    fn error(&self, field: &Field, found: String, expected: String) -> RowError {
+        RowError { key: Bytes::copy_from_slice(self.key), field: field.name.clone(), found, expected }
+    }
+
+    fn find(&self, field: &Field) -> Result<FieldLookup, RowError> {
+        if !field.source.reads_value() {
+            return Ok(lookup::find(&field.source, self.key_suffix, None));
+        }
+        let members = self.members.get_or_init(|| JsonMembers::scan(self.value));
+        if let Some(found) = members.as_ref().and_then(|members| lookup::find_member(&field.source, members))
+        {
+            return Ok(found);
+        }
+        match self.document.get_or_init(|| JsonDocument::parse(self.value)) {
+            Ok(document) => Ok(lookup::find(&field.source, self.key_suffix, Some(document))),
+            Err(error) => {
+                let found = format!("in a value that is not JSON ({error})");
+                Err(self.error(field, found, "in a JSON value".into()))
+            }
+        }
+    }
+
+    fn extract(&self, field: &Field, missing: MissingFieldPolicy) -> Result<ExtractedField, RowError> {
+        match self.find(field)? {
+            FieldLookup::Missing if missing == MissingFieldPolicy::Skip => Ok(ExtractedField::Missing),
+            FieldLookup::Missing => Ok(ExtractedField::Datum(Datum::Null)),
+            FieldLookup::Invalid { found, expected } => Err(self.error(field, found, expected.into())),
+            FieldLookup::Datum(datum) => match field.datum_type {
+                Some(datum_type) if !datum.fits(datum_type) => {
+                    Err(self.error(field, datum.describe(), datum_type.described().into()))
+                }
+                _ => Ok(ExtractedField::Datum(datum)),
+            },
+        }
+    }
+
+    /// Returns the number that the row adds to its group's sum.
+    fn summand(&self, measure: &Field, datum: &Datum) -> Result<FixedDecimal, RowError> {
+        let summand = match datum {
+            Datum::Number(number) => FixedDecimal::from_number(number),
+            _ => None,
+        };
+        summand.ok_or_else(|| self.error(measure, datum.describe(), SUMMAND.into()))
+    }
+
+    fn assemble(
+        &self,
+        fields: &[Datum],
+        covering: &[Datum],
+        sum: Option<FixedDecimal>,
+    ) -> Result<RowContribution, RowError> {
+        let kind = self.definition.spec().kind;
+        let mut rows = RowContribution::default();
+        if kind.has_entries() {
+            let key = layout::encode_key(self.definition, INDEX_ENTRY, fields, self.key);
+            let value = layout::entry_value(self.definition, covering);
+            self.check_covering(covering, &value)?;
+            self.check_key(KeyLayout::entries, &key)?;
+            rows.entry = Some((key, value));
+        }
+        if kind.has_groups() {
+            let key = layout::encode_key(self.definition, INDEX_GROUP, fields, b"");
+            self.check_key(KeyLayout::groups, &key)?;
+            rows.group = Some((key, sum));
+        }
+        Ok(rows)
+    }
+
+    /// Checks the length of an index key. If the key is too long, the error names its longest field.
+    fn check_key(&self, layout: fn(&IndexDefinition) -> KeyLayout, key: &[u8]) -> Result<(), RowError> {
+        if key.len() <= MAX_INDEX_KEY_BYTES {
+            return Ok(());
+        }
+        let ends = layout(self.definition).read_key(key).map(|key| key.ends).unwrap_or_default();
+        let lengths = ends.windows(2).map(|ends| ends[1] - ends[0]);
+        let longest = self.definition.entry_columns().zip(lengths).max_by_key(|(_, length)| *length);
+        let Some((field, length)) = longest else { return Ok(()) };
+        let found = format!("{length} bytes long, which makes an index key of {} bytes", key.len());
+        let expected = format!(
+            "short enough for the limit of {MAX_INDEX_KEY_BYTES} bytes; the row's own key has {}",
+            self.key.len()
+        );
+        Err(self.error(field, found, expected))
+    }
+
+    /// Checks the total size of the covering fields. If they are too large, the error names the largest one.
+    fn check_covering(&self, covering: &[Datum], value: &[u8]) -> Result<(), RowError> {
+        if value.len() <= MAX_INDEX_COVERING_BYTES {
+            return Ok(());
+        }
+        let lengths = covering
+            .iter()
+            .map(|datum| layout::entry_value(self.definition, std::slice::from_ref(datum)).len() - 1);
+        let fields = self.definition.spec().covering.iter();
+        let Some((field, length)) = fields.zip(lengths).max_by_key(|(_, length)| *length) else {
+            return Ok(());
+        };
+        let found = format!("{length} bytes long, which makes {} bytes of covering fields", value.len());
+        Err(self.error(
+            field,
+            found,
+            format!("short enough for the limit of {MAX_INDEX_COVERING_BYTES} bytes"),
+        ))
+    }
+}

@@ -1,0 +1,62 @@
+//! Query indexes, as pure functions.
+//!
+//! A query index finds user rows by their fields. A background task, the projector, updates the index from
+//! the changelog. Indexes therefore don't slow down or reject writes, but lag slightly behind them:
+//!
+//! ```text
+//! index by_country on $.country
+//!
+//! user row                           index entry
+//! dept/7 = {"country": "FR"}   ──>   "FR", dept/7
+//! dept/8 = {"country": "DE"}   ──>   "DE", dept/8
+//!
+//! the row dept/7 changes to {"country": "IT"}:  delete ("FR", dept/7), put ("IT", dept/7)
+//! ```
+//!
+//! - Writing: [`delta`] returns the changes of the index for one changed row. A projector collects them in a
+//!   [`ProjectionStep`] and writes them in one transaction, together with the [`IndexCheckpoint`] that
+//!   records its progress. [`from_scan`] computes the whole index from all rows; every sequence of deltas
+//!   must lead to the same result.
+//! - Reading: [`plan`] turns a [`Query`] into a [`QueryPlan`] with the key ranges to scan. An [`IndexReader`]
+//!   turns the scanned index rows into results.
+//!
+//! Since an index is updated after the writes, a `unique` index reports duplicates instead of preventing
+//! them. A row that can't be indexed is reported as a [`RowError`] and left out of the index.
+//!
+//! Nothing here performs I/O, waits or reads a clock. The module `layout` describes the stored rows.
+
+mod datum;
+mod delta;
+mod explain;
+mod extract;
+mod fixed_decimal;
+mod json;
+mod layout;
+mod lookup;
+mod members;
+mod number;
+mod page_token;
+mod parse;
+mod plan;
+mod projection;
+mod query;
+mod ranges;
+mod reader;
+mod rounded;
+
+#[cfg(test)]
+mod tests;
+
+pub use datum::Datum;
+pub use delta::{Delta, DeltaBatch, GroupChange, delta, from_scan};
+pub use extract::RowError;
+pub use fixed_decimal::FixedDecimal;
+pub use kvorum_definitions::index::*;
+pub use number::Number;
+pub use plan::{QueryPlan, plan};
+pub use projection::{
+    DeadLetter, IndexCheckpoint, IndexState, ProjectionStep, checkpoint_key, dead_letter_range,
+    definition_key,
+};
+pub use query::{Aggregate, FilterCondition, OrderBy, Predicate, Query, QueryText};
+pub use reader::{EntryItem, GroupItem, IndexReader, ResultItem, ScanAction};

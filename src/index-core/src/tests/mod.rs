@@ -1,0 +1,11 @@
+//! Tests of query indexes: golden files, encodings, comparisons with simple models, and arbitrary input.
+
+mod arbitrary;
+mod encodings;
+mod formats;
+mod histories;
+mod limits;
+mod projection;
+mod queries;
+mod scripts;
+mod store;

@@ -1,0 +1,325 @@
+//! Tests of projectors that may crash before each commit, and then continue from the last checkpoint. The
+//! resulting index must equal an index that is computed from all rows. There must also be one dead letter for
+//! each row that can't be indexed.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use proptest::prelude::*;
+
+use super::histories::{definition, row_key, row_value};
+use crate::{
+    DeadLetter, IndexCheckpoint, IndexDefinition, IndexSpec, IndexState, ProjectionStep, RowErrorPolicy,
+    checkpoint_key, dead_letter_range, delta, from_scan,
+};
+use kvorum_types::codec::keyspace::INDEX_DEAD_LETTER;
+use kvorum_types::{BeforeImage, Change, Changes, Error, Result, Timestamp, TxnWrite};
+
+type Rows = BTreeMap<Bytes, Bytes>;
+/// The writes of a transaction. `None` deletes the row.
+type Writes = BTreeMap<Bytes, Option<Bytes>>;
+
+#[derive(Clone, Debug)]
+enum Input {
+    /// A row of the initial scan.
+    Row(Bytes, Bytes),
+    Changes(Changes),
+    Watermark(Timestamp),
+}
+
+const SCANNED_AT: Timestamp = Timestamp(100);
+
+/// Returns the inputs of a projector, and the user rows that exist at the end. The inputs are the rows in
+/// `first`, followed by the transactions in `history`.
+fn inputs(first: &Rows, history: &[Writes]) -> (Vec<Input>, Rows) {
+    let mut events: Vec<Input> =
+        first.iter().map(|(key, value)| Input::Row(key.clone(), value.clone())).collect();
+    events.push(Input::Watermark(SCANNED_AT));
+    let mut rows = first.clone();
+    for (number, writes) in history.iter().enumerate() {
+        let commit_ts = Timestamp(200 + 10 * number as u64);
+        let change = |(key, value): (&Bytes, &Option<Bytes>)| {
+            let before = match value {
+                Some(value) => rows.insert(key.clone(), value.clone()),
+                None => rows.remove(key),
+            };
+            let before = before.map_or(BeforeImage::Absent, BeforeImage::Value);
+            Change {
+                key: key.clone(),
+                value: value.clone(),
+                create_ts: Timestamp::ZERO,
+                version: 0,
+                before,
+                lease: 0,
+                replaced: None,
+                original_ts: None,
+            }
+        };
+        events.push(Input::Changes(Changes { commit_ts, changes: writes.iter().map(change).collect() }));
+        if number % 3 == 0 {
+            events.push(Input::Watermark(commit_ts.plus(5)));
+        }
+    }
+    (events, rows)
+}
+
+fn cursor(processed_inputs: usize) -> Bytes {
+    Bytes::copy_from_slice(&(processed_inputs as u64).to_be_bytes())
+}
+
+struct World {
+    definition: IndexDefinition,
+    stored: Rows,
+}
+
+impl World {
+    fn checkpoint(&self) -> IndexCheckpoint {
+        let stored = self.stored.get(&checkpoint_key(self.definition.id(), self.definition.version()));
+        stored.map_or_else(IndexCheckpoint::new, |stored| {
+            IndexCheckpoint::decode(stored).expect("a checkpoint")
+        })
+    }
+
+    /// Processes the events after the checkpoint in steps, until no events are left or the index halts. Each
+    /// item of `steps` is the number of events in a step, and whether the step is committed. If it is not
+    /// committed, its changes are lost, as in a crash.
+    fn run(&mut self, events: &[Input], steps: &[(usize, bool)]) -> Result<()> {
+        let mut steps = steps.iter().copied().chain(std::iter::repeat((3, true)));
+        loop {
+            let checkpoint = self.checkpoint();
+            let begin = checkpoint.cursor[..].try_into().map_or(0, u64::from_be_bytes) as usize;
+            if begin == events.len() || matches!(checkpoint.state, IndexState::Halted { .. }) {
+                return Ok(());
+            }
+            let (count, is_written) = steps.next().expect("endless");
+            let mut step = ProjectionStep::new(self.definition.clone(), checkpoint);
+            for (number, event) in events.iter().enumerate().skip(begin).take(count) {
+                match event {
+                    Input::Row(key, value) => step.add_row(key, value, SCANNED_AT, cursor(number + 1))?,
+                    Input::Changes(changes) => step.add_changes(changes, cursor(number + 1))?,
+                    Input::Watermark(ts) => step.advance_watermark(*ts, cursor(number + 1)),
+                }
+            }
+            if is_written {
+                self.write(step)?;
+            }
+        }
+    }
+
+    fn write(&mut self, step: ProjectionStep) -> Result<()> {
+        let expected_len = step.len();
+        let known = step.group_keys().filter_map(|key| Some((key.clone(), self.stored.get(key)?.clone())));
+        let known = known.collect();
+        let (writes, next) = step.into_writes(&known)?;
+        assert_eq!(writes.len(), expected_len);
+        for write in writes {
+            match write {
+                TxnWrite::Put { key, value } => self.stored.insert(key, value),
+                TxnWrite::Delete { key } => self.stored.remove(&key),
+                TxnWrite::Add { .. } | TxnWrite::LeasedPut { .. } | TxnWrite::RestoredPut { .. } => {
+                    panic!("a projector only puts and deletes")
+                }
+            };
+        }
+        assert_eq!(self.checkpoint(), next);
+        Ok(())
+    }
+
+    /// Separates the dead letters from the entries and groups of the index. Returns the dead letters by the
+    /// user keys of their rows.
+    fn split(mut self) -> (Rows, BTreeMap<Bytes, DeadLetter>) {
+        self.stored.remove(&checkpoint_key(self.definition.id(), self.definition.version()));
+        let range = dead_letter_range(self.definition.id(), self.definition.version());
+        let (dead, rows): (Rows, Rows) = self.stored.into_iter().partition(|(key, _)| range.contains(key));
+        let dead = dead.into_iter().map(|(key, value)| {
+            assert_eq!(key[range.start.len() - 1], INDEX_DEAD_LETTER);
+            (key.slice(range.start.len()..), DeadLetter::decode(&value).expect("a dead letter"))
+        });
+        (rows, dead.collect())
+    }
+}
+
+fn invalid_rows(definition: &IndexDefinition, rows: &Rows) -> Vec<Bytes> {
+    let is_invalid = |(key, value): &(&Bytes, &Bytes)| match delta(definition, key, None, Some(value)) {
+        Ok(delta) => delta.rejected.is_some(),
+        Err(_) => true,
+    };
+    rows.iter().filter(is_invalid).map(|(key, _)| key.clone()).collect()
+}
+
+fn scanned(definition: &IndexDefinition, rows: &Rows) -> Result<Rows> {
+    from_scan(definition, rows.iter().map(|(key, value)| (&key[..], &value[..])))
+}
+
+fn with_policy(definition: &IndexDefinition, on_error: RowErrorPolicy) -> IndexDefinition {
+    let spec = IndexSpec { on_error, ..definition.spec().clone() };
+    IndexDefinition::new(definition.id(), definition.version(), spec).expect("a definition")
+}
+
+fn histories() -> impl Strategy<Value = (Rows, Vec<Writes>)> {
+    let value = || proptest::option::weighted(0.75, row_value());
+    (
+        proptest::collection::btree_map(row_key(), row_value(), 0..8),
+        proptest::collection::vec(proptest::collection::btree_map(row_key(), value(), 1..4), 0..25),
+    )
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(400))]
+
+    #[test]
+    fn a_projector_builds_the_same_index_as_a_scan(
+        definition in definition(),
+        (first, history) in histories(),
+        steps in proptest::collection::vec((1..8_usize, proptest::bool::weighted(0.7)), 0..30),
+        skips in any::<bool>(),
+    ) {
+        let on_error = if skips { RowErrorPolicy::Skip } else { RowErrorPolicy::DeadLetter };
+        let definition = with_policy(&definition, on_error);
+        let (events, rows) = inputs(&first, &history);
+        let mut world = World { definition: definition.clone(), stored: Rows::new() };
+        world.run(&events, &steps).expect("no errors");
+        let checkpoint = world.checkpoint();
+        prop_assert_eq!(&checkpoint.state, &IndexState::Ready);
+        prop_assert_eq!(checkpoint.scanned_rows, first.len() as u64);
+        prop_assert_eq!(checkpoint.changed_rows, history.iter().map(|writes| writes.len() as u64).sum::<u64>());
+        let (index, dead) = world.split();
+        prop_assert_eq!(index, scanned(&definition, &rows).expect("no errors"));
+        let invalid = if skips { Vec::new() } else { invalid_rows(&definition, &rows) };
+        prop_assert_eq!(dead.keys().cloned().collect::<Vec<_>>(), invalid);
+        prop_assert_eq!(checkpoint.dead_letters, dead.len() as u64);
+    }
+
+    #[test]
+    fn an_index_halts_right_before_the_input_with_the_error(
+        definition in definition(),
+        (first, history) in histories(),
+        steps in proptest::collection::vec((1..8_usize, proptest::bool::weighted(0.7)), 0..30),
+    ) {
+        let definition = with_policy(&definition, RowErrorPolicy::Halt);
+        let (events, _) = inputs(&first, &history);
+        let mut world = World { definition: definition.clone(), stored: Rows::new() };
+        world.run(&events, &steps).expect("no errors");
+        // Find the first input that writes a row that can't be indexed.
+        let mut rows = Rows::new();
+        let mut stops_at = None;
+        for (number, event) in events.iter().enumerate() {
+            let mut after = rows.clone();
+            match event {
+                Input::Row(key, value) => drop(after.insert(key.clone(), value.clone())),
+                Input::Changes(changes) => changes.changes.iter().for_each(|change| match &change.value {
+                    Some(value) => drop(after.insert(change.key.clone(), value.clone())),
+                    None => drop(after.remove(&change.key)),
+                }),
+                Input::Watermark(_) => {}
+            }
+            if let Some(key) = invalid_rows(&definition, &after).first() {
+                stops_at = Some((number, key.clone()));
+                break;
+            }
+            rows = after;
+        }
+        let checkpoint = world.checkpoint();
+        match (stops_at, &checkpoint.state) {
+            (Some((number, _)), IndexState::Halted { key, .. }) => {
+                prop_assert_eq!(checkpoint.cursor.clone(), if number == 0 { Bytes::new() } else { cursor(number) });
+                prop_assert!(has_key(&events[number], key));
+                let mut resumed = checkpoint.clone();
+                assert!(resumed.resume(false));
+                prop_assert!(matches!(resumed.state, IndexState::Building | IndexState::Ready));
+            }
+            (None, IndexState::Ready) => {}
+            (stops_at, state) => prop_assert!(false, "{stops_at:?} and {state:?}"),
+        }
+        let (index, dead) = world.split();
+        prop_assert!(dead.is_empty());
+        prop_assert_eq!(index, scanned(&definition, &rows).expect("no errors"));
+    }
+}
+
+fn has_key(event: &Input, key: &Bytes) -> bool {
+    match event {
+        Input::Row(row_key, _) => row_key == key,
+        Input::Changes(changes) => changes.changes.iter().any(|change| change.key == *key),
+        Input::Watermark(_) => false,
+    }
+}
+
+#[test]
+fn changes_need_previous_values() {
+    let spec = IndexSpec {
+        name: "x".into(),
+        prefix: Bytes::new(),
+        kind: crate::IndexKind::Count,
+        on: vec!["$.a".parse().expect("a field")],
+        measure: None,
+        covering: Vec::new(),
+        missing: Default::default(),
+        on_error: RowErrorPolicy::Skip,
+    };
+    let mut step =
+        ProjectionStep::new(IndexDefinition::new(1, 1, spec).expect("a definition"), IndexCheckpoint::new());
+    for before in [BeforeImage::NotRequested, BeforeImage::TooLarge] {
+        let change = Change {
+            key: "k".into(),
+            value: None,
+            create_ts: Timestamp::ZERO,
+            version: 0,
+            before,
+            lease: 0,
+            replaced: None,
+            original_ts: None,
+        };
+        let changes = Changes { commit_ts: Timestamp(5), changes: vec![change] };
+        let error: Error = step.add_changes(&changes, cursor(1)).expect_err("no previous value");
+        assert!(error.message.contains("previous value"), "{error}");
+        assert!(step.is_empty() && step.checkpoint().cursor.is_empty(), "the step is unchanged");
+    }
+}
+
+#[test]
+fn invalid_rows_of_a_transaction_are_skipped_one_by_one() {
+    let spec = IndexSpec {
+        name: "x".into(),
+        prefix: Bytes::new(),
+        kind: crate::IndexKind::Value,
+        on: vec!["$.a:string".parse().expect("a field")],
+        measure: None,
+        covering: Vec::new(),
+        missing: Default::default(),
+        on_error: RowErrorPolicy::Halt,
+    };
+    let definition = IndexDefinition::new(1, 1, spec).expect("a definition");
+    let change = |key: &'static str, value: &'static str| Change {
+        key: key.into(),
+        value: Some(value.into()),
+        create_ts: Timestamp::ZERO,
+        version: 0,
+        before: BeforeImage::Absent,
+        lease: 0,
+        replaced: None,
+        original_ts: None,
+    };
+    let bad = r#"{"a":1}"#;
+    let changes = vec![change("k1", bad), change("k2", r#"{"a":"x"}"#), change("k3", bad), change("k4", bad)];
+    let changes = Changes { commit_ts: Timestamp(5), changes };
+    let mut checkpoint =
+        IndexCheckpoint { state: IndexState::Ready, watermark: Timestamp(1), ..IndexCheckpoint::new() };
+    for halted_at in ["k1", "k3", "k4"] {
+        let mut step = ProjectionStep::new(definition.clone(), checkpoint);
+        step.add_changes(&changes, cursor(1)).expect("previous values");
+        let (_, halted) = step.into_writes(&BTreeMap::new()).expect("only the checkpoint");
+        assert!(matches!(&halted.state, IndexState::Halted { key, .. } if key == halted_at), "{halted:?}");
+        checkpoint = halted;
+        assert!(checkpoint.resume(true));
+    }
+    let mut step = ProjectionStep::new(definition, checkpoint);
+    step.add_changes(&changes, cursor(1)).expect("previous values");
+    let (writes, done) = step.into_writes(&BTreeMap::new()).expect("all changes");
+    assert_eq!(
+        (writes.len(), done.dead_letters, done.watermark),
+        (5, 3, Timestamp(5)),
+        "one entry and three dead letters"
+    );
+    assert!(done.state == IndexState::Ready && done.skip_keys.is_empty());
+}

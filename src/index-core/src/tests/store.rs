@@ -1,0 +1,152 @@
+//! An in-memory store for tests, with user rows and an index that is updated by deltas.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use bytes::Bytes;
+
+use crate::{
+    DeltaBatch, IndexDefinition, IndexReader, Query, QueryPlan, ResultItem, RowError, ScanAction, delta,
+    from_scan, plan,
+};
+use kvorum_types::{Direction, KeyRange, Result, Timestamp, key_after};
+
+pub(super) const WATERMARK: Timestamp = Timestamp(77);
+pub(super) const READ_TS: Timestamp = Timestamp(99);
+
+pub(super) struct Store {
+    pub definition: IndexDefinition,
+    pub users: BTreeMap<Bytes, Bytes>,
+    pub index: BTreeMap<Bytes, Bytes>,
+}
+
+pub(super) struct Page {
+    pub items: Vec<ResultItem>,
+    pub token: Option<Bytes>,
+    /// The number of index rows that were read.
+    pub examined: usize,
+}
+
+impl Store {
+    pub(super) fn new(definition: IndexDefinition) -> Self {
+        Self { definition, users: BTreeMap::new(), index: BTreeMap::new() }
+    }
+
+    /// Writes a user row and adds the resulting changes of the index to the batch.
+    pub(super) fn write(
+        &mut self,
+        key: &Bytes,
+        value: Option<Bytes>,
+        batch: &mut DeltaBatch,
+    ) -> Result<(), RowError> {
+        let before = self.users.get(key).cloned();
+        let delta = delta(&self.definition, key, before.as_deref(), value.as_deref())?;
+        batch.add(delta).expect("small changes");
+        match value {
+            Some(value) => self.users.insert(key.clone(), value),
+            None => self.users.remove(key),
+        };
+        Ok(())
+    }
+
+    pub(super) fn apply(&mut self, batch: DeltaBatch) -> Result<()> {
+        for (key, value) in batch.entries {
+            put(&mut self.index, key, value);
+        }
+        for (key, change) in batch.groups {
+            let value = change.apply(self.index.get(&key).map(|value| &value[..]))?;
+            put(&mut self.index, key, value);
+        }
+        Ok(())
+    }
+
+    pub(super) fn scanned(&self) -> Result<BTreeMap<Bytes, Bytes>> {
+        from_scan(&self.definition, self.users.iter().map(|(key, value)| (&key[..], &value[..])))
+    }
+
+    /// Reads a page several times, with scans of different lengths, and checks that the results are the same.
+    pub(super) fn page(&self, query: &Query) -> Result<Page> {
+        let plan = plan(&self.definition, query)?;
+        let page = self.read(plan.clone(), usize::MAX);
+        for scan_rows in [1, 2, 5] {
+            let in_parts = self.read_in_parts(plan.clone(), scan_rows);
+            assert_eq!(
+                (&in_parts.items, &in_parts.token),
+                (&page.items, &page.token),
+                "{scan_rows} rows per scan"
+            );
+        }
+        Ok(page)
+    }
+
+    /// Reads a page with scans that return up to `scan_rows` rows. Every third scan returns no rows.
+    fn read_in_parts(&self, plan: QueryPlan, scan_rows: usize) -> Page {
+        let direction = plan.direction();
+        let (mut reader, mut next) = IndexReader::start(plan);
+        let mut page = Page { items: Vec::new(), token: None, examined: 0 };
+        let mut scans = 0;
+        while let ScanAction::SeekTo(range) = next {
+            scans += 1;
+            let found = self.scan(&range, direction);
+            let rows: Vec<_> =
+                if scans % 3 == 0 { Vec::new() } else { found.iter().take(scan_rows).cloned().collect() };
+            page.examined += rows.len();
+            let rest = found.get(rows.len()).map(|(key, _)| match direction {
+                Direction::Forward => key.clone(),
+                Direction::Reverse => key_after(key),
+            });
+            next = reader.push_page(range, rows, rest).expect("rows of the index");
+            page.items.extend(reader.take_items());
+        }
+        page.token = reader.page_token(READ_TS, WATERMARK);
+        page
+    }
+
+    /// Reads a page, and ends it after `max_rows` index rows even if it is not full.
+    pub(super) fn read(&self, plan: QueryPlan, max_rows: usize) -> Page {
+        let direction = plan.direction();
+        let (mut reader, mut next) = IndexReader::start(plan);
+        let mut page = Page { items: Vec::new(), token: None, examined: 0 };
+        let mut rows = Vec::new().into_iter();
+        loop {
+            next = match next {
+                ScanAction::SeekTo(range) => {
+                    rows = self.scan(&range, direction).into_iter();
+                    ScanAction::Continue
+                }
+                ScanAction::Continue if page.examined >= max_rows => {
+                    reader.stop();
+                    ScanAction::Done
+                }
+                ScanAction::Continue => match rows.next() {
+                    Some((key, value)) => {
+                        page.examined += 1;
+                        reader.push(&key, &value).expect("a row of the index")
+                    }
+                    None => reader.end_of_range().expect("small sums"),
+                },
+                ScanAction::Done => break,
+            };
+            page.items.extend(reader.take_items());
+        }
+        page.token = reader.page_token(READ_TS, WATERMARK);
+        page
+    }
+
+    fn scan(&self, range: &KeyRange, direction: Direction) -> Vec<(Bytes, Bytes)> {
+        let end = range.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
+        let rows = self.index.range((Bound::Included(range.start.clone()), end));
+        let rows = rows.map(|(key, value)| (key.clone(), value.clone()));
+        match direction {
+            Direction::Forward => rows.collect(),
+            Direction::Reverse => rows.rev().collect(),
+        }
+    }
+}
+
+fn put(rows: &mut BTreeMap<Bytes, Bytes>, key: Bytes, value: Option<Bytes>) {
+    match value {
+        Some(value) => rows.insert(key, value),
+        None => rows.remove(&key),
+    };
+}

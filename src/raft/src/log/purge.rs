@@ -1,0 +1,234 @@
+//! Periodic purging of applied log entries by size, count and age.
+//!
+//! The limit for the size applies to the whole node. The groups share the files of the log, so they are all purged up to
+//! the same place in these files. Only the smallest logs are spared, because their entries are cheap to copy, and can save
+//! a follower a snapshot:
+//!
+//! ```text
+//! before   A A B q A B B A | A B A B      A, B: busy groups; q: a quiet group
+//! after                    | A B A B q
+//! ```
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use tokio::time::{Duration, Instant};
+
+use crate::core::Env;
+use crate::net::inbound::GroupRegistry;
+use crate::{AlignedTimer, Group, Host, ReplicaScan, SegmentLog, Timing, task};
+use kvorum_types::{Error, Result, ShardId};
+
+/// How long [`Host::shrink_log`] waits for openraft to carry out the purges.
+const PURGE_TIMEOUT: Duration = Duration::from_secs(1);
+/// If the logs are still too large after a purge and little is written, the next purge waits for this number of checks.
+const RETRY_CHECKS: u32 = 10;
+/// A leader keeps entries for connected followers within this multiple of `log_keep_bytes`.
+const CEILING_FACTOR: u64 = 4;
+
+/// Decides when the logs are purged because of their size. Each purge flushes the store, so entries that can't be purged
+/// yet must not cause a purge at every check.
+#[derive(Default)]
+struct PurgeSchedule {
+    /// The total size of all writes to the log at the last purge.
+    written_bytes: u64,
+    checks_to_skip: u32,
+}
+
+impl PurgeSchedule {
+    fn is_due(&mut self, used_bytes: u64, written_bytes: u64, limit_bytes: u64) -> bool {
+        self.checks_to_skip = self.checks_to_skip.saturating_sub(1);
+        let may_repeat = self.checks_to_skip == 0 || written_bytes - self.written_bytes >= limit_bytes / 2;
+        let is_due = used_bytes > limit_bytes && may_repeat;
+        if is_due {
+            *self = Self { written_bytes, checks_to_skip: RETRY_CHECKS };
+        }
+        is_due
+    }
+}
+
+/// The index that a group had applied at an earlier time. When this mark is older than `log_keep_age`, the
+/// log is purged up to the index.
+struct AppliedMark {
+    at: Instant,
+    applied: u64,
+}
+
+/// Checks the logs of all groups periodically until the node shuts down.
+pub(crate) async fn purge_logs(registry: Arc<GroupRegistry>, env: Arc<Env>) {
+    let timing = &env.timing;
+    let mut marks: HashMap<ShardId, AppliedMark> = HashMap::new();
+    let mut timer = AlignedTimer::new(timing.log_check_interval);
+    let mut scan = ReplicaScan::default();
+    let mut schedule = PurgeSchedule::default();
+    loop {
+        tokio::select! {
+            () = timer.tick() => {}
+            () = env.closing.cancelled() => return,
+        }
+        // Compare the monotonic clock with the wall clock regularly. Otherwise, their normal drift could add
+        // up, and look as if the machine had been suspended.
+        env.suspend_detector.observe(Instant::now(), std::time::SystemTime::now());
+        let (segments, written_bytes) =
+            (env.writer.segments(), env.writer.stats().bytes.load(Ordering::Relaxed));
+        let is_too_large = schedule.is_due(segments.used_bytes(), written_bytes, timing.log_keep_bytes);
+        let groups = if is_too_large { registry.groups() } else { scan.next_in(&registry, &env) };
+        let targets = if is_too_large { targets_by_size(&groups, &env) } else { HashMap::new() };
+        let mut due = Vec::new();
+        for group in groups {
+            let (target, limit) =
+                (targets.get(&group.id()).copied(), env.snapshot_sender.purge_limit(group.id()));
+            due.extend(purge_index(&group, timing, &mut marks, target, limit).map(|index| (group, index)));
+        }
+        purge(&env, due).await;
+        if segments.size_bytes() > timing.log_keep_bytes
+            && !env.closing.is_cancelled()
+            && let Err(error) = change_files(&env, SegmentLog::finish_cleaning).await
+        {
+            tracing::warn!(%error, "failed to delete old files of the log");
+        }
+    }
+}
+
+/// Returns the index up to which each group must be purged, so that a third of `log_keep_bytes` is left. Omits the
+/// smallest logs, up to a sixteenth of this limit in total.
+fn targets_by_size(groups: &[Arc<Group>], env: &Env) -> HashMap<ShardId, u64> {
+    let mut logs: Vec<_> = groups.iter().map(|group| (group.core().log.size_bytes(), group)).collect();
+    logs.sort_unstable_by_key(|(size_bytes, group)| (*size_bytes, group.id()));
+    let (limit_bytes, mut total_bytes) = (env.timing.log_keep_bytes, 0);
+    let large = logs.into_iter().skip_while(|(size_bytes, _)| {
+        total_bytes += *size_bytes;
+        total_bytes <= limit_bytes / 16
+    });
+    let targets = large.filter_map(|(_, group)| {
+        let point = |kept_bytes: u64| env.writer.segments().purge_point(group.id(), kept_bytes);
+        Some((group.id(), size_target(point, limit_bytes, last_unneeded(group, env))?))
+    });
+    targets.collect()
+}
+
+/// Keeps the entries after `unneeded`, up to the ceiling. `point` is the group's [`SegmentLog::purge_point`].
+fn size_target(point: impl Fn(u64) -> Option<u64>, limit_bytes: u64, unneeded: Option<u64>) -> Option<u64> {
+    point(limit_bytes / 3).min(unneeded).max(point(limit_bytes.saturating_mul(CEILING_FACTOR)))
+}
+
+/// Runs `change` on a blocking thread. If it fails, the node shuts down.
+async fn change_files(
+    env: &Env,
+    change: impl FnOnce(&SegmentLog) -> Result<()> + Send + 'static,
+) -> Result<()> {
+    let writer = env.writer.clone();
+    task::spawn_blocking(move || change(writer.segments()).inspect_err(|error| writer.fail(error)))
+        .await
+        .map_err(|error| Error::unavailable(format!("shrinking the log was interrupted: {error}")))?
+}
+
+/// Purges the log of each group up to and including its index, which the group must have applied. The groups share one
+/// sync of the engine, because each sync creates files. Failures are only logged: the next check repeats the purge.
+pub(crate) async fn purge(env: &Env, due: Vec<(Arc<Group>, u64)>) {
+    let warn = |group: &Group, error: Error| {
+        tracing::warn!(shard = %group.id(), error = %error.message, "failed to purge the log");
+    };
+    let mut registered = Vec::new();
+    for (group, index) in due {
+        match group.register_snapshot(index).await {
+            Ok(()) => registered.push((group, index)),
+            Err(error) => warn(&group, error),
+        }
+    }
+    if registered.is_empty() {
+        return;
+    }
+    // Applied rows are not synced. After a crash they are restored from the log, so the log must keep each entry until
+    // its rows are on disk.
+    let synced = env.sync_rows().await;
+    for (group, index) in registered {
+        tracing::debug!(shard = %group.id(), index, "purging the log");
+        let purged = if synced.is_ok() { group.purge_log(index).await } else { synced.clone() };
+        purged.unwrap_or_else(|error| warn(&group, error));
+    }
+}
+
+/// Returns the index up to which a group's log should be purged, or `None` if the log is within all limits.
+/// `target` is the index that the size of all logs calls for.
+///
+/// `limit` is the highest index up to which the log may be purged, or `None` if there is no limit.
+fn purge_index(
+    group: &Group,
+    timing: &Timing,
+    marks: &mut HashMap<ShardId, AppliedMark>,
+    mut target: Option<u64>,
+    limit: Option<u64>,
+) -> Option<u64> {
+    let core = group.core();
+    let applied = core.replica.applied().index();
+    let (first, _) = core.log.bounds()?;
+    if applied.saturating_sub(first) >= timing.log_keep_entries {
+        target = target.max(Some(applied - timing.log_keep_entries / 2));
+    }
+    let mark = marks.entry(group.id()).or_insert_with(|| AppliedMark { at: Instant::now(), applied });
+    if mark.at.elapsed() >= timing.log_keep_age {
+        target = target.max(Some(mark.applied));
+        *mark = AppliedMark { at: Instant::now(), applied };
+    }
+    let limit = applied.min(limit.unwrap_or(u64::MAX));
+    target.map(|index| index.min(limit)).filter(|index| *index >= first)
+}
+
+impl Host {
+    /// Purges the logs of `groups`, and frees their space. A leader keeps the entries that connected followers lack.
+    /// `max_copied_bytes` limits the space that this needs; see [`SegmentLog::shrink`].
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the disk fails. The node must then shut down.
+    pub async fn shrink_log(&self, groups: Vec<Arc<Group>>, max_copied_bytes: u64) -> Result<()> {
+        let due: Vec<_> = groups
+            .into_iter()
+            .filter_map(|group| Some((group.clone(), last_unneeded(&group, &self.env)?)))
+            .collect();
+        purge(&self.env, due.clone()).await;
+        let (writer, deadline) = (self.env.writer.clone(), Instant::now() + PURGE_TIMEOUT);
+        for (group, index) in due {
+            while writer.segments().entry(group.id(), index).is_some() && Instant::now() < deadline {
+                tokio::time::sleep(PURGE_TIMEOUT / 100).await;
+            }
+        }
+        change_files(&self.env, move |log| log.shrink(max_copied_bytes)).await
+    }
+}
+
+/// Returns the last index in the log that neither this replica nor a connected follower needs.
+fn last_unneeded(group: &Group, env: &Env) -> Option<u64> {
+    let core = group.core();
+    let ((first, _), metrics) = (core.log.bounds()?, core.metrics());
+    let connected =
+        metrics.replication.iter().flatten().filter(|(node, _)| env.transport.is_connected(**node));
+    // A follower that is further behind needs a snapshot anyway.
+    let replicated = connected.filter_map(|(_, id)| id.map(|id| id.index)).filter(|index| index + 1 >= first);
+    let limits = replicated.chain(env.snapshot_sender.purge_limit(group.id()));
+    Some(limits.fold(core.replica.applied().index(), u64::min)).filter(|index| *index >= first)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_that_a_follower_lacks_are_kept_up_to_the_ceiling() {
+        let point = |kept_bytes: u64| 1000_u64.checked_sub(kept_bytes);
+        let targets =
+            [Some(1000), Some(700), Some(9), None].map(|unneeded| size_target(point, 144, unneeded));
+        assert_eq!(targets, [952, 700, 424, 424].map(Some));
+    }
+
+    #[test]
+    fn entries_that_cannot_be_purged_do_not_cause_a_purge_at_every_check() {
+        let purges = |used_bytes: u64, bytes_per_check: u64| {
+            let mut schedule = PurgeSchedule::default();
+            (0..20_u64).filter(|check| schedule.is_due(used_bytes, check * bytes_per_check, 144)).count()
+        };
+        assert_eq!([purges(144, 50), purges(500, 50), purges(500, 0)], [0, 10, 2]);
+    }
+}

@@ -1,0 +1,366 @@
+//! Reads of a group's log: the newest entries from memory, older ones from the segments.
+
+use std::fmt::Debug;
+use std::io;
+use std::ops::{Bound, RangeBounds};
+use std::sync::{Arc, OnceLock};
+
+use futures::Stream;
+use openraft::OptionalSend;
+use openraft::storage::RaftLogReader;
+use parking_lot::Mutex;
+
+use super::cache::{LogCache, LogCacheBudget};
+use super::entry::{self, LogEntry, LogId};
+use crate::TypeConfig;
+use crate::replica::records::{AppliedRecord, Vote};
+use crate::segments::{LogChange, LogSummary, SegmentLog};
+use crate::support::byte_semaphore::{BytePermit, ByteSemaphore, LARGE_ENTRIES_BYTES};
+use kvorum_storage::engine::{Durability, SharedEngine, WriteBatch};
+use kvorum_types::{Error, Result, ShardId};
+
+/// A read for replication ends as soon as its entries reach this total size in bytes.
+const READ_BYTES: u64 = 2 * 1024 * 1024;
+/// The approximate size of the largest read: it ends with the entry of a transaction of 16 MiB.
+const MAX_READ_BYTES: u64 = READ_BYTES + 16 * 1024 * 1024;
+
+/// The current contents of a log. Some entries may not be on disk yet.
+pub(crate) struct LogState {
+    /// The last purged entry.
+    pub(crate) purged: Option<LogId>,
+    /// The index of the first entry. If the log is empty, the index that the next entry will have.
+    pub(crate) first: u64,
+    /// The last entry, or the last purged entry if the log is empty.
+    pub(crate) last: Option<LogId>,
+    /// The position in bytes at which the first entry starts (see [`StoredEntry::end_position`]).
+    pub(crate) start_position: u64,
+    pub(crate) end_position: u64,
+    /// The number of truncations and purges so far. If it changes during a read, the log was truncated or
+    /// purged at the same time.
+    pub(crate) changes: u64,
+    /// The last vote on disk.
+    pub(crate) vote: Option<Vote>,
+    pub(crate) cache: LogCache,
+}
+
+impl LogState {
+    pub(crate) fn end(&self) -> u64 {
+        self.last.map_or(self.first, |last| last.index + 1).max(self.first)
+    }
+}
+
+/// A group's log. It is shared by the log store, its readers and the Raft core.
+pub struct Log {
+    pub(crate) group: ShardId,
+    pub(crate) engine: SharedEngine,
+    segments: Arc<SegmentLog>,
+    pub(crate) state: Mutex<LogState>,
+    /// If set, limits the cache in addition to its own size.
+    pub(crate) cache_budget: OnceLock<LogCacheBudget>,
+    /// If set, limits the large entries that all replicas on the node apply at a time.
+    pub(crate) large_applies: OnceLock<ByteSemaphore>,
+}
+
+impl Log {
+    /// Opens the log of a group. Applying entries does not wait for the local disk, so after a crash the
+    /// applied index can be beyond the end of the log. The log is then purged up to the applied index.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if records can't be read, or entries are missing.
+    pub(crate) fn open(
+        engine: SharedEngine,
+        segments: Arc<SegmentLog>,
+        group: ShardId,
+        cache_bytes: u64,
+    ) -> Result<Arc<Self>> {
+        let applied = AppliedRecord::read(engine.view().as_ref(), group)?;
+        let LogSummary { vote, purged, first, last } = segments.summary(group);
+        let first_index =
+            first.map_or(purged.map_or(0, |purged| purged.index + 1), |first| first.log_id.index);
+        let start_position = match first {
+            Some(first) => {
+                let entry = segments.read(group, first.log_id.index)?;
+                let bytes = entry.map_or(0, |stored| entry::counted_bytes(&stored.entry));
+                first.end_position.saturating_sub(bytes)
+            }
+            None => 0,
+        };
+        let state = LogState {
+            purged,
+            first: first_index,
+            last: last.map(|last| last.log_id).or(purged),
+            start_position,
+            end_position: last.map_or(0, |last| last.end_position),
+            changes: 0,
+            vote,
+            cache: LogCache::new(cache_bytes),
+        };
+        let log = Arc::new(Self {
+            group,
+            engine,
+            segments,
+            state: Mutex::new(state),
+            cache_budget: OnceLock::new(),
+            large_applies: OnceLock::new(),
+        });
+        if let Some(applied) = applied.and_then(|applied| applied.last_log_id) {
+            log.repair(applied)?;
+        }
+        Ok(log)
+    }
+
+    /// Checks that the log matches the applied entry. If the log ends before the applied index, or has a
+    /// different entry there, a crash has lost the last records of the log. In this case, deletes the
+    /// remaining entries, and marks the log as purged up to the applied entry. The deleted entries are
+    /// useless: the entries up to the applied index are not needed any more, and all later entries follow the
+    /// different entry, which can't be committed.
+    fn repair(&self, applied: LogId) -> Result<()> {
+        let (last, purged) = {
+            let state = self.state.lock();
+            (state.last, state.purged)
+        };
+        if let Some(purged) = purged.filter(|purged| purged.index > applied.index) {
+            return Err(Error::corrupt(format!(
+                "the log of group {} is purged up to {purged}, but its rows on disk end with {applied}",
+                self.group
+            )));
+        }
+        let fits = match last {
+            Some(last) if last.index >= applied.index => match self.segments.entry(self.group, applied.index)
+            {
+                Some(stored) => stored.log_id == applied,
+                None => true,
+            },
+            _ => false,
+        };
+        if fits {
+            return Ok(());
+        }
+        tracing::info!(group = %self.group, ?last, %applied, "purging the log up to the applied entry");
+        // The log must not be purged before the applied rows are on disk. This empty write syncs them.
+        // The replica of a shard that was just split off needs this, too: its log is empty.
+        self.engine.write(WriteBatch::new(), Durability::Synced)?;
+        let group = self.group;
+        self.segments.write(
+            &[LogChange::Truncate { group, from: 0 }, LogChange::Purge { group, upto: applied }],
+            true,
+        )?;
+        let mut state = self.state.lock();
+        state.purged = Some(applied);
+        state.last = Some(applied);
+        state.first = applied.index + 1;
+        state.start_position = state.end_position;
+        Ok(())
+    }
+
+    pub fn group(&self) -> ShardId {
+        self.group
+    }
+
+    /// The approximate size of all retained entries, in bytes.
+    pub fn size_bytes(&self) -> u64 {
+        let state = self.state.lock();
+        state.end_position - state.start_position
+    }
+
+    /// The approximate size of the retained entries after `index`, in bytes.
+    pub(crate) fn bytes_after(&self, index: u64) -> u64 {
+        let position = self.position(index);
+        let state = self.state.lock();
+        if index >= state.end() {
+            return 0;
+        }
+        state.end_position.saturating_sub(position.unwrap_or(state.start_position))
+    }
+
+    /// The indexes of the first and last retained entry, or `None` if the log is empty.
+    pub fn bounds(&self) -> Option<(u64, u64)> {
+        let state = self.state.lock();
+        (state.first < state.end()).then(|| (state.first, state.end() - 1))
+    }
+
+    pub(crate) fn position(&self, index: u64) -> Option<u64> {
+        if let Some((_, position)) = self.state.lock().cache.get(index) {
+            return Some(position);
+        }
+        self.segments.entry(self.group, index).map(|entry| entry.end_position)
+    }
+
+    /// If the entries from `start` up to but excluding `end` are large, waits until the node has the memory to apply
+    /// one read of them.
+    async fn reserve_for_apply(&self, start: u64, end: u64) -> Option<BytePermit> {
+        let (start_position, end) = {
+            let state = self.state.lock();
+            (state.start_position, end.min(state.end()))
+        };
+        let from = start.checked_sub(1).and_then(|before| self.position(before)).unwrap_or(start_position);
+        let size_bytes = self.position(end.checked_sub(1)?)?.saturating_sub(from);
+        if size_bytes < LARGE_ENTRIES_BYTES {
+            return None;
+        }
+        Some(self.large_applies.get()?.acquire(size_bytes.min(MAX_READ_BYTES)).await)
+    }
+
+    pub(crate) fn flushed(&self, sequence: u64) {
+        let cache = &mut self.state.lock().cache;
+        cache.flushed(sequence);
+        cache.shrink_to(self.cache_budget.get().map_or(u64::MAX, LogCacheBudget::part_bytes));
+    }
+
+    /// Removes the entries up to and including `upto` from memory. The caller must then remove the entries
+    /// from disk. Returns `false` if the entries have already been purged.
+    pub(crate) fn purge_to(&self, upto: LogId) -> bool {
+        let (first, last) = {
+            let state = self.state.lock();
+            (state.first, state.last)
+        };
+        if first > upto.index {
+            return false;
+        }
+        let position = self.position(upto.index);
+        let mut state = self.state.lock();
+        state.changes += 1;
+        state.cache.purge_to(upto.index);
+        state.start_position = position.unwrap_or(state.end_position);
+        state.first = upto.index + 1;
+        state.purged = Some(upto);
+        if last.is_none_or(|last| last.index < upto.index) {
+            state.last = Some(upto);
+        }
+        true
+    }
+
+    /// Returns the entries from `start` up to but excluding `end`. The result ends as soon as its entries
+    /// reach `limit_bytes`. Entries that have been purged or not been appended yet are omitted.
+    pub(crate) fn read(&self, start: u64, end: u64, limit_bytes: u64) -> Result<Vec<LogEntry>> {
+        loop {
+            let (start, cached_from, changes, tail) = {
+                let state = self.state.lock();
+                let start = start.max(state.first);
+                let end = end.min(state.end());
+                if start >= end {
+                    return Ok(Vec::new());
+                }
+                let cached_from = state.cache.first_index().unwrap_or(end).clamp(start, end);
+                let mut tail = Vec::new();
+                let mut bytes = 0;
+                for index in cached_from..end {
+                    if bytes >= limit_bytes {
+                        break;
+                    }
+                    let Some((entry, _)) = state.cache.get(index) else {
+                        return Err(self.hole(index));
+                    };
+                    bytes += entry::counted_bytes(entry);
+                    tail.push(entry.clone());
+                }
+                (start, cached_from, state.changes, tail)
+            };
+            if start == cached_from {
+                return Ok(tail);
+            }
+            match self.read_stored(start, cached_from, limit_bytes)? {
+                Ok((mut entries, mut bytes)) => {
+                    let whole = entries.len() as u64 == cached_from - start;
+                    for entry in tail.into_iter().filter(|_| whole) {
+                        if bytes >= limit_bytes {
+                            break;
+                        }
+                        bytes += entry::counted_bytes(&entry);
+                        entries.push(entry);
+                    }
+                    return Ok(entries);
+                }
+                // The log was purged or truncated during the read, so read again.
+                Err(_) if self.state.lock().changes != changes => {}
+                Err(missing) => return Err(self.hole(missing)),
+            }
+        }
+    }
+
+    /// Reads entries from the segments, and returns them with their total size. If an entry is missing,
+    /// returns `Ok(Err(index))` with the index of this entry.
+    fn read_stored(
+        &self,
+        start: u64,
+        end: u64,
+        limit_bytes: u64,
+    ) -> Result<Result<(Vec<LogEntry>, u64), u64>> {
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        for index in start..end {
+            if bytes >= limit_bytes {
+                break;
+            }
+            let Some(stored) = self.segments.read(self.group, index)? else { return Ok(Err(index)) };
+            bytes += entry::counted_bytes(&stored.entry);
+            entries.push(stored.entry);
+        }
+        Ok(Ok((entries, bytes)))
+    }
+
+    fn hole(&self, index: u64) -> Error {
+        Error::corrupt(format!("the log of group {} has a gap: entry {index} is missing", self.group))
+    }
+}
+
+fn bounds_of(range: &impl RangeBounds<u64>) -> (u64, u64) {
+    let start = match range.start_bound() {
+        Bound::Included(start) => *start,
+        Bound::Excluded(start) => start.saturating_add(1),
+        Bound::Unbounded => 0,
+    };
+    let end = match range.end_bound() {
+        Bound::Included(end) => end.saturating_add(1),
+        Bound::Excluded(end) => *end,
+        Bound::Unbounded => u64::MAX,
+    };
+    (start, end)
+}
+
+/// openraft's read access to a group's log.
+#[derive(Clone)]
+pub struct LogReader(pub(crate) Arc<Log>);
+
+impl RaftLogReader<TypeConfig> for LogReader {
+    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> Result<Vec<LogEntry>, io::Error> {
+        let (start, end) = bounds_of(&range);
+        self.0.read(start, end, u64::MAX).map_err(io::Error::other)
+    }
+
+    async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
+        Ok(self.0.state.lock().vote)
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, io::Error> {
+        self.0.read(start, end, READ_BYTES).map_err(io::Error::other)
+    }
+
+    /// Reads more entries only as the stream is consumed, so that a long range never has to fit in memory. The
+    /// state machine is the only consumer. It applies a large entry before it asks for the next one.
+    async fn entries_stream<RB>(
+        &mut self,
+        range: RB,
+    ) -> impl Stream<Item = Result<LogEntry, io::Error>> + OptionalSend
+    where
+        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
+    {
+        let log = self.0.clone();
+        let (mut next, end) = bounds_of(&range);
+        async_stream::try_stream! {
+            while next < end {
+                let _permit = log.reserve_for_apply(next, end).await;
+                let entries = log.read(next, end, READ_BYTES).map_err(io::Error::other)?;
+                let Some(last) = entries.last() else { break };
+                next = last.log_id.index + 1;
+                for entry in entries {
+                    yield entry;
+                }
+            }
+        }
+    }
+}

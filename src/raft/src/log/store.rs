@@ -1,0 +1,165 @@
+//! openraft's log storage for one group. All writes go through the node's shared log writer.
+
+use std::io;
+use std::sync::Arc;
+
+use openraft::OptionalSend;
+use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use tokio::sync::watch;
+
+use super::entry::{self, LogEntry, LogId};
+use super::reader::{Log, LogReader};
+use super::writer::{LogWriter, WriteCompletion};
+use crate::TypeConfig;
+use crate::replica::records::Vote;
+use crate::segments::LogChange;
+use kvorum_storage::engine::SharedEngine;
+use kvorum_types::{Error, Result, ShardId};
+
+/// The default size in bytes of a group's log cache. Entries that are not on disk yet stay in the cache, even
+/// if it exceeds this size.
+pub const DEFAULT_CACHE_BYTES: u64 = 4 * 1024 * 1024;
+
+pub struct LogStore {
+    log: Arc<Log>,
+    writer: Arc<LogWriter>,
+    /// The number of the last append, counted from 1. The log cache uses it to find out which entries are on
+    /// disk.
+    sequence: u64,
+    last_index: watch::Sender<u64>,
+}
+
+impl LogStore {
+    /// Opens the log of a group and repairs it after a crash (see [`Log`]). A group must not have two stores
+    /// at the same time. Before reopening a group's log, call [`LogWriter::sync`], so that no write of the
+    /// previous store is still queued.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if the log can't be read or has a gap.
+    pub fn open(
+        engine: SharedEngine,
+        writer: Arc<LogWriter>,
+        group: ShardId,
+        cache_bytes: u64,
+    ) -> Result<Self> {
+        let log = Log::open(engine, writer.segments().clone(), group, cache_bytes)?;
+        Ok(Self { log, writer, sequence: 0, last_index: watch::Sender::new(0) })
+    }
+
+    /// Returns the log, so that its size and bounds can be read while openraft owns the store.
+    pub fn log(&self) -> Arc<Log> {
+        self.log.clone()
+    }
+
+    /// Returns a receiver for the index of the last entry that this store has appended.
+    pub(crate) fn watch_last_index(&self) -> watch::Receiver<u64> {
+        self.last_index.subscribe()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn writer(&self) -> &LogWriter {
+        &self.writer
+    }
+
+    fn append_entries(
+        &mut self,
+        entries: impl Iterator<Item = LogEntry>,
+        callback: IOFlushed<TypeConfig>,
+    ) -> Result<()> {
+        self.sequence += 1;
+        let mut changes = Vec::new();
+        let mut state = self.log.state.lock();
+        for entry in entries {
+            let index = entry.log_id.index;
+            if state.last.is_none() && state.first == 0 {
+                state.first = index;
+            }
+            if index != state.end() {
+                return Err(Error::corrupt(format!(
+                    "can't append entry {} to the log of group {}: the next index is {}",
+                    entry.log_id,
+                    self.log.group,
+                    state.end()
+                )));
+            }
+            let end_position = state.end_position + entry::counted_bytes(&entry);
+            changes.push(LogChange::Append { group: self.log.group, entry: entry.clone(), end_position });
+            state.end_position = end_position;
+            state.last = Some(entry.log_id);
+            state.cache.push(entry, end_position, self.sequence);
+        }
+        let last_index = state.end().saturating_sub(1);
+        drop(state);
+        let done = WriteCompletion::Appended { log: self.log.clone(), sequence: self.sequence, callback };
+        self.writer.push(changes, true, done);
+        self.last_index.send_replace(last_index);
+        Ok(())
+    }
+
+    fn truncate_to(&mut self, last: Option<LogId>) -> Result<()> {
+        let (first, end, purged) = {
+            let state = self.log.state.lock();
+            (state.first, state.end(), state.purged)
+        };
+        let from = last.map_or(first, |last| last.index + 1).max(first);
+        if from >= end {
+            return Ok(());
+        }
+        let position = if from > first { self.log.position(from - 1) } else { None };
+        let mut state = self.log.state.lock();
+        state.changes += 1;
+        state.cache.truncate_from(from);
+        state.end_position = position.unwrap_or(state.start_position);
+        state.last = if from > first { last } else { purged };
+        if state.last.is_none() {
+            state.first = 0;
+        }
+        drop(state);
+        self.writer.write_ordered(LogChange::Truncate { group: self.log.group, from });
+        Ok(())
+    }
+}
+
+impl RaftLogStorage<TypeConfig> for LogStore {
+    type LogReader = LogReader;
+
+    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
+        let state = self.log.state.lock();
+        Ok(LogState { last_purged_log_id: state.purged, last_log_id: state.last })
+    }
+
+    async fn get_log_reader(&mut self) -> LogReader {
+        LogReader(self.log.clone())
+    }
+
+    /// When this returns, the vote and all earlier appends and truncations are on disk.
+    async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        let change = LogChange::Vote { group: self.log.group, vote: *vote };
+        self.writer.write_synced(vec![change]).await.map_err(io::Error::other)?;
+        self.log.state.lock().vote = Some(*vote);
+        Ok(())
+    }
+
+    /// When this returns, the entries are readable. They are on disk when `callback` is called.
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
+    where
+        I: IntoIterator<Item = LogEntry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        self.append_entries(entries.into_iter(), callback).map_err(io::Error::other)
+    }
+
+    async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
+        self.truncate_to(last_log_id).map_err(io::Error::other)
+    }
+
+    /// Call this only after the rows that the purged entries have written are on disk (see
+    /// `log_purge::purge`).
+    async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
+        if self.log.purge_to(log_id) {
+            self.writer.write_ordered(LogChange::Purge { group: self.log.group, upto: log_id });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,351 @@
+//! Pipelined append requests from a leader to one follower.
+//!
+//! openraft produces a stream of append requests and expects the responses in order. Two of its properties
+//! need care:
+//!
+//! - If the commit index advances and there are no new entries to send, openraft sends a request without
+//!   entries (a commit-only request).
+//! - openraft takes a response as an acknowledgement of *every* request up to the response's log id, even of
+//!   requests that were sent after the acknowledged one. The leader's lease starts when the newest
+//!   acknowledged request was sent.
+//!
+//! [`AppendWindow`] therefore does three things:
+//!
+//! - While the newest entry is unacknowledged, it takes the next request from openraft only if the log has further
+//!   entries. A commit-only request would delay the response to this entry (see below) by up to a round trip.
+//! - It holds a commit-only request for up to [`COMMIT_HOLD`]. Under write load, the next request with
+//!   entries also carries the commit index, which saves two messages per entry and follower.
+//! - It suppresses the response to an entry while a commit-only request for the same log id is held or in
+//!   flight. Otherwise openraft would take the response as an acknowledgement of the commit-only request,
+//!   too. The lease would then start with that request, although the follower may never have received it.
+//!
+//! ```text
+//! sent               response   reported to openraft
+//! entry 7, entry 8
+//! commit 8 (held)
+//!                    7          yes: a request with entries follows
+//!                    8          no: the held request has the same log id
+//! entry 9                       (carries commit 8 and replaces the held request)
+//!                    9          yes
+//! ```
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::{Fuse, FusedFuture};
+use futures::{FutureExt, Stream, StreamExt};
+use openraft::errors::RPCError;
+use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::network::unreachable;
+use crate::TypeConfig;
+use crate::log::entry::{LogId, counted_bytes};
+use crate::support::byte_semaphore::{BytePermit, ByteSemaphore, LARGE_ENTRIES_BYTES};
+use crate::transport::{self, AppendCall, CallError};
+use kvorum_types::codec;
+
+/// While an append stream has at least this number of unacknowledged bytes, no further entries are sent.
+const WINDOW_BYTES: usize = 8 * 1024 * 1024;
+/// How long to hold a request that only advances the commit index, so that the next request with entries can
+/// replace it. This delays only follower reads that need the newly committed entry.
+const COMMIT_HOLD: Duration = Duration::from_millis(2);
+
+pub(crate) type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type AppendRequest = AppendEntriesRequest<TypeConfig>;
+
+struct InFlightRequest {
+    size_bytes: usize,
+    last: Option<LogId>,
+    has_entries: bool,
+    _permit: Option<BytePermit>,
+}
+
+#[derive(Default)]
+struct AppendWindow {
+    in_flight: VecDeque<InFlightRequest>,
+    in_flight_bytes: usize,
+    held: Option<AppendRequest>,
+    /// Whether the follower has accepted a request of this stream. If so, its log is known to match the
+    /// leader's log.
+    matched: bool,
+}
+
+impl AppendWindow {
+    fn has_room(&self) -> bool {
+        self.in_flight.len() < transport::APPEND_WINDOW && self.in_flight_bytes < WINDOW_BYTES
+    }
+
+    /// Returns the index that the log must reach before openraft is asked for another request, if any.
+    fn awaited_index(&self) -> Option<u64> {
+        Some(self.in_flight.back().filter(|newest| newest.has_entries)?.last?.index + 1)
+    }
+
+    /// Returns `request` if it must be sent now, and holds it otherwise. A previously held request is dropped
+    /// in both cases, because `request` has at least the same commit index.
+    fn offer(&mut self, request: AppendRequest) -> Option<AppendRequest> {
+        // Don't hold any request until the follower has accepted one: openraft may use these requests to find
+        // the last matching entry.
+        let only_commits = request.entries.is_empty()
+            && request.prev_log_id.is_some()
+            && request.leader_commit == request.prev_log_id;
+        if self.matched && only_commits {
+            self.held = Some(request);
+            return None;
+        }
+        self.held = None;
+        Some(request)
+    }
+
+    fn record_sent(&mut self, request: &AppendRequest, size_bytes: usize, permit: Option<BytePermit>) {
+        let (last, has_entries) = (last_log_id(request), !request.entries.is_empty());
+        self.in_flight.push_back(InFlightRequest { size_bytes, last, has_entries, _permit: permit });
+        self.in_flight_bytes += size_bytes;
+    }
+
+    /// Records a successful response to the oldest request. Returns whether to report the response to
+    /// openraft. This is false while a commit-only request for the same log id is held or in flight, because
+    /// openraft would take the response as an acknowledgement of that request, too.
+    fn record_acknowledged(&mut self) -> bool {
+        self.matched = true;
+        let Some(answered) = self.in_flight.pop_front() else { return true };
+        self.in_flight_bytes -= answered.size_bytes;
+        let later = match self.in_flight.front() {
+            Some(next) => (!next.has_entries).then_some(next.last),
+            None => self.held.as_ref().map(|held| held.prev_log_id),
+        };
+        later != Some(answered.last)
+    }
+}
+
+fn last_log_id(request: &AppendRequest) -> Option<LogId> {
+    request.entries.last().map_or(request.prev_log_id, |entry| Some(entry.log_id))
+}
+
+fn entries_bytes(request: &AppendRequest) -> u64 {
+    request.entries.iter().map(counted_bytes).sum()
+}
+
+/// Encodes a request into a buffer that doesn't have to grow, which would copy the entries again.
+fn encode(request: &AppendRequest) -> Bytes {
+    const HEADER_BYTES: usize = 128;
+    let mut body = Vec::with_capacity(HEADER_BYTES + entries_bytes(request) as usize);
+    codec::encode_into(request, &mut body);
+    body.into()
+}
+
+async fn with_permit(request: AppendRequest, semaphore: &ByteSemaphore) -> (AppendRequest, BytePermit) {
+    let permit = semaphore.acquire(entries_bytes(&request)).await;
+    (request, permit)
+}
+
+/// Returns the next request, once the log has the entry at `awaited_index`. Cancel-safe.
+async fn next_request(
+    input: &mut (impl Stream<Item = AppendRequest> + Unpin),
+    last_index: &mut watch::Receiver<u64>,
+    awaited_index: Option<u64>,
+) -> Option<AppendRequest> {
+    if let Some(awaited) = awaited_index {
+        // An error means that the group has stopped, which also ends `input`.
+        let _ = last_index.wait_for(|last| *last >= awaited).await;
+    }
+    input.next().await
+}
+
+/// Sends the requests of `input` through `call` and yields the responses in the same order. Ends after the
+/// last response or the first error. A large request holds a permit of `large_appends` until its response arrives.
+pub(crate) fn stream_appends<S>(
+    mut call: AppendCall,
+    mut input: S,
+    mut last_index: watch::Receiver<u64>,
+    large_appends: ByteSemaphore,
+    stall: Duration,
+) -> impl Stream<Item = AppendResult> + Send
+where
+    S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
+{
+    async_stream::stream! {
+        let mut window = AppendWindow::default();
+        let mut input_ended = false;
+        let mut deadline = Instant::now() + stall;
+        let mut hold_until = Instant::now();
+        // Responses must be received while a large request waits, because they return the permits that it needs.
+        let mut waiting = std::pin::pin!(Fuse::terminated());
+        while !(input_ended && window.in_flight.is_empty() && window.held.is_none()) {
+            let mut permit = None;
+            let takes_input = window.has_room() && !input_ended && waiting.is_terminated();
+            let to_send = tokio::select! {
+                biased;
+                answer = call.recv(), if !window.in_flight.is_empty() => {
+                    deadline = Instant::now() + stall;
+                    let answer = decode_result(answer);
+                    let ended = !matches!(answer, Ok(Ok(_)));
+                    if ended || window.record_acknowledged() {
+                        yield answer;
+                    }
+                    if ended {
+                        return;
+                    }
+                    continue;
+                }
+                (request, acquired) = &mut waiting, if !waiting.is_terminated() => {
+                    permit = Some(acquired);
+                    Some(request)
+                }
+                request = next_request(&mut input, &mut last_index, window.awaited_index()), if takes_input => match request {
+                    Some(request) => {
+                        let now = window.offer(request);
+                        hold_until = Instant::now() + COMMIT_HOLD;
+                        now
+                    }
+                    None => {
+                        input_ended = true;
+                        window.held.take()
+                    }
+                },
+                () = tokio::time::sleep_until(hold_until), if window.held.is_some() => window.held.take(),
+                () = tokio::time::sleep_until(deadline), if !window.in_flight.is_empty() => {
+                    yield Err(unreachable(format!("no response to an append request within {stall:?}")));
+                    return;
+                }
+            };
+            let Some(request) = to_send else { continue };
+            if permit.is_none() && entries_bytes(&request) >= LARGE_ENTRIES_BYTES {
+                waiting.set(with_permit(request, &large_appends).fuse());
+                continue;
+            }
+            let body = encode(&request);
+            if window.in_flight.is_empty() {
+                deadline = Instant::now() + stall;
+            }
+            window.record_sent(&request, body.len(), permit);
+            drop(request);
+            match tokio::time::timeout(stall, call.send(body)).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => {
+                    yield Err(unreachable(error));
+                    return;
+                }
+                Err(_) => {
+                    yield Err(unreachable("the send queue is full"));
+                    return;
+                }
+            }
+        }
+    }
+}
+
+fn decode_result(answer: Result<Bytes, CallError>) -> AppendResult {
+    let body = answer.map_err(unreachable)?;
+    codec::decode(&body, "an append response").map_err(unreachable)
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::vote::RaftLeaderId;
+
+    use super::*;
+    use kvorum_types::NodeId;
+
+    type LeaderId = openraft::type_config::alias::LeaderIdOf<TypeConfig>;
+
+    fn log_id(index: u64) -> LogId {
+        LogId { leader_id: LeaderId::new(1, NodeId(1)), index }
+    }
+
+    fn request(prev: u64, entries: u64, commit: u64) -> AppendRequest {
+        let blank = |index| openraft::Entry { log_id: log_id(index), payload: openraft::EntryPayload::Blank };
+        AppendRequest {
+            vote: openraft::type_config::alias::VoteOf::<TypeConfig>::new(1, NodeId(1)),
+            prev_log_id: Some(log_id(prev)),
+            leader_commit: Some(log_id(commit)),
+            entries: (prev + 1..=prev + entries).map(blank).collect(),
+        }
+    }
+
+    fn send(window: &mut AppendWindow, request: AppendRequest) -> bool {
+        match window.offer(request) {
+            Some(now) => {
+                window.record_sent(&now, 10, None);
+                true
+            }
+            None => false,
+        }
+    }
+
+    fn matched() -> AppendWindow {
+        let mut window = AppendWindow::default();
+        assert!(send(&mut window, request(0, 1, 0)));
+        assert!(window.record_acknowledged());
+        window
+    }
+
+    #[test]
+    fn only_new_entries_follow_an_unacknowledged_entry() {
+        let takes_request = |window: &AppendWindow, last_index: u64| {
+            let (_log, mut last_index) = watch::channel(last_index);
+            let mut input = futures::stream::iter([request(3, 0, 2)]);
+            next_request(&mut input, &mut last_index, window.awaited_index()).now_or_never().is_some()
+        };
+        let mut window = matched();
+        assert!(send(&mut window, request(1, 1, 1)) && send(&mut window, request(2, 1, 1)));
+        assert!(window.record_acknowledged());
+        assert!(!takes_request(&window, 3), "the commit of entry 2 would delay the response to entry 3");
+        assert!(takes_request(&window, 4));
+        assert!(window.record_acknowledged());
+        assert!(takes_request(&window, 3));
+    }
+
+    #[test]
+    fn the_first_request_is_sent_even_without_entries() {
+        assert!(
+            send(&mut AppendWindow::default(), request(5, 0, 5)),
+            "it probes for the last matching entry"
+        );
+    }
+
+    #[test]
+    fn a_commit_only_request_is_held_and_replaced_by_the_next_entries() {
+        let mut window = matched();
+        assert!(!send(&mut window, request(1, 0, 1)));
+        assert!(send(&mut window, request(1, 1, 1)));
+        assert!(window.held.is_none(), "the entries carry the commit");
+        assert!(window.record_acknowledged());
+    }
+
+    #[test]
+    fn a_response_is_suppressed_while_a_commit_for_the_same_entry_is_held() {
+        let mut window = matched();
+        assert!(send(&mut window, request(1, 1, 1)));
+        assert!(!send(&mut window, request(2, 0, 2)), "committed by the acknowledgement of another follower");
+        assert!(
+            !window.record_acknowledged(),
+            "openraft would take it as an acknowledgement of the held request too"
+        );
+        let held = window.held.take().expect("held");
+        window.record_sent(&held, 10, None);
+        assert!(window.record_acknowledged());
+    }
+
+    #[test]
+    fn a_commit_below_the_last_entry_is_sent_at_once() {
+        let mut window = matched();
+        assert!(send(&mut window, request(1, 2, 1)));
+        assert!(send(&mut window, request(3, 0, 2)), "the last entry's commit may depend on its response");
+        assert!(!window.record_acknowledged());
+        assert!(window.record_acknowledged());
+        assert_eq!(window.in_flight_bytes, 0);
+    }
+
+    #[test]
+    fn a_response_followed_by_entries_is_reported() {
+        let mut window = matched();
+        assert!(send(&mut window, request(1, 1, 1)));
+        assert!(send(&mut window, request(2, 1, 1)));
+        assert!(!send(&mut window, request(3, 0, 3)));
+        assert!(window.record_acknowledged(), "the next in flight has a later log id");
+        assert!(!window.record_acknowledged());
+    }
+}

@@ -1,0 +1,9 @@
+//! Raft's messages and snapshots between nodes, on top of the transport.
+
+pub(super) mod append_stream;
+pub(super) mod impostors;
+pub(super) mod inbound;
+pub(super) mod network;
+pub(super) mod peers;
+pub(super) mod snapshot_transfer;
+pub(super) mod throttle;

@@ -1,0 +1,244 @@
+//! openraft's network interface: requests from one replica to another of the same group.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{Stream, StreamExt};
+use openraft::base::{BoxFuture, BoxStream};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
+use openraft::impls::EmptyNode;
+use openraft::network::{
+    Backoff, NetAppend, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption,
+    stream_append_sequential,
+};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use openraft::type_config::alias::{SnapshotOf, VoteOf};
+use openraft::{RPCTypes, RaftNetworkFactory};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::watch;
+
+use super::append_stream::{AppendResult, stream_appends};
+use super::snapshot_transfer::SnapshotSender;
+use crate::transport::{AppendCall, CallError, FrameKind, PeerLink, Transport};
+use crate::{SnapshotData, TypeConfig};
+use kvorum_types::codec;
+use kvorum_types::{NodeId, ShardId};
+
+/// How long an append stream waits for a response before it fails, as a multiple of openraft's soft timeout.
+/// The factor is large because a follower syncs the entries to disk before it responds.
+const STALL_FACTOR: u32 = 8;
+
+pub(crate) struct NetworkFactory {
+    pub transport: Arc<Transport>,
+    pub snapshot_sender: Arc<SnapshotSender>,
+    pub group: ShardId,
+    pub node_id: NodeId,
+    /// The index of the last entry that was appended to the local log.
+    pub last_index: watch::Receiver<u64>,
+}
+
+impl NetworkFactory {
+    fn peer_network(&self, target: NodeId, heartbeat: bool) -> PeerNetwork {
+        PeerNetwork {
+            transport: Arc::clone(&self.transport),
+            snapshot_sender: Arc::clone(&self.snapshot_sender),
+            link: self.transport.link(target),
+            group: self.group,
+            node_id: self.node_id,
+            last_index: self.last_index.clone(),
+            target,
+            heartbeat,
+        }
+    }
+}
+
+impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
+    type Network = PeerNetwork;
+
+    async fn new_client(&mut self, target: NodeId, _node: &EmptyNode) -> PeerNetwork {
+        self.peer_network(target, false)
+    }
+
+    async fn new_heartbeat_client(&mut self, target: NodeId, _node: &EmptyNode) -> PeerNetwork {
+        self.peer_network(target, true)
+    }
+}
+
+pub(crate) struct PeerNetwork {
+    transport: Arc<Transport>,
+    snapshot_sender: Arc<SnapshotSender>,
+    link: Arc<PeerLink>,
+    group: ShardId,
+    node_id: NodeId,
+    last_index: watch::Receiver<u64>,
+    target: NodeId,
+    /// Whether this client only sends heartbeats. Such a client sends one request at a time, so it makes
+    /// single calls, which are cheaper than a stream.
+    heartbeat: bool,
+}
+
+/// Converts an error to `Unreachable`, so that openraft waits before it retries. After a `Network` error it
+/// would retry immediately.
+pub(crate) fn unreachable(error: impl std::fmt::Display) -> RPCError<TypeConfig> {
+    RPCError::Unreachable(Unreachable::from_string(error))
+}
+
+impl PeerNetwork {
+    async fn call<Q: Serialize, A: DeserializeOwned>(
+        &self,
+        kind: FrameKind,
+        request: &Q,
+        option: &RPCOption,
+        action: RPCTypes,
+    ) -> Result<A, RPCError<TypeConfig>> {
+        let timeout = option.soft_ttl();
+        let body = Bytes::from(codec::encode(request));
+        match self.transport.call(self.target, kind, self.group.0, body, timeout).await {
+            // The handshake for this very call may have shown that the node must not be elected.
+            Ok(_) if self.transport.identity().witness.damage.is_quarantined() => {
+                Err(unreachable("this node has damaged data"))
+            }
+            Ok(answer) => codec::decode(&answer, "a response from another node").map_err(unreachable),
+            Err(CallError::Timeout { timeout, .. }) => {
+                Err(RPCError::Timeout(Timeout { action, id: self.node_id, target: self.target, timeout }))
+            }
+            Err(error) => Err(unreachable(error)),
+        }
+    }
+}
+
+impl NetAppend<TypeConfig> for PeerNetwork {
+    async fn append_entries(
+        &mut self,
+        request: AppendEntriesRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.call(FrameKind::Append, &request, &option, RPCTypes::AppendEntries).await
+    }
+}
+
+impl NetStreamAppend<TypeConfig> for PeerNetwork {
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendResult>, RPCError<TypeConfig>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    {
+        if self.heartbeat {
+            return stream_append_sequential(self, input, option);
+        }
+        Box::pin(async move {
+            let answers: BoxStream<'s, AppendResult> = Box::pin(self.connect_and_append(input, option));
+            Ok(answers)
+        })
+    }
+}
+
+impl PeerNetwork {
+    /// Waits for the first request, then opens an append stream and sends all requests through it.
+    ///
+    /// The first request must be awaited even if the other node is down. openraft delays a retry by delaying
+    /// the first request of the new stream. If the stream failed without waiting for that request, openraft
+    /// would retry in a busy loop.
+    fn connect_and_append<'s, S>(
+        &'s self,
+        mut input: S,
+        option: RPCOption,
+    ) -> impl Stream<Item = AppendResult> + Send + 's
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    {
+        async_stream::stream! {
+            let Some(first) = input.next().await else { return };
+            let call = match self.open_append(option.soft_ttl()).await {
+                Ok(call) => call,
+                Err(error) => {
+                    yield Err(error);
+                    return;
+                }
+            };
+            let input = futures::stream::iter([first]).chain(input);
+            let stall = option.soft_ttl() * STALL_FACTOR;
+            let answers = stream_appends(call, input, self.last_index.clone(), self.link.large_appends(), stall);
+            let mut answers = std::pin::pin!(answers);
+            while let Some(answer) = answers.next().await {
+                yield answer;
+            }
+        }
+    }
+
+    async fn open_append(&self, timeout: Duration) -> Result<AppendCall, RPCError<TypeConfig>> {
+        let connection = self.link.connection(timeout).await.map_err(unreachable)?;
+        tokio::time::timeout(timeout, connection.open_append(self.group.0))
+            .await
+            .map_err(|_| unreachable("the send queue is full"))?
+            .map_err(unreachable)
+    }
+}
+
+impl NetVote<TypeConfig> for PeerNetwork {
+    async fn vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.call(FrameKind::Vote, &request, &option, RPCTypes::Vote).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.call(FrameKind::PreVote, &request, &option, RPCTypes::Vote).await
+    }
+}
+
+impl NetTransferLeader<TypeConfig> for PeerNetwork {
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.call(FrameKind::TransferLeader, &request, &option, RPCTypes::TransferLeader).await
+    }
+}
+
+impl NetSnapshot<TypeConfig> for PeerNetwork {
+    type SnapshotData = SnapshotData;
+
+    async fn full_snapshot(
+        &mut self,
+        vote: VoteOf<TypeConfig>,
+        snapshot: SnapshotOf<TypeConfig, SnapshotData>,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        tokio::select! {
+            sent = self.snapshot_sender.send(self.target, self.group, vote, snapshot) => {
+                sent.map_err(|error| StreamingError::Unreachable(Unreachable::from_string(error)))
+            }
+            closed = cancel => Err(StreamingError::Closed(closed)),
+        }
+    }
+}
+
+impl NetBackoff<TypeConfig> for PeerNetwork {
+    fn backoff(&self) -> Option<Backoff> {
+        // The transport already waits before it reconnects to a node. This backoff only prevents a replica
+        // from sending requests to an unreachable node in a busy loop.
+        let pauses = (0..).map(|attempt: u32| {
+            let pause = Duration::from_millis(50) * 2u32.pow(attempt.min(3));
+            pause.mul_f64(rand::random_range(0.75..1.25))
+        });
+        Some(Backoff::new(pauses))
+    }
+}

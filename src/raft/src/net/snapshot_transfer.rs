@@ -1,0 +1,384 @@
+//! Transfer of snapshots between nodes, over dedicated connections.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use openraft::raft::SnapshotResponse;
+use openraft::storage::Snapshot;
+use openraft::type_config::alias::VoteOf;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::Instant;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+use super::throttle::Throttle;
+use crate::replica::reserved_ranges::ReservedRanges;
+use crate::replica::snapshot::{ReceivedSnapshot, SnapshotData, SnapshotPart, SnapshotReceiver, SnapshotRow};
+use crate::replica::state_machine::GroupSnapshot;
+use crate::task;
+use crate::transport::{LocalIdentity, MAX_MESSAGE_BYTES, Transport, refusal};
+use crate::{Group, Timing, TypeConfig};
+use kvorum_rpc::internal::v1;
+use kvorum_rpc::internal::v1::node_client::NodeClient;
+use kvorum_storage::engine::SharedEngine;
+use kvorum_types::codec;
+use kvorum_types::{ClusterId, Error, NodeId, Result, ShardId};
+
+/// The maximum number of snapshots that a node sends at the same time.
+const SENDS_AT_A_TIME: usize = 2;
+/// The maximum number of chunks that are buffered between the disk and the connection.
+const CHUNKS_WAITING: usize = 4;
+/// How long the receiver may take to install a snapshot after the last rows were sent, as a multiple of the
+/// stall timeout.
+const INSTALL_FACTOR: u32 = 20;
+
+/// How long the log entries that follow a snapshot are kept after a replica has installed the snapshot.
+/// Within this time, openraft starts to send these entries to the replica. From then on, openraft itself
+/// keeps them.
+const KEEP_LOG_AFTER: Duration = Duration::from_secs(10);
+
+pub(crate) struct SnapshotSender {
+    transport: Arc<Transport>,
+    permits: Semaphore,
+    throttle: Arc<Throttle>,
+    stall: Duration,
+    kept_logs: KeptLogs,
+    /// The number of failed transfers, for each group and receiver.
+    failures: Mutex<HashMap<(ShardId, NodeId), u64>>,
+}
+
+/// The log entries that replicas will need after they have installed a snapshot. If these entries were purged
+/// during the transfer, the replica would need another snapshot. While clients write, this could repeat
+/// forever.
+#[derive(Default)]
+struct KeptLogs(Mutex<Vec<KeptLog>>);
+
+struct KeptLog {
+    group: ShardId,
+    /// The entries after this index are kept.
+    after: u64,
+    /// The time at which the entries may be purged. `None` while the transfer is running.
+    until: Option<Instant>,
+}
+
+/// Keeps log entries until it is dropped. If the snapshot was installed, keeps them for another
+/// [`KEEP_LOG_AFTER`].
+struct KeptLogGuard<'a> {
+    logs: &'a KeptLogs,
+    group: ShardId,
+    after: u64,
+    installed: bool,
+}
+
+impl KeptLogs {
+    fn keep(&self, group: ShardId, after: u64) -> KeptLogGuard<'_> {
+        self.0.lock().push(KeptLog { group, after, until: None });
+        KeptLogGuard { logs: self, group, after, installed: false }
+    }
+
+    fn oldest(&self, group: ShardId) -> Option<u64> {
+        let now = Instant::now();
+        let mut logs = self.0.lock();
+        logs.retain(|log| log.until.is_none_or(|until| until > now));
+        logs.iter().filter(|log| log.group == group).map(|log| log.after).min()
+    }
+}
+
+impl Drop for KeptLogGuard<'_> {
+    fn drop(&mut self) {
+        let mut logs = self.logs.0.lock();
+        let is_own =
+            |log: &KeptLog| log.group == self.group && log.after == self.after && log.until.is_none();
+        let Some(position) = logs.iter().position(is_own) else { return };
+        match self.installed {
+            true => logs[position].until = Some(Instant::now() + KEEP_LOG_AFTER),
+            false => drop(logs.swap_remove(position)),
+        }
+    }
+}
+
+impl SnapshotSender {
+    pub fn new(transport: Arc<Transport>, timing: &Timing) -> Self {
+        Self {
+            transport,
+            permits: Semaphore::new(SENDS_AT_A_TIME),
+            throttle: Arc::new(Throttle::new(timing.snapshot_bytes_per_s)),
+            stall: timing.snapshot_stall,
+            kept_logs: KeptLogs::default(),
+            failures: Mutex::default(),
+        }
+    }
+
+    /// Returns the highest index up to which the log of a group may be purged, or `None` if there is no
+    /// limit.
+    pub fn purge_limit(&self, group: ShardId) -> Option<u64> {
+        self.kept_logs.oldest(group)
+    }
+
+    pub fn failures(&self, group: ShardId, to: NodeId) -> u64 {
+        self.failures.lock().get(&(group, to)).copied().unwrap_or(0)
+    }
+
+    /// Sends a snapshot and waits until the receiver has installed it. Dropping the future cancels the
+    /// transfer.
+    pub async fn send(
+        &self,
+        to: NodeId,
+        group: ShardId,
+        vote: VoteOf<TypeConfig>,
+        snapshot: GroupSnapshot,
+    ) -> Result<SnapshotResponse<TypeConfig>> {
+        let sent = self.try_send(to, group, vote, snapshot).await;
+        if sent.is_err() {
+            *self.failures.lock().entry((group, to)).or_default() += 1;
+        }
+        sent
+    }
+
+    async fn try_send(
+        &self,
+        to: NodeId,
+        group: ShardId,
+        vote: VoteOf<TypeConfig>,
+        snapshot: GroupSnapshot,
+    ) -> Result<SnapshotResponse<TypeConfig>> {
+        let SnapshotData::Source(source) = snapshot.snapshot else {
+            return Err(Error::invalid("can't send a received snapshot: it has to be installed"));
+        };
+        let mut kept = self.kept_logs.keep(group, snapshot.meta.last_log_id.map_or(0, |last| last.index));
+        let _permit =
+            self.permits.acquire().await.map_err(|_| Error::unavailable("the node is shutting down"))?;
+        tracing::info!(shard = %group, %to, "sending a snapshot");
+        let channel = self.transport.connect_dedicated(to).await?;
+        let mut client = NodeClient::new(channel).max_encoding_message_size(MAX_MESSAGE_BYTES);
+        let (chunks, waiting) = mpsc::channel(CHUNKS_WAITING);
+        let head = self.head(to, group, &vote);
+        let under = vote.leader_id;
+        let moved = Arc::new(TransferProgress::default());
+        let (counted, throttle) = (Arc::clone(&moved), Arc::clone(&self.throttle));
+        let reading = task::spawn_blocking(move || {
+            source.check_includes(to)?;
+            source.stream(Some(under), |part| {
+                let chunk = chunk(part, &head);
+                std::thread::sleep(throttle.reserve(chunk.encoded_len(), std::time::Instant::now()));
+                let sent = chunks.blocking_send(chunk);
+                counted.parts.fetch_add(1, Ordering::Relaxed);
+                sent.map_err(|_| Error::unavailable("the receiver has ended the transfer"))
+            })?;
+            counted.all_read.store(1, Ordering::Relaxed);
+            Ok(())
+        });
+        let reply = tokio::select! {
+            reply = client.snapshot(ReceiverStream::new(waiting)) => reply,
+            () = moved.stalled(self.stall) => {
+                let stall = self.stall;
+                return Err(Error::unavailable(format!("snapshot transfer made no progress for {stall:?}")));
+            }
+        };
+        match reply {
+            Ok(reply) => {
+                kept.installed = true;
+                codec::decode(&reply.into_inner().body, "the response to a snapshot")
+            }
+            Err(status) => {
+                // If this node failed to read the snapshot, return the read error instead of the receiver's
+                // error, which it probably caused. `PermissionDenied` is an exception, because a read error
+                // can't cause it.
+                let read: Result<()> = match reading.await {
+                    Ok(read) => read,
+                    Err(error) => {
+                        Err(Error::unavailable(format!("reading the snapshot was interrupted: {error}")))
+                    }
+                };
+                let refused =
+                    Error::unavailable(format!("node {to} rejected the snapshot: {}", status.message()));
+                Err(read.err().filter(|_| status.code() != tonic::Code::PermissionDenied).unwrap_or(refused))
+            }
+        }
+    }
+
+    fn head(&self, to: NodeId, group: ShardId, vote: &VoteOf<TypeConfig>) -> v1::SnapshotHead {
+        let identity = self.transport.identity();
+        v1::SnapshotHead {
+            cluster_id: identity.cluster.to_string(),
+            from_node: identity.node.id.0,
+            to_node: to.0,
+            group: group.0,
+            vote: codec::encode(vote).into(),
+            meta: Bytes::new(),
+        }
+    }
+}
+
+fn chunk(part: SnapshotPart, head: &v1::SnapshotHead) -> v1::SnapshotChunk {
+    match part {
+        SnapshotPart::Head(meta) => {
+            v1::SnapshotChunk { head: Some(v1::SnapshotHead { meta, ..head.clone() }), ..Default::default() }
+        }
+        SnapshotPart::Rows(rows) => {
+            let row =
+                |row: SnapshotRow| v1::SnapshotRow { family: row.family, key: row.key, value: row.value };
+            v1::SnapshotChunk { rows: rows.into_iter().map(row).collect(), ..Default::default() }
+        }
+        SnapshotPart::End(checksum) => {
+            v1::SnapshotChunk { end_checksum: Some(checksum), ..Default::default() }
+        }
+    }
+}
+
+/// The progress of a transfer, used to detect a stall.
+#[derive(Default)]
+struct TransferProgress {
+    parts: AtomicU64,
+    all_read: AtomicU64,
+}
+
+impl TransferProgress {
+    /// Waits until the transfer has stalled: no part was sent for `stall`, or the receiver has not responded
+    /// within [`INSTALL_FACTOR`] times `stall` after the last part.
+    async fn stalled(&self, stall: Duration) {
+        let mut seen = 0;
+        loop {
+            tokio::time::sleep(stall).await;
+            if self.all_read.load(Ordering::Relaxed) != 0 {
+                tokio::time::sleep(stall * INSTALL_FACTOR).await;
+                return;
+            }
+            let parts = self.parts.load(Ordering::Relaxed);
+            if parts == seen {
+                return;
+            }
+            seen = parts;
+        }
+    }
+}
+
+pub(crate) struct SnapshotServer {
+    pub engine: SharedEngine,
+    pub reserved_ranges: Arc<ReservedRanges>,
+    pub identity: LocalIdentity,
+    pub stall: Duration,
+}
+
+impl SnapshotServer {
+    /// Verifies the cluster and the destination node in the header.
+    pub fn check(&self, head: &v1::SnapshotHead) -> Result<(), Status> {
+        let cluster: ClusterId = head.cluster_id.parse().map_err(|error: Error| refusal(&error))?;
+        if cluster != self.identity.cluster {
+            let own = self.identity.cluster;
+            return Err(Status::permission_denied(format!(
+                "the snapshot belongs to cluster {cluster}, but this node to cluster {own}"
+            )));
+        }
+        if head.to_node != self.identity.node.id.0 {
+            return Err(Status::failed_precondition(format!(
+                "the snapshot is for node {}, but this is node {}",
+                head.to_node, self.identity.node.id
+            )));
+        }
+        Ok(())
+    }
+
+    /// Receives the remaining chunks and installs the snapshot.
+    pub async fn receive(
+        &self,
+        group: &Group,
+        head: v1::SnapshotHead,
+        mut chunks: Streaming<v1::SnapshotChunk>,
+    ) -> Result<v1::SnapshotReply, Status> {
+        let vote: VoteOf<TypeConfig> =
+            codec::decode(&head.vote, "the vote of a snapshot").map_err(|error| refusal(&error))?;
+        let (parts, waiting) = mpsc::channel(CHUNKS_WAITING);
+        let (engine, shard, meta) = (Arc::clone(&self.engine), group.id(), head.meta);
+        let ranges = Arc::clone(&self.reserved_ranges);
+        let staging = task::spawn_blocking(move || {
+            stage(&engine, shard, &meta, waiting).and_then(|received| received.reserve(&ranges))
+        });
+        let mut room = group.env().disk_room.for_snapshot();
+        loop {
+            let chunk = tokio::time::timeout(self.stall, chunks.message()).await;
+            match chunk {
+                Ok(Ok(Some(chunk))) => {
+                    room.grow(chunk.encoded_len() as u64).map_err(|error| {
+                        tracing::warn!(%shard, %error, "refusing a snapshot");
+                        Status::unavailable(error.message)
+                    })?;
+                    // If staging has failed, its error is returned below.
+                    if parts.send(chunk).await.is_err() {
+                        break;
+                    }
+                }
+                Ok(Ok(None)) => break,
+                Ok(Err(status)) => return Err(status),
+                Err(_) => {
+                    return Err(Status::deadline_exceeded(format!("no chunk received for {:?}", self.stall)));
+                }
+            }
+        }
+        drop(parts);
+        let received = staging
+            .await
+            .map_err(|error| Status::internal(format!("staging the snapshot was interrupted: {error}")))?
+            .map_err(|error| refusal(&error))?;
+        let response = self.install(group, vote, received).await?;
+        Ok(v1::SnapshotReply { body: codec::encode(&response).into() })
+    }
+
+    async fn install(
+        &self,
+        group: &Group,
+        vote: VoteOf<TypeConfig>,
+        received: ReceivedSnapshot,
+    ) -> Result<SnapshotResponse<TypeConfig>, Status> {
+        // If openraft drops the snapshot without installing it, the staged rows are discarded.
+        let snapshot = Snapshot { meta: received.meta(), snapshot: SnapshotData::Received(received) };
+        let installed = group.core().raft.install_full_snapshot(vote, snapshot).await;
+        let response =
+            installed.map_err(|error| Status::unavailable(format!("the replica is not running: {error}")))?;
+        if response.vote != vote {
+            tracing::info!(shard = %group.id(), "rejected a snapshot from an old leader");
+        }
+        Ok(response)
+    }
+}
+
+fn stage(
+    engine: &SharedEngine,
+    shard: ShardId,
+    meta: &[u8],
+    mut chunks: mpsc::Receiver<v1::SnapshotChunk>,
+) -> Result<ReceivedSnapshot> {
+    let mut receiver = SnapshotReceiver::begin(engine, shard, meta)?;
+    while let Some(chunk) = chunks.blocking_recv() {
+        let row = |row: v1::SnapshotRow| SnapshotRow { family: row.family, key: row.key, value: row.value };
+        let rows: Vec<SnapshotRow> = chunk.rows.into_iter().map(row).collect();
+        receiver.rows(&rows)?;
+        if let Some(checksum) = chunk.end_checksum {
+            return receiver.finish(checksum);
+        }
+    }
+    Err(Error::unavailable(format!("the snapshot of shard {shard} is incomplete: the stream ended early")))
+}
+
+/// Ensures that only one snapshot at a time is received for a shard.
+pub(crate) struct ReceiveGuard<'a> {
+    shards: &'a Mutex<HashSet<ShardId>>,
+    shard: ShardId,
+}
+
+impl<'a> ReceiveGuard<'a> {
+    pub fn enter(shards: &'a Mutex<HashSet<ShardId>>, shard: ShardId) -> Option<Self> {
+        shards.lock().insert(shard).then_some(Self { shards, shard })
+    }
+}
+
+impl Drop for ReceiveGuard<'_> {
+    fn drop(&mut self) {
+        self.shards.lock().remove(&self.shard);
+    }
+}

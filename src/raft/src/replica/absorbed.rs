@@ -1,0 +1,112 @@
+//! Replicas on this node that were absorbed by the replica of the left neighbour.
+//!
+//! When a replica absorbs another one, it takes over the rows, and deletes the records of the other replica.
+//! The Raft core of the other replica may still be running at this time, so a fence prevents it from writing.
+//! The other replica is then stopped, and its log is deleted.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use tokio::sync::Notify;
+
+use kvorum_types::ShardId;
+
+/// Controls whether a replica may write its rows and records.
+#[derive(Default)]
+pub(crate) struct ReplicaFence {
+    is_closed: RwLock<bool>,
+}
+
+impl ReplicaFence {
+    /// Returns a guard that must be held during a write, or `None` if the replica must not write any more.
+    pub fn enter(&self) -> Option<RwLockReadGuard<'_, bool>> {
+        Some(self.is_closed.read()).filter(|is_closed| !**is_closed)
+    }
+
+    /// Waits for writes in progress, and prevents all later ones.
+    fn close(&self) {
+        *self.is_closed.write() = true;
+    }
+}
+
+#[derive(Clone, Copy)]
+struct AbsorbedReplica {
+    shard: ShardId,
+    /// Whether the absorbing replica has taken over the rows.
+    is_complete: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct AbsorbedReplicas {
+    fences: Mutex<HashMap<ShardId, Arc<ReplicaFence>>>,
+    /// The absorbed replicas whose Raft cores and logs still exist.
+    waiting: Mutex<Vec<AbsorbedReplica>>,
+    added: Notify,
+}
+
+impl AbsorbedReplicas {
+    pub fn fence(&self, shard: ShardId) -> Arc<ReplicaFence> {
+        Arc::clone(self.fences.lock().entry(shard).or_default())
+    }
+
+    /// Prevents the replicas of these shards from writing. Call this before taking over their rows.
+    pub fn begin(&self, shards: &[ShardId]) {
+        for shard in shards {
+            self.fence(*shard).close();
+            self.waiting.lock().push(AbsorbedReplica { shard: *shard, is_complete: false });
+        }
+    }
+
+    /// Lets [`first`](Self::first) return these shards. Call this after taking over their rows.
+    pub fn complete(&self, shards: &[ShardId]) {
+        if shards.is_empty() {
+            return;
+        }
+        let mut waiting = self.waiting.lock();
+        let completed = waiting.iter_mut().filter(|replica| shards.contains(&replica.shard));
+        completed.for_each(|replica| replica.is_complete = true);
+        self.added.notify_one();
+    }
+
+    /// Whether this node's replica of a shard has been absorbed since the node was started.
+    pub fn contains(&self, shard: ShardId) -> bool {
+        self.fence(shard).enter().is_none()
+    }
+
+    /// Returns the first absorbed replica whose Raft core or log still exists. Waits if there is none.
+    pub async fn first(&self) -> ShardId {
+        loop {
+            if let Some(first) = self.waiting.lock().iter().find(|replica| replica.is_complete) {
+                return first.shard;
+            }
+            self.added.notified().await;
+        }
+    }
+
+    /// Whether the log of an absorbed replica may still exist.
+    pub fn is_waiting(&self, shard: ShardId) -> bool {
+        self.waiting.lock().iter().any(|replica| replica.shard == shard)
+    }
+
+    /// Call this after the replica has been stopped and its log has been deleted.
+    pub fn remove(&self, shard: ShardId) {
+        self.waiting.lock().retain(|replica| replica.shard != shard);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_absorbed_replica_can_not_write() {
+        let absorbed = AbsorbedReplicas::default();
+        let fence = absorbed.fence(ShardId(1));
+        assert!(fence.enter().is_some() && !absorbed.contains(ShardId(1)));
+        absorbed.begin(&[ShardId(1)]);
+        assert!(fence.enter().is_none() && absorbed.contains(ShardId(1)));
+        assert!(absorbed.fence(ShardId(1)).enter().is_none(), "also after a restart of the replica");
+        assert!(absorbed.fence(ShardId(2)).enter().is_some());
+    }
+}

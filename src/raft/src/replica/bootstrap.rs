@@ -1,0 +1,323 @@
+//! Creation and discovery of replicas.
+//!
+//! A new group needs no initialization through Raft. Each replica is created as if its log had just been
+//! compacted: the members of the group are stored, and the same log id is recorded as applied on every node.
+//! When the log is opened, it is purged up to this id. The first replica that campaigns becomes leader.
+//!
+//! A replica that is added to an existing group starts empty. It must first receive a snapshot, because the
+//! logs of the other replicas don't begin with the first entry.
+//!
+//! When a replica is removed, its records, log and rows are deleted. Until this is complete, a record marks
+//! the replica as removed, so that the deletion continues after a crash.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use openraft::Membership;
+
+use super::records::{
+    self, AppliedRecord, InstallingRecord, RemovingRecord, ReplicaRecord, StoredMembership, Vote,
+};
+use super::row_deletion::delete_rows;
+use super::row_write_lock::RowWriteLock;
+use super::snapshot::finish_install;
+use crate::keys::{self, NODE_GROUP, RecordKind};
+use crate::log::entry::{LeaderId, LogId};
+use crate::segments::{LogChange, SegmentLog};
+use kvorum_core::shard::ShardState;
+use kvorum_storage::engine::{Durability, Engine, Family, WriteBatch};
+use kvorum_storage::mvcc::ShardExtent;
+use kvorum_types::codec;
+use kvorum_types::{Direction, Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId, Timestamp};
+
+/// Creates this node's replica of a new group and syncs it to disk. Every node must pass the same
+/// `descriptor`, whose replicas become the members of the group. This node must not have any rows in the
+/// descriptor's key range yet. If the replica exists, returns `false` and changes nothing.
+///
+/// # Errors
+///
+/// `Invalid` if the descriptor has no replicas or uses [`NODE_GROUP`] as its id. Errors of the engine.
+pub fn create_group(engine: &dyn Engine, descriptor: &ShardDescriptor) -> Result<bool> {
+    Ok(create_groups(engine, std::slice::from_ref(descriptor))? > 0)
+}
+
+/// Like [`create_group`], but creates several replicas with one write. Returns how many were created.
+///
+/// # Errors
+///
+/// The same as for [`create_group`]. After an error, no replica was created.
+pub fn create_groups(engine: &dyn Engine, descriptors: &[ShardDescriptor]) -> Result<usize> {
+    let mut batch = WriteBatch::new();
+    let mut created = 0;
+    for descriptor in descriptors {
+        check_descriptor(descriptor)?;
+        if !exists(engine, descriptor.id)? {
+            put_group(&mut batch, ShardState::new(descriptor.clone()));
+            created += 1;
+        }
+    }
+    if created > 0 {
+        engine.write(batch, Durability::Synced)?;
+    }
+    Ok(created)
+}
+
+fn check_descriptor(descriptor: &ShardDescriptor) -> Result<()> {
+    if descriptor.replicas.is_empty() || descriptor.id == NODE_GROUP {
+        return Err(Error::invalid(format!(
+            "can't create shard {} with {} replicas: use a shard id below {NODE_GROUP} and at least one node",
+            descriptor.id,
+            descriptor.replicas.len()
+        )));
+    }
+    Ok(())
+}
+
+/// Adds the records of a replica in a new group to `batch`. `state` is its initial state.
+pub fn put_group(batch: &mut WriteBatch, state: ShardState) {
+    // Use the lowest possible leader id, so that every real leader id is higher. The replica has not voted
+    // yet, so no vote is stored.
+    let leader = LeaderId { term: 0, node_id: NodeId(0) };
+    let seed = LogId::new(leader, 1);
+    let voters: BTreeSet<NodeId> = state.descriptor.replicas.iter().copied().collect();
+    let group = state.descriptor.id;
+    let applied = AppliedRecord {
+        last_log_id: Some(seed),
+        membership: StoredMembership::new(Some(seed), Membership::new_with_defaults(vec![voters], [])),
+        state: Arc::new(state),
+    };
+    put_replica(batch, group, true);
+    applied.put(batch);
+}
+
+/// Creates an empty replica of an existing group and syncs it to disk. The replica later receives its data in
+/// a snapshot. `is_first_on_node` is stored; see `ReplicaRecord`. Returns `false` and changes nothing if
+/// the replica exists.
+///
+/// # Errors
+///
+/// `Unavailable` if this node has rows in `range`, the range of the shard; see `check_free`.
+pub fn create_empty_replica(
+    engine: &dyn Engine,
+    group: ShardId,
+    range: &KeyRange,
+    is_first_on_node: bool,
+) -> Result<bool> {
+    // Check the range first, and then whether the replica exists. A split frees the range and creates the
+    // replica in one step. In the other order, a split between the two checks would remain unnoticed, and the
+    // replica would be created twice.
+    check_free(engine, group, range, Timestamp::ZERO)?;
+    if exists(engine, group)? {
+        return Ok(false);
+    }
+    let mut batch = WriteBatch::new();
+    put_replica(&mut batch, group, is_first_on_node);
+    engine.write(batch, Durability::Synced)?;
+    Ok(true)
+}
+
+fn put_replica(batch: &mut WriteBatch, group: ShardId, is_first_on_node: bool) {
+    let record = codec::encode(&ReplicaRecord { is_first_on_node });
+    batch.put(Family::Group, keys::record(group, RecordKind::Replica), record);
+}
+
+/// Marks a replica as removed, and syncs the mark to disk. The log must then be deleted with [`forget`], and
+/// the rows with [`delete_removed`]. After a crash, the next start of the node has to do this.
+pub(crate) fn begin_removal(engine: &dyn Engine, group: ShardId, vote: Option<Vote>) -> Result<()> {
+    let applied = AppliedRecord::read(engine.view().as_ref(), group)?;
+    // If the installation of a snapshot was interrupted, there may be rows anywhere in the range that it
+    // replaces.
+    let installing: Option<InstallingRecord> = records::read(engine, group, RecordKind::Installing)?;
+    let extent = installing
+        .map(|record| record.replaced)
+        .unwrap_or_else(|| applied.unwrap_or_else(|| AppliedRecord::empty(group)).state.extent());
+    let mut batch = WriteBatch::new();
+    put_removal(&mut batch, group, RemovingRecord { extent, vote });
+    engine.write(batch, Durability::Synced)
+}
+
+/// Adds the mark of a replica that differs from the other replicas to `batch`.
+pub(crate) fn put_diverged(batch: &mut WriteBatch, group: ShardId) {
+    batch.put(Family::Group, keys::record(group, RecordKind::Diverged), codec::encode(&()));
+}
+
+/// Adds the deletion of an absorbed replica's records to `batch`. The replica that has absorbed it keeps the
+/// rows. After `batch` is synced, the caller must delete the log with [`forget`].
+pub(crate) fn put_absorbed(batch: &mut WriteBatch, group: ShardId) {
+    let extent = AppliedRecord::empty(group).state.extent();
+    put_removal(batch, group, RemovingRecord { extent, vote: None });
+}
+
+fn put_removal(batch: &mut WriteBatch, group: ShardId, record: RemovingRecord) {
+    batch.put(Family::Group, keys::record(group, RecordKind::Removing), codec::encode(&record));
+    for kind in [
+        RecordKind::Replica,
+        RecordKind::Applied,
+        RecordKind::Snapshot,
+        RecordKind::Installing,
+        RecordKind::Diverged,
+    ] {
+        batch.delete(Family::Group, keys::record(group, kind));
+    }
+}
+
+/// Deletes the rows of all replicas that [`begin_removal`] has marked. The logs of these groups must already
+/// be deleted. This can take minutes, because the parts of journals that are shared with other replicas
+/// must be read. Stops early when `is_cancelled` returns true. Returns the number of replicas
+/// that were deleted. Skips the replicas for which `has_log` returns true.
+pub(crate) fn delete_removed(
+    engine: &dyn Engine,
+    lock: &RowWriteLock,
+    has_log: &dyn Fn(ShardId) -> bool,
+    is_cancelled: &dyn Fn() -> bool,
+) -> Result<usize> {
+    let mut removed = removed_replicas(engine)?;
+    removed.retain(|(group, _)| !has_log(*group));
+    if removed.is_empty() {
+        return Ok(0);
+    }
+    for (_, record) in &removed {
+        if !delete_rows(engine, lock, &record.extent, is_cancelled)? {
+            return Ok(0);
+        }
+    }
+    let mut batch = WriteBatch::new();
+    for (group, _) in &removed {
+        tracing::info!(%group, "deleted the data of a removed replica");
+        batch.delete(Family::Group, keys::record(*group, RecordKind::Removing));
+    }
+    engine.write(batch, Durability::Synced)?;
+    Ok(removed.len())
+}
+
+/// Returns the removed replicas whose rows have not been deleted completely.
+fn removed_replicas(engine: &dyn Engine) -> Result<Vec<(ShardId, RemovingRecord)>> {
+    let mut removed = Vec::new();
+    for group in groups_with(engine, RecordKind::Removing)? {
+        removed.extend(records::read(engine, group, RecordKind::Removing)?.map(|record| (group, record)));
+    }
+    Ok(removed)
+}
+
+/// Checks that a replica of `group` on this node can receive the rows in `range`. `closed` is the closed
+/// timestamp of these rows.
+///
+/// No other replica on this node may have rows in the range, with one exception: `group` may have absorbed
+/// the shard of the other replica, while this node has not applied the merge yet. This is the case if the
+/// other replica is frozen, and the received rows are newer than the freeze. They then replace the rows of
+/// the other replica. Returns the shards and extents of these replicas.
+///
+/// # Errors
+///
+/// `Unavailable` if another replica on this node has rows in the range, or if such rows are being deleted.
+/// For example, the other replica may not have applied a split yet. Applying the split creates the replica of
+/// `group`.
+pub(crate) fn check_free(
+    engine: &dyn Engine,
+    group: ShardId,
+    range: &KeyRange,
+    closed: Timestamp,
+) -> Result<Vec<(ShardId, ShardExtent)>> {
+    let refuse = |why: String| Err(Error::unavailable(format!("{why}: retry later")));
+    if let Some((other, _)) =
+        removed_replicas(engine)?.iter().find(|(_, record)| record.extent.range.intersect(range).is_some())
+    {
+        return refuse(format!(
+            "this node is still deleting the data of an earlier replica of shard {other}"
+        ));
+    }
+    let view = engine.view();
+    let mut absorbed = Vec::new();
+    for other in list_groups(engine)?.into_iter().filter(|other| *other != group) {
+        let Some(applied) = AppliedRecord::read(view.as_ref(), other)? else { continue };
+        if applied.state.stored_range().intersect(range).is_none() {
+            continue;
+        }
+        match &applied.state.frozen {
+            Some(frozen) if frozen.into == group && closed > frozen.at => {
+                absorbed.push((other, applied.state.extent()));
+            }
+            _ => {
+                return refuse(format!(
+                    "the replica of shard {other} on this node still has keys of shard {group}"
+                ));
+            }
+        }
+    }
+    Ok(absorbed)
+}
+
+/// Deletes the logs of removed replicas, in case a crash has interrupted the removal. Must run before any
+/// group is opened.
+pub(crate) fn forget_removed(engine: &dyn Engine, log: &SegmentLog) -> Result<()> {
+    let removed = removed_replicas(engine)?;
+    let changes: Vec<LogChange> = removed
+        .iter()
+        .flat_map(|(group, record)| forget(*group, newer_vote(record.vote, log.summary(*group).vote)))
+        .collect();
+    if changes.is_empty() { Ok(()) } else { log.write(&changes, true).map(drop) }
+}
+
+/// Returns the changes that delete the log of a removed replica, and store `vote`. The node may later receive
+/// a new replica of the same group. Because of the vote, the new replica neither follows nor elects leaders
+/// from before the removal. These leaders may still count the old replica as a voter.
+pub(crate) fn forget(group: ShardId, vote: Option<Vote>) -> Vec<LogChange> {
+    // A committed vote means that its candidate was elected. If the candidate was this node, the new replica
+    // could consider itself the leader. So store the vote as uncommitted.
+    let vote = vote.map(|vote| LogChange::Vote { group, vote: Vote { committed: false, ..vote } });
+    std::iter::once(LogChange::Forget { group }).chain(vote).collect()
+}
+
+/// Returns the vote with the higher leader id.
+pub(crate) fn newer_vote(a: Option<Vote>, b: Option<Vote>) -> Option<Vote> {
+    a.into_iter().chain(b).reduce(|a, b| if b.leader_id > a.leader_id { b } else { a })
+}
+
+/// Returns the groups that have a record of the given kind.
+fn groups_with(engine: &dyn Engine, wanted: RecordKind) -> Result<Vec<ShardId>> {
+    let view = engine.view();
+    let mut groups = Vec::new();
+    for row in view.scan(Family::Group, &KeyRange::all(), Direction::Forward) {
+        if let Some((group, kind)) = keys::parse_record(&row?.0)
+            && group != NODE_GROUP
+            && kind == wanted as u8
+        {
+            groups.push(group);
+        }
+    }
+    Ok(groups)
+}
+
+pub fn exists(engine: &dyn Engine, group: ShardId) -> Result<bool> {
+    Ok(engine.get(Family::Group, &keys::record(group, RecordKind::Replica))?.is_some())
+}
+
+pub fn list_groups(engine: &dyn Engine) -> Result<Vec<ShardId>> {
+    let view = engine.view();
+    let mut groups = Vec::new();
+    for row in view.scan(Family::Group, &KeyRange::all(), Direction::Forward) {
+        let (key, _) = row?;
+        match keys::parse_record(&key) {
+            Some((NODE_GROUP, _)) => {}
+            Some((group, kind)) if kind == RecordKind::Replica as u8 => groups.push(group),
+            Some(_) => {}
+            None => {
+                return Err(Error::corrupt(format!(
+                    "family {} has a key that does not belong to a group: {}",
+                    Family::Group.name(),
+                    hex::encode(&key)
+                )));
+            }
+        }
+    }
+    Ok(groups)
+}
+
+/// Completes the snapshot installations that a crash has interrupted, and deletes the staged rows of all
+/// other snapshots. Must run before any group is opened.
+pub fn recover(engine: &dyn Engine) -> Result<()> {
+    for group in groups_with(engine, RecordKind::Installing)? {
+        finish_install(engine, group)?;
+    }
+    engine.discard_staged_except(&[])
+}

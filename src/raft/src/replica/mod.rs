@@ -1,0 +1,15 @@
+//! The stored rows and records of a replica: creating them, applying entries and snapshots, and deleting them.
+
+pub(super) mod absorbed;
+pub(super) mod bootstrap;
+pub(super) mod key_subscribers;
+pub(super) mod new_shards;
+pub(super) mod records;
+pub(super) mod removed_replicas;
+pub(super) mod reserved_ranges;
+pub(super) mod row_deletion;
+pub(super) mod row_write_lock;
+pub(super) mod snapshot;
+pub(super) mod state_machine;
+pub(super) mod stopped_replica;
+pub(super) mod write_timer;

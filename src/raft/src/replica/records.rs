@@ -1,0 +1,142 @@
+//! Records that a group stores in addition to its log and rows.
+
+use std::sync::Arc;
+
+use openraft::impls::{EmptyNode, EntryPayload};
+use serde::{Deserialize, Serialize};
+
+use crate::keys::{self, RecordKind};
+use crate::log::entry::{LeaderId, LogEntry, LogId};
+use kvorum_core::shard::{self, AppliedEntry, ShardState};
+use kvorum_storage::engine::{Engine, Family, StagedName, View, WriteBatch};
+use kvorum_storage::mvcc::ShardExtent;
+use kvorum_types::codec;
+use kvorum_types::{Epoch, Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId};
+
+/// A group's members, with the id of the entry that set them.
+pub type StoredMembership = openraft::StoredMembership<LeaderId, NodeId, EmptyNode>;
+pub type Vote = openraft::Vote<LeaderId>;
+pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, NodeId, EmptyNode>;
+
+/// The applied position and state of a replica. Written in the same batch as the rows of each entry.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct AppliedRecord {
+    /// The id of the last applied entry.
+    pub last_log_id: Option<LogId>,
+    pub membership: StoredMembership,
+    pub state: Arc<ShardState>,
+}
+
+impl AppliedRecord {
+    /// The record of an empty replica. The key range is empty until a snapshot is installed.
+    pub fn empty(group: ShardId) -> Self {
+        let range = KeyRange::new("", Some("".into()));
+        let descriptor = ShardDescriptor { id: group, range, epoch: Epoch(0), replicas: Vec::new() };
+        Self {
+            last_log_id: None,
+            membership: StoredMembership::default(),
+            state: Arc::new(ShardState::new(descriptor)),
+        }
+    }
+
+    /// The index of the last applied entry, or 0 if there is none.
+    pub fn index(&self) -> u64 {
+        self.last_log_id.map_or(0, |id| id.index)
+    }
+
+    pub fn snapshot_meta(&self) -> SnapshotMeta {
+        SnapshotMeta { last_log_id: self.last_log_id, last_membership: self.membership.clone() }
+    }
+
+    /// Advances the position to `entry`, adds the entry's rows to `batch`, and updates `state`. The caller stores `state` in
+    /// this record after the last entry.
+    pub(crate) fn apply(
+        &mut self,
+        state: &mut ShardState,
+        batch: &mut WriteBatch,
+        entry: LogEntry,
+    ) -> Result<AppliedEntry> {
+        self.last_log_id = Some(entry.log_id);
+        match entry.payload {
+            EntryPayload::Blank => Ok(AppliedEntry::default()),
+            EntryPayload::Normal(payload) => {
+                // An entry that can't be decoded must stop the replica. Skipping it would make the replicas
+                // diverge.
+                shard::apply(state, batch, &payload.0).map_err(|error| {
+                    let (id, group) = (entry.log_id, state.descriptor.id);
+                    Error::corrupt(format!("can't apply entry {id} of group {group}: {error}"))
+                })
+            }
+            EntryPayload::Membership(membership) => {
+                let replicas: Vec<NodeId> = membership.voter_ids().collect();
+                if state.descriptor.replicas != replicas {
+                    state.descriptor.replicas = replicas;
+                    state.descriptor.epoch = Epoch(state.descriptor.epoch.0 + 1);
+                }
+                state.replicas_changing =
+                    membership.get_joint_config().len() > 1 || membership.learner_ids().next().is_some();
+                self.membership = StoredMembership::new(Some(entry.log_id), membership);
+                Ok(AppliedEntry::default())
+            }
+        }
+    }
+
+    pub(crate) fn put(&self, batch: &mut WriteBatch) {
+        let group = self.state.descriptor.id;
+        batch.put(Family::Group, keys::record(group, RecordKind::Applied), codec::encode(self));
+    }
+
+    /// Reads the record of a group. Returns `None` if the group has not applied anything.
+    pub fn read(view: &dyn View, group: ShardId) -> Result<Option<Self>> {
+        let Some(bytes) = view.get(Family::Group, &keys::record(group, RecordKind::Applied))? else {
+            return Ok(None);
+        };
+        let record: Self = codec::decode(&bytes, "the applied record of a group")?;
+        if record.state.descriptor.id != group {
+            return Err(Error::corrupt(format!(
+                "the applied record of group {group} belongs to group {}",
+                record.state.descriptor.id
+            )));
+        }
+        Ok(Some(record))
+    }
+}
+
+/// Shows that this node has a replica of a group.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct ReplicaRecord {
+    /// Whether this is the first replica of the group on this node. If so, it may vote before it has data: no
+    /// earlier replica can have acknowledged entries that this one lacks.
+    pub(crate) is_first_on_node: bool,
+}
+
+/// A received snapshot that is being installed. While this record exists, the replica may contain a mix of
+/// old and new rows.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct InstallingRecord {
+    pub(crate) staged: StagedName,
+    /// The replica's applied record after the installation.
+    pub(crate) applied: AppliedRecord,
+    /// The existing rows, which are deleted.
+    pub(crate) replaced: ShardExtent,
+}
+
+/// A removed replica whose rows have not been deleted completely.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct RemovingRecord {
+    pub(crate) extent: ShardExtent,
+    /// The vote that is stored when the log is deleted. It prevents a later replica of the group on this node
+    /// from following an old leader; see [`forget`](super::bootstrap::forget).
+    pub(crate) vote: Option<Vote>,
+}
+
+pub(crate) fn read<T: serde::de::DeserializeOwned>(
+    engine: &dyn Engine,
+    group: ShardId,
+    kind: RecordKind,
+) -> Result<Option<T>> {
+    match engine.get(Family::Group, &keys::record(group, kind))? {
+        Some(bytes) => codec::decode(&bytes, &format!("record {kind:?} of group {group}")).map(Some),
+        None => Ok(None),
+    }
+}

@@ -1,0 +1,32 @@
+//! Deletes the rows of removed replicas in the background.
+
+use std::sync::Arc;
+
+use super::bootstrap;
+use crate::core::Env;
+use crate::task;
+
+/// Deletes the rows of removed replicas until the node shuts down. Also completes the deletions that were
+/// interrupted when the node last stopped.
+pub(crate) async fn delete_removed_replicas(env: Arc<Env>) {
+    loop {
+        let (task, closing) = (Arc::clone(&env), env.closing.clone());
+        let delete = move || {
+            let has_log = |shard| task.absorbed.is_waiting(shard);
+            bootstrap::delete_removed(task.engine.as_ref(), &task.row_write_lock, &has_log, &|| {
+                task.closing.is_cancelled()
+            })
+        };
+        match task::spawn_blocking(delete).await {
+            // More replicas may have been removed in the meantime.
+            Ok(Ok(deleted)) if deleted > 0 => continue,
+            Ok(Ok(_)) => {}
+            Ok(Err(error)) => env.writer.fail(&error),
+            Err(error) => tracing::debug!(%error, "the deletion of removed replicas was interrupted"),
+        }
+        tokio::select! {
+            () = env.replica_removed.notified() => {}
+            () = closing.cancelled() => return,
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Deletes the rows of a replica that was removed, or that a snapshot replaces.
+//!
+//! Most rows are deleted as whole ranges. Only the parts of journals that another replica may share are read, and
+//! deleted row by row. Views that are already open still contain the rows.
+
+use super::records::{AppliedRecord, InstallingRecord};
+use super::row_write_lock::RowWriteLock;
+use crate::keys::{self, NODE_GROUP, RecordKind};
+use kvorum_storage::engine::{Durability, Engine, Family, View, WriteBatch};
+use kvorum_storage::journal;
+use kvorum_storage::mvcc::{self, ShardExtent};
+use kvorum_types::{Direction, KeyRange, Result, ShardId, Timestamp, codec};
+
+/// The number of rows that are read for one batch of single deletions. This also limits the work of the engine, which
+/// may have to rewrite the rows between the deleted ones.
+const BATCH_ROWS: usize = 1024;
+
+/// Deletes all rows of a removed replica. Returns `false` if the deletion was cancelled.
+pub(crate) fn delete_rows(
+    engine: &dyn Engine,
+    lock: &RowWriteLock,
+    extent: &ShardExtent,
+    is_cancelled: &dyn Fn() -> bool,
+) -> Result<bool> {
+    // The replica had no data, or another replica has absorbed its rows.
+    if extent.range.is_empty() {
+        return Ok(true);
+    }
+    let mut batch = WriteBatch::new();
+    for (family, range) in ranges_by_key(extent) {
+        batch.delete_range(family, range);
+    }
+    engine.write(batch, Durability::Buffered)?;
+    delete_unshared_journals(engine, lock, extent, None)?;
+    delete_journal_rows(engine, extent, is_cancelled)
+}
+
+/// Returns the ranges of a replica's rows in the families that are sorted by key.
+pub(crate) fn ranges_by_key(extent: &ShardExtent) -> Vec<(Family, KeyRange)> {
+    let families = Family::SHARD_DATA.into_iter().filter(|family| !journal::FAMILIES.contains(family));
+    families.map(|family| (family, mvcc::family_range(family, &extent.range))).collect()
+}
+
+/// Deletes the parts of a replica's own journals in which no other replica on this node can have rows. `replaced` is
+/// the replica's group if its records still exist.
+///
+/// A snapshot can add rows to the journal of any shard. Each installation therefore calls this function after it has
+/// written its "installing" record, and before it adds rows. Because of the lock, a concurrent call then either sees
+/// this record, or has finished.
+pub(crate) fn delete_unshared_journals(
+    engine: &dyn Engine,
+    lock: &RowWriteLock,
+    extent: &ShardExtent,
+    replaced: Option<ShardId>,
+) -> Result<()> {
+    let _deleting = lock.begin_journal_deletion();
+    let view = engine.view();
+    let others = extents_except(view.as_ref(), replaced)?;
+    let mut batch = WriteBatch::new();
+    for shard in extent.own_journals() {
+        let shared = others.iter().map(|other| other.last_in(shard)).max().unwrap_or_default();
+        let range = journal::between(shard, shared, Timestamp::MAX);
+        for family in journal::FAMILIES {
+            if !range.is_empty()
+                && view.scan(family, &range, Direction::Forward).next().transpose()?.is_some()
+            {
+                batch.delete_range(family, range.clone());
+            }
+        }
+    }
+    if batch.is_empty() { Ok(()) } else { engine.write(batch, Durability::Buffered) }
+}
+
+/// Returns the extents of the replicas on this node, and of the snapshots that they are installing.
+fn extents_except(view: &dyn View, skipped: Option<ShardId>) -> Result<Vec<ShardExtent>> {
+    let mut extents = Vec::new();
+    for row in view.scan(Family::Group, &KeyRange::all(), Direction::Forward) {
+        let (key, value) = row?;
+        match keys::parse_record(&key).filter(|(group, _)| *group != NODE_GROUP && Some(*group) != skipped) {
+            Some((group, kind)) if kind == RecordKind::Applied as u8 => {
+                extents.extend(AppliedRecord::read(view, group)?.map(|applied| applied.state.extent()));
+            }
+            Some((_, kind)) if kind == RecordKind::Installing as u8 => {
+                let record: InstallingRecord = codec::decode(&value, "the record of a received snapshot")?;
+                extents.push(record.applied.state.extent());
+            }
+            _ => {}
+        }
+    }
+    Ok(extents)
+}
+
+/// Deletes the remaining rows of a replica from all journals. Returns `false` if the deletion was cancelled.
+pub(crate) fn delete_journal_rows(
+    engine: &dyn Engine,
+    extent: &ShardExtent,
+    is_cancelled: &dyn Fn() -> bool,
+) -> Result<bool> {
+    let view = engine.view();
+    for family in journal::FAMILIES {
+        for rows in extent.all_rows(view.as_ref(), family)? {
+            let mut scan = view.scan(family, &rows.range, Direction::Forward).peekable();
+            while scan.peek().is_some() {
+                if is_cancelled() {
+                    return Ok(false);
+                }
+                let mut batch = WriteBatch::new();
+                for row in scan.by_ref().take(BATCH_ROWS) {
+                    let (key, _) = row?;
+                    if rows.contains(&key) {
+                        batch.delete(family, key);
+                    }
+                }
+                engine.write(batch, Durability::Buffered)?;
+            }
+        }
+    }
+    Ok(true)
+}

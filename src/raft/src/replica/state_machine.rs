@@ -1,0 +1,583 @@
+//! The state machine of a group. Applies log entries to the shard and writes the changed rows together with
+//! the applied position, in one batch.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures::{FutureExt, Stream, StreamExt};
+use openraft::OptionalSend;
+use openraft::impls::EmptyNode;
+use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
+use parking_lot::RwLock;
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::absorbed::{AbsorbedReplicas, ReplicaFence};
+use super::bootstrap;
+use super::key_subscribers::{KeyChange, KeySubscribers};
+use super::new_shards::{NewShard, NewShards};
+use super::records::{self, AppliedRecord, SnapshotMeta, StoredMembership};
+use super::row_deletion::delete_unshared_journals;
+use super::row_write_lock::RowWriteLock;
+use super::snapshot::{self, SnapshotData, SnapshotSource};
+use super::write_timer::WriteTimer;
+use crate::keys::{self, RecordKind};
+use crate::log::entry::{LeaderId, LogEntry, LogId, counted_bytes};
+use crate::log::writer::LogWriter;
+use crate::task;
+use crate::{ApplyResponse, TypeConfig};
+use kvorum_core::shard::{AppliedEntry, ShardState};
+use kvorum_storage::engine::{Durability, Family, SharedEngine, View, ViewReach, WriteBatch};
+use kvorum_storage::mvcc::DeletedSpans;
+use kvorum_types::codec;
+use kvorum_types::{Error, KeyRange, Moved, NodeId, Result, ShardId, Timestamp};
+
+/// The maximum number of entries that are applied in one batch.
+const CHUNK_ENTRIES: usize = 256;
+/// No more entries are added to a batch once it has this size in bytes.
+const CHUNK_BYTES: u64 = 4 * 1024 * 1024;
+/// A batch of this size is applied on a thread for blocking work.
+const BLOCKING_BYTES: u64 = 512 * 1024;
+
+pub type GroupSnapshot = openraft::Snapshot<LeaderId, NodeId, EmptyNode, SnapshotData>;
+
+/// How far a replica has applied its log: the index of the last applied entry, and the timestamp of the last
+/// applied command. Both values only increase.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ApplyProgress {
+    pub index: u64,
+    pub closed: Timestamp,
+}
+
+/// The applied data of a replica: rows, shard state and progress. It remains readable after the group's Raft
+/// core has stopped.
+pub struct ReplicaData {
+    group: ShardId,
+    engine: SharedEngine,
+    applied: RwLock<Arc<AppliedRecord>>,
+    progress: watch::Sender<ApplyProgress>,
+    /// Incremented before and after a snapshot is installed, so it is odd while rows are being replaced. Also
+    /// odd after the replica was removed.
+    installs: AtomicU64,
+    has_snapshot: AtomicBool,
+    has_diverged: AtomicBool,
+    write_timer: WriteTimer,
+    subscribers: KeySubscribers,
+    deleted_spans: DeletedSpans,
+}
+
+impl ReplicaData {
+    fn open(engine: SharedEngine, group: ShardId) -> Result<Arc<Self>> {
+        let applied = AppliedRecord::read(engine.view().as_ref(), group)?;
+        let applied = Arc::new(applied.unwrap_or_else(|| AppliedRecord::empty(group)));
+        let snapshot: Option<Option<LogId>> = records::read(engine.as_ref(), group, RecordKind::Snapshot)?;
+        let diverged: Option<()> = records::read(engine.as_ref(), group, RecordKind::Diverged)?;
+        let (progress, _) = watch::channel(progress_of(&applied));
+        Ok(Arc::new(Self {
+            group,
+            engine,
+            deleted_spans: DeletedSpans::new(applied.state.descriptor.range.clone()),
+            applied: RwLock::new(applied),
+            progress,
+            installs: AtomicU64::new(0),
+            has_snapshot: AtomicBool::new(snapshot.is_some()),
+            has_diverged: AtomicBool::new(diverged.is_some()),
+            write_timer: WriteTimer::default(),
+            subscribers: KeySubscribers::default(),
+        }))
+    }
+
+    pub fn group(&self) -> ShardId {
+        self.group
+    }
+
+    /// The applied position and state. The rows may already include the effects of later entries.
+    pub fn applied(&self) -> Arc<AppliedRecord> {
+        self.applied.read().clone()
+    }
+
+    /// The applied shard state. The rows may already include the effects of later entries.
+    pub fn state(&self) -> Arc<ShardState> {
+        self.applied.read().state.clone()
+    }
+
+    /// Returns a consistent view of the rows. It includes at least the state that an earlier call of
+    /// [`applied`](Self::applied) returned.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` while a snapshot is being installed, after the replica was removed, and if the replica
+    /// [has diverged](Self::has_diverged).
+    pub fn view(&self) -> Result<Box<dyn View + '_>> {
+        self.view_of(ViewReach::Disk)
+    }
+
+    /// Like [`view`](Self::view), with the same errors, but can be limited to the rows in memory.
+    pub fn view_of(&self, reach: ViewReach) -> Result<Box<dyn View + '_>> {
+        if self.has_diverged() {
+            return Err(Error::unavailable(format!(
+                "this replica of shard {} differs from the others, and will be replaced: read from another replica",
+                self.group
+            )));
+        }
+        let before = self.installs.load(Ordering::Acquire);
+        let view = self.deleted_spans.view(&*self.engine, reach);
+        if before.is_multiple_of(2) && self.installs.load(Ordering::Acquire) == before {
+            return Ok(view);
+        }
+        Err(Error::unavailable(format!(
+            "this replica of shard {} is installing a snapshot, or was removed: read from another replica, or retry",
+            self.group
+        )))
+    }
+
+    /// Returns the shard's state, and a view of its rows that is at least as new as the state.
+    /// `contains_keys` gets the key range of the shard, and must return whether it contains everything that
+    /// will be read.
+    ///
+    /// # Errors
+    ///
+    /// `Moved` if the shard no longer contains the keys, for example after a split. Their rows on this node
+    /// can't be used then, because recent writes of the new shard may be missing. Also returns the errors of
+    /// [`view`](Self::view).
+    pub fn state_and_view(
+        &self,
+        contains_keys: impl Fn(&KeyRange) -> bool,
+    ) -> Result<(Arc<ShardState>, Box<dyn View + '_>)> {
+        self.state_and_view_of(ViewReach::Disk, contains_keys)
+    }
+
+    /// Like [`state_and_view`](Self::state_and_view), with the same errors, but can be limited to the rows in memory.
+    pub fn state_and_view_of(
+        &self,
+        reach: ViewReach,
+        contains_keys: impl Fn(&KeyRange) -> bool,
+    ) -> Result<(Arc<ShardState>, Box<dyn View + '_>)> {
+        let state = self.state();
+        let view = self.view_of(reach)?;
+        // Check the range again after creating the view. If it still contains the keys, the view has no
+        // writes of a new shard: the Raft group of a new shard starts only after the smaller range was
+        // published.
+        let current = self.state();
+        if contains_keys(&state.descriptor.range) && contains_keys(&current.descriptor.range) {
+            return Ok((state, view));
+        }
+        let message =
+            format!("shard {} does not contain the requested keys: refresh the cluster map", self.group);
+        Err(Error::moved(message, Moved { shard: Some(current.descriptor.clone()), leader: None }))
+    }
+
+    /// The CPU time for evaluating commands and applying log entries since the replica was opened.
+    pub fn write_time(&self) -> Duration {
+        self.write_timer.total()
+    }
+
+    /// Calls `evaluate`, and adds its CPU time to [`write_time`](Self::write_time).
+    pub fn measure_evaluation<T>(&self, evaluate: impl FnOnce() -> T) -> T {
+        self.write_timer.measure(evaluate)
+    }
+
+    /// Marks this replica as diverged: it differs from the other replicas. [`view`](Self::view) then fails,
+    /// even after a restart, until a snapshot from another replica has replaced the data.
+    ///
+    /// # Errors
+    ///
+    /// Errors of the engine.
+    pub fn set_diverged(&self) -> Result<()> {
+        self.has_diverged.store(true, Ordering::Release);
+        let mut batch = WriteBatch::new();
+        bootstrap::put_diverged(&mut batch, self.group);
+        self.engine.write(batch, Durability::Synced)
+    }
+
+    /// Whether this replica was found to differ from the other replicas.
+    pub fn has_diverged(&self) -> bool {
+        self.has_diverged.load(Ordering::Acquire)
+    }
+
+    /// Makes [`view`](Self::view) fail from now on. Call this before deleting the replica's rows: otherwise,
+    /// a read could conclude that they never existed.
+    pub(crate) fn close(&self) {
+        // An odd number means that the rows can't be read.
+        self.installs.fetch_or(1, Ordering::AcqRel);
+    }
+
+    pub fn watch(&self) -> watch::Receiver<ApplyProgress> {
+        self.progress.subscribe()
+    }
+
+    pub fn progress(&self) -> ApplyProgress {
+        *self.progress.borrow()
+    }
+
+    /// Waits until the entry at `index` has been applied. Use a timeout: if the group has stopped, this never
+    /// returns.
+    pub async fn wait_applied(&self, index: u64) {
+        let mut progress = self.progress.subscribe();
+        // `wait_for` can't fail, because the sender lives as long as `self`.
+        let _ = progress.wait_for(|progress| progress.index >= index).await;
+    }
+
+    /// Subscribes to keys accepted by `filter`. Each write is reported after it has become readable. Rows
+    /// that a snapshot replaces are not reported. The subscription ends if its receiver falls too far behind.
+    pub fn subscribe_to_keys(&self, filter: fn(&[u8]) -> bool) -> mpsc::Receiver<KeyChange> {
+        self.subscribers.add(filter)
+    }
+
+    fn publish(&self, applied: AppliedRecord) {
+        let progress = progress_of(&applied);
+        *self.applied.write() = Arc::new(applied);
+        self.progress.send_replace(progress);
+    }
+
+    fn snapshot(self: &Arc<Self>) -> GroupSnapshot {
+        let source = SnapshotSource::new(self.group, self.engine.clone());
+        Snapshot { meta: self.applied().snapshot_meta(), snapshot: SnapshotData::Source(source) }
+    }
+}
+
+fn progress_of(applied: &AppliedRecord) -> ApplyProgress {
+    ApplyProgress { index: applied.index(), closed: applied.state.closed }
+}
+
+#[derive(Clone)]
+pub struct ReplicaStateMachine {
+    replica: Arc<ReplicaData>,
+    writer: Arc<LogWriter>,
+    /// Receives the shards that are split off.
+    new_shards: Arc<NewShards>,
+    /// Receives the replicas that this one absorbs.
+    absorbed: Arc<AbsorbedReplicas>,
+    /// Closed when the left neighbour absorbs this replica.
+    fence: Arc<ReplicaFence>,
+    row_write_lock: Arc<RowWriteLock>,
+    /// Whether to reject entries that don't directly follow the last applied one.
+    without_gaps: bool,
+    /// Cancelled when the state machine and its clones are dropped. After that, nothing writes the replica's rows.
+    dropped: CancellationToken,
+    _dropped_guard: Arc<DropGuard>,
+}
+
+impl ReplicaStateMachine {
+    /// Opens a group's replica, which is empty if the group has no records on this node. First completes the
+    /// installation of a snapshot if a crash interrupted it. Call this before opening the log store, which
+    /// compares its log with the applied position.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if the records can't be read. Errors of the engine.
+    pub fn open(engine: SharedEngine, writer: Arc<LogWriter>, group: ShardId) -> Result<Self> {
+        snapshot::finish_install(engine.as_ref(), group)?;
+        let dropped = CancellationToken::new();
+        Ok(Self {
+            replica: ReplicaData::open(engine, group)?,
+            writer,
+            new_shards: Arc::default(),
+            absorbed: Arc::default(),
+            fence: Arc::default(),
+            row_write_lock: Arc::default(),
+            without_gaps: true,
+            _dropped_guard: Arc::new(dropped.clone().drop_guard()),
+            dropped,
+        })
+    }
+
+    /// Connects the replica to the node's lists of new and absorbed shards, and to the node's row write lock.
+    /// All replicas of the node share them.
+    pub(crate) fn connect(
+        self,
+        new_shards: &Arc<NewShards>,
+        absorbed: &Arc<AbsorbedReplicas>,
+        row_write_lock: &Arc<RowWriteLock>,
+    ) -> Self {
+        Self {
+            new_shards: Arc::clone(new_shards),
+            absorbed: Arc::clone(absorbed),
+            fence: absorbed.fence(self.replica.group),
+            row_write_lock: Arc::clone(row_write_lock),
+            ..self
+        }
+    }
+
+    /// Accepts gaps between entries, which openraft's test suite produces.
+    #[cfg(test)]
+    pub(crate) fn allow_gaps(mut self) -> Self {
+        self.without_gaps = false;
+        self
+    }
+
+    pub fn replica(&self) -> Arc<ReplicaData> {
+        self.replica.clone()
+    }
+
+    /// Returns a token that is cancelled when the state machine is dropped. This can be later than the
+    /// shutdown of Raft, so wait for the token before reopening the replica.
+    pub(crate) fn dropped(&self) -> CancellationToken {
+        self.dropped.clone()
+    }
+
+    /// Applies entries in one batch, then completes their proposals.
+    fn apply_chunk(&self, entries: Vec<EntryResponder<TypeConfig>>) -> Result<()> {
+        let current = self.replica.applied();
+        let mut applied = AppliedRecord::clone(&current);
+        let mut state = ShardState::clone(&current.state);
+        let mut answers = Vec::with_capacity(entries.len());
+        let (mut new_shards, mut absorbed) = (Vec::new(), Vec::new());
+        let mut batch = WriteBatch::new();
+        for (entry, responder) in entries {
+            let result = self.apply_entry(&mut applied, &mut state, &mut batch, entry)?;
+            if let Some(responder) = responder {
+                answers.push((
+                    responder,
+                    if result.is_ignored { ApplyResponse::Ignored } else { ApplyResponse::Applied },
+                ));
+            }
+            new_shards.extend(result.new_shards);
+            absorbed.extend(result.absorbed);
+        }
+        applied.state = Arc::new(state);
+        applied.put(&mut batch);
+        let new_shards = self.put_new_shards(&mut batch, new_shards)?;
+        self.absorb(&mut batch, &absorbed)?;
+        let changes = self.replica.subscribers.changes(&batch);
+        // If the left neighbour has absorbed this replica, drop the entries: the replica will be stopped
+        // soon, and a frozen shard refuses all commands anyway.
+        let Some(permission) = self.fence.enter() else { return Ok(()) };
+        let applying = self.row_write_lock.begin_apply();
+        let announced = self.replica.deleted_spans.begin_write(&batch, &applied.state.descriptor.range);
+        // No sync is needed: if a crash loses these rows, they are restored from the Raft log, which keeps
+        // each entry until its rows are on disk.
+        self.replica
+            .engine
+            .write(batch, Durability::Buffered)
+            .inspect_err(|error| self.writer.fail(error))?;
+        // Add the new shards before publishing the smaller range. Otherwise, garbage collection could see the
+        // smaller range, but not the new shards, and delete data that they need.
+        new_shards.into_iter().for_each(|new| self.new_shards.add(new));
+        self.replica.publish(applied);
+        drop((announced, applying, permission));
+        self.absorbed.complete(&absorbed);
+        for (subscriber, keys) in changes {
+            for key in keys {
+                // The subscriber may have been dropped.
+                let _ = subscriber.try_send(key);
+            }
+        }
+        for (responder, response) in answers {
+            responder.send(response);
+        }
+        Ok(())
+    }
+
+    /// Creates this node's replicas of shards that were split off. A replica may already exist if the node
+    /// was asked to create an empty one. This replica then receives its data in a snapshot.
+    fn put_new_shards(&self, batch: &mut WriteBatch, states: Vec<ShardState>) -> Result<Vec<NewShard>> {
+        let mut created = Vec::new();
+        for state in states {
+            let id = state.descriptor.id;
+            if self.replica.engine.get(Family::Group, &keys::record(id, RecordKind::Replica))?.is_none() {
+                tracing::info!(shard = %self.replica.group, new = %id, "split the shard");
+                bootstrap::put_group(batch, state);
+                // The new replica has the same wrong rows.
+                if self.replica.has_diverged() {
+                    bootstrap::put_diverged(batch, id);
+                }
+                created.push(NewShard { id, parent: self.replica.group });
+            }
+        }
+        Ok(created)
+    }
+
+    /// Takes over the rows of absorbed shards: prevents this node's replicas of these shards from writing,
+    /// and adds the deletion of their records to `batch`.
+    fn absorb(&self, batch: &mut WriteBatch, shards: &[ShardId]) -> Result<()> {
+        for shard in shards {
+            let view = self.replica.engine.view();
+            // The merge began only after all replicas of the absorbed shard were frozen. Without this replica,
+            // rows would be missing.
+            let applied = AppliedRecord::read(view.as_ref(), *shard)?;
+            let frozen = applied.and_then(|applied| applied.state.frozen.clone());
+            if frozen.is_none_or(|frozen| frozen.into != self.replica.group) {
+                return Err(Error::corrupt(format!(
+                    "shard {0} absorbs shard {shard}, but this node has no frozen replica of shard {shard}: \
+                     rebuild this node's replica of shard {0}",
+                    self.replica.group
+                )));
+            }
+            tracing::info!(shard = %self.replica.group, absorbed = %shard, "merged two shards");
+            if view.get(Family::Group, &keys::record(*shard, RecordKind::Diverged))?.is_some() {
+                self.replica.has_diverged.store(true, Ordering::Release);
+                bootstrap::put_diverged(batch, self.replica.group);
+            }
+            bootstrap::put_absorbed(batch, *shard);
+        }
+        self.absorbed.begin(shards);
+        Ok(())
+    }
+
+    fn apply_entry(
+        &self,
+        applied: &mut AppliedRecord,
+        state: &mut ShardState,
+        batch: &mut WriteBatch,
+        entry: LogEntry,
+    ) -> Result<AppliedEntry> {
+        if let Some(last) = applied.last_log_id
+            && entry.log_id.index != last.index + 1
+            && self.without_gaps
+        {
+            return Err(Error::corrupt(format!(
+                "group {} can't apply entry {} after {last}: entries are missing",
+                self.replica.group, entry.log_id
+            )));
+        }
+        applied.apply(state, batch, entry)
+    }
+
+    async fn install(&self, meta: &SnapshotMeta, data: SnapshotData) -> Result<()> {
+        let replica = self.replica.clone();
+        let mut received = match data {
+            SnapshotData::Received(received) => received,
+            SnapshotData::Source(source) => {
+                let engine = replica.engine.clone();
+                blocking(move || source.copy_to(&engine)).await?
+            }
+        };
+        received.check(self.replica.group, meta)?;
+        let _reserved = received.take_reservation();
+        let _installing = self.row_write_lock.begin_install();
+        // After a split, the snapshot may cover only a part of the rows that this replica has. The other rows
+        // must be deleted as well.
+        let previous = replica.state().extent();
+        let absorbed = received.absorbed();
+        let record = received
+            .into_record(previous)
+            .ok_or_else(|| Error::corrupt("the snapshot has already been installed"))?;
+        let staged = record.staged.clone();
+        let mut batch = WriteBatch::new();
+        for shard in &absorbed {
+            tracing::info!(shard = %replica.group, absorbed = %shard, "installing a snapshot that merges two shards");
+            bootstrap::put_absorbed(&mut batch, *shard);
+        }
+        batch.put(Family::Group, keys::record(replica.group, RecordKind::Installing), codec::encode(&record));
+        // Openraft may have removed log entries that contradict the snapshot. Sync the log before the first
+        // row is replaced. Otherwise, a crash could bring these entries back.
+        self.writer.sync().await?;
+        let writer = self.writer.clone();
+        let (fence, node_absorbed) = (self.fence.clone(), self.absorbed.clone());
+        let lock = self.row_write_lock.clone();
+        let install = move || {
+            // If the left neighbour has absorbed this replica, discard the snapshot. The replica will be
+            // stopped soon.
+            let Some(_permission) = fence.enter() else { return replica.engine.discard_staged(&staged) };
+            node_absorbed.begin(&absorbed);
+            replica.engine.write(batch, Durability::Synced)?;
+            replica.installs.fetch_add(1, Ordering::AcqRel);
+            let _announced = replica.deleted_spans.begin_replacement(&record.applied.state.descriptor.range);
+            delete_unshared_journals(replica.engine.as_ref(), &lock, &record.replaced, Some(replica.group))?;
+            snapshot::finish_install(replica.engine.as_ref(), replica.group)?;
+            replica.has_snapshot.store(true, Ordering::Release);
+            replica.publish(record.applied);
+            replica.has_diverged.store(false, Ordering::Release);
+            replica.installs.fetch_add(1, Ordering::AcqRel);
+            node_absorbed.complete(&absorbed);
+            replica.engine.discard_staged(&staged)
+        };
+        blocking(move || install().inspect_err(|error| writer.fail(error))).await
+    }
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    match task::spawn_blocking(work).await {
+        Ok(result) => result,
+        Err(error) => {
+            Err(Error::unavailable(format!("writing the rows of a replica was interrupted: {error}")))
+        }
+    }
+}
+
+impl RaftStateMachine<TypeConfig> for ReplicaStateMachine {
+    type SnapshotData = SnapshotData;
+    type SnapshotBuilder = SnapshotBuilder;
+
+    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
+        let applied = self.replica.applied();
+        Ok((applied.last_log_id, applied.membership.clone()))
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
+    where
+        S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
+    {
+        while let Some(first) = entries.next().await {
+            let first = first?;
+            let mut bytes = counted_bytes(&first.0);
+            let mut chunk = vec![first];
+            let mut failed = None;
+            // Add the entries that are already available.
+            while chunk.len() < CHUNK_ENTRIES && bytes < CHUNK_BYTES {
+                match entries.next().now_or_never() {
+                    Some(Some(Ok(next))) => {
+                        bytes += counted_bytes(&next.0);
+                        chunk.push(next);
+                    }
+                    Some(Some(Err(error))) => {
+                        failed = Some(error);
+                        break;
+                    }
+                    Some(None) | None => break,
+                }
+            }
+            let machine = self.clone();
+            let apply = move || machine.replica.write_timer.measure(|| machine.apply_chunk(chunk));
+            let is_short = bytes < BLOCKING_BYTES && self.replica.engine.has_room();
+            let applied = if is_short { apply() } else { blocking(apply).await };
+            applied.map_err(io::Error::other)?;
+            if let Some(error) = failed {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        SnapshotBuilder(self.replica.clone(), self.fence.clone())
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: SnapshotData,
+    ) -> Result<(), io::Error> {
+        self.install(meta, snapshot).await.map_err(io::Error::other)
+    }
+
+    /// Returns a handle to the live replica. The rows are read when the snapshot is sent, so they may be
+    /// newer than the returned metadata.
+    async fn get_current_snapshot(&mut self) -> Result<Option<GroupSnapshot>, io::Error> {
+        Ok(self.replica.has_snapshot.load(Ordering::Acquire).then(|| self.replica.snapshot()))
+    }
+}
+
+/// Builds snapshots for openraft. Nothing is copied, because the replica's applied data on disk serves as the
+/// snapshot.
+pub struct SnapshotBuilder(Arc<ReplicaData>, Arc<ReplicaFence>);
+
+impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
+    type SnapshotData = SnapshotData;
+
+    async fn build_snapshot(&mut self) -> Result<GroupSnapshot, io::Error> {
+        let snapshot = self.0.snapshot();
+        let mut batch = WriteBatch::new();
+        let key = keys::record(self.0.group, RecordKind::Snapshot);
+        batch.put(Family::Group, key, codec::encode(&snapshot.meta.last_log_id));
+        // An absorbed replica must not write records any more.
+        if let Some(_permission) = self.1.enter() {
+            self.0.engine.write(batch, Durability::Buffered).map_err(io::Error::other)?;
+        }
+        self.0.has_snapshot.store(true, Ordering::Release);
+        Ok(snapshot)
+    }
+}

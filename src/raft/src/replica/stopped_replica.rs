@@ -1,0 +1,168 @@
+//! Reads a replica of a stopped node without changing it. Its most recent rows are only in the log.
+
+use crate::keys::{self, RecordKind};
+use crate::{AppliedRecord, LogId, SegmentLog};
+use kvorum_core::shard::{OwnershipProof, RangeCopy, ShardState};
+use kvorum_storage::engine::{BatchEntry, Family, Overlay, View, WriteBatch, WrittenRows};
+use kvorum_types::{Error, KeyRange, Result, ShardId, Timestamp};
+
+/// A replica as if it had applied its whole log.
+pub struct StoppedReplica {
+    /// The index of the last entry whose rows are in the store.
+    pub applied_index: u64,
+    /// The index of the last usable log entry.
+    pub last_index: u64,
+    /// The state after this entry.
+    pub state: ShardState,
+    /// The rows of the entries after `applied_index`.
+    pub rows: WrittenRows,
+    /// The ranges of which the replica has all rows.
+    pub copies: Vec<RangeCopy>,
+}
+
+type OwnedRange = (KeyRange, (Timestamp, OwnershipProof));
+
+impl StoppedReplica {
+    /// Reads a replica. Returns `None` if it was waiting for a snapshot, or was installing one.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if an entry or record is damaged, or if entries between the store and the log are missing.
+    pub fn read(view: &dyn View, log: &SegmentLog, shard: ShardId) -> Result<Option<Self>> {
+        let has = |kind| view.get(Family::Group, &keys::record(shard, kind)).map(|record| record.is_some());
+        let (is_installing, has_diverged) = (has(RecordKind::Installing)?, has(RecordKind::Diverged)?);
+        let Some(mut applied) = AppliedRecord::read(view, shard)?.filter(|_| !is_installing) else {
+            return Ok(None);
+        };
+        let Some(mut last) = applied.last_log_id else { return Ok(None) };
+        let (applied_index, stored) = (last.index, applied.state.clone());
+        let (mut state, mut rows) = (ShardState::clone(&stored), Overlay::new(view));
+        let mut ranges = Vec::new();
+        let continues = continues_after(log, shard, last)?;
+        while continues && let Some(next) = log.read(shard, last.index + 1)? {
+            let (id, mut after, mut batch) = (next.entry.log_id, state.clone(), WriteBatch::new());
+            let absorbed = applied.apply(&mut after, &mut batch, next.entry)?.absorbed;
+            let absorbed = absorbed.into_iter().map(|other| frozen_range(view, other, &after));
+            // If the neighbour has been unfrozen, neither this entry nor a later one was committed.
+            let Some(absorbed) = absorbed.collect::<Result<Option<Vec<_>>>>()? else { break };
+            ranges.extend(absorbed);
+            add_rows(&mut rows, batch)?;
+            (state, last) = (after, id);
+        }
+        let is_unfrozen = stored.frozen.is_some() && stored.frozen != state.frozen;
+        let proof = if is_unfrozen { OwnershipProof::Unfrozen } else { OwnershipProof::Applied };
+        ranges.push((stored.stored_range().clone(), (stored.closed, proof)));
+        let last_entry = (last.leader_id.term, last.leader_id.node_id, last.index);
+        let copy = |(range, owned)| RangeCopy { shard, range, owned, last_entry, has_diverged };
+        let copies = ranges.into_iter().map(copy).collect();
+        Ok(Some(Self { applied_index, last_index: last.index, state, rows: rows.into_parts().1, copies }))
+    }
+}
+
+/// Whether the entries after the applied index follow the applied entry, and not an entry that it has replaced.
+fn continues_after(log: &SegmentLog, shard: ShardId, applied: LogId) -> Result<bool> {
+    match log.summary(shard).purged {
+        Some(purged) if purged.index > applied.index => Err(Error::corrupt(format!(
+            "the log of shard {shard} begins after entry {}, but its rows in the store end with entry {}",
+            purged.index, applied.index
+        ))),
+        _ => Ok(log.entry(shard, applied.index).is_none_or(|entry| entry.log_id == applied)),
+    }
+}
+
+/// Returns the range of `neighbour` if it is still frozen for the merge that results in the state `merged`.
+fn frozen_range(view: &dyn View, neighbour: ShardId, merged: &ShardState) -> Result<Option<OwnedRange>> {
+    let Some(AppliedRecord { state, .. }) = AppliedRecord::read(view, neighbour)? else { return Ok(None) };
+    let frozen = state
+        .frozen
+        .as_ref()
+        .filter(|frozen| frozen.into == merged.descriptor.id && frozen.at < merged.range_since);
+    Ok(frozen.map(|frozen| (frozen.range.clone(), (state.closed, OwnershipProof::Absorbed))))
+}
+
+fn add_rows(rows: &mut Overlay<'_>, batch: WriteBatch) -> Result<()> {
+    for write in batch {
+        match write {
+            BatchEntry::Put(family, key, value) => rows.put(family, key, value),
+            BatchEntry::Delete(family, key) => rows.delete(family, key),
+            BatchEntry::DeleteRange(..) => {
+                return Err(Error::corrupt("a log entry deletes a range, which no command does"));
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use openraft::impls::EntryPayload;
+
+    use super::*;
+    use crate::segments::LogChange;
+    use crate::{LeaderId, LogEntry, MemorySegments, Payload, put_group};
+    use kvorum_core::shard::{self, Evaluator, FrozenShard, ShardCommand};
+    use kvorum_storage::engine::{Durability, Engine, MemoryEngine};
+    use kvorum_types::{Epoch, NodeId, Operation, RequestId, ShardDescriptor, codec};
+
+    fn state(id: u64, start: &'static str, end: &'static str) -> ShardState {
+        let range = KeyRange::new(start, Some(end.into()));
+        ShardState::new(ShardDescriptor {
+            id: ShardId(id),
+            range,
+            epoch: Epoch(1),
+            replicas: vec![NodeId(1)],
+        })
+    }
+
+    /// Returns the copies of the first of the `stored` replicas, whose log ends with an unapplied `operation`.
+    fn copies(stored: &[ShardState], (term, ts): (u64, u64), operation: Operation) -> Vec<RangeCopy> {
+        let (engine, mut batch, segments) =
+            (MemoryEngine::new(), WriteBatch::new(), MemorySegments::default());
+        stored.iter().for_each(|state| put_group(&mut batch, state.clone()));
+        engine.write(batch, Durability::Synced).unwrap();
+        SegmentLog::create(&segments).unwrap();
+        let (log, view, group) =
+            (SegmentLog::open(Arc::new(segments)).unwrap(), engine.view(), stored[0].descriptor.id);
+        let command =
+            ShardCommand::new(RequestId { seen_ts: Timestamp(1), unique: 1 }, Timestamp(ts), operation);
+        let evaluated =
+            Evaluator::default().evaluate(term, (&stored[0], &*view), &[command], &|_, run| run()).unwrap();
+        let payload = EntryPayload::Normal(Payload(evaluated.entry.unwrap().encode()));
+        let entry = LogEntry { log_id: LogId::new(LeaderId { term, node_id: NodeId(1) }, 2), payload };
+        log.write(&[LogChange::Append { group, entry, end_position: 1 }], true).unwrap();
+        StoppedReplica::read(&*view, &log, group).unwrap().unwrap().copies
+    }
+
+    #[test]
+    fn the_uncommitted_split_of_an_old_leader_hides_no_write() {
+        let whole = [state(7, "a", "z")];
+        let written = copies(&whole, (4, 100), Operation::Put { key: "x".into(), value: "1".into() });
+        let split = copies(
+            &whole,
+            (3, 200),
+            Operation::Split { at: "m".into(), child: ShardId(8), by_operator: true },
+        );
+        assert_eq!(
+            shard::newest_copies(&[written, split].concat())[1],
+            (whole[0].descriptor.range.clone(), Some(0))
+        );
+    }
+
+    #[test]
+    fn a_merge_counts_only_while_the_neighbour_is_frozen_for_it() {
+        let right = state(8, "m", "z");
+        let frozen_at = |at| {
+            let frozen =
+                FrozenShard { into: ShardId(7), range: right.descriptor.range.clone(), at: Timestamp(at) };
+            ShardState { frozen: Some(frozen), closed: Timestamp(at), ..state(8, "m", "m") }
+        };
+        let absorb = Operation::Absorb { state: codec::encode(&frozen_at(50)).into() };
+        for (neighbour, ranges) in [(frozen_at(50), 2), (right.clone(), 1), (frozen_at(150), 1)] {
+            assert_eq!(copies(&[state(7, "a", "m"), neighbour], (3, 100), absorb.clone()).len(), ranges);
+        }
+        let unfrozen = copies(&[frozen_at(50)], (3, 120), Operation::Unfreeze { frozen_at: Timestamp(50) });
+        assert_eq!(unfrozen[0].owned, (Timestamp(50), OwnershipProof::Unfrozen));
+    }
+}

@@ -1,0 +1,58 @@
+//! A semaphore whose permits are amounts of memory.
+
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Log entries are large if those that are read or sent together have at least this size. All shards of a node share
+/// the limits for large entries, so that its memory doesn't grow with their number. Smaller entries never wait for
+/// these limits.
+pub(crate) const LARGE_ENTRIES_BYTES: u64 = 1024 * 1024;
+
+/// Limits the total size of the work in progress. Callers are served in order. Clones share the capacity.
+#[derive(Clone)]
+pub(crate) struct ByteSemaphore {
+    free_kib: Arc<Semaphore>,
+    capacity_kib: u32,
+}
+
+/// Returns its bytes to the [`ByteSemaphore`] when it is dropped.
+pub(crate) struct BytePermit {
+    _kib: Option<OwnedSemaphorePermit>,
+}
+
+impl ByteSemaphore {
+    pub(crate) fn new(capacity_bytes: u64) -> Self {
+        let capacity_kib = kib(capacity_bytes).max(1);
+        Self { free_kib: Arc::new(Semaphore::new(capacity_kib as usize)), capacity_kib }
+    }
+
+    /// Waits until `size_bytes` are free. A size above the capacity waits until all bytes are free.
+    pub(crate) async fn acquire(&self, size_bytes: u64) -> BytePermit {
+        let wanted_kib = kib(size_bytes).min(self.capacity_kib);
+        // This can't fail, because the semaphore is never closed.
+        BytePermit { _kib: Arc::clone(&self.free_kib).acquire_many_owned(wanted_kib).await.ok() }
+    }
+}
+
+fn kib(bytes: u64) -> u32 {
+    u32::try_from(bytes.div_ceil(1024)).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn a_size_above_the_capacity_runs_alone() {
+        let semaphore = ByteSemaphore::new(4096);
+        let small = semaphore.acquire(1).now_or_never().expect("free");
+        assert!(semaphore.acquire(3072).now_or_never().is_some());
+        assert!(semaphore.acquire(u64::MAX).now_or_never().is_none());
+        drop(small);
+        let _large = semaphore.acquire(u64::MAX).now_or_never().expect("free");
+        assert!(semaphore.acquire(1).now_or_never().is_none());
+    }
+}

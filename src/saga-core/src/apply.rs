@@ -1,0 +1,543 @@
+//! Starts sagas and applies the events of workers, timers and other sagas.
+//!
+//! The automatic transitions after an event are in `advance` and `compensate`.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::event::{HistoryEntry, HistoryEntryKind, SagaChange, SagaEvent, Signal, TransitionError};
+use super::result::check_result;
+use super::state::{
+    AfterCompensation, ParentSaga, PauseCause, SagaPhase, SagaState, StepState, task_definition,
+};
+use super::task::backoff_ms;
+use super::{
+    Definition, Failure, StepKind, TaskDefinition, TaskEvent, TaskKind, TaskRef, TaskState, TaskStatus,
+    TaskToken,
+};
+use kvorum_types::limits;
+
+/// The number of idempotency keys that a saga remembers.
+const MAX_SEEN_REQUESTS: usize = 100;
+
+/// The options of a new saga, besides its definition.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct StartOptions {
+    /// The priority of the saga's tasks in their queues. Higher-priority tasks are dispatched first.
+    pub priority: u8,
+    /// User-defined attributes. Clients can list the sagas with a given attribute value.
+    pub attributes: BTreeMap<String, String>,
+    /// The parent; `None` if this is not a child saga.
+    pub parent: Option<ParentSaga>,
+    /// A hash of the input.
+    pub input_hash: u64,
+    /// The size of the input.
+    pub input_bytes: u64,
+}
+
+/// Starts a saga. Returns its initial state, and the change to store with it.
+pub fn start(definition: &Definition, options: StartOptions, now_ms: u64) -> (SagaState, SagaChange) {
+    let state = SagaState {
+        name: definition.name().to_owned(),
+        version: definition.version(),
+        created_ms: now_ms,
+        closed_ms: 0,
+        priority: options.priority,
+        attributes: options.attributes,
+        parent: options.parent,
+        input_hash: options.input_hash,
+        phase: SagaPhase::Forward,
+        stage: 0,
+        pause: None,
+        paused_ms: 0,
+        reason: String::new(),
+        deadline_ms: definition.timeout_ms().map(|timeout_ms| now_ms.saturating_add(timeout_ms)),
+        steps: vec![StepState::default(); definition.steps().len()],
+        fence: 0,
+        history_len: 0,
+        input_bytes: options.input_bytes,
+        signals: Vec::new(),
+        seen_requests: Vec::new(),
+        outbox: Vec::new(),
+        last_message_id: 0,
+    };
+    let mut machine = SagaMachine { state, definition, now_ms, change: SagaChange::default() };
+    machine.record(None, HistoryEntryKind::Started);
+    machine.advance();
+    machine.finish()
+}
+
+/// Applies an event to a saga. Returns its next state, and the change to store with it.
+///
+/// `definition` must be the version that the saga was started with. `now_ms` is the current time by the saga
+/// engine's clock, in milliseconds since 1970.
+///
+/// # Errors
+///
+/// Returns a [`TransitionError`] with the reason if the event changes nothing.
+pub fn apply(
+    state: &SagaState,
+    definition: &Definition,
+    now_ms: u64,
+    event: SagaEvent,
+) -> Result<(SagaState, SagaChange), TransitionError> {
+    let mut machine = SagaMachine { state: state.clone(), definition, now_ms, change: SagaChange::default() };
+    machine.handle(event)?;
+    Ok(machine.finish())
+}
+
+/// A saga during a transition: its new state, and the change to store with it.
+pub(super) struct SagaMachine<'d> {
+    pub(super) state: SagaState,
+    pub(super) definition: &'d Definition,
+    pub(super) now_ms: u64,
+    pub(super) change: SagaChange,
+}
+
+impl SagaMachine<'_> {
+    fn finish(mut self) -> (SagaState, SagaChange) {
+        self.state.history_len += self.change.history.len() as u64;
+        (self.state, self.change)
+    }
+
+    pub(super) fn record(&mut self, step: Option<usize>, kind: HistoryEntryKind) {
+        self.change.must_store = true;
+        self.change.history.push(HistoryEntry { at_ms: self.now_ms, step, kind });
+    }
+
+    fn handle(&mut self, event: SagaEvent) -> Result<(), TransitionError> {
+        match event {
+            SagaEvent::Dispatch { task, worker } => self.dispatch(task, worker),
+            SagaEvent::Return { token } => self.return_task(token),
+            SagaEvent::Complete { token, output, is_committed } => self.complete(token, output, is_committed),
+            SagaEvent::Fail { token, failure } => self.fail(token, failure),
+            SagaEvent::Heartbeat { token } => self.heartbeat(token),
+            SagaEvent::Tick => self.tick(),
+            SagaEvent::Signal(signal) => self.once(signal.id, |machine| machine.signal(signal)),
+            SagaEvent::Cancel { reason } => self.cancel(reason),
+            SagaEvent::Terminate { reason } => self.terminate(reason),
+            SagaEvent::Pause { reason } => self.pause(reason),
+            SagaEvent::Resume => self.resume(),
+            SagaEvent::Retry { step } => self.retry(step),
+            SagaEvent::Resolve { step, is_done } => self.resolve(step, is_done),
+            SagaEvent::Reset { step } => self.reset(step),
+            SagaEvent::ChildClosed { created_ms, .. } if created_ms != self.state.created_ms => {
+                Err(TransitionError::Stale {
+                    why: "it belongs to an earlier saga with the same id".to_owned(),
+                })
+            }
+            SagaEvent::ChildClosed { token, outcome, output, .. } => {
+                self.child_closed(token, outcome, output)
+            }
+            SagaEvent::ChildStartFailed { token, created_ms, why } => {
+                self.child_start_failed(token, created_ms, why)
+            }
+            SagaEvent::MessageDelivered { id } => self.message_delivered(id),
+            SagaEvent::TakenOver => self.taken_over(),
+            SagaEvent::StartCommitted => self.start_committed(),
+            SagaEvent::Once { request_id, event } => self.once(request_id, |machine| machine.handle(*event)),
+        }
+    }
+
+    /// Runs `action` unless it has already succeeded for the same idempotency key.
+    fn once(
+        &mut self,
+        request_id: u128,
+        action: impl FnOnce(&mut Self) -> Result<(), TransitionError>,
+    ) -> Result<(), TransitionError> {
+        if self.state.seen_requests.contains(&request_id) {
+            return Err(TransitionError::NoChange);
+        }
+        action(self)?;
+        if self.state.seen_requests.len() >= MAX_SEEN_REQUESTS {
+            self.state.seen_requests.remove(0);
+        }
+        self.state.seen_requests.push(request_id);
+        self.change.must_store = true;
+        Ok(())
+    }
+
+    fn dispatch(&mut self, at: TaskRef, worker: String) -> Result<(), TransitionError> {
+        let task_def = self.task_def(at)?.clone();
+        if self.state.is_closed() || self.state.pause.is_some() {
+            return Err(TransitionError::invalid_state(format!(
+                "the saga is {}",
+                self.state.status().name()
+            )));
+        }
+        let (fence, now_ms) = (self.state.fence + 1, self.now_ms);
+        let task = self.task_mut(at)?;
+        if !task.step(TaskEvent::Dispatch) {
+            return Err(TransitionError::invalid_state(format!("the task is {}", task.status.name())));
+        }
+        task.attempts = task.attempts.saturating_add(1);
+        task.fence = fence;
+        task.started_ms = now_ms;
+        task.worker = worker.clone();
+        task.due_ms = task.lease_end_ms(&task_def.timeouts, now_ms);
+        let attempt = task.attempts;
+        self.state.fence = fence;
+        self.record(Some(at.step), HistoryEntryKind::Dispatched { kind: at.kind, attempt, worker });
+        Ok(())
+    }
+
+    fn return_task(&mut self, token: TaskToken) -> Result<(), TransitionError> {
+        self.task_def(token.task)?;
+        self.check_current(token)?;
+        let is_halting = token.task.kind == TaskKind::Action && self.is_halting();
+        let task = self.task_mut(token.task)?;
+        if !task.step(TaskEvent::Return) {
+            return Err(TransitionError::NoChange);
+        }
+        // An attempt that did not reach a worker does not count towards `max_attempts`.
+        task.attempts = task.attempts.saturating_sub(1);
+        // The history already shows the dispatch, so it must also show that the task was returned.
+        self.record(Some(token.task.step), HistoryEntryKind::Returned { kind: token.task.kind });
+        if is_halting {
+            self.give_up(token.task);
+        }
+        self.advance();
+        Ok(())
+    }
+
+    fn complete(
+        &mut self,
+        token: TaskToken,
+        output: Bytes,
+        is_committed: bool,
+    ) -> Result<(), TransitionError> {
+        let at = token.task;
+        let task_def = self.task_def(at)?.clone();
+        self.check_current(token)?;
+        // An output that the step's own transaction has committed can no longer be rejected, so it is not
+        // checked.
+        if !is_committed {
+            check_result(at.kind, &task_def, &output, self.state.carried_bytes())
+                .map_err(|why| TransitionError::InvalidResult { why })?;
+        }
+        let took_effect = &*output == b"true";
+        self.complete_task(at, output);
+        if at.kind == TaskKind::Check {
+            self.settle_pivot(at.step, took_effect);
+        }
+        self.advance();
+        Ok(())
+    }
+
+    pub(super) fn complete_task(&mut self, at: TaskRef, output: Bytes) {
+        let Some(task) = self.state.task_mut(at) else { return };
+        if !task.step(TaskEvent::Complete) {
+            return;
+        }
+        let attempt = task.attempts;
+        task.failure = None;
+        if at.kind == TaskKind::Action {
+            self.set_output(at.step, output);
+        }
+        self.record(Some(at.step), HistoryEntryKind::Completed { kind: at.kind, attempt });
+    }
+
+    pub(super) fn set_output(&mut self, step: usize, output: Bytes) {
+        if let Some(state) = self.state.steps.get_mut(step) {
+            state.output_bytes = output.len() as u64;
+        }
+        self.change.outputs.push((step, output));
+    }
+
+    fn fail(&mut self, token: TaskToken, failure: Failure) -> Result<(), TransitionError> {
+        self.task_def(token.task)?;
+        let ended = self.state.task(token.task).filter(|task| task.fence == token.fence);
+        let has_failed = |task: &TaskState| {
+            matches!(task.status, TaskStatus::Backoff | TaskStatus::Ready | TaskStatus::Failed)
+        };
+        let is_same =
+            |known: &Failure| *known == failure || *known == exceeded_schedule_to_close(failure.clone());
+        if ended.is_some_and(|task| has_failed(task) && task.failure.as_ref().is_some_and(is_same)) {
+            // The worker has sent the same report before.
+            return Err(TransitionError::NoChange);
+        }
+        self.check_current(token)?;
+        self.end_attempt(token.task, failure);
+        self.advance();
+        Ok(())
+    }
+
+    fn end_attempt(&mut self, at: TaskRef, failure: Failure) {
+        let Some(task_def) = task_definition(self.definition, at).cloned() else { return };
+        let is_halting = at.kind == TaskKind::Action && self.is_halting();
+        let salt = self.state.created_ms.rotate_left(32) ^ self.state.fence;
+        let now_ms = self.now_ms;
+        let Some(task) = self.state.task_mut(at) else { return };
+        // A transaction that was not committed had no effect, whatever its worker reports.
+        task.outcome_unknown |= at.kind == TaskKind::Action && !failure.did_nothing && !task_def.is_txn;
+        let attempt_since_retry = task.attempts.saturating_sub(task.attempts_before_retry).max(1);
+        let backoff_ms = backoff_ms(&task_def.retry, attempt_since_retry, salt);
+        let due_ms = now_ms.saturating_add(backoff_ms);
+        let is_late = task.close_by_ms(&task_def.timeouts).is_some_and(|close_by| close_by <= due_ms);
+        let is_final = failure.is_final
+            || task_def.retry.final_kinds.contains(&failure.kind)
+            || task.is_exhausted(&task_def.retry)
+            || is_halting;
+        let failure = if is_late && !is_final { exceeded_schedule_to_close(failure) } else { failure };
+        task.failure = Some(failure.clone());
+        let (kind, attempt) = (at.kind, task.attempts);
+        if is_final || is_late {
+            task.step(TaskEvent::Fail);
+            self.record(Some(at.step), HistoryEntryKind::Failed { kind, attempts: attempt, failure });
+        } else {
+            task.step(TaskEvent::FailAttempt);
+            task.due_ms = due_ms;
+            self.record(
+                Some(at.step),
+                HistoryEntryKind::AttemptFailed { kind, attempt, failure, backoff_ms },
+            );
+        }
+    }
+
+    fn heartbeat(&mut self, token: TaskToken) -> Result<(), TransitionError> {
+        let task_def = self.task_def(token.task)?.clone();
+        self.check_current(token)?;
+        let now_ms = self.now_ms;
+        let task = self.task_mut(token.task)?;
+        task.due_ms = task.lease_end_ms(&task_def.timeouts, now_ms);
+        Ok(())
+    }
+
+    fn tick(&mut self) -> Result<(), TransitionError> {
+        let is_paused = self.state.pause.is_some();
+        if self.state.is_closed() {
+            return Err(TransitionError::NoChange);
+        }
+        let tasks: Vec<(TaskRef, TaskState)> =
+            self.state.all_tasks().map(|(at, task)| (at, task.clone())).collect();
+        for (at, task) in tasks {
+            self.tick_task(at, &task, is_paused);
+        }
+        let is_late = self.state.deadline_ms.is_some_and(|deadline_ms| deadline_ms <= self.now_ms);
+        if is_late
+            && !is_paused
+            && self.state.phase == SagaPhase::Forward
+            && !self.state.is_past_pivot(self.definition)
+        {
+            self.record(None, HistoryEntryKind::TimedOut);
+            self.halt(AfterCompensation::Fail, "the saga took longer than its timeout_ms".to_owned());
+        }
+        self.advance();
+        if self.change.must_store { Ok(()) } else { Err(TransitionError::NoChange) }
+    }
+
+    fn tick_task(&mut self, at: TaskRef, task: &TaskState, is_paused: bool) {
+        let task_def = task_definition(self.definition, at);
+        let is_due = task.due_ms <= self.now_ms;
+        let is_late = task_def
+            .and_then(|task_def| task.close_by_ms(&task_def.timeouts))
+            .is_some_and(|close_by| close_by <= self.now_ms);
+        match (task.status, task_def) {
+            (TaskStatus::Running, Some(task_def)) if is_due => {
+                let failure = lease_expired(task, task_def, self.now_ms);
+                self.end_attempt(at, failure);
+            }
+            (TaskStatus::Running, None) if is_due && !is_paused => self.end_wait(at),
+            (TaskStatus::Ready | TaskStatus::Backoff, Some(_)) if is_late && !is_paused => {
+                let failure = exceeded_schedule_to_close(task.failure.clone().unwrap_or_default());
+                let attempts = task.attempts;
+                if let Some(task) = self.state.task_mut(at) {
+                    task.step(TaskEvent::Fail);
+                    task.failure = Some(failure.clone());
+                }
+                self.record(Some(at.step), HistoryEntryKind::Failed { kind: at.kind, attempts, failure });
+            }
+            (TaskStatus::Backoff, _) if is_due && !is_paused => {
+                if let Some(task) = self.state.task_mut(at) {
+                    task.step(TaskEvent::EndBackoff);
+                }
+                self.change.must_store = true;
+            }
+            _ => {}
+        }
+    }
+
+    /// Completes a sleep. Fails a signal step whose signal has not arrived in time.
+    fn end_wait(&mut self, at: TaskRef) {
+        match self.definition.step(at.step).map(|step| &step.kind) {
+            Some(StepKind::Sleep { .. }) => self.complete_task(at, Bytes::new()),
+            Some(StepKind::Signal { signal, .. }) => {
+                let message = format!("timed out waiting for signal {signal}");
+                let failure = Failure { message, did_nothing: true, is_final: true, ..Failure::default() };
+                self.fail_wait(at, failure, false);
+            }
+            Some(StepKind::Task(_) | StepKind::Child { .. }) | None => {}
+        }
+    }
+
+    pub(super) fn fail_wait(&mut self, at: TaskRef, failure: Failure, outcome_unknown: bool) {
+        let Some(task) = self.state.task_mut(at) else { return };
+        if task.step(TaskEvent::Fail) {
+            task.outcome_unknown |= outcome_unknown;
+            task.failure = Some(failure.clone());
+            self.record(Some(at.step), HistoryEntryKind::Failed { kind: at.kind, attempts: 1, failure });
+        }
+    }
+
+    fn signal(&mut self, signal: Signal) -> Result<(), TransitionError> {
+        self.check_open()?;
+        self.check_signal_fits(&signal)?;
+        self.record(None, HistoryEntryKind::Signalled { name: signal.name.clone() });
+        self.state.signals.push(signal);
+        self.advance();
+        Ok(())
+    }
+
+    fn check_signal_fits(&self, signal: &Signal) -> Result<(), TransitionError> {
+        let bytes: usize = self.state.signals.iter().map(|signal| signal.payload.len()).sum();
+        if self.state.signals.len() >= limits::MAX_SAGA_SIGNALS
+            || bytes + signal.payload.len() > limits::MAX_SAGA_PAYLOAD_BYTES
+        {
+            return Err(TransitionError::invalid_state(format!(
+                "the saga has {} signals with {bytes} bytes that no step has consumed yet; the limits are {} \
+                 and {}: send the signal again once some are consumed",
+                self.state.signals.len(),
+                limits::MAX_SAGA_SIGNALS,
+                limits::MAX_SAGA_PAYLOAD_BYTES
+            )));
+        }
+        let total = self.state.carried_bytes().saturating_add(signal.payload.len() as u64);
+        if total > limits::MAX_SAGA_BYTES as u64 {
+            return Err(TransitionError::invalid_state(format!(
+                "with this signal, the saga's input, outputs and signals would have {total} bytes, over the \
+                 limit of {}: store large values under their own keys, and send the keys",
+                limits::MAX_SAGA_BYTES
+            )));
+        }
+        Ok(())
+    }
+
+    fn taken_over(&mut self) -> Result<(), TransitionError> {
+        let now_ms = self.now_ms;
+        let leases: Vec<(TaskRef, TaskDefinition)> = self
+            .state
+            .all_tasks()
+            .filter(|(_, task)| task.status == TaskStatus::Running)
+            .filter_map(|(at, _)| task_definition(self.definition, at).map(|task_def| (at, task_def.clone())))
+            .filter(|(_, task_def)| task_def.timeouts.heartbeat_ms.is_some())
+            .collect();
+        for (at, task_def) in leases {
+            let task = self.task_mut(at)?;
+            task.due_ms = task.due_ms.max(task.lease_end_ms(&task_def.timeouts, now_ms));
+        }
+        Ok(())
+    }
+
+    /// Restarts all timeouts after the transaction that started the saga has been committed.
+    fn start_committed(&mut self) -> Result<(), TransitionError> {
+        let delay_ms = self.now_ms.saturating_sub(self.state.created_ms);
+        let postpone = |at_ms: &mut u64| *at_ms = at_ms.saturating_add(delay_ms);
+        self.state.deadline_ms.iter_mut().for_each(postpone);
+        for step in &mut self.state.steps {
+            let task = &mut step.action;
+            if task.status != TaskStatus::Idle {
+                [&mut task.scheduled_ms, &mut task.started_ms, &mut task.due_ms]
+                    .into_iter()
+                    .for_each(postpone);
+            }
+        }
+        self.change.must_store = true;
+        Ok(())
+    }
+
+    /// Checks that a token belongs to the task's current attempt, and that this attempt is still running.
+    pub(super) fn check_current(&self, token: TaskToken) -> Result<(), TransitionError> {
+        let task = self.state.task(token.task).ok_or_else(no_such_step)?;
+        if token.fence == 0 || token.fence > self.state.fence {
+            return Err(TransitionError::invalid_state("unknown task token"));
+        }
+        if task.fence != token.fence {
+            let why = match task.worker.as_str() {
+                "" => "the saga has been reset since".to_owned(),
+                worker => format!("its lease expired, and the task was dispatched again to {worker:?}"),
+            };
+            return Err(TransitionError::Stale { why });
+        }
+        match task.status {
+            TaskStatus::Running if !self.state.is_closed() => Ok(()),
+            TaskStatus::Done => Err(TransitionError::NoChange),
+            TaskStatus::Backoff | TaskStatus::Failed | TaskStatus::Ready => {
+                Err(TransitionError::Stale { why: "it has already failed, or its lease expired".to_owned() })
+            }
+            TaskStatus::Running | TaskStatus::Withdrawn | TaskStatus::Idle => {
+                Err(TransitionError::Stale { why: format!("the saga is {}", self.state.status().name()) })
+            }
+        }
+    }
+
+    fn task_def(&self, at: TaskRef) -> Result<&TaskDefinition, TransitionError> {
+        task_definition(self.definition, at)
+            .ok_or_else(|| TransitionError::invalid_state("no worker executes this task"))
+    }
+
+    pub(super) fn task_mut(&mut self, at: TaskRef) -> Result<&mut TaskState, TransitionError> {
+        self.state.task_mut(at).ok_or_else(no_such_step)
+    }
+
+    pub(super) fn check_open(&self) -> Result<(), TransitionError> {
+        match self.state.outcome() {
+            None => Ok(()),
+            Some(outcome) => Err(TransitionError::invalid_state(format!(
+                "the saga has already ended: it is {}",
+                outcome.name()
+            ))),
+        }
+    }
+
+    pub(super) fn is_halting(&self) -> bool {
+        matches!(self.state.phase, SagaPhase::Halting { .. })
+    }
+
+    pub(super) fn step_name(&self, step: usize) -> &str {
+        self.definition.step(step).map_or("?", |step| &step.name)
+    }
+
+    pub(super) fn pause_for(&mut self, cause: PauseCause, reason: String) {
+        if self.state.pause.is_none() {
+            self.state.pause = Some(cause);
+            self.state.paused_ms = self.now_ms;
+            self.record(None, HistoryEntryKind::Paused { reason });
+        }
+    }
+}
+
+pub(super) fn no_such_step() -> TransitionError {
+    TransitionError::invalid_state("the saga has no such step")
+}
+
+/// Returns the failure of a task that exceeded `schedule_to_close_ms`. The message also contains the message
+/// of the last failed attempt.
+fn exceeded_schedule_to_close(last: Failure) -> Failure {
+    const WHY: &str = "all attempts together took longer than schedule_to_close_ms";
+    if last.message.starts_with(WHY) {
+        return last;
+    }
+    let mut message = WHY.to_owned();
+    if !last.message.is_empty() {
+        message = format!("{message}; the last failure: {}", last.message);
+    }
+    Failure { message, ..last }
+}
+
+fn lease_expired(task: &TaskState, task_def: &TaskDefinition, now_ms: u64) -> Failure {
+    let attempt_end_ms = task.started_ms.saturating_add(task_def.timeouts.start_to_close_ms);
+    let message = match attempt_end_ms <= now_ms {
+        true => {
+            format!(
+                "the attempt took longer than start_to_close_ms, {} ms",
+                task_def.timeouts.start_to_close_ms
+            )
+        }
+        false => format!(
+            "the worker sent no heartbeat for heartbeat_ms, {} ms",
+            task_def.timeouts.heartbeat_ms.unwrap_or_default()
+        ),
+    };
+    Failure { message, kind: "timeout".to_owned(), ..Failure::default() }
+}

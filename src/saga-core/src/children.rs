@@ -1,0 +1,87 @@
+//! How a parent saga reacts to its child sagas. The parent starts, cancels and terminates a child with
+//! messages in its outbox.
+
+use bytes::Bytes;
+
+use super::apply::SagaMachine;
+use super::event::{HistoryEntryKind, TransitionError};
+use super::state::{SagaMessage, SagaOutcome};
+use super::{Failure, StepKind, TaskToken};
+use kvorum_types::limits;
+
+impl SagaMachine<'_> {
+    fn check_waits_for_child(&self, token: TaskToken) -> Result<(), TransitionError> {
+        let step = self.definition.step(token.task.step);
+        let is_child = matches!(step.map(|step| &step.kind), Some(StepKind::Child { .. }));
+        if is_child && self.check_current(token).is_ok() { Ok(()) } else { Err(TransitionError::NoChange) }
+    }
+
+    pub(super) fn child_start_failed(
+        &mut self,
+        token: TaskToken,
+        created_ms: u64,
+        why: String,
+    ) -> Result<(), TransitionError> {
+        if created_ms != self.state.created_ms {
+            return Err(TransitionError::NoChange);
+        }
+        self.check_waits_for_child(token)?;
+        self.state.outbox.retain(|entry| entry.message != SagaMessage::StartChild { token });
+        let failure = Failure::refused(format!("the child saga can't be started: {why}"));
+        self.fail_wait(token.task, failure, false);
+        self.advance();
+        Ok(())
+    }
+
+    pub(super) fn child_closed(
+        &mut self,
+        token: TaskToken,
+        outcome: SagaOutcome,
+        output: Bytes,
+    ) -> Result<(), TransitionError> {
+        self.check_waits_for_child(token)?;
+        self.record(Some(token.task.step), HistoryEntryKind::ChildClosed { outcome });
+        // The outbox may still contain the message that started the child, if its delivery was never
+        // acknowledged. Remove the message. Otherwise, it would start the child again once the child's id is
+        // free.
+        self.state.outbox.retain(|entry| entry.message != SagaMessage::StartChild { token });
+        let failed = |did_nothing| Failure {
+            message: format!("the child saga was {}", outcome.name()),
+            kind: outcome.name().to_owned(),
+            is_final: true,
+            did_nothing,
+        };
+        match outcome {
+            SagaOutcome::Completed => {
+                let output = self.limit_child_output(token.task.step, output);
+                self.complete_task(token.task, output);
+            }
+            SagaOutcome::Compensated | SagaOutcome::Cancelled => {
+                self.fail_wait(token.task, failed(true), false);
+            }
+            SagaOutcome::Terminated => self.fail_wait(token.task, failed(false), true),
+        }
+        self.advance();
+        Ok(())
+    }
+
+    /// Returns a child saga's output, or an empty one if the output would exceed the parent's size limit.
+    fn limit_child_output(&mut self, step: usize, output: Bytes) -> Bytes {
+        let size_bytes = output.len() as u64;
+        if self.state.carried_bytes().saturating_add(size_bytes) <= limits::MAX_SAGA_BYTES as u64 {
+            return output;
+        }
+        self.record(Some(step), HistoryEntryKind::OutputOmitted { size_bytes });
+        Bytes::new()
+    }
+
+    pub(super) fn message_delivered(&mut self, id: u64) -> Result<(), TransitionError> {
+        let before = self.state.outbox.len();
+        self.state.outbox.retain(|entry| entry.id != id);
+        if self.state.outbox.len() == before {
+            return Err(TransitionError::NoChange);
+        }
+        self.change.must_store = true;
+        Ok(())
+    }
+}

@@ -1,0 +1,162 @@
+//! Compensation: undoes all steps that took effect, or may have taken effect.
+//!
+//! ```text
+//! forward ──> halting ──────────────> compensating ──> closed, or forward again after a reset
+//!             (running tasks end)     (stage by stage, from the last to the first)
+//! ```
+//!
+//! A saga halts first, because a task that is still running may take effect and must be compensated too. If
+//! the pivot completes in the meantime, the saga continues forward.
+
+use super::apply::SagaMachine;
+use super::event::HistoryEntryKind;
+use super::state::{AfterCompensation, PauseCause, SagaMessage, SagaOutcome, SagaPhase};
+use super::{CompensationOrder, StepKind, TaskEvent, TaskKind, TaskRef, TaskState, TaskStatus, TaskToken};
+
+impl SagaMachine<'_> {
+    /// Stops the forward run of the saga. Compensation starts once no task of the current stage is running.
+    pub(super) fn halt(&mut self, then: AfterCompensation, reason: String) {
+        self.state.phase = SagaPhase::Halting { then };
+        self.state.reason = reason;
+        self.change.must_store = true;
+        for step in self.definition.stage(self.state.stage) {
+            let at = TaskRef { step, kind: TaskKind::Action };
+            match self.status(at) {
+                TaskStatus::Idle | TaskStatus::Ready | TaskStatus::Backoff => self.give_up(at),
+                TaskStatus::Running => self.stop_waiting(at),
+                TaskStatus::Done | TaskStatus::Failed | TaskStatus::Withdrawn => {}
+            }
+        }
+    }
+
+    /// Withdraws a task that no worker is running. If the task is the pivot and may have taken effect, marks
+    /// it as failed instead, so that its check runs.
+    pub(super) fn give_up(&mut self, at: TaskRef) {
+        let is_unknown_pivot = self.definition.pivot() == Some(at.step)
+            && self.state.task(at).is_some_and(|task| task.outcome_unknown);
+        match self.state.task_mut(at).filter(|_| is_unknown_pivot) {
+            Some(task) => {
+                task.step(TaskEvent::Fail);
+                self.change.must_store = true;
+            }
+            None => self.withdraw(at),
+        }
+    }
+
+    pub(super) fn withdraw(&mut self, at: TaskRef) {
+        let Some(task) = self.state.task_mut(at) else { return };
+        let was_idle = task.status == TaskStatus::Idle;
+        if task.step(TaskEvent::Withdraw) && !was_idle {
+            self.record(Some(at.step), HistoryEntryKind::Withdrawn { kind: at.kind });
+        }
+    }
+
+    fn stop_waiting(&mut self, at: TaskRef) {
+        match self.definition.step(at.step).map(|step| &step.kind) {
+            Some(StepKind::Sleep { .. } | StepKind::Signal { .. }) => self.withdraw(at),
+            Some(StepKind::Child { .. }) => {
+                let fence = self.state.task(at).map_or(0, |task| task.fence);
+                self.send(SagaMessage::CancelChild { token: TaskToken { task: at, fence } });
+            }
+            Some(StepKind::Task(_)) | None => {}
+        }
+    }
+
+    /// Starts the compensation once no task of the stage is running. If the pivot has completed, continues
+    /// forward instead. Returns whether the phase changed or a check was scheduled.
+    pub(super) fn finish_halting(&mut self, then: AfterCompensation) -> bool {
+        let stage = self.definition.stage(self.state.stage);
+        let is_running = |task: &TaskState| task.status == TaskStatus::Running;
+        let steps = self.state.steps.get(stage.clone()).unwrap_or_default();
+        if steps.iter().any(|step| is_running(&step.action) || step.check.is_open()) {
+            return false;
+        }
+        if let Some(pivot) = self.definition.pivot().filter(|pivot| stage.contains(pivot)) {
+            if self.state.is_past_pivot(self.definition) {
+                self.record(Some(pivot), HistoryEntryKind::TooLateToCompensate);
+                self.state.phase = SagaPhase::Forward;
+                self.state.reason.clear();
+                return true;
+            }
+            if self.is_pivot_unknown(pivot) {
+                return self.check_pivot(pivot);
+            }
+        }
+        self.state.phase = SagaPhase::Compensating { then };
+        let reason = self.state.reason.clone();
+        self.record(None, HistoryEntryKind::Compensating { reason });
+        true
+    }
+
+    /// Schedules the next compensation, moves on to the previous stage, or ends the compensation. If a
+    /// compensation has failed, pauses the saga. Returns whether more transitions may follow.
+    pub(super) fn compensate(&mut self, then: AfterCompensation) -> bool {
+        let last_stage = match then {
+            AfterCompensation::Fail | AfterCompensation::Cancel => 0,
+            AfterCompensation::Reset { stage } => stage,
+        };
+        let current = self.definition.stage(self.state.stage);
+        let is_parallel = self.definition.compensation_order() == CompensationOrder::Parallel;
+        let steps = match is_parallel {
+            true => self.definition.stage(last_stage).start..current.end,
+            false => current,
+        };
+        let mut is_any_open = false;
+        for step in steps {
+            let at = TaskRef { step, kind: TaskKind::Compensation };
+            match self.status(at) {
+                TaskStatus::Idle if self.needs_compensation(step) => {
+                    self.schedule(at);
+                    return true;
+                }
+                TaskStatus::Failed => {
+                    let (name, why) = (self.step_name(step).to_owned(), self.failure_message(at));
+                    let reason = format!("the compensation of step {name} failed: {why}");
+                    self.pause_for(PauseCause::TaskFailed { step }, reason);
+                    return false;
+                }
+                status => {
+                    is_any_open |=
+                        matches!(status, TaskStatus::Ready | TaskStatus::Running | TaskStatus::Backoff);
+                }
+            }
+        }
+        if is_any_open {
+            return false;
+        }
+        if self.state.stage > last_stage && !is_parallel {
+            self.state.stage -= 1;
+            return true;
+        }
+        match then {
+            AfterCompensation::Fail => self.close(SagaOutcome::Compensated),
+            AfterCompensation::Cancel => self.close(SagaOutcome::Cancelled),
+            AfterCompensation::Reset { stage } => self.restart_from(stage),
+        }
+        true
+    }
+
+    fn needs_compensation(&self, step: usize) -> bool {
+        let has_compensation = self.definition.step(step).is_some_and(|step| step.compensation.is_some());
+        has_compensation && self.state.steps.get(step).is_some_and(|state| state.may_have_effect())
+    }
+
+    fn restart_from(&mut self, stage: usize) {
+        let first = self.definition.stage(stage).start;
+        for step in self.state.steps.iter_mut().skip(first) {
+            step.output_bytes = 0;
+            for kind in TaskKind::ALL {
+                let task = step.task_mut(kind);
+                if task.step(TaskEvent::Reset) {
+                    *task = TaskState::default();
+                }
+            }
+        }
+        self.state.stage = stage;
+        self.state.phase = SagaPhase::Forward;
+        self.state.reason.clear();
+        self.state.deadline_ms =
+            self.definition.timeout_ms().map(|timeout_ms| self.now_ms.saturating_add(timeout_ms));
+        self.record(Some(first), HistoryEntryKind::ResetCompleted);
+    }
+}

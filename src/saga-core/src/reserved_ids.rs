@@ -1,0 +1,79 @@
+//! The ids that nodes choose for sagas. They are predictable, so clients must not start sagas with such ids.
+//! Otherwise, one user could prevent the sagas of another from starting.
+//!
+//! | saga | id |
+//! | --- | --- |
+//! | run of a schedule | `nightly@2026-12-27T02:00:00Z` |
+//! | triggered run | `nightly@2026-12-27T09:30:12.345Z` |
+//! | run whose first id was in use | `nightly@2026-12-27T02:00:00Z~` |
+//! | child saga | `trip-17/1a2b3c4d5e6/2/1` |
+
+use super::{TaskToken, check_id, check_name};
+use kvorum_types::{Error, Result};
+
+/// Returns the id of a child saga. The id contains the parent's start time, because a later saga may have the
+/// same id as the parent. It also contains the fencing token, because the step may be started again.
+pub fn child_id(parent: &str, created_ms: u64, token: TaskToken) -> String {
+    format!("{parent}/{created_ms:011x}/{}/{}", token.task.step, token.fence)
+}
+
+/// Checks that a client may start a saga with this id.
+///
+/// # Errors
+///
+/// `Invalid` if the id is malformed, or has the form of the ids of scheduled runs or child sagas.
+pub fn check_not_reserved(id: &str) -> Result<()> {
+    check_id(id)?;
+    let reserved_for = match id {
+        _ if is_run_id(id) => "the runs of schedules",
+        _ if is_child_id(id) => "child sagas",
+        _ => return Ok(()),
+    };
+    Err(Error::invalid(format!(
+        "the saga id {id:?} has a form that is reserved for {reserved_for}, and nothing was started; use another id"
+    )))
+}
+
+fn is_run_id(id: &str) -> bool {
+    let Some((name, time)) = id.split_once('@') else { return false };
+    let shape = time.trim_end_matches('~').replace(|c: char| c.is_ascii_digit(), "0");
+    matches!(shape.as_str(), "0000-00-00T00:00:00Z" | "0000-00-00T00:00:00.000Z")
+        && check_name("the schedule", name).is_ok()
+}
+
+fn is_child_id(id: &str) -> bool {
+    let [fence, step, created, _parent] = id.rsplitn(4, '/').collect::<Vec<_>>()[..] else { return false };
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    let is_time =
+        created.len() == 11 && created.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+    is_number(fence) && is_number(step) && is_time
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{TaskKind, TaskRef};
+
+    #[test]
+    fn only_the_ids_that_nodes_choose_are_reserved() {
+        let token = TaskToken { task: TaskRef { step: 2, kind: TaskKind::Action }, fence: 7 };
+        let run = "nightly@2026-12-27T02:00:00Z";
+        for id in [
+            run,
+            "a@2026-12-27T09:30:12.345Z~~",
+            &child_id("a/b", 1_798_000_000_000, token),
+            &child_id(run, 5, token),
+        ] {
+            assert!(check_not_reserved(id).is_err_and(|error| error.message.contains("reserved")), "{id}");
+        }
+        for id in [
+            "ada@example.org",
+            "report@2026-12-27",
+            "order/2026/12/27",
+            "trip-17",
+            "a/b@2026-12-27T02:00:00Z",
+        ] {
+            assert_eq!(check_not_reserved(id), Ok(()));
+        }
+    }
+}

@@ -1,0 +1,281 @@
+//! The state machine of a single task: the action, compensation or check of a step.
+//!
+//! ```text
+//!        schedule         dispatch          complete
+//!  idle ──────────> ready ────────> running ────────> done
+//!                     ^              │   │             ^
+//!        end backoff  │ fail attempt │   │ fail        │ resolve
+//!                     └── backoff <──┘   └──> failed ──┘
+//! ```
+//!
+//! A task that is backing off or has failed can also be retried by a client: it becomes ready again.
+//! [`next_status`] is the complete transition table.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Failure, RetryPolicy, Timeouts};
+
+/// The status of a task.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
+pub enum TaskStatus {
+    /// Not scheduled yet.
+    #[default]
+    Idle,
+    /// Waiting to be dispatched to a worker.
+    Ready,
+    /// Dispatched to a worker. For sleeps, signals and child sagas: waiting.
+    Running,
+    /// Waiting for the next attempt.
+    Backoff,
+    /// Completed.
+    Done,
+    /// Failed permanently.
+    Failed,
+    /// Dropped before it was done, because its result is no longer needed.
+    Withdrawn,
+}
+
+impl TaskStatus {
+    /// All statuses.
+    pub const ALL: [Self; 7] =
+        [Self::Idle, Self::Ready, Self::Running, Self::Backoff, Self::Done, Self::Failed, Self::Withdrawn];
+
+    /// Returns the status's name, such as `idle`.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Idle => "idle",
+            Self::Ready => "ready",
+            Self::Running => "running",
+            Self::Backoff => "backoff",
+            Self::Done => "done",
+            Self::Failed => "failed",
+            Self::Withdrawn => "withdrawn",
+        }
+    }
+}
+
+/// An event in the life of a task.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum TaskEvent {
+    /// The saga reaches the task.
+    Schedule,
+    /// A worker receives the task. For sleeps, signals and child sagas: the wait starts.
+    Dispatch,
+    /// The dispatch did not reach the worker.
+    Return,
+    /// The attempt succeeds.
+    Complete,
+    /// The attempt fails, and the task will be retried.
+    FailAttempt,
+    /// The task fails permanently.
+    Fail,
+    /// The backoff is over.
+    EndBackoff,
+    /// The result is no longer needed.
+    Withdraw,
+    /// A client requests another attempt.
+    Retry,
+    /// An operator reports that the task is done.
+    Resolve,
+    /// The task returns to its initial state, so that it can be scheduled again.
+    Reset,
+}
+
+impl TaskEvent {
+    /// All events.
+    pub const ALL: [Self; 11] = [
+        Self::Schedule,
+        Self::Dispatch,
+        Self::Return,
+        Self::Complete,
+        Self::FailAttempt,
+        Self::Fail,
+        Self::EndBackoff,
+        Self::Withdraw,
+        Self::Retry,
+        Self::Resolve,
+        Self::Reset,
+    ];
+
+    /// Returns the event's name, such as `schedule`.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Schedule => "schedule",
+            Self::Dispatch => "dispatch",
+            Self::Return => "return",
+            Self::Complete => "complete",
+            Self::FailAttempt => "fail attempt",
+            Self::Fail => "fail",
+            Self::EndBackoff => "end backoff",
+            Self::Withdraw => "withdraw",
+            Self::Retry => "retry",
+            Self::Resolve => "resolve",
+            Self::Reset => "reset",
+        }
+    }
+}
+
+/// Returns the status of a task after an event; `None` if the event is not possible in the current status.
+pub fn next_status(status: TaskStatus, event: TaskEvent) -> Option<TaskStatus> {
+    use TaskEvent as E;
+    use TaskStatus as S;
+    match (status, event) {
+        (S::Idle, E::Schedule) => Some(S::Ready),
+        (S::Ready, E::Dispatch) => Some(S::Running),
+        (S::Running, E::Return) => Some(S::Ready),
+        (S::Running, E::Complete) => Some(S::Done),
+        (S::Running, E::FailAttempt) => Some(S::Backoff),
+        // A task can also fail while it is not running. This happens if it times out. It also happens if the
+        // saga halts and the task is a pivot that may have taken effect.
+        (S::Ready | S::Running | S::Backoff, E::Fail) => Some(S::Failed),
+        (S::Backoff, E::EndBackoff | E::Retry) => Some(S::Ready),
+        // A running task is only withdrawn if it is a sleep or waits for a signal. A task that a worker is
+        // running is never withdrawn, because it may already have taken effect.
+        (S::Idle | S::Ready | S::Running | S::Backoff, E::Withdraw) => Some(S::Withdrawn),
+        (S::Failed, E::Retry) => Some(S::Ready),
+        (S::Failed, E::Resolve) => Some(S::Done),
+        (S::Done | S::Failed | S::Withdrawn | S::Idle, E::Reset) => Some(S::Idle),
+        (
+            S::Idle,
+            E::Dispatch
+            | E::Return
+            | E::Complete
+            | E::FailAttempt
+            | E::Fail
+            | E::EndBackoff
+            | E::Retry
+            | E::Resolve,
+        )
+        | (
+            S::Ready,
+            E::Schedule
+            | E::Return
+            | E::Complete
+            | E::FailAttempt
+            | E::EndBackoff
+            | E::Retry
+            | E::Resolve
+            | E::Reset,
+        )
+        | (S::Running, E::Schedule | E::Dispatch | E::EndBackoff | E::Retry | E::Resolve | E::Reset)
+        | (
+            S::Backoff,
+            E::Schedule | E::Dispatch | E::Return | E::Complete | E::FailAttempt | E::Resolve | E::Reset,
+        )
+        | (
+            S::Done | S::Withdrawn,
+            E::Schedule
+            | E::Dispatch
+            | E::Return
+            | E::Complete
+            | E::FailAttempt
+            | E::Fail
+            | E::EndBackoff
+            | E::Withdraw
+            | E::Retry
+            | E::Resolve,
+        )
+        | (
+            S::Failed,
+            E::Schedule
+            | E::Dispatch
+            | E::Return
+            | E::Complete
+            | E::FailAttempt
+            | E::Fail
+            | E::EndBackoff
+            | E::Withdraw,
+        ) => None,
+    }
+}
+
+/// The state of a task. All times are by the saga engine's clock, in milliseconds since 1970.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct TaskState {
+    /// The status.
+    pub status: TaskStatus,
+    /// The number of attempts, including the running one.
+    pub attempts: u32,
+    /// The number of attempts before the last retry request. They don't count towards `max_attempts`.
+    pub attempts_before_retry: u32,
+    /// The fencing token of the last attempt. It is unique within the saga and increases with each attempt.
+    pub fence: u64,
+    /// When the task was scheduled.
+    pub scheduled_ms: u64,
+    /// When the last attempt started.
+    pub started_ms: u64,
+    /// When the lease, the wait or the backoff ends. `u64::MAX` for a wait without a timeout.
+    pub due_ms: u64,
+    /// Whether any failed attempt may have taken effect.
+    pub outcome_unknown: bool,
+    /// The worker of the last attempt.
+    pub worker: String,
+    /// Why the last failed attempt failed.
+    pub failure: Option<Failure>,
+}
+
+impl TaskState {
+    /// Applies an event. Returns false if the event is not possible in the current status.
+    pub(super) fn step(&mut self, event: TaskEvent) -> bool {
+        match next_status(self.status, event) {
+            Some(next) => {
+                self.status = next;
+                true
+            }
+            None => false,
+        }
+    }
+
+    /// Whether the task has been scheduled and has not ended.
+    pub fn is_open(&self) -> bool {
+        matches!(self.status, TaskStatus::Ready | TaskStatus::Running | TaskStatus::Backoff)
+    }
+
+    /// Returns the time at which the lease of the running attempt ends. `heartbeat_at_ms` is the time of the
+    /// last heartbeat.
+    pub(super) fn lease_end_ms(&self, timeouts: &Timeouts, heartbeat_at_ms: u64) -> u64 {
+        let attempt_end_ms = self.started_ms.saturating_add(timeouts.start_to_close_ms);
+        match timeouts.heartbeat_ms {
+            Some(heartbeat_ms) => attempt_end_ms.min(heartbeat_at_ms.saturating_add(heartbeat_ms)),
+            None => attempt_end_ms,
+        }
+    }
+
+    pub(super) fn close_by_ms(&self, timeouts: &Timeouts) -> Option<u64> {
+        timeouts.schedule_to_close_ms.map(|limit_ms| self.scheduled_ms.saturating_add(limit_ms))
+    }
+
+    pub(super) fn is_exhausted(&self, retry: &RetryPolicy) -> bool {
+        retry.max_attempts > 0
+            && self.attempts.saturating_sub(self.attempts_before_retry) >= retry.max_attempts
+    }
+}
+
+/// Returns the backoff after the attempt with the given number. The first attempt has number 1.
+///
+/// Jitter shortens the backoff by up to a fifth, so that tasks that failed together are not retried together.
+/// `salt` determines the amount of jitter.
+pub fn backoff_ms(retry: &RetryPolicy, attempt: u32, salt: u64) -> u64 {
+    let mut backoff = retry.initial_ms.min(retry.max_ms);
+    for _ in 1..attempt {
+        if backoff >= retry.max_ms {
+            break;
+        }
+        if retry.factor_percent == 100 {
+            break;
+        }
+        // The backoff must grow in spite of rounding: 1 ms times 1.01 is rounded to 1 ms.
+        let longer = backoff.saturating_mul(u64::from(retry.factor_percent)) / 100;
+        backoff = longer.max(backoff.saturating_add(1));
+    }
+    let backoff = backoff.min(retry.max_ms);
+    let jitter_range = (backoff / 5).saturating_add(1);
+    backoff - (mix(salt) % jitter_range).min(backoff - 1)
+}
+
+/// Hashes a number with the finalizer of splitmix64. Consecutive numbers have very different hashes.
+fn mix(mut number: u64) -> u64 {
+    number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    number ^ (number >> 31)
+}

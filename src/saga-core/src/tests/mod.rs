@@ -1,0 +1,11 @@
+//! Tests of the saga state machine.
+
+mod cron;
+mod machine;
+mod model;
+mod notation;
+mod results;
+mod schedules;
+mod scripts;
+mod table;
+mod world;
