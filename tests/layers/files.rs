@@ -1,7 +1,7 @@
 //! Checks that every Rust file opens with `//!` and is not too long.
 
 use crate::paths::is_test;
-use crate::{Source, assert_none, sources};
+use crate::{Source, assert_none, rust_sources};
 
 /// The maximum number of lines of a file before its tests. Files that are only for tests may be longer.
 const MAX_LINES: usize = 600;
@@ -33,7 +33,23 @@ pub(crate) fn is_for_tests(path: &str, test_modules: &[String]) -> bool {
     let is_inside = |module: &String| {
         path.strip_prefix(module.as_str()).is_some_and(|rest| rest == ".rs" || rest.starts_with('/'))
     };
-    path.starts_with("tests/") || path.contains("/tests/") || test_modules.iter().any(is_inside)
+    path.starts_with("tests/")
+        || path.contains("/tests/")
+        || path.ends_with("_tests.rs")
+        || test_modules.iter().any(is_inside)
+}
+
+/// Counts the lines of a formatted file, except for its top-level items with `#[cfg(test)]`.
+pub(crate) fn code_lines(text: &str) -> usize {
+    let (mut lines, mut count) = (text.lines(), 0);
+    while let Some(line) = lines.next() {
+        if line == "#[cfg(test)]" {
+            lines.find(|line| !line.starts_with(' ') && line.ends_with([';', '}']));
+        } else {
+            count += 1;
+        }
+    }
+    count
 }
 
 fn violations(source: &Source, is_for_tests: bool) -> Vec<String> {
@@ -41,7 +57,7 @@ fn violations(source: &Source, is_for_tests: bool) -> Vec<String> {
     if !source.text.starts_with("//!") {
         found.push(format!("{} does not open with //! and a description", source.path));
     }
-    let lines = source.text.lines().take_while(|line| *line != "#[cfg(test)]").count();
+    let lines = code_lines(&source.text);
     if lines > MAX_LINES && !is_for_tests {
         found.push(format!("{} has {lines} lines before its tests; the limit is {MAX_LINES}", source.path));
     }
@@ -50,10 +66,7 @@ fn violations(source: &Source, is_for_tests: bool) -> Vec<String> {
 
 #[test]
 fn files_open_with_a_description_and_are_short() {
-    let sources: Vec<Source> = ["src", "proto", "tests", "examples", "benches", "jepsen"]
-        .iter()
-        .flat_map(|directory| sources(directory, "rs"))
-        .collect();
+    let sources = rust_sources();
     let tests = test_modules(&sources);
     let check = |source: &Source| violations(source, is_for_tests(&source.path, &tests));
     assert_none(&sources.iter().flat_map(check).collect::<Vec<_>>());

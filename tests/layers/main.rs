@@ -1,8 +1,9 @@
 //! Checks the rules of the source tree that Cargo can't check: dependencies between crates and between
-//! modules, no clocks or I/O in pure crates, a description at the top of each file, the length of files,
-//! unique type names, and links in the documentation.
+//! modules, no clocks or I/O in pure crates, a description at the top of each file, the sizes of files,
+//! folders and crates, import cycles, unique type names, and links in the documentation.
 
 mod crates;
+mod cycles;
 mod exclusions;
 mod files;
 mod guide;
@@ -11,6 +12,7 @@ mod links;
 mod modules;
 mod paths;
 mod purity;
+mod sizes;
 mod types;
 
 use std::fs;
@@ -40,6 +42,12 @@ fn sources(directory: &str, extension: &str) -> Vec<Source> {
     assert!(!paths.is_empty(), "there are no .{extension} files in {directory}");
     let relative = |path: PathBuf| path.strip_prefix(root()).expect("below the root").display().to_string();
     paths.into_iter().map(relative).map(|path| Source { text: read(&path), path }).collect()
+}
+
+/// Returns all hand-written Rust files of the project.
+fn rust_sources() -> Vec<Source> {
+    let directories = ["src", "proto", "tests", "examples", "benches", "jepsen"];
+    directories.iter().flat_map(|directory| sources(directory, "rs")).collect()
 }
 
 fn collect(directory: &Path, extension: &str, found: &mut Vec<PathBuf>) {
