@@ -1,7 +1,12 @@
-//! Computes how an index changes when a user row changes.
+//! Computes how an index changes when user rows change.
+//!
+//! A [`DeltaBatch`] keeps only the first and the last state of each user row, so the states in between are never written:
+//!
+//! ```text
+//! dept/7:  FR -> IT,  IT -> DE,  DE -> ES       delete ("FR", dept/7), put ("ES", dept/7)
+//! ```
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 
@@ -10,29 +15,37 @@ use super::layout::{GroupValue, has_sum};
 use super::{FixedDecimal, IndexDefinition, RowErrorPolicy};
 use kvorum_types::{Error, Result};
 
-/// The changes of an index that result from one changed user row.
+/// The change of an index that results from one changed user row.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Delta {
-    /// The changed entries by their internal keys. `None` deletes the entry. No key occurs twice.
-    pub entries: Vec<(Bytes, Option<Bytes>)>,
-    /// The changes of group rows by their internal keys. No key occurs twice.
-    pub groups: Vec<(Bytes, GroupChange)>,
-    /// The error if the row's new value can't be indexed. With the policy `halt`, [`delta`] returns this
-    /// error instead of a `Delta`.
+    change: ContributionChange,
+    /// The error if the row's new value can't be indexed.
     pub rejected: Option<RowError>,
-    /// Whether the row's previous value could not be indexed.
+    /// Whether the row's previous value could not be indexed. Always false if the batch already contains the row.
     pub rejected_before: bool,
-    /// Whether the row's entry keeps its key, and only its covering fields change.
-    pub overwrites_entry: bool,
 }
 
 impl Delta {
     /// Returns the approximate size of the keys and values to write.
     pub fn size_bytes(&self) -> usize {
-        let of_entry =
-            |(key, value): &(Bytes, Option<Bytes>)| key.len() + value.as_ref().map_or(0, Bytes::len);
-        let of_group = |(key, _): &(Bytes, GroupChange)| key.len() + GroupValue::MAX_BYTES;
-        self.entries.iter().map(of_entry).sum::<usize>() + self.groups.iter().map(of_group).sum::<usize>()
+        self.change.size_bytes()
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+struct ContributionChange {
+    before: RowContribution,
+    after: RowContribution,
+}
+
+impl ContributionChange {
+    fn size_bytes(&self) -> usize {
+        let size = |row: &RowContribution| match row {
+            RowContribution::Nothing => 0,
+            RowContribution::Entry { key, value } => key.len() + value.len(),
+            RowContribution::Group { key, .. } => key.len() + GroupValue::MAX_BYTES,
+        };
+        size(&self.before) + size(&self.after)
     }
 }
 
@@ -93,157 +106,112 @@ impl GroupChange {
     }
 }
 
-/// Returns how an index changes when the value of the user key `key` changes from `before` to `after`. A
-/// value of `None` means that the row does not exist. If the key does not start with the index's prefix,
-/// nothing changes. If `before` can't be indexed, the index contains no rows for it, and nothing is deleted.
-///
-/// # Errors
-///
-/// A [`RowError`] if `after` can't be indexed and the index's policy is to halt.
-pub fn delta(
-    definition: &IndexDefinition,
-    key: &[u8],
-    before: Option<&[u8]>,
-    after: Option<&[u8]>,
-) -> Result<Delta, RowError> {
-    let rows = |value: Option<&[u8]>| match value {
-        Some(value) => extract::index_rows(definition, key, value),
-        None => Ok(RowContribution::default()),
-    };
-    let mut delta = Delta::default();
-    let after = match rows(after) {
-        Ok(after) => after,
-        Err(error) if definition.spec().on_error == RowErrorPolicy::Halt => return Err(error),
-        Err(error) => {
-            delta.rejected = Some(error);
-            RowContribution::default()
-        }
-    };
-    let before = rows(before);
-    delta.rejected_before = before.is_err();
-    let before = before.unwrap_or_default();
-    if before.entry != after.entry {
-        delta.overwrites_entry =
-            matches!((&before.entry, &after.entry), (Some((old, _)), Some((new, _))) if old == new);
-        let replaced = before.entry.filter(|_| !delta.overwrites_entry);
-        delta.entries.extend(replaced.map(|(key, _)| (key, None)));
-        delta.entries.extend(after.entry.map(|(key, value)| (key, Some(value))));
-    }
-    delta.groups = group_changes(before.group, after.group);
-    Ok(delta)
-}
-
-/// Returns how the groups change when a row moves from the group `before` to the group `after`. If both are
-/// the same group, returns one change with the difference of the sums, or none if the sums are equal.
-fn group_changes(
-    before: Option<(Bytes, Option<FixedDecimal>)>,
-    after: Option<(Bytes, Option<FixedDecimal>)>,
-) -> Vec<(Bytes, GroupChange)> {
-    let joined = after.map(|(key, sum)| (key, GroupChange { count: 1, sum }));
-    // The negation can't fail, because the number that a row adds to a sum is far below the limit of
-    // `FixedDecimal`.
-    let left = before
-        .map(|(key, sum)| (key, GroupChange { count: -1, sum: sum.and_then(FixedDecimal::checked_neg) }));
-    match (left, joined) {
-        (Some((key, left)), Some((joined_key, joined))) if key == joined_key => {
-            let change = left.plus(joined).filter(|change| !change.is_zero());
-            change.map(|change| (key, change)).into_iter().collect()
-        }
-        (left, joined) => left.into_iter().chain(joined).collect(),
-    }
-}
-
-/// The combined changes of an index for several user rows, with one change per entry and group.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+/// The combined changes of an index for several user rows.
+#[derive(Clone, Debug, Default)]
 pub struct DeltaBatch {
-    /// The changed entries by their internal keys. `None` deletes the entry.
-    pub entries: BTreeMap<Bytes, Option<Bytes>>,
-    /// The changes of group rows by their internal keys. Changes that cancel each other out are removed.
-    pub groups: BTreeMap<Bytes, GroupChange>,
-    /// The errors of the rows that can't be indexed.
-    pub rejected: Vec<RowError>,
-    /// The keys in `entries` that are not stored yet. If such an entry is deleted again, nothing has to be written.
-    created: HashSet<Bytes>,
+    /// The changes by user key. Rows whose changes cancel each other out are removed.
+    rows: HashMap<Box<[u8]>, ContributionChange>,
+    pub(super) user_key_bytes: usize,
+    /// The approximate size of the keys and values to write.
+    pub(super) size_bytes: usize,
+    /// The number of changes to rows that the batch already contained.
+    pub(super) repeats: usize,
 }
 
 impl DeltaBatch {
-    /// Adds the changes for a user row. Changes of the same row must be added in commit order.
+    /// Returns how the index changes when the value of the user key `key` changes from `before` to `after`. A value
+    /// of `None` means that the row does not exist. All earlier changes of the row must be stored or in this batch.
     ///
     /// # Errors
     ///
-    /// `Invalid` if the combined change of a group overflows, or the deltas belong to different indexes. In
-    /// both cases, the batch remains unchanged.
-    pub fn add(&mut self, delta: Delta) -> Result<()> {
-        self.add_all(vec![delta])
-    }
-
-    /// Like [`add`](Self::add), for the deltas of a transaction: adds all or none of them.
-    ///
-    /// # Errors
-    ///
-    /// The same as for [`add`](Self::add).
-    pub fn add_all(&mut self, deltas: Vec<Delta>) -> Result<()> {
-        self.add_groups(deltas.iter().flat_map(|delta| &delta.groups))?;
-        for delta in deltas {
-            for (key, value) in delta.entries {
-                self.add_entry(key, value, delta.overwrites_entry);
-            }
-            self.rejected.extend(delta.rejected);
-        }
-        Ok(())
-    }
-
-    fn add_groups<'d>(&mut self, changes: impl Iterator<Item = &'d (Bytes, GroupChange)>) -> Result<()> {
-        let mut replaced = Vec::new();
-        for (key, change) in changes {
-            let Some(before) = self.add_group(key, *change) else {
-                for (key, before) in replaced.into_iter().rev() {
-                    self.restore_group(key, before);
-                }
-                return Err(Error::invalid(
-                    "the combined changes of an index group overflow: write them in smaller batches",
-                ));
-            };
-            replaced.push((key, before));
-        }
-        Ok(())
-    }
-
-    /// Returns the previous change of the group, which may be zero. Returns `None` if the sum overflows.
-    fn add_group(&mut self, key: &Bytes, change: GroupChange) -> Option<GroupChange> {
-        let total = self.groups.entry(key.clone());
-        let total = total.or_insert(GroupChange { count: 0, sum: change.sum.map(|_| FixedDecimal::ZERO) });
-        let before = *total;
-        *total = before.plus(change)?;
-        if total.is_zero() {
-            self.groups.remove(key);
-        }
-        Some(before)
-    }
-
-    fn restore_group(&mut self, key: &Bytes, change: GroupChange) {
-        match change.is_zero() {
-            true => self.groups.remove(key),
-            false => self.groups.insert(key.clone(), change),
+    /// A [`RowError`] if `after` can't be indexed and the index's policy is to halt.
+    pub fn delta(
+        &self,
+        definition: &IndexDefinition,
+        key: &[u8],
+        before: Option<&[u8]>,
+        after: Option<&[u8]>,
+    ) -> Result<Delta, RowError> {
+        let contribution = |value: Option<&[u8]>| match value {
+            Some(value) => extract::contribution(definition, key, value),
+            None => Ok(RowContribution::Nothing),
         };
+        let mut delta = Delta::default();
+        match contribution(after) {
+            Ok(after) => delta.change.after = after,
+            Err(error) if definition.spec().on_error == RowErrorPolicy::Halt => return Err(error),
+            Err(error) => delta.rejected = Some(error),
+        }
+        if self.rows.contains_key(key) {
+            return Ok(delta);
+        }
+        match contribution(before) {
+            Ok(before) if before == delta.change.after => delta.change = ContributionChange::default(),
+            // The old covering fields are not needed any more, and can be large.
+            Ok(RowContribution::Entry { key, .. }) if !definition.spec().covering.is_empty() => {
+                delta.change.before = RowContribution::Entry { key, value: Bytes::new() };
+            }
+            Ok(before) => delta.change.before = before,
+            Err(_) => delta.rejected_before = true,
+        }
+        Ok(delta)
     }
 
-    fn add_entry(&mut self, key: Bytes, value: Option<Bytes>, overwrites: bool) {
-        match self.entries.entry(key) {
-            Entry::Vacant(entry) => {
-                if value.is_some() && !overwrites {
-                    self.created.insert(entry.key().clone());
-                }
-                entry.insert(value);
+    /// Adds the result of [`delta`](Self::delta) for the user key `key`.
+    pub fn add(&mut self, key: &[u8], Delta { mut change, .. }: Delta) {
+        let earlier_key = self.rows.remove_entry(key).map(|(key, earlier)| {
+            self.repeats += 1;
+            self.user_key_bytes -= key.len();
+            self.size_bytes -= earlier.size_bytes();
+            change.before = earlier.before;
+            key
+        });
+        if change.before != change.after {
+            self.user_key_bytes += key.len();
+            self.size_bytes += change.size_bytes();
+            self.rows.insert(earlier_key.unwrap_or_else(|| key.into()), change);
+        }
+    }
+
+    /// Returns the number of user rows that change the index. Each of them changes at most two index rows.
+    pub(super) fn user_rows(&self) -> usize {
+        self.rows.len()
+    }
+
+    /// Returns the changes of group rows by their internal keys, without those that cancel each other out.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the change of a sum overflows, which takes more than 10^10 rows.
+    pub fn groups(&self) -> Result<BTreeMap<Bytes, GroupChange>> {
+        let overflow = || Error::invalid("the combined changes of an index group overflow");
+        let mut groups = HashMap::new();
+        for (row, count) in self.rows.values().flat_map(|row| [(&row.before, -1), (&row.after, 1)]) {
+            let RowContribution::Group { key, summand } = row else { continue };
+            let sum = if count < 0 { summand.and_then(FixedDecimal::checked_neg) } else { *summand };
+            let zero = GroupChange { count: 0, sum: summand.map(|_| FixedDecimal::ZERO) };
+            let total = groups.entry(key).or_insert(zero);
+            *total = total.plus(GroupChange { count, sum }).ok_or_else(overflow)?;
+        }
+        groups.retain(|_, change| !change.is_zero());
+        Ok(groups.into_iter().map(|(key, change)| (key.clone(), change)).collect())
+    }
+
+    /// Returns the changed entries in the order of their internal keys. `None` deletes the entry.
+    pub fn into_entries(self) -> Vec<(Bytes, Option<Bytes>)> {
+        let mut entries = Vec::new();
+        for ContributionChange { before, after } in self.rows.into_values() {
+            if let RowContribution::Entry { key: old, .. } = before
+                && !matches!(&after, RowContribution::Entry { key, .. } if *key == old)
+            {
+                entries.push((old, None));
             }
-            Entry::Occupied(mut entry) => {
-                if value.is_none() && self.created.remove(entry.key()) {
-                    entry.remove();
-                } else {
-                    entry.insert(value);
-                }
+            if let RowContribution::Entry { key, value } = after {
+                entries.push((key, Some(value)));
             }
         }
+        entries.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+        entries
     }
 }
 
@@ -260,13 +228,15 @@ pub fn from_scan<'r>(
     let mut index = BTreeMap::new();
     let mut groups: BTreeMap<Bytes, GroupValue> = BTreeMap::new();
     for (key, value) in rows {
-        let found = match extract::index_rows(definition, key, value) {
-            Ok(found) => found,
+        let (key, summand) = match extract::contribution(definition, key, value) {
+            Ok(RowContribution::Group { key, summand }) => (key, summand),
+            Ok(RowContribution::Entry { key, value }) => {
+                index.insert(key, value);
+                continue;
+            }
             Err(error) if definition.spec().on_error == RowErrorPolicy::Halt => return Err(error.into()),
-            Err(_) => continue,
+            Ok(RowContribution::Nothing) | Err(_) => continue,
         };
-        index.extend(found.entry);
-        let Some((key, summand)) = found.group else { continue };
         let empty =
             GroupValue { count: 0, sum: has_sum(definition.spec().kind).then_some(FixedDecimal::ZERO) };
         let group = groups.entry(key).or_insert(empty);

@@ -33,9 +33,9 @@ impl QueryPlan {
             Direction::Reverse => "order: reversed".into(),
         });
         lines.extend(self.explain_groups());
-        lines.push(match (self.rows, self.with_rows) {
-            (RowKind::Entries, true) => "rows: read one by one".into(),
-            (RowKind::Groups, true) => "rows: not read, groups don't have any".into(),
+        lines.push(match (&self.grouping, self.with_rows) {
+            (None, true) => "rows: read one by one".into(),
+            (Some(_), true) => "rows: not read, groups don't have any".into(),
             (_, false) => "rows: not read".into(),
         });
         lines

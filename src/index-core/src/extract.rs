@@ -51,13 +51,20 @@ impl From<RowError> for Error {
     }
 }
 
-/// What an index stores for one user row. Both fields are `None` if the user row is not in the index.
+/// What an index stores for one user row.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct RowContribution {
-    /// The key and value of the row's entry.
-    pub entry: Option<(Bytes, Bytes)>,
-    /// The key of the row's group, and the number that the row adds to the group's sum.
-    pub group: Option<(Bytes, Option<FixedDecimal>)>,
+pub(super) enum RowContribution {
+    #[default]
+    Nothing,
+    Entry {
+        key: Bytes,
+        value: Bytes,
+    },
+    /// The row counts towards a group, and adds `summand` to its sum.
+    Group {
+        key: Bytes,
+        summand: Option<FixedDecimal>,
+    },
 }
 
 struct UserRow<'r> {
@@ -71,13 +78,7 @@ struct UserRow<'r> {
     document: OnceCell<Result<JsonDocument, String>>,
 }
 
-enum ExtractedField {
-    /// The field is missing, so the row is not in the index.
-    Missing,
-    Datum(Datum),
-}
-
-/// Returns the entry and the group of a user row. Both are `None` if the row is not in the index.
+/// Returns what the index stores for a user row.
 ///
 /// Fields are extracted in the order of the definition. Extraction stops at the first field that can't be
 /// indexed. It also stops if a field is missing and the index leaves out such rows.
@@ -85,40 +86,33 @@ enum ExtractedField {
 /// # Errors
 ///
 /// Returns a [`RowError`] for the first field that can't be indexed.
-pub(super) fn index_rows(
+pub(super) fn contribution(
     definition: &IndexDefinition,
     key: &[u8],
     value: &[u8],
 ) -> Result<RowContribution, RowError> {
     let spec = definition.spec();
-    let Some(key_suffix) = key.strip_prefix(&spec.prefix[..]) else { return Ok(RowContribution::default()) };
+    let Some(key_suffix) = key.strip_prefix(&spec.prefix[..]) else { return Ok(RowContribution::Nothing) };
     let row =
         UserRow { definition, key, key_suffix, value, members: OnceCell::new(), document: OnceCell::new() };
     let mut fields = Vec::with_capacity(spec.on.len() + 1);
     for field in &spec.on {
-        match row.extract(field, spec.missing)? {
-            ExtractedField::Datum(datum) => fields.push(datum),
-            ExtractedField::Missing => return Ok(RowContribution::default()),
+        match row.extract(field)? {
+            None if spec.missing == MissingFieldPolicy::Skip => return Ok(RowContribution::Nothing),
+            datum => fields.push(datum.unwrap_or(Datum::Null)),
         }
     }
     let mut sum = None;
     if let Some(measure) = &spec.measure {
-        match row.extract(measure, MissingFieldPolicy::Skip)? {
-            ExtractedField::Missing | ExtractedField::Datum(Datum::Null) => {
-                return Ok(RowContribution::default());
-            }
-            ExtractedField::Datum(datum) if spec.kind == IndexKind::Sum => {
-                sum = Some(row.summand(measure, &datum)?)
-            }
-            ExtractedField::Datum(datum) => fields.push(datum),
+        match row.extract(measure)? {
+            None | Some(Datum::Null) => return Ok(RowContribution::Nothing),
+            Some(datum) if spec.kind == IndexKind::Sum => sum = Some(row.summand(measure, &datum)?),
+            Some(datum) => fields.push(datum),
         }
     }
     let mut covering = Vec::with_capacity(spec.covering.len());
     for field in &spec.covering {
-        match row.extract(field, MissingFieldPolicy::Null)? {
-            ExtractedField::Datum(datum) => covering.push(datum),
-            ExtractedField::Missing => covering.push(Datum::Null),
-        }
+        covering.push(row.extract(field)?.unwrap_or(Datum::Null));
     }
     row.assemble(&fields, &covering, sum)
 }
@@ -146,16 +140,16 @@ impl UserRow<'_> {
         }
     }
 
-    fn extract(&self, field: &Field, missing: MissingFieldPolicy) -> Result<ExtractedField, RowError> {
+    /// Returns `None` if the row lacks the field.
+    fn extract(&self, field: &Field) -> Result<Option<Datum>, RowError> {
         match self.find(field)? {
-            FieldLookup::Missing if missing == MissingFieldPolicy::Skip => Ok(ExtractedField::Missing),
-            FieldLookup::Missing => Ok(ExtractedField::Datum(Datum::Null)),
+            FieldLookup::Missing => Ok(None),
             FieldLookup::Invalid { found, expected } => Err(self.error(field, found, expected.into())),
             FieldLookup::Datum(datum) => match field.datum_type {
                 Some(datum_type) if !datum.fits(datum_type) => {
                     Err(self.error(field, datum.describe(), datum_type.described().into()))
                 }
-                _ => Ok(ExtractedField::Datum(datum)),
+                _ => Ok(Some(datum)),
             },
         }
     }
@@ -175,21 +169,16 @@ impl UserRow<'_> {
         covering: &[Datum],
         sum: Option<FixedDecimal>,
     ) -> Result<RowContribution, RowError> {
-        let kind = self.definition.spec().kind;
-        let mut rows = RowContribution::default();
-        if kind.has_entries() {
+        if self.definition.spec().kind.has_entries() {
             let key = layout::encode_key(self.definition, INDEX_ENTRY, fields, self.key);
             let value = layout::entry_value(self.definition, covering);
             self.check_covering(covering, &value)?;
             self.check_key(KeyLayout::entries, &key)?;
-            rows.entry = Some((key, value));
+            return Ok(RowContribution::Entry { key, value });
         }
-        if kind.has_groups() {
-            let key = layout::encode_key(self.definition, INDEX_GROUP, fields, b"");
-            self.check_key(KeyLayout::groups, &key)?;
-            rows.group = Some((key, sum));
-        }
-        Ok(rows)
+        let key = layout::encode_key(self.definition, INDEX_GROUP, fields, b"");
+        self.check_key(KeyLayout::groups, &key)?;
+        Ok(RowContribution::Group { key, summand: sum })
     }
 
     /// Checks the length of an index key. If the key is too long, the error names its longest field.

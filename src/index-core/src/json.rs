@@ -13,7 +13,6 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::datum::describe_number;
-use super::number::is_json_number;
 use super::{Datum, Number};
 
 /// The maximum memory for a parsed value. A value that consists of tiny objects needs 100 times its own size.
@@ -37,13 +36,10 @@ impl JsonDocument {
     /// too much memory.
     pub(super) fn parse(text: &[u8]) -> Result<Self, String> {
         check_parsed_size(text)?;
+        // Check the original text first, so that an error contains the position there.
+        serde_json::from_slice::<IgnoredAny>(text).map_err(|error| error.to_string())?;
         let (replaced, numbers) = replace_numbers(text);
-        let value = serde_json::from_slice(&replaced).map_err(|error| {
-            // This error contains a position in the replaced text. Parse the original text to get the
-            // position there.
-            let original = serde_json::from_slice::<IgnoredAny>(text).err();
-            original.unwrap_or(error).to_string()
-        })?;
+        let value = serde_json::from_slice(&replaced).map_err(|error| error.to_string())?;
         Ok(Self { value, numbers })
     }
 
@@ -88,8 +84,7 @@ fn check_parsed_size(text: &[u8]) -> Result<(), String> {
     Err(format!("it is too complex to parse in 64 MiB: it has {items} elements, including {objects} objects"))
 }
 
-/// Replaces each number by its index in the returned list. Invalid numbers are kept, so that the parser
-/// rejects them.
+/// Replaces each number in valid JSON by its index in the returned list.
 fn replace_numbers(text: &[u8]) -> (Vec<u8>, Vec<String>) {
     let (mut replaced, mut numbers) = (Vec::with_capacity(text.len()), Vec::new());
     let mut at = 0;
@@ -100,12 +95,11 @@ fn replace_numbers(text: &[u8]) -> (Vec<u8>, Vec<String>) {
             _ => 1,
         };
         let token = &text[at..at + length];
-        match std::str::from_utf8(token) {
-            Ok(number) if *byte != b'"' && is_json_number(token) => {
-                replaced.extend_from_slice(numbers.len().to_string().as_bytes());
-                numbers.push(number.to_owned());
-            }
-            _ => replaced.extend_from_slice(token),
+        if matches!(byte, b'-' | b'0'..=b'9') {
+            replaced.extend_from_slice(numbers.len().to_string().as_bytes());
+            numbers.push(String::from_utf8_lossy(token).into_owned());
+        } else {
+            replaced.extend_from_slice(token);
         }
         at += length;
     }

@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | entry of a `value` or `unique` index | fields, user key | format, covering fields |
 //! | entry of a `min` or `max` index | fields, measure, user key | format, covering fields |
-//! | group of a `unique` or `count` index | fields | format, count (8 bytes) |
+//! | group of a `count` index | fields | format, count (8 bytes) |
 //! | group of a `sum` index | fields | format, count (8 bytes), sum (32 bytes) |
 //!
 //! The header consists of the keyspace, the index's id and version, and the kind of row (entry or group).

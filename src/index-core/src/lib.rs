@@ -13,7 +13,7 @@
 //! the row dept/7 changes to {"country": "IT"}:  delete ("FR", dept/7), put ("IT", dept/7)
 //! ```
 //!
-//! - Writing: [`delta`] returns the changes of the index for one changed row. A projector collects them in a
+//! - Writing: a [`Delta`] is the change of the index for one changed row. A projector collects them in a
 //!   [`ProjectionStep`] and writes them in one transaction, together with the [`IndexCheckpoint`] that
 //!   records its progress. [`from_scan`] computes the whole index from all rows; every sequence of deltas
 //!   must lead to the same result.
@@ -48,7 +48,7 @@ mod rounded;
 mod tests;
 
 pub use datum::Datum;
-pub use delta::{Delta, DeltaBatch, GroupChange, delta, from_scan};
+pub use delta::{Delta, DeltaBatch, GroupChange, from_scan};
 pub use extract::RowError;
 pub use fixed_decimal::FixedDecimal;
 pub use kvorum_definitions::index::*;

@@ -190,14 +190,14 @@ fn result_shape(definition: &IndexDefinition, query: &Query) -> Result<ResultSha
             ));
         }
         return Ok(ResultShape {
-            rows: RowKind::Groups,
+            rows: RowKind::Entries,
             aggregates: Some(vec![Aggregate::Count]),
             duplicates: true,
         });
     }
     let (rows, all, allowed) = match kind {
         IndexKind::Value => (RowKind::Entries, vec![], vec![]),
-        IndexKind::Unique => (RowKind::Groups, vec![Aggregate::Count], vec![Aggregate::Count]),
+        IndexKind::Unique => (RowKind::Entries, vec![Aggregate::Count], vec![Aggregate::Count]),
         IndexKind::Count => (RowKind::Groups, vec![Aggregate::Count], vec![Aggregate::Count]),
         IndexKind::Sum => {
             (RowKind::Groups, vec![Aggregate::Count, Aggregate::Sum], vec![Aggregate::Count, Aggregate::Sum])

@@ -21,9 +21,19 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
-use super::{Delta, DeltaBatch, IndexDefinition, IndexFormat, RowError, RowErrorPolicy, delta};
+use super::{Delta, DeltaBatch, IndexDefinition, IndexFormat, RowError, RowErrorPolicy};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{BeforeImage, Change, Changes, Error, KeyRange, Result, Timestamp, TxnWrite};
+
+/// A step is full when it has this size, or changes this number of index rows. Larger transactions would not be faster.
+const MAX_STEP_BYTES: usize = 1024 * 1024;
+const MAX_STEP_WRITES: usize = 4_000;
+/// The limit for a step that [is coalescing](ProjectionStep::is_coalescing).
+const MAX_COALESCING_WRITES: usize = 20_000;
+/// Ends a step even if its changes add nothing to write, so that the watermark advances while an index catches up.
+const MAX_STEP_CHANGES: usize = 50_000;
+/// A step with fewer user rows is so cheap that delaying it isn't worthwhile.
+const MIN_COALESCING_ROWS: usize = 200;
 
 /// The state of an index.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -162,16 +172,16 @@ pub struct ProjectionStep {
     dead_letters: BTreeMap<Bytes, Option<DeadLetter>>,
     /// The checkpoint after this step.
     checkpoint: IndexCheckpoint,
-    size_bytes: usize,
+    letter_bytes: usize,
+    added_changes: usize,
     staged: StagedChanges,
 }
 
 /// The effects of a transaction's first changes. They are kept apart, so that all changes are added or none.
 #[derive(Clone, Debug, Default)]
 struct StagedChanges {
-    deltas: Vec<Delta>,
-    /// For each row that is or was rejected: its key, whether it had a dead letter, and the reason if it needs one now.
-    letters: Vec<(Bytes, bool, Option<String>)>,
+    /// The deltas with their user keys.
+    deltas: Vec<(Bytes, Delta)>,
     size_bytes: usize,
     /// The first row that halts the index.
     halted_by: Option<RowError>,
@@ -185,35 +195,18 @@ impl ProjectionStep {
             batch: DeltaBatch::default(),
             dead_letters: BTreeMap::new(),
             checkpoint,
-            size_bytes: 0,
+            letter_bytes: 0,
+            added_changes: 0,
             staged: StagedChanges::default(),
         }
     }
 
-    /// Adds a row of the initial scan, read at the timestamp `at`. `cursor` is the scan's position after the
-    /// row.
-    ///
-    /// # Errors
-    ///
-    /// `Invalid` if the total change to a group's sum in this step overflows. The caller must then write this
-    /// step without the row, and add the row to the next step.
-    pub fn add_row(&mut self, key: &Bytes, value: &Bytes, at: Timestamp, cursor: Bytes) -> Result<()> {
-        let change = Change {
-            key: key.clone(),
-            value: Some(value.clone()),
-            create_ts: Timestamp::ZERO,
-            version: 0,
-            before: BeforeImage::Absent,
-            lease: 0,
-            replaced: None,
-            original_ts: None,
-        };
-        self.stage(&change)?;
-        if self.add(at, Timestamp::ZERO)? {
+    /// Adds a row of the initial scan, read at the timestamp `at`.
+    pub fn add_row(&mut self, key: &Bytes, value: &Bytes, at: Timestamp) {
+        self.stage_values(key, None, Some(value));
+        if self.add(at, Timestamp::ZERO) {
             self.checkpoint.scanned_rows += 1;
-            self.checkpoint.cursor = cursor;
         }
-        Ok(())
     }
 
     /// Adds all changes of a transaction, or none of them if the index has already halted or if one of the
@@ -221,11 +214,11 @@ impl ProjectionStep {
     ///
     /// # Errors
     ///
-    /// `Invalid` if a previous value is missing, or if the total change to a group's sum in this step
-    /// overflows. In both cases, the step remains unchanged.
-    pub fn add_changes(&mut self, changes: &Changes, cursor: Bytes) -> Result<()> {
+    /// `Invalid` if a previous value is missing. The step then remains unchanged.
+    pub fn add_changes(&mut self, changes: &Changes) -> Result<()> {
         changes.changes.iter().try_for_each(|change| self.stage(change))?;
-        self.add_staged(changes.commit_ts, cursor)
+        self.add_staged(changes.commit_ts);
+        Ok(())
     }
 
     /// Computes the index rows for one change of a transaction, and keeps them for [`add_staged`](Self::add_staged).
@@ -235,11 +228,9 @@ impl ProjectionStep {
     ///
     /// The same as for [`add_changes`](Self::add_changes). All staged changes are then discarded.
     pub fn stage(&mut self, change: &Change) -> Result<()> {
-        let staged = self.try_stage(change);
-        if staged.is_err() {
-            self.staged = StagedChanges::default();
-        }
-        staged
+        let before = previous_value(change).inspect_err(|_| self.staged = StagedChanges::default())?;
+        self.stage_values(&change.key, before, change.value.as_deref());
+        Ok(())
     }
 
     /// Returns the approximate size of the keys and values that the staged changes write.
@@ -248,23 +239,17 @@ impl ProjectionStep {
     }
 
     /// Adds the staged changes as the transaction at `commit_ts`, like [`add_changes`](Self::add_changes).
-    ///
-    /// # Errors
-    ///
-    /// The same as for [`add_changes`](Self::add_changes).
-    pub fn add_staged(&mut self, commit_ts: Timestamp, cursor: Bytes) -> Result<()> {
+    pub fn add_staged(&mut self, commit_ts: Timestamp) {
         let count = self.staged.deltas.len() as u64;
-        if self.add(commit_ts, commit_ts)? {
+        if self.add(commit_ts, commit_ts) {
             self.checkpoint.changed_rows += count;
             self.checkpoint.watermark = commit_ts;
-            self.checkpoint.cursor = cursor;
         }
-        Ok(())
     }
 
-    /// Records that all changes up to the timestamp `ts` have been added. `cursor` is the position after
-    /// these changes. The first call after the initial scan makes the index ready.
-    pub fn advance_watermark(&mut self, ts: Timestamp, cursor: Bytes) {
+    /// Records that all changes up to the timestamp `ts` have been added. The first call after the initial scan makes
+    /// the index ready.
+    pub fn advance_watermark(&mut self, ts: Timestamp) {
         if self.is_halted() {
             return;
         }
@@ -272,24 +257,22 @@ impl ProjectionStep {
             self.checkpoint.state = IndexState::Ready;
         }
         self.checkpoint.watermark = ts;
+    }
+
+    /// Sets the position after the last event that was added without halting the index.
+    pub fn set_cursor(&mut self, cursor: Bytes) {
         self.checkpoint.cursor = cursor;
     }
 
     /// Tries again to index a row that has a dead letter. `value` is the row's value at the watermark. If the
     /// row can be indexed or no longer exists, the dead letter is deleted.
-    ///
-    /// # Errors
-    ///
-    /// The same as for [`add_row`](Self::add_row).
-    pub fn retry_dead_letter(&mut self, key: &Bytes, value: Option<&Bytes>) -> Result<()> {
-        let definition = self.definition.with_dead_letters();
-        let Ok(delta) = delta(&definition, key, None, value.map(|value| &value[..])) else { return Ok(()) };
-        if delta.rejected.is_none() {
-            self.size_bytes += delta.size_bytes();
-            self.batch.add(delta)?;
+    pub fn retry_dead_letter(&mut self, key: &Bytes, value: Option<&Bytes>) {
+        if let Ok(delta) = self.batch.delta(&self.definition, key, None, value.map(|value| &value[..]))
+            && delta.rejected.is_none()
+        {
+            self.batch.add(key, delta);
             self.set_dead_letter(key.clone(), true, None);
         }
-        Ok(())
     }
 
     /// Halts the index before a row or transaction that it can't process. Call this before any changes of
@@ -303,19 +286,33 @@ impl ProjectionStep {
         matches!(self.checkpoint.state, IndexState::Halted { .. })
     }
 
-    /// Returns the number of rows to write, including the checkpoint.
-    pub fn len(&self) -> usize {
-        self.batch.entries.len() + self.batch.groups.len() + self.dead_letters.len() + 1
+    /// Returns an upper bound for the number of rows to write, including the checkpoint.
+    pub fn max_writes(&self) -> usize {
+        2 * self.batch.user_rows() + self.dead_letters.len() + 1
     }
 
     /// Whether the step only writes the checkpoint.
     pub fn is_empty(&self) -> bool {
-        self.len() == 1
+        self.max_writes() == 1
+    }
+
+    /// Whether the step should be written before more is added.
+    pub fn is_full(&self) -> bool {
+        let max_writes = if self.is_coalescing() { MAX_COALESCING_WRITES } else { MAX_STEP_WRITES };
+        self.max_writes() > max_writes
+            || self.added_changes > MAX_STEP_CHANGES
+            || self.size_bytes() + self.batch.user_key_bytes > MAX_STEP_BYTES
+    }
+
+    /// Whether many rows have changed, with at least one repeated change per 100 rows. A longer step then writes less
+    /// per change.
+    pub fn is_coalescing(&self) -> bool {
+        (MIN_COALESCING_ROWS..=100 * self.batch.repeats).contains(&self.batch.user_rows())
     }
 
     /// Returns the approximate size of the keys and values to write.
     pub fn size_bytes(&self) -> usize {
-        self.size_bytes
+        self.batch.size_bytes + self.letter_bytes
     }
 
     /// Returns the checkpoint after this step.
@@ -324,8 +321,12 @@ impl ProjectionStep {
     }
 
     /// Returns the keys of the group rows that [`into_writes`](Self::into_writes) needs.
-    pub fn group_keys(&self) -> impl Iterator<Item = &Bytes> {
-        self.batch.groups.keys()
+    ///
+    /// # Errors
+    ///
+    /// As for [`DeltaBatch::groups`].
+    pub fn group_keys(&self) -> Result<Vec<Bytes>> {
+        Ok(self.batch.groups()?.into_keys().collect())
     }
 
     /// Returns the rows to write in one transaction, and the new checkpoint. The rows include the checkpoint.
@@ -341,9 +342,10 @@ impl ProjectionStep {
             Some(value) => TxnWrite::Put { key, value },
             None => TxnWrite::Delete { key },
         };
+        let groups = self.batch.groups()?;
         let mut writes: Vec<TxnWrite> =
-            self.batch.entries.into_iter().map(|(key, value)| write(key, value)).collect();
-        for (key, change) in self.batch.groups {
+            self.batch.into_entries().into_iter().map(|(key, value)| write(key, value)).collect();
+        for (key, change) in groups {
             let value = change.apply(stored.get(&key).map(|value| &value[..]))?;
             writes.push(write(key, value));
         }
@@ -360,54 +362,43 @@ impl ProjectionStep {
         Ok((writes, self.checkpoint))
     }
 
-    fn try_stage(&mut self, change: &Change) -> Result<()> {
+    fn stage_values(&mut self, key: &Bytes, before: Option<&[u8]>, after: Option<&[u8]>) {
         if self.is_halted() || self.staged.halted_by.is_some() {
-            return Ok(());
+            return;
         }
-        let (before, after) = (previous_value(change)?, change.value.as_deref());
-        let delta = match self.checkpoint.skip_keys.contains(&change.key) {
-            true => delta(&self.definition.with_dead_letters(), &change.key, before, after),
-            false => delta(&self.definition, &change.key, before, after),
-        };
-        let delta = match delta {
-            Ok(delta) => delta,
-            Err(error) => {
-                self.staged.halted_by = Some(error);
-                return Ok(());
+        let lenient = self.checkpoint.skip_keys.contains(key).then(|| self.definition.with_dead_letters());
+        match self.batch.delta(lenient.as_ref().unwrap_or(&self.definition), key, before, after) {
+            Ok(delta) => {
+                self.staged.size_bytes += delta.size_bytes();
+                self.staged.deltas.push((key.clone(), delta));
             }
-        };
-        let changes_letter = delta.rejected_before || delta.rejected.is_some();
-        if changes_letter && self.definition.spec().on_error != RowErrorPolicy::Skip {
-            let reason = delta.rejected.as_ref().map(RowError::reason);
-            self.staged.letters.push((change.key.clone(), delta.rejected_before, reason));
+            Err(error) => self.staged.halted_by = Some(error),
         }
-        self.staged.size_bytes += delta.size_bytes();
-        self.staged.deltas.push(delta);
-        Ok(())
     }
 
     /// Adds all staged changes, or none of them if the index has already halted or if one of the changes causes it
     /// to halt. Returns whether the changes were added. New dead letters contain the timestamp `letter_ts`.
     /// If the index halts, its state contains the timestamp `halt_ts`.
-    fn add(&mut self, letter_ts: Timestamp, halt_ts: Timestamp) -> Result<bool> {
-        let StagedChanges { deltas, letters, size_bytes, halted_by, .. } = std::mem::take(&mut self.staged);
+    fn add(&mut self, letter_ts: Timestamp, halt_ts: Timestamp) -> bool {
+        let StagedChanges { deltas, halted_by, .. } = std::mem::take(&mut self.staged);
         if let Some(error) = halted_by {
             self.halt(error.key.clone(), halt_ts, error.reason());
         }
         if self.is_halted() {
-            return Ok(false);
+            return false;
         }
-        self.batch.add_all(deltas)?;
-        self.size_bytes += size_bytes;
         self.checkpoint.skip_keys.clear();
-        for (key, had_letter, reason) in letters {
-            self.set_dead_letter(
-                key,
-                had_letter,
-                reason.map(|reason| DeadLetter { commit_ts: letter_ts, reason }),
-            );
+        self.added_changes += deltas.len();
+        for (key, delta) in deltas {
+            let had_letter = self.dead_letters.get(&key).map_or(delta.rejected_before, Option::is_some);
+            let reason = delta.rejected.as_ref().map(RowError::reason);
+            self.batch.add(&key, delta);
+            if self.definition.spec().on_error != RowErrorPolicy::Skip {
+                let letter = reason.map(|reason| DeadLetter { commit_ts: letter_ts, reason });
+                self.set_dead_letter(key, had_letter, letter);
+            }
         }
-        Ok(true)
+        true
     }
 
     fn set_dead_letter(&mut self, key: Bytes, had_letter: bool, letter: Option<DeadLetter>) {
@@ -417,7 +408,7 @@ impl ProjectionStep {
             (true, false) => self.checkpoint.dead_letters = self.checkpoint.dead_letters.saturating_sub(1),
             (true, true) => {}
         }
-        self.size_bytes += key.len() + letter.as_ref().map_or(0, |letter| letter.reason.len());
+        self.letter_bytes += key.len() + letter.as_ref().map_or(0, |letter| letter.reason.len());
         self.dead_letters.insert(key, letter);
     }
 }

@@ -334,17 +334,18 @@ impl IndexReader {
             RowKind::Entries => (None, layout::read_entry_value(&self.plan.definition, value)?),
         };
         let is_match = self.matches(&row.fields, &covering);
+        let is_left_out = self.plan.grouping.as_ref().is_some_and(|grouping| grouping.skips_nulls)
+            && row.fields.contains(&Datum::Null);
         self.first_group.get_or_insert_with(|| prefix.clone());
         let open = self.group.get_or_insert_with(|| OpenGroup::new(prefix, row, fields));
-        if !is_match {
+        if is_match && !is_left_out {
+            open.fold(group, row.fields.get(on))?;
+        }
+        if !(is_left_out || is_match && skips) {
             return Ok(ScanAction::Continue);
         }
-        open.fold(group, row.fields.get(on))?;
-        if !skips {
-            return Ok(ScanAction::Continue);
-        }
-        // The query asks only for the smallest or only for the largest measure. Entries with the same fields
-        // are sorted by their measure, so the first match has this measure. Skip the other entries.
+        // The other entries with these fields can't change the result. Either the group is left out, or the query asks
+        // only for the smallest or only for the largest measure, by which these entries are sorted.
         self.skip_prefix(&key.slice(..row.end_of(on)));
         if self.ranges.is_empty() {
             self.close_group();
@@ -359,8 +360,7 @@ impl IndexReader {
     /// Completes the current group, and adds it to the results if it meets the conditions of the query.
     fn close_group(&mut self) {
         let (Some(group), Some(grouping)) = (self.group.take(), &self.plan.grouping) else { return };
-        let is_null = grouping.skips_nulls && group.fields.contains(&Datum::Null);
-        if !group.has_match || group.count < grouping.min_count || is_null {
+        if !group.has_match || group.count < grouping.min_count {
             return;
         }
         let on = &self.plan.definition.spec().on;
@@ -429,6 +429,8 @@ impl OpenGroup {
                 ));
             };
             (self.count, self.sum) = (count, sum);
+        } else {
+            self.count += 1;
         }
         if let Some(measure) = measure {
             if self.min.as_ref().is_none_or(|min| measure < min) {

@@ -1,6 +1,8 @@
 //! Combines changes into steps. The projector of an index writes each step in one transaction.
 
-use bytes::Bytes;
+use std::sync::Arc;
+use std::time::Duration;
+
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
@@ -9,12 +11,12 @@ use kvorum_client::{ChangeEvent, Client, Delivery};
 use kvorum_core::changelog::CursorState;
 use kvorum_index_core::{IndexCheckpoint, IndexDefinition, ProjectionStep};
 use kvorum_runtime::ComputeTurns;
-use kvorum_types::{BeforeImage, Changes, ErrorKind, Result, Timestamp, limits};
+use kvorum_types::{BeforeImage, Changes, Result, Timestamp, limits};
 
-/// The projector combines changes into one transaction until the transaction exceeds this number of index
-/// rows or bytes. Larger transactions would not be faster.
-const MAX_STEP_ROWS: usize = 4_000;
-pub(super) const MAX_STEP_BYTES: usize = 1024 * 1024;
+/// How much longer a step collects changes if it [is coalescing](ProjectionStep::is_coalescing) and no caller waits.
+const COALESCING_WAIT: Duration = Duration::from_millis(900);
+/// The size of the values of a large transaction that are in memory at a time.
+const PART_BYTES: usize = 1024 * 1024;
 /// A user transaction with more changes or bytes than this starts a new step. Its index rows may be too many
 /// for one transaction of the projector. `StepCollector::check_size` detects this, but only if the step
 /// contains no other changes.
@@ -54,10 +56,10 @@ impl StepCollector<'_> {
     pub(super) async fn collect(
         &mut self,
         step: &mut ProjectionStep,
-        first: Delivery,
+        first: Arc<Delivery>,
         stream: &mut ProjectorStream,
-    ) -> Result<Option<Delivery>> {
-        let mut next = Some(first);
+    ) -> Result<Option<Arc<Delivery>>> {
+        let (mut next, mut last_added, mut pending) = (Some(first), None, None);
         while let Some(delivery) = next {
             let is_large = match &delivery.event {
                 ChangeEvent::Changes(changes) => {
@@ -68,22 +70,20 @@ impl StepCollector<'_> {
                 ChangeEvent::Row(_) | ChangeEvent::Progress(_) => false,
             };
             if is_large && !step.is_empty() {
-                return Ok(Some(delivery));
+                pending = Some(delivery);
+                break;
             }
-            match self.add_to_step(step, &delivery).await {
-                Ok(()) => {}
-                // The combined changes to a group's count or sum would overflow, so leave this event for the
-                // next step.
-                Err(error) if error.kind == ErrorKind::Invalid && !step.is_empty() => {
-                    return Ok(Some(delivery));
-                }
-                Err(error) => return Err(error),
+            let from = is_large.then(|| step.checkpoint().clone());
+            self.add_to_step(step, &delivery).await?;
+            if let (ChangeEvent::Changes(changes), Some(from)) = (&delivery.event, from) {
+                self.check_size(step, changes, from);
             }
-            if let (ChangeEvent::Changes(changes), true) = (&delivery.event, is_large) {
-                self.check_size(step, changes);
+            if step.is_halted() {
+                break;
             }
-            if step.is_halted() || step.len() > MAX_STEP_ROWS || step.size_bytes() > MAX_STEP_BYTES {
-                return Ok(None);
+            last_added = Some(delivery);
+            if step.is_full() {
+                break;
             }
             // Ignore an error here, and write what has been collected. An error ends the stream, so the
             // projector then subscribes again. If the cause of the error persists, the new subscription fails
@@ -93,7 +93,10 @@ impl StepCollector<'_> {
                 None => self.wait_for_next(step, stream).await,
             };
         }
-        Ok(None)
+        if let Some(delivery) = last_added {
+            step.set_cursor(delivery.cursor().encode());
+        }
+        Ok(pending)
     }
 
     /// Waits for the next event until the time limit. Returns `None` earlier if a caller waits for a
@@ -102,61 +105,62 @@ impl StepCollector<'_> {
         &mut self,
         step: &ProjectionStep,
         stream: &mut ProjectorStream,
-    ) -> Option<Delivery> {
-        while Instant::now() < self.until {
+    ) -> Option<Arc<Delivery>> {
+        loop {
             let target = *self.target.borrow_and_update();
-            if target > self.from.watermark && target <= step.checkpoint().watermark {
+            let is_awaited = target > self.from.watermark;
+            let until =
+                if step.is_coalescing() && !is_awaited { self.until + COALESCING_WAIT } else { self.until };
+            if Instant::now() >= until || is_awaited && target <= step.checkpoint().watermark {
                 return None;
             }
             stream.request_progress(target);
             tokio::select! {
                 delivery = stream.next() => return delivery.ok(),
                 changed = self.target.changed() => changed.ok()?,
-                () = sleep_until(self.until) => {}
+                () = sleep_until(until) => {}
             }
         }
-        None
     }
 
     async fn add_to_step(&self, step: &mut ProjectionStep, delivery: &Delivery) -> Result<()> {
-        let cursor = delivery.cursor();
         match &delivery.event {
             ChangeEvent::Row(row) => {
-                let at = match cursor.state() {
+                let at = match delivery.cursor().state() {
                     CursorState::Scanning { at, .. } => *at,
                     CursorState::Streaming { after } => *after,
                 };
                 let value = &row.record.value;
-                parse(value.len(), || step.add_row(&row.key, value, at, cursor.encode())).await
+                parse(value.len(), || step.add_row(&row.key, value, at)).await;
             }
             ChangeEvent::Changes(changes)
                 if changes.size_bytes() > MAX_INLINE_BYTES || lacks_before_images(changes) =>
             {
-                self.add_in_parts(step, changes, cursor.encode()).await
+                // Boxed, because this future is large and rarely needed.
+                Box::pin(self.add_in_parts(step, changes)).await?;
             }
-            ChangeEvent::Changes(changes) => step.add_changes(changes, cursor.encode()),
-            ChangeEvent::Progress(ts) => {
-                step.advance_watermark(*ts, cursor.encode());
-                Ok(())
-            }
+            ChangeEvent::Changes(changes) => step.add_changes(changes)?,
+            ChangeEvent::Progress(ts) => step.advance_watermark(*ts),
         }
+        Ok(())
     }
 
     /// Halts the index if a single user transaction causes more index rows than one transaction can write.
     /// `changes` are the changes of the user transaction. `step` must contain only the index rows for them.
-    fn check_size(&self, step: &mut ProjectionStep, changes: &Changes) {
-        let (rows, size_bytes) = (step.len(), step.size_bytes());
+    /// `from` is the checkpoint before this transaction.
+    fn check_size(&self, step: &mut ProjectionStep, changes: &Changes, from: IndexCheckpoint) {
+        let (rows, size_bytes) = (step.max_writes(), step.size_bytes());
         // `rows` includes the new checkpoint. One more key is needed to read the old checkpoint.
         if rows < limits::MAX_INTERNAL_TXN_KEYS && size_bytes <= MAX_WRITTEN_BYTES {
             return;
         }
-        *step = ProjectionStep::new(self.definition.clone(), self.from.clone());
+        *step = ProjectionStep::new(self.definition.clone(), from);
         let key = changes.changes.first().map(|change| change.key.clone()).unwrap_or_default();
         step.halt(
             key,
             changes.commit_ts,
             format!(
-                "its transaction with {} changes would write at least {rows} rows and {size_bytes} bytes to the \
+                "its transaction with {} changes would write up to {rows} rows and at least {size_bytes} bytes to the \
                  index, but one transaction is limited to {} rows and {} bytes; rebuild the index with fewer \
                  covering fields",
                 changes.changes.len(),
@@ -168,12 +172,12 @@ impl StepCollector<'_> {
 
     /// Adds a transaction, with only about 1 MiB of its previous values in memory at a time. Events omit previous
     /// values that are too large, so this method reads them.
-    async fn add_in_parts(&self, step: &mut ProjectionStep, changes: &Changes, cursor: Bytes) -> Result<()> {
+    async fn add_in_parts(&self, step: &mut ProjectionStep, changes: &Changes) -> Result<()> {
         let mut left = changes.changes.iter().peekable();
         // If the index rows are too large, `check_size` discards the step. So the remaining changes are not needed.
         while left.peek().is_some() && step.staged_bytes() <= MAX_WRITTEN_BYTES {
             let (mut part, mut size_bytes) = (Vec::new(), 0);
-            while let Some(change) = left.next_if(|_| size_bytes < MAX_STEP_BYTES) {
+            while let Some(change) = left.next_if(|_| size_bytes < PART_BYTES) {
                 let mut change = change.clone();
                 if change.before == BeforeImage::TooLarge {
                     let before = self.client.value_before(changes.commit_ts, &change).await?;
@@ -184,6 +188,7 @@ impl StepCollector<'_> {
             }
             parse(size_bytes, || part.iter().try_for_each(|change| step.stage(change))).await?;
         }
-        step.add_staged(changes.commit_ts, cursor)
+        step.add_staged(changes.commit_ts);
+        Ok(())
     }
 }

@@ -44,7 +44,7 @@ const MAX_SHARED_TXN_BYTES: usize = 512 * 1024;
 /// A projector joins the feed when it is at most this far behind, in milliseconds.
 const JOIN_WITHIN_MS: u64 = 1_000;
 
-type EventBatch = Arc<Vec<Delivery>>;
+type EventBatch = Arc<Vec<Arc<Delivery>>>;
 
 /// The feeds of a node, by prefix.
 pub struct ChangeFeeds {
@@ -168,11 +168,12 @@ async fn publish(
                 return Ok(());
             }
             size_bytes += event_bytes;
-            batch.push(delivery);
+            batch.push(Arc::new(delivery));
             // Ignore an error here, because the next call of `stream.next` fails too.
             next = if size_bytes < BATCH_BYTES { stream.try_next().and_then(Result::ok) } else { None };
         }
-        if let (Some(published), Some(last)) = (published.lock().as_mut(), batch.last().and_then(position_of))
+        if let (Some(published), Some(last)) =
+            (published.lock().as_mut(), batch.last().and_then(|last| position_of(last)))
         {
             (published.position, position) = (last, last);
             // Ignore the error, which only means that there are no receivers at the moment.
@@ -209,7 +210,7 @@ pub struct ProjectorStream {
     /// The receiver for the events of the feed, and the timestamp after which it receives all events.
     joined: Option<(broadcast::Receiver<EventBatch>, Timestamp)>,
     /// The received events of the feed that have not been returned yet.
-    received: VecDeque<Delivery>,
+    received: VecDeque<Arc<Delivery>>,
     /// The timestamp for which a progress event was last requested.
     progress_target: Timestamp,
 }
@@ -236,14 +237,14 @@ impl ProjectorStream {
     /// # Errors
     ///
     /// As for [`ChangeStream::next`].
-    pub async fn next(&mut self) -> Result<Delivery> {
+    pub async fn next(&mut self) -> Result<Arc<Delivery>> {
         loop {
             if let Some(delivery) = self.try_next() {
                 return delivery;
             }
             if let Some(own) = &mut self.own {
                 let delivery = own.next().await?;
-                return Ok(self.returned(delivery));
+                return Ok(self.returned(Arc::new(delivery)));
             }
             let received = match &mut self.joined {
                 Some((batches, _)) => batches.recv().await.ok(),
@@ -261,10 +262,10 @@ impl ProjectorStream {
     /// # Errors
     ///
     /// As for [`ChangeStream::next`].
-    pub fn try_next(&mut self) -> Option<Result<Delivery>> {
+    pub fn try_next(&mut self) -> Option<Result<Arc<Delivery>>> {
         self.switch_to_feed();
         if let Some(own) = &mut self.own {
-            return own.try_next().map(|delivery| delivery.map(|delivery| self.returned(delivery)));
+            return own.try_next().map(|delivery| delivery.map(|delivery| self.returned(Arc::new(delivery))));
         }
         while self.received.is_empty()
             && let Some((batches, _)) = &mut self.joined
@@ -289,14 +290,14 @@ impl ProjectorStream {
         }
     }
 
-    fn returned(&mut self, delivery: Delivery) -> Delivery {
+    fn returned(&mut self, delivery: Arc<Delivery>) -> Arc<Delivery> {
         self.position = position_of(&delivery).unwrap_or(self.position);
         delivery
     }
 
     /// Adds the events of a batch that have not been returned yet.
     fn receive(&mut self, batch: &EventBatch) {
-        let is_new = |delivery: &&Delivery| position_of(delivery).is_some_and(|ts| ts > self.position);
+        let is_new = |delivery: &&Arc<Delivery>| position_of(delivery).is_some_and(|ts| ts > self.position);
         self.received.extend(batch.iter().filter(is_new).cloned());
     }
 
@@ -338,7 +339,7 @@ mod tests {
         let mut found = Vec::new();
         while stream.position < until {
             stream.request_progress(until);
-            if let ChangeEvent::Changes(changes) = stream.next().await.expect("an event").event {
+            if let ChangeEvent::Changes(changes) = &stream.next().await.expect("an event").event {
                 found.push(changes.commit_ts);
             }
         }

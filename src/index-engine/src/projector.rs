@@ -22,7 +22,7 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::collect::{MAX_STEP_BYTES, StepCollector, parse};
+use crate::collect::{StepCollector, parse};
 use crate::feed::{ChangeFeeds, ProjectorStream, subscribe_options};
 use crate::store::IndexStore;
 use crate::wire;
@@ -318,7 +318,7 @@ impl Projector {
         &mut self,
         stream: &mut ProjectorStream,
         current: &mut CurrentCheckpoint,
-    ) -> Result<Delivery, ProjectorStopReason> {
+    ) -> Result<Arc<Delivery>, ProjectorStopReason> {
         loop {
             tokio::select! {
                 delivery = stream.next() => return Ok(delivery?),
@@ -359,7 +359,7 @@ impl Projector {
             self.store.check_space(&self.checkpoint_key()).await?;
         }
         let start = self.start(current, deadline).await?;
-        let groups: Vec<Bytes> = step.group_keys().cloned().collect();
+        let groups = step.group_keys()?;
         let stored = match groups.is_empty() {
             true => BTreeMap::new(),
             false => {
@@ -494,8 +494,8 @@ impl Projector {
                 let row = self.client.get_at(&key, watermark).await?;
                 let value = row.map(|row| row.value);
                 let size_bytes = value.as_ref().map_or(0, Bytes::len);
-                parse(size_bytes, || step.retry_dead_letter(&key, value.as_ref())).await?;
-                if step.size_bytes() > MAX_STEP_BYTES {
+                parse(size_bytes, || step.retry_dead_letter(&key, value.as_ref())).await;
+                if step.is_full() {
                     self.write(current, step).await?;
                     step = ProjectionStep::new(self.definition.clone(), current.checkpoint.clone());
                 }

@@ -57,15 +57,10 @@ impl IndexKind {
         matches!(self, Self::Sum | Self::Min | Self::Max)
     }
 
-    /// Whether indexes of this kind have an entry for each user row.
+    /// Whether indexes of this kind have an entry for each user row. The others have a group row for each combination
+    /// of field values.
     pub const fn has_entries(self) -> bool {
         !matches!(self, Self::Count | Self::Sum)
-    }
-
-    /// Whether indexes of this kind have group rows. Each group row counts the user rows that have the same
-    /// field values.
-    pub const fn has_groups(self) -> bool {
-        matches!(self, Self::Unique | Self::Count | Self::Sum)
     }
 }
 

@@ -77,7 +77,7 @@ fn sums_with_nine_digits_can_be_queried() {
     store
         .write(&Bytes::from("k"), Some(Bytes::from("{\"a\":\"x\",\"m\":1}")), &mut batch)
         .expect("a valid row");
-    let (key, _) = batch.groups.first_key_value().expect("a group");
+    let (key, _) = batch.groups().expect("a small sum").pop_first().expect("a group");
     let units = |units: i128| [&[1][..], &2_u64.to_be_bytes(), &units.to_be_bytes()].concat();
     for (stored, sum) in [(units(12_500_000_000), "12.5"), (units(-1_250_000_000), "-1.25"), (units(0), "0")]
     {

@@ -6,8 +6,8 @@ use serde_json::Value;
 use super::store::Store;
 use crate::{
     Aggregate, Datum, Delta, DeltaBatch, Field, FilterCondition, FixedDecimal, GroupChange, IndexDefinition,
-    IndexKind, IndexSpec, MissingFieldPolicy, Number, OrderBy, Predicate, Query, QueryText, RowErrorPolicy,
-    SortOrder, delta, plan,
+    IndexKind, IndexSpec, MissingFieldPolicy, Number, OrderBy, Predicate, Query, QueryText, RowError,
+    RowErrorPolicy, SortOrder, plan,
 };
 use kvorum_types::ErrorKind;
 use kvorum_types::limits::{
@@ -31,9 +31,24 @@ fn definition(kind: IndexKind, on: &[&str], covering: &[&str], measure: Option<&
     IndexDefinition::new(1, 1, spec).expect("a definition")
 }
 
+fn delta(
+    index: &IndexDefinition,
+    key: &[u8],
+    before: Option<&[u8]>,
+    after: Option<&[u8]>,
+) -> Result<Delta, RowError> {
+    DeltaBatch::default().delta(index, key, before, after)
+}
+
+fn entries(delta: Delta) -> Vec<(Bytes, Option<Bytes>)> {
+    let mut batch = DeltaBatch::default();
+    batch.add(b"k", delta);
+    batch.into_entries()
+}
+
 fn put(definition: &IndexDefinition, key: &[u8], value: &Value) -> Result<usize, String> {
     let delta = delta(definition, key, None, Some(value.to_string().as_bytes()));
-    delta.map(|delta| delta.entries[0].0.len()).map_err(|error| error.to_string())
+    delta.map(|delta| entries(delta)[0].0.len()).map_err(|error| error.to_string())
 }
 
 #[test]
@@ -130,21 +145,18 @@ fn changes_of_other_fields_do_not_change_the_index() {
     // A change of a covering field overwrites the entry without deleting it first.
     let index = definition(IndexKind::Value, &["$.a"], &["$.b"], None);
     let delta = delta(&index, b"k", Some(before), Some(after)).expect("a delta");
-    assert!(matches!(&delta.entries[..], [(_, Some(_))]), "{delta:?}");
+    assert!(matches!(&entries(delta.clone())[..], [(_, Some(_))]), "{delta:?}");
 }
 
 #[test]
-fn an_overflow_leaves_a_batch_unchanged() {
+fn the_largest_summands_do_not_overflow_a_batch() {
     let index = definition(IndexKind::Sum, &["$.a"], &[], Some("$.m"));
     let mut batch = DeltaBatch::default();
-    let delta = delta(&index, b"k", None, Some(b"{\"a\":1,\"m\":1}")).expect("a delta");
-    batch.add(delta.clone()).expect("a small sum");
-    let mut too_large = delta.clone();
-    too_large.groups[0].1.sum = Some(huge());
-    batch.add(too_large.clone()).expect("no overflow yet");
-    let before = batch.clone();
-    assert_eq!(batch.add(too_large).expect_err("invalid").kind, ErrorKind::Invalid);
-    assert_eq!(batch, before);
+    let delta = delta(&index, b"k", Some(br#"{"a":1,"m":-9.9e26}"#), Some(br#"{"a":1,"m":9.9e26}"#));
+    for row in 0..kvorum_types::limits::MAX_INTERNAL_TXN_KEYS {
+        batch.add(&row.to_be_bytes(), delta.clone().expect("a delta"));
+    }
+    assert_eq!(batch.groups().expect("no overflow").len(), 1);
 }
 
 fn assert_invalid<T: std::fmt::Debug>(result: kvorum_types::Result<T>, parts: &[&str]) {
@@ -266,30 +278,14 @@ fn a_page_token_belongs_to_its_query() {
 }
 
 #[test]
-fn a_transaction_that_overflows_leaves_the_batch_unchanged() {
-    let change = |key: &'static str, count: i64| Delta {
-        entries: vec![(key.into(), None)],
-        groups: vec![(key.into(), GroupChange { count, sum: None })],
-        ..Delta::default()
-    };
-    let mut batch = DeltaBatch::default();
-    batch.add_all(vec![change("a", 1), change("b", i64::MAX)]).expect("fits");
-    let before = batch.clone();
-    batch
-        .add_all(vec![change("a", -1), change("a", 5), change("c", 1), change("b", 1)])
-        .expect_err("overflows");
-    assert_eq!(batch, before);
-}
-
-#[test]
 fn a_stored_entry_is_deleted_after_it_was_written_again() {
     let index = definition(IndexKind::Value, &["$.a"], &["$.b"], None);
     let [old, new] = [r#"{"a":1,"b":1}"#, r#"{"a":1,"b":2}"#].map(|value| Some(value.as_bytes()));
     for history in [vec![old, new, None], vec![old, None, new, None]] {
         let mut batch = DeltaBatch::default();
         for pair in history.windows(2) {
-            batch.add(delta(&index, b"k", pair[0], pair[1]).expect("valid")).expect("fits");
+            batch.add(b"k", batch.delta(&index, b"k", pair[0], pair[1]).expect("valid"));
         }
-        assert!(batch.entries.len() == 1 && batch.entries.values().all(Option::is_none), "{batch:?}");
+        assert!(matches!(batch.clone().into_entries()[..], [(_, None)]), "{batch:?}");
     }
 }

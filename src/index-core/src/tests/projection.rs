@@ -9,8 +9,8 @@ use proptest::prelude::*;
 
 use super::histories::{definition, row_key, row_value};
 use crate::{
-    DeadLetter, IndexCheckpoint, IndexDefinition, IndexSpec, IndexState, ProjectionStep, RowErrorPolicy,
-    checkpoint_key, dead_letter_range, delta, from_scan,
+    DeadLetter, DeltaBatch, IndexCheckpoint, IndexDefinition, IndexSpec, IndexState, ProjectionStep,
+    RowErrorPolicy, checkpoint_key, dead_letter_range, from_scan,
 };
 use kvorum_types::codec::keyspace::INDEX_DEAD_LETTER;
 use kvorum_types::{BeforeImage, Change, Changes, Error, Result, Timestamp, TxnWrite};
@@ -95,9 +95,12 @@ impl World {
             let mut step = ProjectionStep::new(self.definition.clone(), checkpoint);
             for (number, event) in events.iter().enumerate().skip(begin).take(count) {
                 match event {
-                    Input::Row(key, value) => step.add_row(key, value, SCANNED_AT, cursor(number + 1))?,
-                    Input::Changes(changes) => step.add_changes(changes, cursor(number + 1))?,
-                    Input::Watermark(ts) => step.advance_watermark(*ts, cursor(number + 1)),
+                    Input::Row(key, value) => step.add_row(key, value, SCANNED_AT),
+                    Input::Changes(changes) => step.add_changes(changes)?,
+                    Input::Watermark(ts) => step.advance_watermark(*ts),
+                }
+                if !step.is_halted() {
+                    step.set_cursor(cursor(number + 1));
                 }
             }
             if is_written {
@@ -107,11 +110,14 @@ impl World {
     }
 
     fn write(&mut self, step: ProjectionStep) -> Result<()> {
-        let expected_len = step.len();
-        let known = step.group_keys().filter_map(|key| Some((key.clone(), self.stored.get(key)?.clone())));
+        let max_writes = step.max_writes();
+        let known = step
+            .group_keys()?
+            .into_iter()
+            .filter_map(|key| Some((key.clone(), self.stored.get(&key)?.clone())));
         let known = known.collect();
         let (writes, next) = step.into_writes(&known)?;
-        assert_eq!(writes.len(), expected_len);
+        assert!(writes.len() <= max_writes);
         for write in writes {
             match write {
                 TxnWrite::Put { key, value } => self.stored.insert(key, value),
@@ -140,7 +146,12 @@ impl World {
 }
 
 fn invalid_rows(definition: &IndexDefinition, rows: &Rows) -> Vec<Bytes> {
-    let is_invalid = |(key, value): &(&Bytes, &Bytes)| match delta(definition, key, None, Some(value)) {
+    let is_invalid = |(key, value): &(&Bytes, &Bytes)| match DeltaBatch::default().delta(
+        definition,
+        key,
+        None,
+        Some(value),
+    ) {
         Ok(delta) => delta.rejected.is_some(),
         Err(_) => true,
     };
@@ -271,9 +282,9 @@ fn changes_need_previous_values() {
             original_ts: None,
         };
         let changes = Changes { commit_ts: Timestamp(5), changes: vec![change] };
-        let error: Error = step.add_changes(&changes, cursor(1)).expect_err("no previous value");
+        let error: Error = step.add_changes(&changes).expect_err("no previous value");
         assert!(error.message.contains("previous value"), "{error}");
-        assert!(step.is_empty() && step.checkpoint().cursor.is_empty(), "the step is unchanged");
+        assert!(step.is_empty() && *step.checkpoint() == IndexCheckpoint::new(), "the step is unchanged");
     }
 }
 
@@ -307,14 +318,14 @@ fn invalid_rows_of_a_transaction_are_skipped_one_by_one() {
         IndexCheckpoint { state: IndexState::Ready, watermark: Timestamp(1), ..IndexCheckpoint::new() };
     for halted_at in ["k1", "k3", "k4"] {
         let mut step = ProjectionStep::new(definition.clone(), checkpoint);
-        step.add_changes(&changes, cursor(1)).expect("previous values");
+        step.add_changes(&changes).expect("previous values");
         let (_, halted) = step.into_writes(&BTreeMap::new()).expect("only the checkpoint");
         assert!(matches!(&halted.state, IndexState::Halted { key, .. } if key == halted_at), "{halted:?}");
         checkpoint = halted;
         assert!(checkpoint.resume(true));
     }
     let mut step = ProjectionStep::new(definition, checkpoint);
-    step.add_changes(&changes, cursor(1)).expect("previous values");
+    step.add_changes(&changes).expect("previous values");
     let (writes, done) = step.into_writes(&BTreeMap::new()).expect("all changes");
     assert_eq!(
         (writes.len(), done.dead_letters, done.watermark),
@@ -322,4 +333,34 @@ fn invalid_rows_of_a_transaction_are_skipped_one_by_one() {
         "one entry and three dead letters"
     );
     assert!(done.state == IndexState::Ready && done.skip_keys.is_empty());
+}
+
+#[test]
+fn repeated_changes_of_a_row_are_written_once() {
+    let spec = IndexSpec {
+        name: "x".into(),
+        prefix: Bytes::new(),
+        kind: crate::IndexKind::Unique,
+        on: vec!["$.a".parse().expect("a field")],
+        measure: None,
+        covering: Vec::new(),
+        missing: Default::default(),
+        on_error: RowErrorPolicy::Halt,
+    };
+    let definition = IndexDefinition::new(1, 1, spec).expect("a definition");
+    let rows = |round: u32| {
+        (0..3_000).map(move |row| (Bytes::from(row.to_string()), Bytes::from(format!(r#"{{"a":{round}}}"#))))
+    };
+    let history = [1, 2, 3].map(|round| rows(round).map(|(key, value)| (key, Some(value))).collect());
+    let mut step = ProjectionStep::new(definition, IndexCheckpoint::new());
+    let mut states = Vec::new();
+    for event in inputs(&rows(0).collect(), &history).0 {
+        if let Input::Changes(changes) = event {
+            step.add_changes(&changes).expect("previous values");
+            states.push((step.is_coalescing(), step.is_full()));
+        }
+    }
+    assert_eq!(states, [(false, true), (true, false), (true, false)]);
+    assert_eq!(step.group_keys(), Ok(Vec::new()), "nothing has to be read");
+    assert_eq!(step.into_writes(&BTreeMap::new()).expect("writes").0.len(), 2 * 3_000 + 1);
 }

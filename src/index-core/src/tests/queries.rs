@@ -286,10 +286,8 @@ fn query(definition: &IndexDefinition, draft: &QueryDraft) -> Query {
         .collect();
     let names: Vec<String> = spec.on.iter().map(|field| field.name.clone()).collect();
     let group_by = draft.group.filter(|_| is_grouping).map(|group| names[..group.min(names.len())].to_vec());
-    let reads_groups = spec.kind.has_groups()
-        && (duplicates || group_by.is_some() || !aggregates.is_empty() || !spec.kind.has_entries());
     let mut fields = names.clone();
-    if !reads_groups {
+    if spec.kind.has_entries() {
         fields.extend(spec.measure.iter().chain(&spec.covering).map(|field| field.name.clone()));
     }
     let filter = draft.conditions.iter().map(|(at, predicate)| FilterCondition {

@@ -68,21 +68,21 @@ fn show_definition(definition: &IndexDefinition) -> String {
     out
 }
 
-fn show_batch(batch: &DeltaBatch) -> String {
+fn show_batch(store: &Store, batch: &DeltaBatch) -> String {
     let mut out = String::new();
-    for (key, value) in &batch.entries {
+    for (key, value) in &batch.clone().into_entries() {
         let line = match value {
             Some(value) => format!("put {} = {}", testing::show(key), testing::show(value)),
             None => format!("delete {}", testing::show(key)),
         };
         writeln!(out, "{line}").expect("writes to a string");
     }
-    for (key, change) in &batch.groups {
+    for (key, change) in &batch.groups().expect("small sums") {
         let sum = change.sum.map_or(String::new(), |sum| format!(", sum {sum}"));
         writeln!(out, "group {} count {:+}{sum}", testing::show(key), change.count)
             .expect("writes to a string");
     }
-    for error in &batch.rejected {
+    for error in &store.rejected {
         writeln!(out, "rejected: {error}").expect("writes to a string");
     }
     out
@@ -137,7 +137,7 @@ impl Script {
 
     fn apply(&mut self, batch: DeltaBatch) -> ScriptResult<String> {
         let store = self.store()?;
-        let out = show_batch(&batch);
+        let out = show_batch(store, &batch);
         store.apply(batch)?;
         assert_eq!(store.index, store.scanned()?, "the index equals one computed from all rows");
         Ok(out)

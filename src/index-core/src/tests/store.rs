@@ -6,8 +6,8 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use crate::{
-    DeltaBatch, IndexDefinition, IndexReader, Query, QueryPlan, ResultItem, RowError, ScanAction, delta,
-    from_scan, plan,
+    DeltaBatch, IndexDefinition, IndexReader, Query, QueryPlan, ResultItem, RowError, ScanAction, from_scan,
+    plan,
 };
 use kvorum_types::{Direction, KeyRange, Result, Timestamp, key_after};
 
@@ -18,6 +18,8 @@ pub(super) struct Store {
     pub definition: IndexDefinition,
     pub users: BTreeMap<Bytes, Bytes>,
     pub index: BTreeMap<Bytes, Bytes>,
+    /// The errors of the rows in the current batch.
+    pub rejected: Vec<RowError>,
 }
 
 pub(super) struct Page {
@@ -29,7 +31,7 @@ pub(super) struct Page {
 
 impl Store {
     pub(super) fn new(definition: IndexDefinition) -> Self {
-        Self { definition, users: BTreeMap::new(), index: BTreeMap::new() }
+        Self { definition, users: BTreeMap::new(), index: BTreeMap::new(), rejected: Vec::new() }
     }
 
     /// Writes a user row and adds the resulting changes of the index to the batch.
@@ -40,8 +42,9 @@ impl Store {
         batch: &mut DeltaBatch,
     ) -> Result<(), RowError> {
         let before = self.users.get(key).cloned();
-        let delta = delta(&self.definition, key, before.as_deref(), value.as_deref())?;
-        batch.add(delta).expect("small changes");
+        let delta = batch.delta(&self.definition, key, before.as_deref(), value.as_deref())?;
+        self.rejected.extend(delta.rejected.clone());
+        batch.add(key, delta);
         match value {
             Some(value) => self.users.insert(key.clone(), value),
             None => self.users.remove(key),
@@ -50,10 +53,12 @@ impl Store {
     }
 
     pub(super) fn apply(&mut self, batch: DeltaBatch) -> Result<()> {
-        for (key, value) in batch.entries {
+        let groups = batch.groups()?;
+        self.rejected.clear();
+        for (key, value) in batch.into_entries() {
             put(&mut self.index, key, value);
         }
-        for (key, change) in batch.groups {
+        for (key, change) in groups {
             let value = change.apply(self.index.get(&key).map(|value| &value[..]))?;
             put(&mut self.index, key, value);
         }

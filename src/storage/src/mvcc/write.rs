@@ -7,6 +7,7 @@ use super::row::SkipPointer;
 use super::{StoredValue, Version, VersionRow};
 use crate::engine::{Family, Overlay, WriteBatch};
 use crate::{journal, varint};
+use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, Result, ShardId, Timestamp, limits};
 
 /// Writes a new version of `key` and moves the previous one to the journal of `shard`. `previous` is the latest
@@ -50,7 +51,7 @@ fn supersede(overlay: &mut Overlay<'_>, shard: ShardId, key: &Bytes, row: Versio
     journal::put_key(&mut buffer, shard, at, key);
     let history_row = buffer.split().freeze();
     // An older request can't be retried any more (rule R7).
-    if at.ms().saturating_sub(id.seen_ts.ms()) <= limits::MAX_COMMAND_AGE_MS {
+    if at.ms().saturating_sub(id.seen_ts.ms()) <= limits::MAX_COMMAND_AGE_MS && !is_index_entry(key) {
         put_request_key(&mut buffer, shard, key, id);
         let request_row = buffer.split().freeze();
         put_ts(&mut buffer, at, id.seen_ts);
@@ -61,6 +62,12 @@ fn supersede(overlay: &mut Overlay<'_>, shard: ShardId, key: &Bytes, row: Versio
         overlay.put_unread(Family::Garbage, history_row.clone(), buffer.freeze());
     }
     overlay.put(Family::History, history_row, row.raw);
+}
+
+/// Entries of indexes need no rows in `request`. A projector's transaction can't take effect twice, because it reads and
+/// replaces the index's checkpoint. All other transactions only delete the rows of a dropped index.
+fn is_index_entry(key: &[u8]) -> bool {
+    matches!(key.get(..keyspace::INDEX_HEADER_BYTES), Some([keyspace::INDEX, .., keyspace::INDEX_ENTRY]))
 }
 
 /// Overwrites the latest version of `key` without keeping it in the history. Use this only for keys whose
