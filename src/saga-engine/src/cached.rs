@@ -10,7 +10,6 @@ use crate::definition_cache::share_bytes;
 use crate::wire::Payloads;
 use kvorum_runtime::{CacheTicket, LockedObject};
 use kvorum_saga_core::{CommittedStep, Definition, Failure, SagaState, StepState};
-use kvorum_saga_core::{CommittedStep, Definition, Failure, SagaState, StepState};
 use kvorum_types::Timestamp;
 
 pub(super) struct CachedSaga {

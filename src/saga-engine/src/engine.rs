@@ -37,9 +37,6 @@ use kvorum_runtime::{
 use kvorum_saga_core::{
     Definition, SagaEvent, SagaState, TaskRef, id_from_key, is_open_key, is_schedule_key,
 };
-use kvorum_saga_core::{
-    Definition, SagaEvent, SagaState, TaskRef, id_from_key, is_open_key, is_schedule_key,
-};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind, KeyRange, ReadAt, Result, limits};
 

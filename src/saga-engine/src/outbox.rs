@@ -25,10 +25,6 @@ use kvorum_saga_core::{
     Definition, OutboxEntry, ParentSaga, SagaEvent, SagaMessage, SagaOutcome, SagaState, StepKind, TaskRef,
     TaskToken, check_id, child_id,
 };
-use kvorum_saga_core::{
-    Definition, OutboxEntry, ParentSaga, SagaEvent, SagaMessage, SagaOutcome, SagaState, StepKind, TaskRef,
-    TaskToken, check_id, child_id,
-};
 use kvorum_types::{Error, ErrorKind, Result};
 
 /// The properties of a saga that are needed to deliver its messages.

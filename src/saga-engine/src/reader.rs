@@ -15,8 +15,6 @@ use crate::wire::{Payloads, open_steps, record_to_proto, summary_to_proto, view_
 use kvorum_client::Client;
 use kvorum_node::internal_rows::InternalRows;
 use kvorum_rpc::v1;
-use kvorum_rpc::v1;
-use kvorum_runtime::EngineClock;
 use kvorum_runtime::EngineClock;
 use kvorum_saga_core::{
     Definition, SagaState, SagaStatus, TaskStatus, by_attribute_prefix, by_status_prefix, check_name,

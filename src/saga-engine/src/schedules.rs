@@ -18,7 +18,6 @@ use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_request::What;
 use kvorum_runtime::{ComputeTurns, WorkKind, WorkMemory};
 use kvorum_saga_core::{OverlapPolicy, Schedule, ScheduleSpec, ScheduledRun, check_name};
-use kvorum_saga_core::{OverlapPolicy, Schedule, ScheduleSpec, ScheduledRun, check_name};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp, TxnWrite, limits};
 

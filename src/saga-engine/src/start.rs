@@ -16,9 +16,6 @@ use kvorum_runtime::WorkKind;
 use kvorum_saga_core::{
     Definition, ParentSaga, SagaState, StartOptions, closed_key, open_key, start, start_writes,
 };
-use kvorum_saga_core::{
-    Definition, ParentSaga, SagaState, StartOptions, closed_key, open_key, start, start_writes,
-};
 use kvorum_types::{Error, ErrorKind, ReadAt, Result, limits};
 
 /// The maximum age of the timestamp at which the engine checks whether the id of a new saga is free. A

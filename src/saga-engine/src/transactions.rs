@@ -30,11 +30,6 @@ use kvorum_saga_core::{
     check_not_reserved, check_payload, closed_key, committed_start_key, committed_step_key, lease_fence,
     lease_key, open_key, start, start_writes, task_definition,
 };
-use kvorum_saga_core::{
-    CommittedStep, Definition, Failure, SagaState, TaskKind, TaskRef, TaskToken, check_id,
-    check_not_reserved, check_payload, closed_key, committed_start_key, committed_step_key, lease_fence,
-    lease_key, open_key, start, start_writes, task_definition,
-};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec;
 use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp, TxnPart, TxnWrite, limits};

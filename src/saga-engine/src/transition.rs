@@ -29,6 +29,8 @@ use crate::injected_bugs;
 use crate::queues::{SagaPoller, SagaTaskId, ready_tasks};
 use crate::reader::read_payloads;
 use crate::wire::{Payloads, task_to_proto};
+use kvorum_rpc::v1;
+use kvorum_runtime::{ReadyTask, WorkKind, WorkMemory};
 use kvorum_saga_core::{
     CommittedStep, Definition, SagaChange, SagaEvent, SagaState, TaskRef, TaskToken, TransitionError, apply,
     closed_key, committed_start_key, expires_ms, is_open_key, open_key, transition_reads, transition_writes,
