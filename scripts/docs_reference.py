@@ -18,8 +18,8 @@ NODE = "src/node/src/requests/"
 NODE_LIMITS = [
     ("MAX_CONNECTIONS", "src/api/src/connections.rs", "Connections to all gRPC ports; fewer with little memory or few files."),
     ("MAX_CONNECTIONS", "src/server/src/http/listener.rs", "Connections to the HTTP port."),
-    ("MAX_READS", NODE + "dispatch.rs", "Reads in progress."),
-    ("MAX_WAITS", NODE + "dispatch.rs", "Requests that wait, for example for changes."),
+    ("MAX_READS", NODE + "in_flight.rs", "Reads in progress."),
+    ("MAX_WAITS", NODE + "in_flight.rs", "Requests that wait, for example for changes."),
     ("MAX_WAITING_CALLS", NODE + "overload.rs", "Calls of Temporal's API, plus the streams and waiting calls of etcd's API."),
     ("MAX_LOGINS", NODE + "overload.rs", "Logins in progress."),
     ("MAX_STREAMS", "src/api/src/services/changelog.rs", "Concurrent calls of `Subscribe`."),

@@ -1,6 +1,6 @@
 //! Authenticates each gRPC and HTTP call before its request is decoded, and checks that the caller may use the route.
 //!
-//! Routes for data only require that the user has some permission. [`RequestGate`](kvorum_cluster::gate::RequestGate) checks
+//! Routes for data only require that the user has some permission. [`RequestGate`](kvorum_node::requests::gate::RequestGate) checks
 //! each of their requests. A route that [`RouteRule::of`] doesn't know is only open to administrators.
 
 use std::sync::Arc;

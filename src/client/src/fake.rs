@@ -228,12 +228,7 @@ impl FakeState {
             ValidatedRequest::ChangesPage(_) | ValidatedRequest::Consumer(_) => {
                 return Err(Error::invalid("the fake cluster has no changelog"));
             }
-            ValidatedRequest::IndexCatalogue(_)
-            | ValidatedRequest::IndexVersion { .. }
-            | ValidatedRequest::SagaCatalogue(_)
-            | ValidatedRequest::Saga { .. }
-            | ValidatedRequest::Backup(_)
-            | ValidatedRequest::Lease(_) => {
+            ValidatedRequest::Feature(_) | ValidatedRequest::Backup(_) => {
                 return Err(Error::invalid("the fake cluster has no indexes, sagas, backups or leases"));
             }
             ValidatedRequest::Empty => Reply::Empty(v1::EmptyReply {}),

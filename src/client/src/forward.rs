@@ -81,6 +81,7 @@ fn routing_key(request: &Request) -> Option<Bytes> {
         | Request::Saga(_)
         | Request::Backup(_)
         | Request::Lease(_)
+        | Request::Feature(_)
         | Request::Timestamp(_)
         | Request::Empty(_) => None,
     }
@@ -122,6 +123,7 @@ fn set_header(request: &mut Request, header: v1::Header) {
         | Request::Saga(_)
         | Request::Backup(_)
         | Request::Lease(_)
+        | Request::Feature(_)
         | Request::Timestamp(_)
         | Request::Empty(_) => {}
     }

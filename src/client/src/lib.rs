@@ -68,6 +68,7 @@
 mod backup;
 mod builder;
 mod changes;
+mod feature;
 mod forward;
 mod index;
 mod kv;

@@ -2,10 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::Client;
-use kvorum_rpc::v1::{self, saga_reply, saga_request, workflow_operation::What};
-use kvorum_types::codec::keyspace;
-use kvorum_types::{Error, Result};
+use kvorum_rpc::v1::{self, workflow_operation::What};
 
 /// An operation on a Temporal workflow, for [`Txn::workflow`](crate::Txn::workflow).
 ///
@@ -83,17 +80,5 @@ impl WorkflowAction {
     pub fn payload(mut self, encoding: impl Into<String>, data: impl Into<Bytes>) -> Self {
         self.0.payloads.push(v1::WorkflowPayload { encoding: encoding.into(), data: data.into() });
         self
-    }
-}
-
-impl Client {
-    /// Sends an encoded call to the workflow engine of the shard that contains a partition.
-    #[doc(hidden)]
-    pub async fn workflow_request(&self, partition: u8, call: Bytes) -> Result<v1::WorkflowReply> {
-        let key = keyspace::saga_prefix(partition, keyspace::WORKFLOW_OPEN).freeze();
-        match self.saga_request_at(&key, saga_request::What::Workflow(call)).await? {
-            saga_reply::What::Workflow(reply) => Ok(reply),
-            _ => Err(Error::corrupt("the workflow engine's reply has an unexpected type")),
-        }
     }
 }

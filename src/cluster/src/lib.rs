@@ -14,8 +14,6 @@ pub mod replica_problems;
 pub mod responses;
 pub mod store;
 
-mod dispatch;
-pub mod gate;
 mod maintenance;
 pub mod membership;
 pub mod placement;

@@ -17,22 +17,23 @@ use tokio::sync::watch;
 use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-use crate::gate::RequestGate;
 use crate::identity::{self, Identity, Membership};
 use crate::local_dialer::{LocalNode, NodeDialer};
 use crate::membership::bootstrap::{self, BootstrapPlan, NodeAssignment};
 use crate::membership::{addresses, foreign_cluster, rebuild, registration};
 use crate::responses::OpenResponses;
-use crate::running_member::{MemberNetwork, RunningMember};
+use crate::running_member::{NodeResources, RunningMember};
 use crate::store::OpenStore;
 use crate::{peer_client, placement, status};
 use kvorum_client::{Client, GrpcDialer};
 use kvorum_memory::MemoryLimit;
+use kvorum_node::FeatureEntry;
 use kvorum_node::access::UserRights;
 use kvorum_node::caller::{Caller, Principal};
 use kvorum_node::config::NodeConfig;
 use kvorum_node::member::Member;
 use kvorum_node::memory_plan::MemoryPlan;
+use kvorum_node::requests::gate::RequestGate;
 use kvorum_node::requests::overload::CallLimits;
 use kvorum_node::security::NodeSecurity;
 use kvorum_raft::{self as raft, SegmentDirectory, task};
@@ -54,6 +55,7 @@ pub type DiagnosticsSource = Box<dyn Fn(&v1::GetStatusReply) -> v1::GetDiagnosti
 /// The state that all services of a node share.
 pub struct NodeCore {
     config: NodeConfig,
+    features: &'static [FeatureEntry],
     security: NodeSecurity,
     engine: SharedEngine,
     log: Arc<dyn SegmentDirectory>,
@@ -79,6 +81,7 @@ impl NodeCore {
     /// called.
     pub fn new(
         config: NodeConfig,
+        features: &'static [FeatureEntry],
         security: NodeSecurity,
         store: OpenStore,
         identity: Identity,
@@ -90,6 +93,7 @@ impl NodeCore {
             responses: OpenResponses::default(),
             diagnostics: OnceLock::new(),
             config,
+            features,
             security,
             engine: store.engine,
             log: store.log,
@@ -156,6 +160,10 @@ impl NodeCore {
     pub async fn compact(&self, shard: Option<kvorum_types::ShardId>) -> Result<()> {
         let running = self.running()?;
         running.compactor().compact_now(running.member(), shard).await
+    }
+
+    pub fn features(&self) -> &'static [FeatureEntry] {
+        self.features
     }
 
     pub fn config(&self) -> &NodeConfig {
@@ -399,15 +407,20 @@ impl NodeCore {
         let node: Weak<dyn LocalNode> = Arc::<Self>::downgrade(self);
         let others = GrpcDialer::new(self.config.tls.clone(), None)?;
         let dialer = Arc::new(NodeDialer::new(node, self.own.grpc_addr.clone(), others, self.memory.clone()));
-        let network = MemberNetwork { dialer, security: self.security.clone(), memory: self.memory.clone() };
+        let resources = NodeResources {
+            dialer,
+            security: self.security.clone(),
+            features: self.features,
+            memory: self.memory.clone(),
+        };
         let (engine, log, cluster) = (self.engine.clone(), self.log.clone(), membership.cluster_id);
         let running =
-            RunningMember::start(engine, log, cluster, record, peers, &self.config, network).await?;
+            RunningMember::start(engine, log, cluster, record, peers, &self.config, resources).await?;
         tracing::info!(cluster = %membership.cluster_id, node = %membership.node_id, "the node is a member \
                                                                                       of its cluster");
         rebuild::attach(&self.config, &self.engine, running.member())?;
         self.member.send_replace(Some(running.clone()));
-        running.start_engines(&self.stopping);
+        running.start_features(&self.stopping);
         let (connector, join) = (self.security.connector.clone(), self.config.join.clone());
         let search = addresses::search(connector, join, Arc::downgrade(running.member()));
         task::spawn(self.stopping.clone().run_until_cancelled_owned(search));

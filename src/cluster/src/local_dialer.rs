@@ -6,12 +6,12 @@ use std::sync::{Arc, Weak};
 use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
-use crate::gate;
 use crate::running_member::RunningMember;
 use kvorum_client::{Dialer, GrpcDialer, Link, LinkError};
 use kvorum_memory::{CallMemory, MemoryLimit};
 use kvorum_node::caller::Caller;
 use kvorum_node::cluster_map;
+use kvorum_node::requests::gate;
 use kvorum_node::requests::reply_memory::{ReplyForecast, ReplyMemory};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;

@@ -8,8 +8,6 @@ use prost::Message;
 use tokio::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-use crate::dispatch::Dispatcher;
-use crate::gate::RequestGate;
 use crate::maintenance::compaction::Compactor;
 use crate::maintenance::disk_reclaim::{self, DiskReclaimer};
 use crate::maintenance::gc;
@@ -19,14 +17,19 @@ use crate::replica_manager::ReplicaManager;
 use crate::{etcd_record, leadership_transfer, samples};
 use kvorum_client::Dialer;
 use kvorum_core::shard;
-use kvorum_node::access::{self, DelegatedClients, NameLookup, RulesCache};
+use kvorum_node::access::{self, DelegatedClients, RulesCache};
 use kvorum_node::calls::{self, SystemOperation};
 use kvorum_node::config::NodeConfig;
 use kvorum_node::disk_monitor::{self, DiskMonitor};
 use kvorum_node::internal_client::InternalClient;
+use kvorum_node::internal_rows::InternalRows;
 use kvorum_node::member::Member;
 use kvorum_node::memory_plan::MemoryPlan;
 use kvorum_node::oracle_client::OracleClient;
+use kvorum_node::requests::dispatch::Dispatcher;
+use kvorum_node::requests::feature::{FeatureContext, FeatureEntry, Features, SharedValues};
+use kvorum_node::requests::gate::RequestGate;
+use kvorum_node::requests::in_flight::InFlightRequests;
 use kvorum_node::requests::{backup, history};
 use kvorum_node::security::NodeSecurity;
 use kvorum_node::txn::{self, TxnRouter};
@@ -47,12 +50,12 @@ use kvorum_types::{ClusterId, Error, LeaderHint, NodeId, NodeRecord, Result};
 /// no longer waits for the reply.
 const ALLOCATE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a member shares with the rest of its node: connections to other nodes, and memory.
-pub struct MemberNetwork {
+/// What a member shares with the rest of its node.
+pub struct NodeResources {
     /// Connects the node's internal clients to this node and to its peers.
     pub dialer: Arc<dyn Dialer>,
     pub security: NodeSecurity,
-    /// The memory from which the caches of sagas and the subscriptions of indexes draw.
+    pub features: &'static [FeatureEntry],
     pub memory: Arc<kvorum_memory::MemoryLimit>,
 }
 
@@ -64,9 +67,8 @@ pub struct RunningMember {
     compactor: Arc<Compactor>,
     dispatcher: Arc<Dispatcher>,
     gate: Arc<RequestGate>,
-    client: Arc<InternalClient>,
+    node: Arc<FeatureContext>,
     delegated_clients: DelegatedClients,
-    security: NodeSecurity,
     stopping: CancellationToken,
 }
 
@@ -83,7 +85,7 @@ impl RunningMember {
         record: NodeRecord,
         peers: Vec<NodeRecord>,
         config: &NodeConfig,
-        MemberNetwork { dialer, security, memory }: MemberNetwork,
+        NodeResources { dialer, security, features, memory }: NodeResources,
     ) -> Result<Arc<Self>> {
         let version = Arc::new(StoredVersion::open(engine.clone(), config.max_cluster_version)?);
         let gc_watermarks = GcWatermarks::new(shard::may_drop);
@@ -107,13 +109,22 @@ impl RunningMember {
         let member = Arc::new(Member::new(cluster, record, host, timestamps));
         let stopping = CancellationToken::new();
         let router = TxnRouter::new(Arc::downgrade(&member), stopping.clone());
+        let (replicas, closed) = (member.replicas().clone(), member.closed_timestamps().clone());
+        let node = Arc::new(FeatureContext {
+            member: member.clone(),
+            rows: InternalRows::new(replicas, member.timestamps().clone(), router.clone(), closed),
+            client,
+            in_flight: InFlightRequests::new(member.record().id),
+            memory,
+            security: security.clone(),
+            config: config.clone(),
+            shared: SharedValues::default(),
+        });
         let dispatcher =
-            Arc::new(Dispatcher::new(member.clone(), router.clone(), &memory, config.skips_saga_waits));
-        let (rules, lookup) = (RulesCache::new(member.clone()), NameLookup::new(client.clone()));
+            Arc::new(Dispatcher::new(node.clone(), router.clone(), Features::new(features, &node)));
         let gate = Arc::new(RequestGate::new(
             dispatcher.clone(),
-            rules,
-            lookup,
+            RulesCache::new(member.clone()),
             security.audit.clone(),
             member.traffic().clone(),
             config,
@@ -129,9 +140,8 @@ impl RunningMember {
             compactor: Compactor::new(engine.clone(), gc_watermarks.clone()),
             dispatcher,
             gate,
-            client,
+            node,
             delegated_clients,
-            security,
             stopping,
         });
         running.register_call_handler();
@@ -174,20 +184,12 @@ impl RunningMember {
         task::spawn(txn::run_recovery(member, router));
     }
 
-    /// Starts the tasks that update indexes, expire leases and run sagas for the shards that this node leads. They run until
-    /// `stopping` is cancelled.
-    pub fn start_engines(&self, stopping: &CancellationToken) {
-        let client = Arc::downgrade(&self.client);
-        let (indexes, projectors) = (self.dispatcher.indexes().clone(), self.dispatcher.projectors().clone());
-        task::spawn(kvorum_index_engine::run(
-            client.clone(),
-            indexes,
-            projectors,
-            self.member.lag().clone(),
-            stopping.clone(),
-        ));
-        task::spawn(kvorum_lease::run(client.clone(), self.dispatcher.leases().clone(), stopping.clone()));
-        task::spawn(kvorum_saga_engine::run(client, self.dispatcher.sagas().clone(), stopping.clone()));
+    /// Starts the background work of the features, which runs until `stopping` is cancelled.
+    pub fn start_features(&self, stopping: &CancellationToken) {
+        for feature in self.dispatcher.features().all() {
+            let (feature, stopping) = (feature.clone(), stopping.clone());
+            task::spawn(async move { feature.run(stopping).await });
+        }
     }
 
     /// Starts elections without waiting for the election timeout, in shards that this node is expected to
@@ -254,7 +256,13 @@ impl RunningMember {
                 txn::answer_traced(self.member.replicas(), body).await
             }
             access::GET_RULES | access::CHANGE_RULES | etcd_record::CALL => {
-                self.dispatcher.answer_record_call(kind, body).await
+                let system = self.node.rows.system()?;
+                let records =
+                    self.node.rows.records(&system, tokio::time::Instant::now() + Duration::from_secs(4));
+                match kind {
+                    etcd_record::CALL => etcd_record::answer(records, body).await,
+                    _ => access::answer(records, kind, body).await,
+                }
             }
             disk_monitor::CALL => disk_monitor::answer(&self.member, body),
             disk_reclaim::CALL => disk_reclaim::answer(&self.member, body).await,
@@ -262,7 +270,7 @@ impl RunningMember {
             history::CALL => history::answer(&self.oracle, body).await,
             read_index::CALL => reads::answer_read_indexes(self.member.replicas(), body).await,
             reads::CLOSED_TIMESTAMP_CALL => reads::answer_closed_timestamp_request(&self.member, body).await,
-            samples::CALL => samples::answer(&self.member, &self.security, body),
+            samples::CALL => samples::answer(&self.member, &self.node.security, body),
             kind if placement::is_call(kind) => self.placement.answer(&self.member, kind, body).await,
             unknown => Err(Error::invalid(format!(
                 "this node (version {}) does not support call {unknown}: upgrade all nodes to the same \
@@ -290,7 +298,7 @@ impl RunningMember {
 
     /// Returns the client that calls this node without a network connection.
     pub fn client(&self) -> &Arc<InternalClient> {
-        &self.client
+        &self.node.client
     }
 
     /// Transfers the leadership of this node's shards, stops all tasks and Raft groups, and flushes the

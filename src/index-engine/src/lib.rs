@@ -25,7 +25,9 @@
 mod catalogue;
 mod clear;
 mod collect;
+mod feature;
 mod feed;
+mod permissions;
 mod projector;
 mod projectors;
 mod query;
@@ -33,6 +35,7 @@ mod store;
 mod wire;
 
 pub use catalogue::IndexCatalogue;
+pub use feature::IndexFeature;
 pub use projectors::{Projectors, run};
 pub use query::{dump, query};
 pub use store::IndexStore;

@@ -24,45 +24,104 @@ mod keeper;
 mod expiry;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-pub use expiry::run;
-pub use keeper::LeaseKeeper;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
-use kvorum_client::Client;
+use keeper::LeaseKeeper;
+use kvorum_core::access::{AccessLevel, GrantScope, Permissions};
 use kvorum_core::lease::add_attachments;
 use kvorum_core::txn::TxnCommit;
+use kvorum_node::access::RequestCheck;
+use kvorum_node::{Feature, FeatureContext, unknown_request};
 use kvorum_rpc::lease::not_found;
 use kvorum_rpc::v1::lease_request::What;
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Result, TxnWrite};
+use kvorum_types::{KeyRange, RequestId, Result, TxnWrite};
 
-/// Adds the attachments to a transaction with leased keys. The transaction also reads the records of its leases, so
-/// that it can't commit after they have ended.
-///
-/// # Errors
-///
-/// `Invalid` if a lease doesn't exist at the start timestamp. All attempts of a commit get the same result.
-pub async fn attach(client: &Client, mut commit: TxnCommit) -> Result<TxnCommit> {
-    for lease in commit.part.writes.iter().filter_map(TxnWrite::lease).collect::<BTreeSet<_>>() {
-        if client.lease_request(lease, What::ExistsAtTs(commit.start_ts().0)).await?.leases.is_empty() {
-            return Err(not_found(lease));
-        }
-        commit.part.reads.push(keyspace::lease_record(lease));
-    }
-    add_attachments(&mut commit.part);
-    commit.normalise_internal()
+pub struct LeaseFeature {
+    node: Arc<FeatureContext>,
+    keeper: Arc<LeaseKeeper>,
 }
 
-/// Adds the attachments to rows from a backup. If their leases don't exist, the keeper later deletes these keys.
-///
-/// # Errors
-///
-/// `Unavailable` if the rows need leases, and the cluster doesn't support them yet.
-pub async fn attach_restored(client: &Client, mut commit: TxnCommit) -> Result<TxnCommit> {
-    let lease_of = |write: &TxnWrite| write.lease().or_else(|| keyspace::lease_of_record(write.key()));
-    let Some(lease) = commit.part.writes.iter().find_map(lease_of) else { return Ok(commit) };
-    // Only checks the cluster version.
-    client.lease_request(lease, What::GetWithKeys(false)).await?;
-    add_attachments(&mut commit.part);
-    commit.normalise_internal()
+#[tonic::async_trait]
+impl Feature for LeaseFeature {
+    fn new(node: Arc<FeatureContext>) -> Self {
+        Self { keeper: Arc::new(LeaseKeeper::new(node.rows.clone())), node }
+    }
+
+    fn name(&self) -> &'static str {
+        kvorum_rpc::feature::LEASE
+    }
+
+    fn keyspace(&self) -> KeyRange {
+        keyspace::lease_records()
+    }
+
+    async fn run(&self, stopping: CancellationToken) {
+        expiry::run(Arc::downgrade(&self.node.client), self.keeper.clone(), stopping).await;
+    }
+
+    async fn authorize(&self, check: RequestCheck<'_>, request: &mut Request) -> Result<()> {
+        let Request::Lease(request) = request else { return check.unrestricted() };
+        // The keeper checks that the lease belongs to this user.
+        request.user = check.user.name.clone();
+        let is_read =
+            matches!(request.what, Some(What::GetWithKeys(_) | What::List(_) | What::ExistsAtTs(_)));
+        check.any_in(if is_read { AccessLevel::Read } else { AccessLevel::Write }, GrantScope::Keys)
+    }
+
+    async fn handle(&self, request: Request, id: Option<RequestId>, deadline: Instant) -> Result<Reply> {
+        let Request::Lease(request) = request else { return Err(unknown_request(self.name())) };
+        // Too many reads must not prevent renewals, because the leases would expire.
+        let _guard = self.node.in_flight.begin_wait()?;
+        self.node.rows.system()?.check_leads()?;
+        if matches!(request.what, Some(What::GrantTtlMs(_))) {
+            self.node.rows.check_space(&keyspace::lease_record(request.id)).await?;
+        }
+        let client = self.node.client_until(deadline).await?;
+        self.keeper.serve(&client, request, id, deadline).await.map(Reply::Lease)
+    }
+
+    fn filter_reply(&self, permissions: &Permissions, reply: &mut Reply) {
+        let Reply::Lease(reply) = reply else { return };
+        for lease in &mut reply.leases {
+            lease.keys.retain(|key| permissions.allows_key(AccessLevel::Read, key));
+        }
+    }
+
+    /// Adds the attachments to a transaction with leased keys. The transaction also reads the records of its leases, so
+    /// that it can't commit after they have ended.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if a lease doesn't exist at the start timestamp. All attempts of a commit get the same result.
+    async fn before_commit(&self, mut commit: TxnCommit, deadline: Instant) -> Result<TxnCommit> {
+        let client = self.node.client_until(deadline).await?;
+        for lease in commit.part.writes.iter().filter_map(TxnWrite::lease).collect::<BTreeSet<_>>() {
+            if client.lease_request(lease, What::ExistsAtTs(commit.start_ts().0)).await?.leases.is_empty() {
+                return Err(not_found(lease));
+            }
+            commit.part.reads.push(keyspace::lease_record(lease));
+        }
+        add_attachments(&mut commit.part);
+        commit.normalise_internal()
+    }
+
+    /// Adds the attachments to rows from a backup. If their leases don't exist, the keeper later deletes these keys.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the rows need leases, and the cluster doesn't support them yet.
+    async fn before_restore(&self, mut commit: TxnCommit, deadline: Instant) -> Result<TxnCommit> {
+        let lease_of = |write: &TxnWrite| write.lease().or_else(|| keyspace::lease_of_record(write.key()));
+        let Some(lease) = commit.part.writes.iter().find_map(lease_of) else { return Ok(commit) };
+        // Only checks the cluster version.
+        self.node.client_until(deadline).await?.lease_request(lease, What::GetWithKeys(false)).await?;
+        add_attachments(&mut commit.part);
+        commit.normalise_internal()
+    }
 }

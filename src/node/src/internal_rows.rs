@@ -1,4 +1,4 @@
-//! Access to the internal rows of indexes and sagas. These rows are read from the replicas of this node, and
+//! Access to the internal rows of features. These rows are read from the replicas of this node, and
 //! written by transactions.
 
 use std::sync::{Arc, LazyLock};
@@ -8,6 +8,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::reads::ReplicaReader;
+use crate::system_records::SystemRecords;
 use crate::txn::{self, TxnRouter};
 use kvorum_core::disk_space::SpaceNeed;
 use kvorum_core::shard::{PageRequest, ScanPage};
@@ -19,8 +20,8 @@ use kvorum_replica::replica::Replica;
 use kvorum_replica::timestamps::Timestamps;
 use kvorum_storage::mvcc;
 use kvorum_types::{
-    Direction, Error, KeyRange, Moved, ReadAt, Record, RequestId, Result, Timestamp, TxnPart, TxnWrite,
-    limits,
+    Direction, Error, KeyRange, Moved, ReadAt, Record, RequestId, Result, ShardId, Timestamp, TxnPart,
+    TxnWrite, limits,
 };
 
 /// The maximum number of rows in a page that [`InternalRows::next`] returns.
@@ -225,7 +226,21 @@ impl InternalRows {
         Ok(rows)
     }
 
-    fn reads<'a>(&'a self, replica: &'a Arc<Replica>, deadline: Instant) -> ReplicaReader<'a> {
+    /// Returns this node's replica of the system shard, or `Moved` if it has none.
+    pub fn system(&self) -> Result<Arc<Replica>> {
+        self.replicas.of(ShardId::SYSTEM).ok_or_else(|| {
+            Error::moved(
+                "this node has no replica of the system shard: refresh the cluster map",
+                Moved::default(),
+            )
+        })
+    }
+
+    pub fn records<'a>(&'a self, system: &'a Arc<Replica>, deadline: Instant) -> SystemRecords<'a> {
+        SystemRecords { system, reads: self.reads(system, deadline), deadline }
+    }
+
+    pub fn reads<'a>(&'a self, replica: &'a Arc<Replica>, deadline: Instant) -> ReplicaReader<'a> {
         ReplicaReader {
             replica,
             router: &self.router,

@@ -42,3 +42,5 @@ pub mod system_records;
 pub mod access;
 pub mod internal_rows;
 pub mod requests;
+
+pub use requests::feature::{CommitDraft, Feature, FeatureContext, FeatureEntry, unknown_request};

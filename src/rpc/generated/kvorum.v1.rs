@@ -815,7 +815,7 @@ pub struct SagaSchedules {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SagaReply {
-    #[prost(oneof = "saga_reply::What", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "saga_reply::What", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub what: ::core::option::Option<saga_reply::What>,
 }
 /// Nested message and enum types in `SagaReply`.
@@ -836,8 +836,6 @@ pub mod saga_reply {
         Page(super::SagaPage),
         #[prost(message, tag = "7")]
         Schedules(super::SagaSchedules),
-        #[prost(message, tag = "8")]
-        Workflow(super::WorkflowReply),
     }
 }
 /// The reply of a workflow engine to another node.
@@ -1714,7 +1712,7 @@ pub struct SessionRequest {
     pub call: u64,
     #[prost(
         oneof = "session_request::Request",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21"
     )]
     pub request: ::core::option::Option<session_request::Request>,
 }
@@ -1761,7 +1759,24 @@ pub mod session_request {
         Backup(super::BackupRequest),
         #[prost(message, tag = "20")]
         Lease(super::LeaseRequest),
+        #[prost(message, tag = "21")]
+        Feature(super::FeatureRequest),
     }
+}
+/// A call for a feature that has no messages of its own. Only available in a `Session`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FeatureRequest {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The name of the feature.
+    #[prost(string, tag = "2")]
+    pub feature: ::prost::alloc::string::String,
+    /// An internal key in the feature's keyspace. The leader of its shard answers.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub key: ::prost::bytes::Bytes,
+    /// The feature defines the formats of the body and of its reply.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub body: ::prost::bytes::Bytes,
 }
 /// Manages named consumers of the changelog. Only available in a `Session`, and only from the leader of the
 /// system shard. The `Changelog` service offers the same calls.
@@ -2047,7 +2062,7 @@ pub struct SagaRequest {
     pub place: ::prost::bytes::Bytes,
     #[prost(
         oneof = "saga_request::What",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21"
     )]
     pub what: ::core::option::Option<saga_request::What>,
 }
@@ -2093,9 +2108,6 @@ pub mod saga_request {
         /// Lists schedules, starting at `place`.
         #[prost(bool, tag = "19")]
         Schedules(bool),
-        /// A call for the workflow engine of the shard. Only nodes send it.
-        #[prost(bytes, tag = "20")]
-        Workflow(::prost::bytes::Bytes),
         /// Starts the saga for a run of a schedule. Only nodes send it.
         #[prost(message, tag = "21")]
         StartRun(super::SagaStart),
@@ -2116,7 +2128,7 @@ pub struct SessionReply {
     pub call: u64,
     #[prost(
         oneof = "session_reply::Reply",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22"
     )]
     pub reply: ::core::option::Option<session_reply::Reply>,
 }
@@ -2164,6 +2176,8 @@ pub mod session_reply {
         Backup(super::BackupReply),
         #[prost(message, tag = "21")]
         Lease(super::LeaseReply),
+        #[prost(bytes, tag = "22")]
+        Feature(::prost::bytes::Bytes),
     }
 }
 /// A batch of requests. In a session, a node does not forward requests. It serves reads if it has a replica of

@@ -7,6 +7,7 @@
 pub mod batching;
 mod builders;
 pub mod convert;
+pub mod feature;
 pub mod lease;
 mod secrets;
 pub mod trace;

@@ -1,5 +1,4 @@
-//! The engines of this node. Each shard that can contain sagas, and that this node leads, has a saga engine and a
-//! workflow engine.
+//! The engines of this node. Each shard that can contain sagas, and that this node leads, has a saga engine.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -13,7 +12,6 @@ use crate::definition_cache::DefinitionCache;
 use crate::engine::SagaEngine;
 use crate::reader::SagaReader;
 use crate::retention;
-use crate::workflow_store::WorkflowStore;
 use kvorum_client::Client;
 use kvorum_node::internal_client::InternalClient;
 use kvorum_node::internal_rows::InternalRows;
@@ -23,7 +21,6 @@ use kvorum_replica::replica::Replica;
 use kvorum_replica::system_cache::SystemCache;
 use kvorum_rpc::v1::saga_catalogue_request::What;
 use kvorum_runtime::{CacheBudget, EngineClock};
-use kvorum_temporal::{NamespaceCache, WorkflowEngine};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, KeyRange, Result, ShardId};
 
@@ -34,15 +31,9 @@ const LIMITS_INTERVAL: Duration = Duration::from_secs(2);
 /// How often sagas whose retention time is over are deleted.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(30);
 
-struct ShardEngines {
-    sagas: Arc<SagaEngine>,
-    workflows: Arc<WorkflowEngine>,
-}
-
-impl LeaderTask for ShardEngines {
+impl LeaderTask for SagaEngine {
     fn stop(&self) {
-        self.sagas.stop();
-        self.workflows.stop();
+        SagaEngine::stop(self);
     }
 }
 
@@ -52,12 +43,9 @@ pub struct SagaEngines {
     definitions: Arc<DefinitionCache>,
     caches: CacheBudget,
     clock: EngineClock,
-    /// In tests, sagas and workflows skip time independently of each other.
-    workflow_clock: EngineClock,
-    namespaces: Arc<NamespaceCache>,
     /// The running engines, by shard and key range. An engine keeps the sagas of its range in memory. If a
     /// split changes the range of the shard, the engine is therefore replaced.
-    running: LeaderTasks<(ShardId, KeyRange), ShardEngines>,
+    running: LeaderTasks<(ShardId, KeyRange), SagaEngine>,
     /// The rate limit of each queue in a single shard, in tasks per second: the queue's limit divided by the
     /// number of shards.
     limits: Mutex<HashMap<String, f64>>,
@@ -74,8 +62,6 @@ impl SagaEngines {
             definitions: Arc::default(),
             caches,
             clock: EngineClock::new(skips_waits),
-            workflow_clock: EngineClock::new(skips_waits),
-            namespaces: Arc::default(),
             running: LeaderTasks::default(),
             limits: Mutex::default(),
             stored_limits: SystemCache::default(),
@@ -88,10 +74,6 @@ impl SagaEngines {
 
     pub fn definitions(&self) -> &DefinitionCache {
         &self.definitions
-    }
-
-    pub fn namespaces(&self) -> &NamespaceCache {
-        &self.namespaces
     }
 
     /// The clock that all sagas on this node use.
@@ -124,15 +106,6 @@ impl SagaEngines {
     ///
     /// `Moved` if this node doesn't lead the shard. `Unavailable` while the node starts or stops.
     pub fn engine_for(&self, key: &[u8]) -> Result<Arc<SagaEngine>> {
-        Ok(self.engines_for(key)?.sagas.clone())
-    }
-
-    /// Like [`engine_for`](Self::engine_for), for workflows.
-    pub fn workflow_engine_for(&self, key: &[u8]) -> Result<Arc<WorkflowEngine>> {
-        Ok(self.engines_for(key)?.workflows.clone())
-    }
-
-    fn engines_for(&self, key: &[u8]) -> Result<Arc<ShardEngines>> {
         let replica = self.rows.containing(key)?;
         replica.check_leads()?;
         let token = replica.leader_token()?;
@@ -141,7 +114,7 @@ impl SagaEngines {
 
     /// Returns the engine of a shard that this node leads, and starts it if necessary. An engine from an
     /// earlier leader term is replaced.
-    fn engine_on(&self, replica: &Arc<Replica>, token: LeaderToken) -> Result<Arc<ShardEngines>> {
+    fn engine_on(&self, replica: &Arc<Replica>, token: LeaderToken) -> Result<Arc<SagaEngine>> {
         let client = self.client()?;
         // Copy the limits first, so that the locks of `limits` and `running` are never held together.
         let limits = self.limits.lock().clone();
@@ -159,18 +132,7 @@ impl SagaEngines {
             }
             let task = task::spawn(engine.clone().run());
             let retention_task = task::spawn(retention::run(engine.clone(), RETENTION_INTERVAL));
-            let store = Arc::new(WorkflowStore::new(self.rows.clone(), client.clone(), replica.clone()));
-            let (namespaces, clock) = (self.namespaces.clone(), self.workflow_clock.clone());
-            let workflows = WorkflowEngine::new(
-                store,
-                &engine.range(),
-                client.clone(),
-                namespaces,
-                self.caches.clone(),
-                clock,
-            );
-            let workflow_task = task::spawn(workflows.clone().run());
-            (Arc::new(ShardEngines { sagas: engine, workflows }), vec![task, retention_task, workflow_task])
+            (engine, vec![task, retention_task])
         })
     }
 
@@ -192,16 +154,11 @@ impl SagaEngines {
         }
         self.running.retain(|key| led.contains(key));
         let running = self.running.all();
-        let counts = running.iter().map(|engines| engines.sagas.counts());
+        let counts = running.iter().map(|engine| engine.counts());
         let sum = counts.fold((0, 0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1, sum.2 + one.2));
         metrics::gauge!("kvorum_sagas_in_memory").set(sum.0 as f64);
         metrics::gauge!("kvorum_saga_timers").set(sum.1 as f64);
         metrics::gauge!("kvorum_saga_tasks_ready").set(sum.2 as f64);
-        let names = ["kvorum_workflows_in_memory", "kvorum_workflow_timers", "kvorum_workflow_tasks_ready"];
-        let counts: Vec<_> = running.iter().map(|engines| engines.workflows.counts()).collect();
-        for (index, name) in names.into_iter().enumerate() {
-            metrics::gauge!(name).set(counts.iter().map(|counts| counts[index]).sum::<usize>() as f64);
-        }
     }
 
     async fn read_limits(&self) -> Result<()> {
@@ -216,7 +173,7 @@ impl SagaEngines {
         };
         let new = self.stored_limits.get(self.rows.replicas(), read).await?;
         let known = std::mem::replace(&mut *self.limits.lock(), new.clone());
-        for engine in self.running.all().iter().map(|engines| &engines.sagas) {
+        for engine in self.running.all() {
             for (queue, _) in known.iter().filter(|(queue, _)| !new.contains_key(*queue)) {
                 engine.queues.set_limit(queue, None);
             }

@@ -16,8 +16,7 @@
 //!
 //! | Module | Responsible for |
 //! | --- | --- |
-//! | `workflow_store` | the rows of Temporal workflows, whose engine runs next to the saga engine |
-//! | `engines` | starting and stopping both engines as the node gains and loses leadership |
+//! | `engines` | starting and stopping engines as the node gains and loses leadership |
 //! | `engine` | one shard: takeover, background work, tasks for workers |
 //! | `cached` | the copy of a saga in memory |
 //! | `transition` | applying one event to a saga |
@@ -26,7 +25,6 @@
 //! | `queues` | the tasks that wait for workers |
 //! | `outbox` | messages between parent and child sagas |
 //! | `schedules` | starting sagas at the times of a cron expression |
-//! | `restore` | waiting until a backup is restored |
 //! | `retention` | deleting sagas whose retention time is over |
 //! | `catalogue`, `definition_cache` | definitions in the system shard, and this node's cache of them |
 //! | `reader` | reading sagas, on any replica |
@@ -40,21 +38,22 @@ mod catalogue;
 mod definition_cache;
 mod engine;
 mod engines;
+mod feature;
 mod injected_bugs;
 mod outbox;
+mod permissions;
 mod queues;
 mod reader;
-mod restore;
 mod retention;
 mod schedules;
 mod start;
 mod transactions;
 mod transition;
 mod wire;
-mod workflow_store;
 
 pub use catalogue::SagaCatalogue;
 pub use engines::{SagaEngines, run};
+pub use feature::SagaFeature;
 pub use transactions::add_to_commit;
 
 use bytes::Bytes;
@@ -129,7 +128,6 @@ pub async fn serve(
             let _memory = call.reserve_for_read(limits::MAX_SAGA_BYTES, patience).await?;
             Reply::View(reader()?.view(&wait.id, true, at).await?)
         }
-        What::Workflow(call) => Reply::Workflow(engines.workflow_engine_for(&shard_key)?.serve(&call).await?),
         What::Poll(poll) => {
             check_name("the queue", &poll.queue)?;
             Reply::Tasks(engines.engine_for(&shard_key)?.poll_tasks(&poll, deadline).await?)
@@ -237,7 +235,6 @@ fn engine_request(what: What) -> Result<EngineRequest> {
         | What::Wait(_)
         | What::Poll(_)
         | What::Control(_)
-        | What::Workflow(_)
         | What::Schedules(_) => {
             return Err(Error::corrupt("this saga request is not served by an engine"));
         }

@@ -7,6 +7,7 @@ pub mod http;
 mod temporal;
 
 mod console;
+mod features;
 mod server;
 
 mod embedded;

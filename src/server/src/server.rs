@@ -12,6 +12,7 @@ use tonic::codegen::http::Response;
 use tonic_health::ServingStatus;
 
 use crate::console::ConsoleHost;
+use crate::features::FEATURES;
 use crate::{etcd, temporal};
 use kvorum_api::admission::{self, CallOrigin, CallRoute};
 use kvorum_api::authentication::{Rejection, RouteRule};
@@ -249,7 +250,7 @@ pub(crate) async fn open(config: NodeConfig, grpc_addr: String, files: FileBudge
     let member = identity.membership.map(|membership| NodeRecord { id: membership.node_id, ..own.clone() });
     let start = async {
         let store = store::open(&config, files.store_files).await?;
-        let core = NodeCore::new(config.clone(), security.clone(), store, identity, own);
+        let core = NodeCore::new(config.clone(), FEATURES, security.clone(), store, identity, own);
         task::spawn(admission::watch_memory(Arc::downgrade(&core)));
         core.start().await.map(|()| core)
     };

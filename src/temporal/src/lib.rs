@@ -22,12 +22,16 @@ mod namespaces;
 
 mod engine;
 mod service;
+mod workflow_store;
+
+mod feature;
 
 mod methods;
 
 mod http;
 
 pub use engine::WorkflowEngine;
+pub use feature::WorkflowFeature;
 pub use host::{NamespaceAccess, ShardStore, StoredPage, TemporalCaller, TemporalNode};
 pub use kvorum_workflow::{ApiCode, ApiError, ApiResult, api};
 pub use methods::{METHODS, TemporalMethod};

@@ -13,6 +13,9 @@ use kvorum_client::Client;
 use kvorum_types::codec;
 use kvorum_workflow::{ApiResult, ObjectName};
 
+/// The name of the feature whose engines answer the calls.
+pub const FEATURE: &str = "workflow";
+
 /// The time limit of a call, in addition to the time for which it waits on purpose.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -60,7 +63,11 @@ impl EngineRouter {
 
     async fn send(&self, partition: u8, call: &ShardCall) -> ApiResult<(bytes::Bytes, Partitions)> {
         let client = self.client.with_deadline(CALL_TIMEOUT + Duration::from_millis(wait_ms(call)));
-        let reply = client.workflow_request(partition, codec::encode(call).into()).await?;
+        let key = codec::keyspace::saga_prefix(partition, codec::keyspace::WORKFLOW_OPEN).freeze();
+        let reply = client.call_feature(FEATURE, key, codec::encode(call).into()).await?;
+        let reply: kvorum_rpc::v1::WorkflowReply = prost::Message::decode(reply).map_err(|error| {
+            kvorum_types::Error::corrupt(format!("invalid reply of a workflow engine: {error}"))
+        })?;
         let partitions = reply.first_partition as u16..reply.end_partition as u16;
         let mut starts = self.starts.lock();
         starts.retain(|start| !partitions.contains(&u16::from(*start)));

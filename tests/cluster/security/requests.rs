@@ -311,6 +311,7 @@ pub fn session_requests(now: u64, index: u64) -> Vec<(&'static str, &'static str
             ADMIN_INDEX,
             Request::IndexCatalogue(message!(IndexCatalogueRequest, what: swap_index)),
         ),
+        ("feature", "admin cluster", Request::Feature(message!(FeatureRequest, feature: "workflow"))),
         (
             "lease",
             WRITE,

@@ -233,9 +233,11 @@ async fn every_session_request_and_every_http_path_needs_the_right_role() {
                 _ => Ok(()),
             }
         };
-        execute(grants, request.clone())
-            .await
-            .unwrap_or_else(|status| panic!("{name} with the right role: {status}"));
+        match execute(grants, request.clone()).await {
+            // Only nodes can encode a call for a workflow engine. This one is rejected after it was authorized.
+            Err(status) if name == "feature" => assert!(status.message().contains("keyspace"), "{status}"),
+            result => result.unwrap_or_else(|status| panic!("{name} with the right role: {status}")),
+        }
         // Only nodes may act for other users.
         if let v1::session_request::Request::Put(put) = &mut request {
             put.header = Some(v1::Header { on_behalf_of: "root".into(), ..v1::Header::default() });

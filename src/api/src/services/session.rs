@@ -22,10 +22,10 @@ use tonic::body::Body;
 
 use super::wire::{self, SESSION_PATH};
 use crate::admission::STREAM_WINDOW_BYTES;
-use kvorum_cluster::gate::{self, RequestGate};
 use kvorum_cluster::lifecycle::NodeCore;
 use kvorum_memory::{CallMemory, MemoryAccount, MessageReader, Purpose, REQUEST_COPIES, Reservation};
 use kvorum_node::caller::Caller;
+use kvorum_node::requests::gate::{self, RequestGate};
 use kvorum_node::requests::reply_memory::{REQUEST_OVERHEAD_BYTES, ReplyMemory};
 use kvorum_node::requests::request_kind;
 use kvorum_raft::task;

@@ -84,6 +84,7 @@ impl ObservedTimestamp {
             Reply::Error(_)
             | Reply::Empty(_)
             | Reply::Backup(_)
+            | Reply::Feature(_)
             | Reply::Consumer(_)
             | Reply::IndexCatalogue(_)
             | Reply::IndexVersion(_)

@@ -453,6 +453,7 @@ pub(crate) fn unexpected_reply(reply: &Reply) -> Error {
         Reply::SagaCatalogue(_) => "saga definitions",
         Reply::Saga(_) => "information about a saga",
         Reply::Backup(_) => "rows for a backup",
+        Reply::Feature(_) => "the reply of a feature",
         Reply::Lease(_) => "information about leases",
         Reply::Timestamp(_) => "a timestamp",
         Reply::Empty(_) => "an empty reply",

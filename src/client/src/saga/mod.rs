@@ -404,7 +404,6 @@ fn has_effect(what: &RequestKind) -> bool {
         | RequestKind::StartRun(_)
         | RequestKind::PutSchedule(_)
         | RequestKind::DropSchedule(_)
-        | RequestKind::Workflow(_)
         | RequestKind::TriggerSchedule(_) => true,
         RequestKind::Get(_)
         | RequestKind::Wait(_)

@@ -61,17 +61,20 @@ pub enum GrantScope {
     Cluster,
     /// The workflows and schedules of a Temporal namespace, by its name.
     Namespace,
+    /// The calls of a feature that has no scope of its own, by its name.
+    Feature,
 }
 
 impl GrantScope {
     /// All scopes.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Keys,
         Self::Index,
         Self::Consumer,
         Self::Saga,
         Self::Queue,
         Self::Namespace,
+        Self::Feature,
         Self::Backup,
         Self::Cluster,
     ];
@@ -85,6 +88,7 @@ impl GrantScope {
             Self::Saga => "saga",
             Self::Queue => "queue",
             Self::Namespace => "namespace",
+            Self::Feature => "feature",
             Self::Backup => "backup",
             Self::Cluster => "cluster",
         }
@@ -138,6 +142,7 @@ impl Grant {
             | GrantScope::Saga
             | GrantScope::Queue
             | GrantScope::Namespace
+            | GrantScope::Feature
                 if !is_name_pattern(&target) =>
             {
                 format!(

@@ -1,22 +1,21 @@
-//! The permissions that requests for keys, consumers, indexes and backups need. docs/guides/access.md lists them.
+//! The permissions that requests for keys, consumers and backups need. docs/guides/access.md lists them.
 //!
 //! The requests have not been validated yet. If a required field is missing, the check assumes the worst case.
 
 use bytes::Bytes;
 
 use super::cache::UserRights;
-use super::lookup::NameLookup;
 use kvorum_core::access::AccessLevel::{self, Admin, Read, Write};
 use kvorum_core::access::GrantScope;
 use kvorum_rpc::convert::printable;
 use kvorum_rpc::v1;
+use kvorum_rpc::v1::session_request::Request;
 use kvorum_types::{Error, KeyRange, Result};
 
 /// Checks the requests of one user. All methods return `Denied` if a permission is missing.
 #[derive(Clone, Copy)]
 pub struct RequestCheck<'a> {
     pub user: &'a UserRights,
-    pub lookup: &'a NameLookup,
 }
 
 /// Returns the error for a missing permission. `what` is the object of the request.
@@ -30,25 +29,45 @@ pub fn lacks(user: &UserRights, level: AccessLevel, what: &str) -> Error {
 }
 
 impl RequestCheck<'_> {
+    /// Checks a request that no feature handles.
+    pub fn request(self, request: &Request) -> Result<()> {
+        match request {
+            Request::Put(put) => self.write_key(&put.key),
+            Request::Delete(delete) => self.write_key(&delete.key),
+            Request::CompareAndSwap(swap) => self.write_key(&swap.key),
+            Request::Add(add) => self.write_key(&add.key),
+            Request::Get(get) => self.read_key(&get.key),
+            Request::GetMany(get) => get.keys.iter().try_for_each(|key| self.read_key(key)),
+            Request::Batch(batch) => self.batch(batch),
+            Request::ScanPage(page) => self.scan(page.scan.as_ref()),
+            Request::ChangesPage(page) => self.read_range(page.range.as_ref()),
+            Request::Commit(commit) => self.commit_keys(commit),
+            Request::Consumer(request) => self.consumer(request.what.as_ref()),
+            Request::Backup(request) => self.backup(request.what.as_ref()),
+            Request::Timestamp(_) | Request::Empty(_) => self.any_grant(),
+            _ => self.unrestricted(),
+        }
+    }
+
     fn require(self, is_allowed: bool, level: AccessLevel, what: impl FnOnce() -> String) -> Result<()> {
         if is_allowed { Ok(()) } else { Err(lacks(self.user, level, &what())) }
     }
 
-    pub(super) fn any_grant(self) -> Result<()> {
+    fn any_grant(self) -> Result<()> {
         self.require(!self.user.permissions.grants().is_empty(), Read, || "anything".into())
     }
 
     /// For requests that are malformed, or that only nodes send.
-    pub(super) fn unrestricted(self) -> Result<()> {
+    pub fn unrestricted(self) -> Result<()> {
         self.require(self.user.permissions.is_unrestricted(), Admin, || "the cluster".into())
     }
 
-    pub(super) fn named(self, level: AccessLevel, scope: GrantScope, name: &str) -> Result<()> {
+    pub fn named(self, level: AccessLevel, scope: GrantScope, name: &str) -> Result<()> {
         let what = || format!("the {} {}", scope.name(), printable(name.as_bytes()));
         self.require(self.user.permissions.allows(level, scope, name), level, what)
     }
 
-    pub(super) fn any_in(self, level: AccessLevel, scope: GrantScope) -> Result<()> {
+    pub fn any_in(self, level: AccessLevel, scope: GrantScope) -> Result<()> {
         self.require(self.user.permissions.allows_any(level, scope), level, || {
             format!("any {}", scope.name())
         })
@@ -60,11 +79,11 @@ impl RequestCheck<'_> {
         })
     }
 
-    pub(super) fn read_key(self, key: &[u8]) -> Result<()> {
+    fn read_key(self, key: &[u8]) -> Result<()> {
         self.key(Read, key)
     }
 
-    pub(super) fn write_key(self, key: &[u8]) -> Result<()> {
+    fn write_key(self, key: &[u8]) -> Result<()> {
         self.key(Write, key)
     }
 
@@ -76,17 +95,17 @@ impl RequestCheck<'_> {
         })
     }
 
-    pub(super) fn read_range(self, range: Option<&v1::KeyRange>) -> Result<()> {
+    fn read_range(self, range: Option<&v1::KeyRange>) -> Result<()> {
         self.range(
             &range.map_or_else(KeyRange::all, |range| KeyRange::new(range.start.clone(), range.end.clone())),
         )
     }
 
-    fn read_prefix(self, prefix: &Bytes) -> Result<()> {
+    pub fn read_prefix(self, prefix: &Bytes) -> Result<()> {
         self.range(&KeyRange::prefix(prefix.clone()))
     }
 
-    pub(super) fn scan(self, scan: Option<&v1::ScanRequest>) -> Result<()> {
+    fn scan(self, scan: Option<&v1::ScanRequest>) -> Result<()> {
         let Some(scan) = scan else { return self.unrestricted() };
         let bounds = KeyRange::new(scan.start.clone(), scan.end.clone());
         match bounds.intersect(&KeyRange::prefix(scan.prefix.clone())) {
@@ -95,7 +114,7 @@ impl RequestCheck<'_> {
         }
     }
 
-    pub(super) fn batch(self, batch: &v1::BatchRequest) -> Result<()> {
+    fn batch(self, batch: &v1::BatchRequest) -> Result<()> {
         use v1::step::Step;
         self.any_in(Read, GrantScope::Keys)?;
         batch.conditions.iter().try_for_each(|condition| self.read_key(&condition.key))?;
@@ -108,8 +127,8 @@ impl RequestCheck<'_> {
         })
     }
 
-    /// Checks the reads and writes of a commit, but not its saga operations.
-    pub(super) fn commit_keys(self, commit: &v1::CommitRequest) -> Result<()> {
+    /// Checks the reads and writes of a commit, but not its operations for features.
+    fn commit_keys(self, commit: &v1::CommitRequest) -> Result<()> {
         use v1::write::Write;
         commit.read_keys.iter().try_for_each(|key| self.read_key(key))?;
         commit.read_ranges.iter().try_for_each(|range| self.read_range(Some(range)))?;
@@ -124,7 +143,7 @@ impl RequestCheck<'_> {
         })
     }
 
-    pub(super) fn consumer(self, what: Option<&v1::consumer_request::What>) -> Result<()> {
+    fn consumer(self, what: Option<&v1::consumer_request::What>) -> Result<()> {
         use v1::consumer_request::What;
         match what {
             Some(What::Open(open)) => {
@@ -142,51 +161,7 @@ impl RequestCheck<'_> {
         }
     }
 
-    pub(super) fn index_catalogue(self, what: Option<&v1::index_catalogue_request::What>) -> Result<()> {
-        use v1::index_catalogue_request::What;
-        let administer = |name: &str| self.named(Admin, GrantScope::Index, name);
-        match what {
-            Some(What::Create(spec)) => administer(&spec.name).and_then(|()| self.read_prefix(&spec.prefix)),
-            Some(What::Rebuild(rebuild)) => {
-                administer(&rebuild.name)?;
-                rebuild.spec.iter().try_for_each(|spec| self.read_prefix(&spec.prefix))
-            }
-            Some(What::Swap(version) | What::Cancel(version) | What::Drop(version)) => {
-                administer(&version.name)
-            }
-            Some(What::Find(name)) => self.named(Read, GrantScope::Index, name),
-            Some(What::List(_)) => self.any_in(Read, GrantScope::Index),
-            Some(What::Built(_) | What::Cleared(_) | What::Restart(_)) | None => self.unrestricted(),
-        }
-    }
-
-    /// An index contains keys and parts of their values, so the user must also be allowed to read these keys.
-    pub(super) async fn index_version(self, request: &v1::IndexVersionRequest) -> Result<()> {
-        use v1::index_version_request::What;
-        let level = match request.what {
-            Some(
-                What::Query(_)
-                | What::ReachTs(_)
-                | What::Progress(_)
-                | What::DeadLettersFrom(_)
-                | What::Dump(_),
-            ) => Read,
-            Some(What::Resume(_) | What::Replay(_)) | None => Admin,
-        };
-        self.any_in(level, GrantScope::Index)?;
-        let (name, prefix) = self.lookup.index((request.id, request.version)).await?;
-        self.named(level, GrantScope::Index, &name)?;
-        self.read_prefix(&prefix)
-    }
-
-    /// The lease keeper also checks that the lease belongs to the user.
-    pub(super) fn lease(self, what: Option<v1::lease_request::What>) -> Result<()> {
-        use v1::lease_request::What;
-        let is_read = matches!(what, Some(What::GetWithKeys(_) | What::List(_) | What::ExistsAtTs(_)));
-        self.any_in(if is_read { Read } else { Write }, GrantScope::Keys)
-    }
-
-    pub(super) fn backup(self, what: Option<&v1::backup_request::What>) -> Result<()> {
+    fn backup(self, what: Option<&v1::backup_request::What>) -> Result<()> {
         match what {
             Some(v1::backup_request::What::Read(_)) => self.any_in(Read, GrantScope::Backup),
             _ => self.unrestricted(),

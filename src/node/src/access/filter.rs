@@ -3,7 +3,6 @@
 use kvorum_core::access::AccessLevel::Read;
 use kvorum_core::access::{GrantScope, Permissions};
 use kvorum_rpc::v1;
-use kvorum_rpc::v1::saga_reply::What;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_types::{Error, KeyRange};
 
@@ -22,25 +21,6 @@ pub fn filter_reply(permissions: &Permissions, is_list: bool, reply: &mut Reply)
                 (consumer.cursor, consumer.ranges) = Default::default();
             }
         }
-        Reply::Lease(reply) => {
-            for lease in &mut reply.leases {
-                lease.keys.retain(|key| permissions.allows_key(Read, key));
-            }
-        }
-        Reply::IndexCatalogue(reply) => {
-            reply.indexes.retain(|index| may_read(GrantScope::Index, &index.name))
-        }
-        Reply::SagaCatalogue(reply) => {
-            reply.definitions.retain(|definition| may_read(GrantScope::Saga, &definition.name));
-            reply.queues.retain(|queue| may_read(GrantScope::Queue, &queue.name));
-        }
-        Reply::Saga(reply) => match &mut reply.what {
-            Some(What::Page(page)) => page.sagas.retain(|saga| may_read(GrantScope::Saga, &saga.name)),
-            Some(What::Schedules(page)) => page.schedules.retain(|schedule| {
-                schedule.start.as_ref().is_some_and(|start| may_read(GrantScope::Saga, &start.name))
-            }),
-            _ => {}
-        },
         _ => {}
     }
 }

@@ -8,3 +8,11 @@ pub mod history;
 pub mod overload;
 pub mod reply_memory;
 pub mod request_kind;
+pub mod restore;
+
+pub mod in_flight;
+
+pub mod feature;
+
+pub mod dispatch;
+pub mod gate;

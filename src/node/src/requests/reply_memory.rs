@@ -9,12 +9,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use kvorum_memory::{CallMemory, MemoryAccount, Purpose, Reservation};
+use kvorum_rpc::feature::{self, RequestEffect};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
-use kvorum_rpc::v1::{
-    self, backup_request, before_image, consumer_request, index_catalogue_request, index_version_request,
-    lease_request, saga_catalogue_request, saga_request, step, step_result,
-};
+use kvorum_rpc::v1::{self, backup_request, before_image, consumer_request, step, step_result};
 use kvorum_types::{Error, Result, limits};
 
 /// The memory for a request in addition to its data. It includes a reply of up to `SMALL_REPLY_BYTES`.
@@ -46,8 +44,6 @@ impl ReplyForecast {
     }
 
     pub fn of(request: &Request) -> Self {
-        use index_version_request::What::{DeadLettersFrom, Dump, Query};
-        use saga_request::What::{Get, History, List, Schedules, Wait};
         let page_if = |is_page| if is_page { Self::PAGE } else { Self::CHANGE };
         match request {
             Request::Get(_) => Self::read(0),
@@ -63,33 +59,13 @@ impl ReplyForecast {
                 Self { awaited_after_ts: Some(page.after_ts), ..Self::read(0) }
             }
             Request::ChangesPage(_) => Self::read(limits::MAX_MESSAGE_BYTES),
-            Request::IndexVersion(it) => {
-                page_if(matches!(it.what, Some(Query(_) | Dump(_) | DeadLettersFrom(_))))
-            }
-            Request::Saga(it) if matches!(it.what, Some(Wait(_))) => Self::read(0),
-            Request::Saga(it) => {
-                page_if(matches!(it.what, Some(Get(_) | List(_) | History(_) | Schedules(_))))
-            }
             Request::Backup(it) => page_if(matches!(it.what, Some(backup_request::What::Read(_)))),
-            // The keys are charged to the call while they are read.
-            Request::Lease(it) if matches!(it.what, Some(lease_request::What::GetWithKeys(true))) => {
-                Self::read(0)
-            }
-            Request::Lease(it) => page_if(matches!(it.what, Some(lease_request::What::List(_)))),
             Request::Consumer(it) => page_if(matches!(it.what, Some(consumer_request::What::List(_)))),
-            Request::IndexCatalogue(it) => match it.what {
-                Some(index_catalogue_request::What::Find(_)) => Self::read(0),
-                Some(index_catalogue_request::What::List(_)) => Self::PAGE,
-                _ => Self::CHANGE,
+            _ => match feature::effect(request) {
+                RequestEffect::ReadsPage => Self::PAGE,
+                RequestEffect::Reads => Self::read(0),
+                RequestEffect::MayChange => Self::CHANGE,
             },
-            Request::SagaCatalogue(it) => match &it.what {
-                Some(saga_catalogue_request::What::Find(name)) if !name.is_empty() => Self::read(0),
-                Some(saga_catalogue_request::What::Find(_) | saga_catalogue_request::What::Queues(_)) => {
-                    Self::PAGE
-                }
-                _ => Self::CHANGE,
-            },
-            _ => Self::CHANGE,
         }
     }
 

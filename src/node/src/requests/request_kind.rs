@@ -4,11 +4,9 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use crate::measurements::TrafficClass;
+use kvorum_rpc::feature;
 use kvorum_rpc::v1::session_request::Request;
-use kvorum_rpc::v1::{
-    backup_request, consumer_request, index_catalogue_request, index_version_request, saga_catalogue_request,
-    saga_request,
-};
+use kvorum_rpc::v1::{backup_request, consumer_request};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind};
 
@@ -35,7 +33,6 @@ impl RequestKind {
         "changes",
         "consumer",
         "index",
-        "workflow",
         "saga",
         "backup",
         "lease",
@@ -68,15 +65,15 @@ impl RequestKind {
             Request::Commit(_) => kind!("commit"),
             Request::ChangesPage(_) => kind!("changes"),
             Request::Consumer(_) => kind!("consumer"),
-            Request::IndexCatalogue(_) | Request::IndexVersion(_) => kind!("index"),
-            Request::Saga(request) if matches!(request.what, Some(saga_request::What::Workflow(_))) => {
-                kind!("workflow")
-            }
-            Request::SagaCatalogue(_) | Request::Saga(_) => kind!("saga"),
             Request::Backup(_) => kind!("backup"),
-            Request::Lease(_) => kind!("lease"),
             Request::Timestamp(_) => kind!("timestamp"),
             Request::Empty(_) => kind!("empty"),
+            _ => match feature::of_request(request) {
+                Some(feature::INDEX) => kind!("index"),
+                Some(feature::LEASE) => kind!("lease"),
+                Some(feature::SAGA) => kind!("saga"),
+                _ => kind!("wait"),
+            },
         }
     }
 
@@ -102,20 +99,7 @@ impl RequestKind {
 pub fn is_wait(request: &Request) -> bool {
     match request {
         Request::ChangesPage(page) => page.up_to_ts == 0 && !page.count_only,
-        Request::IndexVersion(request) => {
-            matches!(request.what, Some(index_version_request::What::ReachTs(_)))
-        }
-        Request::Saga(request) => {
-            matches!(
-                request.what,
-                Some(
-                    saga_request::What::Poll(_)
-                        | saga_request::What::Wait(_)
-                        | saga_request::What::Workflow(_)
-                )
-            )
-        }
-        _ => false,
+        _ => feature::is_wait(request),
     }
 }
 
@@ -141,55 +125,7 @@ pub fn administrative_action(request: &Request) -> Option<(&'static str, String)
             consumer_request::What::Drop(name) => ("consumer.drop", name.clone()),
             _ => return None,
         },
-        Request::IndexCatalogue(request) => index_action(request.what.as_ref()?)?,
-        Request::IndexVersion(request) => match request.what.as_ref()? {
-            index_version_request::What::Resume(_) => ("index.resume", format!("id {}", request.id)),
-            index_version_request::What::Replay(_) => ("index.replay", format!("id {}", request.id)),
-            _ => return None,
-        },
-        Request::SagaCatalogue(request) => match request.what.as_ref()? {
-            saga_catalogue_request::What::Define(json) => ("saga.define", defined_name(json)),
-            saga_catalogue_request::What::SetQueue(queue) => ("saga.set_queue", queue.name.clone()),
-            _ => return None,
-        },
-        Request::Saga(request) => saga_action(request.what.as_ref()?)?,
         Request::Backup(request) => backup_action(request.what.as_ref()?)?,
-        _ => return None,
-    })
-}
-
-fn index_action(what: &index_catalogue_request::What) -> Option<(&'static str, String)> {
-    use index_catalogue_request::What;
-    let (action, name) = match what {
-        What::Create(spec) => ("index.create", &spec.name),
-        What::Rebuild(rebuild) => ("index.rebuild", &rebuild.name),
-        What::Swap(version) => ("index.swap", &version.name),
-        What::Cancel(version) => ("index.cancel", &version.name),
-        What::Drop(version) => ("index.drop", &version.name),
-        What::Built(version) | What::Cleared(version) | What::Restart(version) => {
-            ("index.update", &version.name)
-        }
-        What::Find(_) | What::List(_) => return None,
-    };
-    Some((action, name.clone()))
-}
-
-fn defined_name(json: &str) -> String {
-    let definition = kvorum_definitions::saga::Definition::from_json(json);
-    definition
-        .map(|definition| format!("{} version {}", definition.name(), definition.version()))
-        .unwrap_or_default()
-}
-
-fn saga_action(what: &saga_request::What) -> Option<(&'static str, String)> {
-    use saga_request::What;
-    Some(match what {
-        What::Control(control) if control.action != "cancel" => {
-            ("saga.control", format!("{} {}", control.action, control.id))
-        }
-        What::PutSchedule(schedule) => ("saga.put_schedule", schedule.name.clone()),
-        What::DropSchedule(name) => ("saga.drop_schedule", name.clone()),
-        What::TriggerSchedule(trigger) => ("saga.trigger_schedule", trigger.name.clone()),
         _ => return None,
     })
 }

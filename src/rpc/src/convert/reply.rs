@@ -255,6 +255,7 @@ pub fn outcome_from_reply(reply: Reply) -> Result<Outcome> {
         | Reply::Saga(_)
         | Reply::Backup(_)
         | Reply::Lease(_)
+        | Reply::Feature(_)
         | Reply::Timestamp(_)
         | Reply::Empty(_) => {
             return Err(Error::corrupt("the peer responded to a write with the reply of another call"));

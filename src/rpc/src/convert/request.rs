@@ -6,10 +6,10 @@ use super::changes::{ChangesQuery, changes_query_from_proto};
 use crate::v1;
 use crate::v1::session_request::Request;
 use crate::validate::{self, RequestOptions};
-use kvorum_types::codec::keyspace::{self, strip_user, user_key, user_range};
+use kvorum_types::codec::keyspace::{strip_user, user_key, user_range};
 use kvorum_types::{
     BatchStep, Condition, Direction, Error, Expect, KeyRange, Operation, ReadAt, RequestId, Result,
-    Timestamp, TxnPart, limits,
+    Timestamp, TxnPart,
 };
 
 /// The kind of a write request. It determines the type of the reply.
@@ -41,8 +41,6 @@ pub enum ValidatedRequest {
     },
     /// Reads rows for a backup, or restores rows.
     Backup(v1::backup_request::What),
-    /// A request about leases. The lease keeper checks its fields.
-    Lease(v1::LeaseRequest),
     /// Commits a transaction. The id of the transaction consists of `start_ts` and `id_unique`.
     Commit {
         /// The random part of the request id. Generated if the request has no id.
@@ -57,18 +55,8 @@ pub enum ValidatedRequest {
     ScanPage(ScanQuery),
     ChangesPage(ChangesQuery),
     Consumer(v1::consumer_request::What),
-    IndexCatalogue(v1::index_catalogue_request::What),
-    IndexVersion {
-        /// The index id and the version number.
-        version: (u64, u32),
-        what: v1::index_version_request::What,
-    },
-    SagaCatalogue(v1::saga_catalogue_request::What),
-    Saga {
-        /// A key in the shard that the request is for, including its keyspace byte.
-        place: Bytes,
-        what: v1::saga_request::What,
-    },
+    /// A request for a [feature](crate::feature), which validates it.
+    Feature(Box<Request>),
     Timestamp,
     Empty,
 }
@@ -125,6 +113,7 @@ macro_rules! header_field {
             Request::Saga(request) => request.header.$borrow(),
             Request::Backup(request) => request.header.$borrow(),
             Request::Lease(request) => request.header.$borrow(),
+            Request::Feature(request) => request.header.$borrow(),
             Request::Timestamp(request) => request.header.$borrow(),
             Request::Empty(_) => None,
         }
@@ -194,47 +183,15 @@ pub fn validate_request(request: Request) -> Result<ValidatedRequest> {
         Request::Consumer(request) => ValidatedRequest::Consumer(request.what.ok_or_else(|| {
             Error::invalid("the consumer request is empty: set one of open, acknowledge, drop, list")
         })?),
-        Request::IndexCatalogue(request) => {
-            ValidatedRequest::IndexCatalogue(request.what.ok_or_else(|| {
-                Error::invalid(
-                    "the index catalogue request is empty: set one of create, rebuild, swap, cancel, \
-                     drop, find, list",
-                )
-            })?)
-        }
-        Request::IndexVersion(request) => ValidatedRequest::IndexVersion {
-            version: (request.id, request.version),
-            what: request.what.ok_or_else(|| {
-                Error::invalid(
-                    "the index version request is empty: set one of query, reach_ts, progress, resume, \
-                     dead_letters_from, replay, dump",
-                )
-            })?,
-        },
-        Request::SagaCatalogue(request) => {
-            ValidatedRequest::SagaCatalogue(request.what.ok_or_else(|| {
-                Error::invalid(
-                    "the saga catalogue request is empty: set one of define, find, set_queue, queues",
-                )
-            })?)
-        }
-        Request::Saga(request) => {
-            if request.place.first() != Some(&keyspace::SAGA) || request.place.len() > limits::MAX_KEY_BYTES {
-                return Err(Error::invalid(
-                    "invalid place in the saga request: set it to the prefix of the rows of the saga",
-                ));
-            }
-            let what = request.what.ok_or_else(|| {
-                Error::invalid(
-                    "the saga request is empty: set one of its operations, such as start, get or wait",
-                )
-            })?;
-            ValidatedRequest::Saga { place: request.place, what }
-        }
         Request::Backup(request) => ValidatedRequest::Backup(
             request.what.ok_or_else(|| Error::invalid("the backup request is empty: set read or write"))?,
         ),
-        Request::Lease(request) => ValidatedRequest::Lease(request),
+        Request::IndexCatalogue(_)
+        | Request::IndexVersion(_)
+        | Request::SagaCatalogue(_)
+        | Request::Saga(_)
+        | Request::Lease(_)
+        | Request::Feature(_) => ValidatedRequest::Feature(Box::new(request)),
         Request::Timestamp(_) => ValidatedRequest::Timestamp,
         Request::Empty(_) => ValidatedRequest::Empty,
     })

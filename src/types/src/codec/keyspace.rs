@@ -81,8 +81,22 @@ pub const ACCESS_RULES: &[u8] = b"\x00access";
 pub const RESTORE_PROGRESS: &[u8] = b"\x00restore";
 
 /// Returns the ranges of the system keyspace that backups contain, in key order.
-pub fn backed_up_records() -> [KeyRange; 5] {
-    [KeyRange::prefix(ACCESS_RULES), index_records(), lease_records(), saga_queues(), saga_records()]
+pub fn backed_up_records() -> [KeyRange; 6] {
+    [
+        KeyRange::prefix(ACCESS_RULES),
+        KeyRange::prefix(FEATURES),
+        index_records(),
+        lease_records(),
+        saga_queues(),
+        saga_records(),
+    ]
+}
+
+const FEATURES: &[u8] = b"\x00feature/";
+
+/// Returns an internal key in the default keyspace of a feature.
+pub fn feature_key(feature: &str, key: &[u8]) -> Bytes {
+    [FEATURES, feature.as_bytes(), b"/", key].concat().into()
 }
 
 /// The key of the record with the state of the etcd API: the compacted revision, and the URLs of the nodes.

@@ -10,16 +10,16 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tracing::{Instrument, Span};
 
-use crate::dispatch::Dispatcher;
+use super::dispatch::Dispatcher;
+use super::overload::ConcurrencyLimit;
+use super::reply_memory::{self, ReplyForecast, ReplyMemory};
+use super::request_kind::{self, RequestKind};
+use crate::access::{self, Quotas, RequestCheck, RulesCache, UserRights};
+use crate::audit::AuditLog;
+use crate::caller::{Caller, Principal};
+use crate::config::NodeConfig;
+use crate::measurements::{TrafficClass, TrafficRecorder, now_unix_ms};
 use kvorum_memory::CallMemory;
-use kvorum_node::access::{self, NameLookup, Quotas, RequestCheck, RulesCache, UserRights};
-use kvorum_node::audit::AuditLog;
-use kvorum_node::caller::{Caller, Principal};
-use kvorum_node::config::NodeConfig;
-use kvorum_node::measurements::{TrafficClass, TrafficRecorder, now_unix_ms};
-use kvorum_node::requests::overload::ConcurrencyLimit;
-use kvorum_node::requests::reply_memory::{self, ReplyForecast, ReplyMemory};
-use kvorum_node::requests::request_kind::{self, RequestKind};
 use kvorum_replica::wait_times::WaitTimes;
 use kvorum_rpc::trace::{self, TRACE_TARGET};
 use kvorum_rpc::v1::session_reply::Reply;
@@ -34,7 +34,6 @@ pub struct RequestGate {
     dispatcher: Arc<Dispatcher>,
     rules: Arc<RulesCache>,
     quotas: Quotas,
-    lookup: NameLookup,
     audit: AuditLog,
     traffic: Arc<TrafficRecorder>,
     writes: ConcurrencyLimit,
@@ -47,7 +46,6 @@ impl RequestGate {
     pub fn new(
         dispatcher: Arc<Dispatcher>,
         rules: Arc<RulesCache>,
-        lookup: NameLookup,
         audit: AuditLog,
         traffic: Arc<TrafficRecorder>,
         config: &NodeConfig,
@@ -56,7 +54,6 @@ impl RequestGate {
             dispatcher,
             rules,
             quotas: Quotas::default(),
-            lookup,
             audit,
             traffic,
             writes: ConcurrencyLimit::new("writes", config.max_requests),
@@ -117,7 +114,9 @@ impl RequestGate {
         memory: &mut ReplyMemory,
     ) -> Result<Reply> {
         let kind = RequestKind::of(&request).name;
-        let action = request_kind::administrative_action(&request);
+        let feature = self.dispatcher.features().of_request(&request);
+        let action = request_kind::administrative_action(&request)
+            .or_else(|| feature?.administrative_action(&request));
         let denied =
             |error| self.audit.denied(caller, action.as_ref().map_or(kind, |(action, _)| action), error);
         let user = self.rules.rights(&caller.principal).await.map_err(denied)?;
@@ -129,12 +128,7 @@ impl RequestGate {
                 account.set_quota(user.memory_quota_bytes());
             }
         }
-        self.authorize(&user, &request).await.map_err(denied)?;
-        if let Request::Lease(lease) = &mut *request
-            && !user.permissions.is_unrestricted()
-        {
-            lease.user = user.name.clone();
-        }
+        self.authorize(&user, &mut request).await.map_err(denied)?;
         let waiting = request_kind::is_wait(&request).then(|| request.clone());
         let is_list = matches!(
             &*request,
@@ -147,20 +141,35 @@ impl RequestGate {
             }
         };
         // The user may have lost the permission while the request was waiting.
-        if let (Some(request), Ok(_)) = (waiting, &result) {
+        if let (Some(mut request), Ok(_)) = (waiting, &result) {
             let user = self.rules.rights(&caller.principal).await.map_err(denied)?;
-            self.authorize(&user, &request).await.map_err(denied)?;
+            self.authorize(&user, &mut request).await.map_err(denied)?;
         }
         let mut reply = result.map_err(|error| access::filter_error(&user.permissions, error))?;
         access::filter_reply(&user.permissions, is_list, &mut reply);
+        if let Some(feature) = feature {
+            feature.filter_reply(&user.permissions, &mut reply);
+        }
         Ok(reply)
     }
 
-    async fn authorize(&self, user: &UserRights, request: &Request) -> Result<()> {
+    async fn authorize(&self, user: &UserRights, request: &mut Request) -> Result<()> {
         if user.permissions.is_unrestricted() {
             return Ok(());
         }
-        access::authorize(RequestCheck { user, lookup: &self.lookup }, request).await
+        let (check, features) = (RequestCheck { user }, self.dispatcher.features());
+        if let Some(feature) = features.of_request(request) {
+            return feature.authorize(check, request).await;
+        }
+        check.request(request)?;
+        if let Request::Commit(commit) = request
+            && kvorum_rpc::feature::has_operations(commit)
+        {
+            for feature in features.all() {
+                feature.authorize_commit(check, commit).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Executes a client's request. Rejects a write if too many are in progress: a longer queue would only add

@@ -1,18 +1,24 @@
 //! The permissions that requests for sagas need. Grants refer to the name of a saga's definition.
 
-use super::check::{RequestCheck, lacks};
 use kvorum_core::access::AccessLevel::{self, Admin, Read, Write};
-use kvorum_core::access::GrantScope::{Namespace, Queue, Saga};
-use kvorum_definitions::saga::{Definition, StepKind, TaskToken};
+use kvorum_core::access::GrantScope::{Queue, Saga};
+use kvorum_node::access::{RequestCheck, lacks};
+use kvorum_node::internal_client::InternalClient;
 use kvorum_rpc::convert::printable;
 use kvorum_rpc::v1;
+use kvorum_saga_core::{Definition, StepKind, TaskToken};
 use kvorum_types::{Error, Result};
 
-impl RequestCheck<'_> {
-    pub(super) async fn commit_with_sagas(self, commit: &v1::CommitRequest) -> Result<()> {
-        self.commit_keys(commit)?;
-        commit.saga_starts.iter().try_for_each(|start| self.named(Write, Saga, &start.name))?;
-        commit.workflow_operations.iter().try_for_each(|it| self.named(Write, Namespace, &it.namespace))?;
+#[derive(Clone, Copy)]
+pub struct SagaCheck<'a> {
+    pub check: RequestCheck<'a>,
+    /// Finds the names for requests that contain only ids.
+    pub client: &'a InternalClient,
+}
+
+impl SagaCheck<'_> {
+    pub(super) async fn commit(self, commit: &v1::CommitRequest) -> Result<()> {
+        commit.saga_starts.iter().try_for_each(|start| self.check.named(Write, Saga, &start.name))?;
         match &commit.saga_step {
             Some(step) => self.task(&step.token).await,
             None => Ok(()),
@@ -23,51 +29,51 @@ impl RequestCheck<'_> {
         use v1::saga_catalogue_request::What;
         match what {
             Some(What::Define(json)) => self.define(json),
-            Some(What::Find(name)) if name.is_empty() => self.any_in(Read, Saga),
-            Some(What::Find(name)) => self.named(Read, Saga, name),
-            Some(What::SetQueue(queue)) => self.named(Admin, Queue, &queue.name),
-            Some(What::Queues(_)) => self.any_in(Read, Queue),
-            None => self.unrestricted(),
+            Some(What::Find(name)) if name.is_empty() => self.check.any_in(Read, Saga),
+            Some(What::Find(name)) => self.check.named(Read, Saga, name),
+            Some(What::SetQueue(queue)) => self.check.named(Admin, Queue, &queue.name),
+            Some(What::Queues(_)) => self.check.any_in(Read, Queue),
+            None => self.check.unrestricted(),
         }
     }
 
     /// A definition makes workers execute tasks, and starts child sagas. So its author needs permissions for these.
     fn define(self, json: &str) -> Result<()> {
-        self.any_in(Admin, Saga)?;
+        self.check.any_in(Admin, Saga)?;
         let definition = Definition::from_json(json)?;
-        self.named(Admin, Saga, definition.name())?;
+        self.check.named(Admin, Saga, definition.name())?;
         for step in definition.steps() {
             let action = match &step.kind {
                 StepKind::Task(task) => Some(task),
-                StepKind::Child { saga, .. } => self.named(Write, Saga, saga).map(|()| None)?,
+                StepKind::Child { saga, .. } => self.check.named(Write, Saga, saga).map(|()| None)?,
                 StepKind::Sleep { .. } | StepKind::Signal { .. } => None,
             };
             let mut tasks = action.into_iter().chain(&step.compensation).chain(&step.check);
-            tasks.try_for_each(|task| self.named(Admin, Queue, &task.queue))?;
+            tasks.try_for_each(|task| self.check.named(Admin, Queue, &task.queue))?;
         }
         Ok(())
     }
 
     pub(super) async fn saga(self, what: Option<&v1::saga_request::What>) -> Result<()> {
         use v1::saga_request::What;
-        let Some(what) = what else { return self.unrestricted() };
+        let Some(what) = what else { return self.check.unrestricted() };
         match what {
-            What::Start(start) => self.named(Write, Saga, &start.name),
+            What::Start(start) => self.check.named(Write, Saga, &start.name),
             What::Get(v1::SagaGet { id, .. })
             | What::Wait(v1::SagaWait { id, .. })
             | What::History(v1::SagaHistoryPage { id, .. }) => self.existing(Read, id).await,
             What::Signal(signal) => self.existing(Write, &signal.id).await,
             What::Control(control) if control.action == "cancel" => self.existing(Write, &control.id).await,
             What::Control(control) => self.existing(Admin, &control.id).await,
-            What::Poll(poll) => self.named(Write, Queue, &poll.queue),
+            What::Poll(poll) => self.check.named(Write, Queue, &poll.queue),
             What::Report(report) => {
-                report.next.iter().try_for_each(|poll| self.named(Write, Queue, &poll.queue))?;
+                report.next.iter().try_for_each(|poll| self.check.named(Write, Queue, &poll.queue))?;
                 self.task(&report.token).await
             }
             What::List(page) => self.list(page.filter.as_ref()),
-            What::Schedules(_) => self.any_in(Read, Saga),
+            What::Schedules(_) => self.check.any_in(Read, Saga),
             What::PutSchedule(schedule) => {
-                self.named(Admin, Saga, schedule.start.as_ref().map_or("", |start| &start.name))?;
+                self.check.named(Admin, Saga, schedule.start.as_ref().map_or("", |start| &start.name))?;
                 self.schedule(&schedule.name, true).await
             }
             What::DropSchedule(name) | What::TriggerSchedule(v1::SagaTrigger { name, .. }) => {
@@ -77,18 +83,17 @@ impl RequestCheck<'_> {
             | What::StartChild(_)
             | What::StartRun(_)
             | What::CheckLease(_)
-            | What::CheckId(_)
-            | What::Workflow(_) => self.unrestricted(),
+            | What::CheckId(_) => self.check.unrestricted(),
         }
     }
 
     /// The position of the next page can refer to a saga of another kind, and would reveal its attributes.
     fn list(self, filter: Option<&v1::SagaFilter>) -> Result<()> {
         match filter.filter(|filter| !filter.name.is_empty() && filter.attributes.is_empty()) {
-            _ if self.user.permissions.allows_all(Read, Saga) => Ok(()),
-            Some(filter) => self.named(Read, Saga, &filter.name),
+            _ if self.check.user.permissions.allows_all(Read, Saga) => Ok(()),
+            Some(filter) => self.check.named(Read, Saga, &filter.name),
             None => Err(lacks(
-                self.user,
+                self.check.user,
                 Read,
                 "all sagas, so the list must be filtered by name, and not by attributes",
             )),
@@ -96,37 +101,49 @@ impl RequestCheck<'_> {
     }
 
     async fn task(self, token: &str) -> Result<()> {
-        self.any_in(Write, Saga)?;
+        self.check.any_in(Write, Saga)?;
         self.existing(Write, &TaskToken::from_text(token)?.0).await
     }
 
     async fn existing(self, level: AccessLevel, id: &str) -> Result<()> {
-        self.any_in(level, Saga)?;
-        let permissions = &self.user.permissions;
+        self.check.any_in(level, Saga)?;
+        let permissions = &self.check.user.permissions;
         if permissions.allows_all(level, Saga)
-            || permissions.allows(level, Saga, &self.lookup.saga(id).await?)
+            || permissions.allows(level, Saga, &self.name_of_saga(id).await?)
         {
             return Ok(());
         }
-        Err(lacks(self.user, level, &format!("the saga with the id {}", printable(id.as_bytes()))))
+        Err(lacks(self.check.user, level, &format!("the saga with the id {}", printable(id.as_bytes()))))
     }
 
     async fn schedule(self, name: &str, may_be_new: bool) -> Result<()> {
-        self.any_in(Admin, Saga)?;
-        if self.user.permissions.allows_all(Admin, Saga) {
+        self.check.any_in(Admin, Saga)?;
+        if self.check.user.permissions.allows_all(Admin, Saga) {
             return Ok(());
         }
-        match self.lookup.schedule(name).await? {
+        match self.name_of_schedule(name).await? {
             // Otherwise, the request could affect a schedule that another user is creating at this moment.
             None if !may_be_new => {
                 Err(Error::invalid(format!("there is no schedule {}", printable(name.as_bytes()))))
             }
-            Some(saga) if !self.user.permissions.allows(Admin, Saga, &saga) => Err(lacks(
-                self.user,
+            Some(saga) if !self.check.user.permissions.allows(Admin, Saga, &saga) => Err(lacks(
+                self.check.user,
                 Admin,
                 &format!("the sagas of the schedule {}", printable(name.as_bytes())),
             )),
             _ => Ok(()),
         }
+    }
+
+    /// Returns the name of a saga's definition. It is not cached, because the id may later be used for another saga.
+    async fn name_of_saga(self, id: &str) -> Result<String> {
+        Ok(self.client.get().await?.saga_with(id, false).await?.name)
+    }
+
+    /// Returns the name of the definition whose sagas a schedule starts, or `None` if the schedule doesn't exist.
+    async fn name_of_schedule(self, name: &str) -> Result<Option<String>> {
+        let schedules = self.client.get().await?.saga_schedules().await?;
+        let found = schedules.into_iter().find(|schedule| schedule.name == name);
+        Ok(found.map(|schedule| schedule.start.unwrap_or_default().name))
     }
 }

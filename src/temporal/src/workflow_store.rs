@@ -8,12 +8,12 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use tokio::time::Instant;
 
-use crate::restore;
+use crate::host::{ShardStore, StoredPage};
 use kvorum_client::Client;
 use kvorum_memory::{CallMemory, FairTurns};
 use kvorum_node::internal_rows::InternalRows;
+use kvorum_node::requests::restore;
 use kvorum_replica::replica::Replica;
-use kvorum_temporal::{ShardStore, StoredPage};
 use kvorum_types::{Direction, KeyRange, ReadAt, Record, Result, Timestamp, TxnWrite};
 
 const TIMEOUT: Duration = Duration::from_secs(10);

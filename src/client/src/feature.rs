@@ -1,0 +1,31 @@
+//! Calls for features of a node that have no messages of their own in the protocol.
+
+use bytes::Bytes;
+
+use crate::Client;
+use crate::routing::request::{RequestSpec, unexpected_reply};
+use crate::routing::router::{Destination, RequestTarget};
+use kvorum_rpc::v1;
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_types::Result;
+
+impl Client {
+    /// Sends `body` to a feature on the leader of the shard that contains the internal key `key`, and returns its reply.
+    /// The call is retried, so it must be idempotent.
+    #[doc(hidden)]
+    pub async fn call_feature(&self, feature: &str, key: Bytes, body: Bytes) -> Result<Bytes> {
+        let request = v1::FeatureRequest { header: None, feature: feature.into(), key, body };
+        let build = |header, _: &RequestTarget| {
+            Ok(Request::Feature(v1::FeatureRequest { header: Some(header), ..request.clone() }))
+        };
+        let destination = Destination::Internal(&request.key);
+        match self
+            .send_idempotent(RequestSpec { destination, build: &build, fresh: false, read: None })
+            .await?
+        {
+            Reply::Feature(body) => Ok(body),
+            other => Err(unexpected_reply(&other)),
+        }
+    }
+}

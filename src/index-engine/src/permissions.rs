@@ -1,0 +1,86 @@
+//! The permissions that requests for indexes need.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use kvorum_core::access::AccessLevel::{Admin, Read};
+use kvorum_core::access::GrantScope;
+use kvorum_node::access::RequestCheck;
+use kvorum_node::internal_client::InternalClient;
+use kvorum_rpc::v1;
+use kvorum_types::{Error, ErrorKind, Result};
+
+/// Looks names up with the permissions of the node. All methods also return the errors of the client.
+pub struct NameLookup {
+    client: Arc<InternalClient>,
+    /// The name and the key prefix of each index version, by id and version. They never change.
+    indexes: Mutex<HashMap<(u64, u32), (String, Bytes)>>,
+}
+
+impl NameLookup {
+    pub fn new(client: Arc<InternalClient>) -> Self {
+        Self { client, indexes: Mutex::default() }
+    }
+
+    /// Returns the name of an index, and the prefix of the keys that this version of it covers.
+    pub async fn index(&self, version: (u64, u32)) -> Result<(String, Bytes)> {
+        if let Some(found) = self.indexes.lock().get(&version) {
+            return Ok(found.clone());
+        }
+        let mut all = HashMap::new();
+        for index in self.client.get().await?.indexes().await? {
+            for version in index.active.into_iter().chain(index.building) {
+                all.insert(
+                    (index.id, version.number),
+                    (index.name.clone(), version.spec.unwrap_or_default().prefix),
+                );
+            }
+        }
+        let found = all.get(&version).cloned();
+        *self.indexes.lock() = all;
+        // After `TooOld`, the client looks up the current version.
+        found
+            .ok_or_else(|| Error::new(ErrorKind::TooOld, "this version of the index was replaced or dropped"))
+    }
+}
+
+pub fn index_catalogue(
+    check: RequestCheck<'_>,
+    what: Option<&v1::index_catalogue_request::What>,
+) -> Result<()> {
+    use v1::index_catalogue_request::What;
+    let administer = |name: &str| check.named(Admin, GrantScope::Index, name);
+    match what {
+        Some(What::Create(spec)) => administer(&spec.name).and_then(|()| check.read_prefix(&spec.prefix)),
+        Some(What::Rebuild(rebuild)) => {
+            administer(&rebuild.name)?;
+            rebuild.spec.iter().try_for_each(|spec| check.read_prefix(&spec.prefix))
+        }
+        Some(What::Swap(version) | What::Cancel(version) | What::Drop(version)) => administer(&version.name),
+        Some(What::Find(name)) => check.named(Read, GrantScope::Index, name),
+        Some(What::List(_)) => check.any_in(Read, GrantScope::Index),
+        Some(What::Built(_) | What::Cleared(_) | What::Restart(_)) | None => check.unrestricted(),
+    }
+}
+
+/// An index contains keys and parts of their values, so the user must also be allowed to read these keys.
+pub async fn index_version(
+    check: RequestCheck<'_>,
+    lookup: &NameLookup,
+    request: &v1::IndexVersionRequest,
+) -> Result<()> {
+    use v1::index_version_request::What;
+    let level = match request.what {
+        Some(
+            What::Query(_) | What::ReachTs(_) | What::Progress(_) | What::DeadLettersFrom(_) | What::Dump(_),
+        ) => Read,
+        Some(What::Resume(_) | What::Replay(_)) | None => Admin,
+    };
+    check.any_in(level, GrantScope::Index)?;
+    let (name, prefix) = lookup.index((request.id, request.version)).await?;
+    check.named(level, GrantScope::Index, &name)?;
+    check.read_prefix(&prefix)
+}

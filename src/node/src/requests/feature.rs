@@ -1,0 +1,196 @@
+//! The interface between a node and its features. docs/architecture/recipes.md shows how to add one.
+//!
+//! ```text
+//! the node joins its cluster   new -> run
+//! a request for the feature    authorize -> call or handle -> filter_reply
+//! a user's commit              authorize_commit -> add_to_commit -> before_commit
+//! rows from a backup           before_restore
+//! ```
+
+use std::any::Any;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::in_flight::InFlightRequests;
+use crate::access::RequestCheck;
+use crate::config::NodeConfig;
+use crate::internal_client::InternalClient;
+use crate::internal_rows::InternalRows;
+use crate::member::Member;
+use crate::security::NodeSecurity;
+use kvorum_client::Client;
+use kvorum_core::access::{AccessLevel, GrantScope, Permissions};
+use kvorum_core::txn::TxnCommit;
+use kvorum_memory::MemoryLimit;
+use kvorum_rpc::convert::{SagaPart, printable};
+use kvorum_rpc::v1;
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_types::codec::keyspace;
+use kvorum_types::{Error, KeyRange, RequestId, Result};
+
+/// A part of a node that is built on transactions and the changelog. Only `new` and `name` are required.
+#[tonic::async_trait]
+pub trait Feature: Send + Sync + 'static {
+    /// Creates the feature, before the node's replicas are open.
+    fn new(node: Arc<FeatureContext>) -> Self
+    where
+        Self: Sized;
+
+    /// The name in requests, grants and keys. Must not contain `/`.
+    fn name(&self) -> &'static str;
+
+    /// The internal keys of the feature's rows. The default range is in the system shard, and is part of backups.
+    fn keyspace(&self) -> KeyRange {
+        KeyRange::prefix(keyspace::feature_key(self.name(), b""))
+    }
+
+    /// Runs the feature's background work, such as its [tasks for led shards](crate::leader_tasks). Must return when
+    /// `stopping` is cancelled.
+    async fn run(&self, _stopping: CancellationToken) {}
+
+    /// Checks the permissions for a request that is not validated yet, and may restrict it to the user's own objects.
+    /// Not called for nodes and administrators of the cluster. By default, requires the grant `write feature NAME`.
+    async fn authorize(&self, check: RequestCheck<'_>, _request: &mut Request) -> Result<()> {
+        check.named(AccessLevel::Write, GrantScope::Feature, self.name())
+    }
+
+    /// Returns the action and its target if a request belongs in the audit log.
+    fn administrative_action(&self, _request: &Request) -> Option<(&'static str, String)> {
+        None
+    }
+
+    /// Answers `Client::call_feature`. `key` is in the feature's keyspace, and this node leads its shard.
+    async fn call(&self, _key: Bytes, _body: Bytes, _deadline: Instant) -> Result<Bytes> {
+        Err(unknown_request(self.name()))
+    }
+
+    /// Validates and answers a request that has [its own message](kvorum_rpc::feature) in the protocol.
+    async fn handle(&self, _request: Request, _id: Option<RequestId>, _deadline: Instant) -> Result<Reply> {
+        Err(unknown_request(self.name()))
+    }
+
+    /// Removes the parts of a reply that the user may not read.
+    fn filter_reply(&self, _permissions: &Permissions, _reply: &mut Reply) {}
+
+    /// Checks the permissions for the feature's operations in a commit.
+    async fn authorize_commit(&self, _check: RequestCheck<'_>, _commit: &v1::CommitRequest) -> Result<()> {
+        Ok(())
+    }
+
+    /// Takes the feature's operations out of a commit, and adds the corresponding reads and writes.
+    async fn add_to_commit(&self, _draft: &mut CommitDraft, _deadline: Instant) -> Result<()> {
+        Ok(())
+    }
+
+    /// Extends a valid commit that has [writes for this feature](kvorum_rpc::feature::of_write).
+    async fn before_commit(&self, commit: TxnCommit, _deadline: Instant) -> Result<TxnCommit> {
+        Ok(commit)
+    }
+
+    /// Sees, and may extend, each commit with rows from a backup. This node leads the shard of its first row.
+    async fn before_restore(&self, commit: TxnCommit, _deadline: Instant) -> Result<TxnCommit> {
+        Ok(commit)
+    }
+}
+
+/// Returns the error for a kind of request that a feature doesn't have.
+pub fn unknown_request(feature: &str) -> Error {
+    Error::invalid(format!("the feature {feature} has no such request. Nothing was done"))
+}
+
+/// A commit whose operations on features are being translated into reads and writes.
+pub struct CommitDraft {
+    pub commit: TxnCommit,
+    /// The operations that no feature has taken yet.
+    pub operations: SagaPart,
+    /// Whether the added rows may exceed the limits for the transactions of users.
+    pub has_internal_limits: bool,
+}
+
+/// The parts of a node that its features use.
+pub struct FeatureContext {
+    pub member: Arc<Member>,
+    pub rows: InternalRows,
+    /// Has all permissions.
+    pub client: Arc<InternalClient>,
+    pub in_flight: InFlightRequests,
+    pub memory: Arc<MemoryLimit>,
+    pub security: NodeSecurity,
+    pub config: NodeConfig,
+    pub shared: SharedValues,
+}
+
+impl FeatureContext {
+    /// Returns the node's internal client with a deadline.
+    pub async fn client_until(&self, deadline: Instant) -> Result<Client> {
+        Ok(self.client.get().await?.with_deadline_at(deadline.into_std()))
+    }
+}
+
+/// Values that several features share, such as a budget for their caches. There is one value of each type.
+#[derive(Default)]
+pub struct SharedValues(Mutex<Vec<Box<dyn Any + Send>>>);
+
+impl SharedValues {
+    pub fn get_or_create<T: Any + Clone + Send>(&self, create: impl FnOnce() -> T) -> T {
+        let mut values = self.0.lock();
+        values.iter().find_map(|value| value.downcast_ref::<T>().cloned()).unwrap_or_else(|| {
+            let value = create();
+            values.push(Box::new(value.clone()));
+            value
+        })
+    }
+}
+
+/// A line in the list of a node's features.
+#[derive(Clone, Copy)]
+pub struct FeatureEntry {
+    create: fn(Arc<FeatureContext>) -> Arc<dyn Feature>,
+}
+
+impl FeatureEntry {
+    pub const fn of<F: Feature>() -> Self {
+        Self { create: |node| Arc::new(F::new(node)) }
+    }
+}
+
+/// The features of a running node.
+pub struct Features(Vec<Arc<dyn Feature>>);
+
+impl Features {
+    pub fn new(entries: &[FeatureEntry], node: &Arc<FeatureContext>) -> Self {
+        let mut features = Self(Vec::new());
+        for entry in entries {
+            let feature = (entry.create)(node.clone());
+            assert!(features.get(feature.name()).is_err(), "two features have the name {}", feature.name());
+            features.0.push(feature);
+        }
+        features
+    }
+
+    pub fn all(&self) -> &[Arc<dyn Feature>] {
+        &self.0
+    }
+
+    /// Returns a feature, or `Invalid` if this node was built without it.
+    pub fn get(&self, name: &str) -> Result<&dyn Feature> {
+        let found = self.0.iter().find(|feature| feature.name() == name);
+        found.map(Arc::as_ref).ok_or_else(|| missing(&format!("the feature {}", printable(name.as_bytes()))))
+    }
+
+    /// Returns the feature that handles a request, if this node has one.
+    pub fn of_request(&self, request: &Request) -> Option<&dyn Feature> {
+        self.get(kvorum_rpc::feature::of_request(request)?).ok()
+    }
+}
+
+pub(super) fn missing(what: &str) -> Error {
+    Error::invalid(format!(
+        "this node was built without {what}. Nothing was done: use a build that includes it"
+    ))
+}

@@ -1,0 +1,89 @@
+//! Which feature of a node handles a request, and what the request costs.
+//!
+//! Indexes, leases and sagas have their own messages in the public protocol. All other features use
+//! [`FeatureRequest`](crate::v1::FeatureRequest), and need no entry here.
+
+use crate::v1::session_request::Request;
+use crate::v1::{
+    index_catalogue_request, index_version_request, lease_request, saga_catalogue_request, saga_request,
+};
+use kvorum_types::TxnWrite;
+
+pub const INDEX: &str = "index";
+pub const LEASE: &str = "lease";
+pub const SAGA: &str = "saga";
+
+/// What a request for a feature does.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RequestEffect {
+    /// Reads up to a page.
+    ReadsPage,
+    /// Reads little, or reserves its memory while it reads.
+    Reads,
+    MayChange,
+}
+
+/// Returns the name of the feature that handles a request, or `None` if the store itself handles it.
+pub fn of_request(request: &Request) -> Option<&str> {
+    match request {
+        Request::IndexCatalogue(_) | Request::IndexVersion(_) => Some(INDEX),
+        Request::Lease(_) => Some(LEASE),
+        Request::SagaCatalogue(_) | Request::Saga(_) => Some(SAGA),
+        Request::Feature(request) => Some(&request.feature),
+        _ => None,
+    }
+}
+
+/// Returns the name of the feature that must see a write before it is committed.
+pub fn of_write(write: &TxnWrite) -> Option<&'static str> {
+    write.lease().map(|_| LEASE)
+}
+
+/// Whether a request for a feature may wait a long time for an event.
+pub fn is_wait(request: &Request) -> bool {
+    use saga_request::What::{Poll, Wait};
+    match request {
+        Request::IndexVersion(it) => matches!(it.what, Some(index_version_request::What::ReachTs(_))),
+        Request::Saga(it) => matches!(it.what, Some(Poll(_) | Wait(_))),
+        other => matches!(other, Request::Feature(_)),
+    }
+}
+
+pub fn effect(request: &Request) -> RequestEffect {
+    use RequestEffect::{MayChange, Reads, ReadsPage};
+    use index_version_request::What::{DeadLettersFrom, Dump, Query};
+    use saga_request::What::{Get, History, List, Schedules, Wait};
+    match request {
+        Request::IndexVersion(it) if matches!(it.what, Some(Query(_) | Dump(_) | DeadLettersFrom(_))) => {
+            ReadsPage
+        }
+        Request::IndexCatalogue(it) => match it.what {
+            Some(index_catalogue_request::What::Find(_)) => Reads,
+            Some(index_catalogue_request::What::List(_)) => ReadsPage,
+            _ => MayChange,
+        },
+        Request::Lease(it) => match it.what {
+            Some(lease_request::What::GetWithKeys(true)) => Reads,
+            Some(lease_request::What::List(_)) => ReadsPage,
+            _ => MayChange,
+        },
+        Request::Saga(it) => match it.what {
+            Some(Wait(_)) => Reads,
+            Some(Get(_) | List(_) | History(_) | Schedules(_)) => ReadsPage,
+            _ => MayChange,
+        },
+        Request::SagaCatalogue(it) => match &it.what {
+            Some(saga_catalogue_request::What::Find(name)) if !name.is_empty() => Reads,
+            Some(saga_catalogue_request::What::Find(_) | saga_catalogue_request::What::Queues(_)) => {
+                ReadsPage
+            }
+            _ => MayChange,
+        },
+        _ => MayChange,
+    }
+}
+
+/// Whether a commit has operations for features, in addition to its reads and writes.
+pub fn has_operations(commit: &crate::v1::CommitRequest) -> bool {
+    !commit.saga_starts.is_empty() || commit.saga_step.is_some() || !commit.workflow_operations.is_empty()
+}

@@ -1,0 +1,157 @@
+//! Registers sagas with a node.
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::permissions::SagaCheck;
+use crate::{SagaCatalogue, SagaEngines, add_to_commit, run, serve};
+use kvorum_core::access::{AccessLevel, GrantScope, Permissions};
+use kvorum_core::txn::TxnCommit;
+use kvorum_node::access::RequestCheck;
+use kvorum_node::{CommitDraft, Feature, FeatureContext, unknown_request};
+use kvorum_rpc::convert::SagaPart;
+use kvorum_rpc::v1::saga_reply::What;
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_rpc::v1::{self, saga_catalogue_request, saga_request};
+use kvorum_runtime::CacheBudget;
+use kvorum_types::codec::keyspace;
+use kvorum_types::{Error, KeyRange, RequestId, Result, limits};
+
+pub struct SagaFeature {
+    node: Arc<FeatureContext>,
+    engines: Arc<SagaEngines>,
+}
+
+#[tonic::async_trait]
+impl Feature for SagaFeature {
+    fn new(node: Arc<FeatureContext>) -> Self {
+        let caches = node.shared.get_or_create(|| CacheBudget::new(&node.memory));
+        let engines = Arc::new(SagaEngines::new(node.rows.clone(), caches, node.config.skips_saga_waits));
+        Self { node, engines }
+    }
+
+    fn name(&self) -> &'static str {
+        kvorum_rpc::feature::SAGA
+    }
+
+    fn keyspace(&self) -> KeyRange {
+        keyspace::saga_range()
+    }
+
+    async fn run(&self, stopping: CancellationToken) {
+        run(Arc::downgrade(&self.node.client), self.engines.clone(), stopping).await;
+    }
+
+    async fn authorize(&self, check: RequestCheck<'_>, request: &mut Request) -> Result<()> {
+        let sagas = SagaCheck { check, client: &self.node.client };
+        match request {
+            Request::SagaCatalogue(request) => sagas.saga_catalogue(request.what.as_ref()),
+            Request::Saga(request) => sagas.saga(request.what.as_ref()).await,
+            _ => check.unrestricted(),
+        }
+    }
+
+    fn administrative_action(&self, request: &Request) -> Option<(&'static str, String)> {
+        Some(match request {
+            Request::SagaCatalogue(request) => match request.what.as_ref()? {
+                saga_catalogue_request::What::Define(json) => ("saga.define", defined_name(json)),
+                saga_catalogue_request::What::SetQueue(queue) => ("saga.set_queue", queue.name.clone()),
+                _ => return None,
+            },
+            Request::Saga(request) => saga_action(request.what.as_ref()?)?,
+            _ => return None,
+        })
+    }
+
+    async fn handle(&self, request: Request, _id: Option<RequestId>, deadline: Instant) -> Result<Reply> {
+        match request {
+            Request::SagaCatalogue(v1::SagaCatalogueRequest { what: Some(what), .. }) => {
+                let system = self.node.rows.system()?;
+                SagaCatalogue(self.node.rows.records(&system, deadline))
+                    .serve(what)
+                    .await
+                    .map(Reply::SagaCatalogue)
+            }
+            Request::SagaCatalogue(_) => Err(Error::invalid(
+                "the saga catalogue request is empty: set one of define, find, set_queue, queues",
+            )),
+            Request::Saga(request) => {
+                let v1::SagaRequest { place, what, .. } = *request;
+                if place.first() != Some(&keyspace::SAGA) || place.len() > limits::MAX_KEY_BYTES {
+                    return Err(Error::invalid(
+                        "invalid place in the saga request: set it to the prefix of the rows of the saga",
+                    ));
+                }
+                let empty =
+                    "the saga request is empty: set one of its operations, such as start, get or wait";
+                let what = what.ok_or_else(|| Error::invalid(empty))?;
+                // Not counted as reads: some of these requests wait for a long time, but use few resources meanwhile.
+                let _guard = self.node.in_flight.begin_wait()?;
+                Ok(Reply::Saga(Box::new(serve(&self.engines, place, what, deadline).await?)))
+            }
+            _ => Err(unknown_request(self.name())),
+        }
+    }
+
+    fn filter_reply(&self, permissions: &Permissions, reply: &mut Reply) {
+        let may_read = |scope, name: &str| permissions.allows(AccessLevel::Read, scope, name);
+        match reply {
+            Reply::SagaCatalogue(reply) => {
+                reply.definitions.retain(|definition| may_read(GrantScope::Saga, &definition.name));
+                reply.queues.retain(|queue| may_read(GrantScope::Queue, &queue.name));
+            }
+            Reply::Saga(reply) => match &mut reply.what {
+                Some(What::Page(page)) => page.sagas.retain(|saga| may_read(GrantScope::Saga, &saga.name)),
+                Some(What::Schedules(page)) => page.schedules.retain(|schedule| {
+                    schedule.start.as_ref().is_some_and(|start| may_read(GrantScope::Saga, &start.name))
+                }),
+                _ => {}
+            },
+            _ => {}
+        }
+    }
+
+    async fn authorize_commit(&self, check: RequestCheck<'_>, commit: &v1::CommitRequest) -> Result<()> {
+        SagaCheck { check, client: &self.node.client }.commit(commit).await
+    }
+
+    async fn add_to_commit(&self, draft: &mut CommitDraft, deadline: Instant) -> Result<()> {
+        let (starts, step) = (std::mem::take(&mut draft.operations.starts), draft.operations.step.take());
+        let sagas = SagaPart { starts, step, ..SagaPart::default() };
+        let (client, TxnCommit { id, part }) = (self.node.client_until(deadline).await?, &mut draft.commit);
+        add_to_commit(&client, self.engines.definitions(), self.engines.clock(), sagas, id.seen_ts, part)
+            .await
+    }
+
+    async fn before_restore(&self, commit: TxnCommit, _deadline: Instant) -> Result<TxnCommit> {
+        if let Some(key) = commit.first_written().filter(|key| self.keyspace().contains(key)) {
+            // The engine must not see incomplete sagas. Its successor waits until the restore has finished.
+            let shard = self.node.rows.containing(key)?.group().id();
+            self.engines.stop_engine(shard);
+        }
+        Ok(commit)
+    }
+}
+
+fn defined_name(json: &str) -> String {
+    let definition = kvorum_saga_core::Definition::from_json(json);
+    definition
+        .map(|definition| format!("{} version {}", definition.name(), definition.version()))
+        .unwrap_or_default()
+}
+
+fn saga_action(what: &saga_request::What) -> Option<(&'static str, String)> {
+    use saga_request::What;
+    Some(match what {
+        What::Control(control) if control.action != "cancel" => {
+            ("saga.control", format!("{} {}", control.action, control.id))
+        }
+        What::PutSchedule(schedule) => ("saga.put_schedule", schedule.name.clone()),
+        What::DropSchedule(name) => ("saga.drop_schedule", name.clone()),
+        What::TriggerSchedule(trigger) => ("saga.trigger_schedule", trigger.name.clone()),
+        _ => return None,
+    })
+}
