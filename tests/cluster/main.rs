@@ -16,6 +16,7 @@ mod etcd;
 mod evaluation;
 mod examples;
 mod faults;
+mod gateway;
 mod hibernation;
 mod hostile;
 mod incidents;

@@ -203,8 +203,7 @@ fn records(data: &[u8]) -> bool {
 
 /// Transactions of etcd's API as gRPC and as JSON, and their execution on a few keys.
 fn etcd(data: &[u8]) -> bool {
-    use kvorum_etcd::wire::{RequestBuffer, WireFormat};
-    use kvorum_etcd::{pb, semantics};
+    use kvorum_etcd::{json, pb, semantics};
     let kv = |key: &'static str| {
         (
             Bytes::from(key),
@@ -227,13 +226,13 @@ fn etcd(data: &[u8]) -> bool {
         let historical = vec![pb::RangeResponse::default(); branch.historical_reads().len()];
         branch.execute(&kvs, &historical, 3, &mut cost).ok()
     };
-    let messages =
-        [WireFormat::Grpc, WireFormat::json("/etcdserverpb.KV/Txn").expect("a method")].map(|format| {
-            let mut buffer = RequestBuffer::new(format);
-            buffer.extend(data);
-            buffer.next_message().ok()??.into_protobuf().ok()
-        });
-    messages.into_iter().flatten().chain([Bytes::copy_from_slice(data)]).filter_map(execute).count() > 0
+    let (mut buffer, method) =
+        (json::RequestBuffer::default(), json::method("/etcdserverpb.KV/Txn").expect("a method"));
+    buffer.extend(data);
+    let parsed =
+        buffer.next_object(usize::MAX).ok().flatten().and_then(|json| json.into_protobuf(&method).ok());
+    let framed = data.split_first_chunk::<5>().map(|(_header, message)| Bytes::copy_from_slice(message));
+    [parsed, framed, Some(Bytes::copy_from_slice(data))].into_iter().flatten().filter_map(execute).count() > 0
 }
 
 /// Temporal's API. The first byte selects a list query, a cron expression, a schedule, a task token, or the result of a

@@ -11,7 +11,6 @@ mod leadership_transfer;
 mod peer_client;
 mod replica_manager;
 pub mod replica_problems;
-pub mod responses;
 pub mod store;
 
 mod maintenance;

@@ -21,20 +21,16 @@ use crate::identity::{self, Identity, Membership};
 use crate::local_dialer::{LocalNode, NodeDialer};
 use crate::membership::bootstrap::{self, BootstrapPlan, NodeAssignment};
 use crate::membership::{addresses, foreign_cluster, rebuild, registration};
-use crate::responses::OpenResponses;
 use crate::running_member::{NodeResources, RunningMember};
 use crate::store::OpenStore;
 use crate::{peer_client, placement, status};
 use kvorum_client::{Client, GrpcDialer};
 use kvorum_memory::MemoryLimit;
 use kvorum_node::FeatureEntry;
-use kvorum_node::access::UserRights;
-use kvorum_node::caller::{Caller, Principal};
 use kvorum_node::config::NodeConfig;
 use kvorum_node::member::Member;
 use kvorum_node::memory_plan::MemoryPlan;
 use kvorum_node::requests::gate::RequestGate;
-use kvorum_node::requests::overload::CallLimits;
 use kvorum_node::security::NodeSecurity;
 use kvorum_raft::{self as raft, SegmentDirectory, task};
 use kvorum_rpc::{convert, internal::v1 as internal, v1};
@@ -69,8 +65,6 @@ pub struct NodeCore {
     /// Held while this node bootstraps or joins a cluster.
     membership_change: tokio::sync::Mutex<()>,
     memory: Arc<MemoryLimit>,
-    call_limits: CallLimits,
-    responses: OpenResponses,
     pub diagnostics: OnceLock<DiagnosticsSource>,
     started: Instant,
     stopping: CancellationToken,
@@ -89,8 +83,6 @@ impl NodeCore {
     ) -> Arc<Self> {
         Arc::new(Self {
             memory: Arc::new(MemoryLimit::new(MemoryPlan::new(config.memory_mib).calls_bytes)),
-            call_limits: CallLimits::new(config.max_requests),
-            responses: OpenResponses::default(),
             diagnostics: OnceLock::new(),
             config,
             features,
@@ -174,35 +166,9 @@ impl NodeCore {
         &self.security
     }
 
-    /// Returns the current rights of a principal. Root and nodes have theirs even before the cluster exists.
-    ///
-    /// # Errors
-    ///
-    /// The errors of [`RulesCache::rights`](kvorum_node::access::RulesCache::rights).
-    pub async fn rights(&self, principal: &Principal) -> Result<Arc<UserRights>> {
-        match principal {
-            Principal::User { .. } => self.gate()?.rules().rights(principal).await,
-            Principal::Anonymous | Principal::Node | Principal::Root => Ok(UserRights::root()),
-        }
-    }
-
-    /// Runs an administrative action for the caller of the current gRPC call, and writes it to the audit log.
-    pub async fn audited<T>(&self, action: (&str, &str), run: impl Future<Output = Result<T>>) -> Result<T> {
-        self.security.audit.record(&Caller::current()?, action, run).await
-    }
-
-    /// Like [`client`](Self::client), but with the permissions of the caller of the current gRPC call.
-    pub async fn client_for_caller(&self) -> Result<Client> {
-        match Caller::current()?.principal.name() {
-            Some(user) => self.running()?.delegated_clients().get(user).await,
-            None if self.security.uses_tls() => Err(Error::denied("the request has no credentials")),
-            None => self.client().await,
-        }
-    }
-
-    /// Returns a client whose requests are all denied, because no user can have its name.
-    pub async fn client_without_rights(&self) -> Result<Client> {
-        self.running()?.delegated_clients().get("(anonymous)").await
+    /// Like [`client`](Self::client), but with the permissions of a user.
+    pub async fn client_of(&self, user: &str) -> Result<Client> {
+        self.running()?.delegated_clients().get(user).await
     }
 
     /// Returns a client that calls this node without a network connection. If another node leads the
@@ -223,14 +189,6 @@ impl NodeCore {
     /// The memory for the calls on all ports.
     pub fn memory(&self) -> &Arc<MemoryLimit> {
         &self.memory
-    }
-
-    pub fn call_limits(&self) -> &CallLimits {
-        &self.call_limits
-    }
-
-    pub fn responses(&self) -> &OpenResponses {
-        &self.responses
     }
 
     /// A token that is cancelled when the node starts to shut down.

@@ -8,8 +8,8 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::running_member::RunningMember;
 use kvorum_client::{Dialer, GrpcDialer, Link, LinkError};
+use kvorum_gateway::Caller;
 use kvorum_memory::{CallMemory, MemoryLimit};
-use kvorum_node::caller::Caller;
 use kvorum_node::cluster_map;
 use kvorum_node::requests::gate;
 use kvorum_node::requests::reply_memory::{ReplyForecast, ReplyMemory};

@@ -7,15 +7,15 @@ use serde::Serialize;
 use crate::handlers::{
     changes, consumers, indexes, keys, overview, problems, sagas, session, shards, workflows,
 };
-use crate::node::ConsoleRule::{self, AnyGrant, Login, ReadCluster};
 use crate::request::ApiRequest;
+use kvorum_gateway::CallRoute;
 use kvorum_types::{Error, Result};
 
 pub struct ApiEndpoint {
     pub method: Method,
     pub path: &'static str,
     pub parameters: &'static [&'static str],
-    pub rule: ConsoleRule,
+    pub route: CallRoute,
     /// Returns JSON. If that is `null`, the reply has the status 204 and no body.
     pub handler: fn(&ApiRequest) -> BoxFuture<'_, Result<Vec<u8>>>,
 }
@@ -25,43 +25,43 @@ fn to_json(reply: impl Serialize) -> Result<Vec<u8>> {
 }
 
 macro_rules! endpoints {
-    ($($method:ident $path:literal [$($parameter:literal),*] $rule:ident $handler:path;)*) => {
+    ($($method:ident $path:literal [$($parameter:literal),*] $route:ident $handler:path;)*) => {
         &[$(ApiEndpoint {
             method: Method::$method,
             path: concat!("/api/v1/", $path),
             parameters: &[$($parameter),*],
-            rule: $rule,
+            route: CallRoute::$route,
             handler: |request| Box::pin(async move { to_json($handler(request).await?) }),
         }),*]
     };
 }
 
 pub static ENDPOINTS: &[ApiEndpoint] = endpoints! {
-    POST "login" [] Login session::log_in;
-    GET "session" [] AnyGrant session::get;
-    GET "overview" ["seconds"] ReadCluster overview::get;
-    GET "problems" [] AnyGrant problems::of_applications;
-    GET "shards" ["known_unix_ms"] ReadCluster shards::list;
-    GET "keys" ["prefix", "delimiter", "from", "at_ts", "limit"] AnyGrant keys::list;
-    GET "key" ["key", "at_ts"] AnyGrant keys::get;
-    POST "key" [] AnyGrant keys::write;
-    GET "changes" ["prefix", "after_ts", "wait_ms"] AnyGrant changes::poll;
-    GET "consumers" ["seconds"] AnyGrant consumers::list;
-    GET "indexes" ["seconds"] AnyGrant indexes::list;
-    GET "query" ["index", "where", "order", "group_by", "aggregates", "limit", "page"] AnyGrant indexes::query;
-    GET "sagas" ["search", "status", "name", "attribute", "limit", "page"] AnyGrant sagas::list;
-    GET "saga" ["id", "history_from"] AnyGrant sagas::get;
-    POST "saga" [] AnyGrant sagas::control;
-    GET "workflows" ["namespace", "query", "limit", "page"] AnyGrant workflows::list;
-    GET "workflow" ["namespace", "id", "run", "known_events", "page"] AnyGrant workflows::get;
-    POST "workflow" [] AnyGrant workflows::control;
+    POST "login" [] LOGIN session::log_in;
+    GET "session" [] ANY_GRANT session::get;
+    GET "overview" ["seconds"] READ_CLUSTER overview::get;
+    GET "problems" [] ANY_GRANT problems::of_applications;
+    GET "shards" ["known_unix_ms"] READ_CLUSTER shards::list;
+    GET "keys" ["prefix", "delimiter", "from", "at_ts", "limit"] ANY_GRANT keys::list;
+    GET "key" ["key", "at_ts"] ANY_GRANT keys::get;
+    POST "key" [] ANY_GRANT keys::write;
+    GET "changes" ["prefix", "after_ts", "wait_ms"] ANY_GRANT changes::poll;
+    GET "consumers" ["seconds"] ANY_GRANT consumers::list;
+    GET "indexes" ["seconds"] ANY_GRANT indexes::list;
+    GET "query" ["index", "where", "order", "group_by", "aggregates", "limit", "page"] ANY_GRANT indexes::query;
+    GET "sagas" ["search", "status", "name", "attribute", "limit", "page"] ANY_GRANT sagas::list;
+    GET "saga" ["id", "history_from"] ANY_GRANT sagas::get;
+    POST "saga" [] ANY_GRANT sagas::control;
+    GET "workflows" ["namespace", "query", "limit", "page"] ANY_GRANT workflows::list;
+    GET "workflow" ["namespace", "id", "run", "known_events", "page"] ANY_GRANT workflows::get;
+    POST "workflow" [] ANY_GRANT workflows::control;
 };
 
 /// Returns the method and path of each endpoint, such as `GET /api/v1/keys`, and who may use it.
-pub fn endpoint_rules() -> Vec<(String, ConsoleRule)> {
+pub fn endpoint_rules() -> Vec<(String, CallRoute)> {
     ENDPOINTS
         .iter()
-        .map(|endpoint| (format!("{} {}", endpoint.method, endpoint.path), endpoint.rule))
+        .map(|endpoint| (format!("{} {}", endpoint.method, endpoint.path), endpoint.route))
         .collect()
 }
 

@@ -31,8 +31,5 @@ mod service;
 
 pub use assets::asset_paths;
 pub use endpoints::endpoint_rules;
-pub use node::{
-    ConsoleCaller, ConsoleNode, ConsoleRefusal, ConsoleRule, NodeSample, ProblemSample, ReplicaSample,
-    SampleRequest,
-};
+pub use node::{ConsoleNode, NodeSample, ProblemSample, ReplicaSample, SampleRequest};
 pub use service::Console;

@@ -4,45 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
-use tokio_util::sync::CancellationToken;
 
-use kvorum_client::Client;
-use kvorum_core::access::{GrantScope, Permissions};
 use kvorum_core::health::{Impact, Problem};
+use kvorum_gateway::{AdmittedCall, GatewayNode};
 use kvorum_node::measurements::{LagPoint, LagSource, TrafficInterval};
 use kvorum_rpc::v1;
-use kvorum_tls::RemotePeer;
-use kvorum_types::{ClusterId, Error, NodeId, NodeRecord, Result};
+use kvorum_types::{ClusterId, NodeId, NodeRecord, Result};
 use kvorum_workflow::ApiResult;
-
-/// Who may use an endpoint.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ConsoleRule {
-    /// Everyone, because the request itself contains the credentials.
-    Login,
-    /// Users with at least one grant. The cluster checks each request that the handler makes for them.
-    AnyGrant,
-    /// Users with the grant `read cluster`.
-    ReadCluster,
-}
-
-/// Why a request has failed.
-#[derive(Debug)]
-pub enum ConsoleRefusal {
-    /// The credentials are missing or invalid.
-    Unauthenticated(Error),
-    /// Any other error.
-    Other(Error),
-}
-
-impl From<Error> for ConsoleRefusal {
-    fn from(error: Error) -> Self {
-        Self::Other(error)
-    }
-}
 
 /// Selects the contents of a [`NodeSample`]. Nodes exchange this type, so its encoding must not change.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
@@ -98,17 +67,11 @@ pub struct ReplicaSample {
 /// The node that serves the console.
 #[tonic::async_trait]
 pub trait ConsoleNode: Send + Sync + 'static {
-    /// Authenticates the sender of a request, and checks `rule`. `authorization` is the HTTP header of this name.
-    async fn admit(
-        &self,
-        peer: &RemotePeer,
-        authorization: Option<&str>,
-        path: &'static str,
-        rule: ConsoleRule,
-    ) -> Result<Arc<dyn ConsoleCaller>, ConsoleRefusal>;
+    /// Returns the state that all ports share.
+    fn gateway(&self) -> &Arc<dyn GatewayNode>;
 
-    /// Whether the node uses TLS, and therefore checks users.
-    fn uses_tls(&self) -> bool;
+    /// Makes a call of Temporal's API with the caller's permissions. The messages are encoded.
+    async fn call_temporal(&self, caller: Arc<AdmittedCall>, name: &str, request: &[u8]) -> ApiResult<Bytes>;
 
     /// Returns the record of this node.
     fn record(&self) -> NodeRecord;
@@ -121,40 +84,4 @@ pub trait ConsoleNode: Send + Sync + 'static {
 
     /// Returns the placement driver's latest survey and its time, or `None` if that time is `known_unix_ms`.
     async fn placement(&self, known_unix_ms: u64) -> Result<Option<(u64, v1::GetPlacementReply)>>;
-
-    /// Returns a token that is cancelled when the node starts to shut down.
-    fn stopping(&self) -> &CancellationToken;
-}
-
-/// The sender of an admitted request.
-#[tonic::async_trait]
-pub trait ConsoleCaller: Send + Sync + 'static {
-    /// Returns the user's name, or `None` if the node doesn't use TLS.
-    fn user(&self) -> Option<&str>;
-
-    /// Returns the caller's permissions. The console uses them to offer only the actions that are allowed.
-    fn permissions(&self) -> &Permissions;
-
-    /// Returns a client with the caller's permissions.
-    async fn client(&self) -> Result<Client>;
-
-    /// Makes a call of Temporal's API with the caller's permissions. The messages are encoded.
-    async fn call_temporal(&self, name: &str, request: &[u8]) -> ApiResult<Bytes>;
-
-    /// Checks that the caller's credentials are still valid.
-    async fn check_valid(&self) -> Result<()>;
-
-    /// Verifies a password, and issues a token.
-    async fn log_in(&self, request: v1::LoginRequest) -> Result<v1::LoginReply>;
-
-    /// Runs a change, and writes its outcome to the audit log. `entry` contains the action and its target.
-    ///
-    /// Refuses users who may change nothing in `scope`. Only some of these denials are logged, so that such users can't
-    /// fill the log.
-    async fn audited(
-        &self,
-        scope: GrantScope,
-        entry: (&str, &str),
-        run: BoxFuture<'_, Result<Value>>,
-    ) -> Result<Value>;
 }

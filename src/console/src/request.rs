@@ -5,21 +5,47 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use crate::cluster::ClusterCache;
-use crate::node::ConsoleCaller;
 use crate::text::parse_key;
+use kvorum_core::access::{AccessLevel, GrantScope};
+use kvorum_gateway::{AdmittedCall, lacks};
 use kvorum_types::{Error, Result, Timestamp};
 
 pub struct ApiRequest {
     pub cluster: Arc<ClusterCache>,
-    pub caller: Arc<dyn ConsoleCaller>,
+    pub caller: Arc<AdmittedCall>,
     pub parameters: BTreeMap<String, String>,
     pub body: Bytes,
 }
 
 impl ApiRequest {
+    /// Returns the user's name, or `None` if the node doesn't use TLS.
+    pub fn user(&self) -> Option<&str> {
+        self.caller.caller.principal.name()
+    }
+
+    /// Runs a change, and writes its outcome to the audit log. `entry` contains the action and its target.
+    ///
+    /// Refuses users who may change nothing in `scope`. Only some of these denials are logged, so that such users can't
+    /// fill the log.
+    pub async fn audited(
+        &self,
+        scope: GrantScope,
+        entry: (&str, &str),
+        run: BoxFuture<'_, Result<Value>>,
+    ) -> Result<Value> {
+        let AdmittedCall { node, caller, user, .. } = &*self.caller;
+        if !user.permissions.allows_any(AccessLevel::Write, scope) {
+            let error = lacks(user, AccessLevel::Write, &format!("the scope `{}`", scope.name()));
+            return Err(node.audit().denied_for(caller, entry, error));
+        }
+        self.caller.audited(entry, run).await
+    }
+
     /// Returns a parameter, or an empty text if it is missing.
     pub fn text(&self, name: &str) -> &str {
         self.parameters.get(name).map_or("", String::as_str)

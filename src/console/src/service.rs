@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::body::{Body, HttpBody};
-use axum::extract::Request;
-use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -14,17 +12,15 @@ use serde_json::json;
 
 use crate::cluster::ClusterCache;
 use crate::endpoints::{ApiEndpoint, ENDPOINTS};
-use crate::node::{ConsoleNode, ConsoleRefusal, ConsoleRule};
+use crate::node::ConsoleNode;
 use crate::request::{ApiRequest, parse_query};
 use crate::{assets, origin};
+use kvorum_gateway::{CallHead, CallRoute, MAX_LOGIN_BYTES, Rejection, admit};
 use kvorum_memory::REQUEST_COPIES;
-use kvorum_tls::RemotePeer;
 use kvorum_types::{Error, ErrorKind, Result, limits};
 
 /// Escapes make a value longer in JSON.
 const MAX_BODY_BYTES: usize = 2 * limits::MAX_VALUE_BYTES;
-/// Anyone can send a login, so its limit is lower.
-const MAX_LOGIN_BYTES: usize = 16 * 1024;
 const BODY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The page may only load its own files, and may only connect to its own node. Trusted Types forbid all functions that
@@ -52,14 +48,11 @@ impl Console {
     }
 
     /// Replies to a request for a static file or for the API.
-    pub async fn handle(&self, peer: &RemotePeer, request: Request) -> Response {
-        let (head, body) = request.into_parts();
-        let is_read = matches!(head.method, Method::GET | Method::HEAD);
-        let mut response = match assets::serve(head.uri.path(), &head.headers).filter(|_| is_read) {
+    pub async fn handle(&self, head: Box<CallHead>, body: Body) -> Response {
+        let is_read = matches!(head.http.method, Method::GET | Method::HEAD);
+        let mut response = match assets::serve(head.path(), &head.http.headers).filter(|_| is_read) {
             Some(asset) => asset,
-            None => {
-                ([(header::CACHE_CONTROL, "no-store")], self.api(peer, &head, body).await).into_response()
-            }
+            None => ([(header::CACHE_CONTROL, "no-store")], self.api(head, body).await).into_response(),
         };
         let headers = SECURITY_HEADERS
             .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
@@ -67,45 +60,47 @@ impl Console {
         response
     }
 
-    async fn api(&self, peer: &RemotePeer, head: &Parts, body: Body) -> Response {
-        let (method, path) = (&head.method, head.uri.path());
+    async fn api(&self, head: Box<CallHead>, body: Body) -> Response {
+        let (method, path) = (&head.http.method, head.path());
         let Some(endpoint) = ENDPOINTS.iter().find(|known| known.method == method && known.path == path)
         else {
             let error =
                 Error::invalid(format!("there is no endpoint {method} {path}: see /api/v1/openapi.json"));
             return error_response(StatusCode::NOT_FOUND, &error);
         };
-        match self.call(endpoint, peer, head, body).await {
+        match self.call(endpoint, head, body).await {
             Ok(json) if json == b"null" => StatusCode::NO_CONTENT.into_response(),
             Ok(json) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),
-            Err(ConsoleRefusal::Unauthenticated(error)) => {
+            Err(Rejection::Unauthenticated(error)) => {
                 ([(header::WWW_AUTHENTICATE, "Bearer")], error_response(StatusCode::UNAUTHORIZED, &error))
                     .into_response()
             }
-            Err(ConsoleRefusal::Other(error)) => error_response(status_of(error.kind), &error),
+            Err(Rejection::Other(error)) => error_response(status_of(error.kind), &error),
         }
     }
 
     async fn call(
         &self,
         endpoint: &ApiEndpoint,
-        peer: &RemotePeer,
-        head: &Parts,
+        head: Box<CallHead>,
         body: Body,
-    ) -> Result<Vec<u8>, ConsoleRefusal> {
+    ) -> Result<Vec<u8>, Rejection> {
         let node = &self.0.node;
-        origin::check(&head.method, &head.headers, node.uses_tls(), &node.record().grpc_addr)?;
-        let authorization =
-            head.headers.get(header::AUTHORIZATION).map(|value| value.to_str().unwrap_or_default());
-        let caller = node.admit(peer, authorization, endpoint.path, endpoint.rule).await?;
-        let parameters = parse_query(head.uri.query().unwrap_or_default(), endpoint.parameters)?;
-        let body = match endpoint.rule {
+        origin::check(
+            &head.http.method,
+            &head.http.headers,
+            node.gateway().uses_tls(),
+            &node.record().grpc_addr,
+        )?;
+        let caller = Arc::new(admit(node.gateway(), head, endpoint.route).await?);
+        let parameters = parse_query(caller.head.http.uri.query().unwrap_or_default(), endpoint.parameters)?;
+        let body = match endpoint.route {
             _ if endpoint.method == Method::GET => Bytes::new(),
-            ConsoleRule::Login => read_body(body, MAX_LOGIN_BYTES).await?,
-            ConsoleRule::AnyGrant | ConsoleRule::ReadCluster => {
+            CallRoute::LOGIN => read_body(body, MAX_LOGIN_BYTES).await?,
+            _ => {
                 let body = read_body(body, MAX_BODY_BYTES).await?;
                 // The token may have become invalid while the body was arriving.
-                caller.check_valid().await?;
+                caller.check_valid().await.map_err(Error::from)?;
                 body
             }
         };

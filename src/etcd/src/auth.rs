@@ -23,7 +23,7 @@ struct UsersAndRoles(v1::ListAccessReply);
 
 impl UsersAndRoles {
     async fn read(call: &EtcdCall) -> Result<Self, Status> {
-        call.caller.list_access().await.map(Self).or_status()
+        call.admitted.node.list_access().await.map(Self).or_status()
     }
 
     fn user(&self, name: &str) -> Result<&v1::User, Status> {
@@ -36,15 +36,13 @@ impl UsersAndRoles {
 }
 
 async fn change(call: &EtcdCall, name: &str, what: What) -> Result<Option<ResponseHeader>, Status> {
-    call.caller
-        .change_access(v1::ChangeAccessRequest { name: name.into(), what: Some(what) })
-        .await
-        .or_status()?;
+    let request = v1::ChangeAccessRequest { name: name.into(), what: Some(what) };
+    call.admitted.node.change_access(&call.admitted.caller, request).await.or_status()?;
     Ok(call.recent_header())
 }
 
 pub async fn enable(call: &EtcdCall, _: pb::AuthEnableRequest) -> Result<pb::AuthEnableResponse, Status> {
-    match call.api.node.has_users() {
+    match call.admitted.node.uses_tls() {
         true => Ok(pb::AuthEnableResponse { header: call.recent_header() }),
         false => Err(Status::failed_precondition(
             "kvorum: users are checked only with TLS. Nothing was changed: restart the nodes with --tls-ca, --tls-cert and \
@@ -54,7 +52,7 @@ pub async fn enable(call: &EtcdCall, _: pb::AuthEnableRequest) -> Result<pb::Aut
 }
 
 pub async fn disable(call: &EtcdCall, _: pb::AuthDisableRequest) -> Result<pb::AuthDisableResponse, Status> {
-    match call.api.node.has_users() {
+    match call.admitted.node.uses_tls() {
         true => {
             Err(Status::failed_precondition("kvorum: nodes with TLS always check users. Nothing was changed"))
         }
@@ -63,21 +61,18 @@ pub async fn disable(call: &EtcdCall, _: pb::AuthDisableRequest) -> Result<pb::A
 }
 
 pub async fn status(call: &EtcdCall, _: pb::AuthStatusRequest) -> Result<pb::AuthStatusResponse, Status> {
-    Ok(pb::AuthStatusResponse { header: call.recent_header(), enabled: call.api.node.has_users() })
+    Ok(pb::AuthStatusResponse { header: call.recent_header(), enabled: call.admitted.node.uses_tls() })
 }
 
 pub async fn authenticate(
     call: &EtcdCall,
     request: pb::AuthenticateRequest,
 ) -> Result<pb::AuthenticateResponse, Status> {
-    if !call.api.node.has_users() {
+    if !call.admitted.node.uses_tls() {
         return Err(errors::authentication_disabled());
     }
-    match call
-        .caller
-        .log_in(v1::LoginRequest { user: request.name, password: request.password, lifetime_s: 0 })
-        .await
-    {
+    let login = v1::LoginRequest { user: request.name, password: request.password, lifetime_s: 0 };
+    match call.admitted.node.log_in(&call.admitted.caller, login).await {
         Ok(reply) => {
             Ok(pb::AuthenticateResponse { header: call.header(Default::default()), token: reply.token })
         }

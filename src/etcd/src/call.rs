@@ -4,33 +4,33 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use prost::Message;
-use tokio_util::sync::CancellationToken;
+use prost_reflect::MethodDescriptor;
 use tonic::Status;
 
 use crate::counts::KeyCounts;
-use crate::errors::OrStatus;
+use crate::errors::{OrStatus, to_status};
+use crate::events::hub::WatchHub;
 use crate::gets::GetBatcher;
-use crate::hub::WatchHub;
+use crate::json;
 use crate::keys::KeyPrefix;
-use crate::node::{EtcdCaller, EtcdNode};
+use crate::node::EtcdNode;
 use crate::pb::ResponseHeader;
-use crate::turns::run_work;
-use crate::wire::WireFormat;
 use kvorum_client::Client;
-use kvorum_memory::{CallMemory, FairTurns, Purpose, Reservation};
+use kvorum_core::access::AccessLevel;
+use kvorum_gateway::{AdmittedCall, GatewayNode, UserRights, encode_frame, lacks, run_work};
+use kvorum_memory::{CallMemory, Purpose, Reservation};
 use kvorum_types::{KeyRange, Timestamp};
 
 /// The limit for a response on nodes with plenty of memory.
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024 * 1024;
+/// The limit of etcd's own client.
+const MAX_FRAME_BYTES: usize = i32::MAX as usize;
 /// Smaller responses are covered by the memory that each call reserves when it is admitted.
 const MIN_RESERVED_BYTES: usize = 2 * 1024;
 /// How long a call waits for the memory for its next response.
 pub const MEMORY_PATIENCE: Duration = Duration::from_secs(20);
-
-pub type MessageStream<T> = BoxStream<'static, Result<T, Status>>;
 
 /// The etcd API of a node.
 pub struct EtcdApi {
@@ -39,27 +39,21 @@ pub struct EtcdApi {
     pub(crate) hub: Arc<WatchHub>,
     pub(crate) gets: Arc<GetBatcher>,
     pub(crate) counts: KeyCounts,
-    threads: FairTurns,
     /// The budget for the keys and values in one response, and for those that one transaction holds.
     pub(crate) max_response_bytes: usize,
-    pub(crate) stopping: CancellationToken,
 }
 
 impl EtcdApi {
-    /// Creates the API. All keys are stored with the prefix `prefix`. Streams end when `stopping` is cancelled.
-    pub fn new(node: Arc<dyn EtcdNode>, prefix: Bytes, stopping: CancellationToken) -> Arc<Self> {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let (prefix, threads) = (KeyPrefix(prefix), FairTurns::new(cores.clamp(2, 8)));
+    /// Creates the API. All keys are stored with the prefix `prefix`.
+    pub fn new(gateway: &Arc<dyn GatewayNode>, node: Arc<dyn EtcdNode>, prefix: KeyPrefix) -> Arc<Self> {
         Arc::new(Self {
-            hub: WatchHub::new(node.clone(), prefix.clone()),
-            gets: GetBatcher::new(node.clone()),
+            hub: WatchHub::new(gateway.clone(), prefix.clone()),
+            gets: GetBatcher::new(gateway.clone()),
             // A caller's share must hold the keys that were read, the response, and its encodings.
-            max_response_bytes: (node.node_memory().max_bytes() / 5).min(MAX_RESPONSE_BYTES),
+            max_response_bytes: (gateway.memory().node_account().max_bytes() / 5).min(MAX_RESPONSE_BYTES),
             node,
             prefix,
             counts: KeyCounts::default(),
-            threads,
-            stopping,
         })
     }
 }
@@ -67,10 +61,10 @@ impl EtcdApi {
 #[derive(Clone)]
 pub struct EtcdCall {
     pub api: Arc<EtcdApi>,
-    pub caller: Arc<dyn EtcdCaller>,
-    /// Whether the client wants its streams to end if the node loses contact with the cluster.
-    pub requires_leader: bool,
-    pub format: WireFormat,
+    pub admitted: Arc<AdmittedCall>,
+    client: Client,
+    /// The method, if the call uses JSON instead of gRPC.
+    json: Option<MethodDescriptor>,
     pub memory: CallMemory,
     /// The memory for the next response and its encodings.
     response_memory: Arc<Mutex<Reservation>>,
@@ -78,19 +72,15 @@ pub struct EtcdCall {
 
 impl EtcdCall {
     /// Creates the context of the call that the current task is handling.
-    pub fn new(
-        api: Arc<EtcdApi>,
-        caller: Arc<dyn EtcdCaller>,
-        format: WireFormat,
-        requires_leader: bool,
-    ) -> Self {
-        let memory = CallMemory::current();
+    pub async fn new(api: Arc<EtcdApi>, admitted: Arc<AdmittedCall>) -> Result<Self, Status> {
+        let (client, memory) = (admitted.client().await.or_status()?, CallMemory::current());
+        let json = admitted.head.http.extensions.get().cloned();
         let response_memory = Arc::new(Mutex::new(memory.reservation(Purpose::Responses)));
-        Self { api, caller, requires_leader, format, memory, response_memory }
+        Ok(Self { api, admitted, client, json, memory, response_memory })
     }
 
     pub fn client(&self) -> &Client {
-        self.caller.client()
+        &self.client
     }
 
     pub fn prefix(&self) -> &KeyPrefix {
@@ -108,8 +98,26 @@ impl EtcdCall {
         self.header(self.api.node.identity().2)
     }
 
+    /// Whether the client wants its streams to end if the node loses contact with the cluster.
+    pub fn requires_leader(&self) -> bool {
+        self.admitted.head.header("hasleader") == Some("true")
+    }
+
+    /// Checks that the caller would still be admitted, and may read and write these stored keys.
+    pub async fn check_keys(&self, reads: &[KeyRange], writes: &[KeyRange]) -> Result<(), Status> {
+        let check = |user: &UserRights| {
+            for (level, ranges) in [(AccessLevel::Read, reads), (AccessLevel::Write, writes)] {
+                if !ranges.iter().all(|range| user.permissions.allows_range(level, range)) {
+                    return Err(lacks(user, level, "the requested keys"));
+                }
+            }
+            self.admitted.route.rule.check(&self.admitted.caller.principal, user)
+        };
+        self.admitted.check(&check).await.map_err(|rejection| to_status(rejection.into()))
+    }
+
     pub async fn check_read(&self, range: &KeyRange) -> Result<(), Status> {
-        self.caller.check_keys(&[self.prefix().stored_range(range)], &[]).await.or_status()
+        self.check_keys(&[self.prefix().stored_range(range)], &[]).await
     }
 
     /// Runs work that may be long: see [`run_work`].
@@ -118,15 +126,15 @@ impl EtcdCall {
         size_bytes: usize,
         work: impl FnOnce() -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
-        run_work(&self.api.threads, &self.memory, size_bytes, work).await
+        run_work(&self.memory, size_bytes, work).await.or_status()?
     }
 
     /// Returns the memory for a response of this size, together with its encodings.
     pub fn encoding_bytes(&self, size_bytes: usize) -> usize {
-        match self.format {
+        match self.json {
             _ if size_bytes < MIN_RESERVED_BYTES => 0,
-            WireFormat::Grpc => 2 * size_bytes,
-            WireFormat::Json(_) => 3 * size_bytes,
+            None => 2 * size_bytes,
+            Some(_) => 3 * size_bytes,
         }
     }
 
@@ -169,13 +177,31 @@ impl EtcdCall {
 
     /// Encodes a response. Waits for the memory, unless the handler has reserved it.
     pub async fn encode(&self, response: impl Message + 'static) -> Result<Bytes, Status> {
-        if self.response_memory.lock().size_bytes() == 0 {
-            self.wait_for_response_memory(response.encoded_len()).await?;
+        let size_bytes = response.encoded_len();
+        if size_bytes < MIN_RESERVED_BYTES && self.json.is_none() {
+            self.response_memory.lock().shrink_to(0);
+            return encode_frame(&response, MAX_FRAME_BYTES);
         }
-        let (format, mut memory) = (self.format.clone(), self.take_response_memory());
-        let (encoded, mut memory) = self
-            .work(memory.size_bytes(), move || Ok((format.encode(response, &mut memory)?, memory)))
-            .await?;
+        Box::pin(
+            self.encode_with_memory(size_bytes, Box::new(move || encode_frame(&response, MAX_FRAME_BYTES))),
+        )
+        .await
+    }
+
+    async fn encode_with_memory(
+        &self,
+        size_bytes: usize,
+        encode: Box<dyn FnOnce() -> Result<Bytes, Status> + Send>,
+    ) -> Result<Bytes, Status> {
+        if self.response_memory.lock().size_bytes() == 0 {
+            self.wait_for_response_memory(size_bytes).await?;
+        }
+        let (method, mut memory) = (self.json.clone(), self.take_response_memory());
+        let work = self.work(memory.size_bytes(), move || match method {
+            Some(method) => Ok((json::response(&method, &encode()?, &mut memory)?, memory)),
+            None => Ok((encode()?, memory)),
+        });
+        let (encoded, mut memory) = work.await?;
         memory.shrink_to(encoded.len());
         self.memory.charge_reserved(memory);
         Ok(encoded)

@@ -22,7 +22,7 @@ pub async fn member_list(
     _: pb::MemberListRequest,
 ) -> Result<pb::MemberListResponse, Status> {
     let (record, now) = call.api.node.record().await.or_status()?;
-    let scheme = if call.api.node.has_users() { "https" } else { "http" };
+    let scheme = if call.admitted.node.uses_tls() { "https" } else { "http" };
     let member = |node: kvorum_rpc::v1::Node| pb::Member {
         id: node.id,
         name: format!("kvorum-{}", node.id),
@@ -41,7 +41,7 @@ pub async fn check_health(call: &EtcdCall) -> Option<Timestamp> {
 
 /// Returns the status of the node. The Raft figures are those of the system shard.
 pub async fn status(call: &EtcdCall, _: pb::StatusRequest) -> Result<pb::StatusResponse, Status> {
-    let (now, status) = (check_health(call).await, call.api.node.status());
+    let (now, status) = (check_health(call).await, call.admitted.node.status());
     let is_system = |shard: &Option<kvorum_rpc::v1::Shard>| {
         shard.as_ref().is_some_and(|shard| shard.id == ShardId::SYSTEM.0)
     };
@@ -77,7 +77,7 @@ pub async fn alarm(call: &EtcdCall, request: pb::AlarmRequest) -> Result<pb::Ala
     if request.action() == AlarmAction::Activate {
         return Err(Status::unimplemented("kvorum: alarms can't be activated manually"));
     }
-    let status = call.api.node.status();
+    let status = call.admitted.node.status();
     let is_full = status.problems.iter().any(|problem| problem.kind == "disk_full");
     let node = status.node.filter(|_| is_full && request.action() == AlarmAction::Get);
     let alarm = node.map(|node| pb::AlarmMember { member_id: node.id, alarm: pb::AlarmType::Nospace.into() });

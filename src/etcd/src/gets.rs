@@ -10,8 +10,8 @@ use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::node::EtcdNode;
 use kvorum_client::Record;
+use kvorum_gateway::GatewayNode;
 use kvorum_types::Timestamp;
 
 const MAX_KEYS: usize = 256;
@@ -23,13 +23,13 @@ const TIMEOUT: Duration = Duration::from_millis(100);
 type QueuedGet = (Bytes, oneshot::Sender<(Option<Record>, Timestamp)>);
 
 pub struct GetBatcher {
-    node: Arc<dyn EtcdNode>,
+    node: Arc<dyn GatewayNode>,
     /// The reads for the next batches, or `None` if no task is sending batches.
     queue: Mutex<Option<Vec<QueuedGet>>>,
 }
 
 impl GetBatcher {
-    pub fn new(node: Arc<dyn EtcdNode>) -> Arc<Self> {
+    pub fn new(node: Arc<dyn GatewayNode>) -> Arc<Self> {
         Arc::new(Self { node, queue: Mutex::default() })
     }
 

@@ -1,272 +1,133 @@
-//! Serves the calls over HTTP. gRPC and the JSON gateway share one port.
+//! Serves gRPC and JSON on one port. A JSON request is converted, and then takes the same way as a gRPC call.
 
 use std::convert::Infallible;
-use std::sync::{Arc, LazyLock};
-use std::time::Duration;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt};
 use http_body::Frame;
-use http_body_util::{BodyExt, Full, StreamBody};
+use http_body_util::{Full, StreamBody};
 use serde_json::json;
-use tokio::time::{Instant, timeout_at};
 use tonic::body::Body;
-use tonic::codegen::http::request::Parts;
-use tonic::codegen::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
+use tonic::codegen::http::{HeaderName, HeaderValue, Method, Response, StatusCode, Uri, header};
 use tonic::{Code, Status};
 
-use crate::call::{EtcdApi, EtcdCall, MessageStream};
-use crate::errors::OrStatus;
-use crate::methods::{EtcdMethod, METHODS, MethodHandler};
-use crate::node::EtcdRule;
-use crate::wire::{RawRequest, RequestBuffer, WireFormat};
-use crate::{cluster, errors};
-use kvorum_memory::{Purpose, REQUEST_COPIES, Reservation};
+use crate::call::{EtcdApi, EtcdCall};
+use crate::keys::KeyPrefix;
+use crate::methods::{DIALECT, METHODS};
+use crate::node::EtcdNode;
+use crate::{cluster, errors, json};
+use kvorum_gateway::{
+    CallHead, CallRoute, GatewayNode, GrpcApi, GrpcReplies, MessageStream, PortHandler, admit,
+};
 
-/// The time within which a request must arrive.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// A stream can keep an incomplete message of this size without a time limit.
-const MAX_IDLE_BYTES: usize = 1024;
-/// The maximum size of a login. It is small, because anyone can send one.
-const MAX_LOGIN_BYTES: usize = 16 * 1024;
-/// The maximum size of a request in a `Watch` or `LeaseKeepAlive` stream. It has room for two keys.
-const MAX_STREAMED_BYTES: usize = 32 * 1024;
-const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
-const JSON: HeaderValue = HeaderValue::from_static("application/json");
+static TOKEN: HeaderName = HeaderName::from_static("token");
 
-impl EtcdApi {
-    /// Handles an HTTP request.
-    pub async fn handle(self: Arc<Self>, request: Request<Body>) -> Response<Body> {
-        let (head, body) = request.into_parts();
-        let is_grpc = head
-            .headers
-            .get(header::CONTENT_TYPE)
-            .is_some_and(|kind| kind.as_bytes().starts_with(GRPC.as_bytes()));
-        let served = match is_grpc {
-            // Otherwise, any web page could write to a node on the machine of its visitor.
-            _ if head.headers.contains_key(header::ORIGIN) => {
+/// The handler for the port of etcd's API.
+pub struct EtcdPort {
+    api: Arc<EtcdApi>,
+    grpc: Arc<GrpcApi>,
+}
+
+impl PortHandler for EtcdPort {
+    fn node(&self, _: &CallHead) -> Option<&Arc<dyn GatewayNode>> {
+        Some(&self.grpc.node)
+    }
+
+    fn handle(self: Arc<Self>, mut head: Box<CallHead>, body: Body) -> BoxFuture<'static, Response<Body>> {
+        convert_token(&mut head);
+        let (is_grpc, has_origin) = (head.is_grpc(), head.http.headers.contains_key(header::ORIGIN));
+        if is_grpc && !has_origin {
+            return self.grpc.clone().handle(head, body);
+        }
+        Box::pin(async move {
+            let served = if has_origin {
+                // Otherwise, any web page could write to a node on the machine of its visitor.
                 Err(Status::permission_denied("kvorum: requests from web pages are not allowed"))
-            }
-            true => self.serve_grpc(&head, body).await,
-            false => Box::pin(self.serve_json(&head, body)).await,
-        };
-        count(served.as_ref().map_or_else(Status::code, |_| Code::Ok));
-        served.unwrap_or_else(|status| match is_grpc {
-            true => status.into_http(),
-            false => json_response(http_status(status.code()), error_json(&status).to_string().into()),
+            } else {
+                self.serve_json(head, body).await
+            };
+            self.grpc.count(served.as_ref().err());
+            let (code, body) = match served {
+                Ok(response) => response,
+                Err(status) if is_grpc => return status.into_http(),
+                Err(status) => (http_status(status.code()), Body::new(error_json(&status).to_string())),
+            };
+            let mut response = Response::new(body);
+            *response.status_mut() = code;
+            response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+            response
+        })
+    }
+}
+
+/// etcd's clients send their token without a scheme, in the header `token` or `authorization`.
+fn convert_token(head: &mut CallHead) {
+    let Some(token) = head.header(&TOKEN).or(head.header(header::AUTHORIZATION)) else { return };
+    let token = Some(token.trim_start_matches("Bearer ")).filter(|token| !token.is_empty());
+    match token.and_then(|token| HeaderValue::try_from(format!("Bearer {token}")).ok()) {
+        Some(value) => head.http.headers.insert(header::AUTHORIZATION, value),
+        None => head.http.headers.remove(header::AUTHORIZATION),
+    };
+}
+
+impl EtcdPort {
+    /// Creates the API. All keys are stored with the prefix `prefix`.
+    pub fn new(gateway: Arc<dyn GatewayNode>, node: Arc<dyn EtcdNode>, prefix: Bytes) -> Arc<Self> {
+        let api = EtcdApi::new(&gateway, node, KeyPrefix(prefix));
+        let methods = METHODS.iter().map(|method| method.bind(api.clone())).collect();
+        Arc::new(Self { api, grpc: GrpcApi::new(gateway, &DIALECT, methods) })
+    }
+
+    async fn serve_json(&self, mut head: Box<CallHead>, body: Body) -> Result<(StatusCode, Body), Status> {
+        let path = head.path();
+        if matches!(path, "/version" | "/health") {
+            return self.describe_node(head).await.map(|(code, json)| (code, Body::new(json.to_string())));
+        }
+        let short = path.strip_prefix("/v3beta").or_else(|| path.strip_prefix("/v3")).unwrap_or_default();
+        let method = METHODS.iter().find(|method| method.json_paths.contains(&short));
+        let found = method.and_then(|method| Some((method.grpc_path, json::method(method.grpc_path)?)));
+        let (path, descriptor) = found.ok_or_else(|| Status::not_found("Not Found"))?;
+        if head.http.method != Method::POST {
+            let error = error_json(&Status::unimplemented("Method Not Allowed"));
+            return Ok((StatusCode::METHOD_NOT_ALLOWED, Body::new(error.to_string())));
+        }
+        head.http.uri = Uri::from_static(path);
+        // This makes `EtcdCall` encode the responses as JSON.
+        head.http.extensions.insert(descriptor.clone());
+        // Base64 and the names of fields make JSON larger than protobuf.
+        let requests = json::requests(descriptor, body, 2 * self.grpc.method(path)?.max_request_bytes);
+        Ok(match self.grpc.call(head, Body::new(StreamBody::new(requests.map_ok(Frame::data)))).await? {
+            GrpcReplies::One(json) => (StatusCode::OK, Body::new(Full::new(json))),
+            GrpcReplies::Stream(lines) => (StatusCode::OK, json_lines(lines)),
         })
     }
 
-    async fn serve_grpc(self: Arc<Self>, head: &Parts, body: Body) -> Result<Response<Body>, Status> {
-        let path = head.uri.path();
-        let method = METHODS.iter().find(|method| method.grpc_path == path);
-        let method = method.ok_or_else(|| Status::unimplemented(format!("unknown method {path}")))?;
-        self.serve(head, body, method, WireFormat::Grpc).await
-    }
-
-    async fn serve_json(self: Arc<Self>, head: &Parts, body: Body) -> Result<Response<Body>, Status> {
-        let (status, json) = match head.uri.path() {
-            "/version" => {
-                self.admit(head, "/version", EtcdRule::AnyGrant, WireFormat::Grpc).await?;
-                (StatusCode::OK, json!({ "etcdserver": cluster::VERSION, "etcdcluster": cluster::VERSION }))
-            }
-            "/health" => {
-                match cluster::check_health(
-                    &self.admit(head, "/health", EtcdRule::AnyGrant, WireFormat::Grpc).await?,
-                )
-                .await
-                {
-                    Some(_) => (StatusCode::OK, json!({ "health": "true", "reason": "" })),
-                    None => (
-                        StatusCode::SERVICE_UNAVAILABLE,
-                        json!({ "health": "false", "reason": "RAFT NO LEADER" }),
-                    ),
-                }
-            }
-            path => {
-                let short =
-                    path.strip_prefix("/v3beta").or_else(|| path.strip_prefix("/v3")).unwrap_or_default();
-                let method = METHODS.iter().find(|method| method.json_paths.contains(&short));
-                let found = method.and_then(|method| Some((method, WireFormat::json(method.grpc_path)?)));
-                let (method, format) = found.ok_or_else(|| Status::not_found("Not Found"))?;
-                if head.method == Method::POST {
-                    return self.serve(head, body, method, format).await;
-                }
-                (StatusCode::METHOD_NOT_ALLOWED, error_json(&Status::unimplemented("Method Not Allowed")))
-            }
-        };
-        Ok(json_response(status, json.to_string().into()))
-    }
-
-    async fn admit(
-        self: Arc<Self>,
-        head: &Parts,
-        path: &'static str,
-        rule: EtcdRule,
-        format: WireFormat,
-    ) -> Result<EtcdCall, Status> {
-        let token = head.headers.get("token").or_else(|| head.headers.get(header::AUTHORIZATION));
-        let token = token.map(|token| token.to_str().unwrap_or_default().trim_start_matches("Bearer "));
-        let caller =
-            self.node.admit(&head.extensions, token.filter(|token| !token.is_empty()), path, rule).await?;
-        let requires_leader = head.headers.get("hasleader").is_some_and(|value| value == "true");
-        Ok(EtcdCall::new(self, caller, format, requires_leader))
-    }
-
-    async fn serve(
-        self: Arc<Self>,
-        head: &Parts,
-        body: Body,
-        method: &'static EtcdMethod,
-        format: WireFormat,
-    ) -> Result<Response<Body>, Status> {
-        let is_grpc = matches!(format, WireFormat::Grpc);
-        let call = self.admit(head, method.grpc_path, method.rule, format.clone()).await?;
-        let (stopping, memory) = (call.api.stopping.clone(), call.memory.reservation(Purpose::Requests));
-        let max_bytes = match (method.rule, method.handler) {
-            (EtcdRule::Login, _) => MAX_LOGIN_BYTES,
-            (_, MethodHandler::Duplex(_)) => MAX_STREAMED_BYTES,
-            _ => usize::MAX,
-        };
-        let requests = RequestReader { body, buffer: RequestBuffer::new(format), memory, max_bytes };
-        let responses = match method.handler {
-            MethodHandler::Unary(handler) => {
-                let request = requests.only_message(&call).await?;
-                return Ok(unary_response(is_grpc, handler(call, request).await?));
-            }
-            MethodHandler::Responses(handler) => {
-                handler(call.clone(), requests.only_message(&call).await?).await?
-            }
-            MethodHandler::Duplex(handler) => handler(call, requests.into_stream()),
-            MethodHandler::Unsupported(advice) => {
-                return Err(Status::unimplemented(format!("kvorum: this call is not supported: {advice}")));
-            }
-        };
-        let responses =
-            responses.map(Some).chain(futures::stream::iter([None])).take_until(stopping.cancelled_owned());
-        // If the node stops, the stream ends without the `None` that marks its regular end.
-        let responses = responses.chain(futures::stream::iter([Some(Err(errors::stopped()))]));
-        Ok(streamed_response(is_grpc, responses.boxed()))
+    async fn describe_node(&self, head: Box<CallHead>) -> Result<(StatusCode, serde_json::Value), Status> {
+        let admitted = admit(&self.grpc.node, head, CallRoute::DATA).await.map_err(DIALECT.refused)?;
+        let call = EtcdCall::new(self.api.clone(), Arc::new(admitted)).await?;
+        Ok(if call.admitted.head.path() == "/version" {
+            (StatusCode::OK, json!({ "etcdserver": cluster::VERSION, "etcdcluster": cluster::VERSION }))
+        } else if cluster::check_health(&call).await.is_some() {
+            (StatusCode::OK, json!({ "health": "true", "reason": "" }))
+        } else {
+            (StatusCode::SERVICE_UNAVAILABLE, json!({ "health": "false", "reason": "RAFT NO LEADER" }))
+        })
     }
 }
 
-struct RequestReader {
-    body: Body,
-    buffer: RequestBuffer,
-    /// The memory for `buffer`, which grows by doubling.
-    memory: Reservation,
-    max_bytes: usize,
-}
-
-impl RequestReader {
-    async fn next(&mut self) -> Result<Option<RawRequest>, Status> {
-        let mut deadline = None;
-        loop {
-            let message = self.buffer.next_message()?;
-            if message.as_ref().map_or(self.buffer.size_bytes(), RawRequest::size_bytes) > self.max_bytes {
-                return Err(errors::too_large());
-            }
-            if message.is_some() {
-                return Ok(message);
-            }
-            self.memory.shrink_to(2 * self.buffer.size_bytes());
-            // A stream may be idle, but a part of a large message must not occupy memory forever.
-            let frame = if self.buffer.size_bytes() > MAX_IDLE_BYTES {
-                let deadline = *deadline.get_or_insert_with(|| Instant::now() + REQUEST_TIMEOUT);
-                timeout_at(deadline, self.body.frame()).await.map_err(|_| late())?
-            } else {
-                self.body.frame().await
-            };
-            let Some(frame) = frame else { return self.buffer.finish().map(|()| None) };
-            if let Some(data) = frame?.data_ref() {
-                self.memory.grow(2 * data.len()).or_status()?;
-                self.buffer.extend(data);
-            }
-        }
-    }
-
-    /// Reads the request of a call that has only one. An empty body stands for a request with default values.
-    async fn only_message(mut self, call: &EtcdCall) -> Result<Bytes, Status> {
-        let read = async {
-            let message = self.next().await?.unwrap_or_default();
-            // Read to the end. Otherwise, the stream would be reset after the response.
-            match self.body.frame().await.transpose()?.and_then(|frame| frame.into_data().ok()) {
-                Some(rest) if !rest.trim_ascii().is_empty() => {
-                    Err(Status::invalid_argument("kvorum: this call takes one request"))
-                }
-                _ => Ok(message),
-            }
-        };
-        let message = tokio::time::timeout(REQUEST_TIMEOUT, read).await.map_err(|_| late())??;
-        // The caller may have lost its permissions while the request was arriving.
-        call.caller.check_valid().await.or_status()?;
-        let Self { mut memory, .. } = self;
-        let (kept_bytes, parsing_bytes) = (REQUEST_COPIES * message.size_bytes(), message.parsing_bytes);
-        memory.resize(kept_bytes.max(2 * message.size_bytes() + parsing_bytes)).or_status()?;
-        let parse = move || Ok((message.into_protobuf()?, memory));
-        let (message, mut memory) = call.work(parsing_bytes, parse).await?;
-        memory.shrink_to(kept_bytes);
-        call.memory.keep(memory);
-        Ok(message)
-    }
-
-    fn into_stream(self) -> MessageStream<Bytes> {
-        let next = |mut reader: Self| async {
-            let Some(message) = reader.next().await? else { return Ok(None) };
-            // Many requests may have arrived at once.
-            tokio::task::consume_budget().await;
-            Ok(Some((message.into_protobuf()?, reader)))
-        };
-        futures::stream::try_unfold(self, next).boxed()
-    }
-}
-
-fn late() -> Status {
-    Status::deadline_exceeded("kvorum: the request has not arrived within a minute")
-}
-
-fn with_type(body: Body, content_type: HeaderValue) -> Response<Body> {
-    let mut response = Response::new(body);
-    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
-    response
-}
-
-fn json_response(status: StatusCode, json: Bytes) -> Response<Body> {
-    let mut response = with_type(Body::new(Full::new(json)), JSON);
-    *response.status_mut() = status;
-    response
-}
-
-fn unary_response(is_grpc: bool, response: Bytes) -> Response<Body> {
-    if !is_grpc {
-        return json_response(StatusCode::OK, response);
-    }
-    let frames = [Frame::data(response), Frame::trailers(success())].map(Ok::<_, Infallible>);
-    with_type(Body::new(StreamBody::new(futures::stream::iter(frames))), GRPC)
-}
-
-fn success() -> HeaderMap {
-    HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))])
-}
-
-/// Sends responses up to the first error or the first `None`. In JSON, each of them is a line.
-fn streamed_response(
-    is_grpc: bool,
-    mut responses: futures::stream::BoxStream<'static, Option<Result<Bytes, Status>>>,
-) -> Response<Body> {
+/// Sends responses up to the first error, which is also a line.
+fn json_lines(mut lines: MessageStream<Bytes>) -> Body {
     let frames = async_stream::stream! {
-        while let Some(Some(response)) = responses.next().await {
-            match response {
-                Ok(response) => yield Frame::data(response),
-                Err(status) if is_grpc => return yield Frame::trailers(status.into_http::<()>().into_parts().0.headers),
+        while let Some(line) = lines.next().await {
+            match line {
+                Ok(line) => yield Frame::data(line),
                 Err(status) => return yield Frame::data(format!("{}\n", json!({ "error": error_json(&status) })).into()),
             }
         }
-        if is_grpc {
-            yield Frame::trailers(success());
-        }
     };
-    with_type(Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>))), if is_grpc { GRPC } else { JSON })
+    Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)))
 }
 
 fn error_json(status: &Status) -> serde_json::Value {
@@ -290,11 +151,4 @@ fn http_status(code: Code) -> StatusCode {
         Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     }
-}
-
-fn count(code: Code) {
-    let counter = |code: Code| metrics::counter!("kvorum_etcd_calls_total", "code" => format!("{code:?}"));
-    static SUCCESSES: LazyLock<metrics::Counter> =
-        LazyLock::new(|| metrics::counter!("kvorum_etcd_calls_total", "code" => "Ok"));
-    if code == Code::Ok { SUCCESSES.increment(1) } else { counter(code).increment(1) }
 }

@@ -3,10 +3,11 @@
 use futures::StreamExt;
 use tonic::Status;
 
-use crate::call::{EtcdCall, MEMORY_PATIENCE, MessageStream};
+use crate::call::{EtcdCall, MEMORY_PATIENCE};
 use crate::errors::{self, OrStatus};
 use crate::pb;
 use kvorum_client::Lease;
+use kvorum_gateway::MessageStream;
 use kvorum_memory::Purpose;
 use kvorum_rpc::v1::lease_request::What;
 use kvorum_types::{Timestamp, limits};
@@ -65,7 +66,7 @@ pub fn keep_alive(
         let call = call.clone();
         async move {
             let id = request?.id;
-            call.caller.check_valid().await.or_status()?;
+            call.check_keys(&[], &[]).await?;
             let memory = call.memory.reserve_within(Purpose::Streams, RENEWAL_BYTES, MEMORY_PATIENCE).await;
             let _memory = memory.or_status()?;
             let (lease, header) = Box::pin(send(&call, id, What::KeepAlive(true))).await?;

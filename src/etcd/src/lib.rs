@@ -18,21 +18,16 @@ pub mod pb;
 mod errors;
 mod keys;
 
-mod json;
 mod node;
-mod range_index;
 mod range_set;
-mod revision;
-mod turns;
 
 pub mod semantics;
-mod window;
 
-pub mod wire;
+pub mod json;
 
 mod counts;
+mod events;
 mod gets;
-mod hub;
 
 mod call;
 
@@ -52,7 +47,6 @@ mod methods;
 
 mod http;
 
-pub use call::EtcdApi;
-pub use errors::{invalid_token, to_status, with_details};
+pub use http::EtcdPort;
 pub use methods::{EtcdMethod, METHODS};
-pub use node::{EtcdCaller, EtcdNode, EtcdRecord, EtcdRule};
+pub use node::{EtcdNode, EtcdRecord};

@@ -14,8 +14,9 @@ use futures::StreamExt;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use crate::call::{EtcdCall, MessageStream};
+use crate::call::EtcdCall;
 use crate::errors::OrStatus;
+use crate::events::revision::timestamp;
 use crate::keys::selected;
 use crate::pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::pb::event::EventType;
@@ -25,8 +26,8 @@ use crate::pb::response_op::Response;
 use crate::pb::watch_create_request::FilterType;
 use crate::pb::watch_request::RequestUnion;
 use crate::pb::{self, KeyValue, LeaderKey, RangeRequest, ResponseHeader, TxnRequest, WatchCreateRequest};
-use crate::revision::timestamp;
 use crate::{errors, lease, range, txn, watch};
+use kvorum_gateway::MessageStream;
 
 /// The time to live of the lease for a contender without one.
 const DEFAULT_TTL_S: i64 = 60;
@@ -136,7 +137,7 @@ async fn enqueue(
     let request = contenders(&name);
     let keys = call.prefix().stored_range(&selected(&request.key, &request.range_end));
     kvorum_rpc::validate::non_empty_range(&keys).or_status()?;
-    call.caller.check_keys(&[], &[keys]).await.or_status()?;
+    call.check_keys(&[], &[keys]).await?;
     let lease = match lease {
         0 => lease::grant(call, pb::LeaseGrantRequest { ttl: DEFAULT_TTL_S, id: 0 }).await?.id,
         lease => lease,

@@ -1,4 +1,6 @@
-//! The table of all calls. Their handlers take and return encoded messages, so that gRPC and JSON can share them.
+//! The table of all calls.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -6,33 +8,72 @@ use futures::future::BoxFuture;
 use prost::Message;
 use tonic::Status;
 
-use crate::call::{EtcdCall, MessageStream};
+use crate::call::{EtcdApi, EtcdCall};
 use crate::errors::{self, OrStatus};
-use crate::node::EtcdRule::{self, Admin, AnyGrant, Login, Operator, Waiting};
 use crate::{auth, cluster, lease, locks, pb, range, semantics, txn, watch};
+use kvorum_gateway::{
+    CallRoute, GrpcDialect, GrpcMethod, GrpcReplies, MessageStream, MethodHandler, Rejection,
+};
 use kvorum_memory::Purpose;
 
+/// etcd's limit for a request. Its 1.5 MiB include a header of at least 16 bytes, which etcd adds.
+const MAX_REQUEST_BYTES: usize = 1536 * 1024 - 16;
+/// etcd's limit for a gRPC message.
+const MAX_MESSAGE_BYTES: usize = 2 * 1024 * 1024;
+/// The maximum size of a request in a `Watch` or `LeaseKeepAlive` stream. It has room for two keys.
+const MAX_STREAMED_BYTES: usize = 32 * 1024;
 /// The memory for an operation of a transaction, from its decoding to its execution.
 const TXN_OPERATION_BYTES: usize = 1536;
 
-type HandlerFuture<T> = BoxFuture<'static, Result<T, Status>>;
+pub static DIALECT: GrpcDialect = GrpcDialect {
+    refused: |rejection| match rejection {
+        Rejection::Unauthenticated(error) => errors::with_details(errors::invalid_token(), &error.message),
+        Rejection::Other(error) => errors::to_status(error),
+    },
+    too_large: |size_bytes, _| match size_bytes {
+        ..=MAX_MESSAGE_BYTES => errors::too_large(),
+        _ => GrpcDialect::larger_than_max(size_bytes, MAX_MESSAGE_BYTES),
+    },
+    unknown_method: |path| Status::unimplemented(format!("unknown method {path}")),
+    // See `decode_txn`.
+    decoded_bytes: |_, _| Ok(0),
+    // etcd's clients wouldn't open their streams again.
+    expiry_ends_calls: false,
+    metric: Some("kvorum_etcd_calls_total"),
+};
 
-/// Requests are protobuf messages. Responses are in the format of the call, ready to be sent.
 #[derive(Clone, Copy)]
-pub enum MethodHandler {
-    Unary(fn(EtcdCall, Bytes) -> HandlerFuture<Bytes>),
-    Responses(fn(EtcdCall, Bytes) -> HandlerFuture<MessageStream<Bytes>>),
-    Duplex(fn(EtcdCall, MessageStream<Bytes>) -> MessageStream<Bytes>),
-    /// Contains the reason, and what to do instead.
-    Unsupported(&'static str),
+enum EtcdHandler {
+    Single(fn(&EtcdCall, Bytes) -> BoxFuture<'_, Result<GrpcReplies, Status>>),
+    Duplex(fn(EtcdCall, MessageStream<Bytes>) -> GrpcReplies),
 }
 
 pub struct EtcdMethod {
     pub grpc_path: &'static str,
     /// The paths in the JSON gateway, after `/v3`.
     pub json_paths: &'static [&'static str],
-    pub rule: EtcdRule,
-    pub(crate) handler: MethodHandler,
+    pub route: CallRoute,
+    handler: EtcdHandler,
+}
+
+impl EtcdMethod {
+    pub(crate) fn bind(&self, api: Arc<EtcdApi>) -> GrpcMethod {
+        let handler = match self.handler {
+            EtcdHandler::Single(handler) => MethodHandler::Single(Box::new(move |admitted, request| {
+                let api = api.clone();
+                Box::pin(async move { handler(&EtcdCall::new(api, admitted).await?, request).await })
+            })),
+            EtcdHandler::Duplex(handler) => MethodHandler::Streaming(Box::new(move |admitted, requests| {
+                let (api, requests) = (api.clone(), requests.into_stream(&admitted.head.connection));
+                Box::pin(async move { Ok(handler(EtcdCall::new(api, admitted).await?, requests?)) })
+            })),
+        };
+        let max_request_bytes = match handler {
+            MethodHandler::Single(_) => MAX_REQUEST_BYTES,
+            MethodHandler::Streaming(_) => MAX_STREAMED_BYTES,
+        };
+        GrpcMethod { path: self.grpc_path.to_owned(), route: self.route, max_request_bytes, handler }
+    }
 }
 
 async fn decode<T: Message + Default + 'static>(call: &EtcdCall, message: Bytes) -> Result<T, Status> {
@@ -50,12 +91,18 @@ async fn decode_txn(call: &EtcdCall, message: Bytes) -> Result<pb::TxnRequest, S
     .await
 }
 
-fn encode_all<T: Message + 'static>(call: EtcdCall, mut responses: MessageStream<T>) -> MessageStream<Bytes> {
-    Box::pin(async_stream::try_stream! {
+/// Encodes responses until the node stops.
+fn encode_all<T: Message + 'static>(call: EtcdCall, responses: MessageStream<T>) -> GrpcReplies {
+    let mut responses =
+        Box::pin(responses.take_until(call.admitted.node.stopping().clone().cancelled_owned()));
+    GrpcReplies::Stream(Box::pin(async_stream::try_stream! {
         while let Some(response) = responses.next().await {
             yield call.encode(response?).await?;
         }
-    })
+        if call.admitted.node.stopping().is_cancelled() {
+            Err(errors::stopped())?;
+        }
+    }))
 }
 
 macro_rules! unary {
@@ -63,10 +110,10 @@ macro_rules! unary {
         unary!($handler, decode)
     };
     ($handler:path, $decode:path) => {
-        MethodHandler::Unary(|call, request| {
+        EtcdHandler::Single(|call, request| {
             Box::pin(async move {
-                let response = $handler(&call, $decode(&call, request).await?).await?;
-                call.encode(response).await
+                let response = $handler(call, $decode(call, request).await?).await?;
+                call.encode(response).await.map(GrpcReplies::One)
             })
         })
     };
@@ -74,10 +121,9 @@ macro_rules! unary {
 
 macro_rules! responses {
     ($handler:path) => {
-        MethodHandler::Responses(|call, request| {
+        EtcdHandler::Single(|call, request| {
             Box::pin(async move {
-                let responses = $handler(call.clone(), decode(&call, request).await?);
-                Ok(encode_all(call, responses))
+                Ok(encode_all(call.clone(), $handler(call.clone(), decode(call, request).await?)))
             })
         })
     };
@@ -86,96 +132,119 @@ macro_rules! responses {
 // The requests of these streams are small.
 macro_rules! duplex {
     ($handler:path) => {
-        MethodHandler::Duplex(|call, requests| {
+        EtcdHandler::Duplex(|call, requests| {
             let requests = requests.map(|request| Message::decode(request?).map_err(errors::malformed));
             encode_all(call.clone(), $handler(call, requests.boxed()))
         })
     };
 }
 
-const MEMBERS: MethodHandler = MethodHandler::Unsupported(
-    "add nodes with `kvorum serve --join`, and remove them with `kvorum cluster decommission`",
-);
-const SNAPSHOT: MethodHandler = MethodHandler::Unsupported("create backups with `kvorum backup create`");
-const MOVE_LEADER: MethodHandler =
-    MethodHandler::Unsupported("each shard has its own leader: see `kvorum cluster --help`");
-const DOWNGRADE: MethodHandler =
-    MethodHandler::Unsupported("to keep a downgrade possible, start the nodes with --max-cluster-version");
-
-const fn method(
-    grpc_path: &'static str,
-    json_paths: &'static [&'static str],
-    rule: EtcdRule,
-    handler: MethodHandler,
-) -> EtcdMethod {
-    EtcdMethod { grpc_path, json_paths, rule, handler }
+macro_rules! unsupported {
+    ($advice:literal) => {
+        EtcdHandler::Single(|_, _| {
+            Box::pin(async {
+                Err(Status::unimplemented(concat!("kvorum: this call is not supported: ", $advice)))
+            })
+        })
+    };
 }
 
-/// All calls. The most frequent ones come first, because the table is searched in order.
-#[rustfmt::skip]
-pub static METHODS: &[EtcdMethod] = &[
-    method("/etcdserverpb.KV/Range", &["/kv/range"], AnyGrant, unary!(range::range)),
-    method("/etcdserverpb.KV/Put", &["/kv/put"], AnyGrant, unary!(txn::put)),
-    method("/etcdserverpb.KV/Txn", &["/kv/txn"], AnyGrant, unary!(txn::txn, decode_txn)),
-    method("/etcdserverpb.KV/DeleteRange", &["/kv/deleterange"], AnyGrant, unary!(txn::delete_range)),
-    method("/etcdserverpb.KV/RangeStream", &[], AnyGrant, responses!(range::range_stream)),
-    method("/etcdserverpb.KV/Compact", &["/kv/compaction"], Operator, unary!(range::compact)),
-    method("/etcdserverpb.Watch/Watch", &["/watch"], Waiting, duplex!(watch::watch)),
-    method("/etcdserverpb.Lease/LeaseGrant", &["/lease/grant"], AnyGrant, unary!(lease::grant)),
-    method("/etcdserverpb.Lease/LeaseRevoke", &["/lease/revoke", "/kv/lease/revoke"], AnyGrant, unary!(lease::revoke)),
-    method("/etcdserverpb.Lease/LeaseKeepAlive", &["/lease/keepalive"], Waiting, duplex!(lease::keep_alive)),
-    method("/etcdserverpb.Lease/LeaseTimeToLive", &["/lease/timetolive", "/kv/lease/timetolive"], AnyGrant, unary!(lease::time_to_live)),
-    method("/etcdserverpb.Lease/LeaseLeases", &["/lease/leases", "/kv/lease/leases"], AnyGrant, unary!(lease::leases)),
-    method("/v3lockpb.Lock/Lock", &["/lock/lock"], Waiting, unary!(locks::lock)),
-    method("/v3lockpb.Lock/Unlock", &["/lock/unlock"], AnyGrant, unary!(locks::unlock)),
-    method("/v3electionpb.Election/Campaign", &["/election/campaign"], Waiting, unary!(locks::campaign)),
-    method("/v3electionpb.Election/Proclaim", &["/election/proclaim"], AnyGrant, unary!(locks::proclaim)),
-    method("/v3electionpb.Election/Leader", &["/election/leader"], AnyGrant, unary!(locks::leader)),
-    method("/v3electionpb.Election/Observe", &["/election/observe"], Waiting, responses!(locks::observe)),
-    method("/v3electionpb.Election/Resign", &["/election/resign"], AnyGrant, unary!(locks::resign)),
-    method("/etcdserverpb.Cluster/MemberList", &["/cluster/member/list"], AnyGrant, unary!(cluster::member_list)),
-    method("/etcdserverpb.Cluster/MemberAdd", &["/cluster/member/add"], Admin, MEMBERS),
-    method("/etcdserverpb.Cluster/MemberRemove", &["/cluster/member/remove"], Admin, MEMBERS),
-    method("/etcdserverpb.Cluster/MemberUpdate", &["/cluster/member/update"], Admin, MEMBERS),
-    method("/etcdserverpb.Cluster/MemberPromote", &["/cluster/member/promote"], Admin, MEMBERS),
-    method("/etcdserverpb.Maintenance/Alarm", &["/maintenance/alarm"], AnyGrant, unary!(cluster::alarm)),
-    method("/etcdserverpb.Maintenance/Status", &["/maintenance/status"], AnyGrant, unary!(cluster::status)),
-    method("/etcdserverpb.Maintenance/Defragment", &["/maintenance/defragment"], Operator, unary!(cluster::defragment)),
-    method("/etcdserverpb.Maintenance/Hash", &["/maintenance/hash"], AnyGrant, unary!(cluster::hash)),
-    method("/etcdserverpb.Maintenance/HashKV", &["/maintenance/hashkv"], AnyGrant, unary!(cluster::hash_kv)),
-    method("/etcdserverpb.Maintenance/Snapshot", &["/maintenance/snapshot"], Admin, SNAPSHOT),
-    method("/etcdserverpb.Maintenance/MoveLeader", &["/maintenance/transfer-leadership"], Admin, MOVE_LEADER),
-    method("/etcdserverpb.Maintenance/Downgrade", &["/maintenance/downgrade"], Admin, DOWNGRADE),
-    method("/etcdserverpb.Auth/AuthEnable", &["/auth/enable"], Admin, unary!(auth::enable)),
-    method("/etcdserverpb.Auth/AuthDisable", &["/auth/disable"], Admin, unary!(auth::disable)),
-    method("/etcdserverpb.Auth/AuthStatus", &["/auth/status"], AnyGrant, unary!(auth::status)),
-    method("/etcdserverpb.Auth/Authenticate", &["/auth/authenticate"], Login, unary!(auth::authenticate)),
-    method("/etcdserverpb.Auth/UserAdd", &["/auth/user/add"], Admin, unary!(auth::user_add)),
-    method("/etcdserverpb.Auth/UserGet", &["/auth/user/get"], Admin, unary!(auth::user_get)),
-    method("/etcdserverpb.Auth/UserList", &["/auth/user/list"], Admin, unary!(auth::user_list)),
-    method("/etcdserverpb.Auth/UserDelete", &["/auth/user/delete"], Admin, unary!(auth::user_delete)),
-    method("/etcdserverpb.Auth/UserChangePassword", &["/auth/user/changepw"], Admin, unary!(auth::user_change_password)),
-    method("/etcdserverpb.Auth/UserGrantRole", &["/auth/user/grant"], Admin, unary!(auth::user_grant_role)),
-    method("/etcdserverpb.Auth/UserRevokeRole", &["/auth/user/revoke"], Admin, unary!(auth::user_revoke_role)),
-    method("/etcdserverpb.Auth/RoleAdd", &["/auth/role/add"], Admin, unary!(auth::role_add)),
-    method("/etcdserverpb.Auth/RoleGet", &["/auth/role/get"], Admin, unary!(auth::role_get)),
-    method("/etcdserverpb.Auth/RoleList", &["/auth/role/list"], Admin, unary!(auth::role_list)),
-    method("/etcdserverpb.Auth/RoleDelete", &["/auth/role/delete"], Admin, unary!(auth::role_delete)),
-    method("/etcdserverpb.Auth/RoleGrantPermission", &["/auth/role/grant"], Admin, unary!(auth::role_grant_permission)),
-    method("/etcdserverpb.Auth/RoleRevokePermission", &["/auth/role/revoke"], Admin, unary!(auth::role_revoke_permission)),
-];
+const MEMBERS: EtcdHandler =
+    unsupported!("add nodes with `kvorum serve --join`, and remove them with `kvorum cluster decommission`");
+const SNAPSHOT: EtcdHandler = unsupported!("create backups with `kvorum backup create`");
+const MOVE_LEADER: EtcdHandler = unsupported!("each shard has its own leader: see `kvorum cluster --help`");
+const DOWNGRADE: EtcdHandler =
+    unsupported!("to keep a downgrade possible, start the nodes with --max-cluster-version");
+
+macro_rules! methods {
+    ($($service:literal { $($name:literal $json_paths:tt $route:ident $handler:expr;)* })*) => {
+        &[$($(EtcdMethod {
+            grpc_path: concat!("/", $service, "/", $name),
+            json_paths: &$json_paths,
+            route: CallRoute::$route,
+            handler: $handler,
+        },)*)*]
+    };
+}
+
+pub static METHODS: &[EtcdMethod] = methods! {
+    "etcdserverpb.KV" {
+        "Range" ["/kv/range"] DATA unary!(range::range);
+        "Put" ["/kv/put"] DATA unary!(txn::put);
+        "Txn" ["/kv/txn"] DATA unary!(txn::txn, decode_txn);
+        "DeleteRange" ["/kv/deleterange"] DATA unary!(txn::delete_range);
+        "RangeStream" [] DATA responses!(range::range_stream);
+        "Compact" ["/kv/compaction"] WRITE_CLUSTER unary!(range::compact);
+    }
+    "etcdserverpb.Watch" {
+        "Watch" ["/watch"] WAITING duplex!(watch::watch);
+    }
+    "etcdserverpb.Lease" {
+        "LeaseGrant" ["/lease/grant"] DATA unary!(lease::grant);
+        "LeaseRevoke" ["/lease/revoke", "/kv/lease/revoke"] DATA unary!(lease::revoke);
+        "LeaseKeepAlive" ["/lease/keepalive"] WAITING duplex!(lease::keep_alive);
+        "LeaseTimeToLive" ["/lease/timetolive", "/kv/lease/timetolive"] DATA unary!(lease::time_to_live);
+        "LeaseLeases" ["/lease/leases", "/kv/lease/leases"] DATA unary!(lease::leases);
+    }
+    "v3lockpb.Lock" {
+        "Lock" ["/lock/lock"] WAITING unary!(locks::lock);
+        "Unlock" ["/lock/unlock"] DATA unary!(locks::unlock);
+    }
+    "v3electionpb.Election" {
+        "Campaign" ["/election/campaign"] WAITING unary!(locks::campaign);
+        "Proclaim" ["/election/proclaim"] DATA unary!(locks::proclaim);
+        "Leader" ["/election/leader"] DATA unary!(locks::leader);
+        "Observe" ["/election/observe"] WAITING responses!(locks::observe);
+        "Resign" ["/election/resign"] DATA unary!(locks::resign);
+    }
+    "etcdserverpb.Cluster" {
+        "MemberList" ["/cluster/member/list"] DATA unary!(cluster::member_list);
+        "MemberAdd" ["/cluster/member/add"] ADMIN MEMBERS;
+        "MemberRemove" ["/cluster/member/remove"] ADMIN MEMBERS;
+        "MemberUpdate" ["/cluster/member/update"] ADMIN MEMBERS;
+        "MemberPromote" ["/cluster/member/promote"] ADMIN MEMBERS;
+    }
+    "etcdserverpb.Maintenance" {
+        "Alarm" ["/maintenance/alarm"] DATA unary!(cluster::alarm);
+        "Status" ["/maintenance/status"] DATA unary!(cluster::status);
+        "Defragment" ["/maintenance/defragment"] WRITE_CLUSTER unary!(cluster::defragment);
+        "Hash" ["/maintenance/hash"] DATA unary!(cluster::hash);
+        "HashKV" ["/maintenance/hashkv"] DATA unary!(cluster::hash_kv);
+        "Snapshot" ["/maintenance/snapshot"] ADMIN SNAPSHOT;
+        "MoveLeader" ["/maintenance/transfer-leadership"] ADMIN MOVE_LEADER;
+        "Downgrade" ["/maintenance/downgrade"] ADMIN DOWNGRADE;
+    }
+    "etcdserverpb.Auth" {
+        "AuthEnable" ["/auth/enable"] ADMIN unary!(auth::enable);
+        "AuthDisable" ["/auth/disable"] ADMIN unary!(auth::disable);
+        "AuthStatus" ["/auth/status"] DATA unary!(auth::status);
+        "Authenticate" ["/auth/authenticate"] LOGIN unary!(auth::authenticate);
+        "UserAdd" ["/auth/user/add"] ADMIN unary!(auth::user_add);
+        "UserGet" ["/auth/user/get"] ADMIN unary!(auth::user_get);
+        "UserList" ["/auth/user/list"] ADMIN unary!(auth::user_list);
+        "UserDelete" ["/auth/user/delete"] ADMIN unary!(auth::user_delete);
+        "UserChangePassword" ["/auth/user/changepw"] ADMIN unary!(auth::user_change_password);
+        "UserGrantRole" ["/auth/user/grant"] ADMIN unary!(auth::user_grant_role);
+        "UserRevokeRole" ["/auth/user/revoke"] ADMIN unary!(auth::user_revoke_role);
+        "RoleAdd" ["/auth/role/add"] ADMIN unary!(auth::role_add);
+        "RoleGet" ["/auth/role/get"] ADMIN unary!(auth::role_get);
+        "RoleList" ["/auth/role/list"] ADMIN unary!(auth::role_list);
+        "RoleDelete" ["/auth/role/delete"] ADMIN unary!(auth::role_delete);
+        "RoleGrantPermission" ["/auth/role/grant"] ADMIN unary!(auth::role_grant_permission);
+        "RoleRevokePermission" ["/auth/role/revoke"] ADMIN unary!(auth::role_revoke_permission);
+    }
+};
 
 #[cfg(test)]
 mod tests {
     use prost_reflect::DescriptorPool;
 
     use super::*;
-    use crate::wire::WireFormat;
 
     #[test]
     fn every_method_of_the_protos_is_in_the_table() {
         let pool = DescriptorPool::decode(pb::DESCRIPTORS).expect("descriptors");
         assert_eq!(pool.services().map(|service| service.methods().len()).sum::<usize>(), METHODS.len());
-        assert!(METHODS.iter().all(|method| WireFormat::json(method.grpc_path).is_some()));
+        assert!(METHODS.iter().all(|method| crate::json::method(method.grpc_path).is_some()));
     }
 }

@@ -2,13 +2,14 @@
 
 use tonic::Status;
 
-use crate::call::{EtcdCall, MEMORY_PATIENCE, MessageStream};
+use crate::call::{EtcdCall, MEMORY_PATIENCE};
 use crate::errors::{self, OrStatus};
+use crate::events::revision::timestamp;
 use crate::keys::{detached, is_single, memory_bytes, selected};
 use crate::pb::{self, KeyValue, RangeRequest, RangeResponse};
-use crate::revision::timestamp;
 use crate::semantics::{RangeCollector, check_range, check_response};
 use kvorum_client::{Scan, ScanOptions};
+use kvorum_gateway::MessageStream;
 use kvorum_memory::Purpose;
 use kvorum_types::{KeyRange, Timestamp, key_after};
 
@@ -42,7 +43,9 @@ pub async fn range(call: &EtcdCall, request: RangeRequest) -> Result<RangeRespon
 async fn get(call: &EtcdCall, request: &RangeRequest) -> Result<RangeResponse, Status> {
     let key = call.prefix().stored(&request.key);
     kvorum_rpc::validate::key(&key).or_status()?;
-    call.caller.check_keys(&[KeyRange::new(key.clone(), Some(key_after(&key)))], &[]).await.or_status()?;
+    if call.admitted.is_restricted() {
+        call.check_keys(&[KeyRange::new(key.clone(), Some(key_after(&key)))], &[]).await?;
+    }
     let (record, at) = match call.api.gets.get(key.clone()).await {
         Some(found) => found,
         None => {
@@ -161,7 +164,7 @@ async fn count(call: &EtcdCall, stored: KeyRange, at: Timestamp) -> Result<u64, 
         return Ok(call.client().get_at(stored.start, at).await.or_status()?.is_some().into());
     }
     // Use the node's client: the cache may scan keys before the range, which the caller may not be allowed to read.
-    call.api.counts.count(&call.api.node.client().await.or_status()?, stored, at).await.or_status()
+    call.api.counts.count(&call.admitted.node.client().await.or_status()?, stored, at).await.or_status()
 }
 
 pub async fn compact(
@@ -176,7 +179,8 @@ pub async fn compact(
         return Err(errors::compacted());
     }
     // After an error, the revision may have been stored.
-    let compacted = call.caller.compact(request.revision).await;
+    let compact = call.api.node.compact(request.revision);
+    let compacted = call.admitted.audited(("etcd.compact", &request.revision.to_string()), compact).await;
     compacted.map_err(|error| errors::with_details(errors::timed_out(), &error.message))?;
     Ok(pb::CompactionResponse { header: call.header(now) })
 }

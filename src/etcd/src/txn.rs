@@ -82,7 +82,7 @@ pub async fn txn(call: &EtcdCall, request: TxnRequest) -> Result<TxnResponse, St
     let (operations, request) = (operation_count(&request), Arc::new(request));
     let (checked, prefix) = (request.clone(), call.prefix().clone());
     let [reads, writes] = call.work(work_bytes(operations, 0), move || check(&prefix, &checked)).await?;
-    call.caller.check_keys(&reads, &writes).await.or_status()?;
+    call.check_keys(&reads, &writes).await?;
     drop((reads, writes));
     let (response, at) = match as_batch(call.prefix(), &request) {
         Some(batch) => run_batch(call, &request, batch).await?,

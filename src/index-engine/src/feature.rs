@@ -34,6 +34,10 @@ impl Feature for IndexFeature {
         }
     }
 
+    fn methods() -> Vec<kvorum_gateway::GrpcMethod> {
+        crate::service::methods()
+    }
+
     fn name(&self) -> &'static str {
         kvorum_rpc::feature::INDEX
     }

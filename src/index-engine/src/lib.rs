@@ -31,6 +31,7 @@ mod permissions;
 mod projector;
 mod projectors;
 mod query;
+mod service;
 mod store;
 mod wire;
 

@@ -18,6 +18,7 @@
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
 mod rows;
+mod service;
 
 mod keeper;
 
@@ -51,6 +52,10 @@ pub struct LeaseFeature {
 impl Feature for LeaseFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
         Self { keeper: Arc::new(LeaseKeeper::new(node.rows.clone())), node }
+    }
+
+    fn methods() -> Vec<kvorum_gateway::GrpcMethod> {
+        crate::service::methods()
     }
 
     fn name(&self) -> &'static str {

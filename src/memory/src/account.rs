@@ -17,7 +17,6 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use crate::reservation::Reservation;
 use kvorum_types::Error;
 
 /// The maximum size of a small reservation.
@@ -186,11 +185,6 @@ impl MemoryAccount {
     fn new(pool: Arc<MemoryPool>, owner: AccountOwner) -> Self {
         let (used_bytes, quota_bytes, queues) = Default::default();
         Self(Arc::new(AccountState { pool, owner, used_bytes, quota_bytes, queues }))
-    }
-
-    /// Returns an empty reservation.
-    pub fn reservation(&self, purpose: Purpose) -> Reservation {
-        Reservation::new(Some(self.clone()), purpose)
     }
 
     /// Sets the quota, or removes it if `quota_bytes` is 0. A call gets no memory while the account's other calls
@@ -384,6 +378,7 @@ impl Drop for PoolWaiter<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Reservation;
     use kvorum_types::ErrorKind;
 
     const MIB: usize = 1 << 20;

@@ -12,6 +12,9 @@ use prost_types::{DescriptorProto, FileDescriptorSet};
 
 use kvorum_types::{Error, Result};
 
+/// How many copies of a request's data exist while it is executed: the message, its rows, the log entry and the write
+/// batch.
+pub const REQUEST_COPIES: usize = 4;
 /// The maximum number of fields in a message, including nested ones. It limits the time for decoding.
 const MAX_FIELDS: usize = 500_000;
 /// prost's limit for nested messages.

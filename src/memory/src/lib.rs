@@ -8,18 +8,16 @@
 //! ```
 //!
 //! Handlers of calls use [`charge`] and [`reserve`]. Outside of a call, both succeed and have no effect.
-//! [`MessageReader`] and [`DecodeCosts`] reserve the memory for receiving and decoding a request.
+//! [`DecodeCosts`] estimates the memory for decoding a request.
 
 mod account;
 mod call;
 mod decode;
-mod receive;
 mod reservation;
 mod turns;
 
 pub use account::{MemoryAccount, MemoryLimit, Purpose};
 pub use call::{CallMemory, ChargeMark, charge, inherit, reserve};
-pub use decode::{DecodeCosts, MessageCost};
-pub use receive::{FRAME_HEADER_BYTES, MessageReader, REQUEST_COPIES, ReceiveError, ReceivedMessage};
+pub use decode::{DecodeCosts, MessageCost, REQUEST_COPIES};
 pub use reservation::Reservation;
 pub use turns::{FairTurn, FairTurns};

@@ -16,6 +16,13 @@ pub struct Reservation {
     size_bytes: usize,
 }
 
+impl MemoryAccount {
+    /// Returns an empty reservation.
+    pub fn reservation(&self, purpose: Purpose) -> Reservation {
+        Reservation::new(Some(self.clone()), purpose)
+    }
+}
+
 impl Reservation {
     pub(crate) fn new(account: Option<MemoryAccount>, purpose: Purpose) -> Self {
         Self { account, purpose, size_bytes: 0 }

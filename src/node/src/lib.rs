@@ -1,7 +1,8 @@
 //! A member of a cluster: executes requests and transactions on its replicas. A request passes through:
 //!
 //! ```text
-//! kvorum_api           admits the call, decodes the request, and forwards it if necessary
+//! kvorum_gateway       admits the call
+//! kvorum_api           decodes the request, and forwards it if necessary
 //! requests::gate       checks the permissions and the quotas of the caller
 //! requests::dispatch   validates it, and finds the replica that contains the key, or the feature that handles it
 //! kvorum_replica       executes it
@@ -13,10 +14,8 @@
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
 // Configuration, and everything that a node needs before it belongs to a cluster.
-pub mod caller;
 pub mod memory_plan;
 
-pub mod audit;
 pub mod calls;
 pub mod candidates;
 pub mod config;

@@ -13,6 +13,7 @@
 use std::fs;
 use std::path::Path;
 
+use kvorum_gateway::CONNECTION_BYTES;
 use kvorum_types::{Error, Result};
 
 const MIB: usize = 1024 * 1024;
@@ -22,8 +23,6 @@ const MIN_DEFAULT_MIB: u64 = 512;
 /// No machine has more. The limit keeps all computations from overflowing.
 const MAX_MEMORY_MIB: u64 = 1 << 30;
 const MAX_WRITE_BUFFER_BYTES: usize = 256 * MIB;
-/// The memory for the buffers of a connection without calls.
-pub const CONNECTION_BYTES: usize = 48 * 1024;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MemoryPlan {

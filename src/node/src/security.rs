@@ -5,10 +5,10 @@ use std::time::{Duration, SystemTime};
 
 use tokio_util::sync::CancellationToken;
 
-use crate::audit::AuditLog;
 use crate::config::NodeConfig;
 use kvorum_core::access::NODE_USER;
 use kvorum_core::health::{Problem, ProblemKind};
+use kvorum_gateway::audit::AuditLog;
 use kvorum_raft::AlignedTimer;
 use kvorum_tls::{Acceptor, Connector};
 use kvorum_types::{Error, Result};

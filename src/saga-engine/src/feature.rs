@@ -33,6 +33,10 @@ impl Feature for SagaFeature {
         Self { node, engines }
     }
 
+    fn methods() -> Vec<kvorum_gateway::GrpcMethod> {
+        crate::service::methods()
+    }
+
     fn name(&self) -> &'static str {
         kvorum_rpc::feature::SAGA
     }

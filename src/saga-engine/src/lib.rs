@@ -46,6 +46,7 @@ mod queues;
 mod reader;
 mod retention;
 mod schedules;
+mod service;
 mod start;
 mod transactions;
 mod transition;

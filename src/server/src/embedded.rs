@@ -7,9 +7,9 @@ use futures::future::BoxFuture;
 use tokio::time::{Duration, Instant};
 
 use crate::server;
-use kvorum_api::connections::FileBudget;
 use kvorum_client::Client;
 use kvorum_cluster::lifecycle::NodeCore;
+use kvorum_gateway::{FileBudget, GatewayNode};
 use kvorum_node::config::NodeConfig;
 use kvorum_types::{Error, Result};
 
@@ -33,6 +33,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// ```
 pub struct Embedded {
     core: Arc<NodeCore>,
+    gateway: Arc<dyn GatewayNode>,
     client: Client,
 }
 
@@ -58,7 +59,7 @@ impl Embedded {
             let core = server::open(config, ADDR.to_string(), FileBudget::current()).await?;
             wait_until_serving(&core).await?;
             let client = core.client().await?;
-            Ok(Self { core, client })
+            Ok(Self { gateway: kvorum_api::GatewayHost::start(core.clone()), core, client })
         })
     }
 
@@ -78,7 +79,7 @@ impl Embedded {
     /// seconds.
     pub async fn close(self) -> Result<()> {
         let core = self.core.clone();
-        core.stopping().cancel();
+        self.gateway.stopping().cancel();
         drop(self);
         core.close().await
     }
@@ -89,17 +90,13 @@ impl Embedded {
     pub(crate) async fn serve_temporal(&self) -> Result<std::net::SocketAddr> {
         const MAX_CONNECTIONS: usize = 256;
         let (listener, addr) = server::bind("the Temporal API", "127.0.0.1:0").await?;
-        let served = crate::temporal::serve(
-            self.core.clone(),
-            listener,
-            kvorum_api::connections::ConnectionSlots::new(MAX_CONNECTIONS, self.core.memory().clone()),
-        );
+        let slots = kvorum_gateway::ConnectionSlots::new(MAX_CONNECTIONS, Some(self.core.memory().clone()));
+        let settings = kvorum_gateway::PortSettings::new(self.core.security().acceptor.clone(), slots);
+        let (port, stopping) =
+            (kvorum_temporal::TemporalApi::new(self.gateway.clone()).port(), self.core.stopping());
+        let served = kvorum_gateway::serve(listener, settings, port, stopping.clone());
         // Don't wait for workers to disconnect when the store is closed.
-        kvorum_raft::task::spawn(self.core.stopping().clone().run_until_cancelled_owned(async {
-            served.await.unwrap_or_else(
-                |error| tracing::error!(%error, "the Temporal API of a test store has failed"),
-            );
-        }));
+        kvorum_raft::task::spawn(stopping.clone().run_until_cancelled_owned(served));
         Ok(addr)
     }
 }

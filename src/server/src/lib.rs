@@ -4,7 +4,6 @@
 
 mod etcd;
 pub mod http;
-mod temporal;
 
 mod console;
 mod features;
@@ -23,4 +22,4 @@ pub use kvorum_cluster::replica_problems::node_down;
 pub use kvorum_node::config::{ChangelogRetention, NodeConfig};
 pub use kvorum_node::memory_plan::{check_memory_mib, default_memory_mib};
 pub use kvorum_node::security::check_exposure;
-pub use server::{Node, NodeHandle};
+pub use server::Node;

@@ -4,56 +4,33 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, OptionFuture};
+use futures::future::{BoxFuture, join_all};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
-use tonic::body::Body;
-use tonic::codegen::http::Response;
-use tonic_health::ServingStatus;
 
 use crate::console::ConsoleHost;
+use crate::etcd;
 use crate::features::FEATURES;
-use crate::{etcd, temporal};
-use kvorum_api::admission::{self, CallOrigin, CallRoute};
-use kvorum_api::authentication::{Rejection, RouteRule};
-use kvorum_api::connections::{self, ConnectionSlots, FileBudget};
-use kvorum_api::grpc::{GrpcEntrance, MAX_METADATA_REQUEST_BYTES};
-use kvorum_api::services::{
-    AccessService, ChangelogService, ClusterService, IndexService, KvService, LeaseService, PeerService,
-    SagaService,
-};
+use crate::http::NodeHandle;
+use kvorum_api::GatewayHost;
 use kvorum_client::Client;
 use kvorum_cluster::consumer_lag;
 use kvorum_cluster::identity;
 use kvorum_cluster::lifecycle::{DiagnosticsSource, NodeCore};
 use kvorum_cluster::membership::rebuild;
-use kvorum_cluster::{status, store};
+use kvorum_cluster::store;
 use kvorum_console::Console;
-use kvorum_core::access::AccessLevel;
+use kvorum_gateway::{ConnectionSlots, FileBudget, GatewayNode, PortSettings};
 use kvorum_node::config::NodeConfig;
 use kvorum_node::memory_plan::{MemoryPlan, check_memory_mib};
-use kvorum_node::requests::overload::CallClass;
 use kvorum_node::security::{NodeSecurity, check_exposure};
-use kvorum_raft::{AlignedTimer, task};
-use kvorum_rpc::internal::v1::node_server::NodeServer;
-use kvorum_rpc::v1::access_server::AccessServer;
-use kvorum_rpc::v1::changelog_server::{self, ChangelogServer};
-use kvorum_rpc::v1::cluster_server::ClusterServer;
-use kvorum_rpc::v1::index_server::{self, IndexServer};
-use kvorum_rpc::v1::kv_server::{self, KvServer};
-use kvorum_rpc::v1::leases_server::LeasesServer;
-use kvorum_rpc::v1::saga_server::{self, SagaServer};
-use kvorum_rpc::{DESCRIPTORS, v1};
-use kvorum_tls::{HttpVersion, RemotePeer};
-use kvorum_types::{Error, NodeId, NodeRecord, Result, limits};
+use kvorum_raft::task;
+use kvorum_rpc::v1;
+use kvorum_temporal::TemporalApi;
+use kvorum_types::{Error, NodeId, NodeRecord, Result};
 
-const MAX_PEER_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 /// The time for which a shutdown waits for open gRPC calls to end.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
-/// The maximum number of concurrent HTTP/2 streams in one connection.
-const MAX_STREAMS: u32 = 1024;
-const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
 /// A running node.
 ///
@@ -61,11 +38,11 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// node stops in the background. Acknowledged writes are not lost in either case.
 pub struct Node {
     core: Arc<NodeCore>,
-    access: Arc<AccessService>,
+    gateway: Arc<dyn GatewayNode>,
     addr: SocketAddr,
     etcd_addr: Option<SocketAddr>,
     temporal_addr: Option<SocketAddr>,
-    server: Option<JoinHandle<Result<()>>>,
+    server: Option<JoinHandle<()>>,
 }
 
 impl Node {
@@ -90,15 +67,18 @@ impl Node {
             let files = FileBudget::raise_limit();
             rebuild::prepare_directory(&mut config)?;
             let core = open(config, advertised, files).await?;
-            let access = Arc::new(AccessService::new(core.clone()));
-            let server = task::spawn(serve_all(
-                core.clone(),
-                access.clone(),
-                listener,
-                [etcd, temporal],
-                files.connections,
-            ));
-            Ok(Self { core, access, addr, etcd_addr, temporal_addr, server: Some(server) })
+            let (gateway, settings) = (GatewayHost::start(core.clone()), port_settings(&core, files));
+            let methods = FEATURES.iter().flat_map(|feature| (feature.methods)()).collect();
+            let mut ports = vec![kvorum_api::serve(&core, &gateway, listener, &settings, methods)?];
+            ports.extend(etcd.map(|listener| etcd::serve(&core, &gateway, listener, &settings)));
+            if let Some((listener, _)) = temporal {
+                let port = TemporalApi::new(gateway.clone()).port();
+                ports.push(kvorum_gateway::serve(listener, settings, port, core.stopping().clone()));
+            }
+            task::spawn(consumer_lag::run(Arc::downgrade(&core), core.stopping().clone()));
+            task::spawn(core.security().clone().reload_certificates(core.stopping().clone()));
+            let server = task::spawn(async { drop(join_all(ports).await) });
+            Ok(Self { core, gateway, addr, etcd_addr, temporal_addr, server: Some(server) })
         })
     }
 
@@ -141,10 +121,10 @@ impl Node {
     pub fn handle(&self) -> NodeHandle {
         let host = ConsoleHost {
             core: self.core.clone(),
-            access: self.access.clone(),
-            temporal: temporal::api(&self.core),
+            gateway: self.gateway.clone(),
+            temporal: TemporalApi::new(self.gateway.clone()),
         };
-        NodeHandle { core: self.core.clone(), console: Console::new(Arc::new(host)) }
+        NodeHandle { gateway: self.gateway.clone(), console: Console::new(Arc::new(host)) }
     }
 
     /// Returns a client that calls this node without a network connection.
@@ -180,47 +160,12 @@ impl Node {
         let stopped = self.core.shutdown().await;
         if let Some(server) = self.server.take() {
             match tokio::time::timeout(DRAIN_TIMEOUT, server).await {
-                Ok(Ok(served)) => served?,
+                Ok(Ok(())) => {}
                 Ok(Err(error)) => tracing::error!(%error, "the gRPC server failed during shutdown"),
                 Err(_) => tracing::warn!("aborted open calls after the shutdown timeout"),
             }
         }
         stopped
-    }
-}
-
-/// The parts of a node that its HTTP endpoints need.
-pub struct NodeHandle {
-    core: Arc<NodeCore>,
-    console: Console,
-}
-
-impl NodeHandle {
-    /// The current status of the node and its replicas.
-    pub fn status(&self) -> v1::GetStatusReply {
-        self.core.status()
-    }
-
-    /// The web console of the node.
-    pub fn console(&self) -> &Console {
-        &self.console
-    }
-
-    /// Checks that the sender of an HTTP request for `path` may read the status of the cluster. `authorization` is
-    /// the header of this name.
-    ///
-    /// # Errors
-    ///
-    /// `Denied` if the credentials or the permission are missing. `Unavailable` if they can't be checked now.
-    pub async fn authorize(&self, peer: &RemotePeer, authorization: Option<&str>, path: &str) -> Result<()> {
-        let route = CallRoute { path, rule: RouteRule::Cluster(AccessLevel::Read), class: CallClass::Other };
-        let origin = CallOrigin { peer, connection: None, authorization };
-        admission::admit(&self.core, origin, route).await.map(drop).map_err(Rejection::into_error)
-    }
-
-    /// Runs the handler of an HTTP request, and sends its response, within the node's memory limit.
-    pub async fn serve(&self, handler: impl Future<Output = Response<Body>>) -> Response<Body> {
-        admission::serve(&self.core, handler).await
     }
 }
 
@@ -251,7 +196,6 @@ pub(crate) async fn open(config: NodeConfig, grpc_addr: String, files: FileBudge
     let start = async {
         let store = store::open(&config, files.store_files).await?;
         let core = NodeCore::new(config.clone(), FEATURES, security.clone(), store, identity, own);
-        task::spawn(admission::watch_memory(Arc::downgrade(&core)));
         core.start().await.map(|()| core)
     };
     match (start.await, member) {
@@ -262,99 +206,11 @@ pub(crate) async fn open(config: NodeConfig, grpc_addr: String, files: FileBudge
     }
 }
 
-async fn serve_all(
-    core: Arc<NodeCore>,
-    access: Arc<AccessService>,
-    listener: TcpListener,
-    [etcd, temporal]: [Option<(TcpListener, SocketAddr)>; 2],
-    max_connections: usize,
-) -> Result<()> {
-    let max_connections = max_connections.min(MemoryPlan::new(core.config().memory_mib).max_connections());
-    let connections = ConnectionSlots::new(max_connections, core.memory().clone());
-    let etcd = etcd.map(|listener| etcd::serve(core.clone(), access.clone(), listener, connections.clone()));
-    let temporal = temporal.map(|(listener, _)| temporal::serve(core.clone(), listener, connections.clone()));
-    let (grpc, etcd, temporal) = tokio::join!(
-        serve(core, access, listener, connections),
-        OptionFuture::from(etcd),
-        OptionFuture::from(temporal)
-    );
-    grpc.and(etcd.unwrap_or(Ok(()))).and(temporal.unwrap_or(Ok(())))
-}
-
-async fn serve(
-    core: Arc<NodeCore>,
-    access: Arc<AccessService>,
-    listener: TcpListener,
-    connections: ConnectionSlots,
-) -> Result<()> {
-    let (health, health_service) = tonic_health::server::health_reporter();
-    task::spawn(report_health(core.clone(), health));
-    task::spawn(consumer_lag::run(Arc::downgrade(&core), core.stopping().clone()));
-    task::spawn(core.security().clone().reload_certificates(core.stopping().clone()));
-    let reflection = tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(DESCRIPTORS)
-        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-        .build_v1()
-        .map_err(|error| Error::corrupt(format!("can't start the gRPC reflection service: {error}")))?
-        .max_decoding_message_size(MAX_METADATA_REQUEST_BYTES);
-    let kv = KvServer::new(KvService(core.clone()))
-        .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(limits::MAX_MESSAGE_BYTES);
-    let changelog = ChangelogServer::new(ChangelogService::new(core.clone()))
-        .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(limits::MAX_MESSAGE_BYTES);
-    let index = IndexServer::new(IndexService(core.clone()))
-        .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(limits::MAX_MESSAGE_BYTES);
-    let saga = SagaServer::new(SagaService(core.clone()))
-        .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(limits::MAX_MESSAGE_BYTES);
-    let cluster =
-        ClusterServer::new(ClusterService(core.clone())).max_decoding_message_size(limits::MAX_MESSAGE_BYTES);
-    let peer = NodeServer::new(PeerService(core.clone()))
-        .max_decoding_message_size(MAX_PEER_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_PEER_MESSAGE_BYTES);
-    let access = AccessServer::from_arc(access).max_decoding_message_size(AccessService::MAX_REQUEST_BYTES);
-    let leases = LeasesServer::new(LeaseService(core.clone()))
-        .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(limits::MAX_MESSAGE_BYTES);
-    let incoming =
-        connections::incoming(listener, core.security().acceptor.clone(), HttpVersion::Http2, connections);
-    let stopping = core.stopping().clone();
-    admission::grpc_server(MAX_STREAMS, KEEP_ALIVE)
-        .layer(GrpcEntrance::layer(core))
-        .add_service(health_service)
-        .add_service(reflection)
-        .add_service(kv)
-        .add_service(changelog)
-        .add_service(index)
-        .add_service(saga)
-        .add_service(leases)
-        .add_service(cluster)
-        .add_service(access)
-        .add_service(peer)
-        .serve_with_incoming_shutdown(incoming, async move { stopping.cancelled().await })
-        .await
-        .map_err(|error| Error::unavailable(format!("the gRPC server failed: {error}")))
-}
-
-/// Updates the gRPC health status. It has the same meaning as `/readyz`.
-async fn report_health(core: Arc<NodeCore>, health: tonic_health::server::HealthReporter) {
-    let mut tick = AlignedTimer::new(HEALTH_INTERVAL);
-    loop {
-        tokio::select! {
-            () = core.stopping().cancelled() => break,
-            () = tick.tick() => {}
-        }
-        let serving = core.member().is_ok_and(|member| status::is_serving(&member));
-        let status = if serving { ServingStatus::Serving } else { ServingStatus::NotServing };
-        health.set_service_status("", status).await;
-        health.set_service_status(kv_server::SERVICE_NAME, status).await;
-        health.set_service_status(changelog_server::SERVICE_NAME, status).await;
-        health.set_service_status(index_server::SERVICE_NAME, status).await;
-        health.set_service_status(saga_server::SERVICE_NAME, status).await;
-    }
-    health.set_service_status("", ServingStatus::NotServing).await;
+/// Returns the settings that the gRPC ports share. Their connections count towards one limit.
+fn port_settings(core: &NodeCore, files: FileBudget) -> PortSettings {
+    let max_connections = files.connections.min(MemoryPlan::new(core.config().memory_mib).max_connections());
+    let slots = ConnectionSlots::new(max_connections, Some(core.memory().clone()));
+    PortSettings::new(core.security().acceptor.clone(), slots)
 }
 
 async fn bind_optional(

@@ -1,14 +1,9 @@
-//! What the engine and the API need from the node on which they run.
-
-use std::sync::Arc;
+//! What the engine needs from the node on which it runs.
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use tonic::codegen::http::Extensions;
 
-use kvorum_client::Client;
-use kvorum_types::{Error, KeyRange, ReadAt, Record, Result, Timestamp, TxnWrite};
-use kvorum_workflow::ApiResult;
+use kvorum_types::{KeyRange, ReadAt, Record, Result, Timestamp, TxnWrite};
 
 pub struct StoredPage {
     pub rows: Vec<(Bytes, Record)>,
@@ -37,48 +32,4 @@ pub trait ShardStore: Send + Sync {
 
     /// Waits until no backup is being restored.
     async fn wait_for_restore(&self);
-}
-
-/// The permission that a call needs for its namespace.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum NamespaceAccess {
-    Read,
-    Write,
-    Admin,
-    /// Only administrators of the cluster may make the call.
-    Cluster,
-}
-
-#[tonic::async_trait]
-pub trait TemporalNode: Send + Sync + 'static {
-    /// Authenticates a caller, and checks that it has at least one grant. `connection` contains the extensions of the
-    /// HTTP request, and `authorization` is the header of this name.
-    async fn admit(
-        &self,
-        connection: &Extensions,
-        authorization: Option<&str>,
-        path: &'static str,
-    ) -> ApiResult<Arc<dyn TemporalCaller>>;
-
-    /// Returns a client that may do everything.
-    async fn client(&self) -> Result<Client>;
-
-    /// The ID of the cluster, or `None` while the node is not a member of one.
-    fn cluster_id(&self) -> Option<String>;
-
-    /// Whether the node can serve requests.
-    fn is_ready(&self) -> bool;
-}
-
-/// An admitted call.
-#[tonic::async_trait]
-pub trait TemporalCaller: Send + Sync {
-    /// Checks the caller's current permissions. Fails with `Denied`, and writes the denial to the audit log.
-    async fn check(&self, access: NamespaceAccess, namespace: &str) -> Result<()>;
-
-    /// Whether the caller may read a namespace. Writes nothing to the audit log.
-    fn may_read(&self, namespace: &str) -> bool;
-
-    /// Writes an administrative call and its outcome to the audit log.
-    async fn audit(&self, namespace: &str, error: Option<Error>);
 }

@@ -32,8 +32,8 @@ mod http;
 
 pub use engine::WorkflowEngine;
 pub use feature::WorkflowFeature;
-pub use host::{NamespaceAccess, ShardStore, StoredPage, TemporalCaller, TemporalNode};
+pub use host::{ShardStore, StoredPage};
 pub use kvorum_workflow::{ApiCode, ApiError, ApiResult, api};
 pub use methods::{METHODS, TemporalMethod};
 pub use namespaces::NamespaceCache;
-pub use service::{TemporalApi, add_to_commit};
+pub use service::{NamespaceAccess, TemporalApi, add_to_commit};

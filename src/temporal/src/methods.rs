@@ -3,22 +3,21 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use prost::Message;
 use tokio::time::Instant;
 
-use crate::host::NamespaceAccess::{self, Admin, Cluster, Read, Write};
-use crate::host::TemporalCaller;
+use crate::service::NamespaceAccess::{self, Admin, Cluster, Read, Write};
 use crate::service::{
     TemporalApi, TemporalCall, batches, cluster, listing, namespaces, schedules, workers, workflows,
 };
+use kvorum_gateway::{AdmittedCall, FRAME_HEADER_BYTES, encode_frame};
 use kvorum_types::Error;
 use kvorum_workflow::{ApiError, ApiResult};
 
-/// In gRPC, each message is preceded by a compression flag and its length.
-pub const FRAME_HEADER_BYTES: usize = 5;
-
+/// The largest message that gRPC libraries accept.
+const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
 const MAX_PERMISSION_AGE: Duration = Duration::from_millis(100);
 
 pub struct TemporalMethod {
@@ -32,13 +31,8 @@ fn decode<T: Message + Default>(message: &[u8]) -> ApiResult<T> {
     T::decode(message).map_err(|error| ApiError::invalid(format!("the request is malformed: {error}")))
 }
 
-fn encode(message: &impl Message) -> Bytes {
-    let size_bytes = message.encoded_len();
-    let mut frame = Vec::with_capacity(FRAME_HEADER_BYTES + size_bytes);
-    frame.put_u8(0);
-    frame.put_u32(size_bytes as u32);
-    message.encode_raw(&mut frame);
-    frame.into()
+fn encode(message: &impl Message) -> ApiResult<Bytes> {
+    encode_frame(message, MAX_RESPONSE_BYTES).map_err(|status| ApiError::precondition(status.message()))
 }
 
 macro_rules! methods {
@@ -46,12 +40,12 @@ macro_rules! methods {
         &[$($(TemporalMethod {
             path: concat!("/", $service, "/", $name),
             access: $access,
-            handler: |call, request| Box::pin(async move { Ok(encode(&$handler(call, decode(request)?).await?)) }),
+            handler: |call, request| Box::pin(async move { encode(&$handler(call, decode(request)?).await?) }),
         },)*)*]
     };
 }
 
-/// All supported calls. The most frequent ones come first, because the table is searched in order.
+/// All supported calls.
 pub static METHODS: &[TemporalMethod] = methods! {
     "temporal.api.workflowservice.v1.WorkflowService" {
         "PollWorkflowTaskQueue" Write workers::poll_workflow_task;
@@ -125,65 +119,31 @@ pub static METHODS: &[TemporalMethod] = methods! {
     }
 };
 
-impl TemporalMethod {
-    /// Finds the call with a gRPC path, such as `/grpc.health.v1.Health/Check`.
-    pub fn find(path: &str) -> ApiResult<&'static Self> {
-        let name = path.rsplit('/').next().unwrap_or_default();
-        let feature = match () {
-            () if name.contains("Nexus") => ", because it has no Nexus",
-            () if ["Deployment", "Versioning", "BuildId", "Reachability"]
-                .iter()
-                .any(|word| name.contains(word)) =>
-            {
-                ", because it has no worker deployments and no versioning"
-            }
-            () if name.contains("ActivityExecution") => ", because it has no standalone activities",
-            () if name.contains("Archived") => ", because it has no archival",
-            () => "",
-        };
-        METHODS
-            .iter()
-            .find(|method| method.path == path)
-            .ok_or_else(|| ApiError::unimplemented(&format!("the call {name}{feature}")))
-    }
-}
-
 impl TemporalApi {
     /// Makes a call on behalf of `caller`, without a connection. `name` is the last part of the call's gRPC path.
-    pub async fn call<R: Message + Default>(
-        self: &Arc<Self>,
-        caller: Arc<dyn TemporalCaller>,
-        name: &str,
-        request: &impl Message,
-    ) -> ApiResult<R> {
-        decode(&self.call_encoded(caller, name, &request.encode_to_vec()).await?)
-    }
-
-    /// Like [`call`](Self::call), with encoded messages.
     pub async fn call_encoded(
         self: &Arc<Self>,
-        caller: Arc<dyn TemporalCaller>,
+        caller: Arc<AdmittedCall>,
         name: &str,
         request: &[u8],
     ) -> ApiResult<Bytes> {
         let method = METHODS.iter().find(|method| method.path.rsplit('/').next() == Some(name));
         let method = method.ok_or_else(|| ApiError::unimplemented(name))?;
-        Ok(self.serve(caller, method, request, None).await?.slice(FRAME_HEADER_BYTES..))
+        Ok(self.serve(caller, method, request).await?.slice(FRAME_HEADER_BYTES..))
     }
 
     /// Returns the response with its frame header.
     pub(crate) async fn serve(
         self: &Arc<Self>,
-        caller: Arc<dyn TemporalCaller>,
+        caller: Arc<AdmittedCall>,
         method: &TemporalMethod,
         request: &[u8],
-        deadline: Option<Instant>,
     ) -> ApiResult<Bytes> {
         let (router, access) = (self.router().await?.clone(), method.access);
         let call =
-            TemporalCall { api: self.clone(), caller, router, access, deadline, subject: OnceLock::new() };
+            TemporalCall { api: self.clone(), admitted: caller, router, access, subject: OnceLock::new() };
         let began = Instant::now();
-        let served = self.stopping.run_until_cancelled((method.handler)(&call, request)).await;
+        let served = self.node.stopping().run_until_cancelled((method.handler)(&call, request)).await;
         let response = served
             .unwrap_or_else(|| Err(Error::unavailable("the node is stopping: use another node").into()));
         if let Some(namespace) =
@@ -191,13 +151,16 @@ impl TemporalApi {
             && began.elapsed() > MAX_PERMISSION_AGE
         {
             // The caller may have lost its permission while the call was waiting.
-            call.caller.check(access, namespace).await?;
+            call.check(access, namespace).await?;
         }
         if let (NamespaceAccess::Admin | NamespaceAccess::Cluster, Some(namespace)) =
             (access, call.subject.get())
         {
-            call.caller
-                .audit(namespace, response.as_ref().err().map(|error| Error::invalid(&error.message)))
+            let outcome = response.as_ref().map(|_| ()).map_err(|error| Error::invalid(&error.message));
+            // This returns the outcome, which is known already.
+            let _ = call
+                .admitted
+                .audited((call.admitted.head.path(), namespace), std::future::ready(outcome))
                 .await;
         }
         response

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use kvorum_etcd::pb::watch_client::WatchClient;
 use kvorum_etcd::pb::watch_request::RequestUnion;
-use kvorum_etcd::{EtcdRule, METHODS, pb};
+use kvorum_etcd::{METHODS, pb};
+use kvorum_gateway::CallRoute;
 use kvorum_tls::Connector;
 use prost::Message;
 use serde_json::{Value, json};
@@ -108,7 +109,7 @@ async fn every_method_needs_credentials_and_the_right_role() {
     // Revoke the lease last, because other calls need it.
     let (last, first): (Vec<_>, Vec<_>) =
         METHODS.iter().partition(|method| method.grpc_path.ends_with("LeaseRevoke"));
-    for method in first.into_iter().chain(last).filter(|method| method.rule != EtcdRule::Login) {
+    for method in first.into_iter().chain(last).filter(|method| method.route != CallRoute::LOGIN) {
         let (path, name) = (method.grpc_path, method.grpc_path.rsplit('/').next().unwrap_or_default());
         let of_app = request_of_app(name, lease.cast_signed());
         let is_for_admins =
@@ -116,7 +117,7 @@ async fn every_method_needs_credentials_and_the_right_role() {
         let (wrong, right) = match (name, &of_app) {
             ("Hash" | "HashKV", _) => (&app, &admin),
             ("Compact" | "Defragment", _) => (&app, &operator),
-            _ if is_for_admins || method.rule == EtcdRule::Admin => (&operator, &admin),
+            _ if is_for_admins || method.route == CallRoute::ADMIN => (&operator, &admin),
             (_, Some(_)) => (&other, &app),
             (_, None) => (&without_grants, &app),
         };

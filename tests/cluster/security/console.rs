@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use kvorum::client::{GrpcDialer, SagaStart, SubscribeOptions};
-use kvorum_console::ConsoleRule;
+use kvorum_gateway::CallRoute;
 use serde_json::{Value, json};
 
 use super::{PASSWORD, SecureCluster, requests};
@@ -136,7 +136,7 @@ async fn every_endpoint_needs_credentials_and_the_right_role() {
             "{endpoint}: {status} {reply}"
         );
     }
-    assert_eq!(untested, [("POST /api/v1/login".to_owned(), ConsoleRule::Login)]);
+    assert_eq!(untested, [("POST /api/v1/login".to_owned(), CallRoute::LOGIN)]);
 
     // The login page must be available without credentials.
     for path in kvorum_console::asset_paths() {

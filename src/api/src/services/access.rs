@@ -2,14 +2,10 @@
 
 use std::sync::Arc;
 
-use tonic::{Request, Response, Status};
-
-use crate::authentication::no_grants;
 use kvorum_cluster::lifecycle::NodeCore;
 use kvorum_core::access::{AccessChange, Grant, UserRecord};
+use kvorum_gateway::{CallRoute, Caller, GrpcMethod, GrpcService, MAX_LOGIN_BYTES, Principal, no_grants};
 use kvorum_node::access::{self, Passwords};
-use kvorum_node::caller::{Caller, Principal};
-use kvorum_rpc::v1::access_server::Access;
 use kvorum_rpc::v1::change_access_request::What;
 use kvorum_rpc::{convert, v1, validate};
 use kvorum_types::{Error, Result};
@@ -17,6 +13,27 @@ use kvorum_types::{Error, Result};
 const DEFAULT_TOKEN_LIFETIME_S: u32 = 3600;
 const MAX_TOKEN_LIFETIME_S: u32 = 30 * 24 * 3600;
 
+pub fn methods() -> Vec<GrpcMethod> {
+    GrpcService::new("kvorum.v1.Access", CallRoute::LOGIN, ())
+        .max_request_bytes(MAX_LOGIN_BYTES)
+        .unary("Login", |call, request: v1::LoginRequest| async move {
+            call.node.log_in(&call.caller, request).await
+        })
+        .route(CallRoute::ANY_GRANT)
+        .unary("GetCaller", |call, _: v1::GetCallerRequest| async move {
+            let user = call.caller.principal.name().unwrap_or_default().to_owned();
+            let grants = call.user.permissions.grants().iter().map(grant_to_proto).collect();
+            charged(v1::GetCallerReply { user, grants })
+        })
+        .route(CallRoute::ADMIN)
+        .unary("ListAccess", |call, _: v1::ListAccessRequest| async move { call.node.list_access().await })
+        .unary("ChangeAccess", |call, request: v1::ChangeAccessRequest| async move {
+            call.node.change_access(&call.caller, request).await.map(|()| v1::ChangeAccessReply {})
+        })
+        .finish()
+}
+
+/// Manages users and roles for all ports.
 pub struct AccessService {
     core: Arc<NodeCore>,
     passwords: Passwords,
@@ -28,16 +45,13 @@ fn charged<R: prost::Message>(reply: R) -> Result<R> {
 }
 
 impl AccessService {
-    /// The maximum size of a request. It is small, because anyone can send a request to log in.
-    pub const MAX_REQUEST_BYTES: usize = 16 * 1024;
-
     pub fn new(core: Arc<NodeCore>) -> Self {
         Self { core, passwords: Passwords::default() }
     }
 
-    pub async fn log_in(&self, request: v1::LoginRequest) -> Result<v1::LoginReply> {
+    pub async fn log_in(&self, caller: &Caller, request: v1::LoginRequest) -> Result<v1::LoginReply> {
         let v1::LoginRequest { user: name, password, lifetime_s } = request;
-        let (Some(addr), true) = (Caller::current()?.addr, self.core.security().uses_tls()) else {
+        let (Some(addr), true) = (caller.addr, self.core.security().uses_tls()) else {
             return Err(Error::invalid("this node doesn't use TLS, and needs no login"));
         };
         if lifetime_s > MAX_TOKEN_LIFETIME_S {
@@ -63,13 +77,6 @@ impl AccessService {
         audit.record(&caller, ("login", ""), async { Ok(v1::LoginReply { token, lifetime_s }) }).await
     }
 
-    async fn caller(&self) -> Result<v1::GetCallerReply> {
-        let principal = Caller::current()?.principal;
-        let grants =
-            self.core.rights(&principal).await?.permissions.grants().iter().map(grant_to_proto).collect();
-        charged(v1::GetCallerReply { user: principal.name().unwrap_or_default().to_owned(), grants })
-    }
-
     pub async fn list(&self) -> Result<v1::ListAccessReply> {
         let snapshot = self.core.gate()?.rules().latest().await?;
         let users = snapshot.rules.users.iter().map(|(name, user)| v1::User {
@@ -90,17 +97,15 @@ impl AccessService {
         charged(v1::ListAccessReply { users: users.collect(), roles: roles.collect() })
     }
 
-    pub async fn change(&self, request: v1::ChangeAccessRequest) -> Result<v1::ChangeAccessReply> {
+    pub async fn change(&self, caller: &Caller, request: v1::ChangeAccessRequest) -> Result<()> {
         let what =
             request.what.ok_or_else(|| Error::invalid("the request has no change: set one of its fields"))?;
         let change = self.change_from_proto(what).await?;
         let (action, details) = describe(&change);
         let target = format!("{} {details}", request.name);
         let member = self.core.member()?;
-        self.core
-            .audited((action, target.trim_end()), access::change_rules(&member, &request.name, change))
-            .await?;
-        Ok(v1::ChangeAccessReply {})
+        let change = access::change_rules(&member, &request.name, change);
+        self.core.security().audit.record(caller, (action, target.trim_end()), change).await
     }
 
     async fn change_from_proto(&self, what: What) -> Result<AccessChange> {
@@ -164,37 +169,5 @@ fn grant_to_proto(grant: &Grant) -> v1::Grant {
         level: grant.level.name().into(),
         scope: grant.scope.name().into(),
         target: grant.target.clone(),
-    }
-}
-
-fn respond<T>(done: Result<T>) -> Result<Response<T>, Status> {
-    done.map(Response::new).map_err(|error| convert::error_to_status(&error))
-}
-
-#[tonic::async_trait]
-impl Access for AccessService {
-    async fn login(&self, request: Request<v1::LoginRequest>) -> Result<Response<v1::LoginReply>, Status> {
-        respond(self.log_in(request.into_inner()).await)
-    }
-
-    async fn get_caller(
-        &self,
-        _: Request<v1::GetCallerRequest>,
-    ) -> Result<Response<v1::GetCallerReply>, Status> {
-        respond(self.caller().await)
-    }
-
-    async fn list_access(
-        &self,
-        _: Request<v1::ListAccessRequest>,
-    ) -> Result<Response<v1::ListAccessReply>, Status> {
-        respond(self.list().await)
-    }
-
-    async fn change_access(
-        &self,
-        request: Request<v1::ChangeAccessRequest>,
-    ) -> Result<Response<v1::ChangeAccessReply>, Status> {
-        respond(self.change(request.into_inner()).await)
     }
 }

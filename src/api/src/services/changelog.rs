@@ -1,17 +1,14 @@
 //! The public changelog service, for callers in any language. Requests are handled by the node's internal
 //! client, which sends them to the right nodes.
 
-use std::pin::Pin;
 use std::sync::Arc;
 
 use futures::Stream;
-use tonic::{Request, Response, Status};
 
-use kvorum_client::{ChangeEvent, ChangeStream, Client, Cursor, Delivery, Since, SubscribeOptions};
-use kvorum_cluster::lifecycle::NodeCore;
-use kvorum_node::access::QuotaPermit;
-use kvorum_node::requests::overload::ConcurrencyLimit;
-use kvorum_rpc::v1::changelog_server::Changelog;
+use kvorum_client::{ChangeEvent, ChangeStream, Cursor, Delivery, Since, SubscribeOptions};
+use kvorum_gateway::{
+    CallRoute, ConcurrencyLimit, GrpcMethod, GrpcService, QuotaPermit, ServiceCall, required,
+};
 use kvorum_rpc::v1::consumer_request::What;
 use kvorum_rpc::v1::subscribe_request::From;
 use kvorum_rpc::{convert, v1, validate};
@@ -25,131 +22,61 @@ const PORTABLE_EVENT_BYTES: usize = 4 * 1024 * 1024 - 16 * 1024;
 
 const MAX_STREAMS: u32 = 1024;
 
-pub struct ChangelogService {
-    core: Arc<NodeCore>,
-    streams: ConcurrencyLimit,
+type ChangelogCall = ServiceCall<Arc<ConcurrencyLimit>>;
+
+pub fn methods() -> Vec<GrpcMethod> {
+    let streams = Arc::new(ConcurrencyLimit::new("change streams", MAX_STREAMS));
+    GrpcService::new("kvorum.v1.Changelog", CallRoute::DATA, streams)
+        .stream("Subscribe", subscribe)
+        .unary("OpenConsumer", |call, request: v1::OpenConsumerRequest| async move {
+            let open = What::Open(required(request.open, "open")?);
+            let mut records = call.client_for(request.header).await?.consumer_request(open).await?;
+            records.pop().ok_or_else(|| Error::corrupt("the opened consumer is missing in the reply"))
+        })
+        .unary("Acknowledge", |call, request: v1::AcknowledgeRequest| async move {
+            let acknowledge = What::Acknowledge(required(request.acknowledge, "acknowledge")?);
+            call.client_for(request.header).await?.consumer_request(acknowledge).await?;
+            Ok(v1::AcknowledgeReply {})
+        })
+        .unary("ListConsumers", |call, request: v1::ListConsumersRequest| async move {
+            let consumers = call.client_for(request.header).await?.consumers().await?;
+            let consumers = consumers.into_iter().map(|status| v1::Consumer {
+                record: Some(status.record),
+                lag_ms: status.lag_ms,
+                lag_entries: status.lag_entries,
+                truncated: status.truncated,
+            });
+            Ok(v1::ListConsumersReply { consumers: consumers.collect() })
+        })
+        .unary("DropConsumer", |call, request: v1::DropConsumerRequest| async move {
+            let existed = call.client_for(request.header).await?.drop_consumer(&request.name).await?;
+            Ok(v1::DropConsumerReply { existed })
+        })
+        .finish()
 }
 
-impl ChangelogService {
-    pub fn new(core: Arc<NodeCore>) -> Self {
-        Self { core, streams: ConcurrencyLimit::new("change streams", MAX_STREAMS) }
-    }
-
-    /// Validates the header, and returns a client with the caller's permissions and deadline.
-    async fn client(&self, header: Option<&v1::Header>) -> Result<Client> {
-        let header = validate::header(header)?;
-        header.check_cluster(self.core.member()?.cluster())?;
-        Ok(self.core.client_for_caller().await?.with_deadline(header.deadline))
-    }
-
-    async fn consumer_request(
-        &self,
-        header: Option<&v1::Header>,
-        what: What,
-    ) -> Result<Vec<v1::ConsumerRecord>> {
-        self.client(header).await?.consumer_request(what).await
-    }
-
-    async fn open(&self, request: v1::OpenConsumerRequest) -> Result<v1::ConsumerRecord> {
-        let open =
-            request.open.ok_or_else(|| Error::invalid("the request has no consumer to open: set `open`"))?;
-        let records = self.consumer_request(request.header.as_ref(), What::Open(open)).await?;
-        records
-            .into_iter()
-            .next()
-            .ok_or_else(|| Error::corrupt("the opened consumer is missing in the reply"))
-    }
-
-    async fn acknowledge(&self, request: v1::AcknowledgeRequest) -> Result<v1::AcknowledgeReply> {
-        let acknowledge = request
-            .acknowledge
-            .ok_or_else(|| Error::invalid("the request has no position to acknowledge: set `acknowledge`"))?;
-        self.consumer_request(request.header.as_ref(), What::Acknowledge(acknowledge)).await?;
-        Ok(v1::AcknowledgeReply {})
-    }
-
-    async fn list(&self, request: v1::ListConsumersRequest) -> Result<v1::ListConsumersReply> {
-        let consumers = self.client(request.header.as_ref()).await?.consumers().await?;
-        let consumers = consumers.into_iter().map(|status| v1::Consumer {
-            record: Some(status.record),
-            lag_ms: status.lag_ms,
-            lag_entries: status.lag_entries,
-            truncated: status.truncated,
-        });
-        Ok(v1::ListConsumersReply { consumers: consumers.collect() })
-    }
-
-    async fn drop(&self, request: v1::DropConsumerRequest) -> Result<v1::DropConsumerReply> {
-        let existed = self.client(request.header.as_ref()).await?.drop_consumer(&request.name).await?;
-        Ok(v1::DropConsumerReply { existed })
-    }
-
-    async fn start_subscription(&self, request: v1::SubscribeRequest) -> Result<ChangeStream> {
-        let since = match request.from {
-            Some(From::Cursor(cursor)) => Since::Cursor(Cursor::decode(&cursor)?),
-            Some(From::AfterTs(ts)) => Since::Timestamp(validate::timestamp("after_ts", ts)?),
-            Some(From::Scan(true)) => Since::Scan,
-            Some(From::Oldest(true)) => Since::Oldest,
-            Some(From::Now(true)) | None => Since::Now,
-            Some(From::Scan(false) | From::Oldest(false) | From::Now(false)) => {
-                return Err(Error::invalid(
-                    "the start position is set to false; set one of scan, oldest and now to true, or set \
+async fn subscribe(
+    call: ChangelogCall,
+    request: v1::SubscribeRequest,
+) -> Result<impl Stream<Item = Result<v1::SubscribeReply>>> {
+    let permit = call.state.admit()?;
+    let since = match request.from {
+        Some(From::Cursor(cursor)) => Since::Cursor(Cursor::decode(&cursor)?),
+        Some(From::AfterTs(ts)) => Since::Timestamp(validate::timestamp("after_ts", ts)?),
+        Some(From::Scan(true)) => Since::Scan,
+        Some(From::Oldest(true)) => Since::Oldest,
+        Some(From::Now(true)) | None => Since::Now,
+        Some(From::Scan(false) | From::Oldest(false) | From::Now(false)) => {
+            return Err(Error::invalid(
+                "the start position is set to false; set one of scan, oldest and now to true, or set \
                      cursor or after_ts",
-                ));
-            }
-        };
-        let ranges = convert::subscribed_ranges(request.ranges, request.prefixes)?;
-        let client = self.client(request.header.as_ref()).await?;
-        client.subscribe(SubscribeOptions { ranges, since, before_images: request.before_images })
-    }
-}
-
-fn status(error: Error) -> Status {
-    convert::error_to_status(&error)
-}
-
-type SubscribeReplyStream = Pin<Box<dyn Stream<Item = Result<v1::SubscribeReply, Status>> + Send>>;
-
-#[tonic::async_trait]
-impl Changelog for ChangelogService {
-    type SubscribeStream = SubscribeReplyStream;
-
-    async fn subscribe(
-        &self,
-        request: Request<v1::SubscribeRequest>,
-    ) -> Result<Response<SubscribeReplyStream>, Status> {
-        let permit = self.streams.admit().map_err(status)?;
-        let changes = self.start_subscription(request.into_inner()).await.map_err(status)?;
-        Ok(Response::new(Box::pin(reply_stream(changes, permit, self.core.stopping().clone()))))
-    }
-
-    async fn open_consumer(
-        &self,
-        request: Request<v1::OpenConsumerRequest>,
-    ) -> Result<Response<v1::ConsumerRecord>, Status> {
-        self.open(request.into_inner()).await.map(Response::new).map_err(status)
-    }
-
-    async fn acknowledge(
-        &self,
-        request: Request<v1::AcknowledgeRequest>,
-    ) -> Result<Response<v1::AcknowledgeReply>, Status> {
-        self.acknowledge(request.into_inner()).await.map(Response::new).map_err(status)
-    }
-
-    async fn list_consumers(
-        &self,
-        request: Request<v1::ListConsumersRequest>,
-    ) -> Result<Response<v1::ListConsumersReply>, Status> {
-        self.list(request.into_inner()).await.map(Response::new).map_err(status)
-    }
-
-    async fn drop_consumer(
-        &self,
-        request: Request<v1::DropConsumerRequest>,
-    ) -> Result<Response<v1::DropConsumerReply>, Status> {
-        self.drop(request.into_inner()).await.map(Response::new).map_err(status)
-    }
+            ));
+        }
+    };
+    let ranges = convert::subscribed_ranges(request.ranges, request.prefixes)?;
+    let options = SubscribeOptions { ranges, since, before_images: request.before_images };
+    let changes = call.client_for(request.header).await?.subscribe(options)?;
+    Ok(reply_stream(changes, permit, call.node.stopping().clone()))
 }
 
 /// Returns the events of a subscription, combined into messages. Only one message is prepared at a time, so
@@ -158,7 +85,7 @@ fn reply_stream(
     mut changes: ChangeStream,
     permit: QuotaPermit,
     stopping: tokio_util::sync::CancellationToken,
-) -> impl Stream<Item = Result<v1::SubscribeReply, Status>> + Send {
+) -> impl Stream<Item = Result<v1::SubscribeReply>> + Send {
     async_stream::stream! {
         let _permit = permit;
         let mut events = Vec::new();
@@ -169,7 +96,7 @@ fn reply_stream(
                     next = changes.next() => Some(next),
                     () = stopping.cancelled() => {
                         let error = Error::unavailable("the node is stopping; subscribe at another node");
-                        yield Err(status(error));
+                        yield Err(error);
                         return;
                     }
                 },
@@ -197,7 +124,7 @@ fn reply_stream(
                     if !events.is_empty() {
                         yield Ok(v1::SubscribeReply { events });
                     }
-                    yield Err(status(error));
+                    yield Err(error);
                     return;
                 }
                 None => {}

@@ -1,22 +1,19 @@
 //! The public cluster service: initialisation, cluster map, status, and comparison of replicas.
 
-use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::Stream;
 use prost::Message;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status};
 
 use kvorum_cluster::lifecycle::NodeCore;
 use kvorum_cluster::placement;
 use kvorum_core::shard::{self, PageRequest, ResolvedTxns, TxnCounts};
+use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, ServiceCall};
 use kvorum_memory::Purpose;
 use kvorum_node::cluster_map;
 use kvorum_raft::{AppliedRecord, Group, task};
-use kvorum_rpc::v1::cluster_server::Cluster;
 use kvorum_rpc::{convert, v1};
 use kvorum_storage::engine::View;
 use kvorum_types::{Direction, Error, KeyRange, Result, ShardId, Timestamp, limits};
@@ -25,160 +22,115 @@ use kvorum_types::{Direction, Error, KeyRange, Result, ShardId, Timestamp, limit
 static CHECKSUMS: Semaphore = Semaphore::const_new(1);
 static REPLICA_SCANS: Semaphore = Semaphore::const_new(4);
 
-pub struct ClusterService(pub Arc<NodeCore>);
+type ClusterCall = ServiceCall<Arc<NodeCore>>;
 
-type ReplicaRowStream = Pin<Box<dyn Stream<Item = Result<v1::ReplicaScanReply, Status>> + Send>>;
-
-#[tonic::async_trait]
-impl Cluster for ClusterService {
-    async fn init(&self, request: Request<v1::InitRequest>) -> Result<Response<v1::InitReply>, Status> {
-        // Use a separate task, so that the initialisation continues if the caller disconnects. If the node
-        // crashes in the meantime, a repeated request continues with the stored plan.
-        let core = self.0.clone();
-        let nodes = request.get_ref().nodes.join(",");
-        let init = async {
-            let formed = task::spawn(async move { core.init(request.into_inner()).await }).await;
-            formed.map_err(|error| Error::undetermined(format!("the initialisation was aborted: {error}")))?
-        };
-        let plan = self
-            .0
-            .audited(("cluster.init", &nodes), init)
-            .await
-            .map_err(|error| convert::error_to_status(&error))?;
-        Ok(Response::new(v1::InitReply {
-            cluster_id: plan.cluster.to_string(),
-            nodes: plan.nodes.iter().map(convert::node_to_proto).collect(),
-            shards: plan.shards.iter().map(convert::descriptor_to_proto).collect(),
-        }))
-    }
-
-    async fn get_map(
-        &self,
-        _request: Request<v1::GetMapRequest>,
-    ) -> Result<Response<v1::GetMapReply>, Status> {
-        let map = async {
-            let member = self.0.member()?;
+pub fn methods(core: Arc<NodeCore>) -> Vec<GrpcMethod> {
+    GrpcService::new("kvorum.v1.Cluster", CallRoute::ROUTING, core)
+        .unary("GetMap", |call, _: v1::GetMapRequest| async move {
+            let member = call.state.member()?;
             // A client stays with the cluster of its first map.
             member.check_no_rival()?;
             cluster_map::read(&member).await
-        };
-        map.await.map(Response::new).map_err(|error| convert::error_to_status(&error))
-    }
+        })
+        .route(CallRoute::READ_CLUSTER)
+        .unary("GetStatus", |call, _: v1::GetStatusRequest| async move { Ok(call.state.status()) })
+        .unary("GetDiagnostics", |call, _: v1::GetDiagnosticsRequest| async move {
+            let missing = || Error::unavailable("this node is starting, or keeps no metrics and no log");
+            let collect = call.state.diagnostics.get().ok_or_else(missing)?;
+            Ok(collect(&call.state.status()))
+        })
+        .unary("GetPlacement", |call, _: v1::GetPlacementRequest| async move {
+            placement_call::<v1::GetPlacementReply>(&call.state, placement::GET_PLACEMENT, Bytes::new()).await
+        })
+        .route(CallRoute::WRITE_CLUSTER)
+        .unary("Checksum", checksums)
+        .unary("Compact", compact)
+        .unary("ChangePlacement", change_placement)
+        .route(CallRoute::ADMIN)
+        .unary("Init", init)
+        .stream("ReplicaScan", replica_scan)
+        .finish()
+}
 
-    async fn get_status(
-        &self,
-        _request: Request<v1::GetStatusRequest>,
-    ) -> Result<Response<v1::GetStatusReply>, Status> {
-        Ok(Response::new(self.0.status()))
-    }
+async fn init(call: ClusterCall, request: v1::InitRequest) -> Result<v1::InitReply> {
+    // Use a separate task, so that the initialisation continues if the caller disconnects. If the node
+    // crashes in the meantime, a repeated request continues with the stored plan.
+    let (core, nodes) = (call.state.clone(), request.nodes.join(","));
+    let init = async {
+        let formed = task::spawn(async move { core.init(request).await }).await;
+        formed.map_err(|error| Error::undetermined(format!("the initialisation was aborted: {error}")))?
+    };
+    let plan = call.audited(("cluster.init", &nodes), init).await?;
+    Ok(v1::InitReply {
+        cluster_id: plan.cluster.to_string(),
+        nodes: plan.nodes.iter().map(convert::node_to_proto).collect(),
+        shards: plan.shards.iter().map(convert::descriptor_to_proto).collect(),
+    })
+}
 
-    async fn get_diagnostics(
-        &self,
-        _: Request<v1::GetDiagnosticsRequest>,
-    ) -> Result<Response<v1::GetDiagnosticsReply>, Status> {
-        let collect = self.0.diagnostics.get().ok_or_else(|| {
-            convert::error_to_status(&Error::unavailable(
-                "this node is starting, or keeps no metrics and no log",
-            ))
-        })?;
-        Ok(Response::new(collect(&self.0.status())))
-    }
-
-    async fn checksum(
-        &self,
-        request: Request<v1::ChecksumRequest>,
-    ) -> Result<Response<v1::ChecksumReply>, Status> {
-        let wanted = request.into_inner().shard.map(ShardId);
-        let computed =
-            async {
-                let mut replicas = Vec::new();
-                for group in groups(&self.0, wanted)? {
-                    // Can't fail: the semaphore is never closed.
-                    let turn = CHECKSUMS.acquire().await;
-                    let summed = task::spawn_blocking(move || {
-                        let _turn = turn;
-                        checksum(&group)
-                    });
-                    let summed = summed.await;
-                    replicas.push(summed.map_err(|error| {
-                        Error::unavailable(format!("the checksum was aborted: {error}"))
-                    })??);
-                }
-                Ok(v1::ChecksumReply { replicas })
-            };
-        computed.await.map(Response::new).map_err(|error: Error| convert::error_to_status(&error))
-    }
-
-    async fn compact(
-        &self,
-        request: Request<v1::CompactRequest>,
-    ) -> Result<Response<v1::CompactReply>, Status> {
-        let shard = request.into_inner().shard.map(ShardId);
-        let target = shard.map_or_else(|| "node".to_owned(), |shard| format!("shard {shard}"));
-        let before_bytes = self.0.status().store_bytes;
-        let compacted = self.0.audited(("cluster.compact", &target), self.0.compact(shard)).await;
-        compacted.map_err(|error| convert::error_to_status(&error))?;
-        Ok(Response::new(v1::CompactReply { before_bytes, after_bytes: self.0.status().store_bytes }))
-    }
-
-    async fn get_placement(
-        &self,
-        _request: Request<v1::GetPlacementRequest>,
-    ) -> Result<Response<v1::GetPlacementReply>, Status> {
-        let reply = self.placement_call(placement::GET_PLACEMENT, Bytes::new()).await;
-        reply.map(Response::new).map_err(|error| convert::error_to_status(&error))
-    }
-
-    async fn change_placement(
-        &self,
-        request: Request<v1::ChangePlacementRequest>,
-    ) -> Result<Response<v1::ChangePlacementReply>, Status> {
-        let request = request.into_inner();
-        let change = self.placement_call(placement::CHANGE_PLACEMENT, request.encode_to_vec().into());
-        let reply = match &request.what {
-            Some(what) if !request.dry_run => {
-                self.0.audited(("cluster.change", &format!("{what:?}")), change).await
-            }
-            _ => change.await,
-        };
-        reply.map(Response::new).map_err(|error| convert::error_to_status(&error))
-    }
-
-    type ReplicaScanStream = ReplicaRowStream;
-
-    async fn replica_scan(
-        &self,
-        request: Request<v1::ReplicaScanRequest>,
-    ) -> Result<Response<ReplicaRowStream>, Status> {
-        let shard = ShardId(request.into_inner().shard);
-        let found = async { groups(&self.0, Some(shard)) };
-        let group = self
-            .0
-            .audited(("cluster.scan_replica", &format!("shard {shard}")), found)
-            .await
-            .and_then(|mut groups| groups.pop().ok_or_else(|| Error::invalid("no such replica")))
-            .map_err(|error| convert::error_to_status(&error))?;
+async fn checksums(call: ClusterCall, request: v1::ChecksumRequest) -> Result<v1::ChecksumReply> {
+    let mut replicas = Vec::new();
+    for group in groups(&call.state, request.shard.map(ShardId))? {
         // Can't fail: the semaphore is never closed.
-        let turn = REPLICA_SCANS.acquire().await;
-        // One page is buffered while the next one is read, so rows don't pile up if the client reads slowly.
-        let memory =
-            kvorum_memory::reserve(Purpose::Streams, 2 * (limits::MAX_PAGE_BYTES + limits::MAX_VALUE_BYTES))
-                .map_err(|error| convert::error_to_status(&error))?;
-        let (rows, stream) = mpsc::channel(1);
-        task::spawn_blocking(move || {
-            let _held = (turn, memory);
-            scan_replica(&group, &rows);
+        let turn = CHECKSUMS.acquire().await;
+        let summed = task::spawn_blocking(move || {
+            let _turn = turn;
+            checksum(&group)
         });
-        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
+        let summed = summed.await;
+        replicas.push(
+            summed.map_err(|error| Error::unavailable(format!("the checksum was aborted: {error}")))??,
+        );
+    }
+    Ok(v1::ChecksumReply { replicas })
+}
+
+async fn compact(call: ClusterCall, request: v1::CompactRequest) -> Result<v1::CompactReply> {
+    let shard = request.shard.map(ShardId);
+    let target = shard.map_or_else(|| "node".to_owned(), |shard| format!("shard {shard}"));
+    let before_bytes = call.state.status().store_bytes;
+    call.audited(("cluster.compact", &target), call.state.compact(shard)).await?;
+    Ok(v1::CompactReply { before_bytes, after_bytes: call.state.status().store_bytes })
+}
+
+async fn change_placement(
+    call: ClusterCall,
+    request: v1::ChangePlacementRequest,
+) -> Result<v1::ChangePlacementReply> {
+    let change = placement_call(&call.state, placement::CHANGE_PLACEMENT, request.encode_to_vec().into());
+    match &request.what {
+        Some(what) if !request.dry_run => {
+            call.audited(("cluster.change", &format!("{what:?}")), change).await
+        }
+        _ => change.await,
     }
 }
 
-impl ClusterService {
-    /// Sends a request to the leader of the system shard, and decodes its reply.
-    async fn placement_call<T: Message + Default>(&self, kind: u32, body: Bytes) -> Result<T> {
-        let reply = self.0.member()?.call_system_leader(kind, body).await?;
-        T::decode(reply).map_err(|error| Error::undetermined(format!("can't decode a reply: {error}")))
-    }
+async fn replica_scan(
+    call: ClusterCall,
+    request: v1::ReplicaScanRequest,
+) -> Result<ReceiverStream<Result<v1::ReplicaScanReply>>> {
+    let shard = ShardId(request.shard);
+    let found =
+        async { groups(&call.state, Some(shard))?.pop().ok_or_else(|| Error::invalid("no such replica")) };
+    let group = call.audited(("cluster.scan_replica", &format!("shard {shard}")), found).await?;
+    // Can't fail: the semaphore is never closed.
+    let turn = REPLICA_SCANS.acquire().await;
+    // One page is buffered while the next one is read, so rows don't pile up if the client reads slowly.
+    let memory =
+        kvorum_memory::reserve(Purpose::Streams, 2 * (limits::MAX_PAGE_BYTES + limits::MAX_VALUE_BYTES))?;
+    let (rows, stream) = mpsc::channel(1);
+    task::spawn_blocking(move || {
+        let _held = (turn, memory);
+        scan_replica(&group, &rows);
+    });
+    Ok(ReceiverStream::new(stream))
+}
+
+/// Sends a request to the leader of the system shard, and decodes its reply.
+async fn placement_call<T: Message + Default>(core: &NodeCore, kind: u32, body: Bytes) -> Result<T> {
+    let reply = core.member()?.call_system_leader(kind, body).await?;
+    T::decode(reply).map_err(|error| Error::undetermined(format!("can't decode a reply: {error}")))
 }
 
 fn groups(core: &NodeCore, wanted: Option<ShardId>) -> Result<Vec<Arc<Group>>> {
@@ -219,7 +171,7 @@ fn applied_record(view: &dyn View, shard: ShardId) -> Result<AppliedRecord> {
     })
 }
 
-fn scan_replica(group: &Group, rows: &mpsc::Sender<Result<v1::ReplicaScanReply, Status>>) {
+fn scan_replica(group: &Group, rows: &mpsc::Sender<Result<v1::ReplicaScanReply>>) {
     let send = |message| rows.blocking_send(message).is_ok();
     let replica = group.replica();
     let scanned = || -> Result<()> {
@@ -251,7 +203,7 @@ fn scan_replica(group: &Group, rows: &mpsc::Sender<Result<v1::ReplicaScanReply, 
         }
     };
     if let Err(error) = scanned() {
-        send(Err(convert::error_to_status(&error)));
+        send(Err(error));
     }
 }
 

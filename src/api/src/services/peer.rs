@@ -9,6 +9,7 @@ use tonic::{Request, Response, Status, Streaming};
 use kvorum_cluster::lifecycle::NodeCore;
 use kvorum_cluster::membership::{addresses, bootstrap};
 use kvorum_cluster::placement;
+use kvorum_gateway::Caller;
 use kvorum_raft::task;
 use kvorum_rpc::convert;
 use kvorum_rpc::internal::v1::node_server::Node;
@@ -43,13 +44,21 @@ impl Node for PeerService {
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
+        let caller = request.extensions().get::<Caller>().cloned();
+        let caller =
+            caller.ok_or_else(|| Status::unauthenticated("the caller of this request is unknown"))?;
         let JoinRequest { node, forwarded } = request.into_inner();
         let joining = node
             .ok_or_else(|| Error::invalid("the join request has no node: set `node`"))
             .and_then(bootstrap::peer_from_proto)
             .map_err(|error| convert::error_to_status(&error))?;
         let addr = joining.grpc_addr.clone();
-        let reply = self.0.audited(("cluster.join", &addr), self.0.register_node(joining, forwarded)).await;
+        let reply = self
+            .0
+            .security()
+            .audit
+            .record(&caller, ("cluster.join", &addr), self.0.register_node(joining, forwarded))
+            .await;
         reply.map(Response::new).map_err(|error| convert::error_to_status(&error))
     }
 

@@ -18,13 +18,12 @@ use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::task::TaskTracker;
 use tonic::Status;
-use tonic::body::Body;
 
-use super::wire::{self, SESSION_PATH};
-use crate::admission::STREAM_WINDOW_BYTES;
 use kvorum_cluster::lifecycle::NodeCore;
-use kvorum_memory::{CallMemory, MemoryAccount, MessageReader, Purpose, REQUEST_COPIES, Reservation};
-use kvorum_node::caller::Caller;
+use kvorum_gateway::{
+    Caller, KVORUM_DIALECT, MessageReader, STREAM_WINDOW_BYTES, decode_request, encode_frame,
+};
+use kvorum_memory::{CallMemory, MemoryAccount, Purpose, REQUEST_COPIES, Reservation};
 use kvorum_node::requests::gate::{self, RequestGate};
 use kvorum_node::requests::reply_memory::{REQUEST_OVERHEAD_BYTES, ReplyMemory};
 use kvorum_node::requests::request_kind;
@@ -36,6 +35,7 @@ use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::v1::{SessionReplies, SessionReply, SessionRequests};
 use kvorum_types::{Error, Result, limits};
 
+const PATH: &str = "/kvorum.v1.Kv/Session";
 const MAX_IN_FLIGHT: usize = 1024;
 /// The maximum number of a session's requests that wait for events, including those whose replies are unread.
 /// It is higher than the node's limit for waiting requests, so that the node rejects excess requests before
@@ -86,7 +86,7 @@ struct PendingReply {
 pub fn serve(
     core: Arc<NodeCore>,
     caller: Caller,
-    requests: Body,
+    requests: MessageReader,
 ) -> impl Stream<Item = Result<Bytes, Status>> + Send + 'static {
     let (replies, mut ready) = mpsc::unbounded_channel();
     let call = CallMemory::current();
@@ -101,7 +101,7 @@ pub fn serve(
         replies,
     });
     let slots = session.in_flight_slots.clone();
-    let reader = task::spawn(session.run(MessageReader::new(requests, limits::MAX_MESSAGE_BYTES)));
+    let reader = task::spawn(session.run(requests));
     async_stream::stream! {
         let mut next = None;
         while let Some(first) = if next.is_some() { next.take() } else { ready.recv().await } {
@@ -139,7 +139,7 @@ fn encode_batch(
         replies.push(pending.reply);
         held.push(pending.held);
     }
-    wire::encode(&SessionReplies { replies })
+    encode_frame(&SessionReplies { replies }, limits::MAX_MESSAGE_BYTES)
 }
 
 fn status(error: Error) -> Status {
@@ -148,7 +148,7 @@ fn status(error: Error) -> Status {
 
 impl ServedSession {
     /// Reads the session's messages, and starts the requests in them.
-    async fn run(self: Arc<Self>, mut messages: MessageReader<Body>) -> Result<(), Status> {
+    async fn run(self: Arc<Self>, mut messages: MessageReader) -> Result<(), Status> {
         // A stopping node rejects new requests until the earlier ones have ended. If it stopped reading, the client
         // would wait for the slowest earlier request before it retries the new ones on another node.
         let drained = async {
@@ -173,23 +173,20 @@ impl ServedSession {
     /// Receives and decodes a message, and reserves the memory for all of its requests.
     async fn receive(
         &self,
-        messages: &mut MessageReader<Body>,
+        messages: &mut MessageReader,
     ) -> Result<Option<(SessionRequests, Reservation)>, Status> {
-        let failed = |error| wire::receive_status(error, limits::MAX_MESSAGE_BYTES);
-        let Some(header) = messages.header().await.map_err(failed)? else { return Ok(None) };
-        let size_bytes = MessageReader::<Body>::message_bytes(header);
+        let Some(header) = messages.header().await? else { return Ok(None) };
         let mut memory = self.account.reservation(Purpose::Requests);
-        self.grow(&mut memory, REQUEST_COPIES * size_bytes, 0).await?;
-        let mut received = messages.message(header, memory).await.map_err(failed)?;
-        let decoded_bytes =
-            wire::request_cost(SESSION_PATH)?.decoded_bytes(&received.message()).map_err(status)?;
-        self.grow(&mut received.memory, decoded_bytes, size_bytes).await?;
-        let (frame, mut memory) = (received.frame, received.memory);
+        self.grow(&mut memory, REQUEST_COPIES * header.size_bytes, 0).await?;
+        let (encoded, mut memory) = messages.message(header, memory).await?;
+        let size_bytes = encoded.len();
+        let decoded_bytes = (KVORUM_DIALECT.decoded_bytes)(PATH, &encoded).map_err(status)?;
+        self.grow(&mut memory, decoded_bytes, size_bytes).await?;
         let message: SessionRequests;
         (message, memory) = if decoded_bytes <= MAX_INLINE_DECODED_BYTES {
-            (wire::decode(frame)?, memory)
+            (decode_request(encoded)?, memory)
         } else {
-            let decoded = task::spawn_blocking(move || Ok::<_, Status>((wire::decode(frame)?, memory)));
+            let decoded = task::spawn_blocking(move || Ok::<_, Status>((decode_request(encoded)?, memory)));
             decoded.await.map_err(|error| Status::internal(format!("decoding was aborted: {error}")))??
         };
         self.grow(&mut memory, message.requests.len() * REQUEST_OVERHEAD_BYTES, size_bytes + decoded_bytes)

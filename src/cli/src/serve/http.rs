@@ -3,17 +3,15 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use kvorum_console::Console;
-use kvorum_rpc::v1::{GetDiagnosticsReply, GetStatusReply};
-use kvorum_server::http::{self, HttpHandler, StatusSource};
-use kvorum_server::{Node, NodeConfig, NodeHandle, check_exposure};
-use kvorum_tls::{Acceptor, RemotePeer};
+use kvorum_rpc::v1::GetDiagnosticsReply;
+use kvorum_server::http::{self, HttpPort, NodeHandle};
+use kvorum_server::{Node, NodeConfig, check_exposure};
+use kvorum_tls::Acceptor;
 use kvorum_types::{Error, Result};
 
 /// How often the metrics recorder merges the samples of its histograms, which would otherwise use more and
@@ -25,8 +23,8 @@ const DURATION_BUCKETS_S: [f64; 15] =
 /// The HTTP listeners. They start before the node, so that health checks already work while the node is starting.
 pub struct HttpListeners {
     metrics: PrometheusHandle,
-    node: Arc<StartingNode>,
-    tasks: JoinSet<Result<()>>,
+    node: Arc<OnceLock<NodeHandle>>,
+    tasks: JoinSet<()>,
 }
 
 impl HttpListeners {
@@ -37,28 +35,25 @@ impl HttpListeners {
         probes: Option<&str>,
         stop: &CancellationToken,
     ) -> Result<Self> {
-        let metrics = install_metrics()?;
-        let mut listeners = Self { metrics: metrics.clone(), node: Arc::default(), tasks: JoinSet::new() };
+        let (metrics, node, mut tasks) = (install_metrics()?, Arc::new(OnceLock::new()), JoinSet::new());
+        let port =
+            |tls, only_probes| HttpPort { node: node.clone(), tls, metrics: metrics.clone(), only_probes };
         if let Some(address) = http {
             let (listener, bound) = bind(address, "--http").await?;
             check_exposure(config, "--http", bound)?;
             config.http_addr = bound.to_string();
-            let (tls, node) = (config.tls.clone().map(Acceptor::new).transpose()?, listeners.node.clone());
-            listeners.tasks.spawn(http::serve(listener, tls, node, metrics, stop.clone().cancelled_owned()));
+            let tls = config.tls.clone().map(Acceptor::new).transpose()?;
+            tasks.spawn(port(tls, false).serve(listener, stop.clone()));
         }
         if let Some(address) = probes {
             let (listener, _) = bind(address, "--probes").await?;
-            listeners.tasks.spawn(http::serve_probes(
-                listener,
-                listeners.node.clone(),
-                stop.clone().cancelled_owned(),
-            ));
+            tasks.spawn(port(None, true).serve(listener, stop.clone()));
         }
-        Ok(listeners)
+        Ok(Self { metrics, node, tasks })
     }
 
     pub fn set_node(&self, node: &Node) {
-        self.node.0.get_or_init(|| node.handle());
+        self.node.get_or_init(|| node.handle());
         let metrics = self.metrics.clone();
         node.set_diagnostics(Box::new(move |status| GetDiagnosticsReply {
             metrics: http::render_metrics(&metrics, Some(status)),
@@ -67,14 +62,12 @@ impl HttpListeners {
     }
 
     /// Waits until the listeners have stopped.
-    pub async fn finish(mut self) -> Result<()> {
+    pub async fn finish(mut self) {
         while let Some(finished) = self.tasks.join_next().await {
-            match finished {
-                Ok(served) => served?,
-                Err(error) => tracing::warn!(%error, "an HTTP task failed"),
+            if let Err(error) = finished {
+                tracing::warn!(%error, "an HTTP task failed");
             }
         }
-        Ok(())
     }
 }
 
@@ -87,41 +80,6 @@ async fn bind(address: &str, option: &str) -> Result<(TcpListener, std::net::Soc
     let listener = TcpListener::bind(address).await.map_err(bind_error)?;
     let bound = listener.local_addr().map_err(bind_error)?;
     Ok((listener, bound))
-}
-
-#[derive(Default)]
-struct StartingNode(OnceLock<NodeHandle>);
-
-impl StartingNode {
-    fn started(&self) -> Result<&NodeHandle> {
-        self.0.get().ok_or_else(|| Error::unavailable("the node is starting"))
-    }
-}
-
-impl StatusSource for StartingNode {
-    fn status(&self) -> BoxFuture<'_, Result<GetStatusReply>> {
-        Box::pin(async { Ok(self.started()?.status()) })
-    }
-
-    fn console(&self) -> Result<&Console> {
-        Ok(self.started()?.console())
-    }
-
-    fn authorize<'a>(
-        &'a self,
-        peer: &'a RemotePeer,
-        authorization: Option<&'a str>,
-        path: &'a str,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move { self.started()?.authorize(peer, authorization, path).await })
-    }
-
-    fn limit_memory<'a>(&'a self, handler: HttpHandler<'a>) -> HttpHandler<'a> {
-        match self.started() {
-            Ok(node) => Box::pin(node.serve(handler)),
-            Err(_) => handler,
-        }
-    }
 }
 
 fn install_metrics() -> Result<PrometheusHandle> {

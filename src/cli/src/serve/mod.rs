@@ -404,7 +404,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     }
     stop.cancel();
     let stopped = node.shutdown().await;
-    listeners.finish().await?;
+    listeners.finish().await;
     if let Some(error) = failed {
         restart_for_rebuild(&data_dir, &error);
         return Err(error.into());

@@ -65,7 +65,7 @@ pub async fn poll(request: &ApiRequest) -> Result<Value> {
     let mut stream = client.subscribe(SubscribeOptions::prefix(prefix).since(Since::Timestamp(after_ts)))?;
     let mut page = ChangePage { changes: Vec::new(), omitted: 0, next_ts: after_ts };
     let first = page.fill(&mut stream, 1, wait);
-    request.cluster.node.stopping().run_until_cancelled(first).await.transpose()?;
+    request.cluster.node.gateway().stopping().run_until_cancelled(first).await.transpose()?;
     if !page.changes.is_empty() {
         page.fill(&mut stream, MAX_CHANGES, LINGER).await?;
     }

@@ -3,11 +3,11 @@
 use serde_json::{Value, json};
 
 use crate::handlers::consumers::{RECENT_LAG_S, lag_json};
-use crate::node::ConsoleCaller;
 use crate::request::ApiRequest;
 use crate::text::{key_text, non_empty};
 use kvorum_client::QueryItem;
 use kvorum_core::access::AccessLevel;
+use kvorum_gateway::AdmittedCall;
 use kvorum_node::measurements::{HISTORY_S, LagSource};
 use kvorum_rpc::v1;
 use kvorum_types::{KeyRange, Result};
@@ -26,12 +26,16 @@ impl ListedIndex {
 }
 
 /// Returns the versions of all indexes that the caller may read, together with their keys.
-pub async fn versions(caller: &dyn ConsoleCaller) -> Result<Vec<ListedIndex>> {
+pub async fn versions(caller: &AdmittedCall) -> Result<Vec<ListedIndex>> {
     let (client, mut all) = (caller.client().await?, Vec::new());
     for record in client.indexes().await?.into_iter().filter(|record| !record.dropped) {
         for (is_active, version) in [(true, record.active), (false, record.building)] {
             let Some(v1::IndexVersion { number, spec: Some(spec) }) = version else { continue };
-            if !caller.permissions().allows_range(AccessLevel::Read, &KeyRange::prefix(spec.prefix.clone())) {
+            if !caller
+                .user
+                .permissions
+                .allows_range(AccessLevel::Read, &KeyRange::prefix(spec.prefix.clone()))
+            {
                 continue;
             }
             let progress =
@@ -48,7 +52,7 @@ pub async fn versions(caller: &dyn ConsoleCaller) -> Result<Vec<ListedIndex>> {
 
 pub async fn list(request: &ApiRequest) -> Result<Value> {
     let seconds = request.number("seconds", 1..=HISTORY_S, RECENT_LAG_S)?;
-    let versions = versions(&*request.caller).await?;
+    let versions = versions(&request.caller).await?;
     let lag = request.cluster.lag(seconds).await?;
     let index = |index: &ListedIndex| {
         let ListedIndex { spec, progress, .. } = index;

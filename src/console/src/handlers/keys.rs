@@ -95,7 +95,7 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
         "at_ts": at_ts.0,
         "record": record.map(|record| record_json(&record, usize::MAX)),
         "versions": versions,
-        "can_write": request.caller.permissions().allows_key(AccessLevel::Write, &key),
+        "can_write": request.caller.user.permissions.allows_key(AccessLevel::Write, &key),
     }))
 }
 
@@ -131,7 +131,7 @@ pub async fn write(request: &ApiRequest) -> Result<Value> {
             )),
         }
     };
-    request.caller.audited(GrantScope::Keys, (action, &key_text(&key)), Box::pin(write)).await
+    request.audited(GrantScope::Keys, (action, &key_text(&key)), Box::pin(write)).await
 }
 
 #[cfg(test)]

@@ -179,7 +179,7 @@ fn of_index(index: &ListedIndex, last: Option<&LagPoint>) -> Option<ConsoleProbl
 
 async fn of_sagas(request: &ApiRequest) -> Result<Option<ConsoleProblem>> {
     let filter = v1::SagaFilter { status: "paused".into(), ..Default::default() };
-    let paused = NewestSagas::find(&*request.caller, filter, None, MAX_PAUSED_SAGAS).await?;
+    let paused = NewestSagas::find(&request.caller, filter, None, MAX_PAUSED_SAGAS).await?;
     let (count, has_more) = (paused.sagas.len(), paused.has_more);
     let message = match count {
         0 if paused.is_partial => "The search for paused sagas has timed out.".to_owned(),
@@ -195,7 +195,7 @@ async fn of_sagas(request: &ApiRequest) -> Result<Option<ConsoleProblem>> {
 
 /// Returns the problems of the consumers, indexes and sagas that the caller may read.
 pub async fn of_applications(request: &ApiRequest) -> Result<Value> {
-    let can_read = |scope| request.caller.permissions().allows_any(AccessLevel::Read, scope);
+    let can_read = |scope| request.caller.user.permissions.allows_any(AccessLevel::Read, scope);
     let (client, lag) = (request.caller.client().await?, request.cluster.lag(RECENT_LAG_S).await?);
     let last = |source| lag.get(&source).and_then(|points| points.last());
     let mut problems = Vec::new();
@@ -205,7 +205,7 @@ pub async fn of_applications(request: &ApiRequest) -> Result<Value> {
         }
     }
     if can_read(GrantScope::Index) {
-        for index in indexes::versions(&*request.caller).await? {
+        for index in indexes::versions(&request.caller).await? {
             problems.extend(of_index(&index, last(index.lag_source())));
         }
     }

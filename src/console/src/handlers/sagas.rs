@@ -6,12 +6,12 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::node::ConsoleCaller;
 use crate::request::ApiRequest;
 use crate::text::{non_empty, non_zero, payload_json};
 use kvorum_client::SagaList;
 use kvorum_core::access::AccessLevel::{Admin, Read, Write};
 use kvorum_core::access::{GrantScope, Permissions};
+use kvorum_gateway::AdmittedCall;
 use kvorum_rpc::v1;
 use kvorum_types::{Error, Result};
 
@@ -31,7 +31,7 @@ pub struct NewestSagas {
 impl NewestSagas {
     /// Finds up to `limit` sagas that the caller may read, and that are older than the saga at the position `before`.
     pub async fn find(
-        caller: &dyn ConsoleCaller,
+        caller: &AdmittedCall,
         filter: v1::SagaFilter,
         before: Option<(u64, String)>,
         limit: usize,
@@ -72,9 +72,9 @@ impl NewestSagas {
 }
 
 /// A user who may not read all sagas must list them by name, and can't filter them by attributes.
-async fn lists(caller: &dyn ConsoleCaller, filter: &v1::SagaFilter) -> Result<Vec<SagaList>> {
+async fn lists(caller: &AdmittedCall, filter: &v1::SagaFilter) -> Result<Vec<SagaList>> {
     let client = caller.client().await?;
-    if caller.permissions().allows_all(Read, GrantScope::Saga) {
+    if caller.user.permissions.allows_all(Read, GrantScope::Saga) {
         return Ok(vec![client.sagas(filter.clone())]);
     }
     let names: BTreeSet<String> = match non_empty(&filter.name) {
@@ -111,7 +111,7 @@ fn parse_page(text: &str) -> Result<(u64, String)> {
 pub async fn list(request: &ApiRequest) -> Result<Value> {
     let limit = request.number("limit", 1..=200, 50)? as usize;
     let before = non_empty(request.text("page")).map(parse_page).transpose()?;
-    let found = NewestSagas::find(&*request.caller, parse_filter(request)?, before, limit).await?;
+    let found = NewestSagas::find(&request.caller, parse_filter(request)?, before, limit).await?;
     let last = found.sagas.keys().next().filter(|_| found.has_more);
     Ok(json!({
         "sagas": found.sagas.values().rev().map(summary_json).collect::<Value>(),
@@ -207,7 +207,7 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
         "steps": saga.steps.iter().map(step_json).collect::<Value>(),
         "history": history.iter().map(entry).collect::<Value>(),
         "history_next": next,
-        "actions": offered_actions(&saga, request.caller.permissions()),
+        "actions": offered_actions(&saga, &request.caller.user.permissions),
     }))
 }
 
@@ -233,7 +233,7 @@ pub async fn control(request: &ApiRequest) -> Result<Value> {
         let reply = client.send_control(v1::SagaControl { id, action, reason, ..Default::default() }).await?;
         Ok(json!({ "changed": !reply.no_change }))
     };
-    request.caller.audited(GrantScope::Saga, ("console.saga", &target), Box::pin(send)).await
+    request.audited(GrantScope::Saga, ("console.saga", &target), Box::pin(send)).await
 }
 
 #[cfg(test)]

@@ -18,12 +18,16 @@ struct LoginBody {
 
 pub async fn log_in(request: &ApiRequest) -> Result<Value> {
     let LoginBody { user, password } = request.json()?;
-    let reply = request.caller.log_in(v1::LoginRequest { user, password, lifetime_s: 0 }).await?;
+    let reply = request
+        .caller
+        .node
+        .log_in(&request.caller.caller, v1::LoginRequest { user, password, lifetime_s: 0 })
+        .await?;
     Ok(json!({ "token": reply.token, "lifetime_s": reply.lifetime_s }))
 }
 
 pub async fn get(request: &ApiRequest) -> Result<Value> {
-    let permissions = request.caller.permissions();
+    let permissions = &request.caller.user.permissions;
     let can_read = |scope| permissions.allows_any(AccessLevel::Read, scope);
     let prefixes = |level| -> Vec<String> {
         if permissions.allows_range(level, &KeyRange::all()) {
@@ -36,7 +40,7 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
         grants.map(|grant| key_text(&grant.target)).collect()
     };
     Ok(json!({
-        "user": request.caller.user(),
+        "user": request.user(),
         "readable_prefixes": prefixes(AccessLevel::Read),
         "writable_prefixes": prefixes(AccessLevel::Write),
         "can_read": {

@@ -24,7 +24,8 @@ async fn call<R: Message + Default>(
     name: &str,
     message: impl Message,
 ) -> Result<R, ApiError> {
-    let reply = request.caller.call_temporal(name, &message.encode_to_vec()).await?;
+    let reply =
+        request.cluster.node.call_temporal(request.caller.clone(), name, &message.encode_to_vec()).await?;
     R::decode(reply)
         .map_err(|error| Error::corrupt(format!("can't decode the reply of {name}: {error}")).into())
 }
@@ -115,7 +116,7 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
         page = read(request, "GetWorkflowExecutionHistory", history).await?;
     }
     let can_end = info.status() == WorkflowExecutionStatus::Running
-        && request.caller.permissions().allows(AccessLevel::Write, GrantScope::Namespace, namespace);
+        && request.caller.user.permissions.allows(AccessLevel::Write, GrantScope::Namespace, namespace);
     Ok(json!({
         "workflow": summary_json(&info),
         "now_unix_ms": kvorum_node::measurements::now_unix_ms(),
@@ -142,7 +143,7 @@ struct WorkflowActionBody {
 pub async fn control(request: &ApiRequest) -> Result<Value> {
     let WorkflowActionBody { namespace, id, run, action, reason } = request.json()?;
     let (target, workflow_execution) = (format!("{action} {namespace} {id}"), execution(&id, &run));
-    let identity = request.caller.user().map_or("console".to_owned(), |user| format!("{user} (console)"));
+    let identity = request.user().map_or("console".to_owned(), |user| format!("{user} (console)"));
     let send = async {
         let sent = match action.as_str() {
             "cancel" => {
@@ -171,5 +172,5 @@ pub async fn control(request: &ApiRequest) -> Result<Value> {
         };
         sent.map(|()| json!({})).map_err(|error| to_error(error, ErrorKind::Undetermined))
     };
-    request.caller.audited(GrantScope::Namespace, ("console.workflow", &target), Box::pin(send)).await
+    request.audited(GrantScope::Namespace, ("console.workflow", &target), Box::pin(send)).await
 }

@@ -1,7 +1,7 @@
 //! One step of catching up, for all watchers of a stream that are behind.
 
 use crate::call::{EtcdCall, MEMORY_PATIENCE};
-use crate::hub::CaughtUp;
+use crate::events::hub::CaughtUp;
 use crate::range_set::RangeSet;
 use kvorum_memory::{Purpose, Reservation};
 use kvorum_pacing::Backoff;

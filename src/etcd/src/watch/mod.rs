@@ -1,5 +1,5 @@
 //! `Watch`. A stream has any number of watchers. Each of them is either *attached*, and receives its events from the
-//! [hub](crate::hub), or *behind*, and catches up from the changelog:
+//! [hub](crate::events::hub), or *behind*, and catches up from the changelog:
 //!
 //! ```text
 //! create with a recent revision ------------------------> attached <--+

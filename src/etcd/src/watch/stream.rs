@@ -14,14 +14,15 @@ use tonic::{Code, Status};
 use super::catch_up::{self, ReservedRevisions};
 use super::watcher::{EtcdWatcher, FRAGMENT_BYTES, UnsentEvents};
 use super::watchers::StreamWatchers;
-use crate::call::{EtcdCall, MessageStream};
+use crate::call::EtcdCall;
 use crate::errors::{self, OrStatus};
+use crate::events::revision::{RevisionBatch, RevisionEvents, event_bytes, lacks_previous, timestamp};
+use crate::events::window::HubDelivery;
 use crate::keys::selected;
 use crate::pb::watch_request::RequestUnion;
 use crate::pb::{WatchCreateRequest, WatchRequest, WatchResponse};
-use crate::revision::{RevisionBatch, RevisionEvents, event_bytes, lacks_previous, timestamp};
-use crate::turns::LIGHT_WORK_BYTES;
-use crate::window::HubDelivery;
+use kvorum_gateway::LIGHT_WORK_BYTES;
+use kvorum_gateway::MessageStream;
 use kvorum_memory::Purpose;
 use kvorum_types::{Error, ErrorKind, KeyRange};
 
@@ -41,7 +42,7 @@ const MAX_WATCHERS: usize = 32 * 1024;
 const NO_WATCHER: i64 = -1;
 
 pub fn watch(call: EtcdCall, requests: MessageStream<WatchRequest>) -> MessageStream<WatchResponse> {
-    let requires_leader = call.requires_leader;
+    let requires_leader = call.requires_leader();
     let responses = async_stream::try_stream! {
         let mut stream = WatchStream::new(call, requests);
         let _memory = stream.call.memory.reserve(Purpose::Streams, STREAM_BYTES).or_status()?;
@@ -168,7 +169,7 @@ impl WatchStream {
         };
         tokio::select! {
             biased;
-            () = self.call.api.stopping.cancelled() => return Err(errors::stopped()),
+            () = self.call.admitted.node.stopping().cancelled() => return Err(errors::stopped()),
             finished = step => self.finish_step(finished.map_err(|_| errors::stopped())?)?,
             Some(request) = self.requests.next() => self.handle(request?).await?,
             () = std::future::ready(()), if !self.outbox.is_empty() => {}
@@ -382,7 +383,7 @@ impl WatchStream {
         let now = Instant::now();
         if position != self.last_progress.0 {
             self.last_progress = (position, now);
-        } else if self.call.requires_leader && now >= self.last_progress.1 + STALL_TIMEOUT {
+        } else if self.call.requires_leader() && now >= self.last_progress.1 + STALL_TIMEOUT {
             return Err(errors::no_leader());
         } else if now >= self.last_progress.1 + MAX_SILENCE {
             return Err(interrupted("the node can't read the changelog"));

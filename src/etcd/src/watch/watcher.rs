@@ -8,11 +8,11 @@ use tonic::Status;
 
 use crate::call::{EtcdCall, MEMORY_PATIENCE};
 use crate::errors::{self, OrStatus};
+use crate::events::revision::{RevisionEvents, event_bytes, event_key, lacks_previous, timestamp};
 use crate::keys::detached;
 use crate::pb::event::EventType;
 use crate::pb::watch_create_request::FilterType;
 use crate::pb::{Event, WatchCreateRequest};
-use crate::revision::{RevisionEvents, event_bytes, event_key, lacks_previous, timestamp};
 use kvorum_memory::{Purpose, Reservation};
 use kvorum_types::limits::KEYS_PER_READ;
 use kvorum_types::{ErrorKind, KeyRange};

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 
 use super::watcher::EtcdWatcher;
-use crate::hub::WatchHub;
-use crate::range_index::RangeIndex;
+use crate::events::hub::WatchHub;
+use crate::events::range_index::RangeIndex;
+use crate::events::revision::{RevisionBatch, event_key};
+use crate::events::window::{HubDelivery, MAX_STREAM_RANGES, StreamId};
 use crate::range_set::RangeSet;
-use crate::revision::{RevisionBatch, event_key};
-use crate::window::{HubDelivery, MAX_STREAM_RANGES, StreamId};
 use kvorum_types::limits::MAX_SUBSCRIBED_RANGES;
 
 /// Limits the work that a stream does at a time: watchers times revisions must not exceed this number.

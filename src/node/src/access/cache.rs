@@ -11,7 +11,7 @@
 //! ```
 
 use std::collections::HashMap;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
@@ -19,9 +19,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::record::read_rules;
 use super::tokens::{unix_now_s, verify_token};
-use crate::caller::Principal;
 use crate::member::Member;
-use kvorum_core::access::{AccessRules, Permissions, ROOT_USER, UserRecord};
+use kvorum_core::access::{AccessRules, UserRecord};
+use kvorum_gateway::{Principal, UserRights};
 use kvorum_raft::task;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
 use kvorum_types::{Error, Result, Timestamp};
@@ -32,28 +32,6 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a request waits for a refresh.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// A user, and what this user may do.
-pub struct UserRights {
-    pub name: String,
-    pub record: UserRecord,
-    pub permissions: Permissions,
-}
-
-impl UserRights {
-    /// Returns the user's quota for memory, or 0 if there is none.
-    pub fn memory_quota_bytes(&self) -> usize {
-        usize::try_from(u64::from(self.record.quota.memory_mib) << 20).unwrap_or(usize::MAX)
-    }
-
-    pub fn root() -> Arc<Self> {
-        static ROOT: LazyLock<Arc<UserRights>> = LazyLock::new(|| {
-            let permissions = Permissions::unrestricted();
-            Arc::new(UserRights { name: ROOT_USER.into(), record: UserRecord::default(), permissions })
-        });
-        ROOT.clone()
-    }
-}
 
 #[derive(Default)]
 pub struct RulesSnapshot {

@@ -4,28 +4,18 @@
 
 use bytes::Bytes;
 
-use super::cache::UserRights;
 use kvorum_core::access::AccessLevel::{self, Admin, Read, Write};
 use kvorum_core::access::GrantScope;
+use kvorum_gateway::{UserRights, lacks};
 use kvorum_rpc::convert::printable;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::session_request::Request;
-use kvorum_types::{Error, KeyRange, Result};
+use kvorum_types::{KeyRange, Result};
 
 /// Checks the requests of one user. All methods return `Denied` if a permission is missing.
 #[derive(Clone, Copy)]
 pub struct RequestCheck<'a> {
     pub user: &'a UserRights,
-}
-
-/// Returns the error for a missing permission. `what` is the object of the request.
-pub fn lacks(user: &UserRights, level: AccessLevel, what: &str) -> Error {
-    Error::denied(format!(
-        "user {} has no {} permission for {what}. Nothing was done: an administrator can grant it with `kvorum role \
-         grant`",
-        user.name,
-        level.name()
-    ))
 }
 
 impl RequestCheck<'_> {

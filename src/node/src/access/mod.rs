@@ -23,11 +23,12 @@ mod quotas;
 mod check;
 mod filter;
 
-pub use cache::{RulesCache, UserRights};
-pub use check::{RequestCheck, lacks};
+pub use cache::RulesCache;
+pub use check::RequestCheck;
 pub use delegation::DelegatedClients;
 pub use filter::{filter_error, filter_reply};
+pub use kvorum_gateway::{UserRights, lacks};
 pub use login::Passwords;
-pub use quotas::{QuotaPermit, Quotas};
+pub use quotas::Quotas;
 pub use record::{CHANGE_RULES, GET_RULES, answer, change_rules};
 pub use tokens::{issue_token, new_token_key};

@@ -3,12 +3,12 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::cache::UserRights;
+use kvorum_gateway::{QuotaPermit, UserRights};
 use kvorum_types::Error;
 use kvorum_types::Result;
 
@@ -35,24 +35,6 @@ impl RateLimiter {
             pause => return Err(pause),
         }
         Ok(())
-    }
-}
-
-/// Counts towards a limit until it is dropped.
-pub struct QuotaPermit(Arc<AtomicU64>, u64);
-
-impl QuotaPermit {
-    /// Adds `amount` to `used`, unless the sum would exceed `limit`. If nothing is in use, any amount is allowed.
-    pub fn take(used: &Arc<AtomicU64>, amount: u64, limit: u64) -> Option<Self> {
-        let before = used.fetch_add(amount, Ordering::Relaxed);
-        let permit = Self(used.clone(), amount);
-        (before == 0 || before + amount <= limit).then_some(permit)
-    }
-}
-
-impl Drop for QuotaPermit {
-    fn drop(&mut self) {
-        self.0.fetch_sub(self.1, Ordering::Relaxed);
     }
 }
 
@@ -111,14 +93,5 @@ mod tests {
         let later = start + Duration::from_secs(60);
         assert_eq!(admitted(later), 100);
         assert_eq!(limiter.admit(100, later), Err(Duration::from_millis(10)));
-    }
-
-    #[test]
-    fn a_request_above_the_limit_runs_alone() {
-        let used = Arc::default();
-        let large = QuotaPermit::take(&used, 20, 10).expect("nothing else is in use");
-        assert!(QuotaPermit::take(&used, 1, 10).is_none());
-        drop(large);
-        assert_eq!(used.load(Ordering::Relaxed), 0);
     }
 }

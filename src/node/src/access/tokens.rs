@@ -5,8 +5,8 @@ use std::time::SystemTime;
 
 use ring::hmac;
 
-use crate::caller::VerifiedToken;
 use kvorum_core::access::TokenKey;
+use kvorum_gateway::VerifiedToken;
 
 pub fn new_token_key() -> TokenKey {
     // This generator is cryptographically secure, and is seeded by the operating system.

@@ -25,6 +25,7 @@ use crate::security::NodeSecurity;
 use kvorum_client::Client;
 use kvorum_core::access::{AccessLevel, GrantScope, Permissions};
 use kvorum_core::txn::TxnCommit;
+use kvorum_gateway::GrpcMethod;
 use kvorum_memory::MemoryLimit;
 use kvorum_rpc::convert::{SagaPart, printable};
 use kvorum_rpc::v1;
@@ -43,6 +44,14 @@ pub trait Feature: Send + Sync + 'static {
 
     /// The name in requests, grants and keys. Must not contain `/`.
     fn name(&self) -> &'static str;
+
+    /// Returns the feature's own gRPC methods; see [`kvorum_gateway::GrpcService`].
+    fn methods() -> Vec<GrpcMethod>
+    where
+        Self: Sized,
+    {
+        Vec::new()
+    }
 
     /// The internal keys of the feature's rows. The default range is in the system shard, and is part of backups.
     fn keyspace(&self) -> KeyRange {
@@ -151,11 +160,12 @@ impl SharedValues {
 #[derive(Clone, Copy)]
 pub struct FeatureEntry {
     create: fn(Arc<FeatureContext>) -> Arc<dyn Feature>,
+    pub methods: fn() -> Vec<GrpcMethod>,
 }
 
 impl FeatureEntry {
     pub const fn of<F: Feature>() -> Self {
-        Self { create: |node| Arc::new(F::new(node)) }
+        Self { create: |node| Arc::new(F::new(node)), methods: F::methods }
     }
 }
 

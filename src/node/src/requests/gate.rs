@@ -11,14 +11,14 @@ use parking_lot::Mutex;
 use tracing::{Instrument, Span};
 
 use super::dispatch::Dispatcher;
-use super::overload::ConcurrencyLimit;
 use super::reply_memory::{self, ReplyForecast, ReplyMemory};
 use super::request_kind::{self, RequestKind};
 use crate::access::{self, Quotas, RequestCheck, RulesCache, UserRights};
-use crate::audit::AuditLog;
-use crate::caller::{Caller, Principal};
 use crate::config::NodeConfig;
 use crate::measurements::{TrafficClass, TrafficRecorder, now_unix_ms};
+use kvorum_gateway::ConcurrencyLimit;
+use kvorum_gateway::audit::AuditLog;
+use kvorum_gateway::{Caller, Principal};
 use kvorum_memory::CallMemory;
 use kvorum_replica::wait_times::WaitTimes;
 use kvorum_rpc::trace::{self, TRACE_TARGET};

@@ -60,7 +60,7 @@ impl InFlightRequests {
     fn begin<'a>(&self, count: &'a AtomicU32, limit: u32, what: &str) -> Result<InFlightGuard<'a>> {
         let before = count.fetch_add(1, Ordering::Relaxed);
         let guard = InFlightGuard(count);
-        if before >= limit && !super::overload::may_exceed(limit, before.into()) {
+        if before >= limit && !kvorum_gateway::may_exceed(limit, before.into()) {
             return Err(Error::overloaded(format!(
                 "node {} is overloaded: it already has {limit} {what}. Retry on another replica, or later",
                 self.node

@@ -5,7 +5,6 @@
 pub mod backup;
 pub mod consumers;
 pub mod history;
-pub mod overload;
 pub mod reply_memory;
 pub mod request_kind;
 pub mod restore;

@@ -11,205 +11,155 @@
 //! [`kvorum_core::health`] defines when a node is live and ready.
 //!
 //! With TLS, all paths except those of the console need the permission to read the cluster's status. The console checks its own
-//! requests. For health checks without credentials, [`serve_probes`]
+//! requests. For health checks without credentials, [`HttpPort::only_probes`]
 //! provides `/livez`, `/healthz` and `/readyz` on a separate port.
 
 mod gauges;
 mod help;
-mod listener;
 mod probes;
 mod status;
 
-use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use axum::extract::{ConnectInfo, Request, State};
-use axum::http::{StatusCode, Uri, header};
-use axum::middleware::{self, Next};
+use axum::Json;
+use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{MethodRouter, get};
-use axum::{Json, Router};
 use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
 use serde_json::json;
 use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
 
-use self::listener::{HttpListener, HttpPeer};
 use kvorum_console::Console;
+use kvorum_gateway::{CallHead, CallRoute, ConnectionSlots, GatewayNode, PortHandler, PortSettings, admit};
+use kvorum_memory::{CallMemory, Purpose};
 use kvorum_rpc::v1::GetStatusReply;
-use kvorum_tls::{Acceptor, RemotePeer};
+use kvorum_tls::{Acceptor, HttpVersion};
 use kvorum_types::{Error, ErrorKind, Result};
 
 pub use gauges::render as render_metrics;
 pub use status::{problem_json, status_json};
 
-/// Provides the node's status to the HTTP endpoints. The `kvorum` command implements this trait, so that the
-/// node itself doesn't depend on HTTP.
-pub trait StatusSource: Send + Sync + 'static {
-    /// Returns the node's current status, or `Unavailable` while the node starts.
-    fn status(&self) -> BoxFuture<'_, Result<GetStatusReply>>;
+/// Further connections are closed, so that they can't use up the node's file descriptors.
+const MAX_CONNECTIONS: usize = 256;
 
-    /// Returns the node's console, or `Unavailable` while the node starts.
-    fn console(&self) -> Result<&Console>;
-
-    /// Checks that the sender of a request for `path` may use it. `authorization` is the header of this name. Called
-    /// only if the listener uses TLS.
-    fn authorize<'a>(
-        &'a self,
-        peer: &'a RemotePeer,
-        authorization: Option<&'a str>,
-        path: &'a str,
-    ) -> BoxFuture<'a, Result<()>>;
-
-    /// Runs the handler of a request, and sends its response, within the node's memory limit.
-    fn limit_memory<'a>(&'a self, handler: HttpHandler<'a>) -> HttpHandler<'a>;
+/// The parts of a node that its HTTP endpoints need.
+pub struct NodeHandle {
+    /// The state that all ports share.
+    pub gateway: Arc<dyn GatewayNode>,
+    /// The web console of the node.
+    pub console: Console,
 }
 
-/// The future that handles an HTTP request.
-pub type HttpHandler<'a> = BoxFuture<'a, Response<tonic::body::Body>>;
-
-#[derive(Clone)]
-struct Gateway {
-    source: Arc<dyn StatusSource>,
-    metrics: PrometheusHandle,
+/// An HTTP port. It opens before the node, so that health checks already work while the node is starting.
+pub struct HttpPort {
+    /// Set when the node has started.
+    pub node: Arc<OnceLock<NodeHandle>>,
+    /// The certificates, if the port uses TLS and checks credentials.
+    pub tls: Option<Acceptor>,
+    /// The recorder of the metrics.
+    pub metrics: PrometheusHandle,
+    /// Whether the port serves only the status codes of the health checks.
+    pub only_probes: bool,
 }
 
-/// Serves HTTP on `listener` until `shutdown` completes. Requests in progress are still answered.
-///
-/// # Errors
-///
-/// `Unavailable` if the listener fails.
-pub async fn serve(
-    listener: TcpListener,
-    tls: Option<Acceptor>,
-    source: Arc<dyn StatusSource>,
-    metrics: PrometheusHandle,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) -> Result<()> {
-    help::register();
-    let gateway = Gateway { source, metrics };
-    let mut router =
-        routes().into_iter().fold(Router::new(), |router, (path, route)| router.route(path, route));
-    if tls.is_some() {
-        router = router.layer(middleware::from_fn_with_state(gateway.clone(), authorize));
+/// Returns all paths of an [`HttpPort`], except those of the console.
+pub fn paths() -> [&'static str; 5] {
+    ["/healthz", "/livez", "/readyz", "/metrics", "/status"]
+}
+
+impl PortHandler for HttpPort {
+    fn node(&self, _: &CallHead) -> Option<&Arc<dyn GatewayNode>> {
+        self.node.get().map(|node| &node.gateway)
     }
-    // The layer above doesn't apply to a fallback that is added after it.
-    let router =
-        router.fallback(console).layer(middleware::from_fn_with_state(gateway.clone(), limit_memory));
-    run(HttpListener::new(listener, tls), router.with_state(gateway), shutdown).await
+
+    fn handle(self: Arc<Self>, head: Box<CallHead>, body: Body) -> BoxFuture<'static, Response<Body>> {
+        Box::pin(async move {
+            let response = match head.path() {
+                "/healthz" | "/livez" | "/readyz" if self.only_probes => {
+                    self.status_page(head).await.status().into_response()
+                }
+                _ if self.only_probes => StatusCode::NOT_FOUND.into_response(),
+                path if paths().contains(&path) => self.status_page(head).await,
+                _ => self.console(head, body).await,
+            };
+            response.map(Body::new)
+        })
+    }
 }
 
-/// Serves `/livez`, `/healthz` and `/readyz` without TLS and credentials. The replies have only a status code.
-///
-/// # Errors
-///
-/// `Unavailable` if the listener fails.
-pub async fn serve_probes(
-    listener: TcpListener,
-    source: Arc<dyn StatusSource>,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) -> Result<()> {
-    type Source = State<Arc<dyn StatusSource>>;
-    let live = get(async |State(source): Source| probes::liveness(source.status().await).0);
-    let ready = get(async |State(source): Source, uri: Uri| probes::readiness(source.status().await, &uri).0);
-    let router = Router::new()
-        .route("/healthz", live.clone())
-        .route("/livez", live)
-        .route("/readyz", ready)
-        .with_state(source);
-    run(HttpListener::new(listener, None), router, shutdown).await
-}
-
-async fn run(
-    listener: HttpListener,
-    router: Router,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) -> Result<()> {
-    axum::serve(listener, router.into_make_service_with_connect_info::<HttpPeer>())
-        .with_graceful_shutdown(shutdown)
-        .await
-        .map_err(|error| Error::unavailable(format!("the HTTP listener failed: {error}")))
-}
-
-fn routes() -> [(&'static str, MethodRouter<Gateway>); 5] {
-    [
-        ("/healthz", get(livez)),
-        ("/livez", get(livez)),
-        ("/readyz", get(readyz)),
-        ("/metrics", get(metrics_text)),
-        ("/status", get(status_page)),
-    ]
-}
-
-/// Returns all paths that [`serve`] provides, except those of the console.
-pub fn paths() -> Vec<&'static str> {
-    routes().into_iter().map(|(path, _)| path).collect()
-}
-
-async fn limit_memory(State(gateway): State<Gateway>, request: Request, next: Next) -> Response {
-    let handler = Box::pin(async { next.run(request).await.map(tonic::body::Body::new) });
-    gateway.source.limit_memory(handler).await.map(axum::body::Body::new)
-}
-
-async fn authorize(
-    State(gateway): State<Gateway>,
-    ConnectInfo(HttpPeer(peer)): ConnectInfo<HttpPeer>,
-    request: Request,
-    next: Next,
-) -> Response {
-    let (head, body) = request.into_parts();
-    let authorization =
-        head.headers.get(header::AUTHORIZATION).map(|value| value.to_str().unwrap_or_default());
-    match gateway.source.authorize(&peer, authorization, head.uri.path()).await {
-        Ok(()) => next.run(Request::from_parts(head, body)).await,
-        Err(error) if error.kind != ErrorKind::Denied => {
-            error_response(StatusCode::SERVICE_UNAVAILABLE, &error)
+impl HttpPort {
+    /// Serves the port until `stopping` is cancelled. Requests in progress are still answered.
+    pub fn serve(self, listener: TcpListener, stopping: CancellationToken) -> BoxFuture<'static, ()> {
+        if !self.only_probes {
+            help::register();
         }
-        Err(error) if authorization.is_none() && peer.certificate_name().is_none() => {
-            ([(header::WWW_AUTHENTICATE, "Bearer")], error_response(StatusCode::UNAUTHORIZED, &error))
-                .into_response()
+        let mut settings = PortSettings::new(self.tls.clone(), ConnectionSlots::new(MAX_CONNECTIONS, None));
+        settings.version = HttpVersion::Http1;
+        kvorum_gateway::serve(listener, settings, Arc::new(self), stopping)
+    }
+
+    fn started(&self) -> Result<&NodeHandle> {
+        self.node.get().ok_or_else(|| Error::unavailable("the node is starting"))
+    }
+
+    async fn console(&self, head: Box<CallHead>, body: Body) -> Response {
+        match self.started() {
+            Ok(node) => node.console.handle(head, axum::body::Body::new(body)).await,
+            Err(error) => error_response(StatusCode::SERVICE_UNAVAILABLE, &error),
         }
-        Err(error) => error_response(StatusCode::FORBIDDEN, &error),
+    }
+
+    async fn status_page(&self, head: Box<CallHead>) -> Response {
+        let (uri, is_read) = (head.http.uri.clone(), matches!(head.http.method, Method::GET | Method::HEAD));
+        let has_credentials =
+            head.header(header::AUTHORIZATION).or(head.connection.peer.certificate_name()).is_some();
+        match self.authorize(head).await {
+            Ok(()) if is_read => {
+                render(&uri, self.started().map(|node| node.gateway.status()), &self.metrics)
+            }
+            Ok(()) => (StatusCode::METHOD_NOT_ALLOWED, [(header::ALLOW, "GET,HEAD")]).into_response(),
+            Err(error) if error.kind != ErrorKind::Denied => {
+                error_response(StatusCode::SERVICE_UNAVAILABLE, &error)
+            }
+            Err(error) if has_credentials => error_response(StatusCode::FORBIDDEN, &error),
+            Err(error) => {
+                ([(header::WWW_AUTHENTICATE, "Bearer")], error_response(StatusCode::UNAUTHORIZED, &error))
+                    .into_response()
+            }
+        }
+    }
+
+    async fn authorize(&self, head: Box<CallHead>) -> Result<()> {
+        if self.tls.is_some() {
+            admit(&self.started()?.gateway, head, CallRoute::READ_CLUSTER).await?;
+        } else if let Some(node) = self.node.get() {
+            // A health check must not fail for lack of memory.
+            CallMemory::current().open(node.gateway.memory().node_account().reservation(Purpose::Requests));
+        }
+        Ok(())
     }
 }
 
-async fn console(
-    State(gateway): State<Gateway>,
-    ConnectInfo(HttpPeer(peer)): ConnectInfo<HttpPeer>,
-    request: Request,
-) -> Response {
-    match gateway.source.console() {
-        Ok(console) => console.handle(&peer, request).await,
-        Err(error) => error_response(StatusCode::SERVICE_UNAVAILABLE, &error),
-    }
+/// Renders one of the [`paths`].
+fn render(uri: &Uri, status: Result<GetStatusReply>, metrics: &PrometheusHandle) -> Response {
+    let (code, json) = match (uri.path(), status) {
+        ("/metrics", status) => {
+            let content_type = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
+            return (content_type, gauges::render(metrics, status.ok().as_ref())).into_response();
+        }
+        ("/status", Ok(status)) => (StatusCode::OK, status_json(&status)),
+        ("/status", Err(error)) => return error_response(StatusCode::SERVICE_UNAVAILABLE, &error),
+        ("/readyz", status) => probes::readiness(status, uri),
+        (_, status) => probes::liveness(status),
+    };
+    (code, Json(json)).into_response()
 }
 
 fn error_response(status: StatusCode, error: &Error) -> Response {
     (status, Json(json!({ "error": { "kind": error.kind.name(), "message": error.message } })))
         .into_response()
-}
-
-async fn readyz(State(gateway): State<Gateway>, uri: Uri) -> Response {
-    let (code, body) = probes::readiness(gateway.source.status().await, &uri);
-    (code, Json(body)).into_response()
-}
-
-async fn livez(State(gateway): State<Gateway>) -> Response {
-    let (code, body) = probes::liveness(gateway.source.status().await);
-    (code, Json(body)).into_response()
-}
-
-async fn metrics_text(State(gateway): State<Gateway>) -> Response {
-    let status = gateway.source.status().await.ok();
-    let content_type = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
-    (content_type, gauges::render(&gateway.metrics, status.as_ref())).into_response()
-}
-
-async fn status_page(State(gateway): State<Gateway>) -> Response {
-    match gateway.source.status().await {
-        Ok(status) => Json(status_json(&status)).into_response(),
-        Err(error) => error_response(StatusCode::SERVICE_UNAVAILABLE, &error),
-    }
 }
 
 #[cfg(test)]
@@ -219,37 +169,20 @@ mod tests {
     use metrics_exporter_prometheus::PrometheusBuilder;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-    struct FixedStatus(Result<GetStatusReply>);
-
-    impl StatusSource for FixedStatus {
-        fn status(&self) -> BoxFuture<'_, Result<GetStatusReply>> {
-            Box::pin(async { self.0.clone() })
-        }
-
-        fn console(&self) -> Result<&Console> {
-            Err(Error::unavailable("there is no console"))
-        }
-
-        fn authorize(&self, _: &RemotePeer, _: Option<&str>, _: &str) -> BoxFuture<'static, Result<()>> {
-            panic!("credentials must not be checked without TLS")
-        }
-
-        fn limit_memory<'a>(&'a self, handler: HttpHandler<'a>) -> HttpHandler<'a> {
-            handler
-        }
+    async fn page(status: GetStatusReply, path: &'static str) -> (StatusCode, String) {
+        let response =
+            render(&Uri::from_static(path), Ok(status), &PrometheusBuilder::new().build_recorder().handle());
+        let (head, body) = response.into_parts();
+        let body = axum::body::to_bytes(body, usize::MAX).await.expect("a body");
+        (head.status, String::from_utf8_lossy(&body).into_owned())
     }
 
-    async fn get_path(source: FixedStatus, path: &str) -> (String, String) {
+    async fn get_while_starting(path: &str) -> (String, String) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("an address");
         let metrics = PrometheusBuilder::new().build_recorder().handle();
-        let server = kvorum_raft::task::spawn(serve(
-            listener,
-            None,
-            Arc::new(source),
-            metrics,
-            std::future::pending(),
-        ));
+        let port = HttpPort { node: Arc::default(), tls: None, metrics, only_probes: false };
+        let server = tokio::spawn(port.serve(listener, CancellationToken::new()));
         let mut socket = tokio::net::TcpStream::connect(address).await.expect("connected");
         let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
         socket.write_all(request.as_bytes()).await.expect("written");
@@ -267,18 +200,17 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_is_not_ready_while_it_starts() {
-        assert!(get_path(FixedStatus(Ok(serving(1))), "/readyz").await.0.contains("200"));
-        let starting = FixedStatus(Err(Error::unavailable("starting")));
-        let (head, body) = get_path(starting, "/readyz").await;
+        assert_eq!(page(serving(1), "/readyz").await.0, 200);
+        let (head, body) = get_while_starting("/readyz").await;
         assert!(head.contains("503") && body.contains("starting"), "{head} {body}");
     }
 
     #[tokio::test]
     async fn all_endpoints_reply() {
-        assert!(get_path(FixedStatus(Ok(serving(0))), "/healthz").await.0.contains("200"));
-        assert!(get_path(FixedStatus(Ok(serving(0))), "/metrics").await.0.contains("200"));
-        let (_, body) = get_path(FixedStatus(Ok(serving(3))), "/status").await;
+        assert_eq!(page(serving(0), "/healthz").await.0, 200);
+        assert_eq!(page(serving(0), "/metrics").await.0, 200);
+        let (_, body) = page(serving(3), "/status").await;
         assert!(body.contains("\"state\":\"serving\"") && body.contains("\"leader\":3"), "{body}");
-        assert!(get_path(FixedStatus(Ok(serving(3))), "/").await.1.contains("there is no console"));
+        assert!(get_while_starting("/").await.1.contains("the node is starting"));
     }
 }

@@ -6,13 +6,15 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use super::matching::TaskMatcher;
 use crate::calls::WorkflowCall;
-use crate::host::{NamespaceAccess, TemporalCaller, TemporalNode};
 use crate::namespaces::NamespaceCache;
 use crate::router::EngineRouter;
+use kvorum_core::access::{AccessLevel, GrantScope};
+use kvorum_gateway::{AdmittedCall, CallRoute, GatewayNode, UserRights, lacks};
+use kvorum_rpc::convert::printable;
+use kvorum_types::Error;
 use kvorum_workflow::api::common::{SearchAttributes, WorkflowExecution};
 use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::token::WorkerToken;
@@ -21,25 +23,28 @@ use kvorum_workflow::{ApiResult, ObjectName, checks};
 /// A call that waits ends this long before the client's deadline, so that the client still receives the response.
 const DEADLINE_MARGIN: Duration = Duration::from_secs(1);
 
+/// The permission that a call needs for its namespace.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NamespaceAccess {
+    Read,
+    Write,
+    Admin,
+    /// Only administrators of the cluster may make the call.
+    Cluster,
+}
+
 /// The Temporal API of a node.
 pub struct TemporalApi {
-    pub(crate) node: Arc<dyn TemporalNode>,
+    pub(crate) node: Arc<dyn GatewayNode>,
     pub(crate) namespaces: Arc<NamespaceCache>,
     pub(super) matcher: Arc<TaskMatcher>,
-    pub(crate) stopping: CancellationToken,
     router: OnceCell<EngineRouter>,
 }
 
 impl TemporalApi {
-    /// Creates the API. Waiting calls end when `stopping` is cancelled.
-    pub fn new(node: Arc<dyn TemporalNode>, stopping: CancellationToken) -> Arc<Self> {
-        Arc::new(Self {
-            node,
-            namespaces: Arc::default(),
-            matcher: Arc::default(),
-            stopping,
-            router: OnceCell::new(),
-        })
+    /// Creates the API. Waiting calls end when the node stops.
+    pub fn new(node: Arc<dyn GatewayNode>) -> Arc<Self> {
+        Arc::new(Self { node, namespaces: Arc::default(), matcher: Arc::default(), router: OnceCell::new() })
     }
 
     pub(crate) async fn router(&self) -> ApiResult<&EngineRouter> {
@@ -49,21 +54,43 @@ impl TemporalApi {
 
 pub struct TemporalCall {
     pub api: Arc<TemporalApi>,
-    pub caller: Arc<dyn TemporalCaller>,
+    pub admitted: Arc<AdmittedCall>,
     /// Use it only after [`authorize`](Self::authorize) or [`namespace`](Self::namespace).
     pub router: EngineRouter,
     /// The permission that the call needs.
     pub access: NamespaceAccess,
-    /// The client's deadline.
-    pub deadline: Option<Instant>,
     /// The namespace for which the call was authorized.
     pub subject: OnceLock<String>,
 }
 
 impl TemporalCall {
+    /// Checks the caller's current permissions, and writes a denial to the audit log.
+    pub async fn check(&self, access: NamespaceAccess, namespace: &str) -> ApiResult<()> {
+        let check = |user: &UserRights| {
+            let level = match access {
+                NamespaceAccess::Read => AccessLevel::Read,
+                NamespaceAccess::Write => AccessLevel::Write,
+                NamespaceAccess::Admin => AccessLevel::Admin,
+                NamespaceAccess::Cluster => {
+                    return CallRoute::ADMIN.rule.check(&self.admitted.caller.principal, user);
+                }
+            };
+            if user.permissions.allows(level, GrantScope::Namespace, namespace) {
+                return Ok(());
+            }
+            Err(lacks(user, level, &format!("the namespace {}", printable(namespace.as_bytes()))))
+        };
+        Ok(self.admitted.check(&check).await.map_err(Error::from)?)
+    }
+
+    /// Whether the caller may read a namespace. Writes nothing to the audit log.
+    pub fn may_read(&self, namespace: &str) -> bool {
+        self.admitted.user.permissions.allows(AccessLevel::Read, GrantScope::Namespace, namespace)
+    }
+
     /// Checks that the caller may make this call for a namespace, which doesn't have to exist.
     pub async fn authorize(&self, namespace: &str) -> ApiResult<()> {
-        self.caller.check(self.access, namespace).await?;
+        self.check(self.access, namespace).await?;
         self.subject.get_or_init(|| namespace.to_owned());
         Ok(())
     }
@@ -118,9 +145,9 @@ impl TemporalCall {
 
     /// Returns how long the call may wait for something, in milliseconds.
     pub fn wait_ms(&self, max: Duration) -> u64 {
-        let left = self
-            .deadline
-            .map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(Instant::now()));
+        let deadline = self.admitted.head.deadline;
+        let left =
+            deadline.map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(Instant::now()));
         // With a short deadline, wait until the client gives up. It would otherwise repeat the call without a pause.
         let wait = if left > 2 * DEADLINE_MARGIN { left - DEADLINE_MARGIN } else { left + DEADLINE_MARGIN };
         wait.min(max).as_millis() as u64

@@ -42,7 +42,7 @@ pub async fn cluster_info(
     let store = concat!("kvorum ", env!("CARGO_PKG_VERSION"));
     Ok(rpc::GetClusterInfoResponse {
         server_version: SERVER_VERSION.to_owned(),
-        cluster_id: call.api.node.cluster_id().unwrap_or_default(),
+        cluster_id: call.api.node.cluster().map(|id| id.to_string()).unwrap_or_default(),
         cluster_name: CLUSTER_NAME.to_owned(),
         history_shard_count: kvorum_types::codec::keyspace::SAGA_PARTITIONS as i32,
         persistence_store: store.to_owned(),

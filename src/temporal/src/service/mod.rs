@@ -15,5 +15,5 @@ mod transactions;
 pub mod workers;
 pub mod workflows;
 
-pub use call::{TemporalApi, TemporalCall};
+pub use call::{NamespaceAccess, TemporalApi, TemporalCall};
 pub use transactions::add_to_commit;

@@ -1,8 +1,7 @@
 //! Calls about namespaces and their search attributes.
 
-use super::call::TemporalCall;
+use super::call::{NamespaceAccess, TemporalCall};
 use crate::calls::{NamespaceChange, ShardCall};
-use crate::host::NamespaceAccess;
 use crate::listing::{check_page_token, page_entries};
 use kvorum_types::codec;
 use kvorum_workflow::api::{operator, service as rpc};
@@ -34,7 +33,7 @@ async fn check_changelog_prefix(
     prefix: Option<&String>,
 ) -> ApiResult<()> {
     let Some(prefix) = prefix else { return Ok(()) };
-    call.caller.check(NamespaceAccess::Cluster, namespace).await?;
+    call.check(NamespaceAccess::Cluster, namespace).await?;
     let message = format!("{CHANGELOG_PREFIX} can have at most {MAX_CHANGELOG_PREFIX_BYTES} bytes");
     require(prefix.len() <= MAX_CHANGELOG_PREFIX_BYTES, &message)
 }
@@ -52,7 +51,7 @@ async fn readable_page(
             call.router.call(0, &ShardCall::ListNamespaces(token.into(), page_entries(page_size))).await?;
         for entry in page.entries() {
             let namespace: Namespace = codec::decode(entry, "a namespace")?;
-            namespaces.extend(call.caller.may_read(&namespace.name).then_some(namespace));
+            namespaces.extend(call.may_read(&namespace.name).then_some(namespace));
         }
         token = page.next_token();
         // A token is the name of a namespace, so it must not be one that is hidden from the caller.

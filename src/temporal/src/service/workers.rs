@@ -35,7 +35,7 @@ async fn poll(
     rate_per_s: Option<f64>,
 ) -> ApiResult<Option<DispatchedTask>> {
     call.namespace(&namespace).await?;
-    if call.deadline.is_some_and(|deadline| deadline < Instant::now() + MIN_POLL) {
+    if call.admitted.head.deadline.is_some_and(|deadline| deadline < Instant::now() + MIN_POLL) {
         return Err(ApiError::precondition("Context timeout is too short."));
     }
     checks::length("Identity", &identity)?;

@@ -1,7 +1,7 @@
 //! The source of events for all watches of a node.
 //!
 //! While watch streams are open, the hub reads the changelog with a single subscription, and keeps the newest revisions
-//! in a [window](crate::window) of fixed size. It never waits for a client. Streams that need older revisions read them
+//! in a [window](super::window) of fixed size. It never waits for a client. Streams that need older revisions read them
 //! from the changelog, a few streams at a time.
 
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::revision::{RevisionBatch, RevisionEvents, timestamp};
+use super::window::{BATCH_BYTES, RevisionWindow, StreamId};
 use crate::keys::{KeyPrefix, all_keys};
-use crate::node::EtcdNode;
 use crate::range_set::RangeSet;
-use crate::revision::{RevisionBatch, RevisionEvents, timestamp};
-use crate::turns::LIGHT_WORK_BYTES;
-use crate::window::{BATCH_BYTES, RevisionWindow, StreamId};
 use kvorum_client::{ChangeEvent, ChangeStream, Changes, Client, Since, SubscribeOptions};
+use kvorum_gateway::GatewayNode;
+use kvorum_gateway::LIGHT_WORK_BYTES;
 use kvorum_memory::{CallMemory, FairTurns, Purpose, Reservation};
 use kvorum_pacing::Backoff;
 use kvorum_types::{Error, KeyRange, Result};
@@ -33,7 +33,7 @@ const SUBSCRIPTION_TIMEOUT: Duration = Duration::from_secs(30);
 const LINGER: Duration = Duration::from_secs(5);
 
 pub struct WatchHub {
-    node: Arc<dyn EtcdNode>,
+    node: Arc<dyn GatewayNode>,
     prefix: KeyPrefix,
     window: Mutex<RevisionWindow>,
     max_window_bytes: usize,
@@ -55,8 +55,8 @@ pub struct CaughtUp {
 }
 
 impl WatchHub {
-    pub fn new(node: Arc<dyn EtcdNode>, prefix: KeyPrefix) -> Arc<Self> {
-        let share_bytes = node.node_memory().max_bytes();
+    pub fn new(node: Arc<dyn GatewayNode>, prefix: KeyPrefix) -> Arc<Self> {
+        let share_bytes = node.memory().node_account().max_bytes();
         Arc::new(Self {
             node,
             prefix,
@@ -91,7 +91,7 @@ impl WatchHub {
     }
 
     async fn run(self: Arc<Self>) {
-        let mut memory = self.node.node_memory().reservation(Purpose::Streams);
+        let mut memory = self.node.memory().node_account().reservation(Purpose::Streams);
         let feed = async {
             loop {
                 let Err(error) = self.subscribe(&mut memory).await;

@@ -1,10 +1,10 @@
-//! The origin of a request.
+//! The sender of a request, and its rights.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
-use kvorum_core::access::{NODE_USER, ROOT_USER, TokenKey};
-use kvorum_types::{Error, Result};
+use kvorum_core::access::{AccessLevel, NODE_USER, Permissions, ROOT_USER, TokenKey, UserRecord};
+use kvorum_types::Error;
 
 /// An authenticated caller.
 #[derive(Clone, Debug)]
@@ -36,10 +36,6 @@ pub struct VerifiedToken {
     pub expires_unix_s: u64,
 }
 
-tokio::task_local! {
-    static CURRENT: Caller;
-}
-
 impl Principal {
     /// Returns the principal for the name in a verified certificate, or for a name that a node has forwarded.
     pub fn named(name: &str) -> Self {
@@ -62,18 +58,36 @@ impl Principal {
 
 impl Caller {
     pub const THIS_NODE: Self = Self { principal: Principal::Node, addr: None };
+}
 
-    /// Runs the handler of a gRPC call. In the handler, [`current`](Self::current) returns this caller.
-    pub fn scope<F: Future>(self, handler: F) -> impl Future<Output = F::Output> {
-        CURRENT.scope(self, handler)
+/// A user, and what this user may do.
+pub struct UserRights {
+    pub name: String,
+    pub record: UserRecord,
+    pub permissions: Permissions,
+}
+
+impl UserRights {
+    /// Returns the user's quota for memory, or 0 if there is none.
+    pub fn memory_quota_bytes(&self) -> usize {
+        usize::try_from(u64::from(self.record.quota.memory_mib) << 20).unwrap_or(usize::MAX)
     }
 
-    /// Returns the caller of the gRPC call that this task is handling.
-    ///
-    /// # Errors
-    ///
-    /// `Denied` outside of such a call.
-    pub fn current() -> Result<Self> {
-        CURRENT.try_with(Self::clone).map_err(|_| Error::denied("the caller of this request is unknown"))
+    pub fn root() -> Arc<Self> {
+        static ROOT: LazyLock<Arc<UserRights>> = LazyLock::new(|| {
+            let permissions = Permissions::unrestricted();
+            Arc::new(UserRights { name: ROOT_USER.into(), record: UserRecord::default(), permissions })
+        });
+        ROOT.clone()
     }
+}
+
+/// Returns the error for a missing permission. `what` is the object of the request.
+pub fn lacks(user: &UserRights, level: AccessLevel, what: &str) -> Error {
+    Error::denied(format!(
+        "user {} has no {} permission for {what}. Nothing was done: an administrator can grant it with `kvorum role \
+         grant`",
+        user.name,
+        level.name()
+    ))
 }

@@ -15,9 +15,9 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 
-use crate::range_index::RangeIndex;
+use super::range_index::RangeIndex;
+use super::revision::{RevisionBatch, RevisionEvents, event_key};
 use crate::range_set::RangeSet;
-use crate::revision::{RevisionBatch, RevisionEvents, event_key};
 
 /// The size of the revisions that a stream receives at a time.
 pub const BATCH_BYTES: usize = 1024 * 1024;

@@ -14,7 +14,6 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::access::QuotaPermit;
 use kvorum_memory::{CallMemory, MemoryAccount};
 use kvorum_types::{Error, Result};
 
@@ -26,6 +25,24 @@ const RETRY_SPACING: Duration = Duration::from_micros(500);
 /// The maximum number of logins in progress, including those whose request has not arrived yet.
 const MAX_LOGINS: u32 = 1024;
 const MAX_WAITING_CALLS: u32 = 64 * 1024;
+
+/// Counts towards a limit until it is dropped.
+pub struct QuotaPermit(Arc<AtomicU64>, u64);
+
+impl QuotaPermit {
+    /// Adds `amount` to `used`, unless the sum would exceed `limit`. If nothing is in use, any amount is allowed.
+    pub fn take(used: &Arc<AtomicU64>, amount: u64, limit: u64) -> Option<Self> {
+        let before = used.fetch_add(amount, Ordering::Relaxed);
+        let permit = Self(used.clone(), amount);
+        (before == 0 || before + amount <= limit).then_some(permit)
+    }
+}
+
+impl Drop for QuotaPermit {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::Relaxed);
+    }
+}
 
 /// Which limit counts a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -117,6 +134,15 @@ impl ConcurrencyLimit {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_request_above_the_limit_runs_alone() {
+        let used = Arc::default();
+        let large = QuotaPermit::take(&used, 20, 10).expect("nothing else is in use");
+        assert!(QuotaPermit::take(&used, 1, 10).is_none());
+        drop(large);
+        assert_eq!(used.load(Ordering::Relaxed), 0);
+    }
 
     #[test]
     fn a_caller_who_uses_up_a_limit_does_not_lock_out_the_others() {

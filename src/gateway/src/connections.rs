@@ -20,10 +20,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep};
-use tonic::transport::server::Connected;
 
+use crate::overload::QuotaPermit;
 use kvorum_memory::{CallMemory, MemoryAccount, MemoryLimit, Purpose, Reservation};
-use kvorum_node::memory_plan::CONNECTION_BYTES;
 use kvorum_rpc::batching::AfterReadyTasks;
 use kvorum_tls::{Acceptor, HttpVersion, RemotePeer, ServerStream};
 use kvorum_types::Result;
@@ -34,6 +33,12 @@ const MAX_CONNECTIONS: usize = 16 * 1024;
 /// The data that a client can send on all streams of a connection before the node reads it. h2 0.4.20 also derives from it
 /// how many small frames may be unread: one for each 512 bytes. It closes a connection that has more.
 pub const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+/// The memory for the buffers of a connection without calls.
+pub const CONNECTION_BYTES: usize = 48 * 1024;
+/// The operating system closes a connection whose client accepts no data for this time. That frees the pieces of
+/// responses that the HTTP server has already taken.
+#[cfg(target_os = "linux")]
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit on open files that a node requests from the operating system.
 const TARGET_FILES: u64 = 64 * 1024;
 /// The maximum number of open files of the store.
@@ -89,30 +94,39 @@ impl FileBudget {
     }
 }
 
-/// The connections that a node can still accept, on all gRPC ports together.
+/// The connections that one or several ports can still accept.
 #[derive(Clone)]
 pub struct ConnectionSlots {
     permits: Arc<Semaphore>,
-    memory: Arc<MemoryLimit>,
+    count: usize,
+    /// `None` for the HTTP ports, which open before the node. Their few connections count towards no other limit.
+    memory: Option<Arc<MemoryLimit>>,
 }
 
 impl ConnectionSlots {
-    pub fn new(count: usize, memory: Arc<MemoryLimit>) -> Self {
-        Self { permits: Arc::new(Semaphore::new(count)), memory }
+    pub fn new(count: usize, memory: Option<Arc<MemoryLimit>>) -> Self {
+        Self { permits: Arc::new(Semaphore::new(count)), count, memory }
     }
 
     fn take(&self) -> Option<ConnectionSlot> {
         let _permit = self.permits.clone().try_acquire_owned().ok()?;
-        let mut buffers = self.memory.node_account().reservation(Purpose::Connections);
-        buffers.force_size(CONNECTION_BYTES);
-        Some(ConnectionSlot { _permit, _buffers: buffers, account: self.memory.connection_account() })
+        let _buffers = self.memory.as_ref().map(|memory| {
+            let mut buffers = memory.node_account().reservation(Purpose::Connections);
+            buffers.force_size(CONNECTION_BYTES);
+            buffers
+        });
+        Some(ConnectionSlot {
+            _permit,
+            _buffers,
+            account: self.memory.as_deref().map(MemoryLimit::connection_account),
+        })
     }
 }
 
 struct ConnectionSlot {
     _permit: OwnedSemaphorePermit,
-    _buffers: Reservation,
-    account: MemoryAccount,
+    _buffers: Option<Reservation>,
+    account: Option<MemoryAccount>,
 }
 
 /// An accepted connection. It counts towards the maximum number of connections until it is dropped.
@@ -127,6 +141,17 @@ pub struct IncomingConnection {
 }
 
 impl IncomingConnection {
+    pub fn info(&self, stream_window_bytes: usize) -> ConnectionInfo {
+        let (peer, account) = (self.stream.peer().clone(), self.slot.account.clone());
+        ConnectionInfo {
+            peer,
+            account,
+            permits: Mutex::default(),
+            stream_window_bytes,
+            windows: Arc::default(),
+        }
+    }
+
     /// Lets the other ready tasks run before each small write, so that their responses share one system call.
     pub fn combine_writes(self) -> Self {
         Self { write_turn: Some(AfterReadyTasks::default()), ..self }
@@ -159,7 +184,7 @@ pub fn incoming(
     tls: Option<Acceptor>,
     version: HttpVersion,
     slots: ConnectionSlots,
-) -> impl Stream<Item = io::Result<IncomingConnection>> {
+) -> impl Stream<Item = IncomingConnection> {
     async_stream::stream! {
         let mut last_warning: Option<Instant> = None;
         loop {
@@ -172,8 +197,8 @@ pub fn incoming(
                     // Dropping `stream` closes the connection, so that the client can immediately try another
                     // node.
                     None => format!(
-                        "the limit of connections is reached ({MAX_CONNECTIONS}, or less with a low `ulimit -n` or \
-                         --memory-mib)"
+                        "the limit of connections is reached ({}; for gRPC, it depends on `ulimit -n` and --memory-mib)",
+                        slots.count
                     ),
                 },
                 Err(error) if is_connection_error(&error) => continue,
@@ -199,11 +224,26 @@ fn connection(
     (tls, version): (Option<&Acceptor>, HttpVersion),
     slot: ConnectionSlot,
     preface_timeout: Duration,
-) -> io::Result<IncomingConnection> {
-    crate::socket::configure(&stream)?;
+) -> IncomingConnection {
+    if let Err(error) = configure(&stream) {
+        tracing::debug!(%error, "can't set the options of a socket");
+    }
+    // The HTTP port has its own copy of the certificates. The node reloads the same files every second, and logs a
+    // warning if that fails.
+    if matches!(version, HttpVersion::Http1)
+        && let Some(Err(error)) = tls.map(Acceptor::reload)
+    {
+        tracing::debug!(%error, "using the previous certificates for HTTP");
+    }
     let stream = ServerStream::new(stream, addr, tls, version);
     let preface = Some((PREFACE_BYTES, Box::pin(sleep(preface_timeout))));
-    Ok(IncomingConnection { stream, slot, preface, write_turn: None })
+    IncomingConnection { stream, slot, preface, write_turn: None }
+}
+
+fn configure(stream: &TcpStream) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    socket2::SockRef::from(stream).set_tcp_user_timeout(Some(WRITE_TIMEOUT))?;
+    stream.set_nodelay(true)
 }
 
 /// Whether an error of `accept` affects only one connection, for example because the client has already
@@ -214,13 +254,13 @@ fn is_connection_error(error: &io::Error) -> bool {
 }
 
 /// The state that all calls of a connection share.
-#[derive(Clone)]
 pub struct ConnectionInfo {
     pub peer: Arc<RemotePeer>,
-    /// Without TLS, the memory of the calls counts towards this account.
-    pub account: MemoryAccount,
-    /// For each user of the connection, a value that is dropped when the connection is closed.
-    attached: Arc<Mutex<HashMap<String, Box<dyn Send>>>>,
+    /// Without TLS, the memory of the calls counts towards this account. `None` on the HTTP ports.
+    pub(crate) account: Option<MemoryAccount>,
+    /// Counts the connection towards the quota of each of its users.
+    permits: Mutex<HashMap<String, QuotaPermit>>,
+    stream_window_bytes: usize,
     windows: Arc<Mutex<ConnectionWindows>>,
 }
 
@@ -251,8 +291,9 @@ impl Drop for StreamWindow {
 }
 
 impl ConnectionInfo {
-    /// Reserves the memory for a stream of the current call whose flow-control window has `size_bytes`.
-    pub fn reserve_window(&self, size_bytes: usize) -> Result<StreamWindow> {
+    /// Reserves the memory for the flow-control window of the current call.
+    pub(crate) fn reserve_window(&self) -> Result<StreamWindow> {
+        let size_bytes = self.stream_window_bytes;
         let ConnectionWindows { streams_bytes, memory } = &mut *self.windows.lock();
         memory
             .get_or_insert_with(|| CallMemory::current().reservation(Purpose::Connections))
@@ -261,31 +302,13 @@ impl ConnectionInfo {
         Ok(StreamWindow { connection: self.windows.clone(), size_bytes })
     }
 
-    /// If this is the first call of a user on the connection, keeps the result of `create` until the connection is
-    /// closed.
-    pub fn attach_once<T: Send + 'static>(
-        &self,
-        user: &str,
-        create: impl FnOnce() -> Result<T>,
-    ) -> Result<()> {
-        let mut attached = self.attached.lock();
-        if !attached.contains_key(user) {
-            attached.insert(user.to_owned(), Box::new(create()?));
+    /// If this is the first call of a user on the connection, keeps the result of `count` until the connection is closed.
+    pub(crate) fn count_once(&self, user: &str, count: impl FnOnce() -> Result<QuotaPermit>) -> Result<()> {
+        let mut permits = self.permits.lock();
+        if self.account.is_some() && !permits.contains_key(user) {
+            permits.insert(user.to_owned(), count()?);
         }
         Ok(())
-    }
-}
-
-impl Connected for IncomingConnection {
-    type ConnectInfo = ConnectionInfo;
-
-    fn connect_info(&self) -> ConnectionInfo {
-        ConnectionInfo {
-            peer: self.stream.peer().clone(),
-            account: self.slot.account.clone(),
-            attached: Arc::default(),
-            windows: Arc::default(),
-        }
     }
 }
 
@@ -357,7 +380,7 @@ mod tests {
     use super::*;
 
     fn two_slots() -> ConnectionSlots {
-        ConnectionSlots::new(2, Arc::new(MemoryLimit::new(1 << 30)))
+        ConnectionSlots::new(2, Some(Arc::new(MemoryLimit::new(1 << 30))))
     }
 
     #[test]
@@ -381,7 +404,7 @@ mod tests {
         let mut connections = Vec::new();
         for _ in 0..2 {
             clients.push(TcpStream::connect(addr).await.expect("connected"));
-            connections.push(accepted.next().await.expect("endless").expect("accepted"));
+            connections.push(accepted.next().await.expect("accepted"));
         }
         let mut third = TcpStream::connect(addr).await.expect("connected");
         let closed = async { third.read(&mut [0]).await };
@@ -391,7 +414,7 @@ mod tests {
         }
         connections.pop();
         let _fourth = TcpStream::connect(addr).await.expect("connected");
-        accepted.next().await.expect("endless").expect("accepted after another connection was closed");
+        accepted.next().await.expect("accepted after another connection was closed");
     }
 
     #[tokio::test]
@@ -399,7 +422,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let mut client = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connected");
         let mut accepted = Box::pin(incoming(listener, None, HttpVersion::Both, two_slots()));
-        let mut connection = accepted.next().await.expect("endless").expect("accepted").combine_writes();
+        let mut connection = accepted.next().await.expect("accepted").combine_writes();
         for byte in 0..3 {
             let mut write = Box::pin(connection.write_u8(byte));
             assert!(futures::poll!(&mut write).is_pending());
@@ -416,8 +439,7 @@ mod tests {
         let mut client = TcpStream::connect(addr).await.expect("connected");
         let accepted = listener.accept().await.expect("accepted");
         let permit = slots.take().expect("a slot");
-        let mut silent = connection(accepted, (None, HttpVersion::Http2), permit, Duration::from_millis(1))
-            .expect("a connection");
+        let mut silent = connection(accepted, (None, HttpVersion::Http2), permit, Duration::from_millis(1));
         client.write_all(&[1; PREFACE_BYTES - 1]).await.expect("written");
         let error = silent.read_exact(&mut [0; PREFACE_BYTES]).await.expect_err("one byte is missing");
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
@@ -427,8 +449,7 @@ mod tests {
         let mut client = TcpStream::connect(addr).await.expect("connected");
         let accepted = listener.accept().await.expect("accepted");
         let permit = slots.take().expect("a slot");
-        let mut active =
-            connection(accepted, (None, HttpVersion::Http2), permit, PREFACE_TIMEOUT).expect("a connection");
+        let mut active = connection(accepted, (None, HttpVersion::Http2), permit, PREFACE_TIMEOUT);
         client.write_all(&[1; PREFACE_BYTES]).await.expect("written");
         active.read_exact(&mut [0; PREFACE_BYTES]).await.expect("received");
         assert!(active.preface.is_none(), "the preface is complete");

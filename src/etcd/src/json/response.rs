@@ -7,11 +7,34 @@ use std::io::{self, Write};
 
 use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use prost::encoding::{decode_key, decode_varint};
-use prost_reflect::{Kind, MessageDescriptor};
+use prost_reflect::{Kind, MessageDescriptor, MethodDescriptor};
+use tonic::Status;
+
+use crate::errors::OrStatus;
+use kvorum_gateway::FRAME_HEADER_BYTES;
+use kvorum_memory::Reservation;
+
+/// Converts the response in a gRPC frame. In a stream, the JSON is a line with the field `result`. If the JSON doesn't
+/// fit into `memory`, the reservation grows first.
+pub fn response(method: &MethodDescriptor, frame: &[u8], memory: &mut Reservation) -> Result<Bytes, Status> {
+    let failed = |error| Status::internal(format!("can't convert the response to JSON: {error}"));
+    let (output, message) = (method.output(), &frame[FRAME_HEADER_BYTES..]);
+    let (before, after) = if method.is_server_streaming() { (r#"{"result":"#, "}\n") } else { ("", "") };
+    let json_bytes = before.len() + size_bytes(&output, message).map_err(failed)? + after.len();
+    if memory.size_bytes() > 0 {
+        memory.resize(frame.len() + json_bytes).or_status()?;
+    }
+    let mut text = Vec::with_capacity(json_bytes);
+    text.extend_from_slice(before.as_bytes());
+    write_message(&output, message, &mut text).map_err(failed)?;
+    text.extend_from_slice(after.as_bytes());
+    Ok(text.into())
+}
 
 /// Returns the size of the JSON of a message.
-pub fn size_bytes(descriptor: &MessageDescriptor, message: &[u8]) -> io::Result<usize> {
+fn size_bytes(descriptor: &MessageDescriptor, message: &[u8]) -> io::Result<usize> {
     let mut counter = ByteCounter(0);
     write_message(descriptor, message, &mut counter)?;
     Ok(counter.0)
@@ -31,7 +54,7 @@ impl Write for ByteCounter {
 }
 
 /// A destination for JSON.
-pub trait JsonOutput: Write {
+trait JsonOutput: Write {
     fn write_base64(&mut self, data: &[u8]) -> io::Result<()>;
 }
 
@@ -48,7 +71,7 @@ impl JsonOutput for Vec<u8> {
     }
 }
 
-pub fn write_message(
+fn write_message(
     descriptor: &MessageDescriptor,
     mut message: &[u8],
     json: &mut impl JsonOutput,

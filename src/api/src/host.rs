@@ -1,0 +1,140 @@
+//! Connects [`kvorum_gateway`] to this node.
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use tokio_util::sync::CancellationToken;
+
+use crate::services::access::AccessService;
+use kvorum_client::Client;
+use kvorum_cluster::lifecycle::NodeCore;
+use kvorum_cluster::status;
+use kvorum_gateway::audit::AuditLog;
+use kvorum_gateway::{CallLimits, Caller, GatewayNode, OpenResponses, Principal, QuotaPermit, UserRights};
+use kvorum_memory::{MemoryLimit, Purpose};
+use kvorum_node::memory_plan::MemoryPlan;
+use kvorum_raft::{AlignedTimer, task};
+use kvorum_rpc::v1;
+use kvorum_types::{ClusterId, Result};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The state that all ports of a node share.
+pub struct GatewayHost {
+    core: Arc<NodeCore>,
+    access: AccessService,
+    call_limits: CallLimits,
+    responses: Arc<OpenResponses>,
+}
+
+impl GatewayHost {
+    pub fn start(core: Arc<NodeCore>) -> Arc<dyn GatewayNode> {
+        let responses = Arc::<OpenResponses>::default();
+        task::spawn(watch_memory(Arc::downgrade(&core), responses.clone()));
+        let call_limits = CallLimits::new(core.config().max_requests);
+        Arc::new(Self { access: AccessService::new(core.clone()), core, call_limits, responses })
+    }
+}
+
+#[tonic::async_trait]
+impl GatewayNode for GatewayHost {
+    fn uses_tls(&self) -> bool {
+        self.core.security().uses_tls()
+    }
+
+    fn cluster(&self) -> Result<ClusterId> {
+        Ok(self.core.member()?.cluster())
+    }
+
+    fn check_no_rival(&self) -> Result<()> {
+        self.core.member().map_or(Ok(()), |member| member.check_no_rival())
+    }
+
+    fn status(&self) -> v1::GetStatusReply {
+        self.core.status()
+    }
+
+    fn is_ready(&self) -> bool {
+        self.core.member().is_ok_and(|member| status::is_serving(&member))
+    }
+
+    fn stopping(&self) -> &CancellationToken {
+        self.core.stopping()
+    }
+
+    fn memory(&self) -> &MemoryLimit {
+        self.core.memory()
+    }
+
+    fn responses(&self) -> &OpenResponses {
+        &self.responses
+    }
+
+    fn call_limits(&self) -> &CallLimits {
+        &self.call_limits
+    }
+
+    fn audit(&self) -> &AuditLog {
+        &self.core.security().audit
+    }
+
+    async fn authenticate(&self, token: &str) -> Result<Principal> {
+        self.core.gate()?.rules().authenticate(token).await
+    }
+
+    async fn rights(&self, principal: &Principal) -> Result<Arc<UserRights>> {
+        match principal {
+            Principal::User { .. } => self.core.gate()?.rules().rights(principal).await,
+            Principal::Anonymous | Principal::Node | Principal::Root => Ok(UserRights::root()),
+        }
+    }
+
+    fn count_connection(&self, user: &UserRights) -> Result<QuotaPermit> {
+        self.core.gate()?.quotas().open_connection(user)
+    }
+
+    fn count_request(&self, user: &UserRights) -> Result<()> {
+        self.core.gate()?.quotas().count_request(user)
+    }
+
+    async fn client(&self) -> Result<Client> {
+        self.core.client().await
+    }
+
+    async fn client_of(&self, user: &str) -> Result<Client> {
+        self.core.client_of(user).await
+    }
+
+    async fn log_in(&self, caller: &Caller, request: v1::LoginRequest) -> Result<v1::LoginReply> {
+        self.access.log_in(caller, request).await
+    }
+
+    async fn list_access(&self) -> Result<v1::ListAccessReply> {
+        self.access.list().await
+    }
+
+    async fn change_access(&self, caller: &Caller, request: v1::ChangeAccessRequest) -> Result<()> {
+        self.access.change(caller, request).await
+    }
+}
+
+/// Cancels unread responses, and publishes the metrics of the memory, until the node stops.
+#[allow(clippy::cast_precision_loss, reason = "a gauge is a float; sizes stay far below 2^53")]
+async fn watch_memory(core: Weak<NodeCore>, responses: Arc<OpenResponses>) {
+    let mut timer = AlignedTimer::new(CHECK_INTERVAL);
+    while let Some(core) = core.upgrade().filter(|core| !core.stopping().is_cancelled()) {
+        let (memory, plan) = (core.memory(), MemoryPlan::new(core.config().memory_mib));
+        let cancelled = responses.cancel_unread(Instant::now(), memory.node_account().is_memory_short());
+        metrics::counter!("kvorum_unread_responses_total").increment(cancelled);
+        metrics::gauge!("kvorum_memory_limit_bytes").set(plan.limit_bytes as f64);
+        for (part, size_bytes) in plan.parts() {
+            metrics::gauge!("kvorum_memory_budget_bytes", "part" => part).set(size_bytes as f64);
+        }
+        for purpose in Purpose::ALL {
+            let used_bytes = memory.used_bytes(purpose);
+            metrics::gauge!("kvorum_memory_used_bytes", "purpose" => purpose.name()).set(used_bytes as f64);
+        }
+        drop(core);
+        timer.tick().await;
+    }
+}

@@ -1,0 +1,109 @@
+//! gRPC's standard services for health checks and reflection. tonic implements them.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt};
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
+use tonic::body::Body;
+use tonic::codegen::http::{HeaderMap, Request, Response};
+use tonic::{Code, Status};
+use tonic_health::ServingStatus;
+use tonic_health::server::{HealthReporter, health_reporter};
+use tower::ServiceExt;
+use tower::util::BoxCloneSyncService;
+
+use kvorum_gateway::{
+    CallRoute, GatewayNode, GrpcMethod, GrpcService, MessageReader, MessageStream, ServiceCall, frame,
+};
+use kvorum_memory::{CallMemory, Purpose};
+use kvorum_raft::{AlignedTimer, task};
+use kvorum_rpc::{DESCRIPTORS, convert};
+use kvorum_types::{Error, Result};
+
+const MAX_REQUEST_BYTES: usize = 16 * 1024;
+/// The reflection service keeps the buffer of its largest response.
+const REFLECTION_BYTES: usize = 512 * 1024;
+const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
+
+type TonicService = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+
+/// Returns the methods for the health of the node, and of the services to which `methods` belong.
+pub fn health(node: Arc<dyn GatewayNode>, methods: &[GrpcMethod]) -> Vec<GrpcMethod> {
+    let (reporter, service) = health_reporter();
+    let names = methods.iter().filter_map(|method| method.path.split('/').nth(1)).chain([""]);
+    task::spawn(report_health(node, reporter, names.map(str::to_owned).collect()));
+    let handler = |call: ServiceCall<TonicService>, requests: MessageReader| async move {
+        let request = requests.only_message(call.head.path()).await?;
+        forward(call, futures::stream::iter([Ok(request)]).boxed()).await
+    };
+    GrpcService::new("grpc.health.v1.Health", CallRoute::ANY_GRANT, TonicService::new(service))
+        .max_request_bytes(MAX_REQUEST_BYTES)
+        .duplex("Check", handler)
+        .duplex("Watch", handler)
+        .finish()
+}
+
+/// Updates the gRPC health status. It has the same meaning as `/readyz`.
+async fn report_health(node: Arc<dyn GatewayNode>, reporter: HealthReporter, services: BTreeSet<String>) {
+    let mut timer = AlignedTimer::new(HEALTH_INTERVAL);
+    while node.stopping().run_until_cancelled(timer.tick()).await.is_some() {
+        let status = if node.is_ready() { ServingStatus::Serving } else { ServingStatus::NotServing };
+        for service in &services {
+            reporter.set_service_status(service, status).await;
+        }
+    }
+    reporter.set_service_status("", ServingStatus::NotServing).await;
+}
+
+pub fn reflection() -> Result<Vec<GrpcMethod>> {
+    let service = tonic_reflection::server::Builder::configure()
+        .register_encoded_file_descriptor_set(DESCRIPTORS)
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+        .build_v1()
+        .map_err(|error| Error::corrupt(format!("can't start the gRPC reflection service: {error}")))?;
+    Ok(GrpcService::new(
+        "grpc.reflection.v1.ServerReflection",
+        CallRoute::ANY_GRANT,
+        TonicService::new(service),
+    )
+    .max_request_bytes(MAX_REQUEST_BYTES)
+    .duplex("ServerReflectionInfo", |call, requests| async move {
+        let memory = kvorum_memory::reserve(Purpose::Streams, REFLECTION_BYTES);
+        CallMemory::current().keep(memory.map_err(|error| convert::error_to_status(&error))?);
+        let requests = requests.into_stream(&call.head.connection)?;
+        forward(call, requests).await
+    })
+    .finish())
+}
+
+/// Passes the requests that the gateway has received to tonic, and returns its replies.
+async fn forward(
+    call: ServiceCall<TonicService>,
+    requests: MessageStream<Bytes>,
+) -> Result<MessageStream<Bytes>, Status> {
+    let frames = requests.map_ok(|request| Frame::data(frame(&request)));
+    let mut request = Request::new(Body::new(StreamBody::new(frames)));
+    *request.uri_mut() = call.head.http.uri.clone();
+    let Ok(mut response) = call.state.oneshot(request).await;
+    check_status(response.headers())?;
+    Ok(Box::pin(async_stream::try_stream! {
+        while let Some(frame) = response.frame().await {
+            match frame?.into_data() {
+                Ok(replies) => yield replies,
+                Err(frame) => frame.trailers_ref().map_or(Ok(()), check_status)?,
+            }
+        }
+    }))
+}
+
+fn check_status(headers: &HeaderMap) -> Result<(), Status> {
+    match Status::from_header_map(headers) {
+        Some(status) if status.code() != Code::Ok => Err(Status::new(status.code(), status.message())),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,208 @@
+//! Converts a body with JSON objects into a body with gRPC messages.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures::Stream;
+use http_body_util::BodyExt;
+use prost::Message;
+use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MethodDescriptor};
+use tokio::time::{Instant, timeout_at};
+use tonic::Status;
+use tonic::body::Body;
+
+use crate::errors::{self, OrStatus};
+use crate::pb::DESCRIPTORS;
+use crate::semantics::check_budget;
+use kvorum_gateway::{frame, run_work};
+use kvorum_memory::{CallMemory, Purpose};
+
+/// The time within which a request must arrive.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// A stream can keep an incomplete message of this size without a time limit.
+const MAX_IDLE_BYTES: usize = 1024;
+/// The memory for parsing an object or a list, and for each further element of it.
+const JSON_CONTAINER_BYTES: usize = 768;
+const JSON_ELEMENT_BYTES: usize = 128;
+/// The maximum memory for the objects, lists and elements of a request.
+const MAX_JSON_STRUCTURE_BYTES: usize = 32 * 1024 * 1024;
+
+/// Returns the descriptor of a method.
+pub fn method(grpc_path: &str) -> Option<MethodDescriptor> {
+    static POOL: LazyLock<Option<DescriptorPool>> =
+        LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).ok());
+    let (service, name) = grpc_path.strip_prefix('/')?.split_once('/')?;
+    POOL.as_ref()?.get_service_by_name(service)?.methods().find(|method| method.name() == name)
+}
+
+/// Returns a gRPC frame for each object of up to `max_bytes` in the body of the current call. If the method takes one
+/// request, an empty body stands for a request with default values.
+pub fn requests(
+    method: MethodDescriptor,
+    mut body: Body,
+    max_bytes: usize,
+) -> impl Stream<Item = Result<Bytes, Status>> {
+    let call = CallMemory::current();
+    async_stream::try_stream! {
+        let (mut buffer, mut needs_request) = (RequestBuffer::default(), !method.is_client_streaming());
+        // The memory for the buffer, which grows by doubling.
+        let mut memory = call.reservation(Purpose::Requests);
+        let mut deadline = None;
+        while let Some(data) = next_data(&mut body, deadline).await? {
+            memory.grow(2 * data.len()).or_status()?;
+            buffer.extend(&data);
+            while let Some(request) = buffer.next_object(max_bytes)? {
+                (needs_request, deadline) = (false, None);
+                let (method, parsing) = (method.clone(), call.reserve(Purpose::Requests, request.parsing_bytes).or_status()?);
+                let parse = run_work(&call, request.parsing_bytes, move || (request.into_protobuf(&method), parsing).0);
+                let framed = frame(&parse.await.or_status()??);
+                yield framed;
+            }
+            memory.shrink_to(2 * buffer.data.len());
+            // A stream may be idle, but a part of a large message must not occupy memory forever.
+            if buffer.data.len() > MAX_IDLE_BYTES {
+                deadline.get_or_insert_with(|| Instant::now() + REQUEST_TIMEOUT);
+            }
+        }
+        buffer.finish()?;
+        if needs_request {
+            yield frame(&[]);
+        }
+    }
+}
+
+async fn next_data(body: &mut Body, deadline: Option<Instant>) -> Result<Option<Bytes>, Status> {
+    let late = |_| Status::deadline_exceeded("kvorum: the request has not arrived within a minute");
+    let frame = match deadline {
+        Some(deadline) => timeout_at(deadline, body.frame()).await.map_err(late)?,
+        None => body.frame().await,
+    };
+    Ok(frame.transpose()?.map(|frame| frame.into_data().unwrap_or_default()))
+}
+
+/// A complete JSON object.
+pub struct RawRequest {
+    json: Bytes,
+    /// The memory that [`into_protobuf`](Self::into_protobuf) needs.
+    parsing_bytes: usize,
+}
+
+impl RawRequest {
+    pub fn into_protobuf(self, method: &MethodDescriptor) -> Result<Bytes, Status> {
+        let options = DeserializeOptions::new().deny_unknown_fields(false);
+        let mut json = serde_json::Deserializer::from_slice(&self.json);
+        DynamicMessage::deserialize_with_options(method.input(), &mut json, &options)
+            .map(|message| message.encode_to_vec().into())
+            .map_err(|error| errors::malformed(format_args!("invalid {}: {error}", method.input().name())))
+    }
+}
+
+/// The part of a request's body that has not been decoded yet.
+#[derive(Default)]
+pub struct RequestBuffer {
+    data: BytesMut,
+    /// The state of the search for the end of a JSON object.
+    json: JsonScan,
+}
+
+#[derive(Default)]
+struct JsonScan {
+    position: usize,
+    depth: usize,
+    in_string: bool,
+    is_escaped: bool,
+    /// The memory for the objects, lists and elements so far.
+    structure_bytes: usize,
+}
+
+impl JsonScan {
+    /// Continues the search, and returns its result once the first object is complete. Parsing an incomplete
+    /// object again after each read would take quadratic time.
+    fn find_end(&mut self, data: &[u8]) -> Option<Self> {
+        for byte in &data[self.position..] {
+            self.position += 1;
+            match byte {
+                _ if self.is_escaped => self.is_escaped = false,
+                b'\\' if self.in_string => self.is_escaped = true,
+                b'"' => self.in_string = !self.in_string,
+                b',' if !self.in_string => self.structure_bytes += JSON_ELEMENT_BYTES,
+                b'[' | b'{' if !self.in_string => {
+                    self.structure_bytes += JSON_CONTAINER_BYTES;
+                    self.depth += usize::from(*byte == b'{');
+                }
+                b'}' if !self.in_string && self.depth > 1 => self.depth -= 1,
+                b'}' if !self.in_string => return Some(std::mem::take(self)),
+                _ => {}
+            }
+        }
+        None
+    }
+}
+
+impl RequestBuffer {
+    pub fn extend(&mut self, data: &[u8]) {
+        self.data.extend_from_slice(data);
+    }
+
+    /// Removes the next object, or returns `None` if it is not complete yet.
+    pub fn next_object(&mut self, max_bytes: usize) -> Result<Option<RawRequest>, Status> {
+        let complete = self.json.find_end(&self.data);
+        let JsonScan { position, structure_bytes, .. } = *complete.as_ref().unwrap_or(&self.json);
+        if position > max_bytes {
+            return Err(errors::too_large());
+        }
+        let advice = "send fewer elements in one request";
+        check_budget("bytes for parsing JSON", structure_bytes, MAX_JSON_STRUCTURE_BYTES, advice)?;
+        let json = complete.map(|_| self.data.split_to(position).freeze());
+        if json.is_some() && self.data.len() <= MAX_IDLE_BYTES {
+            // An idle stream must not keep the memory of its largest message.
+            self.data = self.data[..].into();
+        }
+        Ok(json.map(|json| RawRequest { json, parsing_bytes: structure_bytes + 3 * position }))
+    }
+
+    /// Checks that the body has not ended within an object.
+    fn finish(&self) -> Result<(), Status> {
+        match self.data.trim_ascii() {
+            [] => Ok(()),
+            _ => Err(Status::invalid_argument("kvorum: the request is incomplete, or is not a JSON object")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pb::PutRequest;
+
+    #[test]
+    fn json_with_too_many_elements_is_refused_before_it_is_parsed() {
+        let mut buffer = RequestBuffer::default();
+        buffer.extend(format!(r#"{{"success":[{}{{}}]}}"#, "{},".repeat(100_000)).as_bytes());
+        let error = buffer.next_object(usize::MAX).err().expect("refused");
+        assert!(error.message().contains("bytes for parsing JSON"), "{error}");
+    }
+
+    #[test]
+    fn json_objects_are_found_wherever_the_body_is_divided() {
+        let body = br#" {"key":"YQ==","note":{"a":"}\"{\\"}}
+            {"key":"Yg==","lease":"7"} "#;
+        let (mut buffer, method) =
+            (RequestBuffer::default(), method("/etcdserverpb.KV/Put").expect("a method"));
+        let mut puts = Vec::new();
+        for byte in body {
+            buffer.extend(&[*byte]);
+            let put = buffer
+                .next_object(usize::MAX)
+                .expect("valid")
+                .map(|put| put.into_protobuf(&method).expect("valid"));
+            puts.extend(put.map(|put| PutRequest::decode(put).expect("a put")));
+        }
+        buffer.finish().expect("complete");
+        assert_eq!(
+            puts.iter().map(|put| (&put.key[..], put.lease)).collect::<Vec<_>>(),
+            [(&b"a"[..], 0), (b"b", 7)]
+        );
+    }
+}

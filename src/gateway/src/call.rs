@@ -1,0 +1,229 @@
+//! The admission of calls, on all ports.
+//!
+//! ```text
+//! authenticate -> authorise the route -> quotas -> reserve -> count the call
+//! ```
+//!
+//! A port calls [`admit`] before it reads the request. From then on, all memory of the call counts towards the caller's
+//! account.
+
+use std::sync::Arc;
+
+use hyper::header::{self, AsHeaderName};
+use hyper::http::request::Parts;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::audit::AuditLog;
+use crate::caller::{Caller, Principal, UserRights};
+use crate::connections::ConnectionInfo;
+use crate::overload::{CallClass, CallLimits, QuotaPermit};
+use crate::responses::OpenResponses;
+use crate::route::{CallRoute, Rejection, RouteRule};
+use kvorum_client::Client;
+use kvorum_memory::{CallMemory, MemoryAccount, MemoryLimit, Purpose};
+use kvorum_rpc::v1;
+use kvorum_types::{ClusterId, Error, Result};
+
+/// The memory for a call in addition to its messages: its task, its headers and the buffers of its codec.
+const CALL_BYTES: usize = 24 * 1024;
+
+/// What the ports need from the node. Most methods fail with `Unavailable` while the node waits for its cluster.
+#[tonic::async_trait]
+pub trait GatewayNode: Send + Sync + 'static {
+    /// Whether the node uses TLS, and therefore checks users.
+    fn uses_tls(&self) -> bool;
+    fn cluster(&self) -> Result<ClusterId>;
+    /// Fails if the addresses of this node's cluster lead to another cluster.
+    fn check_no_rival(&self) -> Result<()>;
+    fn status(&self) -> v1::GetStatusReply;
+    /// Whether the node can serve requests.
+    fn is_ready(&self) -> bool;
+    fn stopping(&self) -> &CancellationToken;
+
+    fn memory(&self) -> &MemoryLimit;
+    fn responses(&self) -> &OpenResponses;
+    fn call_limits(&self) -> &CallLimits;
+    fn audit(&self) -> &AuditLog;
+
+    /// Verifies a token.
+    async fn authenticate(&self, token: &str) -> Result<Principal>;
+    /// Returns the current rights. Fails with `Denied` if the user or the token is no longer valid.
+    async fn rights(&self, principal: &Principal) -> Result<Arc<UserRights>>;
+    /// Counts a connection towards the user's quota.
+    fn count_connection(&self, user: &UserRights) -> Result<QuotaPermit>;
+    /// Counts a request towards the user's quota.
+    fn count_request(&self, user: &UserRights) -> Result<()>;
+
+    /// Returns a client that may do everything.
+    async fn client(&self) -> Result<Client>;
+    /// Returns a client with the permissions of a user.
+    async fn client_of(&self, user: &str) -> Result<Client>;
+
+    /// Verifies a password, and issues a token. Failed logins on all ports count together.
+    async fn log_in(&self, caller: &Caller, request: v1::LoginRequest) -> Result<v1::LoginReply>;
+    /// Returns all users and roles. Only the route checks the caller's permissions.
+    async fn list_access(&self) -> Result<v1::ListAccessReply>;
+    /// Changes a user or role. Only the route checks the caller's permissions.
+    async fn change_access(&self, caller: &Caller, request: v1::ChangeAccessRequest) -> Result<()>;
+}
+
+/// A request without its body.
+#[derive(Clone)]
+pub struct CallHead {
+    pub http: Parts,
+    pub connection: Arc<ConnectionInfo>,
+    /// From the header `grpc-timeout`.
+    pub deadline: Option<Instant>,
+}
+
+impl CallHead {
+    pub fn path(&self) -> &str {
+        self.http.uri.path()
+    }
+
+    /// Returns a header. A value that is not text is returned as an empty text.
+    pub fn header(&self, name: impl AsHeaderName) -> Option<&str> {
+        self.http.headers.get(name).map(|value| value.to_str().unwrap_or_default())
+    }
+
+    pub fn is_grpc(&self) -> bool {
+        let content_type = self.http.headers.get(header::CONTENT_TYPE);
+        content_type.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+    }
+}
+
+/// A call and its authenticated caller.
+pub struct AdmittedCall {
+    pub node: Arc<dyn GatewayNode>,
+    pub head: Box<CallHead>,
+    pub route: CallRoute,
+    pub caller: Caller,
+    /// The caller's rights when the call was admitted.
+    pub user: Arc<UserRights>,
+    /// Counts the call towards the limit of its class.
+    pub(crate) permit: Option<QuotaPermit>,
+}
+
+/// The name for callers without credentials. No user can have it.
+const ANONYMOUS: &str = "(anonymous)";
+
+/// Admits the current call. Denials are written to the audit log.
+pub async fn admit(
+    node: &Arc<dyn GatewayNode>,
+    head: Box<CallHead>,
+    route: CallRoute,
+) -> Result<AdmittedCall, Rejection> {
+    let caller = Caller { principal: Principal::Anonymous, addr: Some(head.connection.peer.addr()) };
+    let mut call =
+        AdmittedCall { node: node.clone(), head, route, caller, user: UserRights::root(), permit: None };
+    // The users of a rival cluster are unknown here. After a denial, their clients would not try another node.
+    if route.rule == RouteRule::Login {
+        node.check_no_rival()?;
+    } else if node.uses_tls()
+        && let Err(rejection) = call.authenticate().await
+    {
+        node.check_no_rival()?;
+        return Err(rejection);
+    }
+    if call.is_restricted() {
+        call.head.connection.count_once(&call.user.name, || node.count_connection(&call.user))?;
+        if route.class != CallClass::Routing {
+            node.count_request(&call.user)?;
+        }
+    }
+    let mut memory = call.account().reservation(Purpose::Requests);
+    if route.rule != RouteRule::Nodes {
+        memory.grow(CALL_BYTES)?;
+    }
+    CallMemory::current().open(memory);
+    call.permit = node.call_limits().admit(route.class)?;
+    Ok(call)
+}
+
+impl AdmittedCall {
+    async fn authenticate(&mut self) -> Result<(), Rejection> {
+        let authorization = self.head.header(header::AUTHORIZATION).map(|header| header.split_once(' '));
+        let principal = match (authorization, self.head.connection.peer.certificate_name()) {
+            (Some(Some((scheme, token))), _) if scheme.eq_ignore_ascii_case("bearer") => {
+                self.node.authenticate(token.trim()).await
+            }
+            (Some(_), _) => {
+                Err(Error::denied("the header `authorization` must have the form `Bearer TOKEN`"))
+            }
+            (None, Some(name)) => Ok(Principal::named(name)),
+            (None, None) => Err(Error::denied(
+                "the request has no credentials: use a certificate (--tls-cert and --tls-key), a password (--user), or \
+                 a token (KVORUM_TOKEN)",
+            )),
+        };
+        self.caller.principal = principal.map_err(|error| Rejection::of_credentials(self.denied(error)))?;
+        self.user = self.current_rights().await?;
+        Ok(self.route.rule.check(&self.caller.principal, &self.user).map_err(|error| self.denied(error))?)
+    }
+
+    async fn current_rights(&self) -> Result<Arc<UserRights>, Rejection> {
+        let user = self.node.rights(&self.caller.principal).await;
+        user.map_err(|error| Rejection::of_credentials(self.denied(error)))
+    }
+
+    fn denied(&self, error: Error) -> Error {
+        self.node.audit().denied(&self.caller, self.head.path(), error)
+    }
+
+    fn account(&self) -> MemoryAccount {
+        let memory = self.node.memory();
+        match &self.caller.principal {
+            Principal::Node => memory.node_account().clone(),
+            Principal::Root | Principal::User { .. } => {
+                let account = memory.user_account(&self.user.name);
+                account.set_quota(self.user.memory_quota_bytes());
+                account
+            }
+            // All logins share an account, because anyone can open more connections.
+            Principal::Anonymous if self.node.uses_tls() => memory.user_account(ANONYMOUS),
+            Principal::Anonymous => {
+                self.head.connection.account.clone().unwrap_or_else(|| memory.connection_account())
+            }
+        }
+    }
+
+    /// Whether the caller is a user whose permissions depend on roles, and can change during the call.
+    pub fn is_restricted(&self) -> bool {
+        matches!(self.caller.principal, Principal::User { .. })
+    }
+
+    /// Checks that the credentials are still valid, and applies `check` to the current rights of a restricted caller.
+    /// Denials are written to the audit log.
+    pub async fn check(&self, check: &(dyn Fn(&UserRights) -> Result<()> + Sync)) -> Result<(), Rejection> {
+        if self.is_restricted() {
+            let user = self.current_rights().await?;
+            check(&user).map_err(|error| self.denied(error))?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the caller would still be admitted.
+    pub async fn check_valid(&self) -> Result<(), Rejection> {
+        self.check(&|user| match self.route.class {
+            // A session checks the permissions for each of its requests.
+            CallClass::Routing => Ok(()),
+            _ => self.route.rule.check(&self.caller.principal, user),
+        })
+        .await
+    }
+
+    /// Returns a client with the caller's permissions. During a login with TLS, it has none.
+    pub async fn client(&self) -> Result<Client> {
+        if self.node.uses_tls() {
+            self.node.client_of(self.caller.principal.name().unwrap_or(ANONYMOUS)).await
+        } else {
+            self.node.client().await
+        }
+    }
+
+    /// Runs an administrative action, and writes it to the audit log. `entry` contains the action and its target.
+    pub async fn audited<T>(&self, entry: (&str, &str), run: impl Future<Output = Result<T>>) -> Result<T> {
+        self.node.audit().record(&self.caller, entry, run).await
+    }
+}

@@ -1,0 +1,199 @@
+//! The table of the methods of a gRPC API, and the steps of each call.
+//!
+//! Handlers take and return encoded messages. So this code is compiled only once, and not for each method.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use http_body::Frame;
+use http_body_util::StreamBody;
+use hyper::Response;
+use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
+use tokio::time::{Instant, timeout_at};
+use tonic::Status;
+use tonic::body::Body;
+
+use crate::call::{AdmittedCall, CallHead, GatewayNode, admit};
+use crate::caller::Principal;
+use crate::gzip;
+use crate::layers::{ONLY_GZIP, PortHandler, deadline_exceeded};
+use crate::messages::{GrpcDialect, MessageReader, MessageStream, compress_frame};
+use crate::overload::CallClass;
+use crate::responses::trailers;
+use crate::route::{CallRoute, MAX_LOGIN_BYTES, RouteRule};
+
+static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+static ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
+const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
+const GZIP: HeaderValue = HeaderValue::from_static("gzip");
+const SUCCESS: HeaderValue = HeaderValue::from_static("0");
+
+/// The encoded replies to a call, each with its frame header.
+pub enum GrpcReplies {
+    One(Bytes),
+    /// Ends after the first error.
+    Stream(MessageStream<Bytes>),
+}
+
+pub type HandlerFuture = BoxFuture<'static, Result<GrpcReplies, Status>>;
+
+pub enum MethodHandler {
+    /// Takes one request, for which the memory has been reserved.
+    Single(Box<dyn Fn(Arc<AdmittedCall>, Bytes) -> HandlerFuture + Send + Sync>),
+    /// Reads a stream of requests.
+    Streaming(Box<dyn Fn(Arc<AdmittedCall>, MessageReader) -> HandlerFuture + Send + Sync>),
+}
+
+pub struct GrpcMethod {
+    /// For example `/kvorum.v1.Kv/Put`.
+    pub path: String,
+    pub route: CallRoute,
+    pub max_request_bytes: usize,
+    pub handler: MethodHandler,
+}
+
+/// All methods of a port.
+pub struct GrpcApi {
+    pub node: Arc<dyn GatewayNode>,
+    dialect: &'static GrpcDialect,
+    methods: HashMap<String, GrpcMethod, foldhash::fast::FixedState>,
+    successes: Option<metrics::Counter>,
+}
+
+impl GrpcApi {
+    /// # Panics
+    ///
+    /// If two methods have the same path.
+    pub fn new(
+        node: Arc<dyn GatewayNode>,
+        dialect: &'static GrpcDialect,
+        methods: Vec<GrpcMethod>,
+    ) -> Arc<Self> {
+        let successes = dialect.metric.map(|name| metrics::counter!(name, "code" => "Ok"));
+        let mut api = Self { node, dialect, methods: HashMap::default(), successes };
+        for mut method in methods {
+            assert!(!api.methods.contains_key(&method.path), "two methods have the path {}", method.path);
+            if method.route.rule == RouteRule::Login {
+                method.max_request_bytes = MAX_LOGIN_BYTES;
+            }
+            api.methods.insert(method.path.clone(), method);
+        }
+        Arc::new(api)
+    }
+
+    pub fn method(&self, path: &str) -> Result<&GrpcMethod, Status> {
+        self.methods.get(path).ok_or_else(|| (self.dialect.unknown_method)(path))
+    }
+
+    /// Admits a call, receives its request, and runs its handler.
+    pub async fn call(&self, head: Box<CallHead>, body: Body) -> Result<GrpcReplies, Status> {
+        let (method, deadline) = (self.method(head.path())?, head.deadline);
+        let mut call = admit(&self.node, head, method.route).await.map_err(self.dialect.refused)?;
+        if let Principal::User { token: Some(token), .. } = &mut call.caller.principal
+            && !self.dialect.expiry_ends_calls
+        {
+            token.expires_unix_s = u64::MAX;
+        }
+        // Only the limit for waiting calls also counts a call while its replies are streamed.
+        let _permit = call.permit.take_if(|_| method.route.class != CallClass::Waiting);
+        let (call, requests) =
+            (Arc::new(call), MessageReader::new(body, method.max_request_bytes, self.dialect));
+        let handled = match &method.handler {
+            MethodHandler::Streaming(handler) => handler(call, requests),
+            MethodHandler::Single(handler) => {
+                let request = requests.only_message(&method.path).await?;
+                // The caller may have lost its permissions while the request was arriving.
+                call.check_valid().await.map_err(self.dialect.refused)?;
+                handler(call, request)
+            }
+        };
+        Ok(match (handled.await?, deadline) {
+            (GrpcReplies::Stream(replies), Some(deadline)) => GrpcReplies::Stream(until(deadline, replies)),
+            (replies, _) => replies,
+        })
+    }
+
+    /// Counts a call that has succeeded, or has failed with `error`.
+    pub fn count(&self, error: Option<&Status>) {
+        let (Some(name), Some(successes)) = (self.dialect.metric, &self.successes) else { return };
+        match error {
+            None => successes.increment(1),
+            Some(status) => metrics::counter!(name, "code" => format!("{:?}", status.code())).increment(1),
+        }
+    }
+}
+
+impl PortHandler for GrpcApi {
+    fn node(&self, _: &CallHead) -> Option<&Arc<dyn GatewayNode>> {
+        Some(&self.node)
+    }
+
+    fn handle(self: Arc<Self>, head: Box<CallHead>, body: Body) -> BoxFuture<'static, Response<Body>> {
+        Box::pin(async move {
+            let encoding = head.header(&ENCODING).filter(|encoding| *encoding != "identity");
+            let is_encoded = encoding.is_some();
+            // Most libraries always accept gzip. Like grpc-go, use it only if the client does.
+            let compresses = is_encoded && gzip::is_accepted(head.header(&ACCEPT_ENCODING));
+            let replies = match encoding {
+                _ if !head.is_grpc() => Err(Status::invalid_argument("this port serves only gRPC")),
+                None | Some("gzip") => self.call(head, body).await,
+                Some(_) => Err(Status::unimplemented(ONLY_GZIP)),
+            };
+            self.count(replies.as_ref().err());
+            let mut response = replies.map_or_else(Status::into_http, |replies| respond(replies, compresses));
+            if is_encoded {
+                response.headers_mut().insert(&ACCEPT_ENCODING, GZIP);
+            }
+            response
+        })
+    }
+}
+
+/// Ends a stream with an error when its deadline passes.
+fn until(deadline: Instant, mut replies: MessageStream<Bytes>) -> MessageStream<Bytes> {
+    Box::pin(async_stream::stream! {
+        while Instant::now() < deadline && let Ok(reply) = timeout_at(deadline, replies.next()).await {
+            let Some(reply) = reply else { return };
+            yield reply;
+        }
+        yield Err(deadline_exceeded());
+    })
+}
+
+fn respond(replies: GrpcReplies, compresses: bool) -> Response<Body> {
+    let mut response = Response::new(match replies {
+        GrpcReplies::One(reply) if !compresses => {
+            let frames = [Frame::data(reply), success()].map(Ok::<_, Infallible>);
+            Body::new(StreamBody::new(futures::stream::iter(frames)))
+        }
+        GrpcReplies::One(reply) => streamed_body(futures::stream::iter([Ok(reply)]).boxed(), compresses),
+        GrpcReplies::Stream(replies) => streamed_body(replies, compresses),
+    });
+    response.headers_mut().insert(header::CONTENT_TYPE, GRPC);
+    if compresses {
+        response.headers_mut().insert(&ENCODING, GZIP);
+    }
+    response
+}
+
+fn streamed_body(mut replies: MessageStream<Bytes>, compresses: bool) -> Body {
+    let frames = async_stream::stream! {
+        loop {
+            match replies.next().await {
+                Some(Ok(reply)) if compresses => yield Frame::data(compress_frame(reply).await),
+                Some(Ok(reply)) => yield Frame::data(reply),
+                Some(Err(status)) => return yield trailers(status),
+                None => return yield success(),
+            }
+        }
+    };
+    Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)))
+}
+
+fn success() -> Frame<Bytes> {
+    Frame::trailers(HeaderMap::from_iter([(Status::GRPC_STATUS, SUCCESS)]))
+}

@@ -1,0 +1,151 @@
+//! Compresses and decompresses data, after reserving the memory for it.
+
+use std::io::{Cursor, Read, Write};
+
+use bytes::{Buf, Bytes};
+use flate2::{Compression, bufread, write};
+use futures::{Stream, TryStreamExt};
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
+use tonic::Status;
+use tonic::body::Body;
+
+use crate::work::run_work;
+use kvorum_memory::{CallMemory, Purpose, REQUEST_COPIES, Reservation};
+use kvorum_types::{Error, Result};
+
+/// Compressing a smaller response is not worth its CPU time.
+pub const MIN_COMPRESSED_BYTES: usize = 4 * 1024;
+const ENCODER_BYTES: usize = 512 * 1024;
+/// The memory for the decoder of a body: its window, its output, and the three optional fields of gzip's header.
+const DECODER_BYTES: usize = 384 * 1024;
+/// The weight of a byte for [`run_work`].
+const WORK_PER_BYTE: usize = 8;
+
+/// Whether a header with a list of encodings allows gzip.
+pub fn is_accepted(encodings: Option<&str>) -> bool {
+    encodings.unwrap_or_default().split(',').any(|entry| {
+        let (name, weight) = entry.split_once(';').unwrap_or((entry, ""));
+        name.trim() == "gzip" && weight.trim().trim_start_matches("q=").parse() != Ok(0.0_f32)
+    })
+}
+
+/// Compresses a response of the current call, and leaves room for `header_bytes` in front of it. Returns `None` if there
+/// is no memory for this, or if it saves nothing.
+pub async fn compress(data: Bytes, header_bytes: usize) -> Option<Vec<u8>> {
+    if data.len() < MIN_COMPRESSED_BYTES {
+        return None;
+    }
+    let call = CallMemory::current();
+    let memory = call.reserve(Purpose::Responses, ENCODER_BYTES + 2 * data.len()).ok()?;
+    let compressed = run_work(&call, WORK_PER_BYTE * data.len(), move || {
+        let mut output = vec![0; data.len()];
+        let mut encoder =
+            write::GzEncoder::new(Cursor::new(&mut output[header_bytes..]), Compression::fast());
+        let size_bytes = encoder.write_all(&data).and_then(|()| encoder.finish()).ok()?.position() as usize;
+        output.truncate(header_bytes + size_bytes);
+        output.shrink_to_fit();
+        Some((output, memory))
+    });
+    compressed.await.ok()?.map(|(output, _)| output)
+}
+
+/// Returns the size that compressed data announces in its last four bytes.
+pub fn announced_bytes(compressed: &[u8]) -> usize {
+    compressed.last_chunk().map_or(0, |size| u32::from_le_bytes(*size) as usize)
+}
+
+/// Decompresses a request to at most its announced size. `memory` grows to cover its copies.
+pub async fn decompress(
+    call: &CallMemory,
+    compressed: Bytes,
+    mut memory: Reservation,
+) -> Result<(Bytes, Reservation)> {
+    let size_bytes = announced_bytes(&compressed);
+    memory.grow(REQUEST_COPIES * size_bytes)?;
+    let decompressed = run_work(call, WORK_PER_BYTE * size_bytes.max(compressed.len()), move || {
+        let mut message = Vec::with_capacity(size_bytes + 1);
+        let read =
+            bufread::GzDecoder::new(&compressed[..]).take(size_bytes as u64 + 1).read_to_end(&mut message);
+        if read.map_err(damaged)? != size_bytes {
+            return Err(damaged("its size is wrong"));
+        }
+        memory.shrink_to(REQUEST_COPIES * size_bytes);
+        Ok((message.into(), memory))
+    });
+    decompressed.await?
+}
+
+/// Decompresses the body of the current call in small pieces, and only as far as it is read. So the reader's limits
+/// apply to the decompressed data.
+pub fn decompress_body(body: Body) -> Body {
+    Body::new(StreamBody::new(decompressed_pieces(body, CallMemory::current()).map_ok(Frame::data)))
+}
+
+fn decompressed_pieces(mut body: Body, call: CallMemory) -> impl Stream<Item = Result<Bytes, Status>> {
+    let invalid = |error: std::io::Error| Status::invalid_argument(damaged(error).message);
+    async_stream::try_stream! {
+        let memory = call.reserve(Purpose::Requests, DECODER_BYTES);
+        let _memory = memory.map_err(|error| Status::resource_exhausted(error.message))?;
+        let mut decoder = write::MultiGzDecoder::new(Vec::new());
+        while let Some(frame) = body.frame().await {
+            let mut data = frame?.into_data().unwrap_or_default();
+            while !data.is_empty() {
+                // One write fills at most the decoder's own buffer.
+                data.advance(decoder.write(&data).map_err(invalid)?);
+                decoder.flush().map_err(invalid)?;
+                yield std::mem::take(decoder.get_mut()).into();
+                tokio::task::yield_now().await;
+            }
+        }
+        yield decoder.finish().map_err(invalid)?.into();
+    }
+}
+
+fn damaged(reason: impl std::fmt::Display) -> Error {
+    Error::invalid(format!("the compressed request is damaged: {reason}"))
+}
+
+#[cfg(test)]
+pub mod tests {
+    use http_body_util::Full;
+
+    use super::*;
+
+    pub fn gzip(data: &[u8]) -> Vec<u8> {
+        let mut encoder = write::GzEncoder::new(Vec::new(), Compression::default());
+        encoder.write_all(data).and_then(|()| encoder.finish()).expect("writes to memory")
+    }
+
+    #[tokio::test]
+    async fn a_body_is_decompressed_in_small_pieces_and_verified() {
+        let pieces = |data: &[u8]| {
+            let body = Body::new(Full::new(Bytes::copy_from_slice(data)));
+            decompressed_pieces(body, CallMemory::default()).try_collect::<Vec<_>>()
+        };
+        let data = vec![7; 1 << 20];
+        let compressed = gzip(&data);
+        let complete = pieces(&compressed).await.expect("valid");
+        assert!(complete.concat() == data && complete.iter().all(|piece| piece.len() <= 96 * 1024));
+        assert!(pieces(&compressed[..compressed.len() - 1]).await.is_err());
+        assert!(pieces(&[&compressed[..], b"this is not gzip"].concat()).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_response_stays_uncompressed_without_memory() {
+        let (call, data) = (CallMemory::unopened(), Bytes::from(vec![0; MIN_COMPRESSED_BYTES]));
+        assert!(compress(data.clone(), 0).await.is_some());
+        call.open(
+            kvorum_memory::MemoryLimit::new(ENCODER_BYTES)
+                .connection_account()
+                .reservation(Purpose::Requests),
+        );
+        assert!(call.scope(compress(data, 0)).await.is_none());
+    }
+
+    #[test]
+    fn a_weight_of_zero_forbids_gzip() {
+        let lists = ["gzip", "br, gzip;q=0.5", "gzip; q=0", "identity"];
+        assert_eq!(lists.map(|list| is_accepted(Some(list))), [true, true, false, false]);
+    }
+}

@@ -1,0 +1,45 @@
+//! The server behind all ports of a node. It knows the node only as a [`GatewayNode`].
+//!
+//! ```text
+//! every port   connection -> hyper -> memory -> deadline -> HTTP compression -> PortHandler
+//! GrpcApi      find the method -> admit -> reserve -> receive -> decompress -> handler -> compress
+//! ```
+//!
+//! kvorum's, etcd's and Temporal's API are each a list of [`GrpcMethod`]s and a [`GrpcDialect`]. [`GrpcService`] builds
+//! the methods of kvorum's own services.
+
+#![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+mod caller;
+mod overload;
+mod responses;
+mod work;
+
+pub mod audit;
+mod connections;
+mod gzip;
+mod route;
+
+mod call;
+mod messages;
+
+mod layers;
+mod port;
+
+mod grpc;
+mod service;
+
+pub use call::{AdmittedCall, CallHead, GatewayNode, admit};
+pub use caller::{Caller, Principal, UserRights, VerifiedToken, lacks};
+pub use connections::{CONNECTION_BYTES, ConnectionSlots, FileBudget};
+pub use grpc::{GrpcApi, GrpcMethod, GrpcReplies, MethodHandler};
+pub use layers::PortHandler;
+pub use messages::{FRAME_HEADER_BYTES, GrpcDialect, MessageReader, MessageStream, encode_frame, frame};
+pub use overload::{CallClass, CallLimits, ConcurrencyLimit, QuotaPermit, may_exceed};
+pub use port::{PortSettings, STREAM_WINDOW_BYTES, serve};
+pub use responses::OpenResponses;
+pub use route::{CallRoute, MAX_LOGIN_BYTES, Rejection, RouteRule, no_grants};
+pub use service::{GrpcService, KVORUM_DIALECT, ServiceCall, count_fitting, decode_request, required};
+pub use work::{LIGHT_WORK_BYTES, run_work};

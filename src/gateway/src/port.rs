@@ -1,0 +1,132 @@
+//! Serves the connections of a port with hyper.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use hyper::Request;
+use hyper::body::Incoming;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::body::Body;
+
+use crate::call::CallHead;
+use crate::connections::{self, CONNECTION_WINDOW_BYTES, ConnectionSlots, IncomingConnection};
+use crate::layers::{self, PortHandler, PortService};
+use kvorum_tls::{Acceptor, HttpVersion};
+
+/// The default for [`PortSettings::stream_window_bytes`].
+pub const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
+const MAX_HEADERS_BYTES: u32 = 16 * 1024;
+
+#[derive(Clone)]
+pub struct PortSettings {
+    pub version: HttpVersion,
+    pub tls: Option<Acceptor>,
+    /// Several ports can share one limit.
+    pub slots: ConnectionSlots,
+    /// The maximum number of concurrent calls in one connection.
+    pub max_streams: u32,
+    /// The data that a client can send on one HTTP/2 stream before the node reads it.
+    pub stream_window_bytes: u32,
+    /// The interval and the timeout of HTTP/2 pings.
+    pub keep_alive: Duration,
+    /// Whether the small responses of concurrent calls share a system call.
+    pub combines_writes: bool,
+}
+
+impl PortSettings {
+    /// Returns the settings for gRPC clients that open a stream for each watch or poll.
+    pub fn new(tls: Option<Acceptor>, slots: ConnectionSlots) -> Self {
+        Self {
+            version: HttpVersion::Http2,
+            tls,
+            slots,
+            max_streams: 16 * 1024,
+            stream_window_bytes: STREAM_WINDOW_BYTES,
+            keep_alive: Duration::from_secs(20),
+            combines_writes: false,
+        }
+    }
+
+    fn server(&self) -> Builder<TokioExecutor> {
+        let mut server = Builder::new(TokioExecutor::new());
+        // With a timer, hyper closes an HTTP/1 connection that sends no complete head for 30 s.
+        server.http1().timer(TokioTimer::new());
+        server
+            .http2()
+            .timer(TokioTimer::new())
+            .auto_date_header(false)
+            .max_concurrent_streams(self.max_streams)
+            .keep_alive_interval(self.keep_alive)
+            .keep_alive_timeout(self.keep_alive)
+            .max_header_list_size(MAX_HEADERS_BYTES)
+            // As in tonic. The limit applies to the whole life of a connection, which can be months.
+            .max_local_error_reset_streams(None)
+            .initial_stream_window_size(self.stream_window_bytes)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+        match self.version {
+            HttpVersion::Http1 => server.http1_only(),
+            HttpVersion::Http2 => server.http2_only(),
+            HttpVersion::Both => server,
+        }
+    }
+}
+
+/// Serves a port until `stopping` is cancelled, and then waits for the calls in progress.
+pub fn serve(
+    listener: TcpListener,
+    settings: PortSettings,
+    handler: Arc<dyn PortHandler>,
+    stopping: CancellationToken,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        // If this future is dropped, the connections are closed, too.
+        let stopping = stopping.child_token();
+        let _guard = stopping.clone().drop_guard();
+        let open = TaskTracker::new();
+        let incoming =
+            connections::incoming(listener, settings.tls.clone(), settings.version, settings.slots.clone());
+        let accept = incoming.for_each(|connection| {
+            let service = layers::stack(handler.clone());
+            open.spawn(serve_connection(connection, settings.clone(), service, stopping.child_token()));
+            std::future::ready(())
+        });
+        stopping.run_until_cancelled(accept).await;
+        open.close();
+        open.wait().await;
+    })
+}
+
+async fn serve_connection(
+    stream: IncomingConnection,
+    settings: PortSettings,
+    service: impl PortService,
+    stopping: CancellationToken,
+) {
+    let connection = Arc::new(stream.info(settings.stream_window_bytes as usize));
+    let service = hyper::service::service_fn(move |request: Request<Incoming>| {
+        let (http, body) = request.into_parts();
+        let head = CallHead { http, connection: connection.clone(), deadline: None };
+        service.clone().call((Box::new(head), Body::new(body)))
+    });
+    let stream = if settings.combines_writes { stream.combine_writes() } else { stream };
+    let server = settings.server();
+    let mut served = pin!(server.serve_connection(TokioIo::new(stream), service));
+    let ended = tokio::select! {
+        biased;
+        ended = &mut served => ended,
+        () = stopping.cancelled() => {
+            served.as_mut().graceful_shutdown();
+            served.await
+        }
+    };
+    if let Err(error) = ended {
+        tracing::debug!(%error, "a connection has failed");
+    }
+}

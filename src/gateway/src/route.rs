@@ -1,0 +1,102 @@
+//! Who may make a call, and which limit counts it.
+
+use tonic::{Code, Status};
+
+use crate::caller::{Principal, UserRights, lacks};
+use crate::overload::CallClass;
+use kvorum_core::access::{AccessLevel, GrantScope};
+use kvorum_rpc::convert;
+use kvorum_types::{Error, ErrorKind, Result};
+
+/// The maximum size of a login. It is small, because anyone can send one.
+pub const MAX_LOGIN_BYTES: usize = 16 * 1024;
+
+/// The conditions for the admission of a gRPC method or an HTTP path.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct CallRoute {
+    pub rule: RouteRule,
+    pub class: CallClass,
+}
+
+impl CallRoute {
+    pub const LOGIN: Self = Self { rule: RouteRule::Login, class: CallClass::Login };
+    pub const NODES: Self = Self { rule: RouteRule::Nodes, class: CallClass::Other };
+    pub const DATA: Self = Self { rule: RouteRule::AnyGrant, class: CallClass::Data };
+    pub const WAITING: Self = Self { rule: RouteRule::AnyGrant, class: CallClass::Waiting };
+    pub const ROUTING: Self = Self { rule: RouteRule::AnyGrant, class: CallClass::Routing };
+    pub const ANY_GRANT: Self = Self { rule: RouteRule::AnyGrant, class: CallClass::Other };
+    pub const READ_CLUSTER: Self = Self::cluster(AccessLevel::Read);
+    pub const WRITE_CLUSTER: Self = Self::cluster(AccessLevel::Write);
+    pub const ADMIN: Self = Self::cluster(AccessLevel::Admin);
+
+    const fn cluster(level: AccessLevel) -> Self {
+        Self { rule: RouteRule::Cluster(level), class: CallClass::Other }
+    }
+}
+
+/// Who may use a route.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RouteRule {
+    /// Everyone, because the request itself contains the credentials.
+    Login,
+    Nodes,
+    /// Users with at least one grant. The cluster checks each request that the handler makes for them.
+    AnyGrant,
+    Cluster(AccessLevel),
+}
+
+impl RouteRule {
+    pub fn check(self, principal: &Principal, user: &UserRights) -> Result<()> {
+        match self {
+            Self::Nodes if !matches!(principal, Principal::Node) => Err(Error::denied(
+                "only nodes may make this call: use a certificate from `kvorum cert create-node`",
+            )),
+            Self::AnyGrant if user.permissions.grants().is_empty() => Err(no_grants(user)),
+            Self::Cluster(level) if !user.permissions.allows_any(level, GrantScope::Cluster) => {
+                Err(lacks(user, level, "the cluster"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+pub fn no_grants(user: &UserRights) -> Error {
+    Error::denied(format!("user {} has no permissions: add a role with `kvorum user add-role`", user.name))
+}
+
+/// Why a call was refused.
+#[derive(Debug)]
+pub enum Rejection {
+    /// The credentials are missing or invalid.
+    Unauthenticated(Error),
+    Other(Error),
+}
+
+impl Rejection {
+    pub fn of_credentials(error: Error) -> Self {
+        if error.kind == ErrorKind::Denied { Self::Unauthenticated(error) } else { Self::Other(error) }
+    }
+
+    /// Converts the rejection for kvorum's own API.
+    pub fn into_status(self) -> Status {
+        match self {
+            Self::Unauthenticated(error) => {
+                let status = convert::error_to_status(&error);
+                Status::with_metadata(Code::Unauthenticated, status.message(), status.metadata().clone())
+            }
+            Self::Other(error) => convert::error_to_status(&error),
+        }
+    }
+}
+
+impl From<Error> for Rejection {
+    fn from(error: Error) -> Self {
+        Self::Other(error)
+    }
+}
+
+impl From<Rejection> for Error {
+    fn from((Rejection::Unauthenticated(error) | Rejection::Other(error)): Rejection) -> Self {
+        error
+    }
+}
