@@ -5,8 +5,7 @@ use std::fmt;
 use bytes::{BufMut, BytesMut};
 use serde_json::Value;
 
-use super::rounded::{encode_rounded, take_rounded};
-use super::{DatumType, IndexFormat, Number, SortOrder, number};
+use super::{DatumType, Number, SortOrder, number};
 use kvorum_types::KeyRange;
 use kvorum_types::codec::ordered;
 
@@ -16,9 +15,7 @@ use kvorum_types::codec::ordered;
 const NULL: u8 = 0x10;
 const FALSE: u8 = 0x20;
 const TRUE: u8 = 0x21;
-/// The tag of numbers in [`IndexFormat::Rounded`]. In [`IndexFormat::Exact`], numbers have the tags
-/// [`number::TAGS`].
-const ROUNDED_NUMBER: u8 = 0x30;
+// Numbers have the tags `number::TAGS`.
 const STRING: u8 = 0x40;
 
 /// Messages show at most this many characters of a value.
@@ -78,16 +75,12 @@ impl Datum {
 
     /// Appends the encoded value. Encoded values sort like the values themselves, or in reverse if `order` is
     /// descending. No encoded value is a prefix of another one.
-    pub fn encode(&self, order: SortOrder, format: IndexFormat, buffer: &mut BytesMut) {
+    pub fn encode(&self, order: SortOrder, buffer: &mut BytesMut) {
         let start = buffer.len();
         match self {
             Self::Null => buffer.put_u8(NULL),
             Self::Bool(false) => buffer.put_u8(FALSE),
             Self::Bool(true) => buffer.put_u8(TRUE),
-            Self::Number(number) if format == IndexFormat::Rounded => {
-                buffer.put_u8(ROUNDED_NUMBER);
-                encode_rounded(number, buffer);
-            }
             Self::Number(number) => number.encode(buffer),
             Self::String(text) => {
                 buffer.put_u8(STRING);
@@ -98,31 +91,30 @@ impl Datum {
     }
 
     /// Decodes a value at the start of `input` and advances `input` past it. Returns `None` if the bytes are
-    /// not a value that was encoded with this order and format.
-    pub fn take(order: SortOrder, format: IndexFormat, input: &mut &[u8]) -> Option<Self> {
+    /// not a value that was encoded with this order.
+    pub fn take(order: SortOrder, input: &mut &[u8]) -> Option<Self> {
         match order {
-            SortOrder::Asc => Self::take_ascending(format, input),
+            SortOrder::Asc => Self::take_ascending(input),
             SortOrder::Desc => {
                 let mut inverted = input.to_vec();
                 invert_if_desc(order, &mut inverted);
                 let mut rest = inverted.as_slice();
-                let datum = Self::take_ascending(format, &mut rest)?;
+                let datum = Self::take_ascending(&mut rest)?;
                 *input = &input[inverted.len() - rest.len()..];
                 Some(datum)
             }
         }
     }
 
-    fn take_ascending(format: IndexFormat, input: &mut &[u8]) -> Option<Self> {
+    fn take_ascending(input: &mut &[u8]) -> Option<Self> {
         let (&tag, mut rest) = input.split_first()?;
-        if format == IndexFormat::Exact && number::TAGS.contains(&tag) {
+        if number::TAGS.contains(&tag) {
             return Number::take(input).map(Self::Number);
         }
         let datum = match tag {
             NULL => Self::Null,
             FALSE => Self::Bool(false),
             TRUE => Self::Bool(true),
-            ROUNDED_NUMBER if format == IndexFormat::Rounded => Self::Number(take_rounded(&mut rest)?),
             STRING => Self::String(String::from_utf8(ordered::take_bytes(&mut rest)?.to_vec()).ok()?),
             _ => return None,
         };
@@ -186,7 +178,7 @@ fn invert_if_desc(order: SortOrder, bytes: &mut [u8]) {
 pub(super) fn type_range(base: &[u8], order: SortOrder, datum_type: DatumType) -> KeyRange {
     let (mut first, mut last) = match datum_type {
         DatumType::Bool => ([FALSE], [TRUE]),
-        DatumType::Number => ([ROUNDED_NUMBER], [*number::TAGS.end()]),
+        DatumType::Number => ([*number::TAGS.start()], [*number::TAGS.end()]),
         DatumType::String => ([STRING], [STRING]),
     };
     invert_if_desc(order, &mut first);

@@ -1,15 +1,12 @@
 //! Extraction of an index's fields from a user row.
 
-use std::cell::OnceCell;
 use std::fmt;
 
 use bytes::Bytes;
 
 use super::fixed_decimal::SUMMAND;
-use super::json::JsonDocument;
 use super::layout::{self, KeyLayout};
-use super::lookup::{self, FieldLookup};
-use super::members::JsonMembers;
+use super::lookup::RowFields;
 use super::{Datum, Field, FixedDecimal, IndexDefinition, IndexKind, MissingFieldPolicy};
 use kvorum_types::Error;
 use kvorum_types::codec::keyspace::{INDEX_ENTRY, INDEX_GROUP};
@@ -70,12 +67,7 @@ pub(super) enum RowContribution {
 struct UserRow<'r> {
     definition: &'r IndexDefinition,
     key: &'r [u8],
-    /// The part of the key after the index's prefix.
-    key_suffix: &'r [u8],
-    value: &'r [u8],
-    members: OnceCell<Option<JsonMembers<'r>>>,
-    /// The parsed value, or the error of the JSON parser. Only needed if `members` can't provide a field.
-    document: OnceCell<Result<JsonDocument, String>>,
+    fields: RowFields<'r>,
 }
 
 /// Returns what the index stores for a user row.
@@ -93,8 +85,7 @@ pub(super) fn contribution(
 ) -> Result<RowContribution, RowError> {
     let spec = definition.spec();
     let Some(key_suffix) = key.strip_prefix(&spec.prefix[..]) else { return Ok(RowContribution::Nothing) };
-    let row =
-        UserRow { definition, key, key_suffix, value, members: OnceCell::new(), document: OnceCell::new() };
+    let row = UserRow { definition, key, fields: RowFields::new(key_suffix, value) };
     let mut fields = Vec::with_capacity(spec.on.len() + 1);
     for field in &spec.on {
         match row.extract(field)? {
@@ -122,35 +113,14 @@ impl UserRow<'_> {
         RowError { key: Bytes::copy_from_slice(self.key), field: field.name.clone(), found, expected }
     }
 
-    fn find(&self, field: &Field) -> Result<FieldLookup, RowError> {
-        if !field.source.reads_value() {
-            return Ok(lookup::find(&field.source, self.key_suffix, None));
-        }
-        let members = self.members.get_or_init(|| JsonMembers::scan(self.value));
-        if let Some(found) = members.as_ref().and_then(|members| lookup::find_member(&field.source, members))
-        {
-            return Ok(found);
-        }
-        match self.document.get_or_init(|| JsonDocument::parse(self.value)) {
-            Ok(document) => Ok(lookup::find(&field.source, self.key_suffix, Some(document))),
-            Err(error) => {
-                let found = format!("in a value that is not JSON ({error})");
-                Err(self.error(field, found, "in a JSON value".into()))
-            }
-        }
-    }
-
     /// Returns `None` if the row lacks the field.
     fn extract(&self, field: &Field) -> Result<Option<Datum>, RowError> {
-        match self.find(field)? {
-            FieldLookup::Missing => Ok(None),
-            FieldLookup::Invalid { found, expected } => Err(self.error(field, found, expected.into())),
-            FieldLookup::Datum(datum) => match field.datum_type {
-                Some(datum_type) if !datum.fits(datum_type) => {
-                    Err(self.error(field, datum.describe(), datum_type.described().into()))
-                }
-                _ => Ok(Some(datum)),
-            },
+        match (self.fields.find(&field.source), field.datum_type) {
+            (Err((found, expected)), _) => Err(self.error(field, found, expected.into())),
+            (Ok(Some(datum)), Some(wanted)) if !datum.fits(wanted) => {
+                Err(self.error(field, datum.describe(), wanted.described().into()))
+            }
+            (Ok(datum), _) => Ok(datum),
         }
     }
 
@@ -171,7 +141,7 @@ impl UserRow<'_> {
     ) -> Result<RowContribution, RowError> {
         if self.definition.spec().kind.has_entries() {
             let key = layout::encode_key(self.definition, INDEX_ENTRY, fields, self.key);
-            let value = layout::entry_value(self.definition, covering);
+            let value = layout::entry_value(covering);
             self.check_covering(covering, &value)?;
             self.check_key(KeyLayout::entries, &key)?;
             return Ok(RowContribution::Entry { key, value });
@@ -203,9 +173,7 @@ impl UserRow<'_> {
         if value.len() <= MAX_INDEX_COVERING_BYTES {
             return Ok(());
         }
-        let lengths = covering
-            .iter()
-            .map(|datum| layout::entry_value(self.definition, std::slice::from_ref(datum)).len() - 1);
+        let lengths = covering.iter().map(|datum| layout::entry_value(std::slice::from_ref(datum)).len() - 1);
         let fields = self.definition.spec().covering.iter();
         let Some((field, length)) = fields.zip(lengths).max_by_key(|(_, length)| *length) else {
             return Ok(());

@@ -15,8 +15,6 @@ const ONE: u128 = 10_u128.pow(DIGITS as u32);
 /// summands can be added without an overflow.
 const MAX_WHOLE_DIGITS: usize = 27;
 pub(super) const SUMMAND: &str = "a number below 10^27 with at most 36 decimal places";
-/// The number 1 in units of 10^-9. The previous format stored sums in these units, as 128-bit integers.
-const OLD_ONE: i128 = 10_i128.pow(9);
 
 /// An exact decimal number with up to 36 decimal places. -1.25 is stored as -2 + 0.75.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -80,13 +78,6 @@ impl FixedDecimal {
         let (integer, fraction) = bytes.split_first_chunk::<16>()?;
         let fraction = u128::from_be_bytes(fraction.try_into().ok()?);
         (fraction < ONE).then_some(Self { integer: i128::from_be_bytes(*integer), fraction })
-    }
-
-    /// Decodes a number in the previous format. Returns `None` if the bytes are malformed.
-    pub(super) fn decode_old(bytes: &[u8]) -> Option<Self> {
-        let units = i128::from_be_bytes(bytes.try_into().ok()?);
-        let fraction = units.rem_euclid(OLD_ONE).unsigned_abs() * (ONE / OLD_ONE.unsigned_abs());
-        Some(Self { integer: units.div_euclid(OLD_ONE), fraction })
     }
 }
 

@@ -68,16 +68,31 @@ impl JsonDocument {
     }
 }
 
+/// The properties of a JSON text that determine the cost of parsing it.
+#[derive(Default)]
+pub(super) struct JsonShape {
+    objects: usize,
+    items: usize,
+    pub depth: usize,
+}
+
+impl JsonShape {
+    pub(super) fn of(text: &[u8]) -> Self {
+        let (mut shape, mut depth, mut at) = (Self::default(), 0_usize, 0);
+        while let Some(byte) = text.get(at) {
+            depth += usize::from(matches!(byte, b'{' | b'['));
+            depth = depth.saturating_sub(usize::from(matches!(byte, b'}' | b']')));
+            shape.depth = shape.depth.max(depth);
+            shape.objects += usize::from(*byte == b'{');
+            shape.items += usize::from(matches!(byte, b'{' | b'[' | b','));
+            at += if *byte == b'"' { string_length(&text[at..]) } else { 1 };
+        }
+        shape
+    }
+}
+
 fn check_parsed_size(text: &[u8]) -> Result<(), String> {
-    if text.len() * (OBJECT_BYTES + ITEM_BYTES) <= MAX_PARSED_BYTES {
-        return Ok(());
-    }
-    let (mut objects, mut items, mut at) = (0, 0, 0);
-    while let Some(byte) = text.get(at) {
-        objects += usize::from(*byte == b'{');
-        items += usize::from(matches!(byte, b'{' | b'[' | b','));
-        at += if *byte == b'"' { string_length(&text[at..]) } else { 1 };
-    }
+    let JsonShape { objects, items, .. } = JsonShape::of(text);
     if objects * OBJECT_BYTES + items * ITEM_BYTES <= MAX_PARSED_BYTES {
         return Ok(());
     }
@@ -107,13 +122,13 @@ fn replace_numbers(text: &[u8]) -> (Vec<u8>, Vec<String>) {
 }
 
 /// Returns the length of the number at the start of the text. The number may be invalid.
-pub(super) fn number_length(text: &[u8]) -> usize {
+fn number_length(text: &[u8]) -> usize {
     text.iter().take_while(|byte| matches!(byte, b'0'..=b'9' | b'+' | b'-' | b'.' | b'e' | b'E')).count()
 }
 
 /// Returns the length of the string literal at the start of the text, including its quotes. If the string is
 /// not terminated, returns the length of the text.
-pub(super) fn string_length(text: &[u8]) -> usize {
+fn string_length(text: &[u8]) -> usize {
     let mut is_escaped = false;
     let end = text.iter().skip(1).position(|byte| {
         let is_end = *byte == b'"' && !is_escaped;

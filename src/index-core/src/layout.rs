@@ -13,13 +13,13 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{Datum, FixedDecimal, IndexDefinition, IndexFormat, IndexKind, SortOrder};
+use super::{Datum, FixedDecimal, IndexDefinition, IndexKind, SortOrder};
 use kvorum_types::codec::keyspace::{INDEX_ENTRY, INDEX_GROUP, index_prefix};
 use kvorum_types::{Error, Result};
 
 /// The format of the values of index rows, except for groups with sums.
 const FORMAT: u8 = 1;
-/// The format of groups with sums. In the previous format, 1, a sum has 16 bytes instead of 32.
+/// The format of groups with sums.
 const SUM_FORMAT: u8 = 2;
 const GROUP_ROW: &str = "a group row of an index";
 
@@ -28,7 +28,6 @@ const GROUP_ROW: &str = "a group row of an index";
 pub(super) struct KeyLayout {
     header: Bytes,
     orders: Vec<SortOrder>,
-    format: IndexFormat,
     index: String,
 }
 
@@ -61,7 +60,7 @@ impl KeyLayout {
 
     fn new(definition: &IndexDefinition, rows: u8, orders: Vec<SortOrder>) -> Self {
         let header = index_prefix(definition.id(), definition.version(), rows).freeze();
-        Self { header, orders, format: definition.format(), index: definition.name().to_owned() }
+        Self { header, orders, index: definition.name().to_owned() }
     }
 
     /// Returns the prefix that all keys with this layout share.
@@ -71,10 +70,6 @@ impl KeyLayout {
 
     pub(super) fn order(&self, field: usize) -> SortOrder {
         self.orders.get(field).copied().unwrap_or_default()
-    }
-
-    pub(super) fn format(&self) -> IndexFormat {
-        self.format
     }
 
     /// Decodes the fields in a key. In an entry's key, the user key follows the last field.
@@ -96,7 +91,7 @@ impl KeyLayout {
         let mut input = key.strip_prefix(&self.header[..])?;
         let (mut fields, mut ends) = (Vec::with_capacity(self.orders.len()), vec![self.header.len()]);
         for order in &self.orders {
-            fields.push(Datum::take(*order, self.format, &mut input)?);
+            fields.push(Datum::take(*order, &mut input)?);
             ends.push(key.len() - input.len());
         }
         Some(RowKey { fields, ends })
@@ -114,20 +109,20 @@ impl RowKey {
 pub(super) fn encode_key(definition: &IndexDefinition, rows: u8, fields: &[Datum], user_key: &[u8]) -> Bytes {
     let mut key = index_prefix(definition.id(), definition.version(), rows);
     for (datum, field) in fields.iter().zip(definition.entry_columns()) {
-        datum.encode(field.order, definition.format(), &mut key);
+        datum.encode(field.order, &mut key);
     }
     key.put_slice(user_key);
     key.freeze()
 }
 
-pub(super) fn entry_value(definition: &IndexDefinition, covering: &[Datum]) -> Bytes {
+pub(super) fn entry_value(covering: &[Datum]) -> Bytes {
     if covering.is_empty() {
         return Bytes::from_static(&[FORMAT]);
     }
     let mut value = BytesMut::new();
     value.put_u8(FORMAT);
     for datum in covering {
-        datum.encode(SortOrder::Asc, definition.format(), &mut value);
+        datum.encode(SortOrder::Asc, &mut value);
     }
     value.freeze()
 }
@@ -138,11 +133,11 @@ pub(super) fn entry_value(definition: &IndexDefinition, covering: &[Datum]) -> B
 ///
 /// `Corrupt` if the value is malformed or has an unknown format.
 pub(super) fn read_entry_value(definition: &IndexDefinition, value: &[u8]) -> Result<Vec<Datum>> {
-    let what = format!("an entry of index {}", definition.name());
-    let (_, mut input) = checked_format(&what, value, FORMAT)?;
-    let take = |_| Datum::take(SortOrder::Asc, definition.format(), &mut input);
+    let corrupt = || malformed(&format!("an entry of index {}", definition.name()), value.len());
+    let mut input = value.strip_prefix(&[FORMAT]).ok_or_else(corrupt)?;
+    let take = |_| Datum::take(SortOrder::Asc, &mut input);
     let covering: Option<Vec<_>> = definition.spec().covering.iter().map(take).collect();
-    covering.filter(|_| input.is_empty()).ok_or_else(|| malformed(&what, value.len()))
+    covering.filter(|_| input.is_empty()).ok_or_else(corrupt)
 }
 
 impl GroupValue {
@@ -165,14 +160,13 @@ impl GroupValue {
     ///
     /// `Corrupt` if the value is malformed, has an unknown format, or lacks a sum although `has_sum` is set.
     pub(super) fn decode(value: &[u8], has_sum: bool) -> Result<Self> {
-        let (format, body) = checked_format(GROUP_ROW, value, if has_sum { SUM_FORMAT } else { FORMAT })?;
         let read = || {
+            let body = value.strip_prefix(&[if has_sum { SUM_FORMAT } else { FORMAT }])?;
             let (count, sum) = body.split_first_chunk::<8>()?;
-            let sum = match has_sum {
-                true if format == SUM_FORMAT => Some(FixedDecimal::decode(sum)?),
-                true => Some(FixedDecimal::decode_old(sum)?),
-                false if sum.is_empty() => None,
-                false => return None,
+            let sum = match sum {
+                _ if has_sum => Some(FixedDecimal::decode(sum)?),
+                [] => None,
+                _ => return None,
             };
             let count = u64::from_be_bytes(*count);
             // Empty groups are not stored.
@@ -184,19 +178,6 @@ impl GroupValue {
 
 pub(super) fn has_sum(kind: IndexKind) -> bool {
     kind == IndexKind::Sum
-}
-
-/// Splits a value into its format byte and the rest. Returns an error if the format is above `newest`, the
-/// highest one that this build supports.
-fn checked_format<'v>(what: &str, value: &'v [u8], newest: u8) -> Result<(u8, &'v [u8])> {
-    match value.split_first() {
-        Some((format, body)) if (FORMAT..=newest).contains(format) => Ok((*format, body)),
-        Some((format, _)) => Err(Error::corrupt(format!(
-            "{what} has format {format}, but this build only supports formats {FORMAT} to {newest}: use a \
-             build that is at least as new as the one that wrote it"
-        ))),
-        None => Err(Error::corrupt(format!("{what} is empty: rebuild the index"))),
-    }
 }
 
 fn malformed(what: &str, bytes: usize) -> Error {

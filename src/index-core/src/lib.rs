@@ -42,7 +42,6 @@ mod projection;
 mod query;
 mod ranges;
 mod reader;
-mod rounded;
 
 #[cfg(test)]
 mod tests;

@@ -1,58 +1,59 @@
 //! Finds the value of a field in a row.
 
+use std::cell::OnceCell;
+
 use super::json::JsonDocument;
-use super::members::{JsonMembers, member_datum};
+use super::members::JsonMembers;
 use super::{Datum, FieldPath, FieldSource};
 
-pub(super) enum FieldLookup {
-    Missing,
-    Datum(Datum),
-    /// The row has a value that can't be indexed.
-    Invalid {
-        found: String,
-        expected: &'static str,
-    },
+/// The value of a field, or `None` if the row lacks it. If the value can't be indexed, the error describes the value,
+/// and the values that are allowed.
+type FieldLookup = Result<Option<Datum>, (String, &'static str)>;
+
+/// A row whose value is parsed only as far as its fields require.
+pub(super) struct RowFields<'r> {
+    /// The part of the key after the index's prefix.
+    key_suffix: &'r [u8],
+    value: &'r [u8],
+    members: OnceCell<Option<JsonMembers<'r>>>,
+    /// The parsed value, or the error of the JSON parser. Only needed if `members` can't provide a field.
+    document: OnceCell<Result<JsonDocument, String>>,
 }
 
-/// Extracts the value from the members of a row. Returns `None` if this needs [`find`].
-pub(super) fn find_member(source: &FieldSource, members: &JsonMembers<'_>) -> Option<FieldLookup> {
-    let FieldSource::Path(path) = source else { return None };
-    match members.find(path.names()?) {
-        Some(text) => member_datum(text).map(FieldLookup::Datum),
-        None => Some(FieldLookup::Missing),
+impl<'r> RowFields<'r> {
+    pub(super) fn new(key_suffix: &'r [u8], value: &'r [u8]) -> Self {
+        Self { key_suffix, value, members: OnceCell::new(), document: OnceCell::new() }
     }
-}
 
-/// Extracts the value from a row. `key_suffix` is the key after the index's prefix. `value` is required
-/// if the source [`reads_value`](FieldSource::reads_value).
-pub(super) fn find(source: &FieldSource, key_suffix: &[u8], value: Option<&JsonDocument>) -> FieldLookup {
-    let part = match (source, value) {
-        (FieldSource::Path(path), Some(value)) => return find_path(path, value),
-        (FieldSource::Path(_), None) => None,
-        (FieldSource::KeyPart { part, separator }, _) => {
-            key_suffix.split(|byte| byte == separator).nth(usize::from(*part))
-        }
-        (FieldSource::Key, _) => Some(key_suffix),
-    };
-    match part.map(std::str::from_utf8) {
-        None => FieldLookup::Missing,
-        Some(Ok(text)) => FieldLookup::Datum(Datum::String(text.to_owned())),
-        Some(Err(error)) => {
-            let found = format!("not UTF-8 at byte {}", error.valid_up_to());
-            FieldLookup::Invalid { found, expected: "valid UTF-8" }
+    pub(super) fn find(&self, source: &FieldSource) -> FieldLookup {
+        let part = match source {
+            FieldSource::Path(path) => return self.find_path(path),
+            FieldSource::KeyPart { part, separator } => {
+                self.key_suffix.split(|byte| byte == separator).nth(usize::from(*part))
+            }
+            FieldSource::Key => Some(self.key_suffix),
+        };
+        match part.map(str::from_utf8).transpose() {
+            Ok(text) => Ok(text.map(|text| Datum::String(text.to_owned()))),
+            Err(error) => Err((format!("not UTF-8 at byte {}", error.valid_up_to()), "valid UTF-8")),
         }
     }
-}
 
-fn find_path(path: &FieldPath, document: &JsonDocument) -> FieldLookup {
-    match path.select(document.value()).as_slice() {
-        [] => FieldLookup::Missing,
-        [node] => match document.datum(node) {
-            Ok(datum) => FieldLookup::Datum(datum),
-            Err((found, expected)) => FieldLookup::Invalid { found, expected },
-        },
-        nodes => {
-            FieldLookup::Invalid { found: format!("{} values", nodes.len()), expected: "a single value" }
+    fn find_path(&self, path: &FieldPath) -> FieldLookup {
+        if let Some(names) = path.names()
+            && let Some(members) = self.members.get_or_init(|| JsonMembers::scan(self.value))
+            && let Some(found) = members.find(names)
+        {
+            return Ok(found);
+        }
+        let document = match self.document.get_or_init(|| JsonDocument::parse(self.value)) {
+            Ok(document) => document,
+            Err(error) => return Err((format!("in a value that is not JSON ({error})"), "in a JSON value")),
+        };
+        match path.select(document.value()).as_slice() {
+            [] => Ok(None),
+            [node] => document.datum(node).map(Some),
+            nodes => Err((format!("{} values", nodes.len()), "a single value")),
         }
     }
 }

@@ -55,7 +55,7 @@ impl Ord for Number {
     }
 }
 
-pub(super) fn is_json_number(text: &[u8]) -> bool {
+fn is_json_number(text: &[u8]) -> bool {
     // Check the first and the last byte, because the JSON parser accepts whitespace around the number.
     let has_start = text.first().is_some_and(|byte| *byte == b'-' || byte.is_ascii_digit());
     let has_end = text.last().is_some_and(u8::is_ascii_digit);

@@ -8,9 +8,11 @@ use winnow::error::{ContextError, ErrMode, StrContext, StrContextValue};
 use winnow::prelude::*;
 use winnow::token::{literal, one_of, take_till, take_while};
 
-use super::query::{Aggregate, FilterCondition, OrderBy, Predicate};
+use super::query::{Aggregate, FilterCondition, OrderBy, Predicate, Query, QueryText};
 use super::{Datum, Number, SortOrder, is_name_byte};
-use kvorum_types::limits::{MAX_INDEX_FIELDS, MAX_QUERY_BYTES, MAX_QUERY_CONDITIONS};
+use kvorum_types::limits::{
+    DEFAULT_QUERY_LIMIT, MAX_INDEX_FIELDS, MAX_PAGE_ROWS, MAX_QUERY_BYTES, MAX_QUERY_CONDITIONS,
+};
 use kvorum_types::{Error, Result};
 
 type ParseResult<T> = winnow::Result<T, ErrMode<ContextError>>;
@@ -19,8 +21,35 @@ type ParseResult<T> = winnow::Result<T, ErrMode<ContextError>>;
 const SHOWN_CHARS: usize = 20;
 const COMMA_OR_END: &str = "a comma, or the end";
 
+impl Query {
+    /// Parses a query.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the text is malformed or exceeds a limit. The message contains the position and what was
+    /// expected there.
+    pub fn parse(text: &QueryText<'_>) -> Result<Self> {
+        let limit = text.limit.unwrap_or(DEFAULT_QUERY_LIMIT);
+        if limit == 0 || limit > MAX_PAGE_ROWS {
+            return Err(Error::invalid(format!(
+                "the limit of the query is {limit}, but must be 1 to {MAX_PAGE_ROWS}"
+            )));
+        }
+        Ok(Self {
+            filter: filter(text.filter)?,
+            order: order(text.order)?,
+            group_by: text.group_by.map(group_by).transpose()?,
+            aggregates: aggregates(text.aggregates)?,
+            duplicates: text.duplicates,
+            limit,
+            page_token: text.page_token.clone(),
+            with_rows: text.with_rows,
+        })
+    }
+}
+
 /// Parses conditions such as `country = "FR" and score >= 10`. The text may be empty.
-pub(super) fn filter(text: &str) -> Result<Vec<FilterCondition>> {
+fn filter(text: &str) -> Result<Vec<FilterCondition>> {
     let conditions = list(text, ["filter", "`and`, or the end"], condition, keyword("and"))?;
     if conditions.len() > MAX_QUERY_CONDITIONS {
         return Err(Error::invalid(format!(
@@ -32,18 +61,18 @@ pub(super) fn filter(text: &str) -> Result<Vec<FilterCondition>> {
 }
 
 /// Parses an order such as `score desc, name`. The text may be empty.
-pub(super) fn order(text: &str) -> Result<Vec<OrderBy>> {
+fn order(text: &str) -> Result<Vec<OrderBy>> {
     check_length("order", list(text, ["order", COMMA_OR_END], order_by, comma)?)
 }
 
 /// Parses fields to group by, such as `country, type`. The text may be empty.
-pub(super) fn group_by(text: &str) -> Result<Vec<String>> {
+fn group_by(text: &str) -> Result<Vec<String>> {
     let what = "list of fields to group by";
     check_length(what, list(text, [what, COMMA_OR_END], name, comma)?)
 }
 
 /// Parses aggregates such as `count, sum`. The text may be empty.
-pub(super) fn aggregates(text: &str) -> Result<Vec<Aggregate>> {
+fn aggregates(text: &str) -> Result<Vec<Aggregate>> {
     let what = "list of aggregates";
     check_length(what, list(text, [what, COMMA_OR_END], aggregate, comma)?)
 }

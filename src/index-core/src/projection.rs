@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
-use super::{Delta, DeltaBatch, IndexDefinition, IndexFormat, RowError, RowErrorPolicy};
+use super::{Delta, DeltaBatch, IndexDefinition, RowError, RowErrorPolicy};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{BeforeImage, Change, Changes, Error, KeyRange, Result, Timestamp, TxnWrite};
 
@@ -36,9 +36,10 @@ const MAX_STEP_CHANGES: usize = 50_000;
 const MIN_COALESCING_ROWS: usize = 200;
 
 /// The state of an index.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum IndexState {
     /// The initial scan reads the user rows at one timestamp. The index does not serve queries yet.
+    #[default]
     Building,
     /// The index consumes the changelog and serves queries.
     Ready,
@@ -55,7 +56,7 @@ pub enum IndexState {
 }
 
 /// The progress of an index.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct IndexCheckpoint {
     /// The encoded position in the changelog or the initial scan; empty at the start.
     pub cursor: Bytes,
@@ -72,34 +73,16 @@ pub struct IndexCheckpoint {
     /// The keys of rows at which the index has halted, and which a user has decided to skip. All of them
     /// belong to the transaction that is processed next, or to the next step of the initial scan.
     pub skip_keys: Vec<Bytes>,
-    /// The storage format of the index. Only an index in the current format can be updated.
-    #[serde(skip)]
-    pub format: IndexFormat,
 }
 
 impl IndexCheckpoint {
-    /// Returns the checkpoint of a new index.
-    pub fn new() -> Self {
-        Self {
-            cursor: Bytes::new(),
-            watermark: Timestamp::ZERO,
-            state: IndexState::Building,
-            scanned_rows: 0,
-            changed_rows: 0,
-            dead_letters: 0,
-            skip_keys: Vec::new(),
-            format: IndexFormat::default(),
-        }
-    }
-
     /// Decodes a stored checkpoint.
     ///
     /// # Errors
     ///
     /// `Corrupt` if the bytes are malformed.
     pub fn decode(stored: &[u8]) -> Result<Self> {
-        let (checkpoint, format) = IndexFormat::decode(stored, "the checkpoint of an index")?;
-        Ok(Self { format, ..checkpoint })
+        codec::decode(stored, "the checkpoint of an index")
     }
 
     /// Resumes an index that has halted. With `skip_row`, the row at which it halted is left out of the index
@@ -117,13 +100,7 @@ impl IndexCheckpoint {
 
     /// Encodes the checkpoint for storage.
     pub fn encode(&self) -> Bytes {
-        self.format.encode(self).into()
-    }
-}
-
-impl Default for IndexCheckpoint {
-    fn default() -> Self {
-        Self::new()
+        codec::encode(self).into()
     }
 }
 

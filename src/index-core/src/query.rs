@@ -4,10 +4,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::parse;
 use super::{Datum, SortOrder};
-use kvorum_types::limits::{DEFAULT_QUERY_LIMIT, MAX_PAGE_ROWS};
-use kvorum_types::{Error, Result};
 
 /// A condition on the value of a field.
 ///
@@ -171,39 +168,12 @@ pub struct Query {
     /// Requires an index of the kind `unique`, which finds duplicates but doesn't prevent them. Can't be
     /// combined with groups or aggregates.
     pub duplicates: bool,
-    /// The maximum number of results in the page: 1 to [`MAX_PAGE_ROWS`].
+    /// The maximum number of results in the page: 1 to 10,000.
     pub limit: usize,
     /// The token of the previous page, from [`IndexReader::page_token`](super::IndexReader::page_token).
     pub page_token: Option<Bytes>,
     /// Whether the caller also reads the user rows. Only affects the description of the plan.
     pub with_rows: bool,
-}
-
-impl Query {
-    /// Parses a query.
-    ///
-    /// # Errors
-    ///
-    /// `Invalid` if the text is malformed or exceeds a limit. The message contains the position and what was
-    /// expected there.
-    pub fn parse(text: &QueryText<'_>) -> Result<Self> {
-        let limit = text.limit.unwrap_or(DEFAULT_QUERY_LIMIT);
-        if limit == 0 || limit > MAX_PAGE_ROWS {
-            return Err(Error::invalid(format!(
-                "the limit of the query is {limit}, but must be 1 to {MAX_PAGE_ROWS}"
-            )));
-        }
-        Ok(Self {
-            filter: parse::filter(text.filter)?,
-            order: parse::order(text.order)?,
-            group_by: text.group_by.map(parse::group_by).transpose()?,
-            aggregates: parse::aggregates(text.aggregates)?,
-            duplicates: text.duplicates,
-            limit,
-            page_token: text.page_token.clone(),
-            with_rows: text.with_rows,
-        })
-    }
 }
 
 impl fmt::Display for Query {

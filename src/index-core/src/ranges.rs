@@ -201,7 +201,7 @@ fn extend(bases: &[BytesMut], values: &[Datum], layout: &KeyLayout, field: usize
     pairs
         .map(|(base, value)| {
             let mut base = base.clone();
-            value.encode(layout.order(field), layout.format(), &mut base);
+            value.encode(layout.order(field), &mut base);
             base
         })
         .collect()
@@ -230,7 +230,7 @@ fn bound_range(base: &[u8], layout: &KeyLayout, field: usize, predicate: &Predic
     };
     let same_type = type_range(base, order, bound.datum_type()?);
     let mut key = BytesMut::from(base);
-    bound.encode(order, layout.format(), &mut key);
+    bound.encode(order, &mut key);
     // The keys with exactly the value `bound` start with `key` and sort before `after`.
     let after = prefix_end(&key);
     let key = key.freeze();

@@ -227,30 +227,23 @@ impl IndexReader {
                 },
             }
         }
-        match (self.next_scan(), left) {
-            (ScanAction::SeekTo(next), Some(left)) => match next.intersect(&left) {
-                Some(left) => Ok(ScanAction::SeekTo(left)),
-                None => self.end_of_range(),
-            },
-            (ScanAction::Done, _) => Ok(ScanAction::Done),
-            (_, _) => self.end_of_range(),
-        }
+        let ScanAction::SeekTo(next) = self.next_scan() else { return Ok(ScanAction::Done) };
+        Ok(match left.and_then(|left| next.intersect(&left)) {
+            Some(left) => ScanAction::SeekTo(left),
+            None => self.end_of_range(),
+        })
     }
 
     /// Informs the reader that the current scan has no more rows.
-    ///
-    /// # Errors
-    ///
-    /// At present, this method never returns an error.
-    pub fn end_of_range(&mut self) -> Result<ScanAction> {
+    pub fn end_of_range(&mut self) -> ScanAction {
         if self.is_full {
-            return Ok(ScanAction::Done);
+            return ScanAction::Done;
         }
         self.ranges.pop_front();
         if self.ranges.is_empty() {
             self.close_group();
         }
-        Ok(self.next_scan())
+        self.next_scan()
     }
 
     /// Ends the page before it is full, for example because the caller has read too many rows. The next page

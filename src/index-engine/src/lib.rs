@@ -89,11 +89,11 @@ pub async fn serve_version(
         }
         What::Progress(_) => Reply::Progress(progress(store, projectors, (id, version), deadline).await?),
         What::Resume(resume) => {
-            projectors.resume((id, version), resume, deadline).await?;
+            projectors.command((id, version), projector::ProjectorCommand::Resume(resume), deadline).await?;
             Reply::Progress(progress(store, projectors, (id, version), deadline).await?)
         }
         What::Replay(_) => {
-            projectors.replay((id, version), deadline).await?;
+            projectors.command((id, version), projector::ProjectorCommand::Replay, deadline).await?;
             Reply::Progress(progress(store, projectors, (id, version), deadline).await?)
         }
         What::DeadLettersFrom(from) => Reply::DeadLetters(

@@ -29,13 +29,13 @@ use crate::wire;
 use kvorum_client::{Client, Delivery, Since};
 use kvorum_core::changelog::{Cursor, CursorState};
 use kvorum_index_core::{
-    DeadLetter, IndexCheckpoint, IndexDefinition, IndexFormat, IndexState, ProjectionStep, checkpoint_key,
+    DeadLetter, IndexCheckpoint, IndexDefinition, IndexState, ProjectionStep, checkpoint_key,
     dead_letter_range, definition_key,
 };
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::index_catalogue_request::What;
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{Direction, Error, ErrorKind, ReadAt, Result, Timestamp, TxnWrite};
+use kvorum_types::{Direction, Error, ErrorKind, ReadAt, Record, Result, Timestamp, TxnWrite, codec};
 
 /// How long the projector collects changes before it writes them: this time, multiplied by the number of rows
 /// that changed in the previous step, but at most [`MAX_STEP_WAIT`]. So if many rows change, the projector
@@ -52,14 +52,14 @@ const IDLE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_START_AGE: Duration = Duration::from_secs(30);
 /// How often a halted projector reads the checkpoint again, in case another node has continued the index.
 const HALTED_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-const REBUILT: &str = "the index is rebuilt as soon as no other version of it is being built or held; until \
-                       then, queries return the data as of its watermark";
-const OLD_FORMAT: &str = "it was written by an earlier build of kvorum, which rounded numbers";
+const TRUNCATED: &str = "the changelog no longer contains the changes that the index needs next: the index is rebuilt \
+                         as soon as no other version of it is being built or held; until then, queries return the \
+                         data as of its watermark";
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 /// The progress of a projector.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ProjectorStatus {
     /// The commit timestamp of the current checkpoint.
     pub checkpoint_ts: Timestamp,
@@ -73,11 +73,13 @@ pub struct ProjectorStatus {
 }
 
 pub enum ProjectorCommand {
-    /// Continue an index that has halted.
-    Resume(v1::ResumeVersion, oneshot::Sender<Result<()>>),
+    /// Continue an index, if it has halted at the given row.
+    Resume(v1::ResumeVersion),
     /// Retry the rows that could not be indexed, which are stored as dead letters.
-    Replay(oneshot::Sender<Result<()>>),
+    Replay,
 }
+
+pub type AwaitedCommand = (ProjectorCommand, oneshot::Sender<Result<()>>);
 
 /// Keeps one version of an index up to date.
 pub struct Projector {
@@ -90,7 +92,7 @@ pub struct Projector {
     /// The highest timestamp that the index should reach, because a caller waits for it.
     pub target: watch::Receiver<Timestamp>,
     pub status: watch::Sender<ProjectorStatus>,
-    pub commands: mpsc::Receiver<ProjectorCommand>,
+    pub commands: mpsc::Receiver<AwaitedCommand>,
 }
 
 struct CurrentCheckpoint {
@@ -117,8 +119,6 @@ enum ProjectorStopReason {
     Dropped,
     /// The changes after the checkpoint no longer exist.
     ChangelogTruncated(Error),
-    /// An earlier build of kvorum has written the rows in an old format, so the index must be rebuilt.
-    OldFormat,
     Failed(Error),
 }
 
@@ -140,11 +140,7 @@ impl Projector {
             match end {
                 ProjectorStopReason::CheckpointChanged => sleep(MIN_BACKOFF).await,
                 ProjectorStopReason::Dropped => return,
-                ProjectorStopReason::ChangelogTruncated(error) => {
-                    let why = "the changelog no longer contains the changes that the index needs next";
-                    self.restart(why, &error.message).await;
-                }
-                ProjectorStopReason::OldFormat => self.restart(OLD_FORMAT, OLD_FORMAT).await,
+                ProjectorStopReason::ChangelogTruncated(error) => self.restart(&error.message).await,
                 ProjectorStopReason::Failed(error) => {
                     tracing::warn!(index = name, version, %error, "can't update an index now; retrying");
                     self.status.send_modify(|status| status.failing = Some(error.message.clone()));
@@ -159,10 +155,10 @@ impl Projector {
     }
 
     /// Requests a rebuild of the index as a new version, because this version can't continue.
-    async fn restart(&mut self, why: &str, reason: &str) {
+    async fn restart(&mut self, reason: &str) {
         let (index, version) = (self.definition.name(), self.definition.version());
         tracing::warn!(index, version, reason, "an index can't continue from its checkpoint, and is rebuilt");
-        self.status.send_modify(|status| status.failing = Some(format!("{why}: {REBUILT}")));
+        self.status.send_modify(|status| status.failing = Some(TRUNCATED.to_owned()));
         if let Err(error) =
             self.client.index_catalogue_request(self.version_request(What::Restart, reason)).await
         {
@@ -171,8 +167,7 @@ impl Projector {
         let next = Instant::now() + MAX_BACKOFF;
         // This version will be replaced, so there is nothing to resume or replay. Confirm these commands
         // anyway, so that their callers don't wait until the deadline.
-        while let Ok(Some(command)) = tokio::time::timeout_at(next, self.commands.recv()).await {
-            let (ProjectorCommand::Resume(_, answer) | ProjectorCommand::Replay(answer)) = command;
+        while let Ok(Some((_, answer))) = tokio::time::timeout_at(next, self.commands.recv()).await {
             // The caller may have disconnected.
             let _ = answer.send(Ok(()));
         }
@@ -194,9 +189,6 @@ impl Projector {
             None => self.create_checkpoint().await?,
         };
         self.publish_status(&current);
-        if current.checkpoint.format != IndexFormat::default() {
-            return Err(ProjectorStopReason::OldFormat);
-        }
         while let IndexState::Halted { .. } = current.checkpoint.state {
             match tokio::time::timeout(HALTED_RECHECK_INTERVAL, self.commands.recv()).await {
                 Ok(Some(command)) => self.handle_command(&mut current, command).await?,
@@ -212,16 +204,11 @@ impl Projector {
     }
 
     async fn load_checkpoint(&self) -> Result<Option<CurrentCheckpoint>> {
-        let key = self.checkpoint_key();
-        let (_, found) = self.store.read(&[key], ReadAt::Latest, Instant::now() + WRITE_TIMEOUT).await?;
-        let Some(record) = found.into_iter().next().flatten() else { return Ok(None) };
-        let checkpoint = IndexCheckpoint::decode(&record.value)?;
-        Ok(Some(CurrentCheckpoint {
-            commit_ts: record.commit_ts,
-            checkpoint,
-            at: Instant::now(),
-            is_own: false,
-        }))
+        let deadline = Instant::now() + WRITE_TIMEOUT;
+        let (_, found) = self.store.get(self.checkpoint_key(), ReadAt::Latest, deadline).await?;
+        let Some(Record { commit_ts, value, .. }) = found else { return Ok(None) };
+        let checkpoint = IndexCheckpoint::decode(&value)?;
+        Ok(Some(CurrentCheckpoint { commit_ts, checkpoint, at: Instant::now(), is_own: false }))
     }
 
     fn checkpoint_key(&self) -> Bytes {
@@ -238,9 +225,7 @@ impl Projector {
         let start = self.store.now().await?;
         let key = self.checkpoint_key();
         let deadline = Instant::now() + WRITE_TIMEOUT;
-        let (_, found) =
-            self.store.read(std::slice::from_ref(&key), ReadAt::Snapshot(start), deadline).await?;
-        if found.into_iter().flatten().next().is_some() {
+        if let (_, Some(_)) = self.store.get(key.clone(), ReadAt::Snapshot(start), deadline).await? {
             return Err(ProjectorStopReason::CheckpointChanged);
         }
         let records =
@@ -257,11 +242,11 @@ impl Projector {
         let delivery = subscribe_options(&self.definition.spec().prefix).key_ranges()?;
         let scan = CursorState::Scanning { at: start, next: Bytes::new() };
         let cursor = Cursor::new(cluster, &delivery, scan).encode();
-        let checkpoint = IndexCheckpoint { cursor, ..IndexCheckpoint::new() };
+        let checkpoint = IndexCheckpoint { cursor, ..IndexCheckpoint::default() };
         let definition = definition_key(self.definition.id(), self.definition.version());
         let writes = vec![
             TxnWrite::Put { key: key.clone(), value: checkpoint.encode() },
-            TxnWrite::Put { key: definition, value: self.definition.encode() },
+            TxnWrite::Put { key: definition, value: codec::encode(&self.definition).into() },
         ];
         let commit_ts = self.store.commit(start, vec![key], writes, deadline).await?;
         Ok(CurrentCheckpoint { commit_ts, checkpoint, at: Instant::now(), is_own: true })
@@ -360,14 +345,11 @@ impl Projector {
         }
         let start = self.start(current, deadline).await?;
         let groups = step.group_keys()?;
-        let stored = match groups.is_empty() {
-            true => BTreeMap::new(),
-            false => {
-                let (_, records) = self.store.read(&groups, ReadAt::Snapshot(start), deadline).await?;
-                let found = groups.into_iter().zip(records);
-                found.filter_map(|(key, record)| Some((key, record?.value))).collect()
-            }
-        };
+        let mut stored = BTreeMap::new();
+        if !groups.is_empty() {
+            let (_, records) = self.store.read(&groups, ReadAt::Snapshot(start), deadline).await?;
+            stored.extend(groups.into_iter().zip(records).filter_map(|(key, row)| Some((key, row?.value))));
+        }
         let (writes, checkpoint) = step.into_writes(&stored)?;
         let mut reads = vec![self.checkpoint_key()];
         if bugs::on(Bug::IndexIgnoresCheckpoint) {
@@ -397,10 +379,8 @@ impl Projector {
             return Ok(current.commit_ts);
         }
         let recent = self.store.recent(Duration::from_secs(1)).await?.max(current.commit_ts);
-        let key = self.checkpoint_key();
-        let (start, found) = self.store.read(&[key], ReadAt::Snapshot(recent), deadline).await?;
-        match found.into_iter().next().flatten() {
-            Some(record) if record.commit_ts == current.commit_ts => Ok(start),
+        match self.store.get(self.checkpoint_key(), ReadAt::Snapshot(recent), deadline).await? {
+            (start, Some(record)) if record.commit_ts == current.commit_ts => Ok(start),
             _ => Err(ProjectorStopReason::CheckpointChanged),
         }
     }
@@ -422,18 +402,15 @@ impl Projector {
     async fn handle_command(
         &self,
         current: &mut CurrentCheckpoint,
-        command: ProjectorCommand,
+        (command, answer): AwaitedCommand,
     ) -> Result<(), ProjectorStopReason> {
-        let answer = match &command {
-            ProjectorCommand::Resume(_, answer) | ProjectorCommand::Replay(answer) => answer,
-        };
         if answer.is_closed() {
             // Skip the command, because its caller no longer waits for the result.
             return Ok(());
         }
-        let (done, answer) = match command {
-            ProjectorCommand::Resume(resume, answer) => (self.resume(current, &resume).await, answer),
-            ProjectorCommand::Replay(answer) => (self.replay(current).await, answer),
+        let done = match command {
+            ProjectorCommand::Resume(resume) => self.resume(current, &resume).await,
+            ProjectorCommand::Replay => self.replay(current).await,
         };
         let (status, end) = match done {
             Ok(()) => (Ok(()), Ok(())),
@@ -444,11 +421,9 @@ impl Projector {
             Err(ProjectorStopReason::Failed(error) | ProjectorStopReason::ChangelogTruncated(error)) => {
                 (Err(error), Ok(()))
             }
-            Err(
-                end @ (ProjectorStopReason::CheckpointChanged
-                | ProjectorStopReason::Dropped
-                | ProjectorStopReason::OldFormat),
-            ) => (Err(Error::unavailable("another node is updating the index now; try again")), Err(end)),
+            Err(end @ (ProjectorStopReason::CheckpointChanged | ProjectorStopReason::Dropped)) => {
+                (Err(Error::unavailable("another node is updating the index now; try again")), Err(end))
+            }
         };
         // The caller may have disconnected.
         let _ = answer.send(status);

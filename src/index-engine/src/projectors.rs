@@ -13,7 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::clear;
 use crate::feed::ChangeFeeds;
-use crate::projector::{Projector, ProjectorCommand, ProjectorStatus};
+use crate::projector::{AwaitedCommand, Projector, ProjectorCommand, ProjectorStatus};
 use crate::store::IndexStore;
 use crate::wire;
 use kvorum_client::Client;
@@ -41,7 +41,7 @@ struct ProjectorHandle {
     definition: IndexDefinition,
     target: watch::Sender<Timestamp>,
     status: watch::Receiver<ProjectorStatus>,
-    commands: mpsc::Sender<ProjectorCommand>,
+    commands: mpsc::Sender<AwaitedCommand>,
 }
 
 impl LeaderTask for ProjectorHandle {
@@ -116,41 +116,22 @@ impl Projectors {
         }
     }
 
-    /// Continues an index version that has halted. Does nothing if the version is not halted at the row that
-    /// `resume` names.
+    /// Sends a command to a projector, and waits for the result.
     ///
     /// # Errors
     ///
     /// `Unavailable` if the projector doesn't run on this node, or doesn't answer before the deadline.
-    pub(super) async fn resume(
+    pub(crate) async fn command(
         &self,
         id: IndexVersionId,
-        resume: v1::ResumeVersion,
-        deadline: Instant,
-    ) -> Result<()> {
-        self.send_command(id, |answer| ProjectorCommand::Resume(resume, answer), deadline).await
-    }
-
-    /// Retries the rows that could not be indexed, which are stored as dead letters.
-    ///
-    /// # Errors
-    ///
-    /// See [`resume`](Self::resume).
-    pub(super) async fn replay(&self, id: IndexVersionId, deadline: Instant) -> Result<()> {
-        self.send_command(id, ProjectorCommand::Replay, deadline).await
-    }
-
-    async fn send_command(
-        &self,
-        id: IndexVersionId,
-        build: impl FnOnce(oneshot::Sender<Result<()>>) -> ProjectorCommand,
+        command: ProjectorCommand,
         deadline: Instant,
     ) -> Result<()> {
         let commands =
             self.running.get(&id).map(|running| running.commands.clone()).ok_or_else(not_running)?;
         let (answer, answered) = oneshot::channel();
         let reply = async {
-            commands.send(build(answer)).await.map_err(|_| not_running())?;
+            commands.send((command, answer)).await.map_err(|_| not_running())?;
             answered.await.map_err(|_| not_running())?
         };
         match tokio::time::timeout_at(deadline, reply).await {
@@ -208,13 +189,7 @@ fn start(
 ) -> (Arc<ProjectorHandle>, Vec<JoinHandle<()>>) {
     tracing::info!(index = definition.name(), version = definition.version(), "started an index projector");
     let (target, target_receiver) = watch::channel(Timestamp::ZERO);
-    let initial = ProjectorStatus {
-        checkpoint_ts: Timestamp::ZERO,
-        watermark: Timestamp::ZERO,
-        halted: None,
-        failing: None,
-    };
-    let (status_sender, status) = watch::channel(initial);
+    let (status_sender, status) = watch::channel(ProjectorStatus::default());
     let (commands, command_receiver) = mpsc::channel(MAX_COMMANDS);
     let projector = Projector {
         store: store.clone(),

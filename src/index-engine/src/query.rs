@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use crate::store::IndexStore;
 use crate::wire;
 use kvorum_index_core::{
-    DeadLetter, IndexCheckpoint, IndexDefinition, IndexFormat, IndexReader, IndexState, Query, QueryPlan,
-    QueryText, ResultItem, ScanAction, checkpoint_key, dead_letter_range, definition_key, plan,
+    DeadLetter, IndexCheckpoint, IndexReader, IndexState, Query, QueryPlan, QueryText, ResultItem,
+    ScanAction, checkpoint_key, dead_letter_range, plan,
 };
 use kvorum_rpc::{v1, validate};
 use kvorum_types::codec::keyspace;
@@ -44,7 +44,7 @@ pub async fn query(
 ) -> Result<v1::IndexPage> {
     let query = parse(&request)?;
     let at = validate::read_at(request.read_ts, request.max_staleness_ms)?;
-    let definition = definition(store, id, at, deadline).await?;
+    let definition = store.definition(id, at, deadline).await?.ok_or_else(|| deleted_error(id.1))?;
     let plan = plan(&definition, &query)?;
     // Read all pages at the timestamp of the first page, which the page token contains.
     let at = plan.snapshot().map_or(at, |(read_ts, _)| ReadAt::Snapshot(read_ts));
@@ -63,22 +63,13 @@ pub async fn query(
     }
     if checkpoint.dead_letters > 0 {
         page.dead_letters = checkpoint.dead_letters;
-        page.first_dead_letter = first_dead_letter(store, id, read_ts, deadline).await?;
+        let mut first = dead_letter_page(store, id, (b"", 1), ReadAt::Snapshot(read_ts), deadline).await?;
+        page.first_dead_letter = first.letters.pop();
     }
     let (items, page_token) = QueryExecutor { store, at: read_ts, watermark, deadline }.page(plan).await?;
     page.items = items;
     page.page_token = page_token.unwrap_or_default();
     Ok(page)
-}
-
-async fn first_dead_letter(
-    store: &IndexStore,
-    id: (u64, u32),
-    at: Timestamp,
-    deadline: Instant,
-) -> Result<Option<v1::DeadLetter>> {
-    let letters = dead_letter_page(store, id, (b"", 1), ReadAt::Snapshot(at), deadline).await?;
-    Ok(letters.letters.into_iter().next())
 }
 
 /// Returns up to `limit` dead letters of a version, in the order of their rows' keys, starting at key `from`.
@@ -117,47 +108,24 @@ fn parse(request: &v1::IndexQuery) -> Result<Query> {
     })
 }
 
-async fn definition(
-    store: &IndexStore,
-    id: (u64, u32),
-    at: ReadAt,
-    deadline: Instant,
-) -> Result<IndexDefinition> {
-    if let Some(known) = store.known_definition(id) {
-        return Ok(known);
-    }
-    let (_, found) = store.read(&[definition_key(id.0, id.1)], at, deadline).await?;
-    let record = found.into_iter().next().flatten().ok_or_else(|| deleted_error(id.1))?;
-    let definition = IndexDefinition::decode(&record.value)?;
-    store.keep_definition(&definition);
-    Ok(definition)
-}
-
 /// Checks that a version of an index has not been deleted.
 ///
 /// # Errors
 ///
 /// `TooOld` if the version was deleted. Errors from reads are passed on.
 pub(super) async fn check_exists(store: &IndexStore, id: (u64, u32), deadline: Instant) -> Result<()> {
-    let key = checkpoint_key(id.0, id.1);
-    let (_, found) = store.read(&[key], ReadAt::Latest, deadline).await?;
-    found.into_iter().next().flatten().map(|_| ()).ok_or_else(|| deleted_error(id.1))
+    let (_, found) = store.get(checkpoint_key(id.0, id.1), ReadAt::Latest, deadline).await?;
+    found.map(drop).ok_or_else(|| deleted_error(id.1))
 }
 
+/// Reads the checkpoint of an index version. Returns an error if the version was not built yet at the time `at`.
 async fn checkpoint(
     store: &IndexStore,
     id: (u64, u32),
     at: ReadAt,
     deadline: Instant,
 ) -> Result<(Timestamp, IndexCheckpoint)> {
-    let key = checkpoint_key(id.0, id.1);
-    let (read_ts, found) = store.read(&[key], at, deadline).await?;
-    Ok((read_ts, decode_checkpoint(id, at, found.into_iter().next().flatten())?))
-}
-
-/// Decodes the checkpoint of an index version. Returns an error if the version was not built yet at the time
-/// `at`.
-fn decode_checkpoint(id: (u64, u32), at: ReadAt, record: Option<Record>) -> Result<IndexCheckpoint> {
+    let (read_ts, record) = store.get(checkpoint_key(id.0, id.1), at, deadline).await?;
     let checkpoint = IndexCheckpoint::decode(&record.ok_or_else(|| deleted_error(id.1))?.value)?;
     match (checkpoint.watermark, at) {
         (Timestamp::ZERO, ReadAt::Snapshot(at)) => Err(Error::invalid(format!(
@@ -168,7 +136,7 @@ fn decode_checkpoint(id: (u64, u32), at: ReadAt, record: Option<Record>) -> Resu
             "version {} of the index is still being built; `kvorum index status` shows its progress",
             id.1
         ))),
-        _ => Ok(checkpoint),
+        _ => Ok((read_ts, checkpoint)),
     }
 }
 
@@ -193,13 +161,6 @@ pub async fn dump(
 ) -> Result<v1::IndexDump> {
     let at = validate::read_at(from.read_ts, None)?;
     let (read_ts, checkpoint) = checkpoint(store, id, at, deadline).await?;
-    if checkpoint.format != IndexFormat::default() {
-        return Err(Error::unavailable(format!(
-            "version {} of the index was written by an earlier build of kvorum in another format, and is \
-             being rebuilt; try again when that is done",
-            id.1
-        )));
-    }
     let rows = |kind| KeyRange::prefix(keyspace::index_prefix(id.0, id.1, kind).freeze());
     // Read entries and groups as one range, because groups directly follow entries in the key order.
     let mut range = KeyRange::new(rows(keyspace::INDEX_ENTRY).start, rows(keyspace::INDEX_GROUP).end);

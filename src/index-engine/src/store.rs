@@ -4,10 +4,13 @@ use std::collections::HashMap;
 use std::ops::Deref;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
-use kvorum_index_core::IndexDefinition;
+use kvorum_index_core::{IndexDefinition, definition_key};
 use kvorum_node::internal_rows::InternalRows;
+use kvorum_types::{ReadAt, Record, Result, Timestamp, codec};
 
 /// When the cache has this number of definitions, it is cleared.
 const MAX_DEFINITIONS: usize = 1_000;
@@ -33,15 +36,36 @@ impl IndexStore {
         Self { rows, definitions: Arc::default() }
     }
 
-    pub(super) fn known_definition(&self, id: (u64, u32)) -> Option<IndexDefinition> {
-        self.definitions.lock().get(&id).cloned()
+    /// Reads one row. Also returns the timestamp of the read.
+    pub async fn get(
+        &self,
+        key: Bytes,
+        at: ReadAt,
+        deadline: Instant,
+    ) -> Result<(Timestamp, Option<Record>)> {
+        let (read_ts, mut found) = self.read(&[key], at, deadline).await?;
+        Ok((read_ts, found.pop().flatten()))
     }
 
-    pub(super) fn keep_definition(&self, definition: &IndexDefinition) {
+    /// Returns `None` if the version has been deleted, and is not cached.
+    pub async fn definition(
+        &self,
+        id: (u64, u32),
+        at: ReadAt,
+        deadline: Instant,
+    ) -> Result<Option<IndexDefinition>> {
+        if let Some(known) = self.definitions.lock().get(&id) {
+            return Ok(Some(known.clone()));
+        }
+        let (_, Some(record)) = self.get(definition_key(id.0, id.1), at, deadline).await? else {
+            return Ok(None);
+        };
+        let definition: IndexDefinition = codec::decode(&record.value, "the definition of an index")?;
         let mut definitions = self.definitions.lock();
         if definitions.len() >= MAX_DEFINITIONS {
             definitions.clear();
         }
-        definitions.insert((definition.id(), definition.version()), definition.clone());
+        definitions.insert(id, definition.clone());
+        Ok(Some(definition))
     }
 }

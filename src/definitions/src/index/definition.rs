@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{DatumType, Field, IndexFormat, SortOrder};
+use super::{DatumType, Field, SortOrder};
 use kvorum_types::codec::keyspace::index_version_range;
 use kvorum_types::limits::{MAX_INDEX_COVERING_FIELDS, MAX_INDEX_FIELDS, MAX_KEY_BYTES, MAX_NAME_BYTES};
 use kvorum_types::{Error, KeyRange, Result, is_valid_name};
@@ -191,9 +191,6 @@ struct StoredDefinition {
     id: u64,
     version: u32,
     spec: IndexSpec,
-    /// Not serialized as a field, because [`IndexFormat::encode`] stores the format after all fields.
-    #[serde(skip)]
-    format: IndexFormat,
 }
 
 impl IndexDefinition {
@@ -213,7 +210,7 @@ impl IndexDefinition {
                 field.name
             )));
         }
-        Ok(Self(Arc::new(StoredDefinition { id, version, spec, format: IndexFormat::default() })))
+        Ok(Self(Arc::new(StoredDefinition { id, version, spec })))
     }
 
     /// Returns the index's id.
@@ -224,11 +221,6 @@ impl IndexDefinition {
     /// Returns the version of the definition.
     pub fn version(&self) -> u32 {
         self.0.version
-    }
-
-    /// Returns the format in which the index's rows are stored.
-    pub fn format(&self) -> IndexFormat {
-        self.0.format
     }
 
     /// Returns the definition as the user specified it.
@@ -246,24 +238,6 @@ impl IndexDefinition {
         let mut lenient = StoredDefinition::clone(&self.0);
         lenient.spec.on_error = RowErrorPolicy::DeadLetter;
         Self(Arc::new(lenient))
-    }
-
-    /// Encodes the definition for storage.
-    pub fn encode(&self) -> Bytes {
-        self.0.format.encode(&*self.0).into()
-    }
-
-    /// Decodes a stored definition.
-    ///
-    /// # Errors
-    ///
-    /// `Corrupt` if the bytes are malformed. `Invalid` if the definition is invalid, which only happens if
-    /// another build of kvorum has stored it.
-    pub fn decode(stored: &[u8]) -> Result<Self> {
-        let (stored, format): (StoredDefinition, _) =
-            IndexFormat::decode(stored, "the definition of an index")?;
-        let Self(checked) = Self::new(stored.id, stored.version, stored.spec)?;
-        Ok(Self(Arc::new(StoredDefinition { format, ..Arc::unwrap_or_clone(checked) })))
     }
 
     /// Returns the key range that contains all rows of this index version.

@@ -3,7 +3,6 @@
 mod catalogue;
 mod definition;
 mod field;
-mod format;
 mod source;
 
 #[cfg(test)]
@@ -12,5 +11,4 @@ mod tests;
 pub use catalogue::{CatalogueEntry, SpecVersion};
 pub use definition::{IndexDefinition, IndexKind, IndexSpec, MissingFieldPolicy, RowErrorPolicy};
 pub use field::{DatumType, Field, SortOrder, is_name_byte};
-pub use format::IndexFormat;
 pub use source::{FieldPath, FieldSource};

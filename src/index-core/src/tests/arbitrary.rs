@@ -162,10 +162,10 @@ fn a_reader_rejects_rows_in_the_wrong_order() {
     for (key, value) in &rows {
         assert_eq!(reader.push(key, value).expect_err("wrong order").kind, ErrorKind::Invalid);
     }
-    assert_eq!(reader.end_of_range(), Ok(ScanAction::Done));
+    assert_eq!(reader.end_of_range(), ScanAction::Done);
     assert_eq!(reader.take_items().len(), 1);
     assert_eq!(reader.page_token(kvorum_types::Timestamp(2), kvorum_types::Timestamp(1)), None);
-    assert_eq!(reader.end_of_range(), Ok(ScanAction::Done));
+    assert_eq!(reader.end_of_range(), ScanAction::Done);
 }
 
 /// Paths are rejected if they are too long, or if their evaluation would take more than linear time. Deeply

@@ -6,7 +6,7 @@ use bytes::BytesMut;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use crate::{Datum, FixedDecimal, IndexFormat, Number, SortOrder};
+use crate::{Datum, FixedDecimal, Number, SortOrder};
 
 /// Generates 64-bit integers, often close to the limits of 64 bits and of f64 precision.
 fn integer() -> impl Strategy<Value = i128> {
@@ -107,7 +107,7 @@ fn fixed(text: &str) -> Option<FixedDecimal> {
 
 fn encoded(datum: &Datum, order: SortOrder) -> BytesMut {
     let mut buffer = BytesMut::new();
-    datum.encode(order, IndexFormat::Exact, &mut buffer);
+    datum.encode(order, &mut buffer);
     buffer
 }
 
@@ -141,7 +141,7 @@ proptest! {
         for order in [SortOrder::Asc, SortOrder::Desc] {
             let bytes = [&encoded(&datum, order)[..], &rest].concat();
             let mut input = &bytes[..];
-            prop_assert_eq!(Datum::take(order, IndexFormat::Exact, &mut input), Some(datum.clone()));
+            prop_assert_eq!(Datum::take(order, &mut input), Some(datum.clone()));
             prop_assert_eq!(input, &rest[..]);
         }
     }
@@ -157,7 +157,7 @@ proptest! {
             }
             bytes.truncate(bytes.len().saturating_sub(cut / 4));
             let mut input = &bytes[..];
-            if let Some(read) = Datum::take(order, IndexFormat::Exact, &mut input) {
+            if let Some(read) = Datum::take(order, &mut input) {
                 let used = bytes.len() - input.len();
                 prop_assert_eq!(&encoded(&read, order)[..], &bytes[..used]);
                 prop_assert_eq!(parsed(&read.to_string()), read);
@@ -179,7 +179,7 @@ proptest! {
             prop_assert_eq!(x == y, expected == Ordering::Equal);
             prop_assert_eq!(encoded(&x, SortOrder::Asc).cmp(&encoded(&y, SortOrder::Asc)), expected);
             prop_assert_eq!(encoded(&x, SortOrder::Desc).cmp(&encoded(&y, SortOrder::Desc)), expected.reverse());
-            prop_assert_eq!(Datum::take(SortOrder::Asc, IndexFormat::Exact, &mut &encoded(&x, SortOrder::Asc)[..]), Some(x.clone()));
+            prop_assert_eq!(Datum::take(SortOrder::Asc, &mut &encoded(&x, SortOrder::Asc)[..]), Some(x.clone()));
             prop_assert_eq!(compare_numbers(&x.to_string(), &a), Ordering::Equal, "{} is formatted as {}", a, x);
         }
     }

@@ -127,7 +127,7 @@ fn inconsistent_groups_are_corrupt() {
         change(1, 1).apply(Some(b"")),
         change(1, 1).apply(Some(&[&[3], &stored[1..]].concat())),
         // A stored group with a count of 0.
-        change(1, 1).apply(Some(&[&[1], &[0; 24][..]].concat())),
+        change(1, 1).apply(Some(&[&[2], &[0; 40][..]].concat())),
     ];
     for (at, result) in results.into_iter().enumerate() {
         assert_eq!(result.expect_err("invalid").kind, ErrorKind::Corrupt, "case {at}");

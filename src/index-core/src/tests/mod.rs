@@ -2,7 +2,6 @@
 
 mod arbitrary;
 mod encodings;
-mod formats;
 mod histories;
 mod limits;
 mod projection;

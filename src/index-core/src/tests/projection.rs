@@ -75,7 +75,7 @@ struct World {
 impl World {
     fn checkpoint(&self) -> IndexCheckpoint {
         let stored = self.stored.get(&checkpoint_key(self.definition.id(), self.definition.version()));
-        stored.map_or_else(IndexCheckpoint::new, |stored| {
+        stored.map_or_else(IndexCheckpoint::default, |stored| {
             IndexCheckpoint::decode(stored).expect("a checkpoint")
         })
     }
@@ -268,8 +268,10 @@ fn changes_need_previous_values() {
         missing: Default::default(),
         on_error: RowErrorPolicy::Skip,
     };
-    let mut step =
-        ProjectionStep::new(IndexDefinition::new(1, 1, spec).expect("a definition"), IndexCheckpoint::new());
+    let mut step = ProjectionStep::new(
+        IndexDefinition::new(1, 1, spec).expect("a definition"),
+        IndexCheckpoint::default(),
+    );
     for before in [BeforeImage::NotRequested, BeforeImage::TooLarge] {
         let change = Change {
             key: "k".into(),
@@ -284,7 +286,7 @@ fn changes_need_previous_values() {
         let changes = Changes { commit_ts: Timestamp(5), changes: vec![change] };
         let error: Error = step.add_changes(&changes).expect_err("no previous value");
         assert!(error.message.contains("previous value"), "{error}");
-        assert!(step.is_empty() && *step.checkpoint() == IndexCheckpoint::new(), "the step is unchanged");
+        assert!(step.is_empty() && *step.checkpoint() == IndexCheckpoint::default(), "the step is unchanged");
     }
 }
 
@@ -315,7 +317,7 @@ fn invalid_rows_of_a_transaction_are_skipped_one_by_one() {
     let changes = vec![change("k1", bad), change("k2", r#"{"a":"x"}"#), change("k3", bad), change("k4", bad)];
     let changes = Changes { commit_ts: Timestamp(5), changes };
     let mut checkpoint =
-        IndexCheckpoint { state: IndexState::Ready, watermark: Timestamp(1), ..IndexCheckpoint::new() };
+        IndexCheckpoint { state: IndexState::Ready, watermark: Timestamp(1), ..IndexCheckpoint::default() };
     for halted_at in ["k1", "k3", "k4"] {
         let mut step = ProjectionStep::new(definition.clone(), checkpoint);
         step.add_changes(&changes).expect("previous values");
@@ -352,7 +354,7 @@ fn repeated_changes_of_a_row_are_written_once() {
         (0..3_000).map(move |row| (Bytes::from(row.to_string()), Bytes::from(format!(r#"{{"a":{round}}}"#))))
     };
     let history = [1, 2, 3].map(|round| rows(round).map(|(key, value)| (key, Some(value))).collect());
-    let mut step = ProjectionStep::new(definition, IndexCheckpoint::new());
+    let mut step = ProjectionStep::new(definition, IndexCheckpoint::default());
     let mut states = Vec::new();
     for event in inputs(&rows(0).collect(), &history).0 {
         if let Input::Changes(changes) = event {

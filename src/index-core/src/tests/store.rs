@@ -128,7 +128,7 @@ impl Store {
                         page.examined += 1;
                         reader.push(&key, &value).expect("a row of the index")
                     }
-                    None => reader.end_of_range().expect("small sums"),
+                    None => reader.end_of_range(),
                 },
                 ScanAction::Done => break,
             };
