@@ -16,7 +16,6 @@ pub mod changelog;
 pub mod disk_space;
 pub mod health;
 #[cfg(feature = "server")]
-pub mod lease;
 #[cfg(feature = "server")]
 pub mod oracle;
 #[cfg(feature = "server")]

@@ -36,7 +36,13 @@ impl IndexCatalogue<'_> {
             What::List(_) => self.list().await?,
             What::Find(name) => self.find(&name).await?.into_iter().collect(),
             What::Create(spec) => vec![self.create(spec).await?],
-            What::Drop(version) => self.drop(&version).await?.into_iter().collect(),
+            What::Drop(version) => {
+                self.change_existing(&version, |index| {
+                    index.mark_dropped();
+                    Ok(false)
+                })
+                .await?
+            }
             What::Rebuild(rebuild) => vec![self.rebuild(rebuild).await?],
             What::Swap(version) => {
                 vec![self.user_change(&version, |index| index.swap(version.version)).await?]
@@ -45,18 +51,18 @@ impl IndexCatalogue<'_> {
                 vec![self.user_change(&version, |index| index.cancel(version.version)).await?]
             }
             What::Built(version) => {
-                self.projector_change(&version, |index| {
+                self.change_existing(&version, |index| {
                     index.mark_built(version.version);
                     Ok(false)
                 })
                 .await?
             }
             What::Cleared(version) => {
-                self.projector_change(&version, |index| Ok(index.mark_deleted(version.version))).await?
+                self.change_existing(&version, |index| Ok(index.mark_deleted(version.version))).await?
             }
             What::Restart(version) => {
                 let reason: String = version.reason.chars().take(MAX_REASON).collect();
-                self.projector_change(&version, |index| {
+                self.change_existing(&version, |index| {
                     index.restart(version.version, &reason)?;
                     Ok(false)
                 })
@@ -111,34 +117,17 @@ impl IndexCatalogue<'_> {
         self.change(&name, create).await?.ok_or_else(|| gone(&name))
     }
 
-    /// Drops the index that `version` refers to. Does nothing if that index no longer exists, even if a newer
-    /// index has the same name.
-    async fn drop(&self, version: &v1::IndexVersionRef) -> Result<Option<v1::IndexRecord>> {
-        validate::name("an index", &version.name)?;
-        let drop = |old: Option<CatalogueEntry>, _| {
-            Ok(old.map(|mut index| {
-                if has_id(&index, version) {
-                    index.mark_dropped();
-                }
-                index
-            }))
-        };
-        self.change(&version.name, drop).await
-    }
-
     async fn rebuild(&self, rebuild: v1::RebuildIndex) -> Result<v1::IndexRecord> {
         let v1::RebuildIndex { name, spec, hold, after_version } = rebuild;
-        validate::name("an index", &name)?;
         let spec = spec.map(index_spec_from_proto).transpose()?;
-        let change = |old: Option<CatalogueEntry>, _| {
-            let mut index = old.ok_or_else(|| gone(&name))?;
+        let change = |index: &mut CatalogueEntry| {
             let is_done = after_version > 0 && index.rebuilt_after(after_version, spec.as_ref()).is_some();
             if !is_done {
                 index.rebuild(spec.clone(), hold)?;
             }
-            Ok(Some(index))
+            Ok(())
         };
-        self.change(&name, change).await?.ok_or_else(|| gone(&name))
+        self.user_change(&v1::IndexVersionRef { name, ..Default::default() }, change).await
     }
 
     /// Changes an index at the request of a user. Returns an error if the index doesn't exist.
@@ -157,10 +146,10 @@ impl IndexCatalogue<'_> {
         self.change(name, changed).await?.ok_or_else(|| gone(name))
     }
 
-    /// Changes the record of the index that `version` refers to, at the request of a background task. Does
+    /// Changes the record of the index that `version` refers to. Does
     /// nothing if that index no longer exists, even if a newer index has the same name. If `change` returns
     /// true, the record is deleted.
-    async fn projector_change(
+    async fn change_existing(
         &self,
         version: &v1::IndexVersionRef,
         change: impl Fn(&mut CatalogueEntry) -> Result<bool>,

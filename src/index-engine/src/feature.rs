@@ -5,30 +5,40 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::catalogue::IndexCatalogue;
 use crate::permissions::{self, NameLookup};
-use crate::{IndexCatalogue, IndexStore, Projectors, dump, query, run, serve_version};
+use crate::projector::ProjectorCommand;
+use crate::projectors::Projectors;
+use crate::query::{dead_letter_page, dump, query};
+use crate::store::IndexStore;
+use crate::wire;
 use kvorum_core::access::{AccessLevel, GrantScope, Permissions};
+use kvorum_index_core::{IndexCheckpoint, checkpoint_key};
 use kvorum_node::access::RequestCheck;
 use kvorum_node::{Feature, FeatureContext, unknown_request};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::v1::{self, index_catalogue_request, index_version_reply, index_version_request};
 use kvorum_types::codec::keyspace;
-use kvorum_types::{Error, KeyRange, RequestId, Result};
+use kvorum_types::{Error, KeyRange, ReadAt, RequestId, Result, Timestamp};
+
+/// The maximum number of dead letters in one page.
+const LETTERS_IN_PAGE: usize = 500;
 
 pub struct IndexFeature {
     node: Arc<FeatureContext>,
     store: IndexStore,
-    projectors: Arc<Projectors>,
+    projectors: Projectors,
     lookup: NameLookup,
 }
 
 #[tonic::async_trait]
 impl Feature for IndexFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
+        let store = IndexStore::new(node.rows.clone());
         Self {
-            store: IndexStore::new(node.rows.clone()),
-            projectors: Arc::new(Projectors::new(node.memory.connection_account())),
+            projectors: Projectors::new(node.clone(), store.clone()),
+            store,
             lookup: NameLookup::new(node.client.clone()),
             node,
         }
@@ -47,8 +57,7 @@ impl Feature for IndexFeature {
     }
 
     async fn run(&self, stopping: CancellationToken) {
-        let (client, lag) = (Arc::downgrade(&self.node.client), self.node.member.lag().clone());
-        run(client, self.store.clone(), self.projectors.clone(), lag, stopping).await;
+        self.projectors.run(stopping).await;
     }
 
     async fn authorize(&self, check: RequestCheck<'_>, request: &mut Request) -> Result<()> {
@@ -109,27 +118,65 @@ impl IndexFeature {
     /// Any replica can serve queries and dumps. All other requests need the leader.
     async fn handle_version(
         &self,
-        version: (u64, u32),
+        id: (u64, u32),
         what: index_version_request::What,
         deadline: Instant,
     ) -> Result<index_version_reply::What> {
-        match what {
-            index_version_request::What::Query(request) => {
-                let guard = self.node.in_flight.begin_read()?;
-                let mut page = query(&self.store, version, request, deadline).await?;
+        use index_version_reply::What as Reply;
+        use index_version_request::What;
+        let guard = if matches!(what, What::Query(_) | What::Dump(_)) {
+            self.node.in_flight.begin_read()?
+        } else {
+            self.store.check_leads(&checkpoint_key(id.0, id.1))?;
+            self.node.in_flight.begin_wait()?
+        };
+        Ok(match what {
+            What::Query(request) => {
+                let mut page = query(&self.store, id, request, deadline).await?;
                 page.load = guard.load();
                 page.slow_nodes = self.node.member.health().slow_nodes().to_vec();
-                Ok(index_version_reply::What::Page(page))
+                Reply::Page(page)
             }
-            index_version_request::What::Dump(from) => {
-                let _guard = self.node.in_flight.begin_read()?;
-                dump(&self.store, version, from, deadline).await.map(index_version_reply::What::Dump)
+            What::Dump(from) => Reply::Dump(dump(&self.store, id, from, deadline).await?),
+            What::ReachTs(ts) => {
+                let status = self.projectors.reach(id, Timestamp(ts), deadline).await?;
+                Reply::Reached(v1::IndexReached {
+                    read_ts: status.checkpoint_ts.0,
+                    watermark: status.watermark.0,
+                })
             }
-            what => {
-                let _guard = self.node.in_flight.begin_wait()?;
-                serve_version(&self.store, &self.projectors, version, what, deadline).await
+            What::Progress(_) => Reply::Progress(self.progress(id, deadline).await?),
+            What::Resume(resume) => {
+                self.projectors.command(id, ProjectorCommand::Resume(resume), deadline).await?;
+                Reply::Progress(self.progress(id, deadline).await?)
             }
+            What::Replay(_) => {
+                self.projectors.command(id, ProjectorCommand::Replay, deadline).await?;
+                Reply::Progress(self.progress(id, deadline).await?)
+            }
+            What::DeadLettersFrom(from) => Reply::DeadLetters(
+                dead_letter_page(&self.store, id, (&from, LETTERS_IN_PAGE), ReadAt::Latest, deadline).await?,
+            ),
+        })
+    }
+
+    async fn progress(&self, id: (u64, u32), deadline: Instant) -> Result<v1::IndexProgress> {
+        let (key, version) = (checkpoint_key(id.0, id.1), id.1);
+        let (_, Some(record)) = self.store.get(key, ReadAt::Latest, deadline).await? else {
+            return Ok(v1::IndexProgress { version, ..Default::default() });
+        };
+        let mut progress = wire::progress_to_proto(version, &IndexCheckpoint::decode(&record.value)?);
+        // The projector's watermark may be newer than the checkpoint: while no row changes, the projector
+        // advances its watermark without writing a checkpoint.
+        if let Some(status) = self.projectors.status(id) {
+            progress.watermark = progress.watermark.max(status.watermark.0);
+            progress.failing = status.failing.unwrap_or_default();
         }
+        if progress.dead_letters > 0 {
+            let first = dead_letter_page(&self.store, id, (b"", 1), ReadAt::Latest, deadline).await?;
+            progress.first_dead_letter = first.letters.into_iter().next();
+        }
+        Ok(progress)
     }
 }
 

@@ -1,26 +1,27 @@
 //! Starts and stops the projectors of this node. A projector keeps one version of an index up to date. It
 //! runs on the node that leads the shard with the rows of the index.
 
-use std::collections::HashSet;
-use std::sync::{Arc, Weak};
+use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::{join, join_all};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::AbortOnDropHandle;
 
 use crate::clear;
 use crate::feed::ChangeFeeds;
 use crate::projector::{AwaitedCommand, Projector, ProjectorCommand, ProjectorStatus};
+use crate::query::check_exists;
 use crate::store::IndexStore;
 use crate::wire;
 use kvorum_client::Client;
 use kvorum_index_core::{IndexDefinition, checkpoint_key};
-use kvorum_node::internal_client::InternalClient;
+use kvorum_node::FeatureContext;
 use kvorum_node::leader_tasks::{LeaderTask, LeaderTasks};
-use kvorum_node::measurements::{LagHistory, LagSource, now_unix_ms};
+use kvorum_node::measurements::{LagSource, now_unix_ms};
 use kvorum_raft::{AlignedTimer, task};
 use kvorum_replica::system_cache::SystemCache;
 use kvorum_rpc::v1;
@@ -52,16 +53,17 @@ impl LeaderTask for ProjectorHandle {
 
 /// The projectors of this node, and the tasks that delete old versions.
 pub struct Projectors {
+    node: Arc<FeatureContext>,
+    store: IndexStore,
     running: LeaderTasks<IndexVersionId, ProjectorHandle>,
     feeds: Arc<ChangeFeeds>,
     clearing: LeaderTasks<IndexVersionId, ()>,
 }
 
 impl Projectors {
-    /// The projectors reserve the memory for the changes that they read on `account`.
-    pub fn new(account: kvorum_memory::MemoryAccount) -> Self {
-        let feeds = Arc::new(ChangeFeeds::new(account));
-        Self { running: LeaderTasks::default(), feeds, clearing: LeaderTasks::default() }
+    pub fn new(node: Arc<FeatureContext>, store: IndexStore) -> Self {
+        let feeds = Arc::new(ChangeFeeds::new(node.memory.connection_account()));
+        Self { node, store, running: LeaderTasks::default(), feeds, clearing: LeaderTasks::default() }
     }
 
     /// Returns the status of the projector for a version, or `None` if this projector doesn't run on this
@@ -70,9 +72,7 @@ impl Projectors {
         self.running.get(&id).map(|running| running.status.borrow().clone())
     }
 
-    /// Waits until the index reflects all changes up to `ts`, which may be in the future. `now` must be the
-    /// smaller of `ts` and the current time. This method asks the projector to advance to `now` immediately,
-    /// because a projector can't advance beyond the current time.
+    /// Waits until the index reflects all changes up to `ts`, which may be in the future.
     ///
     /// # Errors
     ///
@@ -81,9 +81,15 @@ impl Projectors {
     pub(super) async fn reach(
         &self,
         id: IndexVersionId,
-        (ts, now): (Timestamp, Timestamp),
+        ts: Timestamp,
         deadline: Instant,
     ) -> Result<ProjectorStatus> {
+        if self.running.get(&id).is_none() {
+            // Report a deleted version at once, since its projector never starts again.
+            check_exists(&self.store, id, deadline).await?;
+        }
+        // A projector can advance only to the current time. Its regular updates then reach `ts`.
+        let now = self.store.at_most_now(ts).await?;
         let mut status = {
             let running = self.running.get(&id).ok_or_else(not_running)?;
             running.target.send_if_modified(|target| {
@@ -142,32 +148,11 @@ impl Projectors {
         }
     }
 
-    /// Starts a projector for each of `definitions` that has none. Stops the projectors of versions that are
-    /// not in `definitions`.
-    fn run_projectors(&self, store: &IndexStore, client: &Client, definitions: Vec<IndexDefinition>) {
-        let wanted: HashSet<IndexVersionId> = definitions.iter().map(version_id).collect();
-        self.running.retain(|id| wanted.contains(id));
-        for definition in definitions {
-            // `LeaderTasks::start` fails only after `close`, which is never called here.
-            let _ = self
-                .running
-                .start(version_id(&definition), None, || start(store, client, &self.feeds, definition));
-        }
-    }
-
-    /// Starts a task for each version in `deleting` that has none. The task deletes the rows of the version.
-    /// Stops the tasks of versions that are not in `deleting`.
-    fn start_clearing(&self, store: &IndexStore, client: &Client, deleting: Vec<(String, IndexVersionId)>) {
-        let wanted: HashSet<IndexVersionId> = deleting.iter().map(|(_, id)| *id).collect();
-        self.clearing.retain(|id| wanted.contains(id));
-        for (name, id) in deleting {
-            let start = || {
-                let task = task::spawn(clear::run(store.clone(), client.clone(), name, id));
-                (Arc::new(()), vec![task])
-            };
-            // `LeaderTasks::start` fails only after `close`, which is never called here.
-            let _ = self.clearing.start(id, None, start);
-        }
+    /// Starts and stops projectors to match the catalogue and the shards that this node leads. Returns when the
+    /// node stops.
+    pub async fn run(&self, stopping: CancellationToken) {
+        stopping.run_until_cancelled(join(self.sync_regularly(), self.measure_lags())).await;
+        self.stop();
     }
 
     fn stop(&self) {
@@ -175,33 +160,106 @@ impl Projectors {
         self.clearing.clear();
     }
 
-    fn lags_to_measure(&self) -> Vec<(IndexDefinition, ProjectorStatus)> {
-        let running = self.running.all();
-        running.iter().map(|running| (running.definition.clone(), running.status.borrow().clone())).collect()
+    async fn sync_regularly(&self) {
+        let (mut timer, catalogue) = (AlignedTimer::new(SYNC_INTERVAL), SystemCache::default());
+        loop {
+            timer.tick().await;
+            if !self.store.leads_any(&keyspace::index_range()) {
+                self.stop();
+            } else if let Err(error) = self.sync(&catalogue).await {
+                tracing::debug!(%error, "can't read the catalogue of indexes now");
+            }
+        }
     }
-}
 
-fn start(
-    store: &IndexStore,
-    client: &Client,
-    feeds: &Arc<ChangeFeeds>,
-    definition: IndexDefinition,
-) -> (Arc<ProjectorHandle>, Vec<JoinHandle<()>>) {
-    tracing::info!(index = definition.name(), version = definition.version(), "started an index projector");
-    let (target, target_receiver) = watch::channel(Timestamp::ZERO);
-    let (status_sender, status) = watch::channel(ProjectorStatus::default());
-    let (commands, command_receiver) = mpsc::channel(MAX_COMMANDS);
-    let projector = Projector {
-        store: store.clone(),
-        client: client.clone(),
-        feeds: feeds.clone(),
-        definition: definition.clone(),
-        target: target_receiver,
-        status: status_sender,
-        commands: command_receiver,
-    };
-    let task = task::spawn(projector.run());
-    (Arc::new(ProjectorHandle { definition, target, status, commands }), vec![task])
+    /// Starts the missing tasks for the versions whose shards this node leads, and stops all others.
+    async fn sync(&self, catalogue: &SystemCache<Vec<v1::IndexRecord>>) -> Result<()> {
+        let client = self.node.client.get().await?;
+        let list = client.index_catalogue_request(What::List(true));
+        let leads = |(id, version)| self.store.check_leads(&checkpoint_key(id, version)).is_ok();
+        let (mut projected, mut deleted) = (HashMap::new(), HashMap::new());
+        for record in catalogue.get(self.store.replicas(), list).await? {
+            match wire::definitions(&record) {
+                Ok(found) => projected.extend(found.into_iter().map(|found| (version_id(&found), found))),
+                Err(error) => {
+                    tracing::error!(index = record.name, %error, "an index has an invalid definition")
+                }
+            }
+            for version in record.deleting_versions {
+                deleted.insert((record.id, version), record.name.clone());
+            }
+        }
+        projected.retain(|id, _| leads(*id));
+        self.running.retain(|id| projected.contains_key(id));
+        for (id, definition) in projected {
+            self.running.start(id, None, || self.start(&client, definition))?;
+        }
+        deleted.retain(|id, _| leads(*id));
+        self.clearing.retain(|id| deleted.contains_key(id));
+        for (id, name) in deleted {
+            let clear = clear::run(self.store.clone(), client.clone(), name, id);
+            self.clearing.start(id, None, || (Arc::new(()), vec![task::spawn(clear)]))?;
+        }
+        Ok(())
+    }
+
+    fn start(
+        &self,
+        client: &Client,
+        definition: IndexDefinition,
+    ) -> (Arc<ProjectorHandle>, Vec<JoinHandle<()>>) {
+        tracing::info!(
+            index = definition.name(),
+            version = definition.version(),
+            "started an index projector"
+        );
+        let (target, target_receiver) = watch::channel(Timestamp::ZERO);
+        let (status_sender, status) = watch::channel(ProjectorStatus::default());
+        let (commands, command_receiver) = mpsc::channel(MAX_COMMANDS);
+        let projector = Projector {
+            store: self.store.clone(),
+            client: client.clone(),
+            feeds: self.feeds.clone(),
+            definition: definition.clone(),
+            target: target_receiver,
+            status: status_sender,
+            commands: command_receiver,
+        };
+        let task = task::spawn(projector.run());
+        (Arc::new(ProjectorHandle { definition, target, status, commands }), vec![task])
+    }
+
+    async fn measure_lags(&self) {
+        let mut timer = AlignedTimer::new(LAG_INTERVAL);
+        loop {
+            timer.tick().await;
+            join_all(self.running.all().into_iter().map(|projector| async move {
+                let measured = self.measure_lag(&projector).await;
+                // The projector may have stopped during the measurement. Its last lag must not stay in the metrics.
+                if measured.is_err() || self.running.get(&version_id(&projector.definition)).is_none() {
+                    reset_lag_metrics(&projector.definition);
+                }
+            }))
+            .await;
+        }
+    }
+
+    async fn measure_lag(&self, projector: &ProjectorHandle) -> Result<()> {
+        let (definition, watermark) = (&projector.definition, projector.status.borrow().watermark);
+        if watermark == Timestamp::ZERO {
+            return Ok(());
+        }
+        let client = self.node.client.get().await?.with_deadline(LAG_TIMEOUT);
+        let seconds = self.store.now().await?.ms().saturating_sub(watermark.ms()) as f64 / 1000.0;
+        let rows = [KeyRange::prefix(definition.spec().prefix.clone())];
+        // NaN means unknown: a shard doesn't answer, or has truncated its changelog.
+        let entries =
+            client.count_changes_after(&rows, watermark).await.map_or(f64::NAN, |count| count as f64);
+        set_lag(definition, seconds, entries);
+        let source = LagSource::Index(definition.name().to_owned(), definition.version());
+        self.node.member.lag().record(source, now_unix_ms(), seconds, entries);
+        Ok(())
+    }
 }
 
 fn version_id(definition: &IndexDefinition) -> IndexVersionId {
@@ -210,139 +268,6 @@ fn version_id(definition: &IndexDefinition) -> IndexVersionId {
 
 fn not_running() -> Error {
     Error::unavailable("the index is not being updated on this node at the moment; try again")
-}
-
-/// Starts and stops projectors to match the catalogue and the shards that this node leads. Returns when the
-/// node stops.
-pub async fn run(
-    client: Weak<InternalClient>,
-    store: IndexStore,
-    projectors: Arc<Projectors>,
-    history: Arc<LagHistory>,
-    stopping: CancellationToken,
-) {
-    let mut every = AlignedTimer::new(SYNC_INTERVAL);
-    let catalogue = SystemCache::default();
-    let measuring =
-        measure_lags(client.clone(), store.clone(), projectors.clone(), history, stopping.clone());
-    let _measuring = AbortOnDropHandle::new(task::spawn(measuring));
-    loop {
-        tokio::select! {
-            // Check `stopping` first, so that no projector starts after it was cancelled.
-            biased;
-            () = stopping.cancelled() => break,
-            () = every.tick() => {}
-        }
-        let Some(client) = client.upgrade() else { break };
-        // Abort `sync` when the node stops, so that it doesn't start any more projectors.
-        tokio::select! {
-            biased;
-            () = stopping.cancelled() => break,
-            () = sync(&client, &store, &projectors, &catalogue) => {}
-        }
-    }
-    projectors.stop();
-}
-
-async fn sync(
-    client: &InternalClient,
-    store: &IndexStore,
-    projectors: &Projectors,
-    catalogue: &SystemCache<Vec<v1::IndexRecord>>,
-) {
-    if !store.leads_any(&keyspace::index_range()) {
-        projectors.stop();
-        return;
-    }
-    if let Err(error) = sync_with_catalogue(client, store, projectors, catalogue).await {
-        tracing::debug!(%error, "can't read the catalogue of indexes now");
-    }
-}
-
-async fn sync_with_catalogue(
-    client: &InternalClient,
-    store: &IndexStore,
-    projectors: &Projectors,
-    catalogue: &SystemCache<Vec<v1::IndexRecord>>,
-) -> Result<()> {
-    let client = client.get().await?;
-    let list = client.index_catalogue_request(What::List(true));
-    let records = catalogue.get(store.replicas(), list).await?;
-    let leads = |id: u64, version: u32| store.check_leads(&checkpoint_key(id, version)).is_ok();
-    let mut definitions = Vec::new();
-    for record in &records {
-        match wire::definitions(record) {
-            Ok(found) => {
-                definitions.extend(found.into_iter().filter(|found| leads(found.id(), found.version())));
-            }
-            Err(error) => {
-                tracing::error!(index = record.name, %error, "an index has an invalid definition")
-            }
-        }
-    }
-    let of = |record: &v1::IndexRecord| -> Vec<(String, IndexVersionId)> {
-        record.deleting_versions.iter().map(|version| (record.name.clone(), (record.id, *version))).collect()
-    };
-    let deleting = records.iter().flat_map(of).filter(|(_, (id, version))| leads(*id, *version)).collect();
-    projectors.run_projectors(store, &client, definitions);
-    projectors.start_clearing(store, &client, deleting);
-    Ok(())
-}
-
-async fn measure_lags(
-    client: Weak<InternalClient>,
-    store: IndexStore,
-    projectors: Arc<Projectors>,
-    history: Arc<LagHistory>,
-    stopping: CancellationToken,
-) {
-    let mut every = AlignedTimer::new(LAG_INTERVAL);
-    loop {
-        tokio::select! {
-            () = stopping.cancelled() => return,
-            () = every.tick() => {}
-        }
-        let Some(client) = client.upgrade() else { return };
-        let lags_to_measure = projectors.lags_to_measure();
-        if lags_to_measure.is_empty() {
-            continue;
-        }
-        let (Ok(client), Ok(now)) = (client.get().await, store.now().await) else {
-            lags_to_measure.iter().for_each(|(definition, _)| reset_lag_metrics(definition));
-            continue;
-        };
-        let client = client.with_deadline(LAG_TIMEOUT);
-        let measures = lags_to_measure
-            .iter()
-            .map(|(definition, status)| measure_lag(&client, &history, now, definition, status));
-        futures::future::join_all(measures).await;
-        // A projector may have stopped during the measurement. Its last lag must not stay in the metrics.
-        for (definition, _) in &lags_to_measure {
-            if projectors.status(version_id(definition)).is_none() {
-                reset_lag_metrics(definition);
-            }
-        }
-    }
-}
-
-async fn measure_lag(
-    client: &Client,
-    history: &LagHistory,
-    now: Timestamp,
-    definition: &IndexDefinition,
-    status: &ProjectorStatus,
-) {
-    if status.watermark == Timestamp::ZERO {
-        return;
-    }
-    let seconds = now.ms().saturating_sub(status.watermark.ms()) as f64 / 1000.0;
-    let rows = [KeyRange::prefix(definition.spec().prefix.clone())];
-    // NaN means unknown: a shard doesn't answer, or has truncated its changelog.
-    let entries =
-        client.count_changes_after(&rows, status.watermark).await.map_or(f64::NAN, |entries| entries as f64);
-    set_lag(definition, seconds, entries);
-    let source = LagSource::Index(definition.name().to_owned(), definition.version());
-    history.record(source, now_unix_ms(), seconds, entries);
 }
 
 fn reset_lag_metrics(definition: &IndexDefinition) {

@@ -1,19 +1,18 @@
 //! The keeper's background tasks: they start the timers of stored leases, delete expired leases, and remove outdated
 //! attachments. Without leases, they only read the local replica, so that the system shard can hibernate.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
 
 use crate::keeper::{KeeperTerm, LeaseKeeper};
 use crate::rows::{EndCause, LeaseRows, decode};
+use crate::timers::LeaseInstance;
 use kvorum_client::Client;
-use kvorum_core::lease::LeaseInstance;
 use kvorum_node::internal_client::InternalClient;
 use kvorum_node::internal_rows::local_rows;
 use kvorum_raft::AlignedTimer;
@@ -29,20 +28,15 @@ const SWEEP_PAUSE_FACTOR: u32 = 50;
 const MAX_CONCURRENT_EXPIRIES: usize = 64;
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs the tasks until the node stops.
-pub async fn run(client: Weak<InternalClient>, keeper: Arc<LeaseKeeper>, stopping: CancellationToken) {
-    let tasks = KeeperTasks { client, keeper };
-    stopping.run_until_cancelled(async { tokio::join!(tasks.search(), tasks.expire(), tasks.sweep()) }).await;
+pub struct KeeperTasks<'k> {
+    pub client: &'k InternalClient,
+    pub keeper: &'k LeaseKeeper,
 }
 
-struct KeeperTasks {
-    client: Weak<InternalClient>,
-    keeper: Arc<LeaseKeeper>,
-}
-
-impl KeeperTasks {
-    async fn client(&self) -> Result<Client> {
-        self.client.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))?.get().await
+impl KeeperTasks<'_> {
+    /// Never returns.
+    pub async fn run(&self) {
+        tokio::join!(self.search(), self.expire(), self.sweep());
     }
 
     fn rows<'a>(&'a self, client: &'a Client) -> LeaseRows<'a> {
@@ -135,7 +129,7 @@ impl KeeperTasks {
 
     async fn delete_expired(&self, term: Arc<KeeperTerm>, (id, grant): LeaseInstance) {
         let delete = async {
-            let client = self.client().await?;
+            let client = self.client.get().await?;
             let ended = self.rows(&client).end(id, EndCause::Expired { grant, epoch: term.epoch }).await;
             if ended.is_err() && self.rows(&client).read(id, ReadAt::Latest).await?.epoch != Some(term.epoch)
             {
@@ -173,7 +167,7 @@ impl KeeperTasks {
         if self.local_rows(range.clone(), 1).await?.is_empty() {
             return Ok(());
         }
-        let client = self.client().await?;
+        let client = self.client.get().await?;
         loop {
             let at = self.keeper.rows.now().await?;
             let (attachments, next) = self.rows(&client).attachments(&range, at, &mut None).await?;

@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::rows::{EndCause, LeaseRows, LeaseSnapshot, decode, not_keeper};
+use crate::timers::{LeaseRecord, LeaseRenewal, LeaseTimers};
 use kvorum_client::Client;
-use kvorum_core::lease::{LeaseRecord, LeaseRenewal, LeaseTimers};
 use kvorum_node::internal_rows::InternalRows;
 use kvorum_raft::LeaderToken;
 use kvorum_replica::replica::Replica;

@@ -17,6 +17,8 @@
 
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
+mod timers;
+
 mod rows;
 mod service;
 
@@ -30,9 +32,9 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::timers::add_attachments;
 use keeper::LeaseKeeper;
 use kvorum_core::access::{AccessLevel, GrantScope, Permissions};
-use kvorum_core::lease::add_attachments;
 use kvorum_core::txn::TxnCommit;
 use kvorum_node::access::RequestCheck;
 use kvorum_node::{Feature, FeatureContext, unknown_request};
@@ -45,13 +47,13 @@ use kvorum_types::{KeyRange, RequestId, Result, TxnWrite};
 
 pub struct LeaseFeature {
     node: Arc<FeatureContext>,
-    keeper: Arc<LeaseKeeper>,
+    keeper: LeaseKeeper,
 }
 
 #[tonic::async_trait]
 impl Feature for LeaseFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
-        Self { keeper: Arc::new(LeaseKeeper::new(node.rows.clone())), node }
+        Self { keeper: LeaseKeeper::new(node.rows.clone()), node }
     }
 
     fn methods() -> Vec<kvorum_gateway::GrpcMethod> {
@@ -67,7 +69,8 @@ impl Feature for LeaseFeature {
     }
 
     async fn run(&self, stopping: CancellationToken) {
-        expiry::run(Arc::downgrade(&self.node.client), self.keeper.clone(), stopping).await;
+        let tasks = expiry::KeeperTasks { client: &self.node.client, keeper: &self.keeper };
+        stopping.run_until_cancelled(tasks.run()).await;
     }
 
     async fn authorize(&self, check: RequestCheck<'_>, request: &mut Request) -> Result<()> {

@@ -5,8 +5,8 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
+use crate::timers::LeaseRecord;
 use kvorum_client::Client;
-use kvorum_core::lease::LeaseRecord;
 use kvorum_memory::{CallMemory, FairTurn, FairTurns};
 use kvorum_node::internal_rows::InternalRows;
 use kvorum_types::codec::{self, keyspace};

@@ -26,7 +26,7 @@ const MAX_RANGE_BYTES: usize = 8 * 1024;
 /// The maximum length of [`ConsumerOpening::id`].
 const MAX_OPENING_BYTES: usize = 16;
 
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct ConsumerState {
     epoch: u64,
     /// The last acknowledged cursor, encoded. Until the first acknowledgement, this is the start cursor from
@@ -45,15 +45,7 @@ impl ConsumerState {
     /// Returns the new state of a consumer that is being opened. `old` is `None` if the consumer does not
     /// exist yet.
     fn open(old: Option<Self>, open: &ConsumerOpening, now: Timestamp) -> Self {
-        let new = || Self {
-            epoch: 0,
-            cursor: Bytes::new(),
-            created: now,
-            acknowledged: Timestamp::ZERO,
-            ranges: Vec::new(),
-            opening: Bytes::new(),
-        };
-        let mut consumer = old.unwrap_or_else(new);
+        let mut consumer = old.unwrap_or_else(|| Self { created: now, ..Self::default() });
         if !open.id.is_empty() && consumer.opening == open.id {
             return consumer;
         }
@@ -195,7 +187,8 @@ impl Consumers<'_> {
             check_not_future(&start, self.records.now().await?)?;
         }
         let opening = ConsumerOpening { id: opening, ranges, reset, start };
-        if self.find(&name).await?.is_none() && self.list().await?.len() >= MAX_CONSUMERS {
+        let old = self.records.find::<ConsumerState>(&keyspace::consumer(&name), &record_of(&name)).await?;
+        if old.is_none() && self.list().await?.len() >= MAX_CONSUMERS {
             return Err(Error::invalid(format!(
                 "the cluster already has {MAX_CONSUMERS} consumers, which is the limit: delete one with \
                  `kvorum consumer drop`"
@@ -251,10 +244,6 @@ impl Consumers<'_> {
         let consumer =
             consumer.ok_or_else(|| Error::corrupt("a consumer is missing after it was written"))?;
         consumer.to_proto(name)
-    }
-
-    async fn find(&self, name: &str) -> Result<Option<ConsumerState>> {
-        self.records.find(&keyspace::consumer(name), &record_of(name)).await
     }
 
     async fn list(&self) -> Result<Vec<v1::ConsumerRecord>> {
