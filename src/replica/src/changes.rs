@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::reads::{ReadSource, ReadTimestamp, aborted_error};
+use crate::blocking_reads::{BlockingReads, PAGE_READS};
+use crate::reads::{ReadSource, ReadTimestamp};
 use crate::replica::Replica;
 use kvorum_core::shard::{self, ChangesOutline, ChangesPage, ChangesRequest, ShardState};
 use kvorum_memory::{CallMemory, Purpose};
-use kvorum_raft::{Leadership, task};
+use kvorum_raft::Leadership;
 use kvorum_storage::engine::View;
 use kvorum_types::{Error, KeyRange, Result, Timestamp, limits};
 
@@ -20,7 +20,7 @@ const MAX_ROWS: usize = 20_000;
 /// shard is busy, but has no changes in the requested range.
 const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// Limits how many waiting requests read changes at the same time, and therefore the memory for their pages.
-static WAITING_READS: Semaphore = Semaphore::const_new(16);
+static WAITING_READS: BlockingReads = BlockingReads::new(16);
 
 /// The maximum size of the page in the reply to a waiting request. A page with several transactions always fits.
 const MAX_WAKING_PAGE_BYTES: usize = 2 * limits::MAX_PAGE_BYTES + limits::MAX_BEFORE_IMAGE_BYTES;
@@ -72,7 +72,7 @@ impl Replica {
             check_page_size(outline.max_page_bytes(&request), outline.through)?;
             outline.read_values(view, &request)
         };
-        Ok((self.read_changelog(move |shard| shard.covers(&range), after, read).await?, ready))
+        Ok((self.read_changelog(&PAGE_READS, move |shard| shard.covers(&range), after, read).await?, ready))
     }
 
     /// Returns the approximate number of changes in this shard with timestamps above `after`. Changes that
@@ -83,7 +83,7 @@ impl Replica {
     /// `TooOld` with [`oldest`](Error::oldest) if the changelog was truncated past `after`.
     pub async fn count_changes(&self, after: Timestamp) -> Result<u64> {
         let count = move |state: &ShardState, view: &dyn View| shard::count_changes_after(view, state, after);
-        self.read_changelog(|_| true, after, count).await
+        self.read_changelog(&PAGE_READS, |_| true, after, count).await
     }
 
     /// Waits until this replica has a change in `range` with a timestamp above `after`, but not longer than
@@ -127,11 +127,7 @@ impl Replica {
             if let Some(up_to) = detector.next_read(closed_before, counters, closed_after, at_end) {
                 checked_at = Instant::now();
                 let request = request(range, (detector.unchanged_through, up_to), content);
-                let (page, has_changes) = {
-                    // Can't fail: the semaphore is never closed.
-                    let _reading = WAITING_READS.acquire().await;
-                    self.read_new_changes(request, content).await?
-                };
+                let (page, has_changes) = self.read_new_changes(request, content).await?;
                 if has_changes {
                     let available = Some(page.through);
                     let page = if page.transactions.is_empty() {
@@ -180,7 +176,7 @@ impl Replica {
                 None | Some(Err(_)) => Ok((empty_page(outline.through), has_changes)),
             }
         };
-        self.read_changelog(move |shard| shard.covers(&range), after, read).await
+        self.read_changelog(&WAITING_READS, move |shard| shard.covers(&range), after, read).await
     }
 
     /// Runs `read` on the changelog, if no changes with timestamps above `after` have been truncated. The
@@ -188,6 +184,7 @@ impl Replica {
     /// `contains_keys` must return whether a range contains all keys that `read` needs.
     async fn read_changelog<T: Send + 'static>(
         &self,
+        limit: &'static BlockingReads,
         contains_keys: impl Fn(&KeyRange) -> bool + Send + 'static,
         after: Timestamp,
         read: impl FnOnce(&ShardState, &dyn View) -> Result<T> + Send + 'static,
@@ -197,14 +194,14 @@ impl Replica {
         let hold = self.gc_watermarks.protect(self.group.id(), after);
         let hold =
             hold.map_err(|error| check_not_truncated(&replica.state(), after).err().unwrap_or(error))?;
-        let read = task::spawn_blocking(move || {
+        let read = limit.run(move || {
             let _hold = hold;
             let (state, view) = replica.state_and_view(contains_keys)?;
             // Check again, since a snapshot from the leader may have replaced the data in between.
             check_not_truncated(&replica.state(), after)?;
             read(&state, &*view)
         });
-        read.await.map_err(aborted_error)?
+        read.await
     }
 }
 

@@ -11,6 +11,7 @@
 
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
+pub mod blocking_reads;
 pub mod failpoint;
 pub mod wait_times;
 

@@ -5,16 +5,16 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::barrier::BarrierWait;
+use crate::blocking_reads::{BlockingReads, PAGE_READS};
 use crate::closed_timestamps::ClosedTimestampUpdate;
 use crate::read_index::ReadRequirement;
 use crate::replica::Replica;
 use crate::wait_times::{WaitCause, WaitTimer};
 use kvorum_core::shard::{self, KeyRead, PageRead, PageRequest, ResolvedTxns, ScanPage};
-use kvorum_raft::{Leadership, ReplicaData, task};
+use kvorum_raft::{Leadership, ReplicaData};
 use kvorum_storage::engine::{ViewReach, is_not_cached};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, ErrorKind, Lock, NodeId, Record, ReplicaRole, Result, ShardId, Timestamp, limits};
@@ -24,7 +24,7 @@ use kvorum_types::{Error, ErrorKind, Lock, NodeId, Record, ReplicaRole, Result, 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Limits the gets of this process that read on other threads. A get reserves memory only after it has read its value.
-static COLD_GETS: Semaphore = Semaphore::const_new(16);
+static COLD_GETS: BlockingReads = BlockingReads::new(16);
 
 /// The result of reading rows that may be locked.
 pub enum ReadAttempt<T> {
@@ -305,7 +305,7 @@ impl Replica {
         let resolved = resolved.clone();
         let hold = self.gc_watermarks.protect(self.group.id(), request.at)?;
         // A page can cause many disk reads, which would block other tasks on this thread.
-        let seen = task::spawn_blocking(move || {
+        let seen = PAGE_READS.run(move || {
             let _hold = hold;
             let (state, view) = replica.state_and_view(|range| range.covers(&request.range))?;
             shard::check_readable(&state, request.at)?;
@@ -314,7 +314,7 @@ impl Replica {
             shard::check_readable(&replica.state(), request.at)?;
             shard::scan_page(&*view, state.counts, &request, &resolved)
         });
-        let seen = match seen.await.map_err(aborted_error)?? {
+        let seen = match seen.await? {
             PageRead::Page(page) => ReadAttempt::Read(page),
             PageRead::Locked(locks) => ReadAttempt::Locked(locks),
         };
@@ -327,21 +327,13 @@ async fn read_rows<T: Send + 'static>(
     is_short: bool,
     read: impl Fn(ViewReach) -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let mut _permit = None;
-    if is_short {
-        match read(ViewReach::Memory) {
-            Err(error) if is_not_cached(&error) => {}
-            result => return result,
-        }
-        // Waiting for a permit could take for ever: its holder may belong to a stream that nobody reads.
-        let Ok(permit) = COLD_GETS.try_acquire() else { return read(ViewReach::Disk) };
-        _permit = Some(permit);
+    if !is_short {
+        return PAGE_READS.run(move || read(ViewReach::Disk)).await;
     }
-    task::spawn_blocking(move || read(ViewReach::Disk)).await.map_err(aborted_error)?
-}
-
-pub(crate) fn aborted_error(error: tokio::task::JoinError) -> Error {
-    Error::unavailable(format!("the read was aborted ({error}); try again"))
+    match read(ViewReach::Memory) {
+        Err(error) if is_not_cached(&error) => COLD_GETS.run_now(move || read(ViewReach::Disk)).await,
+        result => result,
+    }
 }
 
 /// Returns the records of the first `keys`, up to the size of a page. If keys are locked, returns the locks
