@@ -90,6 +90,45 @@ async fn impossible_merges_are_rejected() {
     assert_eq!(cluster.shards(&client).await, before);
 }
 
+/// Moves the replica of shard 0 from the node `from`, or from any follower, to the node `to`. Returns the node
+/// that has lost its replica.
+async fn move_replica(cluster: &Cluster, from: Option<u64>, to: u64) -> u64 {
+    eventually(&format!("a replica has moved to node {to}"), async || {
+        let placement = cluster.placement().await?;
+        let shard = placement.shards.iter().find(|shard| shard.id == 0).ok_or("shard 0 is unknown")?;
+        if shard.voters.contains(&to) {
+            return (1..=4).find(|node| !shard.voters.contains(node)).ok_or_else(|| "four voters".to_owned());
+        }
+        let follower = shard.voters.iter().copied().find(|node| *node != shard.leader);
+        let request = MoveReplica { shard: 0, from: from.or(follower).ok_or("no follower")?, to };
+        Err(format!("{shard:?}: {:?}", cluster.change(What::MoveReplica(request), false).await))
+    })
+    .await
+}
+
+/// With its old replica, the node would apply the merge without having the rows of the absorbed shard.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: run scripts/test --full"]
+async fn a_removed_replica_does_not_rejoin_with_its_old_rows() {
+    let mut cluster = Cluster::start(3, 1).await;
+    let client = cluster.client().await;
+    cluster.split(&client, 0, Some("m")).await;
+    client.put("a", "left").await.expect("written");
+    client.put("z", "right").await.expect("written");
+    cluster.add_node_with(&[]).await;
+    let replaced = move_replica(&cluster, None, 4).await;
+    cluster.terminate(3).await;
+    move_replica(&cluster, Some(4), replaced).await;
+    cluster.merge(&client, 0).await;
+
+    cluster.nodes[3].start_with(&[("KVORUM_IGNORE_REMOVALS", "1")]);
+    cluster.nodes[3].wait_state("serving").await;
+    assert_eq!(cluster.replica_rows(3).await.len(), 1, "the old replica still exists");
+    move_replica(&cluster, None, 4).await;
+    assert!(cluster.nodes[3].log().contains("removed the replica"));
+    assert_eq!(cluster.replica_rows(3).await.into_values().collect::<Vec<_>>(), ["left", "right"]);
+}
+
 /// In each run, a node crashes at a different step of a merge. Without any help from an operator, the shards
 /// must then be either merged or separate, and no data must be lost.
 #[tokio::test(flavor = "multi_thread")]

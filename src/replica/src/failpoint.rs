@@ -3,6 +3,7 @@
 //! - `KVORUM_FAILPOINT=NAME:N` aborts the process when it reaches the failpoint `NAME` for the N-th time.
 //!   Without `:N`, it aborts the first time.
 //! - `KVORUM_DELAY=primary:MS:PERCENT` delays randomly chosen commands of transactions; see [`delay`].
+//! - `KVORUM_IGNORE_REMOVALS=1` makes the node miss the messages that its replicas were removed from their groups.
 //! - `KVORUM_PANIC_KEY=SUFFIX` panics in each command that writes a key with this suffix; see [`after_evaluation`].
 
 #[cfg(debug_assertions)]
@@ -56,6 +57,10 @@ pub fn reached(name: &str) {
 
 #[cfg(not(debug_assertions))]
 pub fn reached(_: &str) {}
+
+pub fn ignores_removals() -> bool {
+    cfg!(debug_assertions) && std::env::var_os("KVORUM_IGNORE_REMOVALS").is_some()
+}
 
 /// Panics if an operation writes the selected key. The leader calls this when it has computed the rows of a command,
 /// to simulate a bug in its evaluation.

@@ -140,7 +140,9 @@ impl Placement {
             calls::REMOVAL_VOTE => calls::answer_removal_vote(member, body).await,
             calls::REMOVED => {
                 let shard = calls::decode_shard(body)?;
-                self.cleanup.start(Arc::downgrade(member), self.manager.clone(), shard);
+                if !kvorum_replica::failpoint::ignores_removals() {
+                    self.cleanup.start(Arc::downgrade(member), self.manager.clone(), shard);
+                }
                 Ok(Bytes::new())
             }
             calls::CONFIRM_FREEZE => merge::answer_confirm_freeze(member, body).await,
