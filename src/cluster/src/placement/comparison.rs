@@ -26,6 +26,7 @@ use super::calls;
 use kvorum_core::shard::{self, RowsChecksum};
 use kvorum_node::member::Member;
 use kvorum_raft::task;
+use kvorum_replica::blocking_reads::BlockingReads;
 use kvorum_replica::replica::Replica;
 use kvorum_types::codec;
 use kvorum_types::{Error, KeyRange, NodeId, Result, ShardId, Timestamp};
@@ -40,6 +41,7 @@ const MARK_TIMEOUT: Duration = Duration::from_secs(5);
 /// After each page of rows, the thread that computes a checksum pauses for this multiple of the time that the
 /// page has taken. It therefore needs at most a tenth of a core, and reads slowly from the disk.
 const PAUSE_FACTOR: u32 = 9;
+static CHECKSUMS: BlockingReads = BlockingReads::new(4);
 
 /// Determines which records are compared.
 #[derive(Serialize, Deserialize)]
@@ -138,9 +140,10 @@ pub async fn answer_checksum(member: &Arc<Member>, body: &[u8]) -> Result<Bytes>
     let records: ComparedRecords = codec::decode(body, "a request for a checksum")?;
     let replica = find_replica(member, records.shard)?;
     replica.group().wait_applied(records.index, CATCH_UP_TIMEOUT).await?;
-    let _protected = replica.gc_watermarks.protect(records.shard, records.at)?;
+    let protected = replica.gc_watermarks.protect(records.shard, records.at)?;
     let data = replica.group().replica();
     let compute = move || {
+        let _protected = protected;
         let (state, view) = data.state_and_view(|range| range.covers(&records.range))?;
         shard::check_readable(&state, records.at)?;
         let mut began = Instant::now();
@@ -149,9 +152,7 @@ pub async fn answer_checksum(member: &Arc<Member>, body: &[u8]) -> Result<Bytes>
             began = Instant::now();
         })
     };
-    let checksum = task::spawn_blocking(compute).await.map_err(|error| {
-        Error::unavailable(format!("the thread that computes checksums failed: {error}"))
-    })??;
+    let checksum = CHECKSUMS.run(compute).await?;
     Ok(codec::encode(&checksum).into())
 }
 
