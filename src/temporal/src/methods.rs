@@ -10,9 +10,9 @@ use tokio::time::Instant;
 
 use crate::service::NamespaceAccess::{self, Admin, Cluster, Read, Write};
 use crate::service::{
-    TemporalApi, TemporalCall, batches, cluster, listing, namespaces, schedules, workers, workflows,
+    Encoded, TemporalApi, TemporalCall, batches, cluster, listing, namespaces, schedules, workers, workflows,
 };
-use kvorum_gateway::{AdmittedCall, FRAME_HEADER_BYTES, encode_frame};
+use kvorum_gateway::{AdmittedCall, FRAME_HEADER_BYTES, encode_frame, frame};
 use kvorum_types::Error;
 use kvorum_workflow::{ApiError, ApiResult};
 
@@ -31,8 +31,20 @@ fn decode<T: Message + Default>(message: &[u8]) -> ApiResult<T> {
     T::decode(message).map_err(|error| ApiError::invalid(format!("the request is malformed: {error}")))
 }
 
-fn encode(message: &impl Message) -> ApiResult<Bytes> {
-    encode_frame(message, MAX_RESPONSE_BYTES).map_err(|status| ApiError::precondition(status.message()))
+trait IntoFrame {
+    fn into_frame(self) -> ApiResult<Bytes>;
+}
+
+impl<T: Message> IntoFrame for T {
+    fn into_frame(self) -> ApiResult<Bytes> {
+        encode_frame(&self, MAX_RESPONSE_BYTES).map_err(|status| ApiError::precondition(status.message()))
+    }
+}
+
+impl IntoFrame for Encoded {
+    fn into_frame(self) -> ApiResult<Bytes> {
+        Ok(frame(&self.0))
+    }
 }
 
 macro_rules! methods {
@@ -40,7 +52,7 @@ macro_rules! methods {
         &[$($(TemporalMethod {
             path: concat!("/", $service, "/", $name),
             access: $access,
-            handler: |call, request| Box::pin(async move { encode(&$handler(call, decode(request)?).await?) }),
+            handler: |call, request| Box::pin(async move { $handler(call, decode(request)?).await?.into_frame() }),
         },)*)*]
     };
 }

@@ -2,7 +2,7 @@
 
 use serde::de::DeserializeOwned;
 
-use super::call::TemporalCall;
+use super::call::{Encoded, TemporalCall};
 use crate::calls::{BatchCall, ListKind, ListScan, ShardCall};
 use crate::listing::page_entries;
 use kvorum_workflow::api::service as rpc;
@@ -23,32 +23,24 @@ async fn send<R: DeserializeOwned>(
     call.router.call(name.partition(), &ShardCall::Batch(name, Box::new(request))).await
 }
 
-pub async fn start(
-    call: &TemporalCall,
-    request: rpc::StartBatchOperationRequest,
-) -> ApiResult<rpc::StartBatchOperationResponse> {
+pub async fn start(call: &TemporalCall, request: rpc::StartBatchOperationRequest) -> ApiResult<()> {
     let name = check(call, &request.namespace, &request.job_id).await?;
     let namespace = Namespace::clone(&*call.current_namespace(&request.namespace).await?);
-    send::<()>(call, name, BatchCall::Start(Box::new(Proto(request)), namespace, rand::random())).await?;
-    Ok(Default::default())
+    send(call, name, BatchCall::Start(Box::new(Proto(request)), namespace, rand::random())).await
 }
 
-pub async fn stop(
-    call: &TemporalCall,
-    request: rpc::StopBatchOperationRequest,
-) -> ApiResult<rpc::StopBatchOperationResponse> {
+pub async fn stop(call: &TemporalCall, request: rpc::StopBatchOperationRequest) -> ApiResult<()> {
     let name = check(call, &request.namespace, &request.job_id).await?;
     checks::require(!request.reason.is_empty(), "Reason is not set on request.")?;
-    send::<()>(call, name, BatchCall::Stop).await?;
-    Ok(Default::default())
+    send(call, name, BatchCall::Stop).await
 }
 
 pub async fn describe(
     call: &TemporalCall,
     request: rpc::DescribeBatchOperationRequest,
-) -> ApiResult<rpc::DescribeBatchOperationResponse> {
+) -> ApiResult<Encoded> {
     let name = check(call, &request.namespace, &request.job_id).await?;
-    send(call, name, BatchCall::Describe).await.map(|Proto(response)| response)
+    send(call, name, BatchCall::Describe).await
 }
 
 pub async fn list(

@@ -52,6 +52,10 @@ impl TemporalApi {
     }
 }
 
+/// A response that an engine has returned as a `Proto`. It is passed on without being decoded.
+#[derive(serde::Deserialize)]
+pub struct Encoded(pub bytes::Bytes);
+
 pub struct TemporalCall {
     pub api: Arc<TemporalApi>,
     pub admitted: Arc<AdmittedCall>,

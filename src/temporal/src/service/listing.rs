@@ -17,6 +17,9 @@ use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::time::unix_ms;
 use kvorum_workflow::visibility::ListQuery;
 
+/// The responses of all calls that list workflows have the same encoding.
+type RunPage = rpc::ListWorkflowExecutionsResponse;
+
 /// Authorizes the call, and checks its query. The namespace is read again before the query is rejected,
 /// because a search attribute may have just been added.
 async fn check_query(
@@ -32,15 +35,21 @@ async fn check_query(
     ListQuery::for_runs(query, &current).map(|query| (current, query))
 }
 
-pub async fn list(
+pub async fn list(call: &TemporalCall, request: rpc::ListWorkflowExecutionsRequest) -> ApiResult<RunPage> {
+    page(call, &request.namespace, &request.query, request.next_page_token, request.page_size).await
+}
+
+async fn page(
     call: &TemporalCall,
-    request: rpc::ListWorkflowExecutionsRequest,
-) -> ApiResult<rpc::ListWorkflowExecutionsResponse> {
-    let (namespace, _) = check_query(call, &request.namespace, &request.query).await?;
-    let scan = ListScan::new(ListKind::Runs, &namespace, &request.query);
-    let (executions, next_page_token) =
-        call.router.list(scan.page(request.next_page_token, page_entries(request.page_size))).await?;
-    Ok(rpc::ListWorkflowExecutionsResponse { executions, next_page_token })
+    namespace: &str,
+    query: &str,
+    token: Vec<u8>,
+    size: i32,
+) -> ApiResult<RunPage> {
+    let (namespace, _) = check_query(call, namespace, query).await?;
+    let scan = ListScan::new(ListKind::Runs, &namespace, query).page(token, page_entries(size));
+    let (executions, next_page_token) = call.router.list(scan).await?;
+    Ok(RunPage { executions, next_page_token })
 }
 
 pub async fn count(
@@ -54,7 +63,7 @@ pub async fn count(
 pub async fn list_open(
     call: &TemporalCall,
     request: rpc::ListOpenWorkflowExecutionsRequest,
-) -> ApiResult<rpc::ListOpenWorkflowExecutionsResponse> {
+) -> ApiResult<RunPage> {
     call.authorize(&request.namespace).await?;
     let filter = match &request.filters {
         None => String::new(),
@@ -65,25 +74,13 @@ pub async fn list_open(
         "ExecutionStatus = 'Running'{filter}{}",
         and_between("StartTime", request.start_time_filter)?
     );
-    let rpc::ListOpenWorkflowExecutionsRequest {
-        namespace,
-        maximum_page_size: page_size,
-        next_page_token,
-        ..
-    } = request;
-    let page =
-        list(call, rpc::ListWorkflowExecutionsRequest { namespace, page_size, next_page_token, query })
-            .await?;
-    Ok(rpc::ListOpenWorkflowExecutionsResponse {
-        executions: page.executions,
-        next_page_token: page.next_page_token,
-    })
+    page(call, &request.namespace, &query, request.next_page_token, request.maximum_page_size).await
 }
 
 pub async fn list_closed(
     call: &TemporalCall,
     request: rpc::ListClosedWorkflowExecutionsRequest,
-) -> ApiResult<rpc::ListClosedWorkflowExecutionsResponse> {
+) -> ApiResult<RunPage> {
     call.authorize(&request.namespace).await?;
     let filter = match &request.filters {
         None => String::new(),
@@ -100,19 +97,7 @@ pub async fn list_closed(
         "ExecutionStatus != 'Running'{filter}{}",
         and_between("CloseTime", request.start_time_filter)?
     );
-    let rpc::ListClosedWorkflowExecutionsRequest {
-        namespace,
-        maximum_page_size: page_size,
-        next_page_token,
-        ..
-    } = request;
-    let page =
-        list(call, rpc::ListWorkflowExecutionsRequest { namespace, page_size, next_page_token, query })
-            .await?;
-    Ok(rpc::ListClosedWorkflowExecutionsResponse {
-        executions: page.executions,
-        next_page_token: page.next_page_token,
-    })
+    page(call, &request.namespace, &query, request.next_page_token, request.maximum_page_size).await
 }
 
 fn and_equals(attribute: &str, value: &str) -> String {

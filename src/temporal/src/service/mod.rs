@@ -1,4 +1,5 @@
 //! The handlers of the API's calls. They check permissions, validate requests, and send them to the engines.
+//! A handler returns `()` if no field of its response is set.
 
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
@@ -15,5 +16,5 @@ mod transactions;
 pub mod workers;
 pub mod workflows;
 
-pub use call::{NamespaceAccess, TemporalApi, TemporalCall};
+pub use call::{Encoded, NamespaceAccess, TemporalApi, TemporalCall};
 pub use transactions::add_to_commit;

@@ -83,16 +83,12 @@ async fn resolve(call: &TemporalCall, name: String, id: &str) -> ApiResult<Strin
     }
 }
 
-pub async fn register(
-    call: &TemporalCall,
-    request: rpc::RegisterNamespaceRequest,
-) -> ApiResult<rpc::RegisterNamespaceResponse> {
+pub async fn register(call: &TemporalCall, request: rpc::RegisterNamespaceRequest) -> ApiResult<()> {
     call.authorize(&request.namespace).await?;
     check_changelog_prefix(call, &request.namespace, request.data.get(CHANGELOG_PREFIX)).await?;
     let mut namespace = Namespace::register(&request)?;
     namespace.registration_id = rand::random();
-    change(call, &request.namespace, NamespaceChange::Register(namespace)).await?;
-    Ok(Default::default())
+    change(call, &request.namespace, NamespaceChange::Register(namespace)).await.map(drop)
 }
 
 pub async fn describe(
@@ -148,19 +144,21 @@ pub async fn delete(
 pub async fn add_attributes(
     call: &TemporalCall,
     request: operator::AddSearchAttributesRequest,
-) -> ApiResult<operator::AddSearchAttributesResponse> {
+) -> ApiResult<()> {
     call.authorize(&request.namespace).await?;
-    change(call, &request.namespace, NamespaceChange::AddAttributes(request.search_attributes)).await?;
-    Ok(Default::default())
+    change(call, &request.namespace, NamespaceChange::AddAttributes(request.search_attributes))
+        .await
+        .map(drop)
 }
 
 pub async fn remove_attributes(
     call: &TemporalCall,
     request: operator::RemoveSearchAttributesRequest,
-) -> ApiResult<operator::RemoveSearchAttributesResponse> {
+) -> ApiResult<()> {
     call.authorize(&request.namespace).await?;
-    change(call, &request.namespace, NamespaceChange::RemoveAttributes(request.search_attributes)).await?;
-    Ok(Default::default())
+    change(call, &request.namespace, NamespaceChange::RemoveAttributes(request.search_attributes))
+        .await
+        .map(drop)
 }
 
 pub async fn list_attributes(

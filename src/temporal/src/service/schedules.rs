@@ -2,7 +2,7 @@
 
 use serde::de::DeserializeOwned;
 
-use super::call::{TemporalCall, ensure_id};
+use super::call::{Encoded, TemporalCall, ensure_id};
 use crate::calls::{ListKind, ListScan, ScheduleCall, ShardCall};
 use crate::listing::page_entries;
 use kvorum_workflow::api::schedule::ScheduleListEntry;
@@ -36,50 +36,35 @@ pub async fn create(
     })
 }
 
-pub async fn update(
-    call: &TemporalCall,
-    mut request: rpc::UpdateScheduleRequest,
-) -> ApiResult<rpc::UpdateScheduleResponse> {
+pub async fn update(call: &TemporalCall, mut request: rpc::UpdateScheduleRequest) -> ApiResult<()> {
     let name = check(call, &request.namespace, &request.schedule_id).await?;
     let namespace = Namespace::clone(&*call.current_namespace(&request.namespace).await?);
     ensure_id("RequestId", &mut request.request_id)?;
-    send::<()>(call, name, ScheduleCall::Update(Proto(request), namespace)).await?;
-    Ok(Default::default())
+    send(call, name, ScheduleCall::Update(Proto(request), namespace)).await
 }
 
-pub async fn patch(
-    call: &TemporalCall,
-    mut request: rpc::PatchScheduleRequest,
-) -> ApiResult<rpc::PatchScheduleResponse> {
+pub async fn patch(call: &TemporalCall, mut request: rpc::PatchScheduleRequest) -> ApiResult<()> {
     let name = check(call, &request.namespace, &request.schedule_id).await?;
     ensure_id("RequestId", &mut request.request_id)?;
-    send::<()>(call, name, ScheduleCall::Patch(Proto(request))).await?;
-    Ok(Default::default())
+    send(call, name, ScheduleCall::Patch(Proto(request))).await
 }
 
-pub async fn describe(
-    call: &TemporalCall,
-    request: rpc::DescribeScheduleRequest,
-) -> ApiResult<rpc::DescribeScheduleResponse> {
+pub async fn describe(call: &TemporalCall, request: rpc::DescribeScheduleRequest) -> ApiResult<Encoded> {
     let name = check(call, &request.namespace, &request.schedule_id).await?;
-    send(call, name, ScheduleCall::Describe).await.map(|Proto(response)| response)
+    send(call, name, ScheduleCall::Describe).await
 }
 
 pub async fn matching_times(
     call: &TemporalCall,
     request: rpc::ListScheduleMatchingTimesRequest,
-) -> ApiResult<rpc::ListScheduleMatchingTimesResponse> {
+) -> ApiResult<Encoded> {
     let name = check(call, &request.namespace, &request.schedule_id).await?;
-    send(call, name, ScheduleCall::MatchingTimes(Proto(request))).await.map(|Proto(response)| response)
+    send(call, name, ScheduleCall::MatchingTimes(Proto(request))).await
 }
 
-pub async fn delete(
-    call: &TemporalCall,
-    request: rpc::DeleteScheduleRequest,
-) -> ApiResult<rpc::DeleteScheduleResponse> {
+pub async fn delete(call: &TemporalCall, request: rpc::DeleteScheduleRequest) -> ApiResult<()> {
     let name = check(call, &request.namespace, &request.schedule_id).await?;
-    send::<()>(call, name, ScheduleCall::Delete).await?;
-    Ok(Default::default())
+    send(call, name, ScheduleCall::Delete).await
 }
 
 pub async fn list(

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::call::TemporalCall;
+use super::call::{Encoded, TemporalCall};
 use crate::calls::{DispatchedTask, QueueKind, QueueName, QueueReport, ShardCall, TaskPoll, WorkflowCall};
 use kvorum_workflow::api::command::command::Attributes as Command;
 use kvorum_workflow::api::common::{Payloads, WorkerVersionCapabilities, WorkflowExecution};
@@ -97,7 +97,7 @@ pub async fn poll_activity_task(
 pub async fn complete_task(
     call: &TemporalCall,
     mut request: rpc::RespondWorkflowTaskCompletedRequest,
-) -> ApiResult<rpc::RespondWorkflowTaskCompletedResponse> {
+) -> ApiResult<Encoded> {
     let (token, namespace) = call.token(&request.namespace, &request.task_token).await?;
     checks::length("Identity", &request.identity)?;
     if request.intermediate_page || request.page_number > 0 {
@@ -120,33 +120,26 @@ pub async fn complete_task(
         }
     }
     let name = token.workflow.clone();
-    call.send(&name, WorkflowCall::CompleteTask(token, Proto(request), rejection))
-        .await
-        .map(|Proto(response)| response)
+    call.send(&name, WorkflowCall::CompleteTask(token, Proto(request), rejection)).await
 }
 
-pub async fn fail_task(
-    call: &TemporalCall,
-    request: rpc::RespondWorkflowTaskFailedRequest,
-) -> ApiResult<rpc::RespondWorkflowTaskFailedResponse> {
+pub async fn fail_task(call: &TemporalCall, request: rpc::RespondWorkflowTaskFailedRequest) -> ApiResult<()> {
     let (token, _) = call.token(&request.namespace, &request.task_token).await?;
     checks::length("Identity", &request.identity)?;
-    call.send::<()>(&token.workflow.clone(), WorkflowCall::FailTask(token, Proto(request))).await?;
-    Ok(Default::default())
+    call.send(&token.workflow.clone(), WorkflowCall::FailTask(token, Proto(request))).await
 }
 
 pub async fn answer_query(
     call: &TemporalCall,
     mut request: rpc::RespondQueryTaskCompletedRequest,
-) -> ApiResult<rpc::RespondQueryTaskCompletedResponse> {
+) -> ApiResult<()> {
     let (token, _) = call.token(&request.namespace, &request.task_token).await?;
     let TokenTask::Query(id) = token.task else { return Err(token::malformed()) };
     if let Err(error) = checks::payloads(&request.query_result) {
         request.set_completed_type(QueryResultType::Failed);
         (request.query_result, request.error_message) = (None, error.message);
     }
-    call.send::<()>(&token.workflow, WorkflowCall::AnswerQuery(id, Proto(request))).await?;
-    Ok(Default::default())
+    call.send(&token.workflow, WorkflowCall::AnswerQuery(id, Proto(request))).await
 }
 
 async fn report(
@@ -240,25 +233,17 @@ async fn control(
         .await
 }
 
-pub async fn pause_activity(
-    call: &TemporalCall,
-    request: rpc::PauseActivityRequest,
-) -> ApiResult<rpc::PauseActivityResponse> {
+pub async fn pause_activity(call: &TemporalCall, request: rpc::PauseActivityRequest) -> ApiResult<()> {
     use rpc::pause_activity_request::Activity;
     let selector = request.activity.map(|activity| match activity {
         Activity::Id(id) => ActivitySelector::Id(id),
         Activity::Type(name) => ActivitySelector::Type(name),
     });
     let pause = ActivityControl { is_paused: Some(true), ..ActivityControl::default() };
-    control(call, (&request.namespace, &request.execution), selector, pause)
-        .await
-        .map(|()| Default::default())
+    control(call, (&request.namespace, &request.execution), selector, pause).await
 }
 
-pub async fn unpause_activity(
-    call: &TemporalCall,
-    request: rpc::UnpauseActivityRequest,
-) -> ApiResult<rpc::UnpauseActivityResponse> {
+pub async fn unpause_activity(call: &TemporalCall, request: rpc::UnpauseActivityRequest) -> ApiResult<()> {
     use rpc::unpause_activity_request::Activity;
     let selector = request.activity.and_then(|activity| match activity {
         Activity::Id(id) => Some(ActivitySelector::Id(id)),
@@ -271,15 +256,10 @@ pub async fn unpause_activity(
         resets_heartbeat: request.reset_heartbeat,
         stops_worker: false,
     };
-    control(call, (&request.namespace, &request.execution), selector, unpause)
-        .await
-        .map(|()| Default::default())
+    control(call, (&request.namespace, &request.execution), selector, unpause).await
 }
 
-pub async fn reset_activity(
-    call: &TemporalCall,
-    request: rpc::ResetActivityRequest,
-) -> ApiResult<rpc::ResetActivityResponse> {
+pub async fn reset_activity(call: &TemporalCall, request: rpc::ResetActivityRequest) -> ApiResult<()> {
     use rpc::reset_activity_request::Activity;
     let selector = request.activity.and_then(|activity| match activity {
         Activity::Id(id) => Some(ActivitySelector::Id(id)),
@@ -293,29 +273,22 @@ pub async fn reset_activity(
         resets_heartbeat: request.reset_heartbeat,
         stops_worker: true,
     };
-    control(call, (&request.namespace, &request.execution), selector, reset)
-        .await
-        .map(|()| Default::default())
+    control(call, (&request.namespace, &request.execution), selector, reset).await
 }
 
 pub async fn reset_sticky_queue(
     call: &TemporalCall,
     request: rpc::ResetStickyTaskQueueRequest,
-) -> ApiResult<rpc::ResetStickyTaskQueueResponse> {
+) -> ApiResult<()> {
     let name = call.workflow(&request.namespace, &request.execution).await?;
-    call.send::<()>(&name, WorkflowCall::ForgetStickyQueue(run_id_in(&request.execution).to_owned())).await?;
-    Ok(Default::default())
+    call.send(&name, WorkflowCall::ForgetStickyQueue(run_id_in(&request.execution).to_owned())).await
 }
 
-pub async fn shut_down(
-    call: &TemporalCall,
-    request: rpc::ShutdownWorkerRequest,
-) -> ApiResult<rpc::ShutdownWorkerResponse> {
+pub async fn shut_down(call: &TemporalCall, request: rpc::ShutdownWorkerRequest) -> ApiResult<()> {
     call.namespace(&request.namespace).await?;
     let queue =
         QueueName { namespace: request.namespace, kind: QueueKind::Sticky, name: request.sticky_task_queue };
-    call.router.call_all::<()>(|_| ShardCall::CloseQueue(queue.clone())).await?;
-    Ok(Default::default())
+    call.router.call_all::<()>(|_| ShardCall::CloseQueue(queue.clone())).await.map(drop)
 }
 
 #[expect(deprecated, reason = "the CLI still uses the enhanced mode")]

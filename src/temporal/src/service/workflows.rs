@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::call::{TemporalCall, ensure_id};
+use super::call::{Encoded, TemporalCall, ensure_id};
 use crate::calls::WorkflowCall;
 use crate::engine::multi_operation_error;
 use kvorum_workflow::api::details::PermissionDeniedFailure;
@@ -34,20 +34,16 @@ async fn check_start(
 pub async fn start(
     call: &TemporalCall,
     mut request: rpc::StartWorkflowExecutionRequest,
-) -> ApiResult<rpc::StartWorkflowExecutionResponse> {
+) -> ApiResult<Encoded> {
     let name = check_start(call, &mut request).await?;
-    call.send(&name, WorkflowCall::Start(Proto(request), None)).await.map(|Proto(response)| response)
+    call.send(&name, WorkflowCall::Start(Proto(request), None)).await
 }
 
-pub async fn signal(
-    call: &TemporalCall,
-    mut request: rpc::SignalWorkflowExecutionRequest,
-) -> ApiResult<rpc::SignalWorkflowExecutionResponse> {
+pub async fn signal(call: &TemporalCall, mut request: rpc::SignalWorkflowExecutionRequest) -> ApiResult<()> {
     let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
     checks::signal(&request)?;
     ensure_id("RequestId", &mut request.request_id)?;
-    call.send::<()>(&name, WorkflowCall::Signal(Proto(request))).await?;
-    Ok(Default::default())
+    call.send(&name, WorkflowCall::Signal(Proto(request))).await
 }
 
 pub async fn signal_with_start(
@@ -108,20 +104,18 @@ pub async fn signal_with_start(
 pub async fn cancel(
     call: &TemporalCall,
     request: rpc::RequestCancelWorkflowExecutionRequest,
-) -> ApiResult<rpc::RequestCancelWorkflowExecutionResponse> {
+) -> ApiResult<()> {
     let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
-    call.send::<()>(&name, WorkflowCall::Cancel(Proto(request))).await?;
-    Ok(Default::default())
+    call.send(&name, WorkflowCall::Cancel(Proto(request))).await
 }
 
 pub async fn terminate(
     call: &TemporalCall,
     request: rpc::TerminateWorkflowExecutionRequest,
-) -> ApiResult<rpc::TerminateWorkflowExecutionResponse> {
+) -> ApiResult<()> {
     let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
     checks::payloads(&request.details)?;
-    call.send::<()>(&name, WorkflowCall::Terminate(Proto(request))).await?;
-    Ok(Default::default())
+    call.send(&name, WorkflowCall::Terminate(Proto(request))).await
 }
 
 pub async fn reset(
@@ -138,55 +132,42 @@ pub async fn reset(
     })
 }
 
-pub async fn delete(
-    call: &TemporalCall,
-    request: rpc::DeleteWorkflowExecutionRequest,
-) -> ApiResult<rpc::DeleteWorkflowExecutionResponse> {
+pub async fn delete(call: &TemporalCall, request: rpc::DeleteWorkflowExecutionRequest) -> ApiResult<()> {
     let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
-    call.send::<()>(&name, WorkflowCall::Delete(run_id_in(&request.workflow_execution).to_owned())).await?;
-    Ok(Default::default())
+    call.send(&name, WorkflowCall::Delete(run_id_in(&request.workflow_execution).to_owned())).await
 }
 
 pub async fn describe(
     call: &TemporalCall,
     request: rpc::DescribeWorkflowExecutionRequest,
-) -> ApiResult<rpc::DescribeWorkflowExecutionResponse> {
+) -> ApiResult<Encoded> {
     let name = call.workflow(&request.namespace, &request.execution).await?;
-    call.send(&name, WorkflowCall::Describe(run_id_in(&request.execution).to_owned()))
-        .await
-        .map(|Proto(response)| response)
+    call.send(&name, WorkflowCall::Describe(run_id_in(&request.execution).to_owned())).await
 }
 
 pub async fn history(
     call: &TemporalCall,
     request: rpc::GetWorkflowExecutionHistoryRequest,
-) -> ApiResult<rpc::GetWorkflowExecutionHistoryResponse> {
+) -> ApiResult<Encoded> {
     let name = call.workflow(&request.namespace, &request.execution).await?;
-    call.send(&name, WorkflowCall::History(Proto(request), call.wait_ms(LONG_POLL)))
-        .await
-        .map(|Proto(response)| response)
+    call.send(&name, WorkflowCall::History(Proto(request), call.wait_ms(LONG_POLL))).await
 }
 
 pub async fn reverse_history(
     call: &TemporalCall,
     request: rpc::GetWorkflowExecutionHistoryReverseRequest,
-) -> ApiResult<rpc::GetWorkflowExecutionHistoryReverseResponse> {
+) -> ApiResult<Encoded> {
     let name = call.workflow(&request.namespace, &request.execution).await?;
-    call.send(&name, WorkflowCall::ReverseHistory(Proto(request))).await.map(|Proto(response)| response)
+    call.send(&name, WorkflowCall::ReverseHistory(Proto(request))).await
 }
 
-pub async fn query(
-    call: &TemporalCall,
-    request: rpc::QueryWorkflowRequest,
-) -> ApiResult<rpc::QueryWorkflowResponse> {
+pub async fn query(call: &TemporalCall, request: rpc::QueryWorkflowRequest) -> ApiResult<Encoded> {
     let name = call.workflow(&request.namespace, &request.execution).await?;
     let query =
         request.query.as_ref().ok_or_else(|| ApiError::invalid("WorkflowQuery is not set on request."))?;
     checks::id("QueryType", &query.query_type)?;
     checks::payloads(&query.query_args)?;
-    call.send(&name, WorkflowCall::Query(Proto(request), call.wait_ms(QUERY_TIMEOUT)))
-        .await
-        .map(|Proto(response)| response)
+    call.send(&name, WorkflowCall::Query(Proto(request), call.wait_ms(QUERY_TIMEOUT))).await
 }
 
 fn check_update(request: &mut rpc::UpdateWorkflowExecutionRequest) -> ApiResult<()> {
@@ -214,12 +195,10 @@ fn check_update(request: &mut rpc::UpdateWorkflowExecutionRequest) -> ApiResult<
 pub async fn update(
     call: &TemporalCall,
     mut request: rpc::UpdateWorkflowExecutionRequest,
-) -> ApiResult<rpc::UpdateWorkflowExecutionResponse> {
+) -> ApiResult<Encoded> {
     let name = call.workflow(&request.namespace, &request.workflow_execution).await?;
     check_update(&mut request)?;
-    call.send(&name, WorkflowCall::Update(Proto(request), update_wait_ms(call)))
-        .await
-        .map(|Proto(response)| response)
+    call.send(&name, WorkflowCall::Update(Proto(request), update_wait_ms(call))).await
 }
 
 /// As in Temporal, waits past a short deadline, so that the caller times out instead of retrying forever.
@@ -251,7 +230,7 @@ pub async fn poll_update(
 pub async fn update_with_start(
     call: &TemporalCall,
     request: rpc::ExecuteMultiOperationRequest,
-) -> ApiResult<rpc::ExecuteMultiOperationResponse> {
+) -> ApiResult<Encoded> {
     call.namespace(&request.namespace).await?;
     let mut operations = request.operations.into_iter().map(|operation| operation.operation);
     let (
@@ -277,7 +256,5 @@ pub async fn update_with_start(
     .and(require(update.first_execution_run_id.is_empty(), "FirstExecutionRunId is not allowed."))
     .and(check_update(&mut update));
     checked.map_err(|error| multi_operation_error(1, error))?;
-    call.send(&name, WorkflowCall::UpdateWithStart(Proto(start), Proto(update), update_wait_ms(call)))
-        .await
-        .map(|Proto(response)| response)
+    call.send(&name, WorkflowCall::UpdateWithStart(Proto(start), Proto(update), update_wait_ms(call))).await
 }
