@@ -8,9 +8,9 @@ use tonic::Status;
 
 use crate::call::EtcdCall;
 use crate::errors::{self, OrStatus, to_status};
+use crate::pb;
 use crate::pb::authpb::Permission;
 use crate::pb::authpb::permission::Type;
-use crate::pb::{self, ResponseHeader};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::change_access_request::What;
 use kvorum_types::{ErrorKind, prefix_end};
@@ -18,6 +18,9 @@ use kvorum_types::{ErrorKind, prefix_end};
 /// In etcd, the role with this name may do everything. kvorum's user with this name is built in.
 const ROOT: &str = "root";
 const ZERO: Bytes = Bytes::from_static(&[0]);
+
+/// The responses to all changes have the same encoding: only a header.
+type Changed = Result<pb::AuthUserAddResponse, Status>;
 
 struct UsersAndRoles(v1::ListAccessReply);
 
@@ -35,10 +38,10 @@ impl UsersAndRoles {
     }
 }
 
-async fn change(call: &EtcdCall, name: &str, what: What) -> Result<Option<ResponseHeader>, Status> {
+async fn change(call: &EtcdCall, name: &str, what: What) -> Changed {
     let request = v1::ChangeAccessRequest { name: name.into(), what: Some(what) };
     call.admitted.node.change_access(&call.admitted.caller, request).await.or_status()?;
-    Ok(call.recent_header())
+    Ok(pb::AuthUserAddResponse { header: call.recent_header() })
 }
 
 pub async fn enable(call: &EtcdCall, _: pb::AuthEnableRequest) -> Result<pb::AuthEnableResponse, Status> {
@@ -92,10 +95,7 @@ fn check_not_hashed(hashed_password: &str) -> Result<(), Status> {
     }
 }
 
-pub async fn user_add(
-    call: &EtcdCall,
-    request: pb::AuthUserAddRequest,
-) -> Result<pb::AuthUserAddResponse, Status> {
+pub async fn user_add(call: &EtcdCall, request: pb::AuthUserAddRequest) -> Changed {
     check_not_hashed(&request.hashed_password)?;
     if UsersAndRoles::read(call).await?.user(&request.name).is_ok() {
         return Err(errors::user_exists());
@@ -105,7 +105,7 @@ pub async fn user_add(
         password: if has_password { request.password } else { String::new() },
         roles: Vec::new(),
     };
-    Ok(pb::AuthUserAddResponse { header: change(call, &request.name, What::CreateUser(user)).await? })
+    change(call, &request.name, What::CreateUser(user)).await
 }
 
 pub async fn user_get(
@@ -124,28 +124,18 @@ pub async fn user_list(
     Ok(pb::AuthUserListResponse { header: call.recent_header(), users })
 }
 
-pub async fn user_delete(
-    call: &EtcdCall,
-    request: pb::AuthUserDeleteRequest,
-) -> Result<pb::AuthUserDeleteResponse, Status> {
+pub async fn user_delete(call: &EtcdCall, request: pb::AuthUserDeleteRequest) -> Changed {
     UsersAndRoles::read(call).await?.user(&request.name)?;
-    Ok(pb::AuthUserDeleteResponse { header: change(call, &request.name, What::DropUser(true)).await? })
+    change(call, &request.name, What::DropUser(true)).await
 }
 
-pub async fn user_change_password(
-    call: &EtcdCall,
-    request: pb::AuthUserChangePasswordRequest,
-) -> Result<pb::AuthUserChangePasswordResponse, Status> {
+pub async fn user_change_password(call: &EtcdCall, request: pb::AuthUserChangePasswordRequest) -> Changed {
     check_not_hashed(&request.hashed_password)?;
     UsersAndRoles::read(call).await?.user(&request.name)?;
-    let header = change(call, &request.name, What::SetPassword(request.password)).await?;
-    Ok(pb::AuthUserChangePasswordResponse { header })
+    change(call, &request.name, What::SetPassword(request.password)).await
 }
 
-pub async fn user_grant_role(
-    call: &EtcdCall,
-    request: pb::AuthUserGrantRoleRequest,
-) -> Result<pb::AuthUserGrantRoleResponse, Status> {
+pub async fn user_grant_role(call: &EtcdCall, request: pb::AuthUserGrantRoleRequest) -> Changed {
     let existing = UsersAndRoles::read(call).await?;
     existing.user(&request.user)?;
     match existing.role(&request.role) {
@@ -154,36 +144,26 @@ pub async fn user_grant_role(
         }
         role => _ = role?,
     }
-    Ok(pb::AuthUserGrantRoleResponse {
-        header: change(call, &request.user, What::AddRole(request.role)).await?,
-    })
+    change(call, &request.user, What::AddRole(request.role)).await
 }
 
-pub async fn user_revoke_role(
-    call: &EtcdCall,
-    request: pb::AuthUserRevokeRoleRequest,
-) -> Result<pb::AuthUserRevokeRoleResponse, Status> {
+pub async fn user_revoke_role(call: &EtcdCall, request: pb::AuthUserRevokeRoleRequest) -> Changed {
     if !UsersAndRoles::read(call).await?.user(&request.name)?.roles.contains(&request.role) {
         return Err(errors::role_not_granted());
     }
-    Ok(pb::AuthUserRevokeRoleResponse {
-        header: change(call, &request.name, What::RemoveRole(request.role)).await?,
-    })
+    change(call, &request.name, What::RemoveRole(request.role)).await
 }
 
-pub async fn role_add(
-    call: &EtcdCall,
-    request: pb::AuthRoleAddRequest,
-) -> Result<pb::AuthRoleAddResponse, Status> {
+pub async fn role_add(call: &EtcdCall, request: pb::AuthRoleAddRequest) -> Changed {
     if UsersAndRoles::read(call).await?.role(&request.name).is_ok() {
         return Err(errors::role_exists());
     }
-    let header = change(call, &request.name, What::CreateRole(true)).await?;
+    let response = change(call, &request.name, What::CreateRole(true)).await?;
     if request.name == ROOT {
         let everything = v1::Grant { level: "admin".into(), scope: "cluster".into(), target: Bytes::new() };
         change(call, ROOT, What::Grant(everything)).await?;
     }
-    Ok(pb::AuthRoleAddResponse { header })
+    Ok(response)
 }
 
 /// Returns the permissions of a role for etcd's keys. Grants for other objects are omitted.
@@ -215,12 +195,9 @@ pub async fn role_list(
     Ok(pb::AuthRoleListResponse { header: call.recent_header(), roles })
 }
 
-pub async fn role_delete(
-    call: &EtcdCall,
-    request: pb::AuthRoleDeleteRequest,
-) -> Result<pb::AuthRoleDeleteResponse, Status> {
+pub async fn role_delete(call: &EtcdCall, request: pb::AuthRoleDeleteRequest) -> Changed {
     UsersAndRoles::read(call).await?.role(&request.role)?;
-    Ok(pb::AuthRoleDeleteResponse { header: change(call, &request.role, What::DropRole(true)).await? })
+    change(call, &request.role, What::DropRole(true)).await
 }
 
 /// Returns the stored prefix that consists of exactly these keys.
@@ -231,10 +208,7 @@ fn as_prefix(call: &EtcdCall, key: &Bytes, range_end: &Bytes) -> Option<Bytes> {
     }
 }
 
-pub async fn role_grant_permission(
-    call: &EtcdCall,
-    request: pb::AuthRoleGrantPermissionRequest,
-) -> Result<pb::AuthRoleGrantPermissionResponse, Status> {
+pub async fn role_grant_permission(call: &EtcdCall, request: pb::AuthRoleGrantPermissionRequest) -> Changed {
     let permission =
         request.perm.ok_or_else(|| Status::invalid_argument("etcdserver: permission not given"))?;
     UsersAndRoles::read(call).await?.role(&request.name)?;
@@ -254,13 +228,13 @@ pub async fn role_grant_permission(
         }
     };
     let grant = v1::Grant { level: level.into(), scope: "keys".into(), target };
-    Ok(pb::AuthRoleGrantPermissionResponse { header: change(call, &request.name, What::Grant(grant)).await? })
+    change(call, &request.name, What::Grant(grant)).await
 }
 
 pub async fn role_revoke_permission(
     call: &EtcdCall,
     request: pb::AuthRoleRevokePermissionRequest,
-) -> Result<pb::AuthRoleRevokePermissionResponse, Status> {
+) -> Changed {
     let (existing, target) =
         (UsersAndRoles::read(call).await?, as_prefix(call, &request.key, &request.range_end));
     let is_meant = |grant: &&v1::Grant| grant.scope == "keys" && Some(&grant.target) == target.as_ref();
@@ -270,6 +244,5 @@ pub async fn role_revoke_permission(
         .iter()
         .find(is_meant)
         .ok_or_else(errors::permission_not_granted)?;
-    let header = change(call, &request.role, What::Revoke(grant.clone())).await?;
-    Ok(pb::AuthRoleRevokePermissionResponse { header })
+    change(call, &request.role, What::Revoke(grant.clone())).await
 }

@@ -16,7 +16,7 @@ use crate::errors::{self, OrStatus};
 use crate::pb::DESCRIPTORS;
 use crate::semantics::check_budget;
 use kvorum_gateway::{frame, run_work};
-use kvorum_memory::{CallMemory, Purpose};
+use kvorum_memory::{CallMemory, Purpose, Reservation};
 
 /// The time within which a request must arrive.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -54,9 +54,13 @@ pub fn requests(
             buffer.extend(&data);
             while let Some(request) = buffer.next_object(max_bytes)? {
                 (needs_request, deadline) = (false, None);
-                let (method, parsing) = (method.clone(), call.reserve(Purpose::Requests, request.parsing_bytes).or_status()?);
-                let parse = run_work(&call, request.parsing_bytes, move || (request.into_protobuf(&method), parsing).0);
-                let framed = frame(&parse.await.or_status()??);
+                let framed = request.into_frame(method.clone(), &call, &mut memory).await?;
+                if !method.is_client_streaming() {
+                    // Like etcd, ignore what follows the request.
+                    buffer = RequestBuffer::default();
+                }
+                // The gateway reserves the memory for the frame.
+                memory.shrink_to(2 * buffer.data.len());
                 yield framed;
             }
             memory.shrink_to(2 * buffer.data.len());
@@ -89,6 +93,18 @@ pub struct RawRequest {
 }
 
 impl RawRequest {
+    async fn into_frame(
+        self,
+        method: MethodDescriptor,
+        call: &CallMemory,
+        memory: &mut Reservation,
+    ) -> Result<Bytes, Status> {
+        memory.grow(self.parsing_bytes).or_status()?;
+        let (size_bytes, held) = (self.parsing_bytes, memory.split_off(self.parsing_bytes));
+        let parse = move || (self.into_protobuf(&method).map(|message| frame(&message)), held).0;
+        run_work(call, size_bytes, parse).await.or_status()?
+    }
+
     pub fn into_protobuf(self, method: &MethodDescriptor) -> Result<Bytes, Status> {
         let options = DeserializeOptions::new().deny_unknown_fields(false);
         let mut json = serde_json::Deserializer::from_slice(&self.json);
