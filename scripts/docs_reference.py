@@ -16,12 +16,12 @@ GLOBAL_SETTINGS = ["--tls-ca", "--tls-cert", "--tls-key", "--otlp-endpoint", "--
 NODE = "src/node/src/requests/"
 # Limits that are defined next to the code that enforces them: the constant, its file, and what it limits.
 NODE_LIMITS = [
-    ("MAX_CONNECTIONS", "src/api/src/connections.rs", "Connections to all gRPC ports; fewer with little memory or few files."),
-    ("MAX_CONNECTIONS", "src/server/src/http/listener.rs", "Connections to the HTTP port."),
+    ("MAX_CONNECTIONS", "src/gateway/src/connections.rs", "Connections to all gRPC ports; fewer with little memory or few files."),
+    ("MAX_CONNECTIONS", "src/server/src/http/mod.rs", "Connections to the HTTP port."),
     ("MAX_READS", NODE + "in_flight.rs", "Reads in progress."),
     ("MAX_WAITS", NODE + "in_flight.rs", "Requests that wait, for example for changes."),
-    ("MAX_WAITING_CALLS", NODE + "overload.rs", "Calls of Temporal's API, plus the streams and waiting calls of etcd's API."),
-    ("MAX_LOGINS", NODE + "overload.rs", "Logins in progress."),
+    ("MAX_WAITING_CALLS", "src/gateway/src/overload.rs", "Calls of Temporal's API, streams and waiting calls of etcd's API, `Wait` and `PollTasks`."),
+    ("MAX_LOGINS", "src/gateway/src/overload.rs", "Logins in progress."),
     ("MAX_STREAMS", "src/api/src/services/changelog.rs", "Concurrent calls of `Subscribe`."),
     ("MAX_FIELDS", "src/memory/src/decode.rs", "Fields and elements in one message."),
 ]
