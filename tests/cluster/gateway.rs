@@ -76,7 +76,7 @@ fn endless() -> Option<Body> {
 }
 
 fn gzip(data: &[u8]) -> Vec<u8> {
-    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
     encoder.write_all(data).and_then(|()| encoder.finish()).expect("writes to memory")
 }
 
@@ -207,7 +207,7 @@ async fn every_json_port_compresses_within_its_limits() {
         let put = |value: &str| Some(json!({ "key": "a2V5", "value": value, "expected_commit_ts": 0 }));
         let RawResponse { code, data, .. } = call(addr, path, put(&value)).await;
         assert!(code.is_success(), "{path}: {data:?}");
-        let RawResponse { code, data, .. } = call(addr, path, put(&"A".repeat(3 << 20))).await;
+        let RawResponse { code, data, .. } = call(addr, path, put(&"A".repeat(5 << 20))).await;
         assert!(
             code == StatusCode::BAD_REQUEST && String::from_utf8_lossy(&data).contains(refusal),
             "{data:?}"
