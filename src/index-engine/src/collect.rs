@@ -10,7 +10,7 @@ use crate::feed::ProjectorStream;
 use kvorum_client::{ChangeEvent, Client, Delivery};
 use kvorum_core::changelog::CursorState;
 use kvorum_index_core::{IndexCheckpoint, IndexDefinition, ProjectionStep};
-use kvorum_runtime::ComputeTurns;
+use kvorum_memory::ComputeTurns;
 use kvorum_types::{BeforeImage, Changes, Result, Timestamp, limits};
 
 /// How much longer a step collects changes if it [is coalescing](ProjectionStep::is_coalescing) and no caller waits.

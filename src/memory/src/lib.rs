@@ -12,12 +12,14 @@
 
 mod account;
 mod call;
+mod compute;
 mod decode;
 mod reservation;
 mod turns;
 
 pub use account::{MemoryAccount, MemoryLimit, Purpose};
 pub use call::{CallMemory, ChargeMark, charge, inherit, reserve};
+pub use compute::ComputeTurns;
 pub use decode::{DecodeCosts, MessageCost, REQUEST_COPIES};
 pub use reservation::Reservation;
 pub use turns::{FairTurn, FairTurns};

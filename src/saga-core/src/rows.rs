@@ -12,6 +12,8 @@
 //! | by attribute | attribute, 0, value, 0, start time (8 bytes), saga id | none |
 //! | by expiry | expiry time (8 bytes), saga id | none |
 //!
+//! The crate `durable` adds the rows of timers and ready tasks.
+//!
 //! An empty output has no row: the state contains the size of each output.
 //!
 //! A `txn` step commits its result in its own transaction. This transaction reads the step's lease and writes
@@ -29,7 +31,7 @@ use super::{
 use kvorum_types::codec;
 use kvorum_types::codec::keyspace::{
     SAGA_BY_ATTRIBUTE, SAGA_BY_EXPIRY, SAGA_BY_STATUS, SAGA_CLOSED, SAGA_COMMITTED_STEP, SAGA_HISTORY,
-    SAGA_LEASE, SAGA_OPEN, SAGA_PAYLOAD, SAGA_SCHEDULE, saga_partition, saga_prefix, saga_row,
+    SAGA_LEASE, SAGA_OPEN, SAGA_PAYLOAD, saga_partition, saga_prefix, saga_row,
 };
 use kvorum_types::{Error, Result, TxnWrite, limits};
 
@@ -119,23 +121,6 @@ pub fn committed_start_key(id: &str) -> Bytes {
 /// engine of the commit.
 pub fn committed_step_key(id: &str, task: TaskRef) -> Bytes {
     saga_row(id, SAGA_COMMITTED_STEP, &task_suffix(task))
-}
-
-/// Whether the saga engine must be notified when this row changes. This applies to the states of open sagas,
-/// committed starts, committed steps and schedules.
-pub fn is_engine_input(key: &[u8]) -> bool {
-    key.first() == Some(&codec::keyspace::SAGA)
-        && matches!(key.get(2), Some(&SAGA_COMMITTED_STEP | &SAGA_OPEN | &SAGA_SCHEDULE))
-}
-
-/// Whether the key belongs to the state of a saga that is not [settled](SagaState::is_settled) yet.
-pub fn is_open_key(key: &[u8]) -> bool {
-    key.get(2) == Some(&SAGA_OPEN)
-}
-
-/// Whether the key belongs to a schedule.
-pub fn is_schedule_key(key: &[u8]) -> bool {
-    key.get(2) == Some(&SAGA_SCHEDULE)
 }
 
 /// Returns the saga id in the key of an open, closed, committed-start or committed-step row, or the name in
@@ -261,17 +246,6 @@ pub fn decode_status_key(key: &[u8]) -> Option<(u64, &str)> {
 pub fn decode_attribute_key(key: &[u8], prefix_bytes: usize) -> Option<(u64, &str)> {
     let (created_ms, id) = key.get(prefix_bytes..)?.split_first_chunk()?;
     Some((u64::from_be_bytes(*created_ms), str::from_utf8(id).ok()?))
-}
-
-/// Returns the key prefix of the rows that list the closed sagas by expiry time.
-pub fn by_expiry_prefix(partition: u8) -> Bytes {
-    saga_prefix(partition, SAGA_BY_EXPIRY).freeze()
-}
-
-/// Extracts the expiry time and the saga id from the key of a row that lists a saga by expiry time.
-pub fn decode_expiry_key(key: &[u8]) -> Option<(u64, String)> {
-    let (at_ms, id) = key.get(3..)?.split_first_chunk::<8>()?;
-    Some((u64::from_be_bytes(*at_ms), String::from_utf8(id.to_vec()).ok()?))
 }
 
 /// Returns the time at which a closed saga is to be deleted.

@@ -1,40 +1,113 @@
-//! The copy of a saga that an engine keeps in memory.
+//! The copy of a saga that an engine keeps in memory, and the transitions that change it.
 
-use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::time::Instant;
 
 use crate::definition_cache::share_bytes;
+use crate::injected_bugs;
 use crate::wire::Payloads;
-use kvorum_runtime::{CacheTicket, LockedObject};
-use kvorum_saga_core::{CommittedStep, Definition, Failure, SagaState, StepState};
-use kvorum_types::Timestamp;
+use kvorum_durable::{ProcessRows, ProcessTimer, ReadyTask, StoredRows};
+use kvorum_saga_core::{
+    CommittedStep, Definition, Failure, SagaChange, SagaEvent, SagaState, StepState, TaskKind, TaskRef,
+    TransitionError, apply, committed_start_key, transition_writes,
+};
+use kvorum_types::codec::{self, keyspace};
+use kvorum_types::{Result, TxnWrite};
 
-pub(super) struct CachedSaga {
-    pub(super) state: SagaState,
-    pub(super) definition: Arc<Definition>,
-    pub(super) payloads: Payloads,
-    /// The commit timestamp of the state row.
-    pub(super) stored_ts: Timestamp,
-    /// The timestamp at which this copy in memory was last known to match the saga's stored rows.
-    pub(super) as_of: Timestamp,
-    /// The time on this node's clock at which `as_of` was determined.
-    pub(super) checked_at: Instant,
+pub const SAGA_ROWS: ProcessRows = ProcessRows {
+    open: keyspace::SAGA_OPEN,
+    closed: keyspace::SAGA_CLOSED,
+    timer: keyspace::SAGA_TIMER,
+    task: keyspace::SAGA_TASK,
+};
+/// The estimated size of the message that sends a task to a worker, without the saga's input and outputs.
+const TASK_OVERHEAD_BYTES: u64 = 1_024;
+/// A task's number consists of its step, and this many bits for its kind.
+const KIND_BITS: u32 = 8;
+
+pub fn task_with_number(number: u64) -> Option<TaskRef> {
+    let kind = TaskKind::ALL.into_iter().find(|kind| *kind as u8 == number as u8)?;
+    Some(TaskRef { step: (number >> KIND_BITS) as usize, kind })
+}
+
+/// Returns the ready tasks of a saga with their numbers. A retry waits behind the tasks that are older than its last attempt.
+pub fn ready_tasks(state: &SagaState, definition: &Definition) -> Vec<(u64, ReadyTask)> {
+    let ready = state.ready(definition).map(|(at, call)| {
+        let task = ReadyTask {
+            queue: call.queue.clone(),
+            preferred_queue: None,
+            priority: state.priority,
+            ready_ms: state.task(at).map_or(0, |task| task.scheduled_ms.max(task.started_ms)),
+            size_bytes: state.payload_bytes() + TASK_OVERHEAD_BYTES,
+        };
+        (((at.step as u64) << KIND_BITS) | at.kind as u64, task)
+    });
+    ready.collect()
+}
+
+pub fn timer(state: &SagaState, definition: &Definition) -> Option<ProcessTimer> {
+    let due_ms = state.next_due_ms(definition);
+    if !state.outbox.is_empty() {
+        return Some(ProcessTimer::urgent(due_ms));
+    }
+    Some(ProcessTimer::at(due_ms?, state.has_running_task(definition)))
+}
+
+pub struct Transition {
+    pub state: SagaState,
+    pub change: SagaChange,
+}
+
+impl Transition {
+    pub fn apply(
+        &mut self,
+        definition: &Definition,
+        now_ms: u64,
+        event: SagaEvent,
+    ) -> Result<(), TransitionError> {
+        let (state, change) = apply(&self.state, definition, now_ms, event)?;
+        self.state = state;
+        self.change.must_store |= change.must_store;
+        self.change.history.extend(change.history);
+        for (step, output) in change.outputs {
+            self.change.outputs.retain(|(other, _)| *other != step);
+            self.change.outputs.push((step, output));
+        }
+        Ok(())
+    }
+}
+
+pub struct CachedSaga {
+    pub id: String,
+    pub state: SagaState,
+    pub definition: Arc<Definition>,
+    /// Not read for a saga that has settled.
+    pub payloads: Payloads,
+    /// The state before the transition that is being committed. If the commit fails, its leases still apply.
+    pub replaced: Option<SagaState>,
     /// Records of steps that workers have completed with their own transactions, each with its key. Contains
     /// only records that are not part of `state` yet.
-    pub(super) committed_steps: Vec<(Bytes, CommittedStep)>,
+    committed_steps: Vec<(Bytes, CommittedStep)>,
     /// Whether the saga was started by a user's transaction, and no engine has processed it yet.
-    pub(super) started_by_txn: bool,
-    /// The memory for the input, the outputs and the signals. `None` if there was no room for them, and they were
-    /// dropped. The copy then only remembers the leases, and the saga must be read again before its next event.
-    pub(super) memory: Option<CacheTicket>,
+    started_by_txn: bool,
 }
 
 impl CachedSaga {
+    pub fn new(id: String, state: SagaState, definition: Arc<Definition>, payloads: Payloads) -> Self {
+        Self {
+            id,
+            state,
+            definition,
+            payloads,
+            replaced: None,
+            committed_steps: Vec::new(),
+            started_by_txn: false,
+        }
+    }
+
     /// Estimates the memory of this copy. All sagas of a definition share the memory of the definition.
-    fn size_bytes(&self) -> usize {
+    pub fn size_bytes(&self) -> usize {
         let tasks = self.state.steps.iter().flat_map(|step| [&step.action, &step.compensation, &step.check]);
         let failure_bytes = |failure: &Failure| failure.message.len() + failure.kind.len();
         let text_bytes = tasks.map(|task| task.worker.len() + task.failure.as_ref().map_or(0, failure_bytes));
@@ -43,35 +116,69 @@ impl CachedSaga {
             + text_bytes.sum::<usize>()
             + share_bytes(&self.definition)
     }
-}
 
-/// A locked saga, or `None` if it isn't in memory. Unlocking it applies the node's budget for caches.
-pub(super) struct LockedSaga(pub(super) LockedObject<CachedSaga>);
-
-impl Deref for LockedSaga {
-    type Target = Option<CachedSaga>;
-
-    fn deref(&self) -> &Self::Target {
-        &self.0
-    }
-}
-
-impl DerefMut for LockedSaga {
-    fn deref_mut(&mut self) -> &mut Self::Target {
-        &mut self.0
-    }
-}
-
-impl Drop for LockedSaga {
-    fn drop(&mut self) {
-        let Some(saga) = self.0.as_mut() else { return };
-        let size_bytes = saga.size_bytes();
-        if saga.memory.take_if(|memory| !memory.resize(size_bytes)).is_none() {
-            return;
+    /// Notes the rows that users' transactions have written.
+    pub fn set_inputs(&mut self, inputs: StoredRows) -> Result<()> {
+        self.committed_steps.clear();
+        for (key, row) in inputs {
+            if key == committed_start_key(&self.id) {
+                self.started_by_txn = true;
+            } else {
+                self.committed_steps
+                    .push((key, codec::decode(&row.value, "the record of a committed step")?));
+            }
         }
-        match saga.state.has_running_task(&saga.definition) {
-            true => (saga.payloads, saga.state.signals) = Default::default(),
-            false => *self.0 = None,
+        Ok(())
+    }
+
+    /// Computes the transition for an event. First applies the records in `committed_steps`. If there are
+    /// any, the transition must be written even if the event is rejected.
+    pub fn prepare(&self, event: &SagaEvent, now_ms: u64) -> (Transition, Option<TransitionError>) {
+        let mut transition = Transition { state: self.state.clone(), change: SagaChange::default() };
+        if self.started_by_txn {
+            // Can't fail, since the saga is still in its initial state.
+            let _ = transition.apply(&self.definition, now_ms, SagaEvent::StartCommitted);
         }
+        for (_, step) in &self.committed_steps {
+            let complete =
+                SagaEvent::Complete { token: step.token, output: step.output.clone(), is_committed: true };
+            // An error means that this attempt is no longer running, for example because the step is already
+            // marked as done. In that case, only the record has to be deleted.
+            if let Err(error) = transition.apply(&self.definition, now_ms, complete) {
+                tracing::warn!(
+                    id = self.id,
+                    ?error,
+                    "ignored the transaction of a step that was not running"
+                );
+            }
+        }
+        for event in injected_bugs::before(&transition.state, &self.definition, now_ms, event) {
+            // If the event is not valid in this state, the injected bug has no effect.
+            let _ = transition.apply(&self.definition, now_ms, event);
+        }
+        let event = injected_bugs::instead(&transition.state, event.clone());
+        let error = transition.apply(&self.definition, now_ms, event.clone()).err();
+        if let Some(next) = error.as_ref().and_then(|error| error.follow_up(&event)) {
+            // The worker's result was invalid, so record the attempt as failed. This always succeeds, because
+            // a result is only found to be invalid while its attempt is still running.
+            let _ = transition.apply(&self.definition, now_ms, next);
+        }
+        (transition, error)
+    }
+
+    /// Applies a prepared transition to this copy, and returns the writes that store it.
+    pub fn finish(&mut self, Transition { state, change }: Transition) -> Vec<TxnWrite> {
+        let start = std::mem::take(&mut self.started_by_txn).then(|| committed_start_key(&self.id));
+        let consumed = self.committed_steps.drain(..).map(|(key, _)| key).chain(start);
+        let mut writes: Vec<_> = consumed.map(|key| TxnWrite::Delete { key }).collect();
+        if change.must_store || !writes.is_empty() {
+            writes.extend(transition_writes(&self.id, &self.definition, Some(&self.state), &state, &change));
+        }
+        // A copy doesn't keep the whole message of the request in memory.
+        self.payloads
+            .outputs
+            .extend(change.outputs.iter().map(|(step, output)| (*step, Bytes::copy_from_slice(output))));
+        self.replaced = Some(std::mem::replace(&mut self.state, state));
+        writes
     }
 }

@@ -5,8 +5,11 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::catalogue::SagaCatalogue;
+use crate::engines::SagaEngines;
 use crate::permissions::SagaCheck;
-use crate::{SagaCatalogue, SagaEngines, add_to_commit, run, serve};
+use crate::requests::serve;
+use crate::transactions::add_to_commit;
 use kvorum_core::access::{AccessLevel, GrantScope, Permissions};
 use kvorum_core::txn::TxnCommit;
 use kvorum_node::access::RequestCheck;
@@ -16,20 +19,18 @@ use kvorum_rpc::v1::saga_reply::What;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::v1::{self, saga_catalogue_request, saga_request};
-use kvorum_runtime::CacheBudget;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, KeyRange, RequestId, Result, limits};
 
 pub struct SagaFeature {
     node: Arc<FeatureContext>,
-    engines: Arc<SagaEngines>,
+    engines: SagaEngines,
 }
 
 #[tonic::async_trait]
 impl Feature for SagaFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
-        let caches = node.shared.get_or_create(|| CacheBudget::new(&node.memory));
-        let engines = Arc::new(SagaEngines::new(node.rows.clone(), caches, node.config.skips_saga_waits));
+        let engines = SagaEngines::new(node.clone());
         Self { node, engines }
     }
 
@@ -46,7 +47,7 @@ impl Feature for SagaFeature {
     }
 
     async fn run(&self, stopping: CancellationToken) {
-        run(Arc::downgrade(&self.node.client), self.engines.clone(), stopping).await;
+        self.engines.run(&stopping).await;
     }
 
     async fn authorize(&self, check: RequestCheck<'_>, request: &mut Request) -> Result<()> {
@@ -126,16 +127,11 @@ impl Feature for SagaFeature {
         let (starts, step) = (std::mem::take(&mut draft.operations.starts), draft.operations.step.take());
         let sagas = SagaPart { starts, step, ..SagaPart::default() };
         let (client, TxnCommit { id, part }) = (self.node.client_until(deadline).await?, &mut draft.commit);
-        add_to_commit(&client, self.engines.definitions(), self.engines.clock(), sagas, id.seen_ts, part)
-            .await
+        add_to_commit(&client, &self.engines, sagas, id.seen_ts, part).await
     }
 
-    async fn before_restore(&self, commit: TxnCommit, _deadline: Instant) -> Result<TxnCommit> {
-        if let Some(key) = commit.first_written().filter(|key| self.keyspace().contains(key)) {
-            // The engine must not see incomplete sagas. Its successor waits until the restore has finished.
-            let shard = self.node.rows.containing(key)?.group().id();
-            self.engines.stop_engine(shard);
-        }
+    async fn before_restore(&self, mut commit: TxnCommit, _deadline: Instant) -> Result<TxnCommit> {
+        self.engines.host.before_restore(&mut commit.part.writes)?;
         Ok(commit)
     }
 }

@@ -12,15 +12,13 @@
 //! ```
 
 use bytes::Bytes;
-use tokio::time::Instant;
 
 use crate::cached::CachedSaga;
-use crate::engine::{SagaEngine, TRANSITION_TIMEOUT};
+use crate::engine::SagaEngine;
+use kvorum_durable::WorkKind;
 use kvorum_memory::REQUEST_COPIES;
-use kvorum_raft::task;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_request::What;
-use kvorum_runtime::WorkKind;
 use kvorum_saga_core::{
     Definition, OutboxEntry, ParentSaga, SagaEvent, SagaMessage, SagaOutcome, SagaState, StepKind, TaskRef,
     TaskToken, check_id, child_id,
@@ -28,7 +26,7 @@ use kvorum_saga_core::{
 use kvorum_types::{Error, ErrorKind, Result};
 
 /// The properties of a saga that are needed to deliver its messages.
-struct OutboxContext {
+pub struct OutboxContext {
     id: String,
     created_ms: u64,
     /// The steps that are child sagas, each with the name and version of the child's definition.
@@ -42,8 +40,8 @@ struct OutboxContext {
 }
 
 impl OutboxContext {
-    fn new(id: &str, now: &CachedSaga) -> Self {
-        let CachedSaga { state, definition, payloads, .. } = now;
+    pub fn new(now: &CachedSaga) -> Self {
+        let CachedSaga { id, state, definition, payloads, .. } = now;
         Self {
             id: id.to_owned(),
             created_ms: state.created_ms,
@@ -79,37 +77,13 @@ fn children_of(definition: &Definition, state: &SagaState) -> Vec<(TaskRef, Stri
 }
 
 impl SagaEngine {
-    /// Delivers the messages in a saga's outbox in the background. Does nothing if a delivery is already in
-    /// progress.
-    pub(super) fn deliver_outbox(&self, id: &str, now: &CachedSaga) {
-        let Some(engine) = self.shared() else { return };
-        if !self.delivering.lock().insert(id.to_owned()) {
-            return;
-        }
-        let sender = OutboxContext::new(id, now);
-        task::spawn(async move {
-            let mut memory = engine.caches.work_memory(WorkKind::Coordination);
-            let delivered = match memory.add(sender.memory_bytes()) {
-                Ok(()) => engine.deliver_all(&sender).await,
-                refused => refused,
-            };
-            engine.delivering.lock().remove(&sender.id);
-            match delivered {
-                // More messages may have been added in the meantime, so process the saga again at once.
-                Ok(()) => engine.timers.set(&sender.id, Some(0)),
-                Err(error) => {
-                    tracing::debug!(id = sender.id, %error, "can't deliver a saga's message; retrying");
-                    engine.retry_later(&sender.id);
-                }
-            }
-        });
-    }
-
-    async fn deliver_all(&self, sender: &OutboxContext) -> Result<()> {
+    pub(crate) async fn deliver_all(&self, sender: &OutboxContext) -> Result<()> {
+        let mut memory = self.driver.caches.work_memory(WorkKind::Coordination);
+        memory.add(sender.memory_bytes())?;
         for entry in &sender.messages {
             self.deliver_message(sender, &entry.message).await?;
             let event = SagaEvent::MessageDelivered { id: entry.id };
-            self.apply_event(&sender.id, event, Instant::now() + TRANSITION_TIMEOUT).await?;
+            self.apply_event(&sender.id, event).await?;
         }
         Ok(())
     }
@@ -122,7 +96,7 @@ impl SagaEngine {
                     tracing::warn!(id = sender.id, %error, "can't start a child saga");
                     let (created_ms, why) = (sender.created_ms, error.message);
                     let event = SagaEvent::ChildStartFailed { token: *token, created_ms, why };
-                    self.apply_event(&sender.id, event, Instant::now() + TRANSITION_TIMEOUT).await?;
+                    self.apply_event(&sender.id, event).await?;
                     Ok(())
                 }
                 result => result,

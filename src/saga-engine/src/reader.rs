@@ -8,20 +8,19 @@ use prost::Message;
 use tokio::time::{Duration, Instant};
 
 use crate::definition_cache::DefinitionCache;
-use crate::schedules;
-use crate::start::check_attribute;
-use crate::transition::no_saga;
-use crate::wire::{Payloads, open_steps, record_to_proto, summary_to_proto, view_to_proto};
+use crate::wire::{
+    Payloads, open_steps, record_to_proto, schedule_to_proto, summary_to_proto, view_to_proto,
+};
 use kvorum_client::Client;
+use kvorum_durable::EngineClock;
 use kvorum_node::internal_rows::InternalRows;
 use kvorum_rpc::v1;
-use kvorum_runtime::EngineClock;
 use kvorum_saga_core::{
     Definition, SagaState, SagaStatus, TaskStatus, by_attribute_prefix, by_status_prefix, check_name,
     closed_key, decode_attribute_key, decode_history, decode_status_key, history_key, id_from_key, open_key,
     payload_step,
 };
-use kvorum_types::codec::keyspace;
+use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Direction, Error, KeyRange, ReadAt, Result, Timestamp, limits};
 
 /// The maximum number of history rows that are read for a page. Each row can contain several entries.
@@ -201,8 +200,8 @@ impl SagaReader<'_> {
                 .page(range.clone(), Direction::Forward, ReadAt::Latest, SCHEDULE_ROWS, self.deadline)
                 .await?;
             for (key, record) in page.rows {
-                let schedule = schedules::decode(&record.value)?;
-                reply.schedules.push(schedules::to_proto(&id_from_key(&key)?, &schedule));
+                let schedule = codec::decode(&record.value, "a saga schedule")?;
+                reply.schedules.push(schedule_to_proto(&id_from_key(&key)?, &schedule));
             }
             let is_full = reply.encoded_len() >= limits::MAX_PAGE_BYTES;
             let rest = range.end.clone().filter(|end| is_full && keyspace::saga_range().contains(end));
@@ -420,4 +419,28 @@ impl SagaListFilter {
             && (request.active_step.is_empty()
                 || open_steps(definition, state).contains(&request.active_step))
     }
+}
+
+/// Validates an attribute of a saga.
+///
+/// # Errors
+///
+/// `Invalid` if the name is malformed, or if the value is too long or has control characters.
+pub(super) fn check_attribute(name: &str, value: &str) -> Result<()> {
+    check_name("an attribute", name)?;
+    if value.len() > limits::MAX_SAGA_ATTRIBUTE_BYTES || value.chars().any(char::is_control) {
+        return Err(Error::invalid(format!(
+            "the value of attribute {name} has {} bytes; the limit is {}, and control characters are not \
+             allowed",
+            value.len(),
+            limits::MAX_SAGA_ATTRIBUTE_BYTES
+        )));
+    }
+    Ok(())
+}
+
+pub fn no_saga(id: &str) -> Error {
+    Error::invalid(format!(
+        "there is no saga {id:?}: it was never started, or it has ended and its retention time is over"
+    ))
 }

@@ -10,57 +10,21 @@
 //! ```
 
 use bytes::Bytes;
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 
 use crate::engine::{SagaEngine, TRANSITION_TIMEOUT};
-use kvorum_memory::REQUEST_COPIES;
+use crate::wire::schedule_to_proto;
+use kvorum_memory::ComputeTurns;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_request::What;
-use kvorum_runtime::{ComputeTurns, WorkKind, WorkMemory};
 use kvorum_saga_core::{OverlapPolicy, Schedule, ScheduleSpec, ScheduledRun, check_name};
-use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp, TxnWrite, limits};
+use kvorum_types::codec::keyspace;
+use kvorum_types::{Error, ErrorKind, Result, limits};
 
-/// The first character of the timer ids of schedules. The rest of the id is the schedule's name. A saga's
-/// timer has the saga's id, which can't contain control characters.
-const SCHEDULE_MARK: char = '\u{1}';
-/// The maximum number of attempts to commit a change of a schedule.
-const MAX_CONFLICT_RETRIES: usize = 20;
-
-/// Returns the name of the schedule that a timer's id refers to, or `None` if it is the id of a saga.
-pub(super) fn schedule_name(timer_id: &str) -> Option<&str> {
-    timer_id.strip_prefix(SCHEDULE_MARK)
-}
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn key_of(name: &str) -> Bytes {
     keyspace::saga_row(name, keyspace::SAGA_SCHEDULE, &[])
-}
-
-pub(super) fn decode(value: &[u8]) -> Result<Schedule> {
-    codec::decode(value, "a saga schedule")
-}
-
-pub(super) fn to_proto(name: &str, schedule: &Schedule) -> v1::SagaSchedule {
-    let spec = &schedule.spec;
-    v1::SagaSchedule {
-        name: name.to_owned(),
-        cron: spec.cron.clone(),
-        time_zone: spec.time_zone.clone(),
-        start: Some(v1::SagaStart {
-            name: spec.saga.clone(),
-            version: spec.version,
-            input: spec.input.clone(),
-            attributes: spec.attributes.clone().into_iter().collect(),
-            priority: u32::from(spec.priority),
-            ..v1::SagaStart::default()
-        }),
-        overlap: spec.overlap.name().to_owned(),
-        paused: spec.is_paused,
-        next_unix_ms: schedule.next_ms.filter(|_| !spec.is_paused).unwrap_or_default(),
-        last_id: schedule.last_id.clone().unwrap_or_default(),
-        runs: schedule.runs,
-        skipped: schedule.skipped,
-    }
 }
 
 fn spec_from_proto(request: &v1::SagaSchedule) -> Result<ScheduleSpec> {
@@ -107,18 +71,6 @@ impl ScheduleChanger {
     }
 }
 
-/// Marks a schedule as busy while this guard exists.
-struct ScheduleGuard<'a> {
-    engine: &'a SagaEngine,
-    name: &'a str,
-}
-
-impl Drop for ScheduleGuard<'_> {
-    fn drop(&mut self) {
-        self.engine.busy_schedules.lock().remove(self.name);
-    }
-}
-
 impl SagaEngine {
     /// Creates or changes a schedule.
     ///
@@ -141,10 +93,7 @@ impl SagaEngine {
                 Ok(Some(schedule))
             }
         };
-        let (existed, schedule) =
-            self.change_schedule(&request.name, ScheduleChanger::Client, change, deadline).await?;
-        let schedules = schedule.iter().map(|schedule| to_proto(&request.name, schedule)).collect();
-        Ok(v1::SagaSchedules { schedules, existed, ..v1::SagaSchedules::default() })
+        self.change_schedule(&request.name, change, deadline).await
     }
 
     /// Deletes a schedule. Sagas that it has started are not affected.
@@ -154,9 +103,7 @@ impl SagaEngine {
     /// Errors from reads and commits are passed on.
     pub async fn drop_schedule(&self, name: &str, deadline: Instant) -> Result<v1::SagaSchedules> {
         check_name("the schedule", name)?;
-        let (existed, _) =
-            self.change_schedule(name, ScheduleChanger::Client, |_, _| Ok(None), deadline).await?;
-        Ok(v1::SagaSchedules { existed, ..v1::SagaSchedules::default() })
+        self.change_schedule(name, |_, _| Ok(None), deadline).await
     }
 
     /// Starts a run of a schedule now. `request` identifies the request: repeating it doesn't start a second
@@ -182,93 +129,31 @@ impl SagaEngine {
             schedule.trigger(name, request, now_ms)?;
             Ok(Some(schedule))
         };
-        let (existed, schedule) =
-            self.change_schedule(name, ScheduleChanger::Client, trigger, deadline).await?;
-        self.wake_schedule(name);
-        let schedules = schedule.iter().map(|schedule| to_proto(name, schedule)).collect();
-        Ok(v1::SagaSchedules { schedules, existed, ..v1::SagaSchedules::default() })
+        self.change_schedule(name, trigger, deadline).await
     }
 
-    pub(super) fn wake_schedule(&self, name: &str) {
-        self.timers.set_at_most(&format!("{SCHEDULE_MARK}{name}"), 0);
-    }
-
-    /// Sets a schedule's timer to the time at which the schedule must be processed next.
-    pub(super) fn set_schedule_timer(&self, name: &str, schedule: Option<&Schedule>) {
-        // Never set the timer to a later time, because the earlier time may come from a newer change.
-        // Processing a schedule too early has no effect.
-        if let Some(at_ms) = schedule.and_then(|schedule| schedule.next_check_ms(self.clock.now_ms())) {
-            self.timers.set_at_most(&format!("{SCHEDULE_MARK}{name}"), at_ms);
-        }
-    }
-
-    /// Starts a run of a schedule if one is due.
-    ///
-    /// # Errors
-    ///
-    /// Errors from reads, from commits and from starting the saga are passed on.
-    pub(super) async fn run_schedule(&self, name: &str, deadline: Instant) -> Result<()> {
-        if !self.busy_schedules.lock().insert(name.to_owned()) {
-            // Another task is processing the schedule. It may have read the schedule before the last change,
-            // so process the schedule again later.
-            self.retry_later(&format!("{SCHEDULE_MARK}{name}"));
-            return Ok(());
-        }
-        let _guard = ScheduleGuard { engine: self, name };
-        self.run_due_schedule(name, deadline).await
-    }
-
-    /// Reads a schedule. Also returns the timestamp of the read, and the memory for working on the schedule.
-    async fn read_schedule(
-        &self,
-        name: &str,
-        kind: WorkKind,
-        deadline: Instant,
-    ) -> Result<(Timestamp, Option<Schedule>, WorkMemory)> {
-        let mut memory = self.caches.work_memory(kind);
-        loop {
-            let (as_of, found) = self.rows.read(&[key_of(name)], ReadAt::Latest, deadline).await?;
-            let row = found.into_iter().flatten().next().map(|record| record.value);
-            match memory.add(REQUEST_COPIES * row.as_ref().map_or(0, Bytes::len)) {
-                Ok(()) => return Ok((as_of, row.as_deref().map(decode).transpose()?, memory)),
-                Err(error) => {
-                    drop(row);
-                    memory.wait_after(error).await?;
-                }
+    /// Starts a run of a locked schedule if one is due.
+    pub(crate) async fn run_schedule(&self, name: &str) -> Result<()> {
+        let (driver, clock) = (&self.driver, &self.driver.clock);
+        let mut loaded = driver.load_record::<Schedule>(key_of(name)).await?;
+        if let Some(schedule) = loaded.value.as_mut().filter(|schedule| schedule.is_due(clock.now_ms())) {
+            let last_is_open = self.is_saga_open(schedule.last_id.as_deref()).await?;
+            let advance = || schedule.advance(name, clock.now_ms(), last_is_open);
+            ScheduleChanger::Engine.search(Instant::now() + TRANSITION_TIMEOUT, advance).await?;
+            driver.save_record(&mut loaded).await?;
+            if let Some(schedule) = &mut loaded.value {
+                self.start_run(name, schedule).await?;
             }
+            driver.save_record(&mut loaded).await?;
         }
+        if let Some(at_ms) = loaded.value.and_then(|schedule| schedule.next_check_ms(clock.now_ms())) {
+            driver.wake_record(&key_of(name), at_ms);
+        }
+        Ok(())
     }
 
-    async fn run_due_schedule(&self, name: &str, deadline: Instant) -> Result<()> {
-        let (_, found, _memory) = self.read_schedule(name, WorkKind::Coordination, deadline).await?;
-        let Some(schedule) = found else { return Ok(()) };
-        if !schedule.is_due(self.clock.now_ms()) {
-            self.set_schedule_timer(name, Some(&schedule));
-            return Ok(());
-        }
-        let last_is_open = self.is_saga_open(schedule.last_id.as_deref()).await?;
-        let due = |old: Option<Schedule>, now_ms| match old {
-            None => Ok(None),
-            // Another run has started in the meantime, so `last_is_open` is outdated. Don't change the
-            // schedule.
-            Some(old) if old.last_id != schedule.last_id => Ok(Some(old)),
-            Some(mut schedule) => {
-                schedule.advance(name, now_ms, last_is_open)?;
-                Ok(Some(schedule))
-            }
-        };
-        let (_, schedule) = self.change_schedule(name, ScheduleChanger::Engine, due, deadline).await?;
-        let Some(Schedule { starting: Some(run), spec, .. }) = schedule else { return Ok(()) };
-        self.start_run(name, run, &spec, deadline).await
-    }
-
-    async fn start_run(
-        &self,
-        name: &str,
-        run: ScheduledRun,
-        spec: &ScheduleSpec,
-        deadline: Instant,
-    ) -> Result<()> {
+    async fn start_run(&self, name: &str, schedule: &mut Schedule) -> Result<()> {
+        let (Some(run), spec) = (schedule.starting.clone(), &schedule.spec) else { return Ok(()) };
         if let Some(cancels) = &run.cancels {
             match self.client.cancel_saga(cancels, "the next run of its schedule begins").await {
                 // The previous run has ended, or is past its pivot and can no longer be cancelled.
@@ -290,13 +175,8 @@ impl SagaEngine {
             }
             started => started.map(|_| Schedule::run_started)?,
         };
-        let recorded = |old: Option<Schedule>, _| {
-            Ok(old.map(|mut schedule| {
-                record(&mut schedule, &run.id);
-                schedule
-            }))
-        };
-        self.change_schedule(name, ScheduleChanger::Engine, recorded, deadline).await.map(drop)
+        record(schedule, &run.id);
+        Ok(())
     }
 
     /// Finds out why the saga of a run was not started. Returns the function that records this in the schedule.
@@ -333,43 +213,21 @@ impl SagaEngine {
         Ok(self.find_saga(id).await?.is_some_and(|saga| saga.closed_unix_ms == 0))
     }
 
-    /// Applies `change` to a schedule, and tries again after conflicts. Returns whether the schedule existed,
-    /// and its new value.
+    /// Applies a client's change to a schedule, and returns its new value.
     async fn change_schedule(
         &self,
         name: &str,
-        changer: ScheduleChanger,
-        change: impl Fn(Option<Schedule>, u64) -> Result<Option<Schedule>>,
+        change: impl FnOnce(Option<Schedule>, u64) -> Result<Option<Schedule>>,
         deadline: Instant,
-    ) -> Result<(bool, Option<Schedule>)> {
-        let key = key_of(name);
-        for _ in 0..MAX_CONFLICT_RETRIES {
-            let (as_of, old, _memory) = self.read_schedule(name, WorkKind::Transition, deadline).await?;
-            let new = changer.search(deadline, || change(old.clone(), self.clock.now_ms())).await?;
-            let write = match &new {
-                _ if new == old => None,
-                Some(new) => Some(TxnWrite::Put { key: key.clone(), value: codec::encode(new).into() }),
-                None => Some(TxnWrite::Delete { key: key.clone() }),
-            };
-            let written = match write {
-                None => Ok(as_of),
-                Some(write) => self.rows.commit(as_of, vec![key.clone()], vec![write], deadline).await,
-            };
-            match written {
-                Ok(_) => {
-                    self.set_schedule_timer(name, new.as_ref());
-                    return Ok((old.is_some(), new));
-                }
-                Err(error) if error.kind == ErrorKind::Conflict => {}
-                Err(error) => {
-                    // The commit may have succeeded despite the error, so process the schedule again later.
-                    self.retry_later(&format!("{SCHEDULE_MARK}{name}"));
-                    return Err(error);
-                }
-            }
-        }
-        Err(Error::unavailable(format!(
-            "schedule {name} is being changed by too many requests at once; nothing was changed, try again"
-        )))
+    ) -> Result<v1::SagaSchedules> {
+        // The lock only saves conflicts. Its holder may be waiting for another shard.
+        let _lock = tokio::time::timeout(LOCK_TIMEOUT, self.driver.lock_record(&key_of(name))).await;
+        let mut loaded = self.driver.load_record(key_of(name)).await?;
+        let (existed, old) = (loaded.value.is_some(), loaded.value.take());
+        loaded.value =
+            ScheduleChanger::Client.search(deadline, || change(old, self.driver.clock.now_ms())).await?;
+        self.driver.save_record(&mut loaded).await?;
+        let schedules = loaded.value.iter().map(|schedule| schedule_to_proto(name, schedule)).collect();
+        Ok(v1::SagaSchedules { schedules, existed, ..v1::SagaSchedules::default() })
     }
 }

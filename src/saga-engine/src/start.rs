@@ -1,30 +1,16 @@
 //! Starts sagas, including child sagas, and validates start requests.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use tokio::time::Instant;
 
-use crate::cached::CachedSaga;
+use crate::cached::{CachedSaga, Transition};
 use crate::definition_cache::share_bytes;
 use crate::engine::SagaEngine;
-use crate::reader::read_state;
-use crate::transition::{MAX_CONFLICT_RETRIES, Transition, no_saga};
+use crate::reader::{check_attribute, no_saga, read_state};
 use crate::wire::Payloads;
+use kvorum_durable::{Freshness, ProcessChange, WorkKind};
 use kvorum_rpc::v1;
-use kvorum_runtime::WorkKind;
-use kvorum_saga_core::{
-    Definition, ParentSaga, SagaState, StartOptions, closed_key, open_key, start, start_writes,
-};
-use kvorum_types::{Error, ErrorKind, ReadAt, Result, limits};
-
-/// The maximum age of the timestamp at which the engine checks whether the id of a new saga is free. A
-/// slightly old timestamp saves a request to the timestamp oracle. If another saga has taken the id since
-/// then, the commit fails with a conflict.
-const MAX_READ_AGE: Duration = Duration::from_secs(5);
-/// A read at the shard's closed timestamp doesn't wait for the writes in flight. The first attempt therefore uses this
-/// timestamp, if it is at most this much older.
-const MAX_CLOSED_LAG_MS: u64 = 100;
+use kvorum_saga_core::{ParentSaga, SagaState, StartOptions, open_key, start, start_writes};
+use kvorum_types::{Error, ReadAt, Result, limits};
 
 impl SagaEngine {
     /// Starts a saga. If an earlier attempt of the same request has started the saga, does nothing and sets
@@ -38,86 +24,34 @@ impl SagaEngine {
         &self,
         request: &v1::SagaStart,
         parent: Option<ParentSaga>,
-        deadline: Instant,
     ) -> Result<v1::SagaStarted> {
         check_start(request)?;
         let definition = self.definitions.get(&self.client, &request.name, request.version).await?;
-        let mut memory = self.caches.work_memory(WorkKind::Coordination);
+        let mut memory = self.driver.caches.work_memory(WorkKind::Coordination);
         memory.add(share_bytes(&definition))?;
         let id = request.id.as_str();
-        let mut cached = self.lock(id).await;
-        let started = self.start_locked(&mut cached, request, parent, &definition, deadline).await;
-        if started.is_err() || cached.is_none() {
-            self.evict(id);
-        }
-        if started.is_err() {
-            // The commit may have succeeded despite the error. So process the saga later, to register its
-            // ready tasks and timers.
-            self.retry_later(id);
-        }
-        started
-    }
-
-    async fn start_locked(
-        &self,
-        cached: &mut Option<CachedSaga>,
-        request: &v1::SagaStart,
-        parent: Option<ParentSaga>,
-        definition: &Arc<Definition>,
-        deadline: Instant,
-    ) -> Result<v1::SagaStarted> {
-        let id = request.id.as_str();
-        for attempt in 0..MAX_CONFLICT_RETRIES {
-            let recent = self.rows.recent(MAX_READ_AGE).await?;
-            let keys = [open_key(id), closed_key(id)];
-            let closed = self.rows.containing(&keys[0])?.closed_ts();
-            let as_of =
-                if attempt == 0 && recent.ms() <= closed.ms() + MAX_CLOSED_LAG_MS { closed } else { recent };
-            let existing = read_state(&self.rows, id, ReadAt::Snapshot(as_of), deadline).await?;
-            if let Some((_, existing)) = existing {
-                check_same_start(request, parent.as_ref(), &existing)?;
-                if attempt > 0 {
-                    // The last attempt failed because another writer had started the saga. The engine is
-                    // notified about such starts, but it may have mistaken the notification for one about its
-                    // own write, and ignored it. So process the saga now, to register its ready tasks and
-                    // timers.
-                    self.timers.set_at_most(id, 0);
-                }
-                return Ok(v1::SagaStarted { version: existing.version, already_started: true });
+        let mut operation = |saga: &mut Option<CachedSaga>| {
+            if let Some(CachedSaga { state, .. }) = saga {
+                let reply = v1::SagaStarted { version: state.version, already_started: true };
+                let reply = check_same_start(request, parent.as_ref(), state).map(|()| reply);
+                return (ProcessChange::default(), (reply, Vec::new()));
             }
-            let now_ms = self.clock.now_ms();
-            let (state, change) = start(definition, start_options(request, parent.clone()), now_ms);
-            let mut transition = Transition::new(state);
-            transition.change = change;
-            self.dispatch_ready(&mut transition, definition, now_ms, &mut None);
+            let now_ms = self.driver.clock.now_ms();
+            let (state, change) = start(&definition, start_options(request, parent.clone()), now_ms);
+            let mut transition = Transition { state, change };
+            let handovers = self.dispatch_ready(&mut transition, &definition, now_ms, None);
             let writes =
-                start_writes(id, definition, &transition.state, &transition.change, request.input.clone());
-            let written = (keys.to_vec(), writes);
-            let committed = match self.commit(id, as_of, written, &mut transition.dispatched, deadline).await
-            {
-                Ok(committed) => committed,
-                Err(error) if error.kind == ErrorKind::Conflict => continue,
-                Err(error) => return Err(error),
-            };
-            let saga = CachedSaga {
-                state: transition.state,
-                definition: definition.clone(),
-                // A copy doesn't keep the whole message of the request in memory.
-                payloads: Payloads { input: request.input.to_vec().into(), ..Payloads::default() },
-                stored_ts: committed,
-                as_of: committed,
-                checked_at: Instant::now(),
-                committed_steps: Vec::new(),
-                started_by_txn: false,
-                memory: Some(self.caches.ticket(None)),
-            };
-            self.notify(id, &saga, transition.dispatched);
-            *cached = Some(saga);
-            return Ok(v1::SagaStarted { version: definition.version(), already_started: false });
-        }
-        Err(Error::unavailable(format!(
-            "saga {id} can't be started because of conflicting requests; nothing was changed, try again"
-        )))
+                start_writes(id, &definition, &transition.state, &transition.change, request.input.clone());
+            // A copy doesn't keep the whole message of the request in memory.
+            let payloads = Payloads { input: request.input.to_vec().into(), ..Payloads::default() };
+            *saga = Some(CachedSaga::new(id.to_owned(), transition.state, definition.clone(), payloads));
+            let reply = v1::SagaStarted { version: definition.version(), already_started: false };
+            (ProcessChange { writes, ..ProcessChange::default() }, (Ok(reply), handovers))
+        };
+        let ((reply, handovers), mut process) =
+            self.driver.change(&open_key(id), Freshness::New, &mut operation).await?;
+        self.notify(id, &mut process, handovers);
+        reply
     }
 
     /// Checks that a saga is a child of `parent`.
@@ -161,24 +95,6 @@ pub(super) fn check_start(start: &v1::SagaStart) -> Result<()> {
         )));
     }
     start.attributes.iter().try_for_each(|(name, value)| check_attribute(name, value))
-}
-
-/// Validates an attribute of a saga.
-///
-/// # Errors
-///
-/// `Invalid` if the name is malformed, or if the value is too long or has control characters.
-pub(super) fn check_attribute(name: &str, value: &str) -> Result<()> {
-    kvorum_saga_core::check_name("an attribute", name)?;
-    if value.len() > limits::MAX_SAGA_ATTRIBUTE_BYTES || value.chars().any(char::is_control) {
-        return Err(Error::invalid(format!(
-            "the value of attribute {name} has {} bytes; the limit is {}, and control characters are not \
-             allowed",
-            value.len(),
-            limits::MAX_SAGA_ATTRIBUTE_BYTES
-        )));
-    }
-    Ok(())
 }
 
 pub(super) fn start_options(start: &v1::SagaStart, parent: Option<ParentSaga>) -> StartOptions {

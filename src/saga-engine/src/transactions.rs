@@ -15,16 +15,16 @@
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::definition_cache::DefinitionCache;
+use crate::cached::{SAGA_ROWS, ready_tasks, timer};
 use crate::engines::SagaEngines;
 use crate::start::{check_start, start_options};
 use kvorum_client::Client;
+use kvorum_durable::Agenda;
 use kvorum_node::internal_rows::InternalRows;
 use kvorum_rpc::convert::{SagaPart, failure_to_proto};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_request::What;
 use kvorum_rpc::v1::saga_task_report::What as End;
-use kvorum_runtime::EngineClock;
 use kvorum_saga_core::{
     CommittedStep, Definition, Failure, SagaState, TaskKind, TaskRef, TaskToken, check_id,
     check_not_reserved, check_payload, closed_key, committed_start_key, committed_step_key, lease_fence,
@@ -44,23 +44,24 @@ use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp, TxnPart, TxnWrit
 /// passed on.
 pub async fn add_to_commit(
     client: &Client,
-    definitions: &DefinitionCache,
-    clock: &EngineClock,
+    engines: &SagaEngines,
     sagas: SagaPart,
     start_ts: Timestamp,
     part: &mut TxnPart,
 ) -> Result<()> {
-    clock.note(start_ts);
+    engines.host.clock.note(start_ts);
     for request in &sagas.starts {
         check_start(request)?;
         check_not_reserved(&request.id)?;
-        let definition = definitions.get(client, &request.name, request.version).await?;
+        let definition = engines.definitions.get(client, &request.name, request.version).await?;
         let id = request.id.as_str();
         // Use `start_ts` as the time, so that a retried commit writes exactly the same rows (rule R8).
         let (state, change) = start(&definition, start_options(request, None), start_ts.unix_ms());
         // The commit fails if a saga with this id appears after `start_ts`.
         part.reads.extend([open_key(id), closed_key(id)]);
         part.writes.extend(start_writes(id, &definition, &state, &change, request.input.clone()));
+        let agenda = Agenda::new(timer(&state, &definition), ready_tasks(&state, &definition));
+        SAGA_ROWS.write_agenda(&open_key(id), &Agenda::default(), &agenda, &mut part.writes);
         part.writes.push(TxnWrite::Put { key: committed_start_key(id), value: Default::default() });
         let free = v1::SagaIdCheck { start: Some(request.clone()), at_ts: start_ts.0 };
         client.saga_request(id, What::CheckId(free)).await?;
@@ -158,7 +159,7 @@ pub async fn check_lease(
     if fence == Some(token.fence) {
         let Some(record) = found.next().flatten() else { return Ok(()) };
         let state = SagaState::decode(&record.value)?;
-        let definition = engines.definitions().get(engines.client()?, &state.name, state.version).await?;
+        let definition = engines.definitions.get(engines.host.client()?, &state.name, state.version).await?;
         return check_output(&id, &definition, &state, output_bytes);
     }
     Err(Error::denied(match fence {

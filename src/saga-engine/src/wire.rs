@@ -7,8 +7,8 @@ use bytes::Bytes;
 use kvorum_rpc::convert::failure_to_proto;
 use kvorum_rpc::v1;
 use kvorum_saga_core::{
-    Definition, HistoryEntry, HistoryEntryKind, PauseCause, SagaOutcome, SagaState, StepKind, TaskDefinition,
-    TaskKind, TaskRef, TaskState, TaskStatus, TaskToken, task_definition,
+    Definition, HistoryEntry, HistoryEntryKind, PauseCause, SagaOutcome, SagaState, Schedule, StepKind,
+    TaskDefinition, TaskKind, TaskRef, TaskState, TaskStatus, TaskToken, task_definition,
 };
 use kvorum_types::Timestamp;
 
@@ -236,4 +236,27 @@ fn history_text(what: HistoryEntryKind) -> (&'static str, Option<TaskKind>, u32,
 
 pub(super) fn outcome_of_name(name: &str) -> Option<SagaOutcome> {
     SagaOutcome::ALL.into_iter().find(|outcome| outcome.name() == name)
+}
+
+pub(super) fn schedule_to_proto(name: &str, schedule: &Schedule) -> v1::SagaSchedule {
+    let spec = &schedule.spec;
+    v1::SagaSchedule {
+        name: name.to_owned(),
+        cron: spec.cron.clone(),
+        time_zone: spec.time_zone.clone(),
+        start: Some(v1::SagaStart {
+            name: spec.saga.clone(),
+            version: spec.version,
+            input: spec.input.clone(),
+            attributes: spec.attributes.clone().into_iter().collect(),
+            priority: u32::from(spec.priority),
+            ..v1::SagaStart::default()
+        }),
+        overlap: spec.overlap.name().to_owned(),
+        paused: spec.is_paused,
+        next_unix_ms: schedule.next_ms.filter(|_| !spec.is_paused).unwrap_or_default(),
+        last_id: schedule.last_id.clone().unwrap_or_default(),
+        runs: schedule.runs,
+        skipped: schedule.skipped,
+    }
 }

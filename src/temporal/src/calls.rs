@@ -143,7 +143,7 @@ impl DispatchedTask {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PollReply {
     pub task: Option<DispatchedTask>,
-    /// The number of tasks that are still waiting in this shard.
+    /// The number of tasks that are still waiting in the memory of this shard.
     pub backlog: usize,
 }
 

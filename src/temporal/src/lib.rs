@@ -12,8 +12,6 @@
 
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
-mod host;
-
 mod calls;
 mod router;
 
@@ -22,7 +20,6 @@ mod namespaces;
 
 mod engine;
 mod service;
-mod workflow_store;
 
 mod feature;
 
@@ -32,7 +29,6 @@ mod http;
 
 pub use engine::WorkflowEngine;
 pub use feature::WorkflowFeature;
-pub use host::{ShardStore, StoredPage};
 pub use kvorum_workflow::{ApiCode, ApiError, ApiResult, api};
 pub use methods::{METHODS, TemporalMethod};
 pub use namespaces::NamespaceCache;

@@ -1,5 +1,6 @@
 //! Tests sagas: some tests use an in-memory store, and others a cluster whose nodes are killed.
 
+mod backlog;
 mod basics;
 mod command;
 mod control;

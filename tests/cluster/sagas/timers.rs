@@ -79,7 +79,7 @@ async fn waiting_sagas_cost_no_reads_and_wake_in_time() {
     let began = Instant::now();
     start_many(&client, "month", timers()).await;
     println!("{} waiting sagas started in {:?}", timers(), began.elapsed());
-    // On a busy machine, a shard may get a new leader, which then reads all sagas of the shard. Repeat the
+    // On a busy machine, a shard may get a new leader, which then reads its next timers. Repeat the
     // measurement until there are no reads.
     let mut counts = Vec::new();
     for _ in 0..WINDOWS {

@@ -7,7 +7,6 @@ pub mod consumers;
 pub mod history;
 pub mod reply_memory;
 pub mod request_kind;
-pub mod restore;
 
 pub mod in_flight;
 

@@ -64,10 +64,10 @@ fn label_sets(counter: &str) -> Vec<Vec<Label>> {
 const GAUGES: &[(&str, &str)] = &[
     ("kvorum_leases", "Number of leases. Only the leader of the system shard reports them."),
     ("kvorum_workflows_in_memory", "Number of Temporal workflows that this node has in memory."),
-    ("kvorum_workflow_timers", "Number of workflows and schedules that wait for a time."),
+    ("kvorum_workflow_timers", "Number of timers of workflows and schedules in memory. More may be on disk."),
     (
         "kvorum_workflow_tasks_ready",
-        "Number of workflow tasks, activities and queries that wait for a worker.",
+        "Number of ready workflow tasks, activities and queries in memory. More may be on disk.",
     ),
     (
         "kvorum_clock_offset_seconds",
@@ -123,8 +123,8 @@ const GAUGES: &[(&str, &str)] = &[
     ("kvorum_index_lag_seconds", "Time by which the index is behind the newest change."),
     ("kvorum_index_lag_entries", "Approximate number of changes that the index does not contain yet."),
     ("kvorum_sagas_in_memory", "Number of sagas in memory."),
-    ("kvorum_saga_timers", "Number of sagas and schedules that wait for a timer."),
-    ("kvorum_saga_tasks_ready", "Number of saga tasks that wait for a worker."),
+    ("kvorum_saga_timers", "Number of timers of sagas and schedules in memory. More may be on disk."),
+    ("kvorum_saga_tasks_ready", "Number of ready saga tasks in memory. More may be on disk."),
 ];
 
 const COUNTERS: &[(&str, &str)] = &[

@@ -4,8 +4,7 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use tokio::sync::Semaphore;
 
-use super::records::encode;
-use super::state::WorkflowEngine;
+use super::state::{WorkflowEngine, encode};
 use crate::calls::{BatchCall, ListKind, ListScan, WorkflowCall};
 use kvorum_types::codec::keyspace::WORKFLOW_BATCH;
 use kvorum_workflow::api::common::WorkflowExecution;
@@ -26,7 +25,7 @@ const BUSY_PAUSE_MS: u64 = 200;
 impl WorkflowEngine {
     /// Takes no lock, so that a request to stop doesn't wait for the current page.
     pub(super) async fn serve_batch(&self, name: &ObjectName, call: BatchCall) -> ApiResult<Bytes> {
-        let mut loaded = self.load_record::<BatchRecord>(name.key(WORKFLOW_BATCH)).await?;
+        let mut loaded = self.driver.load_record::<BatchRecord>(name.key(WORKFLOW_BATCH)).await?;
         let now_ms = self.clock.now_ms();
         match (call, &mut loaded.value) {
             (BatchCall::Start(request, namespace, call_id), None) => {
@@ -38,28 +37,28 @@ impl WorkflowEngine {
             (BatchCall::Describe, Some(batch)) => return Ok(encode(&Proto(batch.describe()))),
             (BatchCall::Delete, Some(_)) => loaded.value = None,
         }
-        self.save_record(&mut loaded).await?;
+        self.driver.save_record(&mut loaded).await?;
         Ok(encode(&()))
     }
 
     pub(super) async fn tick_batch(&self, name: &ObjectName) -> ApiResult<()> {
         // Waiting here would take a place from the timers of workflows.
         let Ok(_permit) = PAGES.try_acquire() else {
-            self.wake_record(WORKFLOW_BATCH, name, self.clock.now_ms() + BUSY_PAUSE_MS);
+            self.driver.wake_record(&name.key(WORKFLOW_BATCH), self.clock.now_ms() + BUSY_PAUSE_MS);
             return Ok(());
         };
-        let mut loaded = self.load_record::<BatchRecord>(name.key(WORKFLOW_BATCH)).await?;
+        let mut loaded = self.driver.load_record::<BatchRecord>(name.key(WORKFLOW_BATCH)).await?;
         let Some(batch) = &mut loaded.value else { return Ok(()) };
         let namespace = match self.namespaces.read(&self.router, &name.namespace).await {
             Err(error) if error.code == ApiCode::NotFound => {
                 loaded.value = None;
-                return self.save_record(&mut loaded).await;
+                return Ok(self.driver.save_record(&mut loaded).await?);
             }
             found => found?,
         };
         let due_ms = batch.due_ms(namespace.retention_ms);
         if due_ms > self.clock.now_ms() {
-            self.wake_record(WORKFLOW_BATCH, name, due_ms);
+            self.driver.wake_record(&name.key(WORKFLOW_BATCH), due_ms);
         } else if batch.is_closed() {
             loaded.value = None;
         } else {
@@ -72,7 +71,7 @@ impl WorkflowEngine {
                 result => result?,
             }
         }
-        self.save_record(&mut loaded).await
+        Ok(self.driver.save_record(&mut loaded).await?)
     }
 
     /// Counts the workflows if their number is unknown, and otherwise handles one page.

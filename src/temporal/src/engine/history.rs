@@ -79,7 +79,7 @@ impl WorkflowEngine {
         }
         let range = run.name.history_range(&run.run.id, from);
         let mut events = Vec::new();
-        for (_, row) in self.store.page(range, run.at, (to - from + 1) as usize).await?.rows {
+        for (_, row) in self.store.page(range, run.at, (to - from + 1) as usize).await?.0 {
             let row = History::decode(&row.value[..])
                 .map_err(|error| Error::corrupt(format!("a history is damaged: {error}")))?;
             events.extend(row.events.into_iter().filter(is_wanted));

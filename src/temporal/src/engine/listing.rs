@@ -10,8 +10,8 @@ use prost::Message;
 
 use super::state::WorkflowEngine;
 use crate::calls::{CountProgress, ListKind, ListScan};
+use kvorum_memory::ComputeTurns;
 use kvorum_memory::{CallMemory, FairTurns};
-use kvorum_runtime::ComputeTurns;
 use kvorum_types::codec::keyspace::{WORKFLOW_BATCH, WORKFLOW_LISTING, WORKFLOW_SCHEDULE};
 use kvorum_types::{Error, KeyRange, Record, Result, Timestamp, codec};
 use kvorum_workflow::ApiResult;
@@ -118,7 +118,9 @@ impl WorkflowEngine {
         read: &EntryReader<'_>,
     ) -> Result<()> {
         let (prefix_bytes, mut rows_read) = (namespace_prefix(0, 0, &scan.namespace.name).len(), 0);
-        while let Some(rows) = self.next_page(&mut range, at, (2 * rows_read).max(FIRST_READ_ROWS)).await? {
+        while let Some(rows) =
+            self.store.next_page(&mut range, at, (2 * rows_read).max(FIRST_READ_ROWS)).await?
+        {
             let visit = |key: Bytes, row: Record| {
                 let position = key.slice(prefix_bytes..);
                 if !page.covers(&position) {
@@ -149,7 +151,7 @@ impl WorkflowEngine {
         at: Timestamp,
     ) -> Result<()> {
         let mut range = Some(listed_range(partition, WORKFLOW_BATCH, &scan.namespace.name, &[]));
-        while let Some(rows) = self.next_page(&mut range, at, READ_ROWS).await? {
+        while let Some(rows) = self.store.next_page(&mut range, at, READ_ROWS).await? {
             for (_, row) in rows {
                 let batch: BatchRecord = codec::decode(&row.value, "a batch operation")?;
                 let mut position = Vec::new();
@@ -173,7 +175,7 @@ impl WorkflowEngine {
         for partition in self.partitions_from(first_partition) {
             let after = if partition == first_partition { &scan.after[..] } else { &[] };
             let mut range = query.listing_range(partition, &scan.namespace.name, after);
-            while let Some(rows) = self.next_page(&mut range, at, READ_ROWS).await? {
+            while let Some(rows) = self.store.next_page(&mut range, at, READ_ROWS).await? {
                 let mut last = Bytes::new();
                 let visit = |key: Bytes, row: Record| {
                     let run = decode_listing(&row.value)?;

@@ -1,26 +1,22 @@
-//! The workflow engine of one shard. It runs on the node that leads the shard, next to the saga engine.
+//! The workflow engine of one shard. It runs on the node that leads the shard, on a [`Driver`](kvorum_durable::Driver).
 //!
-//! Everything in an engine's memory can be rebuilt from stored rows, except for queries, whose callers retry. For a
-//! short time, two nodes may both believe that they lead the shard. This is safe: a transition reads the head of its
-//! workflow, so it fails if another engine has changed the workflow.
+//! Everything in an engine's memory can be rebuilt from stored rows, except for queries, whose callers retry.
 //!
 //! | Module | Responsible for |
 //! | --- | --- |
 //! | `state` | the fields of an engine |
 //! | `history` | reading events |
-//! | `transition` | applying an operation to a workflow, and committing the result |
-//! | `waiters` | calls that wait for a change of a workflow |
+//! | `transition` | applying an operation to a workflow |
 //! | `workers`, `polls` | which workers are polling; giving tasks to them |
 //! | `outbox` | messages between workflows |
 //! | `changelog` | copies of the listing rows in users' keys |
-//! | `records`, `record_timers` | storing and waking `schedules`, `batches` and `namespaces` |
+//! | `schedules`, `batches`, `namespaces` | the driver's records |
 //! | `listing`, `retention` | lists and counts; deleting old runs |
-//! | `background` | the takeover of a shard, timers, and changes by others |
+//! | `process` | the calls from the driver |
 //! | `serve` | the calls from the API |
 
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
-mod waiters;
 mod workers;
 
 mod state;
@@ -28,7 +24,6 @@ mod state;
 mod changelog;
 mod history;
 
-mod records;
 mod transition;
 
 mod batches;
@@ -43,10 +38,9 @@ mod transactions;
 mod updates;
 
 mod polls;
-mod record_timers;
 mod retention;
 
-mod background;
+mod process;
 mod serve;
 
 pub use state::WorkflowEngine;

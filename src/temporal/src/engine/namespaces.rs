@@ -6,8 +6,7 @@
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 
-use super::records::encode;
-use super::state::WorkflowEngine;
+use super::state::{WorkflowEngine, encode};
 use crate::calls::{BatchCall, ListKind, ListScan, NamespaceChange, ScheduleCall, ShardCall, WorkflowCall};
 use kvorum_types::codec::keyspace::{WORKFLOW_NAMESPACE, saga_prefix};
 use kvorum_types::{KeyRange, codec};
@@ -31,7 +30,7 @@ fn or_implicit(stored: Option<Namespace>, name: &str) -> Option<Namespace> {
 
 impl WorkflowEngine {
     pub(super) async fn read_namespace(&self, name: &str) -> ApiResult<Option<Namespace>> {
-        let stored = self.load_record(namespace_key(name)).await?.value;
+        let stored = self.driver.load_record(namespace_key(name)).await?.value;
         Ok(or_implicit(stored, name).filter(|namespace| namespace.deleted_ms.is_none()))
     }
 
@@ -45,7 +44,7 @@ impl WorkflowEngine {
         // In a key, a zero byte follows the name.
         let start = Bytes::from([&prefix[..], after, &[1]].concat());
         let mut range = Some(KeyRange::new(start, KeyRange::prefix(prefix).end));
-        while let Some(rows) = self.next_page(&mut range, at, max_entries + 1).await? {
+        while let Some(rows) = self.store.next_page(&mut range, at, max_entries + 1).await? {
             for (_, row) in rows {
                 let namespace: Namespace = codec::decode(&row.value, "a namespace")?;
                 if !page.covers(namespace.name.as_bytes()) {
@@ -60,7 +59,7 @@ impl WorkflowEngine {
     }
 
     pub(super) async fn change_namespace(&self, name: &str, change: NamespaceChange) -> ApiResult<Namespace> {
-        let mut loaded = self.load_record(namespace_key(name)).await?;
+        let mut loaded = self.driver.load_record(namespace_key(name)).await?;
         let namespace = match (change, or_implicit(loaded.value.take(), name)) {
             (NamespaceChange::Register(new), None) => new,
             (_, None) => return Err(namespace_not_found(name)),
@@ -82,22 +81,22 @@ impl WorkflowEngine {
             (NamespaceChange::RemoveAttributes(names), Some(old)) => old.without_search_attributes(&names)?,
         };
         loaded.value = Some(namespace.clone());
-        self.save_record(&mut loaded).await?;
+        self.driver.save_record(&mut loaded).await?;
         Ok(namespace)
     }
 
     /// Continues the deletion of a namespace. Does nothing for other namespaces.
     pub(super) async fn tick_namespace(&self, name: &ObjectName) -> ApiResult<()> {
-        let mut loaded = self.load_record::<Namespace>(namespace_key(&name.namespace)).await?;
+        let mut loaded = self.driver.load_record::<Namespace>(namespace_key(&name.namespace)).await?;
         let Some(namespace @ Namespace { deleted_ms: Some(deleted_ms), .. }) = &loaded.value else {
             return Ok(());
         };
         let due_ms = deleted_ms + DELETION_DELAY_MS;
         if due_ms <= self.clock.now_ms() && self.delete_contents(namespace).await? == 0 {
             loaded.value = None;
-            return self.save_record(&mut loaded).await;
+            return Ok(self.driver.save_record(&mut loaded).await?);
         }
-        self.wake_record(WORKFLOW_NAMESPACE, name, due_ms);
+        self.driver.wake_record(&namespace_key(&name.namespace), due_ms);
         Ok(())
     }
 

@@ -1,14 +1,13 @@
 //! Delivers the messages of a workflow to other workflows.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use futures::future::join_all;
 
-use super::state::{WorkflowEngine, workflow_id};
+use super::state::WorkflowEngine;
 use crate::calls::WorkflowCall;
+use kvorum_durable::WorkKind;
 use kvorum_memory::REQUEST_COPIES;
-use kvorum_runtime::WorkKind;
 use kvorum_types::codec;
 use kvorum_workflow::machine::{MessageKey, MessageReceipt, OutboxMessage, Workflow};
 use kvorum_workflow::{ApiError, ApiResult, ObjectName};
@@ -17,7 +16,6 @@ use kvorum_workflow::{ApiError, ApiResult, ObjectName};
 const BATCH_MESSAGES: usize = 32;
 /// The memory for the delivery of a message, in addition to its data.
 const DELIVERY_BYTES: usize = 8 * 1024;
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 pub type MessageBatch = Vec<(MessageKey, OutboxMessage)>;
 
@@ -26,26 +24,9 @@ pub fn next_batch(workflow: &Workflow) -> MessageBatch {
 }
 
 impl WorkflowEngine {
-    /// Delivers `batch` in the background, unless a delivery is in progress already. The workflow's timer then starts the
-    /// next batch.
-    pub(super) fn deliver_outbox(&self, name: ObjectName, batch: MessageBatch) {
-        let id = workflow_id(&name);
-        if batch.is_empty() || !self.delivering.lock().insert(id.clone()) {
-            return;
-        }
-        self.spawn(|engine| async move {
-            if let Err(error) = engine.deliver_batch(&name, batch).await {
-                tracing::debug!(%error, workflow = name.id, "can't deliver a message to another workflow; retrying");
-                tokio::time::sleep(RETRY_PAUSE).await;
-            }
-            engine.delivering.lock().remove(&id);
-            engine.timers.set_at_most(&id, 0);
-        });
-    }
-
     /// Fails if no message was delivered.
-    async fn deliver_batch(&self, name: &ObjectName, batch: MessageBatch) -> ApiResult<()> {
-        let (mut memory, batch) = (self.caches.work_memory(WorkKind::Coordination), &batch);
+    pub(super) async fn deliver_batch(&self, name: &ObjectName, batch: MessageBatch) -> ApiResult<()> {
+        let (mut memory, batch) = (self.driver.caches.work_memory(WorkKind::Coordination), &batch);
         memory.add(REQUEST_COPIES * codec::encode(batch).len() + DELIVERY_BYTES * batch.len())?;
         let mut by_receiver: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
         batch

@@ -7,10 +7,10 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::history::RunSnapshot;
-use super::state::{WaitingQuery, WorkflowEngine, workflow_id};
-use super::waiters::WaitLimit;
+use super::state::{FIRST_QUERY_ID, WaitingQuery, WorkflowEngine, workflow_key};
 use super::workers::queue_key;
 use crate::calls::{DispatchedTask, QueueKind};
+use kvorum_durable::{ReadyTask, WaitLimit};
 use kvorum_workflow::api::details::{QueryFailedFailure, WorkflowNotReadyFailure};
 use kvorum_workflow::api::enums::{QueryRejectCondition, QueryResultType, WorkflowExecutionStatus};
 use kvorum_workflow::api::history::History;
@@ -20,7 +20,7 @@ use kvorum_workflow::api::service::{
     RespondQueryTaskCompletedRequest,
 };
 use kvorum_workflow::api::{execution, normal_queue};
-use kvorum_workflow::machine::{WorkflowTaskId, run_id_in};
+use kvorum_workflow::machine::run_id_in;
 use kvorum_workflow::token::{TokenTask, WorkerToken};
 use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto};
 
@@ -56,23 +56,32 @@ impl WorkflowEngine {
             return Ok(QueryWorkflowResponse { query_rejected, ..Default::default() });
         }
         let run = self.wait_for_earlier_events(run, limit).await?;
-        let (id, (answer, answered)) = (rand::random(), oneshot::channel());
-        let query = WaitingQuery {
-            run_id: run.run.id.clone(),
-            query: request.query.unwrap_or_default(),
-            normal_queue: normal_queue_of(&run),
-            answer,
-        };
-        self.queries.lock().insert(id, query);
+        let (number, (answer, answered)) = (rand::random::<u64>() | FIRST_QUERY_ID, oneshot::channel());
+        let (id, query, task) = (number.into(), request.query.unwrap_or_default(), self.ready_query(&run));
+        self.queries
+            .lock()
+            .insert(id, WaitingQuery { run_id: run.run.id.clone(), query, task: task.clone(), answer });
         let answer = self.ask_worker(&run, id, answered, limit).await;
         self.queries.lock().remove(&id);
-        self.queues.set_task(&workflow_id(name), WorkflowTaskId::Query(id), None);
+        self.driver.queues.remove(&workflow_key(name), number, &task);
         match answer? {
             answer if answer.completed_type() == QueryResultType::Answered => {
                 Ok(QueryWorkflowResponse { query_result: answer.query_result, ..Default::default() })
             }
             answer => Err(ApiError::invalid(answer.error_message)
                 .with_detail(&QueryFailedFailure { failure: answer.failure })),
+        }
+    }
+
+    fn ready_query(&self, run: &RunSnapshot) -> ReadyTask {
+        let sticky = run.run.sticky.as_ref().filter(|_| run.run.is_running());
+        ReadyTask {
+            queue: normal_queue_of(run),
+            preferred_queue: sticky
+                .map(|sticky| queue_key(&run.name.namespace, QueueKind::Sticky, &sticky.name)),
+            priority: u8::MAX,
+            ready_ms: self.clock.now_ms(),
+            size_bytes: 0,
         }
     }
 
@@ -98,7 +107,7 @@ impl WorkflowEngine {
                 return Ok(run);
             }
             match &mut changes {
-                None => changes = Some(self.waiters.subscribe(workflow_id(&run.name), false)),
+                None => changes = Some(self.waiters.subscribe(workflow_key(&run.name), false)),
                 Some(changes) => _ = changes.next(limit).await?.first().ok_or_else(timed_out)?,
             }
             run = self.find_run(&run.name, &run.run.id).await?;
@@ -115,10 +124,8 @@ impl WorkflowEngine {
     ) -> ApiResult<RespondQueryTaskCompletedRequest> {
         // Queries change nothing, so one that may have been lost can simply be sent again.
         const REPEAT_AFTER: Duration = Duration::from_secs(5);
-        let sticky = run.run.sticky.as_ref().filter(|_| run.run.is_running()).map(|sticky| &*sticky.name);
-        let mut sticky_queue = self.active_sticky_queue(&run.name.namespace, sticky);
-        loop {
-            self.offer_query(&run.name, id, sticky_queue.take());
+        for attempt in 0.. {
+            self.offer_query(&run.name, id, attempt == 0);
             match limit.wait(tokio::time::timeout(REPEAT_AFTER, &mut answered)).await? {
                 Some(Ok(answer)) => return answer.map_err(|_| timed_out()),
                 Some(Err(_)) => {}

@@ -1,8 +1,8 @@
 //! Finds runs, describes them, and returns their histories.
 
 use super::history::{HistoryCursor, MAX_PAGE_EVENTS, RunSnapshot};
-use super::state::{WorkflowEngine, workflow_id};
-use super::waiters::{ChangeSubscription, WaitLimit};
+use super::state::{ChangeNotice, WorkflowEngine, workflow_key};
+use kvorum_durable::{ChangeSubscription, WaitLimit};
 use kvorum_types::{ReadAt, codec};
 use kvorum_workflow::api::enums::HistoryEventFilterType;
 use kvorum_workflow::api::history::History;
@@ -79,7 +79,7 @@ impl WorkflowEngine {
     ) -> ApiResult<GetWorkflowExecutionHistoryResponse> {
         let wants_close = request.history_event_filter_type() == HistoryEventFilterType::CloseEvent;
         let mut changes = (wants_close || request.wait_new_event)
-            .then(|| self.waiters.subscribe(workflow_id(name), wants_close));
+            .then(|| self.waiters.subscribe(workflow_key(name), wants_close));
         let cursor = HistoryCursor::decode(&request.next_page_token)?;
         let mut run = self
             .find_run(name, cursor.as_ref().map_or(run_id_in(&request.execution), |it| &it.run_id))
@@ -124,7 +124,7 @@ impl WorkflowEngine {
     async fn wait_for_close(
         &self,
         mut run: RunSnapshot,
-        changes: &mut ChangeSubscription<'_>,
+        changes: &mut ChangeSubscription<'_, ChangeNotice>,
         limit: &WaitLimit,
     ) -> ApiResult<History> {
         while run.run.is_running() {

@@ -3,7 +3,6 @@
 use prost::Message;
 
 use super::state::WorkflowEngine;
-use kvorum_types::{Timestamp, TxnWrite};
 use kvorum_workflow::api::execution;
 use kvorum_workflow::api::service::{ResetWorkflowExecutionRequest, TerminateWorkflowExecutionRequest};
 use kvorum_workflow::limits::MAX_RESET_BYTES;
@@ -75,11 +74,7 @@ impl WorkflowEngine {
     }
 
     async fn delete_closed(&self, name: &ObjectName, run_id: &str) -> ApiResult<()> {
-        let at = self.store.now().await?;
-        let mut range = Some(name.history_range(run_id, 1));
-        while let Some(rows) = self.next_page(&mut range, at, 1_000).await? {
-            self.delete_rows(at, rows.into_iter().map(|(key, _)| TxnWrite::Delete { key }).collect()).await?;
-        }
+        self.store.delete_range(name.history_range(run_id, 1), self.store.now().await?, &[]).await?;
         if self.change(name, |transition| Ok(transition.delete_run(run_id))).await?.0 {
             return Ok(());
         }
@@ -88,13 +83,7 @@ impl WorkflowEngine {
         };
         let mut writes = closed.deletion(name);
         self.add_summaries(name, &mut writes).await?;
-        self.delete_rows(earlier.at, writes).await
-    }
-
-    async fn delete_rows(&self, at: Timestamp, writes: Vec<TxnWrite>) -> ApiResult<()> {
-        if !writes.is_empty() {
-            self.store.commit(at, Vec::new(), writes).await?;
-        }
+        self.store.commit(earlier.at, Vec::new(), writes).await?;
         Ok(())
     }
 }

@@ -1,10 +1,7 @@
 //! Deletes closed runs after the retention period of their namespace.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use futures::future::join_all;
-use tokio::time::sleep;
 
 use super::listing::decode_listing;
 use super::state::WorkflowEngine;
@@ -13,27 +10,15 @@ use kvorum_types::{Error, KeyRange};
 use kvorum_workflow::keys::{listing_start, namespace_prefix};
 use kvorum_workflow::{ApiCode, ApiResult, ObjectName};
 
-const PAUSE_BETWEEN_PASSES: Duration = Duration::from_secs(60);
 const CONCURRENT_DELETIONS: usize = 32;
 
 impl WorkflowEngine {
-    pub(super) async fn run_retention(&self) {
-        loop {
-            sleep(PAUSE_BETWEEN_PASSES).await;
-            for partition in self.partitions_from(0) {
-                if let Err(error) = self.expire_partition(partition).await {
-                    tracing::debug!(%error, partition, "can't delete expired workflows; the next pass retries");
-                }
-            }
-        }
-    }
-
     /// Visits only the namespaces that have runs in the partition.
-    async fn expire_partition(&self, partition: u8) -> ApiResult<()> {
+    pub(super) async fn expire_partition(&self, partition: u8) -> ApiResult<()> {
         let all = KeyRange::prefix(saga_prefix(partition, WORKFLOW_LISTING));
         let at = self.store.now().await?;
         let mut rest = Some(all.clone());
-        while let Some(rows) = self.next_page(&mut rest, at, 1).await? {
+        while let Some(rows) = self.store.next_page(&mut rest, at, 1).await? {
             let Some((key, _)) = rows.first() else { continue };
             let namespace = namespace_in(key)?;
             let end = KeyRange::prefix(namespace_prefix(partition, WORKFLOW_LISTING, namespace)).end;
@@ -54,7 +39,8 @@ impl WorkflowEngine {
         let mut range = Some(range);
         while range.is_some() {
             // There can be too many runs to delete them within the lifetime of one snapshot.
-            let rows = self.next_page(&mut range, self.store.now().await?, CONCURRENT_DELETIONS).await?;
+            let rows =
+                self.store.next_page(&mut range, self.store.now().await?, CONCURRENT_DELETIONS).await?;
             let Some(rows) = rows.filter(|rows| !rows.is_empty()) else { continue };
             // `retention_ms` comes from a cache, and a deletion can't be undone.
             if self.namespaces.read(&self.router, namespace).await?.retention_ms > retention_ms {

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout};
 
-use super::records::{LoadedRecord, encode};
-use super::state::{WorkflowEngine, object_id};
+use super::state::{WorkflowEngine, encode};
 use crate::calls::{ScheduleCall, WorkflowCall};
-use kvorum_runtime::ComputeTurns;
+use kvorum_durable::LoadedRecord;
+use kvorum_memory::ComputeTurns;
 use kvorum_types::codec::keyspace::WORKFLOW_SCHEDULE;
 use kvorum_workflow::api::enums::HistoryEventFilterType;
 use kvorum_workflow::api::service as rpc;
@@ -65,8 +65,8 @@ fn apply_call(
 
 impl WorkflowEngine {
     pub(super) async fn serve_schedule(&self, name: &ObjectName, call: ScheduleCall) -> ApiResult<Bytes> {
-        let _lock = self.records.locks.lock(&object_id(WORKFLOW_SCHEDULE, name)).await;
-        let mut loaded: LoadedSchedule = self.load_record(name.key(WORKFLOW_SCHEDULE)).await?;
+        let _lock = self.driver.lock_record(&name.key(WORKFLOW_SCHEDULE)).await;
+        let mut loaded: LoadedSchedule = self.driver.load_record(name.key(WORKFLOW_SCHEDULE)).await?;
         let now_ms = self.clock.now_ms();
         if matches!(call, ScheduleCall::Describe) {
             return self.describe_schedule(name, loaded).await;
@@ -74,7 +74,7 @@ impl WorkflowEngine {
         let is_read = matches!(call, ScheduleCall::MatchingTimes(_));
         let reply = REQUEST_SEARCHES.run(|| apply_call(name, call, &mut loaded, now_ms)).await?;
         if !is_read {
-            self.save_record(&mut loaded).await?;
+            self.driver.save_record(&mut loaded).await?;
         }
         Ok(reply)
     }
@@ -83,7 +83,7 @@ impl WorkflowEngine {
     async fn describe_schedule(&self, name: &ObjectName, mut loaded: LoadedSchedule) -> ApiResult<Bytes> {
         if let Err(error) = self.drive_schedule(name, &mut loaded).await {
             tracing::debug!(%error, schedule = name.id, "can't continue a schedule; describing its stored state");
-            loaded = self.load_record(name.key(WORKFLOW_SCHEDULE)).await?;
+            loaded = self.driver.load_record(name.key(WORKFLOW_SCHEDULE)).await?;
         }
         REQUEST_SEARCHES
             .run(|| apply_call(name, ScheduleCall::Describe, &mut loaded, self.clock.now_ms()))
@@ -92,7 +92,7 @@ impl WorkflowEngine {
 
     /// The caller must hold the schedule's lock.
     pub(super) async fn tick_schedule(&self, name: &ObjectName) -> ApiResult<()> {
-        self.drive_schedule(name, &mut self.load_record(name.key(WORKFLOW_SCHEDULE)).await?).await
+        self.drive_schedule(name, &mut self.driver.load_record(name.key(WORKFLOW_SCHEDULE)).await?).await
     }
 
     async fn drive_schedule(&self, name: &ObjectName, loaded: &mut LoadedSchedule) -> ApiResult<()> {
@@ -102,7 +102,7 @@ impl WorkflowEngine {
         while let Some(progress) = self.progress_of_run(schedule).await? {
             schedule.observe(progress);
             if schedule.tracked_run().is_some() && began.elapsed() > MAX_TURN {
-                return self.save_record(loaded).await;
+                return Ok(self.driver.save_record(loaded).await?);
             }
         }
         let now_ms = self.clock.now_ms();
@@ -113,18 +113,18 @@ impl WorkflowEngine {
         if ACTION_SEARCHES.run(advance).await.is_some_and(|expires_ms| expires_ms <= now_ms) {
             loaded.value = None;
         }
-        self.save_record(loaded).await?;
+        self.driver.save_record(loaded).await?;
         while let Some(schedule) = &mut loaded.value
             && let Some(effect) = schedule.next_effect()
         {
             self.perform_for_schedule(schedule, effect).await?;
-            self.save_record(loaded).await?;
+            self.driver.save_record(loaded).await?;
             if began.elapsed() > MAX_TURN {
                 break;
             }
         }
         if let Some(due_ms) = ACTION_SEARCHES.run(|| loaded.value.as_ref()?.due_ms(now_ms)).await {
-            self.wake_record(WORKFLOW_SCHEDULE, name, due_ms);
+            self.driver.wake_record(&name.key(WORKFLOW_SCHEDULE), due_ms);
         }
         Ok(())
     }

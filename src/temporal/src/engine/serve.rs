@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::polls::key_of;
 use super::state::WorkflowEngine;
-use super::waiters::{WaitLimit, stopped};
-use crate::calls::{ShardCall, WorkflowCall};
+use crate::calls::{DispatchedTask, ShardCall, WorkflowCall};
+use kvorum_durable::{WaitLimit, stopped};
 use kvorum_rpc::v1;
 use kvorum_types::{Error, Result, codec};
 use kvorum_workflow::api::service::{
@@ -47,25 +47,19 @@ impl WorkflowEngine {
         let call = codec::decode(call, "the call").map_err(|_| {
             Error::unavailable("this node doesn't recognize the workflow engine call: upgrade all nodes")
         })?;
-        let (cancelled, (sender, reply)) = (self.stopping.child_token(), oneshot::channel());
+        let (cancelled, (sender, reply)) = (self.driver.stopping.child_token(), oneshot::channel());
         let _cancel_on_drop = cancelled.clone().drop_guard();
         // In a task of its own, a transition completes even if the caller disconnects. Only waits are cancelled.
         // The request's memory stays reserved until then.
-        self.spawn(|engine| {
-            kvorum_memory::inherit(async move {
-                let mut is_ready = engine.is_ready.subscribe();
-                let reply = match cancelled
-                    .run_until_cancelled(is_ready.wait_for(|is_ready| *is_ready))
-                    .await
-                    .map(drop)
-                {
-                    Some(()) => engine.serve_call(call, &cancelled).await,
-                    None => Err(stopped()),
-                };
-                // The caller may have disconnected.
-                let _ = sender.send(reply);
-            })
-        });
+        let engine = self.clone();
+        kvorum_durable::spawn(kvorum_memory::inherit(async move {
+            let reply = match cancelled.run_until_cancelled(engine.driver.ready()).await {
+                Some(()) => engine.serve_call(call, &cancelled).await,
+                None => Err(stopped().into()),
+            };
+            // The caller may have disconnected.
+            let _ = sender.send(reply);
+        }));
         let reply = match reply.await.map_err(|_| Error::undetermined("the workflow engine has failed"))? {
             Err(error) if error.code == ApiCode::Unavailable => {
                 return Err(Error::unavailable(error.message));
@@ -78,11 +72,11 @@ impl WorkflowEngine {
 
     async fn serve_call(&self, call: ShardCall, cancelled: &CancellationToken) -> ApiResult<Bytes> {
         if call.partition().is_some_and(|partition| !self.partitions.contains(&partition.into())) {
-            return Err(stopped());
+            return Err(stopped().into());
         }
         match call {
             ShardCall::Workflow(name, call) => Box::pin(self.serve_workflow(&name, *call, cancelled)).await,
-            ShardCall::Poll(poll) => encode(self.poll(&poll, &limit(poll.wait_ms, cancelled)).await),
+            ShardCall::Poll(poll) => encode(self.poll(&poll, limit(poll.wait_ms, cancelled)).await),
             ShardCall::Peek(poll) => encode(self.peek(&poll, &limit(poll.wait_ms, cancelled)).await),
             ShardCall::CancelPoll(id) => {
                 self.polls.lock().get(&id).inspect(|poll| poll.cancel());
@@ -92,7 +86,9 @@ impl WorkflowEngine {
                 self.workers.forget(&key_of(&queue));
                 encode(Ok(()))
             }
-            ShardCall::DescribeQueue(queue) => encode(Ok(self.describe_queue(&queue))),
+            ShardCall::DescribeQueue(queue) => {
+                encode(cancelled.run_until_cancelled(self.describe_queue(&queue)).await.ok_or_else(stopped)?)
+            }
             ShardCall::ReadNamespace(name) => encode(self.read_namespace(&name).await),
             ShardCall::ChangeNamespace(name, change) => encode(self.change_namespace(&name, *change).await),
             ShardCall::ListNamespaces(after, max_entries) => {
@@ -165,7 +161,7 @@ impl WorkflowEngine {
                 })
                 .await,
             ),
-            WorkflowCall::ReturnTask(token) => encode(self.take_back(&token).await),
+            WorkflowCall::ReturnTask(token) => encode(self.return_task(&token).await),
             WorkflowCall::ForgetStickyQueue(run_id) => {
                 encode(self.change_run(name, &run_id, |run| run.forget_sticky_queue(&run_id)).await)
             }
@@ -226,8 +222,12 @@ impl WorkflowEngine {
         };
         if let Err(error) = added.await {
             tracing::debug!(%error, workflow = run.name.id, "can't read the events for a task");
-            response.workflow_task.take().inspect(|task| self.return_task(&task.task_token));
-            response.activity_tasks.drain(..).for_each(|task| self.return_task(&task.task_token));
+            if let Some(task) = response.workflow_task.take() {
+                self.driver.return_task(DispatchedTask::Workflow(Box::new(Proto(task))));
+            }
+            for task in response.activity_tasks.drain(..) {
+                self.driver.return_task(DispatchedTask::Activity(Box::new(Proto(task))));
+            }
         }
         Ok(response)
     }

@@ -4,16 +4,17 @@
 //! transaction reads the head, so it fails with a conflict if the workflow has changed since. After the commit, the engine
 //! learns of the change as it does of any write by others.
 
-use super::state::WorkflowEngine;
+use super::state::{CachedWorkflow, WORKFLOW_ROWS, WorkflowEngine, workflow_key};
 use crate::calls::{PreparedWrites, TxnOperation, TxnOperations};
+use kvorum_durable::{Driver, Process};
 use kvorum_types::ReadAt;
-use kvorum_workflow::machine::{Workflow, head_keys};
+use kvorum_workflow::machine::head_keys;
 use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName};
 
 impl WorkflowEngine {
     pub(super) async fn prepare(&self, name: &ObjectName, txn: TxnOperations) -> ApiResult<PreparedWrites> {
-        let stored = self.load(name, ReadAt::Snapshot(txn.start_ts)).await?;
-        let error = match self.writes_of(stored.workflow, txn).await {
+        let mut stored = self.driver.load(&workflow_key(name), ReadAt::Snapshot(txn.start_ts)).await?;
+        let error = match self.writes_of(&mut stored, txn).await {
             Err(error) if !error.is_temporary() => error,
             prepared => return prepared,
         };
@@ -28,11 +29,15 @@ impl WorkflowEngine {
         }
     }
 
-    async fn writes_of(&self, mut workflow: Workflow, txn: TxnOperations) -> ApiResult<PreparedWrites> {
-        let name = &workflow.name.clone();
+    async fn writes_of(
+        &self,
+        stored: &mut Process<CachedWorkflow>,
+        txn: TxnOperations,
+    ) -> ApiResult<PreparedWrites> {
+        let name = &stored.state.workflow.name.clone();
         // With this time and this seed, a retried commit writes the same rows (rule R8).
         let now_ms = if self.clock.skips() { self.clock.now_ms() } else { txn.start_ts.unix_ms() };
-        let mut transition = workflow.begin(now_ms, txn.seed);
+        let mut transition = stored.state.workflow.begin(now_ms, txn.seed);
         for operation in txn.operations {
             match operation {
                 TxnOperation::Start(request) => _ = transition.start(&request, None)?,
@@ -45,6 +50,8 @@ impl WorkflowEngine {
         transition.enforce_limits().map_or(Ok(()), Err)?;
         // Also write the head if the operations changed nothing, because the commit is sent to the shard of a written key.
         let mut writes = transition.finish_with_head().writes;
+        let agenda = Driver::<Self>::agenda(&stored.state);
+        WORKFLOW_ROWS.write_agenda(&workflow_key(name), &stored.agenda, &agenda, &mut writes);
         self.add_summaries(name, &mut writes).await?;
         Ok(PreparedWrites { reads: head_keys(name).into(), writes })
     }

@@ -2,8 +2,8 @@
 
 use super::history::RunSnapshot;
 use super::reads::is_run;
-use super::state::{WorkflowEngine, workflow_id};
-use super::waiters::{ChangeNotice, WaitLimit};
+use super::state::{ChangeNotice, WorkflowEngine, workflow_key};
+use kvorum_durable::WaitLimit;
 use kvorum_workflow::api::details::{
     MultiOperationExecutionFailure, multi_operation_execution_failure::OperationStatus,
 };
@@ -54,7 +54,7 @@ impl WorkflowEngine {
         request: &UpdateWorkflowExecutionRequest,
         limit: &WaitLimit,
     ) -> ApiResult<UpdateWorkflowExecutionResponse> {
-        let mut changes = self.waiters.subscribe(workflow_id(name), false);
+        let mut changes = self.waiters.subscribe(workflow_key(name), false);
         let (id, mut run_id) = (update_id(request), run_id_in(&request.workflow_execution).to_owned());
         let can_send = request.request.as_ref().is_some_and(|request| request.input.is_some());
         let (mut must_send, mut notices) = (can_send, Vec::new());
@@ -180,7 +180,7 @@ impl WorkflowEngine {
         (start, mut update): (StartWorkflowExecutionRequest, UpdateWorkflowExecutionRequest),
         limit: &WaitLimit,
     ) -> ApiResult<ExecuteMultiOperationResponse> {
-        let mut changes = self.waiters.subscribe(workflow_id(name), false);
+        let mut changes = self.waiters.subscribe(workflow_key(name), false);
         let (started, _) = (self.change(name, |transition| {
             let workflow = transition.workflow();
             let is_known = match workflow.update(update_id(&update)) {

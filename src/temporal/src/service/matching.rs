@@ -50,7 +50,7 @@ impl TaskMatcher {
         until: Instant,
     ) -> ApiResult<Option<DispatchedTask>> {
         let (matcher, router, (mut sender, result)) = (self.clone(), router.clone(), oneshot::channel());
-        kvorum_runtime::spawn(async move {
+        kvorum_durable::spawn(async move {
             let task = matcher.find_task(&router, &poll, until, &mut sender).await;
             matcher.change(&poll.queue, |queue| queue.workers.remove(&poll.id));
             if let Err(Ok(Some(task))) = sender.send(task) {
@@ -136,7 +136,7 @@ impl TaskMatcher {
             identities.dedup();
             let peek = TaskPoll { identities, wait_ms: SHARD_WAIT.as_millis() as u64, ..poll.clone() };
             let (matcher, router, name) = (self.clone(), router.clone(), poll.queue.clone());
-            kvorum_runtime::spawn(async move {
+            kvorum_durable::spawn(async move {
                 let backlog = router.call(shard, &ShardCall::Peek(peek)).await;
                 if let Err(error) = &backlog {
                     tracing::debug!(%error, "can't ask a shard for tasks; retrying");

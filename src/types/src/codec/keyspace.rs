@@ -272,6 +272,10 @@ pub const SAGA_BY_ATTRIBUTE: u8 = 0x08;
 pub const SAGA_BY_EXPIRY: u8 = 0x09;
 /// The kind of saga rows that store schedules.
 pub const SAGA_SCHEDULE: u8 = 0x0a;
+/// The kind of rows that list the next timer of each saga, sorted by time.
+pub const SAGA_TIMER: u8 = 0x0b;
+/// The kind of rows that list the ready tasks of sagas, sorted by queue, priority and age.
+pub const SAGA_TASK: u8 = 0x0c;
 
 /// The kind of the row that stores the head of a workflow that is running or still has messages to deliver.
 pub const WORKFLOW_OPEN: u8 = 0x20;
@@ -291,6 +295,10 @@ pub const WORKFLOW_SCHEDULE: u8 = 0x26;
 pub const WORKFLOW_BATCH: u8 = 0x27;
 /// The kind of rows that store the namespaces of workflows.
 pub const WORKFLOW_NAMESPACE: u8 = 0x28;
+/// The kind of rows that list the next timer of each workflow, sorted by time.
+pub const WORKFLOW_TIMER: u8 = 0x29;
+/// The kind of rows that list the ready tasks of workflows, sorted by queue, priority and age.
+pub const WORKFLOW_TASK: u8 = 0x2a;
 
 /// Returns the key prefix of one kind of saga rows in a partition.
 pub fn saga_prefix(partition: u8, rows: u8) -> BytesMut {

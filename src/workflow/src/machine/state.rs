@@ -43,8 +43,8 @@ pub struct WorkflowHead {
     pub run: WorkflowRun,
     /// The number of runs so far.
     pub(super) runs: u64,
-    /// When a new leader must load the workflow: 0 if tasks or messages are waiting, and otherwise at its next timer.
-    pub wake_ms: Option<u64>,
+    /// Unused, but part of the stored format.
+    wake_ms: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
@@ -276,6 +276,7 @@ pub struct ReadyWork<'w> {
     pub sticky_queue: Option<&'w str>,
     /// From 1 to 5. Tasks with a lower key are dispatched first.
     pub priority_key: u8,
+    pub ready_ms: u64,
 }
 
 impl WorkflowRun {
@@ -384,6 +385,12 @@ impl Workflow {
             || self.activities.values().any(|activity| activity.phase != ActivityPhase::BackingOff)
     }
 
+    /// Whether a worker is running a workflow task or an activity.
+    pub fn has_running_task(&self) -> bool {
+        self.run().is_task_running()
+            || self.activities.values().any(|activity| matches!(activity.phase, ActivityPhase::Running(_)))
+    }
+
     pub fn outbox(&self) -> impl Iterator<Item = (&MessageKey, &OutboxMessage)> {
         self.outbox.iter()
     }
@@ -405,20 +412,20 @@ impl Workflow {
         let key = |priority: &Option<Proto<Priority>>| {
             priority.as_ref().map(|it| it.priority_key).filter(|key| *key > 0)
         };
-        let (queue, sticky_queue, own_key) = match task {
+        let (queue, sticky_queue, own_key, ready_ms) = match task {
             WorkflowTaskId::Workflow => {
                 let task = run.task.as_ref().filter(|task| task.started.is_none())?;
-                (&run.queue, task.sticky.as_ref().map(|sticky| &*sticky.name), None)
+                (&run.queue, task.sticky.as_ref().map(|sticky| &*sticky.name), None, task.scheduled_ms)
             }
             WorkflowTaskId::Activity(id) => {
                 let activity =
                     self.activities.get(&id).filter(|activity| activity.phase == ActivityPhase::Ready)?;
-                (&activity.queue, None, key(&activity.priority))
+                (&activity.queue, None, key(&activity.priority), activity.ready_ms)
             }
             WorkflowTaskId::Query(_) => return None,
         };
         let priority_key = own_key.or(key(&run.priority)).unwrap_or(3).min(5) as u8;
-        Some(ReadyWork { queue, sticky_queue, priority_key })
+        Some(ReadyWork { queue, sticky_queue, priority_key, ready_ms })
     }
 
     /// Returns when the next timer fires, or the next timeout expires.

@@ -247,9 +247,6 @@ impl WorkflowTransition<'_> {
 
     fn store_head(&mut self, writes: &mut Vec<TxnWrite>) {
         let workflow = &mut *self.workflow;
-        let is_waiting =
-            !workflow.outbox.is_empty() || workflow.task_ids().any(|task| workflow.ready(task).is_some());
-        workflow.head.wake_ms = if is_waiting { Some(0) } else { workflow.due_ms() };
         workflow.head.run.transitions += u64::from(workflow.run().is_running() || self.has_closed_run);
         let key = workflow.head_key();
         writes.extend(

@@ -4,12 +4,14 @@ use std::sync::LazyLock;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-use kvorum_memory::{CallMemory, FairTurns};
+use crate::call::CallMemory;
+use crate::turns::FairTurns;
 
 /// Lets the computations of one kind run one at a time. Callers take turns.
 pub struct ComputeTurns(LazyLock<FairTurns>);
 
 impl ComputeTurns {
+    /// Creates the turns for one kind of computation.
     #[expect(clippy::new_without_default, reason = "only used for statics, which need a const function")]
     pub const fn new() -> Self {
         Self(LazyLock::new(|| FairTurns::new(1)))

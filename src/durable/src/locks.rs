@@ -1,15 +1,16 @@
-//! The objects that an engine has in memory. Each has a lock, so that its changes are applied one at a time.
+//! The objects that a driver has in memory. Each has a lock, so that its changes are applied one at a time.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 /// Contains `None` if the object must be read from the store first.
 pub type LockedObject<T> = OwnedMutexGuard<Option<T>>;
 
-pub struct ObjectLocks<T>(Mutex<HashMap<String, Arc<AsyncMutex<Option<T>>>>>);
+pub struct ObjectLocks<T>(Mutex<HashMap<Bytes, Arc<AsyncMutex<Option<T>>>>>);
 
 impl<T> Default for ObjectLocks<T> {
     fn default() -> Self {
@@ -19,20 +20,20 @@ impl<T> Default for ObjectLocks<T> {
 
 impl<T> ObjectLocks<T> {
     /// Locks an object until the returned guard is dropped.
-    pub async fn lock(&self, id: &str) -> LockedObject<T> {
+    pub async fn lock(&self, key: &Bytes) -> LockedObject<T> {
         loop {
-            let held = self.0.lock().entry(id.to_owned()).or_default().clone();
+            let held = self.0.lock().entry(key.clone()).or_default().clone();
             let guard = held.clone().lock_owned().await;
             // The object may have been evicted, and replaced, while this call waited for its lock.
-            if self.0.lock().get(id).is_some_and(|now| Arc::ptr_eq(now, &held)) {
+            if self.0.lock().get(key).is_some_and(|now| Arc::ptr_eq(now, &held)) {
                 return guard;
             }
         }
     }
 
     /// Removes an object from memory. The caller must hold its lock.
-    pub fn evict(&self, id: &str) {
-        self.0.lock().remove(id);
+    pub fn evict(&self, key: &Bytes) {
+        self.0.lock().remove(key);
     }
 
     /// Removes the objects that are not locked, unless `keep` returns true.
@@ -44,11 +45,11 @@ impl<T> ObjectLocks<T> {
         self.0.lock().retain(|_, slot| Arc::strong_count(slot) > 1 || is_kept(slot));
     }
 
-    pub fn len(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.0.lock().len()
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
+    pub fn is_any_locked(&self) -> bool {
+        self.0.lock().values().any(|slot| Arc::strong_count(slot) > 1)
     }
 }

@@ -41,11 +41,15 @@ pub struct Poller<M> {
 }
 
 impl<M> Poller<M> {
-    /// Creates a poller for a worker that doesn't wait in a queue, because it requests a task together with
-    /// its report about the previous one. Also returns the receiver for the task.
-    pub fn direct(queue: String, worker: String) -> (Self, mpsc::UnboundedReceiver<M>) {
-        let (send, tasks) = mpsc::unbounded_channel();
-        (Self { queue, worker, poll: 0, size_bytes: 0, send }, tasks)
+    /// Creates a poller for a worker that doesn't wait in its queue.
+    pub fn direct(queue: &str, worker: &str, send: &mpsc::UnboundedSender<M>) -> Self {
+        Self {
+            queue: queue.to_owned(),
+            worker: worker.to_owned(),
+            poll: 0,
+            size_bytes: 0,
+            send: send.clone(),
+        }
     }
 }
 
@@ -55,6 +59,14 @@ pub struct PolledTasks<M> {
     /// Closed when the engine stops. After the poll has ended, also closed when all dispatches to this poll
     /// have ended.
     pub tasks: mpsc::UnboundedReceiver<M>,
+}
+
+impl<M> PolledTasks<M> {
+    /// Creates the channel for [`Poller::direct`].
+    pub fn direct() -> (mpsc::UnboundedSender<M>, Self) {
+        let (send, tasks) = mpsc::unbounded_channel();
+        (send, Self { id: 0, tasks })
+    }
 }
 
 struct WaitingPoll<M> {

@@ -1,0 +1,189 @@
+//! The rows that list timers and ready tasks in order.
+//!
+//! ```text
+//! 03 PARTITION HEAD  NAME                                            the head of a process
+//! 03 PARTITION TIMER | TIME NAME                                     its next timer
+//! 03 PARTITION TASK  LENGTH QUEUE | !PRIORITY TIME NAME NUMBER       a ready task; the value is its size
+//! ```
+//!
+//! The part after the bar is the row's *position*. The rows are in the partition of their process, so they stay with it
+//! in splits and merges. They depend only on its stored state: each writer computes the agendas before and after its
+//! transition, and adds their difference to its transaction.
+
+use std::collections::{BTreeMap, HashSet};
+
+use bytes::Bytes;
+
+use kvorum_types::TxnWrite;
+use kvorum_types::codec::keyspace::SAGA;
+
+/// The time in the timer row that marks a restored process. Its other rows may be missing.
+pub const RESTORED_MS: u64 = 0;
+/// The stored time of a timeout is rounded down to a multiple of this, so that most steps don't move the row.
+const TIMEOUT_PRECISION_MS: u64 = 8_192;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ProcessTimer {
+    pub due_ms: u64,
+    /// The time in the row. From then on, the timer is kept in memory.
+    pub(crate) stored_ms: u64,
+}
+
+impl ProcessTimer {
+    /// For a process with undelivered messages, which a new leader must load at once.
+    pub fn urgent(due_ms: Option<u64>) -> Self {
+        Self { due_ms: due_ms.unwrap_or(u64::MAX), stored_ms: RESTORED_MS + 1 }
+    }
+
+    /// `is_timeout` is true while a worker runs a task, whose result is going to replace the timer.
+    pub fn at(due_ms: u64, is_timeout: bool) -> Self {
+        let early_ms = if is_timeout { due_ms % TIMEOUT_PRECISION_MS } else { 0 };
+        Self { due_ms, stored_ms: (due_ms - early_ms).max(RESTORED_MS + 1) }
+    }
+}
+
+/// A task that can be dispatched to a worker.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ReadyTask {
+    pub queue: String,
+    /// The queue to use instead while it has a worker. This is not stored.
+    pub preferred_queue: Option<String>,
+    /// Tasks with a higher priority are dispatched first.
+    pub priority: u8,
+    /// Among tasks with the same priority, the one with the earliest time is dispatched first.
+    pub ready_ms: u64,
+    /// The estimated size of the message that the worker receives.
+    pub size_bytes: u64,
+}
+
+impl ReadyTask {
+    pub fn queues(&self) -> impl Iterator<Item = &str> {
+        self.preferred_queue.as_deref().into_iter().chain([&*self.queue])
+    }
+
+    pub(crate) fn position(&self, process: &[u8], number: u64) -> Bytes {
+        [&[!self.priority][..], &self.ready_ms.to_be_bytes(), name(process), &number.to_be_bytes()]
+            .concat()
+            .into()
+    }
+}
+
+/// Returns the name of the process and the number of the task at a position.
+pub fn parse_task(position: &[u8]) -> Option<(&[u8], u64)> {
+    let (name, number) = position.get(1 + size_of::<u64>()..)?.split_last_chunk()?;
+    Some((name, u64::from_be_bytes(*number)))
+}
+
+pub fn timer_position(process: &[u8], at_ms: u64) -> Bytes {
+    [&at_ms.to_be_bytes(), name(process)].concat().into()
+}
+
+/// Returns the time and the name of the process at a position. The empty position has the time 0.
+pub fn parse_timer(position: &[u8]) -> (u64, &[u8]) {
+    position.split_first_chunk().map_or((0, &[]), |(at_ms, name)| (u64::from_be_bytes(*at_ms), name))
+}
+
+pub fn partition(process: &[u8]) -> u8 {
+    process[1]
+}
+
+fn name(process: &[u8]) -> &[u8] {
+    &process[3..]
+}
+
+/// `list` is the kind of the row, for tasks followed by the queue.
+pub fn row_key(partition: u8, list: &[u8], position: &[u8]) -> Bytes {
+    [&[SAGA, partition], list, position].concat().into()
+}
+
+/// The kinds of the rows that store one type of process.
+#[derive(Clone, Copy)]
+pub struct ProcessRows {
+    /// The head of a process that is running or has undelivered messages. This key identifies the process.
+    pub open: u8,
+    /// The head of any other process.
+    pub closed: u8,
+    pub timer: u8,
+    pub task: u8,
+}
+
+impl ProcessRows {
+    /// Returns both possible keys of a head. At most one of the rows exists.
+    pub fn head_keys(self, process: &Bytes) -> Vec<Bytes> {
+        vec![process.clone(), row_key(partition(process), &[self.closed], name(process))]
+    }
+
+    pub fn is_head(self, key: &[u8]) -> bool {
+        matches!(key, [SAGA, _, kind, ..] if [self.open, self.closed].contains(kind))
+    }
+
+    pub(crate) fn timer_key(self, process: &[u8], at_ms: u64) -> Bytes {
+        row_key(partition(process), &[self.timer], &timer_position(process, at_ms))
+    }
+
+    pub(crate) fn queue_list(self, queue: &str) -> Vec<u8> {
+        // Requests with names of more than 1,000 bytes are rejected.
+        [&[self.task][..], &(queue.len() as u16).to_be_bytes(), queue.as_bytes()].concat()
+    }
+
+    /// Marks the open processes that a transaction restores from a backup. Older backups have no agendas, so the driver
+    /// writes them when the restore has finished.
+    pub fn mark_restored(self, writes: &mut Vec<TxnWrite>) {
+        let is_open = |key: &[u8]| matches!(key, [SAGA, _, kind, ..] if *kind == self.open);
+        let heads = writes.iter().filter(|write| matches!(write, TxnWrite::Put { key, .. } if is_open(key)));
+        let marks: HashSet<Bytes> = heads.map(|head| self.timer_key(head.key(), RESTORED_MS)).collect();
+        writes.retain(|write| !marks.contains(write.key()));
+        writes.extend(marks.into_iter().map(|key| TxnWrite::Put { key, value: Bytes::new() }));
+        writes.sort_unstable_by(|a, b| a.key().cmp(b.key()));
+    }
+
+    /// Adds the writes that replace the rows of `old` with those of `new`.
+    pub fn write_agenda(self, process: &[u8], old: &Agenda, new: &Agenda, writes: &mut Vec<TxnWrite>) {
+        let [old, new] =
+            [(old, new), (new, old)].map(|(own, other)| self.differing_rows(process, own, other));
+        writes
+            .extend(old.into_keys().filter(|key| !new.contains_key(key)).map(|key| TxnWrite::Delete { key }));
+        writes.extend(new.into_iter().map(|(key, value)| TxnWrite::Put { key, value }));
+    }
+
+    /// Returns the rows for the entries of `own` that `other` doesn't have.
+    fn differing_rows(self, process: &[u8], own: &Agenda, other: &Agenda) -> BTreeMap<Bytes, Bytes> {
+        let mut rows = BTreeMap::new();
+        if let Some(at_ms) = own.timer_ms.filter(|_| own.timer_ms != other.timer_ms) {
+            rows.insert(self.timer_key(process, at_ms), Bytes::new());
+        }
+        for (number, task) in own.tasks.iter().filter(|(number, task)| other.tasks.get(number) != Some(task))
+        {
+            let key =
+                row_key(partition(process), &self.queue_list(&task.queue), &task.position(process, *number));
+            rows.insert(key, Bytes::copy_from_slice(&task.size_bytes.to_be_bytes()));
+        }
+        rows
+    }
+}
+
+/// The stored timer of a process, and its ready tasks by their numbers.
+#[derive(Default)]
+pub struct Agenda {
+    pub(crate) timer_ms: Option<u64>,
+    pub(crate) tasks: BTreeMap<u64, ReadyTask>,
+}
+
+impl Agenda {
+    pub fn new(timer: Option<ProcessTimer>, tasks: impl IntoIterator<Item = (u64, ReadyTask)>) -> Self {
+        Self { timer_ms: timer.map(|timer| timer.stored_ms), tasks: tasks.into_iter().collect() }
+    }
+
+    /// Removes and returns the timer and the given tasks. `None` stands for all tasks.
+    pub(crate) fn take(&mut self, numbers: Option<&[u64]>) -> Self {
+        let Some(numbers) = numbers else { return std::mem::take(self) };
+        let tasks = numbers.iter().filter_map(|number| self.tasks.remove_entry(number)).collect();
+        Self { timer_ms: self.timer_ms.take(), tasks }
+    }
+
+    /// The inverse of [`take`](Self::take).
+    pub(crate) fn put(&mut self, part: Self) {
+        self.timer_ms = part.timer_ms;
+        self.tasks.extend(part.tasks);
+    }
+}

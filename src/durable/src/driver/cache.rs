@@ -1,0 +1,81 @@
+//! The copies of processes in memory.
+
+use std::ops::{Deref, DerefMut};
+
+use bytes::Bytes;
+use tokio::time::{Duration, Instant};
+
+use crate::agenda::Agenda;
+use crate::cache_budget::CacheTicket;
+use crate::clock::EngineClock;
+use crate::engine::{CachePolicy, ProcessEngine};
+use crate::locks::{LockedObject, ObjectLocks};
+use kvorum_types::Timestamp;
+
+/// An older copy is checked before its use, because a transaction with an old start timestamp may be rejected.
+pub const MAX_CACHE_AGE: Duration = Duration::from_secs(30);
+/// The limit for [`CachePolicy::IfRoom`].
+const MAX_CACHED: usize = 4_096;
+
+pub struct Process<S> {
+    pub state: S,
+    /// The commit timestamp of the head, or `None` if the process doesn't exist.
+    pub stored_ts: Option<Timestamp>,
+    /// The timestamp at which this copy was last known to match the stored rows.
+    pub as_of: Timestamp,
+    pub agenda: Agenda,
+    /// When `as_of` was determined.
+    pub(super) checked_at: Instant,
+    /// Whether the timers and queues know the agenda.
+    pub(super) is_published: bool,
+    /// `None` if this copy is outdated or incomplete. The process must then be read again.
+    pub(super) memory: Option<CacheTicket>,
+}
+
+/// The lock of a process. Releasing it applies the cache policy.
+pub struct LockedProcess<'d, E: ProcessEngine> {
+    pub(super) key: Bytes,
+    pub(super) slot: LockedObject<Process<E::State>>,
+    pub(super) processes: &'d ObjectLocks<Process<E::State>>,
+    pub(super) clock: &'d EngineClock,
+}
+
+impl<E: ProcessEngine> LockedProcess<'_, E> {
+    fn stays(&mut self) -> bool {
+        let Some(process) = self.slot.as_mut() else { return false };
+        let policy = E::cache_policy(&process.state, self.clock.now_ms());
+        if policy == CachePolicy::Evict
+            || (policy == CachePolicy::IfRoom && self.processes.count() > MAX_CACHED)
+        {
+            return false;
+        }
+        process.memory.take_if(|memory| !memory.resize(E::size_bytes(&process.state)));
+        if process.memory.is_none() {
+            E::shrink(&mut process.state);
+        }
+        process.memory.is_some() || policy == CachePolicy::Pin
+    }
+}
+
+impl<E: ProcessEngine> Drop for LockedProcess<'_, E> {
+    fn drop(&mut self) {
+        if !self.stays() {
+            *self.slot = None;
+            self.processes.evict(&self.key);
+        }
+    }
+}
+
+impl<E: ProcessEngine> Deref for LockedProcess<'_, E> {
+    type Target = Process<E::State>;
+
+    fn deref(&self) -> &Self::Target {
+        self.slot.as_ref().expect("the lock is only returned after a transition")
+    }
+}
+
+impl<E: ProcessEngine> DerefMut for LockedProcess<'_, E> {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        self.slot.as_mut().expect("the lock is only returned after a transition")
+    }
+}

@@ -1,0 +1,17 @@
+//! The driver of one type of process in one shard.
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+mod cache;
+
+mod state;
+
+mod polls;
+mod records;
+mod transition;
+
+mod run;
+
+pub use cache::{LockedProcess, Process};
+pub use records::LoadedRecord;
+pub use state::Driver;

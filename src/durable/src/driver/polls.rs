@@ -1,0 +1,143 @@
+//! Gives the tasks of a queue to the workers that poll it.
+
+use std::sync::Arc;
+
+use tokio::time::{Duration, Instant, timeout};
+
+use super::state::Driver;
+use crate::background::spawn;
+use crate::engine::ProcessEngine;
+use crate::pollers::{PolledTasks, Poller};
+use crate::queues::{PollResult, QueuedTask, TaskOffer};
+use crate::waiters::WaitLimit;
+use kvorum_types::Result;
+
+/// When a poll stops accepting new tasks, other tasks may already be on their way to it. This is how long the
+/// poll waits for them. A task that arrives later becomes ready again.
+const DISPATCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long even a poll without a waiting time waits for a new driver.
+const START_TIMEOUT: Duration = Duration::from_millis(500);
+/// A poll ends without a task if this many attempts have found only tasks that can't be dispatched.
+const MAX_POLL_ATTEMPTS: usize = 16;
+
+/// A poll, and the dispatched tasks that it will return. If the worker disconnects first, they become ready again.
+struct ReceivedTasks<'d, E: ProcessEngine> {
+    driver: &'d Driver<E>,
+    queue: &'d str,
+    polled: PolledTasks<E::Task>,
+    tasks: Vec<E::Task>,
+}
+
+impl<E: ProcessEngine> ReceivedTasks<'_, E> {
+    async fn receive_all(&mut self) {
+        while let Some(task) = self.polled.tasks.recv().await {
+            self.tasks.push(task);
+        }
+    }
+}
+
+impl<E: ProcessEngine> Drop for ReceivedTasks<'_, E> {
+    fn drop(&mut self) {
+        self.driver.queues.end_poll(self.queue, &self.polled);
+        self.polled.tasks.close();
+        let unread = std::iter::from_fn(|| self.polled.tasks.try_recv().ok());
+        for task in self.tasks.drain(..).chain(unread) {
+            self.driver.return_task(task);
+        }
+    }
+}
+
+impl<E: ProcessEngine> Driver<E> {
+    /// Dispatches up to `max` tasks to a worker. If none is ready, waits for one within `limit`. If the future is dropped,
+    /// no task is lost.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if too many workers wait on the queue, or if the caller has no memory for a task.
+    pub async fn poll(
+        self: &Arc<Self>,
+        queue: &str,
+        worker: &str,
+        max: usize,
+        limit: &WaitLimit,
+    ) -> Result<Vec<E::Task>> {
+        let receive = |polled| ReceivedTasks { driver: self, queue, polled, tasks: Vec::new() };
+        for _ in 0..MAX_POLL_ATTEMPTS {
+            self.read_next_tasks(queue).await?;
+            match self.queues.poll(queue, worker, max, Instant::now() < limit.until)? {
+                PollResult::Ready(tasks) if tasks.is_empty() => break,
+                PollResult::Ready(tasks) => {
+                    let mut received = receive(self.dispatch_all(tasks, queue, worker));
+                    received.receive_all().await;
+                    if !received.tasks.is_empty() || limit.cancelled.is_cancelled() {
+                        return Ok(std::mem::take(&mut received.tasks));
+                    }
+                }
+                PollResult::Wait(polled) => {
+                    let mut received = receive(polled);
+                    // A cancelled poll ends like one that has timed out.
+                    let first = limit.wait(received.polled.tasks.recv()).await.ok().flatten().flatten();
+                    received.tasks.extend(first);
+                    self.queues.end_poll(queue, &received.polled);
+                    let _is_late = timeout(DISPATCH_TIMEOUT, received.receive_all()).await;
+                    return Ok(std::mem::take(&mut received.tasks));
+                }
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Waits until a task can be taken from a queue. Returns false at the time limit, and when the driver stops.
+    pub async fn peek(&self, queue: &str, limit: &WaitLimit) -> Result<bool> {
+        self.read_next_tasks(queue).await?;
+        Ok(matches!(limit.wait(self.queues.watch(queue)).await, Ok(Some(Ok(())))))
+    }
+
+    /// Reads nothing while a backup is being restored. No task can be taken then.
+    async fn read_next_tasks(&self, queue: &str) -> Result<()> {
+        if self.starting.is_cancelled() || timeout(START_TIMEOUT, self.ready()).await.is_ok() {
+            self.queues.read_next(queue).await?;
+        }
+        Ok(())
+    }
+
+    /// Each transition has a task of its own, so that it completes even if the worker disconnects.
+    fn dispatch_all(
+        self: &Arc<Self>,
+        tasks: Vec<QueuedTask>,
+        queue: &str,
+        worker: &str,
+    ) -> PolledTasks<E::Task> {
+        let (send, polled) = PolledTasks::direct();
+        for task in tasks {
+            spawn(kvorum_memory::inherit(self.clone().dispatch(task, Poller::direct(queue, worker, &send))));
+        }
+        polled
+    }
+
+    pub(super) async fn dispatch(self: Arc<Self>, (key, number): QueuedTask, poller: Poller<E::Task>) {
+        let Ok(engine) = self.engine() else { return };
+        if let Err(error) = engine.dispatch(&key, number, self.queues.offer(poller)).await {
+            // After a failed transition, the process is read again soon, and its tasks are then queued again.
+            tracing::debug!(%error, ?key, "can't dispatch a task now");
+        }
+    }
+
+    /// Sends a dispatched task to its worker. If the worker has disconnected, the task becomes ready again.
+    pub fn send_task(&self, task: E::Task, offer: TaskOffer<E::Task>) {
+        if let Some(unsent) = offer.send(task) {
+            self.return_task(unsent);
+        }
+    }
+
+    /// Makes a task ready again in the background, because it didn't reach its worker.
+    pub fn return_task(&self, task: E::Task) {
+        let Ok(engine) = self.engine() else { return };
+        spawn(async move {
+            if let Err(error) = engine.take_back(task).await {
+                // No retry is needed: the task is attempted again after its timeout.
+                tracing::debug!(%error, "can't return a task that didn't reach its worker");
+            }
+        });
+    }
+}

@@ -1,0 +1,191 @@
+//! The background work of a driver: the takeover of its shard, timers, and changes that others have made.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use futures::{FutureExt, StreamExt};
+use tokio::time::{Duration, sleep};
+
+use super::cache::MAX_CACHE_AGE;
+use super::state::Driver;
+use crate::agenda::{RESTORED_MS, row_key};
+use crate::engine::{CachePolicy, Freshness, ProcessEngine};
+use crate::timers::TICK;
+use kvorum_pacing::Backoff;
+use kvorum_types::codec::keyspace::saga_range;
+use kvorum_types::{Error, ErrorKind, KeyRange, Result};
+
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+/// Records can be large, and the takeover only needs their keys.
+const ROWS_PER_READ: usize = 100;
+
+impl<E: ProcessEngine> Driver<E> {
+    /// Takes over the shard's processes, and drives them until the driver is stopped. The driver stops itself if it has
+    /// fallen too far behind the changes of its shard. A new one must then take over.
+    pub async fn run(self: Arc<Self>) {
+        let Ok(engine) = self.engine() else { return };
+        let work = async {
+            let has_rows = Backoff::REQUEST.until_ok("take over a shard", || self.take_over()).await;
+            let mut loops = vec![
+                self.run_timers().boxed(),
+                self.run_records().boxed(),
+                self.run_matching().boxed(),
+                self.run_sweeps(&engine).boxed(),
+                Self::run_retention(&engine).boxed(),
+                self.skip_time(&engine).boxed(),
+            ];
+            if has_rows {
+                loops.push(
+                    Backoff::BACKGROUND
+                        .until_ok("read the schedules of a shard", || self.wake_inputs_and_records())
+                        .boxed(),
+                );
+            }
+            tokio::select! {
+                () = self.receive_changes() => {}
+                _ = join_all(loops) => {}
+            }
+        };
+        self.stopping.run_until_cancelled(work).await;
+        self.stop();
+    }
+
+    /// Returns false if the shard has no rows of processes. This saves the reads of all its partitions.
+    async fn take_over(&self) -> Result<bool> {
+        // The rows of a backup arrive in many transactions, so a process might miss its parent, or repeat a step.
+        if self.store().is_restoring().await? {
+            return Err(Error::unavailable("a backup is being restored"));
+        }
+        let at = self.store().now().await?;
+        E::note_time(&self.clock, at);
+        let mut rest = self.shard.keys.intersect(&saga_range());
+        let first = self.store().next_page(&mut rest, at, 1).await?;
+        let has_rows = rest.is_some() || first.is_some_and(|rows| !rows.is_empty());
+        if !has_rows {
+            self.timers.skip_initial_read();
+            self.queues.skip_initial_read();
+        }
+        self.starting.cancel();
+        Ok(has_rows)
+    }
+
+    async fn wake_inputs_and_records(self: &Arc<Self>) -> Result<()> {
+        let at = self.store().now().await?;
+        for kind in [E::INPUT_KINDS, E::RECORD_KINDS].concat() {
+            for partition in self.shard.partitions() {
+                let mut range = Some(KeyRange::prefix(row_key(partition as u8, &[kind], &[])));
+                while let Some(rows) = self.store().next_page(&mut range, at, ROWS_PER_READ).await? {
+                    for (key, _) in rows {
+                        // A copy doesn't keep the whole row in memory.
+                        self.wake(Bytes::copy_from_slice(&key)).await;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles the changes that this driver did not make. They come from users' transactions, and from the previous
+    /// leader, whose last transitions may be committed after the takeover.
+    async fn receive_changes(self: &Arc<Self>) {
+        let Some(mut changes) = self.changes.lock().take() else { return };
+        while let Some((key, is_deleted)) = changes.next().await {
+            // The transition that deletes an input also changes the head. A deleted record needs no further work.
+            let is_handled = if E::ROWS.is_head(&key) { self.own_writes.arrived(&key) } else { is_deleted };
+            if !is_handled {
+                self.wake(key).await;
+            }
+        }
+    }
+
+    /// Continues the work to which a head, an input or a record belongs.
+    async fn wake(self: &Arc<Self>, key: Bytes) {
+        if key.get(2).is_some_and(|kind| E::RECORD_KINDS.contains(kind)) {
+            return self.wake_record(&key, self.clock.now_ms());
+        }
+        let key = if E::ROWS.is_head(&key) { key } else { E::receiver(&key) };
+        self.background.spawn(self.clone().tick(key, Freshness::Checked)).await;
+    }
+
+    async fn run_timers(self: &Arc<Self>) {
+        loop {
+            let due = self.timers.next_due(self.store(), &self.clock).await;
+            if due.is_restored {
+                self.background.spawn(self.clone().adopt(due.key)).await;
+            } else {
+                self.background.spawn(self.clone().tick(due.key, Freshness::Cached)).await;
+            }
+        }
+    }
+
+    async fn tick(self: Arc<Self>, key: Bytes, freshness: Freshness) {
+        if let Ok(engine) = self.engine()
+            && let Err(error) = engine.tick(&key, freshness).await
+        {
+            // A failed transition sets the timer again.
+            tracing::debug!(%error, ?key, "can't process a timer now");
+        }
+    }
+
+    async fn adopt(self: Arc<Self>, key: Bytes) {
+        let Err(error) = self.adopt_restored(&key).await else { return };
+        self.retry_later(&self.timers, &key, &error);
+        // A process that is damaged or has no definition keeps its mark for the next leader, and doesn't block the others.
+        if !matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Invalid) {
+            sleep(Backoff::BACKGROUND.steady_delay()).await;
+            self.timers.move_stored(&key, None, Some(RESTORED_MS));
+        }
+    }
+
+    async fn run_matching(self: &Arc<Self>) {
+        loop {
+            for (task, poller) in self.queues.next_matches().await {
+                self.background.spawn(self.clone().dispatch(task, poller)).await;
+            }
+        }
+    }
+
+    /// Removes unused processes from memory.
+    async fn run_sweeps(&self, engine: &E) {
+        loop {
+            sleep(SWEEP_INTERVAL).await;
+            let now_ms = self.clock.now_ms();
+            self.processes.retain(|process| {
+                process.checked_at.elapsed() < MAX_CACHE_AGE
+                    || E::cache_policy(&process.state, now_ms) == CachePolicy::Pin
+            });
+            self.records.locks.retain(|()| false);
+            engine.sweep();
+        }
+    }
+
+    async fn run_retention(engine: &E) {
+        loop {
+            sleep(E::RETENTION_INTERVAL).await;
+            if let Err(error) = engine.delete_expired().await {
+                tracing::debug!(%error, "can't delete expired sagas or workflows; the next pass retries");
+            }
+        }
+    }
+
+    /// In users' tests, advances the clock to the next timer whenever there is nothing else to do.
+    async fn skip_time(&self, engine: &E) {
+        while self.clock.skips() {
+            sleep(TICK).await;
+            let record_ms = || self.records.timers.first_ms().filter(|_| E::SKIPS_TO_RECORDS);
+            let first_ms = || self.timers.first_ms().into_iter().chain(record_ms()).min();
+            if first_ms().is_some() && self.is_idle() && engine.may_skip_time() {
+                // Work that has just ended may have set an earlier timer.
+                self.clock.advance_to(first_ms().unwrap_or(0));
+            }
+        }
+    }
+
+    fn is_idle(&self) -> bool {
+        self.background.is_idle()
+            && self.records.background.is_idle()
+            && !self.processes.is_any_locked()
+            && self.busy.lock().is_empty()
+    }
+}

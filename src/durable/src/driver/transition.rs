@@ -1,0 +1,277 @@
+//! Applies an operation to a process.
+//!
+//! ```text
+//! lock the process, and read it unless it is in memory
+//! apply the operation
+//! commit one transaction, which reads the head, and writes the changed rows and the changes of the agenda
+//!     +-- committed: update the timers and the queues, and deliver the outbox
+//!     +-- conflict:  a user's transaction or another driver has changed the process; start over
+//! ```
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::cache::{LockedProcess, MAX_CACHE_AGE, Process};
+use super::state::Driver;
+use crate::agenda::{Agenda, RESTORED_MS, ReadyTask};
+use crate::background::spawn;
+use crate::engine::{Freshness, ProcessChange, ProcessEngine};
+use crate::work_memory::WorkKind;
+use kvorum_types::{Error, ErrorKind, ReadAt, Result, TxnWrite};
+
+const MAX_ATTEMPTS: usize = 20;
+
+type ProcessOperation<'o, S, T> = dyn FnMut(&mut S) -> (ProcessChange, T) + Send + 'o;
+
+impl<E: ProcessEngine> Driver<E> {
+    /// Applies an operation, and commits its change. Returns its result, and the process, which is still locked.
+    ///
+    /// The operation may be called several times. Don't drop the future before it has completed.
+    pub async fn change<T: Send>(
+        self: &Arc<Self>,
+        key: &Bytes,
+        mut freshness: Freshness,
+        operation: &mut ProcessOperation<'_, E::State, T>,
+    ) -> Result<(T, LockedProcess<'_, E>)> {
+        let (mut locked, mut attempts) = (self.lock(key).await, 0);
+        let error = loop {
+            attempts += 1;
+            match self.attempt(key, &mut locked.slot, freshness, operation).await {
+                Ok(Some(result)) => return Ok((result, locked)),
+                Ok(None) if attempts < MAX_ATTEMPTS => freshness = Freshness::Checked,
+                Ok(None) => {
+                    break Error::unavailable(
+                        "the saga or workflow is being changed by too many requests at once; nothing was changed, try again",
+                    );
+                }
+                Err(error) => break error,
+            }
+        };
+        // The transaction may have been committed. Read the process later, to publish its agenda.
+        if let Some(process) = locked.slot.as_mut() {
+            process.memory = None;
+        }
+        self.retry_later(&self.timers, key, &error);
+        Err(error)
+    }
+
+    /// Returns `None` if the copy in memory was outdated.
+    async fn attempt<T: Send>(
+        self: &Arc<Self>,
+        key: &Bytes,
+        slot: &mut Option<Process<E::State>>,
+        freshness: Freshness,
+        operation: &mut ProcessOperation<'_, E::State, T>,
+    ) -> Result<Option<T>> {
+        let (process, is_current) = self.prepare(key, slot, freshness).await?;
+        let guards = E::guards(key, &process.state);
+        let (ProcessChange { mut writes, tasks, may_be_stale }, result) = operation(&mut process.state);
+        if writes.is_empty() {
+            // Without a commit, no conflict reveals an outdated copy.
+            if !(may_be_stale || is_current || self.check(key, process).await?) {
+                return Ok(None);
+            }
+            self.publish(key, process, process.agenda.timer_ms, tasks.as_deref());
+            return Ok(Some(result));
+        }
+        // Until the commit has succeeded, the copy doesn't match the rows.
+        let memory = process.memory.take();
+        let old = process.agenda.take(tasks.as_deref());
+        let new = Agenda::new(E::timer(&process.state), E::ready_tasks(&process.state, tasks.as_deref()));
+        E::ROWS.write_agenda(key, &old, &new, &mut writes);
+        if let Err(error) = self.commit(key, process, guards, writes).await {
+            process.agenda.put(old);
+            return if error.kind == ErrorKind::Conflict { Ok(None) } else { Err(error) };
+        }
+        self.withdraw_tasks(key, &old, &new);
+        process.memory = memory;
+        process.agenda.put(new);
+        self.publish(key, process, old.timer_ms, tasks.as_deref());
+        Ok(Some(result))
+    }
+
+    /// Returns a usable copy of a process, and whether it is known to be current.
+    async fn prepare<'s>(
+        &self,
+        key: &Bytes,
+        slot: &'s mut Option<Process<E::State>>,
+        freshness: Freshness,
+    ) -> Result<(&'s mut Process<E::State>, bool)> {
+        let mut is_current = false;
+        if let Some(process) = slot.as_mut().filter(|process| process.memory.is_some())
+            && (freshness == Freshness::Checked || process.checked_at.elapsed() >= MAX_CACHE_AGE)
+        {
+            self.check(key, process).await?;
+            is_current = true;
+        }
+        if let Some(process) = slot.take_if(|process| process.memory.is_some()) {
+            return Ok((slot.insert(process), is_current));
+        }
+        if freshness == Freshness::New && slot.is_none() {
+            let process = self.load(key, ReadAt::Snapshot(self.store().recent().await?)).await?;
+            if process.stored_ts.is_none() {
+                return Ok((slot.insert(process), false));
+            }
+        }
+        let mut process = self.load(key, ReadAt::Latest).await?;
+        E::note_time(&self.clock, process.as_of);
+        E::resume(&mut process.state, slot.as_ref().map(|before| &before.state), self.clock.now_ms());
+        if let Some(before) = slot {
+            self.timers.move_stored(key, before.agenda.timer_ms, None);
+            self.withdraw_tasks(key, &before.agenda, &process.agenda);
+        }
+        Ok((slot.insert(process), true))
+    }
+
+    /// Reads a process, without locking or caching it.
+    pub async fn load(&self, key: &Bytes, at: ReadAt) -> Result<Process<E::State>> {
+        let mut memory = self.caches.work_memory(WorkKind::Transition);
+        loop {
+            let checked_at = Instant::now();
+            let (as_of, heads) = self.store().read(&E::ROWS.head_keys(key), at).await?;
+            let (stored_ts, head) =
+                heads.into_iter().flatten().next().map(|head| (head.commit_ts, head.value)).unzip();
+            let loaded = self.engine()?.load(key, head.as_deref(), as_of, &mut memory).await;
+            drop(head);
+            match loaded {
+                Ok(state) => {
+                    let (agenda, memory) = (Self::agenda(&state), Some(self.caches.ticket(Some(memory))));
+                    return Ok(Process {
+                        state,
+                        stored_ts,
+                        as_of,
+                        agenda,
+                        checked_at,
+                        is_published: false,
+                        memory,
+                    });
+                }
+                Err(error) => memory.wait_after(error).await?,
+            }
+        }
+    }
+
+    pub fn agenda(state: &E::State) -> Agenda {
+        Agenda::new(E::timer(state), E::ready_tasks(state, None))
+    }
+
+    /// Renews a copy and its inputs, or marks it as outdated. Returns true if it is current, and has no inputs.
+    async fn check(&self, key: &Bytes, process: &mut Process<E::State>) -> Result<bool> {
+        let (checked_at, guards) = (Instant::now(), E::guards(key, &process.state));
+        let (as_of, found) = self.store().read(&guards, ReadAt::Latest).await?;
+        let rows = guards.into_iter().zip(found).filter_map(|(key, row)| Some((key, row?)));
+        let (heads, inputs): (Vec<_>, Vec<_>) = rows.partition(|(key, _)| E::ROWS.is_head(key));
+        if heads.first().map(|(_, head)| head.commit_ts) != process.stored_ts {
+            process.memory = None;
+            return Ok(false);
+        }
+        (process.as_of, process.checked_at) = (as_of, checked_at);
+        let is_unchanged = inputs.is_empty();
+        E::set_inputs(&mut process.state, inputs)?;
+        Ok(is_unchanged)
+    }
+
+    async fn commit(
+        &self,
+        key: &Bytes,
+        process: &mut Process<E::State>,
+        guards: Vec<Bytes>,
+        mut writes: Vec<TxnWrite>,
+    ) -> Result<()> {
+        self.engine()?.extend_writes(&process.state, &mut writes).await?;
+        let is_watched = writes.iter().any(|write| write.key() == key);
+        if is_watched {
+            self.own_writes.begin(key);
+        }
+        let checked_at = Instant::now();
+        let committed = self.store().commit(process.as_of, guards, writes).await;
+        if is_watched && committed.is_err() {
+            self.own_writes.failed(key);
+        }
+        let commit_ts = committed?;
+        E::note_time(&self.clock, commit_ts);
+        (process.stored_ts, process.as_of, process.checked_at) = (Some(commit_ts), commit_ts, checked_at);
+        Ok(())
+    }
+
+    /// Returns the queue in which a task waits now.
+    pub fn queue_of<'t>(&self, task: &'t ReadyTask) -> &'t str {
+        let has_worker = |queue: &&str| self.engine().is_ok_and(|engine| engine.has_worker(queue));
+        task.preferred_queue.as_deref().filter(has_worker).unwrap_or(&task.queue)
+    }
+
+    fn withdraw_tasks(&self, key: &Bytes, old: &Agenda, new: &Agenda) {
+        for (number, task) in old.tasks.iter().filter(|(number, task)| new.tasks.get(number) != Some(task)) {
+            self.queues.remove(key, *number, task);
+        }
+    }
+
+    /// Sets the timer of a process, queues its tasks, and delivers its outbox.
+    fn publish(
+        self: &Arc<Self>,
+        key: &Bytes,
+        process: &mut Process<E::State>,
+        old_timer_ms: Option<u64>,
+        changed_tasks: Option<&[u64]>,
+    ) {
+        let was_published = std::mem::replace(&mut process.is_published, true);
+        let Process { state, agenda, .. } = &*process;
+        let tasks: Vec<_> = match changed_tasks.filter(|_| was_published) {
+            Some(numbers) => numbers.iter().filter_map(|number| agenda.tasks.get_key_value(number)).collect(),
+            None => agenda.tasks.iter().collect(),
+        };
+        for (number, task) in tasks {
+            let queue = self.queue_of(task);
+            self.queues.push(queue, key, *number, task, queue == task.queue);
+        }
+        let now_ms = self.clock.now_ms();
+        let has_passed = agenda.timer_ms.is_some_and(|stored_ms| stored_ms <= now_ms);
+        if !was_published || old_timer_ms != agenda.timer_ms {
+            self.timers.move_stored(key, old_timer_ms, agenda.timer_ms.filter(|_| !has_passed));
+        }
+        self.timers.set(key, if has_passed { E::timer(state).map(|timer| timer.due_ms) } else { None });
+        if self.clock.skips() {
+            let mut busy = self.busy.lock();
+            busy.remove(key);
+            busy.extend(E::is_busy(state).then(|| key.clone()));
+        }
+        // This must follow the timer, which may have overwritten the timer of a delivery that has just ended.
+        self.deliver_outbox(key, state);
+    }
+
+    /// Delivers the next messages in the background, unless a delivery is in progress. A message stays in the stored
+    /// outbox until its delivery has been recorded, so it may be sent several times.
+    fn deliver_outbox(self: &Arc<Self>, key: &Bytes, state: &E::State) {
+        if self.delivering.lock().contains(key) || self.stopping.is_cancelled() {
+            return;
+        }
+        let Some(delivery) = self.engine().ok().and_then(|engine| engine.delivery(state)) else { return };
+        let (driver, key) = (self.clone(), key.clone());
+        self.delivering.lock().insert(key.clone());
+        spawn(async move {
+            let delivered = delivery.await;
+            driver.delivering.lock().remove(&key);
+            match delivered {
+                // More messages may be waiting.
+                Ok(()) => driver.timers.set_at_most(&key, 0),
+                Err(error) => driver.retry_later(&driver.timers, &key, &error),
+            }
+        });
+    }
+
+    /// Writes the agenda of a process that was restored from a backup, and removes its mark.
+    pub(super) async fn adopt_restored(&self, key: &Bytes) -> Result<()> {
+        let _lock = self.lock(key).await;
+        let process = self.load(key, ReadAt::Latest).await?;
+        let (mark, mut writes) = (Agenda { timer_ms: Some(RESTORED_MS), ..Agenda::default() }, Vec::new());
+        E::ROWS.write_agenda(key, &mark, &process.agenda, &mut writes);
+        self.store().commit(process.as_of, E::ROWS.head_keys(key), writes).await?;
+        self.timers.move_stored(key, None, process.agenda.timer_ms);
+        for (number, task) in &process.agenda.tasks {
+            self.queues.push(&task.queue, key, *number, task, true);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,155 @@
+//! What a type of process must provide to be driven. `key` is always the key of a process's open head.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+
+use crate::agenda::{ProcessRows, ProcessTimer, ReadyTask};
+use crate::clock::EngineClock;
+use crate::queues::TaskOffer;
+use crate::store::StoredRows;
+use crate::work_memory::WorkMemory;
+use kvorum_types::{Result, Timestamp, TxnWrite};
+
+/// The state with which the first attempt of a transition begins. If it is outdated, the commit fails with a conflict.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Freshness {
+    Cached,
+    /// The copy in memory is compared with the rows first.
+    Checked,
+    /// The process is not expected to exist, so a slightly old read is enough.
+    New,
+}
+
+/// The result of a transition.
+#[derive(Default)]
+pub struct ProcessChange {
+    /// Empty if nothing has to be stored. Otherwise, one of the writes must change the head.
+    pub writes: Vec<TxnWrite>,
+    /// The numbers of the tasks that may have changed. `None` stands for all tasks.
+    pub tasks: Option<Vec<u64>>,
+    /// Whether the result may be based on an outdated state if there are no writes. This saves a read.
+    pub may_be_stale: bool,
+}
+
+/// Whether a process stays in memory after a transition. Unless it is pinned, it stays for about 30 s, and only within
+/// the node's budget for caches.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum CachePolicy {
+    Evict,
+    /// The process stays unless there are many others.
+    IfRoom,
+    Keep,
+    /// The copy in memory has information that is not stored.
+    Pin,
+}
+
+#[async_trait::async_trait]
+pub trait ProcessEngine: Send + Sync + Sized + 'static {
+    /// The state of a process. It can also represent one that doesn't exist.
+    type State: Send + Sync;
+    /// The message that gives a task to a worker.
+    type Task: Send;
+
+    const ROWS: ProcessRows;
+    /// The kinds of rows in which other writers leave input for a process, until a transition consumes it.
+    const INPUT_KINDS: &[u8] = &[];
+    /// The kinds of *records*: single rows with background work, such as schedules. A new leader reads all of them.
+    const RECORD_KINDS: &[u8] = &[];
+    /// Whether a clock that skips waiting times also jumps to the timers of records.
+    const SKIPS_TO_RECORDS: bool = false;
+    const RETENTION_INTERVAL: Duration;
+
+    // Pure functions of the state.
+
+    /// The stored time depends on the result, so a change of this function is a change of the stored format.
+    fn timer(state: &Self::State) -> Option<ProcessTimer>;
+
+    /// Returns the ready tasks among `numbers`, or all of them. The stored rows depend on the result, too.
+    fn ready_tasks(state: &Self::State, numbers: Option<&[u64]>) -> Vec<(u64, ReadyTask)>;
+
+    /// Whether the process has work to do now, so that time must not be skipped.
+    fn is_busy(state: &Self::State) -> bool;
+
+    fn cache_policy(state: &Self::State, now_ms: u64) -> CachePolicy;
+
+    fn size_bytes(state: &Self::State) -> usize;
+
+    /// Frees the memory of a pinned process that exceeds the budget. The rest is only passed to [`resume`](Self::resume).
+    fn shrink(_state: &mut Self::State) {}
+
+    /// Adds the information that is not stored to a state that was just read. `before` is the previous copy in memory.
+    fn resume(_state: &mut Self::State, _before: Option<&Self::State>, _now_ms: u64) {}
+
+    /// Returns the keys that a transition must read: the head, and the possible inputs.
+    fn guards(key: &Bytes, _state: &Self::State) -> Vec<Bytes> {
+        Self::ROWS.head_keys(key)
+    }
+
+    /// Replaces the inputs that the next transition consumes.
+    fn set_inputs(_state: &mut Self::State, _inputs: StoredRows) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns the key of the process for which a row has input.
+    fn receiver(input_key: &Bytes) -> Bytes {
+        input_key.clone()
+    }
+
+    // Effects.
+
+    /// Decodes a head, and reads the other rows of the process at `at`. Adds their sizes to `memory`.
+    async fn load(
+        &self,
+        key: &Bytes,
+        head: Option<&[u8]>,
+        at: Timestamp,
+        memory: &mut WorkMemory,
+    ) -> Result<Self::State>;
+
+    /// Adds the writes that the state machine can't compute by itself.
+    async fn extend_writes(&self, _state: &Self::State, _writes: &mut Vec<TxnWrite>) -> Result<()> {
+        Ok(())
+    }
+
+    /// Applies everything that is due, and consumes all inputs.
+    async fn tick(&self, key: &Bytes, freshness: Freshness) -> Result<()>;
+
+    /// Starts a task, and sends it to a worker. Does nothing unless the task is ready in the worker's queue.
+    async fn dispatch(&self, key: &Bytes, number: u64, offer: TaskOffer<Self::Task>) -> Result<()>;
+
+    /// Makes a dispatched task ready again, because it didn't reach its worker.
+    async fn take_back(&self, task: Self::Task) -> Result<()>;
+
+    /// Whether the preferred queue of a task should be used.
+    fn has_worker(&self, _queue: &str) -> bool {
+        false
+    }
+
+    /// Returns the work that delivers the next messages of a process, and removes them from its outbox. `None` if
+    /// the outbox is empty.
+    fn delivery(self: Arc<Self>, state: &Self::State) -> Option<BoxFuture<'static, Result<()>>>;
+
+    /// Continues the work on a locked record, because it has changed or its timer has fired.
+    async fn tick_record(&self, _key: &Bytes) -> Result<()> {
+        Ok(())
+    }
+
+    /// Deletes the closed processes whose retention time is over.
+    async fn delete_expired(&self) -> Result<()>;
+
+    /// Frees the engine's own unused memory. Called every few seconds.
+    fn sweep(&self) {}
+
+    /// Whether a clock that skips waiting times may jump now, provided that no process is busy.
+    fn may_skip_time(&self) -> bool {
+        true
+    }
+
+    /// Advances the clock after the timestamp oracle has returned `ts`.
+    fn note_time(clock: &EngineClock, ts: Timestamp) {
+        clock.note(ts);
+    }
+}

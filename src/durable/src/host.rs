@@ -1,0 +1,201 @@
+//! Runs an engine and its driver for each shard that this node leads, and gives them access to the shard's rows.
+
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use tokio::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
+
+use crate::cache_budget::CacheBudget;
+use crate::clock::EngineClock;
+use crate::driver::Driver;
+use crate::engine::ProcessEngine;
+use crate::store::{EngineShard, ShardStore, StoredRows};
+use kvorum_client::Client;
+use kvorum_memory::{CallMemory, FairTurns};
+use kvorum_node::FeatureContext;
+use kvorum_node::internal_rows::InternalRows;
+use kvorum_node::leader_tasks::{LeaderTask, LeaderTasks};
+use kvorum_raft::{AlignedTimer, task};
+use kvorum_replica::replica::Replica;
+use kvorum_types::codec::keyspace::saga_range;
+use kvorum_types::{Direction, Error, KeyRange, ReadAt, Record, Result, ShardId, Timestamp, TxnWrite};
+
+/// How often engines are started and stopped. A request also starts the engine that it needs.
+const LEADERSHIP_INTERVAL: Duration = Duration::from_millis(250);
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// A page of a history can have several MiB, and thousands of calls may want one at the same time.
+const MAX_CONCURRENT_PAGES: usize = 8;
+/// A slightly old timestamp saves a request to the timestamp oracle.
+const MAX_RECENT_AGE: Duration = Duration::from_secs(5);
+/// A read at the shard's closed timestamp doesn't wait for the writes in flight. So this timestamp is preferred if it is
+/// at most this much older.
+const MAX_CLOSED_LAG_MS: u64 = 100;
+
+type EngineFactory<E> = dyn Fn(Arc<Driver<E>>, Client) -> E + Send + Sync;
+
+struct HostedEngine<E: ProcessEngine> {
+    engine: Arc<E>,
+    driver: Arc<Driver<E>>,
+}
+
+impl<E: ProcessEngine> LeaderTask for HostedEngine<E> {
+    fn stop(&self) {
+        self.driver.stop();
+    }
+}
+
+/// The engines of one type on this node.
+pub struct EngineHost<E: ProcessEngine> {
+    pub node: Arc<FeatureContext>,
+    /// In tests, each type of process skips time independently.
+    pub clock: EngineClock,
+    caches: CacheBudget,
+    client: OnceLock<Client>,
+    create: Box<EngineFactory<E>>,
+    /// An engine is replaced if the range of its shard changes, and in each new leader term.
+    running: LeaderTasks<(ShardId, KeyRange), HostedEngine<E>>,
+}
+
+fn engine_key(replica: &Replica) -> (ShardId, KeyRange) {
+    (replica.group().id(), replica.group().state().descriptor.range.clone())
+}
+
+impl<E: ProcessEngine> EngineHost<E> {
+    pub fn new(node: Arc<FeatureContext>, create: Box<EngineFactory<E>>) -> Self {
+        let caches = node.shared.get_or_create(|| CacheBudget::new(&node.memory));
+        let clock = EngineClock::new(node.config.skips_saga_waits);
+        Self { node, clock, caches, client: OnceLock::new(), create, running: LeaderTasks::default() }
+    }
+
+    /// Returns a client that sends its requests to this node first.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` until the node is a running member of a cluster and knows the time.
+    pub fn client(&self) -> Result<&Client> {
+        self.client.get().ok_or_else(|| Error::unavailable("the node is starting; try again"))
+    }
+
+    /// Returns the engine of the shard that contains `key`, and starts it if necessary.
+    ///
+    /// # Errors
+    ///
+    /// `Moved` if this node doesn't lead the shard. `Unavailable` while the node starts or stops.
+    pub fn engine_for(&self, key: &[u8]) -> Result<Arc<E>> {
+        let replica = self.node.rows.containing(key)?;
+        replica.check_leads()?;
+        self.engine_on(&replica)
+    }
+
+    fn engine_on(&self, replica: &Arc<Replica>) -> Result<Arc<E>> {
+        let (token, client, key) = (replica.leader_token()?, self.client()?, engine_key(replica));
+        let hosted = self.running.start(key.clone(), Some(token), || {
+            let (rows, pages) = (self.node.rows.clone(), FairTurns::new(MAX_CONCURRENT_PAGES));
+            let store =
+                Arc::new(LedShardStore { rows, client: client.clone(), replica: replica.clone(), pages });
+            let driver =
+                Driver::new(EngineShard { store, keys: key.1 }, self.clock.clone(), self.caches.clone());
+            let engine = driver.attach((self.create)(driver.clone(), client.clone()));
+            let running = task::spawn(driver.clone().run());
+            (Arc::new(HostedEngine { engine, driver }), vec![running])
+        })?;
+        Ok(hosted.engine.clone())
+    }
+
+    pub fn drivers(&self) -> Vec<Arc<Driver<E>>> {
+        self.running.all().iter().map(|hosted| hosted.driver.clone()).collect()
+    }
+
+    /// Starts and stops engines as this node gains and loses the leadership of shards, until the node stops. `gauges`
+    /// are the names of the metrics for [`Driver::counts`].
+    pub async fn run(&self, gauges: [&'static str; 3], stopping: &CancellationToken) {
+        let mut every = AlignedTimer::new(LEADERSHIP_INTERVAL);
+        let follow = async {
+            loop {
+                every.tick().await;
+                // Engines need the cluster's time first, since deadlines are computed from it.
+                if self.client.get().is_none()
+                    && let (Ok(client), Ok(now)) = (self.node.client.get().await, self.node.rows.now().await)
+                {
+                    E::note_time(&self.clock, now);
+                    self.client.get_or_init(|| client);
+                }
+                let mut led = self.node.rows.replicas_in(&saga_range());
+                led.retain(|replica| self.engine_on(replica).is_ok());
+                let led: Vec<_> = led.iter().map(|replica| engine_key(replica)).collect();
+                self.running.retain(|key| led.contains(key));
+                let counts: Vec<_> = self.drivers().iter().map(|driver| driver.counts()).collect();
+                for (index, name) in gauges.into_iter().enumerate() {
+                    metrics::gauge!(name)
+                        .set(counts.iter().map(|counts| counts[index]).sum::<usize>() as f64);
+                }
+            }
+        };
+        stopping.run_until_cancelled(follow).await;
+        self.running.close();
+    }
+
+    /// Prepares for a transaction with rows from a backup. `writes` must be sorted.
+    pub fn before_restore(&self, writes: &mut Vec<TxnWrite>) -> Result<()> {
+        if let Some(key) = writes.first().map(TxnWrite::key).filter(|key| saga_range().contains(key)) {
+            // The engine must not see incomplete processes. Its successor waits until the restore has finished.
+            let shard = self.node.rows.containing(key)?.group().id();
+            self.running.retain(|(id, _)| *id != shard);
+        }
+        E::ROWS.mark_restored(writes);
+        Ok(())
+    }
+}
+
+struct LedShardStore {
+    rows: InternalRows,
+    client: Client,
+    replica: Arc<Replica>,
+    pages: FairTurns,
+}
+
+#[async_trait::async_trait]
+impl ShardStore for LedShardStore {
+    async fn now(&self) -> Result<Timestamp> {
+        self.rows.now().await
+    }
+
+    async fn recent(&self) -> Result<Timestamp> {
+        let (recent, closed) = (self.rows.recent(MAX_RECENT_AGE).await?, self.replica.closed_ts());
+        Ok(if recent.ms() <= closed.ms() + MAX_CLOSED_LAG_MS { closed } else { recent })
+    }
+
+    async fn read(&self, keys: &[Bytes], at: ReadAt) -> Result<(Timestamp, Vec<Option<Record>>)> {
+        self.rows.read(keys, at, Instant::now() + TIMEOUT).await
+    }
+
+    async fn page(
+        &self,
+        range: KeyRange,
+        at: Timestamp,
+        max_rows: usize,
+    ) -> Result<(StoredRows, Option<Bytes>)> {
+        let _turn = self.pages.acquire(&CallMemory::current()).await;
+        let deadline = Instant::now() + TIMEOUT;
+        let page =
+            self.rows.page(range, Direction::Forward, ReadAt::Snapshot(at), max_rows, deadline).await?;
+        Ok((page.rows, page.next))
+    }
+
+    async fn commit(&self, start: Timestamp, reads: Vec<Bytes>, writes: Vec<TxnWrite>) -> Result<Timestamp> {
+        self.rows.commit(start, reads, writes, Instant::now() + TIMEOUT).await
+    }
+
+    fn subscribe(&self, filter: fn(&[u8]) -> bool) -> BoxStream<'static, (Bytes, bool)> {
+        let mut changes = self.replica.group().replica().subscribe_to_keys(filter);
+        let changes = futures::stream::poll_fn(move |context| changes.poll_recv(context));
+        changes.map(|change| (change.key, change.is_deleted)).boxed()
+    }
+
+    async fn is_restoring(&self) -> Result<bool> {
+        Ok(self.client.restore_progress().await?.is_some())
+    }
+}

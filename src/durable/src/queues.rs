@@ -1,0 +1,445 @@
+//! Task queues: ready tasks that wait for workers, and workers that wait for tasks.
+//!
+//! Tasks with a higher priority are dispatched first, and then the oldest ones. A queue may have a rate limit. Its
+//! stored tasks are only read when a worker asks for them.
+//!
+//! ```text
+//!  push(a, 0)  push(b, 5)        poll(worker 1)         poll(worker 2)    poll(worker 3)
+//!       |           |                  |                      |                 |
+//!       v           v                  v                      v                 v
+//!  ready: [b, a]                  takes b                takes a           waits as a poller
+//!                                                                                ^
+//!  push(c, 0) ------------------------- match_pollers pairs them ----------------+
+//! ```
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::{Mutex as AsyncMutex, Notify, mpsc, oneshot};
+use tokio::time::{Duration, Instant, timeout};
+
+use crate::agenda::{ProcessRows, ReadyTask, parse_task, partition, row_key};
+use crate::pollers::{MAX_BATCH_BYTES, PolledTasks, Poller, Pollers, charge_tasks};
+use crate::store::EngineShard;
+use crate::window::{ListWindow, MAX_WINDOW_BYTES, WindowEntry, read_pages};
+use kvorum_memory::CallMemory;
+use kvorum_pacing::{Backoff, RateLimiter};
+use kvorum_types::{Error, KeyRange, Result};
+
+pub const MAX_POLLERS: usize = 4_096;
+/// Unused queues are removed when there are this many queues, and twice as many as after the last time.
+pub const SWEEP_QUEUES: usize = 1_024;
+const MAX_COUNTED_TASKS: usize = 100_000;
+
+/// The key of a process, and the number of its task.
+pub type QueuedTask = (Bytes, u64);
+
+/// The immediate result of a poll. A poll takes no task if none is ready, or if the rate limit is reached.
+pub enum PollResult<M> {
+    /// The tasks that were taken from the queue, if any. The caller must dispatch them.
+    Ready(Vec<QueuedTask>),
+    /// No task was taken, so the worker waits. Call [`TaskQueues::end_poll`] after the first task.
+    Wait(PolledTasks<M>),
+}
+
+/// A worker's offer to run one task. If it is dropped unused, the worker can get another task, and the offer doesn't
+/// count towards the rate limit.
+pub struct TaskOffer<M> {
+    queues: Arc<TaskQueues<M>>,
+    poller: Poller<M>,
+    is_used: bool,
+}
+
+impl<M> TaskOffer<M> {
+    pub fn queue(&self) -> &str {
+        &self.poller.queue
+    }
+
+    /// The worker's name, for display.
+    pub fn worker(&self) -> &str {
+        &self.poller.worker
+    }
+
+    /// Returns the task if the worker has disconnected.
+    pub(crate) fn send(mut self, task: M) -> Option<M> {
+        let unsent = self.poller.send.send(task).err();
+        self.is_used = unsent.is_none();
+        unsent.map(|unsent| unsent.0)
+    }
+}
+
+impl<M> Drop for TaskOffer<M> {
+    fn drop(&mut self) {
+        if !self.is_used {
+            self.queues.change(&self.poller.queue, |queue| {
+                queue.refund();
+                queue.pollers.give_back(&self.poller);
+            });
+        }
+    }
+}
+
+struct TaskQueue<M> {
+    ready: ListWindow,
+    /// Locked while stored tasks are being read.
+    reading: Arc<AsyncMutex<()>>,
+    pollers: Pollers<M>,
+    /// The callers of [`TaskQueues::watch`] that wait until they can take a task.
+    watchers: VecDeque<oneshot::Sender<()>>,
+    limit: Option<RateLimiter>,
+}
+
+impl<M> TaskQueue<M> {
+    /// Returns the time until the rate limit permits another task, or `None` if it does now.
+    fn delay(&self) -> Option<Duration> {
+        self.limit.as_ref()?.check(1, Instant::now().into_std()).err()
+    }
+
+    /// Counts one task. Returns false if the rate limit permits no further task now.
+    fn admit(&mut self) -> bool {
+        self.limit.as_mut().is_none_or(|limit| limit.take(1, Instant::now().into_std()).is_ok())
+    }
+
+    fn refund(&mut self) {
+        if let Some(limit) = &mut self.limit {
+            limit.refund(1);
+        }
+    }
+
+    fn take_poller(&mut self, name: &str, size_bytes: u64) -> Option<Poller<M>> {
+        let poller = self.pollers.take(name, size_bytes)?;
+        if self.admit() {
+            return Some(poller);
+        }
+        self.pollers.give_back(&poller);
+        None
+    }
+
+    fn pop(&mut self, rows: ProcessRows) -> Option<QueuedTask> {
+        let (position, entry) = self.ready.pop()?;
+        parse_task(&position).map(|(name, number)| (row_key(entry.partition, &[rows.open], name), number))
+    }
+
+    fn may_have_tasks(&self) -> bool {
+        self.ready.lower_bound().is_some()
+    }
+
+    fn has_waiters(&self) -> bool {
+        !(self.pollers.is_empty() && self.watchers.is_empty())
+    }
+
+    fn is_used(&mut self) -> bool {
+        self.pollers.remove_closed();
+        self.watchers.retain(|watcher| !watcher.is_closed());
+        self.ready.count() > 0
+            || self.has_waiters()
+            || self.limit.is_some()
+            || Arc::strong_count(&self.reading) > 1
+    }
+}
+
+/// All task queues of a driver. `M` is the message for a worker.
+pub struct TaskQueues<M> {
+    shard: EngineShard,
+    rows: ProcessRows,
+    inner: Mutex<QueuesState<M>>,
+    /// Notified when a waiting worker may be able to get a task.
+    match_possible: Notify,
+}
+
+struct QueuesState<M> {
+    queues: HashMap<String, TaskQueue<M>>,
+    /// The window of a queue that is not in memory.
+    initial: ListWindow,
+    has_dropped_tasks: bool,
+    /// The total size of all windows.
+    size_bytes: usize,
+    sweep_count: usize,
+    is_closed: bool,
+}
+
+/// The result of an attempt to pair ready tasks with waiting workers.
+pub struct TaskMatches<M> {
+    pub pairs: Vec<(QueuedTask, Poller<M>)>,
+    /// The queues whose next tasks must be read first.
+    unread: Vec<String>,
+    /// The time after which a rate limit permits further tasks.
+    pub delay: Option<Duration>,
+}
+
+impl<M> TaskQueues<M> {
+    pub(crate) fn new(shard: EngineShard, rows: ProcessRows) -> Arc<Self> {
+        let state = QueuesState {
+            queues: HashMap::new(),
+            initial: ListWindow::unread(shard.partitions()),
+            has_dropped_tasks: false,
+            size_bytes: 0,
+            sweep_count: SWEEP_QUEUES,
+            is_closed: false,
+        };
+        Arc::new(Self { shard, rows, inner: Mutex::new(state), match_possible: Notify::new() })
+    }
+
+    /// Changes a queue, which is created if necessary.
+    fn change<T>(&self, name: &str, change: impl FnOnce(&mut TaskQueue<M>) -> T) -> T {
+        let inner = &mut *self.inner.lock();
+        let queue = inner.queues.entry(name.to_owned()).or_insert_with(|| TaskQueue {
+            ready: inner.initial.clone(),
+            reading: Arc::default(),
+            pollers: Pollers::default(),
+            watchers: VecDeque::new(),
+            limit: None,
+        });
+        inner.size_bytes -= queue.ready.size_bytes();
+        let result = change(queue);
+        inner.size_bytes += queue.ready.size_bytes();
+        if inner.is_closed {
+            queue.pollers.clear();
+            queue.watchers.clear();
+        }
+        if queue.has_waiters() && queue.may_have_tasks() {
+            self.match_possible.notify_one();
+        }
+        self.limit_memory(inner);
+        result
+    }
+
+    fn limit_memory(&self, inner: &mut QueuesState<M>) {
+        if inner.size_bytes > MAX_WINDOW_BYTES {
+            inner.size_bytes = 0;
+            for queue in inner.queues.values_mut() {
+                queue.ready.halve();
+                inner.size_bytes += queue.ready.size_bytes();
+            }
+            (inner.initial, inner.has_dropped_tasks) = (ListWindow::unread(self.shard.partitions()), true);
+        }
+        if inner.queues.len() >= inner.sweep_count {
+            inner.queues.retain(|_, queue| queue.is_used());
+            inner.sweep_count = SWEEP_QUEUES.max(2 * inner.queues.len());
+        }
+    }
+
+    pub(crate) fn skip_initial_read(&self) {
+        let mut inner = self.inner.lock();
+        if !inner.has_dropped_tasks {
+            inner.initial.skip_initial_read();
+            for queue in inner.queues.values_mut() {
+                queue.ready.skip_initial_read();
+            }
+        }
+    }
+
+    /// Adds a task to one of its queues. `is_stored` says whether it has a row in this queue.
+    pub fn push(&self, queue: &str, process: &[u8], number: u64, task: &ReadyTask, is_stored: bool) {
+        let entry = WindowEntry { partition: partition(process), size_bytes: task.size_bytes, is_stored };
+        self.change(queue, |queue| queue.ready.insert(task.position(process, number), entry));
+    }
+
+    pub fn remove(&self, process: &[u8], number: u64, task: &ReadyTask) {
+        for queue in task.queues() {
+            self.change(queue, |queue| queue.ready.remove(&task.position(process, number)));
+        }
+    }
+
+    /// Reads stored tasks until the first task of a queue is known.
+    pub(crate) async fn read_next(&self, name: &str) -> Result<()> {
+        let Some(reading) = self.change(name, |queue| queue.ready.must_read().then(|| queue.reading.clone()))
+        else {
+            return Ok(());
+        };
+        let _turn = reading.lock().await;
+        while let Some(cursors) =
+            self.change(name, |queue| queue.ready.must_read().then(|| queue.ready.begin_read(|_| true)))
+        {
+            let pages = read_pages(&*self.shard.store, &self.rows.queue_list(name), cursors, None).await?;
+            self.change(name, |queue| queue.ready.finish_read(pages));
+        }
+        Ok(())
+    }
+
+    /// Takes up to `max` tasks for a worker. If no task can be taken and `may_wait` is true, the worker is
+    /// added to the queue's pollers. The memory for the tasks counts towards the current call.
+    pub(crate) fn poll(&self, name: &str, worker: &str, max: usize, may_wait: bool) -> Result<PollResult<M>> {
+        self.change(name, |queue| {
+            let (mut taken, mut total_bytes) = (Vec::new(), 0_u64);
+            while let Some((_, WindowEntry { size_bytes, .. })) = queue.ready.first() {
+                total_bytes += size_bytes;
+                let is_too_much = !taken.is_empty() && total_bytes > MAX_BATCH_BYTES;
+                if taken.len() >= max || is_too_much || !queue.admit() {
+                    break;
+                }
+                match charge_tasks(&CallMemory::current(), size_bytes).inspect_err(|_| queue.refund()) {
+                    Ok(()) => taken.extend(queue.pop(self.rows)),
+                    Err(error) if taken.is_empty() => return Err(error),
+                    Err(_) => break,
+                }
+            }
+            if !taken.is_empty() || !may_wait {
+                return Ok(PollResult::Ready(taken));
+            }
+            queue.pollers.remove_closed();
+            if queue.pollers.len() >= MAX_POLLERS {
+                return Err(Error::overloaded(format!(
+                    "too many workers are waiting on queue {}; let each worker request more tasks at once",
+                    name.escape_debug()
+                )));
+            }
+            Ok(PollResult::Wait(queue.pollers.wait(worker, max)))
+        })
+    }
+
+    /// Ends a waiting poll. It still receives the tasks that are already being dispatched to it.
+    pub(crate) fn end_poll(&self, queue: &str, polled: &PolledTasks<M>) {
+        self.change(queue, |queue| queue.pollers.end(polled));
+    }
+
+    /// Returns a receiver that resolves when a task can be taken from a queue. It fails when the driver stops.
+    ///
+    /// A queue has at most 4,096 watchers. When this limit is reached, the oldest watcher is
+    /// dropped, because its worker may have disconnected unnoticed.
+    pub(crate) fn watch(&self, queue: &str) -> oneshot::Receiver<()> {
+        let (send, receive) = oneshot::channel();
+        self.change(queue, |queue| {
+            if queue.ready.first().is_some() && queue.delay().is_none() {
+                // Can't fail: the receiver exists.
+                let _ = send.send(());
+                return;
+            }
+            queue.watchers.retain(|watcher| !watcher.is_closed());
+            if queue.watchers.len() >= MAX_POLLERS {
+                queue.watchers.pop_front();
+            }
+            queue.watchers.push_back(send);
+        });
+        receive
+    }
+
+    pub(crate) fn offer(self: &Arc<Self>, poller: Poller<M>) -> TaskOffer<M> {
+        TaskOffer { queues: self.clone(), poller, is_used: false }
+    }
+
+    /// Returns a waiting worker for a task that has just become ready, so that the task can be dispatched
+    /// without being queued. Returns `None` if no worker is waiting, if the rate limit is reached, or if
+    /// other tasks are queued, because they come first.
+    pub fn waiting_offer(self: &Arc<Self>, name: &str, size_bytes: u64) -> Option<TaskOffer<M>> {
+        let poller = self.change(name, |queue| {
+            if queue.may_have_tasks() { None } else { queue.take_poller(name, size_bytes) }
+        });
+        Some(self.offer(poller?))
+    }
+
+    /// Like [`waiting_offer`](Self::waiting_offer), for a worker that asks for a task together with its report about
+    /// the previous one.
+    pub fn direct_offer(
+        self: &Arc<Self>,
+        name: &str,
+        worker: &str,
+        send: &mpsc::UnboundedSender<M>,
+    ) -> Option<TaskOffer<M>> {
+        let is_admitted = self.change(name, |queue| !queue.may_have_tasks() && queue.admit());
+        is_admitted.then(|| self.offer(Poller::direct(name, worker, send)))
+    }
+
+    pub(crate) fn match_pollers(&self) -> TaskMatches<M> {
+        let inner = &mut *self.inner.lock();
+        let mut matches = TaskMatches { pairs: Vec::new(), unread: Vec::new(), delay: None };
+        for (name, queue) in inner.queues.iter_mut().filter(|(_, queue)| queue.has_waiters()) {
+            inner.size_bytes -= queue.ready.size_bytes();
+            let mut delay = queue.delay();
+            while delay.is_none()
+                && let Some((_, first)) = queue.ready.first()
+                && let Some(poller) = queue.take_poller(name, first.size_bytes)
+            {
+                matches.pairs.extend(queue.pop(self.rows).map(|task| (task, poller)));
+                delay = queue.delay();
+            }
+            inner.size_bytes += queue.ready.size_bytes();
+            if !queue.may_have_tasks() {
+                continue;
+            }
+            if queue.ready.must_read() {
+                matches.unread.push(name.clone());
+            } else if let Some(delay) = delay {
+                matches.delay = Some(delay.min(matches.delay.unwrap_or(delay)));
+            } else {
+                for watcher in queue.watchers.drain(..) {
+                    // The worker may have disconnected.
+                    let _ = watcher.send(());
+                }
+            }
+        }
+        matches
+    }
+
+    /// Waits until ready tasks can be paired with waiting workers, and returns the pairs.
+    pub(crate) async fn next_matches(&self) -> Vec<(QueuedTask, Poller<M>)> {
+        loop {
+            let TaskMatches { pairs, unread, delay } = self.match_pollers();
+            for name in &unread {
+                Backoff::BACKGROUND.until_ok("read the next tasks", || self.read_next(name)).await;
+            }
+            match delay {
+                _ if !pairs.is_empty() => return pairs,
+                Some(delay) => _ = timeout(delay, self.match_possible.notified()).await,
+                None => self.match_possible.notified().await,
+            }
+        }
+    }
+
+    /// Returns the number of a queue's tasks that are in memory.
+    pub fn known_backlog(&self, queue: &str) -> usize {
+        self.inner.lock().queues.get(queue).map_or(0, |queue| queue.ready.count())
+    }
+
+    /// Counts the ready tasks of a queue, up to about 100,000.
+    pub async fn count_backlog(&self, name: &str) -> Result<usize> {
+        if let Some(count) = self.change(name, |queue| queue.ready.is_complete().then(|| queue.ready.count()))
+        {
+            return Ok(count);
+        }
+        let (at, mut count) = (self.shard.store.now().await?, 0);
+        for partition in self.shard.partitions() {
+            let mut range =
+                Some(KeyRange::prefix(row_key(partition as u8, &self.rows.queue_list(name), &[])));
+            while count < MAX_COUNTED_TASKS
+                && let Some(rows) = self.shard.store.next_page(&mut range, at, 1_000).await?
+            {
+                count += rows.len();
+            }
+        }
+        Ok(count)
+    }
+
+    /// Sets the maximum number of tasks that are dispatched per second. `None` removes the limit.
+    pub fn set_limit(&self, queue: &str, rate_per_s: Option<f64>) {
+        self.change(queue, |queue| {
+            // A new limit begins with one token.
+            let mut limit = queue.limit.take().unwrap_or_else(|| RateLimiter::per_second(1.0));
+            if let Some(rate_per_s) = rate_per_s {
+                limit.set_rate(rate_per_s, Instant::now().into_std());
+                queue.limit = Some(limit);
+            }
+        });
+    }
+
+    pub fn remove_poller(&self, queue: &str, worker: &str) {
+        self.change(queue, |queue| queue.pollers.remove_worker(worker));
+    }
+
+    /// Disconnects all waiting workers, and those that would have to wait from now on.
+    pub(crate) fn close(&self) {
+        let mut inner = self.inner.lock();
+        inner.is_closed = true;
+        for queue in inner.queues.values_mut() {
+            queue.pollers.clear();
+            queue.watchers.clear();
+        }
+    }
+
+    /// Returns the number of tasks in memory for each queue.
+    pub(crate) fn counts(&self) -> Vec<usize> {
+        self.inner.lock().queues.values().map(|queue| queue.ready.count()).collect()
+    }
+}

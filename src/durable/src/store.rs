@@ -1,0 +1,88 @@
+//! The rows of the shard that a driver works on.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::stream::BoxStream;
+
+use kvorum_types::codec::keyspace::saga_prefix;
+use kvorum_types::{KeyRange, ReadAt, Record, Result, Timestamp, TxnWrite};
+
+const DELETIONS_PER_TXN: usize = 1_000;
+
+pub type StoredRows = Vec<(Bytes, Record)>;
+
+/// Each read and commit has a time limit of some seconds.
+#[async_trait::async_trait]
+pub trait ShardStore: Send + Sync {
+    /// Returns a new timestamp.
+    async fn now(&self) -> Result<Timestamp>;
+
+    /// Returns a timestamp that may be a few seconds old, but at which reads are cheap.
+    async fn recent(&self) -> Result<Timestamp>;
+
+    /// Reads several keys at the same timestamp, and also returns this timestamp.
+    async fn read(&self, keys: &[Bytes], at: ReadAt) -> Result<(Timestamp, Vec<Option<Record>>)>;
+
+    /// Reads the first rows of a range: at most `max_rows`, and about 1 MiB. Also returns the key at which the next page
+    /// begins. A page without rows isn't necessarily the last one: it may have covered only deleted rows.
+    async fn page(
+        &self,
+        range: KeyRange,
+        at: Timestamp,
+        max_rows: usize,
+    ) -> Result<(StoredRows, Option<Bytes>)>;
+
+    /// Commits a transaction. Fails with `Conflict` if one of the keys `reads` has changed after `start`.
+    async fn commit(&self, start: Timestamp, reads: Vec<Bytes>, writes: Vec<TxnWrite>) -> Result<Timestamp>;
+
+    /// Returns the keys that change from now on and match `filter`, each with true if it was deleted. The stream ends if
+    /// its reader falls too far behind.
+    fn subscribe(&self, filter: fn(&[u8]) -> bool) -> BoxStream<'static, (Bytes, bool)>;
+
+    /// Whether a backup is being restored.
+    async fn is_restoring(&self) -> Result<bool>;
+}
+
+impl dyn ShardStore {
+    /// Reads the page that begins `range`, and removes it from `range`. Returns `None` after the last page.
+    pub async fn next_page(
+        &self,
+        range: &mut Option<KeyRange>,
+        at: Timestamp,
+        max_rows: usize,
+    ) -> Result<Option<StoredRows>> {
+        let Some(rest) = range.take() else { return Ok(None) };
+        let (rows, next) = self.page(rest.clone(), at, max_rows).await?;
+        *range = next.filter(|next| rest.contains(next)).map(|next| KeyRange::new(next, rest.end));
+        Ok(Some(rows))
+    }
+
+    /// Deletes a range in several transactions. Each fails if one of the keys `guards` has changed after `at`.
+    pub async fn delete_range(&self, range: KeyRange, at: Timestamp, guards: &[Bytes]) -> Result<()> {
+        let mut range = Some(range);
+        while let Some(rows) = self.next_page(&mut range, at, DELETIONS_PER_TXN).await? {
+            let writes: Vec<_> = rows.into_iter().map(|(key, _)| TxnWrite::Delete { key }).collect();
+            if !writes.is_empty() {
+                self.commit(at, guards.to_vec(), writes).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A shard that this node leads. After a split or a merge, new drivers take over.
+#[derive(Clone)]
+pub struct EngineShard {
+    pub store: Arc<dyn ShardStore>,
+    pub keys: KeyRange,
+}
+
+impl EngineShard {
+    pub fn partitions(&self) -> Range<u16> {
+        let mut own = (0..=u8::MAX).filter(|partition| self.keys.contains(&saga_prefix(*partition, 0)));
+        let first = own.next().map(u16::from);
+        first.map_or(0..0, |first| first..own.next_back().map_or(first, u16::from) + 1)
+    }
+}

@@ -1,0 +1,183 @@
+//! Takeovers, order, memory and failures.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt;
+
+use super::support::{HOUR_MS, Job, Jobs, NOW_MS, TestStore, key, until};
+use crate::window::MAX_WINDOW_BYTES;
+use crate::{EngineClock, ProcessEngine, Timers};
+use kvorum_types::KeyRange;
+use kvorum_types::codec::keyspace::{saga_range, saga_shard_starts};
+
+const PATIENCE: Duration = Duration::from_secs(120);
+
+fn store_with(count: u64, job: impl Fn(u64) -> Job) -> Arc<TestStore> {
+    let store = Arc::<TestStore>::default();
+    for number in 0..count {
+        store.replace(&number.to_string(), Job::default(), job(number));
+    }
+    store
+}
+
+/// Half of the open jobs sleep, and the others wait for a worker.
+async fn rows_read_before_the_first_timer(open: u64) -> usize {
+    let store =
+        store_with(open, |n| if n % 2 == 0 { Job::sleeping(NOW_MS + HOUR_MS + n) } else { Job::ready(n) });
+    store.replace("first", Job::default(), Job::sleeping(NOW_MS + 100));
+    let jobs = Jobs::lead(&store).await;
+    until(|| *jobs.fired.lock() == [key("first")]).await;
+    store.0.lock().rows_read
+}
+
+#[tokio::test]
+async fn the_first_timer_needs_no_more_rows_with_200_000_open_processes_than_with_200() {
+    let few = rows_read_before_the_first_timer(200).await;
+    assert_eq!(rows_read_before_the_first_timer(200_000).await, few);
+    assert!(few < 10, "{few} rows");
+}
+
+#[tokio::test]
+async fn a_new_leader_serves_tasks_by_priority_and_then_oldest_first() {
+    const COUNT: u64 = 8_000;
+    let store = store_with(COUNT, |n| Job { priority: n % 2, ..Job::ready(1 + n) });
+    let jobs = Jobs::lead(&store).await;
+    jobs.change(&key("newest"), |job| *job = Job::ready(NOW_MS)).await.expect("started");
+    assert_eq!(jobs.driver.queues.count_backlog("q").await.expect("counted"), COUNT as usize + 1);
+    for number in (1..COUNT).step_by(2).chain((0..COUNT).step_by(2)) {
+        assert_eq!(jobs.poll(Duration::ZERO).await, Some(key(&number.to_string())));
+    }
+    assert_eq!(
+        (jobs.poll(Duration::ZERO).await, jobs.poll(Duration::ZERO).await),
+        (Some(key("newest")), None)
+    );
+    assert!(store.0.lock().values.is_empty());
+}
+
+#[tokio::test]
+async fn timers_and_tasks_that_do_not_fit_into_memory_are_read_again() {
+    const COUNT: usize = 6_000;
+    const NAME_BYTES: usize = 1_000;
+    let (store, key) = (Arc::default(), |number: usize| key(&format!("{number:NAME_BYTES$}")));
+    let jobs = Jobs::lead(&store).await;
+    for number in (0..COUNT).map(|nth| nth * 7 % COUNT) {
+        let new = Job { due_ms: NOW_MS + HOUR_MS + number as u64, ..Job::ready(1 + number as u64) };
+        jobs.change(&key(number), |job| *job = new).await.expect("started");
+    }
+    let [processes, timers, tasks] = jobs.driver.counts();
+    assert!(
+        processes <= 4_096 && timers.max(tasks) <= MAX_WINDOW_BYTES / NAME_BYTES,
+        "{processes} {timers} {tasks}"
+    );
+    for number in 0..COUNT {
+        assert_eq!(jobs.poll(Duration::ZERO).await, Some(key(number)));
+    }
+    jobs.driver.clock.advance_to(NOW_MS + 2 * HOUR_MS);
+    // The driver notices the jump of its clock at the next earlier timer.
+    jobs.change(&key(COUNT), |job| *job = Job::sleeping(NOW_MS)).await.expect("started");
+    until(|| jobs.fired.lock().len() == COUNT + 1).await;
+    assert!(store.0.lock().values.is_empty());
+}
+
+#[tokio::test]
+async fn timers_and_tasks_survive_a_split_and_a_merge() {
+    let store = store_with(600, |n| Job { due_ms: NOW_MS, ..Job::ready(1 + n) });
+    let half = KeyRange::new(saga_range().start, saga_shard_starts(2).pop());
+    let (left, right): (Vec<Bytes>, Vec<Bytes>) =
+        (0..600).map(|n| key(&n.to_string())).partition(|key| half.contains(key));
+    for (keys, expected) in [(half, left), (saga_range(), right)] {
+        let jobs = Jobs::lead_range(&store, keys).await;
+        until(|| jobs.fired.lock().len() == expected.len()).await;
+        for key in expected.into_iter().map(Some).chain([None]) {
+            assert_eq!(jobs.poll(Duration::ZERO).await, key);
+        }
+        jobs.driver.stop();
+    }
+    assert!(store.0.lock().values.is_empty());
+}
+
+#[tokio::test]
+async fn two_leaders_fire_each_timer_once() {
+    let store = store_with(500, |n| Job::sleeping(NOW_MS + n % 50));
+    let (old, new) = tokio::join!(Jobs::lead(&store), Jobs::lead(&store));
+    let fired = || old.fired.lock().len() + new.fired.lock().len();
+    until(|| store.0.lock().values.is_empty() && fired() >= 500).await;
+    assert_eq!(fired(), 500);
+}
+
+#[tokio::test]
+async fn the_changes_of_other_writers_are_noticed() {
+    let (store, late) = (Arc::default(), Job::sleeping(NOW_MS + HOUR_MS));
+    let jobs = Jobs::lead(&store).await;
+    jobs.change(&key("cached"), |job| *job = late).await.expect("started");
+    store.replace("cached", late, Job::sleeping(NOW_MS + 50));
+    store.replace("new", Job::default(), Job::ready(1));
+    assert_eq!(jobs.poll(PATIENCE).await, Some(key("new")));
+    until(|| store.0.lock().values.is_empty() && jobs.driver.counts() == [0; 3]).await;
+}
+
+#[tokio::test]
+async fn processes_from_a_backup_without_agendas_continue() {
+    let store = Arc::<TestStore>::default();
+    let mut writes = vec![Job::sleeping(NOW_MS + 50).head(&key("timer")), Job::ready(1).head(&key("task"))];
+    // The backup may have been made soon after another restore.
+    Jobs::ROWS.mark_restored(&mut writes);
+    Jobs::ROWS.mark_restored(&mut writes);
+    assert_eq!(writes.len(), 4);
+    store.write(writes);
+    let first = Jobs::lead(&store).await;
+    until(|| first.fired.lock().len() == 1 && first.driver.queues.known_backlog("q") == 1).await;
+    first.driver.stop();
+    assert_eq!(Jobs::lead(&store).await.poll(Duration::ZERO).await, Some(key("task")));
+    assert!(store.0.lock().values.is_empty());
+}
+
+#[tokio::test]
+async fn no_task_is_lost_if_a_commit_fails_or_a_worker_disconnects() {
+    let store = Arc::default();
+    let jobs = Jobs::lead(&store).await;
+    store.0.lock().failure = Some(true);
+    jobs.change(&key("a"), |job| *job = Job::ready(1)).await.expect_err("the reply is lost");
+    until(|| jobs.driver.queues.known_backlog("q") == 1).await;
+    assert!(jobs.poll(PATIENCE).now_or_never().is_none());
+    until(|| jobs.driver.queues.known_backlog("q") == 1).await;
+    store.0.lock().failure = Some(false);
+    assert_eq!(jobs.poll(PATIENCE).await, Some(key("a")));
+}
+
+#[tokio::test]
+async fn a_step_that_renews_a_timeout_reads_nothing_and_writes_only_the_head() {
+    let store = Arc::default();
+    let jobs = Jobs::lead(&store).await;
+    let step = async |steps| {
+        let due_ms = (NOW_MS + HOUR_MS).next_multiple_of(1 << 16) + steps;
+        jobs.change(&key("a"), |job| *job = Job { steps, ..Job::sleeping(due_ms) }).await.expect("stepped");
+        let rows = store.0.lock();
+        (rows.rows_read, rows.rows_written, rows.commits)
+    };
+    let (read, written, commits) = step(1).await;
+    assert_eq!(step(2).await, (read, written + 1, commits + 1));
+    // The row of this timeout is due early, but the timeout is not.
+    let due_ms = jobs.driver.clock.now_ms() + 50;
+    jobs.change(&key("a"), |job| job.due_ms = due_ms).await.expect("stepped");
+    until(|| store.0.lock().values.is_empty()).await;
+}
+
+#[tokio::test]
+async fn each_transient_timer_is_returned_once_in_order_of_its_due_time() {
+    let (timers, store, clock) = (Timers::default(), TestStore::default(), EngineClock::new(false));
+    for (name, hours) in [("b", Some(20)), ("a", Some(30)), ("c", Some(10)), ("c", Some(25)), ("b", None)] {
+        timers.set(&key(name), hours.map(|hours| hours * HOUR_MS));
+    }
+    assert_eq!((timers.first_ms(), timers.count()), (Some(25 * HOUR_MS), 2));
+    for (hours, expected) in [(24, None), (40, Some("c")), (40, Some("a")), (40, None)] {
+        clock.advance_to(hours * HOUR_MS);
+        assert_eq!(
+            timers.pop_due(&store, &clock).await.expect("no read").map(|due| due.key),
+            expected.map(key)
+        );
+    }
+    assert_eq!(timers.first_ms(), None);
+}

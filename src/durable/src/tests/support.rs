@@ -1,0 +1,283 @@
+//! A store in memory, and *jobs*: processes that have at most one timer and one task.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::channel::mpsc;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use parking_lot::Mutex;
+
+use crate::*;
+use kvorum_memory::MemoryLimit;
+use kvorum_types::codec::keyspace::{saga_range, saga_row};
+use kvorum_types::{Conflict, ConflictReason, Error, KeyRange, ReadAt, Record, Result, Timestamp, TxnWrite};
+
+pub const HOUR_MS: u64 = 3_600_000;
+pub const NOW_MS: u64 = 1_000 * HOUR_MS;
+
+type Subscriber = (fn(&[u8]) -> bool, mpsc::UnboundedSender<(Bytes, bool)>);
+
+#[derive(Default)]
+pub struct Rows {
+    pub values: BTreeMap<Bytes, Record>,
+    deleted: HashMap<Bytes, Timestamp>,
+    subscribers: Vec<Subscriber>,
+    pub commits: u64,
+    pub rows_read: usize,
+    pub rows_written: usize,
+    /// If set, the next commit fails. The value says whether it takes effect anyway.
+    pub failure: Option<bool>,
+}
+
+/// Keeps no old versions: each read returns the latest rows.
+#[derive(Default)]
+pub struct TestStore(pub Mutex<Rows>);
+
+impl TestStore {
+    pub fn write(&self, writes: Vec<TxnWrite>) -> Timestamp {
+        let mut rows = self.0.lock();
+        rows.commits += 1;
+        rows.rows_written += writes.len();
+        let ts = Timestamp(rows.commits);
+        for write in writes {
+            let key = write.key().clone();
+            let is_deleted = matches!(write, TxnWrite::Delete { .. });
+            rows.subscribers.retain(|(filter, send)| {
+                !filter(&key) || send.unbounded_send((key.clone(), is_deleted)).is_ok()
+            });
+            if let TxnWrite::Put { value, .. } = write {
+                rows.values.insert(key, Record { value, commit_ts: ts, create_ts: ts, version: 1, lease: 0 });
+            } else {
+                rows.values.remove(&key);
+                rows.deleted.insert(key, ts);
+            }
+        }
+        ts
+    }
+
+    /// Changes a job as a user's transaction does.
+    pub fn replace(&self, name: &str, old: Job, new: Job) {
+        let (key, [before, after]) = (key(name), [old, new].map(|job| Driver::<Jobs>::agenda(&job)));
+        let mut writes = vec![new.head(&key)];
+        Jobs::ROWS.write_agenda(&key, &before, &after, &mut writes);
+        self.write(writes);
+    }
+}
+
+#[async_trait::async_trait]
+impl ShardStore for TestStore {
+    async fn now(&self) -> Result<Timestamp> {
+        Ok(Timestamp(self.0.lock().commits))
+    }
+
+    async fn recent(&self) -> Result<Timestamp> {
+        self.now().await
+    }
+
+    async fn read(&self, keys: &[Bytes], _: ReadAt) -> Result<(Timestamp, Vec<Option<Record>>)> {
+        let mut rows = self.0.lock();
+        rows.rows_read += keys.len();
+        Ok((Timestamp(rows.commits), keys.iter().map(|key| rows.values.get(key).cloned()).collect()))
+    }
+
+    async fn page(
+        &self,
+        range: KeyRange,
+        _: Timestamp,
+        max_rows: usize,
+    ) -> Result<(StoredRows, Option<Bytes>)> {
+        let result = {
+            let rows = &mut *self.0.lock();
+            let mut found =
+                rows.values.range(range.start.clone()..).take_while(|(key, _)| range.contains(key));
+            let page: StoredRows =
+                found.by_ref().take(max_rows).map(|(key, row)| (key.clone(), row.clone())).collect();
+            rows.rows_read += page.len();
+            (page, found.next().map(|(key, _)| key.clone()))
+        };
+        tokio::task::yield_now().await;
+        Ok(result)
+    }
+
+    async fn commit(&self, start: Timestamp, reads: Vec<Bytes>, writes: Vec<TxnWrite>) -> Result<Timestamp> {
+        tokio::task::yield_now().await;
+        let mut rows = self.0.lock();
+        let changed_ts =
+            |key| rows.values.get(key).map(|row: &Record| row.commit_ts).or(rows.deleted.get(key).copied());
+        if reads.iter().any(|key| changed_ts(key) > Some(start)) {
+            return Err(Error::conflict(
+                "changed",
+                Conflict { reason: ConflictReason::Changed, key: None, ts: None, is_final: true },
+            ));
+        }
+        let failure = rows.failure.take();
+        drop(rows);
+        let ts = self.write(if failure == Some(false) { Vec::new() } else { writes });
+        tokio::task::yield_now().await;
+        failure.map_or(Ok(ts), |_| Err(Error::undetermined("no reply")))
+    }
+
+    fn subscribe(&self, filter: fn(&[u8]) -> bool) -> BoxStream<'static, (Bytes, bool)> {
+        let (send, changes) = mpsc::unbounded();
+        self.0.lock().subscribers.push((filter, send));
+        changes.boxed()
+    }
+
+    async fn is_restoring(&self) -> Result<bool> {
+        Ok(false)
+    }
+}
+
+/// A time of 0 stands for no timer or no task. A job with neither is deleted.
+#[derive(Clone, Copy, PartialEq, Default)]
+pub struct Job {
+    pub due_ms: u64,
+    pub ready_ms: u64,
+    pub priority: u64,
+    /// After the first step, the timer is a timeout.
+    pub steps: u64,
+}
+
+impl Job {
+    pub fn sleeping(due_ms: u64) -> Self {
+        Self { due_ms, ..Self::default() }
+    }
+
+    pub fn ready(ready_ms: u64) -> Self {
+        Self { ready_ms, ..Self::default() }
+    }
+
+    pub fn head(self, key: &Bytes) -> TxnWrite {
+        if self.due_ms == 0 && self.ready_ms == 0 {
+            return TxnWrite::Delete { key: key.clone() };
+        }
+        let value = [self.due_ms, self.ready_ms, self.priority, self.steps].map(u64::to_be_bytes).concat();
+        TxnWrite::Put { key: key.clone(), value: value.into() }
+    }
+}
+
+pub fn key(name: &str) -> Bytes {
+    saga_row(name, Jobs::ROWS.open, &[])
+}
+
+pub async fn until(condition: impl Fn() -> bool) {
+    let wait = async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(120), wait).await.expect("the condition should become true");
+}
+
+pub struct Jobs {
+    pub driver: Arc<Driver<Self>>,
+    /// The jobs whose timers have fired.
+    pub fired: Mutex<Vec<Bytes>>,
+}
+
+impl Jobs {
+    pub async fn lead(store: &Arc<TestStore>) -> Arc<Self> {
+        Self::lead_range(store, saga_range()).await
+    }
+
+    pub async fn lead_range(store: &Arc<TestStore>, keys: KeyRange) -> Arc<Self> {
+        let caches = CacheBudget::new(&MemoryLimit::new(1 << 28));
+        let driver = Driver::new(EngineShard { store: store.clone(), keys }, EngineClock::new(false), caches);
+        let jobs = driver.attach(Self { driver: driver.clone(), fired: Mutex::default() });
+        tokio::spawn(driver.run());
+        jobs.driver.ready().await;
+        jobs
+    }
+
+    /// Returns whether the job has changed.
+    pub async fn change(&self, key: &Bytes, change: impl Fn(&mut Job) + Sync) -> Result<bool> {
+        let mut operation = |job: &mut Job| {
+            let before = *job;
+            change(job);
+            let writes = Vec::from_iter((*job != before).then(|| job.head(key)));
+            (ProcessChange { writes, ..ProcessChange::default() }, *job != before)
+        };
+        Ok(self.driver.change(key, Freshness::Cached, &mut operation).await?.0)
+    }
+
+    pub async fn poll(&self, wait: Duration) -> Option<Bytes> {
+        let limit =
+            WaitLimit { until: tokio::time::Instant::now() + wait, cancelled: self.driver.stopping.clone() };
+        self.driver.poll("q", "worker", 1, &limit).await.expect("polled").pop()
+    }
+}
+
+#[async_trait::async_trait]
+impl ProcessEngine for Jobs {
+    type State = Job;
+    type Task = Bytes;
+
+    const ROWS: ProcessRows = ProcessRows { open: 1, closed: 2, timer: 3, task: 4 };
+    const RETENTION_INTERVAL: Duration = Duration::from_secs(60);
+
+    fn timer(job: &Job) -> Option<ProcessTimer> {
+        (job.due_ms > 0).then(|| ProcessTimer::at(job.due_ms, job.steps > 0))
+    }
+
+    fn ready_tasks(job: &Job, _: Option<&[u64]>) -> Vec<(u64, ReadyTask)> {
+        let task = ReadyTask {
+            queue: "q".into(),
+            priority: job.priority as u8,
+            ready_ms: job.ready_ms,
+            ..ReadyTask::default()
+        };
+        Vec::from_iter((job.ready_ms > 0).then_some((0, task)))
+    }
+
+    fn is_busy(job: &Job) -> bool {
+        job.ready_ms > 0
+    }
+
+    fn cache_policy(job: &Job, _: u64) -> CachePolicy {
+        if job.due_ms == 0 && job.ready_ms == 0 { CachePolicy::Evict } else { CachePolicy::IfRoom }
+    }
+
+    fn size_bytes(_: &Job) -> usize {
+        size_of::<Job>()
+    }
+
+    async fn load(&self, _: &Bytes, head: Option<&[u8]>, _: Timestamp, _: &mut WorkMemory) -> Result<Job> {
+        let field = |nth: usize| head.map_or(0, |head| u64::from_be_bytes(head.as_chunks().0[nth]));
+        Ok(Job { due_ms: field(0), ready_ms: field(1), priority: field(2), steps: field(3) })
+    }
+
+    async fn tick(&self, key: &Bytes, _: Freshness) -> Result<()> {
+        let now_ms = self.driver.clock.now_ms();
+        if self.change(key, |job| job.due_ms *= u64::from(job.due_ms > now_ms)).await? {
+            self.fired.lock().push(key.clone());
+        }
+        Ok(())
+    }
+
+    async fn dispatch(&self, key: &Bytes, _: u64, offer: TaskOffer<Bytes>) -> Result<()> {
+        if self.change(key, |job| job.ready_ms = 0).await? {
+            self.driver.send_task(key.clone(), offer);
+        }
+        Ok(())
+    }
+
+    async fn take_back(&self, key: Bytes) -> Result<()> {
+        self.change(&key, |job| job.ready_ms = NOW_MS).await.map(drop)
+    }
+
+    fn delivery(self: Arc<Self>, _: &Job) -> Option<BoxFuture<'static, Result<()>>> {
+        None
+    }
+
+    async fn delete_expired(&self) -> Result<()> {
+        Ok(())
+    }
+
+    fn note_time(clock: &EngineClock, _: Timestamp) {
+        clock.advance_to(NOW_MS);
+    }
+}

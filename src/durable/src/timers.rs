@@ -1,0 +1,168 @@
+//! Timers: when each process is next due.
+//!
+//! *Stored* timers are rows, of which the next ones are in memory. *Transient* timers exist only in memory. They repeat
+//! failed work, and wake the processes whose stored time has passed, for example because of heartbeats.
+
+use std::collections::{BTreeSet, HashMap};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Duration, timeout};
+
+use crate::agenda::{RESTORED_MS, parse_timer, partition, row_key, timer_position};
+use crate::clock::EngineClock;
+use crate::store::{EngineShard, ShardStore};
+use crate::window::{ListWindow, MAX_WINDOW_BYTES, WindowEntry, read_pages};
+use kvorum_pacing::Backoff;
+use kvorum_types::Result;
+
+/// A new leader first reads only the timers that are due within this time.
+const FIRST_READ_MS: u64 = 60_000;
+pub const TICK: Duration = Duration::from_millis(1);
+
+pub struct DueProcess {
+    pub key: Bytes,
+    pub is_restored: bool,
+}
+
+/// The default value has only transient timers.
+#[derive(Default)]
+pub struct Timers {
+    timer_kind: u8,
+    head_kind: u8,
+    inner: Mutex<TimersState>,
+    /// Notified when a timer is set that is due before all others.
+    earlier: Notify,
+}
+
+#[derive(Default)]
+struct TimersState {
+    stored: ListWindow,
+    transient: BTreeSet<(u64, Bytes)>,
+    transient_ms: HashMap<Bytes, u64>,
+}
+
+impl TimersState {
+    fn first_ms(&self) -> u64 {
+        let stored_ms = self.stored.lower_bound().map_or(u64::MAX, |position| parse_timer(position).0);
+        self.transient.first().map_or(stored_ms, |(at_ms, _)| stored_ms.min(*at_ms))
+    }
+
+    fn set(&mut self, key: &Bytes, due_ms: Option<u64>) {
+        if let Some((key, before_ms)) = self.transient_ms.remove_entry(key) {
+            self.transient.remove(&(before_ms, key));
+        }
+        if let Some(due_ms) = due_ms {
+            self.transient_ms.insert(key.clone(), due_ms);
+            self.transient.insert((due_ms, key.clone()));
+        }
+    }
+}
+
+impl Timers {
+    /// Returns the timers in the rows of `timer_kind`. They belong to the keys of `head_kind` with the same names.
+    pub fn stored(shard: &EngineShard, timer_kind: u8, head_kind: u8) -> Self {
+        let state = TimersState { stored: ListWindow::unread(shard.partitions()), ..TimersState::default() };
+        Self { timer_kind, head_kind, inner: Mutex::new(state), earlier: Notify::new() }
+    }
+
+    fn change(&self, change: impl FnOnce(&mut TimersState)) {
+        let mut inner = self.inner.lock();
+        let before_ms = inner.first_ms();
+        change(&mut inner);
+        if inner.stored.size_bytes() > MAX_WINDOW_BYTES {
+            inner.stored.halve();
+        }
+        if inner.first_ms() < before_ms {
+            self.earlier.notify_one();
+        }
+    }
+
+    pub(crate) fn skip_initial_read(&self) {
+        self.change(|inner| inner.stored.skip_initial_read());
+    }
+
+    /// Notes that a committed transaction has added, moved or deleted the row of a timer.
+    pub fn move_stored(&self, key: &[u8], from_ms: Option<u64>, to_ms: Option<u64>) {
+        self.change(|inner| {
+            if let Some(from_ms) = from_ms {
+                inner.stored.remove(&timer_position(key, from_ms));
+            }
+            if let Some(to_ms) = to_ms {
+                let entry = WindowEntry { partition: partition(key), size_bytes: 0, is_stored: true };
+                inner.stored.insert(timer_position(key, to_ms), entry);
+            }
+        });
+    }
+
+    /// Sets or removes a transient timer.
+    pub(crate) fn set(&self, key: &Bytes, due_ms: Option<u64>) {
+        self.change(|inner| inner.set(key, due_ms));
+    }
+
+    /// Sets a transient timer, unless it is already set to an earlier time. Waking a process too early does no harm.
+    pub fn set_at_most(&self, key: &Bytes, due_ms: u64) {
+        self.change(|inner| {
+            let known_ms = inner.transient_ms.get(key).copied().unwrap_or(u64::MAX);
+            inner.set(key, Some(due_ms.min(known_ms)));
+        });
+    }
+
+    /// Returns a time before which nothing is due, or `None` if there are no timers.
+    pub(crate) fn first_ms(&self) -> Option<u64> {
+        Some(self.inner.lock().first_ms()).filter(|first_ms| *first_ms < u64::MAX)
+    }
+
+    /// Removes a due timer from memory, and returns its process. Only one task may call this.
+    pub async fn pop_due(&self, store: &dyn ShardStore, clock: &EngineClock) -> Result<Option<DueProcess>> {
+        loop {
+            let now_ms = clock.now_ms();
+            let cursors = {
+                let mut inner = self.inner.lock();
+                if inner.first_ms() > now_ms {
+                    return Ok(None);
+                }
+                // Transient timers go first. So if all work fails, its retries stop further rows from piling up in memory.
+                if let Some((_, key)) = inner.transient.first().filter(|(at_ms, _)| *at_ms <= now_ms).cloned()
+                {
+                    inner.set(&key, None);
+                    return Ok(Some(DueProcess { key, is_restored: false }));
+                }
+                if let Some((position, entry)) = inner.stored.pop() {
+                    let (at_ms, name) = parse_timer(&position);
+                    let key = row_key(entry.partition, &[self.head_kind], name);
+                    return Ok(Some(DueProcess { key, is_restored: at_ms == RESTORED_MS }));
+                }
+                inner.stored.begin_read(|cursor| parse_timer(cursor).0 <= now_ms)
+            };
+            // A clock that skips would jump to the end of a limited read.
+            let first_end =
+                (!clock.skips()).then(|| Bytes::copy_from_slice(&(now_ms + FIRST_READ_MS).to_be_bytes()));
+            let pages = read_pages(store, &[self.timer_kind], cursors, first_end.as_ref()).await?;
+            self.change(|inner| inner.stored.finish_read(pages));
+        }
+    }
+
+    /// Like [`pop_due`](Self::pop_due), but waits until a timer is due.
+    pub(crate) async fn next_due(&self, store: &dyn ShardStore, clock: &EngineClock) -> DueProcess {
+        loop {
+            if let Some(due) =
+                Backoff::BACKGROUND.until_ok("read the next timers", || self.pop_due(store, clock)).await
+            {
+                return due;
+            }
+            match self.first_ms() {
+                Some(_) if clock.skips() => tokio::time::sleep(TICK).await,
+                Some(first_ms) => _ = timeout(clock.until(first_ms).max(TICK), self.earlier.notified()).await,
+                None => self.earlier.notified().await,
+            }
+        }
+    }
+
+    /// The number of timers in memory.
+    pub(crate) fn count(&self) -> usize {
+        let inner = self.inner.lock();
+        inner.stored.count() + inner.transient.len()
+    }
+}

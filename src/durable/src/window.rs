@@ -1,0 +1,226 @@
+//! The first entries of a stored list, whose rows are spread over the partitions of a shard.
+//!
+//! Each partition has a *cursor*: its rows before the cursor are in memory, or have been taken. An entry can be taken
+//! once it precedes all cursors. Otherwise, the partitions with the lowest cursors must be read first.
+//!
+//! ```text
+//! partition 0    3  8 | 12  20        in memory: 3, 5, 8 and 9
+//! partition 1    5 | 7  9             3 and 5 can be taken; then partition 1 is read from 7
+//! ```
+//!
+//! The driver also inserts the entries that it writes, such as 9. So nothing is read while the list fits into memory.
+//! An entry may be outdated, or be returned twice: the state of its process decides.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::try_join_all;
+
+use crate::agenda::row_key;
+use crate::store::ShardStore;
+use kvorum_types::{KeyRange, Result};
+
+/// The memory for the stored timers of a driver, and again for the stored tasks of all its queues.
+pub const MAX_WINDOW_BYTES: usize = 2 * 1024 * 1024;
+const ENTRY_OVERHEAD_BYTES: usize = 96;
+const PAGE_ROWS: usize = 16;
+const CONCURRENT_PAGES: usize = 32;
+
+#[derive(Clone, Copy)]
+pub struct WindowEntry {
+    pub partition: u8,
+    /// The size of a task's message.
+    pub size_bytes: u64,
+    /// An entry without a row in this list can't be read again, so it is never dropped.
+    pub is_stored: bool,
+}
+
+/// A position for each partition.
+pub type PartitionCursors = BTreeMap<u8, Bytes>;
+
+/// The entries that were read from a partition, and its new cursor.
+pub struct WindowPage {
+    partition: u8,
+    entries: Vec<(Bytes, u64)>,
+    next: Option<Bytes>,
+}
+
+#[derive(Clone, Default)]
+pub struct ListWindow {
+    entries: BTreeMap<Bytes, WindowEntry>,
+    /// Partitions without further rows have no cursor. Queues share the initial value.
+    cursors: Arc<PartitionCursors>,
+    first_cursor: Option<Bytes>,
+    /// The first entries that were dropped since the last read began. That read may not have seen their rows.
+    dropped: PartitionCursors,
+    size_bytes: usize,
+}
+
+fn entry_bytes(position: &[u8], entry: WindowEntry) -> usize {
+    if entry.is_stored { position.len() + ENTRY_OVERHEAD_BYTES } else { 0 }
+}
+
+fn lower(cursors: &mut PartitionCursors, partition: u8, position: &Bytes) {
+    if cursors.get(&partition).is_none_or(|cursor| position < cursor) {
+        cursors.insert(partition, position.clone());
+    }
+}
+
+impl ListWindow {
+    pub fn unread(partitions: Range<u16>) -> Self {
+        let mut window = Self::default();
+        window.change_cursors(|cursors| {
+            cursors.extend(partitions.map(|partition| (partition as u8, Bytes::new())))
+        });
+        window
+    }
+
+    fn change_cursors(&mut self, change: impl FnOnce(&mut PartitionCursors)) {
+        let cursors = Arc::make_mut(&mut self.cursors);
+        change(cursors);
+        for (partition, position) in &self.dropped {
+            lower(cursors, *partition, position);
+        }
+        self.first_cursor = cursors.values().min().cloned();
+    }
+
+    /// Saves the first reads if the list had no rows when the driver started.
+    pub fn skip_initial_read(&mut self) {
+        self.change_cursors(PartitionCursors::clear);
+    }
+
+    pub fn insert(&mut self, position: Bytes, entry: WindowEntry) {
+        self.remove(&position);
+        self.size_bytes += entry_bytes(&position, entry);
+        self.entries.insert(position, entry);
+    }
+
+    pub fn remove(&mut self, position: &[u8]) {
+        self.size_bytes -= self.entries.remove(position).map_or(0, |entry| entry_bytes(position, entry));
+    }
+
+    /// Returns the first entry of the list. `None` if the list is empty, or must be read.
+    pub fn first(&self) -> Option<(&Bytes, WindowEntry)> {
+        let (position, entry) = self.entries.first_key_value()?;
+        self.first_cursor.as_ref().is_none_or(|cursor| position < cursor).then_some((position, *entry))
+    }
+
+    pub fn pop(&mut self) -> Option<(Bytes, WindowEntry)> {
+        let (position, entry) = self.first().map(|(position, entry)| (position.clone(), entry))?;
+        self.remove(&position);
+        Some((position, entry))
+    }
+
+    /// Returns a position before which the list has no entries, or `None` if it is known to be empty.
+    pub fn lower_bound(&self) -> Option<&Bytes> {
+        self.first().map(|(position, _)| position).or(self.first_cursor.as_ref())
+    }
+
+    /// Whether all entries are in memory.
+    pub fn is_complete(&self) -> bool {
+        self.first_cursor.is_none()
+    }
+
+    pub fn must_read(&self) -> bool {
+        !self.is_complete() && self.first().is_none()
+    }
+
+    /// The number of entries in memory.
+    pub fn count(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub fn size_bytes(&self) -> usize {
+        self.size_bytes
+    }
+
+    /// Drops the later half of the entries from memory.
+    pub fn halve(&mut self) {
+        let later = self.entries.iter().skip(self.entries.len() / 2).filter(|(_, entry)| entry.is_stored);
+        let later: Vec<_> = later.map(|(position, entry)| (position.clone(), entry.partition)).collect();
+        for (position, partition) in later {
+            self.remove(&position);
+            lower(&mut self.dropped, partition, &position);
+            // This check saves a copy of the initial cursors.
+            if self.cursors.get(&partition).is_none_or(|cursor| position < cursor) {
+                self.change_cursors(|_| {});
+            }
+        }
+    }
+
+    /// Returns the cursors to read next, among those that `is_needed` accepts. Only one read may be in progress. It may
+    /// be abandoned.
+    pub fn begin_read(&mut self, is_needed: impl Fn(&Bytes) -> bool) -> PartitionCursors {
+        self.dropped.clear();
+        let first = self.entries.keys().next();
+        let mut cursors: Vec<_> = self.cursors.iter().collect();
+        cursors.retain(|(_, cursor)| first.is_none_or(|first| *cursor <= first) && is_needed(cursor));
+        cursors.sort_by_key(|(_, cursor)| *cursor);
+        cursors
+            .into_iter()
+            .take(CONCURRENT_PAGES)
+            .map(|(partition, cursor)| (*partition, cursor.clone()))
+            .collect()
+    }
+
+    pub fn finish_read(&mut self, pages: Vec<WindowPage>) {
+        for WindowPage { partition, entries, next } in pages {
+            for (position, size_bytes) in entries {
+                if !self.entries.contains_key(&position) {
+                    self.insert(position, WindowEntry { partition, size_bytes, is_stored: true });
+                }
+            }
+            self.change_cursors(|cursors| {
+                cursors.remove(&partition);
+                cursors.extend(next.map(|next| (partition, next)));
+            });
+        }
+    }
+}
+
+/// Reads a page of `list` at each cursor. The first read of a partition ends before the position `first_end`.
+pub async fn read_pages(
+    store: &dyn ShardStore,
+    list: &[u8],
+    cursors: PartitionCursors,
+    first_end: Option<&Bytes>,
+) -> Result<Vec<WindowPage>> {
+    let at = store.now().await?;
+    let read = |(partition, cursor): (u8, Bytes)| async move {
+        let all = KeyRange::prefix(row_key(partition, list, &[]));
+        // A copy doesn't keep the whole page in memory.
+        let position = |key: &[u8]| Bytes::copy_from_slice(&key[all.start.len()..]);
+        let end = first_end.filter(|_| cursor.is_empty());
+        let end_key = end.map(|end| row_key(partition, list, end)).or(all.end.clone());
+        let (rows, next) =
+            store.page(KeyRange::new(row_key(partition, list, &cursor), end_key), at, PAGE_ROWS).await?;
+        let size_bytes = |value: &[u8]| value.try_into().map_or(0, u64::from_be_bytes);
+        let entries = rows.iter().map(|(key, row)| (position(key), size_bytes(&row.value))).collect();
+        let next = next.filter(|next| all.contains(next)).map(|next| position(&next)).or(end.cloned());
+        Ok(WindowPage { partition, entries, next })
+    };
+    try_join_all(cursors.into_iter().map(read)).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_entry_that_is_dropped_during_a_read_is_read_again() {
+        let mut window = ListWindow::unread(0..1);
+        window.begin_read(|_| true);
+        window.insert("b".into(), WindowEntry { partition: 0, size_bytes: 0, is_stored: true });
+        window.halve();
+        window.finish_read(vec![WindowPage {
+            partition: 0,
+            entries: vec![("a".into(), 0), ("c".into(), 0)],
+            next: None,
+        }]);
+        assert_eq!(window.pop().expect("before the cursor").0, "a");
+        assert!(window.pop().is_none() && window.must_read());
+        assert_eq!(window.begin_read(|_| true)[&0], "b");
+    }
+}

@@ -1,0 +1,197 @@
+//! Connects sagas to the driver.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+
+use crate::cached::{self, CachedSaga, SAGA_ROWS, task_with_number};
+use crate::definition_cache::share_bytes;
+use crate::engine::{SagaEngine, TRANSITION_TIMEOUT};
+use crate::outbox::OutboxContext;
+use crate::reader::read_payloads;
+use crate::wire::Payloads;
+use kvorum_durable::{
+    CachePolicy, Freshness, ProcessEngine, ProcessRows, ProcessTimer, ReadyTask, StoredRows, TaskOffer,
+    WorkMemory,
+};
+use kvorum_rpc::v1;
+use kvorum_saga_core::{
+    SagaEvent, SagaState, TaskToken, apply, closed_saga_keys, committed_start_key, expires_ms, id_from_key,
+    open_key, transition_reads,
+};
+use kvorum_types::codec::keyspace::{
+    SAGA_COMMITTED_STEP, SAGA_HISTORY, SAGA_LEASE, SAGA_PAYLOAD, SAGA_SCHEDULE, saga_row_range,
+};
+use kvorum_types::{ErrorKind, KeyRange, ReadAt, Result, Timestamp, TxnWrite};
+
+/// A saga without running or ready tasks stays in memory only if its next timer fires within this time.
+const CACHE_WINDOW_MS: u64 = 10_000;
+/// A transition has a stored row in memory this many times: as it was read, decoded, encoded again, and in the log entry.
+const STATE_COPIES: usize = 4;
+
+#[async_trait::async_trait]
+impl ProcessEngine for SagaEngine {
+    type State = Option<CachedSaga>;
+    type Task = v1::SagaTask;
+
+    const ROWS: ProcessRows = SAGA_ROWS;
+    const INPUT_KINDS: &[u8] = &[SAGA_COMMITTED_STEP];
+    const RECORD_KINDS: &[u8] = &[SAGA_SCHEDULE];
+    const SKIPS_TO_RECORDS: bool = true;
+    const RETENTION_INTERVAL: Duration = Duration::from_secs(30);
+
+    fn timer(saga: &Self::State) -> Option<ProcessTimer> {
+        saga.as_ref().and_then(|saga| cached::timer(&saga.state, &saga.definition))
+    }
+
+    fn ready_tasks(saga: &Self::State, _always_all: Option<&[u64]>) -> Vec<(u64, ReadyTask)> {
+        saga.as_ref().map(|saga| cached::ready_tasks(&saga.state, &saga.definition)).unwrap_or_default()
+    }
+
+    fn is_busy(saga: &Self::State) -> bool {
+        let Some(CachedSaga { state, definition, .. }) = saga else { return false };
+        state.has_running_task(definition)
+            || state.ready(definition).next().is_some()
+            || !state.outbox.is_empty()
+    }
+
+    fn cache_policy(saga: &Self::State, now_ms: u64) -> CachePolicy {
+        let Some(CachedSaga { state, definition, .. }) = saga else { return CachePolicy::Evict };
+        let is_soon = |due_ms: u64| due_ms.saturating_sub(now_ms) <= CACHE_WINDOW_MS;
+        if state.has_running_task(definition) {
+            CachePolicy::Pin
+        } else if Self::is_busy(saga) || state.next_due_ms(definition).is_some_and(is_soon) {
+            CachePolicy::IfRoom
+        } else {
+            CachePolicy::Evict
+        }
+    }
+
+    fn size_bytes(saga: &Self::State) -> usize {
+        saga.as_ref().map_or(0, CachedSaga::size_bytes)
+    }
+
+    fn shrink(saga: &mut Self::State) {
+        *saga = saga.take().map(|CachedSaga { id, state, definition, replaced, .. }| {
+            let state = SagaState { signals: Vec::new(), ..replaced.unwrap_or(state) };
+            CachedSaga::new(id, state, definition, Payloads::default())
+        });
+    }
+
+    /// Heartbeats extend leases only in memory. Without a previous copy, the leases of tasks with heartbeats start again.
+    fn resume(saga: &mut Self::State, before: Option<&Self::State>, now_ms: u64) {
+        let Some(saga) = saga else { return };
+        if let Some(Some(before)) = before {
+            saga.state =
+                saga.state.clone().with_leases_from(before.replaced.as_ref().unwrap_or(&before.state));
+        } else if let Ok((state, _)) = apply(&saga.state, &saga.definition, now_ms, SagaEvent::TakenOver) {
+            saga.state = state;
+        }
+    }
+
+    fn guards(key: &Bytes, saga: &Self::State) -> Vec<Bytes> {
+        match saga {
+            Some(saga) if !saga.state.is_settled() => {
+                transition_reads(&saga.id, &saga.definition, &saga.state)
+            }
+            _ => SAGA_ROWS.head_keys(key),
+        }
+    }
+
+    fn set_inputs(saga: &mut Self::State, inputs: StoredRows) -> Result<()> {
+        saga.as_mut().map_or(Ok(()), |saga| saga.set_inputs(inputs))
+    }
+
+    fn receiver(input_key: &Bytes) -> Bytes {
+        id_from_key(input_key).map_or_else(|_| input_key.clone(), |id| open_key(&id))
+    }
+
+    async fn load(
+        &self,
+        key: &Bytes,
+        head: Option<&[u8]>,
+        at: Timestamp,
+        memory: &mut WorkMemory,
+    ) -> Result<Self::State> {
+        let Some(head) = head else { return Ok(None) };
+        let state = SagaState::decode(head)?;
+        memory.add(STATE_COPIES * head.len() + state.payload_bytes() as usize)?;
+        let definition = self.definition_of(&state).await?;
+        memory.add(share_bytes(&definition))?;
+        let mut saga = CachedSaga::new(id_from_key(key)?, state, definition, Payloads::default());
+        if !saga.state.is_settled() {
+            saga.payloads = read_payloads(&self.rows, &saga.id, &saga.state, at, TRANSITION_TIMEOUT).await?;
+            let range = KeyRange::new(
+                committed_start_key(&saga.id),
+                saga_row_range(&saga.id, SAGA_COMMITTED_STEP).end,
+            );
+            let inputs = self.rows.all(&range, ReadAt::Snapshot(at), TRANSITION_TIMEOUT).await?;
+            memory.add(inputs.iter().map(|(_, row)| STATE_COPIES * row.value.len()).sum())?;
+            saga.set_inputs(inputs)?;
+        }
+        Ok(Some(saga))
+    }
+
+    async fn tick(&self, key: &Bytes, freshness: Freshness) -> Result<()> {
+        self.transition(&id_from_key(key)?, freshness, &|_| Some(&SagaEvent::Tick), None).await.map(drop)
+    }
+
+    async fn dispatch(&self, key: &Bytes, number: u64, offer: TaskOffer<v1::SagaTask>) -> Result<()> {
+        let Some(task) = task_with_number(number) else { return Ok(()) };
+        self.dispatch_queued(&id_from_key(key)?, task, offer).await
+    }
+
+    async fn take_back(&self, task: v1::SagaTask) -> Result<()> {
+        let (id, token) = TaskToken::from_text(&task.token)?;
+        drop(task);
+        self.apply_event(&id, SagaEvent::Return { token }).await.map(drop)
+    }
+
+    fn delivery(self: Arc<Self>, saga: &Self::State) -> Option<BoxFuture<'static, Result<()>>> {
+        let sender = OutboxContext::new(saga.as_ref().filter(|saga| !saga.state.outbox.is_empty())?);
+        Some(Box::pin(async move { self.deliver_all(&sender).await }))
+    }
+
+    async fn tick_record(&self, key: &Bytes) -> Result<()> {
+        self.run_schedule(&id_from_key(key)?).await
+    }
+
+    async fn delete_expired(&self) -> Result<()> {
+        while let Some(due) = self.expiries.pop_due(self.driver.store(), &self.driver.clock).await? {
+            match self.delete_saga(&due.key).await {
+                // Don't let one damaged saga block the others.
+                Err(error) if error.kind == ErrorKind::Corrupt => {
+                    tracing::error!(key = ?due.key, %error, "can't delete an expired saga because it is damaged");
+                }
+                deleted => deleted.inspect_err(|_| self.expiries.set_at_most(&due.key, 0))?,
+            }
+        }
+        Ok(())
+    }
+}
+
+impl SagaEngine {
+    /// Deletes all rows of an expired saga. The state row, and the row that lists the saga by expiry time, are
+    /// deleted last. If the deletion is interrupted, a later run therefore still finds the saga. Each transaction
+    /// checks that the state row hasn't changed, because a new saga may already have the same id.
+    async fn delete_saga(&self, closed_key: &Bytes) -> Result<()> {
+        let (store, id, guards) = (self.driver.store(), id_from_key(closed_key)?, vec![closed_key.clone()]);
+        let (as_of, mut found) = store.read(&guards, ReadAt::Latest).await?;
+        let Some(record) = found.pop().flatten() else { return Ok(()) };
+        let state = SagaState::decode(&record.value)?;
+        let definition = self.definition_of(&state).await?;
+        if expires_ms(&state, &definition) > self.driver.clock.now_ms() {
+            return Ok(());
+        }
+        for kind in [SAGA_HISTORY, SAGA_PAYLOAD, SAGA_LEASE, SAGA_COMMITTED_STEP] {
+            store.delete_range(saga_row_range(&id, kind), as_of, &guards).await?;
+        }
+        let writes = closed_saga_keys(&id, &definition, &state)
+            .into_iter()
+            .map(|key| TxnWrite::Delete { key })
+            .collect();
+        store.commit(as_of, guards, writes).await.map(drop)
+    }
+}

@@ -1,0 +1,312 @@
+//! Validates the requests about sagas, and passes them to a reader or to the engine of their shard.
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+use tokio::time::{Duration, Instant};
+
+use crate::engine::{SagaEngine, check_worker};
+use crate::engines::SagaEngines;
+use crate::{transactions, wire};
+use kvorum_memory::CallMemory;
+use kvorum_raft::task;
+use kvorum_rpc::convert::failure_from_proto;
+use kvorum_rpc::v1;
+use kvorum_rpc::v1::saga_reply::What as Reply;
+use kvorum_rpc::v1::saga_request::What;
+use kvorum_rpc::v1::saga_task_report::What as End;
+use kvorum_saga_core::{
+    ParentSaga, SagaEvent, Signal, TaskToken, check_id, check_name, check_not_reserved, check_payload,
+};
+use kvorum_types::{Error, ReadAt, Result, Timestamp, limits};
+
+/// The maximum length of the reason in a control request, in characters. Longer reasons are truncated.
+const MAX_REASON: usize = 1_000;
+/// A request that waits for the end of a saga stops waiting this long before its deadline, so that it can
+/// still read the saga's state. If less than two seconds remain until the deadline, only a tenth of the
+/// remaining time is reserved for the read.
+const READ_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Serves a request about sagas.
+///
+/// `shard_key` is a key in the shard that the request is for.
+///
+/// # Errors
+///
+/// `Moved` if this node has no replica of that shard, or if the request needs the leader and this node is not
+/// the leader. Other errors depend on the request.
+pub async fn serve(
+    engines: &SagaEngines,
+    shard_key: Bytes,
+    what: What,
+    deadline: Instant,
+) -> Result<v1::SagaReply> {
+    let reader = || engines.reader(deadline);
+    let reply = match what {
+        What::Get(get) => {
+            Reply::View(reader()?.view(valid_id(&get.id)?, get.with_payloads, ReadAt::Latest).await?)
+        }
+        What::History(page) => Reply::History(reader()?.history(valid_id(&page.id)?, page.from).await?),
+        What::List(page) => Reply::Page(reader()?.list(&shard_key, page).await?),
+        What::Schedules(_) => Reply::Schedules(reader()?.schedules(&shard_key).await?),
+        What::CheckLease(lease) => {
+            let at = Timestamp(lease.at_ts);
+            transactions::check_lease(engines, &lease.token, lease.output_bytes, at, deadline).await?;
+            Reply::Update(v1::SagaUpdateReply::default())
+        }
+        What::CheckId(free) => {
+            let id = free.start.map(|start| start.id).unwrap_or_default();
+            transactions::check_free(engines.rows(), &id, Timestamp(free.at_ts), deadline).await?;
+            Reply::Update(v1::SagaUpdateReply::default())
+        }
+        What::Wait(wait) => {
+            let engine = engines.host.engine_for(&shard_key)?;
+            engine.check_in_shard(&wait.id)?;
+            // Stop waiting early enough to read the state before the deadline.
+            let now = Instant::now();
+            let left = deadline.saturating_duration_since(now);
+            let to_read = (left / 10).min(READ_TIMEOUT);
+            let until = now + Duration::from_millis(wait.wait_ms).min(left - to_read);
+            let at = engine.wait_for_end(valid_id(&wait.id)?, until).await?;
+            // The end of one saga can wake thousands of requests.
+            let (call, patience) =
+                (CallMemory::current(), deadline.saturating_duration_since(Instant::now()));
+            let _memory = call.reserve_for_read(limits::MAX_SAGA_BYTES, patience).await?;
+            Reply::View(reader()?.view(&wait.id, true, at).await?)
+        }
+        What::Poll(poll) => {
+            check_name("the queue", &poll.queue)?;
+            Reply::Tasks(engines.host.engine_for(&shard_key)?.poll_tasks(&poll, deadline).await?)
+        }
+        what => {
+            let engine = engines.host.engine_for(&shard_key)?;
+            let event = match what {
+                What::Control(control) => {
+                    let event = event_from_control(engines, &control, deadline).await?;
+                    EngineRequest::Apply(control.id, event)
+                }
+                what => engine_request(what)?,
+            };
+            // Run the request in a separate Tokio task, so that it completes even if the caller disconnects.
+            // Otherwise, workers might not receive the saga tasks that the request dispatches to them. The request's memory
+            // stays reserved until then.
+            let (sender, reply) = oneshot::channel();
+            task::spawn(kvorum_memory::inherit(async move {
+                let reply = run_request(&engine, event, deadline).await;
+                if let Err(Ok(Reply::Update(v1::SagaUpdateReply { next_task: Some(task), .. }))) =
+                    sender.send(reply)
+                {
+                    engine.driver.return_task(task);
+                }
+            }));
+            let reply = tokio::time::timeout_at(deadline, reply).await.ok().and_then(Result::ok);
+            reply.ok_or_else(|| {
+                Error::undetermined(
+                    "the saga engine has not replied in time; the request may still take effect",
+                )
+            })??
+        }
+    };
+    Ok(v1::SagaReply { what: Some(reply) })
+}
+
+enum EngineRequest {
+    /// Starts a saga. The second value is the parent if the saga is a child.
+    Start(v1::SagaStart, Option<ParentSaga>),
+    Apply(String, SagaEvent),
+    /// Applies the report of a worker. If the worker can start another task, the last value contains the
+    /// worker's queue and name.
+    Report(String, SagaEvent, Option<v1::SagaPoll>),
+    /// Applies an event to a saga if it is a child of the given parent.
+    ApplyToChild(String, ParentSaga, SagaEvent),
+    PutSchedule(v1::SagaSchedule),
+    DropSchedule(String),
+    /// Starts a run of a schedule now. The number is the id of the request. A retry with the same id doesn't
+    /// start a second run.
+    TriggerSchedule(String, u128),
+}
+
+impl EngineRequest {
+    /// The id of the saga or the name of the schedule that the request is for. It determines the shard.
+    fn subject(&self) -> &str {
+        match self {
+            Self::Start(start, _) => &start.id,
+            Self::PutSchedule(schedule) => &schedule.name,
+            Self::Apply(name, _)
+            | Self::Report(name, _, _)
+            | Self::ApplyToChild(name, _, _)
+            | Self::DropSchedule(name)
+            | Self::TriggerSchedule(name, _) => name,
+        }
+    }
+}
+
+fn engine_request(what: What) -> Result<EngineRequest> {
+    Ok(match what {
+        What::Start(start) => {
+            check_not_reserved(&start.id)?;
+            EngineRequest::Start(start, None)
+        }
+        What::StartRun(start) => EngineRequest::Start(start, None),
+        What::Report(mut end) => {
+            let next = end.next.take();
+            if let Some(next) = &next {
+                check_name("the queue", &next.queue)?;
+                check_worker(&next.worker)?;
+            }
+            let (id, event) = event_from_task_end(end)?;
+            EngineRequest::Report(id, event, next)
+        }
+        What::Signal(signal) => {
+            let (id, event) = event_from_signal(signal)?;
+            EngineRequest::Apply(id, event)
+        }
+        What::ChildClosed(closed) => {
+            let (parent, token) = TaskToken::from_text(&closed.token)?;
+            let outcome = wire::outcome_of_name(&closed.outcome)
+                .ok_or_else(|| Error::invalid(format!("unknown saga outcome {:?}", closed.outcome)))?;
+            let created_ms = closed.parent_created_unix_ms;
+            EngineRequest::Apply(
+                parent,
+                SagaEvent::ChildClosed { token, created_ms, outcome, output: closed.output },
+            )
+        }
+        What::StartChild(child) => child_request(child)?,
+        What::PutSchedule(schedule) => EngineRequest::PutSchedule(schedule),
+        What::DropSchedule(name) => EngineRequest::DropSchedule(name),
+        What::TriggerSchedule(trigger) => {
+            let request = parse_request_id("request_id", &trigger.request_id)?;
+            EngineRequest::TriggerSchedule(trigger.name, request)
+        }
+        What::Get(_)
+        | What::History(_)
+        | What::List(_)
+        | What::CheckLease(_)
+        | What::CheckId(_)
+        | What::Wait(_)
+        | What::Poll(_)
+        | What::Control(_)
+        | What::Schedules(_) => {
+            return Err(Error::corrupt("this saga request is not served by an engine"));
+        }
+    })
+}
+
+fn child_request(child: v1::SagaChildStart) -> Result<EngineRequest> {
+    let start = child.start.ok_or_else(|| Error::invalid("the request for a child saga has no `start`"))?;
+    let reason = format!("its parent saga {} has ended or is compensating", child.parent);
+    let (_, token) = TaskToken::from_text(&child.token)?;
+    let parent = ParentSaga { id: child.parent, created_ms: child.parent_created_unix_ms, token };
+    Ok(match child.end.as_str() {
+        "" => EngineRequest::Start(start, Some(parent)),
+        "cancel" => EngineRequest::ApplyToChild(start.id, parent, SagaEvent::Cancel { reason }),
+        "terminate" => EngineRequest::ApplyToChild(start.id, parent, SagaEvent::Terminate { reason }),
+        other => {
+            return Err(Error::invalid(format!(
+                "unknown `end` {other:?} for a child saga; expected cancel, terminate, or nothing to start it"
+            )));
+        }
+    })
+}
+
+async fn run_request(engine: &SagaEngine, request: EngineRequest, deadline: Instant) -> Result<Reply> {
+    engine.check_in_shard(request.subject())?;
+    let (id, event) = match request {
+        EngineRequest::Start(start, parent) => {
+            return Ok(Reply::Started(engine.start(&start, parent).await?));
+        }
+        EngineRequest::Apply(id, event) => (id, event),
+        EngineRequest::Report(id, event, next) => {
+            return Ok(Reply::Update(engine.apply_report(&id, event, next).await?));
+        }
+        EngineRequest::ApplyToChild(id, parent, event) => {
+            engine.check_child(&id, &parent, deadline).await?;
+            (id, event)
+        }
+        EngineRequest::PutSchedule(schedule) => {
+            return Ok(Reply::Schedules(engine.put_schedule(schedule, deadline).await?));
+        }
+        EngineRequest::DropSchedule(name) => {
+            return Ok(Reply::Schedules(engine.drop_schedule(&name, deadline).await?));
+        }
+        EngineRequest::TriggerSchedule(name, request) => {
+            return Ok(Reply::Schedules(engine.trigger_schedule(&name, request, deadline).await?));
+        }
+    };
+    Ok(Reply::Update(engine.apply_event(&id, event).await?))
+}
+
+fn valid_id(id: &str) -> Result<&str> {
+    check_id(id).map(|()| id)
+}
+
+fn event_from_task_end(end: v1::SagaTaskReport) -> Result<(String, SagaEvent)> {
+    let (id, token) = TaskToken::from_text(&end.token)?;
+    let event = match end.what {
+        Some(End::Output(output)) => SagaEvent::Complete { token, output, is_committed: false },
+        Some(End::Failure(failure)) => SagaEvent::Fail { token, failure: failure_from_proto(failure) },
+        Some(End::Heartbeat(_)) => SagaEvent::Heartbeat { token },
+        None => {
+            return Err(Error::invalid(
+                "the request doesn't say how the task ended: set one of output, failure, heartbeat",
+            ));
+        }
+    };
+    Ok((id, event))
+}
+
+fn event_from_signal(signal: v1::SagaSignal) -> Result<(String, SagaEvent)> {
+    check_id(&signal.id)?;
+    check_name("the signal", &signal.name)?;
+    check_payload("the signal", signal.payload.len())?;
+    let id = parse_request_id("signal_id", &signal.signal_id)?;
+    // A copy doesn't keep the whole message of the request in memory while the signal waits.
+    let payload = Bytes::copy_from_slice(&signal.payload);
+    Ok((signal.id, SagaEvent::Signal(Signal { id, name: signal.name, payload })))
+}
+
+/// Converts a request id to a number. Returns a random number if `id` is empty. Error messages contain
+/// `field`, the name of the field.
+fn parse_request_id(field: &str, id: &[u8]) -> Result<u128> {
+    if id.is_empty() {
+        return Ok(rand::random());
+    }
+    let bytes = id.try_into();
+    bytes.map(u128::from_be_bytes).map_err(|_| {
+        Error::invalid(format!("{field} has {} bytes; use 16 random bytes, or leave it empty", id.len()))
+    })
+}
+
+async fn event_from_control(
+    engines: &SagaEngines,
+    control: &v1::SagaControl,
+    deadline: Instant,
+) -> Result<SagaEvent> {
+    check_id(&control.id)?;
+    let reason = || control.reason.chars().take(MAX_REASON).collect::<String>();
+    let step = async |is_needed: bool| -> Result<Option<usize>> {
+        if control.step.is_empty() && !is_needed {
+            return Ok(None);
+        }
+        engines.reader(deadline)?.step_of(&control.id, &control.step).await.map(Some)
+    };
+    let request = parse_request_id("request_id", &control.request_id)?;
+    let event = match control.action.as_str() {
+        "cancel" => SagaEvent::Cancel { reason: reason() },
+        "terminate" => SagaEvent::Terminate { reason: reason() },
+        "pause" => SagaEvent::Pause { reason: reason() },
+        "resume" => SagaEvent::Resume,
+        "retry" => SagaEvent::Retry { step: step(false).await? },
+        "resolve" => {
+            let step = step(true).await?.unwrap_or_default();
+            SagaEvent::Resolve { step, is_done: control.is_done }
+        }
+        "reset" => SagaEvent::Reset { step: step(true).await?.unwrap_or_default() },
+        other => {
+            return Err(Error::invalid(format!(
+                "unknown saga action {other:?}; expected one of: cancel, terminate, pause, resume, retry, \
+                 resolve, reset"
+            )));
+        }
+    };
+    Ok(SagaEvent::Once { request_id: request, event: Box::new(event) })
+}

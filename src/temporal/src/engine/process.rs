@@ -1,0 +1,180 @@
+//! Connects workflows to the driver.
+
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+
+use super::outbox::next_batch;
+use super::state::{
+    CachedWorkflow, ChangeNotice, WORKFLOW_ROWS, WorkflowEngine, WorkflowMemory, task_number,
+    task_with_number,
+};
+use super::transition::ready_task;
+use crate::calls::DispatchedTask;
+use kvorum_durable::{
+    CachePolicy, EngineClock, Freshness, ProcessEngine, ProcessRows, ProcessTimer, ReadyTask, TaskOffer,
+    WorkMemory,
+};
+use kvorum_memory::REQUEST_COPIES;
+use kvorum_types::codec::keyspace::{WORKFLOW_BATCH, WORKFLOW_NAMESPACE, WORKFLOW_SCHEDULE};
+use kvorum_types::{Error, Result, Timestamp, TxnWrite};
+use kvorum_workflow::machine::{Workflow, WorkflowHead};
+use kvorum_workflow::token::WorkerToken;
+use kvorum_workflow::{ApiCode, ApiError, ObjectName};
+
+/// A workflow with more events stays in memory even if there are many others.
+const MANY_EVENTS: i64 = 200;
+
+/// The driver only distinguishes damaged data from errors that a retry may fix.
+fn for_driver(error: ApiError) -> Error {
+    match error.code {
+        ApiCode::Internal => Error::corrupt(error.message),
+        _ => Error::unavailable(error.message),
+    }
+}
+
+#[async_trait::async_trait]
+impl ProcessEngine for WorkflowEngine {
+    type State = CachedWorkflow;
+    type Task = DispatchedTask;
+
+    const ROWS: ProcessRows = WORKFLOW_ROWS;
+    const RECORD_KINDS: &[u8] = &[WORKFLOW_SCHEDULE, WORKFLOW_BATCH, WORKFLOW_NAMESPACE];
+    const RETENTION_INTERVAL: Duration = Duration::from_secs(60);
+
+    fn timer(CachedWorkflow { workflow, .. }: &CachedWorkflow) -> Option<ProcessTimer> {
+        if workflow.outbox().next().is_some() {
+            return Some(ProcessTimer::urgent(workflow.due_ms()));
+        }
+        Some(ProcessTimer::at(workflow.due_ms()?, workflow.has_running_task()))
+    }
+
+    fn ready_tasks(cached: &CachedWorkflow, numbers: Option<&[u64]>) -> Vec<(u64, ReadyTask)> {
+        let ready = |task| Some((task_number(task), ready_task(&cached.workflow, task)?));
+        match numbers {
+            Some(numbers) => numbers.iter().copied().map(task_with_number).filter_map(ready).collect(),
+            None => cached.workflow.task_ids().filter_map(ready).collect(),
+        }
+    }
+
+    fn is_busy(cached: &CachedWorkflow) -> bool {
+        cached.workflow.is_busy()
+    }
+
+    fn cache_policy(cached: &CachedWorkflow, _now_ms: u64) -> CachePolicy {
+        match cached.workflow.run().last_event_id {
+            _ if !cached.workflow.is_open() => CachePolicy::Evict,
+            ..=MANY_EVENTS => CachePolicy::IfRoom,
+            _ => CachePolicy::Keep,
+        }
+    }
+
+    fn size_bytes(cached: &CachedWorkflow) -> usize {
+        cached.memory.size_bytes
+    }
+
+    async fn load(
+        &self,
+        key: &Bytes,
+        head: Option<&[u8]>,
+        at: Timestamp,
+        loaded: &mut WorkMemory,
+    ) -> Result<CachedWorkflow> {
+        let mut workflow = Workflow::new(ObjectName::from_key(key)?);
+        let (mut memory, mut parts) = (WorkflowMemory::default(), None);
+        if let Some(head) = head {
+            loaded.add(REQUEST_COPIES * head.len())?;
+            memory.set_row(key, Some(head));
+            workflow.head = WorkflowHead::decode(head)?;
+            parts = Some(workflow.parts_range());
+        }
+        while let Some(rows) = self.store.next_page(&mut parts, at, 1_000).await? {
+            for (key, row) in rows {
+                loaded.add(REQUEST_COPIES * (key.len() + row.value.len()))?;
+                memory.set_row(&key, Some(&row.value));
+                workflow.load_part(&key, &row.value)?;
+            }
+        }
+        Ok(CachedWorkflow { workflow, recent: Vec::new(), memory })
+    }
+
+    async fn extend_writes(&self, cached: &CachedWorkflow, writes: &mut Vec<TxnWrite>) -> Result<()> {
+        self.add_summaries(&cached.workflow.name, writes).await.map_err(for_driver)
+    }
+
+    async fn tick(&self, key: &Bytes, freshness: Freshness) -> Result<()> {
+        let name = ObjectName::from_key(key)?;
+        let ticked = self.change(&name, |transition| {
+            transition.tick();
+            Ok(())
+        });
+        let ticked = ticked.await;
+        // Each operation checks the copy in memory anyway. But the waiting calls must learn of changes by others.
+        if freshness == Freshness::Checked {
+            self.waiters.notify(key, true, &ChangeNotice::default());
+        }
+        ticked.map(drop).map_err(for_driver)
+    }
+
+    async fn dispatch(&self, key: &Bytes, number: u64, offer: TaskOffer<DispatchedTask>) -> Result<()> {
+        self.dispatch_queued(&ObjectName::from_key(key)?, task_with_number(number), offer)
+            .await
+            .map_err(for_driver)
+    }
+
+    async fn take_back(&self, task: DispatchedTask) -> Result<()> {
+        let token = WorkerToken::decode(task.token(), "").map_err(for_driver)?;
+        drop(task);
+        self.return_task(&token).await.map_err(for_driver)
+    }
+
+    fn has_worker(&self, queue: &str) -> bool {
+        self.workers.is_active(queue)
+    }
+
+    fn delivery(self: Arc<Self>, cached: &CachedWorkflow) -> Option<BoxFuture<'static, Result<()>>> {
+        let batch = Some(next_batch(&cached.workflow)).filter(|batch| !batch.is_empty())?;
+        let name = cached.workflow.name.clone();
+        Some(Box::pin(async move { self.deliver_batch(&name, batch).await.map_err(for_driver) }))
+    }
+
+    async fn tick_record(&self, key: &Bytes) -> Result<()> {
+        let name = ObjectName::from_key(key)?;
+        let ticked = match key[..] {
+            [_, _, WORKFLOW_SCHEDULE, ..] => self.tick_schedule(&name).await,
+            [_, _, WORKFLOW_BATCH, ..] => self.tick_batch(&name).await,
+            _ => self.tick_namespace(&name).await,
+        };
+        ticked.map_err(for_driver)
+    }
+
+    async fn delete_expired(&self) -> Result<()> {
+        let mut result = Ok(());
+        for partition in self.partitions_from(0) {
+            result = result.and(self.expire_partition(partition).await);
+        }
+        result.map_err(for_driver)
+    }
+
+    fn sweep(&self) {
+        for queue in self.workers.sweep() {
+            self.driver.queues.set_limit(&queue, None);
+        }
+    }
+
+    /// Time is only skipped while a client waits for a workflow.
+    fn may_skip_time(&self) -> bool {
+        !self.waiters.is_empty() && self.queries.lock().is_empty()
+    }
+
+    /// After the timestamp oracle changes leader, timestamps are a few seconds ahead of real time. The clock never
+    /// goes back, so it would stay ahead forever, and workers would see times in the future. It therefore prefers this
+    /// node's time, as long as this is only slightly earlier.
+    fn note_time(clock: &EngineClock, ts: Timestamp) {
+        const MAX_LEAD_MS: u64 = 10_000;
+        let local_ms = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64);
+        clock.advance_to(local_ms.clamp(ts.unix_ms().saturating_sub(MAX_LEAD_MS), ts.unix_ms()));
+    }
+}

@@ -1,0 +1,54 @@
+//! Tests the stored timers and tasks: after a restart, and after the restore of a backup that doesn't have them.
+
+use kvorum::client::SagaStart;
+use kvorum::saga::{Saga, Step};
+
+use crate::backups::on;
+use crate::raw;
+use crate::support::{Cluster, eventually};
+
+async fn wait_for_metric(cluster: &Cluster, line: &str) {
+    eventually(line, async || {
+        let (_, body) = raw::http_get(&cluster.nodes[0].http, "/metrics").await;
+        if body.lines().any(|found| found == line) { Ok(()) } else { Err(body) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_restart_timers_fire_without_the_backlog_which_is_served_oldest_first() {
+    let mut cluster = Cluster::start(1, 1).await;
+    let client = cluster.client().await;
+    let job = Saga::define("job", 1).step(Step::activity("do"));
+    for saga in [job, Saga::define("nap", 1).step(Step::sleep_ms("sleep", 1_000))] {
+        client.define_saga(&saga.check().expect("a definition")).await.expect("defined");
+    }
+    let ids: Vec<String> = (100..160).map(|number| format!("job-{number}")).collect();
+    for id in &ids {
+        client.start_saga(SagaStart::new("job", id)).await.expect("started");
+    }
+    client.start_saga(SagaStart::new("nap", "nap")).await.expect("started");
+    cluster.kill(0);
+    cluster.restart(0);
+    cluster.wait_serving().await;
+    assert_eq!(client.wait_for_saga("nap").await.expect("waited").status, "completed");
+    wait_for_metric(&cluster, "kvorum_saga_tasks_ready 0").await;
+    for id in ids {
+        let task = client.poll_saga_tasks("job", "worker", 1).await.expect("polled").remove(0);
+        assert_eq!(task.saga_id, id);
+        client.complete_saga_task(&task.token, "").await.expect("completed");
+    }
+}
+
+/// The backup contains a saga that sleeps for a minute, and a saga and a workflow that wait for workers.
+#[tokio::test(flavor = "multi_thread")]
+async fn sagas_and_workflows_from_a_backup_without_agendas_continue() {
+    let cluster = Cluster::start(1, 1).await;
+    let backup = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/data/backup_without_agendas");
+    let output = on(&cluster).args(["backup", "restore", backup]).output().expect("the command runs");
+    assert!(output.status.success(), "{output:?}");
+    let client = cluster.client().await;
+    assert_eq!(client.wait_for_saga("nap-1").await.expect("waited").status, "completed");
+    assert_eq!(client.poll_saga_tasks("job", "worker", 1).await.expect("polled")[0].saga_id, "job-1");
+    wait_for_metric(&cluster, "kvorum_workflow_tasks_ready 1").await;
+}
