@@ -14,11 +14,10 @@ use openraft::{Instant, Membership, RaftMetrics};
 use tokio_util::sync::CancellationToken;
 
 use super::disk_room::DiskRoom;
-use super::group::ReadPoint;
 use super::health::PulseTable;
 use super::hibernation::Hibernation;
 use super::keys::RecordKind;
-use super::leadership::leading_token;
+use super::leadership::{ReadPoint, leading_token};
 use super::log::cache::LogCacheBudget;
 use super::log::reader::Log;
 use super::log::store::{DEFAULT_CACHE_BYTES, LogStore};

@@ -6,7 +6,6 @@
 use parking_lot::Mutex;
 use tokio::time::{Duration, Instant};
 
-use super::Host;
 use super::log::entry::{LogEntry, counted_bytes};
 use kvorum_types::{Error, Result};
 
@@ -70,6 +69,16 @@ impl DiskRoom {
         Err(no_room(missing_bytes))
     }
 
+    pub fn set(&self, room_bytes: Option<u64>, margin_bytes: u64) {
+        let mut state = self.0.lock();
+        (state.left_bytes, state.margin_bytes) = (room_bytes, margin_bytes);
+    }
+
+    pub fn missing_bytes(&self) -> u64 {
+        let refusal = self.0.lock().refusal;
+        refusal.filter(|(at, _)| at.elapsed() < REFUSAL_TTL).map_or(0, |(_, missing_bytes)| missing_bytes)
+    }
+
     pub fn for_snapshot(&self) -> SnapshotRoom<'_> {
         SnapshotRoom { room: self, size_bytes: 0 }
     }
@@ -98,26 +107,6 @@ impl SnapshotRoom<'_> {
 impl Drop for SnapshotRoom<'_> {
     fn drop(&mut self) {
         self.room.0.lock().staged_bytes -= self.size_bytes;
-    }
-}
-
-impl Host {
-    /// Sets the disk space that entries and snapshots from other nodes may use from now on. `None` removes the limit.
-    /// Snapshots and committed entries must leave `margin_bytes` of it.
-    pub fn set_disk_room(&self, room_bytes: Option<u64>, margin_bytes: u64) {
-        let mut state = self.env.disk_room.0.lock();
-        (state.left_bytes, state.margin_bytes) = (room_bytes, margin_bytes);
-    }
-
-    /// The disk space that was missing for entries that were refused in the last seconds. 0 if there were none.
-    pub fn missing_disk_bytes(&self) -> u64 {
-        let refusal = self.env.disk_room.0.lock().refusal;
-        refusal.filter(|(at, _)| at.elapsed() < REFUSAL_TTL).map_or(0, |(_, missing_bytes)| missing_bytes)
-    }
-
-    /// The size of the entries that are in the log, but have yet to be written to the store.
-    pub fn unapplied_bytes(&self) -> u64 {
-        self.active_groups().iter().map(|group| group.core().log.bytes_after(group.applied_index())).sum()
     }
 }
 

@@ -18,8 +18,8 @@ use super::core::{Env, RaftCore};
 use super::health::GroupProgress;
 use super::hibernation::GroupActivity;
 use super::replica::state_machine::{ApplyProgress, ReplicaData};
-use super::supervision;
 use super::{GroupStatus, LeaderToken, Leadership, Payload, Proposal, ProposeError, Role};
+use crate::leadership::ReadPoint;
 use crate::{Opaque, task};
 use kvorum_core::shard::ShardState;
 use kvorum_storage::engine::SharedEngine;
@@ -36,16 +36,6 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// that are included in a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A log position from which a linearizable read can be served.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ReadPoint {
-    /// The leadership under which the position was confirmed.
-    pub token: LeaderToken,
-    /// The log index up to which a replica must have applied its log before it serves the read. This includes
-    /// every write that was acknowledged before the read point was requested.
-    pub index: u64,
-}
-
 /// This node's replica of one shard. If its Raft core fails, the core is restarted and the `Group` remains
 /// valid.
 pub struct Group {
@@ -61,11 +51,11 @@ pub struct Group {
     /// Cancelled when the node shuts down or is quarantined, or when this replica is removed.
     closing: CancellationToken,
     /// Cancelled when the replica has stopped for good.
-    ended: CancellationToken,
+    pub(super) ended: CancellationToken,
 }
 
 impl Group {
-    /// Starts the replica that is stored on disk, and a task that restarts it after failures. The replica
+    /// Starts the replica that is stored on disk. The caller must start its supervisor. The replica
     /// doesn't campaign before `delay` has passed, unless it receives a message from its group earlier.
     pub(super) async fn start(env: Arc<Env>, shard: ShardId, delay: Duration) -> Result<Arc<Self>> {
         let core = Arc::new(RaftCore::start(&env, shard, delay.is_zero()).await?);
@@ -82,16 +72,10 @@ impl Group {
             closing,
             ended: CancellationToken::new(),
         });
-        let ended = group.ended.clone().drop_guard();
         if !delay.is_zero() {
             group.activity.set_hibernating();
             Arc::clone(&group).wake_after(delay);
         }
-        let supervised = supervision::supervise(Arc::clone(&group));
-        task::spawn(async move {
-            supervised.await;
-            drop(ended);
-        });
         Ok(group)
     }
 

@@ -16,14 +16,16 @@ use super::health::{self, DamageState, LogWitness, PulseTable};
 use super::hibernation::{self, Hibernation};
 use super::log::purge::purge_logs;
 use super::log::writer::{LogWriter, LogWriterStats};
-use super::net::inbound::{GroupRegistry, RaftService};
-use super::net::snapshot_transfer::{ReceiveGuard, SnapshotSender, SnapshotServer};
+use super::net::inbound::RaftService;
+use super::net::snapshot_transfer::SnapshotSender;
 use super::replica::bootstrap;
 use super::replica::removed_replicas::delete_removed_replicas;
 use super::segments::{SegmentDirectory, SegmentLog};
 use super::support::suspend_detector::SuspendDetector;
 use super::transport::{Faults, FrameKind, FrameStream, LocalIdentity, Transport};
 use super::{Group, NewShard, PeerBook, StoredVersion, Timing, Vote};
+use crate::net::snapshot_server::{ReceiveGuard, SnapshotServer};
+use crate::registry::{CallHandler, GroupRegistry};
 use crate::{Opaque, task};
 use kvorum_rpc::internal::v1::{Frames, SnapshotChunk, SnapshotReply};
 use kvorum_storage::engine::SharedEngine;
@@ -45,10 +47,6 @@ pub struct HostConfig {
     pub version: Arc<StoredVersion>,
     pub connector: kvorum_tls::Connector,
 }
-
-/// Handles calls from other nodes, and calls that this node sends to itself. Arguments: the calling node, the
-/// kind of call and its body.
-pub type CallHandler = Arc<dyn Fn(NodeId, u32, Bytes) -> BoxFuture<'static, Result<Bytes>> + Send + Sync>;
 
 /// All Raft groups of a node, and the connections to other nodes. Call [`shutdown`](Self::shutdown) to stop
 /// the host.
@@ -78,7 +76,7 @@ impl Host {
             let opening = {
                 let (engine, node, damage) = (Arc::clone(&engine), node.clone(), DamageState::new(&closing));
                 task::spawn_blocking(move || {
-                    bootstrap::recover(engine.as_ref())?;
+                    super::recover(engine.as_ref())?;
                     let segments = Arc::new(SegmentLog::open(log)?);
                     bootstrap::forget_removed(engine.as_ref(), &segments)?;
                     let witness =
@@ -185,6 +183,7 @@ impl Host {
                 return Err(Error::unavailable("the node is shutting down"));
             }
             let group = Group::start(Arc::clone(&self.env), shard, delay).await?;
+            super::supervision::spawn(&group);
             self.registry.add(Arc::clone(&group));
             Ok(group)
         })

@@ -78,3 +78,13 @@ pub(super) fn leading_token(metrics: &RaftMetrics<TypeConfig>) -> Option<LeaderT
     let applied = metrics.last_applied.as_ref()?;
     (leader_id.node_id == metrics.id && applied.leader_id == leader_id).then_some(LeaderToken(leader_id))
 }
+
+/// A log position from which a linearizable read can be served.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ReadPoint {
+    /// The leadership under which the position was confirmed.
+    pub token: LeaderToken,
+    /// The log index up to which a replica must have applied its log before it serves the read. This includes
+    /// every write that was acknowledged before the read point was requested.
+    pub index: u64,
+}

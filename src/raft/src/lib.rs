@@ -62,9 +62,11 @@ mod host;
 pub mod keys;
 mod leadership;
 mod log;
+mod maintenance;
 mod membership;
 mod net;
 mod proposal;
+mod registry;
 mod replica;
 mod segments;
 mod status;
@@ -79,10 +81,11 @@ mod transport;
 mod types;
 mod vote_guard;
 
-pub use group::{Group, ReadPoint};
+pub use group::Group;
 pub use health::{DamageKind, HostHealth, NodeDamage, ReplicaOutage, stored_damage};
 pub use hibernation::{ELECTION_INTERVAL, ReplicaScan};
-pub use host::{CallHandler, Host, HostConfig};
+pub use host::{Host, HostConfig};
+pub use leadership::ReadPoint;
 pub use leadership::{LeaderToken, Leadership};
 pub use log::entry::{LeaderId, LogEntry, LogId};
 pub use log::reader::{Log, LogReader};
@@ -92,12 +95,14 @@ pub use membership::GroupMembers;
 pub use net::impostors::{ForeignCallers, Impostors, NodeCopy, process_id};
 pub use net::peers::PeerBook;
 pub use proposal::{Proposal, ProposeError};
+pub use registry::CallHandler;
 pub use replica::bootstrap::{
-    create_empty_replica, create_group, create_groups, exists, list_groups, put_group, recover,
+    create_empty_replica, create_group, create_groups, exists, list_groups, put_group,
 };
 pub use replica::key_subscribers::KeyChange;
 pub use replica::new_shards::NewShard;
 pub use replica::records::{AppliedRecord, SnapshotMeta, StoredMembership, Vote};
+pub use replica::snapshot::recover;
 pub use replica::snapshot::{
     ReceivedSnapshot, SnapshotData, SnapshotPart, SnapshotReceiver, SnapshotRow, SnapshotSource,
     family_number,

@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::Instant;
+use tokio_util::sync::DropGuard;
 
 use super::core::RaftCore;
 use super::{Group, Leadership};
+use kvorum_pacing::Backoff;
 
 /// The longest delay before a restart.
 const RESTART_MAX: Duration = Duration::from_secs(60);
@@ -21,9 +23,14 @@ const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// heartbeat, so the last commit is noted by then.
 const COMMIT_NOTE_INTERVAL: Duration = Duration::from_millis(20);
 
-pub(super) async fn supervise(group: Arc<Group>) {
+/// Starts the supervisor of a group. [`Group::stop`] waits for it to end.
+pub(super) fn spawn(group: &Arc<Group>) {
+    crate::task::spawn(supervise(group.ended.clone().drop_guard(), Arc::clone(group)));
+}
+
+async fn supervise(_ended: DropGuard, group: Arc<Group>) {
     let env = Arc::clone(group.env());
-    let mut pause = env.timing.restart_min;
+    let mut backoff = Backoff::new(env.timing.restart_min, RESTART_MAX);
     loop {
         let core = group.core();
         let started = Instant::now();
@@ -42,9 +49,9 @@ pub(super) async fn supervise(group: Arc<Group>) {
         core.stop(&env.writer).await;
         drop(core);
         if started.elapsed() >= STABLE_AFTER {
-            pause = env.timing.restart_min;
+            backoff.reset();
         }
-        if !restart(&group, &mut pause).await {
+        if !restart(&group, &mut backoff).await {
             break;
         }
     }
@@ -62,13 +69,11 @@ pub(super) async fn supervise(group: Arc<Group>) {
 }
 
 /// Restarts the core, retrying until it succeeds. Returns `false` if the node shuts down first.
-async fn restart(group: &Arc<Group>, pause: &mut Duration) -> bool {
+async fn restart(group: &Arc<Group>, backoff: &mut Backoff) -> bool {
     let env = group.env();
     loop {
-        let jittered = pause.mul_f64(rand::random_range(0.75..1.25));
-        *pause = (*pause * 2).min(RESTART_MAX);
         tokio::select! {
-            () = tokio::time::sleep(jittered) => {}
+            () = backoff.wait() => {}
             () = group.closing().cancelled() => return false,
         }
         match RaftCore::start(env, group.id(), true).await {

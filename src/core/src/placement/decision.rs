@@ -5,7 +5,6 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::disk::RELIEVE_PERCENT;
-use super::{MAX_BUSY_PERCENT, MAX_READS_PER_S};
 use kvorum_types::{NodeId, ShardId};
 
 /// What the driver should do with a shard.
@@ -173,3 +172,11 @@ impl fmt::Display for PlacementReason {
         }
     }
 }
+
+/// A shard is split if the CPU time for evaluating and applying its writes is above this percentage of one core.
+/// Each of these steps handles one write after the other, and so can't use more than one core.
+pub const MAX_BUSY_PERCENT: u64 = 60;
+
+/// A shard is split if its leader receives more reads per second than this, and if there are nodes without a
+/// replica of the shard. In a smaller cluster, all nodes already serve its reads.
+pub const MAX_READS_PER_S: u64 = 50_000;

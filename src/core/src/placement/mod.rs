@@ -39,10 +39,11 @@ mod stop;
 #[cfg(test)]
 mod tests;
 
+pub use decision::{MAX_BUSY_PERCENT, MAX_READS_PER_S};
 pub use decision::{PlacementAction, PlacementDecision, PlacementReason};
 pub use decommission::check_decommission;
 pub use disk::check_space;
 pub use picture::{ClusterPicture, FailedChange, OperatorState, PlacementNode, PlacementShard};
-pub use planner::{MAX_BUSY_PERCENT, MAX_READS_PER_S, MAX_SPLITS, MAX_TRANSFERS, plan, plan_rebalance};
+pub use planner::{MAX_SPLITS, MAX_TRANSFERS, plan, plan_rebalance};
 pub use policy::{MAX_REPLICAS, PlacementPolicy};
 pub use stop::stop_obstacle;

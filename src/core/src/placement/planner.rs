@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use super::cluster::{ClusterView, majority};
+use super::decision::{MAX_BUSY_PERCENT, MAX_READS_PER_S};
 use super::leaders;
 use super::replicas::{RULES, ReplicaChange, even_out};
 use super::{
@@ -19,14 +20,6 @@ pub const MAX_TRANSFERS: usize = 8;
 
 /// The maximum number of shards that are split at the same time.
 pub const MAX_SPLITS: usize = 4;
-
-/// A shard is split if the CPU time for evaluating and applying its writes is above this percentage of one core.
-/// Each of these steps handles one write after the other, and so can't use more than one core.
-pub const MAX_BUSY_PERCENT: u64 = 60;
-
-/// A shard is split if its leader receives more reads per second than this, and if there are nodes without a
-/// replica of the shard. In a smaller cluster, all nodes already serve its reads.
-pub const MAX_READS_PER_S: u64 = 50_000;
 
 /// Two shards are merged if their total size is less than the maximum size of a shard divided by this number.
 /// The merged shard must then grow at least by this factor before it is split again.

@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 
 use bytes::Bytes;
 
-use super::command::{CommandContext, outcome_too_costly};
+use super::context::{CommandContext, outcome_too_costly};
 use super::txn::lock::{self, Access};
 use super::{outcome, single};
 use crate::batch::BatchDraft;

@@ -1,97 +1,20 @@
 //! Executes one command: checks whether it is admissible, and then calls the function for its operation.
 
-use super::budget::CommandMeter;
+use std::sync::Arc;
+
+use super::budget::CommandBudget;
+use super::context::{CommandContext, CommandSupport, TxnExecution};
 use super::ranges::{merge, split};
 use super::search::RangeSearch;
-use super::txn::range_locks::RangeLocks;
 use super::txn::{commit, decide, finish, mark, prepare};
-use super::{ShardCommand, ShardState, TxnCounts, batch, counter, gc, single};
+use super::{ShardState, batch, counter, gc, single};
 use kvorum_storage::engine::Overlay;
 use kvorum_storage::journal::Journals;
+use kvorum_types::RequestId;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{
-    BudgetExcess, BudgetKind, Decision, Error, KeyRange, Operation, Outcome, Refusal, RequestId, Result,
-    ShardId, Timestamp, TxnCommand, TxnId, TxnWrite, limits,
+    Decision, KeyRange, Operation, Outcome, Refusal, Result, ShardId, Timestamp, TxnCommand, TxnWrite,
 };
-
-/// What the evaluator provides for a command.
-#[derive(Clone, Copy)]
-pub(super) struct CommandSupport<'s> {
-    pub meter: &'s CommandMeter<'s>,
-    pub range_locks: &'s RangeLocks,
-    /// The search of the command's ranges. The evaluator has checked all writes since its first page.
-    pub search: Option<&'s RangeSearch>,
-    /// Set if the command has exceeded the largest budget. It must then record this refusal, so that a delayed copy
-    /// of it can't succeed later (rule R8).
-    pub excess: Option<BudgetExcess>,
-}
-
-/// The context of a command: its id and timestamp, and the relevant parts of the shard's state.
-#[derive(Clone, Copy)]
-pub(super) struct CommandContext<'s> {
-    /// The request id, by which retries are recognised (rule R8 in docs/architecture/rules.md).
-    pub id: RequestId,
-    /// The timestamp of the command. The versions that the command writes have this commit timestamp, unless
-    /// the command itself contains the commit timestamp of a transaction.
-    pub timestamp: Timestamp,
-    /// Versions that were superseded or deleted at or before this timestamp are treated as absent.
-    pub safe_point: Timestamp,
-    /// The number of locks of each kind. If there are none, the command does not search for locks.
-    pub counts: TxnCounts,
-    pub range: &'s KeyRange,
-    pub journals: Journals<'s>,
-    /// The time of the shard's last split or merge; see [`ShardState::range_since`].
-    pub range_since: Timestamp,
-    /// The transaction whose locks the command ignores. Only set for a prepare: it can be a retry, and must
-    /// not be blocked by the locks of its own transaction.
-    pub ignore_locks_of: Option<TxnId>,
-    pub support: CommandSupport<'s>,
-}
-
-impl CommandContext<'_> {
-    /// Returns a refusal if the request id is too old for a write (rule R7). Garbage collection may then have
-    /// removed rows that are needed to recognise a retry, or to detect changes of the data that a transaction
-    /// has read.
-    pub(super) fn too_old(&self) -> Option<Refusal> {
-        let age_ms = self.timestamp.ms().saturating_sub(self.id.seen_ts.ms());
-        (age_ms > limits::MAX_COMMAND_AGE_MS || self.id.seen_ts < self.safe_point)
-            .then_some(Refusal::TooOld { age_ms })
-    }
-}
-
-/// The state that a command of the commit protocol reads and changes.
-pub(super) struct TxnExecution<'a, 'v> {
-    pub overlay: &'a mut Overlay<'v>,
-    pub counts: &'a mut TxnCounts,
-    pub range: &'a KeyRange,
-    pub context: CommandContext<'a>,
-    /// The size of the overlay's batch before the command.
-    before_bytes: usize,
-}
-
-impl<'a> TxnExecution<'a, '_> {
-    pub(super) fn context(&self) -> CommandContext<'a> {
-        CommandContext { counts: *self.counts, ..self.context }
-    }
-
-    /// Stops the command if it has exceeded its budget for written rows.
-    pub(super) fn check_written(&self) -> Result<()> {
-        let (meter, written_bytes) = (self.context.support.meter, self.written_bytes());
-        if written_bytes > meter.budget().written_bytes {
-            meter.count(BudgetKind::WrittenBytes, written_bytes)?;
-        }
-        Ok(())
-    }
-
-    fn written_bytes(&self) -> usize {
-        self.overlay.batch().encoded_bytes() - self.before_bytes
-    }
-
-    /// Whether the command has written so much that it should release no more locks.
-    pub(super) fn is_full(&self) -> bool {
-        self.written_bytes() >= self.context.support.meter.budget().release_bytes
-    }
-}
 
 /// The shards that the commands of a batch have created and absorbed.
 #[derive(Clone, Default)]
@@ -123,14 +46,6 @@ pub(super) fn may_refuse(operation: &Operation) -> bool {
         Operation::CompareAndSwap { .. }
             | Operation::Batch { .. }
             | Operation::Txn(Commit { .. } | CommitPrimary { .. } | Prepare { .. })
-    )
-}
-
-/// The error for a retry whose first outcome would exceed the budget if it were computed again.
-pub(super) fn outcome_too_costly() -> Error {
-    Error::undetermined(
-        "an earlier attempt of this request was executed, but its keys have been written too often since then to \
-         return its results again: read the keys",
     )
 }
 
@@ -326,5 +241,28 @@ fn earlier_ts_in(command: &TxnCommand) -> Option<Timestamp> {
         TxnCommand::Finish { decision: Decision::Committed { commit_ts }, .. } => Some(*commit_ts),
         TxnCommand::CommitPrimary { prepared, .. } => Some(prepared.after),
         _ => None,
+    }
+}
+
+/// An operation with its request id and timestamp.
+#[derive(Clone, Debug)]
+pub struct ShardCommand {
+    /// The request id, by which retries are recognised (rule R8).
+    pub id: RequestId,
+    /// The timestamp of the command. The leader requests it from the timestamp oracle after it has received
+    /// the command.
+    pub timestamp: Timestamp,
+    /// The operation.
+    pub operation: Operation,
+    /// The work that this attempt may do.
+    pub budget: CommandBudget,
+    /// The search of the command's ranges, after [`CommandResult::NeedsSearch`].
+    pub search: Option<Arc<RangeSearch>>,
+}
+
+impl ShardCommand {
+    /// Creates a command with the largest budget.
+    pub fn new(id: RequestId, timestamp: Timestamp, operation: Operation) -> Self {
+        Self { id, timestamp, operation, budget: CommandBudget::LARGEST, search: None }
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::command::CommandContext;
+use super::context::CommandContext;
 use super::outcome;
 use super::single::{self, KeyCheck};
 use crate::counter::{parse, sum, text};

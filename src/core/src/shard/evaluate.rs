@@ -19,18 +19,16 @@
 //! - If an entry is not applied, it waits until no later one is in flight, and then calls [`Evaluator::reset`].
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
-use super::budget::{CommandBudget, CommandMeter, Interruption};
-use super::command::{self, CommandSupport, ShardChanges};
-use super::search::{ActiveSearches, RangeSearch};
+use super::budget::{CommandMeter, Interruption};
+use super::command::{self, ShardChanges, ShardCommand};
+use super::context::CommandSupport;
+use super::search::ActiveSearches;
 use super::txn::range_locks::RangeLocks;
 use super::{ShardEntry, ShardState, StateChange, changes};
 use kvorum_storage::engine::{BatchEntry, Family, Layered, Overlay, View, WrittenRows};
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{
-    BudgetExcess, BudgetKind, Error, Operation, Outcome, Refusal, RequestId, Result, Timestamp,
-};
+use kvorum_types::{BudgetExcess, BudgetKind, Error, Outcome, Refusal, Result, Timestamp};
 
 /// Once the small commands of a batch have read or written this much, the remaining ones are deferred. The same
 /// applies to the other commands, so that neither kind can use up the share of the other.
@@ -39,29 +37,6 @@ const BATCH_SHARE_BYTES: usize = 4 * 1024 * 1024;
 const ROW_COST_BYTES: usize = 256;
 /// The size of a changelog row without its key.
 const CHANGELOG_ROW_BYTES: usize = 48;
-
-/// An operation with its request id and timestamp.
-#[derive(Clone, Debug)]
-pub struct ShardCommand {
-    /// The request id, by which retries are recognised (rule R8).
-    pub id: RequestId,
-    /// The timestamp of the command. The leader requests it from the timestamp oracle after it has received
-    /// the command.
-    pub timestamp: Timestamp,
-    /// The operation.
-    pub operation: Operation,
-    /// The work that this attempt may do.
-    pub budget: CommandBudget,
-    /// The search of the command's ranges, after [`CommandResult::NeedsSearch`].
-    pub search: Option<Arc<RangeSearch>>,
-}
-
-impl ShardCommand {
-    /// Creates a command with the largest budget.
-    pub fn new(id: RequestId, timestamp: Timestamp, operation: Operation) -> Self {
-        Self { id, timestamp, operation, budget: CommandBudget::LARGEST, search: None }
-    }
-}
 
 /// The result of an attempt to evaluate a command. Only an attempt with an outcome can have an effect.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -1,14 +1,12 @@
 //! Garbage collection: the safe point, and which rows of a shard may be removed.
 
-use serde::Deserialize;
-
 use super::ShardState;
+use super::txn::record::may_drop_record;
 use super::txn::{lock, record};
 use kvorum_storage::engine::{Family, View};
 use kvorum_storage::journal;
 use kvorum_storage::mvcc;
-use kvorum_types::codec;
-use kvorum_types::{Outcome, RequestId, Result, Timestamp, limits};
+use kvorum_types::{Outcome, Result, Timestamp, limits};
 
 /// Advances the safe point, and truncates the changelog at least up to the safe point.
 ///
@@ -56,36 +54,4 @@ pub fn may_drop(family: Family, key: &[u8], value: &[u8], gc_watermark: Timestam
         _ => mvcc::may_drop_version(family, key, value, gc_watermark),
     };
     may.unwrap_or(false)
-}
-
-const ROW: &str = "a transaction record or recorded outcome";
-
-/// The enum variant at the start of an encoded `record::TxnRow`.
-#[derive(Deserialize)]
-enum TxnRowKind {
-    Outcome,
-    Staging,
-    Committed,
-    Aborted,
-}
-
-/// Returns whether a row of the family `txn` is a COMMITTED record. Only its first bytes are decoded, since
-/// outcomes may be large.
-pub(super) fn is_committed(value: &[u8]) -> Result<bool> {
-    let (kind, _) = codec::decode_prefix(value, ROW)?;
-    Ok(matches!(kind, TxnRowKind::Committed))
-}
-
-/// Returns whether garbage collection may remove a row of the family `txn`. It never removes STAGING and
-/// COMMITTED records: only commands replace or delete them. It may remove other rows once the request id
-/// `id` is so old that every command with this id is refused as `TooOld`.
-pub(super) fn may_drop_record(id: RequestId, value: &[u8], safe_point: Timestamp) -> Result<bool> {
-    if id.seen_ts.ms() + limits::MAX_COMMAND_AGE_MS >= safe_point.ms() {
-        return Ok(false);
-    }
-    let (kind, _) = codec::decode_prefix(value, ROW)?;
-    Ok(match kind {
-        TxnRowKind::Outcome | TxnRowKind::Aborted => true,
-        TxnRowKind::Staging | TxnRowKind::Committed => false,
-    })
 }

@@ -29,6 +29,7 @@ mod budget;
 mod changes;
 mod checksum;
 mod command;
+mod context;
 mod counter;
 mod evaluate;
 mod garbage;
@@ -50,7 +51,8 @@ pub use changes::{
     ChangesOutline, ChangesPage, ChangesRequest, changes_page, count_changes_after, truncation_point,
 };
 pub use checksum::{RowsChecksum, checksum_at, checksum_rows};
-pub use evaluate::{CommandGuard, CommandResult, EvaluatedBatch, Evaluator, ShardCommand};
+pub use command::ShardCommand;
+pub use evaluate::{CommandGuard, CommandResult, EvaluatedBatch, Evaluator};
 pub use garbage::GarbageTotals;
 pub use gc::may_drop;
 pub use ranges::salvage::{OwnershipProof, RangeCopy, SalvagedTxns, end_open_txns, newest_copies};

@@ -16,7 +16,7 @@
 //! recorded outcome, which usually does not exist, so the bloom filter answers from memory. A batch that may
 //! write looks only for a recorded outcome.
 
-use super::command::CommandContext;
+use super::context::CommandContext;
 use super::txn::record::{self, TxnRow};
 use kvorum_storage::engine::{Overlay, View};
 use kvorum_storage::mvcc::Version;

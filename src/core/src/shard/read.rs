@@ -17,7 +17,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::txn::lock::{self, LockKind, StoredLock};
+use super::txn::lock;
+use super::txn::lock_row::{LockKind, StagedMetadata, StoredLock};
 use super::{ShardState, TxnCounts};
 use kvorum_storage::engine::View;
 use kvorum_storage::mvcc::{self, Version, VersionRow};
@@ -166,7 +167,7 @@ struct StagedValue {
     txn: TxnId,
     commit_ts: Timestamp,
     value: Option<Bytes>,
-    metadata: lock::StagedMetadata,
+    metadata: StagedMetadata,
 }
 
 impl StagedValue {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::command::{CommandContext, outcome_too_costly};
+use super::context::{CommandContext, outcome_too_costly};
 use super::outcome;
 use super::txn::lock::{self, Access};
 use kvorum_storage::engine::{Overlay, View};

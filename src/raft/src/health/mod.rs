@@ -10,28 +10,31 @@
 
 mod damage;
 mod guard;
+mod host;
+mod progress;
 mod pulse;
 mod replica;
 mod witness;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 pub(super) use damage::DamageState;
 pub use damage::{DamageKind, NodeDamage};
+pub(super) use progress::GroupProgress;
 pub(super) use pulse::PulseTable;
-pub(super) use replica::GroupProgress;
 pub use replica::ReplicaOutage;
 pub(super) use witness::LogWitness;
 pub use witness::stored_damage;
 
 use super::core::Env;
-use super::net::inbound::GroupRegistry;
-use super::{AlignedTimer, Host, hibernation, task};
+use super::{AlignedTimer, hibernation, task};
+use crate::registry::GroupRegistry;
+use crate::transport::FrameKind;
 use kvorum_types::{Error, NodeId, Result, ShardId, codec};
 use pulse::Pulse;
 
@@ -47,33 +50,6 @@ pub struct HostHealth {
     pub silent_nodes: Vec<NodeId>,
     /// How long the current write to the Raft log has taken, if this exceeds the limit.
     pub slow_write: Option<Duration>,
-}
-
-impl Host {
-    /// Returns the current health. Sends no messages, wakes no groups, and doesn't wait for the disk.
-    pub fn health(&self) -> HostHealth {
-        assess(&self.registry, &self.env)
-    }
-
-    /// Returns the shards whose replicas on this node vote, are up to date, and can store further entries.
-    pub fn serving_shards(&self) -> BTreeSet<ShardId> {
-        let voters = self.groups().into_iter().filter(|group| group.is_voter());
-        let mut shards: BTreeSet<ShardId> = voters.map(|group| group.id()).collect();
-        let health = self.health();
-        for (shard, _) in &health.outages {
-            shards.remove(shard);
-        }
-        if self.env.stores_entries(&health) { shards } else { BTreeSet::new() }
-    }
-
-    pub fn damage(&self) -> Option<NodeDamage> {
-        self.env.witness().damage.get()
-    }
-
-    /// Records that a file of this node has failed a check. The node forgets this when it restarts.
-    pub fn report_corruption(&self, error: &Error) {
-        self.env.report_corruption(error);
-    }
 }
 
 impl Env {
@@ -162,7 +138,7 @@ pub(super) async fn run(registry: Arc<GroupRegistry>, env: Arc<Env>) {
         for node in env.peer_ids() {
             let env = Arc::clone(&env);
             task::spawn(async move {
-                if let Some(Err(error)) = env.closing.run_until_cancelled(pulse::request(&env, node)).await {
+                if let Some(Err(error)) = env.closing.run_until_cancelled(request_pulse(&env, node)).await {
                     tracing::debug!(%node, %error, "a node has not sent its pulse");
                 }
             });
@@ -181,4 +157,18 @@ pub(super) async fn run(registry: Arc<GroupRegistry>, env: Arc<Env>) {
             saving = Some(task::spawn_blocking(move || env.save_marks()));
         }
     }
+}
+
+/// Requests the pulse of a node, and stores it.
+async fn request_pulse(env: &Env, node: NodeId) -> Result<()> {
+    let requested = Instant::now();
+    let reply =
+        env.transport.call(node, FrameKind::Pulse, 0, Bytes::new(), env.timing.health_limit()).await?;
+    let pulse: Pulse = codec::decode(&reply, "the pulse of a node")?;
+    env.witness().remember(node, pulse.mark.clone());
+    let mut table = env.pulses.0.lock();
+    if table.get(&node).is_none_or(|(known, _)| *known < requested) {
+        table.insert(node, (requested, Arc::new(pulse)));
+    }
+    Ok(())
 }

@@ -5,15 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::witness::LogMark;
-use crate::core::Env;
-use crate::transport::FrameKind;
-use kvorum_types::{NodeId, Result, ShardId, codec};
+use kvorum_types::{NodeId, ShardId};
 
 #[derive(Serialize, Deserialize, Debug)]
 pub struct Pulse {
@@ -31,7 +28,7 @@ pub type RecentPulses = BTreeMap<NodeId, Arc<Pulse>>;
 
 /// The last pulse of each node, and when it was requested.
 #[derive(Default)]
-pub struct PulseTable(Mutex<BTreeMap<NodeId, (Instant, Arc<Pulse>)>>);
+pub struct PulseTable(pub(super) Mutex<BTreeMap<NodeId, (Instant, Arc<Pulse>)>>);
 
 impl PulseTable {
     pub fn recent(&self, limit: Duration) -> RecentPulses {
@@ -39,18 +36,4 @@ impl PulseTable {
         table.retain(|_, (requested, _)| requested.elapsed() < limit);
         table.iter().map(|(node, (_, pulse))| (*node, Arc::clone(pulse))).collect()
     }
-}
-
-/// Requests the pulse of a node, and stores it.
-pub(super) async fn request(env: &Env, node: NodeId) -> Result<()> {
-    let requested = Instant::now();
-    let reply =
-        env.transport.call(node, FrameKind::Pulse, 0, Bytes::new(), env.timing.health_limit()).await?;
-    let pulse: Pulse = codec::decode(&reply, "the pulse of a node")?;
-    env.witness().remember(node, pulse.mark.clone());
-    let mut table = env.pulses.0.lock();
-    if table.get(&node).is_none_or(|(known, _)| *known < requested) {
-        table.insert(node, (requested, Arc::new(pulse)));
-    }
-    Ok(())
 }

@@ -1,13 +1,12 @@
 //! Whether a replica can serve requests now.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::sync::atomic::Ordering;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics};
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::progress::LagWatch;
 use super::pulse::RecentPulses;
 use crate::{Group, Leadership, TypeConfig};
 use kvorum_types::{NodeId, ShardId};
@@ -29,41 +28,6 @@ pub enum ReplicaOutage {
         applied_index: u64,
         committed_index: u64,
     },
-}
-
-/// What a replica has observed about the progress of its group.
-#[derive(Default)]
-pub struct GroupProgress {
-    /// The highest commit index that a leader has sent.
-    pub(super) leader_commit: AtomicU64,
-    /// See [`Group::note_commit`].
-    pub(super) noted_commit: AtomicU64,
-    lag: Mutex<LagWatch>,
-    /// When the replica was last observed hibernating.
-    hibernated: Mutex<Option<Instant>>,
-}
-
-/// Measures lag in time, not in entries: a replica keeps up if it reaches each observed goal within a limit.
-#[derive(Default)]
-struct LagWatch {
-    /// The index that the replica has to reach next, and when it was observed.
-    goal: Option<(u64, Instant)>,
-    keeps_up: bool,
-}
-
-impl LagWatch {
-    /// Returns whether the replica keeps up. This is false until the replica has proven it.
-    fn observe(&mut self, applied: u64, newest: u64, now: Instant, limit: Duration) -> bool {
-        match self.goal {
-            _ if applied >= newest => *self = Self { goal: None, keeps_up: true },
-            Some((goal, since)) if applied < goal => self.keeps_up &= now - since < limit,
-            reached => {
-                self.keeps_up |= reached.is_some_and(|(_, since)| now - since < limit);
-                self.goal = Some((newest, now));
-            }
-        }
-        self.keeps_up
-    }
 }
 
 impl Group {
@@ -162,6 +126,8 @@ impl Group {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     /// Returns the verdicts for one observation of (applied, newest) per second, with a limit of two seconds.

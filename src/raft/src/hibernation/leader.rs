@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use parking_lot::Mutex;
 
 use super::messages::{HibernationReply, HibernationRequest, IdleGroup};
 use crate::core::Env;
-use crate::net::inbound::GroupRegistry;
+use crate::registry::GroupRegistry;
 use crate::transport::FrameKind;
 use crate::{Group, task};
 use kvorum_types::codec;
@@ -25,17 +24,6 @@ pub struct PreparingGroup {
     pub idle: IdleGroup,
     /// The voters on other nodes.
     pub others: Vec<NodeId>,
-}
-
-/// One lock for each other node. It is held while a message is sent to the node and its reply is processed.
-/// Otherwise, a summary could be compared with groups that have changed in the meantime.
-#[derive(Default)]
-pub struct NodeLocks(Mutex<HashMap<NodeId, Arc<tokio::sync::Mutex<()>>>>);
-
-impl NodeLocks {
-    fn of(&self, node: NodeId) -> Arc<tokio::sync::Mutex<()>> {
-        Arc::clone(self.0.lock().entry(node).or_default())
-    }
 }
 
 async fn call(

@@ -31,64 +31,33 @@ mod leader;
 mod messages;
 mod scan;
 mod silence;
+mod state;
 mod table;
 mod timers;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 pub(super) use activity::GroupActivity;
 pub use scan::ReplicaScan;
 pub(super) use scan::active_groups;
+pub(super) use state::Hibernation;
 
 use super::core::Env;
-use super::net::inbound::GroupRegistry;
 use super::{AlignedTimer, Group, Timing};
+use crate::registry::GroupRegistry;
 use crate::task;
 use kvorum_types::codec;
 use kvorum_types::{Error, NodeId, Result, ShardId};
-use leader::NodeLocks;
 use messages::{HibernationReply, HibernationRequest};
-use silence::SilentNodes;
-use table::{HibernatingRole, HibernationTable};
+use table::HibernatingRole;
 
-/// If more replicas than this are awake on a node, they hibernate sooner.
-const MANY_AWAKE: usize = 50;
 /// The average interval at which a node starts elections if many groups need a leader.
 pub const ELECTION_INTERVAL: Duration = Duration::from_millis(10);
-
-/// The hibernating replicas of a node, and the nodes from which it expects heartbeats.
-#[derive(Default)]
-pub(super) struct Hibernation {
-    table: Mutex<HibernationTable>,
-    silent: Mutex<SilentNodes>,
-    node_locks: NodeLocks,
-    /// The number of replicas that are awake.
-    awake: AtomicUsize,
-}
-
-impl Hibernation {
-    fn table(&self) -> MutexGuard<'_, HibernationTable> {
-        self.table.lock()
-    }
-
-    /// Returns the time after which an unused group hibernates. This is `usual` if few replicas are awake,
-    /// and less if many are awake, for example after a client has scanned all shards. This limits the CPU
-    /// time for heartbeats.
-    fn hibernate_after(&self, usual: Duration) -> Duration {
-        let awake = self.awake.load(Ordering::Relaxed).max(MANY_AWAKE);
-        usual.mul_f64(MANY_AWAKE as f64 / awake as f64)
-    }
-
-    fn role(&self, shard: ShardId) -> Option<HibernatingRole> {
-        self.table().role(shard)
-    }
-}
 
 /// Runs the timers of all groups, lets idle groups hibernate, and wakes the groups of failed nodes, until the node
 /// stops.

@@ -7,9 +7,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::table::HibernationTable;
+use crate::Group;
 use crate::core::Env;
-use crate::net::inbound::GroupRegistry;
-use crate::{Group, Host};
+use crate::registry::GroupRegistry;
 
 /// How often a [`ReplicaScan`] returns all replicas.
 const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(10);
@@ -25,17 +25,12 @@ pub struct ReplicaScan {
 }
 
 impl ReplicaScan {
-    /// Returns the replicas to check now, in order of their IDs. Omits new replicas that have no data yet.
-    pub fn next(&mut self, host: &Host) -> Vec<Arc<Group>> {
-        if self.is_full_scan_due() { host.groups() } else { host.active_groups() }
-    }
-
     /// Like [`next`](Self::next), but includes replicas without data.
     pub(crate) fn next_in(&mut self, registry: &GroupRegistry, env: &Env) -> Vec<Arc<Group>> {
         if self.is_full_scan_due() { registry.groups() } else { active_groups(registry, env) }
     }
 
-    fn is_full_scan_due(&mut self) -> bool {
+    pub(crate) fn is_full_scan_due(&mut self) -> bool {
         let is_due = self.last_full_scan.is_none_or(|last| last.elapsed() >= FULL_SCAN_INTERVAL);
         if is_due {
             self.last_full_scan = Some(Instant::now());

@@ -13,15 +13,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
 use crate::core::Env;
-use crate::net::inbound::GroupRegistry;
-use crate::{AlignedTimer, Group, Host, ReplicaScan, SegmentLog, Timing, task};
+use crate::registry::GroupRegistry;
+use crate::{AlignedTimer, Group, ReplicaScan, SegmentLog, Timing, task};
 use kvorum_types::{Error, Result, ShardId};
 
-/// How long [`Host::shrink_log`] waits for openraft to carry out the purges.
-const PURGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// If the logs are still too large after a purge and little is written, the next purge waits for this number of checks.
 const RETRY_CHECKS: u32 = 10;
 /// A leader keeps entries for connected followers within this multiple of `log_keep_bytes`.
@@ -114,7 +112,7 @@ fn size_target(point: impl Fn(u64) -> Option<u64>, limit_bytes: u64, unneeded: O
 }
 
 /// Runs `change` on a blocking thread. If it fails, the node shuts down.
-async fn change_files(
+pub(crate) async fn change_files(
     env: &Env,
     change: impl FnOnce(&SegmentLog) -> Result<()> + Send + 'static,
 ) -> Result<()> {
@@ -176,31 +174,8 @@ fn purge_index(
     target.map(|index| index.min(limit)).filter(|index| *index >= first)
 }
 
-impl Host {
-    /// Purges the logs of `groups`, and frees their space. A leader keeps the entries that connected followers lack.
-    /// `max_copied_bytes` limits the space that this needs; see [`SegmentLog::shrink`].
-    ///
-    /// # Errors
-    ///
-    /// `Unavailable` if the disk fails. The node must then shut down.
-    pub async fn shrink_log(&self, groups: Vec<Arc<Group>>, max_copied_bytes: u64) -> Result<()> {
-        let due: Vec<_> = groups
-            .into_iter()
-            .filter_map(|group| Some((group.clone(), last_unneeded(&group, &self.env)?)))
-            .collect();
-        purge(&self.env, due.clone()).await;
-        let (writer, deadline) = (self.env.writer.clone(), Instant::now() + PURGE_TIMEOUT);
-        for (group, index) in due {
-            while writer.segments().entry(group.id(), index).is_some() && Instant::now() < deadline {
-                tokio::time::sleep(PURGE_TIMEOUT / 100).await;
-            }
-        }
-        change_files(&self.env, move |log| log.shrink(max_copied_bytes)).await
-    }
-}
-
 /// Returns the last index in the log that neither this replica nor a connected follower needs.
-fn last_unneeded(group: &Group, env: &Env) -> Option<u64> {
+pub(crate) fn last_unneeded(group: &Group, env: &Env) -> Option<u64> {
     let core = group.core();
     let ((first, _), metrics) = (core.log.bounds()?, core.metrics());
     let connected =

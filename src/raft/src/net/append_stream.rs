@@ -35,12 +35,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{Fuse, FusedFuture};
 use futures::{FutureExt, Stream, StreamExt};
-use openraft::errors::RPCError;
+use openraft::errors::{RPCError, Unreachable};
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::network::unreachable;
 use crate::TypeConfig;
 use crate::log::entry::{LogId, counted_bytes};
 use crate::support::byte_semaphore::{BytePermit, ByteSemaphore, LARGE_ENTRIES_BYTES};
@@ -240,6 +239,12 @@ where
 fn decode_result(answer: Result<Bytes, CallError>) -> AppendResult {
     let body = answer.map_err(unreachable)?;
     codec::decode(&body, "an append response").map_err(unreachable)
+}
+
+/// Converts an error to `Unreachable`, so that openraft waits before it retries. After a `Network` error it
+/// would retry immediately.
+pub(crate) fn unreachable(error: impl std::fmt::Display) -> RPCError<TypeConfig> {
+    RPCError::Unreachable(Unreachable::from_string(error))
 }
 
 #[cfg(test)]

@@ -5,5 +5,5 @@ pub(super) mod impostors;
 pub(super) mod inbound;
 pub(super) mod network;
 pub(super) mod peers;
+pub(crate) mod snapshot_server;
 pub(super) mod snapshot_transfer;
-pub(super) mod throttle;

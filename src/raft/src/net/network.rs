@@ -23,7 +23,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
-use super::append_stream::{AppendResult, stream_appends};
+use super::append_stream::{AppendResult, stream_appends, unreachable};
 use super::snapshot_transfer::SnapshotSender;
 use crate::transport::{AppendCall, CallError, FrameKind, PeerLink, Transport};
 use crate::{SnapshotData, TypeConfig};
@@ -81,12 +81,6 @@ pub(crate) struct PeerNetwork {
     /// Whether this client only sends heartbeats. Such a client sends one request at a time, so it makes
     /// single calls, which are cheaper than a stream.
     heartbeat: bool,
-}
-
-/// Converts an error to `Unreachable`, so that openraft waits before it retries. After a `Network` error it
-/// would retry immediately.
-pub(crate) fn unreachable(error: impl std::fmt::Display) -> RPCError<TypeConfig> {
-    RPCError::Unreachable(Unreachable::from_string(error))
 }
 
 impl PeerNetwork {
@@ -235,10 +229,7 @@ impl NetBackoff<TypeConfig> for PeerNetwork {
     fn backoff(&self) -> Option<Backoff> {
         // The transport already waits before it reconnects to a node. This backoff only prevents a replica
         // from sending requests to an unreachable node in a busy loop.
-        let pauses = (0..).map(|attempt: u32| {
-            let pause = Duration::from_millis(50) * 2u32.pow(attempt.min(3));
-            pause.mul_f64(rand::random_range(0.75..1.25))
-        });
-        Some(Backoff::new(pauses))
+        let mut backoff = kvorum_pacing::Backoff::from_millis(50, 400);
+        Some(Backoff::new(std::iter::repeat_with(move || backoff.next_delay())))
     }
 }

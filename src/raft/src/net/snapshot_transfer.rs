@@ -1,38 +1,34 @@
 //! Transfer of snapshots between nodes, over dedicated connections.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::raft::SnapshotResponse;
-use openraft::storage::Snapshot;
 use openraft::type_config::alias::VoteOf;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
 
-use super::throttle::Throttle;
-use crate::replica::reserved_ranges::ReservedRanges;
-use crate::replica::snapshot::{ReceivedSnapshot, SnapshotData, SnapshotPart, SnapshotReceiver, SnapshotRow};
+use crate::replica::snapshot::{SnapshotData, SnapshotPart, SnapshotRow};
 use crate::replica::state_machine::GroupSnapshot;
 use crate::task;
-use crate::transport::{LocalIdentity, MAX_MESSAGE_BYTES, Transport, refusal};
-use crate::{Group, Timing, TypeConfig};
+use crate::transport::{MAX_MESSAGE_BYTES, Transport};
+use crate::{Timing, TypeConfig};
+use kvorum_pacing::RateLimiter;
 use kvorum_rpc::internal::v1;
 use kvorum_rpc::internal::v1::node_client::NodeClient;
-use kvorum_storage::engine::SharedEngine;
 use kvorum_types::codec;
-use kvorum_types::{ClusterId, Error, NodeId, Result, ShardId};
+use kvorum_types::{Error, NodeId, Result, ShardId};
 
 /// The maximum number of snapshots that a node sends at the same time.
 const SENDS_AT_A_TIME: usize = 2;
 /// The maximum number of chunks that are buffered between the disk and the connection.
-const CHUNKS_WAITING: usize = 4;
+pub(super) const CHUNKS_WAITING: usize = 4;
 /// How long the receiver may take to install a snapshot after the last rows were sent, as a multiple of the
 /// stall timeout.
 const INSTALL_FACTOR: u32 = 20;
@@ -45,7 +41,8 @@ const KEEP_LOG_AFTER: Duration = Duration::from_secs(10);
 pub(crate) struct SnapshotSender {
     transport: Arc<Transport>,
     permits: Semaphore,
-    throttle: Arc<Throttle>,
+    /// Counts the KiB of all transfers, so that they leave disk and network bandwidth for clients.
+    throttle: Arc<Mutex<RateLimiter>>,
     stall: Duration,
     kept_logs: KeptLogs,
     /// The number of failed transfers, for each group and receiver.
@@ -107,7 +104,10 @@ impl SnapshotSender {
         Self {
             transport,
             permits: Semaphore::new(SENDS_AT_A_TIME),
-            throttle: Arc::new(Throttle::new(timing.snapshot_bytes_per_s)),
+            throttle: Arc::new(Mutex::new(RateLimiter::new(
+                timing.snapshot_bytes_per_s.max(1) as f64 / 1024.0,
+                1,
+            ))),
             stall: timing.snapshot_stall,
             kept_logs: KeptLogs::default(),
             failures: Mutex::default(),
@@ -165,7 +165,9 @@ impl SnapshotSender {
             source.check_includes(to)?;
             source.stream(Some(under), |part| {
                 let chunk = chunk(part, &head);
-                std::thread::sleep(throttle.reserve(chunk.encoded_len(), std::time::Instant::now()));
+                let size_kib = chunk.encoded_len().div_ceil(1024) as u32;
+                let pause = throttle.lock().reserve(size_kib, std::time::Instant::now());
+                std::thread::sleep(pause);
                 let sent = chunks.blocking_send(chunk);
                 counted.parts.fetch_add(1, Ordering::Relaxed);
                 sent.map_err(|_| Error::unavailable("the receiver has ended the transfer"))
@@ -255,130 +257,5 @@ impl TransferProgress {
             }
             seen = parts;
         }
-    }
-}
-
-pub(crate) struct SnapshotServer {
-    pub engine: SharedEngine,
-    pub reserved_ranges: Arc<ReservedRanges>,
-    pub identity: LocalIdentity,
-    pub stall: Duration,
-}
-
-impl SnapshotServer {
-    /// Verifies the cluster and the destination node in the header.
-    pub fn check(&self, head: &v1::SnapshotHead) -> Result<(), Status> {
-        let cluster: ClusterId = head.cluster_id.parse().map_err(|error: Error| refusal(&error))?;
-        if cluster != self.identity.cluster {
-            let own = self.identity.cluster;
-            return Err(Status::permission_denied(format!(
-                "the snapshot belongs to cluster {cluster}, but this node to cluster {own}"
-            )));
-        }
-        if head.to_node != self.identity.node.id.0 {
-            return Err(Status::failed_precondition(format!(
-                "the snapshot is for node {}, but this is node {}",
-                head.to_node, self.identity.node.id
-            )));
-        }
-        Ok(())
-    }
-
-    /// Receives the remaining chunks and installs the snapshot.
-    pub async fn receive(
-        &self,
-        group: &Group,
-        head: v1::SnapshotHead,
-        mut chunks: Streaming<v1::SnapshotChunk>,
-    ) -> Result<v1::SnapshotReply, Status> {
-        let vote: VoteOf<TypeConfig> =
-            codec::decode(&head.vote, "the vote of a snapshot").map_err(|error| refusal(&error))?;
-        let (parts, waiting) = mpsc::channel(CHUNKS_WAITING);
-        let (engine, shard, meta) = (Arc::clone(&self.engine), group.id(), head.meta);
-        let ranges = Arc::clone(&self.reserved_ranges);
-        let staging = task::spawn_blocking(move || {
-            stage(&engine, shard, &meta, waiting).and_then(|received| received.reserve(&ranges))
-        });
-        let mut room = group.env().disk_room.for_snapshot();
-        loop {
-            let chunk = tokio::time::timeout(self.stall, chunks.message()).await;
-            match chunk {
-                Ok(Ok(Some(chunk))) => {
-                    room.grow(chunk.encoded_len() as u64).map_err(|error| {
-                        tracing::warn!(%shard, %error, "refusing a snapshot");
-                        Status::unavailable(error.message)
-                    })?;
-                    // If staging has failed, its error is returned below.
-                    if parts.send(chunk).await.is_err() {
-                        break;
-                    }
-                }
-                Ok(Ok(None)) => break,
-                Ok(Err(status)) => return Err(status),
-                Err(_) => {
-                    return Err(Status::deadline_exceeded(format!("no chunk received for {:?}", self.stall)));
-                }
-            }
-        }
-        drop(parts);
-        let received = staging
-            .await
-            .map_err(|error| Status::internal(format!("staging the snapshot was interrupted: {error}")))?
-            .map_err(|error| refusal(&error))?;
-        let response = self.install(group, vote, received).await?;
-        Ok(v1::SnapshotReply { body: codec::encode(&response).into() })
-    }
-
-    async fn install(
-        &self,
-        group: &Group,
-        vote: VoteOf<TypeConfig>,
-        received: ReceivedSnapshot,
-    ) -> Result<SnapshotResponse<TypeConfig>, Status> {
-        // If openraft drops the snapshot without installing it, the staged rows are discarded.
-        let snapshot = Snapshot { meta: received.meta(), snapshot: SnapshotData::Received(received) };
-        let installed = group.core().raft.install_full_snapshot(vote, snapshot).await;
-        let response =
-            installed.map_err(|error| Status::unavailable(format!("the replica is not running: {error}")))?;
-        if response.vote != vote {
-            tracing::info!(shard = %group.id(), "rejected a snapshot from an old leader");
-        }
-        Ok(response)
-    }
-}
-
-fn stage(
-    engine: &SharedEngine,
-    shard: ShardId,
-    meta: &[u8],
-    mut chunks: mpsc::Receiver<v1::SnapshotChunk>,
-) -> Result<ReceivedSnapshot> {
-    let mut receiver = SnapshotReceiver::begin(engine, shard, meta)?;
-    while let Some(chunk) = chunks.blocking_recv() {
-        let row = |row: v1::SnapshotRow| SnapshotRow { family: row.family, key: row.key, value: row.value };
-        let rows: Vec<SnapshotRow> = chunk.rows.into_iter().map(row).collect();
-        receiver.rows(&rows)?;
-        if let Some(checksum) = chunk.end_checksum {
-            return receiver.finish(checksum);
-        }
-    }
-    Err(Error::unavailable(format!("the snapshot of shard {shard} is incomplete: the stream ended early")))
-}
-
-/// Ensures that only one snapshot at a time is received for a shard.
-pub(crate) struct ReceiveGuard<'a> {
-    shards: &'a Mutex<HashSet<ShardId>>,
-    shard: ShardId,
-}
-
-impl<'a> ReceiveGuard<'a> {
-    pub fn enter(shards: &'a Mutex<HashSet<ShardId>>, shard: ShardId) -> Option<Self> {
-        shards.lock().insert(shard).then_some(Self { shards, shard })
-    }
-}
-
-impl Drop for ReceiveGuard<'_> {
-    fn drop(&mut self) {
-        self.shards.lock().remove(&self.shard);
     }
 }

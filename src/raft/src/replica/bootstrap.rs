@@ -20,7 +20,6 @@ use super::records::{
 };
 use super::row_deletion::delete_rows;
 use super::row_write_lock::RowWriteLock;
-use super::snapshot::finish_install;
 use crate::keys::{self, NODE_GROUP, RecordKind};
 use crate::log::entry::{LeaderId, LogId};
 use crate::segments::{LogChange, SegmentLog};
@@ -274,7 +273,7 @@ pub(crate) fn newer_vote(a: Option<Vote>, b: Option<Vote>) -> Option<Vote> {
 }
 
 /// Returns the groups that have a record of the given kind.
-fn groups_with(engine: &dyn Engine, wanted: RecordKind) -> Result<Vec<ShardId>> {
+pub(super) fn groups_with(engine: &dyn Engine, wanted: RecordKind) -> Result<Vec<ShardId>> {
     let view = engine.view();
     let mut groups = Vec::new();
     for row in view.scan(Family::Group, &KeyRange::all(), Direction::Forward) {
@@ -311,13 +310,4 @@ pub fn list_groups(engine: &dyn Engine) -> Result<Vec<ShardId>> {
         }
     }
     Ok(groups)
-}
-
-/// Completes the snapshot installations that a crash has interrupted, and deletes the staged rows of all
-/// other snapshots. Must run before any group is opened.
-pub fn recover(engine: &dyn Engine) -> Result<()> {
-    for group in groups_with(engine, RecordKind::Installing)? {
-        finish_install(engine, group)?;
-    }
-    engine.discard_staged_except(&[])
 }

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::bootstrap::check_free;
+use super::bootstrap::{check_free, groups_with};
 use super::records::{self, AppliedRecord, InstallingRecord, SnapshotMeta};
 use super::reserved_ranges::{ReservedRange, ReservedRanges};
 use super::row_deletion;
@@ -452,4 +452,13 @@ pub(crate) fn finish_install(engine: &dyn Engine, group: ShardId) -> Result<()> 
     batch.delete(Family::Group, keys::record(group, RecordKind::Installing));
     batch.delete(Family::Group, keys::record(group, RecordKind::Diverged));
     engine.write(batch, Durability::Synced)
+}
+
+/// Completes the snapshot installations that a crash has interrupted, and deletes the staged rows of all
+/// other snapshots. Must run before any group is opened.
+pub fn recover(engine: &dyn Engine) -> Result<()> {
+    for group in groups_with(engine, RecordKind::Installing)? {
+        finish_install(engine, group)?;
+    }
+    engine.discard_staged_except(&[])
 }

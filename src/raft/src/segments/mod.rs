@@ -12,6 +12,7 @@
 //! when its entries have been purged. If a group that is rarely written keeps an old segment alive, its
 //! entries are copied to the end of the log.
 
+mod change;
 mod files;
 mod index;
 mod record;
@@ -26,8 +27,8 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use xxhash_rust::xxh3::xxh3_64;
 
+pub use change::IndexedEntry;
 pub use files::{DiskSegments, MemorySegments, SegmentDirectory, SegmentFile};
-pub use index::IndexedEntry;
 pub use record::{LogChange, RecordPosition};
 
 use super::log::entry::{self, LogId, StoredEntry};

@@ -16,7 +16,7 @@
 use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use super::index::{EntryLocation, IndexChange, IndexedEntry};
+use super::change::{EntryLocation, IndexChange, IndexedEntry};
 use crate::log::entry::{self, LogEntry, LogId};
 use crate::replica::records::Vote;
 use kvorum_types::codec;

@@ -14,7 +14,7 @@ use tonic::{Status, Streaming};
 
 use super::frame::{FrameKind, reply};
 use super::hello::refusal;
-use super::processes::superseded;
+use super::link::superseded;
 use super::send_queue::{Lane, QueuedMessages, SendQueue, send_queue};
 use super::{APPEND_WINDOW, Initiator, TransportShared};
 use crate::task;

@@ -10,11 +10,11 @@ use tonic::Streaming;
 use tonic::transport::Channel;
 
 use super::connection::{CallError, PeerConnection};
-use super::processes::superseded;
 use super::send_queue::{QueuedMessages, send_queue};
 use super::{Initiator, MAX_MESSAGE_BYTES, TransportShared};
 use crate::support::byte_semaphore::ByteSemaphore;
 use crate::task;
+use kvorum_pacing::Backoff;
 use kvorum_rpc::internal::v1::Frames;
 use kvorum_rpc::internal::v1::node_client::NodeClient;
 use kvorum_tls::Connector;
@@ -105,7 +105,7 @@ struct OpenConnection {
 impl LinkDriver {
     async fn run(self) {
         let timing = &self.shared.timing;
-        let mut pause = timing.reconnect_min;
+        let mut backoff = Backoff::new(timing.reconnect_min, timing.reconnect_max);
         let closing = self.shared.closing.clone();
         while !closing.is_cancelled() {
             if self.shared.peers.is_removed(self.link.to) {
@@ -119,17 +119,15 @@ impl LinkDriver {
             };
             let reason = match attempt {
                 Ok(Ok(open)) => {
-                    pause = timing.reconnect_min;
+                    backoff.reset();
                     self.serve(open, &closing).await
                 }
                 Ok(Err(error)) => error,
                 Err(_) => Error::unavailable(format!("connecting took longer than {CONNECT_TIMEOUT:?}")),
             };
             self.down(&reason);
-            let jittered = pause.mul_f64(rand::random_range(0.5..1.5));
-            pause = (pause * 2).min(timing.reconnect_max);
             tokio::select! {
-                () = tokio::time::sleep(jittered) => {}
+                () = backoff.wait() => {}
                 () = self.link.wake.notified() => {}
                 () = closing.cancelled() => break,
             }
@@ -261,4 +259,9 @@ pub async fn connect_at(shared: &TransportShared, to: NodeId, address: &str) -> 
         .initial_connection_window_size(super::STREAM_WINDOW_BYTES);
     let connected = shared.connector.connect(&endpoint).await;
     connected.map_err(|error| Error::unavailable(format!("can't connect to node {to} at {address}: {error}")))
+}
+
+/// The reason for closing a connection to a process that is no longer [current](TransportShared::is_current).
+pub(super) fn superseded(node: NodeId) -> Error {
+    Error::unavailable(format!("another process has connected as node {node}"))
 }

@@ -65,8 +65,3 @@ impl TransportShared {
         (reply.store_id == node.store.to_string()).then_some(reply.process_id)
     }
 }
-
-/// The reason for closing a connection to a process that is no longer [current](TransportShared::is_current).
-pub(super) fn superseded(node: NodeId) -> Error {
-    Error::unavailable(format!("another process has connected as node {node}"))
-}

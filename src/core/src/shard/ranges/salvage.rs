@@ -12,7 +12,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
 
-use crate::shard::txn::lock::{self, LockKind, StoredLock};
+use crate::shard::txn::lock;
+use crate::shard::txn::lock_row::{LockKind, StoredLock};
 use crate::shard::txn::record::{self, TxnRow};
 use kvorum_storage::engine::{Family, Overlay, View, WrittenRows};
 use kvorum_storage::journal;

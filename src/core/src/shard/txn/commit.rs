@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use super::record::{self, TxnRow};
 use super::{finish, validate};
-use crate::shard::command::TxnExecution;
+use crate::shard::context::TxnExecution;
 use crate::shard::outcome;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{AbortReason, Outcome, PreparedShards, Refusal, Result, TxnOutcome, TxnPart, TxnWrite};

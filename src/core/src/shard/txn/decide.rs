@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::record::{self, TxnRow};
 use super::{finish, lock};
-use crate::shard::command::TxnExecution;
+use crate::shard::context::TxnExecution;
 use kvorum_types::{AbortReason, Decision, KeyRange, Outcome, Result, Timestamp, TxnOutcome, key_after};
 
 /// Commits the transaction: writes the COMMITTED record and finishes the transaction in this shard. This

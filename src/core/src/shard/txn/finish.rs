@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 
-use super::lock::{self, LockKind, StagedMetadata, StoredLock};
+use super::lock;
+use super::lock_row::{LockKind, StagedMetadata, StoredLock};
 use super::record::{self, TxnRow};
-use crate::shard::command::TxnExecution;
+use crate::shard::context::TxnExecution;
 use kvorum_storage::mvcc::{self, Version};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{AbortReason, Decision, KeyRange, Outcome, Result, Timestamp, TxnOutcome};

@@ -19,114 +19,18 @@
 use std::collections::HashSet;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use serde::{Deserialize, Serialize};
 
+use super::lock_row::{
+    BOUNDED, LockKind, LockValue, RANGE_LOCK, READ_LOCK, StagedMetadata, StoredLock, UNBOUNDED, WRITE_LOCK,
+    decode,
+};
 use crate::shard::TxnCounts;
-use crate::shard::command::{CommandContext, TxnExecution};
+use crate::shard::context::{CommandContext, TxnExecution};
 use kvorum_storage::engine::{Family, Overlay, View};
-use kvorum_storage::mvcc::{self, Version};
+use kvorum_storage::mvcc;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::{self, ordered};
-use kvorum_types::{
-    Direction, Error, KeyRange, Lock, Result, Timestamp, TxnId, TxnWrite, VersionOrigin, key_after,
-};
-
-const WRITE_LOCK: u8 = 1;
-const READ_LOCK: u8 = 2;
-const RANGE_LOCK: u8 = 3;
-/// In the row key of a range lock, this byte precedes the end of the range. If the range has no end, the byte
-/// `UNBOUNDED` is there instead.
-const BOUNDED: u8 = 1;
-const UNBOUNDED: u8 = 0;
-
-/// The metadata that a write specifies for its new version.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(in crate::shard) struct StagedMetadata {
-    lease: Option<u64>,
-    origin: Option<VersionOrigin>,
-}
-
-impl StagedMetadata {
-    pub(in crate::shard) fn of(write: &TxnWrite) -> Self {
-        let origin = if let TxnWrite::RestoredPut { origin, .. } = write { Some(**origin) } else { None };
-        Self { lease: write.lease(), origin }
-    }
-
-    pub(in crate::shard) fn apply_to(self, mut new: Version) -> Version {
-        if let Some(VersionOrigin { commit_ts, create_ts, version }) = self.origin {
-            (new.original_ts, new.create_ts, new.number) = (Some(commit_ts), create_ts, version);
-        }
-        Version { lease: self.lease, ..new }
-    }
-}
-
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::shard) enum LockKind {
-    Read,
-    Write {
-        /// The value to write, or `None` to delete the key.
-        value: Option<Bytes>,
-        metadata: StagedMetadata,
-    },
-    /// A lock on a range that was read. The range starts at `StoredLock::key`.
-    Range {
-        /// The first key after the range, or `None` if it is unbounded.
-        end: Option<Bytes>,
-    },
-}
-
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::shard) struct StoredLock {
-    /// The locked key, or the start of the locked range.
-    pub key: Bytes,
-    pub txn: TxnId,
-    /// The transaction's primary key, where its record is stored.
-    pub primary: Bytes,
-    pub prepare_ts: Timestamp,
-    pub kind: LockKind,
-    /// The row keys of all other locks that the same command acquired. With this list, a `Finish` command
-    /// finds the locks without a search. Only the first lock of the command has this list, and only if it is
-    /// not a range lock.
-    pub others: Option<Vec<Bytes>>,
-}
-
-impl StoredLock {
-    /// Returns the information that is reported to blocked readers and commands.
-    pub(in crate::shard) fn to_lock(&self) -> Lock {
-        Lock {
-            key: self.key.clone(),
-            txn: self.txn,
-            primary: self.primary.clone(),
-            prepare_ts: self.prepare_ts,
-        }
-    }
-
-    pub(in crate::shard) fn is_write(&self) -> bool {
-        matches!(self.kind, LockKind::Write { .. })
-    }
-
-    /// Applies `change` to the counts that include this lock: the number of all locks and, for a read or
-    /// range lock, the number of locks of this kind.
-    fn count(&self, counts: &mut TxnCounts, change: impl Fn(&mut u64)) {
-        change(&mut counts.locks);
-        match self.kind {
-            LockKind::Write { .. } => {}
-            LockKind::Read => change(&mut counts.read_locks),
-            LockKind::Range { .. } => change(&mut counts.range_locks),
-        }
-    }
-}
-
-/// The value of a lock's row. The [`StagedMetadata`] follows, unless it is empty.
-#[derive(Serialize, Deserialize)]
-struct LockValue {
-    txn: TxnId,
-    primary: Bytes,
-    prepare_ts: Timestamp,
-    /// The staged value of a write lock; `None` for deletions and for other kinds of locks.
-    staged: Option<Bytes>,
-    others: Option<Vec<Bytes>>,
-}
+use kvorum_types::{Direction, KeyRange, Lock, Result, Timestamp, TxnId, key_after};
 
 fn row_of_kind(key: &[u8], kind: u8) -> BytesMut {
     let mut row = BytesMut::with_capacity(key.len() + 2 + 1 + 8 + 16);
@@ -169,40 +73,6 @@ fn row_of(held: &StoredLock) -> Bytes {
         LockKind::Read => read_row(&held.key, held.txn),
         LockKind::Range { end } => range_row(&held.key, end.as_ref(), held.txn),
     }
-}
-
-pub(in crate::shard) fn is_range_row(mut row: &[u8]) -> bool {
-    ordered::take_bytes(&mut row).is_some() && row.first() == Some(&RANGE_LOCK)
-}
-
-pub(in crate::shard) fn decode(row: &Bytes, value: &[u8]) -> Result<StoredLock> {
-    let (LockValue { txn, primary, prepare_ts, staged, others }, used) =
-        codec::decode_prefix(value, "a lock")?;
-    let malformed = || Error::corrupt(format!("the row {} is not a lock", hex::encode(row)));
-    let metadata = match &value[used..] {
-        [] => StagedMetadata::default(),
-        rest => codec::decode(rest, "a lock")?,
-    };
-    let mut input = &row[..];
-    let key = ordered::take_bytes(&mut input).ok_or_else(malformed)?;
-    let (&kind, rest) = input.split_first().ok_or_else(malformed)?;
-    input = rest;
-    let kind = if kind == WRITE_LOCK {
-        LockKind::Write { value: staged, metadata }
-    } else {
-        let seen = ordered::take_u64(&mut input).map(Timestamp).ok_or_else(malformed)?;
-        let unique = ordered::take_u128(&mut input).ok_or_else(malformed)?;
-        if (TxnId { seen_ts: seen, unique }) != txn {
-            return Err(malformed());
-        }
-        match (kind, input) {
-            (READ_LOCK, []) => LockKind::Read,
-            (RANGE_LOCK, [UNBOUNDED]) => LockKind::Range { end: None },
-            (RANGE_LOCK, [BOUNDED, end @ ..]) => LockKind::Range { end: Some(Bytes::copy_from_slice(end)) },
-            _ => return Err(malformed()),
-        }
-    };
-    Ok(StoredLock { key, txn, primary, prepare_ts, kind, others })
 }
 
 /// Returns the locks whose key or start lies in `range`, sorted by key in the given direction.

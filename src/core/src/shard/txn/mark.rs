@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::lock;
 use super::record;
-use crate::shard::command::TxnExecution;
+use crate::shard::context::TxnExecution;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{AbortReason, Outcome, Result, TxnOutcome};
 

@@ -4,6 +4,7 @@ pub(super) mod commit;
 pub(super) mod decide;
 pub(super) mod finish;
 pub(super) mod lock;
+pub(super) mod lock_row;
 pub(super) mod mark;
 pub(super) mod prepare;
 pub(super) mod range_locks;

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::lock::{self, LockKind, StoredLock};
+use super::lock;
+use super::lock_row::{LockKind, StoredLock};
 use super::record::{self, TxnRow};
 use super::validate::{self, StagedWrites};
-use crate::shard::command::TxnExecution;
+use crate::shard::context::TxnExecution;
 use kvorum_storage::engine::View;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{AbortReason, Outcome, Refusal, Result, Timestamp, TxnId, TxnOutcome, TxnPart, TxnWrite};

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::lock::{self, LockKind, StoredLock};
+use super::lock_row::{LockKind, StoredLock, decode, is_range_row};
 use kvorum_storage::engine::{BatchEntry, Family, View};
 use kvorum_storage::mvcc;
 use kvorum_types::{Direction, KeyRange, Result};
@@ -58,8 +58,8 @@ impl RangeLocks {
 
     /// Adds the lock in a row if it is a range lock, and returns whether it is.
     fn insert(&mut self, row: &Bytes, value: &[u8]) -> Result<bool> {
-        if lock::is_range_row(row) {
-            let held = lock::decode(row, value)?;
+        if is_range_row(row) {
+            let held = decode(row, value)?;
             if let LockKind::Range { end } = &held.kind {
                 self.locks.insert(row.clone(), (KeyRange::new(held.key.clone(), end.clone()), held));
                 return Ok(true);

@@ -8,15 +8,15 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
-use crate::shard::command::{CommandContext, TxnExecution};
-use crate::shard::gc;
+use crate::shard::context::{CommandContext, TxnExecution};
 use kvorum_storage::engine::{Family, Overlay, View};
 use kvorum_storage::journal::Journals;
 use kvorum_storage::mvcc;
 use kvorum_types::codec::{self, ordered};
+use kvorum_types::limits;
 use kvorum_types::{AbortReason, KeyRange, Outcome, RequestId, Result, Timestamp, TxnId, TxnOutcome};
 
-/// The value of a row in the family `txn`. `gc::TxnRowKind` must have the same variants in the same order.
+/// The value of a row in the family `txn`. `TxnRowKind` must have the same variants in the same order.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(in crate::shard) enum TxnRow {
     /// The outcome of a command, recorded for retries. Outcomes that a retry can derive from a version are
@@ -91,7 +91,7 @@ pub(in crate::shard) fn get(
     safe_point: Timestamp,
 ) -> Result<Option<TxnRow>> {
     let Some(value) = view.get(Family::Txn, &row_key(key, id))? else { return Ok(None) };
-    if gc::may_drop_record(id, &value, safe_point)? { Ok(None) } else { decode(&value).map(Some) }
+    if may_drop_record(id, &value, safe_point)? { Ok(None) } else { decode(&value).map(Some) }
 }
 
 /// Writes a row at `key` under the command's id. `existing` is the row that it replaces, as returned by
@@ -173,4 +173,36 @@ pub(in crate::shard) fn find_result<'k>(
         }
     }
     Ok(known)
+}
+
+/// Returns whether garbage collection may remove a row of the family `txn`. It never removes STAGING and
+/// COMMITTED records: only commands replace or delete them. It may remove other rows once the request id
+/// `id` is so old that every command with this id is refused as `TooOld`.
+pub(crate) fn may_drop_record(id: RequestId, value: &[u8], safe_point: Timestamp) -> Result<bool> {
+    if id.seen_ts.ms() + limits::MAX_COMMAND_AGE_MS >= safe_point.ms() {
+        return Ok(false);
+    }
+    let (kind, _) = codec::decode_prefix(value, ROW)?;
+    Ok(match kind {
+        TxnRowKind::Outcome | TxnRowKind::Aborted => true,
+        TxnRowKind::Staging | TxnRowKind::Committed => false,
+    })
+}
+
+const ROW: &str = "a transaction record or recorded outcome";
+
+/// The enum variant at the start of an encoded `TxnRow`.
+#[derive(Deserialize)]
+enum TxnRowKind {
+    Outcome,
+    Staging,
+    Committed,
+    Aborted,
+}
+
+/// Returns whether a row of the family `txn` is a COMMITTED record. Only its first bytes are decoded, since
+/// outcomes may be large.
+pub(crate) fn is_committed(value: &[u8]) -> Result<bool> {
+    let (kind, _) = codec::decode_prefix(value, ROW)?;
+    Ok(matches!(kind, TxnRowKind::Committed))
 }

@@ -4,9 +4,8 @@
 use bytes::Bytes;
 
 use super::lock;
-use super::record::{self, TxnRow};
+use super::record::{self, TxnRow, is_committed};
 use crate::shard::ShardState;
-use crate::shard::gc;
 use kvorum_storage::engine::{Family, View};
 use kvorum_storage::mvcc;
 use kvorum_types::{
@@ -143,7 +142,7 @@ pub fn unfinished_txns(
         if found.len() >= limit {
             return Ok(CommittedRecords { unfinished: found, total: None });
         }
-        if gc::is_committed(&value)?
+        if is_committed(&value)?
             && let TxnRow::Committed { commit_ts, spans } = record::decode(&value)?
         {
             let (primary, txn) = record::parse_key(&row).ok_or_else(|| {

@@ -3,10 +3,11 @@
 
 use bytes::Bytes;
 
-use super::lock::{self, Access, StagedMetadata};
+use super::lock::{self, Access};
+use super::lock_row::StagedMetadata;
 use crate::counter;
 use crate::shard::budget::Interruption;
-use crate::shard::command::{CommandContext, CommandSupport};
+use crate::shard::context::{CommandContext, CommandSupport};
 use crate::shard::counter::stored_sum;
 use crate::shard::search::{SearchStep, search_rows};
 use kvorum_storage::engine::View;

@@ -1,0 +1,140 @@
+//! The stored form of a lock.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::shard::TxnCounts;
+use kvorum_storage::mvcc::Version;
+use kvorum_types::codec::ordered;
+use kvorum_types::{Error, Lock, Result, Timestamp, TxnId, TxnWrite, VersionOrigin, codec};
+
+pub(super) const WRITE_LOCK: u8 = 1;
+pub(super) const READ_LOCK: u8 = 2;
+pub(super) const RANGE_LOCK: u8 = 3;
+/// In the row key of a range lock, this byte precedes the end of the range. If the range has no end, the byte
+/// `UNBOUNDED` is there instead.
+pub(super) const BOUNDED: u8 = 1;
+pub(super) const UNBOUNDED: u8 = 0;
+
+/// The metadata that a write specifies for its new version.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(in crate::shard) struct StagedMetadata {
+    lease: Option<u64>,
+    origin: Option<VersionOrigin>,
+}
+
+impl StagedMetadata {
+    pub(in crate::shard) fn of(write: &TxnWrite) -> Self {
+        let origin = if let TxnWrite::RestoredPut { origin, .. } = write { Some(**origin) } else { None };
+        Self { lease: write.lease(), origin }
+    }
+
+    pub(in crate::shard) fn apply_to(self, mut new: Version) -> Version {
+        if let Some(VersionOrigin { commit_ts, create_ts, version }) = self.origin {
+            (new.original_ts, new.create_ts, new.number) = (Some(commit_ts), create_ts, version);
+        }
+        Version { lease: self.lease, ..new }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(in crate::shard) enum LockKind {
+    Read,
+    Write {
+        /// The value to write, or `None` to delete the key.
+        value: Option<Bytes>,
+        metadata: StagedMetadata,
+    },
+    /// A lock on a range that was read. The range starts at `StoredLock::key`.
+    Range {
+        /// The first key after the range, or `None` if it is unbounded.
+        end: Option<Bytes>,
+    },
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(in crate::shard) struct StoredLock {
+    /// The locked key, or the start of the locked range.
+    pub key: Bytes,
+    pub txn: TxnId,
+    /// The transaction's primary key, where its record is stored.
+    pub primary: Bytes,
+    pub prepare_ts: Timestamp,
+    pub kind: LockKind,
+    /// The row keys of all other locks that the same command acquired. With this list, a `Finish` command
+    /// finds the locks without a search. Only the first lock of the command has this list, and only if it is
+    /// not a range lock.
+    pub others: Option<Vec<Bytes>>,
+}
+
+impl StoredLock {
+    /// Returns the information that is reported to blocked readers and commands.
+    pub(in crate::shard) fn to_lock(&self) -> Lock {
+        Lock {
+            key: self.key.clone(),
+            txn: self.txn,
+            primary: self.primary.clone(),
+            prepare_ts: self.prepare_ts,
+        }
+    }
+
+    pub(in crate::shard) fn is_write(&self) -> bool {
+        matches!(self.kind, LockKind::Write { .. })
+    }
+
+    /// Applies `change` to the counts that include this lock: the number of all locks and, for a read or
+    /// range lock, the number of locks of this kind.
+    pub(super) fn count(&self, counts: &mut TxnCounts, change: impl Fn(&mut u64)) {
+        change(&mut counts.locks);
+        match self.kind {
+            LockKind::Write { .. } => {}
+            LockKind::Read => change(&mut counts.read_locks),
+            LockKind::Range { .. } => change(&mut counts.range_locks),
+        }
+    }
+}
+
+pub(in crate::shard) fn is_range_row(mut row: &[u8]) -> bool {
+    ordered::take_bytes(&mut row).is_some() && row.first() == Some(&RANGE_LOCK)
+}
+
+pub(in crate::shard) fn decode(row: &Bytes, value: &[u8]) -> Result<StoredLock> {
+    let (LockValue { txn, primary, prepare_ts, staged, others }, used) =
+        codec::decode_prefix(value, "a lock")?;
+    let malformed = || Error::corrupt(format!("the row {} is not a lock", hex::encode(row)));
+    let metadata = match &value[used..] {
+        [] => StagedMetadata::default(),
+        rest => codec::decode(rest, "a lock")?,
+    };
+    let mut input = &row[..];
+    let key = ordered::take_bytes(&mut input).ok_or_else(malformed)?;
+    let (&kind, rest) = input.split_first().ok_or_else(malformed)?;
+    input = rest;
+    let kind = if kind == WRITE_LOCK {
+        LockKind::Write { value: staged, metadata }
+    } else {
+        let seen = ordered::take_u64(&mut input).map(Timestamp).ok_or_else(malformed)?;
+        let unique = ordered::take_u128(&mut input).ok_or_else(malformed)?;
+        if (TxnId { seen_ts: seen, unique }) != txn {
+            return Err(malformed());
+        }
+        match (kind, input) {
+            (READ_LOCK, []) => LockKind::Read,
+            (RANGE_LOCK, [UNBOUNDED]) => LockKind::Range { end: None },
+            (RANGE_LOCK, [BOUNDED, end @ ..]) => LockKind::Range { end: Some(Bytes::copy_from_slice(end)) },
+            _ => return Err(malformed()),
+        }
+    };
+    Ok(StoredLock { key, txn, primary, prepare_ts, kind, others })
+}
+
+/// The value of a lock's row. The [`StagedMetadata`] follows, unless it is empty.
+#[derive(Serialize, Deserialize)]
+pub(super) struct LockValue {
+    pub txn: TxnId,
+    pub primary: Bytes,
+    pub prepare_ts: Timestamp,
+    /// The staged value of a write lock; `None` for deletions and for other kinds of locks.
+    pub staged: Option<Bytes>,
+    pub others: Option<Vec<Bytes>>,
+}

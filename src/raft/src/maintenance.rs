@@ -1,0 +1,58 @@
+//! The methods with which a node maintains its groups: it scans them, and limits their disk space.
+
+use std::sync::Arc;
+
+use tokio::time::{Duration, Instant};
+
+use crate::log::purge::{change_files, last_unneeded, purge};
+use crate::{Group, Host, ReplicaScan};
+use kvorum_types::Result;
+
+/// How long [`Host::shrink_log`] waits for openraft to carry out the purges.
+const PURGE_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Host {
+    /// Sets the disk space that entries and snapshots from other nodes may use from now on. `None` removes the limit.
+    /// Snapshots and committed entries must leave `margin_bytes` of it.
+    pub fn set_disk_room(&self, room_bytes: Option<u64>, margin_bytes: u64) {
+        self.env.disk_room.set(room_bytes, margin_bytes);
+    }
+
+    /// The disk space that was missing for entries that were refused in the last seconds. 0 if there were none.
+    pub fn missing_disk_bytes(&self) -> u64 {
+        self.env.disk_room.missing_bytes()
+    }
+
+    /// The size of the entries that are in the log, but have yet to be written to the store.
+    pub fn unapplied_bytes(&self) -> u64 {
+        self.active_groups().iter().map(|group| group.core().log.bytes_after(group.applied_index())).sum()
+    }
+
+    /// Purges the logs of `groups`, and frees their space. A leader keeps the entries that connected followers lack.
+    /// `max_copied_bytes` limits the space that this needs; see [`crate::SegmentLog::shrink`].
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the disk fails. The node must then shut down.
+    pub async fn shrink_log(&self, groups: Vec<Arc<Group>>, max_copied_bytes: u64) -> Result<()> {
+        let due: Vec<_> = groups
+            .into_iter()
+            .filter_map(|group| Some((group.clone(), last_unneeded(&group, &self.env)?)))
+            .collect();
+        purge(&self.env, due.clone()).await;
+        let (writer, deadline) = (self.env.writer.clone(), Instant::now() + PURGE_TIMEOUT);
+        for (group, index) in due {
+            while writer.segments().entry(group.id(), index).is_some() && Instant::now() < deadline {
+                tokio::time::sleep(PURGE_TIMEOUT / 100).await;
+            }
+        }
+        change_files(&self.env, move |log| log.shrink(max_copied_bytes)).await
+    }
+}
+
+impl ReplicaScan {
+    /// Returns the replicas to check now, in order of their IDs. Omits new replicas that have no data yet.
+    pub fn next(&mut self, host: &Host) -> Vec<Arc<Group>> {
+        if self.is_full_scan_due() { host.groups() } else { host.active_groups() }
+    }
+}

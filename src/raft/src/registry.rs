@@ -1,0 +1,196 @@
+//! The groups that are running on a node, and the delivery of requests to them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
+use parking_lot::RwLock;
+use serde::de::DeserializeOwned;
+
+use crate::core::RaftCore;
+use crate::transport::{FrameKind, HandlerError};
+use crate::{Group, TypeConfig};
+use kvorum_types::{Error, NodeId, Result, ShardId, codec};
+
+/// The groups of a node and the handler for calls from other nodes.
+pub(crate) struct GroupRegistry {
+    node_id: NodeId,
+    groups: RwLock<BTreeMap<ShardId, Arc<Group>>>,
+    handler: RwLock<Option<CallHandler>>,
+    /// Whether all groups that were on disk when the node started have been opened.
+    is_complete: AtomicBool,
+}
+
+impl GroupRegistry {
+    pub fn new(node_id: NodeId) -> Self {
+        Self {
+            node_id,
+            groups: RwLock::default(),
+            handler: RwLock::default(),
+            is_complete: AtomicBool::new(false),
+        }
+    }
+
+    pub fn group(&self, shard: ShardId) -> Option<Arc<Group>> {
+        self.groups.read().get(&shard).cloned()
+    }
+
+    pub fn groups(&self) -> Vec<Arc<Group>> {
+        self.groups.read().values().cloned().collect()
+    }
+
+    pub fn add(&self, group: Arc<Group>) {
+        self.groups.write().insert(group.id(), Arc::clone(&group));
+        group.mark_active();
+    }
+
+    pub fn remove(&self, shard: ShardId) -> Option<Arc<Group>> {
+        let removed = self.groups.write().remove(&shard);
+        // Remove the replica from the hibernating ones, so that a later replica of the shard doesn't inherit its role.
+        removed.inspect(|group| group.wake())
+    }
+
+    pub fn set_complete(&self) {
+        self.is_complete.store(true, Ordering::Release);
+    }
+
+    pub fn is_complete(&self) -> bool {
+        self.is_complete.load(Ordering::Acquire)
+    }
+
+    pub fn set_handler(&self, handler: CallHandler) {
+        *self.handler.write() = Some(handler);
+    }
+
+    pub fn call(&self, from: NodeId, kind: u32, body: Bytes) -> BoxFuture<'static, Result<Bytes>> {
+        match self.handler.read().as_ref() {
+            Some(handler) => handler(from, kind, body),
+            None => {
+                let error = Error::unavailable(format!(
+                    "node {} is starting and does not answer calls yet",
+                    self.node_id
+                ));
+                Box::pin(futures::future::ready(Err(error)))
+            }
+        }
+    }
+
+    pub fn find(&self, group: u64) -> Result<Arc<Group>, HandlerError> {
+        let shard = ShardId(group);
+        self.group(shard).ok_or_else(|| {
+            HandlerError::Refused(Error::unavailable(format!(
+                "node {} has no replica of shard {shard}",
+                self.node_id
+            )))
+        })
+    }
+
+    /// Returns the core that handles a vote request, or an error while this replica must not vote.
+    ///
+    /// Some replicas without data don't vote; see [`RaftCore::can_vote`].
+    ///
+    /// A replica that was started recently doesn't vote either, because it may have forgotten that it
+    /// promised its leader not to vote for another candidate; see [`crate::vote_guard`]. This does not apply
+    /// to leadership transfers: the leader has started these elections itself, and no longer serves reads
+    /// under its lease.
+    ///
+    /// A hibernating replica doesn't vote for another leader while its leader is running.
+    fn voting_core(
+        &self,
+        candidate: NodeId,
+        group: u64,
+        is_transfer: bool,
+    ) -> Result<Arc<RaftCore>, HandlerError> {
+        let replica = self.find(group)?;
+        if !is_transfer {
+            replica.check_vote(candidate).map_err(HandlerError::Refused)?;
+        }
+        let core = replica.core();
+        if !core.can_vote() {
+            return Err(HandlerError::Refused(Error::unavailable(format!(
+                "node {} has not received the data of shard {group} yet, so it doesn't vote",
+                self.node_id
+            ))));
+        }
+        match core.vote_guard.remaining(tokio::time::Instant::now()) {
+            Some(left) if !is_transfer => Err(HandlerError::Refused(Error::unavailable(format!(
+                "node {} was started recently and does not vote in shard {group} for another {left:?}",
+                self.node_id
+            )))),
+            _ => Ok(core),
+        }
+    }
+
+    pub async fn handle_raft(
+        &self,
+        from: NodeId,
+        kind: FrameKind,
+        group: u64,
+        body: Bytes,
+    ) -> Result<Bytes, HandlerError> {
+        let answer = match kind {
+            FrameKind::Append => {
+                let request: AppendEntriesRequest<TypeConfig> = request(&body, "an append request")?;
+                let group = self.find(group)?;
+                group.check_append(&request).map_err(HandlerError::Refused)?;
+                // A heartbeat names the last entry that this node has acknowledged. A new replica without data may
+                // still receive one that was meant for its predecessor.
+                let acknowledged = request.prev_log_id.filter(|_| group.has_data());
+                let answer = group.core().raft.append_entries(request).await.map_err(stopped)?;
+                if let (AppendEntriesResponse::Conflict, Some(acknowledged)) = (&answer, acknowledged) {
+                    group.report_missing_entry(acknowledged);
+                }
+                group.env().check_quarantine().map_err(HandlerError::Refused)?;
+                if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+                    group.receive_from_leader();
+                }
+                codec::encode(&answer)
+            }
+            FrameKind::Vote => {
+                let request: VoteRequest<TypeConfig> = request(&body, "a vote request")?;
+                let core = self.voting_core(from, group, request.leadership_transfer)?;
+                codec::encode(&core.raft.vote(request).await.map_err(stopped)?)
+            }
+            FrameKind::PreVote => {
+                let request: VoteRequest<TypeConfig> = request(&body, "a pre-vote request")?;
+                let core = self.voting_core(from, group, false)?;
+                codec::encode(&core.raft.pre_vote(request).await.map_err(stopped)?)
+            }
+            FrameKind::TransferLeader => {
+                let request: TransferLeaderRequest<TypeConfig> = request(&body, "a transfer request")?;
+                let group = self.find(group)?;
+                let answer = group.core().raft.handle_transfer_leader(request).await.map_err(stopped)?;
+                group.wake();
+                codec::encode(&answer)
+            }
+            FrameKind::Call
+            | FrameKind::Hibernation
+            | FrameKind::Pulse
+            | FrameKind::Reply
+            | FrameKind::AppendOpen
+            | FrameKind::AppendItem
+            | FrameKind::AppendReply
+            | FrameKind::AppendClose => {
+                return Err(HandlerError::Malformed(Error::invalid(format!(
+                    "a frame of kind {kind:?} is not a request"
+                ))));
+            }
+        };
+        Ok(answer.into())
+    }
+}
+
+pub(crate) fn request<T: DeserializeOwned>(body: &[u8], what: &str) -> Result<T, HandlerError> {
+    codec::decode(body, what).map_err(HandlerError::Malformed)
+}
+
+pub(crate) fn stopped(error: impl std::fmt::Display) -> HandlerError {
+    HandlerError::Refused(Error::unavailable(format!("the replica is not running: {error}")))
+}
+
+/// Handles calls from other nodes, and calls that this node sends to itself. Arguments: the calling node, the
+/// kind of call and its body.
+pub type CallHandler = Arc<dyn Fn(NodeId, u32, Bytes) -> BoxFuture<'static, Result<Bytes>> + Send + Sync>;
