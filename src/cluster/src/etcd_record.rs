@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use kvorum_etcd::EtcdRecord;
 use kvorum_node::member::Member;
 use kvorum_node::system_records::SystemRecords;
+use kvorum_pacing::Backoff;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
@@ -18,7 +19,6 @@ pub const CALL: u32 = 23;
 
 const RECORD: &str = "the state of the etcd API";
 const TIMEOUT: Duration = Duration::from_secs(8);
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// What a call does. Repeating a call has no further effect.
 #[derive(Serialize, Deserialize)]
@@ -33,6 +33,7 @@ pub enum EtcdRecordCall {
 /// Makes a call. Returns the record before the call, and a new timestamp.
 pub async fn call(member: &Member, call: EtcdRecordCall) -> Result<(EtcdRecord, Timestamp)> {
     let (body, deadline) = (Bytes::from(codec::encode(&call)), Instant::now() + TIMEOUT);
+    let mut backoff = Backoff::REQUEST;
     loop {
         match member.call_system_leader(CALL, body.clone()).await {
             Ok(reply) => return codec::decode(&reply, RECORD),
@@ -42,7 +43,7 @@ pub async fn call(member: &Member, call: EtcdRecordCall) -> Result<(EtcdRecord, 
                     "the leader of the system shard doesn't reply: {error}"
                 )));
             }
-            Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
+            Err(_) => backoff.wait().await,
         }
     }
 }

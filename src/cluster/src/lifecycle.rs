@@ -32,6 +32,7 @@ use kvorum_node::member::Member;
 use kvorum_node::memory_plan::MemoryPlan;
 use kvorum_node::requests::gate::RequestGate;
 use kvorum_node::security::NodeSecurity;
+use kvorum_pacing::Backoff;
 use kvorum_raft::{self as raft, SegmentDirectory, task};
 use kvorum_rpc::{convert, internal::v1 as internal, v1};
 use kvorum_storage::engine::{Durability, Family, SharedEngine, WriteBatch};
@@ -39,8 +40,6 @@ use kvorum_types::{ClusterId, ClusterVersion, Error, ErrorKind, KeyRange, NodeId
 
 /// How long `init` waits for the new shards to elect their leaders.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
-const SETTINGS_RETRY_DELAY: Duration = Duration::from_millis(50);
-const JOIN_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -274,6 +273,7 @@ impl NodeCore {
     async fn store_settings(&self, replicas: Option<u32>) -> Result<()> {
         let member = self.member()?;
         let deadline = Instant::now() + ELECTION_TIMEOUT;
+        let mut backoff = Backoff::REQUEST;
         while let Err(error) = placement::set_replicas(&member, replicas).await {
             if Instant::now() >= deadline {
                 return Err(Error::unavailable(format!(
@@ -281,7 +281,7 @@ impl NodeCore {
                      settings --replicas N`"
                 )));
             }
-            tokio::time::sleep(SETTINGS_RETRY_DELAY).await;
+            backoff.wait().await;
         }
         Ok(())
     }
@@ -387,6 +387,7 @@ impl NodeCore {
 
     async fn join_with_retries(self: Arc<Self>) {
         let mut reported = HashMap::new();
+        let mut backoff = Backoff::BACKGROUND;
         loop {
             for addr in &self.config.join {
                 if self.stopping.is_cancelled() || self.member.borrow().is_some() {
@@ -409,7 +410,7 @@ impl NodeCore {
             }
             tokio::select! {
                 () = self.stopping.cancelled() => return,
-                () = tokio::time::sleep(JOIN_RETRY_DELAY) => {}
+                () = backoff.wait() => {}
             }
         }
     }

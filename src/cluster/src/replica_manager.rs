@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use kvorum_node::member::Member;
 use kvorum_node::oracle_client::OracleClient;
+use kvorum_pacing::Backoff;
 use kvorum_raft::{Group, NewShard, Vote, task};
 use kvorum_replica::oracle_server::OracleServer;
 use kvorum_replica::replica::{Replica, ReplicaContext};
@@ -18,7 +19,6 @@ use kvorum_types::{Error, KeyRange, Result, ShardId};
 
 /// How often the manager checks whether a new replica has received its data.
 const DATA_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-const NEW_SHARD_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 pub struct ReplicaManager {
     member: Weak<Member>,
@@ -54,14 +54,14 @@ impl ReplicaManager {
                 absorbed = member.host().next_absorbed() => {
                     if let Err(error) = self.remove_absorbed(&member, absorbed).await {
                         tracing::error!(shard = %absorbed, %error, "can't remove a replica after a merge; retrying");
-                        tokio::time::sleep(NEW_SHARD_RETRY_DELAY).await;
+                        tokio::time::sleep(Backoff::REQUEST.steady_delay()).await;
                     }
                     continue;
                 }
             };
             if let Err(error) = self.start_new(&member, new).await {
                 tracing::warn!(shard = %new.id, %error, "can't start a new shard; retrying");
-                tokio::time::sleep(NEW_SHARD_RETRY_DELAY).await;
+                tokio::time::sleep(Backoff::REQUEST.steady_delay()).await;
             }
         }
     }

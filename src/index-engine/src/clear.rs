@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::store::IndexStore;
 use kvorum_client::Client;
 use kvorum_index_core::checkpoint_key;
+use kvorum_pacing::Backoff;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::index_catalogue_request::What;
 use kvorum_types::codec::keyspace;
@@ -14,20 +15,20 @@ use kvorum_types::{Direction, Error, ErrorKind, ReadAt, Result, TxnWrite};
 
 const ROWS_PER_TXN: usize = 1_000;
 const TXN_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Deletes all rows of an index version, and then reports the deletion to the catalogue. Retries each of
 /// these steps until it succeeds.
 pub(super) async fn run(store: IndexStore, client: Client, name: String, (id, version): (u64, u32)) {
+    let mut backoff = Backoff::BACKGROUND;
     while let Err(error) = clear(&store, id, version).await {
         tracing::debug!(index = name, version, %error, "can't delete the rows of an index now; retrying");
-        sleep(RETRY_PAUSE).await;
+        backoff.wait().await;
     }
     let cleared =
         || What::Cleared(v1::IndexVersionRef { name: name.clone(), id, version, reason: String::new() });
     while let Err(error) = client.index_catalogue_request(cleared()).await {
         tracing::debug!(index = name, version, %error, "can't report the deletion of index rows; retrying");
-        sleep(RETRY_PAUSE).await;
+        backoff.wait().await;
     }
     tracing::info!(index = name, version, "deleted the rows of an index");
 }

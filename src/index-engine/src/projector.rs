@@ -32,6 +32,7 @@ use kvorum_index_core::{
     DeadLetter, IndexCheckpoint, IndexDefinition, IndexState, ProjectionStep, checkpoint_key,
     dead_letter_range, definition_key,
 };
+use kvorum_pacing::Backoff;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::index_catalogue_request::What;
 use kvorum_types::bugs::{self, Bug};
@@ -132,7 +133,7 @@ impl Projector {
     /// Runs until the version is dropped. The caller aborts the task when this node no longer leads the
     /// shard.
     pub async fn run(mut self) {
-        let mut pause = MIN_BACKOFF;
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         let (name, version) = (self.definition.name().to_owned(), self.definition.version());
         loop {
             let began = Instant::now();
@@ -145,10 +146,9 @@ impl Projector {
                     tracing::warn!(index = name, version, %error, "can't update an index now; retrying");
                     self.status.send_modify(|status| status.failing = Some(error.message.clone()));
                     if began.elapsed() > MAX_BACKOFF {
-                        pause = MIN_BACKOFF;
+                        backoff.reset();
                     }
-                    sleep(pause).await;
-                    pause = (pause * 2).min(MAX_BACKOFF);
+                    backoff.wait().await;
                 }
             }
         }

@@ -10,6 +10,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::calls;
 use crate::candidates::{Candidates, TimeLimit};
+use kvorum_pacing::Backoff;
 use kvorum_raft::{Group, Host, Leadership};
 use kvorum_replica::oracle_server::OracleServer;
 use kvorum_replica::timestamps::TimestampSource;
@@ -19,7 +20,6 @@ use kvorum_types::{Error, ErrorKind, NodeId, Result, ShardId, Timestamp};
 const LEADER_TIMEOUT: Duration = Duration::from_millis(700);
 /// The time limit for a request to each node if the leader of the system shard is unknown.
 const CANDIDATE_TIMEOUT: Duration = Duration::from_millis(250);
-const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 pub struct OracleClient {
     host: Weak<Host>,
@@ -56,13 +56,14 @@ impl OracleClient {
     }
 
     async fn allocate_with_retries(&self, count: u64) -> Result<Timestamp> {
+        let mut backoff = Backoff::URGENT;
         loop {
             match self.try_allocate(count).await {
                 Ok(first) => return Ok(first),
                 Err(error) if error.kind == ErrorKind::Invalid => return Err(error),
                 Err(error) => {
                     tracing::debug!(%error, "can't allocate timestamps; retrying");
-                    tokio::time::sleep(RETRY_DELAY).await;
+                    backoff.wait().await;
                 }
             }
         }

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::net::TcpListener;
@@ -11,13 +10,13 @@ use kvorum_cluster::etcd_record::{self, EtcdRecordCall};
 use kvorum_cluster::lifecycle::NodeCore;
 use kvorum_etcd::{EtcdNode, EtcdPort, EtcdRecord};
 use kvorum_gateway::{GatewayNode, PortSettings};
+use kvorum_pacing::Backoff;
 use kvorum_raft::task;
 use kvorum_tls::HttpVersion;
 use kvorum_types::{Result, Timestamp};
 
 /// The maximum flow-control window of a stream. Below 2 GiB of memory, the window shrinks with the memory.
 const MAX_WINDOW_BYTES: u32 = 256 * 1024;
-const ADVERTISE_PAUSE: Duration = Duration::from_millis(200);
 
 /// Serves the etcd API until the node stops.
 pub fn serve(
@@ -46,6 +45,7 @@ async fn advertise(core: Arc<NodeCore>, addr: SocketAddr) {
         Some((host, _)) if addr.ip().is_unspecified() => format!("{scheme}://{host}:{}", addr.port()),
         _ => format!("{scheme}://{addr}"),
     };
+    let mut backoff = Backoff::REQUEST;
     loop {
         if let Ok(member) = core.member() {
             match etcd_record::call(&member, EtcdRecordCall::Advertise(member.record().id.0, url.clone()))
@@ -55,7 +55,7 @@ async fn advertise(core: Arc<NodeCore>, addr: SocketAddr) {
                 Err(error) => tracing::debug!(%error, "can't publish the URL of the etcd API yet; retrying"),
             }
         }
-        tokio::time::sleep(ADVERTISE_PAUSE).await;
+        backoff.wait().await;
     }
 }
 

@@ -13,7 +13,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use futures::future::join_all;
 use rand::seq::IndexedRandom;
@@ -23,6 +22,7 @@ use crate::{identity, peer_client};
 use kvorum_core::health::{Problem, ProblemKind};
 use kvorum_node::config::NodeConfig;
 use kvorum_node::member::Member;
+use kvorum_pacing::Backoff;
 use kvorum_raft::{NodeCopy, PeerBook, task};
 use kvorum_rpc::internal::v1::{Peer, ProbeReply, ProbeRequest};
 use kvorum_storage::engine::SharedEngine;
@@ -32,8 +32,8 @@ use kvorum_types::{Error, NodeRecord, Result};
 /// Marks a data directory as a copy. Without it, a supervisor that keeps restarting the copy would succeed as soon as
 /// the original is down.
 const COPY_FILE: &str = "copy.json";
-const MIN_SEARCH_PAUSE: Duration = Duration::from_millis(500);
-const MAX_SEARCH_PAUSE: Duration = Duration::from_secs(4);
+/// A search asks many nodes, and continues as long as a member is down.
+const SEARCH_BACKOFF: Backoff = Backoff::from_millis(1000, 4000);
 
 /// Checks and stores the address of a member. Call this before its replicas are started.
 ///
@@ -155,12 +155,14 @@ pub fn problem(member: &Member) -> Option<Problem> {
 
 /// Searches for the members to which this node has no connection.
 pub async fn search(connector: Connector, join: Vec<String>, member: Weak<Member>) {
-    let mut pause = MIN_SEARCH_PAUSE;
+    let mut backoff = SEARCH_BACKOFF;
     loop {
-        tokio::time::sleep(pause).await;
+        backoff.wait().await;
         let Some(member) = member.upgrade() else { return };
         let addresses = places_to_ask(&member, &join);
-        pause = if addresses.is_empty() { 2 * MIN_SEARCH_PAUSE } else { (2 * pause).min(MAX_SEARCH_PAUSE) };
+        if addresses.is_empty() {
+            backoff.reset();
+        }
         join_all(addresses.iter().map(async |addr| {
             if let Err(error) = ask(&connector, &member, addr).await {
                 tracing::debug!(addr, %error, "can't ask this node for the addresses of the members");

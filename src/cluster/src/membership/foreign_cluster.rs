@@ -1,18 +1,15 @@
 //! Detects that a node is in the wrong cluster: it was told to join another one, or another one expects a member at
 //! its address.
 
-use std::time::Duration;
-
 use futures::future::join_all;
 
 use crate::peer_client;
 use kvorum_core::health::{Problem, ProblemKind};
 use kvorum_node::config::NodeConfig;
 use kvorum_node::member::Member;
+use kvorum_pacing::Backoff;
 use kvorum_tls::Connector;
 use kvorum_types::Error;
-
-const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Returns a problem if this node has taken the place of a member of another cluster. For example, a node without
 /// `--join` creates a new cluster after its disk was replaced.
@@ -41,12 +38,13 @@ pub fn problem(member: &Member) -> Option<Problem> {
 /// have lost its data, and may then have created a cluster of its own. This must not stop the remaining members.
 pub async fn detect(connector: &Connector, config: &NodeConfig, member: &Member) -> Error {
     let cluster = member.cluster().to_string();
+    let mut backoff = Backoff::BACKGROUND;
     let foreign = loop {
         let clusters = clusters_at(connector, &config.join, member).await;
         match clusters.first() {
             Some(_) if clusters.contains(&cluster) => return std::future::pending().await,
             Some(first) if clusters.iter().all(|id| !id.is_empty()) => break first.clone(),
-            Some(_) => tokio::time::sleep(RETRY_DELAY).await,
+            Some(_) => backoff.wait().await,
             None => return std::future::pending().await,
         }
     };

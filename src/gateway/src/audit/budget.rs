@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Instant;
 
+use kvorum_pacing::RateLimiter;
+
 /// The maximum number of callers with a budget of their own. Further callers share one.
 const MAX_CALLERS: usize = 4096;
 /// The maximum number of callers that a summary names.
@@ -16,51 +18,34 @@ pub(super) struct ByteRate {
     pub(super) bytes_per_s: u32,
 }
 
-/// A token bucket.
-struct ByteBucket {
-    left_bytes: f64,
-    at: Instant,
-}
-
-impl ByteBucket {
-    fn full(rate: ByteRate, now: Instant) -> Self {
-        Self { left_bytes: rate.burst_bytes.into(), at: now }
-    }
-
-    /// Returns the bytes that are left.
-    fn refill(&mut self, rate: ByteRate, now: Instant) -> f64 {
-        let added = now.saturating_duration_since(self.at).as_secs_f64() * f64::from(rate.bytes_per_s);
-        *self =
-            Self { left_bytes: (self.left_bytes + added).min(rate.burst_bytes.into()), at: now.max(self.at) };
-        self.left_bytes
+impl ByteRate {
+    fn limiter(self) -> RateLimiter {
+        RateLimiter::new(self.bytes_per_s.into(), self.burst_bytes)
     }
 }
 
 /// The budgets for one file: one for each caller, and one for all callers together.
 pub(super) struct AuditBudgets {
     caller_rate: ByteRate,
-    total_rate: ByteRate,
-    callers: HashMap<String, ByteBucket>,
-    total: ByteBucket,
+    callers: HashMap<String, RateLimiter>,
+    total: RateLimiter,
     /// The number of entries over budget since the last summary, by caller.
     refused: BTreeMap<String, u64>,
 }
 
 impl AuditBudgets {
     pub(super) fn new(caller_rate: ByteRate, total_rate: ByteRate) -> Self {
-        let total = ByteBucket::full(total_rate, Instant::now());
-        Self { caller_rate, total_rate, callers: HashMap::new(), total, refused: BTreeMap::new() }
+        Self { caller_rate, callers: HashMap::new(), total: total_rate.limiter(), refused: BTreeMap::new() }
     }
 
     /// Takes the size of an entry from the budgets. If they don't suffice, counts the entry and returns false.
     pub(super) fn take(&mut self, caller: &str, size_bytes: usize, now: Instant) -> bool {
-        let (rate, size_bytes) = (self.caller_rate, size_bytes as f64);
+        let size_bytes = u32::try_from(size_bytes).unwrap_or(u32::MAX);
         let has_own = self.callers.len() < MAX_CALLERS || self.callers.contains_key(caller);
         let name = if has_own { caller } else { OTHERS };
-        let own = self.callers.entry(name.to_owned()).or_insert_with(|| ByteBucket::full(rate, now));
-        if own.refill(rate, now).min(self.total.refill(self.total_rate, now)) >= size_bytes {
-            own.left_bytes -= size_bytes;
-            self.total.left_bytes -= size_bytes;
+        let own = self.callers.entry(name.to_owned()).or_insert_with(|| self.caller_rate.limiter());
+        if own.check(size_bytes, now).is_ok() && self.total.take(size_bytes, now).is_ok() {
+            own.reserve(size_bytes, now);
             return true;
         }
         let is_named = self.refused.len() < MAX_SUMMARY_CALLERS || self.refused.contains_key(caller);
@@ -70,8 +55,7 @@ impl AuditBudgets {
 
     /// Returns the number of entries over budget since the last call, by caller. Also forgets idle callers.
     pub(super) fn summarise(&mut self, now: Instant) -> BTreeMap<String, u64> {
-        let rate = self.caller_rate;
-        self.callers.retain(|_, bucket| bucket.refill(rate, now) < rate.burst_bytes.into());
+        self.callers.retain(|_, bucket| !bucket.fill_time(now).is_zero());
         std::mem::take(&mut self.refused)
     }
 }

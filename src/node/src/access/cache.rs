@@ -22,6 +22,7 @@ use super::tokens::{unix_now_s, verify_token};
 use crate::member::Member;
 use kvorum_core::access::{AccessRules, UserRecord};
 use kvorum_gateway::{Principal, UserRights};
+use kvorum_pacing::Backoff;
 use kvorum_raft::task;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
 use kvorum_types::{Error, Result, Timestamp};
@@ -29,7 +30,6 @@ use kvorum_types::{Error, Result, Timestamp};
 const REFRESH_AGE: Duration = Duration::from_millis(300);
 const MAX_AGE: Duration = Duration::from_millis(900);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a request waits for a refresh.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -127,7 +127,7 @@ impl RulesCache {
             task::spawn(async move {
                 if let Err(error) = cache.refresh().await {
                     tracing::debug!(%error, "can't refresh the users and roles");
-                    sleep(RETRY_PAUSE).await;
+                    sleep(Backoff::URGENT.steady_delay()).await;
                 }
                 drop(refreshing);
             });
@@ -141,6 +141,7 @@ impl RulesCache {
         let mut last_error = "no reply".to_owned();
         let read = async {
             let _refreshing = self.refreshing.lock().await;
+            let mut backoff = Backoff::REQUEST;
             loop {
                 let (snapshot, read_at) = self.current.read().clone();
                 if read_at.is_some_and(|read_at| read_at + max_age >= now) {
@@ -148,7 +149,7 @@ impl RulesCache {
                 }
                 if let Err(error) = self.refresh().await {
                     last_error = error.message;
-                    sleep(RETRY_PAUSE).await;
+                    backoff.wait().await;
                 }
             }
         };

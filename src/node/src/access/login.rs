@@ -14,6 +14,7 @@ use argon2::password_hash::{PasswordHasher, PasswordVerifier};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use kvorum_pacing::Backoff;
 use kvorum_raft::task;
 use kvorum_types::{Error, Result};
 
@@ -51,8 +52,8 @@ impl LoginFailures {
     fn pause(&self, addr: IpAddr, user: &str, now: Instant) -> Duration {
         let pauses = Self::counters(addr, user).into_iter().filter_map(|(key, free)| {
             let (failures, last) = self.0.get(&key)?;
-            let pause = FIRST_PAUSE * 2_u32.pow(failures.checked_sub(free)?.min(16));
-            Some((*last + pause.min(MAX_PAUSE)).saturating_duration_since(now))
+            let pause = Backoff::new(FIRST_PAUSE, MAX_PAUSE).ceiling(failures.checked_sub(free)?);
+            Some((*last + pause).saturating_duration_since(now))
         });
         pauses.max().unwrap_or_default()
     }

@@ -9,33 +9,16 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use kvorum_gateway::{QuotaPermit, UserRights};
+use kvorum_pacing::RateLimiter;
 use kvorum_types::Error;
 use kvorum_types::Result;
 
-/// The burst allowance: how much unused request quota an idle user can accumulate.
-const BURST: Duration = Duration::from_secs(1);
 const CONNECTION_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 struct UserUsage {
     connections: Arc<AtomicU64>,
-    rate: Mutex<RateLimiter>,
-}
-
-/// The generic cell rate algorithm. Holds the time until which the admitted requests have used up the quota.
-#[derive(Default)]
-struct RateLimiter(Option<Instant>);
-
-impl RateLimiter {
-    /// Admits a request, or returns how long it must wait.
-    fn admit(&mut self, requests_per_s: u32, now: Instant) -> Result<(), Duration> {
-        let used_until = self.0.map_or(now, |until| until.max(now)) + Duration::from_secs(1) / requests_per_s;
-        match used_until.saturating_duration_since(now + BURST) {
-            Duration::ZERO => self.0 = Some(used_until),
-            pause => return Err(pause),
-        }
-        Ok(())
-    }
+    rate: Mutex<Option<RateLimiter>>,
 }
 
 /// What each user currently uses on this node.
@@ -64,8 +47,12 @@ impl Quotas {
         match user.record.quota.requests_per_s {
             0 => Ok(()),
             limit => {
-                let admitted = self.usage(user).rate.lock().admit(limit, Instant::now());
-                admitted.map_err(|pause| exceeded(user, &format!("{limit} requests per second"), pause))
+                let usage = self.usage(user);
+                let (mut rate, now) = (usage.rate.lock(), Instant::now());
+                let rate = rate.get_or_insert_with(|| RateLimiter::per_second(limit.into()));
+                rate.set_rate(limit.into(), now);
+                rate.take(1, now)
+                    .map_err(|pause| exceeded(user, &format!("{limit} requests per second"), pause))
             }
         }
     }
@@ -78,20 +65,4 @@ fn exceeded(user: &UserRights, quota: &str, pause: Duration) -> Error {
         user.name
     );
     Error::overloaded(message).retry_after(pause)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_rate_allows_a_burst_of_one_second_and_says_how_long_to_wait() {
-        let (mut limiter, start) = (RateLimiter::default(), Instant::now());
-        let mut admitted = |at| (0..1000).filter(|_| limiter.admit(100, at).is_ok()).count();
-        assert_eq!(admitted(start), 100);
-        assert_eq!(admitted(start + Duration::from_millis(250)), 25);
-        let later = start + Duration::from_secs(60);
-        assert_eq!(admitted(later), 100);
-        assert_eq!(limiter.admit(100, later), Err(Duration::from_millis(10)));
-    }
 }

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use crate::member::Member;
 use crate::system_records::SystemRecords;
 use kvorum_core::access::{AccessChange, AccessRules, GrantScope};
+use kvorum_pacing::Backoff;
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{ClusterVersion, Error, ErrorKind, ReadAt, Result, Timestamp};
 
@@ -18,7 +19,6 @@ pub const CHANGE_RULES: u32 = 22;
 
 const RECORD: &str = "the record of users and roles";
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Returns the current rules and their version, or `None` if the version is still `known`. Without a record, the
 /// version is zero.
@@ -36,6 +36,7 @@ pub async fn read_rules(member: &Member, known: Timestamp) -> Result<Option<(Tim
 pub async fn change_rules(member: &Member, name: &str, change: AccessChange) -> Result<()> {
     let body = Bytes::from(codec::encode(&(rand::random::<u128>(), name, change)));
     let deadline = Instant::now() + CHANGE_TIMEOUT;
+    let mut backoff = Backoff::REQUEST;
     loop {
         match member.call_system_leader(CHANGE_RULES, body.clone()).await {
             Ok(_) => return Ok(()),
@@ -45,7 +46,7 @@ pub async fn change_rules(member: &Member, name: &str, change: AccessChange) -> 
                     "the change may or may not have been stored ({error}): see `kvorum user list` and `kvorum role list`"
                 )));
             }
-            Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
+            Err(_) => backoff.wait().await,
         }
     }
 }

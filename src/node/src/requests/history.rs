@@ -19,6 +19,7 @@ use crate::internal_rows::InternalRows;
 use crate::member::Member;
 use crate::oracle_client::OracleClient;
 use kvorum_core::shard::check_in_history;
+use kvorum_pacing::Backoff;
 use kvorum_rpc::convert::{self, ValidatedRequest};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::{v1, validate};
@@ -28,7 +29,6 @@ use kvorum_types::{Error, Operation, Outcome, ReadAt, RequestId, Result, ShardId
 pub const CALL: u32 = 60;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Returns the timestamp at which a request reads, if its client has chosen one. The position 0 in the changelog
 /// belongs to no cluster: it stands for the beginning.
@@ -73,7 +73,7 @@ async fn find_start(member: &Member, deadline: Instant) -> Result<Timestamp> {
 /// Finds the start of the history in advance, so that the node can still serve snapshots if it is cut off later.
 pub async fn prefetch(member: Weak<Member>) {
     loop {
-        sleep(RETRY_PAUSE).await;
+        sleep(Backoff::BACKGROUND.steady_delay()).await;
         let Some(member) = member.upgrade() else { return };
         match find_start(&member, Instant::now() + CALL_TIMEOUT).await {
             Ok(_) => return,

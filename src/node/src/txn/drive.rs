@@ -1,8 +1,6 @@
 //! Runs a state machine of the commit protocol: executes its actions, and passes the results back to it as
 //! events.
 
-use std::time::Duration;
-
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep_until};
@@ -10,13 +8,12 @@ use tokio::time::{Instant, sleep_until};
 use super::router::{AttemptResult, TxnRouter};
 use super::wire::{TxnReply, TxnRequest};
 use kvorum_core::txn::{Coordinator, Recovery, TxnAction, TxnEvent, TxnResult};
+use kvorum_pacing::Backoff;
 use kvorum_replica::failpoint;
 use kvorum_types::{Outcome, Refusal, TxnId};
 
-/// The first pause before failed requests are sent again. It doubles with each consecutive failure, up to
-/// [`RESEND_MAX`].
-const RESEND_MIN: Duration = Duration::from_millis(20);
-const RESEND_MAX: Duration = Duration::from_millis(500);
+/// The pauses before failed requests are sent again. They have no jitter, so that waiting commands keep their order.
+const RESEND_BACKOFF: Backoff = Backoff::from_millis(20, 500);
 
 /// A state machine that [`drive`] can run.
 pub trait TxnStateMachine {
@@ -69,7 +66,7 @@ pub async fn drive<M: TxnStateMachine>(
 ) {
     let mut in_flight: FuturesUnordered<BoxFuture<'static, TxnEvent>> = FuturesUnordered::new();
     let mut actions = first;
-    let mut pause = RESEND_MIN;
+    let mut resends = 0;
     let mut resend_at = None;
     let mut given_up = false;
     loop {
@@ -91,20 +88,20 @@ pub async fn drive<M: TxnStateMachine>(
         match &event {
             TxnEvent::Resend => {
                 resend_at = None;
-                pause = (pause * 2).min(RESEND_MAX);
+                resends += 1;
             }
             TxnEvent::GiveUp => given_up = true,
             // The command has already waited for the lock. Send it again soon, so that newer commands don't
             // overtake it.
-            TxnEvent::Outcome { outcome: Outcome::Refused(Refusal::Locked(_)), .. } => pause = RESEND_MIN,
+            TxnEvent::Outcome { outcome: Outcome::Refused(Refusal::Locked(_)), .. } => resends = 0,
             TxnEvent::Failed { .. }
             | TxnEvent::Moved { .. }
             | TxnEvent::Outcome { outcome: Outcome::Refused(_), .. } => {}
-            _ => pause = RESEND_MIN,
+            _ => resends = 0,
         }
         state_machine.handle(event, &mut actions);
         if state_machine.needs_resend() {
-            resend_at.get_or_insert_with(|| Instant::now() + pause);
+            resend_at.get_or_insert_with(|| Instant::now() + RESEND_BACKOFF.ceiling(resends));
         } else {
             resend_at = None;
         }

@@ -1,8 +1,6 @@
 //! Lock resolution: when a read finds a lock, determines the outcome of the transaction that holds it (rules
 //! R3, R4 and R6 in docs/architecture/rules.md). Writes nothing.
 
-use std::time::Duration;
-
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep_until};
@@ -10,9 +8,8 @@ use tokio::time::{Instant, sleep_until};
 use super::drive::execute;
 use super::router::TxnRouter;
 use kvorum_core::txn::{LockResolution, LockResolver, TxnEvent};
+use kvorum_pacing::Backoff;
 use kvorum_types::{Error, Lock, Result, Timestamp};
-
-const RESEND_PAUSE: Duration = Duration::from_millis(20);
 
 /// Determines whether a read at the timestamp `at` sees the writes of the transaction that holds `lock`. The
 /// caller must then read the key again with this information, because the lock may have been released in the
@@ -45,7 +42,7 @@ pub async fn resolve(
         };
         match &event {
             TxnEvent::Failed { .. } => {
-                resend_at.get_or_insert_with(|| Instant::now() + RESEND_PAUSE);
+                resend_at.get_or_insert_with(|| Instant::now() + Backoff::URGENT.steady_delay());
             }
             TxnEvent::Resend => resend_at = None,
             _ => {}
