@@ -29,14 +29,13 @@
 //! | `control` | the requests of clients: cancel, pause, retry, ... |
 //! | `reserved_ids` | the ids of child sagas and scheduled runs, which clients can't use |
 //! | `rows` | the rows that store a saga |
-//! | `schedule`, `cron` | sagas that start at regular times |
+//! | `schedule` | sagas that start at regular times |
 
 mod advance;
 mod apply;
 mod children;
 mod compensate;
 mod control;
-mod cron;
 mod event;
 mod reserved_ids;
 mod result;

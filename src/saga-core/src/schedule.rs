@@ -14,8 +14,8 @@ use bytes::Bytes;
 use chrono::{DateTime, SecondsFormat, Utc};
 use serde::{Deserialize, Serialize};
 
-use super::cron::CronTimes;
 use super::{check_name, check_payload};
+use kvorum_calendar::{ClockChanges, parse_cron};
 use kvorum_types::{Error, Result};
 
 /// What happens when a run is due while the previous one has not ended.
@@ -105,14 +105,16 @@ impl ScheduleSpec {
     }
 
     /// Returns when the first run after `after_ms` is due; `None` if the schedule never runs again. Both
-    /// times are in milliseconds since 1970. The module `cron` describes what happens when the clocks change.
+    /// times are in milliseconds since 1970. [`ClockChanges::ExactlyOnce`] applies when the clocks change.
     ///
     /// # Errors
     ///
     /// `Invalid` if the cron expression or the time zone is malformed.
     pub fn next_after(&self, after_ms: u64) -> Result<Option<u64>> {
-        let next = CronTimes::new(&self.cron, &self.time_zone)?.next_after(utc(after_ms))?;
-        Ok(next.and_then(|next| u64::try_from(next.timestamp_millis()).ok()))
+        let (calendar, zone) = parse_cron(&self.cron, &self.time_zone)?;
+        let next_s =
+            calendar.first_from(zone, ClockChanges::ExactlyOnce, (after_ms / 1000).cast_signed() + 1);
+        Ok(next_s.map(|next_s| next_s.cast_unsigned() * 1000))
     }
 }
 

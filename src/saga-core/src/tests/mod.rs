@@ -1,6 +1,5 @@
 //! Tests of the saga state machine.
 
-mod cron;
 mod machine;
 mod model;
 mod notation;

@@ -1,20 +1,20 @@
 //! The cron schedule of a workflow.
 //!
-//! It differs from the cron strings of schedules in three ways. It has exactly five fields. `@every` counts
+//! It differs from the cron strings of schedules in four ways. It has exactly five fields. `@every` counts
 //! from the previous run, and not from 1970. If both the day of the month and the day of the week are
-//! restricted, a date needs to match only one of them.
+//! restricted, a date needs to match only one of them. A local time that repeats runs twice in every zone.
 
-use chrono_tz::Tz;
-
-use super::pattern::CalendarPattern;
+use super::fields::compile;
 use super::text::{cron_calendar, duration_ns, expand_shorthand, split_time_zone, time_zone};
 use crate::error::{ApiError, ApiResult};
+use kvorum_calendar::CalendarDays::{Both, Either};
+use kvorum_calendar::{Calendar, ClockChanges, Tz};
 
 const MAX_CRON_BYTES: usize = 1000;
 
 enum WorkflowCron {
     Every { interval_s: i64 },
-    Calendar(Box<CalendarPattern>, Tz),
+    Calendar(Box<Calendar>, Tz),
 }
 
 impl WorkflowCron {
@@ -29,17 +29,16 @@ impl WorkflowCron {
         }
         let text = expand_shorthand(text).replace('?', "*");
         let fields: [&str; 5] = text.split_whitespace().collect::<Vec<_>>().try_into().ok()?;
-        let mut pattern = CalendarPattern::new(&cron_calendar(&fields).ok()?);
         let is_restricted = |field: &str| !field.split(',').any(|item| matches!(item, "*" | "*/1"));
-        pattern.matches_either_day = is_restricted(fields[2]) && is_restricted(fields[4]);
-        Some(Self::Calendar(Box::new(pattern), zone))
+        let days = if is_restricted(fields[2]) && is_restricted(fields[4]) { Either } else { Both };
+        Some(Self::Calendar(Box::new(compile(&cron_calendar(&fields).ok()?, days)), zone))
     }
 
     fn next_ms(&self, after_ms: u64) -> Option<u64> {
         let after_s = (after_ms / 1000).cast_signed();
         let next_s = match self {
             Self::Every { interval_s } => after_s + interval_s,
-            Self::Calendar(pattern, zone) => pattern.first_from(*zone, after_s + 1)?,
+            Self::Calendar(pattern, zone) => pattern.first_from(*zone, ClockChanges::Literal, after_s + 1)?,
         };
         next_s.cast_unsigned().checked_mul(1000)
     }

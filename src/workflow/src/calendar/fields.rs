@@ -1,13 +1,14 @@
 //! The seven fields of a calendar, and the syntax of one field, such as `1-5,10/2`.
 
 use crate::api::schedule::{Range, StructuredCalendarSpec};
+use kvorum_calendar::{Calendar, CalendarDays};
 
 /// The values that a field of a calendar accepts.
 pub(super) struct CalendarField {
     /// The field's name in error messages.
     name: &'static str,
-    pub(super) min: i32,
-    pub(super) max: i32,
+    min: i32,
+    max: i32,
     /// The names of the values from `min` upwards. Names may be abbreviated.
     value_names: &'static [&'static str],
     min_abbreviation_bytes: usize,
@@ -107,6 +108,16 @@ impl CalendarField {
         }
     }
 
+    /// Returns the values that are in at least one range, in order.
+    fn values(&self, ranges: &[Range]) -> Vec<u16> {
+        let contains = |range: &Range, value| {
+            (range.start..=range.end.max(range.start)).contains(&value)
+                && (value - range.start) % range.step.max(1) == 0
+        };
+        let values = (self.min..=self.max).filter(|value| ranges.iter().any(|range| contains(range, *value)));
+        values.map(|value| value as u16).collect()
+    }
+
     fn invalid_start(&self, max: i32) -> String {
         format!("{} Start is not in range [{}-{max}]", self.name, self.min)
     }
@@ -117,6 +128,25 @@ impl CalendarField {
 
     fn invalid_step(&self) -> String {
         format!("{} has invalid Step", self.name)
+    }
+}
+
+/// Converts a checked calendar. `days` combines the days of the month with the days of the week.
+pub(super) fn compile(
+    spec: &StructuredCalendarSpec,
+    days: fn(Vec<u16>, Vec<u16>) -> CalendarDays,
+) -> Calendar {
+    Calendar {
+        seconds: SECOND.values(&spec.second),
+        minutes: MINUTE.values(&spec.minute),
+        hours: HOUR.values(&spec.hour),
+        days: days(DAY_OF_MONTH.values(&spec.day_of_month), DAY_OF_WEEK.values(&spec.day_of_week)),
+        months: MONTH.values(&spec.month),
+        years: if spec.year.is_empty() {
+            (1970..=YEAR.max as u16).collect()
+        } else {
+            YEAR.values(&spec.year)
+        },
     }
 }
 

@@ -1,9 +1,8 @@
-//! The times at which schedules and cron workflows run.
+//! Temporal's ways to specify the times of schedules and cron workflows. [`kvorum_calendar`] searches the calendars.
 
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
 mod fields;
-mod pattern;
 mod text;
 
 mod cron;

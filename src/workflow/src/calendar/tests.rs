@@ -1,7 +1,7 @@
 //! Tests of calendars, intervals and cron strings.
 
 use chrono::{DateTime, Timelike};
-use chrono_tz::Tz;
+use kvorum_calendar::Tz;
 use proptest::prelude::*;
 
 use super::*;
@@ -41,11 +41,35 @@ fn cron_strings_match_the_expected_times() {
         ("@every 90m/5m", ["2027-03-01T00:05:00Z", "2027-03-01T01:35:00Z"]),
         ("TZ=Asia/Kolkata @monthly", ["2027-03-31T18:30:00Z", "2027-04-30T18:30:00Z"]),
         ("CRON_TZ=Europe/Berlin 30 2 28,29 3 *", ["2027-03-29T00:30:00Z", "2028-03-28T00:30:00Z"]),
-        ("CRON_TZ=Europe/Berlin 30 2 31 10 *", ["2027-10-31T00:30:00Z", "2027-10-31T01:30:00Z"]),
     ] {
         assert_eq!(times(spec(cron), "2027-03-01T00:00:00Z", 2), expected, "{cron}");
     }
     assert!(times(spec("0 0 30 2 *"), "2027-03-01T00:00:00Z", 1).is_empty());
+}
+
+/// The expected times are those of Temporal Server 1.31.
+#[test]
+fn schedules_follow_temporal_when_the_clocks_change() {
+    for (cron, expected) in [
+        ("Europe/Berlin 30 2 31 10 *", "2027-10-31T01:30 2028-10-31T01:30"),
+        ("Europe/Berlin 30 * 31 10 *", "2027-10-30T22:30 2027-10-30T23:30 2027-10-31T00:30 2027-10-31T02:30"),
+        ("Europe/Berlin 30 2 28 3 *", "2028-03-28T00:30"),
+        ("Europe/London 30 1 31 10 *", "2027-10-31T01:30 2028-10-31T01:30"),
+        ("Australia/Sydney 30 2 4 4 *", "2027-04-03T16:30 2028-04-03T16:30"),
+        ("Australia/Lord_Howe 45 1 4 4 *", "2027-04-03T15:15 2028-04-03T15:15"),
+        ("Atlantic/Azores 30 0 31 10 *", "2027-10-31T00:30 2027-10-31T01:30"),
+        ("America/Santiago 30 23 3 4 *", "2027-04-04T02:30 2027-04-04T03:30"),
+        ("America/New_York 30 1 7 11 *", "2027-11-07T05:30 2027-11-07T06:30"),
+        ("America/New_York 30 * 7 11 *", "2027-11-07T04:30 2027-11-07T05:30 2027-11-07T06:30"),
+        ("America/New_York 30 2 14 3 *", "2028-03-14T06:30"),
+    ] {
+        let expected: Vec<String> = expected.split(' ').map(|minute| format!("{minute}:00Z")).collect();
+        assert_eq!(
+            times(spec(&format!("TZ={cron}")), "2027-01-01T00:00:00Z", expected.len()),
+            expected,
+            "{cron}"
+        );
+    }
 }
 
 #[test]
@@ -101,6 +125,9 @@ fn cron_workflows_follow_the_traditional_rules() {
     let next = |cron| format_second(next_cron_ms(cron, ms("2027-03-01T00:00:07.5Z")).unwrap());
     assert_eq!(next("0 0 13 * fri"), "2027-03-05T00:00:00Z");
     assert_eq!(next("0 0 13 * ?"), "2027-03-13T00:00:00Z");
+    let repeated = "TZ=Europe/Berlin 30 2 31 10 *";
+    assert_eq!(next(repeated), "2027-10-31T00:30:00Z");
+    assert_eq!(next_cron_ms(repeated, ms("2027-10-31T00:30:00Z")), Some(ms("2027-10-31T01:30:00Z")));
     assert_eq!(next("@every 1m30s"), "2027-03-01T00:01:37Z");
     assert_eq!(check_cron("* * * * * *").unwrap_err().message, "invalid CronSchedule.");
     assert!(check_cron("0 0 30 2 *").unwrap_err().message.contains("no time can be found"));
@@ -126,7 +153,8 @@ proptest! {
         let matches = |at_ms: &u64| {
             let at = DateTime::from_timestamp_millis(at_ms.cast_signed()).unwrap();
             let local = at.with_timezone(&zone.parse::<Tz>().unwrap());
-            local.hour() == hour && local.minute().is_multiple_of(step)
+            let is_last_pass = local.naive_local().and_local_timezone(local.timezone()).latest() == Some(local);
+            is_last_pass && local.hour() == hour && local.minute().is_multiple_of(step)
         };
         let expected: Vec<u64> = (after_ms + 60_000..end_ms).step_by(60_000).filter(matches).collect();
         let timetable = timetable(spec(&format!("TZ={zone} */{step} {hour} * * *")));

@@ -1,6 +1,6 @@
 //! The syntax that the cron strings of schedules and workflows share: time zones, shorthands and durations.
 
-use chrono_tz::Tz;
+use kvorum_calendar::Tz;
 
 use super::fields::{DAY_OF_MONTH, DAY_OF_WEEK, HOUR, MINUTE, MONTH, SECOND, YEAR};
 use crate::api::schedule::{CalendarSpec, StructuredCalendarSpec};

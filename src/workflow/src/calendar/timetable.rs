@@ -1,12 +1,12 @@
 //! Lists the times of a schedule: the union of its calendars and intervals, without the excluded times.
 
-use chrono_tz::Tz;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::pattern::{CalendarPattern, local_time};
+use super::fields::compile;
 use super::text::time_zone;
 use crate::api::schedule::ScheduleSpec;
 use crate::time::{duration_ms, unix_ms};
+use kvorum_calendar::{Calendar, CalendarDays, ClockChanges, Tz, local_time};
 
 /// The last second of the year 2100. No later time matches.
 const LAST_S: i64 = 4_133_980_799;
@@ -24,14 +24,14 @@ pub struct ActionTime {
 }
 
 enum TimeSource {
-    Calendar(Box<CalendarPattern>),
+    Calendar(Box<Calendar>),
     Interval { interval_s: i64, phase_s: i64 },
 }
 
 /// The compiled form of a schedule's specification.
 pub struct Timetable {
     sources: Vec<TimeSource>,
-    exclusions: Vec<CalendarPattern>,
+    exclusions: Vec<Calendar>,
     zone: Tz,
     first_s: i64,
     last_s: i64,
@@ -44,15 +44,15 @@ impl Timetable {
     /// same jitter.
     pub fn new(spec: &ScheduleSpec, jitter_seed: u64) -> Self {
         let seconds = |ms: u64| (ms / 1000).cast_signed();
-        let calendars =
-            spec.structured_calendar.iter().map(|calendar| Box::new(CalendarPattern::new(calendar)));
+        let compile = |calendar| compile(calendar, CalendarDays::Both);
+        let calendars = spec.structured_calendar.iter().map(compile).map(Box::new);
         let intervals = spec.interval.iter().map(|interval| TimeSource::Interval {
             interval_s: seconds(duration_ms(&interval.interval)).max(1),
             phase_s: seconds(duration_ms(&interval.phase)),
         });
         Self {
             sources: calendars.map(TimeSource::Calendar).chain(intervals).collect(),
-            exclusions: spec.exclude_structured_calendar.iter().map(CalendarPattern::new).collect(),
+            exclusions: spec.exclude_structured_calendar.iter().map(compile).collect(),
             // The name was checked when the schedule was stored, and the IANA database never drops names.
             zone: time_zone(&spec.timezone_name).unwrap_or(Tz::UTC),
             first_s: unix_ms(&spec.start_time).div_ceil(1000).cast_signed(),
@@ -71,7 +71,7 @@ impl Timetable {
 
     fn first_from(&self, source: &TimeSource, from_s: i64) -> Option<i64> {
         match source {
-            TimeSource::Calendar(pattern) => pattern.first_from(self.zone, from_s),
+            TimeSource::Calendar(pattern) => pattern.first_from(self.zone, ClockChanges::Temporal, from_s),
             TimeSource::Interval { interval_s, phase_s } => {
                 Some(from_s + (phase_s - from_s).rem_euclid(*interval_s))
             }

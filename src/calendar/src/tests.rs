@@ -4,17 +4,16 @@ use chrono::{DateTime, NaiveDateTime, TimeDelta, Timelike, Utc};
 use chrono_tz::Tz;
 use proptest::prelude::*;
 
-use crate::ScheduleSpec;
+use crate::{ClockChanges, parse_cron};
 
 fn at(text: &str) -> DateTime<Utc> {
     DateTime::parse_from_rfc3339(text).unwrap_or_else(|error| panic!("{text}: {error}")).to_utc()
 }
 
 fn next_after(cron: &str, zone: Tz, after: DateTime<Utc>) -> DateTime<Utc> {
-    let spec =
-        ScheduleSpec { cron: cron.to_owned(), time_zone: zone.name().to_owned(), ..ScheduleSpec::default() };
-    let next = spec.next_after(after.timestamp_millis() as u64).expect("a valid expression").expect("a run");
-    DateTime::from_timestamp_millis(next as i64).expect("a time")
+    let (calendar, zone) = parse_cron(cron, zone.name()).expect("a valid expression");
+    let next_s = calendar.first_from(zone, ClockChanges::ExactlyOnce, after.timestamp() + 1).expect("a run");
+    DateTime::from_timestamp(next_s, 0).expect("a time")
 }
 
 fn runs(cron: &str, zone: Tz, after: DateTime<Utc>, until: DateTime<Utc>) -> Vec<DateTime<Utc>> {
@@ -120,6 +119,26 @@ fn days_match_one_of_two_restricted_fields_or_both_with_a_plus() {
     assert_eq!(day("0 9 * * FRI"), "2026-12-04");
     assert_eq!(day("0 9 13 * FRI"), "2026-12-04");
     assert_eq!(day("0 9 13 * +FRI"), "2027-08-13");
+}
+
+#[test]
+fn the_search_agrees_with_croner_in_utc() {
+    for text in [
+        "0 9 L * *",
+        "0 9 15W * *",
+        "0 9 * * 5#2",
+        "0 9 * 2 5L",
+        "@weekly",
+        "0 0 * * 7",
+        "5 0 0 29 2 * 2028-2200",
+    ] {
+        let (cron, mut last) = (text.parse::<croner::Cron>().expect(text), at("2026-12-02T00:00:00Z"));
+        for _ in 0..30 {
+            let expected = cron.find_next_occurrence(&last, false).expect(text);
+            assert_eq!(next_after(text, Tz::UTC, last), expected, "{text}");
+            last = expected;
+        }
+    }
 }
 
 /// Calculates the runs after `after`, up to and including `until`, by simulating the clocks minute by minute.

@@ -1,0 +1,114 @@
+//! Sets of local times, and the search for the next one.
+
+use chrono::{Datelike, NaiveDate, NaiveDateTime, NaiveTime, Timelike};
+use croner::{CronPattern, Weekday};
+
+/// The offsets of all time zones are multiples of this.
+const QUARTER_HOUR_S: i64 = 15 * 60;
+
+/// The local times that match all fields. Each list must be sorted, without duplicates.
+#[expect(missing_docs, reason = "the names describe the fields")]
+pub struct Calendar {
+    pub seconds: Vec<u16>,
+    pub minutes: Vec<u16>,
+    pub hours: Vec<u16>,
+    pub days: CalendarDays,
+    pub months: Vec<u16>,
+    pub years: Vec<u16>,
+}
+
+/// The days of a [`Calendar`].
+pub enum CalendarDays {
+    /// Days of the month, and days of the week with Sunday as 0. A day must be in both lists.
+    Both(Vec<u16>, Vec<u16>),
+    /// Like `Both`, but one list is enough, as in traditional cron.
+    Either(Vec<u16>, Vec<u16>),
+    /// The days of a cron expression. They can depend on the month, such as its last Friday.
+    Cron(Box<CronPattern>),
+}
+
+impl Calendar {
+    /// If `at_s` matches, returns a later instant before which all seconds match. `local` is the same time
+    /// on the clocks.
+    pub fn matches_until(&self, at_s: i64, local: NaiveDateTime) -> Option<i64> {
+        let matches = contains(&self.seconds, local.second())
+            && contains(&self.minutes, local.minute())
+            && contains(&self.hours, local.hour())
+            && contains(&self.months, local.month())
+            && contains(&self.years, local.year().unsigned_abs())
+            && self.matches_day(local.date());
+        let unit_s = match (self.seconds.len() == 60, self.minutes.len() == 60) {
+            (true, true) => QUARTER_HOUR_S,
+            (true, false) => 60,
+            (false, _) => 1,
+        };
+        matches.then_some((at_s / unit_s + 1) * unit_s)
+    }
+
+    /// Returns the first matching time at or after `from`.
+    pub(crate) fn first_local(&self, from: NaiveDateTime) -> Option<NaiveDateTime> {
+        let first_of_day = self.first_time(NaiveTime::MIN).filter(|_| self.has_dates())?;
+        let time_on =
+            |date| if date == from.date() { self.first_time(from.time()) } else { Some(first_of_day) };
+        values_from(&self.years, from.year().unsigned_abs())
+            .flat_map(|year| values_from(&self.months, 1).map(move |month| (year.cast_signed(), month)))
+            .filter(|month| *month >= (from.year(), from.month()))
+            .flat_map(|(year, month)| {
+                (1..=31).filter_map(move |day| NaiveDate::from_ymd_opt(year, month, day))
+            })
+            .filter(|date| *date >= from.date() && self.matches_day(*date))
+            .find_map(|date| Some(date.and_time(time_on(date)?)))
+    }
+
+    /// Returns false for calendars such as "30 February", which would otherwise cause a long search.
+    fn has_dates(&self) -> bool {
+        const LEAP_YEAR: i32 = 2000;
+        let CalendarDays::Both(of_month, of_week) = &self.days else { return true };
+        let exists = |day| {
+            values_from(&self.months, 1).any(|month| NaiveDate::from_ymd_opt(LEAP_YEAR, month, day).is_some())
+        };
+        !of_week.is_empty() && first_from(of_month, 1).is_some_and(exists)
+    }
+
+    /// Returns the first matching time of day at or after `from`.
+    fn first_time(&self, from: NaiveTime) -> Option<NaiveTime> {
+        let (hour, minute) = (from.hour(), from.minute());
+        let (first_minute, first_second) = (first_from(&self.minutes, 0)?, first_from(&self.seconds, 0)?);
+        if contains(&self.hours, hour) {
+            if let Some(second) =
+                first_from(&self.seconds, from.second()).filter(|_| contains(&self.minutes, minute))
+            {
+                return NaiveTime::from_hms_opt(hour, minute, second);
+            }
+            if let Some(minute) = first_from(&self.minutes, minute + 1) {
+                return NaiveTime::from_hms_opt(hour, minute, first_second);
+            }
+        }
+        NaiveTime::from_hms_opt(first_from(&self.hours, hour + 1)?, first_minute, first_second)
+    }
+
+    fn matches_day(&self, date: NaiveDate) -> bool {
+        let (day, weekday) = (date.day(), date.weekday().num_days_from_sunday());
+        match &self.days {
+            CalendarDays::Both(of_month, of_week) => contains(of_month, day) && contains(of_week, weekday),
+            CalendarDays::Either(of_month, of_week) => contains(of_month, day) || contains(of_week, weekday),
+            CalendarDays::Cron(pattern) => {
+                let weekday = Weekday::from_days_from_sunday(weekday);
+                // This fails only for dates that don't exist.
+                pattern.day_match(date.year(), date.month(), day, weekday).unwrap_or(false)
+            }
+        }
+    }
+}
+
+fn values_from(values: &[u16], from: u32) -> impl Iterator<Item = u32> {
+    values[values.partition_point(|value| u32::from(*value) < from)..].iter().map(|value| u32::from(*value))
+}
+
+fn first_from(values: &[u16], from: u32) -> Option<u32> {
+    values_from(values, from).next()
+}
+
+fn contains(values: &[u16], value: u32) -> bool {
+    first_from(values, value) == Some(value)
+}
