@@ -16,9 +16,9 @@
 
 #![allow(missing_docs, reason = "this crate is a test tool, not a published library")]
 
-pub mod check;
-pub mod history;
-pub mod hosts;
+pub use kvorum_jepsen_checker::{check, history};
+pub use kvorum_jepsen_hosts as hosts;
+
 pub mod nemesis;
 pub mod report;
 pub mod run;

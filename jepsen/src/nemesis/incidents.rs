@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::inject::{FaultContext, NodeList, blocking, find_leader, no_target};
+use super::context::{FaultContext, NodeList, blocking, find_leader, no_target};
 use super::schedule::LeaderRole;
 use super::{replicas, rolling_restart};
 use crate::hosts::{HarnessError, IoContext, Result, TestCluster};

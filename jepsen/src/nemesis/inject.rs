@@ -1,21 +1,16 @@
 //! Injection of faults, each at its scheduled time.
 
 use std::fmt;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until};
 
+use super::context::{FaultContext, NodeList, WAS_DOWN, blocking, find_leader};
 use super::schedule::{FaultAction, LeaderFault, LeaderRole, PlannedFault};
 use super::{Nemesis, incidents, lease_gap, partitions, replicas, rolling_restart};
 use crate::hosts::{HarnessError, Partition, Result, TestCluster};
-
-/// While a shard has no leader, the nodes are asked for the leader again at this interval.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A fault that was injected or attempted.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -32,21 +27,6 @@ pub struct InjectedFault {
     /// What was still wrong with the cluster when it should have recovered from the fault.
     #[serde(default)]
     pub not_recovered: Option<String>,
-}
-
-/// The information that faults need to find their targets.
-#[derive(Clone)]
-pub struct FaultContext {
-    pub cluster: Arc<TestCluster>,
-    /// The start of the history.
-    pub began: Instant,
-    /// Returns a key in a shard that currently coordinates transactions of the workload. The key includes its
-    /// keyspace prefix.
-    pub fault_target: Arc<dyn Fn() -> Bytes + Send + Sync>,
-    /// A fault holds this lock while it wipes a node: it checks that all replicas are in place, and then
-    /// deletes the node's data. Without the lock, two faults could wipe two nodes at once, and shards would
-    /// permanently lose a majority of their replicas.
-    pub wipe_lock: Arc<Mutex<()>>,
 }
 
 /// Injects the faults of a schedule, and returns them in the order of their start. Times in the schedule
@@ -184,51 +164,6 @@ async fn act(
         }
         FaultAction::NewAddresses => incidents::change_addresses(context, until, what).await,
         FaultAction::Restore => incidents::restore(context, until, what).await,
-    }
-}
-
-const NO_LEADER: &str = "there was no leader";
-const WAS_DOWN: &str = " was down";
-/// An error message begins with this text if the state of the replicas prevented the fault, for example
-/// because a replica was still moving. The rest of the message is the reason.
-const NO_TARGET: &str = "the state of the cluster prevented the fault: ";
-
-/// Returns the error of a fault that the state of the replicas has prevented.
-pub(super) fn no_target(why: &str) -> HarnessError {
-    HarnessError::Other(format!("{NO_TARGET}{why}"))
-}
-
-/// Returns whether a fault failed only because of the state of the cluster: there was no leader, a node was
-/// down, or not all replicas were in place. `why` is the error of the fault.
-pub fn had_no_target(why: &str) -> bool {
-    why == NO_LEADER || why.ends_with(WAS_DOWN) || why.starts_with(NO_TARGET)
-}
-
-/// Returns the node that leads the shard that `role` selects. If this shard has no leader, waits for up to a
-/// quarter of the fault's duration.
-///
-/// # Errors
-///
-/// Returns an error if there is still no leader.
-pub(super) async fn find_leader(
-    context: &FaultContext,
-    role: LeaderRole,
-    until: tokio::time::Instant,
-) -> Result<usize> {
-    let now = tokio::time::Instant::now();
-    let give_up_at = now + until.saturating_duration_since(now) / 4;
-    loop {
-        let found = match role {
-            LeaderRole::System => context.cluster.system_leader().await,
-            LeaderRole::Coordinator => context.cluster.leader_of(&(context.fault_target)()).await,
-        };
-        match found {
-            Some(node) => return Ok(node),
-            None if tokio::time::Instant::now() >= give_up_at => {
-                return Err(HarnessError::Other(NO_LEADER.into()));
-            }
-            None => sleep(POLL_INTERVAL).await,
-        }
     }
 }
 
@@ -408,27 +343,6 @@ async fn each_result(
     futures::future::join_all(all).await
 }
 
-pub(super) async fn blocking<T: Send + 'static>(
-    context: &FaultContext,
-    act: impl FnOnce(&TestCluster) -> Result<T> + Send + 'static,
-) -> Result<T> {
-    let cluster = Arc::clone(&context.cluster);
-    let done = tokio::task::spawn_blocking(move || act(&cluster)).await;
-    done.map_err(|error| HarnessError::Other(format!("a fault was cancelled: {error}")))?
-}
-
-/// Displays nodes by their numbers, which start at 1.
-pub(super) struct NodeList<'a>(pub(super) &'a [usize]);
-
-impl fmt::Display for NodeList<'_> {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut nodes = self.0.to_vec();
-        nodes.sort_unstable();
-        let names: Vec<String> = nodes.iter().map(|node| (node + 1).to_string()).collect();
-        write!(out, "{} {}", if names.len() == 1 { "node" } else { "nodes" }, names.join(", "))
-    }
-}
-
 /// Displays node pairs without a connection: `1-2` for both directions, `1→2` for one direction.
 struct PacketList<'a>(&'a Partition);
 
@@ -456,15 +370,6 @@ mod tests {
         let affected = split(&[2], vec![down()]);
         assert!(affected.done.is_empty() && affected.failed.is_some());
         assert_eq!(split(&[0, 2], vec![Ok(()), Ok(())]).describe("paused", &[0, 2]), "paused: nodes 1, 3");
-    }
-
-    #[test]
-    fn faults_without_a_suitable_node_had_no_target() {
-        let not_in_place = format!("{NO_TARGET}node 2 does not answer");
-        for why in [NO_LEADER, "node 3 was down", &not_in_place] {
-            assert!(had_no_target(why), "{why}");
-        }
-        assert!(!had_no_target("node 3 does not serve requests after 30s"));
     }
 
     #[test]

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, sleep_until};
 
-use super::inject::{FaultContext, NodeList, blocking, find_leader};
+use super::context::{FaultContext, NodeList, blocking, find_leader};
 use super::partitions;
 use super::schedule::LeaderRole;
 use crate::hosts::Result;

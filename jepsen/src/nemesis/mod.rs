@@ -3,6 +3,7 @@
 //! [`schedule()`] determines all faults of a run from its seed before the run starts, and [`inject()`]
 //! injects them. If a fault targets a leader, the affected node is only known when the fault is injected.
 
+mod context;
 mod incidents;
 mod inject;
 mod lease_gap;
@@ -16,7 +17,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-pub use inject::{FaultContext, InjectedFault, had_no_target, inject};
+pub use context::{FaultContext, had_no_target};
+pub use inject::{InjectedFault, inject};
 pub use schedule::{FaultAction, LeaderFault, LeaderRole, PlannedFault, ScheduleParams, schedule};
 
 use crate::hosts::Capabilities;

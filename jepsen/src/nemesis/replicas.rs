@@ -10,7 +10,7 @@ use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::inject::{FaultContext, NodeList, blocking, no_target};
+use super::context::{FaultContext, NodeList, blocking, no_target};
 use crate::hosts::{HarnessError, ReplicaMove, Result, shard_contains};
 
 /// The time between two moves, between two merges, and between two checks of the replicas.

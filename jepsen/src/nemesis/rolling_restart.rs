@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::inject::{FaultContext, NodeList, blocking};
+use super::context::{FaultContext, NodeList, blocking};
 use crate::hosts::{HarnessError, Result, STOP_TIMEOUT};
 
 /// How long a restarted node may take until it serves requests. This is long, because other faults may be

@@ -1,6 +1,7 @@
 //! The `saga` workload: clients start, cancel, signal, await and read sagas, while workers execute their
 //! tasks, fail on purpose and are killed.
 
+mod context;
 mod definitions;
 mod service;
 mod tasks;

@@ -10,9 +10,9 @@ use kvorum::{Client, ErrorKind};
 use rand::RngExt;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::workers::WorkerContext;
+use super::context::{WorkerContext, task_of};
 use crate::check::saga::{COMPENSATED, count_key};
-use crate::history::saga::{AttemptOutcome, SagaValue, TaskAttempt, TaskReport};
+use crate::history::saga::{SagaValue, TaskReport};
 use crate::history::{Function, Op, OpValue};
 use crate::workload::bucket_key;
 
@@ -59,15 +59,6 @@ impl AttemptBehavior {
             33..37 => Self::Hangs,
             _ => Self::Succeeds,
         }
-    }
-}
-
-pub(super) fn task_of(task: &SagaTask) -> TaskAttempt {
-    TaskAttempt {
-        step: task.step.clone(),
-        kind: task.kind.clone(),
-        attempt: task.attempt,
-        fence: task.fencing_token,
     }
 }
 
@@ -261,15 +252,6 @@ async fn report_result(
         Err(error) => invoke.info(format!("{}: {}", error.kind, error.message)),
     };
     shared.complete(complete);
-}
-
-/// Returns the outcome of an attempt, as far as the worker knows.
-pub(super) fn outcome_of(done: &Result<String, Failure>) -> AttemptOutcome {
-    match done {
-        Ok(_) => AttemptOutcome::Done,
-        Err(failure) if failure.did_nothing => AttemptOutcome::NoEffect,
-        Err(_) => AttemptOutcome::Unknown,
-    }
 }
 
 fn random_duration((from, to): (u64, u64)) -> Duration {

@@ -9,8 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kvorum::Client;
-use kvorum::client::{SagaFilter, SagaTask};
-use kvorum::saga::Failure;
+use kvorum::client::SagaFilter;
 use kvorum_rpc::v1::{SagaStepView, SagaTaskView};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
@@ -21,12 +20,13 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::context::{REQUEST_TIMEOUT, WorkerContext};
 use super::definitions::{ACTION, ACTIVITIES, CHECK, COMPENSATION, TXNS};
 use super::service::ExternalService;
 use super::tasks;
-use crate::check::saga::{CHILD, template};
+use crate::check::saga::CHILD;
 use crate::history::saga::SagaValue;
-use crate::history::{Function, Op, OpType, OpValue, Recorder};
+use crate::history::{Function, Op, OpValue, Recorder};
 use crate::hosts::TestCluster;
 
 const WORKERS_PER_KIND: usize = 2;
@@ -38,11 +38,8 @@ const REPLACEMENT_DELAY_MS: (u64, u64) = (0, 800);
 const POLL: Duration = Duration::from_secs(2);
 /// The maximum number of tasks that a [`WorkerKind::Manual`] worker receives with each poll.
 const TASKS: usize = 4;
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long the operator uses a client before it creates a new one.
 const CLIENT_LIFETIME: Duration = Duration::from_secs(3);
-/// The deadline of requests by workers and the operator.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// How often the operator looks for paused sagas.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
 /// How long all sagas may take to finish at the end of the run, when workers no longer fail.
@@ -51,78 +48,6 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(120);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The fencing token of the operator. It is higher than the fencing tokens of all attempts.
 const OPERATOR_TOKEN: u64 = i64::MAX as u64;
-
-pub(super) struct WorkerContext {
-    cluster: Arc<TestCluster>,
-    recorder: Arc<Recorder>,
-    pub(super) service: ExternalService,
-    /// The runtime for calls that outlive their worker.
-    pub(super) main: Handle,
-    must_succeed: AtomicBool,
-    /// The operator's client. Delayed duplicates of task results are also reported with it, because their
-    /// worker may already have been killed.
-    client: Mutex<Option<Client>>,
-    /// Process numbers that are free for new operations.
-    processes: Mutex<Vec<u64>>,
-}
-
-impl WorkerContext {
-    pub(super) fn must_succeed(&self) -> bool {
-        self.must_succeed.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn client(&self) -> Option<Client> {
-        self.client.lock().clone()
-    }
-
-    /// Returns whether a task may fail permanently.
-    pub(super) fn may_refuse(&self, task: &SagaTask) -> bool {
-        let template = template(&task.saga);
-        let step = template.and_then(|template| template.step(&task.step));
-        task.kind == "action"
-            && template.zip(step).is_some_and(|(template, step)| !template.is_past_pivot(step))
-    }
-
-    pub(super) fn process(&self) -> u64 {
-        self.processes.lock().pop().unwrap_or_else(|| self.recorder.new_process())
-    }
-
-    /// Records a history entry. Ignores errors, because the workload's clients write to the same history, and
-    /// abort the run if that fails.
-    pub(super) fn write(&self, op: Op) {
-        let _ = self.recorder.record(op);
-    }
-
-    pub(super) fn complete(&self, op: Op) {
-        let (process, is_known) = (op.process, op.kind != OpType::Info);
-        self.write(op);
-        if is_known {
-            self.processes.lock().push(process);
-        }
-    }
-
-    /// Records that a worker starts a task. If the worker is killed, the operation has no completion.
-    pub(super) fn begins(&self, task: &SagaTask) -> Op {
-        let value = OpValue::Saga(SagaValue::Task(tasks::task_of(task)));
-        let invoke = Op::invoke(self.process(), Function::Work, value).with_key(&task.saga_id);
-        self.write(invoke.clone());
-        invoke
-    }
-
-    pub(super) fn ends(&self, invoke: Op, done: &Result<String, Failure>) {
-        self.complete(invoke.ok(OpValue::Saga(SagaValue::Outcome(tasks::outcome_of(done)))));
-    }
-
-    async fn connect(&self) -> Client {
-        loop {
-            let first = rand::rng().random_range(0..self.cluster.len());
-            if let Ok(client) = self.cluster.client(first, CONNECT_TIMEOUT).await {
-                return client.with_deadline(REQUEST_TIMEOUT);
-            }
-            sleep(Duration::from_millis(100)).await;
-        }
-    }
-}
 
 pub struct SagaWorkers {
     shared: Arc<WorkerContext>,

@@ -1,7 +1,8 @@
 //! Formatting of operations in explanations.
 
+use crate::history::form::print;
 use crate::history::saga::SagaValue;
-use crate::history::{ClientCall, MicroOp, OpType, OpValue, ReadValue, RecordedChange, edn, value_to_form};
+use crate::history::{ClientCall, MicroOp, OpType, OpValue, ReadValue, RecordedChange, value_to_form};
 
 /// The maximum number of list elements that are shown.
 const MAX_SHOWN: usize = 12;
@@ -48,7 +49,7 @@ pub(crate) fn value(value: &OpValue) -> String {
         OpValue::Dump(dump) => format!("({} rows; the index has {})", dump.rows.len(), dump.stored.len()),
         other => {
             let mut text = String::new();
-            edn::print(&value_to_form(other), &mut text);
+            print(&value_to_form(other), &mut text);
             text
         }
     }

@@ -76,3 +76,54 @@ impl Serialize for Form {
         }
     }
 }
+
+/// Appends the text of `form` to `out`.
+pub fn print(form: &Form, out: &mut String) {
+    match form {
+        Form::Nil => out.push_str("nil"),
+        Form::Bool(value) => out.push_str(if *value { "true" } else { "false" }),
+        Form::Int(number) => out.push_str(&number.to_string()),
+        Form::Str(text) => print_string(text, out),
+        Form::Keyword(name) => {
+            out.push(':');
+            out.push_str(name);
+        }
+        Form::List(forms) => {
+            out.push('[');
+            for (position, form) in forms.iter().enumerate() {
+                if position > 0 {
+                    out.push(' ');
+                }
+                print(form, out);
+            }
+            out.push(']');
+        }
+        Form::Map(entries) => {
+            out.push('{');
+            for (position, (key, value)) in entries.iter().enumerate() {
+                if position > 0 {
+                    out.push_str(", ");
+                }
+                print(key, out);
+                out.push(' ');
+                print(value, out);
+            }
+            out.push('}');
+        }
+    }
+}
+
+fn print_string(text: &str, out: &mut String) {
+    out.push('"');
+    for letter in text.chars() {
+        match letter {
+            '"' => out.push_str("\\\""),
+            '\\' => out.push_str("\\\\"),
+            '\n' => out.push_str("\\n"),
+            '\r' => out.push_str("\\r"),
+            '\t' => out.push_str("\\t"),
+            other => out.push(other),
+        }
+    }
+    out.push('"');
+}

@@ -11,10 +11,6 @@ use super::clock::FakeClock;
 use super::manifest::{self, ManifestEntries, ProcessIdentity};
 use super::tools::run;
 
-/// The directory that contains the mount points of all runs. Each run has a directory whose name is the
-/// process ID of the test harness.
-pub const MOUNTS: &str = "/run/kvorum-jepsen";
-
 /// Removes the nodes, networks, mounts and files of earlier runs whose harness process no longer exists.
 /// Returns a description of each removed resource. Must be called before this process starts a cluster.
 pub fn clean_up_dead_runs() -> Vec<String> {

@@ -425,7 +425,7 @@ mod tests {
     #[test]
     fn only_synced_data_survives_a_power_cut() {
         if let Err(reason) = available() {
-            return crate::hosts::skip_test(&reason);
+            return crate::skip_test(&reason);
         }
         let dir = tempfile::tempdir().expect("a directory");
         let disk = PowerDisk::mount(dir.path(), 64 << 20).expect("a mounted disk");

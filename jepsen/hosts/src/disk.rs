@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::statvfs;
 
-use super::cleanup::{MOUNTS, remove_mounts};
-use super::manifest::CleanupManifest;
+use super::cleanup::remove_mounts;
+use super::manifest::{CleanupManifest, MOUNTS};
 use super::power::PowerDisk;
 use super::tools::{HarnessError, IoContext, Result, run};
 
@@ -286,7 +286,7 @@ mod tests {
         fs::write(&path, b"what was written").unwrap();
         let reserve = ["-n", "-l", "1048576", &path.to_string_lossy()];
         if let Err(reason) = run("fallocate", &reserve) {
-            return crate::hosts::skip_test(&reason.to_string());
+            return crate::skip_test(&reason.to_string());
         }
         assert!(fs::metadata(&path).unwrap().blocks() * 512 >= 1 << 20);
         release_reserved(home.path()).unwrap();
@@ -296,15 +296,15 @@ mod tests {
 
     #[test]
     fn a_small_disk_can_be_filled_completely_and_freed() {
-        let capabilities = crate::hosts::Capabilities::detect();
+        let capabilities = crate::Capabilities::detect();
         if let Err(reason) = capabilities.disks {
-            return crate::hosts::skip_test(&reason);
+            return crate::skip_test(&reason);
         }
         let home = tempfile::tempdir().unwrap();
         let disk =
             match Disk::make(DiskKind::Small { mebibytes: 16 }, home.path(), 90, &CleanupManifest::none()) {
                 Ok(disk) => disk,
-                Err(error) => return crate::hosts::skip_test(&error.to_string()),
+                Err(error) => return crate::skip_test(&error.to_string()),
             };
         fs::create_dir(disk.data()).unwrap();
         let file = disk.data().join("log");

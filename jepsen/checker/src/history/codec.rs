@@ -1,12 +1,12 @@
 //! Converts operations to [`Form`]s, and back. Files in EDN and in JSON Lines both consist of these forms.
 
 use super::changes::{event_from_form, event_to_form, subscription_from_form, subscription_to_form};
-use super::form::Form;
+use super::form::{Form, print};
 use super::queries::{
     contents_from_form, contents_to_form, query_from_form, query_to_form, results_from_form, results_to_form,
 };
 use super::saga::{saga_from_form, saga_to_form};
-use super::{Function, MicroOp, Op, OpType, OpValue, ReadValue, edn};
+use super::{Function, MicroOp, Op, OpType, OpValue, ReadValue};
 
 pub fn to_form(op: &Op) -> Form {
     let mut entries = vec![
@@ -169,7 +169,7 @@ fn form_to_text(form: &Form) -> String {
         return text.clone();
     }
     let mut text = String::new();
-    edn::print(form, &mut text);
+    print(form, &mut text);
     text
 }
 

@@ -8,8 +8,6 @@ use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::cleanup::MOUNTS;
-
 /// The name of the manifest in a harness's directory.
 const NAME: &str = "record";
 
@@ -147,6 +145,10 @@ pub fn is_own(directory: &Path) -> bool {
     fs::symlink_metadata(directory)
         .is_ok_and(|found| found.is_dir() && found.uid() == rustix::process::geteuid().as_raw())
 }
+
+/// The directory that contains the mount points of all runs. Each run has a directory whose name is the
+/// process ID of the test harness.
+pub const MOUNTS: &str = "/run/kvorum-jepsen";
 
 #[cfg(test)]
 mod tests {

@@ -373,8 +373,8 @@ impl Drop for NodeHarness {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::hosts::disk::DiskKind;
-    use crate::hosts::manifest::CleanupManifest;
+    use crate::disk::DiskKind;
+    use crate::manifest::CleanupManifest;
 
     /// Returns a node that runs a shell script instead of the server.
     fn node(script: &str, home: &std::path::Path) -> NodeHarness {

@@ -3,6 +3,9 @@
 //! Nodes run in network namespaces or on the loopback device. A [`TestCluster`] removes its processes,
 //! namespaces and mounts when it is dropped. If the harness itself is killed, the next run removes them.
 
+#![allow(missing_docs, reason = "this crate is a test tool, not a published library")]
+
+mod capabilities;
 mod cleanup;
 mod clock;
 mod compare;
@@ -26,6 +29,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, RwLock};
 
+pub use capabilities::{Availability, Capabilities};
 pub use cleanup::clean_up_dead_runs;
 pub use compare::ReplicaComparison;
 pub use disk::DiskKind;
@@ -34,8 +38,8 @@ pub use network::Partition;
 pub use node::Crash;
 pub use placement::ReplicaMove;
 pub use status::shard_contains;
-pub use tools::{Availability, Capabilities, HarnessError, Result};
-pub(crate) use tools::{IoContext, run as run_program};
+pub use tools::{HarnessError, Result};
+pub use tools::{IoContext, run as run_program};
 
 use clock::FakeClock;
 use disk::Disk;
