@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::write;
 use crate::check::{self, CheckResult, Validity};
-use crate::history::{History, jsonl};
+use crate::history::{History, Recorder, jsonl};
 use crate::hosts::{HarnessError, Result};
 use crate::report::{FORMAT, RunResults, latencies};
 use crate::workload::WorkloadKind;
@@ -20,6 +20,21 @@ pub fn check(workload: WorkloadKind, history: &History) -> Result<CheckResult> {
     let checker =
         checker.ok_or_else(|| HarnessError::Other(format!("workload {workload} has no checker")))?;
     Ok(checker.check(&history.relaxed()))
+}
+
+/// Returns whether a run in progress has done too little for a verdict. Returns false if its history can't be checked:
+/// the final check reports this.
+pub(super) async fn needs_more_work(workload: WorkloadKind, recorder: &Recorder) -> bool {
+    /// A run with more entries was not short of time, and checking it twice would be slow.
+    const MAX_ENTRIES: usize = 20_000;
+    if recorder.len() > MAX_ENTRIES {
+        return false;
+    }
+    let (Some(checker), Ok(history)) = (check::by_name(workload.name()), History::new(recorder.since(0)))
+    else {
+        return false;
+    };
+    tokio::task::spawn_blocking(move || checker.needs_more_work(&history.relaxed())).await.unwrap_or(false)
 }
 
 /// Checks the history of an earlier run again and updates its results and report. Keeps the anomalies from
@@ -71,6 +86,7 @@ pub fn exit_code(valid: Validity) -> u8 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::history::{Function, Op, OpValue};
     use crate::hosts::Capabilities;
     use crate::report::sample;
     use crate::run::{TestRun, write_results};
@@ -107,6 +123,26 @@ mod tests {
         assert_eq!(results.valid, Validity::Invalid);
         assert_eq!(results.verdict.anomalies[0].name, "unwritten-value");
         assert!(home.path().join("report.html").exists());
+    }
+
+    #[tokio::test]
+    async fn a_run_needs_more_work_until_its_checker_has_enough_operations() {
+        for workload in check::WORKLOADS {
+            assert!(
+                check::by_name(workload).unwrap().needs_more_work(&History::new(Vec::new()).unwrap()),
+                "{workload}"
+            );
+        }
+        let recorder = Recorder::in_memory();
+        for value in 0..20 {
+            assert!(needs_more_work(WorkloadKind::Register, &recorder).await);
+            for (f, argument) in [(Function::Write, OpValue::Int(value)), (Function::Read, OpValue::Nil)] {
+                let invoke = Op::invoke(0, f, argument).with_key("k");
+                recorder.record(invoke.clone()).unwrap();
+                recorder.record(invoke.ok(OpValue::Int(value))).unwrap();
+            }
+        }
+        assert!(!needs_more_work(WorkloadKind::Register, &recorder).await);
     }
 
     #[tokio::test]

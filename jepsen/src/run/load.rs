@@ -38,7 +38,6 @@ const MAX_FINAL_READ_ATTEMPTS: u32 = 20;
 
 pub(super) struct ClientLoad {
     inner: Arc<LoadShared>,
-    seconds: u64,
 }
 
 struct LoadShared {
@@ -92,7 +91,7 @@ impl ClientLoad {
             next_slot: Mutex::new(Instant::now()),
             corruption: Corruption::default(),
         };
-        Self { inner: Arc::new(inner), seconds: parameters.seconds }
+        Self { inner: Arc::new(inner) }
     }
 
     pub(super) fn corruption(&self) -> Vec<Anomaly> {
@@ -117,11 +116,13 @@ impl ClientLoad {
         Ok(())
     }
 
-    pub(super) async fn run(&self, progress: &RunProgress) -> Result<()> {
-        let until = Instant::now() + Duration::from_secs(self.seconds);
+    /// Runs the workload for `seconds`. Each `round` has its own random requests.
+    pub(super) async fn run(&self, round: usize, seconds: u64, progress: &RunProgress) -> Result<()> {
+        let until = Instant::now() + Duration::from_secs(seconds);
         let mut working = JoinSet::new();
         for number in 0..self.inner.clients {
-            let mut worker = LoadClient::new(&self.inner, number);
+            // The final reads use the numbers that follow those of round 0.
+            let mut worker = LoadClient::new(&self.inner, 2 * round * self.inner.clients + number);
             working.spawn(async move { worker.work(until).await });
         }
         let mut tick = tokio::time::interval(Duration::from_millis(250));

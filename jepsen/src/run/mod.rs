@@ -46,6 +46,9 @@ const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(120);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The size of each node's data disk, if the run needs separate file systems.
 const DISK_MEBIBYTES: u32 = 256;
+/// If the clients have done too little for a verdict, they continue in rounds of this length.
+const EXTRA_ROUND_S: u64 = 2;
+const MAX_EXTRA_ROUNDS: usize = 45;
 
 const INTERRUPTED: &str = "the run was interrupted, so only the recorded part of its history was checked";
 
@@ -185,7 +188,7 @@ impl TestRun {
         let mut monitor = ReplicaMonitor::new(cluster.shard_ids().await, began_ts.0);
         let readiness = ReadinessMonitor::new(recorder.began());
         let ran = tokio::select! {
-            ran = self.run_workload(&cluster, &load, &workload, recorder.began(), progress) => ran,
+            ran = self.run_workload(&cluster, &load, &workload, &recorder, progress, &mut observations.notes) => ran,
             never = monitor.watch(&cluster) => match never {},
             never = readiness.watch(&cluster) => match never {},
         };
@@ -240,22 +243,50 @@ impl TestRun {
         cluster: &Arc<TestCluster>,
         load: &ClientLoad,
         workload: &Arc<dyn Workload>,
-        began: Instant,
+        recorder: &Recorder,
         progress: &RunProgress,
+        notes: &mut Vec<String>,
     ) -> Result<Vec<InjectedFault>> {
         let hot = Arc::clone(workload);
         let context = FaultContext {
             cluster: Arc::clone(cluster),
-            began,
+            began: recorder.began(),
             fault_target: Arc::new(move || hot.fault_target()),
             wipe_lock: Arc::default(),
         };
         progress.load(self.parameters.seconds);
         let faults = nemesis::inject(self.schedule(), Duration::from_secs(self.parameters.seconds), context);
+        let work = async {
+            let (faults, done) = tokio::join!(faults, load.run(0, self.parameters.seconds, progress));
+            done?;
+            notes.extend(self.extend_workload(load, recorder, progress).await?);
+            Ok(faults)
+        };
         tokio::select! {
-            (faults, done) = async { tokio::join!(faults, load.run(progress)) } => done.map(|()| faults),
+            faults = work => faults,
             failed = cluster.supervise() => match failed? {},
         }
+    }
+
+    /// Lets the clients continue without faults until the checker has enough operations, which can take longer than
+    /// planned on a busy machine. Returns a note if this was necessary.
+    async fn extend_workload(
+        &self,
+        load: &ClientLoad,
+        recorder: &Recorder,
+        progress: &RunProgress,
+    ) -> Result<Option<String>> {
+        let mut rounds = 0;
+        while rounds < MAX_EXTRA_ROUNDS && checking::needs_more_work(self.parameters.workload, recorder).await
+        {
+            rounds += 1;
+            progress.phase("continuing, because too few operations have succeeded");
+            load.run(rounds, EXTRA_ROUND_S, progress).await?;
+        }
+        let extra_s = rounds as u64 * EXTRA_ROUND_S;
+        Ok((rounds > 0).then(|| {
+            format!("too few operations succeeded, so the clients continued for {extra_s} s without faults")
+        }))
     }
 
     /// Heals the cluster, performs the final reads, waits for subscribers and compares the replicas.

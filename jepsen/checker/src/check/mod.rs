@@ -37,7 +37,9 @@ pub use set::SetChecker;
 pub use temporal::TemporalChecker;
 pub use write_skew::WriteSkewChecker;
 
-use crate::history::History;
+use std::collections::BTreeSet;
+
+use crate::history::{Function, History};
 
 /// Decides whether a correct store could have produced a history.
 pub trait Checker: Send + Sync {
@@ -48,6 +50,17 @@ pub trait Checker: Send + Sync {
     fn anomalies(&self) -> &'static [&'static str];
 
     fn check(&self, history: &History) -> CheckResult;
+
+    /// Returns whether the clients have done too little for a verdict. `history` has no final reads yet.
+    fn needs_more_work(&self, history: &History) -> bool {
+        self.check(history).notes.iter().any(|note| note.starts_with(result::TOO_LITTLE))
+    }
+}
+
+/// Returns the number of keys for which `f` has succeeded.
+fn successful_keys(history: &History, f: Function) -> u64 {
+    let calls = history.calls().filter(|call| call.is_ok() && call.f() == f);
+    calls.map(|call| call.key()).collect::<BTreeSet<_>>().len() as u64
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

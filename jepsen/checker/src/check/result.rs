@@ -9,6 +9,8 @@ use crate::history::{ClientCall, History, OpType};
 /// At most this many anomalies with the same name are explained. Further anomalies with this name are only
 /// counted.
 const MAX_EXPLAINED: u64 = 8;
+/// The beginning of the note about an event that has occurred too rarely.
+pub(super) const TOO_LITTLE: &str = "The history proves too little";
 
 /// Whether a history or a run is valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,7 +108,7 @@ impl Findings {
     pub(crate) fn require(&mut self, what: &str, happened: u64, min_count: u64) {
         if happened < min_count {
             self.caveat(format!(
-                "The history proves too little: {what} occurred {happened} times, but at least {min_count} \
+                "{TOO_LITTLE}: {what} occurred {happened} times, but at least {min_count} \
                  are required."
             ));
         } else {

@@ -59,6 +59,12 @@ impl Checker for TemporalChecker {
         ]
     }
 
+    /// Only the final reads show that workflows have closed, so this counts the requests.
+    fn needs_more_work(&self, history: &History) -> bool {
+        super::successful_keys(history, Function::Start) < self.options.min_ok.div_ceil(4)
+            || super::successful_keys(history, Function::Signal) == 0
+    }
+
     fn check(&self, history: &History) -> CheckResult {
         let mut findings = Findings::new(history, self.anomalies());
         findings.require_successes(history);

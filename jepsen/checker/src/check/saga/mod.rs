@@ -13,7 +13,7 @@ mod templates;
 
 use super::result::Findings;
 use super::{CheckOptions, CheckResult, Checker};
-use crate::history::History;
+use crate::history::{Function, History};
 
 use collect::{SagaOpsById, is_closed};
 
@@ -122,6 +122,11 @@ impl Checker for SagaChecker {
             CONFLICTING_COMPLETION,
             CHANGED,
         ]
+    }
+
+    /// Only the final reads show that sagas have finished, so this counts their starts.
+    fn needs_more_work(&self, history: &History) -> bool {
+        super::successful_keys(history, Function::Start) < self.options.min_ok.min(10)
     }
 
     fn check(&self, history: &History) -> CheckResult {
