@@ -7,8 +7,8 @@ use kvorum::{Client, ErrorKind};
 use rustix::process::Signal;
 
 use crate::backups::{Backups, on, test_each_storage};
-use crate::placement::command;
 use crate::security::success;
+use crate::shards::placement::command;
 use crate::support::{Cluster, eventually};
 
 const LONG: Duration = Duration::from_secs(600);

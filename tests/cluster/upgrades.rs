@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use kvorum::ErrorKind;
 
-use crate::merges::merge;
-use crate::placement::command;
+use crate::shards::merges::merge;
+use crate::shards::placement::command;
 use crate::support::{Cluster, Process, eventually};
 use crate::writers::Writers;
 

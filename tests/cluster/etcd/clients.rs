@@ -166,7 +166,7 @@ async fn etcdctl_works_with_members_users_and_roles() {
         ctl.run("role get app"),
         "Role app\nKV Read:\n\t[app/, app0) (prefix app/)\nKV Write:\n\t[app/, app0) (prefix app/)"
     );
-    let roles = success(Ok(crate::placement::command(&cluster.nodes[0], &["role", "list"])));
+    let roles = success(Ok(crate::shards::placement::command(&cluster.nodes[0], &["role", "list"])));
     assert!(roles.contains(r#"write keys "app/""#), "{roles}");
     assert_eq!(ctl.with_input("user passwd ada --interactive=false", "battery-staple\n"), "Password updated");
     for change in [

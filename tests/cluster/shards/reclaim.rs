@@ -3,8 +3,8 @@
 use kvorum::Client;
 use kvorum::client::{Batch, ScanOptions};
 
-use crate::hibernation::wait_for_hibernation;
 use crate::incidents::{command, require};
+use crate::shards::hibernation::wait_for_hibernation;
 use crate::support::{Cluster, eventually};
 
 const DATA_MIB: u64 = 24;

@@ -5,7 +5,7 @@ use kvorum::{Client, ErrorKind};
 use kvorum_rpc::v1::change_placement_request::What;
 use kvorum_rpc::v1::{MergeShard, MoveReplica};
 
-use crate::splits::AccountLoad;
+use crate::shards::splits::AccountLoad;
 use crate::support::{Cluster, Process, eventually};
 
 pub fn merge(shard: u64) -> What {

@@ -5,7 +5,7 @@ use kvorum_rpc::v1::change_placement_request::What;
 use kvorum_rpc::v1::{MoveReplica, NodeState, SetNodeState, SplitShard};
 use serde_json::Value;
 
-use crate::placement::{command, follower};
+use crate::shards::placement::{command, follower};
 use crate::support::{Cluster, Process, connect_client, eventually};
 
 /// Runs `kvorum cluster` with these arguments, and returns its output. The command must succeed.

@@ -1,0 +1,10 @@
+//! Tests of reads, writes and transactions, including invalid and expensive ones.
+
+mod backpressure;
+mod bad_commits;
+mod bad_input;
+mod evaluation;
+mod reads;
+mod services;
+mod shared_keys;
+mod transactions;

@@ -1,0 +1,9 @@
+//! Tests of shards that split, merge, move and hibernate, and of their replicas.
+
+mod comparison;
+pub mod hibernation;
+pub mod merges;
+mod operators;
+pub mod placement;
+mod reclaim;
+pub mod splits;
