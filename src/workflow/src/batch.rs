@@ -116,11 +116,10 @@ impl BatchRecord {
                  TargetExecutions)",
             ));
         }
-        if sources > 1 {
-            return Err(ApiError::invalid(
-                "visibility query, executions, and target executions are mutually exclusive",
-            ));
-        }
+        checks::require(
+            sources == 1,
+            "visibility query, executions, and target executions are mutually exclusive",
+        )?;
         request.target_executions.extend(request.executions.drain(..).map(|run| Execution {
             r#type: ExecutionType::Workflow.into(),
             business_id: run.workflow_id,
@@ -237,17 +236,13 @@ impl BatchRecord {
         let request_id = derived_uuid(&format!("batch {} {} {}", self.name.id, self.started_ms, run.run_id));
         Ok(match &self.request.operation {
             Some(Operation::TerminationOperation(termination)) => {
-                let details = termination.details.clone();
-                let request = service::TerminateWorkflowExecutionRequest {
-                    reason,
-                    details,
-                    identity,
-                    ..Default::default()
-                };
                 BatchEffect::Terminate(service::TerminateWorkflowExecutionRequest {
                     namespace,
                     workflow_execution,
-                    ..request
+                    reason,
+                    details: termination.details.clone(),
+                    identity,
+                    ..Default::default()
                 })
             }
             Some(Operation::CancellationOperation(_)) => {
@@ -317,7 +312,7 @@ impl BatchRecord {
     /// Ends the operation early. Its state is then `Failed`, as in Temporal.
     pub fn stop(&mut self, now_ms: u64) -> ApiResult<()> {
         if self.closed_ms.is_some() {
-            return Err(ApiError::not_found("workflow execution already completed"));
+            return Err(ApiError::completed());
         }
         (self.closed_ms, self.has_failed) = (Some(now_ms), true);
         Ok(())

@@ -1,7 +1,5 @@
 //! The errors of Temporal's API. SDKs recognise them by their code and the type of their detail.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use crate::api::{self, Any, details};
@@ -25,7 +23,8 @@ pub enum ApiCode {
     Unauthenticated = 16,
 }
 
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, thiserror::Error)]
+#[error("{code:?}: {message}")]
 pub struct ApiError {
     pub code: ApiCode,
     pub message: String,
@@ -49,6 +48,10 @@ impl ApiError {
 
     pub fn not_found(message: impl Into<String>) -> Self {
         Self::new(ApiCode::NotFound, message).with_detail(&details::NotFoundFailure::default())
+    }
+
+    pub fn completed() -> Self {
+        Self::not_found("workflow execution already completed")
     }
 
     pub fn precondition(message: impl Into<String>) -> Self {
@@ -84,11 +87,3 @@ impl From<Error> for ApiError {
         Self::new(code, error.message)
     }
 }
-
-impl fmt::Display for ApiError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}: {}", self.code, self.message)
-    }
-}
-
-impl std::error::Error for ApiError {}

@@ -10,6 +10,7 @@ use crate::api::enums::{ArchivalState, IndexedValueType, NamespaceState, Replica
 use crate::api::namespace::{NamespaceConfig, NamespaceInfo, namespace_info};
 use crate::api::{Duration, common, details, operator, replication, service};
 use crate::attributes::{AttributeValue, SYSTEM_ATTRIBUTES, built_in_attributes, type_name};
+use crate::checks::require;
 use crate::error::{ApiCode, ApiError, ApiResult};
 use crate::limits::MAX_PAYLOAD_BYTES;
 use crate::time::{duration, duration_ms};
@@ -31,7 +32,7 @@ const MAX_ATTRIBUTES: usize = 100;
 const MAX_ATTRIBUTE_BYTES: usize = 2 * 1024;
 const MAX_TOTAL_ATTRIBUTE_BYTES: usize = 40 * 1024;
 
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Namespace {
     pub name: String,
     pub description: String,
@@ -61,15 +62,9 @@ pub(crate) fn derived_uuid(text: &str) -> String {
 
 /// Checks that a namespace can have this name.
 pub fn check_namespace_name(name: &str) -> ApiResult<()> {
-    if name.is_empty() {
-        Err(ApiError::invalid("Namespace is empty."))
-    } else if name.len() > MAX_NAME_BYTES {
-        Err(ApiError::invalid("Namespace length exceeds limit."))
-    } else if name.contains(['\0', '/']) {
-        Err(ApiError::invalid("The name of a namespace must not contain a slash or a zero byte."))
-    } else {
-        Ok(())
-    }
+    require(!name.is_empty(), "Namespace is empty.")?;
+    require(name.len() <= MAX_NAME_BYTES, "Namespace length exceeds limit.")?;
+    require(!name.contains(['\0', '/']), "The name of a namespace must not contain a slash or a zero byte.")
 }
 
 pub fn namespace_not_found(name: &str) -> ApiError {
@@ -85,17 +80,7 @@ pub fn namespace_already_exists(name: &str) -> ApiError {
 impl Namespace {
     /// Returns the settings that the namespace `default` has until they are changed.
     pub fn default_namespace() -> Self {
-        Self {
-            name: DEFAULT_NAMESPACE.to_owned(),
-            description: String::new(),
-            owner: String::new(),
-            data: BTreeMap::new(),
-            retention_ms: DEFAULT_RETENTION_MS,
-            registration_id: 0,
-            deleted_ms: None,
-            is_deprecated: false,
-            custom_attributes: BTreeMap::new(),
-        }
+        Self { name: DEFAULT_NAMESPACE.to_owned(), retention_ms: DEFAULT_RETENTION_MS, ..Self::default() }
     }
 
     pub fn register(request: &service::RegisterNamespaceRequest) -> ApiResult<Self> {
@@ -212,9 +197,7 @@ impl Namespace {
 
     /// Returns the settings with more search attributes. Existing attributes keep their type.
     pub fn with_search_attributes(mut self, attributes: &HashMap<String, i32>) -> ApiResult<Self> {
-        if attributes.is_empty() {
-            return Err(ApiError::invalid("SearchAttributes are not set on request."));
-        }
+        require(!attributes.is_empty(), "SearchAttributes are not set on request.")?;
         for (name, value_type) in attributes.iter().collect::<BTreeMap<_, _>>() {
             if name.is_empty() || name.len() > MAX_NAME_BYTES {
                 let message =
@@ -239,9 +222,7 @@ impl Namespace {
 
     /// Returns the settings without some search attributes. Runs keep their values.
     pub fn without_search_attributes(mut self, names: &[String]) -> ApiResult<Self> {
-        if names.is_empty() {
-            return Err(ApiError::invalid("SearchAttributes are not set on request."));
-        }
+        require(!names.is_empty(), "SearchAttributes are not set on request.")?;
         for name in names {
             if built_in_attributes().any(|(known, _)| known == name) {
                 return Err(ApiError::invalid(format!(

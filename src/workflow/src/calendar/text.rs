@@ -45,31 +45,26 @@ pub(super) fn cron_calendar(fields: &[&str]) -> Result<StructuredCalendarSpec, S
         }
         _ => return Err("CronString does not have 5-7 fields".to_owned()),
     };
-    let [second, minute, hour, day_of_month, month, day_of_week, year] = fields.map(str::to_owned);
-    let comment = String::new();
-    structured_calendar(&CalendarSpec {
-        second,
-        minute,
-        hour,
-        day_of_month,
-        month,
-        year,
-        day_of_week,
-        comment,
-    })
+    parse_fields(fields, "")
 }
 
 pub(super) fn structured_calendar(calendar: &CalendarSpec) -> Result<StructuredCalendarSpec, String> {
-    let has_all_years = matches!(calendar.year.trim(), "" | "*");
+    let CalendarSpec { second, minute, hour, day_of_month, month, year, day_of_week, comment } = calendar;
+    parse_fields([second, minute, hour, day_of_month, month, day_of_week, year].map(String::as_str), comment)
+}
+
+fn parse_fields(fields: [&str; 7], comment: &str) -> Result<StructuredCalendarSpec, String> {
+    let [second, minute, hour, day_of_month, month, day_of_week, year] = fields;
+    let has_all_years = matches!(year.trim(), "" | "*");
     Ok(StructuredCalendarSpec {
-        second: SECOND.parse(&calendar.second, "0")?,
-        minute: MINUTE.parse(&calendar.minute, "0")?,
-        hour: HOUR.parse(&calendar.hour, "0")?,
-        day_of_month: DAY_OF_MONTH.parse(&calendar.day_of_month, "*")?,
-        month: MONTH.parse(&calendar.month, "*")?,
-        year: if has_all_years { Vec::new() } else { YEAR.parse(&calendar.year, "*")? },
-        day_of_week: DAY_OF_WEEK.parse(&calendar.day_of_week, "*")?,
-        comment: calendar.comment.clone(),
+        second: SECOND.parse(second, "0")?,
+        minute: MINUTE.parse(minute, "0")?,
+        hour: HOUR.parse(hour, "0")?,
+        day_of_month: DAY_OF_MONTH.parse(day_of_month, "*")?,
+        month: MONTH.parse(month, "*")?,
+        year: if has_all_years { Vec::new() } else { YEAR.parse(year, "*")? },
+        day_of_week: DAY_OF_WEEK.parse(day_of_week, "*")?,
+        comment: comment.to_owned(),
     })
 }
 

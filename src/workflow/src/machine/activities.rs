@@ -263,7 +263,7 @@ impl WorkflowTransition<'_> {
         Ok(())
     }
 
-    fn change_activity(&mut self, id: i64, change: impl FnOnce(&mut PendingActivity)) {
+    pub(super) fn change_activity(&mut self, id: i64, change: impl FnOnce(&mut PendingActivity)) {
         if let Some(activity) = self.workflow.activities.get_mut(&id) {
             change(activity);
         }

@@ -24,7 +24,7 @@ use crate::limits::{
 };
 use crate::namespace::namespace_id;
 use crate::proto::{Proto, unwrapped};
-use crate::time::{duration, duration_ms, timestamp};
+use crate::time::{duration, timestamp};
 use kvorum_types::codec;
 
 /// Returns the timeouts of a run and of its workflow tasks. Each is capped by its enclosing timeout.
@@ -181,11 +181,10 @@ impl WorkflowTransition<'_> {
 
     pub(super) fn complete_run(&mut self, result: Option<Payloads>, workflow_task_completed_event_id: i64) {
         let successor = self.cron_successor(Ok(&result));
-        let new_execution_run_id = run_id_of(&successor);
         let completed = history::WorkflowExecutionCompletedEventAttributes {
             result,
             workflow_task_completed_event_id,
-            new_execution_run_id,
+            new_execution_run_id: run_id_of(&successor),
         };
         self.close(Status::Completed, self.event(completed), successor);
     }
@@ -203,19 +202,13 @@ impl WorkflowTransition<'_> {
 
     pub(super) fn time_out_run(&mut self) {
         self.interrupt_task();
+        let failure = Some(retry::timeout_failure("workflow timeout", TimeoutType::StartToClose, None));
+        let has_expired = self.run().expires_ms.is_some_and(|expires_ms| expires_ms <= self.now_ms);
         let (state, successor) =
-            match self.run().expires_ms.is_some_and(|expires_ms| expires_ms <= self.now_ms) {
-                true => (RetryState::Timeout, None),
-                false => self.successor_of_failure(&Some(retry::timeout_failure(
-                    "workflow timeout",
-                    TimeoutType::StartToClose,
-                    None,
-                ))),
-            };
-        let new_execution_run_id = run_id_of(&successor);
+            if has_expired { (RetryState::Timeout, None) } else { self.successor_of_failure(&failure) };
         let timed_out = history::WorkflowExecutionTimedOutEventAttributes {
             retry_state: state.into(),
-            new_execution_run_id,
+            new_execution_run_id: run_id_of(&successor),
         };
         self.close(Status::TimedOut, self.event(timed_out), successor);
     }
@@ -267,10 +260,4 @@ impl WorkflowTransition<'_> {
 
 fn run_id_of(successor: &Option<StartedAttributes>) -> String {
     successor.as_ref().map(|started| started.original_execution_run_id.clone()).unwrap_or_default()
-}
-
-/// Returns the delay before the first workflow task of a run that a request starts.
-pub fn first_delay_ms(cron_schedule: &str, start_delay: &Option<Duration>, now_ms: u64) -> u64 {
-    let next_ms = (!cron_schedule.is_empty()).then(|| next_cron_ms(cron_schedule, now_ms)).flatten();
-    next_ms.map_or_else(|| duration_ms(start_delay), |next_ms| next_ms.saturating_sub(now_ms))
 }

@@ -37,15 +37,15 @@ pub fn bad(cause: Cause) -> impl Fn(ApiError) -> BadCommand {
     move |error| BadCommand { cause, message: error.message, is_fatal: false }
 }
 
-fn check_size(cause: Cause, field: &str, size_bytes: Option<usize>) -> CommandCheck<()> {
-    match size_bytes.is_some_and(|size_bytes| size_bytes > MAX_PAYLOAD_BYTES) {
-        true => Err(BadCommand { cause, message: format!("{field} exceeds size limit."), is_fatal: true }),
-        false => Ok(()),
+fn check_size(cause: Cause, field: &str, size_bytes: usize) -> CommandCheck<()> {
+    if size_bytes <= MAX_PAYLOAD_BYTES {
+        return Ok(());
     }
+    Err(BadCommand { cause, message: format!("{field} exceeds size limit."), is_fatal: true })
 }
 
-fn size_of(message: &Option<impl Message>) -> Option<usize> {
-    message.as_ref().map(Message::encoded_len)
+fn size_of(message: &Option<impl Message>) -> usize {
+    message.as_ref().map_or(0, Message::encoded_len)
 }
 
 fn check_count(cause: Cause, what: &str, count: usize, limit: usize) -> CommandCheck<()> {
@@ -75,6 +75,7 @@ impl WorkflowTransition<'_> {
         task_id: i64,
         identity: &str,
     ) -> CommandCheck<Event> {
+        let check_outbox = |cause| check_count(cause, "messages", self.workflow.outbox.len(), MAX_OUTBOX);
         match command {
             Command::ScheduleActivityTaskCommandAttributes(it) => {
                 let cause = Cause::BadScheduleActivityAttributes;
@@ -118,37 +119,25 @@ impl WorkflowTransition<'_> {
                     "SignalExternalWorkflowExecutionCommandAttributes.Input",
                     size_of(&it.input),
                 )?;
-                check_count(
-                    Cause::PendingSignalsLimitExceeded,
-                    "messages",
-                    self.workflow.outbox.len(),
-                    MAX_OUTBOX,
-                )?;
+                check_outbox(Cause::PendingSignalsLimitExceeded)?;
                 self.signal_external(it, task_id).map_err(bad(cause))
             }
             Command::RequestCancelExternalWorkflowExecutionCommandAttributes(it) => {
-                check_count(
-                    Cause::PendingRequestCancelLimitExceeded,
-                    "messages",
-                    self.workflow.outbox.len(),
-                    MAX_OUTBOX,
-                )?;
+                check_outbox(Cause::PendingRequestCancelLimitExceeded)?;
                 self.cancel_external(it, task_id)
                     .map_err(bad(Cause::BadRequestCancelExternalWorkflowExecutionAttributes))
             }
             Command::UpsertWorkflowSearchAttributesCommandAttributes(it) => {
-                let (search_attributes, workflow_task_completed_event_id) = (it.search_attributes, task_id);
                 Ok(history::UpsertWorkflowSearchAttributesEventAttributes {
-                    workflow_task_completed_event_id,
-                    search_attributes,
+                    workflow_task_completed_event_id: task_id,
+                    search_attributes: it.search_attributes,
                 }
                 .into())
             }
             Command::ModifyWorkflowPropertiesCommandAttributes(it) => {
-                let (upserted_memo, workflow_task_completed_event_id) = (it.upserted_memo, task_id);
                 Ok(history::WorkflowPropertiesModifiedEventAttributes {
-                    workflow_task_completed_event_id,
-                    upserted_memo,
+                    workflow_task_completed_event_id: task_id,
+                    upserted_memo: it.upserted_memo,
                 }
                 .into())
             }
@@ -158,17 +147,9 @@ impl WorkflowTransition<'_> {
 
     /// Checks the size of the memo and the search attributes after an upsert.
     pub(super) fn check_details(&self) -> CommandCheck<()> {
-        let details = self.workflow.details.get(&());
-        check_size(
-            Cause::BadModifyWorkflowPropertiesAttributes,
-            "Memo",
-            details.map(|it| it.memo.encoded_len()),
-        )?;
-        check_size(
-            Cause::BadSearchAttributes,
-            "SearchAttributes",
-            details.map(|it| it.search_attributes.encoded_len()),
-        )
+        let Some(details) = self.workflow.details.get(&()) else { return Ok(()) };
+        check_size(Cause::BadModifyWorkflowPropertiesAttributes, "Memo", details.memo.encoded_len())?;
+        check_size(Cause::BadSearchAttributes, "SearchAttributes", details.search_attributes.encoded_len())
     }
 
     /// Returns the queue that a command names. The default is the queue of the run.
@@ -274,10 +255,9 @@ impl WorkflowTransition<'_> {
         check_count(cause, "timers", timers.len(), MAX_PENDING_TIMERS)?;
         require(!timers.contains_key(&it.timer_id), "a timer with this id is pending")
             .map_err(bad(Cause::StartTimerDuplicateId))?;
-        let (timer_id, start_to_fire_timeout) = (it.timer_id, it.start_to_fire_timeout.or(duration(0)));
         Ok(history::TimerStartedEventAttributes {
-            timer_id,
-            start_to_fire_timeout,
+            timer_id: it.timer_id,
+            start_to_fire_timeout: it.start_to_fire_timeout.or(duration(0)),
             workflow_task_completed_event_id: task_id,
         }
         .into())
@@ -298,12 +278,11 @@ impl WorkflowTransition<'_> {
         if let Some((key, _)) = fired {
             self.workflow.buffered.remove(&key);
         }
-        let (workflow_task_completed_event_id, identity) = (task_id, identity.to_owned());
         Ok(history::TimerCanceledEventAttributes {
             timer_id,
             started_event_id,
-            workflow_task_completed_event_id,
-            identity,
+            workflow_task_completed_event_id: task_id,
+            identity: identity.to_owned(),
         }
         .into())
     }
@@ -318,7 +297,7 @@ impl WorkflowTransition<'_> {
         checks::id("WorkflowType", it.workflow_type.as_ref().map_or("", |kind| &kind.name))?;
         checks::priority(&it.priority)?;
         it.retry_policy.iter_mut().try_for_each(checks::retry_policy)?;
-        Some(&*it.cron_schedule).into_iter().filter(|cron| !cron.is_empty()).try_for_each(check_cron)?;
+        check_cron(&it.cron_schedule)?;
         let timeouts = [it.workflow_execution_timeout, it.workflow_run_timeout, it.workflow_task_timeout];
         timeouts.iter().try_for_each(|timeout| checks::not_negative("workflow timeout", timeout))?;
         let [execution_ms, run_ms, task_ms] = timeouts.map(|timeout| duration_ms(&timeout));
@@ -412,10 +391,9 @@ impl WorkflowTransition<'_> {
                 self.fail_run(it.failure, task_id);
             }
             Command::CancelWorkflowExecutionCommandAttributes(it) => {
-                let (workflow_task_completed_event_id, details) = (task_id, it.details);
                 let canceled = history::WorkflowExecutionCanceledEventAttributes {
-                    workflow_task_completed_event_id,
-                    details,
+                    workflow_task_completed_event_id: task_id,
+                    details: it.details,
                 };
                 self.close(Status::Canceled, self.event(canceled), None);
             }
@@ -444,7 +422,7 @@ impl WorkflowTransition<'_> {
             it.workflow_type.filter(|kind| !kind.name.is_empty()).or_else(|| run.workflow_type());
         checks::length("WorkflowType", workflow_type.as_ref().map_or("", |kind| &kind.name))?;
         it.retry_policy.iter_mut().try_for_each(checks::retry_policy)?;
-        Some(&*it.cron_schedule).into_iter().filter(|cron| !cron.is_empty()).try_for_each(check_cron)?;
+        check_cron(&it.cron_schedule)?;
         let or_current =
             |timeout, current_ms| Some(duration_ms(timeout)).filter(|ms| *ms > 0).unwrap_or(current_ms);
         let (workflow_run_timeout, workflow_task_timeout) = run_timeouts(
@@ -498,11 +476,8 @@ fn marker(
 ) -> CommandCheck<Event> {
     let cause = Cause::BadRecordMarkerAttributes;
     checks::id("MarkerName", &it.marker_name).map_err(bad(cause))?;
-    check_size(
-        cause,
-        "RecordMarkerCommandAttributes.Details",
-        Some(it.details.values().map(Message::encoded_len).sum()),
-    )?;
+    let details_bytes = it.details.values().map(Message::encoded_len).sum();
+    check_size(cause, "RecordMarkerCommandAttributes.Details", details_bytes)?;
     let command::RecordMarkerCommandAttributes { marker_name, details, header, failure } = it;
     Ok(history::MarkerRecordedEventAttributes {
         marker_name,

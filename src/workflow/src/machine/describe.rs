@@ -34,6 +34,7 @@ impl WorkflowRun {
 
     pub(super) fn info(&self, name: &ObjectName, details: Option<&RunDetails>) -> WorkflowExecutionInfo {
         let is_closed = !self.is_running();
+        let parent = self.parent.as_ref();
         WorkflowExecutionInfo {
             execution: execution(&name.id, &self.id),
             r#type: self.workflow_type(),
@@ -46,15 +47,8 @@ impl WorkflowRun {
             history_length: self.last_event_id,
             history_size_bytes: self.history_bytes.cast_signed(),
             state_transition_count: self.transitions.cast_signed(),
-            parent_namespace_id: self
-                .parent
-                .as_ref()
-                .map(|_| namespace_id(&name.namespace))
-                .unwrap_or_default(),
-            parent_execution: self
-                .parent
-                .as_ref()
-                .and_then(|parent| execution(&parent.workflow_id, &parent.run_id)),
+            parent_namespace_id: parent.map(|_| namespace_id(&name.namespace)).unwrap_or_default(),
+            parent_execution: parent.and_then(|parent| execution(&parent.workflow_id, &parent.run_id)),
             root_execution: unwrapped(&self.root).or_else(|| execution(&name.id, &self.id)),
             memo: Some(details.map(|details| details.memo.0.clone()).unwrap_or_default()),
             search_attributes: details.map(|details| details.search_attributes.0.clone()),

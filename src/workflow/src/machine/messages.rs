@@ -173,6 +173,7 @@ impl WorkflowTransition<'_> {
 }
 
 /// Returns the event that tells the sender's code about the outcome of a message.
+#[allow(clippy::needless_update, reason = "only some of the events have further fields")]
 fn outcome(namespace: &str, message: &OutboxMessage, error: Option<&ApiError>) -> Option<Event> {
     let (namespace_id, namespace, initiated_event_id) =
         (namespace_id(namespace), namespace.to_owned(), message.from.initiated_id);
@@ -206,16 +207,9 @@ fn outcome(namespace: &str, message: &OutboxMessage, error: Option<&ApiError>) -
             })
         }
         (MessageBody::Cancel { run_id, .. }, None) => {
-            let workflow_execution = target(run_id);
-            Some(
-                history::ExternalWorkflowExecutionCancelRequestedEventAttributes {
-                    initiated_event_id,
-                    namespace,
-                    namespace_id,
-                    workflow_execution,
-                }
-                .into(),
-            )
+            event!(ExternalWorkflowExecutionCancelRequestedEventAttributes {
+                workflow_execution: target(run_id)
+            })
         }
         (MessageBody::Cancel { run_id, .. }, Some(_)) => {
             event!(RequestCancelExternalWorkflowExecutionFailedEventAttributes {

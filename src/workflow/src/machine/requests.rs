@@ -2,7 +2,7 @@
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::closing::{first_delay_ms, run_timeouts};
+use super::closing::run_timeouts;
 use super::state::{ParentRun, WorkflowTaskKind};
 use super::transition::WorkflowTransition;
 use crate::api::common::{Link, WorkflowExecution};
@@ -17,6 +17,7 @@ use crate::api::service::{
     StartWorkflowExecutionResponse, TerminateWorkflowExecutionRequest,
 };
 use crate::api::{execution, normal_queue};
+use crate::calendar::next_cron_ms;
 use crate::checks::require;
 use crate::error::{ApiCode, ApiError, ApiResult};
 use crate::limits::MAX_SIGNALS;
@@ -104,7 +105,8 @@ impl WorkflowTransition<'_> {
             duration_ms(&request.workflow_run_timeout),
             duration_ms(&request.workflow_task_timeout),
         );
-        let delay_ms = first_delay_ms(&request.cron_schedule, &request.workflow_start_delay, self.now_ms);
+        let delay_ms = next_cron_ms(&request.cron_schedule, self.now_ms)
+            .map_or(duration_ms(&request.workflow_start_delay), |next_ms| next_ms - self.now_ms);
         let namespace = parent.map(|_| self.workflow.name.namespace.clone());
         let has_cron = !request.cron_schedule.is_empty();
         let started = history::WorkflowExecutionStartedEventAttributes {
@@ -221,10 +223,9 @@ impl WorkflowTransition<'_> {
     }
 
     pub fn cancel(&mut self, request: &RequestCancelWorkflowExecutionRequest) -> ApiResult<()> {
-        let (cause, identity) = (request.reason.clone(), request.identity.clone());
         let cancel = history::WorkflowExecutionCancelRequestedEventAttributes {
-            cause,
-            identity,
+            cause: request.reason.clone(),
+            identity: request.identity.clone(),
             ..Default::default()
         };
         let event = HistoryEvent { links: request.links.clone(), ..self.event(cancel) };

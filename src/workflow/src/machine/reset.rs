@@ -120,11 +120,7 @@ impl WorkflowTransition<'_> {
         (run.started_ms, run.execution_ms, run.is_delayed) = (now_ms, now_ms, false);
         run.expires_ms = run.expires_ms.map(|_| now_ms + run.execution_timeout_ms);
         for id in Vec::from_iter(self.workflow.activities.keys().copied()) {
-            self.workflow
-                .activities
-                .get_mut(&id)
-                .into_iter()
-                .for_each(|it| (it.scheduled_ms, it.ready_ms) = (now_ms, now_ms));
+            self.change_activity(id, |it| (it.scheduled_ms, it.ready_ms) = (now_ms, now_ms));
         }
     }
 }

@@ -140,12 +140,8 @@ impl Workflow {
                     header: initiated.header.clone(),
                     ..Default::default()
                 }));
-                self.send(
-                    id,
-                    workflow_id,
-                    id,
-                    MessageBody::Signal { run_id, child_only: initiated.child_workflow_only, signal },
-                );
+                let child_only = initiated.child_workflow_only;
+                self.send(id, workflow_id, id, MessageBody::Signal { run_id, child_only, signal });
             }
             Event::RequestCancelExternalWorkflowExecutionInitiatedEventAttributes(initiated) => {
                 let WorkflowExecution { workflow_id, run_id } =

@@ -268,10 +268,6 @@ impl ApiError {
             _ => format!("workflow execution not found for workflow ID {:?} and run ID {run_id:?}", name.id),
         })
     }
-
-    pub fn completed() -> Self {
-        Self::not_found("workflow execution already completed")
-    }
 }
 
 pub fn event_at(event_id: i64, at_ms: u64, mut attributes: Event) -> HistoryEvent {

@@ -38,9 +38,7 @@ pub fn schedule_not_found(id: &str) -> ApiError {
 }
 
 pub fn check_schedule_id(id: &str) -> ApiResult<()> {
-    if id.is_empty() {
-        return Err(ApiError::invalid("ScheduleId is not set on request."));
-    }
+    require(!id.is_empty(), "ScheduleId is not set on request.")?;
     check_length("WorkflowId", ID_PREFIX.len() + id.len(), MAX_ID_BYTES)
 }
 
