@@ -7,7 +7,8 @@ use std::time::Duration;
 use kvorum_rpc::v1;
 use kvorum_types::codec::keyspace;
 
-use crate::{KEYS, Result, load};
+use crate::data::key;
+use crate::{KEYS, Result};
 
 /// The id of the shard that contains the shard map and assigns timestamps.
 const SYSTEM_SHARD: u64 = 0;
@@ -19,7 +20,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Clone, Debug)]
 pub struct HotShard {
     pub id: u64,
-    /// Each key of the benchmark has a number (see [`load::key`]). This shard contains the keys with these
+    /// Each key of the benchmark has a number (see [`key`]). This shard contains the keys with these
     /// numbers.
     pub keys: Range<u64>,
 }
@@ -73,7 +74,7 @@ fn leader(map: &v1::GetMapReply, id: u64) -> Option<u64> {
 /// because the keys are sorted by number.
 fn keys_in(shard: &v1::Shard) -> Range<u64> {
     let is_in = |number: &u64| {
-        let key = keyspace::user_key(load::key(*number).as_bytes());
+        let key = keyspace::user_key(key(*number).as_bytes());
         key >= shard.start && shard.end.as_ref().is_none_or(|end| key < *end)
     };
     match (0..KEYS).find(is_in) {
@@ -93,8 +94,8 @@ mod tests {
 
     #[test]
     fn a_shard_holds_the_keys_of_its_range() {
-        let first = shard(1, "", Some(&load::key(70)));
-        let last = shard(2, &load::key(70), None);
+        let first = shard(1, "", Some(&key(70)));
+        let last = shard(2, &key(70), None);
         assert_eq!((keys_in(&first), keys_in(&last)), (0..70, 70..KEYS));
         assert!(keys_in(&shard(3, "x", None)).is_empty());
         let system = v1::Shard { start: [0].to_vec().into(), end: Some([1].to_vec().into()), ..first };

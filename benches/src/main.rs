@@ -7,27 +7,23 @@
 #![recursion_limit = "256"]
 
 mod chart;
-mod compare;
-mod consumers;
+mod clients;
 mod curve;
-mod growth;
+mod data;
+mod figures;
 mod hot;
-mod import;
-mod indexes;
 mod load;
+mod loads;
 mod options;
 mod pauses;
-mod reclaim;
 mod relay;
 mod report;
-mod run;
-mod sagas;
 mod schedule;
+mod sections;
+mod selection;
 mod servers;
-mod soak;
 mod system;
 mod targets;
-mod ycsb;
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -40,6 +36,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use options::{BenchOptions, BenchSection};
 use report::Results;
+use sections::{compare, growth, reclaim, run, soak};
 
 /// The size of each value, in bytes.
 pub const VALUE_BYTES: usize = 256;

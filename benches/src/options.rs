@@ -1,12 +1,9 @@
-//! The options of a run, and the loads that they select.
+//! The options of a run.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ValueEnum, value_parser};
-
-use crate::load::{BenchOperation, Load};
-use crate::targets;
 
 /// The number of keys to which the targets of the section `growth` apply.
 pub const GROWTH_KEYS: u64 = 8_000_000;
@@ -87,24 +84,5 @@ impl BenchOptions {
 
     pub fn sections(&self) -> &[BenchSection] {
         if self.section.is_empty() { BenchSection::value_variants() } else { &self.section }
-    }
-
-    /// Returns whether to measure the load or the figure with this name.
-    pub fn selects(&self, section: BenchSection, name: &str) -> bool {
-        let full_name = format!("{}: {name}", section.name());
-        (self.only.is_empty() || self.only.iter().any(|text| full_name.contains(text.as_str())))
-            && (!self.targets || targets::of(section, self).iter().any(|target| target.needs(name)))
-    }
-
-    /// Returns the selected ones of these operations and numbers of clients.
-    pub fn select(
-        &self,
-        section: BenchSection,
-        setup: &'static str,
-        loads: impl IntoIterator<Item = (BenchOperation, usize)>,
-    ) -> Vec<Load> {
-        let loads =
-            loads.into_iter().map(|(operation, clients)| Load { setup, ..Load::new(operation, clients) });
-        loads.filter(|load| self.selects(section, &load.name())).collect()
     }
 }

@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 
 use crate::load::{self, BenchOperation, Load, Measurement};
 use crate::options::BenchOptions;
+use crate::servers::{Servers, own_cpu_time};
 use crate::system::{ReadTarget, System};
-use crate::targets::median;
 use crate::{KEYS, Result, VALUE_BYTES, pauses};
 
 /// The results of one section.
@@ -331,6 +331,28 @@ impl fmt::Display for NodeShare {
         let slow = if self.is_slow { " S" } else { "" };
         write!(f, "{}{leads}{slow} {:.1}%", self.node, self.share * 100.0)
     }
+}
+
+/// Returns the median. Ignores infinite values and NaN, which result from a division by zero if a system
+/// completed no operation in a round.
+pub fn median(values: impl Iterator<Item = f64>) -> Option<f64> {
+    let mut sorted: Vec<f64> = values.filter(|value| value.is_finite()).collect();
+    sorted.sort_by(f64::total_cmp);
+    let upper = sorted.get(sorted.len() / 2)?;
+    let lower = sorted.get((sorted.len() - 1) / 2)?;
+    Some(f64::midpoint(*lower, *upper))
+}
+
+/// Executes a measurement, and measures the CPU time of the servers and of this process during it.
+pub async fn with_cpu_time(
+    servers: &Servers,
+    measurement: impl Future<Output = Result<Measurement>>,
+) -> Result<RoundResult> {
+    let (servers_before, own_before) = (servers.cpu_time()?, own_cpu_time()?);
+    let measured = measurement.await?;
+    let cpu = servers.cpu_time()?.saturating_sub(servers_before);
+    let client_cpu = own_cpu_time()?.saturating_sub(own_before);
+    Ok(RoundResult { measured, cpu, client_cpu, leaders: Vec::new(), slow: None })
 }
 
 #[cfg(test)]

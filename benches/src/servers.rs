@@ -14,7 +14,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::{KEYS, Result, load, relay};
+use crate::data::sample_keys;
+use crate::{KEYS, Result, relay};
 
 /// The time limit of [`wait_for`].
 pub const TIMEOUT: Duration = Duration::from_secs(60);
@@ -111,7 +112,7 @@ impl Servers {
         let mut servers = Self::new(program)?;
         servers.start_nodes(&setup).await?;
         let sample = servers.dir.path().join("sample-keys").display().to_string();
-        fs::write(&sample, load::sample_keys(setup.keys))?;
+        fs::write(&sample, sample_keys(setup.keys))?;
         let shards = setup.shards.to_string();
         servers
             .command(&["cluster", "init", "--deadline", "60s", "--shards", &shards, "--sample-keys", &sample])

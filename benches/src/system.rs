@@ -11,7 +11,6 @@ use kvorum::client::{ReadAt, ReadPolicy, ScanOptions};
 use kvorum::types::NodeId;
 
 use crate::Result;
-use crate::consumers::ChangelogPosition;
 
 /// The number of connections to etcd's leader. With fewer, etcd's client would be the bottleneck.
 const LEADER_CONNECTIONS: usize = 4;
@@ -287,4 +286,11 @@ impl System {
             Self::EmptyCalls(_) => Err("transactions can't be measured with empty calls".into()),
         }
     }
+}
+
+/// A position in the changelog of kvorum or in the history of etcd.
+#[derive(Clone, Copy, Debug)]
+pub enum ChangelogPosition {
+    Timestamp(u64),
+    Revision(i64),
 }

@@ -14,16 +14,17 @@
 use comfy_table::{Table, presets};
 use serde_json::{Value, json};
 
-use crate::compare::{FAR, FAR_SHARDED, NEAR};
-use crate::indexes::IndexLoad;
+use crate::figures::{
+    CLIENTS, FAR, FAR_SHARDED, IDLE_PERCENT, LOG_MIB, MEMORY_LIMIT_MIB, MEMORY_MIB, NEAR, QUEUE_RATIO,
+    SNAPSHOT_RATIO, SPACE_LIMIT_PERCENT, SPACE_PERCENT,
+};
 use crate::load::BenchOperation::{
     Consume, EmptyCall, Get, Import, Indexes, Put, Sagas, SharedCounter, TxnTwoShards,
 };
-use crate::load::Load;
+use crate::load::{IndexLoad, Load};
 use crate::options::{BenchOptions, BenchSection, GROWTH_KEYS};
-use crate::report::{Results, RoundStats};
+use crate::report::{Results, RoundStats, median};
 use crate::system::ReadTarget;
-use crate::{growth, reclaim, run};
 use Limit::{AtLeast, AtMost};
 
 /// The size of the Raft log that docs/architecture/storage.md promises for a node.
@@ -154,11 +155,11 @@ pub fn of(section: BenchSection, options: &BenchOptions) -> Vec<Target> {
         BenchSection::Delay => delay_targets(),
         BenchSection::Growth => growth_targets(options.growth_keys()),
         BenchSection::Reclaim => vec![
-            Target::named(reclaim::QUEUE_RATIO, AtMost(2.0)).was("15 to 20"),
-            Target::named(reclaim::SPACE_PERCENT, AtMost(reclaim::SPACE_LIMIT_PERCENT)).was("101 (290 MiB)"),
+            Target::named(QUEUE_RATIO, AtMost(2.0)).was("15 to 20"),
+            Target::named(SPACE_PERCENT, AtMost(SPACE_LIMIT_PERCENT)).was("101 (290 MiB)"),
         ],
         BenchSection::Snapshot => {
-            vec![Target::named(growth::SNAPSHOT_RATIO, AtMost(2.0)).was("history of all shards")]
+            vec![Target::named(SNAPSHOT_RATIO, AtMost(2.0)).was("history of all shards")]
         }
         BenchSection::Curve | BenchSection::Ycsb | BenchSection::FixedRate => Vec::new(),
     };
@@ -196,7 +197,7 @@ fn operation_targets() -> Vec<Target> {
         ),
         own("p99 delay of changes to a consumer in ms", P99_MS, Consume(1), 64, AtMost(5.0)),
         own("imported records per second", RATE, Import, 1, AtLeast(60_000.0)),
-        Target::named(run::IDLE_PERCENT, AtMost(1.0)),
+        Target::named(IDLE_PERCENT, AtMost(1.0)),
     ]
 }
 
@@ -238,16 +239,15 @@ fn delay_targets() -> Vec<Target> {
 }
 
 fn growth_targets(keys: u64) -> Vec<Target> {
-    let cpu = |name, operation, limit| {
-        Target::against("baseline", name, CPU, Load::new(operation, growth::CLIENTS), limit)
-    };
+    let cpu =
+        |name, operation, limit| Target::against("baseline", name, CPU, Load::new(operation, CLIENTS), limit);
     let size =
         if keys == GROWTH_KEYS { "8 million keys".to_owned() } else { format!("{keys} keys, not 8 million") };
     let targets = [
         cpu("CPU time of a put", Put, AtMost(0.4)).was("1 (119 us)"),
         cpu("CPU time of a get", Get, AtMost(0.6)).was("1 (39 to 65 us)"),
-        Target::named(growth::LOG_MIB, AtMost(LOG_LIMIT_MIB)).was("786"),
-        Target::named(growth::MEMORY_MIB, AtMost(f64::from(growth::MEMORY_LIMIT_MIB))).was("620"),
+        Target::named(LOG_MIB, AtMost(LOG_LIMIT_MIB)).was("786"),
+        Target::named(MEMORY_MIB, AtMost(f64::from(MEMORY_LIMIT_MIB))).was("620"),
     ];
     targets.into_iter().map(|target| Target { name: format!("{size}: {}", target.name), ..target }).collect()
 }
@@ -288,16 +288,6 @@ fn rounds<'a>(results: &'a Results, system: &str, load: &Load) -> &'a [RoundStat
             && row.reads.is_none_or(|reads| reads == ReadTarget::Leader)
     });
     found.map_or(&[], |(_, cell)| cell.rounds())
-}
-
-/// Returns the median. Ignores infinite values and NaN, which result from a division by zero if a system
-/// completed no operation in a round.
-pub fn median(values: impl Iterator<Item = f64>) -> Option<f64> {
-    let mut sorted: Vec<f64> = values.filter(|value| value.is_finite()).collect();
-    sorted.sort_by(f64::total_cmp);
-    let upper = sorted.get(sorted.len() / 2)?;
-    let lower = sorted.get((sorted.len() - 1) / 2)?;
-    Some(f64::midpoint(*lower, *upper))
 }
 
 pub fn table(targets: &[Target]) -> String {
@@ -436,7 +426,7 @@ mod tests {
         let mut results = Results::default();
         add(&mut results, "kvorum", (BenchOperation::SharedCounter, 1), &[300], 0);
         add(&mut results, "kvorum", (BenchOperation::Consume(1), 64), &[300], 0);
-        results.add_figure(growth::MEMORY_MIB, 340.0);
+        results.add_figure(MEMORY_MIB, 340.0);
         for (name, measured) in [
             ("attempts for 150 transactions with a shared counter, 1 client", "150"),
             ("p99 delay of changes to a consumer in ms, 64 clients", "1.00"),

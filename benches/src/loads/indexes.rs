@@ -16,7 +16,8 @@ use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::load::{self, Load, Measurement};
+use crate::data::key;
+use crate::load::{self, IndexLoad, Load, Measurement};
 use crate::servers::{TIMEOUT, wait_for};
 use crate::system::System;
 use crate::{KEYS, Result, VALUE_BYTES};
@@ -25,17 +26,6 @@ use crate::{KEYS, Result, VALUE_BYTES};
 const BACKLOG: u64 = 30_000;
 /// The key of a value that is not JSON, and therefore halts an index.
 const BAD_KEY: &str = "bench/~bad";
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum IndexLoad {
-    /// Clients write to random keys, while this number of indexes exists.
-    Puts(usize),
-    /// One client repeatedly writes a row, and then queries an index. The result must reflect this write.
-    /// Meanwhile, other clients write at 80 % of their maximum rate, and this number of indexes exists.
-    OwnWrites(usize),
-    /// One index processes many changes that were made while it was halted.
-    CatchUp,
-}
 
 fn client(system: &System) -> Result<&Client> {
     match system {
@@ -139,7 +129,7 @@ async fn puts(
                     tokio::time::sleep_until(due).await;
                 }
                 let number = next.fetch_add(1, Ordering::Relaxed);
-                let (key, value) = (load::key(random.random_range(0..KEYS)), row(number, &mut random));
+                let (key, value) = (key(random.random_range(0..KEYS)), row(number, &mut random));
                 let from = Instant::now();
                 system.put(client, key, value).await?;
                 measured.attempts += 1;
@@ -178,7 +168,7 @@ async fn own_writes(system: &System, load: &Load, length: Duration) -> Result<Me
         if began.elapsed() >= length {
             break;
         }
-        let written = client.put(load::key(number % KEYS), row((1 << 40) + number, &mut random)).await?;
+        let written = client.put(key(number % KEYS), row((1 << 40) + number, &mut random)).await?;
         let from = Instant::now();
         let page = client.query("bench_value").limit(1).at_least(written.commit_ts).page().await?;
         if page.watermark < written.commit_ts {

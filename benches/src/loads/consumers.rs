@@ -16,8 +16,9 @@ use rand::{Rng, RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::data::key;
 use crate::load::{self, Load, Measurement};
-use crate::system::System;
+use crate::system::{ChangelogPosition, System};
 use crate::{KEYS, Result, VALUE_BYTES};
 
 const PREFIX: &str = "bench/";
@@ -28,13 +29,6 @@ const MAX_WRITES: usize = 1 << 20;
 const BACKLOG: u64 = 30_000;
 /// How long a consumer waits for its next delivery. After this time, the measurement fails.
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// A position in the changelog of kvorum or in the history of etcd.
-#[derive(Clone, Copy, Debug)]
-pub enum ChangelogPosition {
-    Timestamp(u64),
-    Revision(i64),
-}
 
 enum EventStream {
     Kvorum(ChangeStream),
@@ -130,7 +124,7 @@ pub async fn measure_live(
     }
     done.store(true, Ordering::Relaxed);
     // This value tells the consumers to stop.
-    system.put(0, load::key(0), value(u64::MAX, &mut SmallRng::seed_from_u64(0))).await?;
+    system.put(0, key(0), value(u64::MAX, &mut SmallRng::seed_from_u64(0))).await?;
     let mut measured = load::new_measurement()?;
     while let Some(latencies) = running.join_next().await {
         let latencies = latencies??;
@@ -145,7 +139,7 @@ async fn write_values(system: System, client: usize, times: Arc<AckTimes>, until
     let mut random = SmallRng::seed_from_u64(client as u64);
     while Instant::now() < until {
         let number = times.next.fetch_add(1, Ordering::Relaxed);
-        let key = load::key(random.random_range(0..KEYS));
+        let key = key(random.random_range(0..KEYS));
         system.put(client, key, value(number, &mut random)).await?;
         if let Some(acknowledged) = times.acknowledged_us.get(number as usize) {
             acknowledged.store(times.now_us(), Ordering::Relaxed);

@@ -11,16 +11,12 @@ use rand::rngs::SmallRng;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use crate::Result;
+use crate::data::random_bytes;
+use crate::figures::{QUEUE_RATIO, SPACE_LIMIT_PERCENT, SPACE_PERCENT};
 use crate::options::{BenchOptions, BenchSection};
-use crate::report::Results;
+use crate::report::{Results, median};
 use crate::servers::{ServerSetup, Servers};
-use crate::targets::median;
-use crate::{Result, load};
-
-/// The names of the figures.
-pub const QUEUE_RATIO: &str =
-    "time to read the head of a queue after 150,000 deletions, ratio to a new queue";
-pub const SPACE_PERCENT: &str = "disk space of a deleted prefix of 300 MB after the retention, %";
 
 const QUEUE_ITEMS: u64 = 150_000;
 const HEAD_READS: usize = 200;
@@ -29,8 +25,6 @@ const BATCHES_IN_FLIGHT: usize = 8;
 
 const PREFIX_BYTES: u64 = 300_000_000;
 const PREFIX_VALUE_BYTES: usize = 1000;
-/// The disk space is measured when it has fallen below this share, or after [`SPACE_TIMEOUT`].
-pub const SPACE_LIMIT_PERCENT: f64 = 10.0;
 const SPACE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn run(options: &BenchOptions, results: &mut Results) -> Result<()> {
@@ -52,7 +46,7 @@ async fn fill(client: &Client, prefix: &str, numbers: Range<u64>, value_bytes: u
     let mut writing = JoinSet::new();
     for first in numbers.clone().step_by(BATCH_ROWS as usize) {
         let batch = (first..numbers.end.min(first + BATCH_ROWS)).fold(Batch::new(), |batch, number| {
-            batch.then_put(format!("{prefix}{number:012}"), load::random_bytes(&mut random, value_bytes))
+            batch.then_put(format!("{prefix}{number:012}"), random_bytes(&mut random, value_bytes))
         });
         let client = client.clone();
         writing.spawn(async move { client.batch(batch).await.map(drop) });

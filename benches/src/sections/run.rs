@@ -5,14 +5,17 @@ use std::time::Duration;
 use kvorum::client::ReadPolicy;
 use tokio::time::Instant;
 
+use crate::clients::measure;
+use crate::figures::IDLE_PERCENT;
 use crate::hot::{HotShard, Leaders};
-use crate::indexes::{self, IndexLoad};
-use crate::load::{self, BenchOperation, Contention, Load, Measurement};
+use crate::load::{self, BenchOperation, Contention, IndexLoad, Load};
+use crate::loads::{consumers, import, indexes};
 use crate::options::{BenchOptions, BenchSection};
-use crate::report::{BenchRow, Results, RoundResult};
-use crate::servers::{ServerSetup, Servers, own_cpu_time};
+use crate::report::{BenchRow, Results, RoundResult, with_cpu_time};
+use crate::sections::compare;
+use crate::servers::{ServerSetup, Servers};
 use crate::system::System;
-use crate::{Result, compare, consumers, import, pauses};
+use crate::{Result, pauses};
 
 /// The numbers of clients for puts and gets.
 const CLIENTS: [usize; 3] = [1, 64, 256];
@@ -24,9 +27,6 @@ const MANY_CLIENTS: usize = 64;
 const MAX_CLIENTS: usize = 256;
 /// The maximum number of rounds with a slow node.
 const SLOW_ROUNDS: u32 = 2;
-
-/// The name of a figure.
-pub const IDLE_PERCENT: &str = "CPU time of three idle nodes, % of one core";
 
 /// How long the clusters run before the CPU time of idle nodes is measured.
 const START_UP_TIME: Duration = Duration::from_secs(3);
@@ -123,18 +123,6 @@ async fn measure_idle(
     Ok(())
 }
 
-/// Executes a measurement, and measures the CPU time of the servers and of this process during it.
-pub async fn with_cpu_time(
-    servers: &Servers,
-    measurement: impl Future<Output = Result<Measurement>>,
-) -> Result<RoundResult> {
-    let (servers_before, own_before) = (servers.cpu_time()?, own_cpu_time()?);
-    let measured = measurement.await?;
-    let cpu = servers.cpu_time()?.saturating_sub(servers_before);
-    let client_cpu = own_cpu_time()?.saturating_sub(own_before);
-    Ok(RoundResult { measured, cpu, client_cpu, leaders: Vec::new(), slow: None })
-}
-
 /// Returns the loads that run while all nodes are healthy, with their numbers of clients.
 fn loads(with_max_clients: bool) -> Vec<(BenchOperation, usize)> {
     let mut loads = Vec::new();
@@ -223,13 +211,13 @@ impl<'a> Run<'a> {
         let round_robin = System::kvorum_round_robin(&servers.endpoints, &servers.ids).await?;
         let (healthy, slow) = (BenchOperation::GetAllHealthy, BenchOperation::GetWithSlowNode);
         for system in [&balanced, &round_robin] {
-            load::measure(system, &self.load(healthy, MANY_CLIENTS), WARM_UP).await?;
+            measure(system, &self.load(healthy, MANY_CLIENTS), WARM_UP).await?;
             self.measure(system, self.load(healthy, MANY_CLIENTS), None).await?;
         }
         let node = self.leaders().await?.idle_follower(&servers.ids)?;
         let pid = servers.pid_of(node).ok_or("a node of the shard map has no process")?;
         let measured = async {
-            load::measure(&balanced, &self.load(slow, MANY_CLIENTS), DETECTION_TIME).await?;
+            measure(&balanced, &self.load(slow, MANY_CLIENTS), DETECTION_TIME).await?;
             for system in [&balanced, &round_robin] {
                 self.measure(system, self.load(slow, MANY_CLIENTS), Some(node)).await?;
             }
@@ -257,7 +245,7 @@ impl<'a> Run<'a> {
         if has_leader {
             leaders.push(self.leaders().await?.hot);
         }
-        let measured = with_cpu_time(servers, load::measure(system, &load, self.length)).await?;
+        let measured = with_cpu_time(servers, measure(system, &load, self.length)).await?;
         // The leader may have changed during the measurement. The results then contain the old and the new
         // leader.
         if has_leader {

@@ -12,11 +12,12 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::Result;
+use crate::clients::measure;
 use crate::load::{self, BenchOperation, Load};
 use crate::options::BenchOptions;
+use crate::report::median;
 use crate::servers::{ResourceUsage, ServerSetup, Servers};
 use crate::system::System;
-use crate::targets::median;
 
 const CLIENTS: usize = 64;
 /// The load as a share of the maximum rate.
@@ -58,7 +59,7 @@ pub async fn run(options: &BenchOptions, minutes: u32) -> Result<SoakReport> {
     load::write_all_keys(&system).await?;
     let mut load = Load::new(BenchOperation::Mixed, CLIENTS);
     eprintln!("maximum rate");
-    let max_ops_per_s = load::measure(&system, &load, MAX_RATE_LENGTH).await?.ops_per_s();
+    let max_ops_per_s = measure(&system, &load, MAX_RATE_LENGTH).await?.ops_per_s();
     load.ops_per_s = Some((max_ops_per_s * LOAD).max(1.0));
     let percent = LOAD * 100.0;
     eprintln!(
@@ -66,7 +67,7 @@ pub async fn run(options: &BenchOptions, minutes: u32) -> Result<SoakReport> {
     );
     let mut samples = Vec::new();
     for _ in 0..u64::from(minutes) * 60 / SAMPLE_LENGTH.as_secs() {
-        let measured = load::measure(&system, &load, SAMPLE_LENGTH).await?;
+        let measured = measure(&system, &load, SAMPLE_LENGTH).await?;
         samples.push(Sample {
             ops_per_s: measured.ops_per_s(),
             p99_us: measured.latencies.value_at_quantile(0.99) as f64,

@@ -6,19 +6,15 @@ use std::time::Duration;
 use kvorum::client::ReadPolicy;
 
 use crate::Result;
+use crate::clients::measure;
+use crate::figures::{FAR, FAR_SHARDED, NEAR};
 use crate::load::BenchOperation::{EmptyCall, Get, Put, Sagas, SharedCounter, TxnTwoShards, Ycsb};
 use crate::load::{self, Load};
+use crate::loads::ycsb::YcsbWorkload;
 use crate::options::{BenchOptions, BenchSection};
-use crate::report::{BenchRow, Results};
-use crate::run::with_cpu_time;
+use crate::report::{BenchRow, Results, with_cpu_time};
 use crate::servers::{ServerSetup, Servers};
 use crate::system::System;
-use crate::ycsb::YcsbWorkload;
-
-/// The setups of the section `delay`, named after the round trip between the nodes.
-pub const NEAR: &str = "2 ms";
-pub const FAR: &str = "20 ms";
-pub const FAR_SHARDED: &str = "20 ms, 6 shards";
 
 const PLACEMENT_CHECKS: u32 = 10;
 const PLACEMENT_INTERVAL: Duration = Duration::from_secs(3);
@@ -65,7 +61,7 @@ async fn take_turns(
                 if load.operation == EmptyCall && cluster.name == "etcd" {
                     continue;
                 }
-                let measurement = load::measure(&cluster.system, load, options.length());
+                let measurement = measure(&cluster.system, load, options.length());
                 results.add(cluster.row(load), with_cpu_time(&cluster.servers, measurement).await?)?;
             }
         }

@@ -8,21 +8,17 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use tokio::time::{Instant, sleep};
 
-use crate::compare::ComparedCluster;
+use crate::clients::measure;
+use crate::data::{key, value};
+use crate::figures::{CLIENTS, LOG_MIB, MEMORY_LIMIT_MIB, MEMORY_MIB, SNAPSHOT_RATIO};
 use crate::load::{self, BenchOperation, Load};
+use crate::loads::import;
 use crate::options::{BenchOptions, BenchSection};
-use crate::report::Results;
-use crate::run::with_cpu_time;
+use crate::report::{Results, with_cpu_time};
+use crate::sections::compare::ComparedCluster;
 use crate::servers::{ServerSetup, Servers, wait_for};
-use crate::{KEYS, Result, VALUE_BYTES, import};
+use crate::{KEYS, Result, VALUE_BYTES};
 
-/// The names of the figures.
-pub const LOG_MIB: &str = "Raft log after the import, MiB";
-pub const MEMORY_MIB: &str = "peak memory, MiB";
-pub const SNAPSHOT_RATIO: &str = "bytes read for the snapshot of one of 64 shards, ratio to its size";
-
-pub const MEMORY_LIMIT_MIB: u32 = 384;
-pub const CLIENTS: usize = 256;
 /// With the shards for the system, for indexes and for sagas, the node has seven replicas.
 const USER_SHARDS: u32 = 4;
 
@@ -62,7 +58,7 @@ pub async fn many_keys(options: &BenchOptions, results: &mut Results) -> Result<
             let load = Load { keys: 0..keys, ..load.clone() };
             for cluster in &clusters {
                 let measurement = async {
-                    let measured = load::measure(&cluster.system, &load, options.length()).await?;
+                    let measured = measure(&cluster.system, &load, options.length()).await?;
                     // The CPU time includes the compactions that the load has started.
                     wait_until_idle(&cluster.servers).await.map(|()| measured)
                 };
@@ -74,7 +70,7 @@ pub async fn many_keys(options: &BenchOptions, results: &mut Results) -> Result<
     Ok(())
 }
 
-/// Returns a JSON object with random letters, which is imported as [`load::key`] of `number`.
+/// Returns a JSON object with random letters, which is imported as [`key`] of `number`.
 fn row(number: u64, random: &mut SmallRng) -> Bytes {
     let mut letters = [0; VALUE_BYTES];
     random.fill_bytes(&mut letters);
@@ -126,7 +122,7 @@ pub async fn snapshots(options: &BenchOptions, results: &mut Results) -> Result<
         let ComparedCluster { system, mut servers, .. } =
             ComparedCluster::kvorum("kvorum", &options.kvorum, ServerSetup::new(1, SNAPSHOT_SHARDS)).await?;
         servers.pause_placement().await?;
-        load::write_round_robin(&system, 1024, VERSIONS * KEYS, |_, random| load::value(random)).await?;
+        load::write_round_robin(&system, 1024, VERSIONS * KEYS, |_, random| value(random)).await?;
         servers.add_node().await?;
         servers.command(&["cluster", "settings", "--replicas", "2", "--max-moves", "1"]).await?;
         let ratio = wait_for("the snapshots of several shards", async || {

@@ -6,7 +6,7 @@ use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use rand::RngExt;
 use rand::rngs::SmallRng;
 
-use crate::load::{key, value};
+use crate::data::{key, value};
 use crate::system::{Consistency, System};
 use crate::{KEYS, Result};
 

@@ -1,0 +1,24 @@
+//! The names and parameters that the sections share with their targets.
+
+/// The setups of the section `delay`, named after the round trip between the nodes.
+pub const NEAR: &str = "2 ms";
+pub const FAR: &str = "20 ms";
+pub const FAR_SHARDED: &str = "20 ms, 6 shards";
+
+// The sections `growth` and `snapshot`.
+pub const LOG_MIB: &str = "Raft log after the import, MiB";
+pub const MEMORY_MIB: &str = "peak memory, MiB";
+pub const SNAPSHOT_RATIO: &str = "bytes read for the snapshot of one of 64 shards, ratio to its size";
+pub const MEMORY_LIMIT_MIB: u32 = 384;
+pub const CLIENTS: usize = 256;
+
+// The section `reclaim`.
+pub const QUEUE_RATIO: &str =
+    "time to read the head of a queue after 150,000 deletions, ratio to a new queue";
+pub const SPACE_PERCENT: &str = "disk space of a deleted prefix of 300 MB after the retention, %";
+
+/// The disk space is measured when it has fallen below this share, or after a timeout.
+pub const SPACE_LIMIT_PERCENT: f64 = 10.0;
+
+// The section `operations`.
+pub const IDLE_PERCENT: &str = "CPU time of three idle nodes, % of one core";

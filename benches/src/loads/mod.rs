@@ -1,0 +1,7 @@
+//! The loads that need more than a single kind of request.
+
+pub mod consumers;
+pub mod import;
+pub mod indexes;
+pub mod sagas;
+pub mod ycsb;

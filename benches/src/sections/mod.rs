@@ -1,0 +1,7 @@
+//! The parts of the benchmark. Each starts its own clusters.
+
+pub mod compare;
+pub mod growth;
+pub mod reclaim;
+pub mod run;
+pub mod soak;
