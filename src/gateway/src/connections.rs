@@ -23,6 +23,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use crate::overload::QuotaPermit;
 use kvorum_memory::{CallMemory, MemoryAccount, MemoryLimit, Purpose, Reservation};
+use kvorum_pacing::Backoff;
 use kvorum_rpc::batching::AfterReadyTasks;
 use kvorum_tls::{Acceptor, HttpVersion, RemotePeer, ServerStream};
 use kvorum_types::Result;
@@ -45,7 +46,6 @@ const TARGET_FILES: u64 = 64 * 1024;
 const MAX_STORE_FILES: usize = 1024;
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 const PREFACE_BYTES: usize = 24;
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A connection that combines its writes doesn't delay those of at least this size.
 const COMBINED_BYTES: usize = 8 * 1024;
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
@@ -203,7 +203,7 @@ pub fn incoming(
                 },
                 Err(error) if is_connection_error(&error) => continue,
                 Err(error) => {
-                    sleep(ACCEPT_RETRY_DELAY).await;
+                    sleep(Backoff::REQUEST.steady_delay()).await;
                     format!("the system can't accept connections: {error}")
                 }
             };

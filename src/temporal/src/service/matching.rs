@@ -13,12 +13,12 @@ use tokio::time::Instant;
 
 use crate::calls::{DispatchedTask, PollReply, QueueName, ShardCall, TaskPoll, WorkflowCall};
 use crate::router::EngineRouter;
+use kvorum_pacing::Backoff;
 use kvorum_workflow::token::WorkerToken;
 use kvorum_workflow::{ApiError, ApiResult};
 
 /// The longest wait at a shard. This limits how long a poll can be stuck on a partitioned leader.
 const SHARD_WAIT: Duration = Duration::from_secs(10);
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 struct ShardTasks {
@@ -67,6 +67,7 @@ impl TaskMatcher {
         until: Instant,
         caller: &mut oneshot::Sender<T>,
     ) -> ApiResult<Option<DispatchedTask>> {
+        let mut backoff = Backoff::REQUEST;
         while !caller.is_closed() && Instant::now() < until {
             let task = match router.shards()[..] {
                 [shard] => wait_at_shard(router, shard, poll, until, caller).await,
@@ -75,7 +76,7 @@ impl TaskMatcher {
             match task {
                 Ok(None) => {}
                 // Workers pause for seconds after an error, so retry here.
-                Err(error) if error.is_temporary() => tokio::time::sleep(RETRY_PAUSE).await,
+                Err(error) if error.is_temporary() => backoff.wait().await,
                 task => return task,
             }
         }
@@ -140,7 +141,7 @@ impl TaskMatcher {
                 let backlog = router.call(shard, &ShardCall::Peek(peek)).await;
                 if let Err(error) = &backlog {
                     tracing::debug!(%error, "can't ask a shard for tasks; retrying");
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    tokio::time::sleep(Backoff::REQUEST.steady_delay()).await;
                 }
                 matcher.end_call(&name, shard, backlog.unwrap_or(0));
             });
