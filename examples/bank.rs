@@ -22,10 +22,8 @@ const AUDITS: usize = 10;
 #[tokio::main]
 async fn main() -> kvorum::Result<()> {
     let endpoints: Vec<String> = std::env::args().skip(1).collect();
-    let client = match endpoints.is_empty() {
-        true => Client::from_env().await?,
-        false => Client::connect(endpoints).await?,
-    };
+    let client =
+        if endpoints.is_empty() { Client::from_env().await? } else { Client::connect(endpoints).await? };
 
     // One transaction opens all accounts, so other clients see either none or all of them.
     let opened = client

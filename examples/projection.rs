@@ -62,10 +62,8 @@ fn count(txn: &Txn, order: &CustomerOrder, times: i64) -> Result<()> {
 #[tokio::main]
 async fn main() -> Result<()> {
     let endpoints: Vec<String> = std::env::args().skip(1).collect();
-    let client = match endpoints.is_empty() {
-        true => Client::from_env().await?,
-        false => Client::connect(endpoints).await?,
-    };
+    let client =
+        if endpoints.is_empty() { Client::from_env().await? } else { Client::connect(endpoints).await? };
     let view = client.projection("orders-of-customers", OrdersOfCustomers).start().await?;
 
     // Writers don't have to know about the read model.

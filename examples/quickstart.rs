@@ -13,10 +13,8 @@ use kvorum::client::{Batch, CasResult, Expect, ScanOptions};
 #[tokio::main]
 async fn main() -> kvorum::Result<()> {
     let endpoints: Vec<String> = std::env::args().skip(1).collect();
-    let client = match endpoints.is_empty() {
-        true => Client::from_env().await?,
-        false => Client::connect(endpoints).await?,
-    };
+    let client =
+        if endpoints.is_empty() { Client::from_env().await? } else { Client::connect(endpoints).await? };
     println!("connected to cluster {}", client.cluster_id());
 
     // A put returns its commit timestamp. A get sees every write that was acknowledged before the get began.

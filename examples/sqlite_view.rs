@@ -37,9 +37,10 @@ struct Options {
 #[tokio::main]
 async fn main() -> Result<()> {
     let options = options()?;
-    let client = match options.endpoints.is_empty() {
-        true => Client::from_env().await?,
-        false => Client::connect(options.endpoints.clone()).await?,
+    let client = if options.endpoints.is_empty() {
+        Client::from_env().await?
+    } else {
+        Client::connect(options.endpoints.clone()).await?
     };
     let until = if options.once { Some(client.timestamp().await?) } else { options.until };
     let mut database = open(&options.file).map_err(sqlite_error)?;

@@ -18,10 +18,8 @@ struct Product {
 #[tokio::main]
 async fn main() -> kvorum::Result<()> {
     let endpoints: Vec<String> = std::env::args().skip(1).collect();
-    let client = match endpoints.is_empty() {
-        true => Client::from_env().await?,
-        false => Client::connect(endpoints).await?,
-    };
+    let client =
+        if endpoints.is_empty() { Client::from_env().await? } else { Client::connect(endpoints).await? };
     let products = client.typed::<Product>();
 
     products.put("typed/apple", &Product { name: "Apple".into(), stock: 0 }).await?;

@@ -88,7 +88,9 @@ impl Processes {
             let mut option = |name: &str, value: &str| args.extend([format!("--{name}"), value.to_owned()]);
             option("endpoints", &config.endpoints.join(","));
             option("run", &config.run);
-            services.iter().for_each(|(service, address)| option(&service.name, address));
+            for (service, address) in &services {
+                option(&service.name, address);
+            }
             if config.python.is_none() {
                 option("mail", &config.mail().display().to_string());
             }

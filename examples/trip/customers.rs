@@ -86,12 +86,11 @@ impl Customers {
         let started_at = Instant::now();
         self.start(&id, &trip, has_order).await?;
         self.counters.started.fetch_add(1, Ordering::Relaxed);
-        let cancel_accepted = match cancels {
-            true => {
-                sleep(cancel_delay).await;
-                self.cancel(&id).await?
-            }
-            false => false,
+        let cancel_accepted = if cancels {
+            sleep(cancel_delay).await;
+            self.cancel(&id).await?
+        } else {
+            false
         };
         let view = self.wait(&id, started_at).await?;
         match view.status.as_str() {
@@ -100,10 +99,8 @@ impl Customers {
             "cancelled" => self.counters.cancelled.fetch_add(1, Ordering::Relaxed),
             _ => 0,
         };
-        let history = match cancel_accepted || view.status != "completed" {
-            true => self.history(&id).await?,
-            false => Vec::new(),
-        };
+        let history =
+            if cancel_accepted || view.status != "completed" { self.history(&id).await? } else { Vec::new() };
         let tasks = view.steps.iter().flat_map(|step| [&step.action, &step.compensation, &step.check]);
         let attempts = tasks.flatten().map(|task| u64::from(task.attempts)).sum();
         Ok(TripResult { id, cents, cancel_accepted, has_order, attempts, view, history })
@@ -119,20 +116,18 @@ impl Customers {
         let deadline = Instant::now() + self.trip_timeout;
         let mut may_be_started = false;
         loop {
-            let result = match with_order {
+            let result = if with_order {
                 // One transaction writes the order and starts the saga. If the transaction fails, neither of
                 // them exists.
-                true => {
-                    let (order, start) = (self.names.order_key(id), &start);
-                    let value = json!({ "state": "open", "city": trip.city }).to_string();
-                    let body = |txn: kvorum::client::Txn| {
-                        let result =
-                            txn.put(&order, value.clone()).and_then(|()| txn.start_saga(start.clone()));
-                        async move { result }
-                    };
-                    self.client.transact(body).await.map(drop)
-                }
-                false => self.client.start_saga(start.clone()).await.map(drop),
+                let (order, start) = (self.names.order_key(id), &start);
+                let value = json!({ "state": "open", "city": trip.city }).to_string();
+                let body = |txn: kvorum::client::Txn| {
+                    let result = txn.put(&order, value.clone()).and_then(|()| txn.start_saga(start.clone()));
+                    async move { result }
+                };
+                self.client.transact(body).await.map(drop)
+            } else {
+                self.client.start_saga(start.clone()).await.map(drop)
             };
             match result {
                 Ok(()) => return Ok(()),
@@ -221,9 +216,10 @@ impl Customers {
                 started.saturating_sub(completed + compensated + cancelled),
             );
             // Ignore errors, because standard error may have been closed.
-            let _ = match is_terminal {
-                true => write!(std::io::stderr(), "\r\x1b[K{text}"),
-                false => writeln!(std::io::stderr(), "{text}"),
+            let _ = if is_terminal {
+                write!(std::io::stderr(), "\r\x1b[K{text}")
+            } else {
+                writeln!(std::io::stderr(), "{text}")
             };
         }
     }

@@ -77,9 +77,10 @@ async fn one_trace_follows_a_transaction_through_client_coordinator_and_shards()
             spans.iter().filter(|(span, _)| path(span) == "shard prepare < coordinator < commit < kvorum");
         let nodes: BTreeSet<_> = prepares.clone().map(|(_, process)| process).collect();
         let traces: BTreeSet<_> = spans.iter().map(|(span, _)| &span.trace_id).collect();
-        match prepares.count() >= keys.len() && nodes.len() >= leaders.len() && traces.len() == 1 {
-            true => Ok(()),
-            false => Err(format!("{:#?}", spans.iter().map(|(span, _)| path(span)).collect::<Vec<_>>())),
+        if prepares.count() >= keys.len() && nodes.len() >= leaders.len() && traces.len() == 1 {
+            Ok(())
+        } else {
+            Err(format!("{:#?}", spans.iter().map(|(span, _)| path(span)).collect::<Vec<_>>()))
         }
     })
     .await;

@@ -87,7 +87,9 @@ impl<'ast> Visit<'ast> for Paths {
     fn visit_item_use(&mut self, item: &'ast syn::ItemUse) {
         let mut paths = Vec::new();
         flatten(&[], &item.tree, &mut paths);
-        paths.iter().for_each(|path| self.add(path));
+        for path in &paths {
+            self.add(path);
+        }
     }
 
     fn visit_path(&mut self, path: &'ast syn::Path) {

@@ -82,18 +82,16 @@ fn clocks() -> Result<PathBuf, String> {
 }
 
 fn require_root(what: &str) -> Availability {
-    match rustix::process::geteuid().is_root() {
-        true => Ok(()),
-        false => Err(format!("{what} require root")),
-    }
+    if rustix::process::geteuid().is_root() { Ok(()) } else { Err(format!("{what} require root")) }
 }
 
 fn require_program(program: &str, package: &str) -> Availability {
     let path = std::env::var_os("PATH").unwrap_or_default();
     // Some users do not have `/usr/sbin` and `/sbin` in their PATH, so search them as well.
     let directories = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
-    match directories.into_iter().any(|directory| directory.join(program).exists()) {
-        true => Ok(()),
-        false => Err(format!("{program} is missing; install the package {package}")),
+    if directories.into_iter().any(|directory| directory.join(program).exists()) {
+        Ok(())
+    } else {
+        Err(format!("{program} is missing; install the package {package}"))
     }
 }

@@ -105,9 +105,10 @@ impl TestCluster {
             fs::create_dir_all(directory).context(|| format!("create {}", directory.display()))?;
         }
         let manifest = Arc::new(CleanupManifest::begin());
-        let network = match settings.namespaces {
-            true => NodeNetwork::namespaces(settings.nodes)?,
-            false => NodeNetwork::loopback(settings.nodes)?,
+        let network = if settings.namespaces {
+            NodeNetwork::namespaces(settings.nodes)?
+        } else {
+            NodeNetwork::loopback(settings.nodes)?
         };
         let addresses: Vec<String> = (0..settings.nodes).map(|node| network.address(node)).collect();
         let mut nodes = Vec::new();

@@ -287,10 +287,8 @@ impl NodeHarness {
         let mut state = self.state.lock();
         (state.down, state.paused) = (0, 0);
         self.disk.thaw();
-        let power_restored = match std::mem::take(&mut state.has_no_power) {
-            true => self.disk.restore_power(0),
-            false => Ok(()),
-        };
+        let power_restored =
+            if std::mem::take(&mut state.has_no_power) { self.disk.restore_power(0) } else { Ok(()) };
         let freed = match std::mem::take(&mut state.full) {
             0 => Ok(()),
             _ => self.free_space(&mut state),

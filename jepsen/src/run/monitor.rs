@@ -178,7 +178,9 @@ mod tests {
 
     fn found(samples: &[&Vec<Option<GetStatusReply>>]) -> Vec<String> {
         let mut monitor = ReplicaMonitor::new(BTreeSet::from([1]), 100);
-        samples.iter().for_each(|sample| monitor.observe(sample));
+        for sample in samples {
+            monitor.observe(sample);
+        }
         monitor.findings().map(|finding| finding.name).collect()
     }
 

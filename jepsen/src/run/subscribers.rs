@@ -306,9 +306,10 @@ impl SubscriberTask {
     /// Returns the next invocation of the subscriber. Only the first invocation contains the arguments of the
     /// subscription.
     fn invoke(&mut self) -> Op {
-        let value = match std::mem::replace(&mut self.has_started, true) {
-            true => OpValue::Nil,
-            false => OpValue::Subscription(self.spec.subscription.clone()),
+        let value = if std::mem::replace(&mut self.has_started, true) {
+            OpValue::Nil
+        } else {
+            OpValue::Subscription(self.spec.subscription.clone())
         };
         Op::invoke(self.process, Function::Consume, value)
             .with_key(self.spec.name)

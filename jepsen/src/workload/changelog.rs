@@ -169,10 +169,7 @@ async fn read(client: &Client) -> RequestResult {
 
 /// Formats a value as it is stored. If `is_long` is true, adds padding to make the value long.
 fn format_value(value: i64, is_long: bool) -> String {
-    match is_long {
-        true => format!("{value} {}", ".".repeat(PADDED_BYTES)),
-        false => value.to_string(),
-    }
+    if is_long { format!("{value} {}", ".".repeat(PADDED_BYTES)) } else { value.to_string() }
 }
 
 /// Parses a stored value.

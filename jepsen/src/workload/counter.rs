@@ -34,11 +34,10 @@ impl Workload for CounterWorkload {
         let generation = self.generation();
         *self.requests.lock() += 1;
         let key = counter(generation * ACTIVE_COUNTERS + rng.random_range(0..ACTIVE_COUNTERS));
-        match rng.random_ratio(3, 5) {
-            true => {
-                WorkloadRequest::with_key(key, Function::Add, OpValue::Int(rng.random_range(1..=MAX_DELTA)))
-            }
-            false => WorkloadRequest::with_key(key, Function::Read, OpValue::Nil),
+        if rng.random_ratio(3, 5) {
+            WorkloadRequest::with_key(key, Function::Add, OpValue::Int(rng.random_range(1..=MAX_DELTA)))
+        } else {
+            WorkloadRequest::with_key(key, Function::Read, OpValue::Nil)
         }
     }
 
@@ -82,15 +81,14 @@ async fn add(client: &Client, counter: &str, delta: i64) -> Result<(OpValue, Opt
     let [first, second] = &halves(counter);
     // Small deltas are added outside a transaction. Large deltas are split between both keys, in a
     // transaction without reads.
-    let commit_ts = match delta > MAX_DELTA / 2 {
-        false => client.add(first, delta).await?.commit_ts,
-        true => {
-            let parts = |txn: Txn| async move {
-                txn.add(first, delta / 2)?;
-                txn.add(second, delta - delta / 2)
-            };
-            client.transact(parts).await?.commit_ts
-        }
+    let commit_ts = if delta > MAX_DELTA / 2 {
+        let parts = |txn: Txn| async move {
+            txn.add(first, delta / 2)?;
+            txn.add(second, delta - delta / 2)
+        };
+        client.transact(parts).await?.commit_ts
+    } else {
+        client.add(first, delta).await?.commit_ts
     };
     Ok((OpValue::Int(delta), Some(commit_ts.0)))
 }

@@ -108,9 +108,10 @@ impl Workload for IndexWorkload {
     /// Returns either the key of a hot row, or a key in the shard of the indexes. The leader of this shard
     /// updates the indexes.
     fn fault_target(&self) -> Bytes {
-        match rand::random() {
-            true => keyspace::index_range().start,
-            false => keyspace::user_key(self.hot_key().as_bytes()),
+        if rand::random() {
+            keyspace::index_range().start
+        } else {
+            keyspace::user_key(self.hot_key().as_bytes())
         }
     }
 
@@ -136,9 +137,10 @@ impl IndexWorkload {
             // Each written value is `unique * TEAMS` plus the number of a random team, so no value is written
             // twice.
             let unique = number * MAX_ROWS_PER_TXN as i64 + steps.len() as i64 + 1;
-            let step = match rng.random_ratio(1, 4) {
-                true => MicroOp::delete(key),
-                false => MicroOp::write(key, unique * TEAMS + rng.random_range(0..TEAMS)),
+            let step = if rng.random_ratio(1, 4) {
+                MicroOp::delete(key)
+            } else {
+                MicroOp::write(key, unique * TEAMS + rng.random_range(0..TEAMS))
             };
             if steps.iter().all(|other| other.key() != step.key()) {
                 steps.push(step);

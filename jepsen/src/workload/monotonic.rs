@@ -17,9 +17,10 @@ pub struct MonotonicWorkload;
 impl Workload for MonotonicWorkload {
     fn next(&self, rng: &mut SmallRng) -> WorkloadRequest {
         let key = format!("m{}", rng.random_range(0..KEYS));
-        match rng.random() {
-            true => WorkloadRequest::with_key(key, Function::Read, OpValue::Nil),
-            false => WorkloadRequest::with_key(key, Function::Add, OpValue::Int(1)),
+        if rng.random() {
+            WorkloadRequest::with_key(key, Function::Read, OpValue::Nil)
+        } else {
+            WorkloadRequest::with_key(key, Function::Add, OpValue::Int(1))
         }
     }
 

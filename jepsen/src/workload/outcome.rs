@@ -50,10 +50,7 @@ impl RequestOutcome {
 
     /// Returns the outcome of a request that the client abandoned.
     pub fn abandoned(request: &WorkloadRequest, why: &str) -> Self {
-        match request.is_read_only() {
-            true => Self::Fail(why.to_owned()),
-            false => Self::Info(why.to_owned()),
-        }
+        if request.is_read_only() { Self::Fail(why.to_owned()) } else { Self::Info(why.to_owned()) }
     }
 
     pub fn of(request: &WorkloadRequest, result: RequestResult) -> Self {

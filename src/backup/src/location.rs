@@ -134,9 +134,10 @@ impl BackupLocation {
                 return Ok(ManifestFile::Discarded);
             }
             let manifest = Manifest::decode(&content)?;
-            match manifest.id() == id && (name == PROGRESS || manifest.resume.is_none()) {
-                true => Ok(ManifestFile::Present(manifest)),
-                false => Err(damaged("it describes another backup, or an unfinished one")),
+            if manifest.id() == id && (name == PROGRESS || manifest.resume.is_none()) {
+                Ok(ManifestFile::Present(manifest))
+            } else {
+                Err(damaged("it describes another backup, or an unfinished one"))
             }
         });
         Ok(content.map_err(about(id, name)))

@@ -34,7 +34,9 @@ fn answer(balancer: &mut Balancer, node: NodeId, now_us: u64, latency_us: u64) {
 }
 
 fn answer_all(balancer: &mut Balancer, nodes: &[NodeId], now_us: u64, latency_us: u64) {
-    nodes.iter().for_each(|node| answer(balancer, *node, now_us, latency_us));
+    for node in nodes {
+        answer(balancer, *node, now_us, latency_us);
+    }
 }
 
 fn fail(balancer: &mut Balancer, node: NodeId, now_us: u64, kind: ReadFailure) {

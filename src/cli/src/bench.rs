@@ -287,9 +287,10 @@ fn report(context: &CliContext, stats: &BenchStats, elapsed: Duration, errors: u
                 errors.to_string(),
             ]);
             let reads = stats.served_by.iter().map(|(node, reads)| format!("node {node}: {reads}"));
-            match stats.served_by.is_empty() {
-                true => table.to_string(),
-                false => format!("{table}\nreads served by {}", reads.collect::<Vec<_>>().join(", ")),
+            if stats.served_by.is_empty() {
+                table.to_string()
+            } else {
+                format!("{table}\nreads served by {}", reads.collect::<Vec<_>>().join(", "))
             }
         }
     })

@@ -37,7 +37,9 @@ pub async fn run(core: Weak<NodeCore>, stopping: CancellationToken) {
         };
         let names: HashSet<String> = consumers.iter().map(|consumer| consumer.record.name.clone()).collect();
         if let Ok(member) = core.member() {
-            consumers.iter().for_each(|consumer| report(member.lag(), consumer));
+            for consumer in &consumers {
+                report(member.lag(), consumer);
+            }
         }
         reported.difference(&names).for_each(|name| set(name, f64::NAN, f64::NAN));
         reported = names;
@@ -54,18 +56,20 @@ async fn consumers(core: &Arc<NodeCore>, has_consumers: &SystemCache<bool>) -> R
     // Cache only whether there are any consumers. Their lag must always be read, because it also changes
     // without writes to the system shard.
     let has_any = async { Ok(!client.consumers().await?.is_empty()) };
-    match has_consumers.get(member.replicas(), has_any).await? {
-        true => client.consumers().await,
-        false => Ok(Vec::new()),
+    if has_consumers.get(member.replicas(), has_any).await? {
+        client.consumers().await
+    } else {
+        Ok(Vec::new())
     }
 }
 
 fn report(history: &LagHistory, consumer: &ConsumerStatus) {
     let seconds = consumer.lag_ms.map_or(f64::NAN, |ms| ms as f64 / 1000.0);
-    let entries = match consumer.truncated {
+    let entries = if consumer.truncated {
         // The consumer has missed changes that are no longer in the changelog.
-        true => f64::INFINITY,
-        false => consumer.lag_entries.map_or(f64::NAN, |entries| entries as f64),
+        f64::INFINITY
+    } else {
+        consumer.lag_entries.map_or(f64::NAN, |entries| entries as f64)
     };
     set(&consumer.record.name, seconds, entries);
     history.record(LagSource::Consumer(consumer.record.name.clone()), now_unix_ms(), seconds, entries);

@@ -53,9 +53,10 @@ impl WorkMemory {
     pub fn add(&mut self, size_bytes: usize) -> Result<()> {
         self.needed_bytes += size_bytes;
         let missing_bytes = self.needed_bytes.saturating_sub(self.reserved.size_bytes());
-        let added = match self.kind == WorkKind::Transition || self.needed_bytes <= SMALL_OBJECT_BYTES {
-            true => self.reserved.overdraw(missing_bytes),
-            false => self.reserved.grow(missing_bytes),
+        let added = if self.kind == WorkKind::Transition || self.needed_bytes <= SMALL_OBJECT_BYTES {
+            self.reserved.overdraw(missing_bytes)
+        } else {
+            self.reserved.grow(missing_bytes)
         };
         self.is_refused = added.as_ref().is_err_and(|error| error.overloaded);
         added

@@ -45,21 +45,21 @@ async fn change(call: &EtcdCall, name: &str, what: What) -> Changed {
 }
 
 pub async fn enable(call: &EtcdCall, _: pb::AuthEnableRequest) -> Result<pb::AuthEnableResponse, Status> {
-    match call.admitted.node.uses_tls() {
-        true => Ok(pb::AuthEnableResponse { header: call.recent_header() }),
-        false => Err(Status::failed_precondition(
+    if call.admitted.node.uses_tls() {
+        Ok(pb::AuthEnableResponse { header: call.recent_header() })
+    } else {
+        Err(Status::failed_precondition(
             "kvorum: users are checked only with TLS. Nothing was changed: restart the nodes with --tls-ca, --tls-cert and \
              --tls-key",
-        )),
+        ))
     }
 }
 
 pub async fn disable(call: &EtcdCall, _: pb::AuthDisableRequest) -> Result<pb::AuthDisableResponse, Status> {
-    match call.admitted.node.uses_tls() {
-        true => {
-            Err(Status::failed_precondition("kvorum: nodes with TLS always check users. Nothing was changed"))
-        }
-        false => Ok(pb::AuthDisableResponse { header: call.recent_header() }),
+    if call.admitted.node.uses_tls() {
+        Err(Status::failed_precondition("kvorum: nodes with TLS always check users. Nothing was changed"))
+    } else {
+        Ok(pb::AuthDisableResponse { header: call.recent_header() })
     }
 }
 

@@ -70,7 +70,7 @@ mod tests {
             let key = |byte| Bytes::from(vec![byte]);
             let ranges: Vec<_> = ranges.into_iter().map(|(start, end)| KeyRange::new(key(start), end.map(key))).collect();
             let mut set = RangeSet::default();
-            ranges.iter().for_each(|range| set.insert(range.clone()));
+            for range in &ranges { set.insert(range.clone()); }
             for key in (0..31).map(key) {
                 prop_assert_eq!(set.contains(&key), ranges.iter().any(|range| range.contains(&key)));
             }

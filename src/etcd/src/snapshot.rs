@@ -116,7 +116,9 @@ impl TxnSnapshot {
     pub fn roll_back(&mut self) {
         if let Some(SnapshotSavepoint { cost, held_bytes, added_keys }) = self.savepoint.take() {
             (self.cost, self.held_bytes) = (cost, held_bytes);
-            added_keys.iter().for_each(|key| _ = self.kvs.remove(key));
+            for key in &added_keys {
+                self.kvs.remove(key);
+            }
         }
     }
 

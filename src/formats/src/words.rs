@@ -78,9 +78,10 @@ pub fn quote(text: &[u8]) -> String {
 /// Explains how to quote a part of a line.
 pub fn quoting_advice(text: &[u8]) -> String {
     let text = text.trim_ascii_end();
-    match text.len() <= MAX_QUOTED_BYTES {
-        true => format!("to store exactly this text, write {}", quote(text)),
-        false => "to store exactly this text, enclose all of it in single quotes".to_owned(),
+    if text.len() <= MAX_QUOTED_BYTES {
+        format!("to store exactly this text, write {}", quote(text))
+    } else {
+        "to store exactly this text, enclose all of it in single quotes".to_owned()
     }
 }
 
@@ -103,10 +104,7 @@ fn json_length(text: &[u8]) -> Option<usize> {
 fn option_name(text: &[u8]) -> usize {
     let is_name = |byte: &u8| byte.is_ascii_lowercase() || *byte == b'-';
     let length = text.iter().take_while(|byte| is_name(byte)).count();
-    match text.starts_with(b"--") && matches!(text[length..], [b'=', b'\'' | b'"', ..]) {
-        true => length + 1,
-        false => 0,
-    }
+    if text.starts_with(b"--") && matches!(text[length..], [b'=', b'\'' | b'"', ..]) { length + 1 } else { 0 }
 }
 
 /// Returns the first word without its quotes, and its length in the line, including the quotes.

@@ -54,9 +54,12 @@ impl QueryPlan {
             .ranges
             .iter()
             .take(SHOWN_RANGES)
-            .map(|range| match *range == whole {
-                true => format!("range: all {what}"),
-                false => format!("range: {what} {}", self.show_range(range)),
+            .map(|range| {
+                if *range == whole {
+                    format!("range: all {what}")
+                } else {
+                    format!("range: {what} {}", self.show_range(range))
+                }
             })
             .collect();
         if self.ranges.len() > SHOWN_RANGES {

@@ -88,9 +88,10 @@ pub fn plan(definition: &IndexDefinition, query: &Query) -> Result<QueryPlan> {
     let mut grouping = match shape.aggregates {
         Some(aggregates) => {
             let grouping = grouping(definition, query, &ranged, aggregates)?;
-            Some(match shape.duplicates {
-                true => Grouping { min_count: 2, skips_nulls: true, ..grouping },
-                false => grouping,
+            Some(if shape.duplicates {
+                Grouping { min_count: 2, skips_nulls: true, ..grouping }
+            } else {
+                grouping
             })
         }
         None => None,

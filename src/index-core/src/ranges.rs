@@ -169,12 +169,10 @@ fn check_types(index: &str, field: &Field, predicate: &Predicate) -> Result<()> 
         )));
     }
     let is_bound = !matches!(predicate, Predicate::In(_) | Predicate::Not(_));
-    match values.contains(&Datum::Null) && is_bound {
-        true => Err(Error::invalid(format!(
-            "{} is compared with null, which has no order: use = or !=",
-            field.name
-        ))),
-        false => Ok(()),
+    if values.contains(&Datum::Null) && is_bound {
+        Err(Error::invalid(format!("{} is compared with null, which has no order: use = or !=", field.name)))
+    } else {
+        Ok(())
     }
 }
 

@@ -101,10 +101,7 @@ impl InternalRows {
     ///
     /// The errors of [`now`](Self::now).
     pub async fn at_most_now(&self, ts: Timestamp) -> Result<Timestamp> {
-        match ts <= self.timestamps.newest_seen() {
-            true => Ok(ts),
-            false => Ok(ts.min(self.now().await?)),
-        }
+        if ts <= self.timestamps.newest_seen() { Ok(ts) } else { Ok(ts.min(self.now().await?)) }
     }
 
     /// Returns a timestamp that is at most `max_age` old.

@@ -111,7 +111,9 @@ impl Replica {
     /// a concurrent write whose outcome isn't known before the deadline.
     pub async fn read_index(&self, need: &ReadRequirement, deadline: Instant) -> Result<u64> {
         if let ReadRequirement::Latest(keys) = need {
-            keys.iter().for_each(|key| self.recent_reads.record(|| Some(key)));
+            for key in keys.iter() {
+                self.recent_reads.record(|| Some(key));
+            }
         }
         self.group.mark_used();
         self.read_index_in_background(need, deadline).await

@@ -50,9 +50,10 @@ impl SagaMachine<'_> {
         if !all_done {
             return false;
         }
-        match self.state.stage + 1 < self.definition.stage_count() {
-            true => self.state.stage += 1,
-            false => self.close(SagaOutcome::Completed),
+        if self.state.stage + 1 < self.definition.stage_count() {
+            self.state.stage += 1
+        } else {
+            self.close(SagaOutcome::Completed)
         }
         true
     }

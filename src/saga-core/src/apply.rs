@@ -527,17 +527,13 @@ fn exceeded_schedule_to_close(last: Failure) -> Failure {
 
 fn lease_expired(task: &TaskState, task_def: &TaskDefinition, now_ms: u64) -> Failure {
     let attempt_end_ms = task.started_ms.saturating_add(task_def.timeouts.start_to_close_ms);
-    let message = match attempt_end_ms <= now_ms {
-        true => {
-            format!(
-                "the attempt took longer than start_to_close_ms, {} ms",
-                task_def.timeouts.start_to_close_ms
-            )
-        }
-        false => format!(
+    let message = if attempt_end_ms <= now_ms {
+        format!("the attempt took longer than start_to_close_ms, {} ms", task_def.timeouts.start_to_close_ms)
+    } else {
+        format!(
             "the worker sent no heartbeat for heartbeat_ms, {} ms",
             task_def.timeouts.heartbeat_ms.unwrap_or_default()
-        ),
+        )
     };
     Failure { message, kind: "timeout".to_owned(), ..Failure::default() }
 }

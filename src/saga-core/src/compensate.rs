@@ -97,10 +97,7 @@ impl SagaMachine<'_> {
         };
         let current = self.definition.stage(self.state.stage);
         let is_parallel = self.definition.compensation_order() == CompensationOrder::Parallel;
-        let steps = match is_parallel {
-            true => self.definition.stage(last_stage).start..current.end,
-            false => current,
-        };
+        let steps = if is_parallel { self.definition.stage(last_stage).start..current.end } else { current };
         let mut is_any_open = false;
         for step in steps {
             let at = TaskRef { step, kind: TaskKind::Compensation };

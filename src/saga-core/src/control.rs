@@ -189,9 +189,10 @@ impl SagaMachine<'_> {
             return self.continue_after(PauseCause::PivotUnknown { step });
         }
         let is_compensating = matches!(self.state.phase, SagaPhase::Compensating { .. });
-        let (kind, failed) = match is_compensating {
-            true => (TaskKind::Compensation, &state.compensation),
-            false => (TaskKind::Action, &state.action),
+        let (kind, failed) = if is_compensating {
+            (TaskKind::Compensation, &state.compensation)
+        } else {
+            (TaskKind::Action, &state.action)
         };
         let is_blocking = failed.status == TaskStatus::Failed
             && (is_compensating || self.state.is_past_pivot(self.definition));

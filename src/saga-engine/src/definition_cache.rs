@@ -114,7 +114,9 @@ impl DefinitionCache {
         }
         let found = reply.definitions.into_iter().find(|definition| definition.version == wanted);
         let definition = found.map(|found| Definition::from_json(&found.json).map(Arc::new)).transpose()?;
-        definition.iter().for_each(|definition| self.versions.lock().insert(definition));
+        if let Some(definition) = &definition {
+            self.versions.lock().insert(definition);
+        }
         definition.ok_or_else(|| match version {
             0 => Error::invalid(format!(
                 "there is no saga definition {name}; add it with `kvorum saga define`"
@@ -149,7 +151,9 @@ mod tests {
         };
         let used: Vec<_> = (1..=10).map(definition).collect();
         let mut versions = CachedVersions::default();
-        used.iter().for_each(|definition| versions.insert(definition));
+        for definition in &used {
+            versions.insert(definition);
+        }
         assert!(Arc::ptr_eq(&versions.get("large", 1).unwrap(), &used[0]));
         drop(used);
         let kept: Vec<_> = (1..=10).filter_map(|version| versions.get("large", version)).collect();

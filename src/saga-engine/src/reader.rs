@@ -67,12 +67,11 @@ impl SagaReader<'_> {
     pub async fn view(&self, id: &str, with_payloads: bool, at: ReadAt) -> Result<v1::SagaView> {
         let (as_of, state, definition) = self.find(id, at).await?;
         self.clock.note(as_of);
-        let payloads = match with_payloads {
-            true => {
-                let timeout = self.deadline.saturating_duration_since(Instant::now());
-                Some(read_payloads(self.rows, id, &state, as_of, timeout).await?)
-            }
-            false => None,
+        let payloads = if with_payloads {
+            let timeout = self.deadline.saturating_duration_since(Instant::now());
+            Some(read_payloads(self.rows, id, &state, as_of, timeout).await?)
+        } else {
+            None
         };
         Ok(view_to_proto(id, &definition, &state, payloads.as_ref(), self.clock.now_ms()))
     }

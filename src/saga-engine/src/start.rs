@@ -62,9 +62,10 @@ impl SagaEngine {
     pub async fn check_child(&self, id: &str, parent: &ParentSaga, deadline: Instant) -> Result<()> {
         let found = read_state(&self.rows, id, ReadAt::Latest, deadline).await?;
         let (_, state) = found.ok_or_else(|| no_saga(id))?;
-        match state.parent.as_ref() == Some(parent) {
-            true => Ok(()),
-            false => Err(Error::invalid(format!("saga {id:?} is not a child of saga {:?}", parent.id))),
+        if state.parent.as_ref() == Some(parent) {
+            Ok(())
+        } else {
+            Err(Error::invalid(format!("saga {id:?} is not a child of saga {:?}", parent.id)))
         }
     }
 }

@@ -225,9 +225,10 @@ fn history_text(what: HistoryEntryKind) -> (&'static str, Option<TaskKind>, u32,
         }
         HistoryEntryKind::ChildClosed { outcome } => why("child_closed", outcome.name().to_owned()),
         HistoryEntryKind::Closed { outcome, not_compensated } => {
-            let detail = match not_compensated.is_empty() {
-                true => outcome.name().to_owned(),
-                false => format!("{}; not compensated: {}", outcome.name(), not_compensated.join(", ")),
+            let detail = if not_compensated.is_empty() {
+                outcome.name().to_owned()
+            } else {
+                format!("{}; not compensated: {}", outcome.name(), not_compensated.join(", "))
             };
             why("closed", detail)
         }

@@ -113,10 +113,7 @@ pub fn key_range(args: &mut ArgumentConsumer<'_>) -> KeyRange {
 }
 
 pub fn direction(args: &mut ArgumentConsumer<'_>) -> ScriptResult<Direction> {
-    Ok(match optional(args, "reverse")?.unwrap_or(false) {
-        true => Direction::Reverse,
-        false => Direction::Forward,
-    })
+    Ok(if optional(args, "reverse")?.unwrap_or(false) { Direction::Reverse } else { Direction::Forward })
 }
 
 /// Formats a version with all its metadata.

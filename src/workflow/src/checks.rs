@@ -57,9 +57,10 @@ pub fn queue(queue: &Option<TaskQueue>) -> ApiResult<&str> {
 }
 
 pub fn not_negative(what: &str, duration: &Option<Duration>) -> ApiResult<()> {
-    match is_negative(duration) {
-        true => Err(ApiError::invalid(format!("An invalid {what} is set on request: negative duration"))),
-        false => Ok(()),
+    if is_negative(duration) {
+        Err(ApiError::invalid(format!("An invalid {what} is set on request: negative duration")))
+    } else {
+        Ok(())
     }
 }
 

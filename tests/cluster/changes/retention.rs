@@ -91,9 +91,10 @@ async fn slow_consumers_do_not_delay_truncation() {
     assert!(oldest > Timestamp::ZERO);
     eventually("both consumers are listed as truncated", async || {
         let consumers = client.consumers().await.map_err(|error| error.to_string())?;
-        match consumers.iter().all(|consumer| consumer.truncated) {
-            true => Ok(()),
-            false => Err(format!("{consumers:?}")),
+        if consumers.iter().all(|consumer| consumer.truncated) {
+            Ok(())
+        } else {
+            Err(format!("{consumers:?}"))
         }
     })
     .await;

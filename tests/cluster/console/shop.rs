@@ -112,9 +112,10 @@ impl Shop {
                 loop {
                     let key = format!("stock/{:03}", rand::random_range(0..PRODUCTS));
                     let value = json!({ "available": rand::random_range(0..500), "warehouse": "Utrecht" });
-                    match rand::random_bool(0.25) {
-                        true => drop(client.put(key, value.to_string()).await.expect("written")),
-                        false => drop(client.get(key).await.expect("read")),
+                    if rand::random_bool(0.25) {
+                        drop(client.put(key, value.to_string()).await.expect("written"))
+                    } else {
+                        drop(client.get(key).await.expect("read"))
                     }
                     let pause_s = 0.03 + 0.008 * (began.elapsed().as_secs_f64() / 7.0).sin();
                     tokio::time::sleep(Duration::from_secs_f64(pause_s)).await;
@@ -133,8 +134,9 @@ async fn ship(client: Client, task: Task) -> Result<Bytes, Failure> {
     let key = task.input_json::<Value>()?["customer"].as_str().expect("a key").to_owned();
     let record = client.get(&key).await.expect("read").expect("the customer exists");
     work(task).await?;
-    match serde_json::from_slice::<Value>(&record.value).expect("JSON")["postcode"].is_string() {
-        true => Ok(json!({ "carrier": "Parcelway", "parcel": 48151623 }).to_string().into()),
-        false => Err(Failure::new(format!("the address in {key} has no postcode")).did_nothing()),
+    if serde_json::from_slice::<Value>(&record.value).expect("JSON")["postcode"].is_string() {
+        Ok(json!({ "carrier": "Parcelway", "parcel": 48151623 }).to_string().into())
+    } else {
+        Err(Failure::new(format!("the address in {key} has no postcode")).did_nothing())
     }
 }

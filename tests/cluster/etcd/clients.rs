@@ -93,10 +93,7 @@ async fn etcdctl_works_with_keys_watches_leases_and_locks() {
         let holder = lines(&mut output, printed_lines).remove(0);
         let (second, mut waiting) = ctl.spawn(contend);
         eventually("the second contender waits", async || {
-            match ctl.json("get --prefix job/")["count"] == 2 {
-                true => Ok(()),
-                false => Err("it has no key".into()),
-            }
+            if ctl.json("get --prefix job/")["count"] == 2 { Ok(()) } else { Err("it has no key".into()) }
         })
         .await;
         let interrupt = |mut process: Background| {

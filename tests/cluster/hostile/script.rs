@@ -181,9 +181,10 @@ impl Attacker {
                 HostileRequest::from_template(case.call, &case.template, &scope).repeated(case.messages);
             if case.waits { request.left_open() } else { request }
         };
-        match case.template.contains('@') {
-            true => (first..first + count).map(build).collect(),
-            false => vec![build(first); count],
+        if case.template.contains('@') {
+            (first..first + count).map(build).collect()
+        } else {
+            vec![build(first); count]
         }
     }
 

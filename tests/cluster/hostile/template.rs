@@ -52,9 +52,10 @@ impl<'a> Scope<'a> {
             let field = descriptor.get_field_by_name(name);
             let field = field.unwrap_or_else(|| panic!("{} has no field {name:?}", descriptor.full_name()));
             let (value, tail) = split_value(tail);
-            encoded.extend_from_slice(&match head.contains('*') {
-                true => self.repeat(count, value, &|scope| scope.field(&field, value)),
-                false => self.field(&field, value),
+            encoded.extend_from_slice(&if head.contains('*') {
+                self.repeat(count, value, &|scope| scope.field(&field, value))
+            } else {
+                self.field(&field, value)
             });
             rest = tail.trim_start();
         }

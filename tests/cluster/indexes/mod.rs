@@ -41,9 +41,10 @@ async fn wait_ready(client: &Client, name: &str) -> IndexStatus {
     eventually(&format!("index {name} is ready"), async || {
         let status = client.index(name).await.map_err(|error| error.to_string())?.ok_or("there is none")?;
         let record = status.record.clone().unwrap_or_default();
-        match record.active.is_some() && record.building.is_none() {
-            true => Ok(status),
-            false => Err(format!("{status:?}")),
+        if record.active.is_some() && record.building.is_none() {
+            Ok(status)
+        } else {
+            Err(format!("{status:?}"))
         }
     })
     .await

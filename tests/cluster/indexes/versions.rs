@@ -184,11 +184,11 @@ async fn an_index_that_fell_behind_is_rebuilt_automatically() {
     eventually("a new version is active", async || {
         let record =
             client.index("x").await.expect("read").and_then(|status| status.record).unwrap_or_default();
-        match record.active.as_ref().is_some_and(|active| active.number > 1)
-            && !record.restart_reason.is_empty()
+        if record.active.as_ref().is_some_and(|active| active.number > 1) && !record.restart_reason.is_empty()
         {
-            true => Ok(()),
-            false => Err(format!("{record:?}")),
+            Ok(())
+        } else {
+            Err(format!("{record:?}"))
         }
     })
     .await;

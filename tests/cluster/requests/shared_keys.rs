@@ -79,9 +79,12 @@ async fn transactions_that_write_the_same_keys_all_commit() {
             clients.spawn(async move {
                 for n in 0..PER_CLIENT {
                     let value = format!("{number}/{n}");
-                    let done = client.transact(async |txn| match adds {
-                        false => SHARED_KEYS.iter().try_for_each(|key| txn.put(key, value.clone())),
-                        true => SHARED_COUNTERS.iter().try_for_each(|key| txn.add(key, 1)),
+                    let done = client.transact(async |txn| {
+                        if adds {
+                            SHARED_COUNTERS.iter().try_for_each(|key| txn.add(key, 1))
+                        } else {
+                            SHARED_KEYS.iter().try_for_each(|key| txn.put(key, value.clone()))
+                        }
                     });
                     done.await.expect("committed");
                 }

@@ -67,9 +67,10 @@ fn trip_worker(client: &Client, log: &Log) -> Worker {
         .activity("do", move |task| {
             log_call(&do_log, &task);
             async move {
-                match task.input() == task.step().as_bytes() {
-                    true => Err(Failure::refused("failed by the test")),
-                    false => Ok(format!("did {}", task.step()).into()),
+                if task.input() == task.step().as_bytes() {
+                    Err(Failure::refused("failed by the test"))
+                } else {
+                    Ok(format!("did {}", task.step()).into())
                 }
             }
         })

@@ -98,7 +98,9 @@ async fn sagas_of_other_teams_can_neither_be_seen_nor_influenced() {
 #[tokio::test(flavor = "multi_thread")]
 async fn users_see_and_change_only_their_own_leases() {
     let cluster = SecureCluster::start(1, 1).await;
-    ["ada", "bob"].iter().for_each(|name| cluster.create_user(name, &format!("write keys {name}/")));
+    for name in ["ada", "bob"] {
+        cluster.create_user(name, &format!("write keys {name}/"));
+    }
     let (ada, bob, root) =
         (cluster.client("ada").await, cluster.client("bob").await, cluster.client("root").await);
     let lease = ada.grant_lease(std::time::Duration::from_secs(600)).await.expect("granted").id;

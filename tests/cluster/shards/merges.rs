@@ -23,9 +23,12 @@ impl Cluster {
             self.change(merge(shard), false).await.map_err(|error| error.to_string())
         })
         .await;
-        eventually("the shards are merged", async || match self.shards(client).await.contains(&neighbour) {
-            true => Err(format!("shard {neighbour} still exists")),
-            false => Ok(()),
+        eventually("the shards are merged", async || {
+            if self.shards(client).await.contains(&neighbour) {
+                Err(format!("shard {neighbour} still exists"))
+            } else {
+                Ok(())
+            }
         })
         .await;
     }

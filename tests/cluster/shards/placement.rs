@@ -38,10 +38,7 @@ impl Cluster {
             let replies = |placed: &PlacedNode| {
                 placed.down_ms.is_none() && placed.node.as_ref().is_some_and(|node| node.grpc_addr == address)
             };
-            match placement.nodes.iter().any(replies) {
-                true => Ok(()),
-                false => Err(format!("{:?}", placement.nodes)),
-            }
+            if placement.nodes.iter().any(replies) { Ok(()) } else { Err(format!("{:?}", placement.nodes)) }
         })
         .await;
     }
@@ -190,9 +187,10 @@ async fn a_node_that_returns_after_the_grace_period_gives_up_its_old_replicas() 
         .await;
     eventually("all replicas belong to their groups", async || {
         let shards = cluster.checksums().await.map_err(|error| error.to_string())?;
-        match shards.values().all(|replicas| replicas.len() == 3) {
-            true => Ok(()),
-            false => Err(format!("{:?}", shards.values().map(Vec::len).collect::<Vec<_>>())),
+        if shards.values().all(|replicas| replicas.len() == 3) {
+            Ok(())
+        } else {
+            Err(format!("{:?}", shards.values().map(Vec::len).collect::<Vec<_>>()))
         }
     })
     .await;
@@ -268,9 +266,10 @@ async fn a_crash_at_each_step_of_a_change_leaves_all_replicas() {
             }
             let placement = cluster.placement().await?;
             let replicas: u32 = placement.nodes.iter().map(|node| node.replicas).sum();
-            match crashes > 0 && placement.next.is_empty() && replicas == 3 {
-                true => Ok(()),
-                false => Err(format!("{crashes} crashes, {replicas} replicas, next {:?}", placement.next)),
+            if crashes > 0 && placement.next.is_empty() && replicas == 3 {
+                Ok(())
+            } else {
+                Err(format!("{crashes} crashes, {replicas} replicas, next {:?}", placement.next))
             }
         })
         .await;

@@ -34,9 +34,10 @@ impl Cluster {
             let is_complete = shards.windows(2).all(|pair| pair[0].end.as_ref() == Some(&pair[1].start));
             let reported = self.placement().await?.shards;
             let is_current = shards.iter().map(|shard| shard.id).eq(reported.iter().map(|shard| shard.id));
-            match is_complete && is_current && shards.last().is_some_and(|last| last.end.is_none()) {
-                true => Ok(shards.iter().map(|shard| shard.id).collect()),
-                false => Err(format!("{shards:?}")),
+            if is_complete && is_current && shards.last().is_some_and(|last| last.end.is_none()) {
+                Ok(shards.iter().map(|shard| shard.id).collect())
+            } else {
+                Err(format!("{shards:?}"))
             }
         })
         .await
@@ -49,9 +50,8 @@ impl Cluster {
             self.change(split(shard, at), false).await.map_err(|error| error.to_string())
         })
         .await;
-        eventually("the new shard", async || match self.shards(client).await.len() > before {
-            true => Ok(()),
-            false => Err(format!("{before} shards")),
+        eventually("the new shard", async || {
+            if self.shards(client).await.len() > before { Ok(()) } else { Err(format!("{before} shards")) }
         })
         .await;
     }

@@ -31,11 +31,10 @@ fn run_with_input(program: &str, arguments: &[&str], input: &str) -> Result<Stri
         let _ = stdin.write_all(input.as_bytes());
     }
     let output = child.wait_with_output().map_err(|error| to_error(error.to_string()))?;
-    match output.status.success() {
-        true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-        false => {
-            Err(to_error(format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim())))
-        }
+    if output.status.success() {
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    } else {
+        Err(to_error(format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim())))
     }
 }
 

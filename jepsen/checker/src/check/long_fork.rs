@@ -66,7 +66,9 @@ impl Checker for LongForkChecker {
             }
         }
         for (keys, reads) in &groups {
-            reads.iter().for_each(|read| check_stale(keys, read, &writes, &mut findings));
+            for read in reads {
+                check_stale(keys, read, &writes, &mut findings);
+            }
             check_fork(keys, reads, &mut findings);
         }
         let written = writes.values().filter(|written| written.call.is_ok()).count();

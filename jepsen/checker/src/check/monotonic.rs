@@ -73,7 +73,9 @@ impl Checker for MonotonicChecker {
                 all.for_each(|op| check_count(writes, open, op, &mut findings));
             }
             check_values(writes, &mut findings);
-            reads.iter().for_each(|read| check_snapshot(writes, read, &mut findings));
+            for read in reads.iter() {
+                check_snapshot(writes, read, &mut findings);
+            }
         }
         let writes = stamped.iter().filter(|op| op.writes).count();
         findings.require_successes(history);

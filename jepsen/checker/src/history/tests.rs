@@ -124,14 +124,18 @@ fn samples() -> Vec<Op> {
 #[test]
 fn jsonl_round_trips() {
     let mut file = Vec::new();
-    samples().iter().for_each(|op| jsonl::write_op(&mut file, op).unwrap());
+    for op in &samples() {
+        jsonl::write_op(&mut file, op).unwrap();
+    }
     assert_eq!(jsonl::read(file.as_slice()).unwrap().ops(), samples());
 }
 
 #[test]
 fn edn_round_trips() {
     let mut file = Vec::new();
-    samples().iter().for_each(|op| edn::write_op(&mut file, op).unwrap());
+    for op in &samples() {
+        edn::write_op(&mut file, op).unwrap();
+    }
     assert_eq!(edn::read(file.as_slice()).unwrap().ops(), samples());
 }
 

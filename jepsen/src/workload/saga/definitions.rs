@@ -108,9 +108,10 @@ fn retry(max_attempts: u32) -> RetryPolicy {
 
 /// Returns short timeouts, so that a new attempt often starts while the previous attempt is still running.
 fn timeouts(has_heartbeat: bool) -> Timeouts {
-    match has_heartbeat {
-        true => Timeouts { start_to_close_ms: 2_000, heartbeat_ms: Some(400), ..Timeouts::default() },
-        false => Timeouts { start_to_close_ms: 700, ..Timeouts::default() },
+    if has_heartbeat {
+        Timeouts { start_to_close_ms: 2_000, heartbeat_ms: Some(400), ..Timeouts::default() }
+    } else {
+        Timeouts { start_to_close_ms: 700, ..Timeouts::default() }
     }
 }
 

@@ -158,10 +158,7 @@ async fn attempt(shared: &Arc<WorkerContext>, task: &SagaTask) -> Result<String,
                 sleep(random_duration(WORK_MS)).await;
             }
             let did = call_service(shared);
-            match did || task.kind == "check" {
-                true => Ok(output_of(task, did)),
-                false => Err(unknown()),
-            }
+            if did || task.kind == "check" { Ok(output_of(task, did)) } else { Err(unknown()) }
         }
         AttemptBehavior::FailsBefore => Err(nothing()),
         AttemptBehavior::FailsAfter => {

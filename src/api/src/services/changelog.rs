@@ -91,17 +91,18 @@ fn reply_stream(
         let mut events = Vec::new();
         let mut size_bytes = 0;
         loop {
-            let next = match events.is_empty() {
-                true => tokio::select! {
+            let next = if events.is_empty() {
+                tokio::select! {
                     next = changes.next() => Some(next),
                     () = stopping.cancelled() => {
                         let error = Error::unavailable("the node is stopping; subscribe at another node");
                         yield Err(error);
                         return;
                     }
-                },
+                }
+            } else {
                 // Add the events that are available without waiting.
-                false => changes.try_next(),
+                changes.try_next()
             };
             match next {
                 Some(Ok(mut delivery)) => {

@@ -255,11 +255,12 @@ async fn abandon_restore(
 }
 
 fn parse_prefix(context: &CliContext, prefix: String) -> Result<bytes::Bytes, Error> {
-    match context.hex {
-        true => hex::decode(&prefix)
+    if context.hex {
+        hex::decode(&prefix)
             .map(Into::into)
-            .map_err(|error| Error::invalid(format!("{prefix:?} is not hexadecimal: {error}"))),
-        false => Ok(prefix.into()),
+            .map_err(|error| Error::invalid(format!("{prefix:?} is not hexadecimal: {error}")))
+    } else {
+        Ok(prefix.into())
     }
 }
 

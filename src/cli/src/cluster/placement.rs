@@ -365,9 +365,10 @@ fn upgrade_text(placement: &GetPlacementReply) -> String {
     let behind = placement.nodes.iter().filter(|placed| placed.max_cluster_version != Some(newest));
     let behind: Vec<String> =
         behind.filter_map(|placed| Some(placed.node.as_ref()?.id.to_string())).collect();
-    let condition = match behind.is_empty() {
-        true => "in a moment".to_owned(),
-        false => format!("when these nodes are upgraded and running: {}", behind.join(", ")),
+    let condition = if behind.is_empty() {
+        "in a moment".to_owned()
+    } else {
+        format!("when these nodes are upgraded and running: {}", behind.join(", "))
     };
     format!("\n\nthe cluster version is {current}, and will rise to {newest} {condition}")
 }

@@ -77,9 +77,10 @@ async fn delete_prefix(
 ) -> Result<Exit, CliError> {
     let client = context.client().await?;
     // Count the keys only if the confirmation or the progress bar needs their number.
-    let total = match skip_confirmation && !io::stderr().is_terminal() {
-        true => None,
-        false => Some(count(&client, &prefix).await?),
+    let total = if skip_confirmation && !io::stderr().is_terminal() {
+        None
+    } else {
+        Some(count(&client, &prefix).await?)
     };
     if let Some(total) = total.filter(|total| *total > 0 && !skip_confirmation)
         && !confirm(context, &prefix, total)?

@@ -57,9 +57,10 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let client = context.client().await?;
     // Show no progress bar if the rows are printed on a terminal, because the bar would be mixed with the
     // rows.
-    let bar = match output::stdout_is_terminal() {
-        true => ProgressBar::hidden(),
-        false => progress::bar(None, progress::Unit::Keys),
+    let bar = if output::stdout_is_terminal() {
+        ProgressBar::hidden()
+    } else {
+        progress::bar(None, progress::Unit::Keys)
     };
     let result = write_rows(client.scan(options), args.format, context.hex, &bar).await;
     bar.finish_and_clear();

@@ -371,9 +371,10 @@ fn groups(writes: &[CopiedWrite], belong_together: impl Fn(usize, usize) -> bool
     let (mut groups, mut start, mut size) = (Vec::new(), 0, 0);
     for end in 1..=writes.len() {
         size += size_bytes(&writes[end - 1..end]);
-        let (max_keys, max_bytes) = match end < writes.len() && belong_together(end - 1, end) {
-            true => (limits::MAX_TXN_KEYS, limits::MAX_TXN_BYTES / 2),
-            false => (GROUP_KEYS, GROUP_BYTES),
+        let (max_keys, max_bytes) = if end < writes.len() && belong_together(end - 1, end) {
+            (limits::MAX_TXN_KEYS, limits::MAX_TXN_BYTES / 2)
+        } else {
+            (GROUP_KEYS, GROUP_BYTES)
         };
         if end == writes.len() || end - start >= max_keys || size >= max_bytes {
             groups.push(&writes[start..end]);

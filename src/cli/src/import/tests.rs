@@ -97,9 +97,10 @@ fn json_file() -> impl Strategy<Value = File> {
         };
         let end = if is_windows { "\r\n" } else { "\n" };
         let objects: Vec<String> = rows.iter().map(object).collect();
-        let text = match is_array {
-            true => format!("[{end}{}]{end}", objects.join(&format!(" ,{end} "))),
-            false => objects.iter().map(|object| format!("{object}{end}")).collect(),
+        let text = if is_array {
+            format!("[{end}{}]{end}", objects.join(&format!(" ,{end} ")))
+        } else {
+            objects.iter().map(|object| format!("{object}{end}")).collect()
         };
         let mark = if has_mark { "\u{feff}" } else { "" };
         let rows =

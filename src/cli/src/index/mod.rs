@@ -320,15 +320,14 @@ async fn rebuild(
     definition: DefinitionArgs,
     (hold, wait): (bool, bool),
 ) -> Result<(), CliError> {
-    let spec = match definition.is_empty() {
-        true => None,
-        false => {
-            let found = client.index(&name).await?.and_then(|status| status.record);
-            let active = found.and_then(|record| record.active).and_then(|active| active.spec);
-            let active = active
-                .ok_or_else(|| Error::invalid(format!("index {name} does not exist or is not built yet")))?;
-            Some(definition.apply_to(active, context.hex)?)
-        }
+    let spec = if definition.is_empty() {
+        None
+    } else {
+        let found = client.index(&name).await?.and_then(|status| status.record);
+        let active = found.and_then(|record| record.active).and_then(|active| active.spec);
+        let active = active
+            .ok_or_else(|| Error::invalid(format!("index {name} does not exist or is not built yet")))?;
+        Some(definition.apply_to(active, context.hex)?)
     };
     let mut record = client.rebuild_index(&name, spec, hold).await?;
     let active = record.active.as_ref().map_or(0, |active| active.number);

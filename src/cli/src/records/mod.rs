@@ -61,9 +61,10 @@ impl SourceArgs {
 
     /// The file's name in messages.
     pub fn name(&self) -> String {
-        match self.file == Path::new("-") {
-            true => "standard input".to_owned(),
-            false => self.file.display().to_string(),
+        if self.file == Path::new("-") {
+            "standard input".to_owned()
+        } else {
+            self.file.display().to_string()
         }
     }
 

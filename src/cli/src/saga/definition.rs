@@ -15,11 +15,10 @@ use kvorum_types::limits;
 pub fn read(file: &Path) -> Result<Definition, CliError> {
     let limit = limits::MAX_SAGA_DEFINITION_BYTES as u64;
     let mut text = String::new();
-    let read = match file.as_os_str() == "-" {
-        true => std::io::stdin().take(limit + 1).read_to_string(&mut text),
-        false => {
-            std::fs::File::open(file).and_then(|opened| opened.take(limit + 1).read_to_string(&mut text))
-        }
+    let read = if file.as_os_str() == "-" {
+        std::io::stdin().take(limit + 1).read_to_string(&mut text)
+    } else {
+        std::fs::File::open(file).and_then(|opened| opened.take(limit + 1).read_to_string(&mut text))
     };
     read.map_err(|error| file_error(file, "read", &error))?;
     Ok(super::yaml::parse(&text)?)

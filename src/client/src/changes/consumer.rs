@@ -86,9 +86,10 @@ impl Client {
             _ => self.resolve_start(&key_ranges, &options.since).await?,
         };
         let start = Cursor::new(self.cluster()?, &key_ranges, start).encode();
-        let ranges = match options.ranges.is_empty() {
-            true => Vec::new(),
-            false => key_ranges.into_iter().map(convert::range_to_proto).collect(),
+        let ranges = if options.ranges.is_empty() {
+            Vec::new()
+        } else {
+            key_ranges.into_iter().map(convert::range_to_proto).collect()
         };
         let opening = Bytes::copy_from_slice(&rand::random::<u128>().to_be_bytes());
         let open = v1::OpenConsumer { name: name.to_owned(), ranges, reset, start: start.clone(), opening };
@@ -334,10 +335,7 @@ impl Consumer {
         let cursor = self.cursor();
         // The changelog may have been truncated since the consumer was opened, so find the oldest change
         // again.
-        let since = match self.oldest.as_ref() == Some(&cursor) {
-            true => Since::Oldest,
-            false => Since::Cursor(cursor),
-        };
+        let since = if self.oldest.as_ref() == Some(&cursor) { Since::Oldest } else { Since::Cursor(cursor) };
         self.client.subscribe(self.options.clone().since(since))
     }
 

@@ -280,9 +280,10 @@ impl IndexQuery {
         }
         let record = self.client.require_index(&self.name).await?;
         let Some(active) = &record.active else {
-            return Err(match record.dropped {
-                true => Error::invalid(format!("index {} was dropped", self.name)),
-                false => not_built(&self.name),
+            return Err(if record.dropped {
+                Error::invalid(format!("index {} was dropped", self.name))
+            } else {
+                not_built(&self.name)
             });
         };
         let active = (record.id, active.number);

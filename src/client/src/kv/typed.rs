@@ -188,11 +188,12 @@ pub struct TypedScan<T, R = Scan> {
 
 impl<T: DeserializeOwned, R: Stream<Item = Result<Row>> + Unpin> TypedScan<T, R> {
     pub(crate) fn new(options: &ScanOptions, rows: R) -> Self {
-        let rows = match options.keys_only {
-            true => Err(Some(Error::invalid(
+        let rows = if options.keys_only {
+            Err(Some(Error::invalid(
                 "a scan with `keys_only` has no values to decode: use the scan of the untyped client",
-            ))),
-            false => Ok(rows),
+            )))
+        } else {
+            Ok(rows)
         };
         Self { rows, value: PhantomData }
     }

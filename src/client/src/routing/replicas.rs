@@ -312,13 +312,15 @@ impl ClientInner {
             matches!(node_feedback(result), NodeFeedback::Healthy { .. } | NodeFeedback::Neutral)
         };
         tokio::select! {
-            result = &mut first => match is_reply(&result) {
-                true => (target.clone(), result),
-                false => (other.clone(), copy.await),
+            result = &mut first => if is_reply(&result) {
+                (target.clone(), result)
+            } else {
+                (other.clone(), copy.await)
             },
-            result = &mut copy => match is_reply(&result) {
-                true => (other.clone(), result),
-                false => (target.clone(), first.await),
+            result = &mut copy => if is_reply(&result) {
+                (other.clone(), result)
+            } else {
+                (target.clone(), first.await)
             },
         }
     }

@@ -348,10 +348,8 @@ impl Client {
         };
         let spec =
             RequestSpec { destination: Destination::Internal(key), build: &build, fresh: false, read: None };
-        let reply = match has_effect(&what) {
-            true => self.send_idempotent(spec).await?,
-            false => self.send_read(spec).await?,
-        };
+        let reply =
+            if has_effect(&what) { self.send_idempotent(spec).await? } else { self.send_read(spec).await? };
         match reply {
             Reply::Saga(reply) => reply.what.ok_or_else(unexpected_reply_kind),
             other => Err(unexpected_reply(&other)),

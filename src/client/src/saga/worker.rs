@@ -236,9 +236,10 @@ impl RunningWorker {
                         let polls = || {
                             let shard_key = shard_key.clone();
                             AbortOnDropHandle::new(tokio::spawn(async move {
-                                match shard_key.is_empty() {
-                                    true => this.poll_all_shards_loop(stopping).await,
-                                    false => this.poll_shard_loop(shard_key, stopping).await,
+                                if shard_key.is_empty() {
+                                    this.poll_all_shards_loop(stopping).await
+                                } else {
+                                    this.poll_shard_loop(shard_key, stopping).await
                                 }
                             }))
                         };

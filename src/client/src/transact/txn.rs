@@ -76,11 +76,8 @@ impl Txn {
         let needs_read = |own: &Option<BufferedWrite>| own.as_ref().is_none_or(BufferedWrite::needs_base);
         let to_read: Vec<Bytes> =
             keys.iter().zip(&own).filter(|(_, own)| needs_read(own)).map(|(key, _)| key.clone()).collect();
-        let mut found = match to_read.is_empty() {
-            true => Vec::new(),
-            false => self.inner.read(&to_read).await?,
-        }
-        .into_iter();
+        let mut found =
+            if to_read.is_empty() { Vec::new() } else { self.inner.read(&to_read).await? }.into_iter();
         self.inner.buffer.lock().record_reads(&to_read)?;
         let show = |(key, own): (&Bytes, &Option<BufferedWrite>)| {
             let base = if needs_read(own) { found.next().flatten() } else { None };

@@ -37,9 +37,10 @@ pub async fn register(
     let mut peers = member.host().peers().all();
     peers.push(member.record().clone());
     if member.host().group(ShardId::SYSTEM).is_none() {
-        return match forwarded {
-            true => Err(Error::unavailable("this node has no replica of the node registry")),
-            false => pass_on(connector, member, &joining).await,
+        return if forwarded {
+            Err(Error::unavailable("this node has no replica of the node registry"))
+        } else {
+            pass_on(connector, member, &joining).await
         };
     }
     check_address(member, &peers, &joining)?;

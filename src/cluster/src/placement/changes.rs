@@ -97,9 +97,10 @@ impl ReplicaChanges {
         let load = self.loads.of(replica);
         let mut hot = self.hot.lock();
         hot.retain(|_, noticed| noticed.elapsed() < HOT_PAUSE);
-        match hot.contains_key(&replica.group().id()) {
-            true => ShardLoad { busy_percent: 0, reads_per_s: 0, ..load },
-            false => load,
+        if hot.contains_key(&replica.group().id()) {
+            ShardLoad { busy_percent: 0, reads_per_s: 0, ..load }
+        } else {
+            load
         }
     }
 
@@ -302,12 +303,13 @@ async fn change_replicas(
 /// Checks that the shard is not frozen. The left neighbour absorbs a frozen shard only if both have the same
 /// replicas, so these must not change. Only a leader that has applied all earlier entries can check this.
 fn check_unfrozen(group: &Group) -> Result<()> {
-    match group.leadership().token().is_some() && group.state().frozen.is_none() {
-        true => Ok(()),
-        false => Err(Error::unavailable(format!(
+    if group.leadership().token().is_some() && group.state().frozen.is_none() {
+        Ok(())
+    } else {
+        Err(Error::unavailable(format!(
             "can't change the replicas of shard {} now: it is being merged, or another node leads it",
             group.id()
-        ))),
+        )))
     }
 }
 

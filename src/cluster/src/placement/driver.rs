@@ -251,8 +251,12 @@ impl PlacementDriver {
         }
         let update = |old: Option<PlacementRecord>, now| {
             let mut record = old.unwrap_or_default();
-            decisions.iter().for_each(|decision| record.add_event(PlacementEvent::new(now, decision)));
-            replaced.iter().for_each(|node| record.set_state(*node, OperatorState::Lost));
+            for decision in decisions {
+                record.add_event(PlacementEvent::new(now, decision));
+            }
+            for node in &replaced {
+                record.set_state(*node, OperatorState::Lost);
+            }
             // Check the states again, because an operator may have activated one of these nodes after the
             // survey.
             for node in &empty {
@@ -356,9 +360,10 @@ impl PlacementDriver {
             down_ms: down_ms(node.id),
             store_bytes: reports.get(&node.id).map_or(0, |report| report.store_bytes),
             capacity_bytes: reports.get(&node.id).and_then(|report| report.capacity_bytes),
-            oracle_round_trip_ms: match node.id == member.record().id {
-                true => Some(0),
-                false => member.clocks().round_trips().of_peer(node.id).map(|trip| trip.as_millis() as u64),
+            oracle_round_trip_ms: if node.id == member.record().id {
+                Some(0)
+            } else {
+                member.clocks().round_trips().of_peer(node.id).map(|trip| trip.as_millis() as u64)
             },
         };
         nodes.iter().map(of).collect()

@@ -306,9 +306,10 @@ pub async fn answer_find_merge(member: &Arc<Member>, body: &[u8]) -> Result<Byte
         let state = group.state();
         if touches(&state) {
             let is_boundary = state.descriptor.range.end.as_ref() == Some(&start);
-            let outcome = match is_boundary && state.end_since <= existed_at {
-                true => MergeOutcome::Separate,
-                false => MergeOutcome::Absorbed,
+            let outcome = if is_boundary && state.end_since <= existed_at {
+                MergeOutcome::Separate
+            } else {
+                MergeOutcome::Absorbed
             };
             return Ok(codec::encode(&outcome).into());
         }

@@ -270,9 +270,10 @@ fn check_name(kind: &str, name: &str) -> Result<()> {
 }
 
 fn check_new<T>(kind: &str, name: &str, existing: &BTreeMap<String, T>) -> Result<()> {
-    match existing.contains_key(name) {
-        true => Err(Error::invalid(format!("{kind} {name} already exists, and was not changed"))),
-        false => Ok(()),
+    if existing.contains_key(name) {
+        Err(Error::invalid(format!("{kind} {name} already exists, and was not changed")))
+    } else {
+        Ok(())
     }
 }
 

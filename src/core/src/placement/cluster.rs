@@ -86,9 +86,10 @@ impl<'a> ClusterView<'a> {
     /// failures than three.
     pub(super) fn needed_replicas(&self, shard: &PlacementShard) -> usize {
         let (actual, wanted) = (shard.voters.len(), self.wanted_replicas());
-        match actual < wanted && actual.is_multiple_of(2) {
-            true => actual.saturating_sub(1),
-            false => actual.min(wanted),
+        if actual < wanted && actual.is_multiple_of(2) {
+            actual.saturating_sub(1)
+        } else {
+            actual.min(wanted)
         }
     }
 

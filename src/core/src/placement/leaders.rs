@@ -98,9 +98,10 @@ pub(super) fn balance_load<'a>(
             let led = movable.iter().copied().filter(move |shard| shard.leader == Some(leader));
             led.filter(move |shard| successors(cluster, shard).any(|id| id == next))
         };
-        let exchanged = match cluster.leaders(from) > cluster.leaders(to) {
-            true => None,
-            false => Some(possible(to, from).min_by_key(|shard| rate(shard))?),
+        let exchanged = if cluster.leaders(from) > cluster.leaders(to) {
+            None
+        } else {
+            Some(possible(to, from).min_by_key(|shard| rate(shard))?)
         };
         // Ideally, half of the gap moves. Require that the gap shrinks at least by half.
         let gap = from_per_s - to_per_s;

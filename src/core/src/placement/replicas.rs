@@ -94,9 +94,10 @@ fn replace(
     if let Some(add) = cluster.best_candidate(shard, Some(node)) {
         return Some(ReplicaChange { add: Some(add), ..removal });
     }
-    let is_better = match is_decommissioning(&reason) {
-        true => cluster.needed_replicas(shard) < shard.voters.len(),
-        false => is_better_without_dead(cluster, shard),
+    let is_better = if is_decommissioning(&reason) {
+        cluster.needed_replicas(shard) < shard.voters.len()
+    } else {
+        is_better_without_dead(cluster, shard)
     };
     is_better.then_some(removal)
 }

@@ -245,11 +245,12 @@ impl CatalogueEntry {
     }
 
     fn check_not_dropped(&self) -> Result<()> {
-        match self.dropped {
-            false => Ok(()),
-            true => Err(Error::invalid(
+        if self.dropped {
+            Err(Error::invalid(
                 "the index was dropped and its rows are being deleted: create it again once that is done",
-            )),
+            ))
+        } else {
+            Ok(())
         }
     }
 

@@ -312,9 +312,10 @@ impl Step {
     /// Sets the name of the handler. Default: the step's name.
     #[must_use]
     pub fn handler(mut self, handler: impl Into<String>) -> Self {
-        match self.txn.is_some() {
-            true => self.txn = Some(handler.into()),
-            false => self.activity = Some(handler.into()),
+        if self.txn.is_some() {
+            self.txn = Some(handler.into())
+        } else {
+            self.activity = Some(handler.into())
         }
         self
     }

@@ -142,9 +142,10 @@ mod tests {
             ranges.iter().enumerate().for_each(|(id, (range, _))| index.insert(id, range));
             let (mut expected, mut found) = (Vec::new(), Vec::new());
             for (id, (range, is_kept)) in ranges.iter().enumerate() {
-                match is_kept {
-                    true => expected.extend(keys.iter().any(|key| range.contains(key)).then_some(id)),
-                    false => index.remove(id, range),
+                if is_kept {
+                    expected.extend(keys.iter().any(|key| range.contains(key)).then_some(id))
+                } else {
+                    index.remove(id, range)
                 }
             }
             index.search(&Vec::from_iter(keys), |key| key, |id| found.push(id));

@@ -50,9 +50,10 @@ impl<'a> RangeCollector<'a> {
     pub fn max_needed(&self) -> Option<usize> {
         // Without a sort order, etcd sorts only the first `limit + 1` keys.
         let needs_only_first = self.is_in_key_order() || self.request.sort_order() == SortOrder::None;
-        match self.request.count_only {
-            true => Some(0),
-            false => self.limit().checked_add(1).filter(|_| needs_only_first && !self.has_filter()),
+        if self.request.count_only {
+            Some(0)
+        } else {
+            self.limit().checked_add(1).filter(|_| needs_only_first && !self.has_filter())
         }
     }
 

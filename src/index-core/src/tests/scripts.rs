@@ -96,9 +96,10 @@ fn show_page(page: &Page) -> String {
                 let fields = Value::from(entry.fields.clone());
                 let measure =
                     entry.measure.as_ref().map_or(String::new(), |measure| format!(" measure {measure}"));
-                let covering = match entry.covering.is_empty() {
-                    true => String::new(),
-                    false => format!(" covering {}", Value::from(entry.covering.clone())),
+                let covering = if entry.covering.is_empty() {
+                    String::new()
+                } else {
+                    format!(" covering {}", Value::from(entry.covering.clone()))
                 };
                 format!("{} {fields}{measure}{covering}", testing::show(&entry.key))
             }
@@ -120,9 +121,10 @@ impl Script {
     /// index, unless a batch is open.
     fn write(&mut self, args: &mut ArgumentConsumer<'_>, is_put: bool) -> ScriptResult<String> {
         let key = testing::bytes(args.next_pos().ok_or("no key")?);
-        let value = match is_put {
-            true => Some(Bytes::copy_from_slice(args.next_pos().ok_or("no value")?.as_bytes())),
-            false => None,
+        let value = if is_put {
+            Some(Bytes::copy_from_slice(args.next_pos().ok_or("no value")?.as_bytes()))
+        } else {
+            None
         };
         if let Some(mut batch) = self.batch.take() {
             self.store()?.write(&key, value, &mut batch)?;

@@ -29,9 +29,10 @@ fn may_read_keys(permissions: &Permissions, consumer: &v1::ConsumerRecord) -> bo
     let allows = |range: &v1::KeyRange| {
         permissions.allows_range(Read, &KeyRange::new(range.start.clone(), range.end.clone()))
     };
-    match consumer.ranges.is_empty() {
-        true => permissions.allows_range(Read, &KeyRange::all()),
-        false => consumer.ranges.iter().all(allows),
+    if consumer.ranges.is_empty() {
+        permissions.allows_range(Read, &KeyRange::all())
+    } else {
+        consumer.ranges.iter().all(allows)
     }
 }
 

@@ -136,9 +136,10 @@ impl Passwords {
             failures.lock().record(addr, &user, is_correct, Instant::now());
             is_correct
         };
-        match run_blocking(turn, verify).await? {
-            true => Ok(()),
-            false => Err(Error::denied("the user name or the password is wrong")),
+        if run_blocking(turn, verify).await? {
+            Ok(())
+        } else {
+            Err(Error::denied("the user name or the password is wrong"))
         }
     }
 

@@ -167,10 +167,8 @@ impl Consumers<'_> {
     async fn open(&self, open: v1::OpenConsumer) -> Result<v1::ConsumerRecord> {
         let v1::OpenConsumer { name, ranges, reset, start, opening } = open;
         validate::name("a consumer", &name)?;
-        let ranges = match ranges.is_empty() {
-            true => Vec::new(),
-            false => convert::subscribed_ranges(ranges, Vec::new())?,
-        };
+        let ranges =
+            if ranges.is_empty() { Vec::new() } else { convert::subscribed_ranges(ranges, Vec::new())? };
         let size_bytes = |range: &KeyRange| range.start.len() + range.end.as_ref().map_or(0, Bytes::len);
         let range_bytes: usize = ranges.iter().map(size_bytes).sum();
         if range_bytes > MAX_RANGE_BYTES || opening.len() > MAX_OPENING_BYTES {
@@ -263,12 +261,13 @@ fn record_of(name: &str) -> String {
 /// can construct one.
 fn check_not_future(cursor: &Cursor, now: Timestamp) -> Result<()> {
     let (ts, _, _) = position(cursor.state());
-    match ts <= now {
-        true => Ok(()),
-        false => Err(Error::invalid(format!(
+    if ts <= now {
+        Ok(())
+    } else {
+        Err(Error::invalid(format!(
             "the cursor is in the future: its timestamp is {ts}, but the newest one is {now}. Use a cursor \
              from an event"
-        ))),
+        )))
     }
 }
 

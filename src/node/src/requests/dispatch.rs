@@ -334,9 +334,10 @@ impl Dispatcher {
             let _guard = self.node.in_flight.begin_wait()?;
             let remaining = deadline.saturating_duration_since(Instant::now());
             let timeout = Duration::from_millis(query.wait_ms).min(remaining);
-            let content = match query.new_changes {
-                true => WaitContent::Changes { before_images: query.before_images },
-                false => WaitContent::Timestamp,
+            let content = if query.new_changes {
+                WaitContent::Changes { before_images: query.before_images }
+            } else {
+                WaitContent::Timestamp
             };
             let waited = replica.wait_for_changes(&range, query.after, content, timeout).await?;
             reply.through_ts = waited.page.through.0;

@@ -54,11 +54,12 @@ pub async fn commit(router: &TxnRouter, commit: TxnCommit, deadline: Instant) ->
         Some(_) => true,
         None => false,
     };
-    let shards = router.shard_ranges(&spans(&commit)).await.map_err(|error| match was_sent {
-        true => Error::undetermined(format!(
+    let shards = router.shard_ranges(&spans(&commit)).await.map_err(|error| if was_sent {
+        Error::undetermined(format!(
             "the transaction may have been committed, and a retry has failed ({error}); send the same commit again"
-        )),
-        false => error,
+        ))
+    } else {
+        error
     })?;
     Box::pin(run_coordinator(router, commit, &shards, (call, permit), (give_up, deadline), span)).await
 }

@@ -61,7 +61,9 @@ pub async fn ask_followers(env: Arc<Env>, groups: Vec<PreparingGroup>) {
             }
         };
         let mut table = env.hibernation.table();
-        agreed.iter().for_each(|shard| table.add_follower(*shard, node));
+        for shard in &agreed {
+            table.add_follower(*shard, node);
+        }
         (node, agreed)
     };
     let agreed: HashMap<NodeId, HashSet<ShardId>> =

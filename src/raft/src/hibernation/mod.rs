@@ -183,9 +183,10 @@ pub(super) fn answer(registry: &GroupRegistry, env: &Env, from: NodeId, body: &[
         }
         HibernationRequest::Heartbeat(digest) => {
             let table = env.hibernation.table();
-            match table.followed_digest(from) == digest {
-                true => HibernationReply::Ok,
-                false => HibernationReply::Different(table.followed(from)),
+            if table.followed_digest(from) == digest {
+                HibernationReply::Ok
+            } else {
+                HibernationReply::Different(table.followed(from))
             }
         }
         HibernationRequest::Wake(shards) => {

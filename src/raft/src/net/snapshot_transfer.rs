@@ -92,9 +92,10 @@ impl Drop for KeptLogGuard<'_> {
         let is_own =
             |log: &KeptLog| log.group == self.group && log.after == self.after && log.until.is_none();
         let Some(position) = logs.iter().position(is_own) else { return };
-        match self.installed {
-            true => logs[position].until = Some(Instant::now() + KEEP_LOG_AFTER),
-            false => drop(logs.swap_remove(position)),
+        if self.installed {
+            logs[position].until = Some(Instant::now() + KEEP_LOG_AFTER)
+        } else {
+            drop(logs.swap_remove(position))
         }
     }
 }

@@ -120,7 +120,9 @@ mod tests {
     fn copies(stored: &[ShardState], (term, ts): (u64, u64), operation: Operation) -> Vec<RangeCopy> {
         let (engine, mut batch, segments) =
             (MemoryEngine::new(), WriteBatch::new(), MemorySegments::default());
-        stored.iter().for_each(|state| put_group(&mut batch, state.clone()));
+        for state in stored {
+            put_group(&mut batch, state.clone());
+        }
         engine.write(batch, Durability::Synced).unwrap();
         SegmentLog::create(&segments).unwrap();
         let (log, view, group) =

@@ -209,9 +209,10 @@ impl SegmentLog {
             if oldest > last || self.index.read().used_bytes(oldest) > max_copied_bytes {
                 return Ok(());
             }
-            let step = match oldest == tail.number {
-                true => self.start_segment(&mut tail).map(|()| true),
-                false => self.clean(&mut tail, 0),
+            let step = if oldest == tail.number {
+                self.start_segment(&mut tail).map(|()| true)
+            } else {
+                self.clean(&mut tail, 0)
             };
             if !step.inspect_err(|error| tail.failed = Some(error.clone()))? {
                 return Ok(());

@@ -171,7 +171,9 @@ impl SequencerTask {
         }
         self.pacing = BatchPacing::new(self.round_trips.of_majority(&self.group.state().descriptor.replicas));
         let mut touched = TouchedKeys::default();
-        commands.iter().for_each(|command| touched.add(&command.operation));
+        for command in &commands {
+            touched.add(&command.operation);
+        }
         let mut ticket = self.barrier.open(touched);
         let first = match self.timestamps.take(commands.len() as u64).await {
             Ok(first) => first,

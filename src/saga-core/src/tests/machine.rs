@@ -123,9 +123,10 @@ impl Machine {
                     let cancels = |entry: &crate::OutboxEntry| {
                         entry.message == crate::SagaMessage::CancelChild { token }
                     };
-                    let outcome = match self.state.outbox.iter().any(cancels) {
-                        true => crate::SagaOutcome::Cancelled,
-                        false => crate::SagaOutcome::Completed,
+                    let outcome = if self.state.outbox.iter().any(cancels) {
+                        crate::SagaOutcome::Cancelled
+                    } else {
+                        crate::SagaOutcome::Completed
                     };
                     let created_ms = self.state.created_ms;
                     return now(SagaEvent::ChildClosed { token, created_ms, outcome, output: "".into() });

@@ -54,10 +54,8 @@ fn all_events(machine: &Machine) -> Vec<(String, u64, SagaEvent)> {
     let mut events = Vec::new();
     let mut add = |name: String, event: SagaEvent| events.push((name, now_ms, event));
     let nowhere = TaskRef { step: 99, kind: TaskKind::Action };
-    let name_of = |at: TaskRef| match at == nowhere {
-        true => "nowhere".to_owned(),
-        false => notation::show_task(definition, at),
-    };
+    let name_of =
+        |at: TaskRef| if at == nowhere { "nowhere".to_owned() } else { notation::show_task(definition, at) };
     let exists = |at: &TaskRef| at.kind == TaskKind::Action || task_definition(definition, *at).is_some();
     let tasks: Vec<TaskRef> = machine.tasks().filter(exists).chain([nowhere]).collect();
     for task in &tasks {

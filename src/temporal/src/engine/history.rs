@@ -87,11 +87,10 @@ impl WorkflowEngine {
                 break;
             }
         }
-        match events.first().is_some_and(|first| first.event_id == from) {
-            true => Ok(events),
-            false => {
-                Err(ApiError::not_found("Workflow execution history not found: the run is being deleted."))
-            }
+        if events.first().is_some_and(|first| first.event_id == from) {
+            Ok(events)
+        } else {
+            Err(ApiError::not_found("Workflow execution history not found: the run is being deleted."))
         }
     }
 

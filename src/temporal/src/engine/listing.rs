@@ -47,9 +47,10 @@ async fn visit_rows(
 ) -> Result<bool> {
     let began = Instant::now();
     for (key, row) in rows {
-        let continues = match is_slow || began.elapsed() > MAX_INLINE_TIME {
-            true => EVALUATIONS.run(|| visit(key, row)).await?,
-            false => visit(key, row)?,
+        let continues = if is_slow || began.elapsed() > MAX_INLINE_TIME {
+            EVALUATIONS.run(|| visit(key, row)).await?
+        } else {
+            visit(key, row)?
         };
         if !continues {
             return Ok(false);

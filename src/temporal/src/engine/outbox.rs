@@ -44,9 +44,9 @@ impl WorkflowEngine {
             return Err(error);
         }
         let confirmed = self.change(name, |transition| {
-            receipts
-                .iter()
-                .for_each(|(index, receipt)| transition.confirm(batch[*index].0, &batch[*index].1, receipt));
+            for (index, receipt) in &receipts {
+                transition.confirm(batch[*index].0, &batch[*index].1, receipt);
+            }
             Ok(())
         });
         confirmed.await.map(drop)

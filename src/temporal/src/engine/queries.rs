@@ -132,9 +132,10 @@ impl WorkflowEngine {
                 None => break,
             }
         }
-        match self.workers.list(&normal_queue_of(run)).is_empty() {
-            true => Err(ApiError::precondition("no poller seen for task queue recently, worker may be down")),
-            false => Err(timed_out()),
+        if self.workers.list(&normal_queue_of(run)).is_empty() {
+            Err(ApiError::precondition("no poller seen for task queue recently, worker may be down"))
+        } else {
+            Err(timed_out())
         }
     }
 

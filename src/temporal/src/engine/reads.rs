@@ -50,11 +50,10 @@ impl WorkflowEngine {
 
     /// Corrects the error for a run that is not the latest one: if the run exists, it has already completed.
     pub(super) async fn explain(&self, name: &ObjectName, run_id: &str, error: ApiError) -> ApiError {
-        match error == ApiError::no_run(name, run_id) {
-            true => {
-                self.earlier_run(name, run_id).await.map_or_else(|error| error, |_| ApiError::completed())
-            }
-            false => error,
+        if error == ApiError::no_run(name, run_id) {
+            self.earlier_run(name, run_id).await.map_or_else(|error| error, |_| ApiError::completed())
+        } else {
+            error
         }
     }
 
@@ -85,12 +84,10 @@ impl WorkflowEngine {
             .find_run(name, cursor.as_ref().map_or(run_id_in(&request.execution), |it| &it.run_id))
             .await?;
         let cursor = cursor.unwrap_or_else(|| {
-            let (last_id, unrecorded) = match request.wait_new_event {
-                true => (None, Vec::new()),
-                false => (
-                    Some(run.run.last_event_id),
-                    run.run.unrecorded_events().into_iter().map(Proto).collect(),
-                ),
+            let (last_id, unrecorded) = if request.wait_new_event {
+                (None, Vec::new())
+            } else {
+                (Some(run.run.last_event_id), run.run.unrecorded_events().into_iter().map(Proto).collect())
             };
             HistoryCursor { run_id: run.run.id.clone(), next_id: 1, last_id, unrecorded }
         });

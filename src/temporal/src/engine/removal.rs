@@ -42,9 +42,12 @@ impl WorkflowEngine {
                 )))
             })
             .await?;
-            let reset = self.change(name, |transition| match transition.workflow().run().id == latest_id {
-                true => transition.reset(request, &base.run, &events),
-                false => Ok(None),
+            let reset = self.change(name, |transition| {
+                if transition.workflow().run().id == latest_id {
+                    transition.reset(request, &base.run, &events)
+                } else {
+                    Ok(None)
+                }
             });
             // Otherwise, another run has begun, or the base run has received a signal or an update in the meantime.
             if let (Some(run_id), _) = reset.await? {

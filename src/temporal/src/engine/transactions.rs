@@ -20,12 +20,13 @@ impl WorkflowEngine {
         };
         // The operations may be valid by now. For example, the activity may have started after the transaction.
         let (_, heads) = self.store.read(&head_keys(name), ReadAt::Latest).await?;
-        match heads.into_iter().flatten().next().map(|head| head.commit_ts) == stored.stored_ts {
-            true => Err(error),
-            false => Err(ApiError::new(
+        if heads.into_iter().flatten().next().map(|head| head.commit_ts) == stored.stored_ts {
+            Err(error)
+        } else {
+            Err(ApiError::new(
                 ApiCode::Aborted,
                 format!("the workflow {:?} has changed since the transaction's start", name.id),
-            )),
+            ))
         }
     }
 

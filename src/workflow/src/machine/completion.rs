@@ -86,12 +86,11 @@ impl WorkflowTransition<'_> {
     ) -> Result<RespondWorkflowTaskCompletedResponse, BadCommand> {
         let mut response = RespondWorkflowTaskCompletedResponse::default();
         let run_number = self.workflow.head.runs;
-        let task_id = match self.can_drop(task, request) {
-            true => {
-                response.reset_history_event_id = self.run().previous_started_id;
-                0
-            }
-            false => self.record_completion(task, start, request),
+        let task_id = if self.can_drop(task, request) {
+            response.reset_history_event_id = self.run().previous_started_id;
+            0
+        } else {
+            self.record_completion(task, start, request)
         };
         let run = self.run_mut();
         (run.task, run.failed_tasks, run.sticky) = (None, 0, sticky_queue(request));

@@ -70,9 +70,10 @@ impl WorkflowTransition<'_> {
     fn check_sender(&self, from: &ParentRun, child_only: bool) -> ApiResult<()> {
         let is_parent =
             self.run().parent.as_ref().is_some_and(|parent| parent.workflow_id == from.workflow_id);
-        match from.workflow_id == self.workflow.name.id || (child_only && !is_parent) {
-            true => Err(ApiError::not_found("workflow execution not found")),
-            false => Ok(()),
+        if from.workflow_id == self.workflow.name.id || (child_only && !is_parent) {
+            Err(ApiError::not_found("workflow execution not found"))
+        } else {
+            Ok(())
         }
     }
 

@@ -67,15 +67,18 @@ impl WorkflowTransition<'_> {
             let (reason, identity) = (request.reason.clone(), "history-resetter".to_owned());
             let terminated =
                 history::WorkflowExecutionTerminatedEventAttributes { reason, identity, details: None };
-            match self.run().first_id == base.first_id {
+            if self.run().first_id == base.first_id {
                 // The new run takes over the parent, and the children that have started before the reset point.
-                true => self.end_run(Status::Terminated, self.event(terminated), &started_children(kept)),
-                false => self.close(Status::Terminated, self.event(terminated), None),
+                self.end_run(Status::Terminated, self.event(terminated), &started_children(kept))
+            } else {
+                self.close(Status::Terminated, self.event(terminated), None)
             }
         }
         let new_run_id = reset_run_id(&self.workflow.name, request);
         self.replace_run(new_run_id.clone(), self.run().request_id.clone());
-        kept.iter().for_each(|event| _ = self.append(event.clone()));
+        for event in kept {
+            self.append(event.clone());
+        }
         self.restart_clocks(&request.request_id);
         let started_event_id = started_id.unwrap_or_else(|| {
             let (identity, request_id) = (SERVER_IDENTITY.to_owned(), "emptyUuid".to_owned());

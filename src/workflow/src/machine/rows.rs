@@ -67,9 +67,10 @@ impl WorkflowHead {
 
 impl WorkflowRun {
     pub(super) fn listing_key(&self, name: &ObjectName) -> Bytes {
-        match self.is_running() {
-            true => name.listing_key(&self.id, false, self.started_ms),
-            false => name.listing_key(&self.id, true, self.closed_ms),
+        if self.is_running() {
+            name.listing_key(&self.id, false, self.started_ms)
+        } else {
+            name.listing_key(&self.id, true, self.closed_ms)
         }
     }
 }
@@ -89,9 +90,10 @@ impl Workflow {
 
     /// Returns the key under which the head belongs, or `None` if nothing has to be stored.
     pub(super) fn head_key(&self) -> Option<Bytes> {
-        match self.is_open() {
-            true => Some(self.name.key(WORKFLOW_OPEN)),
-            false => (!self.run().id.is_empty()).then(|| self.name.key(WORKFLOW_CLOSED)),
+        if self.is_open() {
+            Some(self.name.key(WORKFLOW_OPEN))
+        } else {
+            (!self.run().id.is_empty()).then(|| self.name.key(WORKFLOW_CLOSED))
         }
     }
 

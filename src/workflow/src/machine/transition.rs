@@ -103,9 +103,10 @@ impl WorkflowTransition<'_> {
         if !run.is_running() {
             return Err(ApiError::completed());
         }
-        match first_run_id.is_empty() || first_run_id == run.first_id {
-            true => Ok(()),
-            false => Err(ApiError::not_found("workflow execution not found")),
+        if first_run_id.is_empty() || first_run_id == run.first_id {
+            Ok(())
+        } else {
+            Err(ApiError::not_found("workflow execution not found"))
         }
     }
 

@@ -125,9 +125,10 @@ impl ScheduleRecord {
             (SCHEDULED_BY_ID.to_owned(), attribute_payload(IndexedValueType::Keyword, &*self.name.id)),
             (SCHEDULED_START_TIME.to_owned(), nominal_time),
         ]);
-        let reuse_policy = match start.action.is_manual {
-            true => WorkflowIdReusePolicy::AllowDuplicate,
-            false => WorkflowIdReusePolicy::RejectDuplicate,
+        let reuse_policy = if start.action.is_manual {
+            WorkflowIdReusePolicy::AllowDuplicate
+        } else {
+            WorkflowIdReusePolicy::RejectDuplicate
         };
         service::StartWorkflowExecutionRequest {
             namespace: self.name.namespace.clone(),

@@ -136,7 +136,9 @@ fn only_rows_that_can_match_are_read() {
 #[test]
 fn counts_are_grouped_only_on_request() {
     let mut counts = RunCounts::default();
-    runs().iter().for_each(|run| counts.add(run));
+    for run in &runs() {
+        counts.add(run);
+    }
     assert!(counts.response(&query("").unwrap()).groups.is_empty());
     let response = counts.response(&query("group by ExecutionStatus").unwrap());
     let groups: Vec<_> =

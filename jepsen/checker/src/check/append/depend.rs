@@ -134,7 +134,9 @@ impl ListGraphBuilder<'_> {
                 if let Some(from) = from {
                     self.graph.add(from, to, DependencyKind::Ww, why);
                 }
-                readers.iter().for_each(|reader| self.graph.add(*reader, to, DependencyKind::Rw, why));
+                for reader in &readers {
+                    self.graph.add(*reader, to, DependencyKind::Rw, why);
+                }
             }
         }
         true

@@ -82,9 +82,10 @@ impl<'a> SubscriberStream<'a> {
             });
         }
         if let Some(first) = self.transactions.get(&delivered.at) {
-            let (anomaly, why) = match first.changes == delivered.changes {
-                true => (DUPLICATE, "The transaction was delivered twice."),
-                false => (TORN, "The transaction was delivered in parts."),
+            let (anomaly, why) = if first.changes == delivered.changes {
+                (DUPLICATE, "The transaction was delivered twice.")
+            } else {
+                (TORN, "The transaction was delivered in parts.")
             };
             findings.anomaly(anomaly, || {
                 let text = format!("{}\n{}\n{why}", first.text(name), delivered.text(name));

@@ -69,7 +69,9 @@ pub(crate) fn find_cycles(graph: &Graph, max_search: u64) -> (Vec<Vec<CycleEdge>
             if members.iter().any(|node| reported[*node as usize]) {
                 continue;
             }
-            members.iter().for_each(|node| finder.component[*node as usize] = number);
+            for node in members.iter() {
+                finder.component[*node as usize] = number;
+            }
             if let Some(cycle) = finder.shortest(&members, kind) {
                 members
                     .iter()

@@ -140,9 +140,10 @@ fn explain(
         format!("{name}: {}, {}", shown(expected), shown(answered.found))
     };
     let shown: Vec<String> = names.iter().take(MAX_SHOWN).map(one).collect();
-    let what = match shown.is_empty() {
-        true => format!("the same results in a different order: {}", show::results(expected)),
-        false => format!("different results (expected, returned): {}", shown.join("; ")),
+    let what = if shown.is_empty() {
+        format!("the same results in a different order: {}", show::results(expected))
+    } else {
+        format!("different results (expected, returned): {}", shown.join("; "))
     };
     text += &format!("\nThe rows at watermark {} give {what}.", answered.watermark);
     if let (Some((at, commit)), Some(at_least)) = (missed, answered.query.at_least) {

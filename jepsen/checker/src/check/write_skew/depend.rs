@@ -156,8 +156,12 @@ impl RegisterGraphBuilder<'_> {
                     return false;
                 }
                 let why = DependencyInfo { key, from: before.last, to: Some(value) };
-                writer.iter().for_each(|writer| self.graph.add(*writer, head, DependencyKind::Ww, why));
-                readers.iter().for_each(|reader| self.graph.add(*reader, head, DependencyKind::Rw, why));
+                if let Some(writer) = &writer {
+                    self.graph.add(*writer, head, DependencyKind::Ww, why);
+                }
+                for reader in readers {
+                    self.graph.add(*reader, head, DependencyKind::Rw, why);
+                }
             }
         }
         true

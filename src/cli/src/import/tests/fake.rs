@@ -77,7 +77,9 @@ impl Store {
     pub(super) fn deliver_delayed_attempts(&self) {
         let mut state = self.0.lock();
         let delayed = std::mem::take(&mut state.delayed);
-        delayed.iter().for_each(|write| state.apply(write));
+        for write in &delayed {
+            state.apply(write);
+        }
     }
 }
 

@@ -243,7 +243,9 @@ fn a_long_range_is_searched_outside_of_the_evaluator_and_no_change_is_missed() {
         leader.run(commit(Vec::new(), fill));
         let mut command =
             leader.command(commit(vec![KeyRange::prefix("k")], vec![TxnWrite::Delete { key: "z".into() }]));
-        changed_before.iter().for_each(|key| drop(leader.run(put(key.clone(), "new"))));
+        if let Some(key) = &changed_before {
+            drop(leader.run(put(key.clone(), "new")));
+        }
         let first = leader.evaluate(&command);
         assert_eq!(first.results, [CommandResult::NeedsSearch]);
         assert!(first.read_rows < CommandBudget::LARGEST.range_rows + 10);

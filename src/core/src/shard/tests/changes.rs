@@ -192,9 +192,12 @@ impl ChangelogModel {
 
     fn merge(&mut self, with_right: bool) {
         let range = self.state.descriptor.range.clone();
-        let is_neighbour = |other: &ShardState| match with_right {
-            true => Some(&other.descriptor.range.start) == range.end.as_ref(),
-            false => other.descriptor.range.end.as_ref() == Some(&range.start),
+        let is_neighbour = |other: &ShardState| {
+            if with_right {
+                Some(&other.descriptor.range.start) == range.end.as_ref()
+            } else {
+                other.descriptor.range.end.as_ref() == Some(&range.start)
+            }
         };
         let Some(at) = self.others.iter().position(is_neighbour) else { return };
         let mut left = self.others.swap_remove(at);

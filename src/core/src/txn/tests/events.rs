@@ -180,7 +180,7 @@ proptest! {
         let txn = TxnId { seen_ts: Timestamp(10), unique: 1 };
         let lock = Lock { key: "z".into(), txn, primary: "a".into(), prepare_ts: Timestamp(20) };
         let (mut recovery, mut actions) = Recovery::start(&lock, &shards(&at));
-        events.iter().for_each(|event| recovery.handle(event.clone(), &mut actions));
+        for event in &events { recovery.handle(event.clone(), &mut actions); }
         check_actions(&actions)?;
         let (mut resolver, mut actions) = LockResolver::start(&lock, Timestamp(50));
         let answers = events.iter().filter_map(|event| resolver.handle(event.clone(), &mut actions)).count();

@@ -49,15 +49,12 @@ impl WorkflowWorld {
         self.seed += 1;
         let mut transition = self.workflow.begin(self.now_ms, self.seed);
         let result = operation(&mut transition);
-        let writes = match result.is_ok() {
-            true => {
-                transition.enforce_limits();
-                transition.finish().writes
-            }
-            false => {
-                drop(transition);
-                Vec::new()
-            }
+        let writes = if result.is_ok() {
+            transition.enforce_limits();
+            transition.finish().writes
+        } else {
+            drop(transition);
+            Vec::new()
         };
         let keys: std::collections::BTreeSet<_> = writes.iter().map(TxnWrite::key).collect();
         assert_eq!(keys.len(), writes.len(), "a transaction can write a key only once");
