@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::clock::FakeClock;
 use super::disk::Disk;
-use super::process::{CommandLine, Process};
+use super::process::{CommandLine, HostProcess};
 use super::tools::{HarnessError, Result};
 
 /// The delay before a node is restarted after an unexpected exit.
@@ -49,7 +49,7 @@ pub(super) struct NodeHarness {
 /// The process of a node, and its active faults. Faults that could not be started are not counted.
 #[derive(Default)]
 struct NodeState {
-    process: Option<Process>,
+    process: Option<HostProcess>,
     /// The number of active faults that keep the node down.
     down: u32,
     /// The number of active faults that suspend the process.
@@ -254,7 +254,7 @@ impl NodeHarness {
         // Resume the process, unless another fault suspends it. An error means that the process has just
         // exited, which the next call of `restart_crashed` detects.
         if state.paused == 0 {
-            let _ = state.process.as_ref().map(Process::resume);
+            let _ = state.process.as_ref().map(HostProcess::resume);
         }
         match filled {
             Ok(()) => state.full += 1,
@@ -295,7 +295,7 @@ impl NodeHarness {
         };
         let set = self.clock.as_ref().map_or(Ok(()), |clock| clock.set(0));
         // An error means that the process has just exited. The next call of `restart_crashed` detects this.
-        let _ = state.process.as_ref().map(Process::resume);
+        let _ = state.process.as_ref().map(HostProcess::resume);
         let started = self.start_if_due(&mut state);
         power_restored.and(freed).and(set).and(started)
     }
@@ -308,7 +308,7 @@ impl NodeHarness {
         if state.start_at.is_some_and(|start_at| start_at <= now) {
             self.start_if_due(&mut state)?;
         }
-        let Some(status) = state.process.as_mut().and_then(Process::ended) else { return Ok(()) };
+        let Some(status) = state.process.as_mut().and_then(HostProcess::ended) else { return Ok(()) };
         state.process = None;
         if state.has_stopped_as_requested(status) {
             state.start_at = Some(now);

@@ -30,7 +30,7 @@ pub struct CommandLine {
 }
 
 /// A running process of a node. It is killed when dropped.
-pub struct Process {
+pub struct HostProcess {
     child: Child,
 }
 
@@ -40,7 +40,7 @@ impl CommandLine {
     /// # Errors
     ///
     /// Returns an error if the log cannot be opened or the program cannot be started.
-    pub fn start(&self) -> Result<Process> {
+    pub fn start(&self) -> Result<HostProcess> {
         let log = OpenOptions::new().create(true).append(true).open(&self.log);
         let log = log.context(|| format!("open {}", self.log.display()))?;
         let mut command = Command::new(&self.words[0]);
@@ -57,7 +57,7 @@ impl CommandLine {
         command.stdout(log.try_clone().context(|| "duplicate the log's file handle".into())?).stderr(log);
         let child = command.spawn().context(|| format!("start {}", self.words.join(" ")))?;
         self.manifest.node(child.id());
-        Ok(Process { child })
+        Ok(HostProcess { child })
     }
 
     /// Appends a note to the node's log, such as the start of a fault.
@@ -69,7 +69,7 @@ impl CommandLine {
     }
 }
 
-impl Process {
+impl HostProcess {
     pub fn id(&self) -> u32 {
         self.child.id()
     }
@@ -150,7 +150,7 @@ impl Process {
     }
 }
 
-impl Drop for Process {
+impl Drop for HostProcess {
     fn drop(&mut self) {
         // Errors are ignored, because `drop` can't return them.
         let _ = self.end();

@@ -25,8 +25,8 @@
 //!
 //! - `transport`: one stream from each node to each other node, shared by all groups.
 //! - `network`: openraft's interface to the transport.
-//! - `inbound`: dispatches received frames to the groups.
-//! - `snapshot_transfer`: sends and receives snapshots.
+//! - `inbound` and `registry`: dispatch received frames to the groups.
+//! - `snapshot_transfer` and `snapshot_server`: send and receive snapshots.
 //! - `peers`: the addresses of other nodes.
 //! - `impostors`: copies of nodes, and callers from other clusters.
 //!

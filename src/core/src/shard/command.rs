@@ -256,7 +256,7 @@ pub struct ShardCommand {
     pub operation: Operation,
     /// The work that this attempt may do.
     pub budget: CommandBudget,
-    /// The search of the command's ranges, after [`CommandResult::NeedsSearch`].
+    /// The search of the command's ranges, after [`CommandResult::NeedsSearch`](super::CommandResult::NeedsSearch).
     pub search: Option<Arc<RangeSearch>>,
 }
 

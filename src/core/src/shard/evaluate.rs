@@ -43,9 +43,9 @@ const CHANGELOG_ROW_BYTES: usize = 48;
 pub enum CommandResult {
     /// The command was executed or refused.
     Outcome(Outcome),
-    /// Submit the command again with [`CommandBudget::larger`].
+    /// Submit the command again with [`CommandBudget::larger`](super::CommandBudget::larger).
     NeedsLargerBudget,
-    /// The command's ranges are too long. If it had no [`RangeSearch`], submit it again with one. Otherwise, read
+    /// The command's ranges are too long. If it had no [`RangeSearch`](super::RangeSearch), submit it again with one. Otherwise, read
     /// all pages of the search first. Like an outcome, this result must wait for earlier entries.
     NeedsSearch,
     /// The batch was full. Submit the command again.

@@ -15,7 +15,7 @@
 //! | --- | --- |
 //! | `evaluate`, `apply` | the entry points for the leader, and for all replicas |
 //! | `budget`, `search` | limits for the work of a command, and how commands stay within them |
-//! | `command` | checks the range and the age of a command, and dispatches it |
+//! | `command`, `context` | the checks and the dispatch of a command, and the state that it sees |
 //! | `single`, `counter`, `batch` | commands without a transaction |
 //! | `txn/` | the commands of the commit protocol, locks, transaction records and validation |
 //! | `ranges/` | splitting and merging shards; combining the replicas that have survived the loss of a majority |

@@ -20,7 +20,7 @@ pub struct IndexedEntry {
     pub(super) location: EntryLocation,
 }
 
-/// A change to the index. It corresponds to a [`LogChange`] that has been written.
+/// A change to the index. It corresponds to a [`LogChange`](super::record::LogChange) that has been written.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) enum IndexChange {
     Vote(ShardId, Vote),
