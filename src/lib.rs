@@ -26,6 +26,8 @@
 //! | test your program | [`testing::TestStore`], an in-memory store | `testing`, which needs no RocksDB |
 //! | run the store inside your process | [`Embedded`] | `server` (the default) |
 //!
+//! The cargo features `etcd`, `temporal` and `console` add these parts to a node. They are enabled by default.
+//!
 //! The test store and the embedded store have the same client interface as a cluster. The `kvorum` command
 //! starts nodes and accesses clusters from a shell.
 //!
@@ -61,6 +63,6 @@ mod indexes {}
 #[cfg(all(doctest, feature = "testing"))]
 #[doc = include_str!("../docs/guides/sagas.md")]
 mod sagas {}
-#[cfg(all(doctest, feature = "testing"))]
+#[cfg(all(doctest, feature = "testing", feature = "temporal"))]
 #[doc = include_str!("../docs/guides/temporal.md")]
 mod temporal {}

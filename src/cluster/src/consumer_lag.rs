@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::lifecycle::NodeCore;
 use kvorum_client::ConsumerStatus;
+use kvorum_node::leader_tasks::next_tick;
 use kvorum_node::measurements::{LagHistory, LagSource, now_unix_ms};
 use kvorum_raft::AlignedTimer;
 use kvorum_replica::system_cache::SystemCache;
@@ -22,12 +23,7 @@ pub async fn run(core: Weak<NodeCore>, stopping: CancellationToken) {
     // metrics are set to NaN.
     let mut reported = HashSet::new();
     let has_consumers = SystemCache::default();
-    loop {
-        tokio::select! {
-            () = stopping.cancelled() => return,
-            () = timer.tick() => {}
-        }
-        let Some(core) = core.upgrade() else { return };
+    while let Some(core) = next_tick(&mut timer, &core, &stopping).await {
         let consumers = match consumers(&core, &has_consumers).await {
             Ok(consumers) => consumers,
             Err(error) => {

@@ -5,7 +5,6 @@
 
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
-pub mod etcd_record;
 pub mod identity;
 mod leadership_transfer;
 mod peer_client;
@@ -20,8 +19,6 @@ pub mod placement;
 #[cfg(feature = "rocksdb")]
 pub mod offline;
 pub mod status;
-
-pub mod samples;
 
 mod running_member;
 

@@ -2,23 +2,19 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use futures::future::BoxFuture;
-use prost::Message;
-use tokio::time::Duration;
 use tokio_util::sync::CancellationToken;
 
+use crate::leadership_transfer;
 use crate::maintenance::compaction::Compactor;
 use crate::maintenance::disk_reclaim::{self, DiskReclaimer};
 use crate::maintenance::gc;
 use crate::membership::own_record;
-use crate::placement::{self, Placement};
+use crate::placement::Placement;
 use crate::replica_manager::ReplicaManager;
-use crate::{etcd_record, leadership_transfer, samples};
 use kvorum_client::Dialer;
 use kvorum_core::shard;
 use kvorum_node::access::{self, DelegatedClients, RulesCache};
-use kvorum_node::calls::{self, SystemOperation};
+use kvorum_node::calls;
 use kvorum_node::config::NodeConfig;
 use kvorum_node::disk_monitor::{self, DiskMonitor};
 use kvorum_node::internal_client::InternalClient;
@@ -38,17 +34,14 @@ use kvorum_raft::{
     ELECTION_INTERVAL, Group, Host, HostConfig, SegmentDirectory, StoredVersion, Timing, task,
 };
 use kvorum_replica::clocks;
+use kvorum_replica::peer_call::CallHandlers;
 use kvorum_replica::read_index::{self, ReadIndexes};
 use kvorum_replica::replica::{AddressResolver, ReplicaContext};
 use kvorum_replica::sequencer::RowAllowance;
 use kvorum_replica::timestamps::Timestamps;
 use kvorum_storage::engine::SharedEngine;
 use kvorum_storage::mvcc::GcWatermarks;
-use kvorum_types::{ClusterId, Error, LeaderHint, NodeId, NodeRecord, Result};
-
-/// The time limit for allocating timestamps at the request of another node. After this time, the other node
-/// no longer waits for the reply.
-const ALLOCATE_TIMEOUT: Duration = Duration::from_secs(1);
+use kvorum_types::{ClusterId, LeaderHint, NodeId, NodeRecord, Result};
 
 /// What a member shares with the rest of its node.
 pub struct NodeResources {
@@ -63,7 +56,8 @@ pub struct RunningMember {
     member: Arc<Member>,
     oracle: Arc<OracleClient>,
     replicas: Arc<ReplicaManager>,
-    placement: Placement,
+    placement: Arc<Placement>,
+    rows: Arc<InternalRows>,
     compactor: Arc<Compactor>,
     dispatcher: Arc<Dispatcher>,
     gate: Arc<RequestGate>,
@@ -136,7 +130,8 @@ impl RunningMember {
             member,
             oracle,
             replicas,
-            placement,
+            placement: Arc::new(placement),
+            rows: Arc::new(node.rows.clone()),
             compactor: Compactor::new(engine.clone(), gc_watermarks.clone()),
             dispatcher,
             gate,
@@ -144,7 +139,7 @@ impl RunningMember {
             delegated_clients,
             stopping,
         });
-        running.register_call_handler();
+        running.answer_peer_calls();
         // Measure the disk before the replicas receive entries.
         let monitor =
             if config.in_memory { None } else { Some(DiskMonitor::start(&running.member, config).await) };
@@ -214,70 +209,28 @@ impl RunningMember {
         });
     }
 
-    fn register_call_handler(self: &Arc<Self>) {
-        let member = Arc::downgrade(self);
-        self.member.host().on_call(Arc::new(move |_from, kind, body| -> BoxFuture<'static, Result<Bytes>> {
-            let member = member.clone();
-            Box::pin(async move {
-                let member = member.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))?;
-                member.handle_call(kind, &body).await
-            })
-        }));
-    }
-
-    async fn handle_call(self: &Arc<Self>, kind: u32, body: &[u8]) -> Result<Bytes> {
-        match kind {
-            calls::ALLOCATE_TIMESTAMPS => {
-                let oracle = self
-                    .oracle
-                    .local()
-                    .ok_or_else(|| Error::unavailable("this node has no replica of the system shard"))?;
-                // Limit the time: without a majority, the allocation would never complete.
-                let allocation = oracle.allocate(calls::decode_count(body)?);
-                let first = tokio::time::timeout(ALLOCATE_TIMEOUT, allocation).await;
-                first
-                    .map_err(|_| Error::unavailable("can't raise the timestamp ceiling in time"))?
-                    .map(calls::encode_timestamp)
-            }
-            // Don't forward this request to another node. Otherwise, two nodes without a replica of the
-            // system shard would forward it to each other again and again.
-            calls::GET_MAP if cluster_map::readable_system(&self.member).is_none() => {
-                Err(Error::unavailable("this node has no replica of the system shard"))
-            }
-            calls::GET_MAP => Ok(Bytes::from(cluster_map::read(&self.member).await?.encode_to_vec())),
-            calls::SYSTEM_OPERATION => {
-                let SystemOperation { id, operation } =
-                    kvorum_types::codec::decode(body, "an operation on the system keyspace")?;
-                let outcome = self.member.execute_here(id, operation).await?;
-                Ok(calls::encode_outcome(&outcome))
-            }
-            txn::CALL | txn::WAITING_CALL => txn::answer(self.member.replicas(), body).await,
-            txn::TRACED_CALL | txn::TRACED_WAITING_CALL => {
-                txn::answer_traced(self.member.replicas(), body).await
-            }
-            access::GET_RULES | access::CHANGE_RULES | etcd_record::CALL => {
-                let system = self.node.rows.system()?;
-                let records =
-                    self.node.rows.records(&system, tokio::time::Instant::now() + Duration::from_secs(4));
-                match kind {
-                    etcd_record::CALL => etcd_record::answer(records, body).await,
-                    _ => access::answer(records, kind, body).await,
-                }
-            }
-            disk_monitor::CALL => disk_monitor::answer(&self.member, body),
-            disk_reclaim::CALL => disk_reclaim::answer(&self.member, body).await,
-            clocks::CALL => Ok(self.member.clocks().answer()),
-            history::CALL => history::answer(&self.oracle, body).await,
-            read_index::CALL => reads::answer_read_indexes(self.member.replicas(), body).await,
-            reads::CLOSED_TIMESTAMP_CALL => reads::answer_closed_timestamp_request(&self.member, body).await,
-            samples::CALL => samples::answer(&self.member, &self.node.security, body),
-            kind if placement::is_call(kind) => self.placement.answer(&self.member, kind, body).await,
-            unknown => Err(Error::invalid(format!(
-                "this node (version {}) does not support call {unknown}: upgrade all nodes to the same \
-                 version",
-                self.member.record().version
-            ))),
+    fn answer_peer_calls(&self) {
+        let (mut handlers, member) = (CallHandlers::default(), &self.member);
+        handlers.add(calls::ALLOCATE_TIMESTAMPS, &self.oracle, OracleClient::answer);
+        handlers.add(calls::GET_MAP, member, cluster_map::answer);
+        handlers.add(calls::SYSTEM_OPERATION, member, |member, (id, operation)| async move {
+            member.execute_here(id, operation).await
+        });
+        handlers.add(txn::CALL, member.replicas(), txn::answer);
+        handlers.add(txn::WAITING_CALL, member.replicas(), txn::answer);
+        handlers.add(read_index::CALL, member.replicas(), reads::answer_read_indexes);
+        handlers.add(reads::CLOSED_TIMESTAMP_CALL, member, reads::answer_closed_timestamp_request);
+        handlers.add(access::GET_RULES, &self.rows, access::answer_get);
+        handlers.add(access::CHANGE_RULES, &self.rows, access::answer_change);
+        handlers.add(disk_monitor::CALL, member, disk_monitor::answer);
+        handlers.add(disk_reclaim::CALL, member, disk_reclaim::answer);
+        handlers.add(clocks::CALL, member.clocks(), clocks::PeerClocks::answer);
+        handlers.add(history::CALL, &self.oracle, history::answer);
+        self.placement.add_peer_calls(&mut handlers);
+        for feature in self.dispatcher.features().all() {
+            feature.add_peer_calls(&mut handlers);
         }
+        handlers.install(member.host());
     }
 
     pub fn member(&self) -> &Arc<Member> {

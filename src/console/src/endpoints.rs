@@ -4,9 +4,9 @@ use axum::http::Method;
 use futures::future::BoxFuture;
 use serde::Serialize;
 
-use crate::handlers::{
-    changes, consumers, indexes, keys, overview, problems, sagas, session, shards, workflows,
-};
+#[cfg(feature = "temporal")]
+use crate::handlers::workflows;
+use crate::handlers::{changes, consumers, indexes, keys, overview, problems, sagas, session, shards};
 use crate::request::ApiRequest;
 use kvorum_gateway::CallRoute;
 use kvorum_types::{Error, Result};
@@ -25,8 +25,8 @@ fn to_json(reply: impl Serialize) -> Result<Vec<u8>> {
 }
 
 macro_rules! endpoints {
-    ($($method:ident $path:literal [$($parameter:literal),*] $route:ident $handler:path;)*) => {
-        &[$(ApiEndpoint {
+    ($($(#[$condition:meta])? $method:ident $path:literal [$($parameter:literal),*] $route:ident $handler:path;)*) => {
+        &[$($(#[$condition])? ApiEndpoint {
             method: Method::$method,
             path: concat!("/api/v1/", $path),
             parameters: &[$($parameter),*],
@@ -52,8 +52,11 @@ pub static ENDPOINTS: &[ApiEndpoint] = endpoints! {
     GET "sagas" ["search", "status", "name", "attribute", "limit", "page"] ANY_GRANT sagas::list;
     GET "saga" ["id", "history_from"] ANY_GRANT sagas::get;
     POST "saga" [] ANY_GRANT sagas::control;
+    #[cfg(feature = "temporal")]
     GET "workflows" ["namespace", "query", "limit", "page"] ANY_GRANT workflows::list;
+    #[cfg(feature = "temporal")]
     GET "workflow" ["namespace", "id", "run", "known_events", "page"] ANY_GRANT workflows::get;
+    #[cfg(feature = "temporal")]
     POST "workflow" [] ANY_GRANT workflows::control;
 };
 

@@ -3,15 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use kvorum_core::health::{Impact, Problem};
-use kvorum_gateway::{AdmittedCall, GatewayNode};
+use kvorum_gateway::GatewayNode;
 use kvorum_node::measurements::{LagPoint, LagSource, TrafficInterval};
 use kvorum_rpc::v1;
 use kvorum_types::{ClusterId, NodeId, NodeRecord, Result};
-use kvorum_workflow::ApiResult;
 
 /// Selects the contents of a [`NodeSample`]. Nodes exchange this type, so its encoding must not change.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
@@ -71,7 +69,13 @@ pub trait ConsoleNode: Send + Sync + 'static {
     fn gateway(&self) -> &Arc<dyn GatewayNode>;
 
     /// Makes a call of Temporal's API with the caller's permissions. The messages are encoded.
-    async fn call_temporal(&self, caller: Arc<AdmittedCall>, name: &str, request: &[u8]) -> ApiResult<Bytes>;
+    #[cfg(feature = "temporal")]
+    async fn call_temporal(
+        &self,
+        caller: Arc<kvorum_gateway::AdmittedCall>,
+        name: &str,
+        request: &[u8],
+    ) -> kvorum_workflow::ApiResult<bytes::Bytes>;
 
     /// Returns the record of this node.
     fn record(&self) -> NodeRecord;

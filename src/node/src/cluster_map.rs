@@ -17,10 +17,11 @@ use crate::candidates::{Candidates, TimeLimit};
 use crate::member::Member;
 use kvorum_core::shard;
 use kvorum_raft::{Group, Leadership};
+use kvorum_replica::peer_call::Protobuf;
 use kvorum_rpc::{convert, v1};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
-    Direction, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId, Timestamp, limits,
+    Direction, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId, Timestamp, limits,
 };
 
 const CALL_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -169,17 +170,26 @@ fn read_all<T: DeserializeOwned>(system: &Group, range: KeyRange, what: &str) ->
     }
 }
 
+/// Answers [`calls::GET_MAP`]. Doesn't forward it: two nodes without a replica of the system shard would forward it to
+/// each other again and again.
+pub async fn answer(member: Arc<Member>, (): ()) -> Result<Protobuf<v1::GetMapReply>> {
+    if readable_system(&member).is_none() {
+        return Err(Error::unavailable("this node has no replica of the system shard"));
+    }
+    read(&member).await.map(Protobuf)
+}
+
 async fn from_another_node(member: &Member) -> Vec<v1::Placement> {
     let nodes = member.host().peers().all().into_iter().map(|peer| peer.id).collect();
     let map = Candidates { nodes, limit: TimeLimit::Each(CALL_TIMEOUT), follow_hints: false }
         .try_each("this node knows no other node", async |peer, timeout| {
-            let map = member.host().call(peer, calls::GET_MAP, Bytes::new(), timeout).await;
-            map.and_then(calls::decode_map).inspect_err(
+            let map = calls::GET_MAP.send(member.host(), peer, &(), timeout).await;
+            map.inspect_err(
                 |error| tracing::debug!(%peer, %error, "can't get the cluster map from this node"),
             )
         })
         .await;
-    map.map(|map| map.shards).unwrap_or_default()
+    map.map(|map| map.0.shards).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -13,10 +13,11 @@ use crate::disk_space::{self, FullDisk};
 use crate::member::Member;
 use kvorum_core::disk_space::{DiskUsage, SpaceNeed};
 use kvorum_raft::{AlignedTimer, task};
-use kvorum_types::{NodeId, Result, codec};
+use kvorum_replica::peer_call::{CallId, PeerCall};
+use kvorum_types::{NodeId, Result};
 
-/// The ID of the call with which a node reports whether its disk is full.
-pub const CALL: u32 = 50;
+/// Reports whether the disk of a node is full.
+pub const CALL: PeerCall<(NodeId, Option<FullDisk>), ()> = PeerCall::new(CallId::DiskState);
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The interval while the disk is within [`NEAR_BYTES`] of being full.
 const NEAR_INTERVAL: Duration = Duration::from_millis(25);
@@ -47,10 +48,9 @@ pub async fn admit<'k>(member: &Member, needs: impl FnOnce() -> Vec<(&'k Bytes, 
 }
 
 /// Handles [`CALL`].
-pub fn answer(member: &Member, body: &[u8]) -> Result<Bytes> {
-    let (node, disk): (NodeId, Option<FullDisk>) = codec::decode(body, "a report about a disk")?;
+pub async fn answer(member: Arc<Member>, (node, disk): (NodeId, Option<FullDisk>)) -> Result<()> {
     member.disk().record(node, disk);
-    Ok(Bytes::new())
+    Ok(())
 }
 
 pub struct DiskMonitor {
@@ -136,9 +136,9 @@ impl DiskMonitor {
         }
         self.reported = (disk, Instant::now());
         for peer in member.host().peers().all() {
-            let (host, body) = (member.host().clone(), codec::encode(&(own, disk)).into());
+            let host = member.host().clone();
             task::spawn(async move {
-                if let Err(error) = host.call(peer.id, CALL, body, INTERVAL).await {
+                if let Err(error) = CALL.send(&host, peer.id, &(own, disk), INTERVAL).await {
                     tracing::debug!(node = %peer.id, %error, "can't report the state of the disk");
                 }
             });

@@ -2,14 +2,25 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use kvorum_raft::LeaderToken;
+use kvorum_raft::{AlignedTimer, LeaderToken};
 use kvorum_types::{Error, Result};
+
+/// Waits for the next round of a periodic task, and returns the task's owner. Returns `None` when the node stops.
+pub async fn next_tick<T>(
+    timer: &mut AlignedTimer,
+    owner: &Weak<T>,
+    stopping: &CancellationToken,
+) -> Option<Arc<T>> {
+    stopping.run_until_cancelled(timer.tick()).await?;
+    owner.upgrade()
+}
 
 /// A handle to a running task. Other components get it from `LeaderTasks`, for example to send commands to
 /// the task.

@@ -38,8 +38,9 @@ pub mod txn;
 pub mod reads;
 pub mod system_records;
 
-pub mod access;
 pub mod internal_rows;
+
+pub mod access;
 pub mod requests;
 
 pub use requests::feature::{CommitDraft, Feature, FeatureContext, FeatureEntry, unknown_request};

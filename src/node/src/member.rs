@@ -3,19 +3,20 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use bytes::Bytes;
 use tokio::time::{Duration, Instant};
 
-use crate::calls::{self, SystemOperation};
+use crate::calls;
 use crate::candidates::{Candidates, TimeLimit};
 use crate::disk_space::DiskSpace;
 use crate::measurements::{LagHistory, TrafficRecorder};
 use crate::stall_detector::NodeHealth;
 use kvorum_core::health::Problem;
-use kvorum_raft::{Host, Opaque};
+use kvorum_raft::{Group, Host, Opaque};
 use kvorum_replica::clocks::PeerClocks;
 use kvorum_replica::closed_timestamps::ClosedTimestamps;
 use kvorum_replica::local_replicas::LocalReplicas;
+use kvorum_replica::peer_call::{PeerCall, PeerMessage};
+use kvorum_replica::replica::Replica;
 use kvorum_replica::timestamps::Timestamps;
 use kvorum_types::{
     ClusterId, Error, ErrorKind, NodeId, NodeRecord, Operation, Outcome, RequestId, Result, ShardId,
@@ -84,7 +85,7 @@ impl Member {
     /// # Errors
     ///
     /// `Unavailable` if this node has no replica of the system shard; otherwise the errors of
-    /// [`Replica::execute`](kvorum_replica::replica::Replica::execute).
+    /// [`Replica::execute`].
     pub async fn execute_here(&self, id: RequestId, operation: Operation) -> Result<Outcome> {
         let keys = operation.keys();
         let replica = keys
@@ -101,8 +102,7 @@ impl Member {
         if self.leads_system() {
             return self.execute_here(id, operation).await;
         }
-        let body = Bytes::from(kvorum_types::codec::encode(&SystemOperation { id, operation }));
-        calls::decode_outcome(&self.call_system_leader(calls::SYSTEM_OPERATION, body).await?)
+        self.call_system_leader(calls::SYSTEM_OPERATION, &(id, operation)).await
     }
 
     /// Like [`execute_system`](Self::execute_system), but also creates the request id.
@@ -121,16 +121,20 @@ impl Member {
     /// # Errors
     ///
     /// `Unavailable` if the leader is unknown or can't be reached; otherwise the errors of the call.
-    pub async fn call_system_leader(&self, kind: u32, body: Bytes) -> Result<Bytes> {
+    pub async fn call_system_leader<Q: PeerMessage, R: PeerMessage>(
+        &self,
+        call: PeerCall<Q, R>,
+        request: &Q,
+    ) -> Result<R> {
         let nodes: Vec<NodeId> = match self.host.group(ShardId::SYSTEM).map(|group| group.leadership()) {
             Some(leadership) if leadership.token().is_some() => vec![self.record.id],
             Some(leadership) => leadership.other_leader().into_iter().collect(),
             None => self.host.peers().all().into_iter().map(|peer| peer.id).collect(),
         };
-        let limit = TimeLimit::Each(SYSTEM_OPERATION_TIMEOUT);
+        let (call, limit) = (&call, TimeLimit::Each(SYSTEM_OPERATION_TIMEOUT));
         Candidates { nodes, limit, follow_hints: false }
-            .try_each("the leader of the system shard is unknown: retry", async |node, timeout| {
-                match self.host.call(node, kind, body.clone(), timeout).await {
+            .try_each("the leader of the system shard is unknown: retry", |node, timeout| async move {
+                match call.send(&self.host, node, request, timeout).await {
                     // Don't try the other nodes, because the request would fail there too.
                     Err(error) if !matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Moved) => {
                         Ok(Err(error))
@@ -174,6 +178,20 @@ impl Member {
 
     pub fn replicas(&self) -> &Arc<LocalReplicas> {
         &self.replicas
+    }
+
+    /// Returns this node's replica of a shard, or `Unavailable`.
+    pub fn replica(&self, shard: ShardId) -> Result<Arc<Replica>> {
+        self.replicas.of(shard).ok_or_else(|| self.no_replica(shard))
+    }
+
+    /// Returns this node's Raft group of a shard, or `Unavailable`.
+    pub fn group(&self, shard: ShardId) -> Result<Arc<Group>> {
+        self.host.group(shard).ok_or_else(|| self.no_replica(shard))
+    }
+
+    fn no_replica(&self, shard: ShardId) -> Error {
+        Error::unavailable(format!("node {} has no replica of shard {shard}", self.record.id))
     }
 
     pub fn health(&self) -> &Arc<NodeHealth> {

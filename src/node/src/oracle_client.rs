@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 
@@ -18,6 +17,9 @@ use kvorum_types::{Error, ErrorKind, NodeId, Result, ShardId, Timestamp};
 
 /// The time limit for a request to the oracle if the leader of the system shard is known.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(700);
+/// The time limit for allocating timestamps at the request of another node. After this time, the other node
+/// no longer waits for the reply.
+const ALLOCATE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time limit for a request to each node if the leader of the system shard is unknown.
 const CANDIDATE_TIMEOUT: Duration = Duration::from_millis(250);
 
@@ -81,23 +83,37 @@ impl OracleClient {
         }
         let nodes = self.candidates(&host);
         let limit = TimeLimit::Each(if nodes.len() == 1 { LEADER_TIMEOUT } else { CANDIDATE_TIMEOUT });
-        let first = Candidates { nodes, limit, follow_hints: false }
+        Candidates { nodes, limit, follow_hints: false }
             .try_each("the leader of the system shard is unknown: retry", |node, timeout| {
                 self.allocate_from(&host, node, count, timeout)
             })
-            .await?;
-        calls::decode_timestamp(&first)
+            .await
     }
 
-    async fn allocate_from(&self, host: &Host, node: NodeId, count: u64, timeout: Duration) -> Result<Bytes> {
+    async fn allocate_from(
+        &self,
+        host: &Host,
+        node: NodeId,
+        count: u64,
+        timeout: Duration,
+    ) -> Result<Timestamp> {
         // Reset `last_leader` before the call, so that a cancelled call counts as failed.
         let was_leader = self.last_leader.lock().take_if(|leader| *leader == node).is_some();
-        let reply = host.call(node, calls::ALLOCATE_TIMESTAMPS, calls::encode_count(count), timeout).await;
+        let reply = calls::ALLOCATE_TIMESTAMPS.send(host, node, &count, timeout).await;
         match &reply {
             Ok(_) => *self.last_leader.lock() = Some(node),
             Err(error) => tracing::debug!(%node, was_leader, %error, "can't get timestamps from this node"),
         }
         reply
+    }
+
+    /// Answers [`calls::ALLOCATE_TIMESTAMPS`].
+    pub async fn answer(self: Arc<Self>, count: u64) -> Result<Timestamp> {
+        let oracle =
+            self.local().ok_or_else(|| Error::unavailable("this node has no replica of the system shard"))?;
+        // Limit the time: without a majority, the allocation would never complete.
+        let first = tokio::time::timeout(ALLOCATE_TIMEOUT, oracle.allocate(count)).await;
+        first.map_err(|_| Error::unavailable("can't raise the timestamp ceiling in time"))?
     }
 
     fn candidates(&self, host: &Host) -> Vec<NodeId> {

@@ -8,19 +8,19 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::peer_call::{CallId, PeerCall};
 use crate::round_trips::RoundTrips;
 use crate::timestamps::Timestamps;
 use kvorum_core::health::{Problem, ProblemKind};
 use kvorum_core::oracle::{ClockSample, ClockSurvey, MAX_CLOCK_OFFSET_MS, PhysicalClock, PhysicalMs};
 use kvorum_raft::{AlignedTimer, Host, task};
-use kvorum_types::{Error, NodeId, Result, codec};
+use kvorum_types::{Error, NodeId, Result};
 
-/// The ID of the call that returns the clock of a node.
-pub const CALL: u32 = 70;
+/// Returns the clock of a node.
+pub const CALL: PeerCall<(), ClockSample> = PeerCall::new(CallId::Clock);
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between two rounds of calls while the oracle waits for clocks.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
@@ -88,8 +88,8 @@ impl PeerClocks {
     }
 
     /// Answers [`CALL`].
-    pub fn answer(&self) -> Bytes {
-        codec::encode(&self.own_sample()).into()
+    pub async fn answer(self: Arc<Self>, (): ()) -> Result<ClockSample> {
+        Ok(self.own_sample())
     }
 
     pub fn survey(&self) -> ClockSurvey {
@@ -168,9 +168,9 @@ impl PeerClocks {
     /// Returns whether the node has replied in time.
     async fn request_sample(&self, host: &Host, peer: NodeId) -> bool {
         let sent = Instant::now();
-        let reply = host.call(peer, CALL, Bytes::new(), CALL_TIMEOUT).await;
+        let reply = CALL.send(host, peer, &(), CALL_TIMEOUT).await;
         let received = Instant::now();
-        match reply.and_then(|body| codec::decode(&body, "the clock of a node")) {
+        match reply {
             // If this process was paused, a late reply can be handled before its timeout.
             Ok(_) if received - sent > CALL_TIMEOUT => {}
             Ok(sample) => {

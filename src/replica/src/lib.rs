@@ -13,6 +13,7 @@
 
 pub mod blocking_reads;
 pub mod failpoint;
+pub mod peer_call;
 pub mod wait_times;
 
 // Concurrency control in a shard: what commands and reads must wait for.

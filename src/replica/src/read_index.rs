@@ -24,12 +24,12 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
+use crate::peer_call::{CallId, PeerCall};
 use kvorum_raft::{Host, task};
-use kvorum_types::codec;
 use kvorum_types::{Error, ErrorKind, NodeId, Result, ShardId, Timestamp};
 
-/// The ID of calls that request read indexes. It must differ from the IDs in `calls`, `txn` and `reads`.
-pub const CALL: u32 = 5;
+/// Requests read indexes from a leader.
+pub const CALL: PeerCall<ReadIndexRequest, Vec<ReadIndexReply>> = PeerCall::new(CallId::ReadIndexes);
 
 const MAX_QUERIES: usize = 1024;
 /// When the queries in a message have this number of keys, no more queries are added to the message.
@@ -87,14 +87,14 @@ struct ReadIndexQuery {
 
 /// A message to a leader. Contains one query for each read.
 #[derive(Serialize, Deserialize)]
-struct ReadIndexRequest {
+pub struct ReadIndexRequest {
     /// How long the leader waits for batches of writes whose outcome is not known yet, in milliseconds.
     timeout_ms: u64,
     queries: Vec<ReadIndexQuery>,
 }
 
 #[derive(Serialize, Deserialize, Debug)]
-enum ReadIndexReply {
+pub enum ReadIndexReply {
     /// A replica that has applied its log up to this index can serve the read.
     Index(u64),
     /// The outcome of a concurrent write was still unknown after the timeout. The query should be sent again
@@ -253,9 +253,7 @@ async fn call(
     let host =
         host.upgrade().ok_or_else(|| Error::unavailable("the node is stopping: retry on another node"))?;
     let request = ReadIndexRequest { timeout_ms: tier.timeout.as_millis() as u64, queries };
-    let body = Bytes::from(codec::encode(&request));
-    let body = host.call(leader, CALL, body, tier.timeout + NETWORK_TIMEOUT).await?;
-    codec::decode(&body, "a reply with read indexes")
+    CALL.send(&host, leader, &request, tier.timeout + NETWORK_TIMEOUT).await
 }
 
 fn fail_all(queries: Vec<PendingQuery>, error: &Error) {
@@ -285,25 +283,20 @@ impl PendingQuery {
 }
 
 /// Handles a request from another node for read indexes of shards that this node leads. `read_index` returns
-/// the read index for one query.
-///
-/// # Errors
-///
-/// `Corrupt` if the request can't be decoded. Errors of single queries are part of the reply.
+/// the read index for one query. Errors of single queries are part of the reply.
 pub async fn serve<F>(
-    body: &[u8],
+    ReadIndexRequest { timeout_ms, queries }: ReadIndexRequest,
     read_index: impl Fn(ShardId, ReadRequirement, Instant) -> F,
-) -> Result<Bytes>
+) -> Vec<ReadIndexReply>
 where
     F: Future<Output = Result<u64>>,
 {
-    let ReadIndexRequest { timeout_ms, queries } = codec::decode(body, "a request for read indexes")?;
     let max_timeout = TIERS.iter().map(|tier| tier.timeout).max().unwrap_or_default();
     let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(max_timeout);
     let replies = queries.into_iter().map(|ReadIndexQuery { shard, requirement }| {
         with_deadline(read_index(shard, requirement, deadline), deadline)
     });
-    Ok(codec::encode(&join_all(replies).await).into())
+    join_all(replies).await
 }
 
 async fn with_deadline(read_index: impl Future<Output = Result<u64>>, deadline: Instant) -> ReadIndexReply {

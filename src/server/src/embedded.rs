@@ -32,7 +32,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// # }
 /// ```
 pub struct Embedded {
-    core: Arc<NodeCore>,
+    pub(crate) core: Arc<NodeCore>,
     gateway: Arc<dyn GatewayNode>,
     client: Client,
 }
@@ -85,6 +85,7 @@ impl Embedded {
     }
 }
 
+#[cfg(feature = "temporal")]
 impl Embedded {
     /// Serves the Temporal API on a free port of the loopback interface, until the store is closed.
     pub(crate) async fn serve_temporal(&self) -> Result<std::net::SocketAddr> {

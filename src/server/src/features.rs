@@ -5,6 +5,80 @@ use kvorum_node::FeatureEntry;
 pub const FEATURES: &[FeatureEntry] = &[
     FeatureEntry::of::<kvorum_index_engine::IndexFeature>(),
     FeatureEntry::of::<kvorum_lease::LeaseFeature>(),
+    #[cfg(feature = "temporal")]
     FeatureEntry::of::<kvorum_temporal::WorkflowFeature>(),
     FeatureEntry::of::<kvorum_saga_engine::SagaFeature>(),
+    #[cfg(feature = "etcd")]
+    FeatureEntry::of::<crate::etcd::EtcdFeature>(),
+    #[cfg(feature = "console")]
+    FeatureEntry::of::<crate::console::ConsoleFeature>(),
+    #[cfg(test)]
+    FeatureEntry::of::<tests::Notes>(),
 ];
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use bytes::Bytes;
+    use tokio::time::Instant;
+
+    use crate::{Embedded, NodeConfig};
+    use kvorum_core::access::{AccessChange, AccessLevel, Grant, GrantScope, UserRecord};
+    use kvorum_node::access::change_rules;
+    use kvorum_node::{Feature, FeatureContext};
+    use kvorum_types::codec::keyspace::feature_key;
+    use kvorum_types::{ErrorKind, KeyRange, Result, Timestamp, TxnWrite};
+
+    pub struct Notes(Arc<FeatureContext>);
+
+    #[tonic::async_trait]
+    impl Feature for Notes {
+        fn new(node: Arc<FeatureContext>) -> Self {
+            Self(node)
+        }
+
+        fn name(&self) -> &'static str {
+            "notes"
+        }
+
+        async fn call(&self, key: Bytes, value: Bytes, deadline: Instant) -> Result<Bytes> {
+            let (rows, put) = (&self.0.rows, TxnWrite::Put { key, value });
+            rows.commit(rows.now().await?, Vec::new(), vec![put], deadline).await?;
+            Ok("stored".into())
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_listed_feature_has_a_call_a_keyspace_and_a_permission() -> Result<()> {
+        let dir = tempfile::tempdir().expect("a directory");
+        let store =
+            Embedded::open_with(NodeConfig { in_memory: true, ..NodeConfig::new(dir.path()) }).await?;
+        let member = store.core.member()?;
+        for (name, feature) in [("author", "notes"), ("stranger", "other")] {
+            let grant = Grant::new(AccessLevel::Write, GrantScope::Feature, feature.into())?;
+            let user = UserRecord { roles: [name.to_owned()].into(), ..UserRecord::default() };
+            for change in
+                [AccessChange::CreateRole, AccessChange::Grant(grant), AccessChange::CreateUser(user)]
+            {
+                change_rules(&member, name, change).await?;
+            }
+        }
+        store.core.gate()?.rules().latest().await?;
+        let (author, stranger) =
+            (store.core.client_of("author").await?, store.core.client_of("stranger").await?);
+        let key = feature_key("notes", b"a");
+        assert_eq!(author.call_feature("notes", key.clone(), "first".into()).await?, "stored");
+        for (client, feature, key, expected) in [
+            (&stranger, "notes", key.clone(), ErrorKind::Denied),
+            (&author, "notes", feature_key("other", b"a"), ErrorKind::Invalid),
+            (&store.client(), "missing", key.clone(), ErrorKind::Invalid),
+        ] {
+            let error = client.call_feature(feature, key, "second".into()).await.expect_err("refused");
+            assert_eq!(error.kind, expected, "{error}");
+        }
+        let backup = store.client().read_for_backup(&KeyRange::prefix(key), Timestamp::ZERO).await?;
+        assert_eq!(backup.rows[0].value, Some(Bytes::from("first")));
+        Ok(())
+    }
+}

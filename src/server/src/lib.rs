@@ -2,9 +2,11 @@
 
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
+#[cfg(feature = "etcd")]
 mod etcd;
 pub mod http;
 
+#[cfg(feature = "console")]
 mod console;
 mod features;
 mod server;

@@ -8,8 +8,6 @@ use futures::future::{BoxFuture, join_all};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-use crate::console::ConsoleHost;
-use crate::etcd;
 use crate::features::FEATURES;
 use crate::http::NodeHandle;
 use kvorum_api::GatewayHost;
@@ -19,14 +17,12 @@ use kvorum_cluster::identity;
 use kvorum_cluster::lifecycle::{DiagnosticsSource, NodeCore};
 use kvorum_cluster::membership::rebuild;
 use kvorum_cluster::store;
-use kvorum_console::Console;
 use kvorum_gateway::{ConnectionSlots, FileBudget, GatewayNode, PortSettings};
 use kvorum_node::config::NodeConfig;
 use kvorum_node::memory_plan::{MemoryPlan, check_memory_mib};
 use kvorum_node::security::{NodeSecurity, check_exposure};
 use kvorum_raft::task;
 use kvorum_rpc::v1;
-use kvorum_temporal::TemporalApi;
 use kvorum_types::{Error, NodeId, NodeRecord, Result};
 
 /// The time for which a shutdown waits for open gRPC calls to end.
@@ -60,8 +56,9 @@ impl Node {
             let (listener, addr) = bind("--listen", &config.listen).await?;
             let advertised = advertised(config.advertise.as_deref(), addr)?;
             check_exposure(&config, "--listen", addr)?;
-            let etcd = bind_optional(&config, "--etcd", &config.etcd).await?;
-            let temporal = bind_optional(&config, "--temporal", &config.temporal).await?;
+            let etcd = bind_optional(&config, "--etcd", &config.etcd, cfg!(feature = "etcd")).await?;
+            let temporal =
+                bind_optional(&config, "--temporal", &config.temporal, cfg!(feature = "temporal")).await?;
             let [etcd_addr, temporal_addr] =
                 [&etcd, &temporal].map(|bound| bound.as_ref().map(|(_, addr)| *addr));
             let files = FileBudget::raise_limit();
@@ -69,15 +66,20 @@ impl Node {
             let core = open(config, advertised, files).await?;
             let (gateway, settings) = (GatewayHost::start(core.clone()), port_settings(&core, files));
             let methods = FEATURES.iter().flat_map(|feature| (feature.methods)()).collect();
-            let mut ports = vec![kvorum_api::serve(&core, &gateway, listener, &settings, methods)?];
-            ports.extend(etcd.map(|listener| etcd::serve(&core, &gateway, listener, &settings)));
-            if let Some((listener, _)) = temporal {
-                let port = TemporalApi::new(gateway.clone()).port();
-                ports.push(kvorum_gateway::serve(listener, settings, port, core.stopping().clone()));
-            }
+            let ports = [
+                Some(kvorum_api::serve(&core, &gateway, listener, &settings, methods)?),
+                #[cfg(feature = "etcd")]
+                etcd.map(|listener| crate::etcd::serve(&core, &gateway, listener, &settings)),
+                #[cfg(feature = "temporal")]
+                temporal.map(|(listener, _)| {
+                    let port = kvorum_temporal::TemporalApi::new(gateway.clone()).port();
+                    kvorum_gateway::serve(listener, settings, port, core.stopping().clone())
+                }),
+            ];
+            let ports = join_all(Vec::from_iter(ports.into_iter().flatten()));
             task::spawn(consumer_lag::run(Arc::downgrade(&core), core.stopping().clone()));
             task::spawn(core.security().clone().reload_certificates(core.stopping().clone()));
-            let server = task::spawn(async { drop(join_all(ports).await) });
+            let server = task::spawn(async { drop(ports.await) });
             Ok(Self { core, gateway, addr, etcd_addr, temporal_addr, server: Some(server) })
         })
     }
@@ -119,12 +121,16 @@ impl Node {
 
     /// Returns a handle for the HTTP endpoints.
     pub fn handle(&self) -> NodeHandle {
-        let host = ConsoleHost {
-            core: self.core.clone(),
+        NodeHandle {
             gateway: self.gateway.clone(),
-            temporal: TemporalApi::new(self.gateway.clone()),
-        };
-        NodeHandle { gateway: self.gateway.clone(), console: Console::new(Arc::new(host)) }
+            #[cfg(feature = "console")]
+            console: kvorum_console::Console::new(Arc::new(crate::console::ConsoleHost {
+                core: self.core.clone(),
+                gateway: self.gateway.clone(),
+                #[cfg(feature = "temporal")]
+                temporal: kvorum_temporal::TemporalApi::new(self.gateway.clone()),
+            })),
+        }
     }
 
     /// Returns a client that calls this node without a network connection.
@@ -217,8 +223,15 @@ async fn bind_optional(
     config: &NodeConfig,
     option: &str,
     address: &Option<String>,
+    is_built_in: bool,
 ) -> Result<Option<(TcpListener, SocketAddr)>> {
     let Some(address) = address else { return Ok(None) };
+    if !is_built_in {
+        let feature = option.trim_start_matches('-');
+        return Err(Error::invalid(format!(
+            "this program was built without the cargo feature `{feature}`: omit {option}, or use a complete build"
+        )));
+    }
     let (listener, addr) = bind(option, address).await?;
     check_exposure(config, option, addr)?;
     Ok(Some((listener, addr)))

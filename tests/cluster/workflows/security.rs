@@ -123,7 +123,10 @@ async fn tokens_and_transactions_do_not_bypass_the_permissions() {
             Err(expected)
         );
     }
-    assert_denied(cluster.client("owner").await.workflow_request(0, "call".into()).await, "the cluster");
+    assert_denied(
+        cluster.client("owner").await.call_feature("workflow", "\x03\0".into(), "call".into()).await,
+        "the cluster",
+    );
     let listed: rpc::ListNamespacesResponse = stranger.call("ListNamespaces", ()).await.expect("listed");
     assert!(listed.namespaces.is_empty(), "{listed:?}");
 }

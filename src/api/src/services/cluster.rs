@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use prost::Message;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -14,6 +12,7 @@ use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, ServiceCall};
 use kvorum_memory::Purpose;
 use kvorum_node::cluster_map;
 use kvorum_raft::{AppliedRecord, Group, task};
+use kvorum_replica::peer_call::Protobuf;
 use kvorum_rpc::{convert, v1};
 use kvorum_storage::engine::View;
 use kvorum_types::{Direction, Error, KeyRange, Result, ShardId, Timestamp, limits};
@@ -40,7 +39,7 @@ pub fn methods(core: Arc<NodeCore>) -> Vec<GrpcMethod> {
             Ok(collect(&call.state.status()))
         })
         .unary("GetPlacement", |call, _: v1::GetPlacementRequest| async move {
-            placement_call::<v1::GetPlacementReply>(&call.state, placement::GET_PLACEMENT, Bytes::new()).await
+            call.state.member()?.call_system_leader(placement::GET_PLACEMENT, &()).await.map(|reply| reply.0)
         })
         .route(CallRoute::WRITE_CLUSTER)
         .unary("Checksum", checksums)
@@ -97,9 +96,13 @@ async fn change_placement(
     call: ClusterCall,
     request: v1::ChangePlacementRequest,
 ) -> Result<v1::ChangePlacementReply> {
-    let change = placement_call(&call.state, placement::CHANGE_PLACEMENT, request.encode_to_vec().into());
-    match &request.what {
-        Some(what) if !request.dry_run => {
+    let request = Protobuf(request);
+    let change = async {
+        let reply = call.state.member()?.call_system_leader(placement::CHANGE_PLACEMENT, &request).await;
+        reply.map(|reply| reply.0)
+    };
+    match &request.0.what {
+        Some(what) if !request.0.dry_run => {
             call.audited(("cluster.change", &format!("{what:?}")), change).await
         }
         _ => change.await,
@@ -125,12 +128,6 @@ async fn replica_scan(
         scan_replica(&group, &rows);
     });
     Ok(ReceiverStream::new(stream))
-}
-
-/// Sends a request to the leader of the system shard, and decodes its reply.
-async fn placement_call<T: Message + Default>(core: &NodeCore, kind: u32, body: Bytes) -> Result<T> {
-    let reply = core.member()?.call_system_leader(kind, body).await?;
-    T::decode(reply).map_err(|error| Error::undetermined(format!("can't decode a reply: {error}")))
 }
 
 fn groups(core: &NodeCore, wanted: Option<ShardId>) -> Result<Vec<Arc<Group>>> {

@@ -17,7 +17,7 @@ use kvorum_rpc::internal::v1::{
     AdoptReply, AdoptRequest, Frames, JoinReply, JoinRequest, ProbeReply, ProbeRequest, RetireReply,
     RetireRequest, SnapshotChunk, SnapshotReply,
 };
-use kvorum_types::{Error, codec};
+use kvorum_types::Error;
 
 pub struct PeerService(pub Arc<NodeCore>);
 
@@ -68,8 +68,7 @@ impl Node for PeerService {
                 .into_inner()
                 .node
                 .ok_or_else(|| Error::invalid("the request has no node: set `node`"))?;
-            let body = codec::encode(&bootstrap::peer_from_proto(node)?);
-            self.0.member()?.call_system_leader(placement::RETIRE, body.into()).await
+            self.0.member()?.call_system_leader(placement::RETIRE, &bootstrap::peer_from_proto(node)?).await
         };
         retire.await.map(|_| Response::new(RetireReply {})).map_err(|error| convert::error_to_status(&error))
     }

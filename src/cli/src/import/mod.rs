@@ -13,7 +13,9 @@
 //! same request ID, so the group is written only once (rule R8 in docs/architecture/rules.md). With different IDs,
 //! a delayed attempt could overwrite a later record with the same key.
 
+#[cfg(feature = "etcd")]
 mod etcd;
+#[cfg(feature = "etcd")]
 mod etcd_source;
 mod groups;
 mod window;
@@ -22,6 +24,7 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
+#[cfg(feature = "etcd")]
 use clap::builder::ArgPredicate;
 use indicatif::ProgressBar;
 use serde_json::json;
@@ -70,10 +73,11 @@ Exit code 1: some lines were skipped (with --on-error skip).";
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = EXAMPLES)]
-#[command(mut_arg("file", |file| file.required(false).required_unless_present("from_etcd").default_value_if("from_etcd", ArgPredicate::IsPresent, "-")))]
+#[cfg_attr(feature = "etcd", command(mut_arg("file", |file| file.required(false).required_unless_present("from_etcd").default_value_if("from_etcd", ArgPredicate::IsPresent, "-"))))]
 pub struct Args {
     #[command(flatten)]
     source: SourceArgs,
+    #[cfg(feature = "etcd")]
     #[command(flatten)]
     etcd: etcd_source::EtcdSourceArgs,
     /// What to do with a line without a valid record: stop the import, or report and skip the line.
@@ -104,6 +108,7 @@ struct ImportStats {
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
+    #[cfg(feature = "etcd")]
     if !args.etcd.from_etcd.is_empty() {
         return etcd::run(context, args.etcd, &args.source.prefix, args.patience).await;
     }

@@ -42,6 +42,7 @@ impl File {
             delimiter: None,
         };
         Args {
+            #[cfg(feature = "etcd")]
             etcd: Default::default(),
             source,
             on_error: BadLinePolicy::Stop,

@@ -15,12 +15,13 @@ use super::compaction::Compactor;
 use kvorum_core::disk_space::{DiskLevel, DiskUsage};
 use kvorum_node::member::Member;
 use kvorum_raft::Group;
+use kvorum_replica::peer_call::{CallId, PeerCall};
 use kvorum_storage::journal;
 use kvorum_storage::mvcc::{self, OldVersions};
-use kvorum_types::{Error, KeyRange, Operation, RequestId, Result, ShardId, Timestamp, codec};
+use kvorum_types::{Error, KeyRange, Operation, RequestId, Result, ShardId, Timestamp};
 
-/// The ID of the call that asks the leader of a shard to discard its history.
-pub const CALL: u32 = 51;
+/// Asks the leader of a shard to discard its history.
+pub const CALL: PeerCall<(ShardId, Timestamp), u64> = PeerCall::new(CallId::DiscardVersions);
 const PAUSE: Duration = Duration::from_millis(500);
 /// Transactions and consumers have this long to finish with old versions.
 const GRACE: Duration = Duration::from_secs(5);
@@ -31,16 +32,12 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const CONCURRENT_CALLS: usize = 32;
 
 /// Handles [`CALL`]. Returns a log index at which the history has been discarded.
-pub async fn answer(member: &Member, body: &[u8]) -> Result<Bytes> {
-    let (shard, through): (ShardId, Timestamp) = codec::decode(body, "a request to discard old versions")?;
-    let replica = member
-        .replicas()
-        .of(shard)
-        .ok_or_else(|| Error::unavailable(format!("this node has no replica of shard {shard}")))?;
+pub async fn answer(member: Arc<Member>, (shard, through): (ShardId, Timestamp)) -> Result<u64> {
+    let replica = member.replica(shard)?;
     let id = RequestId { seen_ts: member.timestamps().take(1).await?, unique: rand::random() };
     let advance = Operation::AdvanceSafePoint { safe_point: through, truncated: through, is_urgent: true };
     replica.execute(id, advance, Instant::now() + CALL_TIMEOUT).await?;
-    Ok(codec::encode(&replica.group().replica().applied().index()).into())
+    Ok(replica.group().replica().applied().index())
 }
 
 pub struct DiskReclaimer {
@@ -152,13 +149,8 @@ async fn ask_leader(member: &Member, group: &Group, through: Timestamp) -> Resul
         return Ok(());
     }
     let (shard, leader) = (group.id(), group.leadership().other_leader().unwrap_or(member.record().id));
-    let reply =
-        member.host().call(leader, CALL, codec::encode(&(shard, through)).into(), CALL_TIMEOUT).await?;
-    let applied = tokio::time::timeout(
-        CALL_TIMEOUT,
-        group.replica().wait_applied(codec::decode(&reply, "a log index")?),
-    )
-    .await;
+    let index = CALL.send(member.host(), leader, &(shard, through), CALL_TIMEOUT).await?;
+    let applied = tokio::time::timeout(CALL_TIMEOUT, group.replica().wait_applied(index)).await;
     applied
         .map_err(|_| Error::unavailable(format!("this node's replica of shard {shard} is behind its leader")))
 }

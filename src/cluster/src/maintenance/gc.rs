@@ -24,12 +24,14 @@ use tokio_util::sync::CancellationToken;
 
 use kvorum_core::{reclaim, shard};
 use kvorum_node::config::ChangelogRetention;
+use kvorum_node::leader_tasks::next_tick;
 use kvorum_node::member::Member;
 use kvorum_raft::{AlignedTimer, Host, task};
+use kvorum_replica::blocking_reads::run_blocking;
 use kvorum_replica::replica::Replica;
 use kvorum_storage::engine::{Durability, Family, GcPolicy, SharedEngine, WriteBatch};
 use kvorum_storage::mvcc::{self, GcWatermarks};
-use kvorum_types::{Error, Operation, RequestId, Result, ShardId, Timestamp, limits};
+use kvorum_types::{Operation, RequestId, Result, ShardId, Timestamp, limits};
 
 /// The maximum interval of garbage collection. The interval is shorter if the changelog retention is short.
 /// Each advance of a shard's safe point is written to the Raft log. So a shard advances it at most once per
@@ -48,12 +50,7 @@ pub async fn run(
 ) {
     let mut timer = AlignedTimer::new(gc_interval(changelog));
     let mut checked = HashMap::new();
-    loop {
-        tokio::select! {
-            () = stopping.cancelled() => return,
-            () = timer.tick() => {}
-        }
-        let Some(member) = member.upgrade() else { return };
+    while let Some(member) = next_tick(&mut timer, &member, &stopping).await {
         if let Err(error) = advance_safe_points(&member, changelog, &mut checked).await {
             tracing::debug!(%error, "can't advance the safe points; retrying");
         }
@@ -122,9 +119,7 @@ async fn next_limits(
         let state = state.clone();
         let max_bytes = changelog.size_bytes;
         let find = move || shard::truncation_point(&*rows.view()?, &state, max_bytes);
-        task::spawn_blocking(find).await.map_err(|error| {
-            Error::unavailable(format!("the thread that reads the changelog failed: {error}"))
-        })??
+        run_blocking("reading the changelog", find).await?
     };
     let truncated = before(retention_ms).max(by_size.unwrap_or_default());
     // Keep the versions that the remaining changelog refers to.
@@ -159,9 +154,7 @@ pub async fn publish_all(
         member.host().all_groups().into_iter().map(|group| (group.id(), group.state())).collect();
     let synced = engine.clone();
     // Syncing an empty batch also makes all earlier writes durable.
-    task::spawn_blocking(move || synced.write(WriteBatch::new(), Durability::Synced))
-        .await
-        .map_err(|error| Error::unavailable(format!("the thread that syncs the store failed: {error}")))??;
+    run_blocking("syncing the store", move || synced.write(WriteBatch::new(), Durability::Synced)).await?;
     for (shard, state) in applied {
         gc_watermarks.publish(shard, state.retention());
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use kvorum_node::cluster_map;
+use kvorum_node::leader_tasks::next_tick;
 use kvorum_node::member::Member;
 use kvorum_raft::{AlignedTimer, Group, ReplicaScan};
 use kvorum_types::codec::{self, keyspace};
@@ -23,12 +24,7 @@ pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
     let mut checked_version = None;
     let mut scan = ReplicaScan::default();
     let mut tick = AlignedTimer::new(INTERVAL);
-    loop {
-        tokio::select! {
-            () = stopping.cancelled() => return,
-            () = tick.tick() => {}
-        }
-        let Some(member) = member.upgrade() else { return };
+    while let Some(member) = next_tick(&mut tick, &member, &stopping).await {
         if !registered {
             match register(&member).await {
                 Ok(()) => registered = true,

@@ -7,7 +7,7 @@ use super::bootstrap;
 use crate::peer_client;
 use kvorum_node::cluster_map;
 use kvorum_node::member::Member;
-use kvorum_raft::task;
+use kvorum_replica::blocking_reads::run_blocking;
 use kvorum_rpc::internal::v1::JoinReply;
 use kvorum_tls::Connector;
 use kvorum_types::codec::{self, keyspace};
@@ -59,9 +59,7 @@ pub async fn register(
     // failed, all its further attempts would be rejected, because it would be a known peer without a
     // registration.
     let registering = Arc::clone(member);
-    task::spawn_blocking(move || registering.host().add_peer(&record))
-        .await
-        .map_err(|error| Error::unavailable(format!("storing the new node was interrupted: {error}")))??;
+    run_blocking("storing the new node", move || registering.host().add_peer(&record)).await?;
     Ok(JoinReply {
         cluster_id: member.cluster().to_string(),
         node_id: id.0,

@@ -7,57 +7,55 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::Duration;
 
-use super::capacity::DiskCapacity;
-use super::changes::ReplicaChanges;
 use kvorum_core::placement::{FailedChange, PlacementAction};
+use kvorum_core::shard::RowsChecksum;
 use kvorum_node::candidates::{Candidates, TimeLimit};
 use kvorum_node::member::Member;
 use kvorum_raft::Vote;
-use kvorum_raft::task;
-use kvorum_storage::mvcc;
-use kvorum_types::codec;
-use kvorum_types::{ClusterVersion, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId};
+use kvorum_replica::peer_call::{CallId, PeerCall, Protobuf};
+use kvorum_rpc::v1;
+use kvorum_types::{
+    ClusterVersion, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId, Timestamp,
+};
 
 /// Requests a [`NodeReport`]. Every node can answer.
-pub const REPORT: u32 = 8;
-/// Creates an empty replica on the node that receives the call. The body contains the ID and the range of the
-/// shard.
-pub const CREATE_REPLICA: u32 = 9;
+pub const REPORT: PeerCall<ReportRequest, NodeReport> = PeerCall::new(CallId::Report);
+/// Creates an empty replica on the node that receives the call.
+pub const CREATE_REPLICA: PeerCall<(ShardId, KeyRange), ()> = PeerCall::new(CallId::CreateReplica);
 /// Sends a [`PlacementOrder`] to the leader of a shard.
-pub const ORDER: u32 = 10;
+pub const ORDER: PeerCall<PlacementOrder, ()> = PeerCall::new(CallId::Order);
 /// Asks the leader of a shard whether a node was removed from the shard's group.
-pub const REMOVAL_VOTE: u32 = 11;
+pub const REMOVAL_VOTE: PeerCall<(ShardId, NodeId), Option<Vote>> = PeerCall::new(CallId::RemovalVote);
 /// Tells a node that its replica of a shard was probably removed from the group.
-pub const REMOVED: u32 = 12;
+pub const REMOVED: PeerCall<ShardId, ()> = PeerCall::new(CallId::Removed);
 /// Returns the state of the placement. Only the leader of the system shard can answer.
-pub const GET_PLACEMENT: u32 = 13;
+pub const GET_PLACEMENT: PeerCall<(), Protobuf<v1::GetPlacementReply>> = PeerCall::new(CallId::GetPlacement);
 /// Changes the state of a node or the settings of the placement driver, moves a replica, or splits or merges
 /// shards. Only the leader of the system shard can answer.
-pub const CHANGE_PLACEMENT: u32 = 14;
+pub const CHANGE_PLACEMENT: PeerCall<
+    Protobuf<v1::ChangePlacementRequest>,
+    Protobuf<v1::ChangePlacementReply>,
+> = PeerCall::new(CallId::ChangePlacement);
 /// Asks a node to confirm that its replica of a shard is frozen.
-pub const CONFIRM_FREEZE: u32 = 15;
+pub const CONFIRM_FREEZE: PeerCall<(ShardId, Timestamp), ()> = PeerCall::new(CallId::ConfirmFreeze);
 /// Sends the state of a frozen shard to the leader of its left neighbour, which absorbs the shard.
-pub const ABSORB: u32 = 16;
+pub const ABSORB: PeerCall<(ShardId, Bytes), Option<String>> = PeerCall::new(CallId::Absorb);
 /// Asks whether a shard was absorbed by another one.
-pub const FIND_MERGE: u32 = 17;
+pub const FIND_MERGE: PeerCall<MergeQuestion, MergeOutcome> = PeerCall::new(CallId::FindMerge);
 /// Asks a node for a checksum of its replica of a shard.
-pub const CHECKSUM: u32 = 18;
+pub const CHECKSUM: PeerCall<ComparedRecords, RowsChecksum> = PeerCall::new(CallId::Checksum);
 /// Tells a node that its replica of a shard differs from the other replicas.
-pub const DIVERGED: u32 = 19;
+pub const DIVERGED: PeerCall<ShardId, ()> = PeerCall::new(CallId::Diverged);
 /// Tells a node to store a new cluster version.
-pub const STORE_VERSION: u32 = 20;
-/// Like [`GET_PLACEMENT`], but returns the driver's last survey instead of making a new one. The body contains the time
+pub const STORE_VERSION: PeerCall<ClusterVersion, ()> = PeerCall::new(CallId::StoreVersion);
+/// Like [`GET_PLACEMENT`], but returns the driver's last survey instead of making a new one. The request is the time
 /// of the survey that the caller already has.
-pub const LAST_SURVEY: u32 = 31;
-/// Marks a damaged node as lost. The body contains its record. Only the leader of the system shard can answer.
-pub const RETIRE: u32 = 80;
+pub const LAST_SURVEY: PeerCall<u64, Option<(u64, Protobuf<v1::GetPlacementReply>)>> =
+    PeerCall::new(CallId::LastSurvey);
+/// Marks a damaged node as lost. Only the leader of the system shard can answer.
+pub const RETIRE: PeerCall<NodeRecord, ()> = PeerCall::new(CallId::Retire);
 
 const REMOVAL_VOTE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Whether this is the ID of a call about placement.
-pub const fn is_call(kind: u32) -> bool {
-    matches!(kind, REPORT..=STORE_VERSION | LAST_SURVEY | RETIRE)
-}
 
 /// The request of [`REPORT`].
 #[derive(Serialize, Deserialize)]
@@ -137,105 +135,43 @@ pub struct PlacementOrder {
     pub by_operator: bool,
 }
 
-/// Blocks while the changes are synced.
-fn update_peers(member: &Member, nodes: &[NodeRecord], removed: &[NodeId]) -> Result<()> {
-    for node in member.host().peers().forget(removed)? {
-        tracing::info!(%node, "a node was removed from the cluster");
-    }
-    for node in nodes.iter().filter(|node| !removed.contains(&node.id)) {
-        if let Err(error) = member.host().add_peer(node) {
-            tracing::debug!(node = %node.id, %error, "can't update the record of a node");
-        }
-    }
-    if removed.contains(&member.record().id) {
-        member.set_removed();
-    }
-    Ok(())
+/// What happened to a frozen shard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum MergeOutcome {
+    /// Another shard has absorbed it.
+    Absorbed,
+    /// No shard has absorbed it, and none will.
+    Separate,
 }
 
-/// Answers a request for a report. Also updates this node's list of the other nodes.
-pub async fn report(
-    member: &Arc<Member>,
-    changes: &ReplicaChanges,
-    disk: &DiskCapacity,
-    body: &[u8],
-) -> Result<Bytes> {
-    let ReportRequest { nodes, removed } = codec::decode(body, "a request for a placement report")?;
-    let updated = Arc::clone(member);
-    task::spawn_blocking(move || update_peers(&updated, &nodes, &removed))
-        .await
-        .map_err(|error| Error::unavailable(format!("storing the other nodes was interrupted: {error}")))??;
-    let table_bytes = member.host().store_bytes();
-    // The log counts in whole MiB, so that a few entries don't decide which node receives a replica.
-    let store_bytes = table_bytes + (member.host().log_bytes() >> 20 << 20);
-    let capacity_bytes = disk.bytes(member.disk().own().usage, store_bytes);
-    let groups = member.host().groups().into_iter();
-    let led = groups.filter(|group| group.leadership().token().is_some()).map(|group| {
-        let (members, state) = (group.members(), group.state());
-        let descriptor = ShardDescriptor { range: state.stored_range().clone(), ..state.descriptor.clone() };
-        let now = member.timestamps().newest_seen();
-        let replica = member.replicas().of(group.id());
-        let load = replica.map(|replica| changes.load(&replica)).unwrap_or_default();
-        let size_bytes = mvcc::approximate_bytes(&**group.engine(), &descriptor.range);
-        LedShard {
-            size_bytes,
-            old_bytes: disk.old_bytes(&state, table_bytes),
-            can_split: changes.can_split(group.id(), size_bytes),
-            descriptor,
-            term: group.status().term,
-            voters: members.voters,
-            learners: members.learners,
-            is_joint: members.is_joint,
-            is_changing: changes.running(group.id()).is_some() || state.frozen.is_some(),
-            is_start_fixed: state.is_start_fixed,
-            end_age_ms: now.ms().saturating_sub(state.end_since.ms()),
-            requests_per_s: load.requests_per_s,
-            reads_per_s: load.reads_per_s,
-            writes_per_s: load.writes_per_s,
-            busy_percent: load.busy_percent,
-            is_splitting: changes.running(group.id()) == Some(PlacementAction::Split),
-            failed: changes.failed(group.id()),
-            last_error: changes.last_error(group.id()),
-        }
-    });
-    let led = led.collect();
-    let max_version = member.host().version().max();
-    let all = member.host().all_groups();
-    let replicas = all.iter().map(|group| group.id()).collect();
-    let diverged =
-        all.iter().filter(|group| group.replica().has_diverged()).map(|group| group.id()).collect();
-    let (serving, is_damaged) = (member.host().serving_shards(), member.host().damage().is_some());
-    Ok(codec::encode(&NodeReport {
-        store_bytes,
-        capacity_bytes,
-        max_version,
-        replicas,
-        diverged,
-        serving,
-        is_damaged,
-        led,
-    })
-    .into())
+/// Asks whether a shard was absorbed.
+#[derive(Serialize, Deserialize)]
+pub struct MergeQuestion {
+    pub shard: ShardId,
+    /// The first key of the shard.
+    pub start: Bytes,
+    /// The shard existed at this time. If the boundary at its start is newer, it was absorbed in the meantime.
+    pub existed_at: Timestamp,
+    /// After this time, the shard can't be absorbed any more.
+    pub deadline: Timestamp,
 }
 
-pub fn decode_shard(body: &[u8]) -> Result<ShardId> {
-    codec::decode(body, "the id of a shard")
+/// Determines which records are compared.
+#[derive(Serialize, Deserialize)]
+pub struct ComparedRecords {
+    pub shard: ShardId,
+    pub range: KeyRange,
+    pub at: Timestamp,
+    /// A replica that has applied the log up to this index has all records up to `at`.
+    pub index: u64,
 }
 
-pub fn decode_new_replica(body: &[u8]) -> Result<(ShardId, KeyRange)> {
-    codec::decode(body, "a request to create a replica")
-}
-
-pub fn decode_order(body: &[u8]) -> Result<PlacementOrder> {
-    codec::decode(body, "an order of the placement driver")
-}
-
-pub async fn answer_removal_vote(member: &Arc<Member>, body: &[u8]) -> Result<Bytes> {
-    let (shard, node): (ShardId, NodeId) = codec::decode(body, "a question about the members of a shard")?;
-    let group = member.host().group(shard).ok_or_else(|| {
-        Error::unavailable(format!("node {} has no replica of shard {shard}", member.record().id))
-    })?;
-    Ok(codec::encode(&group.removal_vote(node).await?).into())
+pub async fn answer_removal_vote(
+    member: Arc<Member>,
+    (shard, node): (ShardId, NodeId),
+) -> Result<Option<Vote>> {
+    let group = member.group(shard)?;
+    group.removal_vote(node).await
 }
 
 /// Asks the leader of a shard whether this node was removed from the shard's group. If so, returns the
@@ -247,12 +183,10 @@ pub async fn answer_removal_vote(member: &Arc<Member>, body: &[u8]) -> Result<By
 /// `Unavailable` or `Moved` if the leader can't be found.
 pub async fn ask_removal_vote(member: &Member, shard: ShardId) -> Result<Option<Vote>> {
     let own = member.record().id;
-    let body = Bytes::from(codec::encode(&(shard, own)));
     let nodes = member.host().peers().all().into_iter().map(|peer| peer.id).collect();
-    let reply = Candidates { nodes, limit: TimeLimit::Each(REMOVAL_VOTE_TIMEOUT), follow_hints: true }
+    Candidates { nodes, limit: TimeLimit::Each(REMOVAL_VOTE_TIMEOUT), follow_hints: true }
         .try_each("this node knows no other node", |node, timeout| {
-            member.host().call(node, REMOVAL_VOTE, body.clone(), timeout)
+            REMOVAL_VOTE.send(member.host(), node, &(shard, own), timeout)
         })
-        .await?;
-    codec::decode(&reply, "a reply about the members of a shard")
+        .await
 }

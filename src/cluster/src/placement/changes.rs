@@ -18,7 +18,6 @@ use kvorum_replica::failpoint;
 use kvorum_replica::replica::Replica;
 use kvorum_storage::mvcc;
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::codec;
 use kvorum_types::{Error, NodeId, Result, ShardId};
 
 /// A new replica becomes a voter when it lacks at most this number of log entries.
@@ -112,9 +111,7 @@ impl ReplicaChanges {
     /// another order for the shard.
     pub fn start(self: &Arc<Self>, member: &Arc<Member>, order: PlacementOrder) -> Result<()> {
         let PlacementOrder { shard, action, split_at, by_operator } = order;
-        let replica = member.replicas().of(shard).ok_or_else(|| {
-            Error::unavailable(format!("node {} has no replica of shard {shard}", member.record().id))
-        })?;
+        let replica = member.replica(shard)?;
         replica.check_leads()?;
         let running = self.begin(shard, action)?;
         self.failed.lock().entry(shard).and_modify(|order| order.message = None);
@@ -294,7 +291,7 @@ async fn change_replicas(
     failpoint::reached("replica_removed");
     // Tell the node that its replica was removed from the group, so that the node deletes the replica. If the
     // node can't be reached, the placement driver tells it later.
-    if let Err(error) = call(member, node, calls::REMOVED, codec::encode(&group.id())).await {
+    if let Err(error) = calls::REMOVED.send(upgrade(member)?.host(), node, &group.id(), CALL_TIMEOUT).await {
         tracing::debug!(%node, %error, "can't tell a node that its replica was removed");
     }
     Ok(())
@@ -346,11 +343,7 @@ async fn hand_over(group: &Arc<Group>, mut voters: Vec<NodeId>) -> Result<()> {
 
 async fn create_replica(member: &Weak<Member>, node: NodeId, group: &Group) -> Result<()> {
     let range = group.state().descriptor.range.clone();
-    call(member, node, calls::CREATE_REPLICA, codec::encode(&(group.id(), range))).await.map(drop)
-}
-
-async fn call(member: &Weak<Member>, node: NodeId, kind: u32, body: Vec<u8>) -> Result<Bytes> {
-    upgrade(member)?.host().call(node, kind, body.into(), CALL_TIMEOUT).await
+    calls::CREATE_REPLICA.send(upgrade(member)?.host(), node, &(group.id(), range), CALL_TIMEOUT).await
 }
 
 fn upgrade(member: &Weak<Member>) -> Result<Arc<Member>> {

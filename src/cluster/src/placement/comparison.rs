@@ -16,20 +16,17 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 
-use bytes::Bytes;
 use futures::future::try_join_all;
-use serde::{Deserialize, Serialize};
 use tokio::time::{Duration, Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use super::calls;
+use super::calls::{self, ComparedRecords};
 use kvorum_core::shard::{self, RowsChecksum};
 use kvorum_node::member::Member;
-use kvorum_raft::task;
 use kvorum_replica::blocking_reads::BlockingReads;
+use kvorum_replica::blocking_reads::run_blocking;
 use kvorum_replica::replica::Replica;
-use kvorum_types::codec;
-use kvorum_types::{Error, KeyRange, NodeId, Result, ShardId, Timestamp};
+use kvorum_types::{Error, NodeId, Result, ShardId};
 
 /// The maximum time between two checks whether a comparison is due.
 const MAX_TICK: Duration = Duration::from_secs(60);
@@ -42,16 +39,6 @@ const MARK_TIMEOUT: Duration = Duration::from_secs(5);
 /// page has taken. It therefore needs at most a tenth of a core, and reads slowly from the disk.
 const PAUSE_FACTOR: u32 = 9;
 static CHECKSUMS: BlockingReads = BlockingReads::new(4);
-
-/// Determines which records are compared.
-#[derive(Serialize, Deserialize)]
-struct ComparedRecords {
-    shard: ShardId,
-    range: KeyRange,
-    at: Timestamp,
-    /// A replica that has applied the log up to this index has all records up to `at`.
-    index: u64,
-}
 
 /// Once per `interval`, compares the replicas of each shard that this node leads. Runs until the node stops.
 pub async fn run(member: Weak<Member>, interval: Duration, stopping: CancellationToken) {
@@ -100,8 +87,7 @@ async fn find_diverged(member: &Member, replica: &Replica) -> Result<()> {
     let second = diverged(&checksums(member, replica).await?).unwrap_or_default();
     for node in first.into_iter().filter(|node| second.contains(node)) {
         tracing::error!(%shard, %node, "a replica differs from the other replicas, and will be replaced");
-        let body = Bytes::from(codec::encode(&shard));
-        member.host().call(node, calls::DIVERGED, body, MARK_TIMEOUT).await?;
+        calls::DIVERGED.send(member.host(), node, &shard, MARK_TIMEOUT).await?;
     }
     Ok(())
 }
@@ -122,10 +108,9 @@ async fn checksums(member: &Member, replica: &Replica) -> Result<Vec<(NodeId, Ro
     let index = group.applied_index();
     let range = group.state().descriptor.range.clone();
     let records = ComparedRecords { shard: group.id(), range, at, index };
-    let body = Bytes::from(codec::encode(&records));
     let ask = async |node: NodeId| {
-        let reply = member.host().call(node, calls::CHECKSUM, body.clone(), CHECKSUM_TIMEOUT).await?;
-        Ok::<_, Error>((node, codec::decode(&reply, "a checksum of a replica")?))
+        let reply = calls::CHECKSUM.send(member.host(), node, &records, CHECKSUM_TIMEOUT).await?;
+        Ok::<_, Error>((node, reply))
     };
     try_join_all(group.members().voters.into_iter().map(ask)).await
 }
@@ -136,9 +121,8 @@ async fn checksums(member: &Member, replica: &Replica) -> Result<Vec<(NodeId, Ro
 ///
 /// `Unavailable` if this node has no replica of the shard, or if the replica lags behind. `Moved` if the shard
 /// no longer contains the whole range. `TooOld` if some of the records may have been deleted.
-pub async fn answer_checksum(member: &Arc<Member>, body: &[u8]) -> Result<Bytes> {
-    let records: ComparedRecords = codec::decode(body, "a request for a checksum")?;
-    let replica = find_replica(member, records.shard)?;
+pub async fn answer_checksum(member: Arc<Member>, records: ComparedRecords) -> Result<RowsChecksum> {
+    let replica = member.replica(records.shard)?;
     replica.group().wait_applied(records.index, CATCH_UP_TIMEOUT).await?;
     let protected = replica.gc_watermarks.protect(records.shard, records.at)?;
     let data = replica.group().replica();
@@ -152,27 +136,17 @@ pub async fn answer_checksum(member: &Arc<Member>, body: &[u8]) -> Result<Bytes>
             began = Instant::now();
         })
     };
-    let checksum = CHECKSUMS.run(compute).await?;
-    Ok(codec::encode(&checksum).into())
+    CHECKSUMS.run(compute).await
 }
 
 /// Answers [`calls::DIVERGED`].
-pub async fn answer_diverged(member: &Arc<Member>, body: &[u8]) -> Result<Bytes> {
-    let shard = calls::decode_shard(body)?;
-    let replica = find_replica(member, shard)?;
+pub async fn answer_diverged(member: Arc<Member>, shard: ShardId) -> Result<()> {
+    let replica = member.replica(shard)?;
     let data = replica.group().replica();
     tracing::error!(%shard, "this replica differs from the other replicas, and no longer serves reads");
-    task::spawn_blocking(move || data.set_diverged())
-        .await
-        .map_err(|error| Error::unavailable(format!("the thread that marks a replica failed: {error}")))??;
+    run_blocking("marking a replica", move || data.set_diverged()).await?;
     replica.group().mark_active();
-    Ok(Bytes::new())
-}
-
-fn find_replica(member: &Member, shard: ShardId) -> Result<Arc<Replica>> {
-    member.replicas().of(shard).ok_or_else(|| {
-        Error::unavailable(format!("node {} has no replica of shard {shard}", member.record().id))
-    })
+    Ok(())
 }
 
 #[cfg(test)]

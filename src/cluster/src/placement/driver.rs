@@ -25,8 +25,10 @@ use kvorum_node::txn::TxnRouter;
 use kvorum_raft::{AlignedTimer, LeaderToken, task};
 use kvorum_replica::replica::Replica;
 use kvorum_replica::system_cache::SystemCache;
-use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{ClusterVersion, Error, ErrorKind, NodeId, NodeRecord, Operation, Result, ShardId};
+use kvorum_types::codec::keyspace;
+use kvorum_types::{
+    ClusterVersion, Error, ErrorKind, KeyRange, NodeId, NodeRecord, Operation, Result, ShardId,
+};
 
 /// How often the driver collects the state of the cluster, and decides what to change.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -272,7 +274,7 @@ impl PlacementDriver {
             // Tell the node that it was removed, so that its status shows this. Ignore errors, because the
             // removal is complete without this call.
             let _ =
-                member.host().call(node, calls::REPORT, survey_request(&[], &record), REPORT_TIMEOUT).await;
+                calls::REPORT.send(member.host(), node, &survey_request(&[], &record), REPORT_TIMEOUT).await;
         }
         Ok(())
     }
@@ -296,8 +298,7 @@ impl PlacementDriver {
         let nodes: Vec<NodeRecord> = nodes.into_values().collect();
         let request = survey_request(&nodes, record);
         let ask = async |node: &NodeRecord| {
-            let reply = member.host().call(node.id, calls::REPORT, request.clone(), REPORT_TIMEOUT).await;
-            (node.id, reply.and_then(|reply| codec::decode::<NodeReport>(&reply, "a placement report")))
+            (node.id, calls::REPORT.send(member.host(), node.id, &request, REPORT_TIMEOUT).await)
         };
         let replies = join_all(nodes.iter().map(ask)).await;
         // A node that replies with an error is running. For example, it may run another version.
@@ -440,15 +441,15 @@ pub async fn send_order(member: &Member, survey: &Survey, order: PlacementOrder)
     let leader = leader.and_then(|shard| shard.leader).ok_or_else(|| {
         Error::unavailable(format!("shard {} has no known leader: retry later", order.shard))
     })?;
-    let body = Bytes::from(codec::encode(&order));
-    member.host().call(leader, calls::ORDER, body, ORDER_TIMEOUT).await.map(drop)
+    calls::ORDER.send(member.host(), leader, &order, ORDER_TIMEOUT).await
 }
 
 /// Tells a node that it lacks a replica, or has a replica that is not a member of the shard's Raft group.
 struct ReplicaCorrection {
     node: NodeId,
-    call: u32,
-    body: Bytes,
+    shard: ShardId,
+    /// The range of the replica to create, or `None` if the replica was removed.
+    missing: Option<KeyRange>,
 }
 
 /// Compares the replicas of each node with the members of the Raft groups, and returns the differences. For
@@ -469,31 +470,32 @@ fn corrections(survey: &Survey) -> Vec<ReplicaCorrection> {
             if shard.is_changing || is_member == replicas.contains(&shard.id) {
                 continue;
             }
-            let (call, body) = match survey.ranges.get(&shard.id) {
-                Some(range) if is_member => (calls::CREATE_REPLICA, codec::encode(&(shard.id, range))),
+            let missing = match survey.ranges.get(&shard.id) {
+                Some(range) if is_member => Some(range.clone()),
                 // The members of a shard are certain only if its leader has replied.
                 _ if is_member || shard.leader.is_none() => continue,
-                _ => (calls::REMOVED, codec::encode(&shard.id)),
+                _ => None,
             };
-            corrections.push(ReplicaCorrection { node: *node, call, body: body.into() });
+            corrections.push(ReplicaCorrection { node: *node, shard: shard.id, missing });
         }
         for shard in replicas.iter().filter(|id| !known.contains(id)) {
-            corrections.push(ReplicaCorrection {
-                node: *node,
-                call: calls::REMOVED,
-                body: codec::encode(shard).into(),
-            });
+            corrections.push(ReplicaCorrection { node: *node, shard: *shard, missing: None });
         }
     }
     corrections
 }
 
 fn send_corrections(member: &Arc<Member>, corrections: Vec<ReplicaCorrection>) {
-    for ReplicaCorrection { node, call, body } in corrections {
+    for ReplicaCorrection { node, shard, missing } in corrections {
         let member = member.clone();
         task::spawn(async move {
             // If this fails, the next round tries again.
-            let _ = member.host().call(node, call, body, ORDER_TIMEOUT).await;
+            let _ = match missing {
+                Some(range) => {
+                    calls::CREATE_REPLICA.send(member.host(), node, &(shard, range), ORDER_TIMEOUT).await
+                }
+                None => calls::REMOVED.send(member.host(), node, &shard, ORDER_TIMEOUT).await,
+            };
         });
     }
 }
@@ -531,7 +533,7 @@ fn replaced_nodes(survey: &Survey) -> Vec<NodeId> {
     nodes().filter(|(record, node)| is_down(node) && is_taken(record)).map(|(record, _)| record.id).collect()
 }
 
-fn survey_request(nodes: &[NodeRecord], record: &PlacementRecord) -> Bytes {
+fn survey_request(nodes: &[NodeRecord], record: &PlacementRecord) -> ReportRequest {
     let removed = record.removed.iter().copied().collect();
-    codec::encode(&ReportRequest { nodes: nodes.to_vec(), removed }).into()
+    ReportRequest { nodes: nodes.to_vec(), removed }
 }

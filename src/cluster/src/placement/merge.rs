@@ -15,15 +15,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::try_join_all;
-use serde::{Deserialize, Serialize};
 use tokio::time::{Duration, Instant};
 
-use super::calls;
+use super::calls::{self, MergeOutcome, MergeQuestion};
 use crate::replica_manager::ReplicaManager;
 use kvorum_core::shard::ShardState;
 use kvorum_node::candidates::{Candidates, TimeLimit};
 use kvorum_node::member::Member;
-use kvorum_raft::{Group, task};
+use kvorum_raft::Group;
+use kvorum_replica::blocking_reads::run_blocking;
 use kvorum_replica::failpoint;
 use kvorum_replica::read_index::ReadRequirement;
 use kvorum_replica::replica::Replica;
@@ -41,27 +41,6 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 const ABSORB_TIMEOUT: Duration = Duration::from_secs(3);
 const BOUNDARY_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// What happened to a frozen shard.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum MergeOutcome {
-    /// Another shard has absorbed it.
-    Absorbed,
-    /// No shard has absorbed it, and none will.
-    Separate,
-}
-
-/// Asks whether a shard was absorbed.
-#[derive(Serialize, Deserialize)]
-struct MergeQuestion {
-    shard: ShardId,
-    /// The first key of the shard.
-    start: Bytes,
-    /// The shard existed at this time. If the boundary at its start is newer, it was absorbed in the meantime.
-    existed_at: Timestamp,
-    /// After this time, the shard can't be absorbed any more.
-    deadline: Timestamp,
-}
 
 /// Merges a shard that this node leads into its left neighbour `into`.
 ///
@@ -89,12 +68,10 @@ pub async fn merge(member: &Arc<Member>, replica: &Arc<Replica>, into: ShardId) 
             }
             let state = Bytes::from(codec::encode(&*state));
             let leader = neighbour.leadership().other_leader().unwrap_or(group.node());
-            let body = Bytes::from(codec::encode(&(into, state)));
-            let reply = member.host().call(leader, calls::ABSORB, body, ABSORB_TIMEOUT).await;
-            let reply = reply.map_err(|error| {
+            let reply = calls::ABSORB.send(member.host(), leader, &(into, state), ABSORB_TIMEOUT).await;
+            let refused = reply.map_err(|error| {
                 Error::undetermined(format!("the left neighbour may have absorbed the shard: {error}"))
             })?;
-            let refused: Option<String> = codec::decode(&reply, "a reply to a merge")?;
             let Some(refused) = refused else { return Ok(()) };
             Error::new(ErrorKind::Conflict, refused)
         }
@@ -145,17 +122,13 @@ fn unexpected(outcome: &Outcome) -> Error {
 /// Waits until all replicas of the shard have applied the freeze, and have synced their rows. After that, none
 /// of them serves a request, even after a crash.
 async fn confirm_freeze(member: &Member, group: &Group, at: Timestamp) -> Result<()> {
-    let body = Bytes::from(codec::encode(&(group.id(), at)));
-    let confirm = |node| member.host().call(node, calls::CONFIRM_FREEZE, body.clone(), CONFIRM_TIMEOUT);
+    let confirm = |node| calls::CONFIRM_FREEZE.send(member.host(), node, &(group.id(), at), CONFIRM_TIMEOUT);
     try_join_all(group.state().descriptor.replicas.iter().copied().map(confirm)).await.map(drop)
 }
 
 /// Answers [`calls::CONFIRM_FREEZE`].
-pub async fn answer_confirm_freeze(member: &Arc<Member>, body: &[u8]) -> Result<Bytes> {
-    let (shard, at): (ShardId, Timestamp) = codec::decode(body, "a question about a frozen shard")?;
-    let group = member.host().group(shard).ok_or_else(|| {
-        Error::unavailable(format!("node {} has no replica of shard {shard}", member.record().id))
-    })?;
+pub async fn answer_confirm_freeze(member: Arc<Member>, (shard, at): (ShardId, Timestamp)) -> Result<()> {
+    let group = member.group(shard)?;
     let mut applied = group.watch_applied();
     let is_applied = applied.wait_for(|progress| progress.closed >= at);
     let is_applied = matches!(tokio::time::timeout(CONFIRM_TIMEOUT, is_applied).await, Ok(Ok(_)));
@@ -167,10 +140,8 @@ pub async fn answer_confirm_freeze(member: &Arc<Member>, body: &[u8]) -> Result<
     }
     let engine = group.engine().clone();
     // Syncing an empty batch also makes all earlier writes durable.
-    task::spawn_blocking(move || engine.write(WriteBatch::new(), Durability::Synced))
-        .await
-        .map_err(|error| Error::unavailable(format!("the thread that syncs the store failed: {error}")))??;
-    Ok(Bytes::new())
+    run_blocking("syncing the store", move || engine.write(WriteBatch::new(), Durability::Synced)).await?;
+    Ok(())
 }
 
 /// Answers [`calls::ABSORB`]. The reply contains the reason if the shard was certainly not absorbed.
@@ -178,17 +149,16 @@ pub async fn answer_confirm_freeze(member: &Arc<Member>, body: &[u8]) -> Result<
 /// # Errors
 ///
 /// `Undetermined` if the shard may have been absorbed.
-pub async fn answer_absorb(member: &Arc<Member>, body: &[u8]) -> Result<Bytes> {
-    let (shard, state): (ShardId, Bytes) = codec::decode(body, "a request to absorb a shard")?;
+pub async fn answer_absorb(member: Arc<Member>, (shard, state): (ShardId, Bytes)) -> Result<Option<String>> {
     let absorbed = match member.replicas().of(shard) {
-        Some(replica) => execute(member, &replica, Operation::Absorb { state }).await,
+        Some(replica) => execute(&member, &replica, Operation::Absorb { state }).await,
         None => Err(Error::unavailable(format!("this node has no replica of shard {shard}"))),
     };
     let refused = match absorbed {
         Ok(Outcome::Absorbed { shard }) => {
             failpoint::reached("shard_absorbed");
             // If this fails, the leader of the shard does it within a second.
-            if let Err(error) = add_to_catalogue(member, &shard).await {
+            if let Err(error) = add_to_catalogue(&member, &shard).await {
                 tracing::debug!(shard = %shard.id, %error, "can't update the shard catalogue after a merge; retrying");
             }
             None
@@ -197,7 +167,7 @@ pub async fn answer_absorb(member: &Arc<Member>, body: &[u8]) -> Result<Bytes> {
         Err(error) if error.kind == ErrorKind::Undetermined => return Err(error),
         Err(error) => Some(error.message),
     };
-    Ok(codec::encode(&refused).into())
+    Ok(refused)
 }
 
 async fn add_to_catalogue(member: &Member, shard: &ShardDescriptor) -> Result<()> {
@@ -243,15 +213,13 @@ pub async fn settle(member: &Arc<Member>, manager: &ReplicaManager, replica: &Ar
 }
 
 async fn find_outcome(member: &Member, question: &MergeQuestion) -> Result<MergeOutcome> {
-    let body = Bytes::from(codec::encode(question));
     let own = member.record().id;
     let nodes = member.host().peers().all().into_iter().map(|peer| peer.id).chain([own]).collect();
-    let reply = Candidates { nodes, limit: TimeLimit::Each(BOUNDARY_TIMEOUT), follow_hints: false }
+    Candidates { nodes, limit: TimeLimit::Each(BOUNDARY_TIMEOUT), follow_hints: false }
         .try_each("this node knows no other node", |node, timeout| {
-            member.host().call(node, calls::FIND_MERGE, body.clone(), timeout)
+            calls::FIND_MERGE.send(member.host(), node, question, timeout)
         })
-        .await?;
-    codec::decode(&reply, "a reply about a merge")
+        .await
 }
 
 /// Removes a replica that is not frozen, but whose shard was merged. This happens if the replica was removed from
@@ -281,9 +249,10 @@ pub async fn remove_if_merged(member: &Member, manager: &ReplicaManager, shard: 
 /// # Errors
 ///
 /// `Unavailable` if this node can't answer.
-pub async fn answer_find_merge(member: &Arc<Member>, body: &[u8]) -> Result<Bytes> {
-    let MergeQuestion { shard, start, existed_at, deadline } =
-        codec::decode(body, "a question about a merge")?;
+pub async fn answer_find_merge(
+    member: Arc<Member>,
+    MergeQuestion { shard, start, existed_at, deadline }: MergeQuestion,
+) -> Result<MergeOutcome> {
     let touches = |state: &ShardState| {
         let range = &state.descriptor.range;
         // Frozen shards can't answer. They may have been absorbed themselves before `shard` existed.
@@ -311,7 +280,7 @@ pub async fn answer_find_merge(member: &Arc<Member>, body: &[u8]) -> Result<Byte
             } else {
                 MergeOutcome::Absorbed
             };
-            return Ok(codec::encode(&outcome).into());
+            return Ok(outcome);
         }
     }
     Err(Error::unavailable(format!(

@@ -23,6 +23,7 @@ mod load;
 mod merge;
 mod record;
 mod replies;
+mod report;
 mod requests;
 mod retire;
 mod split;
@@ -31,11 +32,10 @@ mod version;
 
 use std::sync::{Arc, Weak};
 
-use bytes::Bytes;
 use tokio::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-pub use calls::{CHANGE_PLACEMENT, GET_PLACEMENT, LAST_SURVEY, RETIRE, is_call};
+pub use calls::{CHANGE_PLACEMENT, GET_PLACEMENT, LAST_SURVEY, RETIRE};
 pub use driver::PlacementDriver;
 #[cfg(feature = "rocksdb")]
 pub use record::PlacementRecord;
@@ -47,17 +47,19 @@ use changes::ReplicaChanges;
 use cleanup::Cleanup;
 use kvorum_core::placement::PlacementAction;
 use kvorum_node::config::NodeConfig;
+use kvorum_node::leader_tasks::next_tick;
 use kvorum_node::member::Member;
 use kvorum_node::txn::TxnRouter;
 use kvorum_raft::{AlignedTimer, task};
+use kvorum_replica::peer_call::CallHandlers;
 use kvorum_replica::replica::Replica;
-use kvorum_types::{Error, Result};
 
 /// How often each node checks whether it has frozen replicas.
 const SETTLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The part of placement that runs on every node.
 pub struct Placement {
+    member: Arc<Member>,
     changes: Arc<ReplicaChanges>,
     cleanup: Arc<Cleanup>,
     manager: Arc<ReplicaManager>,
@@ -74,7 +76,14 @@ impl Placement {
     ) -> Self {
         let driver = Arc::new(PlacementDriver::new(Arc::downgrade(member), router));
         let disk = DiskCapacity::new(config);
-        Self { changes: Arc::default(), cleanup: Arc::default(), manager, driver, disk }
+        Self {
+            member: member.clone(),
+            changes: Arc::default(),
+            cleanup: Arc::default(),
+            manager,
+            driver,
+            disk,
+        }
     }
 
     /// Regularly checks the frozen replicas on this node until the node stops; see [`merge::settle`].
@@ -85,12 +94,7 @@ impl Placement {
         stopping: CancellationToken,
     ) {
         let mut every = AlignedTimer::new(SETTLE_INTERVAL);
-        loop {
-            tokio::select! {
-                () = stopping.cancelled() => return,
-                () = every.tick() => {}
-            }
-            let Some(member) = member.upgrade() else { return };
+        while let Some(member) = next_tick(&mut every, &member, &stopping).await {
             let is_frozen = |replica: &Replica| replica.group().state().frozen.is_some();
             for replica in member.replicas().matching(&member.host().active_groups(), is_frozen) {
                 let group = replica.group();
@@ -119,43 +123,31 @@ impl Placement {
         task::spawn(Self::settle_merges(changes, manager, member, stopping.clone()));
     }
 
-    /// Handles a call from another node, or from this one.
-    ///
-    /// # Errors
-    ///
-    /// `Invalid` if the kind of call is unknown; otherwise the errors of the call.
-    pub async fn answer(&self, member: &Arc<Member>, kind: u32, body: &[u8]) -> Result<Bytes> {
-        match kind {
-            calls::REPORT => calls::report(member, &self.changes, &self.disk, body).await,
-            calls::CREATE_REPLICA => {
-                let (shard, range) = calls::decode_new_replica(body)?;
-                self.cleanup.check_no_leftover(member, &self.manager, shard).await?;
-                self.manager.create(shard, range).await?;
-                Ok(Bytes::new())
+    pub fn add_peer_calls(self: &Arc<Self>, handlers: &mut CallHandlers) {
+        handlers.add(calls::REPORT, self, |own, request| async move {
+            report::report(&own.member, &own.changes, &own.disk, request).await
+        });
+        handlers.add(calls::CREATE_REPLICA, self, |own, (shard, range)| async move {
+            own.cleanup.check_no_leftover(&own.member, &own.manager, shard).await?;
+            own.manager.create(shard, range).await
+        });
+        handlers.add(calls::ORDER, self, |own, order| async move { own.changes.start(&own.member, order) });
+        handlers.add(calls::REMOVED, self, |own, shard| async move {
+            if !kvorum_replica::failpoint::ignores_removals() {
+                own.cleanup.start(Arc::downgrade(&own.member), own.manager.clone(), shard);
             }
-            calls::ORDER => {
-                self.changes.start(member, calls::decode_order(body)?)?;
-                Ok(Bytes::new())
-            }
-            calls::REMOVAL_VOTE => calls::answer_removal_vote(member, body).await,
-            calls::REMOVED => {
-                let shard = calls::decode_shard(body)?;
-                if !kvorum_replica::failpoint::ignores_removals() {
-                    self.cleanup.start(Arc::downgrade(member), self.manager.clone(), shard);
-                }
-                Ok(Bytes::new())
-            }
-            calls::CONFIRM_FREEZE => merge::answer_confirm_freeze(member, body).await,
-            calls::ABSORB => merge::answer_absorb(member, body).await,
-            calls::FIND_MERGE => merge::answer_find_merge(member, body).await,
-            calls::CHECKSUM => comparison::answer_checksum(member, body).await,
-            calls::DIVERGED => comparison::answer_diverged(member, body).await,
-            calls::STORE_VERSION => version::answer_store(member, body).await,
-            calls::GET_PLACEMENT => self.driver.answer_get().await,
-            calls::RETIRE => self.driver.answer_retire(body).await,
-            calls::LAST_SURVEY => self.driver.answer_last_survey(body).await,
-            calls::CHANGE_PLACEMENT => self.driver.answer_change(body).await,
-            unknown => Err(Error::invalid(format!("{unknown} is not a call about placement"))),
-        }
+            Ok(())
+        });
+        handlers.add(calls::REMOVAL_VOTE, &self.member, calls::answer_removal_vote);
+        handlers.add(calls::CONFIRM_FREEZE, &self.member, merge::answer_confirm_freeze);
+        handlers.add(calls::ABSORB, &self.member, merge::answer_absorb);
+        handlers.add(calls::FIND_MERGE, &self.member, merge::answer_find_merge);
+        handlers.add(calls::CHECKSUM, &self.member, comparison::answer_checksum);
+        handlers.add(calls::DIVERGED, &self.member, comparison::answer_diverged);
+        handlers.add(calls::STORE_VERSION, &self.member, version::answer_store);
+        handlers.add(calls::GET_PLACEMENT, &self.driver, PlacementDriver::answer_get);
+        handlers.add(calls::RETIRE, &self.driver, PlacementDriver::answer_retire);
+        handlers.add(calls::LAST_SURVEY, &self.driver, PlacementDriver::answer_last_survey);
+        handlers.add(calls::CHANGE_PLACEMENT, &self.driver, PlacementDriver::answer_change);
     }
 }

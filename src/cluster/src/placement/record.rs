@@ -2,13 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use bytes::Bytes;
-use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use super::calls;
 use kvorum_core::placement::{OperatorState, PlacementDecision, PlacementPolicy};
 use kvorum_node::member::Member;
+use kvorum_replica::peer_call::Protobuf;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::change_placement_request::What;
 use kvorum_types::{NodeId, Result, ShardId, Timestamp};
@@ -88,6 +87,5 @@ impl PlacementRecord {
 pub async fn set_replicas(member: &Member, replicas: Option<u32>) -> Result<()> {
     let settings = v1::PlacementSettings { replicas, ..Default::default() };
     let request = v1::ChangePlacementRequest { what: Some(What::Settings(settings)), dry_run: false };
-    let body = Bytes::from(request.encode_to_vec());
-    member.call_system_leader(calls::CHANGE_PLACEMENT, body).await.map(drop)
+    member.call_system_leader(calls::CHANGE_PLACEMENT, &Protobuf(request)).await.map(drop)
 }

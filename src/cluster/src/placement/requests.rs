@@ -1,7 +1,7 @@
 //! Requests of operators about the placement of replicas. The leader of the system shard answers them.
 
-use bytes::Bytes;
-use prost::Message;
+use std::sync::Arc;
+
 use tokio::time::{Duration, Instant};
 
 use super::calls::PlacementOrder;
@@ -16,9 +16,10 @@ use kvorum_core::placement::{
 };
 use kvorum_node::member::Member;
 use kvorum_node::system_records::SystemRecords;
+use kvorum_replica::peer_call::Protobuf;
 use kvorum_rpc::v1::change_placement_request::What;
 use kvorum_rpc::{convert, v1};
-use kvorum_types::codec::{self, keyspace};
+use kvorum_types::codec::keyspace;
 use kvorum_types::limits::MAX_SHARDS;
 use kvorum_types::{ClusterVersion, Error, ErrorKind, NodeId, Result};
 
@@ -29,20 +30,20 @@ const MIN_GRACE_MS: u64 = 5_000;
 const MIN_SHARD_BYTES: u64 = 1 << 20;
 
 impl PlacementDriver {
-    /// Returns an encoded [`v1::GetPlacementReply`].
-    pub async fn answer_get(&self) -> Result<Bytes> {
+    pub async fn answer_get(self: Arc<Self>, (): ()) -> Result<Protobuf<v1::GetPlacementReply>> {
         let member = self.member()?;
         let system = system(&member)?;
         let records = self.records(&member, &system, Instant::now() + TIMEOUT);
         let record = read_record(&records).await?;
         let survey = self.survey(&member, &record).await?;
-        Ok(placement_to_proto(&survey, &record).encode_to_vec().into())
+        Ok(Protobuf(placement_to_proto(&survey, &record)))
     }
 
-    /// Returns the time of the last survey and an encoded [`v1::GetPlacementReply`], or `None` if the caller already
-    /// has this survey.
-    pub async fn answer_last_survey(&self, body: &[u8]) -> Result<Bytes> {
-        let known_unix_ms: u64 = codec::decode(body, "a request for the last survey")?;
+    /// Returns the last survey and its time, or `None` if the caller already has it.
+    pub async fn answer_last_survey(
+        self: Arc<Self>,
+        known_unix_ms: u64,
+    ) -> Result<Option<(u64, Protobuf<v1::GetPlacementReply>)>> {
         let member = self.member()?;
         let system = system(&member)?;
         let last = match self.last_survey(&system) {
@@ -52,14 +53,14 @@ impl PlacementDriver {
                 self.keep_survey(&system, self.survey(&member, &record).await?, record)
             }
         };
-        let encoded = || Bytes::from(survey_to_proto(&last.survey, &last.record).encode_to_vec());
-        Ok(codec::encode(&(last.unix_ms != known_unix_ms).then(|| (last.unix_ms, encoded()))).into())
+        let reply = || (last.unix_ms, Protobuf(survey_to_proto(&last.survey, &last.record)));
+        Ok((last.unix_ms != known_unix_ms).then(reply))
     }
 
-    /// Carries out an encoded [`v1::ChangePlacementRequest`], and returns the encoded reply.
-    pub async fn answer_change(&self, body: &[u8]) -> Result<Bytes> {
-        let request = v1::ChangePlacementRequest::decode(body)
-            .map_err(|error| Error::invalid(format!("can't decode a change of the placement: {error}")))?;
+    pub async fn answer_change(
+        self: Arc<Self>,
+        Protobuf(request): Protobuf<v1::ChangePlacementRequest>,
+    ) -> Result<Protobuf<v1::ChangePlacementReply>> {
         let member = self.member()?;
         let system = system(&member)?;
         let records = self.records(&member, &system, Instant::now() + TIMEOUT);
@@ -125,7 +126,7 @@ impl PlacementDriver {
                 plan(&survey.picture, &record.policy).iter().map(step_to_proto).collect()
             }
         };
-        Ok(v1::ChangePlacementReply { next }.encode_to_vec().into())
+        Ok(Protobuf(v1::ChangePlacementReply { next }))
     }
 }
 

@@ -1,13 +1,13 @@
 //! Marks a node with damaged data as lost at its own request, so that it can be rebuilt.
 
-use bytes::Bytes;
+use std::sync::Arc;
+
 use tokio::time::{Duration, Instant};
 
 use super::driver::{PlacementDriver, change_record, read_record, system};
 use super::record::PlacementRecord;
 use super::survey::Survey;
 use kvorum_core::placement::OperatorState;
-use kvorum_types::codec;
 use kvorum_types::{Error, ErrorKind, NodeId, NodeRecord, Result};
 
 const TIMEOUT: Duration = Duration::from_secs(4);
@@ -18,8 +18,7 @@ impl PlacementDriver {
     /// # Errors
     ///
     /// `Conflict` while a shard needs the node. `Denied` if the request needs an operator, or is not from the node.
-    pub async fn answer_retire(&self, body: &[u8]) -> Result<Bytes> {
-        let node: NodeRecord = codec::decode(body, "a request to retire a node")?;
+    pub async fn answer_retire(self: Arc<Self>, node: NodeRecord) -> Result<()> {
         let member = self.member()?;
         let system = system(&member)?;
         let records = self.records(&member, &system, Instant::now() + TIMEOUT);
@@ -34,7 +33,7 @@ impl PlacementDriver {
         change_record(&records, update).await?;
         tracing::warn!(node = %node.id, "a node has damaged data, and will be rebuilt");
         self.changed.notify_one();
-        Ok(Bytes::new())
+        Ok(())
     }
 }
 

@@ -17,7 +17,7 @@ use tokio::time::{Duration, Instant};
 
 use kvorum_core::shard;
 use kvorum_node::member::Member;
-use kvorum_raft::task;
+use kvorum_replica::blocking_reads::run_blocking;
 use kvorum_replica::failpoint;
 use kvorum_replica::replica::Replica;
 use kvorum_rpc::convert;
@@ -37,9 +37,7 @@ pub async fn middle_key(replica: &Replica) -> Result<Option<Bytes>> {
         let (state, view) = data.state_and_view(|_| true)?;
         shard::middle_key(&*view, &state.descriptor.range)
     };
-    task::spawn_blocking(search)
-        .await
-        .map_err(|error| Error::unavailable(format!("the search for a split key was aborted: {error}")))?
+    run_blocking("the search for a split key", search).await
 }
 
 /// Splits a shard. The new shard begins at the key `at`. `by_operator` is stored; see

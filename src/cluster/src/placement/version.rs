@@ -9,6 +9,8 @@
 //!
 //! If this is interrupted, the next round of the placement driver repeats it.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use futures::future::try_join_all;
 use tokio::time::Duration;
@@ -19,8 +21,8 @@ use super::survey::Survey;
 use kvorum_node::cluster_map;
 use kvorum_node::member::Member;
 use kvorum_node::system_records::SystemRecords;
-use kvorum_raft::task;
-use kvorum_types::codec::{self, keyspace};
+use kvorum_replica::blocking_reads::run_blocking;
+use kvorum_types::codec::keyspace;
 use kvorum_types::{ClusterVersion, Error, Result};
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -58,8 +60,7 @@ async fn raise_to(
     record: &PlacementRecord,
     survey: &Survey,
 ) -> Result<()> {
-    let body = Bytes::from(codec::encode(&version));
-    let store = |node| member.host().call(node, calls::STORE_VERSION, body.clone(), STORE_TIMEOUT);
+    let store = |node| calls::STORE_VERSION.send(member.host(), node, &version, STORE_TIMEOUT);
     try_join_all(survey.nodes.iter().map(|node| store(node.id))).await?;
     let system = records.system.group();
     system.ensure_leader().await?;
@@ -72,12 +73,10 @@ async fn raise_to(
 }
 
 /// Answers [`calls::STORE_VERSION`].
-pub async fn answer_store(member: &Member, body: &[u8]) -> Result<Bytes> {
-    let (version, stored) = (codec::decode(body, WHAT)?, member.host().version().clone());
-    task::spawn_blocking(move || stored.raise(version)).await.map_err(|error| {
-        Error::unavailable(format!("storing the cluster version was interrupted: {error}"))
-    })??;
-    Ok(Bytes::new())
+pub async fn answer_store(member: Arc<Member>, version: ClusterVersion) -> Result<()> {
+    let stored = member.host().version().clone();
+    run_blocking("storing the cluster version", move || stored.raise(version)).await?;
+    Ok(())
 }
 
 /// Checks that the cluster may use a feature. `feature` is its name in the error message.

@@ -9,9 +9,11 @@ pub mod keys;
 pub mod sagas;
 pub mod session;
 pub mod shards;
+#[cfg(feature = "temporal")]
 pub mod workflow_events;
 
 pub mod problems;
+#[cfg(feature = "temporal")]
 pub mod workflows;
 
 pub mod overview;

@@ -48,7 +48,7 @@ pub async fn get(request: &ApiRequest) -> Result<Value> {
             "consumers": can_read(GrantScope::Consumer),
             "indexes": can_read(GrantScope::Index),
             "sagas": can_read(GrantScope::Saga),
-            "workflows": can_read(GrantScope::Namespace),
+            "workflows": cfg!(feature = "temporal") && can_read(GrantScope::Namespace),
         },
     }))
 }

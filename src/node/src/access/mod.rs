@@ -30,5 +30,5 @@ pub use filter::{filter_error, filter_reply};
 pub use kvorum_gateway::{UserRights, lacks};
 pub use login::Passwords;
 pub use quotas::Quotas;
-pub use record::{CHANGE_RULES, GET_RULES, answer, change_rules};
+pub use record::{CHANGE_RULES, GET_RULES, answer_change, answer_get, change_rules};
 pub use tokens::{issue_token, new_token_key};

@@ -1,30 +1,32 @@
 //! The record with all users and roles. Nodes read and change it with calls to the leader of the system shard.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::internal_rows::InternalRows;
 use crate::member::Member;
-use crate::system_records::SystemRecords;
 use kvorum_core::access::{AccessChange, AccessRules, GrantScope};
 use kvorum_pacing::Backoff;
+use kvorum_replica::peer_call::{CallId, PeerCall};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{ClusterVersion, Error, ErrorKind, ReadAt, Result, Timestamp};
 
-/// The ID of the call that reads the record.
-pub const GET_RULES: u32 = 21;
-/// The ID of the call that changes the record.
-pub const CHANGE_RULES: u32 = 22;
+/// Returns the version and the record, unless the version is the one in the request.
+pub const GET_RULES: PeerCall<Timestamp, Option<(Timestamp, Bytes)>> = PeerCall::new(CallId::GetRules);
+/// Changes the record. The request has an id for retries, and the name of the user or role.
+pub const CHANGE_RULES: PeerCall<(u128, String, AccessChange), ()> = PeerCall::new(CallId::ChangeRules);
 
 const RECORD: &str = "the record of users and roles";
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Returns the current rules and their version, or `None` if the version is still `known`. Without a record, the
 /// version is zero.
 pub async fn read_rules(member: &Member, known: Timestamp) -> Result<Option<(Timestamp, AccessRules)>> {
-    let reply = member.call_system_leader(GET_RULES, codec::encode(&known).into()).await?;
-    let changed: Option<(Timestamp, Bytes)> = codec::decode(&reply, RECORD)?;
+    let changed = member.call_system_leader(GET_RULES, &known).await?;
     changed.map(|(version, record)| Ok((version, codec::decode(&record, RECORD)?))).transpose()
 }
 
@@ -34,11 +36,11 @@ pub async fn read_rules(member: &Member, known: Timestamp) -> Result<Option<(Tim
 ///
 /// `Invalid` if the change is not possible. `Undetermined` if the leader of the system shard didn't reply in time.
 pub async fn change_rules(member: &Member, name: &str, change: AccessChange) -> Result<()> {
-    let body = Bytes::from(codec::encode(&(rand::random::<u128>(), name, change)));
+    let request = (rand::random::<u128>(), name.to_owned(), change);
     let deadline = Instant::now() + CHANGE_TIMEOUT;
     let mut backoff = Backoff::REQUEST;
     loop {
-        match member.call_system_leader(CHANGE_RULES, body.clone()).await {
+        match member.call_system_leader(CHANGE_RULES, &request).await {
             Ok(_) => return Ok(()),
             Err(error) if matches!(error.kind, ErrorKind::Invalid | ErrorKind::Corrupt) => return Err(error),
             Err(error) if Instant::now() >= deadline => {
@@ -51,24 +53,26 @@ pub async fn change_rules(member: &Member, name: &str, change: AccessChange) -> 
     }
 }
 
-/// Handles [`GET_RULES`] and [`CHANGE_RULES`].
-pub async fn answer(records: SystemRecords<'_>, kind: u32, body: &[u8]) -> Result<Bytes> {
-    let key = Bytes::from_static(keyspace::ACCESS_RULES);
-    if kind == GET_RULES {
-        let known: Timestamp = codec::decode(body, "a request for users and roles")?;
-        let record = records.reads.get(&key, ReadAt::Latest).await?.value;
-        let changed =
-            record.map(|record| (record.commit_ts, record.value)).filter(|(version, _)| *version != known);
-        return Ok(codec::encode(&changed).into());
-    }
+/// Handles [`GET_RULES`].
+pub async fn answer_get(rows: Arc<InternalRows>, known: Timestamp) -> Result<Option<(Timestamp, Bytes)>> {
+    let (system, key) = (rows.system()?, Bytes::from_static(keyspace::ACCESS_RULES));
+    let record = rows.reads(&system, Instant::now() + ANSWER_TIMEOUT).get(&key, ReadAt::Latest).await?.value;
+    Ok(record.map(|record| (record.commit_ts, record.value)).filter(|(version, _)| *version != known))
+}
+
+/// Handles [`CHANGE_RULES`].
+pub async fn answer_change(
+    rows: Arc<InternalRows>,
+    (id, name, change): (u128, String, AccessChange),
+) -> Result<()> {
+    let system = rows.system()?;
+    let records = rows.records(&system, Instant::now() + ANSWER_TIMEOUT);
     records.check_leads()?;
-    let (id, name, change): (u128, String, AccessChange) = codec::decode(body, "a change of a user or role")?;
     if matches!(&change, AccessChange::Grant(grant) if grant.scope == GrantScope::Namespace) {
         let stored = records.find(&keyspace::CLUSTER_VERSION.into(), "the cluster version").await?;
         ClusterVersion::NAMESPACES.check_reached(stored.unwrap_or_default(), "grants for namespaces")?;
     }
     let apply =
         |old: Option<AccessRules>, _| old.unwrap_or_default().apply(id, &name, change.clone()).map(Some);
-    records.change(&key, RECORD, apply).await?;
-    Ok(Bytes::new())
+    records.change(&keyspace::ACCESS_RULES.into(), RECORD, apply).await.map(drop)
 }

@@ -18,24 +18,24 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::leader_tasks::next_tick;
 use crate::member::Member;
 use crate::stall_detector::StallReports;
 use kvorum_raft::{AlignedTimer, Leadership, task};
 use kvorum_replica::closed_timestamps::ClosedTimestampUpdate;
+use kvorum_replica::peer_call::{CallId, PeerCall};
 use kvorum_replica::read_index::ReadRequirement;
 use kvorum_replica::replica::Replica;
-use kvorum_types::codec;
 use kvorum_types::{Error, NodeId, Result, ShardId, Timestamp};
 
-/// The ID of calls that request closed-timestamp updates. It must differ from the IDs in `calls`, `txn` and
-/// `read_index`.
-pub const CALL: u32 = 6;
+/// Requests closed-timestamp updates from a leader.
+pub const CALL: PeerCall<ClosedTimestampRequest, ClosedTimestampReply> =
+    PeerCall::new(CallId::ClosedTimestamps);
 
 /// The interval of requests for closed timestamps. Bounded-staleness reads usually return data of about this
 /// age.
@@ -52,7 +52,7 @@ const NETWORK_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A request to a leader for the closed timestamps of `shards`.
 #[derive(Serialize, Deserialize)]
-struct ClosedTimestampRequest {
+pub struct ClosedTimestampRequest {
     from: NodeId,
     shards: Vec<ShardId>,
     /// The shards whose replicas on the sender have recently served reads. Some of them may hibernate.
@@ -65,7 +65,7 @@ struct ClosedTimestampRequest {
 /// The reply of a leader: a timestamp, and a log index for each requested shard that the node leads and that is
 /// in use. The timestamp is 0 if there is no such shard.
 #[derive(Serialize, Deserialize)]
-struct ClosedTimestampReply {
+pub struct ClosedTimestampReply {
     closed: Timestamp,
     indexes: Vec<(ShardId, u64)>,
     /// Reports about stalls: the sender's own measurement, and the measurements that it has received directly
@@ -76,12 +76,7 @@ struct ClosedTimestampReply {
 /// Requests closed-timestamp updates for all replicas of this node until the node stops.
 pub async fn run(member: Weak<Member>, stopping: CancellationToken) {
     let mut every = AlignedTimer::new(REQUEST_INTERVAL);
-    loop {
-        tokio::select! {
-            () = stopping.cancelled() => return,
-            () = every.tick() => {}
-        }
-        let Some(member) = member.upgrade() else { return };
+    while let Some(member) = next_tick(&mut every, &member, &stopping).await {
         // Nothing is read from frozen shards.
         let serves = |replica: &Replica| is_active(replica) && replica.group().state().frozen.is_none();
         let replicas: Vec<_> = member.replicas().matching(&member.host().active_groups(), serves);
@@ -138,10 +133,8 @@ async fn request_update(member: &Arc<Member>, leader: NodeId, shards: Vec<ShardI
         let used = shards.iter().copied().filter(is_used).collect();
         let (from, health) = (member.record().id, member.health().reports());
         let request = ClosedTimestampRequest { from, shards, used, health };
-        let body = Bytes::from(codec::encode(&request));
         let timeout = ORACLE_TIMEOUT + BARRIER_TIMEOUT + NETWORK_TIMEOUT;
-        let body = member.host().call(leader, CALL, body, timeout).await?;
-        let reply: ClosedTimestampReply = codec::decode(&body, "a reply with closed timestamps")?;
+        let reply = CALL.send(member.host(), leader, &request, timeout).await?;
         member.health().receive(leader, &reply.health);
         reply
     };
@@ -161,15 +154,16 @@ async fn request_update(member: &Arc<Member>, leader: NodeId, shards: Vec<ShardI
 ///
 /// # Errors
 ///
-/// `Corrupt` if the request can't be decoded. `Unavailable` if the oracle doesn't return a timestamp in time.
-pub async fn answer(member: &Arc<Member>, body: &[u8]) -> Result<Bytes> {
-    let ClosedTimestampRequest { from, shards, used, health } =
-        codec::decode(body, "a request for closed timestamps")?;
+/// `Unavailable` if the oracle doesn't return a timestamp in time.
+pub async fn answer(
+    member: Arc<Member>,
+    ClosedTimestampRequest { from, shards, used, health }: ClosedTimestampRequest,
+) -> Result<ClosedTimestampReply> {
     member.health().receive(from, &health);
     for replica in used.into_iter().filter_map(|shard| member.replicas().of(shard)) {
         replica.group().mark_used();
     }
-    Ok(codec::encode(&create_reply(member, shards).await?).into())
+    create_reply(&member, shards).await
 }
 
 /// Creates an update for the shards that this node leads.

@@ -30,7 +30,7 @@ use tokio::time::{Duration, Instant};
 use crate::txn::{TxnRouter, resolve};
 use kvorum_core::shard::{PageRequest, ResolvedTxns, ScanPage};
 use kvorum_replica::local_replicas::LocalReplicas;
-use kvorum_replica::read_index;
+use kvorum_replica::read_index::{self, ReadIndexReply, ReadIndexRequest};
 use kvorum_replica::reads::{ReadAttempt, ReadSource, ReadTimestamp};
 use kvorum_replica::replica::Replica;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
@@ -49,18 +49,18 @@ pub use closed_timestamp_updates::{
 const FRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Handles a request of another node for read indexes.
-///
-/// # Errors
-///
-/// `Corrupt` if the request can't be decoded.
-pub async fn answer_read_indexes(replicas: &LocalReplicas, body: &[u8]) -> Result<Bytes> {
+pub async fn answer_read_indexes(
+    replicas: Arc<LocalReplicas>,
+    request: ReadIndexRequest,
+) -> Result<Vec<ReadIndexReply>> {
+    let replicas = &replicas;
     let answer = |shard, need, deadline| async move {
         let replica = replicas.of(shard).ok_or_else(|| {
             Error::new(ErrorKind::Moved, format!("this node has no replica of shard {shard}"))
         })?;
         replica.read_index(&need, deadline).await
     };
-    read_index::serve(body, answer).await
+    Ok(read_index::serve(request, answer).await)
 }
 
 /// The result of a read, and how it was obtained.

@@ -1,7 +1,7 @@
 //! The interface between a node and its features. docs/architecture/recipes.md shows how to add one.
 //!
 //! ```text
-//! the node joins its cluster   new -> run
+//! the node joins its cluster   new -> add_peer_calls -> run
 //! a request for the feature    authorize -> call or handle -> filter_reply
 //! a user's commit              authorize_commit -> add_to_commit -> before_commit
 //! rows from a backup           before_restore
@@ -27,6 +27,7 @@ use kvorum_core::access::{AccessLevel, GrantScope, Permissions};
 use kvorum_core::txn::TxnCommit;
 use kvorum_gateway::GrpcMethod;
 use kvorum_memory::MemoryLimit;
+use kvorum_replica::peer_call::CallHandlers;
 use kvorum_rpc::convert::{SagaPart, printable};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::session_reply::Reply;
@@ -57,6 +58,9 @@ pub trait Feature: Send + Sync + 'static {
     fn keyspace(&self) -> KeyRange {
         KeyRange::prefix(keyspace::feature_key(self.name(), b""))
     }
+
+    /// Adds the handlers for calls that only other nodes can make.
+    fn add_peer_calls(&self, _handlers: &mut CallHandlers) {}
 
     /// Runs the feature's background work, such as its [tasks for led shards](crate::leader_tasks). Must return when
     /// `stopping` is cancelled.

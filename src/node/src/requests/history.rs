@@ -8,25 +8,25 @@
 //! before the end of a restore             each shard rejects them, after `discard`
 //! ```
 
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::calls;
 use crate::internal_rows::InternalRows;
 use crate::member::Member;
 use crate::oracle_client::OracleClient;
 use kvorum_core::shard::check_in_history;
 use kvorum_pacing::Backoff;
+use kvorum_replica::peer_call::{CallId, PeerCall};
 use kvorum_rpc::convert::{self, ValidatedRequest};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::{v1, validate};
 use kvorum_types::{Error, Operation, Outcome, ReadAt, RequestId, Result, ShardId, Timestamp};
 
-/// The ID of the call for [`advance_past`].
-pub const CALL: u32 = 60;
+/// The call for [`advance_past`].
+pub const CALL: PeerCall<Timestamp, Timestamp> = PeerCall::new(CallId::AdvanceTime);
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -90,15 +90,13 @@ pub async fn advance(member: &Member, ts: u64, deadline: Instant) -> Result<Repl
 
 /// Makes sure that all new timestamps are above `ts`. Returns the start of the history.
 async fn advance_past(member: &Member, ts: Timestamp, deadline: Instant) -> Result<Timestamp> {
-    let reply = timeout_at(deadline, member.call_system_leader(CALL, calls::encode_timestamp(ts))).await;
-    calls::decode_timestamp(&reply.map_err(|_| no_oracle())??)
+    timeout_at(deadline, member.call_system_leader(CALL, &ts)).await.map_err(|_| no_oracle())?
 }
 
 /// Handles [`CALL`].
-pub async fn answer(oracle: &OracleClient, body: &[u8]) -> Result<Bytes> {
+pub async fn answer(oracle: Arc<OracleClient>, ts: Timestamp) -> Result<Timestamp> {
     let oracle = oracle.local().ok_or_else(no_oracle)?;
-    let start = tokio::time::timeout(CALL_TIMEOUT, oracle.advance_past(calls::decode_timestamp(body)?)).await;
-    start.map_err(|_| no_oracle())?.map(calls::encode_timestamp)
+    tokio::time::timeout(CALL_TIMEOUT, oracle.advance_past(ts)).await.map_err(|_| no_oracle())?
 }
 
 fn no_oracle() -> Error {

@@ -18,4 +18,4 @@ pub use coordinate::commit;
 pub use recover::run as run_recovery;
 pub use resolve::resolve;
 pub use router::TxnRouter;
-pub use wire::{CALL, TRACED_CALL, TRACED_WAITING_CALL, WAITING_CALL, answer, answer_traced};
+pub use wire::{CALL, WAITING_CALL, answer};

@@ -14,12 +14,14 @@ use tokio::time::Instant;
 
 use super::drive::{DriveDeadlines, drive};
 use super::router::TxnRouter;
+use crate::leader_tasks::next_tick;
 use crate::member::Member;
 use kvorum_core::shard;
 use kvorum_core::txn::{Recovery, TxnAction};
 use kvorum_raft::{AlignedTimer, AppliedRecord, LeaderToken, ReplicaScan, task};
+use kvorum_replica::blocking_reads::run_blocking;
 use kvorum_replica::replica::Replica;
-use kvorum_types::{Epoch, Error, KeyRange, Lock, Result, ShardId, Timestamp, TxnId, limits};
+use kvorum_types::{Epoch, KeyRange, Lock, Result, ShardId, Timestamp, TxnId, limits};
 
 /// How often leaders scan their shards for expired locks.
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
@@ -45,12 +47,7 @@ pub async fn run(member: Weak<Member>, router: TxnRouter) {
         replicas: ReplicaScan::default(),
     };
     let mut every = AlignedTimer::new(SCAN_INTERVAL);
-    loop {
-        tokio::select! {
-            () = stopping.cancelled() => return,
-            () = every.tick() => {}
-        }
-        let Some(member) = member.upgrade() else { return };
+    while let Some(member) = next_tick(&mut every, &member, &stopping).await {
         if let Err(error) = recoveries.scan(&member).await {
             tracing::debug!(%error, "can't scan for transactions to recover; retrying");
         }
@@ -235,7 +232,5 @@ async fn find_unfinished(
         }
         Ok(found)
     };
-    task::spawn_blocking(search)
-        .await
-        .map_err(|error| Error::unavailable(format!("the scan was aborted: {error}")))?
+    run_blocking("the scan", search).await
 }

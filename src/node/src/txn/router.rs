@@ -20,10 +20,7 @@ use kvorum_core::txn::TxnCommit;
 use kvorum_raft::Leadership;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
 use kvorum_rpc::trace;
-use kvorum_types::codec;
-use kvorum_types::{
-    Error, ErrorKind, KeyRange, NodeId, Operation, Outcome, Refusal, Result, TxnCommand, TxnId,
-};
+use kvorum_types::{Error, KeyRange, NodeId, Operation, Outcome, Refusal, Result, TxnCommand, TxnId};
 
 /// The time limit for one attempt to send a request, which may try several nodes.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -143,16 +140,7 @@ impl TxnRouter {
             return wire::serve(member.replicas(), call, Instant::now() + timeout).instrument(span).await;
         }
         let _timer = WaitTimer::start(WaitCause::OtherNode);
-        let id = call.request.call_id();
-        if let Some(trace_parent) = trace::current() {
-            let body = Bytes::from(codec::encode(&(trace_parent, &call)));
-            match member.host().call(node, wire::traced(id), body, timeout).await {
-                // An older node doesn't know traced calls.
-                Err(error) if error.kind == ErrorKind::Invalid => {}
-                reply => return wire::decode_reply(&reply?),
-            }
-        }
-        wire::decode_reply(&member.host().call(node, id, codec::encode(&call).into(), timeout).await?)
+        call.request.call().send(member.host(), node, &(trace::current(), call), timeout).await?.into_result()
     }
 
     /// Returns the ranges of the shards that contain `spans`. The result may be outdated, and may include

@@ -1,6 +1,7 @@
 //! Messages of the commit protocol between nodes. They are sent over the internal connections, and never by
 //! clients.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,30 +10,20 @@ use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
 use kvorum_replica::local_replicas::LocalReplicas;
+use kvorum_replica::peer_call::{CallId, PeerCall};
 use kvorum_rpc::trace::{self, TRACE_TARGET};
-use kvorum_types::codec;
 use kvorum_types::{
     Error, ErrorKind, Moved, Outcome, Result, Timestamp, TxnCommand, TxnId, TxnStatus, limits,
 };
 
-/// The ID of calls that send a [`TxnMessage`]. It must differ from the call IDs in the modules `calls`,
-/// `read_index` and `reads`.
-pub const CALL: u32 = 4;
+/// A message with the `traceparent` of its trace, if any.
+type TracedMessage = (Option<String>, TxnMessage);
 
-/// The ID of calls that send a [`TxnMessage`] with a command that may wait for a lock. The number of
-/// concurrent calls has a separate limit for each ID, so these calls can't block the calls that release
-/// locks.
-pub const WAITING_CALL: u32 = 7;
-
-/// Like [`CALL`], but the message is preceded by the `traceparent` of a trace.
-pub const TRACED_CALL: u32 = traced(CALL);
-/// Like [`WAITING_CALL`], but the message is preceded by the `traceparent` of a trace.
-pub const TRACED_WAITING_CALL: u32 = traced(WAITING_CALL);
-
-/// Returns the ID of the traced variant of a call. IDs that differ by a multiple of 16 share their limit.
-pub const fn traced(call: u32) -> u32 {
-    call + 32
-}
+/// Sends a request that never waits for a lock.
+pub const CALL: PeerCall<TracedMessage, ReplyEnvelope> = PeerCall::new(CallId::Txn);
+/// Sends a command that may wait for a lock. These calls have their own limit, so they can't block the calls that
+/// release locks.
+pub const WAITING_CALL: PeerCall<TracedMessage, ReplyEnvelope> = PeerCall::new(CallId::WaitingTxn);
 
 /// A request to a shard's leader.
 #[derive(Clone, Serialize, Deserialize, Debug)]
@@ -76,8 +67,8 @@ pub enum TxnReply {
 }
 
 impl TxnRequest {
-    /// Returns the ID of the call that sends this request.
-    pub const fn call_id(&self) -> u32 {
+    /// Returns the call that sends this request.
+    pub const fn call(&self) -> PeerCall<TracedMessage, ReplyEnvelope> {
         match self {
             Self::Command(
                 TxnCommand::Commit { .. } | TxnCommand::Prepare { .. } | TxnCommand::CommitPrimary { .. },
@@ -87,43 +78,37 @@ impl TxnRequest {
     }
 }
 
-/// The encoded reply to a request. After `Failed`, the request may or may not have taken effect.
+/// The reply to a request. After `Failed`, the request may or may not have taken effect.
 #[derive(Serialize, Deserialize)]
-enum ReplyEnvelope {
+pub enum ReplyEnvelope {
     TxnReply(TxnReply),
     Failed { kind: ErrorKind, message: String, moved: Option<Box<Moved>> },
 }
 
-pub fn encode_reply(result: Result<TxnReply>) -> Bytes {
-    let reply = match result {
-        Ok(answer) => ReplyEnvelope::TxnReply(answer),
-        Err(error) => ReplyEnvelope::Failed { kind: error.kind, message: error.message, moved: error.moved },
-    };
-    codec::encode(&reply).into()
-}
-
-pub fn decode_reply(body: &[u8]) -> Result<TxnReply> {
-    match codec::decode(body, "the reply to a transaction request")? {
-        ReplyEnvelope::TxnReply(answer) => Ok(answer),
-        ReplyEnvelope::Failed { kind, message, moved } => Err(Error { moved, ..Error::new(kind, message) }),
+impl ReplyEnvelope {
+    pub fn into_result(self) -> Result<TxnReply> {
+        match self {
+            Self::TxnReply(answer) => Ok(answer),
+            Self::Failed { kind, message, moved } => Err(Error { moved, ..Error::new(kind, message) }),
+        }
     }
 }
 
-/// Answers a request from another node.
-///
-/// # Errors
-///
-/// `Corrupt` if the request can't be decoded. All other errors are part of the reply.
-pub async fn answer(replicas: &LocalReplicas, body: &[u8]) -> Result<Bytes> {
-    answer_message(replicas, codec::decode(body, "a transaction request")?).await
-}
-
-/// Like [`answer`], for a request that is part of a trace.
-pub async fn answer_traced(replicas: &LocalReplicas, body: &[u8]) -> Result<Bytes> {
-    let (trace_parent, call): (String, TxnMessage) = codec::decode(body, "a traced transaction request")?;
-    let span = span(replicas, &call);
-    trace::set_parent(&span, &trace_parent);
-    answer_message(replicas, call).instrument(span).await
+/// Answers a request from another node. All errors are part of the reply.
+pub async fn answer(
+    replicas: Arc<LocalReplicas>,
+    (trace_parent, call): TracedMessage,
+) -> Result<ReplyEnvelope> {
+    let span = trace_parent.map_or_else(Span::none, |parent| {
+        let span = span(&replicas, &call);
+        trace::set_parent(&span, &parent);
+        span
+    });
+    let deadline = Instant::now() + Duration::from_millis(call.timeout_ms.min(limits::MAX_DEADLINE_MS));
+    Ok(match serve(&replicas, call, deadline).instrument(span).await {
+        Ok(answer) => ReplyEnvelope::TxnReply(answer),
+        Err(error) => ReplyEnvelope::Failed { kind: error.kind, message: error.message, moved: error.moved },
+    })
 }
 
 /// Returns the span in which a shard executes a request.
@@ -147,11 +132,6 @@ fn command_name(command: &TxnCommand) -> &'static str {
         TxnCommand::Forget { .. } => "shard forget",
         TxnCommand::CommitPrimary { .. } => "shard commit primary",
     }
-}
-
-async fn answer_message(replicas: &LocalReplicas, call: TxnMessage) -> Result<Bytes> {
-    let timeout = Duration::from_millis(call.timeout_ms.min(limits::MAX_DEADLINE_MS));
-    Ok(encode_reply(serve(replicas, call, Instant::now() + timeout).await))
 }
 
 /// Executes a request at this node's replica of the shard.

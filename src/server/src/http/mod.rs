@@ -6,7 +6,7 @@
 //! | `/readyz` | 200 if the node can serve requests, otherwise 503 and the reasons |
 //! | `/metrics` | metrics in Prometheus format |
 //! | `/status` | the node's status as JSON |
-//! | `/`, `/api/v1/…` | the [console](kvorum_console) and its API |
+//! | `/`, `/api/v1/…` | the console and its API |
 //!
 //! [`kvorum_core::health`] defines when a node is live and ready.
 //!
@@ -31,7 +31,6 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 
-use kvorum_console::Console;
 use kvorum_gateway::{CallHead, CallRoute, ConnectionSlots, GatewayNode, PortHandler, PortSettings, admit};
 use kvorum_memory::{CallMemory, Purpose};
 use kvorum_rpc::v1::GetStatusReply;
@@ -49,7 +48,8 @@ pub struct NodeHandle {
     /// The state that all ports share.
     pub gateway: Arc<dyn GatewayNode>,
     /// The web console of the node.
-    pub console: Console,
+    #[cfg(feature = "console")]
+    pub console: kvorum_console::Console,
 }
 
 /// An HTTP port. It opens before the node, so that health checks already work while the node is starting.
@@ -104,11 +104,20 @@ impl HttpPort {
         self.node.get().ok_or_else(|| Error::unavailable("the node is starting"))
     }
 
+    #[cfg(feature = "console")]
     async fn console(&self, head: Box<CallHead>, body: Body) -> Response {
         match self.started() {
             Ok(node) => node.console.handle(head, axum::body::Body::new(body)).await,
             Err(error) => error_response(StatusCode::SERVICE_UNAVAILABLE, &error),
         }
+    }
+
+    #[cfg(not(feature = "console"))]
+    async fn console(&self, _: Box<CallHead>, _: Body) -> Response {
+        error_response(
+            StatusCode::NOT_FOUND,
+            &Error::invalid("no such path: this node was built without the console"),
+        )
     }
 
     async fn status_page(&self, head: Box<CallHead>) -> Response {

@@ -83,7 +83,7 @@ impl TestStore {
     }
 
     /// Serves Temporal's API on a free local port, and returns its address. Connect workers and clients of any Temporal
-    /// SDK to it.
+    /// SDK to it. Requires the cargo feature `temporal`.
     ///
     /// Workflows skip waiting times: while a client waits for a result or an update, and no task is ready or running,
     /// the clock jumps to the next timer or timeout.
@@ -91,6 +91,7 @@ impl TestStore {
     /// # Errors
     ///
     /// `Unavailable` if there is no free port.
+    #[cfg(feature = "temporal")]
     pub async fn serve_temporal(&self) -> Result<std::net::SocketAddr> {
         self.store.serve_temporal().await
     }

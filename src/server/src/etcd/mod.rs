@@ -1,12 +1,13 @@
 //! Connects [`kvorum_etcd`] to this node.
 
+mod record;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use tokio::net::TcpListener;
 
-use kvorum_cluster::etcd_record::{self, EtcdRecordCall};
 use kvorum_cluster::lifecycle::NodeCore;
 use kvorum_etcd::{EtcdNode, EtcdPort, EtcdRecord};
 use kvorum_gateway::{GatewayNode, PortSettings};
@@ -14,6 +15,8 @@ use kvorum_pacing::Backoff;
 use kvorum_raft::task;
 use kvorum_tls::HttpVersion;
 use kvorum_types::{Result, Timestamp};
+pub use record::EtcdFeature;
+use record::EtcdRecordCall;
 
 /// The maximum flow-control window of a stream. Below 2 GiB of memory, the window shrinks with the memory.
 const MAX_WINDOW_BYTES: u32 = 256 * 1024;
@@ -48,9 +51,7 @@ async fn advertise(core: Arc<NodeCore>, addr: SocketAddr) {
     let mut backoff = Backoff::REQUEST;
     loop {
         if let Ok(member) = core.member() {
-            match etcd_record::call(&member, EtcdRecordCall::Advertise(member.record().id.0, url.clone()))
-                .await
-            {
+            match record::call(&member, EtcdRecordCall::Advertise(member.record().id.0, url.clone())).await {
                 Ok(_) => return,
                 Err(error) => tracing::debug!(%error, "can't publish the URL of the etcd API yet; retrying"),
             }
@@ -66,7 +67,7 @@ struct EtcdHost {
 #[tonic::async_trait]
 impl EtcdNode for EtcdHost {
     async fn record(&self) -> Result<(EtcdRecord, Timestamp)> {
-        etcd_record::call(&*self.core.member()?, EtcdRecordCall::Read).await
+        record::call(&*self.core.member()?, EtcdRecordCall::Read).await
     }
 
     fn identity(&self) -> (u64, u64, Timestamp) {
@@ -75,6 +76,6 @@ impl EtcdNode for EtcdHost {
     }
 
     async fn compact(&self, revision: i64) -> Result<()> {
-        etcd_record::call(&*self.core.member()?, EtcdRecordCall::Compact(revision)).await.map(drop)
+        record::call(&*self.core.member()?, EtcdRecordCall::Compact(revision)).await.map(drop)
     }
 }

@@ -1,19 +1,20 @@
 //! Connects [`kvorum_console`] to this node: Temporal's API, and calls to other nodes.
 
+mod samples;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use prost::Message;
-
 use kvorum_cluster::lifecycle::NodeCore;
-use kvorum_cluster::{placement, samples};
+use kvorum_cluster::placement;
 use kvorum_console::{ConsoleNode, NodeSample, SampleRequest};
-use kvorum_gateway::{AdmittedCall, GatewayNode};
+use kvorum_gateway::GatewayNode;
 use kvorum_rpc::v1;
+#[cfg(feature = "temporal")]
 use kvorum_temporal::{ApiResult, TemporalApi};
-use kvorum_types::{ClusterId, Error, NodeId, NodeRecord, Result, codec};
+use kvorum_types::{ClusterId, NodeId, NodeRecord, Result};
+pub use samples::ConsoleFeature;
 
 /// A node that needs longer is shown as unreachable.
 const SAMPLE_TIMEOUT: Duration = Duration::from_millis(1200);
@@ -21,6 +22,7 @@ const SAMPLE_TIMEOUT: Duration = Duration::from_millis(1200);
 pub struct ConsoleHost {
     pub core: Arc<NodeCore>,
     pub gateway: Arc<dyn GatewayNode>,
+    #[cfg(feature = "temporal")]
     pub temporal: Arc<TemporalApi>,
 }
 
@@ -30,7 +32,13 @@ impl ConsoleNode for ConsoleHost {
         &self.gateway
     }
 
-    async fn call_temporal(&self, caller: Arc<AdmittedCall>, name: &str, request: &[u8]) -> ApiResult<Bytes> {
+    #[cfg(feature = "temporal")]
+    async fn call_temporal(
+        &self,
+        caller: Arc<kvorum_gateway::AdmittedCall>,
+        name: &str,
+        request: &[u8],
+    ) -> ApiResult<bytes::Bytes> {
         self.temporal.call_encoded(caller, name, request).await
     }
 
@@ -46,18 +54,11 @@ impl ConsoleNode for ConsoleHost {
     }
 
     async fn sample(&self, node: NodeId, request: SampleRequest) -> Result<NodeSample> {
-        let (member, body) = (self.core.member()?, codec::encode(&request).into());
-        let reply = member.host().call(node, samples::CALL, body, SAMPLE_TIMEOUT).await?;
-        codec::decode(&reply, "the sample of a node")
+        samples::CALL.send(self.core.member()?.host(), node, &request, SAMPLE_TIMEOUT).await
     }
 
     async fn placement(&self, known_unix_ms: u64) -> Result<Option<(u64, v1::GetPlacementReply)>> {
-        let body = codec::encode(&known_unix_ms).into();
-        let reply = self.core.member()?.call_system_leader(placement::LAST_SURVEY, body).await?;
-        let newer: Option<(u64, Bytes)> = codec::decode(&reply, "the last survey")?;
-        let Some((unix_ms, survey)) = newer else { return Ok(None) };
-        let survey = v1::GetPlacementReply::decode(survey)
-            .map_err(|error| Error::corrupt(format!("can't decode the last survey: {error}")))?;
-        Ok(Some((unix_ms, survey)))
+        let newer = self.core.member()?.call_system_leader(placement::LAST_SURVEY, &known_unix_ms).await?;
+        Ok(newer.map(|(unix_ms, survey)| (unix_ms, survey.0)))
     }
 }

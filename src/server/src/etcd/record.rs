@@ -1,6 +1,7 @@
 //! The state that the etcd API of all nodes shares. Nodes read and change it with calls to the leader of the system
 //! shard.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,13 +10,14 @@ use tokio::time::Instant;
 
 use kvorum_etcd::EtcdRecord;
 use kvorum_node::member::Member;
-use kvorum_node::system_records::SystemRecords;
+use kvorum_node::{Feature, FeatureContext};
 use kvorum_pacing::Backoff;
-use kvorum_types::codec::{self, keyspace};
+use kvorum_replica::peer_call::{CallHandlers, CallId, PeerCall};
+use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
-/// The ID of the call.
-pub const CALL: u32 = 23;
+/// Returns the record before the call, and a new timestamp.
+pub const CALL: PeerCall<EtcdRecordCall, (EtcdRecord, Timestamp)> = PeerCall::new(CallId::EtcdRecord);
 
 const RECORD: &str = "the state of the etcd API";
 const TIMEOUT: Duration = Duration::from_secs(8);
@@ -32,11 +34,11 @@ pub enum EtcdRecordCall {
 
 /// Makes a call. Returns the record before the call, and a new timestamp.
 pub async fn call(member: &Member, call: EtcdRecordCall) -> Result<(EtcdRecord, Timestamp)> {
-    let (body, deadline) = (Bytes::from(codec::encode(&call)), Instant::now() + TIMEOUT);
+    let deadline = Instant::now() + TIMEOUT;
     let mut backoff = Backoff::REQUEST;
     loop {
-        match member.call_system_leader(CALL, body.clone()).await {
-            Ok(reply) => return codec::decode(&reply, RECORD),
+        match member.call_system_leader(CALL, &call).await {
+            Ok(reply) => return Ok(reply),
             Err(error) if matches!(error.kind, ErrorKind::Invalid | ErrorKind::Corrupt) => return Err(error),
             Err(error) if Instant::now() >= deadline => {
                 return Err(Error::unavailable(format!(
@@ -48,10 +50,26 @@ pub async fn call(member: &Member, call: EtcdRecordCall) -> Result<(EtcdRecord, 
     }
 }
 
-/// Handles [`CALL`].
-pub async fn answer(records: SystemRecords<'_>, body: &[u8]) -> Result<Bytes> {
+pub struct EtcdFeature(Arc<FeatureContext>);
+
+impl Feature for EtcdFeature {
+    fn new(node: Arc<FeatureContext>) -> Self {
+        Self(node)
+    }
+
+    fn name(&self) -> &'static str {
+        "etcd"
+    }
+
+    fn add_peer_calls(&self, handlers: &mut CallHandlers) {
+        handlers.add(CALL, &self.0, answer);
+    }
+}
+
+async fn answer(node: Arc<FeatureContext>, call: EtcdRecordCall) -> Result<(EtcdRecord, Timestamp)> {
+    let system = node.rows.system()?;
+    let records = node.rows.records(&system, Instant::now() + TIMEOUT / 2);
     records.check_leads()?;
-    let call: EtcdRecordCall = codec::decode(body, "a request for the state of the etcd API")?;
     let change = |old: Option<EtcdRecord>, _| {
         let mut record = old.unwrap_or_default();
         match &call {
@@ -66,5 +84,5 @@ pub async fn answer(records: SystemRecords<'_>, body: &[u8]) -> Result<Bytes> {
         EtcdRecordCall::Read => records.find(&key, RECORD).await?,
         _ => records.change(&key, RECORD, change).await?.0,
     };
-    Ok(codec::encode(&(old.unwrap_or_default(), records.now().await?)).into())
+    Ok((old.unwrap_or_default(), records.now().await?))
 }

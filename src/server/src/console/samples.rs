@@ -1,26 +1,43 @@
 //! The call with which a console collects the measurements of each node.
 
-use bytes::Bytes;
+use std::sync::Arc;
 
-use crate::status;
+use kvorum_cluster::status;
 use kvorum_console::{NodeSample, ProblemSample, ReplicaSample, SampleRequest};
 use kvorum_node::measurements::now_unix_ms;
-use kvorum_node::member::Member;
-use kvorum_node::security::NodeSecurity;
+use kvorum_node::{Feature, FeatureContext};
 use kvorum_raft::{Group, Role};
-use kvorum_types::{Result, codec};
+use kvorum_replica::peer_call::{CallHandlers, CallId, PeerCall};
+use kvorum_types::Result;
 
-/// The ID of the call. Every node can answer.
-pub const CALL: u32 = 30;
+/// Every node can answer.
+pub const CALL: PeerCall<SampleRequest, NodeSample> = PeerCall::new(CallId::Sample);
 
-pub fn answer(member: &Member, security: &NodeSecurity, body: &[u8]) -> Result<Bytes> {
+pub struct ConsoleFeature(Arc<FeatureContext>);
+
+impl Feature for ConsoleFeature {
+    fn new(node: Arc<FeatureContext>) -> Self {
+        Self(node)
+    }
+
+    fn name(&self) -> &'static str {
+        "console"
+    }
+
+    fn add_peer_calls(&self, handlers: &mut CallHandlers) {
+        handlers.add(CALL, &self.0, answer);
+    }
+}
+
+async fn answer(node: Arc<FeatureContext>, request: SampleRequest) -> Result<NodeSample> {
+    let FeatureContext { member, security, .. } = &*node;
     let warnings = security.problems(std::time::SystemTime::now());
     let mut sample = NodeSample {
         problems: status::problems(member).into_iter().chain(warnings).map(ProblemSample::from).collect(),
         uptime_s: member.uptime().as_secs(),
         ..NodeSample::default()
     };
-    match codec::decode(body, "a request for a sample")? {
+    match request {
         SampleRequest::Traffic(since_unix_ms) => {
             sample.traffic = member.traffic().since(now_unix_ms(), since_unix_ms)
         }
@@ -30,7 +47,7 @@ pub fn answer(member: &Member, security: &NodeSecurity, body: &[u8]) -> Result<B
                 member.host().active_groups().iter().filter_map(|group| progress(group)).collect()
         }
     }
-    Ok(codec::encode(&sample).into())
+    Ok(sample)
 }
 
 fn progress(group: &Group) -> Option<(u64, ReplicaSample)> {

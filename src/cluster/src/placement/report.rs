@@ -1,0 +1,80 @@
+//! The report with which a node answers the placement driver.
+
+use std::sync::Arc;
+
+use super::calls::{LedShard, NodeReport, ReportRequest};
+use super::capacity::DiskCapacity;
+use super::changes::ReplicaChanges;
+use kvorum_core::placement::PlacementAction;
+use kvorum_node::member::Member;
+use kvorum_replica::blocking_reads::run_blocking;
+use kvorum_storage::mvcc;
+use kvorum_types::{NodeId, NodeRecord, Result, ShardDescriptor};
+
+/// Blocks while the changes are synced.
+fn update_peers(member: &Member, nodes: &[NodeRecord], removed: &[NodeId]) -> Result<()> {
+    for node in member.host().peers().forget(removed)? {
+        tracing::info!(%node, "a node was removed from the cluster");
+    }
+    for node in nodes.iter().filter(|node| !removed.contains(&node.id)) {
+        if let Err(error) = member.host().add_peer(node) {
+            tracing::debug!(node = %node.id, %error, "can't update the record of a node");
+        }
+    }
+    if removed.contains(&member.record().id) {
+        member.set_removed();
+    }
+    Ok(())
+}
+
+/// Answers a request for a report. Also updates this node's list of the other nodes.
+pub async fn report(
+    member: &Arc<Member>,
+    changes: &ReplicaChanges,
+    disk: &DiskCapacity,
+    ReportRequest { nodes, removed }: ReportRequest,
+) -> Result<NodeReport> {
+    let updated = Arc::clone(member);
+    run_blocking("storing the other nodes", move || update_peers(&updated, &nodes, &removed)).await?;
+    let table_bytes = member.host().store_bytes();
+    // The log counts in whole MiB, so that a few entries don't decide which node receives a replica.
+    let store_bytes = table_bytes + (member.host().log_bytes() >> 20 << 20);
+    let capacity_bytes = disk.bytes(member.disk().own().usage, store_bytes);
+    let groups = member.host().groups().into_iter();
+    let led = groups.filter(|group| group.leadership().token().is_some()).map(|group| {
+        let (members, state) = (group.members(), group.state());
+        let descriptor = ShardDescriptor { range: state.stored_range().clone(), ..state.descriptor.clone() };
+        let now = member.timestamps().newest_seen();
+        let replica = member.replicas().of(group.id());
+        let load = replica.map(|replica| changes.load(&replica)).unwrap_or_default();
+        let size_bytes = mvcc::approximate_bytes(&**group.engine(), &descriptor.range);
+        LedShard {
+            size_bytes,
+            old_bytes: disk.old_bytes(&state, table_bytes),
+            can_split: changes.can_split(group.id(), size_bytes),
+            descriptor,
+            term: group.status().term,
+            voters: members.voters,
+            learners: members.learners,
+            is_joint: members.is_joint,
+            is_changing: changes.running(group.id()).is_some() || state.frozen.is_some(),
+            is_start_fixed: state.is_start_fixed,
+            end_age_ms: now.ms().saturating_sub(state.end_since.ms()),
+            requests_per_s: load.requests_per_s,
+            reads_per_s: load.reads_per_s,
+            writes_per_s: load.writes_per_s,
+            busy_percent: load.busy_percent,
+            is_splitting: changes.running(group.id()) == Some(PlacementAction::Split),
+            failed: changes.failed(group.id()),
+            last_error: changes.last_error(group.id()),
+        }
+    });
+    let led = led.collect();
+    let max_version = member.host().version().max();
+    let all = member.host().all_groups();
+    let replicas = all.iter().map(|group| group.id()).collect();
+    let diverged =
+        all.iter().filter(|group| group.replica().has_diverged()).map(|group| group.id()).collect();
+    let (serving, is_damaged) = (member.host().serving_shards(), member.host().damage().is_some());
+    Ok(NodeReport { store_bytes, capacity_bytes, max_version, replicas, diverged, serving, is_damaged, led })
+}

@@ -1,0 +1,157 @@
+//! The calls between the nodes of a cluster.
+//!
+//! A [`PeerCall`] ties an entry of [`CallId`] to the types of its request and its reply. The sender and the handler
+//! use the same constant, so the compiler checks that they agree.
+
+use std::collections::BTreeMap;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use kvorum_raft::Host;
+use kvorum_types::{Error, NodeId, Result, codec};
+
+/// All calls. Never reuse a number. Numbers that differ by a multiple of 16 share a limit of concurrent calls.
+#[derive(Clone, Copy, Debug)]
+pub enum CallId {
+    AllocateTimestamps = 1,
+    GetMap = 2,
+    SystemOperation = 3,
+    Txn = 4,
+    ReadIndexes = 5,
+    ClosedTimestamps = 6,
+    WaitingTxn = 7,
+    Report = 8,
+    CreateReplica = 9,
+    Order = 10,
+    RemovalVote = 11,
+    Removed = 12,
+    GetPlacement = 13,
+    ChangePlacement = 14,
+    ConfirmFreeze = 15,
+    Absorb = 16,
+    FindMerge = 17,
+    Checksum = 18,
+    Diverged = 19,
+    StoreVersion = 20,
+    GetRules = 21,
+    ChangeRules = 22,
+    EtcdRecord = 23,
+    Sample = 30,
+    LastSurvey = 31,
+    DiskState = 50,
+    DiscardVersions = 51,
+    AdvanceTime = 60,
+    Clock = 70,
+    Retire = 80,
+}
+
+/// A request or a reply.
+pub trait PeerMessage: Serialize + DeserializeOwned + Send + Sync + 'static {}
+
+impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> PeerMessage for T {}
+
+/// A call with the request `Q` and the reply `R`.
+pub struct PeerCall<Q, R>(CallId, PhantomData<fn(Q) -> R>);
+
+impl<Q: PeerMessage, R: PeerMessage> PeerCall<Q, R> {
+    pub const fn new(id: CallId) -> Self {
+        Self(id, PhantomData)
+    }
+
+    /// Calls a node, which may be this one. Returns the errors of [`Host::call`].
+    pub fn send<'a>(
+        &self,
+        host: &'a Host,
+        to: NodeId,
+        request: &Q,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<R>> + Send + use<'a, Q, R> {
+        let reply = host.call(to, self.0 as u32, codec::encode(request).into(), timeout);
+        async move { codec::decode(&reply.await?, "the reply of another node") }
+    }
+}
+
+type EncodedHandler = Box<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes>> + Send + Sync>;
+
+/// The handlers of the calls that a node answers.
+#[derive(Default)]
+pub struct CallHandlers(BTreeMap<u32, EncodedHandler>);
+
+impl CallHandlers {
+    /// Adds the handler of a call. It receives `state`, but doesn't keep it alive between calls.
+    pub fn add<S, Q: PeerMessage, R: PeerMessage, F>(
+        &mut self,
+        call: PeerCall<Q, R>,
+        state: &Arc<S>,
+        handler: fn(Arc<S>, Q) -> F,
+    ) where
+        S: Send + Sync + 'static,
+        F: Future<Output = Result<R>> + Send + 'static,
+    {
+        let state = Arc::downgrade(state);
+        let encoded: EncodedHandler = Box::new(move |body| {
+            let state = state.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"));
+            Box::pin(async move {
+                let reply = handler(state?, codec::decode(&body, "the request of another node")?).await?;
+                Ok(codec::encode(&reply).into())
+            })
+        });
+        assert!(self.0.insert(call.0 as u32, encoded).is_none(), "the call {:?} has two handlers", call.0);
+    }
+
+    /// Makes `host` answer calls with these handlers.
+    pub fn install(self, host: &Host) {
+        host.on_call(Arc::new(move |_from, id, body| match self.0.get(&id) {
+            Some(handler) => handler(body),
+            None => Box::pin(std::future::ready(Err(Error::invalid(format!(
+                "this node (version {}) does not support call {id}: run the same version, with the same features, on all nodes",
+                env!("CARGO_PKG_VERSION")
+            ))))),
+        }));
+    }
+}
+
+/// A protobuf message inside a request or a reply.
+pub struct Protobuf<M>(pub M);
+
+impl<M: prost::Message> Serialize for Protobuf<M> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(&self.0.encode_to_vec())
+    }
+}
+
+impl<'de, M: prost::Message + Default> Deserialize<'de> for Protobuf<M> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        M::decode(Bytes::deserialize(deserializer)?).map(Self).map_err(D::Error::custom)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::single_replica::SingleReplica;
+    use kvorum_types::ErrorKind;
+
+    const REPEAT: PeerCall<Protobuf<String>, String> = PeerCall::new(CallId::Sample);
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_call_reaches_its_handler_until_the_state_is_dropped() {
+        let (single, times, mut handlers) =
+            (SingleReplica::start().await, Arc::new(2), CallHandlers::default());
+        handlers.add(REPEAT, &times, |times, text| async move { Ok(text.0.repeat(*times)) });
+        handlers.install(&single.host);
+        let (text, timeout) = (Protobuf("ab".to_owned()), Duration::from_secs(60));
+        let send = |call: PeerCall<_, String>| call.send(&single.host, NodeId(1), &text, timeout);
+        assert_eq!(send(REPEAT).await.expect("a reply"), "abab");
+        assert_eq!(send(PeerCall::new(CallId::Clock)).await.expect_err("unknown").kind, ErrorKind::Invalid);
+        drop(times);
+        assert_eq!(send(REPEAT).await.expect_err("dropped").kind, ErrorKind::Unavailable);
+        single.stop().await;
+    }
+}
