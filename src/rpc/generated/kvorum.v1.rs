@@ -8536,7 +8536,7 @@ pub struct Grant {
     /// read, write or admin. Each level includes the levels before it.
     #[prost(string, tag = "1")]
     pub level: ::prost::alloc::string::String,
-    /// keys, index, consumer, saga, queue, namespace, backup or cluster.
+    /// keys, index, consumer, saga, queue, namespace, feature, backup or cluster.
     #[prost(string, tag = "2")]
     pub scope: ::prost::alloc::string::String,
     /// For `keys`, a key prefix. For `backup` and `cluster`, empty. Otherwise, a name. A name that ends with `*`
