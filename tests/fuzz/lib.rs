@@ -187,7 +187,7 @@ fn backups(data: &[u8]) -> bool {
 /// The encoded records that backups contain, and the operations that nodes send to each other.
 fn records(data: &[u8]) -> bool {
     fn decode<T: DeserializeOwned>(data: &[u8]) -> Option<T> {
-        codec::decode(data, "a record").ok()
+        codec::decode_message(data, "a record").ok()
     }
     let permissions =
         |rules: AccessRules| rules.users.values().map(|user| rules.permissions(user)).collect::<Vec<_>>();

@@ -54,7 +54,7 @@ impl Simulation {
         };
         // All replicas must have applied the freeze.
         if states().all(|state| state.frozen.as_ref() == Some(&frozen)) {
-            let state = codec::encode(&self.shards[right].leader_replica().state).into();
+            let state = codec::encode_message(&self.shards[right].leader_replica().state).into();
             self.send(SimMessage::Command { shard: left, id, operation: Operation::Absorb { state }, from });
         }
         self.unfreeze(right);

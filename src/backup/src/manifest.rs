@@ -139,3 +139,14 @@ impl Manifest {
         ts == self.ts || self.previous_ts().is_some_and(|previous| previous < ts && ts < self.ts)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_format_is_unchanged() {
+        kvorum_test_support::formats::check_json::<super::Manifest>(
+            env!("CARGO_MANIFEST_DIR"),
+            "manifest-file",
+        );
+    }
+}

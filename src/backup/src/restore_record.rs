@@ -30,7 +30,7 @@ pub struct RestoreOptions {
     pub without_sagas: bool,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct RestoreProgress {
     pub cluster_id: String,
     /// The id of the last backup that the restore uses.
@@ -45,9 +45,15 @@ pub(crate) struct RestoreProgress {
     pub is_abandoned: bool,
 }
 
+/// The progress, after the id of the command that has written it.
+#[derive(Serialize, Deserialize)]
+struct ProgressRow(u128, RestoreProgress);
+
+kvorum_types::stored!(ProgressRow);
+
 impl RestoreProgress {
     fn decode(value: &[u8]) -> Result<Self> {
-        codec::decode::<(u128, Self)>(value, "the progress of a restore").map(|(_, progress)| progress)
+        codec::decode(value, "the progress of a restore").map(|ProgressRow(_, progress)| progress)
     }
 }
 
@@ -98,7 +104,10 @@ impl<'a> RestoreWriter<'a> {
     }
 
     fn record_of(&self, progress: &RestoreProgress) -> BackupRow {
-        plain_row(self.record.key.clone(), Some(codec::encode(&(self.command_id, progress)).into()))
+        plain_row(
+            self.record.key.clone(),
+            Some(codec::encode(&ProgressRow(self.command_id, progress.clone())).into()),
+        )
     }
 
     /// Discards the cluster's history, if this restore does so. If this command stalls after it has checked the record,

@@ -218,4 +218,12 @@ mod tests {
         let error = open(directory.path()).expect_err("node.json is missing");
         assert!(error.message.contains("no node.json"), "{error}");
     }
+
+    #[test]
+    fn the_format_is_unchanged() {
+        kvorum_test_support::formats::check_json::<super::IdentityFile>(
+            env!("CARGO_MANIFEST_DIR"),
+            "identity-file",
+        );
+    }
 }

@@ -27,10 +27,3 @@ pub mod placement;
 pub mod reclaim;
 #[cfg(feature = "server")]
 pub mod txn;
-
-/// Returns `None`, because the shard tests in this crate use only the in-memory engine.
-/// `kvorum-storage-rocksdb` runs the same tests with RocksDB as a second engine.
-#[cfg(test)]
-fn other_engine() -> Option<kvorum_test_support::OtherEngine> {
-    None
-}

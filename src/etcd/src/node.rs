@@ -15,6 +15,8 @@ pub struct EtcdRecord {
     pub client_urls: BTreeMap<u64, String>,
 }
 
+kvorum_types::stored!(EtcdRecord);
+
 #[tonic::async_trait]
 pub trait EtcdNode: Send + Sync + 'static {
     /// Returns the shared state and a new timestamp.

@@ -75,6 +75,8 @@ pub struct IndexCheckpoint {
     pub skip_keys: Vec<Bytes>,
 }
 
+kvorum_types::stored!(DeadLetter, IndexCheckpoint);
+
 impl IndexCheckpoint {
     /// Decodes a stored checkpoint.
     ///

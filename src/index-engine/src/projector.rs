@@ -36,7 +36,7 @@ use kvorum_pacing::Backoff;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::index_catalogue_request::What;
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{Direction, Error, ErrorKind, ReadAt, Record, Result, Timestamp, TxnWrite, codec};
+use kvorum_types::{Direction, Error, ErrorKind, ReadAt, Record, Result, Timestamp, TxnWrite};
 
 /// How long the projector collects changes before it writes them: this time, multiplied by the number of rows
 /// that changed in the previous step, but at most [`MAX_STEP_WAIT`]. So if many rows change, the projector
@@ -246,7 +246,7 @@ impl Projector {
         let definition = definition_key(self.definition.id(), self.definition.version());
         let writes = vec![
             TxnWrite::Put { key: key.clone(), value: checkpoint.encode() },
-            TxnWrite::Put { key: definition, value: codec::encode(&self.definition).into() },
+            TxnWrite::Put { key: definition, value: self.definition.encode().into() },
         ];
         let commit_ts = self.store.commit(start, vec![key], writes, deadline).await?;
         Ok(CurrentCheckpoint { commit_ts, checkpoint, at: Instant::now(), is_own: true })

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use kvorum_index_core::{IndexDefinition, definition_key};
 use kvorum_node::internal_rows::InternalRows;
-use kvorum_types::{ReadAt, Record, Result, Timestamp, codec};
+use kvorum_types::{ReadAt, Record, Result, Timestamp};
 
 /// When the cache has this number of definitions, it is cleared.
 const MAX_DEFINITIONS: usize = 1_000;
@@ -60,7 +60,7 @@ impl IndexStore {
         let (_, Some(record)) = self.get(definition_key(id.0, id.1), at, deadline).await? else {
             return Ok(None);
         };
-        let definition: IndexDefinition = codec::decode(&record.value, "the definition of an index")?;
+        let definition = IndexDefinition::decode(&record.value)?;
         let mut definitions = self.definitions.lock();
         if definitions.len() >= MAX_DEFINITIONS {
             definitions.clear();

@@ -29,6 +29,8 @@ pub struct LeaseRecord {
     pub is_ending: bool,
 }
 
+kvorum_types::stored!(LeaseRecord);
+
 /// The id of a lease, and its [`grant`](LeaseRecord::grant).
 pub type LeaseInstance = (u64, u128);
 

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use serde::de::DeserializeOwned;
 
 use crate::calls;
 use crate::candidates::{Candidates, TimeLimit};
@@ -142,7 +141,7 @@ pub fn registry(system: &Group) -> Result<Vec<NodeRecord>> {
     read_all(system, keyspace::node_records(), "a record of the node registry")
 }
 
-fn read_all<T: DeserializeOwned>(system: &Group, range: KeyRange, what: &str) -> Result<Vec<T>> {
+fn read_all<T: codec::Stored>(system: &Group, range: KeyRange, what: &str) -> Result<Vec<T>> {
     let replica = system.replica();
     let view = replica.view()?;
     let mut values = Vec::new();

@@ -4,8 +4,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use crate::reads::ReplicaReader;
@@ -50,11 +48,11 @@ impl SystemRecords<'_> {
     /// # Errors
     ///
     /// The errors of [`ReplicaReader::get`]; `Corrupt` if the record can't be decoded.
-    pub async fn find<T: DeserializeOwned>(&self, key: &Bytes, what: &str) -> Result<Option<T>> {
+    pub async fn find<T: codec::Stored>(&self, key: &Bytes, what: &str) -> Result<Option<T>> {
         Ok(self.find_version(key, what).await?.map(|(_, record)| record))
     }
 
-    async fn find_version<T: DeserializeOwned>(
+    async fn find_version<T: codec::Stored>(
         &self,
         key: &Bytes,
         what: &str,
@@ -69,7 +67,7 @@ impl SystemRecords<'_> {
     /// # Errors
     ///
     /// `Invalid` if the records don't fit into a reply. Otherwise, the errors of [`find`](Self::find).
-    pub async fn list<T: DeserializeOwned>(&self, range: &KeyRange, what: &str) -> Result<Vec<(Bytes, T)>> {
+    pub async fn list<T: codec::Stored>(&self, range: &KeyRange, what: &str) -> Result<Vec<(Bytes, T)>> {
         let mut request = PageRequest {
             range: range.clone(),
             direction: Direction::Forward,
@@ -114,7 +112,7 @@ impl SystemRecords<'_> {
     ///
     /// The errors of `change`, in which case nothing was written; `Conflict` if other requests keep changing
     /// the record until the deadline.
-    pub async fn change<T: Serialize + DeserializeOwned + Clone>(
+    pub async fn change<T: codec::Stored + Clone>(
         &self,
         key: &Bytes,
         what: &str,

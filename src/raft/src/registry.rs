@@ -147,24 +147,24 @@ impl GroupRegistry {
                 if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
                     group.receive_from_leader();
                 }
-                codec::encode(&answer)
+                codec::encode_message(&answer)
             }
             FrameKind::Vote => {
                 let request: VoteRequest<TypeConfig> = request(&body, "a vote request")?;
                 let core = self.voting_core(from, group, request.leadership_transfer)?;
-                codec::encode(&core.raft.vote(request).await.map_err(stopped)?)
+                codec::encode_message(&core.raft.vote(request).await.map_err(stopped)?)
             }
             FrameKind::PreVote => {
                 let request: VoteRequest<TypeConfig> = request(&body, "a pre-vote request")?;
                 let core = self.voting_core(from, group, false)?;
-                codec::encode(&core.raft.pre_vote(request).await.map_err(stopped)?)
+                codec::encode_message(&core.raft.pre_vote(request).await.map_err(stopped)?)
             }
             FrameKind::TransferLeader => {
                 let request: TransferLeaderRequest<TypeConfig> = request(&body, "a transfer request")?;
                 let group = self.find(group)?;
                 let answer = group.core().raft.handle_transfer_leader(request).await.map_err(stopped)?;
                 group.wake();
-                codec::encode(&answer)
+                codec::encode_message(&answer)
             }
             FrameKind::Call
             | FrameKind::Hibernation
@@ -184,7 +184,7 @@ impl GroupRegistry {
 }
 
 pub(crate) fn request<T: DeserializeOwned>(body: &[u8], what: &str) -> Result<T, HandlerError> {
-    codec::decode(body, what).map_err(HandlerError::Malformed)
+    codec::decode_message(body, what).map_err(HandlerError::Malformed)
 }
 
 pub(crate) fn stopped(error: impl std::fmt::Display) -> HandlerError {

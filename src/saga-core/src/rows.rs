@@ -44,6 +44,12 @@ pub struct CommittedStep {
     pub output: Bytes,
 }
 
+/// The history entries of one transition.
+#[derive(serde::Serialize, serde::Deserialize)]
+struct HistoryRow<'h>(std::borrow::Cow<'h, [HistoryEntry]>);
+
+kvorum_types::stored!(HistoryRow<'_>, CommittedStep);
+
 /// Returns the key under which a saga's state is stored until the saga is [settled](SagaState::is_settled).
 pub fn open_key(id: &str) -> Bytes {
     saga_row(id, SAGA_OPEN, &[])
@@ -266,7 +272,7 @@ fn by_expiry_key(id: &str, expires_ms: u64) -> Bytes {
 ///
 /// `Corrupt` if the value is malformed.
 pub fn decode_history(value: &[u8]) -> Result<Vec<HistoryEntry>> {
-    codec::decode(value, "the history of a saga")
+    codec::decode(value, "the history of a saga").map(|HistoryRow(entries)| entries.into_owned())
 }
 
 /// Returns the writes that store a new saga and its input.
@@ -304,7 +310,10 @@ pub fn transition_writes(
     }
     if !change.history.is_empty() {
         let first = new.history_len - change.history.len() as u64;
-        writes.push(put(history_key(id, first), codec::encode(&change.history).into()));
+        writes.push(put(
+            history_key(id, first),
+            codec::encode(&HistoryRow(change.history.as_slice().into())).into(),
+        ));
     }
     for (step, output) in change.outputs.iter().filter(|(_, output)| !output.is_empty()) {
         writes.push(put(output_key(id, *step), output.clone()));

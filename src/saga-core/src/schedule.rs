@@ -155,6 +155,8 @@ pub struct Schedule {
     pub seen_requests: Vec<u128>,
 }
 
+kvorum_types::stored!(Schedule);
+
 impl Schedule {
     /// Creates a schedule.
     ///

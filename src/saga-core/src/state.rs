@@ -220,6 +220,8 @@ pub struct SagaState {
     pub last_message_id: u64,
 }
 
+kvorum_types::stored!(SagaState);
+
 impl SagaState {
     /// Whether the saga has ended.
     pub fn is_closed(&self) -> bool {

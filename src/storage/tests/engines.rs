@@ -14,7 +14,7 @@ use kvorum_types::{Direction, ErrorKind, KeyRange, Result};
 
 fn on_each_engine(check: impl Fn(&dyn Engine)) {
     check(&MemoryEngine::new());
-    if let Some(other) = crate::other_engine() {
+    if let Some(other) = kvorum_test_support::other_engine() {
         check(other.engine.as_ref());
     }
 }

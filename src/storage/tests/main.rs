@@ -1,12 +1,4 @@
-//! Tests of storage engines and of MVCC versions. The crate `kvorum-storage-rocksdb` runs the same tests on
-//! RocksDB.
+//! Tests of storage engines and of MVCC versions. They run on RocksDB too if the whole workspace is tested.
 
 mod engines;
 mod versions;
-
-use kvorum_test_support::OtherEngine;
-
-/// This crate tests only the in-memory engine.
-fn other_engine() -> Option<OtherEngine> {
-    None
-}

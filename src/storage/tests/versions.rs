@@ -105,5 +105,7 @@ impl Runner for Versions {
 
 #[test]
 fn scripts() {
-    testing::run_scripts("storage/src/mvcc/testscripts", || Versions(Engines::new(crate::other_engine())));
+    testing::run_scripts("storage/src/mvcc/testscripts", || {
+        Versions(Engines::new(kvorum_test_support::other_engine()))
+    });
 }

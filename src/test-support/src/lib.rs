@@ -1,6 +1,8 @@
 //! Helpers for the tests of state machines. They compare storage engines, and run golden scripts: text files
 //! with commands and their expected output.
 
+pub mod formats;
+
 use std::any::Any;
 use std::error::Error;
 use std::fmt::{Debug, Write as _};
@@ -23,6 +25,21 @@ pub type ScriptResult<T> = Result<T, Box<dyn Error>>;
 pub struct OtherEngine {
     pub engine: Box<dyn Engine>,
     pub guard: Box<dyn Any>,
+}
+
+/// Returns a RocksDB engine in a temporary directory.
+#[cfg(feature = "rocksdb")]
+pub fn other_engine() -> Option<OtherEngine> {
+    use kvorum_storage_rocksdb::{RocksEngine, RocksOptions};
+
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let engine = RocksEngine::open(&directory.path().join("db"), &RocksOptions::default()).expect("opens");
+    Some(OtherEngine { engine: Box::new(engine), guard: Box::new(directory) })
+}
+
+#[cfg(not(feature = "rocksdb"))]
+pub fn other_engine() -> Option<OtherEngine> {
+    None
 }
 
 /// The storage engines of a test, which must behave identically: the in-memory engine, and optionally

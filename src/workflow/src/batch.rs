@@ -48,6 +48,8 @@ pub struct BatchRecord {
     pub page_token: Vec<u8>,
 }
 
+kvorum_types::stored!(BatchRecord);
+
 /// The request for one workflow of a batch operation.
 #[derive(Clone, PartialEq, Debug)]
 pub enum BatchEffect {

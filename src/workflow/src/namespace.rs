@@ -50,6 +50,8 @@ pub struct Namespace {
     custom_attributes: BTreeMap<String, i32>,
 }
 
+kvorum_types::stored!(Namespace);
+
 /// Returns the id of a namespace, which is a UUID derived from its name.
 pub fn namespace_id(name: &str) -> String {
     derived_uuid(name)

@@ -32,13 +32,13 @@ pub enum TokenTask {
 
 impl WorkerToken {
     pub fn encode(&self) -> Vec<u8> {
-        codec::encode(self)
+        codec::encode_message(self)
     }
 
     /// Decodes a token. Unless `namespace` is empty, the token must belong to it.
     pub fn decode(token: &[u8], namespace: &str) -> ApiResult<Self> {
         checks::require(!token.is_empty(), "Task token not set on request.")?;
-        let token: Self = codec::decode(token, "the task token").map_err(|_| malformed())?;
+        let token: Self = codec::decode_message(token, "the task token").map_err(|_| malformed())?;
         checks::id("WorkflowId", &token.workflow.id)
             .and(checks::run_id(&token.run_id))
             .map_err(|_| malformed())?;

@@ -22,7 +22,10 @@ use kvorum_types::{Error, ErrorKind, KeyRange, Result, ShardId, Timestamp, codec
 const LEDGERS_RECORD: u8 = 32;
 const FAMILIES_BY_KEY: [Family; 4] = [Family::Value, Family::Current, Family::Lock, Family::Txn];
 
-type GarbageLedgers = BTreeMap<ShardId, GarbageLedger>;
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+struct GarbageLedgers(BTreeMap<ShardId, GarbageLedger>);
+
+kvorum_types::stored!(GarbageLedgers);
 
 pub struct Compactor {
     engine: SharedEngine,
@@ -42,7 +45,7 @@ impl Compactor {
     pub async fn run(self: Arc<Self>, member: Weak<Member>, interval: Duration) {
         let mut ledgers = self.on_engine(load_ledgers).await.unwrap_or_else(|error| {
             tracing::warn!(%error, "can't read which shards were compacted; some will be compacted again");
-            GarbageLedgers::new()
+            GarbageLedgers::default()
         });
         let (mut timer, mut spaces) = (AlignedTimer::new(interval), HashMap::new());
         loop {
@@ -107,7 +110,7 @@ impl Compactor {
                         mvcc::has_expired_tombstones(&*engine.view(), &range, safe_point)
                     })
                     .await?;
-            ledgers.entry(shard).or_default().record(is_complete);
+            ledgers.0.entry(shard).or_default().record(is_complete);
         }
         let mut batch = WriteBatch::new();
         batch.put(Family::Group, keys::node_record(LEDGERS_RECORD), codec::encode(&*ledgers));
@@ -252,7 +255,7 @@ fn has_expired_values(engine: &dyn Engine, keys: &KeyRange, safe_point: Timestam
 
 fn load_ledgers(engine: &dyn Engine) -> Result<GarbageLedgers> {
     let stored = engine.get(Family::Group, &keys::node_record(LEDGERS_RECORD))?;
-    stored.map_or(Ok(GarbageLedgers::new()), |stored| codec::decode(&stored, "the record of compactions"))
+    stored.map_or(Ok(GarbageLedgers::default()), |stored| codec::decode(&stored, "the record of compactions"))
 }
 
 /// Returns the updated ledgers of `states`, and the shards that should be compacted.
@@ -261,10 +264,10 @@ fn due_shards(
     mut states: Vec<Arc<ShardState>>,
     mut known: GarbageLedgers,
 ) -> (GarbageLedgers, Vec<Arc<ShardState>>) {
-    let mut ledgers = GarbageLedgers::new();
+    let mut ledgers = GarbageLedgers::default();
     states.retain(|state| {
         let shard = state.descriptor.id;
-        let ledger = ledgers.entry(shard).or_insert(known.remove(&shard).unwrap_or_default());
+        let ledger = ledgers.0.entry(shard).or_insert(known.0.remove(&shard).unwrap_or_default());
         ledger.is_due(state, || mvcc::approximate_bytes(engine, state.stored_range()))
     });
     (ledgers, states)

@@ -296,3 +296,14 @@ pub fn parse_optional<T: std::str::FromStr<Err = Error>>(text: &str) -> Result<O
 pub fn last_node_id_key() -> Bytes {
     Bytes::from_static(kvorum_types::codec::keyspace::LAST_NODE_ID)
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_format_is_unchanged() {
+        kvorum_test_support::formats::check_json::<super::BootstrapPlan>(
+            env!("CARGO_MANIFEST_DIR"),
+            "bootstrap-plan-file",
+        );
+    }
+}

@@ -241,3 +241,14 @@ fn finish(data_dir: &Path, member: &Member) -> io::Result<()> {
     member.rebuild().unfinished = None;
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_format_is_unchanged() {
+        kvorum_test_support::formats::check_json::<super::RebuildRecord>(
+            env!("CARGO_MANIFEST_DIR"),
+            "rebuild-file",
+        );
+    }
+}

@@ -119,7 +119,7 @@ impl SurvivingData {
     /// build on data that may lack writes. The same data always has the same ID, so a backup can be resumed.
     pub fn backup_cluster_id(&self) -> ClusterId {
         let sources: Vec<_> = self.sources().map(|(range, source)| (range, source.last_write_ts)).collect();
-        ClusterId(xxh3_128(&codec::encode(&(self.cluster, sources))))
+        ClusterId(xxh3_128(&codec::encode_message(&(self.cluster, sources))))
     }
 
     /// Returns the first rows of a range for a backup.

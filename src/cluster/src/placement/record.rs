@@ -17,8 +17,6 @@ const MAX_EVENTS: usize = 200;
 const REPEATED_MS: u64 = 60_000;
 
 /// The settings of the placement driver and its last decisions.
-///
-/// If you change the fields, also change the record's key. Otherwise, decoding an existing record would fail.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct PlacementRecord {
     pub policy: PlacementPolicy,
@@ -29,6 +27,8 @@ pub struct PlacementRecord {
     /// The last decisions, oldest first.
     pub events: VecDeque<PlacementEvent>,
 }
+
+kvorum_types::stored!(PlacementRecord);
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct PlacementEvent {

@@ -104,6 +104,8 @@ pub struct AccessRules {
     recent_changes: VecDeque<u128>,
 }
 
+kvorum_types::stored!(AccessRules);
+
 impl AccessRules {
     /// Applies a change to the user or role `name`. If a recent change had the same `id`, this is a retry, and has no
     /// effect.
@@ -157,7 +159,7 @@ impl AccessRules {
     }
 
     fn check_size(self) -> Result<Self> {
-        match codec::encode(&self).len() {
+        match codec::encode::<Self>(&self).len() {
             size_bytes if size_bytes > MAX_RULES_BYTES => Err(Error::invalid(format!(
                 "all users and roles together would have {size_bytes} bytes, but the limit is {MAX_RULES_BYTES}. \
                  Nothing was changed: drop unused users and roles"

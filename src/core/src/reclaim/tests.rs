@@ -63,7 +63,8 @@ fn a_stored_ledger_is_valid_until_the_range_changes() {
     state.safe_point = Timestamp(5);
     assert!(ledger.is_due(&state, || MIB));
     ledger.record(true);
-    let mut ledger: GarbageLedger = codec::decode(&codec::encode(&ledger), "a ledger").expect("decoded");
+    let mut ledger: GarbageLedger =
+        codec::decode_message(&codec::encode_message(&ledger), "a ledger").expect("decoded");
     assert!(!ledger.is_due(&state, || MIB));
     state.range_since = Timestamp(6);
     assert!(ledger.is_due(&state, || MIB));

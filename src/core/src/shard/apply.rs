@@ -3,6 +3,8 @@
 //! An entry contains the rows that its leader has computed, and not the commands. Applying it reads no rows and
 //! executes no commands. The work therefore depends only on the size of the entry, and no request can make it fail.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -51,21 +53,24 @@ pub struct StateChange {
 
 /// The beginning of an encoded entry. The encoded rows follow it.
 #[derive(Serialize, Deserialize)]
-enum EntryHead<C> {
-    Writes(C),
+#[allow(clippy::large_enum_variant, reason = "nearly all entries are writes")]
+enum EntryHead<'c> {
+    Writes(Cow<'c, StateChange>),
     RaiseCeiling(Timestamp),
 }
+
+kvorum_types::stored!(EntryHead<'_>);
 
 impl ShardEntry {
     /// Returns the payload for [`apply`].
     pub fn encode(&self) -> Bytes {
         match self {
             Self::Writes(change, rows) => {
-                let mut buffer = codec::encode(&EntryHead::Writes(change));
+                let mut buffer = codec::encode(&EntryHead::Writes(Cow::Borrowed(change)));
                 rows.encode_into(&mut buffer);
                 buffer.into()
             }
-            Self::RaiseCeiling { ceiling } => codec::encode(&EntryHead::<()>::RaiseCeiling(*ceiling)).into(),
+            Self::RaiseCeiling { ceiling } => codec::encode(&EntryHead::RaiseCeiling(*ceiling)).into(),
         }
     }
 }
@@ -93,14 +98,14 @@ pub struct AppliedEntry {
 /// `Corrupt` if the entry can't be decoded. `batch` and `state` must not be used after an error, and the replica
 /// must stop.
 pub fn apply(state: &mut ShardState, batch: &mut WriteBatch, payload: &Bytes) -> Result<AppliedEntry> {
-    let (head, used): (EntryHead<StateChange>, usize) = codec::decode_prefix(payload, "the entry")?;
+    let (head, used): (EntryHead<'_>, usize) = codec::decode_prefix(payload, "the entry")?;
     let applied = match head {
         EntryHead::Writes(change) => {
             if change.base != state.version() && !bugs::on(Bug::EntryAppliedOnWrongState) {
                 return Ok(AppliedEntry { is_ignored: true, ..AppliedEntry::default() });
             }
             batch.append_encoded(payload.slice(used..))?;
-            change_state(state, change)
+            change_state(state, change.into_owned())
         }
         EntryHead::RaiseCeiling(_) if used < payload.len() => {
             return Err(Error::corrupt("the entry has extra bytes after the ceiling"));

@@ -49,6 +49,8 @@ pub struct CatalogueEntry {
     last_version: u32,
 }
 
+kvorum_types::stored!(CatalogueEntry);
+
 impl CatalogueEntry {
     /// Returns the entry of a new index, whose first version is being built. `now` becomes the index's id, so
     /// it must be a timestamp that no other index has.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{DatumType, Field, SortOrder};
 use kvorum_types::codec::keyspace::index_version_range;
 use kvorum_types::limits::{MAX_INDEX_COVERING_FIELDS, MAX_INDEX_FIELDS, MAX_KEY_BYTES, MAX_NAME_BYTES};
-use kvorum_types::{Error, KeyRange, Result, is_valid_name};
+use kvorum_types::{Error, KeyRange, Result, codec, is_valid_name};
 
 /// The kind of an index, which determines the queries that it supports.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
@@ -193,6 +193,8 @@ struct StoredDefinition {
     spec: IndexSpec,
 }
 
+kvorum_types::stored!(StoredDefinition);
+
 impl IndexDefinition {
     /// Creates a definition after validating `spec`. Each definition needs a unique combination of id and
     /// version, because the keys of the index's rows contain both.
@@ -226,6 +228,18 @@ impl IndexDefinition {
     /// Returns the definition as the user specified it.
     pub fn spec(&self) -> &IndexSpec {
         &self.0.spec
+    }
+
+    /// Encodes the definition for storage.
+    pub fn encode(&self) -> Vec<u8> {
+        codec::encode(&*self.0)
+    }
+
+    /// Decodes and validates the output of [`encode`](Self::encode). Fails with `Corrupt`.
+    pub fn decode(stored: &[u8]) -> Result<Self> {
+        let stored: StoredDefinition = codec::decode(stored, "the definition of an index")?;
+        Self::try_from(stored)
+            .map_err(|error| Error::corrupt(format!("the definition of an index is invalid: {error}")))
     }
 
     /// Returns the index's name.

@@ -6,8 +6,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use super::state::Driver;
 use crate::engine::ProcessEngine;
@@ -34,7 +32,7 @@ impl<E: ProcessEngine> Driver<E> {
         self.records.locks.lock(key).await
     }
 
-    pub async fn load_record<T: DeserializeOwned>(&self, key: Bytes) -> Result<LoadedRecord<T>> {
+    pub async fn load_record<T: codec::Stored>(&self, key: Bytes) -> Result<LoadedRecord<T>> {
         let mut memory = self.caches.work_memory(WorkKind::Coordination);
         let (as_of, stored) = loop {
             let (as_of, rows) = self.store().read(std::slice::from_ref(&key), ReadAt::Latest).await?;
@@ -52,7 +50,7 @@ impl<E: ProcessEngine> Driver<E> {
 
     /// Writes a record if it has changed. If another writer was faster, fails with `Unavailable`, so that the
     /// sender of the call repeats it.
-    pub async fn save_record<T: Serialize>(&self, record: &mut LoadedRecord<T>) -> Result<()> {
+    pub async fn save_record<T: codec::Stored>(&self, record: &mut LoadedRecord<T>) -> Result<()> {
         let (key, value) =
             (record.key.clone(), record.value.as_ref().map(|value| Bytes::from(codec::encode(value))));
         if value == record.stored {

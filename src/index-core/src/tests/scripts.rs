@@ -13,7 +13,6 @@ use crate::{
     QueryText, ResultItem, RowErrorPolicy, SortOrder, plan,
 };
 use kvorum_test_support::{self as testing, ScriptResult};
-use kvorum_types::codec;
 
 #[derive(Default)]
 struct Script {
@@ -49,7 +48,7 @@ fn define(args: &mut ArgumentConsumer<'_>) -> ScriptResult<IndexDefinition> {
     }
     let definition = IndexDefinition::new(id, version, spec)?;
     // Check that the definition can be decoded from its binary and JSON forms.
-    let stored: IndexDefinition = codec::decode(&codec::encode(&definition), "definition")?;
+    let stored = IndexDefinition::decode(&definition.encode())?;
     let json: IndexDefinition = serde_json::from_str(&serde_json::to_string(&definition)?)?;
     assert_eq!((&stored, &json), (&definition, &definition));
     Ok(definition)

@@ -41,6 +41,8 @@ struct ConsumerState {
     opening: Bytes,
 }
 
+kvorum_types::stored!(ConsumerState);
+
 impl ConsumerState {
     /// Returns the new state of a consumer that is being opened. `old` is `None` if the consumer does not
     /// exist yet.

@@ -127,7 +127,7 @@ pub(super) fn answer(registry: &GroupRegistry, env: &Env) -> Bytes {
         leads_system: leads(&ShardId::SYSTEM),
         stuck: health.outages.iter().map(|(shard, _)| *shard).filter(leads).collect(),
     };
-    codec::encode(&pulse).into()
+    codec::encode_message(&pulse).into()
 }
 
 /// Requests the pulses of the other nodes, and observes the progress of the replicas, until the node stops.
@@ -164,7 +164,7 @@ async fn request_pulse(env: &Env, node: NodeId) -> Result<()> {
     let requested = Instant::now();
     let reply =
         env.transport.call(node, FrameKind::Pulse, 0, Bytes::new(), env.timing.health_limit()).await?;
-    let pulse: Pulse = codec::decode(&reply, "the pulse of a node")?;
+    let pulse: Pulse = codec::decode_message(&reply, "the pulse of a node")?;
     env.witness().remember(node, pulse.mark.clone());
     let mut table = env.pulses.0.lock();
     if table.get(&node).is_none_or(|(known, _)| *known < requested) {

@@ -18,7 +18,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::damage::{DamageKind, DamageState, NodeDamage};
@@ -49,6 +48,14 @@ impl LogMark {
         self.run != earlier.run && self.at_start < earlier.synced
     }
 }
+
+#[derive(Serialize, Deserialize)]
+struct HealthRecord<T>(ClusterId, T);
+
+type MarksRecord = HealthRecord<BTreeMap<NodeId, LogMark>>;
+type DamageRecord = HealthRecord<NodeDamage>;
+
+kvorum_types::stored!(MarksRecord, DamageRecord);
 
 pub struct LogWitness {
     engine: SharedEngine,
@@ -100,7 +107,7 @@ impl LogWitness {
 
     /// Encodes the marks for a Hello: this node's own one, and the one that it knows of the receiver.
     pub fn marks_for(&self, to: NodeId) -> Bytes {
-        codec::encode(&(self.own_mark(), self.marks.lock().get(&to))).into()
+        codec::encode_message(&(self.own_mark(), self.marks.lock().get(&to))).into()
     }
 
     /// Compares the marks in a Hello with those of this node.
@@ -110,7 +117,7 @@ impl LogWitness {
     /// `TooOld` if the sender has been seen with a longer log at another address. `Denied` if this node has.
     pub fn check(self: &Arc<Self>, from: NodeId, marks: &[u8]) -> Result<()> {
         let (theirs, witnessed): (LogMark, Option<LogMark>) =
-            codec::decode(marks, "the log positions in a Hello")?;
+            codec::decode_message(marks, "the log positions in a Hello")?;
         let too_old = |error: Error| Error::new(ErrorKind::TooOld, error.message);
         check_address(from, &theirs, self.marks.lock().get(&from)).map_err(too_old)?;
         check_address(self.node, &self.own, witnessed.as_ref())?;
@@ -135,7 +142,8 @@ impl LogWitness {
 
     /// Remembers the sender's mark from a Hello that has passed all checks.
     pub fn accept(&self, from: NodeId, marks: &[u8]) -> Result<()> {
-        let (theirs, _): (LogMark, Option<LogMark>) = codec::decode(marks, "the log positions in a Hello")?;
+        let (theirs, _): (LogMark, Option<LogMark>) =
+            codec::decode_message(marks, "the log positions in a Hello")?;
         // Keep the proof of a loss until the node has received it. Its next pulse replaces the mark.
         if !self.marks.lock().get(&from).is_some_and(|earlier| theirs.lacks(earlier)) {
             self.remember(from, theirs);
@@ -158,7 +166,7 @@ impl LogWitness {
         }
         self.marks.lock().retain(|node, _| peers.contains(node));
         let marks = self.marks.lock().clone();
-        self.write(MARKS, &marks, Durability::Buffered)
+        self.write(MARKS, &HealthRecord(self.cluster, marks), Durability::Buffered)
     }
 
     /// Records the damage at once. Also stores it in the background, so that a restart doesn't hide it.
@@ -168,15 +176,17 @@ impl LogWitness {
         }
         let witness = Arc::clone(self);
         crate::task::spawn_blocking(move || {
-            if let Err(error) = witness.write(DAMAGE, &damage, Durability::Synced) {
+            if let Err(error) =
+                witness.write(DAMAGE, &HealthRecord(witness.cluster, damage), Durability::Synced)
+            {
                 tracing::error!(%error, "can't store that this node is damaged: don't restart it with the same data");
             }
         });
     }
 
-    fn write(&self, number: u8, record: &impl Serialize, durability: Durability) -> Result<()> {
+    fn write(&self, number: u8, record: &impl codec::Stored, durability: Durability) -> Result<()> {
         let mut batch = WriteBatch::new();
-        batch.put(Family::Group, keys::node_record(number), codec::encode(&(self.cluster, record)));
+        batch.put(Family::Group, keys::node_record(number), codec::encode(record));
         self.engine.write(batch, durability)
     }
 }
@@ -190,10 +200,12 @@ pub fn stored_damage(engine: &dyn Engine, cluster: ClusterId) -> Result<Option<N
     read(engine, cluster, DAMAGE)
 }
 
-fn read<T: DeserializeOwned>(engine: &dyn Engine, cluster: ClusterId, number: u8) -> Result<Option<T>> {
+fn read<T>(engine: &dyn Engine, cluster: ClusterId, number: u8) -> Result<Option<T>>
+where
+    HealthRecord<T>: codec::Stored,
+{
     let Some(bytes) = engine.get(Family::Group, &keys::node_record(number))? else { return Ok(None) };
-    let (written_in, record): (ClusterId, T) =
-        codec::decode(&bytes, "a record about the health of the node")?;
+    let HealthRecord(written_in, record) = codec::decode(&bytes, "a record about the health of the node")?;
     Ok((written_in == cluster).then_some(record))
 }
 

@@ -32,10 +32,10 @@ async fn call(
     request: &HibernationRequest,
     timeout: Duration,
 ) -> Result<HibernationReply> {
-    let body = Bytes::from(codec::encode(request));
+    let body = Bytes::from(codec::encode_message(request));
     // Hibernation concerns all groups, so the frame contains no group.
     let reply = env.transport.call(to, FrameKind::Hibernation, 0, body, timeout).await?;
-    codec::decode(&reply, "a reply about hibernation")
+    codec::decode_message(&reply, "a reply about hibernation")
 }
 
 /// Asks the followers of the groups to hibernate. Wakes the groups whose followers don't all agree.

@@ -171,7 +171,7 @@ impl Group {
 ///
 /// `Corrupt` if the message can't be decoded.
 pub(super) fn answer(registry: &GroupRegistry, env: &Env, from: NodeId, body: &[u8]) -> Result<Bytes> {
-    let request: HibernationRequest = codec::decode(body, "a message about hibernation")?;
+    let request: HibernationRequest = codec::decode_message(body, "a message about hibernation")?;
     env.hibernation.silent.lock().receive(from);
     let reply = match request {
         HibernationRequest::Hibernate(groups) => {
@@ -200,5 +200,5 @@ pub(super) fn answer(registry: &GroupRegistry, env: &Env, from: NodeId, body: &[
             HibernationReply::Ok
         }
     };
-    Ok(codec::encode(&reply).into())
+    Ok(codec::encode_message(&reply).into())
 }

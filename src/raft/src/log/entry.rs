@@ -26,6 +26,8 @@ struct EntryHeader {
     body: EntryBody,
 }
 
+kvorum_types::stored!(EntryHeader);
+
 #[derive(Serialize, Deserialize)]
 enum EntryBody {
     Blank,

@@ -131,7 +131,7 @@ fn entries_bytes(request: &AppendRequest) -> u64 {
 fn encode(request: &AppendRequest) -> Bytes {
     const HEADER_BYTES: usize = 128;
     let mut body = Vec::with_capacity(HEADER_BYTES + entries_bytes(request) as usize);
-    codec::encode_into(request, &mut body);
+    codec::encode_message_into(request, &mut body);
     body.into()
 }
 
@@ -238,7 +238,7 @@ where
 
 fn decode_result(answer: Result<Bytes, CallError>) -> AppendResult {
     let body = answer.map_err(unreachable)?;
-    codec::decode(&body, "an append response").map_err(unreachable)
+    codec::decode_message(&body, "an append response").map_err(unreachable)
 }
 
 /// Converts an error to `Unreachable`, so that openraft waits before it retries. After a `Network` error it

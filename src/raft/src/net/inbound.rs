@@ -88,7 +88,7 @@ impl FrameHandler for RaftService {
                 group.receive_from_leader();
             }
             match answer {
-                Ok(result) => Ok(Bytes::from(codec::encode(&result))),
+                Ok(result) => Ok(Bytes::from(codec::encode_message(&result))),
                 Err(fatal) => Err(stopped(fatal)),
             }
         });

@@ -92,13 +92,13 @@ impl PeerNetwork {
         action: RPCTypes,
     ) -> Result<A, RPCError<TypeConfig>> {
         let timeout = option.soft_ttl();
-        let body = Bytes::from(codec::encode(request));
+        let body = Bytes::from(codec::encode_message(request));
         match self.transport.call(self.target, kind, self.group.0, body, timeout).await {
             // The handshake for this very call may have shown that the node must not be elected.
             Ok(_) if self.transport.identity().witness.damage.is_quarantined() => {
                 Err(unreachable("this node has damaged data"))
             }
-            Ok(answer) => codec::decode(&answer, "a response from another node").map_err(unreachable),
+            Ok(answer) => codec::decode_message(&answer, "a response from another node").map_err(unreachable),
             Err(CallError::Timeout { timeout, .. }) => {
                 Err(RPCError::Timeout(Timeout { action, id: self.node_id, target: self.target, timeout }))
             }

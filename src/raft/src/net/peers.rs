@@ -40,6 +40,14 @@ pub struct PeerBook {
     impostors: Impostors,
 }
 
+#[derive(serde::Serialize, serde::Deserialize)]
+struct StoredPeers(Vec<NodeRecord>);
+
+#[derive(serde::Serialize, serde::Deserialize)]
+struct RemovedPeers(BTreeSet<NodeId>);
+
+kvorum_types::stored!(StoredPeers, RemovedPeers);
+
 impl PeerBook {
     /// Loads the peer book from disk, and adds the nodes in `known` that it does not contain yet.
     ///
@@ -48,12 +56,12 @@ impl PeerBook {
     /// `Corrupt` if a record can't be read. Errors of the engine.
     pub fn open(engine: SharedEngine, node_id: NodeId, known: &[NodeRecord]) -> Result<Self> {
         let records: Vec<NodeRecord> = match engine.get(Family::Group, &keys::node_record(BOOK))? {
-            Some(bytes) => codec::decode(&bytes, "the peer book")?,
+            Some(bytes) => codec::decode::<StoredPeers>(&bytes, "the peer book")?.0,
             None => Vec::new(),
         };
         let records = records.into_iter().map(|record| (record.id, record)).collect();
         let removed: BTreeSet<NodeId> = match engine.get(Family::Group, &keys::node_record(REMOVED))? {
-            Some(bytes) => codec::decode(&bytes, "the list of removed nodes")?,
+            Some(bytes) => codec::decode::<RemovedPeers>(&bytes, "the list of removed nodes")?.0,
             None => BTreeSet::new(),
         };
         let predecessor = engine.get(Family::Group, &keys::node_record(PREDECESSOR))?;
@@ -133,7 +141,7 @@ impl PeerBook {
     /// Errors of the engine.
     pub fn set_own_address(&self, address: &str) -> Result<()> {
         let mut batch = WriteBatch::new();
-        batch.put(Family::Group, keys::node_record(OWN_ADDRESS), codec::encode(&address));
+        batch.put(Family::Group, keys::node_record(OWN_ADDRESS), codec::encode(&address.to_owned()));
         self.engine.write(batch, Durability::Synced)
     }
 
@@ -171,8 +179,12 @@ impl PeerBook {
         book.retain(|node, _| !new.contains(node));
         let all: BTreeSet<NodeId> = self.removed.read().iter().chain(&new).copied().collect();
         let mut batch = WriteBatch::new();
-        batch.put(Family::Group, keys::node_record(BOOK), codec::encode(&book.values().collect::<Vec<_>>()));
-        batch.put(Family::Group, keys::node_record(REMOVED), codec::encode(&all));
+        batch.put(
+            Family::Group,
+            keys::node_record(BOOK),
+            codec::encode(&StoredPeers(book.values().cloned().collect())),
+        );
+        batch.put(Family::Group, keys::node_record(REMOVED), codec::encode(&RemovedPeers(all.clone())));
         self.engine.write(batch, Durability::Synced)?;
         *self.removed.write() = all;
         *self.records.write() = book;
@@ -232,7 +244,11 @@ impl PeerBook {
 
     fn store(&self, book: BTreeMap<NodeId, NodeRecord>, durability: Durability) -> Result<()> {
         let mut batch = WriteBatch::new();
-        batch.put(Family::Group, keys::node_record(BOOK), codec::encode(&book.values().collect::<Vec<_>>()));
+        batch.put(
+            Family::Group,
+            keys::node_record(BOOK),
+            codec::encode(&StoredPeers(book.values().cloned().collect())),
+        );
         self.engine.write(batch, durability)?;
         // Update memory only after the write has succeeded.
         *self.records.write() = book;

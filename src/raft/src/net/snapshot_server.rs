@@ -55,7 +55,7 @@ impl SnapshotServer {
         mut chunks: Streaming<v1::SnapshotChunk>,
     ) -> Result<v1::SnapshotReply, Status> {
         let vote: VoteOf<TypeConfig> =
-            codec::decode(&head.vote, "the vote of a snapshot").map_err(|error| refusal(&error))?;
+            codec::decode_message(&head.vote, "the vote of a snapshot").map_err(|error| refusal(&error))?;
         let (parts, waiting) = mpsc::channel(CHUNKS_WAITING);
         let (engine, shard, meta) = (Arc::clone(&self.engine), group.id(), head.meta);
         let ranges = Arc::clone(&self.reserved_ranges);
@@ -89,7 +89,7 @@ impl SnapshotServer {
             .map_err(|error| Status::internal(format!("staging the snapshot was interrupted: {error}")))?
             .map_err(|error| refusal(&error))?;
         let response = self.install(group, vote, received).await?;
-        Ok(v1::SnapshotReply { body: codec::encode(&response).into() })
+        Ok(v1::SnapshotReply { body: codec::encode_message(&response).into() })
     }
 
     async fn install(

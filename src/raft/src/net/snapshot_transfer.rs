@@ -186,7 +186,7 @@ impl SnapshotSender {
         match reply {
             Ok(reply) => {
                 kept.installed = true;
-                codec::decode(&reply.into_inner().body, "the response to a snapshot")
+                codec::decode_message(&reply.into_inner().body, "the response to a snapshot")
             }
             Err(status) => {
                 // If this node failed to read the snapshot, return the read error instead of the receiver's
@@ -212,7 +212,7 @@ impl SnapshotSender {
             from_node: identity.node.id.0,
             to_node: to.0,
             group: group.0,
-            vote: codec::encode(vote).into(),
+            vote: codec::encode_message(vote).into(),
             meta: Bytes::new(),
         }
     }

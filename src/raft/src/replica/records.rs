@@ -27,6 +27,12 @@ pub struct AppliedRecord {
     pub state: Arc<ShardState>,
 }
 
+/// The last entry in the newest snapshot.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SnapshotRecord(pub Option<LogId>);
+
+kvorum_types::stored!(SnapshotRecord, RemovingRecord, InstallingRecord, ReplicaRecord, AppliedRecord);
+
 impl AppliedRecord {
     /// The record of an empty replica. The key range is empty until a snapshot is installed.
     pub fn empty(group: ShardId) -> Self {
@@ -130,7 +136,7 @@ pub(crate) struct RemovingRecord {
     pub(crate) vote: Option<Vote>,
 }
 
-pub(crate) fn read<T: serde::de::DeserializeOwned>(
+pub(crate) fn read<T: codec::Stored>(
     engine: &dyn Engine,
     group: ShardId,
     kind: RecordKind,

@@ -447,7 +447,7 @@ pub(crate) fn finish_install(engine: &dyn Engine, group: ShardId) -> Result<()> 
     engine.install(&record.staged, &row_deletion::ranges_by_key(&record.replaced))?;
     let mut batch = WriteBatch::new();
     record.applied.put(&mut batch);
-    let last_log_id = codec::encode(&record.applied.last_log_id);
+    let last_log_id = codec::encode(&records::SnapshotRecord(record.applied.last_log_id));
     batch.put(Family::Group, keys::record(group, RecordKind::Snapshot), last_log_id);
     batch.delete(Family::Group, keys::record(group, RecordKind::Installing));
     batch.delete(Family::Group, keys::record(group, RecordKind::Diverged));

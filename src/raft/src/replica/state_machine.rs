@@ -18,7 +18,7 @@ use super::absorbed::{AbsorbedReplicas, ReplicaFence};
 use super::bootstrap;
 use super::key_subscribers::{KeyChange, KeySubscribers};
 use super::new_shards::{NewShard, NewShards};
-use super::records::{self, AppliedRecord, SnapshotMeta, StoredMembership};
+use super::records::{self, AppliedRecord, SnapshotMeta, SnapshotRecord, StoredMembership};
 use super::row_deletion::delete_unshared_journals;
 use super::row_write_lock::RowWriteLock;
 use super::snapshot::{self, SnapshotData, SnapshotSource};
@@ -72,7 +72,7 @@ impl ReplicaData {
     fn open(engine: SharedEngine, group: ShardId) -> Result<Arc<Self>> {
         let applied = AppliedRecord::read(engine.view().as_ref(), group)?;
         let applied = Arc::new(applied.unwrap_or_else(|| AppliedRecord::empty(group)));
-        let snapshot: Option<Option<LogId>> = records::read(engine.as_ref(), group, RecordKind::Snapshot)?;
+        let snapshot: Option<SnapshotRecord> = records::read(engine.as_ref(), group, RecordKind::Snapshot)?;
         let diverged: Option<()> = records::read(engine.as_ref(), group, RecordKind::Diverged)?;
         let (progress, _) = watch::channel(progress_of(&applied));
         Ok(Arc::new(Self {
@@ -572,7 +572,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let snapshot = self.0.snapshot();
         let mut batch = WriteBatch::new();
         let key = keys::record(self.0.group, RecordKind::Snapshot);
-        batch.put(Family::Group, key, codec::encode(&snapshot.meta.last_log_id));
+        batch.put(Family::Group, key, codec::encode(&SnapshotRecord(snapshot.meta.last_log_id)));
         // An absorbed replica must not write records any more.
         if let Some(_permission) = self.1.enter() {
             self.0.engine.write(batch, Durability::Buffered).map_err(io::Error::other)?;

@@ -160,7 +160,7 @@ mod tests {
                 FrozenShard { into: ShardId(7), range: right.descriptor.range.clone(), at: Timestamp(at) };
             ShardState { frozen: Some(frozen), closed: Timestamp(at), ..state(8, "m", "m") }
         };
-        let absorb = Operation::Absorb { state: codec::encode(&frozen_at(50)).into() };
+        let absorb = Operation::Absorb { state: codec::encode_message(&frozen_at(50)).into() };
         for (neighbour, ranges) in [(frozen_at(50), 2), (right.clone(), 1), (frozen_at(150), 1)] {
             assert_eq!(copies(&[state(7, "a", "m"), neighbour], (3, 100), absorb.clone()).len(), ranges);
         }

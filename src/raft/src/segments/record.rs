@@ -45,6 +45,14 @@ pub enum LogChange {
     Commit { group: ShardId, upto: LogId },
 }
 
+#[derive(serde::Serialize, serde::Deserialize)]
+struct StoredVote(Vote);
+
+#[derive(serde::Serialize, serde::Deserialize)]
+struct StoredLogId(LogId);
+
+kvorum_types::stored!(StoredVote, StoredLogId);
+
 /// The kinds of changes. These numbers are stored on disk: never change or reuse one.
 const VOTE: u8 = 1;
 const APPEND: u8 = 2;
@@ -97,10 +105,12 @@ pub(super) fn encode(
         out.put_u32(0);
         let content_at = out.len();
         match change {
-            LogChange::Vote { vote, .. } => codec::encode_into(vote, out),
+            LogChange::Vote { vote, .. } => codec::encode_into(&StoredVote(*vote), out),
             LogChange::Append { entry, end_position, .. } => entry::encode_into(entry, *end_position, out),
             LogChange::Truncate { from, .. } => out.put_u64(*from),
-            LogChange::Purge { upto, .. } | LogChange::Commit { upto, .. } => codec::encode_into(upto, out),
+            LogChange::Purge { upto, .. } | LogChange::Commit { upto, .. } => {
+                codec::encode_into(&StoredLogId(*upto), out)
+            }
             LogChange::Forget { .. } => {}
         }
         let length = length_of(out.len() - content_at)?;
@@ -196,7 +206,9 @@ impl LogRecord {
                 .ok_or_else(|| self.unreadable("the content of a change is incomplete"))?;
             rest.advance(length as usize);
             changes.push(match kind {
-                VOTE => IndexChange::Vote(group, codec::decode(content, "a vote in the log")?),
+                VOTE => {
+                    IndexChange::Vote(group, codec::decode::<StoredVote>(content, "a vote in the log")?.0)
+                }
                 APPEND => {
                     let (log_id, end_position) = entry::decode_position(content)?;
                     let segment = self.position.segment;
@@ -204,8 +216,13 @@ impl LogRecord {
                     IndexChange::Append(group, IndexedEntry { log_id, end_position, location })
                 }
                 TRUNCATE if length == 8 => IndexChange::Truncate(group, (&content[..]).get_u64()),
-                PURGE => IndexChange::Purge(group, codec::decode(content, "a purge in the log")?),
-                COMMIT => IndexChange::Commit(group, codec::decode(content, "a commit in the log")?),
+                PURGE => {
+                    IndexChange::Purge(group, codec::decode::<StoredLogId>(content, "a purge in the log")?.0)
+                }
+                COMMIT => IndexChange::Commit(
+                    group,
+                    codec::decode::<StoredLogId>(content, "a commit in the log")?.0,
+                ),
                 FORGET if length == 0 => IndexChange::Forget(group),
                 _ => return Err(self.unreadable(&format!("a change has the unknown kind {kind}"))),
             });

@@ -343,3 +343,22 @@ fn files_on_disk_survive_a_restart_and_unfinished_ones_are_deleted() {
     assert!(!dir.path().join("0000000000000099.new").exists());
     assert_eq!(contents(&open()), contents(&log));
 }
+
+#[test]
+fn the_format_of_records_is_unchanged() {
+    let (group, upto) = (ShardId(7), log_id(2, 300));
+    let changes = [
+        ("vote", LogChange::Vote { group, vote: Vote::new(2, NodeId(1)) }),
+        ("append", LogChange::Append { group, entry: entry(2, 300, 3), end_position: 900 }),
+        ("truncate", LogChange::Truncate { group, from: 300 }),
+        ("purge", LogChange::Purge { group, upto }),
+        ("forget", LogChange::Forget { group }),
+        ("commit", LogChange::Commit { group, upto }),
+    ];
+    let samples = changes.map(|(label, change)| {
+        let mut file = record::HEADER.to_vec();
+        record::encode(&[change], RecordPosition { segment: 1, offset: 8 }, 8, &mut file).expect("encodes");
+        (label, file)
+    });
+    kvorum_test_support::formats::check_samples(env!("CARGO_MANIFEST_DIR"), "segment-records", &samples);
+}

@@ -45,7 +45,7 @@ impl HistoryCursor {
         let is_valid = |cursor: &Self| cursor.next_id >= 1 && checks::run_id(&cursor.run_id).is_ok();
         match token {
             [] => Ok(None),
-            _ => codec::decode(token, "the page token")
+            _ => codec::decode_message(token, "the page token")
                 .ok()
                 .filter(is_valid)
                 .map(Some)
@@ -125,7 +125,7 @@ impl WorkflowEngine {
         let mut events = self.events(run, cursor.next_id, last_id, max).await?;
         cursor.next_id += events.len() as i64;
         if cursor.next_id <= last_id || (cursor.last_id.is_none() && run.run.is_running()) {
-            return Ok((History { events }, codec::encode(&cursor)));
+            return Ok((History { events }, codec::encode_message(&cursor)));
         }
         events.extend(cursor.unrecorded.into_iter().map(|event| event.0));
         Ok((History { events }, Vec::new()))

@@ -27,7 +27,7 @@ impl WorkflowEngine {
     /// Fails if no message was delivered.
     pub(super) async fn deliver_batch(&self, name: &ObjectName, batch: MessageBatch) -> ApiResult<()> {
         let (mut memory, batch) = (self.driver.caches.work_memory(WorkKind::Coordination), &batch);
-        memory.add(REQUEST_COPIES * codec::encode(batch).len() + DELIVERY_BYTES * batch.len())?;
+        memory.add(REQUEST_COPIES * codec::encode_message(batch).len() + DELIVERY_BYTES * batch.len())?;
         let mut by_receiver: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
         batch
             .iter()

@@ -94,7 +94,7 @@ impl WorkflowEngine {
         let (history, next_page_token) = match &mut changes {
             Some(changes) if wants_close => match self.wait_for_close(run, changes, limit).await? {
                 history if history.events.is_empty() && request.wait_new_event => {
-                    (history, codec::encode(&cursor))
+                    (history, codec::encode_message(&cursor))
                 }
                 history => (history, Vec::new()),
             },
@@ -160,7 +160,7 @@ impl WorkflowEngine {
         events.reverse();
         let next_id = last_id - count as i64;
         let cursor = HistoryCursor { run_id: run.run.id, next_id, last_id: None, unrecorded: Vec::new() };
-        let next_page_token = if next_id > 0 { codec::encode(&cursor) } else { Vec::new() };
+        let next_page_token = if next_id > 0 { codec::encode_message(&cursor) } else { Vec::new() };
         Ok(GetWorkflowExecutionHistoryReverseResponse { history: Some(History { events }), next_page_token })
     }
 }

@@ -27,7 +27,7 @@ use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto};
 const MAX_WAIT_MS: u64 = 60_000;
 
 fn encode(reply: ApiResult<impl Serialize>) -> ApiResult<Bytes> {
-    reply.map(|reply| codec::encode(&reply).into())
+    reply.map(|reply| codec::encode_message(&reply).into())
 }
 
 fn limit(wait_ms: u64, cancelled: &CancellationToken) -> WaitLimit {
@@ -44,7 +44,7 @@ impl WorkflowEngine {
     ///
     /// `Unavailable` if the sender should retry, possibly at another leader. The reply contains all other errors.
     pub async fn serve(self: Arc<Self>, call: &[u8]) -> Result<v1::WorkflowReply> {
-        let call = codec::decode(call, "the call").map_err(|_| {
+        let call = codec::decode_message(call, "the call").map_err(|_| {
             Error::unavailable("this node doesn't recognize the workflow engine call: upgrade all nodes")
         })?;
         let (cancelled, (sender, reply)) = (self.driver.stopping.child_token(), oneshot::channel());
@@ -67,7 +67,7 @@ impl WorkflowEngine {
             reply => reply,
         };
         let (first_partition, end_partition) = (self.partitions.start.into(), self.partitions.end.into());
-        Ok(v1::WorkflowReply { body: codec::encode(&reply).into(), first_partition, end_partition })
+        Ok(v1::WorkflowReply { body: codec::encode_message(&reply).into(), first_partition, end_partition })
     }
 
     async fn serve_call(&self, call: ShardCall, cancelled: &CancellationToken) -> ApiResult<Bytes> {

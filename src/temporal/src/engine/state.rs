@@ -51,7 +51,7 @@ pub fn task_with_number(number: u64) -> WorkflowTaskId {
 }
 
 pub fn encode(reply: &impl Serialize) -> Bytes {
-    codec::encode(reply).into()
+    codec::encode_message(reply).into()
 }
 
 pub struct CachedWorkflow {

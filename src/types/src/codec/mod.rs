@@ -7,5 +7,6 @@ pub mod keyspace;
 pub mod ordered;
 mod versioned;
 
-pub use versioned::{FORMAT_VERSION, decode, decode_prefix, encode, encode_into};
-pub use versioned::{decode as decode_message, encode as encode_message};
+pub use versioned::{
+    Stored, decode, decode_message, decode_prefix, encode, encode_into, encode_message, encode_message_into,
+};

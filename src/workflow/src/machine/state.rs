@@ -26,7 +26,7 @@ pub struct Workflow {
     /// By the id of the event that has initiated the child.
     pub(super) children: TrackedMap<i64, PendingChild>,
     /// In the order of arrival.
-    pub(super) buffered: TrackedMap<u64, Proto<HistoryEvent>>,
+    pub(super) buffered: TrackedMap<u64, BufferedEvent>,
     pub(super) outbox: TrackedMap<MessageKey, OutboxMessage>,
     pub(super) updates: TrackedMap<String, UpdateProgress>,
     /// The hashed ids of requests that have taken effect, each with the number of its run.
@@ -34,7 +34,7 @@ pub struct Workflow {
     /// Absent if it would be empty.
     pub(super) details: TrackedMap<(), RunDetails>,
     /// Present if the run has a retry policy or a cron schedule, because its successor needs the same input.
-    pub(super) restart: TrackedMap<(), Proto<WorkflowExecutionStartedEventAttributes>>,
+    pub(super) restart: TrackedMap<(), RestartAttributes>,
 }
 
 /// The part of the state that every transition reads and writes.
@@ -180,6 +180,21 @@ pub struct PendingActivity {
     /// Whether an operator has reset the activity during the running attempt.
     pub is_reset: bool,
 }
+
+type BufferedEvent = Proto<HistoryEvent>;
+type RestartAttributes = Proto<WorkflowExecutionStartedEventAttributes>;
+
+kvorum_types::stored!(
+    BufferedEvent,
+    RestartAttributes,
+    WorkflowHead,
+    RunDetails,
+    UpdateProgress,
+    OutboxMessage,
+    PendingChild,
+    PendingTimer,
+    PendingActivity
+);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum ActivityPhase {

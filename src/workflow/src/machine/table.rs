@@ -5,8 +5,6 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 
 use bytes::Bytes;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use kvorum_types::{Result, TxnWrite, codec};
 
@@ -84,8 +82,8 @@ pub trait StoredMap {
 
 impl<K, V> StoredMap for TrackedMap<K, V>
 where
-    K: Ord + Serialize + DeserializeOwned,
-    V: Serialize + DeserializeOwned,
+    K: Ord + codec::Stored,
+    V: codec::Stored,
 {
     fn load(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         self.entries.insert(

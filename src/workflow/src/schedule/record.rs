@@ -47,6 +47,8 @@ pub struct ScheduleRecord {
     pub(super) counters: ScheduleCounters,
 }
 
+kvorum_types::stored!(ScheduleRecord);
+
 /// The part of a schedule that an update replaces. All defaults are filled in.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ScheduleDefinition {

@@ -293,9 +293,9 @@ fn policies_are_checked_and_stored() {
     assert_eq!(policy.check(), Ok(()));
     assert!(PlacementPolicy { replicas: 0, ..policy }.check().is_err());
     assert!(PlacementPolicy { replicas: 8, ..policy }.check().is_err());
-    let bytes = codec::encode(&(policy, OperatorState::Lost));
+    let bytes = codec::encode_message(&(policy, OperatorState::Lost));
     assert_eq!(bytes, [1, 3, 252, 0xe0, 0x93, 0x04, 0, 2, 252, 0, 0, 0, 32, 3], "the format must not change");
-    assert_eq!(codec::decode(&bytes, "policy"), Ok((policy, OperatorState::Lost)));
+    assert_eq!(codec::decode_message(&bytes, "policy"), Ok((policy, OperatorState::Lost)));
 }
 
 #[test]

@@ -69,7 +69,8 @@ pub(in crate::shard) fn absorb(
     timestamp: Timestamp,
     neighbour: &Bytes,
 ) -> Result<Result<ShardId, Refusal>> {
-    let neighbour: ShardState = codec::decode(neighbour, "the state of a shard that is being merged")?;
+    let neighbour: ShardState =
+        codec::decode_message(neighbour, "the state of a shard that is being merged")?;
     if state.replicas_changing {
         return Ok(Err(Refusal::ReplicasChanging));
     }

@@ -208,7 +208,8 @@ impl ChangelogModel {
         let (_, outcome) = self.apply(None, Operation::Freeze { into: left.descriptor.id });
         assert!(matches!(outcome, Outcome::Frozen { .. }), "{outcome:?}");
         let right = std::mem::replace(&mut self.state, left);
-        let (_, outcome) = self.apply(None, Operation::Absorb { state: codec::encode(&right).into() });
+        let (_, outcome) =
+            self.apply(None, Operation::Absorb { state: codec::encode_message(&right).into() });
         assert!(matches!(outcome, Outcome::Absorbed { .. }), "{outcome:?}");
         self.gc_watermarks.publish(self.state.descriptor.id, self.state.retention());
         self.gc_watermarks.forget(right.descriptor.id);

@@ -2,6 +2,7 @@
 
 mod budgets;
 mod changes;
+mod formats;
 mod history;
 mod model;
 mod script_txn;

@@ -26,7 +26,7 @@ struct ShardScript {
 impl ShardScript {
     fn new() -> Self {
         Self {
-            engines: Engines::new(crate::other_engine()),
+            engines: Engines::new(kvorum_test_support::other_engine()),
             state: new_state(),
             waiting: Vec::new(),
             next_unique: 1,

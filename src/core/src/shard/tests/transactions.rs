@@ -42,7 +42,7 @@ struct TxnScript {
 
 impl TxnScript {
     fn new() -> Self {
-        let engines = Engines::new(crate::other_engine());
+        let engines = Engines::new(kvorum_test_support::other_engine());
         let gc_watermarks = GcWatermarks::new(shard::may_drop);
         engines.on_each(|engine| engine.set_gc_policy(gc_watermarks.clone()));
         Self {
@@ -461,7 +461,7 @@ impl TxnScript {
                 (right, Operation::Unfreeze { frozen_at })
             }
             "absorb" => {
-                self.last_absorbed = codec::encode(&self.states[right]).into();
+                self.last_absorbed = codec::encode_message(&self.states[right]).into();
                 (left, Operation::Absorb { state: self.last_absorbed.clone() })
             }
             _ => (left, Operation::Absorb { state: self.last_absorbed.clone() }),

@@ -32,6 +32,12 @@ use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::{self, ordered};
 use kvorum_types::{Direction, KeyRange, Lock, Result, Timestamp, TxnId, key_after};
 
+/// The first fields of a [`LockValue`], which can be decoded without the staged value.
+#[derive(Serialize, Deserialize)]
+struct LockValueHead(TxnId, Bytes, Timestamp);
+
+kvorum_types::stored!(LockValueHead, StagedMetadata, LockValue);
+
 fn row_of_kind(key: &[u8], kind: u8) -> BytesMut {
     let mut row = BytesMut::with_capacity(key.len() + 2 + 1 + 8 + 16);
     ordered::put_bytes(&mut row, key);
@@ -117,8 +123,7 @@ pub(in crate::shard) fn oldest_write_lock(
         if ordered::take_bytes(&mut input).is_none() || input.first() != Some(&WRITE_LOCK) {
             continue;
         }
-        let ((_, _, prepare_ts), _): ((TxnId, Bytes, Timestamp), usize) =
-            codec::decode_prefix(&value, "a lock")?;
+        let (LockValueHead(_, _, prepare_ts), _) = codec::decode_prefix(&value, "a lock")?;
         if oldest.is_none_or(|oldest| prepare_ts < oldest) {
             oldest = Some(prepare_ts);
         }

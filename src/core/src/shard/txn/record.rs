@@ -37,6 +37,8 @@ pub(in crate::shard) enum TxnRow {
     Aborted { reason: AbortReason },
 }
 
+kvorum_types::stored!(TxnRowKind, TxnRow);
+
 impl TxnRow {
     fn result(self) -> Option<TxnOutcome> {
         match self {
@@ -192,7 +194,7 @@ pub(crate) fn may_drop_record(id: RequestId, value: &[u8], safe_point: Timestamp
 const ROW: &str = "a transaction record or recorded outcome";
 
 /// The enum variant at the start of an encoded `TxnRow`.
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 enum TxnRowKind {
     Outcome,
     Staging,

@@ -47,7 +47,7 @@ impl NeighbouringShards {
         for group in &self.rights {
             group.engine().write(WriteBatch::new(), Durability::Synced).expect("synced");
         }
-        codec::encode(&*self.right.state()).into()
+        codec::encode_message(&*self.right.state()).into()
     }
 
     async fn absorb(&self, timestamp: u64, state: Bytes) {

@@ -251,13 +251,13 @@ async fn an_incomplete_snapshot_is_rejected() {
     let (group, token) = cluster.leader(None).await;
     propose_all(&group, token, 1..11).await;
     let vote = openraft::Vote::<openraft::type_config::alias::LeaderIdOf<crate::TypeConfig>>::new(1, node(2));
-    let meta = codec::encode(group.replica().applied().as_ref());
+    let meta = codec::encode_message(group.replica().applied().as_ref());
     let head = SnapshotHead {
         cluster_id: CLUSTER.to_string(),
         from_node: 2,
         to_node: 1,
         group: SHARD.0,
-        vote: codec::encode(&vote).into(),
+        vote: codec::encode_message(&vote).into(),
         meta: meta.into(),
     };
     let with_head = |head: SnapshotHead| SnapshotChunk { head: Some(head), ..SnapshotChunk::default() };

@@ -253,7 +253,7 @@ async fn a_restarted_replica_does_not_vote_for_the_length_of_a_lease() {
     // The other follower was not restarted. It replies, but refuses its vote during the leader's lease.
     let answer = ask_vote(&cluster, restarted, asking, FrameKind::PreVote, &request).await.expect("answers");
     let answer: openraft::raft::VoteResponse<crate::TypeConfig> =
-        codec::decode(&answer, "an answer").expect("decodes");
+        codec::decode_message(&answer, "an answer").expect("decodes");
     assert!(!answer.vote_granted);
     cluster.stop().await;
 }
@@ -265,7 +265,7 @@ async fn ask_vote(
     kind: FrameKind,
     request: &VoteRequest<crate::TypeConfig>,
 ) -> Result<Bytes, CallError> {
-    let body = Bytes::from(codec::encode(request));
+    let body = Bytes::from(codec::encode_message(request));
     let transport = &cluster.group(from).env().transport.clone();
     let mut answer = None;
     // The first call may still use the connection from before the restart.
