@@ -4,6 +4,8 @@
 //! No code in this crate uses a clock, randomness or I/O, or depends on which replica is the leader. The
 //! current time is an argument.
 
+#![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
+
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
 pub mod counter;

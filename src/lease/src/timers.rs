@@ -19,7 +19,6 @@ use kvorum_types::{TxnPart, TxnWrite};
 /// The stored state of a lease.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LeaseRecord {
-    /// The time to live.
     pub ttl_ms: u64,
     /// The user who was granted the lease. Empty for administrators, and in clusters without users.
     pub owner: String,
@@ -119,7 +118,6 @@ impl LeaseTimers {
         }
     }
 
-    /// Returns the number of leases.
     pub fn count(&self) -> usize {
         self.timers.len()
     }

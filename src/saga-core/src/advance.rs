@@ -8,8 +8,8 @@
 use bytes::Bytes;
 
 use super::apply::SagaMachine;
-use super::event::{HistoryEntryKind, Signal};
-use super::state::{AfterCompensation, OutboxEntry, PauseCause, SagaMessage, SagaOutcome, SagaPhase};
+use super::event::HistoryEntryKind;
+use super::state::{AfterCompensation, OutboxEntry, PauseCause, SagaMessage, SagaOutcome, SagaPhase, Signal};
 use super::{StepKind, TaskEvent, TaskKind, TaskRef, TaskStatus, TaskToken};
 
 impl SagaMachine<'_> {

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::event::{HistoryEntry, HistoryEntryKind, SagaChange, SagaEvent, Signal, TransitionError};
+use super::event::{HistoryEntry, HistoryEntryKind, SagaChange, SagaEvent, TransitionError};
 use super::result::check_result;
 use super::state::{
-    AfterCompensation, ParentSaga, PauseCause, SagaPhase, SagaState, StepState, task_definition,
+    AfterCompensation, ParentSaga, PauseCause, SagaPhase, SagaState, Signal, StepState, task_definition,
 };
 use super::task::backoff_ms;
 use super::{
@@ -30,9 +30,7 @@ pub struct StartOptions {
     pub attributes: BTreeMap<String, String>,
     /// The parent; `None` if this is not a child saga.
     pub parent: Option<ParentSaga>,
-    /// A hash of the input.
     pub input_hash: u64,
-    /// The size of the input.
     pub input_bytes: u64,
 }
 

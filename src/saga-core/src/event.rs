@@ -4,36 +4,20 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{Failure, SagaOutcome, TaskKind, TaskRef, TaskToken};
-
-/// A signal sent to a saga.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Signal {
-    /// The idempotency key: a signal that arrives again under the same id is ignored.
-    pub id: u128,
-    /// The name that a signal step waits for.
-    pub name: String,
-    /// The data, which becomes the output of the signal step.
-    pub payload: Bytes,
-}
+use crate::state::Signal;
 
 /// An input of the saga state machine.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SagaEvent {
-    /// Dispatches a ready task to a worker.
     Dispatch {
-        /// The task.
         task: TaskRef,
-        /// The worker's name.
         worker: String,
     },
     /// Makes a dispatched task ready again because the dispatch did not reach the worker.
     Return {
-        /// The token of the attempt.
         token: TaskToken,
     },
-    /// Completes a task.
     Complete {
-        /// The token of the attempt.
         token: TaskToken,
         /// The worker's result.
         output: Bytes,
@@ -43,33 +27,26 @@ pub enum SagaEvent {
     },
     /// Ends an attempt as failed. The retry policy determines whether the task is attempted again.
     Fail {
-        /// The token of the attempt.
         token: TaskToken,
-        /// Why the attempt failed.
         failure: Failure,
     },
     /// Extends the lease of a running attempt.
     Heartbeat {
-        /// The token of the attempt.
         token: TaskToken,
     },
     /// Handles everything that is due: timeouts, expired leases, elapsed sleeps and retries.
     Tick,
-    /// Delivers a signal.
     Signal(Signal),
     /// Cancels the saga: its steps are compensated.
     Cancel {
-        /// Why the saga is cancelled.
         reason: String,
     },
     /// Ends the saga at once, without compensation.
     Terminate {
-        /// Why the saga is terminated.
         reason: String,
     },
     /// Pauses the saga: no tasks are dispatched.
     Pause {
-        /// Why the saga is paused.
         reason: String,
     },
     /// Resumes a saga that was paused by [`Pause`](Self::Pause). If the saga is paused because of one of its
@@ -94,15 +71,12 @@ pub enum SagaEvent {
         /// The step's index.
         step: usize,
     },
-    /// Reports that a child saga has closed.
     ChildClosed {
         /// Identifies the attempt of the parent's step that runs the child.
         token: TaskToken,
         /// When the parent saga was started. Distinguishes the parent from a later saga with the same id.
         created_ms: u64,
-        /// How the child ended.
         outcome: SagaOutcome,
-        /// The child's output.
         output: Bytes,
     },
     /// Reports that a child saga can't be started, and that retrying would not help.
@@ -111,12 +85,10 @@ pub enum SagaEvent {
         token: TaskToken,
         /// When the parent saga was started.
         created_ms: u64,
-        /// Why the child saga can't be started.
         why: String,
     },
     /// Removes a delivered message from the outbox.
     MessageDelivered {
-        /// The message's id.
         id: u64,
     },
     /// Reports that another engine has taken over the saga. Running attempts get one more heartbeat interval,
@@ -129,7 +101,6 @@ pub enum SagaEvent {
     Once {
         /// The idempotency key.
         request_id: u128,
-        /// The event.
         event: Box<SagaEvent>,
     },
 }
@@ -157,15 +128,9 @@ pub enum TransitionError {
     /// due.
     NoChange,
     /// The event is not possible in the saga's current state.
-    InvalidState {
-        /// Why the event is not possible.
-        why: String,
-    },
+    InvalidState { why: String },
     /// The worker's result can't be recorded. Sending it again would not help.
-    InvalidResult {
-        /// Why the result can't be recorded.
-        why: String,
-    },
+    InvalidResult { why: String },
 }
 
 impl TransitionError {
@@ -212,83 +177,59 @@ pub struct HistoryEntry {
 /// What a history entry records.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum HistoryEntryKind {
-    /// The saga was started.
     Started,
     /// A step started to wait: for a time, a signal or a child saga.
     Waiting,
-    /// A task was dispatched to a worker.
     Dispatched {
-        /// Whether the task is the step's action, compensation or check.
         kind: TaskKind,
         /// The attempt's number, from 1.
         attempt: u32,
-        /// The worker's name.
         worker: String,
     },
     /// The dispatch of a task did not reach the worker, and the task became ready again.
     Returned {
-        /// Whether the task is the step's action, compensation or check.
         kind: TaskKind,
     },
-    /// A task completed.
     Completed {
-        /// Whether the task is the step's action, compensation or check.
         kind: TaskKind,
         /// The number of the successful attempt.
         attempt: u32,
     },
     /// An attempt failed, and the task will be retried.
     AttemptFailed {
-        /// Whether the task is the step's action, compensation or check.
         kind: TaskKind,
-        /// The attempt's number.
         attempt: u32,
-        /// Why the attempt failed.
         failure: Failure,
         /// The backoff before the next attempt.
         backoff_ms: u64,
     },
     /// A task failed permanently.
     Failed {
-        /// Whether the task is the step's action, compensation or check.
         kind: TaskKind,
-        /// The number of attempts.
         attempts: u32,
-        /// Why the task failed.
         failure: Failure,
     },
     /// A task was dropped because its result is no longer needed.
     Withdrawn {
-        /// Whether the task is the step's action, compensation or check.
         kind: TaskKind,
     },
-    /// A signal was received.
     Signalled {
-        /// The signal's name.
         name: String,
     },
-    /// Compensation started.
     Compensating {
-        /// Why the saga is being compensated.
         reason: String,
     },
-    /// A client requested to cancel the saga.
     CancelRequested {
-        /// The client's reason.
         reason: String,
     },
     /// The pivot completed before compensation could start, so the saga continues forward.
     TooLateToCompensate,
     /// The saga exceeded its `timeout_ms`.
     TimedOut,
-    /// The saga was paused.
     Paused {
-        /// Why the saga was paused.
         reason: String,
     },
-    /// The saga was resumed.
     Resumed,
-    /// A client requested to retry a step.
     RetryRequested,
     /// An operator resolved a step that blocked the saga.
     Resolved {
@@ -300,19 +241,14 @@ pub enum HistoryEntryKind {
     ResetRequested,
     /// Compensation for a reset is complete, and the saga runs forward again from this step.
     ResetCompleted,
-    /// A child saga closed.
     ChildClosed {
-        /// How the child ended.
         outcome: SagaOutcome,
     },
     /// The output of a child saga was dropped, because it would exceed the size limit of the parent saga.
     OutputOmitted {
-        /// The output's size.
         size_bytes: u64,
     },
-    /// The saga closed.
     Closed {
-        /// How the saga ended.
         outcome: SagaOutcome,
         /// The names of the steps that may have taken effect and were not compensated. Empty unless the saga
         /// was terminated.

@@ -31,6 +31,8 @@
 //! | `rows` | the rows that store a saga |
 //! | `schedule` | sagas that start at regular times |
 
+#![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
+
 mod advance;
 mod apply;
 mod children;
@@ -48,11 +50,12 @@ mod task;
 mod tests;
 
 pub use apply::{StartOptions, apply, start};
-pub use event::{HistoryEntry, HistoryEntryKind, SagaChange, SagaEvent, Signal, TransitionError};
+pub use event::{HistoryEntry, HistoryEntryKind, SagaChange, SagaEvent, TransitionError};
 pub use kvorum_definitions::saga::*;
 pub use reserved_ids::{check_not_reserved, child_id};
 pub use rows::*;
 pub use schedule::{OverlapPolicy, Schedule, ScheduleSpec, ScheduledRun};
+pub use state::Signal;
 pub use state::{
     AfterCompensation, OutboxEntry, ParentSaga, PauseCause, SagaMessage, SagaOutcome, SagaPhase, SagaState,
     StepState, task_definition,

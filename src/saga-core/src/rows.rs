@@ -40,7 +40,6 @@ use kvorum_types::{Error, Result, TxnWrite, limits};
 pub struct CommittedStep {
     /// Identifies the attempt that has committed the transaction.
     pub token: TaskToken,
-    /// The step's output.
     pub output: Bytes,
 }
 
@@ -164,7 +163,6 @@ pub fn check_id(id: &str) -> Result<()> {
 }
 
 impl SagaState {
-    /// Encodes the state for storage.
     pub fn encode(&self) -> Bytes {
         codec::encode(self).into()
     }

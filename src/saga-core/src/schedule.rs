@@ -80,7 +80,6 @@ pub struct ScheduleSpec {
     pub saga: String,
     /// The version of the saga's definition. 0 stands for the newest version at the time of the run.
     pub version: u32,
-    /// The saga's input.
     pub input: Bytes,
     /// User-defined attributes of the sagas. Clients can list the sagas with a given attribute value.
     pub attributes: BTreeMap<String, String>,
@@ -125,7 +124,6 @@ fn utc(unix_ms: u64) -> DateTime<Utc> {
 /// A run whose saga is about to be started.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ScheduledRun {
-    /// The id of the saga.
     pub id: String,
     /// When the run was due.
     pub due_ms: u64,
@@ -136,7 +134,6 @@ pub struct ScheduledRun {
 /// The state of a schedule.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Schedule {
-    /// The configuration.
     pub spec: ScheduleSpec,
     /// When the next run is due; `None` if the expression matches no later time.
     pub next_ms: Option<u64>,

@@ -2,36 +2,24 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Definition, SagaStatus, Signal, StepDefinition, StepKind, TaskDefinition};
+use super::{Definition, SagaStatus, StepDefinition, StepKind, TaskDefinition};
 use super::{TaskKind, TaskRef, TaskState, TaskStatus, TaskToken};
 
-/// How a saga ended.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub enum SagaOutcome {
-    /// All steps are done.
-    Completed,
-    /// A step failed or the saga timed out, and all steps that took effect (or may have) were compensated.
-    Compensated,
-    /// The saga was cancelled, and all steps that took effect (or may have) were compensated.
-    Cancelled,
-    /// The saga was terminated without compensation, so completed steps may still be in effect.
-    Terminated,
-}
-
-impl SagaOutcome {
-    /// All outcomes.
-    pub const ALL: [Self; 4] = [Self::Completed, Self::Compensated, Self::Cancelled, Self::Terminated];
-
-    /// Returns the outcome's name, such as `completed`.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Completed => "completed",
-            Self::Compensated => "compensated",
-            Self::Cancelled => "cancelled",
-            Self::Terminated => "terminated",
-        }
+kvorum_types::named_enum! {
+    /// How a saga ended.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+    pub enum SagaOutcome {
+        /// All steps are done.
+        Completed = "completed",
+        /// A step failed or the saga timed out, and all steps that took effect (or may have) were compensated.
+        Compensated = "compensated",
+        /// The saga was cancelled, and all steps that took effect (or may have) were compensated.
+        Cancelled = "cancelled",
+        /// The saga was terminated without compensation, so completed steps may still be in effect.
+        Terminated = "terminated",
     }
 }
 
@@ -66,20 +54,14 @@ pub enum SagaPhase {
         then: AfterCompensation,
     },
     /// The saga has ended.
-    Closed {
-        /// How the saga ended.
-        outcome: SagaOutcome,
-    },
+    Closed { outcome: SagaOutcome },
 }
 
 /// Why a saga is paused.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum PauseCause {
     /// A client paused the saga.
-    Requested {
-        /// The client's reason.
-        reason: String,
-    },
+    Requested { reason: String },
     /// A task that must succeed has failed permanently: a compensation, or a step after the pivot.
     TaskFailed {
         /// The step's index.
@@ -95,7 +77,6 @@ pub enum PauseCause {
 /// The parent of a child saga.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ParentSaga {
-    /// The parent's id.
     pub id: String,
     /// When the parent was started. Distinguishes the parent from a later saga with the same id.
     pub created_ms: u64,
@@ -206,9 +187,7 @@ pub struct SagaState {
     pub steps: Vec<StepState>,
     /// The last fencing token that was issued.
     pub fence: u64,
-    /// The number of history entries.
     pub history_len: u64,
-    /// The size of the input.
     pub input_bytes: u64,
     /// Signals that no step has consumed yet, in the order of arrival.
     pub signals: Vec<Signal>,
@@ -223,7 +202,6 @@ pub struct SagaState {
 kvorum_types::stored!(SagaState);
 
 impl SagaState {
-    /// Whether the saga has ended.
     pub fn is_closed(&self) -> bool {
         matches!(self.phase, SagaPhase::Closed { .. })
     }
@@ -356,4 +334,15 @@ pub fn task_definition(definition: &Definition, task: TaskRef) -> Option<&TaskDe
         TaskKind::Compensation => step.compensation.as_ref(),
         TaskKind::Check => step.check.as_ref(),
     }
+}
+
+/// A signal sent to a saga.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Signal {
+    /// The idempotency key: a signal that arrives again under the same id is ignored.
+    pub id: u128,
+    /// The name that a signal step waits for.
+    pub name: String,
+    /// The data, which becomes the output of the signal step.
+    pub payload: Bytes,
 }

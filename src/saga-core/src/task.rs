@@ -15,103 +15,53 @@ use serde::{Deserialize, Serialize};
 
 use super::{Failure, RetryPolicy, Timeouts};
 
-/// The status of a task.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
-pub enum TaskStatus {
-    /// Not scheduled yet.
-    #[default]
-    Idle,
-    /// Waiting to be dispatched to a worker.
-    Ready,
-    /// Dispatched to a worker. For sleeps, signals and child sagas: waiting.
-    Running,
-    /// Waiting for the next attempt.
-    Backoff,
-    /// Completed.
-    Done,
-    /// Failed permanently.
-    Failed,
-    /// Dropped before it was done, because its result is no longer needed.
-    Withdrawn,
-}
-
-impl TaskStatus {
-    /// All statuses.
-    pub const ALL: [Self; 7] =
-        [Self::Idle, Self::Ready, Self::Running, Self::Backoff, Self::Done, Self::Failed, Self::Withdrawn];
-
-    /// Returns the status's name, such as `idle`.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Idle => "idle",
-            Self::Ready => "ready",
-            Self::Running => "running",
-            Self::Backoff => "backoff",
-            Self::Done => "done",
-            Self::Failed => "failed",
-            Self::Withdrawn => "withdrawn",
-        }
+kvorum_types::named_enum! {
+    /// The status of a task.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
+    pub enum TaskStatus {
+        /// Not scheduled yet.
+        #[default]
+        Idle = "idle",
+        /// Waiting to be dispatched to a worker.
+        Ready = "ready",
+        /// Dispatched to a worker. For sleeps, signals and child sagas: waiting.
+        Running = "running",
+        /// Waiting for the next attempt.
+        Backoff = "backoff",
+        Done = "done",
+        /// Failed permanently.
+        Failed = "failed",
+        /// Dropped before it was done, because its result is no longer needed.
+        Withdrawn = "withdrawn",
     }
 }
 
-/// An event in the life of a task.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum TaskEvent {
-    /// The saga reaches the task.
-    Schedule,
-    /// A worker receives the task. For sleeps, signals and child sagas: the wait starts.
-    Dispatch,
-    /// The dispatch did not reach the worker.
-    Return,
-    /// The attempt succeeds.
-    Complete,
-    /// The attempt fails, and the task will be retried.
-    FailAttempt,
-    /// The task fails permanently.
-    Fail,
-    /// The backoff is over.
-    EndBackoff,
-    /// The result is no longer needed.
-    Withdraw,
-    /// A client requests another attempt.
-    Retry,
-    /// An operator reports that the task is done.
-    Resolve,
-    /// The task returns to its initial state, so that it can be scheduled again.
-    Reset,
-}
-
-impl TaskEvent {
-    /// All events.
-    pub const ALL: [Self; 11] = [
-        Self::Schedule,
-        Self::Dispatch,
-        Self::Return,
-        Self::Complete,
-        Self::FailAttempt,
-        Self::Fail,
-        Self::EndBackoff,
-        Self::Withdraw,
-        Self::Retry,
-        Self::Resolve,
-        Self::Reset,
-    ];
-
-    /// Returns the event's name, such as `schedule`.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Schedule => "schedule",
-            Self::Dispatch => "dispatch",
-            Self::Return => "return",
-            Self::Complete => "complete",
-            Self::FailAttempt => "fail attempt",
-            Self::Fail => "fail",
-            Self::EndBackoff => "end backoff",
-            Self::Withdraw => "withdraw",
-            Self::Retry => "retry",
-            Self::Resolve => "resolve",
-            Self::Reset => "reset",
-        }
+kvorum_types::named_enum! {
+    /// An event in the life of a task.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+    pub enum TaskEvent {
+        /// The saga reaches the task.
+        Schedule = "schedule",
+        /// A worker receives the task. For sleeps, signals and child sagas: the wait starts.
+        Dispatch = "dispatch",
+        /// The dispatch did not reach the worker.
+        Return = "return",
+        /// The attempt succeeds.
+        Complete = "complete",
+        /// The attempt fails, and the task will be retried.
+        FailAttempt = "fail attempt",
+        /// The task fails permanently.
+        Fail = "fail",
+        /// The backoff is over.
+        EndBackoff = "end backoff",
+        /// The result is no longer needed.
+        Withdraw = "withdraw",
+        /// A client requests another attempt.
+        Retry = "retry",
+        /// An operator reports that the task is done.
+        Resolve = "resolve",
+        /// The task returns to its initial state, so that it can be scheduled again.
+        Reset = "reset",
     }
 }
 
@@ -135,64 +85,14 @@ pub fn next_status(status: TaskStatus, event: TaskEvent) -> Option<TaskStatus> {
         (S::Failed, E::Retry) => Some(S::Ready),
         (S::Failed, E::Resolve) => Some(S::Done),
         (S::Done | S::Failed | S::Withdrawn | S::Idle, E::Reset) => Some(S::Idle),
-        (
-            S::Idle,
-            E::Dispatch
-            | E::Return
-            | E::Complete
-            | E::FailAttempt
-            | E::Fail
-            | E::EndBackoff
-            | E::Retry
-            | E::Resolve,
-        )
-        | (
-            S::Ready,
-            E::Schedule
-            | E::Return
-            | E::Complete
-            | E::FailAttempt
-            | E::EndBackoff
-            | E::Retry
-            | E::Resolve
-            | E::Reset,
-        )
-        | (S::Running, E::Schedule | E::Dispatch | E::EndBackoff | E::Retry | E::Resolve | E::Reset)
-        | (
-            S::Backoff,
-            E::Schedule | E::Dispatch | E::Return | E::Complete | E::FailAttempt | E::Resolve | E::Reset,
-        )
-        | (
-            S::Done | S::Withdrawn,
-            E::Schedule
-            | E::Dispatch
-            | E::Return
-            | E::Complete
-            | E::FailAttempt
-            | E::Fail
-            | E::EndBackoff
-            | E::Withdraw
-            | E::Retry
-            | E::Resolve,
-        )
-        | (
-            S::Failed,
-            E::Schedule
-            | E::Dispatch
-            | E::Return
-            | E::Complete
-            | E::FailAttempt
-            | E::Fail
-            | E::EndBackoff
-            | E::Withdraw,
-        ) => None,
+        // A snapshot test lists all combinations.
+        _ => None,
     }
 }
 
 /// The state of a task. All times are by the saga engine's clock, in milliseconds since 1970.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TaskState {
-    /// The status.
     pub status: TaskStatus,
     /// The number of attempts, including the running one.
     pub attempts: u32,
@@ -200,7 +100,6 @@ pub struct TaskState {
     pub attempts_before_retry: u32,
     /// The fencing token of the last attempt. It is unique within the saga and increases with each attempt.
     pub fence: u64,
-    /// When the task was scheduled.
     pub scheduled_ms: u64,
     /// When the last attempt started.
     pub started_ms: u64,

@@ -1,39 +1,10 @@
 //! Operations that change a shard, and their outcomes.
 
-use std::fmt;
-
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{
-    BudgetExcess, KeyRange, Lock, Record, ShardDescriptor, ShardId, Timestamp, TxnCommand, TxnOutcome,
-    TxnWrite,
-};
-
-/// The id of a request. Commands with the same id take effect only once, so a request can be retried (rule R8
-/// in docs/architecture/rules.md).
-#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct RequestId {
-    /// The newest oracle timestamp that the client had received when it created the id. It never comes from
-    /// the client's own clock. All effects of the request have later commit timestamps. If a key has not
-    /// changed since this timestamp, no earlier attempt can have written it.
-    pub seen_ts: Timestamp,
-    /// A number that distinguishes requests with the same `seen_ts`. It contains random bits, so that clients
-    /// don't choose the same number.
-    pub unique: u128,
-}
-
-impl fmt::Display for RequestId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{:032x}", self.seen_ts, self.unique)
-    }
-}
-
-impl fmt::Debug for RequestId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{self}")
-    }
-}
+use super::{KeyRange, Record, ShardDescriptor, ShardId, Timestamp, TxnCommand, TxnOutcome, TxnWrite};
+use crate::refusal::Refusal;
 
 /// The expected state of a key in a condition.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -78,29 +49,17 @@ pub struct Condition {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum BatchStep {
     /// Writes a value.
-    Put {
-        /// The key.
-        key: Bytes,
-        /// The value.
-        value: Bytes,
-    },
+    Put { key: Bytes, value: Bytes },
     /// Deletes a key.
-    Delete {
-        /// The key.
-        key: Bytes,
-    },
+    Delete { key: Bytes },
     /// Adds to a counter.
     Add {
-        /// The key.
         key: Bytes,
         /// The number to add, which may be negative.
         delta: i64,
     },
     /// Reads a key.
-    Get {
-        /// The key.
-        key: Bytes,
-    },
+    Get { key: Bytes },
 }
 
 impl BatchStep {
@@ -122,22 +81,12 @@ impl BatchStep {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Operation {
     /// Writes a value.
-    Put {
-        /// The key.
-        key: Bytes,
-        /// The value.
-        value: Bytes,
-    },
+    Put { key: Bytes, value: Bytes },
     /// Deletes a key. It is not an error if the key does not exist.
-    Delete {
-        /// The key.
-        key: Bytes,
-    },
+    Delete { key: Bytes },
     /// Writes or deletes a key if it is in the expected state.
     CompareAndSwap {
-        /// The key.
         key: Bytes,
-        /// The expected state of the key.
         expect: Expect,
         /// The value to write, or `None` to delete the key.
         value: Option<Bytes>,
@@ -145,7 +94,6 @@ pub enum Operation {
     /// Adds to a counter, which is stored as decimal text and ranges from -2^63 to 2^63-1. A missing key
     /// counts as 0.
     Add {
-        /// The key.
         key: Bytes,
         /// The number to add, which may be negative.
         delta: i64,
@@ -358,7 +306,6 @@ pub enum BatchResult {
 pub enum Outcome {
     /// A put or a compare-and-swap wrote a value.
     Put {
-        /// The commit timestamp.
         commit_ts: Timestamp,
         /// The version number of the new version.
         version: u64,
@@ -381,14 +328,12 @@ pub enum Outcome {
     },
     /// An addition changed a counter.
     Added {
-        /// The commit timestamp.
         commit_ts: Timestamp,
         /// The new value of the counter.
         value: i64,
     },
     /// A batch executed one of its branches.
     Batch {
-        /// The commit timestamp.
         commit_ts: Timestamp,
         /// Whether all conditions held, so that `then` was executed.
         succeeded: bool,
@@ -426,72 +371,4 @@ pub enum Outcome {
         /// The range of the shard.
         range: KeyRange,
     },
-}
-
-/// The reason why a command was refused.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Refusal {
-    /// A key is outside the shard's range: the request was sent to the wrong shard.
-    OutOfRange,
-    /// The value is not a counter.
-    NotACounter {
-        /// The internal key.
-        key: Bytes,
-    },
-    /// The sum does not fit in 64 bits.
-    CounterOverflow {
-        /// The internal key.
-        key: Bytes,
-        /// The current value of the counter.
-        value: i64,
-        /// The number to add.
-        delta: i64,
-    },
-    /// The request id is so old that the records of earlier attempts may have been deleted. It is therefore
-    /// unknown whether an earlier attempt took effect (rule R7).
-    TooOld {
-        /// The age of the request id in milliseconds.
-        age_ms: u64,
-    },
-    /// The request id or the command contains a timestamp that the oracle had not issued when the command
-    /// arrived. No kvorum client or node sends such a command. If a request id with such a timestamp were
-    /// accepted, retries of the request could not be recognised (rule R8).
-    FutureId {
-        /// The timestamp that had not been issued.
-        seen_ts: Timestamp,
-    },
-    /// The command would read, write or return too much.
-    OverBudget(BudgetExcess),
-    /// A transaction holds a conflicting lock (rule R9). This refusal is not recorded: the command is retried
-    /// when the lock is released.
-    Locked(Lock),
-    /// The batch that contains the command was rejected, because its timestamps are not above those of
-    /// earlier log entries.
-    StaleTimestamp {
-        /// The highest timestamp in the log.
-        closed: Timestamp,
-    },
-    /// The shard can't be split at this key: it is already the first key of the shard, or the rows around it
-    /// must stay together.
-    InvalidSplitKey {
-        /// The internal key.
-        at: Bytes,
-    },
-    /// The shard can't be split or merged while its replicas are being changed.
-    ReplicasChanging,
-    /// The shard can't absorb its right neighbour.
-    CannotAbsorb(MergeObstacle),
-}
-
-/// The reason why a shard can't absorb another one.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum MergeObstacle {
-    /// The other shard is not the right neighbour, or the boundary between the shards has changed since the
-    /// other shard was frozen.
-    NotAdjacent,
-    /// The replicas of the shards are on different nodes.
-    DifferentReplicas,
-    /// The command arrived after the deadline, which is a few seconds after the freeze. The other shard may
-    /// already serve its keys again.
-    TooLate,
 }

@@ -105,33 +105,22 @@ pub struct Moved {
     pub leader: Option<LeaderHint>,
 }
 
-/// The reason why a commit had no effect.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum ConflictReason {
-    /// Data that the transaction had read was changed before the commit.
-    Changed,
-    /// Another transaction holds a conflicting lock.
-    Locked,
-    /// The transaction took too long. It was rolled back by a node that found its expired lock, or by its
-    /// coordinator shortly before the client's deadline.
-    RolledBack,
-    /// An addition failed because the value is not a counter or the sum does not fit in 64 bits. The error's
-    /// kind is [`ErrorKind::Invalid`].
-    Counter,
-    /// Any other reason, which this version of kvorum does not know.
-    Other,
-}
-
-impl ConflictReason {
-    /// Returns the name of the reason in JSON.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Changed => "changed",
-            Self::Locked => "locked",
-            Self::RolledBack => "rolled_back",
-            Self::Counter => "counter",
-            Self::Other => "other",
-        }
+crate::named_enum! {
+    /// The reason why a commit had no effect.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+    pub enum ConflictReason {
+        /// Data that the transaction had read was changed before the commit.
+        Changed = "changed",
+        /// Another transaction holds a conflicting lock.
+        Locked = "locked",
+        /// The transaction took too long. It was rolled back by a node that found its expired lock, or by its
+        /// coordinator shortly before the client's deadline.
+        RolledBack = "rolled_back",
+        /// An addition failed because the value is not a counter or the sum does not fit in 64 bits. The error's
+        /// kind is [`ErrorKind::Invalid`].
+        Counter = "counter",
+        /// Any other reason, which this version of kvorum does not know.
+        Other = "other",
     }
 }
 

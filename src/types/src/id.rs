@@ -1,14 +1,13 @@
-//! Ids of clusters, stores, nodes and shards.
+//! Ids of clusters, stores, nodes, shards and requests.
 
 use std::fmt;
-use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Error, Result};
+use super::Timestamp;
 
 macro_rules! random_id {
-    ($(#[$doc:meta])* $name:ident, $what:literal) => {
+    ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
         pub struct $name(pub u128);
@@ -24,36 +23,19 @@ macro_rules! random_id {
                 write!(f, "{}({self})", stringify!($name))
             }
         }
-
-        impl FromStr for $name {
-            type Err = Error;
-
-            fn from_str(text: &str) -> Result<Self> {
-                match u128::from_str_radix(text, 16) {
-                    Ok(id) if text.len() == 32 => Ok(Self(id)),
-                    _ => Err(Error::invalid(format!(
-                        "{:?} is not a {} id: it must be 32 hexadecimal digits",
-                        text.chars().take(64).collect::<String>(),
-                        $what
-                    ))),
-                }
-            }
-        }
     };
 }
 
 random_id!(
     /// The id of a cluster: a random number that is generated when the cluster is created. Every node stores
     /// this id and compares it on each connection, so that nodes of different clusters reject each other.
-    ClusterId,
-    "cluster"
+    ClusterId
 );
 random_id!(
     /// The id of a data directory: a random number. If a known node id appears with a new store id, the
     /// node's data was wiped, including votes and log entries that it had acknowledged. Such a node is
     /// rejected.
-    StoreId,
-    "store"
+    StoreId
 );
 
 macro_rules! number_id {
@@ -93,3 +75,31 @@ impl ShardId {
     /// The system shard, which stores the node registry, the shard catalogue and the timestamp ceiling.
     pub const SYSTEM: ShardId = ShardId(0);
 }
+
+/// The id of a request. Commands with the same id take effect only once, so a request can be retried (rule R8
+/// in docs/architecture/rules.md).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RequestId {
+    /// The newest oracle timestamp that the client had received when it created the id. It never comes from
+    /// the client's own clock. All effects of the request have later commit timestamps. If a key has not
+    /// changed since this timestamp, no earlier attempt can have written it.
+    pub seen_ts: Timestamp,
+    /// A number that distinguishes requests with the same `seen_ts`. It contains random bits, so that clients
+    /// don't choose the same number.
+    pub unique: u128,
+}
+
+impl fmt::Display for RequestId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{:032x}", self.seen_ts, self.unique)
+    }
+}
+
+impl fmt::Debug for RequestId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{self}")
+    }
+}
+
+/// The id of a transaction. Its `seen_ts` is the start timestamp.
+pub type TxnId = RequestId;

@@ -5,32 +5,38 @@ mod budget;
 pub mod bugs;
 mod change;
 pub mod codec;
+#[allow(missing_docs, reason = "the fields of variants have comments only if their names are not enough")]
 mod command;
 mod descriptor;
 mod error;
 mod id;
 mod key;
 pub mod limits;
+mod named_enum;
+mod parse;
 mod read;
 mod record;
+#[allow(missing_docs, reason = "the fields of variants have comments only if their names are not enough")]
+mod refusal;
 mod timestamp;
+#[allow(missing_docs, reason = "the fields of variants have comments only if their names are not enough")]
 mod txn;
 pub mod value;
 mod version;
 
 pub use budget::{BudgetExcess, BudgetKind};
 pub use change::{BeforeImage, Change, Changes, ReplacedVersion};
-pub use command::{
-    BatchResult, BatchStep, Condition, Expect, MergeObstacle, Operation, Outcome, Refusal, RequestId,
-};
+pub use command::{BatchResult, BatchStep, Condition, Expect, Operation, Outcome};
 pub use descriptor::{Epoch, NodeRecord, ShardDescriptor};
 pub use error::{Conflict, ConflictReason, Error, ErrorKind, LeaderHint, Moved, Result};
+pub use id::RequestId;
+pub use id::TxnId;
 pub use id::{ClusterId, NodeId, ShardId, StoreId};
 pub use key::{Direction, KeyRange, is_valid_name, key_after, prefix_end};
 pub use read::{ReadAt, ReadInfo, ReadLevel, ReplicaRole};
 pub use record::{Record, VersionOrigin};
+pub use refusal::Lock;
+pub use refusal::{MergeObstacle, Refusal};
 pub use timestamp::Timestamp;
-pub use txn::{
-    AbortReason, Decision, Lock, PreparedShards, TxnCommand, TxnId, TxnOutcome, TxnPart, TxnStatus, TxnWrite,
-};
+pub use txn::{AbortReason, Decision, PreparedShards, TxnCommand, TxnOutcome, TxnPart, TxnStatus, TxnWrite};
 pub use version::ClusterVersion;

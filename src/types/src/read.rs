@@ -17,28 +17,16 @@ pub enum ReadAt {
     },
 }
 
-/// The consistency level that a result provides.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum ReadLevel {
-    /// The result includes every write that was acknowledged before the read started.
-    Linearizable,
-    /// The result reflects the state as of the requested timestamp.
-    Snapshot,
-    /// The result reflects a consistent state that is no older than the requested bound.
-    Bounded,
-}
-
-impl ReadLevel {
-    /// All levels.
-    pub const ALL: [Self; 3] = [Self::Linearizable, Self::Snapshot, Self::Bounded];
-
-    /// Returns the name of the level: `linearizable`, `snapshot` or `bounded`.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Linearizable => "linearizable",
-            Self::Snapshot => "snapshot",
-            Self::Bounded => "bounded",
-        }
+crate::named_enum! {
+    /// The consistency level that a result provides.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+    pub enum ReadLevel {
+        /// The result includes every write that was acknowledged before the read started.
+        Linearizable = "linearizable",
+        /// The result reflects the state as of the requested timestamp.
+        Snapshot = "snapshot",
+        /// The result reflects a consistent state that is no older than the requested bound.
+        Bounded = "bounded",
     }
 }
 
@@ -48,25 +36,14 @@ impl std::fmt::Display for ReadLevel {
     }
 }
 
-/// The role of a replica in its Raft group.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
-pub enum ReplicaRole {
-    /// The leader.
-    Leader,
-    /// Any other replica.
-    Follower,
-}
-
-impl ReplicaRole {
-    /// All roles.
-    pub const ALL: [Self; 2] = [Self::Leader, Self::Follower];
-
-    /// Returns the name of the role: `leader` or `follower`.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Leader => "leader",
-            Self::Follower => "follower",
-        }
+crate::named_enum! {
+    /// The role of a replica in its Raft group.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
+    pub enum ReplicaRole {
+        /// The leader.
+        Leader = "leader",
+        /// Any other replica.
+        Follower = "follower",
     }
 }
 

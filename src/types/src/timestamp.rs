@@ -1,11 +1,8 @@
 //! Timestamps: a physical part in milliseconds and a logical part.
 
 use std::fmt;
-use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-
-use super::{Error, Result};
 
 /// A timestamp from the timestamp oracle: `milliseconds since 2025-01-01 UTC << 12 | logical`.
 ///
@@ -65,20 +62,6 @@ impl fmt::Display for Timestamp {
 impl fmt::Debug for Timestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "ts:{}", self.0)
-    }
-}
-
-impl FromStr for Timestamp {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        match text.parse() {
-            Ok(raw) if raw <= Self::MAX.0 => Ok(Self(raw)),
-            _ => Err(Error::invalid(format!(
-                "{text:?} is not a timestamp: it must be a whole number from 0 to {}",
-                Self::MAX.0
-            ))),
-        }
     }
 }
 

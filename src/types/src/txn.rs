@@ -8,31 +8,20 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{BudgetExcess, KeyRange, Refusal, RequestId, Timestamp, key_after};
-
-/// The id of a transaction. Its `seen_ts` is the start timestamp.
-pub type TxnId = RequestId;
+use super::{BudgetExcess, KeyRange, Refusal, Timestamp, key_after};
+use crate::refusal::Lock;
 
 /// A write of a transaction.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TxnWrite {
     /// Writes a value.
-    Put {
-        /// The key.
-        key: Bytes,
-        /// The value.
-        value: Bytes,
-    },
+    Put { key: Bytes, value: Bytes },
     /// Deletes a key. A tombstone is written even if the key does not exist, because the tombstone proves
     /// that the transaction was committed (rule R6).
-    Delete {
-        /// The key.
-        key: Bytes,
-    },
+    Delete { key: Bytes },
     /// Adds to a counter without reading it. If another transaction has added to the counter in the meantime,
     /// this transaction is not aborted.
     Add {
-        /// The key.
         key: Bytes,
         /// The number to add, which may be negative.
         delta: i64,
@@ -40,18 +29,14 @@ pub enum TxnWrite {
     /// Writes a value that is deleted when a lease ends. Requires
     /// [`ClusterVersion::LEASES`](super::ClusterVersion::LEASES).
     LeasedPut {
-        /// The key.
         key: Bytes,
-        /// The value.
         value: Bytes,
         /// The id of the lease, which is not 0.
         lease: u64,
     },
     /// Writes a value from a backup or from etcd.
     RestoredPut {
-        /// The key.
         key: Bytes,
-        /// The value.
         value: Bytes,
         /// The id of the lease, or 0.
         lease: u64,
@@ -173,10 +158,7 @@ impl TxnPart {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Decision {
     /// The transaction is committed on all shards.
-    Committed {
-        /// The commit timestamp.
-        commit_ts: Timestamp,
-    },
+    Committed { commit_ts: Timestamp },
     /// The transaction is aborted and has no effect.
     Aborted,
 }
@@ -210,7 +192,6 @@ pub enum TxnCommand {
     /// Writes the COMMITTED record at the primary key. Also releases the transaction's locks in the shard of
     /// the primary key, and turns the staged values into versions.
     Decide {
-        /// The primary key.
         primary: Bytes,
         /// The commit timestamp of a parallel commit, which is the largest prepare timestamp. Log entries
         /// that an older version of kvorum wrote may contain `None`: the transaction is then committed at the
@@ -223,7 +204,6 @@ pub enum TxnCommand {
     /// Writes the ABORTED record at the primary key and releases the transaction's locks in the shard of the
     /// primary key.
     Abort {
-        /// The primary key.
         primary: Bytes,
         /// Whether the sender knows that the transaction cannot be committed, because a participant refused
         /// its prepare or has a rollback marker. Only then may the command replace a STAGING record (rule
@@ -243,15 +223,11 @@ pub enum TxnCommand {
         /// The range in which to release locks. If the shard holds only a part of this range (rule R10), or if
         /// one command can't write all values, the outcome contains the part that was finished.
         span: KeyRange,
-        /// The decision about the transaction.
         decision: Decision,
     },
     /// Deletes the COMMITTED record at the primary key. Sent only after `Finish` was replicated in all other
     /// shards of the transaction (rule R7).
-    Forget {
-        /// The primary key.
-        primary: Bytes,
-    },
+    Forget { primary: Bytes },
     /// Commits a transaction that has been prepared in all other shards. Validates and writes the keys in the
     /// shard of the primary key, and writes the COMMITTED record, in one step. The transaction therefore
     /// never holds locks in this shard. Locks of other transactions have the same effect as for `Prepare`.
@@ -351,32 +327,13 @@ pub enum AbortReason {
     OverBudget(BudgetExcess),
 }
 
-/// A lock that blocks a read or a command, and the transaction that holds it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Lock {
-    /// The locked key, or the start of the locked range.
-    pub key: Bytes,
-    /// The transaction that holds the lock.
-    pub txn: TxnId,
-    /// The transaction's primary key, where its record is stored.
-    pub primary: Bytes,
-    /// The timestamp at which the lock was acquired. The transaction's commit timestamp is never smaller.
-    pub prepare_ts: Timestamp,
-}
-
 /// The outcome of a command of the commit protocol.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TxnOutcome {
     /// The transaction is committed, by this command or an earlier one.
-    Committed {
-        /// The commit timestamp.
-        commit_ts: Timestamp,
-    },
+    Committed { commit_ts: Timestamp },
     /// The transaction is aborted, by this command or an earlier one.
-    Aborted {
-        /// Why the transaction was aborted.
-        reason: AbortReason,
-    },
+    Aborted { reason: AbortReason },
     /// The shard found no trace of the transaction, but its id is so old that the traces of a commit may have
     /// been deleted. So it is unknown whether the transaction was committed. The client receives
     /// `Undetermined` (rule R7).
@@ -425,7 +382,6 @@ pub enum TxnStatus {
     },
     /// The transaction is committed.
     Committed {
-        /// The commit timestamp.
         commit_ts: Timestamp,
         /// The ranges in which the participants held locks. Empty if the record has been deleted and only the
         /// primary key's version proves the commit.

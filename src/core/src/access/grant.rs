@@ -8,28 +8,16 @@ use serde::{Deserialize, Serialize};
 
 use kvorum_types::{Error, Result, limits};
 
-/// What a grant allows. Each level includes the lower ones.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub enum AccessLevel {
-    /// Reading, querying and inspecting.
-    Read,
-    /// Normal use that changes something, such as writing keys or starting sagas.
-    Write,
-    /// Creating, redefining and dropping.
-    Admin,
-}
-
-impl AccessLevel {
-    /// All levels, from the lowest to the highest.
-    pub const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Admin];
-
-    /// The name in the protocol and on the command line.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Read => "read",
-            Self::Write => "write",
-            Self::Admin => "admin",
-        }
+kvorum_types::named_enum! {
+    /// What a grant allows. Each level includes the lower ones.
+    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+    pub enum AccessLevel {
+        /// Reading, querying and inspecting.
+        Read = "read",
+        /// Normal use that changes something, such as writing keys or starting sagas.
+        Write = "write",
+        /// Creating, redefining and dropping.
+        Admin = "admin",
     }
 }
 
@@ -37,63 +25,37 @@ impl FromStr for AccessLevel {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let found = Self::ALL.into_iter().find(|level| level.name() == text);
-        found.ok_or_else(|| Error::invalid(format!("unknown level {text:?}; expected read, write or admin")))
+        Self::from_name(text)
+            .ok_or_else(|| Error::invalid(format!("unknown level {text:?}; expected read, write or admin")))
     }
 }
 
-/// The kind of objects to which a grant applies.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum GrantScope {
-    /// Keys with a prefix, and their changes.
-    Keys,
-    /// Query indexes, by name.
-    Index,
-    /// Consumers of the changelog, by name.
-    Consumer,
-    /// Sagas, by the name of their definition.
-    Saga,
-    /// Queues of saga tasks, by name.
-    Queue,
-    /// Creating backups, which contain all data.
-    Backup,
-    /// Nodes and shards. The level `Admin` allows everything, in all scopes.
-    Cluster,
-    /// The workflows and schedules of a Temporal namespace, by its name.
-    Namespace,
-    /// The calls of a feature that has no scope of its own, by its name.
-    Feature,
+kvorum_types::named_enum! {
+    /// The kind of objects to which a grant applies.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+    pub enum GrantScope {
+        /// Keys with a prefix, and their changes.
+        Keys = "keys",
+        /// Query indexes, by name.
+        Index = "index",
+        /// Consumers of the changelog, by name.
+        Consumer = "consumer",
+        /// Sagas, by the name of their definition.
+        Saga = "saga",
+        /// Queues of saga tasks, by name.
+        Queue = "queue",
+        /// Creating backups, which contain all data.
+        Backup = "backup",
+        /// Nodes and shards. The level `Admin` allows everything, in all scopes.
+        Cluster = "cluster",
+        /// The workflows and schedules of a Temporal namespace, by its name.
+        Namespace = "namespace",
+        /// The calls of a feature that has no scope of its own, by its name.
+        Feature = "feature",
+    }
 }
 
 impl GrantScope {
-    /// All scopes.
-    pub const ALL: [Self; 9] = [
-        Self::Keys,
-        Self::Index,
-        Self::Consumer,
-        Self::Saga,
-        Self::Queue,
-        Self::Namespace,
-        Self::Feature,
-        Self::Backup,
-        Self::Cluster,
-    ];
-
-    /// The name in the protocol and on the command line.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Keys => "keys",
-            Self::Index => "index",
-            Self::Consumer => "consumer",
-            Self::Saga => "saga",
-            Self::Queue => "queue",
-            Self::Namespace => "namespace",
-            Self::Feature => "feature",
-            Self::Backup => "backup",
-            Self::Cluster => "cluster",
-        }
-    }
-
     /// Whether grants in this scope have a target.
     pub const fn has_target(self) -> bool {
         !matches!(self, Self::Backup | Self::Cluster)
@@ -104,7 +66,7 @@ impl FromStr for GrantScope {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        Self::ALL.into_iter().find(|scope| scope.name() == text).ok_or_else(|| {
+        Self::from_name(text).ok_or_else(|| {
             let names = Self::ALL.map(Self::name).join(", ");
             Error::invalid(format!("unknown scope {text:?}; expected one of: {names}"))
         })

@@ -49,7 +49,6 @@ impl Permissions {
         self.is_unrestricted
     }
 
-    /// Whether the user may access a user key.
     pub fn allows_key(&self, level: AccessLevel, key: &[u8]) -> bool {
         self.range_at(level, key).is_some_and(|range| range.contains(key))
     }

@@ -43,13 +43,11 @@ pub struct UserQuota {
 /// A user.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct UserRecord {
-    /// The names of the user's roles.
     pub roles: BTreeSet<String>,
     /// The hash of the password in the PHC string format. `None` if the user has no password.
     pub password_hash: Option<String>,
     /// The secret for the user's tokens.
     pub token_key: TokenKey,
-    /// The user's limits.
     pub quota: UserQuota,
 }
 
@@ -58,13 +56,10 @@ pub struct UserRecord {
 pub enum AccessChange {
     /// Creates a user. All roles must exist.
     CreateUser(UserRecord),
-    /// Deletes a user.
     DropUser,
     /// Replaces the password hash and the token key of a user.
     SetPassword(Option<String>, TokenKey),
-    /// Adds a role to a user.
     AddRole(String),
-    /// Removes a role from a user.
     RemoveRole(String),
     /// Changes the limits of a user. `None` leaves that limit unchanged.
     SetQuota {

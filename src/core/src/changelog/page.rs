@@ -38,7 +38,6 @@ pub struct ChangelogRequest {
 /// The progress of a part of the subscribed keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RangeProgress {
-    /// The range.
     pub range: KeyRange,
     /// All changes of the range up to this timestamp (inclusive) are known.
     pub position: Timestamp,

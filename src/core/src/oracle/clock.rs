@@ -51,7 +51,6 @@ impl PhysicalClock {
         Self { start, last: start, ignoring: false }
     }
 
-    /// Reads the clock.
     pub fn read(&mut self, wall_unix_ms: u64, monotonic_ms: u64) -> ClockReading {
         let wall = PhysicalMs::from_unix_ms(wall_unix_ms).0;
         let since_start = time_at(self.start, monotonic_ms);
@@ -85,7 +84,6 @@ impl OracleClock {
         }
     }
 
-    /// Reads the clock.
     pub fn now(&self, monotonic_ms: u64) -> PhysicalMs {
         PhysicalMs(time_at(self.base, monotonic_ms))
     }

@@ -21,7 +21,6 @@ pub const MAX_CLOCK_OFFSET_MS: u64 = 5000;
 /// The clock of one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ClockSample {
-    /// The wall clock.
     pub wall_unix_ms: u64,
     /// The time of the node's [`PhysicalClock`](super::PhysicalClock), which ignores large jumps.
     pub steady_ms: u64,

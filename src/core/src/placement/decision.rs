@@ -10,9 +10,7 @@ use kvorum_types::{NodeId, ShardId};
 /// What the driver should do with a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PlacementDecision {
-    /// The shard.
     pub shard: ShardId,
-    /// What to do.
     pub action: PlacementAction,
     /// Why, for operators.
     pub reason: PlacementReason,
@@ -31,12 +29,10 @@ pub enum PlacementAction {
         /// removes the old replica.
         remove: Option<NodeId>,
     },
-    /// Transfers the leadership.
     TransferLeader {
         /// The new leader, which is a voter.
         to: NodeId,
     },
-    /// Splits the shard in two.
     Split,
     /// Merges the shard into its left neighbour.
     Merge {
@@ -75,41 +71,90 @@ pub enum PlacementReason {
     /// A change of replicas was interrupted while the shard was in joint consensus.
     InterruptedChange,
     /// A change of replicas was interrupted, and the learner that it had added is not needed.
-    UnneededLearner { node: NodeId },
+    UnneededLearner {
+        node: NodeId,
+    },
     /// The node's data is permanently lost.
-    NodeLost { node: NodeId },
+    NodeLost {
+        node: NodeId,
+    },
     /// The node's replica differs from the other replicas.
-    ReplicaDiverged { node: NodeId },
+    ReplicaDiverged {
+        node: NodeId,
+    },
     /// The node has a replica, but is not registered.
-    NodeNotRegistered { node: NodeId },
+    NodeNotRegistered {
+        node: NodeId,
+    },
     /// The node has not replied for longer than the grace period.
-    NodeDown { node: NodeId, down_ms: u64 },
-    /// The node is being decommissioned.
-    NodeDecommissioning { node: NodeId },
+    NodeDown {
+        node: NodeId,
+        down_ms: u64,
+    },
+    NodeDecommissioning {
+        node: NodeId,
+    },
     /// The node is being drained, so it should not lead any shard.
-    NodeDraining { node: NodeId },
+    NodeDraining {
+        node: NodeId,
+    },
     /// The shard has too few or too many replicas.
-    ReplicaCount { actual: usize, wanted: usize },
+    ReplicaCount {
+        actual: usize,
+        wanted: usize,
+    },
     /// Two replicas are in one zone, although another zone has none.
-    SharedZone { node: NodeId, other: NodeId },
-    /// The disk of a node is almost full.
-    DiskAlmostFull { node: NodeId, percent: u64 },
+    SharedZone {
+        node: NodeId,
+        other: NodeId,
+    },
+    DiskAlmostFull {
+        node: NodeId,
+        percent: u64,
+    },
     /// A node has at least two replicas more than another one.
-    UnevenReplicas { from: NodeId, from_replicas: usize, to: NodeId, to_replicas: usize },
+    UnevenReplicas {
+        from: NodeId,
+        from_replicas: usize,
+        to: NodeId,
+        to_replicas: usize,
+    },
     /// A node leads many more shards than another one.
-    UnevenLeaders { from: NodeId, from_leaders: usize, to: NodeId, to_leaders: usize },
+    UnevenLeaders {
+        from: NodeId,
+        from_leaders: usize,
+        to: NodeId,
+        to_leaders: usize,
+    },
     /// The leaders on one node receive many more requests than those on another node.
-    UnevenLoad { from: NodeId, from_per_s: u64, to: NodeId, to_per_s: u64 },
+    UnevenLoad {
+        from: NodeId,
+        from_per_s: u64,
+        to: NodeId,
+        to_per_s: u64,
+    },
     /// The shard is larger than the policy allows.
-    ShardSize { bytes: u64, max_bytes: u64 },
+    ShardSize {
+        bytes: u64,
+        max_bytes: u64,
+    },
     /// Applying the writes of the shard needs most of one core.
-    ShardLoad { busy_percent: u64 },
+    ShardLoad {
+        busy_percent: u64,
+    },
     /// The shard receives so many reads that more nodes should serve them.
-    ShardReads { reads_per_s: u64 },
+    ShardReads {
+        reads_per_s: u64,
+    },
     /// The shard and its left neighbour are small.
-    SmallShards { bytes: u64 },
+    SmallShards {
+        bytes: u64,
+    },
     /// The leader is far from the timestamp oracle, which delays each write.
-    FarFromOracle { node: NodeId, round_trip_ms: u64 },
+    FarFromOracle {
+        node: NodeId,
+        round_trip_ms: u64,
+    },
 }
 
 impl fmt::Display for PlacementReason {

@@ -23,7 +23,6 @@ pub struct ClusterPicture {
 /// A node that can hold replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PlacementNode {
-    /// The node's id.
     pub id: NodeId,
     /// The node's failure domain. Empty if none is configured: the node then counts as a zone of its own.
     pub zone: String,
@@ -103,7 +102,6 @@ pub struct FailedChange {
 /// The replicas of a shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PlacementShard {
-    /// The shard's id.
     pub id: ShardId,
     /// The nodes with voting replicas. If `is_joint` is true, this includes both the old and the new voters.
     pub voters: Vec<NodeId>,
@@ -111,7 +109,6 @@ pub struct PlacementShard {
     pub learners: Vec<NodeId>,
     /// Whether the shard is in joint consensus: a change of its voters has begun, but is not complete.
     pub is_joint: bool,
-    /// The leader, if known.
     pub leader: Option<NodeId>,
     /// Whether a change of the shard's replicas is in progress. Must be true as soon as the shard's leader
     /// has accepted a change, so that the same change isn't planned twice.

@@ -90,12 +90,10 @@ impl CommandBudget {
         }
     }
 
-    /// Whether this is the small budget.
     pub fn is_small(self) -> bool {
         self.written_bytes <= Self::SMALL.written_bytes
     }
 
-    /// Whether this is the largest budget.
     pub fn is_largest(self) -> bool {
         self.written_bytes >= Self::LARGEST.written_bytes
     }

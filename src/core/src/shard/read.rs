@@ -35,10 +35,7 @@ pub const MAX_PAGE_LOCKS: usize = 256;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TxnVisibility {
     /// The transaction is committed.
-    Committed {
-        /// The commit timestamp.
-        commit_ts: Timestamp,
-    },
+    Committed { commit_ts: Timestamp },
     /// The transaction is aborted, still undecided, or committed above the read timestamp. The read ignores
     /// its locks.
     NotVisible,
@@ -247,7 +244,6 @@ pub struct ScanPage {
 /// The result of reading a page.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PageRead {
-    /// The page.
     Page(ScanPage),
     /// Locks may hide some of the rows. Contains one lock for each transaction, at most [`MAX_PAGE_LOCKS`].
     /// Determine the visibility of the transactions, and read the page again.

@@ -110,7 +110,6 @@ impl FrozenShard {
 }
 
 impl ShardState {
-    /// Returns the version of this state.
     pub fn version(&self) -> StateVersion {
         StateVersion {
             closed: self.closed,
@@ -156,7 +155,6 @@ impl ShardState {
         self.truncated = self.truncated.max(start);
     }
 
-    /// Creates the state of a new shard.
     pub fn new(descriptor: ShardDescriptor) -> Self {
         Self {
             descriptor,

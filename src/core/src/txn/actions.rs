@@ -29,14 +29,12 @@ pub enum TxnAction {
         call: CallId,
         /// Any key of the shard that must receive the command.
         to: Bytes,
-        /// The command to send.
         command: TxnCommand,
     },
     /// Ask the leader of the primary key's shard for the status of the transaction.
     QueryStatus {
         /// The number of the call. The event with the result contains the same number.
         call: CallId,
-        /// The primary key.
         primary: Bytes,
         /// The timestamp of the read that needs the status, or `None` if no read needs it. Before the leader
         /// replies, it waits for all pending writes whose timestamps may be at or below `at` (rules R1 and R4
@@ -67,35 +65,20 @@ pub enum TxnAction {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TxnEvent {
     /// The shard applied or refused a command.
-    Outcome {
-        /// The number of the call.
-        call: CallId,
-        /// The outcome of the command.
-        outcome: Outcome,
-    },
+    Outcome { call: CallId, outcome: Outcome },
     /// The reply to [`TxnAction::QueryStatus`].
-    Status {
-        /// The number of the call.
-        call: CallId,
-        /// The status of the transaction.
-        status: TxnStatus,
-    },
+    Status { call: CallId, status: TxnStatus },
     /// The reply to [`TxnAction::QueryLock`].
     LockStatus {
-        /// The number of the call.
         call: CallId,
         /// The prepare timestamp of the lock, or `None` if there is no lock.
         prepare_ts: Option<Timestamp>,
     },
     /// The call failed or its outcome is unknown. The next [`TxnEvent::Resend`] repeats the call, which is
     /// safe because all commands are idempotent.
-    Failed {
-        /// The number of the call.
-        call: CallId,
-    },
+    Failed { call: CallId },
     /// The call was sent to the wrong shard (`Moved` or `OutOfRange`) and was not executed.
     Moved {
-        /// The number of the call.
         call: CallId,
         /// The current ranges of the shards.
         shards: Vec<KeyRange>,
@@ -113,15 +96,9 @@ pub enum TxnEvent {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TxnResult {
     /// The transaction is committed.
-    Committed {
-        /// The commit timestamp.
-        commit_ts: Timestamp,
-    },
+    Committed { commit_ts: Timestamp },
     /// The transaction had no effect. Retrying the same commit cannot change that.
-    Aborted {
-        /// Why the transaction was aborted.
-        reason: AbortReason,
-    },
+    Aborted { reason: AbortReason },
     /// The commit request is invalid and had no effect. Retrying it cannot change that.
     Refused(Refusal),
     /// The commit request is so old that the shards can no longer determine whether an earlier attempt

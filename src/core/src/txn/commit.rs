@@ -59,7 +59,6 @@ pub enum CommitPath {
 }
 
 impl TxnCommit {
-    /// Returns the start timestamp.
     pub fn start_ts(&self) -> Timestamp {
         self.id.seen_ts
     }

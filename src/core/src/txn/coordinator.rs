@@ -93,7 +93,6 @@ impl Coordinator {
         (coordinator, actions)
     }
 
-    /// Returns the id of the transaction.
     pub fn id(&self) -> TxnId {
         self.commit.id
     }

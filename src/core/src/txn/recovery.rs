@@ -59,12 +59,10 @@ impl Recovery {
         (Self { txn, locked_key: primary.clone(), primary, completion }, actions)
     }
 
-    /// Returns the id of the transaction.
     pub fn id(&self) -> TxnId {
         self.txn
     }
 
-    /// Returns whether the recovery has finished.
     pub fn is_done(&self) -> bool {
         self.completion.is_done()
     }
@@ -136,7 +134,6 @@ impl Recovery {
         self.completion.calls.mark_failed(call);
     }
 
-    /// Returns the primary key of the transaction.
     pub fn primary(&self) -> &Bytes {
         &self.primary
     }

@@ -40,30 +40,21 @@ impl fmt::Display for SortOrder {
     }
 }
 
-/// The type of a field's values. Null is allowed for every type.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum DatumType {
-    /// Strings.
-    String,
-    /// Numbers.
-    Number,
-    /// Booleans.
-    Bool,
+kvorum_types::named_enum! {
+    /// The type of a field's values. Null is allowed for every type.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum DatumType {
+        /// Strings.
+        String = "string",
+        /// Numbers.
+        Number = "number",
+        /// Booleans.
+        Bool = "bool",
+    }
 }
 
 impl DatumType {
-    const ALL: [Self; 3] = [Self::String, Self::Number, Self::Bool];
-
-    /// Returns the type's name, as in the text form of a [`Field`].
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::String => "string",
-            Self::Number => "number",
-            Self::Bool => "bool",
-        }
-    }
-
     /// Returns the type for error messages, such as `a string`.
     pub const fn described(self) -> &'static str {
         match self {
@@ -92,6 +83,11 @@ pub struct Field {
 }
 
 impl Field {
+    /// Returns the type that all values from the source have, or `None` if several types are possible.
+    fn fixed_type(&self) -> Option<DatumType> {
+        (!self.source.reads_value()).then_some(DatumType::String)
+    }
+
     pub(super) fn check(&self) -> Result<()> {
         let name = &self.name;
         if !is_field_name(name) {
@@ -101,7 +97,7 @@ impl Field {
                 self.source
             )));
         }
-        match (self.source.fixed_type(), self.datum_type) {
+        match (self.fixed_type(), self.datum_type) {
             (Some(fixed), Some(wanted)) if fixed != wanted => Err(Error::invalid(format!(
                 "the field {name} can't be a {}: parts of keys are strings",
                 wanted.name()
@@ -113,7 +109,7 @@ impl Field {
     /// Returns the type that all values of the field have, apart from null. Returns `None` if several types
     /// are possible.
     pub fn known_type(&self) -> Option<DatumType> {
-        self.datum_type.or(self.source.fixed_type())
+        self.datum_type.or(self.fixed_type())
     }
 }
 

@@ -6,7 +6,6 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use serde_json_path::JsonPath;
 
-use super::DatumType;
 use kvorum_types::limits::MAX_INDEX_PATH_BYTES;
 use kvorum_types::{Error, Result};
 
@@ -203,11 +202,6 @@ impl FieldSource {
     /// Whether the source is in the row's value, and not in its key.
     pub fn reads_value(&self) -> bool {
         matches!(self, Self::Path(_))
-    }
-
-    /// Returns the type that all values from this source have, or `None` if several types are possible.
-    pub(super) fn fixed_type(&self) -> Option<DatumType> {
-        (!self.reads_value()).then_some(DatumType::String)
     }
 }
 

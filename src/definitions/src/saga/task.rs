@@ -4,28 +4,16 @@ use serde::{Deserialize, Serialize};
 
 use kvorum_types::{Error, ErrorKind, Result, limits};
 
-/// The role of a task in its step.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub enum TaskKind {
-    /// The step's own work.
-    Action,
-    /// Undoes the action.
-    Compensation,
-    /// Finds out whether the pivot took effect.
-    Check,
-}
-
-impl TaskKind {
-    /// All kinds.
-    pub const ALL: [Self; 3] = [Self::Action, Self::Compensation, Self::Check];
-
-    /// Returns the kind's name, such as `action`.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Action => "action",
-            Self::Compensation => "compensation",
-            Self::Check => "check",
-        }
+kvorum_types::named_enum! {
+    /// The role of a task in its step.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+    pub enum TaskKind {
+        /// The step's own work.
+        Action = "action",
+        /// Undoes the action.
+        Compensation = "compensation",
+        /// Finds out whether the pivot took effect.
+        Check = "check",
     }
 }
 
@@ -63,8 +51,7 @@ impl TaskToken {
             let mut parts = text.splitn(4, '.');
             let fence = parts.next()?.parse().ok()?;
             let step = parts.next()?.parse::<u32>().ok()? as usize;
-            let kind = parts.next()?;
-            let kind = TaskKind::ALL.into_iter().find(|one| one.name() == kind)?;
+            let kind = TaskKind::from_name(parts.next()?)?;
             let id = parts.next().filter(|id| !id.is_empty())?;
             Some((id.to_owned(), Self { task: TaskRef { step, kind }, fence }))
         };

@@ -101,11 +101,9 @@ pub fn expired_locks(
 /// A committed transaction whose record still exists, because some participants may not have finished.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UnfinishedTxn {
-    /// The id of the transaction.
     pub txn: TxnId,
     /// The primary key, where the record is stored.
     pub primary: Bytes,
-    /// The commit timestamp.
     pub commit_ts: Timestamp,
     /// The ranges in which the participants hold locks.
     pub spans: Vec<KeyRange>,
