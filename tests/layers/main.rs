@@ -13,6 +13,7 @@ mod modules;
 mod paths;
 mod purity;
 mod sizes;
+mod stored;
 mod types;
 
 use std::fs;

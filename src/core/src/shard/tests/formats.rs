@@ -19,7 +19,7 @@ fn the_format_of_entries_and_rows_is_unchanged() {
     let decision = Decision::Committed { commit_ts: Timestamp(50) };
     let operations = [
         ("put", 1, put(1)),
-        ("large put", 2, put(LARGE)),
+        ("large put", 2, put(limits::MAX_INLINE_VALUE_BYTES + 1)),
         ("third version", 3, put(2)),
         ("delete", 4, Operation::Delete { key: key() }),
         ("prepare", 5, Operation::Txn(TxnCommand::Prepare { primary: key(), part, listed: None })),
