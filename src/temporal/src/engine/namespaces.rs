@@ -38,7 +38,7 @@ impl WorkflowEngine {
     pub(super) async fn list_namespaces(&self, after: &[u8], max_entries: usize) -> ApiResult<ListPage> {
         let (at, mut page) = (self.store.now().await?, ListPage::new(max_entries));
         if DEFAULT_NAMESPACE.as_bytes() > after {
-            page.insert(DEFAULT_NAMESPACE.into(), encode(&Namespace::default_namespace()));
+            page.insert(DEFAULT_NAMESPACE.into(), codec::encode(&Namespace::default_namespace()).into());
         }
         let prefix = saga_prefix(0, WORKFLOW_NAMESPACE);
         // In a key, a zero byte follows the name.
