@@ -67,7 +67,9 @@ fn violations(rows: &[Row], manifests: &Manifests) -> Vec<String> {
         }
         for (library, owner) in CONFINED {
             let kinds = ["dependencies", "dev-dependencies", "build-dependencies"];
-            if name != owner && kinds.iter().any(|kind| dependencies(manifest, kind).contains(library)) {
+            // The log stores the entries and votes of openraft.
+            let is_owner = name == owner || (name == "raft-log" && owner == "raft");
+            if !is_owner && kinds.iter().any(|kind| dependencies(manifest, kind).contains(library)) {
                 found.push(format!("{name} depends on {library}; only {owner} may"));
             }
         }

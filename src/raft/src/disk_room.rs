@@ -6,7 +6,7 @@
 use parking_lot::Mutex;
 use tokio::time::{Duration, Instant};
 
-use super::log::entry::{LogEntry, counted_bytes};
+use kvorum_raft_log::entry::{LogEntry, counted_bytes};
 use kvorum_types::{Error, Result};
 
 /// Smaller appends are always accepted, so that elections, leases and administration work on a full disk.

@@ -15,18 +15,18 @@ use super::core::Env;
 use super::health::{self, DamageState, LogWitness, PulseTable};
 use super::hibernation::{self, Hibernation};
 use super::log::purge::purge_logs;
-use super::log::writer::{LogWriter, LogWriterStats};
+use super::log::writer::LogWriter;
 use super::net::inbound::RaftService;
 use super::net::snapshot_transfer::SnapshotSender;
 use super::replica::bootstrap;
 use super::replica::removed_replicas::delete_removed_replicas;
-use super::segments::{SegmentDirectory, SegmentLog};
 use super::support::suspend_detector::SuspendDetector;
 use super::transport::{Faults, FrameKind, FrameStream, LocalIdentity, Transport};
 use super::{Group, NewShard, PeerBook, StoredVersion, Timing, Vote};
 use crate::net::snapshot_server::{ReceiveGuard, SnapshotServer};
 use crate::registry::{CallHandler, GroupRegistry};
 use crate::{Opaque, task};
+use kvorum_raft_log::{SegmentDirectory, SegmentLog};
 use kvorum_rpc::internal::v1::{Frames, SnapshotChunk, SnapshotReply};
 use kvorum_storage::engine::SharedEngine;
 use kvorum_types::{ClusterId, Error, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId};
@@ -460,10 +460,6 @@ impl Host {
     /// The size of the files of the Raft log, in bytes.
     pub fn log_bytes(&self) -> u64 {
         self.env.writer.segments().size_bytes()
-    }
-
-    pub fn log_writer_stats(&self) -> &LogWriterStats {
-        self.env.writer.stats()
     }
 
     /// Waits until a write to the node's disk fails, and returns the error. The log writer accepts no writes

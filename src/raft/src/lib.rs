@@ -1,4 +1,4 @@
-//! Raft groups, built on openraft. No other crate depends on openraft.
+//! Raft groups, built on openraft. Only this crate and `kvorum-raft-log` depend on openraft.
 //!
 //! A node has one [`Host`]. It owns the node's replicas ([`Group`]s), the connections to other nodes, and one
 //! log writer shared by all groups. Callers propose entries, check whether a replica may serve a read, and
@@ -68,7 +68,6 @@ mod net;
 mod proposal;
 mod registry;
 mod replica;
-mod segments;
 mod status;
 mod stored_version;
 mod supervision;
@@ -85,9 +84,10 @@ pub use group::Group;
 pub use health::{DamageKind, HostHealth, NodeDamage, ReplicaOutage, stored_damage};
 pub use hibernation::{ELECTION_INTERVAL, ReplicaScan};
 pub use host::{Host, HostConfig};
+pub use kvorum_raft_log::entry::{LeaderId, LogEntry, LogId, Payload};
+pub use kvorum_raft_log::{DiskSegments, MemorySegments, SegmentDirectory, SegmentFile, SegmentLog};
 pub use leadership::ReadPoint;
 pub use leadership::{LeaderToken, Leadership};
-pub use log::entry::{LeaderId, LogEntry, LogId};
 pub use log::reader::{Log, LogReader};
 pub use log::store::{DEFAULT_CACHE_BYTES, LogStore};
 pub use log::writer::{LogWriter, LogWriterStats};
@@ -111,11 +111,10 @@ pub use replica::state_machine::{
     ApplyProgress, GroupSnapshot, ReplicaData, ReplicaStateMachine, SnapshotBuilder,
 };
 pub use replica::stopped_replica::StoppedReplica;
-pub use segments::{DiskSegments, MemorySegments, SegmentDirectory, SegmentFile, SegmentLog};
 pub use status::{GroupStatus, Role};
 pub use stored_version::{StoredVersion, check_version};
 pub use support::aligned_timer::AlignedTimer;
 pub use support::opaque::Opaque;
 pub use timing::Timing;
 pub use transport::{Faults, FrameStream, MAX_MESSAGE_BYTES, STREAM_WINDOW_BYTES};
-pub use types::{ApplyResponse, Payload, TypeConfig};
+pub use types::{ApplyResponse, TypeConfig};

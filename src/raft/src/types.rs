@@ -2,28 +2,11 @@
 
 use std::fmt;
 
-use bytes::Bytes;
 use openraft::impls::EmptyNode;
 use serde::{Deserialize, Serialize};
 
+use kvorum_raft_log::entry::Payload;
 use kvorum_types::NodeId;
-
-/// The payload of a Raft entry: an encoded `ShardEntry`. The leader encodes it once. openraft reads each
-/// entry several times, so the bytes are reference-counted instead of copied.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Payload(pub Bytes);
-
-impl fmt::Display for Payload {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} bytes", self.0.len())
-    }
-}
-
-impl fmt::Debug for Payload {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Payload({self})")
-    }
-}
 
 /// What applying an entry has done. It is the same on all replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -7,8 +7,8 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
 
 use super::damage::{DamageKind, NodeDamage};
-use crate::segments::LogChange;
 use crate::{Group, LogId, TypeConfig};
+use kvorum_raft_log::LogChange;
 use kvorum_types::{Error, Result};
 
 /// Whether no log can contain both entries, because the ids of leaders never decrease along a log.

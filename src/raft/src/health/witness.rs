@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use super::damage::{DamageKind, DamageState, NodeDamage};
 use crate::keys::{self, NODE_GROUP};
-use crate::segments::{LogChange, RecordPosition, SegmentLog};
+use kvorum_raft_log::{LogChange, RecordPosition, SegmentLog};
 use kvorum_storage::engine::{Durability, Engine, Family, SharedEngine, WriteBatch};
 use kvorum_types::{ClusterId, Error, ErrorKind, NodeId, NodeRecord, Result, codec};
 

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::table::ShardSetDigest;
-use crate::log::entry::{LeaderId, LogId};
+use kvorum_raft_log::entry::{LeaderId, LogId};
 use kvorum_types::ShardId;
 
 /// A message from a node that leads groups to a node with followers of these groups. Each message also shows

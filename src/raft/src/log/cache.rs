@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::entry::{LogEntry, counted_bytes};
+use kvorum_raft_log::entry::{LogEntry, counted_bytes};
 
 /// The memory for the log caches of all groups on a node. Each open log holds a clone, and gets an equal part.
 #[derive(Clone)]
@@ -108,7 +108,7 @@ mod tests {
 
     use super::*;
     use crate::Payload;
-    use crate::log::entry::{LeaderId, LogId};
+    use kvorum_raft_log::entry::{LeaderId, LogId};
     use kvorum_types::NodeId;
 
     fn entry(index: u64) -> LogEntry {

@@ -1,7 +1,6 @@
 //! The Raft log of each group, on top of the segment files that all groups share.
 
 pub(super) mod cache;
-pub(super) mod entry;
 pub(super) mod purge;
 pub(super) mod reader;
 pub(super) mod store;

@@ -11,11 +11,11 @@ use openraft::storage::RaftLogReader;
 use parking_lot::Mutex;
 
 use super::cache::{LogCache, LogCacheBudget};
-use super::entry::{self, LogEntry, LogId};
 use crate::TypeConfig;
 use crate::replica::records::{AppliedRecord, Vote};
-use crate::segments::{LogChange, LogSummary, SegmentLog};
 use crate::support::byte_semaphore::{BytePermit, ByteSemaphore, LARGE_ENTRIES_BYTES};
+use kvorum_raft_log::entry::{self, LogEntry, LogId};
+use kvorum_raft_log::{LogChange, LogSummary, SegmentLog};
 use kvorum_storage::engine::{Durability, SharedEngine, WriteBatch};
 use kvorum_types::{Error, Result, ShardId};
 

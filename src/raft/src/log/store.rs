@@ -7,12 +7,12 @@ use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use tokio::sync::watch;
 
-use super::entry::{self, LogEntry, LogId};
 use super::reader::{Log, LogReader};
 use super::writer::{LogWriter, WriteCompletion};
 use crate::TypeConfig;
 use crate::replica::records::Vote;
-use crate::segments::LogChange;
+use kvorum_raft_log::LogChange;
+use kvorum_raft_log::entry::{self, LogEntry, LogId};
 use kvorum_storage::engine::SharedEngine;
 use kvorum_types::{Error, Result, ShardId};
 

@@ -25,10 +25,10 @@ use openraft::storage::IOFlushed;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
-use super::entry::counted_bytes;
 use super::reader::Log;
 use crate::TypeConfig;
-use crate::segments::{LogChange, SegmentLog};
+use kvorum_raft_log::entry::counted_bytes;
+use kvorum_raft_log::{LogChange, SegmentLog};
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{Error, Result};
 

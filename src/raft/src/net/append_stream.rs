@@ -41,9 +41,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::TypeConfig;
-use crate::log::entry::{LogId, counted_bytes};
 use crate::support::byte_semaphore::{BytePermit, ByteSemaphore, LARGE_ENTRIES_BYTES};
 use crate::transport::{self, AppendCall, CallError};
+use kvorum_raft_log::entry::{LogId, counted_bytes};
 use kvorum_types::codec;
 
 /// While an append stream has at least this number of unacknowledged bytes, no further entries are sent.

@@ -6,16 +6,17 @@ use openraft::impls::{EmptyNode, EntryPayload};
 use serde::{Deserialize, Serialize};
 
 use crate::keys::{self, RecordKind};
-use crate::log::entry::{LeaderId, LogEntry, LogId};
 use kvorum_core::shard::{self, AppliedEntry, ShardState};
+use kvorum_raft_log::entry::{LeaderId, LogEntry, LogId};
 use kvorum_storage::engine::{Engine, Family, StagedName, View, WriteBatch};
 use kvorum_storage::mvcc::ShardExtent;
 use kvorum_types::codec;
 use kvorum_types::{Epoch, Error, KeyRange, NodeId, Result, ShardDescriptor, ShardId};
 
+pub use kvorum_raft_log::entry::Vote;
+
 /// A group's members, with the id of the entry that set them.
 pub type StoredMembership = openraft::StoredMembership<LeaderId, NodeId, EmptyNode>;
-pub type Vote = openraft::Vote<LeaderId>;
 pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, NodeId, EmptyNode>;
 
 /// The applied position and state of a replica. Written in the same batch as the rows of each entry.

@@ -27,8 +27,8 @@ use super::records::{self, AppliedRecord, InstallingRecord, SnapshotMeta};
 use super::reserved_ranges::{ReservedRange, ReservedRanges};
 use super::row_deletion;
 use crate::keys::{self, RecordKind};
-use crate::log::entry::LeaderId;
 use kvorum_core::shard::ShardState;
+use kvorum_raft_log::entry::LeaderId;
 use kvorum_storage::engine::{
     Durability, Engine, Family, SharedEngine, StagedName, Staging, View, WriteBatch,
 };

@@ -100,9 +100,9 @@ mod tests {
     use openraft::impls::EntryPayload;
 
     use super::*;
-    use crate::segments::LogChange;
     use crate::{LeaderId, LogEntry, MemorySegments, Payload, put_group};
     use kvorum_core::shard::{self, Evaluator, FrozenShard, ShardCommand};
+    use kvorum_raft_log::LogChange;
     use kvorum_storage::engine::{Durability, Engine, MemoryEngine};
     use kvorum_types::{Epoch, NodeId, Operation, RequestId, ShardDescriptor, codec};
 

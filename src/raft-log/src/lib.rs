@@ -12,7 +12,10 @@
 //! when its entries have been purged. If a group that is rarely written keeps an old segment alive, its
 //! entries are copied to the end of the log.
 
+#![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
+
 mod change;
+pub mod entry;
 mod files;
 mod index;
 mod record;
@@ -31,8 +34,7 @@ pub use change::IndexedEntry;
 pub use files::{DiskSegments, MemorySegments, SegmentDirectory, SegmentFile};
 pub use record::{LogChange, RecordPosition};
 
-use super::log::entry::{self, LogId, StoredEntry};
-use super::replica::records::Vote;
+use entry::{LogId, StoredEntry, Vote};
 use index::{GroupIndex, LogIndex};
 use kvorum_types::{Error, Result, ShardId};
 use record::HEADER;
@@ -141,13 +143,13 @@ impl SegmentLog {
     }
 
     /// Returns the total size of the entries that have not been purged.
-    pub(crate) fn used_bytes(&self) -> u64 {
+    pub fn used_bytes(&self) -> u64 {
         self.index.read().total_used_bytes()
     }
 
     /// Returns the index of a group's last entry that is not in the newest `kept_bytes` of the files. Segments count
     /// with their nominal size.
-    pub(crate) fn purge_point(&self, group: ShardId, kept_bytes: u64) -> Option<u64> {
+    pub fn purge_point(&self, group: ShardId, kept_bytes: u64) -> Option<u64> {
         let position = |segment: u64, offset: u64| segment * self.segment_bytes + offset;
         let end = self.synced_end();
         let kept_from = position(end.segment, end.offset).saturating_sub(kept_bytes);
@@ -162,7 +164,7 @@ impl SegmentLog {
     /// # Errors
     ///
     /// The same as for [`write`](Self::write).
-    pub(crate) fn finish_cleaning(&self) -> Result<()> {
+    pub fn finish_cleaning(&self) -> Result<()> {
         loop {
             let mut tail = self.tail.lock();
             tail.failed.clone().map_or(Ok(()), Err)?;
@@ -338,11 +340,11 @@ impl SegmentLog {
         self.index.read().groups.get(&group)?.committed
     }
 
-    pub(crate) fn synced_end(&self) -> RecordPosition {
+    pub fn synced_end(&self) -> RecordPosition {
         *self.synced_end.lock()
     }
 
-    pub(crate) fn corruption(&self) -> Option<&Error> {
+    pub fn corruption(&self) -> Option<&Error> {
         self.corruption.get()
     }
 

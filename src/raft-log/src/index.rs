@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use super::change::{IndexChange, IndexedEntry};
 use super::record::LogChange;
-use crate::log::entry::LogId;
-use crate::replica::records::Vote;
+use crate::entry::{LogId, Vote};
 use kvorum_types::{Error, Result, ShardId};
 
 #[derive(Clone, PartialEq, Debug, Default)]

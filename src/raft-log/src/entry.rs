@@ -1,12 +1,13 @@
 //! Encoding of log entries on disk: a versioned header, followed by the unchanged payload.
 
+use std::fmt;
+
 use bytes::Bytes;
 use openraft::Membership;
 use openraft::impls::leader_id_adv;
 use openraft::impls::{EmptyNode, EntryPayload};
 use serde::{Deserialize, Serialize};
 
-use crate::Payload;
 use kvorum_types::codec;
 use kvorum_types::{Error, NodeId, Result};
 
@@ -15,6 +16,24 @@ pub type LeaderId = leader_id_adv::LeaderId<u64, NodeId>;
 pub type LogEntry = openraft::Entry<LeaderId, EntryPayload<Payload, NodeId, EmptyNode>>;
 /// The index of an entry, with the term and node of the leader that created it.
 pub type LogId = openraft::LogId<LeaderId>;
+pub type Vote = openraft::Vote<LeaderId>;
+
+/// The payload of a Raft entry: an encoded `ShardEntry`. The leader encodes it once. openraft reads each
+/// entry several times, so the bytes are reference-counted instead of copied.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Payload(pub Bytes);
+
+impl fmt::Display for Payload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} bytes", self.0.len())
+    }
+}
+
+impl fmt::Debug for Payload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Payload({self})")
+    }
+}
 
 #[derive(Serialize, Deserialize)]
 struct EntryHeader {

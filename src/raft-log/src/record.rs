@@ -17,8 +17,7 @@ use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::change::{EntryLocation, IndexChange, IndexedEntry};
-use crate::log::entry::{self, LogEntry, LogId};
-use crate::replica::records::Vote;
+use crate::entry::{self, LogEntry, LogId, Vote};
 use kvorum_types::codec;
 use kvorum_types::{Error, Result, ShardId};
 

@@ -1,7 +1,6 @@
 //! The changes to the index that result from writing or reading a record.
 
-use crate::log::entry::LogId;
-use crate::replica::records::Vote;
+use crate::entry::{LogId, Vote};
 use kvorum_types::ShardId;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

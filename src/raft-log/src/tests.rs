@@ -8,9 +8,9 @@ use openraft::impls::EntryPayload;
 use proptest::prelude::*;
 
 use super::*;
-use crate::Payload;
-use crate::log::entry::counted_bytes;
-use crate::log::entry::{LeaderId, LogEntry};
+use crate::entry::Payload;
+use crate::entry::counted_bytes;
+use crate::entry::{LeaderId, LogEntry};
 use kvorum_types::{ErrorKind, NodeId};
 
 const GROUPS: u64 = 3;
