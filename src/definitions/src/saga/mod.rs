@@ -8,9 +8,6 @@ mod spec;
 mod status;
 mod task;
 
-#[cfg(test)]
-mod tests;
-
 pub use definition::{Definition, StepDefinition, StepKind, TaskDefinition, check_name};
 pub use spec::{
     ChildSaga, CompensationOrder, Parallel, RetryPolicy, Saga, SagaSpec, StageSpec, Step, TaskSpec, Timeouts,

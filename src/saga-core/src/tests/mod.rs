@@ -1,5 +1,6 @@
 //! Tests of the saga state machine.
 
+mod definitions;
 mod machine;
 mod model;
 mod notation;

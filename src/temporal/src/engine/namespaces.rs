@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 
-use super::state::{WorkflowEngine, encode};
+use super::state::WorkflowEngine;
 use crate::calls::{BatchCall, ListKind, ListScan, NamespaceChange, ScheduleCall, ShardCall, WorkflowCall};
 use kvorum_types::codec::keyspace::{WORKFLOW_NAMESPACE, saga_prefix};
 use kvorum_types::{KeyRange, codec};

@@ -1,7 +1,7 @@
 //! Tests of saga definitions: validation and JSON.
 
 use super::notation;
-use crate::saga::{ChildSaga, Definition, RetryPolicy, Saga, SagaSpec, Step, TaskSpec, Timeouts};
+use crate::{ChildSaga, Definition, RetryPolicy, Saga, SagaSpec, Step, TaskSpec, Timeouts};
 use kvorum_types::limits;
 
 fn error_of(spec: SagaSpec) -> String {
