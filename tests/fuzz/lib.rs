@@ -285,7 +285,7 @@ fn workflow_task_result(
 /// The first byte selects a schedule of sagas (the lines are the cron expression and the time zone), a schedule of
 /// workflows, or a batch operation.
 fn schedules(data: &[u8]) -> bool {
-    use kvorum_workflow::{api, batch::BatchRecord, namespace::Namespace, schedule::ScheduleRecord};
+    use kvorum_workflow::{api, batch::BatchOperationRecord, namespace::Namespace, schedule::ScheduleRecord};
     const NOW_MS: u64 = 1_800_000_000_000;
     let Some((kind, data)) = data.split_first() else { return false };
     let namespace = Namespace::default_namespace();
@@ -303,7 +303,7 @@ fn schedules(data: &[u8]) -> bool {
             true
         }
         _ => {
-            let start = |request| BatchRecord::start(request, &namespace, 1, NOW_MS).ok();
+            let start = |request| BatchOperationRecord::start(request, &namespace, 1, NOW_MS).ok();
             let Some(batch) = Message::decode(data).ok().and_then(start) else { return false };
             let run = api::execution("w", "").unwrap_or_default();
             drop((batch.query(), batch.listed_page(), batch.effect(&run), batch.describe()));

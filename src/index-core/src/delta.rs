@@ -1,6 +1,6 @@
 //! Computes how an index changes when user rows change.
 //!
-//! A [`DeltaBatch`] keeps only the first and the last state of each user row, so the states in between are never written:
+//! A [`CombinedDeltas`] keeps only the first and the last state of each user row, so the states in between are never written:
 //!
 //! ```text
 //! dept/7:  FR -> IT,  IT -> DE,  DE -> ES       delete ("FR", dept/7), put ("ES", dept/7)
@@ -108,7 +108,7 @@ impl GroupChange {
 
 /// The combined changes of an index for several user rows.
 #[derive(Clone, Debug, Default)]
-pub struct DeltaBatch {
+pub struct CombinedDeltas {
     /// The changes by user key. Rows whose changes cancel each other out are removed.
     rows: HashMap<Box<[u8]>, ContributionChange>,
     pub(super) user_key_bytes: usize,
@@ -118,7 +118,7 @@ pub struct DeltaBatch {
     pub(super) repeats: usize,
 }
 
-impl DeltaBatch {
+impl CombinedDeltas {
     /// Returns how the index changes when the value of the user key `key` changes from `before` to `after`. A value
     /// of `None` means that the row does not exist. All earlier changes of the row must be stored or in this batch.
     ///

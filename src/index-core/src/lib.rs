@@ -47,7 +47,7 @@ mod reader;
 mod tests;
 
 pub use datum::Datum;
-pub use delta::{Delta, DeltaBatch, GroupChange, from_scan};
+pub use delta::{CombinedDeltas, Delta, GroupChange, from_scan};
 pub use extract::RowError;
 pub use fixed_decimal::FixedDecimal;
 pub use kvorum_definitions::index::*;

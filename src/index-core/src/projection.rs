@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
-use super::{Delta, DeltaBatch, IndexDefinition, RowError, RowErrorPolicy};
+use super::{CombinedDeltas, Delta, IndexDefinition, RowError, RowErrorPolicy};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{BeforeImage, Change, Changes, Error, KeyRange, Result, Timestamp, TxnWrite};
 
@@ -146,7 +146,7 @@ impl DeadLetter {
 #[derive(Clone, Debug)]
 pub struct ProjectionStep {
     definition: IndexDefinition,
-    batch: DeltaBatch,
+    batch: CombinedDeltas,
     /// The dead letters to write, by the user keys of their rows. `None` deletes a dead letter.
     dead_letters: BTreeMap<Bytes, Option<DeadLetter>>,
     /// The checkpoint after this step.
@@ -171,7 +171,7 @@ impl ProjectionStep {
     pub fn new(definition: IndexDefinition, checkpoint: IndexCheckpoint) -> Self {
         Self {
             definition,
-            batch: DeltaBatch::default(),
+            batch: CombinedDeltas::default(),
             dead_letters: BTreeMap::new(),
             checkpoint,
             letter_bytes: 0,
@@ -303,7 +303,7 @@ impl ProjectionStep {
     ///
     /// # Errors
     ///
-    /// As for [`DeltaBatch::groups`].
+    /// As for [`CombinedDeltas::groups`].
     pub fn group_keys(&self) -> Result<Vec<Bytes>> {
         Ok(self.batch.groups()?.into_keys().collect())
     }

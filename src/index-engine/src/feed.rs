@@ -44,7 +44,7 @@ const MAX_SHARED_TXN_BYTES: usize = 512 * 1024;
 /// A projector joins the feed when it is at most this far behind, in milliseconds.
 const JOIN_WITHIN_MS: u64 = 1_000;
 
-type EventBatch = Arc<Vec<Arc<Delivery>>>;
+type FeedEvents = Arc<Vec<Arc<Delivery>>>;
 
 /// The feeds of a node, by prefix.
 pub struct ChangeFeeds {
@@ -87,7 +87,7 @@ struct ChangeFeed {
 }
 
 struct PublishedChanges {
-    batches: broadcast::Sender<EventBatch>,
+    batches: broadcast::Sender<FeedEvents>,
     /// All events up to this timestamp have been sent.
     position: Timestamp,
 }
@@ -113,7 +113,7 @@ impl ChangeFeed {
 
     /// Returns a receiver, and the timestamp after which it receives all events. Returns `None` if the feed
     /// has no position yet, or is far ahead of `position`.
-    fn join(&self, position: Timestamp) -> Option<(broadcast::Receiver<EventBatch>, Timestamp)> {
+    fn join(&self, position: Timestamp) -> Option<(broadcast::Receiver<FeedEvents>, Timestamp)> {
         let published = self.published.lock();
         let published = published.as_ref()?;
         let is_near = published.position.ms() <= position.ms() + JOIN_WITHIN_MS;
@@ -208,7 +208,7 @@ pub struct ProjectorStream {
     own: Option<ChangeStream>,
     feed: Option<Arc<ChangeFeed>>,
     /// The receiver for the events of the feed, and the timestamp after which it receives all events.
-    joined: Option<(broadcast::Receiver<EventBatch>, Timestamp)>,
+    joined: Option<(broadcast::Receiver<FeedEvents>, Timestamp)>,
     /// The received events of the feed that have not been returned yet.
     received: VecDeque<Arc<Delivery>>,
     /// The timestamp for which a progress event was last requested.
@@ -296,7 +296,7 @@ impl ProjectorStream {
     }
 
     /// Adds the events of a batch that have not been returned yet.
-    fn receive(&mut self, batch: &EventBatch) {
+    fn receive(&mut self, batch: &FeedEvents) {
         let is_new = |delivery: &&Arc<Delivery>| position_of(delivery).is_some_and(|ts| ts > self.position);
         self.received.extend(batch.iter().filter(is_new).cloned());
     }

@@ -72,8 +72,8 @@ impl<Q: PeerMessage, R: PeerMessage> PeerCall<Q, R> {
         request: &Q,
         timeout: Duration,
     ) -> impl Future<Output = Result<R>> + Send + use<'a, Q, R> {
-        let reply = host.call(to, self.0 as u32, codec::encode(request).into(), timeout);
-        async move { codec::decode(&reply.await?, "the reply of another node") }
+        let reply = host.call(to, self.0 as u32, codec::encode_message(request).into(), timeout);
+        async move { codec::decode_message(&reply.await?, "the reply of another node") }
     }
 }
 
@@ -98,8 +98,9 @@ impl CallHandlers {
         let encoded: EncodedHandler = Box::new(move |body| {
             let state = state.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"));
             Box::pin(async move {
-                let reply = handler(state?, codec::decode(&body, "the request of another node")?).await?;
-                Ok(codec::encode(&reply).into())
+                let reply =
+                    handler(state?, codec::decode_message(&body, "the request of another node")?).await?;
+                Ok(codec::encode_message(&reply).into())
             })
         });
         assert!(self.0.insert(call.0 as u32, encoded).is_none(), "the call {:?} has two handlers", call.0);

@@ -41,7 +41,7 @@ pub enum ShardCall {
     /// Contains the first partition to read. Returns a [`CountProgress`].
     CountRuns(u8, Box<ListScan>),
     Schedule(ObjectName, Box<ScheduleCall>),
-    Batch(ObjectName, Box<BatchCall>),
+    Batch(ObjectName, Box<BatchOperationCall>),
 }
 
 impl ShardCall {
@@ -228,7 +228,7 @@ pub enum ScheduleCall {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub enum BatchCall {
+pub enum BatchOperationCall {
     /// The random number distinguishes a retry of this call from a new request with the same job id.
     Start(Box<Proto<rpc::StartBatchOperationRequest>>, Namespace, u128),
     Stop,

@@ -29,7 +29,7 @@ const MAX_LISTED_TARGETS: usize = 1000;
 const MAX_PAGE_TARGETS: usize = 100;
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct BatchRecord {
+pub struct BatchOperationRecord {
     pub name: ObjectName,
     /// Its workflows are always in `target_executions`.
     request: Proto<service::StartBatchOperationRequest>,
@@ -48,27 +48,27 @@ pub struct BatchRecord {
     pub page_token: Vec<u8>,
 }
 
-kvorum_types::stored!(BatchRecord);
+kvorum_types::stored!(BatchOperationRecord);
 
 /// The request for one workflow of a batch operation.
 #[derive(Clone, PartialEq, Debug)]
-pub enum BatchEffect {
+pub enum BatchOperationEffect {
     Terminate(service::TerminateWorkflowExecutionRequest),
     Cancel(service::RequestCancelWorkflowExecutionRequest),
     Signal(service::SignalWorkflowExecutionRequest),
     Delete(service::DeleteWorkflowExecutionRequest),
     /// The driver must find the id of the event in the run's history, and add it to the request.
-    Reset(service::ResetWorkflowExecutionRequest, BatchResetPoint),
+    Reset(service::ResetWorkflowExecutionRequest, BatchOperationResetPoint),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum BatchResetPoint {
+pub enum BatchOperationResetPoint {
     FirstTask,
     LastTask,
     Event(i64),
 }
 
-impl BatchResetPoint {
+impl BatchOperationResetPoint {
     /// Returns the id of the event to reset to. `earlier` is the result for the preceding events of the history.
     pub fn find(self, earlier: Option<i64>, events: &[HistoryEvent]) -> Option<i64> {
         let completed = events.iter().filter(|event| event.event_type() == EventType::WorkflowTaskCompleted);
@@ -101,7 +101,7 @@ pub fn batch_not_found(job_id: &str) -> ApiError {
     ApiError::not_found(format!("workflow not found for ID: {job_id}"))
 }
 
-impl BatchRecord {
+impl BatchOperationRecord {
     #[expect(deprecated, reason = "old clients still send `executions`")]
     pub fn start(
         mut request: service::StartBatchOperationRequest,
@@ -159,8 +159,8 @@ impl BatchRecord {
             })?;
         }
         match record.effect(&WorkflowExecution::default())? {
-            BatchEffect::Signal(signal) => checks::signal(&signal)?,
-            BatchEffect::Terminate(termination) => checks::payloads(&termination.details)?,
+            BatchOperationEffect::Signal(signal) => checks::signal(&signal)?,
+            BatchOperationEffect::Terminate(termination) => checks::payloads(&termination.details)?,
             _ => {}
         }
         Ok(record)
@@ -232,13 +232,13 @@ impl BatchRecord {
     }
 
     /// Returns the request for one workflow, or an error if the operation is not supported.
-    pub fn effect(&self, run: &WorkflowExecution) -> ApiResult<BatchEffect> {
+    pub fn effect(&self, run: &WorkflowExecution) -> ApiResult<BatchOperationEffect> {
         let (namespace, reason) = (self.name.namespace.clone(), self.request.reason.clone());
         let (workflow_execution, identity) = (Some(run.clone()), self.kind().1.to_owned());
         let request_id = derived_uuid(&format!("batch {} {} {}", self.name.id, self.started_ms, run.run_id));
         Ok(match &self.request.operation {
             Some(Operation::TerminationOperation(termination)) => {
-                BatchEffect::Terminate(service::TerminateWorkflowExecutionRequest {
+                BatchOperationEffect::Terminate(service::TerminateWorkflowExecutionRequest {
                     namespace,
                     workflow_execution,
                     reason,
@@ -248,7 +248,7 @@ impl BatchRecord {
                 })
             }
             Some(Operation::CancellationOperation(_)) => {
-                BatchEffect::Cancel(service::RequestCancelWorkflowExecutionRequest {
+                BatchOperationEffect::Cancel(service::RequestCancelWorkflowExecutionRequest {
                     namespace,
                     workflow_execution,
                     identity,
@@ -258,7 +258,7 @@ impl BatchRecord {
                 })
             }
             Some(Operation::SignalOperation(signal)) => {
-                BatchEffect::Signal(service::SignalWorkflowExecutionRequest {
+                BatchOperationEffect::Signal(service::SignalWorkflowExecutionRequest {
                     namespace,
                     workflow_execution,
                     signal_name: signal.signal.clone(),
@@ -270,7 +270,10 @@ impl BatchRecord {
                 })
             }
             Some(Operation::DeletionOperation(_)) => {
-                BatchEffect::Delete(service::DeleteWorkflowExecutionRequest { namespace, workflow_execution })
+                BatchOperationEffect::Delete(service::DeleteWorkflowExecutionRequest {
+                    namespace,
+                    workflow_execution,
+                })
             }
             Some(Operation::ResetOperation(reset)) => {
                 let request = service::ResetWorkflowExecutionRequest {
@@ -280,7 +283,7 @@ impl BatchRecord {
                     request_id,
                     ..reset_settings(reset)
                 };
-                BatchEffect::Reset(request, BatchResetPoint::of(reset)?)
+                BatchOperationEffect::Reset(request, BatchOperationResetPoint::of(reset)?)
             }
             _ => return Err(ApiError::unimplemented("this type of batch operation")),
         })
@@ -391,7 +394,7 @@ mod tests {
     use crate::api::batch::{BatchOperationSignal, BatchOperationUnpauseActivities};
     use crate::api::common::ResetOptions;
 
-    fn start(query: &str, targets: usize, operation: Operation) -> ApiResult<BatchRecord> {
+    fn start(query: &str, targets: usize, operation: Operation) -> ApiResult<BatchOperationRecord> {
         let target = |number| Execution { business_id: format!("w{number}"), ..Default::default() };
         let request = service::StartBatchOperationRequest {
             job_id: "job".to_owned(),
@@ -402,7 +405,7 @@ mod tests {
             operation: Some(operation),
             ..Default::default()
         };
-        BatchRecord::start(request, &Namespace::default_namespace(), 7, 1000)
+        BatchOperationRecord::start(request, &Namespace::default_namespace(), 7, 1000)
     }
 
     fn signal() -> Operation {

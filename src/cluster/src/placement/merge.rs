@@ -66,7 +66,7 @@ pub async fn merge(member: &Arc<Member>, replica: &Arc<Replica>, into: ShardId) 
                     "the leader of the shard has changed during the merge: retry",
                 ));
             }
-            let state = Bytes::from(codec::encode(&*state));
+            let state = Bytes::from(codec::encode_message(&*state));
             let leader = neighbour.leadership().other_leader().unwrap_or(group.node());
             let reply = calls::ABSORB.send(member.host(), leader, &(into, state), ABSORB_TIMEOUT).await;
             let refused = reply.map_err(|error| {

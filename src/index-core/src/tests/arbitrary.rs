@@ -5,8 +5,8 @@ use proptest::prelude::*;
 
 use super::histories::{definition, row_key, row_value};
 use crate::{
-    DeltaBatch, Field, FieldPath, GroupChange, IndexDefinition, IndexReader, Query, QueryText, ScanAction,
-    from_scan, plan,
+    CombinedDeltas, Field, FieldPath, GroupChange, IndexDefinition, IndexReader, Query, QueryText,
+    ScanAction, from_scan, plan,
 };
 use kvorum_types::ErrorKind;
 
@@ -74,8 +74,8 @@ proptest! {
     #[test]
     fn arbitrary_user_rows(definition in definition(), rest in bytes(), before in bytes(), after in row_value()) {
         let key = [b"p/", &rest[..]].concat();
-        let _ = DeltaBatch::default().delta(&definition, &key, Some(&before), Some(&after));
-        let _ = DeltaBatch::default().delta(&definition, &rest, Some(&after), Some(&before));
+        let _ = CombinedDeltas::default().delta(&definition, &key, Some(&before), Some(&after));
+        let _ = CombinedDeltas::default().delta(&definition, &rest, Some(&after), Some(&before));
         let _ = from_scan(&definition, [(&key[..], &after[..]), (&rest[..], &before[..])]);
         let _ = GroupChange { count: 1, sum: None }.apply(Some(&before));
     }
@@ -182,7 +182,7 @@ fn expensive_paths_are_rejected() {
     let definition = serde_json::json!({"id": 1, "version": 1, "spec": {
         "name": "x", "prefix": [], "kind": "value", "on": [{"name": "x", "source": "$..b"}], "on_error": "halt"}});
     let definition: IndexDefinition = serde_json::from_value(definition).expect("a definition");
-    let error = DeltaBatch::default()
+    let error = CombinedDeltas::default()
         .delta(&definition, b"k", None, Some(deep.as_bytes()))
         .expect_err("too deep for JSON");
     assert!(error.found.contains("recursion"), "{error}");

@@ -7,7 +7,9 @@ use serde_json::Value;
 
 use super::encodings::scalar;
 use super::store::Store;
-use crate::{DeltaBatch, Field, IndexDefinition, IndexKind, IndexSpec, MissingFieldPolicy, RowErrorPolicy};
+use crate::{
+    CombinedDeltas, Field, IndexDefinition, IndexKind, IndexSpec, MissingFieldPolicy, RowErrorPolicy,
+};
 
 /// Generates the value of a field, or `None` for a missing field. Most values come from a short list, so that
 /// several rows belong to the same group.
@@ -91,7 +93,7 @@ proptest! {
         history in proptest::collection::vec((row_key(), proptest::option::weighted(0.75, row_value()), 0..5_u8), 0..60),
     ) {
         let mut store = Store::new(definition);
-        let mut batch = DeltaBatch::default();
+        let mut batch = CombinedDeltas::default();
         for (key, value, end_of_batch) in history {
             // With the policy `halt`, the store rejects a row that can't be indexed.
             let written = store.write(&key, value.clone(), &mut batch);

@@ -5,9 +5,9 @@ use serde_json::Value;
 
 use super::store::Store;
 use crate::{
-    Aggregate, Datum, Delta, DeltaBatch, Field, FilterCondition, FixedDecimal, GroupChange, IndexDefinition,
-    IndexKind, IndexSpec, MissingFieldPolicy, Number, OrderBy, Predicate, Query, QueryText, RowError,
-    RowErrorPolicy, SortOrder, plan,
+    Aggregate, CombinedDeltas, Datum, Delta, Field, FilterCondition, FixedDecimal, GroupChange,
+    IndexDefinition, IndexKind, IndexSpec, MissingFieldPolicy, Number, OrderBy, Predicate, Query, QueryText,
+    RowError, RowErrorPolicy, SortOrder, plan,
 };
 use kvorum_types::ErrorKind;
 use kvorum_types::limits::{
@@ -37,11 +37,11 @@ fn delta(
     before: Option<&[u8]>,
     after: Option<&[u8]>,
 ) -> Result<Delta, RowError> {
-    DeltaBatch::default().delta(index, key, before, after)
+    CombinedDeltas::default().delta(index, key, before, after)
 }
 
 fn entries(delta: Delta) -> Vec<(Bytes, Option<Bytes>)> {
-    let mut batch = DeltaBatch::default();
+    let mut batch = CombinedDeltas::default();
     batch.add(b"k", delta);
     batch.into_entries()
 }
@@ -151,7 +151,7 @@ fn changes_of_other_fields_do_not_change_the_index() {
 #[test]
 fn the_largest_summands_do_not_overflow_a_batch() {
     let index = definition(IndexKind::Sum, &["$.a"], &[], Some("$.m"));
-    let mut batch = DeltaBatch::default();
+    let mut batch = CombinedDeltas::default();
     let delta = delta(&index, b"k", Some(br#"{"a":1,"m":-9.9e26}"#), Some(br#"{"a":1,"m":9.9e26}"#));
     for row in 0..kvorum_types::limits::MAX_INTERNAL_TXN_KEYS {
         batch.add(&row.to_be_bytes(), delta.clone().expect("a delta"));
@@ -250,7 +250,7 @@ fn the_ranges_of_a_query_are_limited() {
 fn a_page_token_belongs_to_its_query() {
     let index = definition(IndexKind::Unique, &["$.a", "$.b"], &[], None);
     let mut store = Store::new(index.clone());
-    let mut batch = DeltaBatch::default();
+    let mut batch = CombinedDeltas::default();
     for key in ["1", "2", "3"] {
         store
             .write(&Bytes::from(key), Some(Bytes::from_static(b"{\"a\":1,\"b\":1}")), &mut batch)
@@ -282,7 +282,7 @@ fn a_stored_entry_is_deleted_after_it_was_written_again() {
     let index = definition(IndexKind::Value, &["$.a"], &["$.b"], None);
     let [old, new] = [r#"{"a":1,"b":1}"#, r#"{"a":1,"b":2}"#].map(|value| Some(value.as_bytes()));
     for history in [vec![old, new, None], vec![old, None, new, None]] {
-        let mut batch = DeltaBatch::default();
+        let mut batch = CombinedDeltas::default();
         for pair in history.windows(2) {
             batch.add(b"k", batch.delta(&index, b"k", pair[0], pair[1]).expect("valid"));
         }

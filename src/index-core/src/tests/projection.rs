@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 use super::histories::{definition, row_key, row_value};
 use crate::{
-    DeadLetter, DeltaBatch, IndexCheckpoint, IndexDefinition, IndexSpec, IndexState, ProjectionStep,
+    CombinedDeltas, DeadLetter, IndexCheckpoint, IndexDefinition, IndexSpec, IndexState, ProjectionStep,
     RowErrorPolicy, checkpoint_key, dead_letter_range, from_scan,
 };
 use kvorum_types::codec::keyspace::INDEX_DEAD_LETTER;
@@ -146,7 +146,7 @@ impl World {
 }
 
 fn invalid_rows(definition: &IndexDefinition, rows: &Rows) -> Vec<Bytes> {
-    let is_invalid = |(key, value): &(&Bytes, &Bytes)| match DeltaBatch::default().delta(
+    let is_invalid = |(key, value): &(&Bytes, &Bytes)| match CombinedDeltas::default().delta(
         definition,
         key,
         None,

@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 use super::histories::{definition, row_key, row_value};
 use super::store::{READ_TS, Store, WATERMARK};
 use crate::{
-    Aggregate, Datum, DeltaBatch, EntryItem, FilterCondition, FixedDecimal, GroupItem, IndexDefinition,
+    Aggregate, CombinedDeltas, Datum, EntryItem, FilterCondition, FixedDecimal, GroupItem, IndexDefinition,
     IndexKind, MissingFieldPolicy, OrderBy, Predicate, Query, ResultItem, SortOrder, plan,
 };
 use kvorum_types::ErrorKind;
@@ -336,7 +336,7 @@ fn is_in_order(items: &[ResultItem], query: &Query) -> bool {
 fn filled(definition: IndexDefinition, rows: Vec<(Bytes, Bytes)>) -> Store {
     let mut store = Store::new(definition);
     for (key, value) in rows {
-        let mut batch = DeltaBatch::default();
+        let mut batch = CombinedDeltas::default();
         // With the policy `halt`, the store rejects a row that can't be indexed.
         if store.write(&key, Some(value), &mut batch).is_ok() {
             store.apply(batch).expect("a valid batch");

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::store::{Page, Store};
 use crate::{
-    DatumType, DeltaBatch, Field, IndexDefinition, IndexKind, IndexSpec, MissingFieldPolicy, Query,
+    CombinedDeltas, DatumType, Field, IndexDefinition, IndexKind, IndexSpec, MissingFieldPolicy, Query,
     QueryText, ResultItem, RowErrorPolicy, SortOrder, plan,
 };
 use kvorum_test_support::{self as testing, ScriptResult};
@@ -18,7 +18,7 @@ use kvorum_test_support::{self as testing, ScriptResult};
 struct Script {
     store: Option<Store>,
     /// Collects the changes of all commands between `begin` and `end`.
-    batch: Option<DeltaBatch>,
+    batch: Option<CombinedDeltas>,
     /// The last query, with the token for its next page.
     query: Option<Query>,
 }
@@ -67,7 +67,7 @@ fn show_definition(definition: &IndexDefinition) -> String {
     out
 }
 
-fn show_batch(store: &Store, batch: &DeltaBatch) -> String {
+fn show_batch(store: &Store, batch: &CombinedDeltas) -> String {
     let mut out = String::new();
     for (key, value) in &batch.clone().into_entries() {
         let line = match value {
@@ -130,13 +130,13 @@ impl Script {
             self.batch = Some(batch);
             return Ok(String::new());
         }
-        let mut batch = DeltaBatch::default();
+        let mut batch = CombinedDeltas::default();
         let store = self.store()?;
         store.write(&key, value, &mut batch)?;
         self.apply(batch)
     }
 
-    fn apply(&mut self, batch: DeltaBatch) -> ScriptResult<String> {
+    fn apply(&mut self, batch: CombinedDeltas) -> ScriptResult<String> {
         let store = self.store()?;
         let out = show_batch(store, &batch);
         store.apply(batch)?;
@@ -219,7 +219,7 @@ impl Runner for Script {
             "put" => self.write(args, true)?,
             "delete" => self.write(args, false)?,
             "begin" => {
-                self.batch = Some(DeltaBatch::default());
+                self.batch = Some(CombinedDeltas::default());
                 String::new()
             }
             "end" => {

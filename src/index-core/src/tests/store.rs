@@ -6,8 +6,8 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use crate::{
-    DeltaBatch, IndexDefinition, IndexReader, Query, QueryPlan, ResultItem, RowError, ScanAction, from_scan,
-    plan,
+    CombinedDeltas, IndexDefinition, IndexReader, Query, QueryPlan, ResultItem, RowError, ScanAction,
+    from_scan, plan,
 };
 use kvorum_types::{Direction, KeyRange, Result, Timestamp, key_after};
 
@@ -39,7 +39,7 @@ impl Store {
         &mut self,
         key: &Bytes,
         value: Option<Bytes>,
-        batch: &mut DeltaBatch,
+        batch: &mut CombinedDeltas,
     ) -> Result<(), RowError> {
         let before = self.users.get(key).cloned();
         let delta = batch.delta(&self.definition, key, before.as_deref(), value.as_deref())?;
@@ -52,7 +52,7 @@ impl Store {
         Ok(())
     }
 
-    pub(super) fn apply(&mut self, batch: DeltaBatch) -> Result<()> {
+    pub(super) fn apply(&mut self, batch: CombinedDeltas) -> Result<()> {
         let groups = batch.groups()?;
         self.rejected.clear();
         for (key, value) in batch.into_entries() {

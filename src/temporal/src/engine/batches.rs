@@ -5,12 +5,14 @@ use futures::{StreamExt, stream};
 use tokio::sync::Semaphore;
 
 use super::state::{WorkflowEngine, encode};
-use crate::calls::{BatchCall, ListKind, ListScan, WorkflowCall};
+use crate::calls::{BatchOperationCall, ListKind, ListScan, WorkflowCall};
 use kvorum_types::codec::keyspace::WORKFLOW_BATCH;
 use kvorum_workflow::api::common::WorkflowExecution;
 use kvorum_workflow::api::service as rpc;
 use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
-use kvorum_workflow::batch::{BatchEffect, BatchRecord, BatchResetPoint, batch_not_found};
+use kvorum_workflow::batch::{
+    BatchOperationEffect, BatchOperationRecord, BatchOperationResetPoint, batch_not_found,
+};
 use kvorum_workflow::machine::run_id_in;
 use kvorum_workflow::namespace::Namespace;
 use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName, Proto};
@@ -24,18 +26,18 @@ const BUSY_PAUSE_MS: u64 = 200;
 
 impl WorkflowEngine {
     /// Takes no lock, so that a request to stop doesn't wait for the current page.
-    pub(super) async fn serve_batch(&self, name: &ObjectName, call: BatchCall) -> ApiResult<Bytes> {
-        let mut loaded = self.driver.load_record::<BatchRecord>(name.key(WORKFLOW_BATCH)).await?;
+    pub(super) async fn serve_batch(&self, name: &ObjectName, call: BatchOperationCall) -> ApiResult<Bytes> {
+        let mut loaded = self.driver.load_record::<BatchOperationRecord>(name.key(WORKFLOW_BATCH)).await?;
         let now_ms = self.clock.now_ms();
         match (call, &mut loaded.value) {
-            (BatchCall::Start(request, namespace, call_id), None) => {
-                loaded.value = Some(BatchRecord::start(request.0, &namespace, call_id, now_ms)?);
+            (BatchOperationCall::Start(request, namespace, call_id), None) => {
+                loaded.value = Some(BatchOperationRecord::start(request.0, &namespace, call_id, now_ms)?);
             }
             (_, None) => return Err(batch_not_found(&name.id)),
-            (BatchCall::Start(_, _, call_id), Some(batch)) => batch.check_repeated_start(call_id)?,
-            (BatchCall::Stop, Some(batch)) => batch.stop(now_ms)?,
-            (BatchCall::Describe, Some(batch)) => return Ok(encode(&Proto(batch.describe()))),
-            (BatchCall::Delete, Some(_)) => loaded.value = None,
+            (BatchOperationCall::Start(_, _, call_id), Some(batch)) => batch.check_repeated_start(call_id)?,
+            (BatchOperationCall::Stop, Some(batch)) => batch.stop(now_ms)?,
+            (BatchOperationCall::Describe, Some(batch)) => return Ok(encode(&Proto(batch.describe()))),
+            (BatchOperationCall::Delete, Some(_)) => loaded.value = None,
         }
         self.driver.save_record(&mut loaded).await?;
         Ok(encode(&()))
@@ -47,7 +49,7 @@ impl WorkflowEngine {
             self.driver.wake_record(&name.key(WORKFLOW_BATCH), self.clock.now_ms() + BUSY_PAUSE_MS);
             return Ok(());
         };
-        let mut loaded = self.driver.load_record::<BatchRecord>(name.key(WORKFLOW_BATCH)).await?;
+        let mut loaded = self.driver.load_record::<BatchOperationRecord>(name.key(WORKFLOW_BATCH)).await?;
         let Some(batch) = &mut loaded.value else { return Ok(()) };
         let namespace = match self.namespaces.read(&self.router, &name.namespace).await {
             Err(error) if error.code == ApiCode::NotFound => {
@@ -75,7 +77,7 @@ impl WorkflowEngine {
     }
 
     /// Counts the workflows if their number is unknown, and otherwise handles one page.
-    async fn continue_batch(&self, batch: &mut BatchRecord, namespace: &Namespace) -> ApiResult<()> {
+    async fn continue_batch(&self, batch: &mut BatchOperationRecord, namespace: &Namespace) -> ApiResult<()> {
         let began_ms = self.clock.now_ms();
         let (runs, next_token) = match batch.query() {
             None => (batch.listed_page(), Vec::new()),
@@ -108,16 +110,16 @@ impl WorkflowEngine {
         Ok(())
     }
 
-    async fn perform_for_batch(&self, batch: &BatchRecord, run: WorkflowExecution) -> ApiResult<()> {
+    async fn perform_for_batch(&self, batch: &BatchOperationRecord, run: WorkflowExecution) -> ApiResult<()> {
         let name = ObjectName::new(&batch.name.namespace, &run.workflow_id);
         let call = match batch.effect(&run)? {
-            BatchEffect::Terminate(request) => WorkflowCall::Terminate(Proto(request)),
-            BatchEffect::Cancel(request) => WorkflowCall::Cancel(Proto(request)),
-            BatchEffect::Signal(request) => WorkflowCall::Signal(Proto(request)),
-            BatchEffect::Delete(request) => {
+            BatchOperationEffect::Terminate(request) => WorkflowCall::Terminate(Proto(request)),
+            BatchOperationEffect::Cancel(request) => WorkflowCall::Cancel(Proto(request)),
+            BatchOperationEffect::Signal(request) => WorkflowCall::Signal(Proto(request)),
+            BatchOperationEffect::Delete(request) => {
                 WorkflowCall::Delete(run_id_in(&request.workflow_execution).to_owned())
             }
-            BatchEffect::Reset(mut request, point) => {
+            BatchOperationEffect::Reset(mut request, point) => {
                 request.workflow_task_finish_event_id = self.find_reset_point(&name, run, point).await?;
                 return self
                     .router
@@ -133,7 +135,7 @@ impl WorkflowEngine {
         &self,
         name: &ObjectName,
         run: WorkflowExecution,
-        point: BatchResetPoint,
+        point: BatchOperationResetPoint,
     ) -> ApiResult<i64> {
         let mut request =
             rpc::GetWorkflowExecutionHistoryRequest { execution: Some(run), ..Default::default() };
@@ -142,7 +144,9 @@ impl WorkflowEngine {
             let Proto(rpc::GetWorkflowExecutionHistoryResponse { history, next_page_token, .. }) =
                 self.router.workflow(name, WorkflowCall::History(Proto(request.clone()), 0)).await?;
             event_id = point.find(event_id, &history.unwrap_or_default().events);
-            if next_page_token.is_empty() || (event_id.is_some() && point != BatchResetPoint::LastTask) {
+            if next_page_token.is_empty()
+                || (event_id.is_some() && point != BatchOperationResetPoint::LastTask)
+            {
                 return event_id
                     .ok_or_else(|| ApiError::precondition("the run has not completed a workflow task"));
             }

@@ -16,7 +16,7 @@ use kvorum_types::codec::keyspace::{WORKFLOW_BATCH, WORKFLOW_LISTING, WORKFLOW_S
 use kvorum_types::{Error, KeyRange, Record, Result, Timestamp, codec};
 use kvorum_workflow::ApiResult;
 use kvorum_workflow::api::workflow::WorkflowExecutionInfo;
-use kvorum_workflow::batch::BatchRecord;
+use kvorum_workflow::batch::BatchOperationRecord;
 use kvorum_workflow::keys::{listed_range, namespace_prefix};
 use kvorum_workflow::schedule::ScheduleRecord;
 use kvorum_workflow::visibility::{ListPage, ListQuery, RunCounts};
@@ -154,7 +154,7 @@ impl WorkflowEngine {
         let mut range = Some(listed_range(partition, WORKFLOW_BATCH, &scan.namespace.name, &[]));
         while let Some(rows) = self.store.next_page(&mut range, at, READ_ROWS).await? {
             for (_, row) in rows {
-                let batch: BatchRecord = codec::decode(&row.value, "a batch operation")?;
+                let batch: BatchOperationRecord = codec::decode(&row.value, "a batch operation")?;
                 let mut position = Vec::new();
                 position.put_u64(!batch.started_ms);
                 position.put_slice(batch.name.id.as_bytes());

@@ -7,7 +7,9 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::state::WorkflowEngine;
-use crate::calls::{BatchCall, ListKind, ListScan, NamespaceChange, ScheduleCall, ShardCall, WorkflowCall};
+use crate::calls::{
+    BatchOperationCall, ListKind, ListScan, NamespaceChange, ScheduleCall, ShardCall, WorkflowCall,
+};
 use kvorum_types::codec::keyspace::{WORKFLOW_NAMESPACE, saga_prefix};
 use kvorum_types::{KeyRange, codec};
 use kvorum_workflow::api::batch::BatchOperationInfo;
@@ -112,7 +114,7 @@ impl WorkflowEngine {
         let mut count = self.send_deletions(schedules.collect()).await?;
         let (batches, _) = self.router.list::<BatchOperationInfo>(scan(ListKind::Batches)).await?;
         let batches =
-            batches.iter().map(|it| ShardCall::Batch(name(&it.job_id), Box::new(BatchCall::Delete)));
+            batches.iter().map(|it| ShardCall::Batch(name(&it.job_id), Box::new(BatchOperationCall::Delete)));
         count += self.send_deletions(batches.collect()).await?;
         let (runs, _) = self.router.list::<WorkflowExecutionInfo>(scan(ListKind::Runs)).await?;
         let runs = runs.into_iter().filter_map(|run| run.execution);

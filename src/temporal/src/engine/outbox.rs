@@ -17,15 +17,15 @@ const BATCH_MESSAGES: usize = 32;
 /// The memory for the delivery of a message, in addition to its data.
 const DELIVERY_BYTES: usize = 8 * 1024;
 
-pub type MessageBatch = Vec<(MessageKey, OutboxMessage)>;
+pub type OutboxMessages = Vec<(MessageKey, OutboxMessage)>;
 
-pub fn next_batch(workflow: &Workflow) -> MessageBatch {
+pub fn next_batch(workflow: &Workflow) -> OutboxMessages {
     workflow.outbox().take(BATCH_MESSAGES).map(|(key, message)| (*key, message.clone())).collect()
 }
 
 impl WorkflowEngine {
     /// Fails if no message was delivered.
-    pub(super) async fn deliver_batch(&self, name: &ObjectName, batch: MessageBatch) -> ApiResult<()> {
+    pub(super) async fn deliver_batch(&self, name: &ObjectName, batch: OutboxMessages) -> ApiResult<()> {
         let (mut memory, batch) = (self.driver.caches.work_memory(WorkKind::Coordination), &batch);
         memory.add(REQUEST_COPIES * codec::encode_message(batch).len() + DELIVERY_BYTES * batch.len())?;
         let mut by_receiver: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
@@ -56,7 +56,7 @@ impl WorkflowEngine {
     async fn deliver_in_order(
         &self,
         namespace: &str,
-        batch: &MessageBatch,
+        batch: &OutboxMessages,
         indexes: Vec<usize>,
     ) -> Vec<(usize, MessageReceipt)> {
         let mut receipts = Vec::new();

@@ -3,7 +3,7 @@
 use serde::de::DeserializeOwned;
 
 use super::call::{Encoded, TemporalCall};
-use crate::calls::{BatchCall, ListKind, ListScan, ShardCall};
+use crate::calls::{BatchOperationCall, ListKind, ListScan, ShardCall};
 use crate::listing::page_entries;
 use kvorum_workflow::api::service as rpc;
 use kvorum_workflow::namespace::Namespace;
@@ -18,7 +18,7 @@ async fn check(call: &TemporalCall, namespace: &str, job_id: &str) -> ApiResult<
 async fn send<R: DeserializeOwned>(
     call: &TemporalCall,
     name: ObjectName,
-    request: BatchCall,
+    request: BatchOperationCall,
 ) -> ApiResult<R> {
     call.router.call(name.partition(), &ShardCall::Batch(name, Box::new(request))).await
 }
@@ -26,13 +26,13 @@ async fn send<R: DeserializeOwned>(
 pub async fn start(call: &TemporalCall, request: rpc::StartBatchOperationRequest) -> ApiResult<()> {
     let name = check(call, &request.namespace, &request.job_id).await?;
     let namespace = Namespace::clone(&*call.current_namespace(&request.namespace).await?);
-    send(call, name, BatchCall::Start(Box::new(Proto(request)), namespace, rand::random())).await
+    send(call, name, BatchOperationCall::Start(Box::new(Proto(request)), namespace, rand::random())).await
 }
 
 pub async fn stop(call: &TemporalCall, request: rpc::StopBatchOperationRequest) -> ApiResult<()> {
     let name = check(call, &request.namespace, &request.job_id).await?;
     checks::require(!request.reason.is_empty(), "Reason is not set on request.")?;
-    send(call, name, BatchCall::Stop).await
+    send(call, name, BatchOperationCall::Stop).await
 }
 
 pub async fn describe(
@@ -40,7 +40,7 @@ pub async fn describe(
     request: rpc::DescribeBatchOperationRequest,
 ) -> ApiResult<Encoded> {
     let name = check(call, &request.namespace, &request.job_id).await?;
-    send(call, name, BatchCall::Describe).await
+    send(call, name, BatchOperationCall::Describe).await
 }
 
 pub async fn list(

@@ -63,12 +63,12 @@ macro_rules! stored {
     };
 }
 
-type Unit = ();
+type EmptyValue = ();
 type NumberPair = (u64, i64);
 
 // There is no implementation for collections, because it would ignore the versions of their elements.
 stored!(
-    Unit,
+    EmptyValue,
     NumberPair,
     u64,
     i64,
