@@ -21,8 +21,8 @@ use std::collections::HashSet;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::lock_row::{
-    BOUNDED, LockKind, LockValue, RANGE_LOCK, READ_LOCK, StagedMetadata, StoredLock, UNBOUNDED, WRITE_LOCK,
-    decode,
+    BOUNDED, LockKind, LockValue, LockValueHead, RANGE_LOCK, READ_LOCK, StagedMetadata, StoredLock,
+    UNBOUNDED, WRITE_LOCK, decode,
 };
 use crate::shard::TxnCounts;
 use crate::shard::context::{CommandContext, TxnExecution};
@@ -31,12 +31,6 @@ use kvorum_storage::mvcc;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::{self, ordered};
 use kvorum_types::{Direction, KeyRange, Lock, Result, Timestamp, TxnId, key_after};
-
-/// The first fields of a [`LockValue`], which can be decoded without the staged value.
-#[derive(Serialize, Deserialize)]
-struct LockValueHead(TxnId, Bytes, Timestamp);
-
-kvorum_types::stored!(LockValueHead, StagedMetadata, LockValue);
 
 fn row_of_kind(key: &[u8], kind: u8) -> BytesMut {
     let mut row = BytesMut::with_capacity(key.len() + 2 + 1 + 8 + 16);

@@ -138,3 +138,9 @@ pub(super) struct LockValue {
     pub staged: Option<Bytes>,
     pub others: Option<Vec<Bytes>>,
 }
+
+/// The first fields of a [`LockValue`], which can be decoded without the staged value.
+#[derive(Serialize, Deserialize)]
+pub(super) struct LockValueHead(pub TxnId, pub Bytes, pub Timestamp);
+
+kvorum_types::stored!(LockValue, LockValueHead, StagedMetadata);
