@@ -27,6 +27,8 @@ struct QueueSettings {
     rate_per_s: f64,
 }
 
+kvorum_types::stored!(QueueSettings, DefinitionVersions);
+
 /// Serves requests about saga definitions and queues.
 pub struct SagaCatalogue<'a>(pub SystemRecords<'a>);
 
