@@ -11,7 +11,7 @@ use tower::ServiceExt;
 
 use crate::services::peer::PeerService;
 use crate::services::{access, changelog, cluster, kv, standard};
-use kvorum_cluster::lifecycle::NodeCore;
+use kvorum_cluster::lifecycle::NodeLifecycle;
 use kvorum_gateway::{
     CallHead, CallRoute, GatewayNode, GrpcApi, GrpcMethod, KVORUM_DIALECT, PortHandler, PortSettings, admit,
 };
@@ -25,7 +25,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
 /// Returns a future that serves the port until the node stops. `methods` are those of the node's features.
 pub fn serve(
-    core: &Arc<NodeCore>,
+    core: &Arc<NodeLifecycle>,
     gateway: &Arc<dyn GatewayNode>,
     listener: TcpListener,
     settings: &PortSettings,

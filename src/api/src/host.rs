@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::services::access::AccessService;
 use kvorum_client::Client;
-use kvorum_cluster::lifecycle::NodeCore;
+use kvorum_cluster::lifecycle::NodeLifecycle;
 use kvorum_cluster::status;
 use kvorum_gateway::audit::AuditLog;
 use kvorum_gateway::{CallLimits, Caller, GatewayNode, OpenResponses, Principal, QuotaPermit, UserRights};
@@ -21,14 +21,14 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state that all ports of a node share.
 pub struct GatewayHost {
-    core: Arc<NodeCore>,
+    core: Arc<NodeLifecycle>,
     access: AccessService,
     call_limits: CallLimits,
     responses: Arc<OpenResponses>,
 }
 
 impl GatewayHost {
-    pub fn start(core: Arc<NodeCore>) -> Arc<dyn GatewayNode> {
+    pub fn start(core: Arc<NodeLifecycle>) -> Arc<dyn GatewayNode> {
         let responses = Arc::<OpenResponses>::default();
         task::spawn(watch_memory(Arc::downgrade(&core), responses.clone()));
         let call_limits = CallLimits::new(core.config().max_requests);
@@ -120,7 +120,7 @@ impl GatewayNode for GatewayHost {
 
 /// Cancels unread responses, and publishes the metrics of the memory, until the node stops.
 #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; sizes stay far below 2^53")]
-async fn watch_memory(core: Weak<NodeCore>, responses: Arc<OpenResponses>) {
+async fn watch_memory(core: Weak<NodeLifecycle>, responses: Arc<OpenResponses>) {
     let mut timer = AlignedTimer::new(CHECK_INTERVAL);
     while let Some(core) = core.upgrade().filter(|core| !core.stopping().is_cancelled()) {
         let (memory, plan) = (core.memory(), MemoryPlan::new(core.config().memory_mib));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::lifecycle::NodeCore;
+use crate::lifecycle::NodeLifecycle;
 use kvorum_client::ConsumerStatus;
 use kvorum_node::leader_tasks::next_tick;
 use kvorum_node::measurements::{LagHistory, LagSource, now_unix_ms};
@@ -17,7 +17,7 @@ use kvorum_types::Result;
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Updates the metrics until the node stops.
-pub async fn run(core: Weak<NodeCore>, stopping: CancellationToken) {
+pub async fn run(core: Weak<NodeLifecycle>, stopping: CancellationToken) {
     let mut timer = AlignedTimer::new(INTERVAL);
     // The names of the consumers in the last report. If a consumer is missing from the next report, its
     // metrics are set to NaN.
@@ -43,7 +43,10 @@ pub async fn run(core: Weak<NodeCore>, stopping: CancellationToken) {
 }
 
 /// Returns all consumers if this node leads the system shard, otherwise an empty list.
-async fn consumers(core: &Arc<NodeCore>, has_consumers: &SystemCache<bool>) -> Result<Vec<ConsumerStatus>> {
+async fn consumers(
+    core: &Arc<NodeLifecycle>,
+    has_consumers: &SystemCache<bool>,
+) -> Result<Vec<ConsumerStatus>> {
     let Ok(member) = core.member() else { return Ok(Vec::new()) };
     if !member.leads_system() {
         return Ok(Vec::new());

@@ -3,11 +3,11 @@
 //! A node becomes a member in one of these ways:
 //!
 //! - It has no `join` addresses: it bootstraps a single-node cluster.
-//! - `kvorum cluster init` on this node: [`NodeCore::init`] creates the plan and sends each node its
+//! - `kvorum cluster init` on this node: [`NodeLifecycle::init`] creates the plan and sends each node its
 //!   assignment.
-//! - `kvorum cluster init` on another node, which sends this node its assignment: [`NodeCore::adopt`].
+//! - `kvorum cluster init` on another node, which sends this node its assignment: [`NodeLifecycle::adopt`].
 //! - One of its `join` addresses belongs to a member of a cluster, which registers this node:
-//!   [`NodeCore::register_node`].
+//!   [`NodeLifecycle::register_node`].
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock, Weak};
@@ -48,7 +48,7 @@ const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 pub type DiagnosticsSource = Box<dyn Fn(&v1::GetStatusReply) -> v1::GetDiagnosticsReply + Send + Sync>;
 
 /// The state that all services of a node share.
-pub struct NodeCore {
+pub struct NodeLifecycle {
     config: NodeConfig,
     features: &'static [FeatureEntry],
     security: NodeSecurity,
@@ -69,8 +69,8 @@ pub struct NodeCore {
     stopping: CancellationToken,
 }
 
-impl NodeCore {
-    /// Creates the core of a node on an open store. The node does nothing until [`start`](Self::start) is
+impl NodeLifecycle {
+    /// Creates a node on an open store. The node does nothing until [`start`](Self::start) is
     /// called.
     pub fn new(
         config: NodeConfig,
@@ -523,7 +523,7 @@ impl NodeCore {
     }
 }
 
-impl LocalNode for NodeCore {
+impl LocalNode for NodeLifecycle {
     fn running(&self) -> Result<Arc<RunningMember>> {
         if self.stopping.is_cancelled() {
             return Err(Error::unavailable("the node is stopping: retry on another node"));

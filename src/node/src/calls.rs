@@ -1,13 +1,13 @@
 //! Calls about the system shard.
 
-use kvorum_replica::peer_call::{CallId, PeerCall, Protobuf};
+use kvorum_replica::peer_call::{CallKind, PeerCall, Protobuf};
 use kvorum_rpc::v1::GetMapReply;
 use kvorum_types::{Operation, Outcome, RequestId, Timestamp};
 
 /// Allocates a number of timestamps at the leader of the system shard, and returns the first one.
-pub const ALLOCATE_TIMESTAMPS: PeerCall<u64, Timestamp> = PeerCall::new(CallId::AllocateTimestamps);
+pub const ALLOCATE_TIMESTAMPS: PeerCall<u64, Timestamp> = PeerCall::new(CallKind::AllocateTimestamps);
 /// Returns the cluster map. Every replica of the system shard can answer.
-pub const GET_MAP: PeerCall<(), Protobuf<GetMapReply>> = PeerCall::new(CallId::GetMap);
+pub const GET_MAP: PeerCall<(), Protobuf<GetMapReply>> = PeerCall::new(CallKind::GetMap);
 /// Executes an operation at the leader of the system shard. Retries use the same ID.
 pub const SYSTEM_OPERATION: PeerCall<(RequestId, Operation), Outcome> =
-    PeerCall::new(CallId::SystemOperation);
+    PeerCall::new(CallKind::SystemOperation);

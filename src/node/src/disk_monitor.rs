@@ -13,11 +13,11 @@ use crate::disk_space::{self, FullDisk};
 use crate::member::Member;
 use kvorum_core::disk_space::{DiskUsage, SpaceNeed};
 use kvorum_raft::{AlignedTimer, task};
-use kvorum_replica::peer_call::{CallId, PeerCall};
+use kvorum_replica::peer_call::{CallKind, PeerCall};
 use kvorum_types::{NodeId, Result};
 
 /// Reports whether the disk of a node is full.
-pub const CALL: PeerCall<(NodeId, Option<FullDisk>), ()> = PeerCall::new(CallId::DiskState);
+pub const CALL: PeerCall<(NodeId, Option<FullDisk>), ()> = PeerCall::new(CallKind::DiskState);
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The interval while the disk is within [`NEAR_BYTES`] of being full.
 const NEAR_INTERVAL: Duration = Duration::from_millis(25);

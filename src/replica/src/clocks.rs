@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::peer_call::{CallId, PeerCall};
+use crate::peer_call::{CallKind, PeerCall};
 use crate::round_trips::RoundTrips;
 use crate::timestamps::Timestamps;
 use kvorum_core::health::{Problem, ProblemKind};
@@ -20,7 +20,7 @@ use kvorum_raft::{AlignedTimer, Host, task};
 use kvorum_types::{Error, NodeId, Result};
 
 /// Returns the clock of a node.
-pub const CALL: PeerCall<(), ClockSample> = PeerCall::new(CallId::Clock);
+pub const CALL: PeerCall<(), ClockSample> = PeerCall::new(CallKind::Clock);
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between two rounds of calls while the oracle waits for clocks.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);

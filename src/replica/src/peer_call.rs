@@ -1,6 +1,6 @@
 //! The calls between the nodes of a cluster.
 //!
-//! A [`PeerCall`] ties an entry of [`CallId`] to the types of its request and its reply. The sender and the handler
+//! A [`PeerCall`] ties an entry of [`CallKind`] to the types of its request and its reply. The sender and the handler
 //! use the same constant, so the compiler checks that they agree.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use kvorum_types::{Error, NodeId, Result, codec};
 
 /// All calls. Never reuse a number. Numbers that differ by a multiple of 16 share a limit of concurrent calls.
 #[derive(Clone, Copy, Debug)]
-pub enum CallId {
+pub enum CallKind {
     AllocateTimestamps = 1,
     GetMap = 2,
     SystemOperation = 3,
@@ -57,10 +57,10 @@ pub trait PeerMessage: Serialize + DeserializeOwned + Send + Sync + 'static {}
 impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> PeerMessage for T {}
 
 /// A call with the request `Q` and the reply `R`.
-pub struct PeerCall<Q, R>(CallId, PhantomData<fn(Q) -> R>);
+pub struct PeerCall<Q, R>(CallKind, PhantomData<fn(Q) -> R>);
 
 impl<Q: PeerMessage, R: PeerMessage> PeerCall<Q, R> {
-    pub const fn new(id: CallId) -> Self {
+    pub const fn new(id: CallKind) -> Self {
         Self(id, PhantomData)
     }
 
@@ -139,7 +139,7 @@ mod tests {
     use crate::single_replica::SingleReplica;
     use kvorum_types::ErrorKind;
 
-    const REPEAT: PeerCall<Protobuf<String>, String> = PeerCall::new(CallId::Sample);
+    const REPEAT: PeerCall<Protobuf<String>, String> = PeerCall::new(CallKind::Sample);
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_call_reaches_its_handler_until_the_state_is_dropped() {
@@ -150,7 +150,7 @@ mod tests {
         let (text, timeout) = (Protobuf("ab".to_owned()), Duration::from_secs(60));
         let send = |call: PeerCall<_, String>| call.send(&single.host, NodeId(1), &text, timeout);
         assert_eq!(send(REPEAT).await.expect("a reply"), "abab");
-        assert_eq!(send(PeerCall::new(CallId::Clock)).await.expect_err("unknown").kind, ErrorKind::Invalid);
+        assert_eq!(send(PeerCall::new(CallKind::Clock)).await.expect_err("unknown").kind, ErrorKind::Invalid);
         drop(times);
         assert_eq!(send(REPEAT).await.expect_err("dropped").kind, ErrorKind::Unavailable);
         single.stop().await;

@@ -24,12 +24,12 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::peer_call::{CallId, PeerCall};
+use crate::peer_call::{CallKind, PeerCall};
 use kvorum_raft::{Host, task};
 use kvorum_types::{Error, ErrorKind, NodeId, Result, ShardId, Timestamp};
 
 /// Requests read indexes from a leader.
-pub const CALL: PeerCall<ReadIndexRequest, Vec<ReadIndexReply>> = PeerCall::new(CallId::ReadIndexes);
+pub const CALL: PeerCall<ReadIndexRequest, Vec<ReadIndexReply>> = PeerCall::new(CallKind::ReadIndexes);
 
 const MAX_QUERIES: usize = 1024;
 /// When the queries in a message have this number of keys, no more queries are added to the message.

@@ -14,7 +14,7 @@ use kvorum_core::access::{AccessLevel, GrantScope, Permissions};
 use kvorum_core::txn::TxnCommit;
 use kvorum_node::access::RequestCheck;
 use kvorum_node::{CommitDraft, Feature, FeatureContext, unknown_request};
-use kvorum_rpc::convert::SagaPart;
+use kvorum_rpc::convert::FeatureOperations;
 use kvorum_rpc::v1::saga_reply::What;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
@@ -125,7 +125,7 @@ impl Feature for SagaFeature {
 
     async fn add_to_commit(&self, draft: &mut CommitDraft, deadline: Instant) -> Result<()> {
         let (starts, step) = (std::mem::take(&mut draft.operations.starts), draft.operations.step.take());
-        let sagas = SagaPart { starts, step, ..SagaPart::default() };
+        let sagas = FeatureOperations { starts, step, ..FeatureOperations::default() };
         let (client, TxnCommit { id, part }) = (self.node.client_until(deadline).await?, &mut draft.commit);
         add_to_commit(&client, &self.engines, sagas, id.seen_ts, part).await
     }

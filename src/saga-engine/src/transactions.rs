@@ -21,7 +21,7 @@ use crate::start::{check_start, start_options};
 use kvorum_client::Client;
 use kvorum_durable::Agenda;
 use kvorum_node::internal_rows::InternalRows;
-use kvorum_rpc::convert::{SagaPart, failure_to_proto};
+use kvorum_rpc::convert::{FeatureOperations, failure_to_proto};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_request::What;
 use kvorum_rpc::v1::saga_task_report::What as End;
@@ -45,7 +45,7 @@ use kvorum_types::{Error, ErrorKind, ReadAt, Result, Timestamp, TxnPart, TxnWrit
 pub async fn add_to_commit(
     client: &Client,
     engines: &SagaEngines,
-    sagas: SagaPart,
+    sagas: FeatureOperations,
     start_ts: Timestamp,
     part: &mut TxnPart,
 ) -> Result<()> {

@@ -8,7 +8,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::server;
 use kvorum_client::Client;
-use kvorum_cluster::lifecycle::NodeCore;
+use kvorum_cluster::lifecycle::NodeLifecycle;
 use kvorum_gateway::{FileBudget, GatewayNode};
 use kvorum_node::config::NodeConfig;
 use kvorum_types::{Error, Result};
@@ -32,7 +32,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// # }
 /// ```
 pub struct Embedded {
-    pub(crate) core: Arc<NodeCore>,
+    pub(crate) core: Arc<NodeLifecycle>,
     gateway: Arc<dyn GatewayNode>,
     client: Client,
 }
@@ -108,7 +108,7 @@ impl Drop for Embedded {
     }
 }
 
-async fn wait_until_serving(core: &Arc<NodeCore>) -> Result<()> {
+async fn wait_until_serving(core: &Arc<NodeLifecycle>) -> Result<()> {
     let deadline = Instant::now() + OPEN_TIMEOUT;
     for group in core.member()?.host().groups() {
         let mut leadership = group.watch_leadership();

@@ -14,7 +14,7 @@ use kvorum_api::GatewayHost;
 use kvorum_client::Client;
 use kvorum_cluster::consumer_lag;
 use kvorum_cluster::identity;
-use kvorum_cluster::lifecycle::{DiagnosticsSource, NodeCore};
+use kvorum_cluster::lifecycle::{DiagnosticsSource, NodeLifecycle};
 use kvorum_cluster::membership::rebuild;
 use kvorum_cluster::store;
 use kvorum_gateway::{ConnectionSlots, FileBudget, GatewayNode, PortSettings};
@@ -33,7 +33,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Use [`shutdown`](Node::shutdown) to stop it. If it is dropped instead, open calls are aborted, and the
 /// node stops in the background. Acknowledged writes are not lost in either case.
 pub struct Node {
-    core: Arc<NodeCore>,
+    core: Arc<NodeLifecycle>,
     gateway: Arc<dyn GatewayNode>,
     addr: SocketAddr,
     etcd_addr: Option<SocketAddr>,
@@ -185,7 +185,11 @@ impl Drop for Node {
 }
 
 /// Opens the data directory of a node with the advertised address `grpc_addr`, and starts the node.
-pub(crate) async fn open(config: NodeConfig, grpc_addr: String, files: FileBudget) -> Result<Arc<NodeCore>> {
+pub(crate) async fn open(
+    config: NodeConfig,
+    grpc_addr: String,
+    files: FileBudget,
+) -> Result<Arc<NodeLifecycle>> {
     check_memory_mib(config.memory_mib)?;
     kvorum_node::disk_space::make_room_for_start(&config.data_dir);
     let identity = identity::open(&config.data_dir)?;
@@ -201,7 +205,7 @@ pub(crate) async fn open(config: NodeConfig, grpc_addr: String, files: FileBudge
     let member = identity.membership.map(|membership| NodeRecord { id: membership.node_id, ..own.clone() });
     let start = async {
         let store = store::open(&config, files.store_files).await?;
-        let core = NodeCore::new(config.clone(), FEATURES, security.clone(), store, identity, own);
+        let core = NodeLifecycle::new(config.clone(), FEATURES, security.clone(), store, identity, own);
         core.start().await.map(|()| core)
     };
     match (start.await, member) {
@@ -213,7 +217,7 @@ pub(crate) async fn open(config: NodeConfig, grpc_addr: String, files: FileBudge
 }
 
 /// Returns the settings that the gRPC ports share. Their connections count towards one limit.
-fn port_settings(core: &NodeCore, files: FileBudget) -> PortSettings {
+fn port_settings(core: &NodeLifecycle, files: FileBudget) -> PortSettings {
     let max_connections = files.connections.min(MemoryPlan::new(core.config().memory_mib).max_connections());
     let slots = ConnectionSlots::new(max_connections, Some(core.memory().clone()));
     PortSettings::new(core.security().acceptor.clone(), slots)

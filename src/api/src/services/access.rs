@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kvorum_cluster::lifecycle::NodeCore;
+use kvorum_cluster::lifecycle::NodeLifecycle;
 use kvorum_core::access::{AccessChange, Grant, UserRecord};
 use kvorum_gateway::{CallRoute, Caller, GrpcMethod, GrpcService, MAX_LOGIN_BYTES, Principal, no_grants};
 use kvorum_node::access::{self, Passwords};
@@ -35,7 +35,7 @@ pub fn methods() -> Vec<GrpcMethod> {
 
 /// Manages users and roles for all ports.
 pub struct AccessService {
-    core: Arc<NodeCore>,
+    core: Arc<NodeLifecycle>,
     passwords: Passwords,
 }
 
@@ -45,7 +45,7 @@ fn charged<R: prost::Message>(reply: R) -> Result<R> {
 }
 
 impl AccessService {
-    pub fn new(core: Arc<NodeCore>) -> Self {
+    pub fn new(core: Arc<NodeLifecycle>) -> Self {
         Self { core, passwords: Passwords::default() }
     }
 

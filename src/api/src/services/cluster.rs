@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
-use kvorum_cluster::lifecycle::NodeCore;
+use kvorum_cluster::lifecycle::NodeLifecycle;
 use kvorum_cluster::placement;
 use kvorum_core::shard::{self, PageRequest, ResolvedTxns, TxnCounts};
 use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, ServiceCall};
@@ -21,9 +21,9 @@ use kvorum_types::{Direction, Error, KeyRange, Result, ShardId, Timestamp, limit
 static CHECKSUMS: Semaphore = Semaphore::const_new(1);
 static REPLICA_SCANS: Semaphore = Semaphore::const_new(4);
 
-type ClusterCall = ServiceCall<Arc<NodeCore>>;
+type ClusterCall = ServiceCall<Arc<NodeLifecycle>>;
 
-pub fn methods(core: Arc<NodeCore>) -> Vec<GrpcMethod> {
+pub fn methods(core: Arc<NodeLifecycle>) -> Vec<GrpcMethod> {
     GrpcService::new("kvorum.v1.Cluster", CallRoute::ROUTING, core)
         .unary("GetMap", |call, _: v1::GetMapRequest| async move {
             let member = call.state.member()?;
@@ -130,7 +130,7 @@ async fn replica_scan(
     Ok(ReceiverStream::new(stream))
 }
 
-fn groups(core: &NodeCore, wanted: Option<ShardId>) -> Result<Vec<Arc<Group>>> {
+fn groups(core: &NodeLifecycle, wanted: Option<ShardId>) -> Result<Vec<Arc<Group>>> {
     let member = core.member()?;
     match wanted {
         None => Ok(member.host().groups()),

@@ -12,7 +12,7 @@ use prost::Message;
 
 use super::session;
 use kvorum_client::ScanOptions;
-use kvorum_cluster::lifecycle::NodeCore;
+use kvorum_cluster::lifecycle::NodeLifecycle;
 use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, ServiceCall, count_fitting};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request as Call;
@@ -23,7 +23,7 @@ const MAX_MESSAGE_ROWS: usize = 1000;
 /// A message is sent as soon as its rows reach this size.
 const MAX_MESSAGE_BYTES: usize = 256 * 1024;
 
-type KvCall = ServiceCall<Arc<NodeCore>>;
+type KvCall = ServiceCall<Arc<NodeLifecycle>>;
 
 /// Returns a handler that forwards its request. A reply of another kind is a bug in the node that sent it.
 macro_rules! forward {
@@ -39,7 +39,7 @@ macro_rules! forward {
     };
 }
 
-pub fn methods(core: Arc<NodeCore>) -> Vec<GrpcMethod> {
+pub fn methods(core: Arc<NodeLifecycle>) -> Vec<GrpcMethod> {
     GrpcService::new("kvorum.v1.Kv", CallRoute::DATA, core)
         .unary("Put", forward!(Put))
         .unary("Get", forward!(Get))

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
-use kvorum_cluster::lifecycle::NodeCore;
+use kvorum_cluster::lifecycle::NodeLifecycle;
 use kvorum_cluster::membership::{addresses, bootstrap};
 use kvorum_cluster::placement;
 use kvorum_gateway::Caller;
@@ -19,7 +19,7 @@ use kvorum_rpc::internal::v1::{
 };
 use kvorum_types::Error;
 
-pub struct PeerService(pub Arc<NodeCore>);
+pub struct PeerService(pub Arc<NodeLifecycle>);
 
 #[tonic::async_trait]
 impl Node for PeerService {

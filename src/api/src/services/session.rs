@@ -19,7 +19,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
-use kvorum_cluster::lifecycle::NodeCore;
+use kvorum_cluster::lifecycle::NodeLifecycle;
 use kvorum_gateway::{
     Caller, KVORUM_DIALECT, MessageReader, STREAM_WINDOW_BYTES, decode_request, encode_frame,
 };
@@ -50,7 +50,7 @@ const MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_INLINE_DECODED_BYTES: usize = 2 * 1024 * 1024;
 
 struct ServedSession {
-    core: Arc<NodeCore>,
+    core: Arc<NodeLifecycle>,
     caller: Caller,
     call: CallMemory,
     account: MemoryAccount,
@@ -84,7 +84,7 @@ struct PendingReply {
 /// connection breaks, or the node stops. If a message can't be read, the session first sends the replies to all earlier
 /// requests, and then ends with the error as its status.
 pub fn serve(
-    core: Arc<NodeCore>,
+    core: Arc<NodeLifecycle>,
     caller: Caller,
     requests: MessageReader,
 ) -> impl Stream<Item = Result<Bytes, Status>> + Send + 'static {

@@ -15,13 +15,13 @@ use super::compaction::Compactor;
 use kvorum_core::disk_space::{DiskLevel, DiskUsage};
 use kvorum_node::member::Member;
 use kvorum_raft::Group;
-use kvorum_replica::peer_call::{CallId, PeerCall};
+use kvorum_replica::peer_call::{CallKind, PeerCall};
 use kvorum_storage::journal;
 use kvorum_storage::mvcc::{self, OldVersions};
 use kvorum_types::{Error, KeyRange, Operation, RequestId, Result, ShardId, Timestamp};
 
 /// Asks the leader of a shard to discard its history.
-pub const CALL: PeerCall<(ShardId, Timestamp), u64> = PeerCall::new(CallId::DiscardVersions);
+pub const CALL: PeerCall<(ShardId, Timestamp), u64> = PeerCall::new(CallKind::DiscardVersions);
 const PAUSE: Duration = Duration::from_millis(500);
 /// Transactions and consumers have this long to finish with old versions.
 const GRACE: Duration = Duration::from_secs(5);

@@ -12,48 +12,49 @@ use kvorum_core::shard::RowsChecksum;
 use kvorum_node::candidates::{Candidates, TimeLimit};
 use kvorum_node::member::Member;
 use kvorum_raft::Vote;
-use kvorum_replica::peer_call::{CallId, PeerCall, Protobuf};
+use kvorum_replica::peer_call::{CallKind, PeerCall, Protobuf};
 use kvorum_rpc::v1;
 use kvorum_types::{
     ClusterVersion, KeyRange, NodeId, NodeRecord, Result, ShardDescriptor, ShardId, Timestamp,
 };
 
 /// Requests a [`NodeReport`]. Every node can answer.
-pub const REPORT: PeerCall<ReportRequest, NodeReport> = PeerCall::new(CallId::Report);
+pub const REPORT: PeerCall<ReportRequest, NodeReport> = PeerCall::new(CallKind::Report);
 /// Creates an empty replica on the node that receives the call.
-pub const CREATE_REPLICA: PeerCall<(ShardId, KeyRange), ()> = PeerCall::new(CallId::CreateReplica);
+pub const CREATE_REPLICA: PeerCall<(ShardId, KeyRange), ()> = PeerCall::new(CallKind::CreateReplica);
 /// Sends a [`PlacementOrder`] to the leader of a shard.
-pub const ORDER: PeerCall<PlacementOrder, ()> = PeerCall::new(CallId::Order);
+pub const ORDER: PeerCall<PlacementOrder, ()> = PeerCall::new(CallKind::Order);
 /// Asks the leader of a shard whether a node was removed from the shard's group.
-pub const REMOVAL_VOTE: PeerCall<(ShardId, NodeId), Option<Vote>> = PeerCall::new(CallId::RemovalVote);
+pub const REMOVAL_VOTE: PeerCall<(ShardId, NodeId), Option<Vote>> = PeerCall::new(CallKind::RemovalVote);
 /// Tells a node that its replica of a shard was probably removed from the group.
-pub const REMOVED: PeerCall<ShardId, ()> = PeerCall::new(CallId::Removed);
+pub const REMOVED: PeerCall<ShardId, ()> = PeerCall::new(CallKind::Removed);
 /// Returns the state of the placement. Only the leader of the system shard can answer.
-pub const GET_PLACEMENT: PeerCall<(), Protobuf<v1::GetPlacementReply>> = PeerCall::new(CallId::GetPlacement);
+pub const GET_PLACEMENT: PeerCall<(), Protobuf<v1::GetPlacementReply>> =
+    PeerCall::new(CallKind::GetPlacement);
 /// Changes the state of a node or the settings of the placement driver, moves a replica, or splits or merges
 /// shards. Only the leader of the system shard can answer.
 pub const CHANGE_PLACEMENT: PeerCall<
     Protobuf<v1::ChangePlacementRequest>,
     Protobuf<v1::ChangePlacementReply>,
-> = PeerCall::new(CallId::ChangePlacement);
+> = PeerCall::new(CallKind::ChangePlacement);
 /// Asks a node to confirm that its replica of a shard is frozen.
-pub const CONFIRM_FREEZE: PeerCall<(ShardId, Timestamp), ()> = PeerCall::new(CallId::ConfirmFreeze);
+pub const CONFIRM_FREEZE: PeerCall<(ShardId, Timestamp), ()> = PeerCall::new(CallKind::ConfirmFreeze);
 /// Sends the state of a frozen shard to the leader of its left neighbour, which absorbs the shard.
-pub const ABSORB: PeerCall<(ShardId, Bytes), Option<String>> = PeerCall::new(CallId::Absorb);
+pub const ABSORB: PeerCall<(ShardId, Bytes), Option<String>> = PeerCall::new(CallKind::Absorb);
 /// Asks whether a shard was absorbed by another one.
-pub const FIND_MERGE: PeerCall<MergeQuestion, MergeOutcome> = PeerCall::new(CallId::FindMerge);
+pub const FIND_MERGE: PeerCall<MergeQuestion, MergeOutcome> = PeerCall::new(CallKind::FindMerge);
 /// Asks a node for a checksum of its replica of a shard.
-pub const CHECKSUM: PeerCall<ComparedRecords, RowsChecksum> = PeerCall::new(CallId::Checksum);
+pub const CHECKSUM: PeerCall<ComparedRecords, RowsChecksum> = PeerCall::new(CallKind::Checksum);
 /// Tells a node that its replica of a shard differs from the other replicas.
-pub const DIVERGED: PeerCall<ShardId, ()> = PeerCall::new(CallId::Diverged);
+pub const DIVERGED: PeerCall<ShardId, ()> = PeerCall::new(CallKind::Diverged);
 /// Tells a node to store a new cluster version.
-pub const STORE_VERSION: PeerCall<ClusterVersion, ()> = PeerCall::new(CallId::StoreVersion);
+pub const STORE_VERSION: PeerCall<ClusterVersion, ()> = PeerCall::new(CallKind::StoreVersion);
 /// Like [`GET_PLACEMENT`], but returns the driver's last survey instead of making a new one. The request is the time
 /// of the survey that the caller already has.
 pub const LAST_SURVEY: PeerCall<u64, Option<(u64, Protobuf<v1::GetPlacementReply>)>> =
-    PeerCall::new(CallId::LastSurvey);
+    PeerCall::new(CallKind::LastSurvey);
 /// Marks a damaged node as lost. Only the leader of the system shard can answer.
-pub const RETIRE: PeerCall<NodeRecord, ()> = PeerCall::new(CallId::Retire);
+pub const RETIRE: PeerCall<NodeRecord, ()> = PeerCall::new(CallKind::Retire);
 
 const REMOVAL_VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 

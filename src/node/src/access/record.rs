@@ -10,14 +10,14 @@ use crate::internal_rows::InternalRows;
 use crate::member::Member;
 use kvorum_core::access::{AccessChange, AccessRules, GrantScope};
 use kvorum_pacing::Backoff;
-use kvorum_replica::peer_call::{CallId, PeerCall};
+use kvorum_replica::peer_call::{CallKind, PeerCall};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{ClusterVersion, Error, ErrorKind, ReadAt, Result, Timestamp};
 
 /// Returns the version and the record, unless the version is the one in the request.
-pub const GET_RULES: PeerCall<Timestamp, Option<(Timestamp, Bytes)>> = PeerCall::new(CallId::GetRules);
+pub const GET_RULES: PeerCall<Timestamp, Option<(Timestamp, Bytes)>> = PeerCall::new(CallKind::GetRules);
 /// Changes the record. The request has an id for retries, and the name of the user or role.
-pub const CHANGE_RULES: PeerCall<(u128, String, AccessChange), ()> = PeerCall::new(CallId::ChangeRules);
+pub const CHANGE_RULES: PeerCall<(u128, String, AccessChange), ()> = PeerCall::new(CallKind::ChangeRules);
 
 const RECORD: &str = "the record of users and roles";
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);

@@ -28,14 +28,14 @@ use crate::member::Member;
 use crate::stall_detector::StallReports;
 use kvorum_raft::{AlignedTimer, Leadership, task};
 use kvorum_replica::closed_timestamps::ClosedTimestampUpdate;
-use kvorum_replica::peer_call::{CallId, PeerCall};
+use kvorum_replica::peer_call::{CallKind, PeerCall};
 use kvorum_replica::read_index::ReadRequirement;
 use kvorum_replica::replica::Replica;
 use kvorum_types::{Error, NodeId, Result, ShardId, Timestamp};
 
 /// Requests closed-timestamp updates from a leader.
 pub const CALL: PeerCall<ClosedTimestampRequest, ClosedTimestampReply> =
-    PeerCall::new(CallId::ClosedTimestamps);
+    PeerCall::new(CallKind::ClosedTimestamps);
 
 /// The interval of requests for closed timestamps. Bounded-staleness reads usually return data of about this
 /// age.

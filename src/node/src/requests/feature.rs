@@ -28,7 +28,7 @@ use kvorum_core::txn::TxnCommit;
 use kvorum_gateway::GrpcMethod;
 use kvorum_memory::MemoryLimit;
 use kvorum_replica::peer_call::CallHandlers;
-use kvorum_rpc::convert::{SagaPart, printable};
+use kvorum_rpc::convert::{FeatureOperations, printable};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
@@ -120,7 +120,7 @@ pub fn unknown_request(feature: &str) -> Error {
 pub struct CommitDraft {
     pub commit: TxnCommit,
     /// The operations that no feature has taken yet.
-    pub operations: SagaPart,
+    pub operations: FeatureOperations,
     /// Whether the added rows may exceed the limits for the transactions of users.
     pub has_internal_limits: bool,
 }

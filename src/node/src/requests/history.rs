@@ -19,14 +19,14 @@ use crate::member::Member;
 use crate::oracle_client::OracleClient;
 use kvorum_core::shard::check_in_history;
 use kvorum_pacing::Backoff;
-use kvorum_replica::peer_call::{CallId, PeerCall};
+use kvorum_replica::peer_call::{CallKind, PeerCall};
 use kvorum_rpc::convert::{self, ValidatedRequest};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::{v1, validate};
 use kvorum_types::{Error, Operation, Outcome, ReadAt, RequestId, Result, ShardId, Timestamp};
 
 /// The call for [`advance_past`].
-pub const CALL: PeerCall<Timestamp, Timestamp> = PeerCall::new(CallId::AdvanceTime);
+pub const CALL: PeerCall<Timestamp, Timestamp> = PeerCall::new(CallKind::AdvanceTime);
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
 use kvorum_replica::local_replicas::LocalReplicas;
-use kvorum_replica::peer_call::{CallId, PeerCall};
+use kvorum_replica::peer_call::{CallKind, PeerCall};
 use kvorum_rpc::trace::{self, TRACE_TARGET};
 use kvorum_types::{
     Error, ErrorKind, Moved, Outcome, Result, Timestamp, TxnCommand, TxnId, TxnStatus, limits,
@@ -20,10 +20,10 @@ use kvorum_types::{
 type TracedMessage = (Option<String>, TxnMessage);
 
 /// Sends a request that never waits for a lock.
-pub const CALL: PeerCall<TracedMessage, ReplyEnvelope> = PeerCall::new(CallId::Txn);
+pub const CALL: PeerCall<TracedMessage, ReplyEnvelope> = PeerCall::new(CallKind::Txn);
 /// Sends a command that may wait for a lock. These calls have their own limit, so they can't block the calls that
 /// release locks.
-pub const WAITING_CALL: PeerCall<TracedMessage, ReplyEnvelope> = PeerCall::new(CallId::WaitingTxn);
+pub const WAITING_CALL: PeerCall<TracedMessage, ReplyEnvelope> = PeerCall::new(CallKind::WaitingTxn);
 
 /// A request to a shard's leader.
 #[derive(Clone, Serialize, Deserialize, Debug)]

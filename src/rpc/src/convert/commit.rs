@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::ValidatedRequest;
 use super::error::{printable_internal, refusal_to_error};
-use super::request::{SagaPart, to_user_key};
+use super::request::{FeatureOperations, to_user_key};
 use crate::{v1, validate};
 use kvorum_types::codec::keyspace::{strip_user, user_key, user_range};
 use kvorum_types::{
@@ -24,7 +24,7 @@ pub(super) fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRe
     writes.sort_unstable_by(|a, b| a.key().cmp(b.key()));
     let ranges = commit.read_ranges.into_iter().map(|range| KeyRange::new(range.start, range.end));
     let ranges = KeyRange::merge(ranges.map(|range| user_range(&range)).collect());
-    let sagas = SagaPart {
+    let sagas = FeatureOperations {
         starts: commit.saga_starts,
         step: commit.saga_step,
         workflows: commit.workflow_operations,

@@ -29,9 +29,9 @@ pub use reply::{
     record_to_proto, row_from_proto, row_to_proto, write_reply,
 };
 pub use request::{
-    SagaPart, ScanQuery, ValidatedRequest, WriteKind, batch_from_proto, expect_from_proto, expect_to_proto,
-    header_of, operation_to_proto, raw_header, raw_header_mut, request_id_to_proto, scan_from_proto,
-    validate_request,
+    FeatureOperations, ScanQuery, ValidatedRequest, WriteKind, batch_from_proto, expect_from_proto,
+    expect_to_proto, header_of, operation_to_proto, raw_header, raw_header_mut, request_id_to_proto,
+    scan_from_proto, validate_request,
 };
 pub use saga::{failure_from_proto, failure_to_proto};
 

@@ -50,7 +50,7 @@ pub enum ValidatedRequest {
         /// The reads and writes, sorted and without duplicates, and the merged ranges. If there are no
         /// writes, `sagas` is not empty.
         part: TxnPart,
-        sagas: SagaPart,
+        sagas: FeatureOperations,
     },
     ScanPage(ScanQuery),
     ChangesPage(ChangesQuery),
@@ -63,14 +63,14 @@ pub enum ValidatedRequest {
 
 /// The effects of a transaction on sagas and workflows.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct SagaPart {
+pub struct FeatureOperations {
     pub starts: Vec<v1::SagaStart>,
     /// The saga step that the transaction completes.
     pub step: Option<v1::SagaStepDone>,
     pub workflows: Vec<v1::WorkflowOperation>,
 }
 
-impl SagaPart {
+impl FeatureOperations {
     pub fn is_empty(&self) -> bool {
         self.starts.is_empty() && self.step.is_none() && self.workflows.is_empty()
     }

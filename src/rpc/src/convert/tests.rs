@@ -147,7 +147,7 @@ proptest! {
         commit.read_ranges.reverse();
         commit.writes.reverse();
         let back = validate_request(Request::Commit(commit)).expect("valid");
-        let sagas = SagaPart::default();
+        let sagas = FeatureOperations::default();
         prop_assert_eq!(back, ValidatedRequest::Commit { id_unique: unique, start_ts: start, part, sagas });
     }
 

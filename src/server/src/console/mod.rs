@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvorum_cluster::lifecycle::NodeCore;
+use kvorum_cluster::lifecycle::NodeLifecycle;
 use kvorum_cluster::placement;
 use kvorum_console::{ConsoleNode, NodeSample, SampleRequest};
 use kvorum_gateway::GatewayNode;
@@ -20,7 +20,7 @@ pub use samples::ConsoleFeature;
 const SAMPLE_TIMEOUT: Duration = Duration::from_millis(1200);
 
 pub struct ConsoleHost {
-    pub core: Arc<NodeCore>,
+    pub core: Arc<NodeLifecycle>,
     pub gateway: Arc<dyn GatewayNode>,
     #[cfg(feature = "temporal")]
     pub temporal: Arc<TemporalApi>,

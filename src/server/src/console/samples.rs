@@ -7,11 +7,11 @@ use kvorum_console::{NodeSample, ProblemSample, ReplicaSample, SampleRequest};
 use kvorum_node::measurements::now_unix_ms;
 use kvorum_node::{Feature, FeatureContext};
 use kvorum_raft::{Group, Role};
-use kvorum_replica::peer_call::{CallHandlers, CallId, PeerCall};
+use kvorum_replica::peer_call::{CallHandlers, CallKind, PeerCall};
 use kvorum_types::Result;
 
 /// Every node can answer.
-pub const CALL: PeerCall<SampleRequest, NodeSample> = PeerCall::new(CallId::Sample);
+pub const CALL: PeerCall<SampleRequest, NodeSample> = PeerCall::new(CallKind::Sample);
 
 pub struct ConsoleFeature(Arc<FeatureContext>);
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use tokio::net::TcpListener;
 
-use kvorum_cluster::lifecycle::NodeCore;
+use kvorum_cluster::lifecycle::NodeLifecycle;
 use kvorum_etcd::{EtcdNode, EtcdPort, EtcdRecord};
 use kvorum_gateway::{GatewayNode, PortSettings};
 use kvorum_pacing::Backoff;
@@ -23,7 +23,7 @@ const MAX_WINDOW_BYTES: u32 = 256 * 1024;
 
 /// Serves the etcd API until the node stops.
 pub fn serve(
-    core: &Arc<NodeCore>,
+    core: &Arc<NodeLifecycle>,
     gateway: &Arc<dyn GatewayNode>,
     (listener, addr): (TcpListener, SocketAddr),
     settings: &PortSettings,
@@ -42,7 +42,7 @@ pub fn serve(
 }
 
 /// Publishes the URL for `MemberList`. If the node listens on all addresses, the URL has the host of `--advertise`.
-async fn advertise(core: Arc<NodeCore>, addr: SocketAddr) {
+async fn advertise(core: Arc<NodeLifecycle>, addr: SocketAddr) {
     let scheme = if core.security().uses_tls() { "https" } else { "http" };
     let url = match core.record().grpc_addr.rsplit_once(':') {
         Some((host, _)) if addr.ip().is_unspecified() => format!("{scheme}://{host}:{}", addr.port()),
@@ -61,7 +61,7 @@ async fn advertise(core: Arc<NodeCore>, addr: SocketAddr) {
 }
 
 struct EtcdHost {
-    core: Arc<NodeCore>,
+    core: Arc<NodeLifecycle>,
 }
 
 #[tonic::async_trait]

@@ -12,12 +12,12 @@ use kvorum_etcd::EtcdRecord;
 use kvorum_node::member::Member;
 use kvorum_node::{Feature, FeatureContext};
 use kvorum_pacing::Backoff;
-use kvorum_replica::peer_call::{CallHandlers, CallId, PeerCall};
+use kvorum_replica::peer_call::{CallHandlers, CallKind, PeerCall};
 use kvorum_types::codec::keyspace;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
 /// Returns the record before the call, and a new timestamp.
-pub const CALL: PeerCall<EtcdRecordCall, (EtcdRecord, Timestamp)> = PeerCall::new(CallId::EtcdRecord);
+pub const CALL: PeerCall<EtcdRecordCall, (EtcdRecord, Timestamp)> = PeerCall::new(CallKind::EtcdRecord);
 
 const RECORD: &str = "the state of the etcd API";
 const TIMEOUT: Duration = Duration::from_secs(8);
