@@ -55,9 +55,21 @@ fn kvorum() -> Result<(), Box<dyn std::error::Error>> {
         ["LoginRequest", "LoginReply", "CreateUser", "ChangeAccessRequest"]
             .map(|name| format!(".kvorum.v1.{name}")),
     );
-    let only_in_servers = r#"#[cfg(feature = "server")]"#;
-    tonic_prost_build::configure()
-        .server_mod_attribute(".", only_in_servers)
-        .compile_fds_with_config(descriptors, config)?;
+    config.service_generator(Box::new(ServiceStubs)).compile_fds(descriptors)?;
     Ok(())
+}
+
+/// Generates the client of every service, but only the servers that are used. A node serves its public API with
+/// `kvorum-gateway`. The tests of the client library implement `Kv` and `Cluster`.
+struct ServiceStubs;
+
+impl prost_build::ServiceGenerator for ServiceStubs {
+    fn generate(&mut self, service: prost_build::Service, code: &mut String) {
+        let mut generator = tonic_prost_build::configure()
+            .build_server(matches!(&*service.name, "Node" | "Kv" | "Cluster"))
+            .server_mod_attribute(".", r#"#[cfg(feature = "server")]"#)
+            .service_generator();
+        generator.generate(service, code);
+        generator.finalize(code);
+    }
 }
