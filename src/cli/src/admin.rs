@@ -6,6 +6,7 @@ use futures::future::join_all;
 
 use crate::context::CliContext;
 use kvorum_client::{AuthenticatedChannel, ChosenCluster, choose_cluster};
+use kvorum_rpc::convert;
 use kvorum_rpc::v1::cluster_client::ClusterClient;
 use kvorum_rpc::v1::{GetMapReply, GetMapRequest, GetStatusReply, GetStatusRequest, Node};
 use kvorum_types::Result;
@@ -126,4 +127,9 @@ pub async fn checked_status(context: &CliContext, map: &GetMapReply, node: &Node
         return Ok(status);
     }
     Err(Error::unavailable(format!("another node runs at {} instead of node {}", node.grpc_addr, node.id)))
+}
+
+/// Returns the message of a reply. Unlike [`read_reply`], it keeps the kind `Undetermined`, as writes must.
+pub fn message<T>(reply: Result<tonic::Response<T>, tonic::Status>) -> Result<T> {
+    reply.map(tonic::Response::into_inner).map_err(|status| convert::error_from_status(&status))
 }

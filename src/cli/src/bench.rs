@@ -17,13 +17,13 @@ use tokio::time::Instant;
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::output::{self, OutputFormat, print_line};
-use crate::reads::ReadArgs;
+use crate::output::{self, cells};
+use crate::reads::{self, ReadArgs};
 use kvorum_client::{CasResult, Client, ScanOptions};
 use kvorum_types::Error;
 use kvorum_types::Result;
 use kvorum_types::limits::MAX_VALUE_BYTES;
-use kvorum_types::{Expect, NodeId, ReadAt, ReadInfo};
+use kvorum_types::{Expect, ReadAt, ReadInfo};
 
 /// The largest latency that the histogram can record, in microseconds. The smallest is 1 us. The histogram
 /// keeps three significant digits of each latency.
@@ -97,11 +97,7 @@ pub struct Args {
 /// The configuration and error count that the clients share.
 struct BenchRun {
     client: Client,
-    load: BenchLoad,
-    keys: u64,
-    rows: u64,
-    prefix: String,
-    value_bytes: usize,
+    args: Args,
     at: ReadAt,
     errors: AtomicU64,
 }
@@ -110,12 +106,14 @@ struct BenchRun {
 struct BenchStats {
     latencies: Histogram<u64>,
     /// The number of reads that each node served.
-    served_by: BTreeMap<NodeId, u64>,
+    served_by: BTreeMap<u64, u64>,
 }
 
 impl BenchStats {
     fn new() -> Result<Self> {
-        Ok(Self { latencies: histogram()?, served_by: BTreeMap::new() })
+        let latencies = Histogram::new_with_bounds(1, MAX_LATENCY_US, 3)
+            .map_err(|error| Error::invalid(format!("can't create a histogram: {error}")))?;
+        Ok(Self { latencies, served_by: BTreeMap::new() })
     }
 
     fn add(&mut self, other: Self) -> Result<()> {
@@ -130,20 +128,13 @@ impl BenchStats {
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    let run = Arc::new(BenchRun {
-        client: args.reads.client(context).await?,
-        load: args.load,
-        keys: args.keys,
-        rows: args.rows,
-        prefix: args.prefix.clone(),
-        value_bytes: args.value_bytes as usize,
-        at: args.reads.read_at(None)?,
-        errors: AtomicU64::new(0),
-    });
+    let (client, at) = (args.reads.client(context).await?, args.reads.read_at(None)?);
+    let run = Arc::new(BenchRun { client, args, at, errors: AtomicU64::new(0) });
+    let args = &run.args;
     if matches!(args.load, BenchLoad::Get | BenchLoad::Scan | BenchLoad::Mixed) && !args.no_load {
         run.write_all_keys().await?;
     }
-    let (stats, elapsed) = measure(&run, &args).await?;
+    let (stats, elapsed) = measure(&run, args).await?;
     report(context, &stats, elapsed, run.errors.load(Ordering::Relaxed))?;
     Ok(Exit::Success)
 }
@@ -167,24 +158,19 @@ async fn measure(run: &Arc<BenchRun>, args: &Args) -> Result<(BenchStats, Durati
     Ok((total, started.elapsed()))
 }
 
-fn histogram() -> Result<Histogram<u64>> {
-    Histogram::new_with_bounds(1, MAX_LATENCY_US, 3)
-        .map_err(|error| Error::invalid(format!("can't create a histogram: {error}")))
-}
-
 impl BenchRun {
     fn key(&self, number: u64) -> String {
-        format!("{}{number:012}", self.prefix)
+        format!("{}{number:012}", self.args.prefix)
     }
 
     fn value(&self, random: &mut SmallRng) -> Bytes {
-        let mut value = vec![0; self.value_bytes];
+        let mut value = vec![0; self.args.value_bytes as usize];
         random.fill_bytes(&mut value);
         value.into()
     }
 
     async fn write_all_keys(&self) -> Result<()> {
-        let puts = (0..self.keys).map(|number| async move {
+        let puts = (0..self.args.keys).map(|number| async move {
             let value = self.value(&mut SmallRng::seed_from_u64(number));
             self.client.put(self.key(number), value).await.map(|_| ())
         });
@@ -204,7 +190,7 @@ impl BenchRun {
                     let us = u64::try_from(started.elapsed().as_micros()).unwrap_or(MAX_LATENCY_US);
                     stats.latencies.saturating_record(us);
                     if let Some(served) = served {
-                        *stats.served_by.entry(served.node).or_default() += 1;
+                        *stats.served_by.entry(served.node.0).or_default() += 1;
                     }
                 }
                 Err(error) => {
@@ -221,19 +207,17 @@ impl BenchRun {
     /// Runs one operation. Returns the [`ReadInfo`] of a read, and `None` for all other operations.
     /// `version` is the version number that this client has seen in its last compare-and-swap.
     async fn run_operation(&self, random: &mut SmallRng, version: &mut u64) -> Result<Option<ReadInfo>> {
-        let key = self.key(random.random_range(0..self.keys));
-        let is_put = match self.load {
-            BenchLoad::Put => true,
-            BenchLoad::Mixed => random.random(),
-            BenchLoad::Add | BenchLoad::Cas | BenchLoad::Get | BenchLoad::Scan | BenchLoad::Empty => false,
-        };
-        match self.load {
+        let key = self.key(random.random_range(0..self.args.keys));
+        match self.args.load {
             BenchLoad::Empty => self.client.empty(self.value(random)).await.map(|()| None),
             BenchLoad::Add => self.client.add(key, 1).await.map(|_| None),
             BenchLoad::Cas => self.swap(key, self.value(random), version).await.map(|()| None),
             BenchLoad::Scan => self.scan(key).await,
-            _ if is_put => self.client.put(key, self.value(random)).await.map(|_| None),
-            _ => Ok(self.client.read(key, self.at).await?.read_info),
+            BenchLoad::Mixed if random.random() => {
+                self.client.put(key, self.value(random)).await.map(|_| None)
+            }
+            BenchLoad::Put => self.client.put(key, self.value(random)).await.map(|_| None),
+            BenchLoad::Get | BenchLoad::Mixed => Ok(self.client.read(key, self.at).await?.read_info),
         }
     }
 
@@ -248,14 +232,8 @@ impl BenchRun {
     }
 
     async fn scan(&self, start: String) -> Result<Option<ReadInfo>> {
-        let options = ScanOptions { prefix: self.prefix.clone().into(), ..ScanOptions::from(start) };
-        let options = options.limit_rows(self.rows);
-        let mut rows = match self.at {
-            ReadAt::Latest | ReadAt::Snapshot(_) => self.client.scan(options),
-            ReadAt::Bounded { max_staleness_ms } => {
-                self.client.bounded(Duration::from_millis(max_staleness_ms)).scan(options)
-            }
-        };
+        let options = ScanOptions { prefix: self.args.prefix.clone().into(), ..ScanOptions::from(start) };
+        let mut rows = reads::scan(&self.client, options.limit_rows(self.args.rows), self.at);
         while let Some(row) = rows.next().await {
             row?;
         }
@@ -270,32 +248,15 @@ fn report(context: &CliContext, stats: &BenchStats, elapsed: Duration, errors: u
     let ops_per_s = ops as f64 / elapsed.as_secs_f64();
     let quantile = |share| latencies.value_at_quantile(share);
     let (p50, p95, p99) = (quantile(0.5), quantile(0.95), quantile(0.99));
-    print_line(match context.output {
-        OutputFormat::Json => json!({
-            "ops": ops, "ops_per_s": ops_per_s, "p50_us": p50, "p95_us": p95, "p99_us": p99, "errors": errors,
-            "served_by": served_by(stats),
-        })
-        .to_string(),
-        OutputFormat::Text => {
-            let mut table = output::table(&["OPS", "OPS/S", "P50 US", "P95 US", "P99 US", "ERRORS"]);
-            table.add_row([
-                ops.to_string(),
-                format!("{ops_per_s:.0}"),
-                p50.to_string(),
-                p95.to_string(),
-                p99.to_string(),
-                errors.to_string(),
-            ]);
-            let reads = stats.served_by.iter().map(|(node, reads)| format!("node {node}: {reads}"));
-            if stats.served_by.is_empty() {
-                table.to_string()
-            } else {
-                format!("{table}\nreads served by {}", reads.collect::<Vec<_>>().join(", "))
-            }
-        }
-    })
-}
-
-fn served_by(stats: &BenchStats) -> serde_json::Map<String, serde_json::Value> {
-    stats.served_by.iter().map(|(node, reads)| (node.to_string(), (*reads).into())).collect()
+    let mut table = output::table(&["OPS", "OPS/S", "P50 US", "P95 US", "P99 US", "ERRORS"]);
+    let mut text = table.add_row(cells![ops, format!("{ops_per_s:.0}"), p50, p95, p99, errors]).to_string();
+    if !stats.served_by.is_empty() {
+        let reads = stats.served_by.iter().map(|(node, reads)| format!("node {node}: {reads}"));
+        text += &format!("\nreads served by {}", output::join(reads, ", "));
+    }
+    let json = json!({
+        "ops": ops, "ops_per_s": ops_per_s, "p50_us": p50, "p95_us": p95, "p99_us": p99, "errors": errors,
+        "served_by": stats.served_by,
+    });
+    context.print(text, json)
 }

@@ -1,9 +1,13 @@
 //! The global flags, and clients configured by them.
 
+use std::fmt::Display;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use serde_json::{Value, json};
+
+use crate::exit::{CliError, Exit};
 use kvorum_client::{Client, ClientBuilder, Credentials, GrpcDialer, TlsFiles};
 use kvorum_types::ClusterId;
 use kvorum_types::Error;
@@ -11,7 +15,7 @@ use kvorum_types::Result;
 use kvorum_types::limits::{DEFAULT_DEADLINE_MS, MAX_DEADLINE_MS};
 
 use crate::logging::LogFormat;
-use crate::output::OutputFormat;
+use crate::output::{OutputFormat, print_line};
 
 /// The flags that every command accepts.
 #[derive(clap::Args, Debug)]
@@ -121,6 +125,26 @@ impl CliContext {
             user: args.user.clone(),
             dialer: OnceLock::new(),
         })
+    }
+
+    /// Prints `text` or `json`, depending on `--output`.
+    pub fn print(&self, text: impl Display, json: Value) -> Result<(), CliError> {
+        Ok(match self.output {
+            OutputFormat::Text => print_line(text),
+            OutputFormat::Json => print_line(json),
+        }?)
+    }
+
+    /// Prints the result of a successful command.
+    pub fn finish(&self, text: impl Display, json: Value) -> Result<Exit, CliError> {
+        self.print(text, json).map(|()| Exit::Success)
+    }
+
+    /// Prints the result of dropping something, such as `consumer mail`.
+    pub fn finish_drop(&self, what: &str, existed: bool) -> Result<Exit, CliError> {
+        let text = if existed { format!("dropped {what}") } else { format!("{what} does not exist") };
+        self.print(text, json!({ "existed": existed }))?;
+        Ok(if existed { Exit::Success } else { Exit::Negative })
     }
 
     pub async fn client(&self) -> Result<Client> {

@@ -3,9 +3,10 @@
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use crate::output::{self, OutputFormat};
+use crate::objects::ObjectExt;
+use crate::output::OutputFormat;
 use kvorum_types::Error;
 use kvorum_types::ErrorKind;
 
@@ -71,25 +72,15 @@ impl CliError {
     }
 }
 
-fn to_json(error: &Error) -> Map<String, Value> {
-    let mut object = Map::new();
-    object.insert("kind".to_owned(), error.kind.name().into());
-    object.insert("message".to_owned(), error.message.as_str().into());
-    if let Some(conflict) = &error.conflict {
-        let mut details = Map::new();
-        details.insert("reason".to_owned(), conflict.reason.name().into());
-        if let Some(key) = &conflict.key {
-            output::put_bytes(&mut details, "key", key, false);
-        }
-        if let Some(ts) = conflict.ts {
-            details.insert("ts".to_owned(), ts.0.into());
-        }
-        object.insert("conflict".to_owned(), details.into());
-    }
-    if let Some(oldest) = error.oldest {
-        object.insert("oldest_ts".to_owned(), oldest.0.into());
-    }
-    object
+fn to_json(error: &Error) -> Value {
+    let conflict = error.conflict.as_ref().map(|conflict| {
+        json!({ "reason": conflict.reason.name() })
+            .with_some_bytes("key", &conflict.key, false)
+            .with_some("ts", conflict.ts.map(|ts| ts.0))
+    });
+    json!({ "kind": error.kind.name(), "message": error.message })
+        .with_some("conflict", conflict)
+        .with_some("oldest_ts", error.oldest.map(|ts| ts.0))
 }
 
 /// Returns an `invalid` error for a file that the user named, such as "can't open FILE: REASON". `action` is
@@ -111,12 +102,9 @@ mod tests {
             ts: Some(Timestamp(7)),
             is_final: true,
         };
-        let error = Value::from(to_json(&Error::conflict("changed", conflict)));
+        let error = to_json(&Error::conflict("changed", conflict));
         assert_eq!(error["kind"], "conflict");
         assert_eq!(error["conflict"], json!({ "reason": "changed", "key": "k", "ts": 7 }));
-        assert_eq!(
-            Value::from(to_json(&Error::invalid("no"))),
-            json!({ "kind": "invalid", "message": "no" })
-        );
+        assert_eq!(to_json(&Error::invalid("no")), json!({ "kind": "invalid", "message": "no" }));
     }
 }

@@ -3,6 +3,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -22,42 +23,37 @@ pub fn key(argument: &OsStr, hex: bool) -> Result<Bytes> {
 
 /// Parses a prefix, or the start or end of a range. Unlike a key, it may be empty.
 pub fn bound(argument: &OsStr, hex: bool) -> Result<Bytes> {
-    let raw = argument.as_encoded_bytes();
-    if hex { decode_hex(raw, "key") } else { Ok(Bytes::copy_from_slice(raw)) }
+    literal(argument.as_bytes(), "key", hex)
+}
+
+pub fn optional_bound(argument: Option<&OsStr>, hex: bool) -> Result<Option<Bytes>> {
+    argument.map(|argument| bound(argument, hex)).transpose()
 }
 
 /// Parses a value: `-` reads it from standard input, `@FILE` reads it from a file, and `@@TEXT` is the text
 /// `@TEXT`. Any other argument is the value itself. If `hex` is set, the value is decoded from hexadecimal
 /// digits.
 pub fn value(argument: &OsStr, hex: bool) -> Result<Bytes, CliError> {
-    let raw = argument.as_encoded_bytes();
-    let content = if raw == b"-" {
-        Some(
-            read_limited(io::stdin().lock(), hex)
-                .map_err(|error| file_error(Path::new("standard input"), "read", &error))?,
-        )
-    } else if raw.starts_with(b"@") && !raw.starts_with(b"@@") {
-        // Don't convert the path to text, because a path on Unix can contain any bytes.
-        let path = OsString::from(std::os::unix::ffi::OsStrExt::from_bytes(&raw[1..]) as &OsStr);
-        let path = Path::new(&path);
-        let file = std::fs::File::open(path).map_err(|error| file_error(path, "open", &error))?;
-        Some(read_limited(file, hex).map_err(|error| file_error(path, "read", &error))?)
-    } else {
-        None
-    };
-    match content {
-        Some(bytes) if hex => Ok(decode_hex(bytes.trim_ascii(), "value")?),
-        Some(bytes) => Ok(bytes.into()),
-        None => {
-            let text = if raw.starts_with(b"@@") { &raw[1..] } else { raw };
-            Ok(if hex { decode_hex(text, "value")? } else { Bytes::copy_from_slice(text) })
+    let content = match argument.as_bytes() {
+        b"-" => read_limited(io::stdin().lock(), hex)
+            .map_err(|error| file_error(Path::new("standard input"), "read", &error))?,
+        [b'@', path @ ..] if !path.starts_with(b"@") => {
+            // Don't convert the path to text, because a path on Unix can contain any bytes.
+            let path = Path::new(OsStr::from_bytes(path));
+            let file = std::fs::File::open(path).map_err(|error| file_error(path, "open", &error))?;
+            read_limited(file, hex).map_err(|error| file_error(path, "read", &error))?
         }
-    }
+        [b'@', text @ ..] | text => return Ok(literal(text, "value", hex)?),
+    };
+    Ok(literal(if hex { content.trim_ascii() } else { &content }, "value", hex)?)
 }
 
-/// Decodes hexadecimal digits. Error messages use `what` as the name of the input.
-pub fn decode_hex(digits: &[u8], what: &str) -> Result<Bytes> {
-    hex::decode(digits).map(Bytes::from).map_err(|error| {
+/// Returns the bytes of a key or value, which `what` names in errors.
+pub fn literal(text: &[u8], what: &str, hex: bool) -> Result<Bytes> {
+    if !hex {
+        return Ok(Bytes::copy_from_slice(text));
+    }
+    hex::decode(text).map(Bytes::from).map_err(|error| {
         Error::invalid(format!(
             "the {what} is not hexadecimal ({error}): with --hex give pairs of the digits 0-9 and a-f"
         ))
@@ -71,6 +67,11 @@ fn read_limited(source: impl Read, hex: bool) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     source.take(limit as u64).read_to_end(&mut bytes)?;
     Ok(bytes)
+}
+
+pub fn pair(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.split_once('=').ok_or("give NAME=VALUE")?;
+    Ok((name.to_owned(), value.to_owned()))
 }
 
 #[cfg(test)]

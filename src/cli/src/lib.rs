@@ -16,6 +16,7 @@ mod import;
 mod index;
 mod input;
 mod logging;
+mod objects;
 mod output;
 mod progress;
 mod reads;
@@ -165,7 +166,7 @@ pub fn main() -> ExitCode {
     let done = runtime.block_on(async {
         let traces =
             cli.global.otlp_endpoint.as_deref().map(|url| TraceExporter::start(url, serves)).transpose()?;
-        logging::init(&cli.global, traces.as_ref());
+        logging::init(cli.global.log_format, traces.as_ref());
         // A node has a trace for each request. Other commands have one trace.
         let span = if serves {
             Span::none()

@@ -1,12 +1,12 @@
 //! The output of commands, as text or as JSON.
 
-use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
+use std::fmt::Display;
+use std::io::{self, BufWriter, Stdout, Write};
+use std::time::{Duration, UNIX_EPOCH};
 
 use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table, presets};
-use serde_json::{Map, Value};
 
-use crate::exit::CliError;
 use kvorum_types::Record;
 
 /// The format of the output.
@@ -23,15 +23,10 @@ pub fn stdout() -> BufWriter<Stdout> {
     BufWriter::with_capacity(64 * 1024, io::stdout())
 }
 
-pub fn print_line(text: impl std::fmt::Display) -> Result<(), CliError> {
+pub fn print_line(text: impl Display) -> io::Result<()> {
     let mut out = io::stdout().lock();
     writeln!(out, "{text}")?;
-    out.flush()?;
-    Ok(())
-}
-
-pub fn stdout_is_terminal() -> bool {
-    io::stdout().is_terminal()
+    out.flush()
 }
 
 /// Returns a table without borders, which `cut` and `awk` can process.
@@ -40,26 +35,6 @@ pub fn table(header: &[&str]) -> Table {
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(header.iter().copied());
     table
-}
-
-/// Adds bytes to a JSON object. Text is stored in the field `name`. If the bytes are not UTF-8, or if `hex`
-/// is set, they are stored in hexadecimal in the field `{name}_hex`.
-pub fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8], hex: bool) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) if !hex => object.insert(name.to_owned(), text.into()),
-        _ => object.insert(format!("{name}_hex"), hex::encode(bytes).into()),
-    };
-}
-
-/// Adds a record's value, commit timestamp, create timestamp, version and lease to a JSON object.
-pub fn put_record(object: &mut Map<String, Value>, record: &Record, hex: bool) {
-    put_bytes(object, "value", &record.value, hex);
-    object.insert("commit_ts".to_owned(), record.commit_ts.0.into());
-    object.insert("create_ts".to_owned(), record.create_ts.0.into());
-    object.insert("version".to_owned(), record.version.into());
-    if record.lease != 0 {
-        object.insert("lease".to_owned(), record.lease.into());
-    }
 }
 
 /// Formats bytes on one line. If `hex` is set, the result is hexadecimal. Otherwise, it is text in which
@@ -107,18 +82,53 @@ pub fn mebibytes(bytes: u64) -> String {
     format!("{} MiB", bytes.div_ceil(1024 * 1024))
 }
 
+/// Returns the columns FROM, TO and LEADER of a table of shards.
+pub fn shard_cells(start: &[u8], end: Option<&[u8]>, leader: u64) -> [String; 3] {
+    let leader = if leader == 0 { "none".to_owned() } else { leader.to_string() };
+    [shard_bound(start), end.map_or_else(|| "end".to_owned(), shard_bound), leader]
+}
+
+/// Formats a value that may be unknown.
+pub fn or_dash(value: Option<impl Display>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+pub fn join(items: impl IntoIterator<Item: Display>, separator: &str) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(separator)
+}
+
+pub fn time(unix_ms: u64) -> String {
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(unix_ms)).to_string()
+}
+
+pub fn duration(ms: u64) -> String {
+    humantime::format_duration(Duration::from_millis(ms)).to_string()
+}
+
+/// Formats a row as its key and, unless `keys_only` is set, a tab and its value.
+pub fn row_line(key: &[u8], record: &Record, keys_only: bool, hex: bool) -> String {
+    let key = line_bytes(key, hex);
+    if keys_only { key } else { format!("{key}\t{}", line_bytes(&record.value, hex)) }
+}
+
+/// Formats values of different types as a row of a table.
+macro_rules! cells {
+    ($($cell:expr),* $(,)?) => { [$(ToString::to_string(&$cell)),*] };
+}
+pub(crate) use cells;
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::objects::ObjectExt;
+    use serde_json::json;
 
     #[test]
     fn bytes_that_are_not_text_are_escaped_or_hexadecimal() {
         assert_eq!(line_bytes("straße\n\\".as_bytes(), false), "straße\\n\\\\");
         assert_eq!(line_bytes(b"a\xffb", false), "a\\xffb");
         assert_eq!(line_bytes(b"a\xff", true), "61ff");
-        let mut object = Map::new();
-        put_bytes(&mut object, "key", b"a", false);
-        put_bytes(&mut object, "value", b"\xff", false);
-        assert_eq!(Value::from(object).to_string(), r#"{"key":"a","value_hex":"ff"}"#);
+        let object = json!({}).with_bytes("key", b"a", false).with_bytes("value", b"\xff", false);
+        assert_eq!(object.to_string(), r#"{"key":"a","value_hex":"ff"}"#);
     }
 }

@@ -22,10 +22,8 @@ pub fn bar(total: Option<u64>, unit: Unit) -> ProgressBar {
         (Some(total), Unit::Shards) => (ProgressBar::new(total), "{bar:40} {pos} of {len} shards  {msg}"),
         (None, Unit::Shards) => (ProgressBar::new_spinner(), "{spinner} {pos} shards left  {msg}"),
     };
-    match ProgressStyle::with_template(template) {
-        Ok(style) => bar.with_style(style),
-        Err(_) => bar,
-    }
+    let style = ProgressStyle::with_template(template).unwrap_or_else(|_| bar.style());
+    bar.with_style(style).with_finish(ProgressFinish::AndClear)
 }
 
 /// Returns a spinner with a message, for work of unknown size. Hidden unless standard error is a terminal, and

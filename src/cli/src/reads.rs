@@ -6,7 +6,7 @@ use clap::ValueEnum;
 
 use crate::context::CliContext;
 use crate::exit::CliError;
-use kvorum_client::{Client, ReadPolicy};
+use kvorum_client::{Client, ReadPolicy, Scan, ScanOptions};
 use kvorum_types::Error;
 use kvorum_types::Result;
 use kvorum_types::{ReadAt, Timestamp, limits};
@@ -76,5 +76,15 @@ impl ReadArgs {
         }
         let builder = context.builder()?.read_policy(self.policy).zone(self.zone.clone());
         Ok(builder.connect().await?)
+    }
+}
+
+/// Starts a scan at the level `at`. The timestamp of a snapshot must be in `options`.
+pub fn scan(client: &Client, options: ScanOptions, at: ReadAt) -> Scan {
+    match at {
+        ReadAt::Latest | ReadAt::Snapshot(_) => client.scan(options),
+        ReadAt::Bounded { max_staleness_ms } => {
+            client.bounded(Duration::from_millis(max_staleness_ms)).scan(options)
+        }
     }
 }

@@ -4,14 +4,7 @@
 
 use std::io;
 
-use super::input::{LineReader, MAX_LINE_BYTES, RawLine, trim_line_break};
-
-#[derive(Debug)]
-pub struct BadRow {
-    /// The line on which the row starts.
-    pub line: u64,
-    pub reason: String,
-}
+use super::input::{BadLine, LineReader, MAX_LINE_BYTES, RawLine, trim_line_break};
 
 /// The line on which a row starts, and the row's fields.
 pub type CsvRow = (u64, Vec<String>);
@@ -20,7 +13,7 @@ pub type CsvRow = (u64, Vec<String>);
 ///
 /// If a row has invalid quotes and spans several lines, the next call continues with the second line of the
 /// row. Most likely, the first line lacks a closing quote, and the other lines are separate rows.
-pub fn read_row(input: &mut LineReader, delimiter: u8) -> io::Result<Option<Result<CsvRow, BadRow>>> {
+pub fn read_row(input: &mut LineReader, delimiter: u8) -> io::Result<Option<Result<CsvRow, BadLine>>> {
     let mut row = RowParser::default();
     let mut line = 0;
     let mut after_first_line = Vec::new();
@@ -53,13 +46,13 @@ pub fn read_row(input: &mut LineReader, delimiter: u8) -> io::Result<Option<Resu
         }
         if row.state != CsvState::Quoted {
             let row = row.finish().map(|fields| (line, fields));
-            return Ok(Some(row.map_err(|reason| BadRow { line, reason })));
+            return Ok(Some(row.map_err(|reason| BadLine { line, reason })));
         }
     };
     if !after_first_line.is_empty() {
         input.go_back(line, after_first_line);
     }
-    Ok(Some(Err(BadRow { line, reason })))
+    Ok(Some(Err(BadLine { line, reason })))
 }
 
 /// The state of the parser before the next byte.
@@ -150,7 +143,7 @@ mod tests {
 
     use super::*;
 
-    fn read(text: impl Into<Vec<u8>>, delimiter: u8) -> Vec<Result<CsvRow, BadRow>> {
+    fn read(text: impl Into<Vec<u8>>, delimiter: u8) -> Vec<Result<CsvRow, BadLine>> {
         let mut input = LineReader::new(Box::new(io::Cursor::new(text.into()))).expect("readable");
         std::iter::from_fn(|| read_row(&mut input, delimiter).expect("readable")).collect()
     }

@@ -154,3 +154,11 @@ pub fn trim_line_break(line: &[u8]) -> &[u8] {
     let line = line.strip_suffix(b"\n").unwrap_or(line);
     line.strip_suffix(b"\r").unwrap_or(line)
 }
+
+/// A line without a valid record.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BadLine {
+    /// The line number, counted from 1.
+    pub line: u64,
+    pub reason: String,
+}

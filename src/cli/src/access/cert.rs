@@ -8,7 +8,6 @@ use serde_json::json;
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::output::{OutputFormat, print_line};
 use kvorum_core::access::{NODE_USER, ROOT_USER, check_user_name};
 use kvorum_tls::Authority;
 use kvorum_types::{Error, Result};
@@ -97,13 +96,8 @@ pub fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let [certificate, key] =
         issued.write(&args.dir, name, args.overwrite)?.map(|path| path.display().to_string());
     let expires = humantime::format_rfc3339_seconds(expires).to_string();
-    print_line(match context.output {
-        OutputFormat::Text => format!("created {certificate} and {key}, valid until {expires}"),
-        OutputFormat::Json => {
-            json!({ "certificate": certificate, "key": key, "expires": expires }).to_string()
-        }
-    })?;
-    Ok(Exit::Success)
+    let text = format!("created {certificate} and {key}, valid until {expires}");
+    context.finish(text, json!({ "certificate": certificate, "key": key, "expires": expires }))
 }
 
 /// Creates a CA, a certificate for all nodes on this machine, and one for the user root.

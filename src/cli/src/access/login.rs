@@ -7,7 +7,6 @@ use serde_json::json;
 use crate::admin;
 use crate::context::{CliContext, password_of};
 use crate::exit::{CliError, Exit};
-use crate::output::{OutputFormat, print_line};
 use kvorum_rpc::v1;
 use kvorum_types::Error;
 
@@ -42,9 +41,5 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         admin::read_reply(context, address, reply).await
     })
     .await?;
-    print_line(match context.output {
-        OutputFormat::Text => reply.token,
-        OutputFormat::Json => json!({ "token": reply.token, "lifetime_s": reply.lifetime_s }).to_string(),
-    })?;
-    Ok(Exit::Success)
+    context.finish(&reply.token, json!({ "token": reply.token, "lifetime_s": reply.lifetime_s }))
 }

@@ -5,12 +5,13 @@ pub mod login;
 pub mod role;
 pub mod user;
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::admin;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::output::{self, OutputFormat, print_line};
+use crate::objects::{ObjectExt, fields};
+use crate::output;
 use kvorum_client::AuthenticatedChannel;
 use kvorum_rpc::v1::access_client::AccessClient;
 use kvorum_rpc::v1::change_access_request::What;
@@ -42,11 +43,7 @@ async fn change(context: &CliContext, name: String, what: What, done: String) ->
     if context.tls.tls_ca.is_none() {
         tracing::warn!("the cluster doesn't use TLS, so it doesn't check users and roles yet");
     }
-    print_line(match context.output {
-        OutputFormat::Text => done,
-        OutputFormat::Json => json!({ "changed": true }).to_string(),
-    })?;
-    Ok(Exit::Success)
+    context.finish(done, json!({ "changed": true }))
 }
 
 fn grant_text(context: &CliContext, grant: &v1::Grant) -> String {
@@ -59,10 +56,11 @@ fn grant_text(context: &CliContext, grant: &v1::Grant) -> String {
 
 fn grants_json(context: &CliContext, grants: &[v1::Grant]) -> Value {
     let object = |grant: &v1::Grant| {
-        let mut object =
-            Map::from_iter([("level".into(), json!(grant.level)), ("scope".into(), json!(grant.scope))]);
-        output::put_bytes(&mut object, "target", &grant.target, context.hex && grant.scope == "keys");
-        object
+        fields!(grant => level, scope).with_bytes(
+            "target",
+            &grant.target,
+            context.hex && grant.scope == "keys",
+        )
     };
     grants.iter().map(object).collect()
 }

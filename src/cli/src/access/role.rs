@@ -4,9 +4,10 @@ use clap::Subcommand;
 use clap::builder::PossibleValuesParser;
 use serde_json::json;
 
+use super::grant_text;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::output::{self, OutputFormat, print_line};
+use crate::output;
 use kvorum_core::access::{AccessLevel, GrantScope};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::change_access_request::What;
@@ -102,19 +103,11 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         Command::Drop { name } => (format!("dropped role {name}"), What::DropRole(true), name),
         Command::Grant { name, level, target } => {
             let grant = target.grant(context, level)?;
-            (
-                format!("granted to role {name}: {}", super::grant_text(context, &grant)),
-                What::Grant(grant),
-                name,
-            )
+            (format!("granted to role {name}: {}", grant_text(context, &grant)), What::Grant(grant), name)
         }
         Command::Revoke { name, target } => {
             let grant = target.grant(context, String::new())?;
-            (
-                format!("revoked from role {name}:{}", super::grant_text(context, &grant)),
-                What::Revoke(grant),
-                name,
-            )
+            (format!("revoked from role {name}:{}", grant_text(context, &grant)), What::Revoke(grant), name)
         }
     };
     super::change(context, name, what, done).await
@@ -127,13 +120,8 @@ async fn list(context: &CliContext) -> Result<Exit, CliError> {
         if role.grants.is_empty() {
             table.add_row([role.name.as_str(), "-"]);
         }
-        table
-            .add_rows(role.grants.iter().map(|grant| [role.name.clone(), super::grant_text(context, grant)]));
+        table.add_rows(role.grants.iter().map(|grant| [role.name.clone(), grant_text(context, grant)]));
         objects.push(json!({ "name": role.name, "grants": super::grants_json(context, &role.grants) }));
     }
-    print_line(match context.output {
-        OutputFormat::Text => table.trim_fmt(),
-        OutputFormat::Json => json!({ "roles": objects }).to_string(),
-    })?;
-    Ok(Exit::Success)
+    context.finish(table.trim_fmt(), json!({ "roles": objects }))
 }

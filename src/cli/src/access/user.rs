@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::admin;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::output::{self, OutputFormat, print_line};
+use crate::output;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::change_access_request::What;
 use kvorum_types::{Error, Result};
@@ -164,17 +164,11 @@ async fn list(context: &CliContext) -> Result<Exit, CliError> {
             .map(|limit| limit.filter(|limit| *limit > 0));
         let password = if user.has_password { "yes" } else { "no" };
         let cells = [user.name.clone(), output::dash(&user.roles.join(",")), password.into()];
-        table.add_row(
-            cells.into_iter().chain(limits.map(|limit| limit.map_or("-".into(), |limit| limit.to_string()))),
-        );
+        table.add_row(cells.into_iter().chain(limits.map(output::or_dash)));
         let quota = json!({ "connections": limits[0], "requests_per_s": limits[1], "memory_mib": limits[2] });
         objects.push(json!({ "name": user.name, "roles": user.roles, "has_password": user.has_password, "quota": quota }));
     }
-    print_line(match context.output {
-        OutputFormat::Text => table.trim_fmt(),
-        OutputFormat::Json => json!({ "users": objects }).to_string(),
-    })?;
-    Ok(Exit::Success)
+    context.finish(table.trim_fmt(), json!({ "users": objects }))
 }
 
 async fn whoami(context: &CliContext) -> Result<Exit, CliError> {
@@ -183,17 +177,12 @@ async fn whoami(context: &CliContext) -> Result<Exit, CliError> {
         admin::read_reply(context, address, reply).await
     })
     .await?;
-    print_line(match context.output {
-        OutputFormat::Text if caller.user.is_empty() => {
-            "the cluster doesn't use TLS: everyone may do everything".into()
-        }
-        OutputFormat::Text => caller
-            .grants
-            .iter()
-            .fold(caller.user, |text, grant| format!("{text}\n  {}", super::grant_text(context, grant))),
-        OutputFormat::Json => {
-            json!({ "user": caller.user, "grants": super::grants_json(context, &caller.grants) }).to_string()
-        }
-    })?;
-    Ok(Exit::Success)
+    let text = if caller.user.is_empty() {
+        "the cluster doesn't use TLS: everyone may do everything".into()
+    } else {
+        let grants = caller.grants.iter().map(|grant| super::grant_text(context, grant));
+        grants.fold(caller.user.clone(), |text, grant| format!("{text}\n  {grant}"))
+    };
+    context
+        .finish(text, json!({ "user": caller.user, "grants": super::grants_json(context, &caller.grants) }))
 }

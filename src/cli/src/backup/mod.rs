@@ -1,5 +1,6 @@
 //! `kvorum backup`: create, verify and restore backups.
 
+mod location;
 mod schedule;
 mod show;
 
@@ -13,14 +14,12 @@ use indicatif::ProgressBar;
 use parking_lot::Mutex;
 use serde_json::json;
 
+use crate::backup::location::{DEFAULT_FILE_MIB, LocationArgs};
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit, file_error};
-use crate::output::{OutputFormat, print_line};
 use crate::progress::{self, Unit};
 use kvorum_backup::{BackupKind, BackupLocation, BackupOptions, EncryptionKey, RestoreOptions};
 use kvorum_types::{Error, Timestamp};
-
-const DEFAULT_FILE_MIB: u16 = 16;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -114,32 +113,6 @@ enum Command {
     },
 }
 
-#[derive(clap::Args, Debug)]
-struct LocationArgs {
-    /// A directory, or a URL that begins with s3://, gs:// or az://.
-    #[arg(env = "KVORUM_BACKUP_LOCATION")]
-    location: String,
-    /// Encrypt and decrypt with the key in this file.
-    #[arg(long, env = "KVORUM_BACKUP_KEY_FILE", value_name = "FILE")]
-    key_file: Option<PathBuf>,
-}
-
-impl LocationArgs {
-    fn open(&self, create: bool) -> Result<BackupLocation, CliError> {
-        let read =
-            |path: &Path| std::fs::read_to_string(path).map_err(|error| file_error(path, "read", &error));
-        let key = self
-            .key_file
-            .as_deref()
-            .map(read)
-            .transpose()?
-            .as_deref()
-            .map(EncryptionKey::parse)
-            .transpose()?;
-        Ok(BackupLocation::open(&self.location, key, create)?)
-    }
-}
-
 /// Parses a timestamp of the cluster, or a time in UTC.
 fn timestamp(text: &str) -> Result<Timestamp, String> {
     text.parse().map(Timestamp).or_else(|_| humantime::parse_rfc3339_weak(text).map(timestamp_at)).map_err(|error| {
@@ -157,27 +130,16 @@ fn timestamp_before(period: Duration) -> Timestamp {
     SystemTime::now().checked_sub(period).map_or(Timestamp::ZERO, timestamp_at)
 }
 
-/// Shows a progress bar for the current phase, and removes it when dropped.
-#[derive(Default)]
-struct PhaseBar(Mutex<Option<(&'static str, ProgressBar)>>);
-
-impl PhaseBar {
-    fn update(&self, phase: &'static str, done_bytes: u64, total_bytes: Option<u64>) {
-        let mut current = self.0.lock();
-        current.take_if(|(shown, _)| *shown != phase);
-        let create = || {
-            progress::bar(total_bytes, Unit::Bytes)
-                .with_message(phase)
-                .with_finish(indicatif::ProgressFinish::AndClear)
-        };
-        current.get_or_insert_with(|| (phase, create())).1.set_position(done_bytes);
-    }
-}
-
-/// Runs `work` with a progress bar.
+/// Runs work that reports its progress, and shows one progress bar for each of its phases.
 async fn with_progress<T>(work: impl AsyncFnOnce(kvorum_backup::ReportProgress<'_>) -> T) -> T {
-    let bar = PhaseBar::default();
-    work(&|phase, done_bytes, total_bytes| bar.update(phase, done_bytes, total_bytes)).await
+    let current = Mutex::new(None::<ProgressBar>);
+    let update = |phase: &'static str, done_bytes, total_bytes| {
+        let mut current = current.lock();
+        current.take_if(|bar| bar.message() != phase);
+        let create = || progress::bar(total_bytes, Unit::Bytes).with_message(phase);
+        current.get_or_insert_with(create).set_position(done_bytes);
+    };
+    work(&update).await
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
@@ -282,10 +244,6 @@ fn create_key(context: &CliContext, path: &Path) -> Result<(), CliError> {
         std::fs::File::open(path.canonicalize()?.parent().unwrap_or(path))?.sync_all()
     };
     write().map_err(|error| file_error(path, "create", &error))?;
-    print_line(match context.output {
-        OutputFormat::Text => {
-            format!("created {}: keep a copy in a safe place, separate from the backups", path.display())
-        }
-        OutputFormat::Json => json!({ "key_file": path.display().to_string() }).to_string(),
-    })
+    let text = format!("created {}: keep a copy in a safe place, separate from the backups", path.display());
+    context.print(text, json!({ "key_file": path.display().to_string() }))
 }

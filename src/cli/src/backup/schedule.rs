@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use super::{DEFAULT_FILE_MIB, LocationArgs, show};
+use super::location::{DEFAULT_FILE_MIB, LocationArgs};
+use super::show;
 use crate::context::CliContext;
 use crate::exit::CliError;
 use crate::serve::stop_on_signals;

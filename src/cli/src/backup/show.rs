@@ -1,24 +1,16 @@
 //! The output of `kvorum backup`.
 
-use std::time::{Duration, SystemTime};
-
 use serde_json::{Value, json};
 
 use crate::context::CliContext;
 use crate::exit::CliError;
-use crate::output::{self, OutputFormat, print_line};
+use crate::objects::{ObjectExt, fields};
+use crate::output::{self, cells, or_dash};
 use kvorum_backup::{BackupEntry, BackupKind, BackupProblem, BackupState, CreatedBackup, RestoreReport};
 use kvorum_types::Timestamp;
 
 fn time(ts: Timestamp) -> String {
-    humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + Duration::from_millis(ts.unix_ms())).to_string()
-}
-
-fn print(context: &CliContext, text: String, object: Value) -> Result<(), CliError> {
-    print_line(match context.output {
-        OutputFormat::Text => text,
-        OutputFormat::Json => object.to_string(),
-    })
+    output::time(ts.unix_ms())
 }
 
 pub fn created(
@@ -34,8 +26,7 @@ pub fn created(
         if rows == 1 { "" } else { "s" },
         output::mebibytes(size_bytes)
     );
-    print(
-        context,
+    context.print(
         text,
         json!({ "id": id, "ts": manifest.ts.0, "rows": rows, "size_bytes": size_bytes, "resumed": was_resumed }),
     )
@@ -53,25 +44,15 @@ pub fn list(context: &CliContext, entries: &[BackupEntry]) -> Result<(), CliErro
         let manifest = entry.manifest().ok();
         let from = manifest.and_then(|manifest| manifest.previous_ts());
         let (rows, size_bytes) = manifest.map(|manifest| (manifest.rows(), manifest.size_bytes())).unzip();
-        let cells = [
-            from.map(time),
-            Some(time(entry.ts)),
-            rows.map(|rows| rows.to_string()),
-            size_bytes.map(output::mebibytes),
-        ];
+        let (first, size) = (or_dash(from.map(time)), or_dash(size_bytes.map(output::mebibytes)));
         let described = error.map_or(state.to_owned(), |error| format!("{state}: {error}"));
-        table.add_row(
-            [entry.id.clone()]
-                .into_iter()
-                .chain(cells.map(|cell| cell.unwrap_or("-".into())))
-                .chain([described]),
-        );
+        table.add_row(cells![entry.id, first, time(entry.ts), or_dash(rows), size, described]);
         objects.push(json!({
             "id": entry.id, "kind": entry.kind.name(), "state": state, "error": error, "after_ts": from.map(|ts| ts.0),
             "ts": entry.ts.0, "time": time(entry.ts), "rows": rows, "size_bytes": size_bytes,
         }));
     }
-    print(context, table.trim_fmt(), json!({ "backups": objects }))
+    context.print(table.trim_fmt(), json!({ "backups": objects }))
 }
 
 pub fn verified(context: &CliContext, backups: usize, problems: &[BackupProblem]) -> Result<(), CliError> {
@@ -84,7 +65,7 @@ pub fn verified(context: &CliContext, backups: usize, problems: &[BackupProblem]
     };
     let problems: Vec<Value> =
         problems.iter().map(|one| json!({ "backup": one.backup, "error": one.error.message })).collect();
-    print(context, text, json!({ "backups": backups, "problems": problems }))
+    context.print(text, json!({ "backups": backups, "problems": problems }))
 }
 
 pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliError> {
@@ -95,16 +76,7 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
     if !report.indexes.is_empty() {
         text += &format!("\nthese indexes are being built: {}", report.indexes.join(", "));
     }
-    let RestoreReport {
-        at,
-        backups,
-        writes,
-        was_resumed,
-        indexes,
-        collisions,
-        advanced_ms,
-        has_new_versions,
-    } = report;
+    let RestoreReport { collisions, advanced_ms, has_new_versions, .. } = report;
     if !collisions.kept_users.is_empty() {
         text += &format!(
             "\nthese users already existed, and were not changed: {}",
@@ -116,24 +88,21 @@ pub fn restored(context: &CliContext, report: &RestoreReport) -> Result<(), CliE
             &format!("\nthe role {old} was restored as {new}, because it already existed with other grants");
     }
     if *advanced_ms > 0 {
-        let time = humantime::format_duration(Duration::from_millis(*advanced_ms));
+        let time = output::duration(*advanced_ms);
         text += &format!("\nthe cluster's time was behind the backups, and was moved ahead by {time}");
     }
     if *has_new_versions {
         text += "\nthis backup lacks the revisions of keys, so locks and elections have lost their order: restart \
                  their clients";
     }
-    let object = json!({
-        "ts": at.0, "backups": backups, "writes": writes, "resumed": was_resumed, "indexes": indexes,
-        "kept_users": collisions.kept_users, "renamed_roles": collisions.renamed_roles, "advanced_ms": advanced_ms,
-        "new_versions": has_new_versions,
-    });
-    print(context, text, object)
+    let object = fields!(report => backups, writes, indexes, advanced_ms)
+        .and(fields!(collisions => kept_users, renamed_roles))
+        .and(json!({ "ts": report.at.0, "resumed": report.was_resumed, "new_versions": has_new_versions }));
+    context.print(text, object)
 }
 
 pub fn abandoned(context: &CliContext, backup: &str, deleted: &str) -> Result<(), CliError> {
-    print(
-        context,
+    context.print(
         format!("abandoned the restore of backup {backup}, and deleted {deleted}"),
         json!({ "abandoned": backup }),
     )
@@ -143,5 +112,5 @@ pub fn pruned(context: &CliContext, ids: &[String], dry_run: bool) -> Result<(),
     let lines: Vec<String> =
         ids.iter().map(|id| format!("{} {id}", if dry_run { "would delete" } else { "deleted" })).collect();
     let text = if ids.is_empty() { "all backups are still needed".to_owned() } else { lines.join("\n") };
-    print(context, text, json!({ "deleted": ids, "dry_run": dry_run }))
+    context.print(text, json!({ "deleted": ids, "dry_run": dry_run }))
 }

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::Instant;
 
 use crate::admin;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::output::{self, OutputFormat, print_line};
-use kvorum_rpc::convert;
+use crate::objects::{ObjectExt, fields};
+use crate::output::{self, cells};
 use kvorum_rpc::v1::{ChecksumRequest, Node, ReplicaChecksum};
 use kvorum_types::Error;
 use kvorum_types::Result;
@@ -83,10 +83,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     };
     let verdicts: Vec<ReplicaAgreement> =
         shards.values().map(|replicas| ReplicaAgreement::of(replicas)).collect();
-    print_line(match context.output {
-        OutputFormat::Text => text(&shards),
-        OutputFormat::Json => json(&shards, &verdicts).to_string(),
-    })?;
+    print(context, &shards, verdicts.iter().all(|verdict| *verdict == ReplicaAgreement::Equal))?;
     let worst = if args.wait.is_some() { ReplicaAgreement::Behind } else { ReplicaAgreement::Differ };
     let bad = verdicts.iter().any(|verdict| *verdict == ReplicaAgreement::Differ || *verdict == worst);
     Ok(if bad { Exit::Negative } else { Exit::Success })
@@ -101,11 +98,8 @@ async fn checksums(context: &CliContext, nodes: &[Node]) -> Result<ShardChecksum
     let deadline = context.deadline.max(Duration::from_secs(120));
     let replies = try_join_all(nodes.iter().map(|node| async move {
         let mut client = admin::connect(context, &node.grpc_addr, deadline).await?;
-        let reply = client
-            .checksum(ChecksumRequest { shard: None })
-            .await
-            .map_err(|status| convert::error_from_status(&status))?;
-        Ok::<_, Error>((node.id, reply.into_inner().replicas))
+        let reply = admin::message(client.checksum(ChecksumRequest { shard: None }).await)?;
+        Ok::<_, Error>((node.id, reply.replicas))
     }))
     .await?;
     let mut shards = ShardChecksums::new();
@@ -117,47 +111,30 @@ async fn checksums(context: &CliContext, nodes: &[Node]) -> Result<ShardChecksum
     Ok(shards)
 }
 
-fn text(shards: &ShardChecksums) -> String {
+fn print(context: &CliContext, shards: &ShardChecksums, are_equal: bool) -> Result<(), CliError> {
     let mut table =
         output::table(&["SHARD", "NODE", "APPLIED", "ROWS", "ROWS CHECKSUM", "RUNNING", "REPLICAS"]);
+    let mut list = Vec::new();
     for (shard, replicas) in shards {
-        let verdict = ReplicaAgreement::of(replicas);
+        let (verdict, mut objects) = (ReplicaAgreement::of(replicas).name(), Vec::new());
         for (node, replica) in replicas {
-            table.add_row([
-                shard.to_string(),
-                node.to_string(),
-                replica.applied_index.to_string(),
-                replica.rows.to_string(),
-                format!("{:016x}", replica.rows_checksum),
-                format!("{:016x}", replica.running),
-                verdict.name().to_owned(),
+            let [checksum, running] =
+                [replica.rows_checksum, replica.running].map(|sum| format!("{sum:016x}"));
+            table.add_row(cells![
+                shard,
+                node,
+                replica.applied_index,
+                replica.rows,
+                checksum,
+                running,
+                verdict
             ]);
+            let object = json!({ "node": node, "rows_checksum": checksum, "running": running });
+            objects.push(object.and(fields!(replica => applied_index, rows)));
         }
+        list.push(json!({ "shard": shard, "verdict": verdict.to_lowercase(), "replicas": objects }));
     }
-    table.to_string()
-}
-
-fn json(shards: &ShardChecksums, verdicts: &[ReplicaAgreement]) -> Value {
-    let list: Vec<Value> = shards
-        .iter()
-        .map(|(shard, replicas)| {
-            let replicas_json: Vec<Value> = replicas
-                .iter()
-                .map(|(node, replica)| {
-                    json!({
-                        "node": node,
-                        "applied_index": replica.applied_index,
-                        "rows": replica.rows,
-                        "rows_checksum": format!("{:016x}", replica.rows_checksum),
-                        "running": format!("{:016x}", replica.running),
-                    })
-                })
-                .collect();
-            let verdict = ReplicaAgreement::of(replicas).name().to_lowercase();
-            json!({ "shard": shard, "verdict": verdict, "replicas": replicas_json })
-        })
-        .collect();
-    json!({ "equal": verdicts.iter().all(|verdict| *verdict == ReplicaAgreement::Equal), "shards": list })
+    context.print(table, json!({ "equal": are_equal, "shards": list }))
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::admin;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::output::{self, OutputFormat, print_line};
+use crate::output::{self, cells, or_dash};
 use crate::progress::{self, Unit};
 use kvorum_rpc::v1::{CompactReply, CompactRequest, GetMapReply, Node};
 use kvorum_types::{Error, Result};
@@ -54,7 +54,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         results.push((node.id, compact_node(context, &map, node, &shards, &bar).await));
         bar.finish_and_clear();
     }
-    print_line(report(context.output, &results))?;
+    report(context, &results)?;
     results.into_iter().try_for_each(|(_, result)| result.map(drop))?;
     Ok(Exit::Success)
 }
@@ -80,7 +80,7 @@ async fn compact_node(
     Ok(sizes)
 }
 
-fn report(format: OutputFormat, results: &[(u64, Result<CompactReply>)]) -> String {
+fn report(context: &CliContext, results: &[(u64, Result<CompactReply>)]) -> Result<(), CliError> {
     let (mut table, mut nodes) = (output::table(&["NODE", "BEFORE", "AFTER", "RESULT"]), Vec::new());
     for (node, result) in results {
         let before_bytes = result.as_ref().ok().map(|sizes| sizes.before_bytes);
@@ -89,18 +89,9 @@ fn report(format: OutputFormat, results: &[(u64, Result<CompactReply>)]) -> Stri
         nodes.push(
             json!({"node": node, "before_bytes": before_bytes, "after_bytes": after_bytes, "error": error}),
         );
-        let cell = |bytes: Option<u64>| bytes.map_or_else(|| "-".to_owned(), output::mebibytes);
-        table.add_row([
-            node.to_string(),
-            cell(before_bytes),
-            cell(after_bytes),
-            error.unwrap_or_else(|| "ok".to_owned()),
-        ]);
+        let [before, after] = [before_bytes, after_bytes].map(|bytes| or_dash(bytes.map(output::mebibytes)));
+        table.add_row(cells![node, before, after, error.as_deref().unwrap_or("ok")]);
     }
-    match format {
-        OutputFormat::Text => {
-            format!("{table}\n\nDeleted data keeps its space until its retention has passed.")
-        }
-        OutputFormat::Json => json!({ "nodes": nodes }).to_string(),
-    }
+    let text = format!("{table}\n\nDeleted data keeps its space until its retention has passed.");
+    context.print(text, json!({ "nodes": nodes }))
 }

@@ -9,10 +9,8 @@ use serde_json::json;
 
 use crate::context::{CliContext, check_address};
 use crate::exit::{CliError, Exit};
-use crate::output::{OutputFormat, print_line};
 use crate::records::{FileFormat, RecordReader, SourceArgs};
 use crate::{admin, input};
-use kvorum_rpc::convert;
 use kvorum_rpc::v1::{InitReply, InitRequest};
 use kvorum_types::Error;
 use kvorum_types::Result;
@@ -62,10 +60,7 @@ impl Args {
         nodes.iter().try_for_each(|node| check_address(node, "--nodes"))?;
         let split_keys: Vec<Bytes> =
             self.split_key.iter().map(|key| input::key(key, context.hex)).collect::<Result<_>>()?;
-        let sample_keys = match &self.sample_keys {
-            Some(file) => sample_keys(file.clone())?,
-            None => Vec::new(),
-        };
+        let sample_keys = self.sample_keys.clone().map(sample_keys).transpose()?.unwrap_or_default();
         Ok(InitRequest {
             nodes,
             split_keys,
@@ -92,11 +87,7 @@ pub fn sample_keys(file: PathBuf) -> Result<Vec<Bytes>, CliError> {
             keys.push(record.key);
         }
         if keys.len() > MAX_SAMPLE_KEYS {
-            let mut nth = 0;
-            keys.retain(|_| {
-                nth += 1;
-                nth % 2 == 1
-            });
+            keys = keys.into_iter().step_by(2).collect();
             keep_every *= 2;
         }
     }
@@ -106,38 +97,19 @@ pub fn sample_keys(file: PathBuf) -> Result<Vec<Bytes>, CliError> {
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let request = args.request(context)?;
     let reply = init(context, request, context.deadline).await?;
-    print_line(match context.output {
-        OutputFormat::Text => describe(&reply),
-        OutputFormat::Json => json!({
-            "cluster_id": reply.cluster_id,
-            "nodes": reply.nodes.iter().map(node_json).collect::<Vec<_>>(),
-            "shards": reply.shards.len(),
-        })
-        .to_string(),
-    })?;
-    Ok(Exit::Success)
-}
-
-fn node_json(node: &kvorum_rpc::v1::Node) -> serde_json::Value {
-    json!({ "id": node.id, "grpc": node.grpc_addr, "http": node.http_addr })
-}
-
-fn describe(reply: &InitReply) -> String {
-    let nodes: Vec<String> =
-        reply.nodes.iter().map(|node| format!("  node {}: {}", node.id, node.grpc_addr)).collect();
-    format!(
-        "created cluster {}: {} nodes, {} shards\n{}",
-        reply.cluster_id,
-        reply.nodes.len(),
-        reply.shards.len(),
-        nodes.join("\n")
-    )
+    let (cluster_id, shards) = (reply.cluster_id, reply.shards.len());
+    let mut text = format!("created cluster {cluster_id}: {} nodes, {shards} shards", reply.nodes.len());
+    let mut nodes = Vec::new();
+    for node in reply.nodes {
+        text += &format!("\n  node {}: {}", node.id, node.grpc_addr);
+        nodes.push(json!({ "id": node.id, "grpc": node.grpc_addr, "http": node.http_addr }));
+    }
+    context.finish(text, json!({ "cluster_id": cluster_id, "nodes": nodes, "shards": shards }))
 }
 
 pub async fn init(context: &CliContext, request: InitRequest, deadline: Duration) -> Result<InitReply> {
     let Some(first) = request.nodes.first().cloned() else {
         return Err(Error::invalid("a cluster needs at least one node: give --nodes"));
     };
-    let reply = admin::connect(context, &first, deadline).await?.init(request).await;
-    Ok(reply.map_err(|status| convert::error_from_status(&status))?.into_inner())
+    admin::message(admin::connect(context, &first, deadline).await?.init(request).await)
 }

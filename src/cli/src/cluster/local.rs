@@ -4,6 +4,8 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures::future::{join_all, try_join_all};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::Instant;
@@ -11,10 +13,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::access::cert;
 use crate::cluster::init;
-use crate::cluster::supervise::{NodeProcess, Supervisor};
+use crate::cluster::supervise::{NodeEntry, NodeProcess};
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit, file_error};
-use crate::output::{self, OutputFormat, print_line};
+use crate::output::{self, cells};
 use crate::serve;
 use kvorum_client::TlsFiles;
 use kvorum_core::access::ROOT_USER;
@@ -79,24 +81,6 @@ pub struct ClusterFile {
     pub nodes: Vec<NodeEntry>,
 }
 
-#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub struct NodeEntry {
-    /// The ID that the cluster has assigned to the node, or 0 if it has not assigned one yet.
-    pub id: u64,
-    /// The ID of the node's process. If the node is not running, the ID of its last process.
-    pub pid: u32,
-    pub grpc: String,
-    pub http: String,
-    /// The address of the etcd API, if it is enabled.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub etcd: Option<String>,
-    /// The address of the Temporal API, if it is enabled.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub temporal: Option<String>,
-    pub data: PathBuf,
-    pub log: PathBuf,
-}
-
 impl ClusterFile {
     fn read(path: &Path) -> Result<Option<Self>, CliError> {
         let text = match std::fs::read(path) {
@@ -133,30 +117,29 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let certificates = certificates_in(&dir);
     let context =
         &context.without_credentials(certificates.as_ref().map(|dir| TlsFiles::in_directory(dir, ROOT_USER)));
-    let nodes = configure_nodes(&dir, &args, existing.as_ref()).await?;
-    let mut supervisor = Supervisor::start(nodes, !args.no_restart).await?;
-    let result = tokio::select! {
-        result = bootstrap(context, &args, &mut supervisor) => result,
-        () = stop.cancelled() => Err(Error::unavailable("stopped before the cluster was ready").into()),
-    };
-    let cluster_id = match result {
-        Ok(cluster_id) => cluster_id,
-        Err(error) => {
-            supervisor.stop().await;
-            return Err(error);
-        }
-    };
-    let write = |supervisor: &Supervisor| supervisor.cluster_file(&cluster_id).write(&path);
-    let run = async {
-        write(&supervisor)?;
-        announce(context, &supervisor.cluster_file(&cluster_id), &path)?;
-        while supervisor.run_until_restart(&stop).await {
-            write(&supervisor)?;
-        }
+    let entries = configure_nodes(&dir, &args, existing.as_ref()).await?;
+    let join = output::join(entries.iter().map(|entry| &entry.grpc), ",");
+    let nodes = entries.into_iter().map(|entry| NodeProcess::new(entry, &join, certificates.as_deref()));
+    let mut nodes = nodes.collect::<Result<Vec<_>>>()?;
+    let supervise = async {
+        nodes.iter_mut().try_for_each(NodeProcess::spawn)?;
+        let ready = stop.run_until_cancelled(bootstrap(context, &args, &mut nodes)).await;
+        let cluster = ready.ok_or_else(|| Error::unavailable("stopped before the cluster was ready"))??;
+        cluster.write(&path)?;
+        announce(context, &cluster, &path)?;
+        let (cluster, path) = (&Mutex::new(cluster), &path);
+        let running = nodes.iter_mut().enumerate().map(|(index, node)| {
+            node.keep_running(!args.no_restart, move |pid| {
+                let mut cluster = cluster.lock();
+                cluster.nodes[index].pid = pid;
+                cluster.write(path)
+            })
+        });
+        stop.run_until_cancelled(try_join_all(running)).await.transpose()?;
         Ok(Exit::Success)
     };
-    let result = run.await;
-    supervisor.stop().await;
+    let result = supervise.await;
+    join_all(nodes.iter_mut().map(NodeProcess::stop)).await;
     result
 }
 
@@ -181,56 +164,31 @@ fn certificates_in(dir: &Path) -> Option<PathBuf> {
 
 /// Returns the nodes to start: those of the existing cluster, or new ones. An existing node keeps its
 /// addresses if their ports are still free.
-async fn configure_nodes(
-    dir: &Path,
-    args: &Args,
-    existing: Option<&ClusterFile>,
-) -> Result<Vec<NodeProcess>, CliError> {
-    let count = existing.map_or(args.nodes as usize, |cluster| cluster.nodes.len());
-    let mut listeners = Vec::new();
-    for index in 0..count {
-        let entry = existing.and_then(|cluster| cluster.nodes.get(index));
-        let grpc = bind(entry.map(|node| node.grpc.as_str())).await?;
-        let http = bind(entry.map(|node| node.http.as_str())).await?;
-        let etcd =
-            if args.etcd { Some(bind(entry.and_then(|node| node.etcd.as_deref())).await?) } else { None };
-        let temporal = if args.temporal {
-            Some(bind(entry.and_then(|node| node.temporal.as_deref())).await?)
-        } else {
-            None
-        };
-        listeners.push((grpc, http, etcd, temporal));
-    }
+async fn configure_nodes(dir: &Path, args: &Args, existing: Option<&ClusterFile>) -> Result<Vec<NodeEntry>> {
     // The listeners stay open until all ports are chosen, so that no port is chosen twice.
-    let address = |listener: &tokio::net::TcpListener| listener.local_addr().map(|addr| addr.to_string());
-    let addresses = listeners
-        .into_iter()
-        .map(|(grpc, http, etcd, temporal)| {
-            let [etcd, temporal] =
-                [etcd, temporal].map(|listener| listener.as_ref().map(address).transpose());
-            Ok((address(&grpc)?, address(&http)?, etcd?, temporal?))
-        })
-        .collect::<std::io::Result<Vec<_>>>()
-        .map_err(|error| Error::unavailable(format!("can't read the address of a listener: {error}")))?;
-    let join: Vec<String> = addresses.iter().map(|(grpc, ..)| grpc.clone()).collect();
-    Ok(addresses
-        .into_iter()
-        .enumerate()
-        .map(|(index, (grpc, http, etcd, temporal))| NodeProcess {
-            entry: NodeEntry {
-                id: existing.and_then(|cluster| cluster.nodes.get(index)).map_or(0, |node| node.id),
-                pid: 0,
-                grpc,
-                http,
-                etcd,
-                temporal,
-                data: dir.join(format!("node-{}", index + 1)),
-                log: dir.join(format!("node-{}.log", index + 1)),
-            },
-            join: join.clone(),
-            certificates: certificates_in(dir),
-        })
-        .collect())
+    let mut listeners = Vec::new();
+    let mut choose = async |preferred: Option<&str>| {
+        let listener = bind(preferred).await?;
+        let address = listener.local_addr().map(|address| address.to_string());
+        listeners.push(listener);
+        address.map_err(|error| Error::unavailable(format!("can't read the address of a listener: {error}")))
+    };
+    let mut nodes = Vec::new();
+    for index in 0..existing.map_or(args.nodes as usize, |cluster| cluster.nodes.len()) {
+        let old = existing.map(|cluster| &cluster.nodes[index]);
+        let (etcd, temporal) = old.map_or((None, None), |old| (old.etcd.as_deref(), old.temporal.as_deref()));
+        nodes.push(NodeEntry {
+            id: old.map_or(0, |old| old.id),
+            pid: 0,
+            grpc: choose(old.map(|old| old.grpc.as_str())).await?,
+            http: choose(old.map(|old| old.http.as_str())).await?,
+            etcd: if args.etcd { Some(choose(etcd).await?) } else { None },
+            temporal: if args.temporal { Some(choose(temporal).await?) } else { None },
+            data: dir.join(format!("node-{}", index + 1)),
+            log: dir.join(format!("node-{}.log", index + 1)),
+        });
+    }
+    Ok(nodes)
 }
 
 /// Listens on `preferred` if it is free, otherwise on a free local port.
@@ -245,73 +203,58 @@ async fn bind(preferred: Option<&str>) -> Result<tokio::net::TcpListener> {
         .map_err(|error| Error::unavailable(format!("can't find a free port on 127.0.0.1: {error}")))
 }
 
-/// Waits until all nodes reply, bootstraps the cluster if it is new, and waits until it is ready. Returns the
-/// ID of the cluster.
+/// Waits until all nodes reply, bootstraps the cluster if it is new, and waits until it is ready.
 async fn bootstrap(
     context: &CliContext,
     args: &Args,
-    supervisor: &mut Supervisor,
-) -> Result<String, CliError> {
+    nodes: &mut [NodeProcess],
+) -> Result<ClusterFile, CliError> {
     let deadline = Instant::now() + START_TIMEOUT;
-    let mut statuses = Vec::new();
-    for node in supervisor.nodes().to_vec() {
-        statuses.push(supervisor.wait_for(context, &node.entry, deadline, |_| true).await?);
+    let mut is_new = true;
+    for node in &mut *nodes {
+        is_new &= node.wait_for(context, deadline, |_| true).await?.cluster_id.is_empty();
     }
-    if statuses.iter().all(|status| status.cluster_id.is_empty()) {
+    if is_new {
         let sample_keys = args.sample_keys.clone().map(init::sample_keys).transpose()?.unwrap_or_default();
-        let nodes = supervisor.nodes().iter().map(|node| node.entry.grpc.clone()).collect();
+        let nodes = nodes.iter().map(|node| node.entry.grpc.clone()).collect();
         let request = InitRequest { nodes, shards: args.shards, sample_keys, ..InitRequest::default() };
         init::init(context, request, context.deadline.max(Duration::from_secs(60))).await?;
     }
-    let mut cluster_id = String::new();
-    for index in 0..supervisor.nodes().len() {
-        let entry = supervisor.nodes()[index].entry.clone();
-        let is_ready = kvorum_rpc::v1::GetStatusReply::is_ready;
-        let status = supervisor.wait_for(context, &entry, deadline, is_ready).await?;
-        supervisor.set_id(index, status.node.as_ref().map_or(0, |node| node.id));
-        cluster_id = status.cluster_id;
+    let mut cluster = ClusterFile::default();
+    for node in nodes {
+        let status = node.wait_for(context, deadline, kvorum_rpc::v1::GetStatusReply::is_ready).await?;
+        node.entry.id = status.node.map_or(0, |node| node.id);
+        cluster.cluster_id = status.cluster_id;
+        cluster.nodes.push(node.entry.clone());
     }
-    Ok(cluster_id)
+    Ok(cluster)
 }
 
 fn announce(context: &CliContext, cluster: &ClusterFile, path: &Path) -> Result<(), CliError> {
-    let endpoints: Vec<&str> = cluster.nodes.iter().map(|node| node.grpc.as_str()).collect();
-    let endpoints = endpoints.join(",");
-    if context.output == OutputFormat::Json {
-        return print_line(json!({ "event": "ready", "cluster": cluster, "endpoints": endpoints }));
-    }
     let certificates = path.parent().and_then(certificates_in);
     let mut table = output::table(&["NODE", "PID", "GRPC", "CONSOLE", "LOG"]);
     for node in &cluster.nodes {
-        table.add_row([
-            node.id.to_string(),
-            node.pid.to_string(),
-            node.grpc.clone(),
-            format!("{}://{}/", if certificates.is_some() { "https" } else { "http" }, node.http),
-            node.log.display().to_string(),
-        ]);
+        let console = format!("{}://{}/", if certificates.is_some() { "https" } else { "http" }, node.http);
+        table.add_row(cells![node.id, node.pid, node.grpc, console, node.log.display()]);
     }
-    let tls = certificates.map_or(String::new(), |dir| {
+    let endpoints = output::join(cluster.nodes.iter().map(|node| &node.grpc), ",");
+    let mut variables = vec![format!("KVORUM_ENDPOINTS={endpoints}")];
+    if let Some(dir) = certificates {
         let files = [("CA", "ca.crt"), ("CERT", "root.crt"), ("KEY", "root.key")];
-        files
-            .map(|(name, file)| format!("\n  export KVORUM_TLS_{name}={}", dir.join(file).display()))
-            .concat()
-    });
-    let etcd: Vec<&str> = cluster.nodes.iter().filter_map(|node| node.etcd.as_deref()).collect();
-    let etcd = if etcd.is_empty() {
-        String::new()
-    } else {
-        format!("\n  export ETCDCTL_ENDPOINTS={}", etcd.join(","))
-    };
+        variables.extend(files.map(|(name, file)| format!("KVORUM_TLS_{name}={}", dir.join(file).display())));
+    }
+    let etcd = output::join(cluster.nodes.iter().flat_map(|node| &node.etcd), ",");
+    variables.extend((!etcd.is_empty()).then(|| format!("ETCDCTL_ENDPOINTS={etcd}")));
     let temporal = cluster.nodes.iter().find_map(|node| node.temporal.as_deref());
-    let temporal =
-        temporal.map_or_else(String::new, |address| format!("\n  export TEMPORAL_ADDRESS={address}"));
-    print_line(format!(
+    variables.extend(temporal.map(|address| format!("TEMPORAL_ADDRESS={address}")));
+    let text = format!(
         "cluster {} is ready; its nodes are also listed in {}\n\n{table}\n\nIn another terminal, run:\n  \
-         export KVORUM_ENDPOINTS={endpoints}{tls}{etcd}{temporal}\n  kvorum status\n\nPress Ctrl-C to stop all nodes.",
+         export {}\n  kvorum status\n\nPress Ctrl-C to stop all nodes.",
         cluster.cluster_id,
-        path.display()
-    ))
+        path.display(),
+        variables.join("\n  export ")
+    );
+    context.print(text, json!({ "event": "ready", "cluster": cluster, "endpoints": endpoints }))
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use clap::Subcommand;
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
+use kvorum_rpc::v1::NodeState;
 
 #[derive(clap::Args, Debug)]
 pub struct Args {
@@ -66,9 +67,9 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         Command::Shards => shards::list(context).await,
         Command::Events => placement::events(context).await,
         Command::Drain(args) => placement::drain(context, args).await,
-        Command::Activate(args) => placement::activate(context, args).await,
+        Command::Activate(args) => placement::set_state(context, &args, NodeState::Active).await,
         Command::Decommission(args) => placement::decommission(context, args).await,
-        Command::MarkLost(args) => placement::mark_lost(context, args).await,
+        Command::MarkLost(args) => placement::set_state(context, &args, NodeState::Lost).await,
         Command::Recover(args) => recover::run(context, &args),
         Command::Move(args) => shards::move_replica(context, args).await,
         Command::Split(args) => shards::split(context, args).await,

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use crate::admin;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::output::{self, OutputFormat, print_line};
-use kvorum_rpc::convert;
+use crate::objects::{ObjectExt, fields};
+use crate::output::{self, OutputFormat, cells, join, or_dash, print_line};
 use kvorum_rpc::v1::change_placement_request::What;
 use kvorum_rpc::v1::{
     ChangePlacementRequest, GetPlacementReply, GetPlacementRequest, NodeState, PlacedNode, PlacementSettings,
@@ -83,17 +83,13 @@ pub struct SettingsArgs {
 
 pub async fn nodes(context: &CliContext) -> Result<Exit, CliError> {
     let placement = get(context).await?;
-    print_line(match context.output {
-        OutputFormat::Text => nodes_text(&placement),
-        OutputFormat::Json => json!({
-            "nodes": placement.nodes.iter().map(node_json).collect::<Vec<_>>(),
-            "next": placement.next.iter().map(step_json).collect::<Vec<_>>(),
-            "moving": placement.moving,
-            "cluster_version": placement.cluster_version,
-        })
-        .to_string(),
-    })?;
-    Ok(Exit::Success)
+    let json = json!({
+        "nodes": placement.nodes.iter().map(node_json).collect::<Vec<_>>(),
+        "next": placement.next.iter().map(step_json).collect::<Vec<_>>(),
+        "moving": placement.moving,
+        "cluster_version": placement.cluster_version,
+    });
+    context.finish(nodes_text(&placement), json)
 }
 
 pub async fn events(context: &CliContext) -> Result<Exit, CliError> {
@@ -104,14 +100,8 @@ pub async fn events(context: &CliContext) -> Result<Exit, CliError> {
         let time = SystemTime::UNIX_EPOCH + Duration::from_millis(Timestamp(event.ts).unix_ms());
         let time = humantime::format_rfc3339_seconds(time).to_string();
         match context.output {
-            OutputFormat::Text => {
-                table.add_row([time, step.shard.to_string(), step.action, step.reason]);
-            }
-            OutputFormat::Json => {
-                let mut line = step_json(&step);
-                line["time"] = time.into();
-                print_line(line)?;
-            }
+            OutputFormat::Text => _ = table.add_row(cells![time, step.shard, step.action, step.reason]),
+            OutputFormat::Json => print_line(step_json(&step).with("time", time))?,
         }
     }
     if context.output == OutputFormat::Text {
@@ -135,7 +125,8 @@ pub async fn drain(context: &CliContext, args: LeaveArgs) -> Result<Exit, CliErr
     if let Some(obstacle) = stop_obstacle(context, node).await? {
         return refuse_stop(context, node, &obstacle, "The node stays drained");
     }
-    report(context, node, "drained", &format!("node {node} leads no shards: it can be stopped"))
+    let done = format!("node {node} leads no shards: it can be stopped");
+    context.finish(done, json!({ "node": node, "state": "drained" }))
 }
 
 /// Returns why a node can't be stopped. Asks for up to [`OBSTACLE_PATIENCE`], because each election is a brief obstacle.
@@ -157,14 +148,8 @@ async fn stop_obstacle(context: &CliContext, id: u64) -> Result<Option<String>> 
 }
 
 fn refuse_stop(context: &CliContext, node: u64, obstacle: &str, effect: &str) -> Result<Exit, CliError> {
-    print_line(match context.output {
-        OutputFormat::Text => {
-            format!("don't stop node {node} now: {obstacle}. {effect}; repeat the command later")
-        }
-        OutputFormat::Json => {
-            json!({ "node": node, "state": "needed", "stop_obstacle": obstacle }).to_string()
-        }
-    })?;
+    let text = format!("don't stop node {node} now: {obstacle}. {effect}; repeat the command later");
+    context.print(text, json!({ "node": node, "state": "needed", "stop_obstacle": obstacle }))?;
     Ok(Exit::Negative)
 }
 
@@ -176,17 +161,7 @@ pub async fn decommission(context: &CliContext, args: LeaveArgs) -> Result<Exit,
     }
     wait(context, node, NodeState::Decommissioning, |node| node.replicas.max(1)).await?;
     let done = format!("node {node} was removed from the cluster: stop it, and delete its data directory");
-    report(context, node, "decommissioned", &done)
-}
-
-pub async fn activate(context: &CliContext, args: NodeArgs) -> Result<Exit, CliError> {
-    set_state(context, &args, NodeState::Active).await?;
-    Ok(Exit::Success)
-}
-
-pub async fn mark_lost(context: &CliContext, args: NodeArgs) -> Result<Exit, CliError> {
-    set_state(context, &args, NodeState::Lost).await?;
-    Ok(Exit::Success)
+    context.finish(done, json!({ "node": node, "state": "decommissioned" }))
 }
 
 pub async fn settings(context: &CliContext, args: SettingsArgs) -> Result<Exit, CliError> {
@@ -198,15 +173,13 @@ pub async fn settings(context: &CliContext, args: SettingsArgs) -> Result<Exit, 
     };
     if wanted == PlacementSettings::default() {
         let settings = get(context).await?.settings.unwrap_or_default();
-        print_line(settings_text(context.output, &settings))?;
-        return Ok(Exit::Success);
+        return print_settings(context, &settings);
     }
     let next = change(context, What::Settings(wanted), args.dry_run).await?;
-    print_steps(context, &next, args.dry_run)?;
-    Ok(Exit::Success)
+    print_steps(context, &next, args.dry_run)
 }
 
-async fn set_state(context: &CliContext, args: &NodeArgs, state: NodeState) -> Result<(), CliError> {
+pub async fn set_state(context: &CliContext, args: &NodeArgs, state: NodeState) -> Result<Exit, CliError> {
     let wanted = SetNodeState { node: args.node, state: state.into() };
     let next = change(context, What::NodeState(wanted), args.dry_run).await?;
     print_steps(context, &next, args.dry_run)
@@ -265,25 +238,13 @@ async fn wait(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    bar.finish_and_clear();
     Ok(())
-}
-
-fn report(context: &CliContext, node: u64, state: &str, text: &str) -> Result<Exit, CliError> {
-    print_line(match context.output {
-        OutputFormat::Text => text.to_owned(),
-        OutputFormat::Json => json!({ "node": node, "state": state }).to_string(),
-    })?;
-    Ok(Exit::Success)
 }
 
 pub(crate) async fn get(context: &CliContext) -> Result<GetPlacementReply> {
     admin::try_each(context, async |endpoint| {
-        let reply = admin::connect(context, endpoint, context.deadline)
-            .await?
-            .get_placement(GetPlacementRequest {})
-            .await;
-        Ok(reply.map_err(|status| convert::error_from_status(&status))?.into_inner())
+        let mut node = admin::connect(context, endpoint, context.deadline).await?;
+        admin::message(node.get_placement(GetPlacementRequest {}).await)
     })
     .await
 }
@@ -293,26 +254,18 @@ pub(crate) async fn change(context: &CliContext, what: What, dry_run: bool) -> R
     let connect = async |endpoint: &str| admin::connect(context, endpoint, context.deadline).await;
     let mut node = admin::try_each(context, connect).await?;
     let reply = node.change_placement(ChangePlacementRequest { what: Some(what), dry_run }).await;
-    Ok(reply.map_err(|status| convert::error_from_status(&status))?.into_inner().next)
+    Ok(admin::message(reply)?.next)
 }
 
-pub(crate) fn print_steps(
-    context: &CliContext,
-    next: &[PlacementStep],
-    dry_run: bool,
-) -> Result<(), CliError> {
-    if context.output == OutputFormat::Json {
-        let steps: Vec<Value> = next.iter().map(step_json).collect();
-        return print_line(json!({ "dry_run": dry_run, "next": steps }));
-    }
+pub fn print_steps(context: &CliContext, next: &[PlacementStep], dry_run: bool) -> Result<Exit, CliError> {
     let title = match (dry_run, next.is_empty()) {
         (true, true) => "nothing would change",
         (true, false) => "the next steps would be:",
         (false, true) => "accepted: nothing is moved now",
         (false, false) => "the next steps are:",
     };
-    print_line(title)?;
-    next.iter().try_for_each(|step| print_line(step_text(step)))
+    let text = next.iter().fold(title.to_owned(), |text, step| format!("{text}\n{}", step_text(step)));
+    context.finish(text, json!({ "dry_run": dry_run, "next": next.iter().map(step_json).collect::<Value>() }))
 }
 
 pub(crate) fn step_text(step: &PlacementStep) -> String {
@@ -329,27 +282,24 @@ fn nodes_text(placement: &GetPlacementReply) -> String {
     ]);
     for placed in &placement.nodes {
         let node = placed.node.clone().unwrap_or_default();
-        let down = placed.down_ms.map(|ms| humantime::format_duration(Duration::from_secs(ms / 1000)));
-        table.add_row([
-            node.id.to_string(),
+        table.add_row(cells![
+            node.id,
             node.grpc_addr,
             output::dash(&node.zone),
-            state_name(placed).to_owned(),
-            placed.replicas.to_string(),
-            placed.leaders.to_string(),
+            state_name(placed),
+            placed.replicas,
+            placed.leaders,
             output::mebibytes(placed.store_bytes),
-            output::dash(&placed.capacity_bytes.map(output::mebibytes).unwrap_or_default()),
-            output::dash(&down.map(|down| down.to_string()).unwrap_or_default()),
+            or_dash(placed.capacity_bytes.map(output::mebibytes)),
+            or_dash(placed.down_ms.map(|ms| output::duration(ms - ms % 1000)))
         ]);
     }
     let mut text = format!("{table}{}", upgrade_text(placement));
     if !placement.moving.is_empty() {
-        let shards: Vec<String> = placement.moving.iter().map(u64::to_string).collect();
-        text += &format!("\n\nmoving now: replicas or leaders of shards {}", shards.join(", "));
+        text += &format!("\n\nmoving now: replicas or leaders of shards {}", join(&placement.moving, ", "));
     }
     if !placement.next.is_empty() {
-        let steps: Vec<String> = placement.next.iter().map(step_text).collect();
-        text += &format!("\n\nnext steps:\n{}", steps.join("\n"));
+        text += &format!("\n\nnext steps:\n{}", join(placement.next.iter().map(step_text), "\n"));
     }
     text
 }
@@ -384,31 +334,18 @@ fn state_name(node: &PlacedNode) -> &'static str {
 
 fn node_json(placed: &PlacedNode) -> Value {
     let node = placed.node.clone().unwrap_or_default();
-    json!({
-        "id": node.id, "grpc": node.grpc_addr, "zone": node.zone, "state": state_name(placed),
-        "replicas": placed.replicas, "leaders": placed.leaders, "store_bytes": placed.store_bytes,
-        "capacity_bytes": placed.capacity_bytes, "down_ms": placed.down_ms,
-        "max_cluster_version": placed.max_cluster_version,
-        "stop_obstacle": (!placed.stop_obstacle.is_empty()).then_some(&placed.stop_obstacle),
-    })
+    fields!(placed => replicas, leaders, store_bytes, capacity_bytes, down_ms, max_cluster_version)
+        .and(json!({ "id": node.id, "grpc": node.grpc_addr, "zone": node.zone, "state": state_name(placed) }))
+        .with("stop_obstacle", (!placed.stop_obstacle.is_empty()).then_some(&*placed.stop_obstacle))
 }
 
-fn settings_text(format: OutputFormat, settings: &PlacementSettings) -> String {
-    let (replicas, max_moves, grace_ms) = (settings.replicas(), settings.max_moves(), settings.grace_ms());
-    let max_shard_bytes = settings.max_shard_bytes();
-    match format {
-        OutputFormat::Json => {
-            let (replicas, grace_ms) = (json!(replicas), json!(grace_ms));
-            json!({
-                "replicas": replicas, "grace_ms": grace_ms, "max_moves": max_moves,
-                "max_shard_bytes": max_shard_bytes,
-            })
-            .to_string()
-        }
-        OutputFormat::Text => format!(
-            "replicas        {replicas}\ngrace           {}\nmax-moves       {max_moves}\nmax-shard-size  {} MiB",
-            humantime::format_duration(Duration::from_millis(grace_ms)),
-            max_shard_bytes >> 20
-        ),
-    }
+fn print_settings(context: &CliContext, settings: &PlacementSettings) -> Result<Exit, CliError> {
+    let text = format!(
+        "replicas        {}\ngrace           {}\nmax-moves       {}\nmax-shard-size  {} MiB",
+        settings.replicas(),
+        output::duration(settings.grace_ms()),
+        settings.max_moves(),
+        settings.max_shard_bytes() >> 20
+    );
+    context.finish(text, fields!(settings => replicas, grace_ms, max_moves, max_shard_bytes))
 }

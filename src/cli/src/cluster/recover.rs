@@ -1,14 +1,14 @@
 //! `kvorum cluster recover`: create a working cluster from the data directories of surviving nodes.
 
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use crate::confirm;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::output::{self, OutputFormat, print_line};
+use crate::output;
 use crate::progress::{self, Unit};
 use kvorum_server::{RangeSource, SurvivingData};
 use kvorum_types::{Error, KeyRange, Timestamp};
@@ -50,10 +50,7 @@ pub struct Args {
 pub fn run(context: &CliContext, args: &Args) -> Result<Exit, CliError> {
     args.into.as_deref().map_or(Ok(()), SurvivingData::check_target)?;
     let data = read(context, &args.data)?;
-    let shown = print_line(match context.output {
-        OutputFormat::Text => plan_text(&data),
-        OutputFormat::Json => plan_json(&data).to_string(),
-    });
+    let shown = context.print(plan_text(&data), plan_json(&data));
     let Some(target) = args.into.as_ref().filter(|_| !args.dry_run) else {
         return shown.map(|()| Exit::Success);
     };
@@ -72,13 +69,10 @@ pub fn run(context: &CliContext, args: &Args) -> Result<Exit, CliError> {
     let cluster = data.recover_into(target, &|bytes| bar.inc(bytes));
     bar.finish_and_clear();
     let (cluster, target) = (cluster?.to_string(), target.display().to_string());
-    print_line(match context.output {
-        OutputFormat::Text => format!(
-            "\nrecovered as cluster {cluster}: start it with `kvorum serve --data {target}`, and let empty nodes join it"
-        ),
-        OutputFormat::Json => json!({ "cluster_id": cluster, "data": target }).to_string(),
-    })?;
-    Ok(Exit::Success)
+    let text = format!(
+        "\nrecovered as cluster {cluster}: start it with `kvorum serve --data {target}`, and let empty nodes join it"
+    );
+    context.finish(text, json!({ "cluster_id": cluster, "data": target }))
 }
 
 /// Reads the data directories of stopped nodes.
@@ -132,8 +126,7 @@ fn plan_text(data: &SurvivingData) -> String {
 fn source_cells(source: &RangeSource) -> [String; 5] {
     let last_write = match source.last_write_ts {
         Timestamp::ZERO => "none".to_owned(),
-        ts => humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + Duration::from_millis(ts.unix_ms()))
-            .to_string(),
+        ts => output::time(ts.unix_ms()),
     };
     let loss = if source.has_diverged { "any key: the replica is damaged" } else { "later writes" };
     let replicas = format!("{} of {}", source.surviving_replicas, source.replicas);

@@ -11,7 +11,7 @@ use crate::cluster::placement::{
 };
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::output::{self, OutputFormat, print_line};
+use crate::output::{self, OutputFormat, cells, or_dash, print_line};
 use crate::{input, progress};
 use kvorum_rpc::v1::change_placement_request::What;
 use kvorum_rpc::v1::{
@@ -124,16 +124,9 @@ pub async fn list(context: &CliContext) -> Result<Exit, CliError> {
             }
             _ => "ok".to_owned(),
         };
-        table.add_row([
-            shard.id.to_string(),
-            output::shard_bound(&shard.start),
-            shard.end.as_deref().map_or_else(|| "end".to_owned(), output::shard_bound),
-            if shard.leader == 0 { "none".to_owned() } else { shard.leader.to_string() },
-            replicas.join(","),
-            output::mebibytes(shard.size_bytes),
-            output::dash(&shard.requests_per_s.map(|rate| rate.to_string()).unwrap_or_default()),
-            state,
-        ]);
+        let [from, to, leader] = output::shard_cells(&shard.start, shard.end.as_deref(), shard.leader);
+        let (size, rate) = (output::mebibytes(shard.size_bytes), or_dash(shard.requests_per_s));
+        table.add_row(cells![shard.id, from, to, leader, replicas.join(","), size, rate, state]);
     }
     print_line(table)?;
     Ok(Exit::Success)
@@ -194,15 +187,11 @@ async fn change_shard(
     let next = change(context, what, options.dry_run).await?;
     let waits = !options.dry_run && !options.no_wait;
     let (Some([before, ..]), Some(step), true) = (shards_from(&before, id), next.first(), waits) else {
-        print_steps(context, &next, options.dry_run)?;
-        return Ok(Exit::Success);
+        return print_steps(context, &next, options.dry_run);
     };
     wait(context, step, |now| shards_from(now, id).is_some_and(|now| is_complete(before, now))).await?;
-    print_line(match context.output {
-        OutputFormat::Text => format!("done: shard {}: {}", step.shard, step.action),
-        OutputFormat::Json => json!({ "done": [step_json(step)] }).to_string(),
-    })?;
-    Ok(Exit::Success)
+    let text = format!("done: shard {}: {}", step.shard, step.action);
+    context.finish(text, json!({ "done": [step_json(step)] }))
 }
 
 /// Waits until `is_complete` has returned true, and the shard accepts another change.
@@ -265,8 +254,7 @@ fn failure(what: &str, shard: &PlacedShard) -> Error {
 pub async fn rebalance(context: &CliContext, args: RebalanceArgs) -> Result<Exit, CliError> {
     let mut next = change(context, What::Rebalance(Rebalance {}), args.dry_run).await?;
     if args.dry_run {
-        print_steps(context, &next, true)?;
-        return Ok(Exit::Success);
+        return print_steps(context, &next, true);
     }
     let spinner = progress::spinner("balancing".to_owned());
     let mut steps: Vec<PlacementStep> = Vec::new();
@@ -313,11 +301,8 @@ pub async fn rebalance(context: &CliContext, args: RebalanceArgs) -> Result<Exit
         );
         return Err(Error::unavailable(message).into());
     }
-    print_line(match context.output {
-        OutputFormat::Text => "done: nothing is left to move".to_owned(),
-        OutputFormat::Json => json!({ "done": steps.iter().map(step_json).collect::<Vec<_>>() }).to_string(),
-    })?;
-    Ok(Exit::Success)
+    let json = json!({ "done": steps.iter().map(step_json).collect::<Vec<_>>() });
+    context.finish("done: nothing is left to move", json)
 }
 
 /// Checks that none of the steps has failed.

@@ -1,7 +1,6 @@
 //! `kvorum status`: show the nodes, the shards and their leaders.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::io::IsTerminal;
 use std::time::Duration;
 
@@ -11,7 +10,8 @@ use crate::admin;
 use crate::cluster::{placement, problems};
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::output::{self, OutputFormat, print_line};
+use crate::objects::{ObjectExt, fields};
+use crate::output::{self, OutputFormat, cells, or_dash, print_line};
 use kvorum_core::health::ProblemKind;
 use kvorum_rpc::v1::{GetMapReply, GetPlacementReply, GetStatusReply, Placement, ReplicaStatus};
 use kvorum_server::http::status_json;
@@ -74,17 +74,9 @@ async fn show(context: &CliContext, prefix: &str) -> Result<Exit, CliError> {
     let all_ready = statuses.iter().all(|status| matches!(status, Ok(status) if status.is_ready()));
     let all_have_leaders = map.shards.iter().all(|placement| placement.leader != 0);
     let problems = problems::summary(&problems::of_nodes(&map.nodes, &statuses));
-    let replication = Replication::new(&map, &statuses, placement::get(context).await.ok());
-    match context.output {
-        OutputFormat::Text => {
-            print_line(format!("{prefix}{}{problems}{replication}", text(&map, &statuses)))?
-        }
-        OutputFormat::Json => {
-            let mut status = json(&map, &statuses);
-            status["replication"] = replication.to_json();
-            print_line(status)?;
-        }
-    }
+    let (summary, details) = replication(&map, &statuses, placement::get(context).await.ok());
+    let text = format!("{prefix}{}{problems}{summary}", text(&map, &statuses));
+    context.print(text, json(&map, &statuses).with("replication", details))?;
     Ok(if all_ready && all_have_leaders { Exit::Success } else { Exit::Negative })
 }
 
@@ -97,59 +89,36 @@ pub(crate) fn check_permitted(statuses: &[Result<GetStatusReply>]) -> Result<()>
     }
 }
 
-/// How many shards have all of their replicas.
-struct Replication {
-    shards: usize,
-    /// The number of replicas that each shard should have. `None` if the settings can't be read.
-    wanted: Option<usize>,
-    /// The number of shards with at least `wanted` replicas that are running and up to date.
-    complete: usize,
-    /// The number of shards that are being changed.
-    changing: usize,
-}
-
-impl Replication {
-    fn new(
-        map: &GetMapReply,
-        statuses: &[Result<GetStatusReply>],
-        placement: Option<GetPlacementReply>,
-    ) -> Self {
-        let running: BTreeSet<(u64, u64)> = serving(statuses).map(|(node, shard, _)| (node, shard)).collect();
-        let settings = placement.as_ref().and_then(|placement| placement.settings.as_ref());
-        let wanted = settings.and_then(|settings| settings.replicas).map(|replicas| {
-            // With fewer nodes than replicas, each shard has the largest possible odd number of replicas.
-            let largest_odd = map.nodes.len().saturating_sub(1) | 1;
-            if map.nodes.len() < replicas as usize { largest_odd } else { replicas as usize }
-        });
-        let is_complete = |placement: &&Placement| {
-            let replicas =
-                placement.shard.iter().flat_map(|shard| shard.replicas.iter().map(|node| (*node, shard.id)));
-            wanted
-                .is_some_and(|wanted| replicas.filter(|replica| running.contains(replica)).count() >= wanted)
-        };
-        Self {
-            shards: map.shards.len(),
-            wanted,
-            complete: map.shards.iter().filter(is_complete).count(),
-            changing: placement.map_or(0, |placement| placement.moving.len()),
-        }
-    }
-
-    fn to_json(&self) -> Value {
-        json!({ "wanted": self.wanted, "complete_shards": self.complete, "changing_shards": self.changing })
-    }
-}
-
-impl fmt::Display for Replication {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(wanted) = self.wanted else { return Ok(()) };
+/// Returns how many shards have the wanted number of running replicas, as text and as JSON. Without `placement`,
+/// the wanted number is unknown.
+fn replication(
+    map: &GetMapReply,
+    statuses: &[Result<GetStatusReply>],
+    placement: Option<GetPlacementReply>,
+) -> (String, Value) {
+    let running: BTreeSet<(u64, u64)> = serving(statuses).map(|(node, shard, _)| (node, shard)).collect();
+    let settings = placement.as_ref().and_then(|placement| placement.settings.as_ref());
+    let wanted = settings.and_then(|settings| settings.replicas).map(|replicas| {
+        // With fewer nodes than replicas, each shard has the largest possible odd number of replicas.
+        let largest_odd = map.nodes.len().saturating_sub(1) | 1;
+        if map.nodes.len() < replicas as usize { largest_odd } else { replicas as usize }
+    });
+    let is_complete = |placement: &&Placement| {
+        let replicas =
+            placement.shard.iter().flat_map(|shard| shard.replicas.iter().map(|node| (*node, shard.id)));
+        wanted.is_some_and(|wanted| replicas.filter(|replica| running.contains(replica)).count() >= wanted)
+    };
+    let complete = map.shards.iter().filter(is_complete).count();
+    let changing = placement.map_or(0, |placement| placement.moving.len());
+    let mut text = String::new();
+    if let Some(wanted) = wanted {
         let replicas = if wanted == 1 { "a running replica" } else { &format!("{wanted} running replicas") };
-        write!(f, "\n\n{} of {} shards have {replicas}", self.complete, self.shards)?;
-        if self.changing > 0 {
-            write!(f, "; shards that are being changed: {}", self.changing)?;
+        text = format!("\n\n{complete} of {} shards have {replicas}", map.shards.len());
+        if changing > 0 {
+            text += &format!("; shards that are being changed: {changing}");
         }
-        Ok(())
     }
+    (text, json!({ "wanted": wanted, "complete_shards": complete, "changing_shards": changing }))
 }
 
 /// Returns the replicas that serve requests, with the IDs of their nodes and shards.
@@ -198,14 +167,8 @@ async fn report_without_map(context: &CliContext, map_error: Error) -> Result<Ex
         }
         None => return Err(map_error.into()),
     };
-    print_line(match context.output {
-        OutputFormat::Text => {
-            format!("{reason}\n\n{table}")
-        }
-        OutputFormat::Json => {
-            json!({ "cluster_id": null, "nodes": nodes, "shards": [], "reason": reason }).to_string()
-        }
-    })?;
+    let json = json!({ "cluster_id": null, "nodes": nodes, "shards": [], "reason": reason });
+    context.print(format!("{reason}\n\n{table}"), json)?;
     Ok(Exit::Negative)
 }
 
@@ -214,60 +177,31 @@ fn text(map: &GetMapReply, statuses: &[Result<GetStatusReply>]) -> String {
         output::table(&["NODE", "ADDRESS", "HTTP", "ZONE", "VERSION", "STATE", "LEADS", "UPTIME", "ON DISK"]);
     for (node, status) in map.nodes.iter().zip(statuses) {
         let leads = map.shards.iter().filter(|placement| placement.leader == node.id).count();
-        let (state, uptime, bytes) = match status {
-            Ok(status) => {
-                let state = status.state.clone();
-                let uptime = std::time::Duration::from_secs(status.uptime_s);
-                (state, humantime::format_duration(uptime).to_string(), output::mebibytes(status.store_bytes))
-            }
-            Err(_) => ("unreachable".to_owned(), "-".to_owned(), "-".to_owned()),
-        };
-        nodes.add_row([
-            node.id.to_string(),
-            node.grpc_addr.clone(),
-            output::dash(&node.http_addr),
-            output::dash(&node.zone),
-            node.version.clone(),
-            state,
-            leads.to_string(),
-            uptime,
-            bytes,
-        ]);
+        let status = status.as_ref().ok();
+        let state = status.map_or("unreachable", |status| &status.state);
+        let uptime = or_dash(status.map(|status| output::duration(status.uptime_s.saturating_mul(1000))));
+        let size = or_dash(status.map(|status| output::mebibytes(status.store_bytes)));
+        let (http, zone) = (output::dash(&node.http_addr), output::dash(&node.zone));
+        nodes.add_row(cells![node.id, node.grpc_addr, http, zone, node.version, state, leads, uptime, size]);
     }
     let mut shards = output::table(&["SHARD", "FROM", "TO", "LEADER", "REPLICAS"]);
     for placement in &map.shards {
         let shard = placement.shard.clone().unwrap_or_default();
-        let replicas: Vec<String> = shard.replicas.iter().map(u64::to_string).collect();
-        shards.add_row([
-            shard.id.to_string(),
-            output::shard_bound(&shard.start),
-            shard.end.as_deref().map_or_else(|| "end".to_owned(), output::shard_bound),
-            if placement.leader == 0 { "none".to_owned() } else { placement.leader.to_string() },
-            replicas.join(","),
-        ]);
+        let [from, to, leader] = output::shard_cells(&shard.start, shard.end.as_deref(), placement.leader);
+        shards.add_row(cells![shard.id, from, to, leader, output::join(&shard.replicas, ",")]);
     }
     format!("cluster {}\n\n{nodes}\n\n{shards}", map.cluster_id)
 }
 
 fn json(map: &GetMapReply, statuses: &[Result<GetStatusReply>]) -> Value {
-    let nodes: Vec<Value> = map
-        .nodes
-        .iter()
-        .zip(statuses)
-        .map(|(node, status)| {
-            let mut object = json!({
-                "id": node.id, "grpc": node.grpc_addr, "http": node.http_addr, "zone": node.zone,
-                "version": node.version, "reachable": status.is_ok(),
-            });
-            match status {
-                Ok(status) => object["status"] = status_json(status),
-                Err(error) => object["error"] = error.message.clone().into(),
-            }
-            object
-        })
-        .collect();
+    let nodes = map.nodes.iter().zip(statuses).map(|(node, status)| {
+        fields!(node => id, zone, version)
+            .and(json!({ "grpc": node.grpc_addr, "http": node.http_addr, "reachable": status.is_ok() }))
+            .with_some("status", status.as_ref().ok().map(status_json))
+            .with_some("error", status.as_ref().err().map(|error| &*error.message))
+    });
     let shards: Vec<Value> = map.shards.iter().map(placement_json).collect();
-    json!({ "cluster_id": map.cluster_id, "nodes": nodes, "shards": shards })
+    json!({ "cluster_id": map.cluster_id, "nodes": nodes.collect::<Value>(), "shards": shards })
 }
 
 fn placement_json(placement: &Placement) -> Value {

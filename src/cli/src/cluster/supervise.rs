@@ -2,19 +2,18 @@
 //! process that exits.
 
 use std::fs::OpenOptions;
+use std::future::pending;
 use std::io::{Read, Seek, SeekFrom, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use futures::FutureExt;
-use futures::future::select_all;
+use serde::{Deserialize, Serialize};
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use crate::admin;
-use crate::cluster::local::{ClusterFile, NodeEntry};
+
 use crate::context::CliContext;
 use crate::exit::{CliError, file_error};
 use kvorum_pacing::Backoff;
@@ -31,262 +30,170 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const TAIL_BYTES: u64 = 4 * 1024;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-#[derive(Clone, Debug)]
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct NodeEntry {
+    /// The ID that the cluster has assigned to the node, or 0 if it has not assigned one yet.
+    pub id: u64,
+    /// The ID of the node's process. If the node is not running, the ID of its last process.
+    pub pid: u32,
+    pub grpc: String,
+    pub http: String,
+    /// The address of the etcd API, if it is enabled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub etcd: Option<String>,
+    /// The address of the Temporal API, if it is enabled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub temporal: Option<String>,
+    pub data: PathBuf,
+    pub log: PathBuf,
+}
+
 pub struct NodeProcess {
     pub entry: NodeEntry,
-    /// The gRPC addresses of all nodes.
-    pub join: Vec<String>,
-    /// The directory with the certificates, if the node uses TLS.
-    pub certificates: Option<PathBuf>,
-}
-
-pub struct Supervisor {
-    program: PathBuf,
-    nodes: Vec<NodeProcess>,
-    /// The state of each process, in the order of `nodes`.
-    processes: Vec<SupervisedNode>,
-    restart: bool,
-}
-
-struct SupervisedNode {
-    state: ProcessState,
+    command: Command,
+    /// The last process that was started, which may have exited.
+    process: Option<Child>,
+    /// The write end of the process's standard input. The node stops when this pipe is closed.
+    stdin: Option<ChildStdin>,
+    since: Instant,
     backoff: Backoff,
 }
 
-enum ProcessState {
-    Running {
-        process: Box<Child>,
-        /// The write end of the process's standard input. The node stops when this pipe is closed.
-        _stdin: Option<ChildStdin>,
-        since: Instant,
-    },
-    /// The process has exited. `restart_at` is `None` if it will not be restarted.
-    Exited { restart_at: Option<Instant> },
-}
-
-enum SupervisorEvent {
-    Exited { index: usize, status: String },
-    RestartDue { index: usize },
-    Stop,
-}
-
-impl Supervisor {
-    pub async fn start(nodes: Vec<NodeProcess>, restart: bool) -> Result<Self, CliError> {
+impl NodeProcess {
+    /// Prepares a node without starting it. `join` has the gRPC addresses of all nodes. `certificates` is the
+    /// directory with the certificates, if the node uses TLS.
+    pub fn new(entry: NodeEntry, join: &str, certificates: Option<&Path>) -> Result<Self> {
         let program = std::env::current_exe().map_err(|error| {
             Error::unavailable(format!("can't find the path of the running program: {error}"))
         })?;
-        let mut supervisor = Self { program, nodes, processes: Vec::new(), restart };
-        for index in 0..supervisor.nodes.len() {
-            match supervisor.spawn(index) {
-                Ok(state) => supervisor.processes.push(SupervisedNode { state, backoff: RESTART_BACKOFF }),
-                Err(error) => {
-                    supervisor.stop().await;
-                    return Err(error);
-                }
-            }
-        }
-        Ok(supervisor)
-    }
-
-    pub fn nodes(&self) -> &[NodeProcess] {
-        &self.nodes
-    }
-
-    /// Records the ID that the cluster assigned to a node.
-    pub fn set_id(&mut self, index: usize, id: u64) {
-        self.nodes[index].entry.id = id;
-    }
-
-    pub fn cluster_file(&self, cluster_id: &str) -> ClusterFile {
-        ClusterFile {
-            cluster_id: cluster_id.to_owned(),
-            nodes: self.nodes.iter().map(|node| node.entry.clone()).collect(),
-        }
-    }
-
-    fn spawn(&mut self, index: usize) -> Result<ProcessState, CliError> {
-        let entry = &self.nodes[index].entry;
-        let log = OpenOptions::new()
-            .create(true)
-            .append(true)
-            .open(&entry.log)
-            .map_err(|error| file_error(&entry.log, "open", &error))?;
-        let errors = log.try_clone().map_err(|error| file_error(&entry.log, "open", &error))?;
-        let mut command = Command::new(&self.program);
+        let mut command = Command::new(program);
         command
-            .arg("serve")
-            .arg("--data")
+            .args(["serve", "--data"])
             .arg(&entry.data)
-            .args(["--listen", &entry.grpc, "--http", &entry.http, "--join"])
-            .arg(self.nodes[index].join.join(","))
+            .args(["--listen", &entry.grpc, "--http", &entry.http, "--join", join])
             .args(entry.etcd.iter().flat_map(|address| ["--etcd", address]))
             .args(entry.temporal.iter().flat_map(|address| ["--temporal", address]))
             .arg("--stop-on-stdin-eof")
             // If the supervisor exits for any reason, this pipe is closed, and the node stops too.
             .stdin(Stdio::piped())
-            .stdout(log)
-            .stderr(errors)
             // Start the node in its own process group. Ctrl-C in a terminal then signals only the supervisor,
             // which stops the nodes.
             .process_group(0)
             .kill_on_drop(true);
-        for name in [
-            "KVORUM_ADVERTISE",
-            "KVORUM_ZONE",
-            "KVORUM_CONFIG",
-            "KVORUM_OUTPUT",
-            "KVORUM_ETCD",
-            "KVORUM_TEMPORAL",
-        ] {
-            command.env_remove(name);
+        for name in ["ADVERTISE", "ZONE", "CONFIG", "OUTPUT", "ETCD", "TEMPORAL"] {
+            command.env_remove(format!("KVORUM_{name}"));
         }
         for (name, file) in
             [("KVORUM_TLS_CA", "ca.crt"), ("KVORUM_TLS_CERT", "node.crt"), ("KVORUM_TLS_KEY", "node.key")]
         {
-            match &self.nodes[index].certificates {
+            match certificates {
                 Some(directory) => command.env(name, directory.join(file)),
                 None => command.env_remove(name),
             };
         }
-        let mut process = command.spawn().map_err(|error| {
-            Error::unavailable(format!("can't start {}: {error}", self.program.display()))
+        Ok(Self {
+            entry,
+            command,
+            process: None,
+            stdin: None,
+            since: Instant::now(),
+            backoff: RESTART_BACKOFF,
+        })
+    }
+
+    pub fn spawn(&mut self) -> Result<(), CliError> {
+        let open_error = |error| file_error(&self.entry.log, "open", &error);
+        let log = OpenOptions::new().create(true).append(true).open(&self.entry.log).map_err(open_error)?;
+        self.command.stderr(log.try_clone().map_err(open_error)?).stdout(log);
+        let mut process = self.command.spawn().map_err(|error| {
+            let program = self.command.as_std().get_program().display();
+            Error::unavailable(format!("can't start {program}: {error}"))
         })?;
-        self.nodes[index].entry.pid = process.id().unwrap_or(0);
+        self.entry.pid = process.id().unwrap_or(0);
         // Take the pipe out of `process`. Otherwise, `wait` would close the pipe, and the node would stop.
-        let stdin = process.stdin.take();
-        Ok(ProcessState::Running { process: Box::new(process), _stdin: stdin, since: Instant::now() })
+        self.stdin = process.stdin.take();
+        (self.process, self.since) = (Some(process), Instant::now());
+        Ok(())
     }
 
-    /// Restarts nodes that exit. Returns `true` after a restart, so that the caller can update
-    /// `cluster.json`, and `false` when `stop` is cancelled.
-    pub async fn run_until_restart(&mut self, stop: &CancellationToken) -> bool {
+    /// Restarts the node whenever it exits, if `restarts` is set, and passes the ID of each new process to
+    /// `restarted`. Returns only if that function fails.
+    pub async fn keep_running(
+        &mut self,
+        restarts: bool,
+        restarted: impl Fn(u32) -> Result<(), CliError>,
+    ) -> Result<(), CliError> {
+        let mut status = self.exited().await;
         loop {
-            let event = self.next_event(stop).await;
-            match event {
-                SupervisorEvent::Stop => return false,
-                SupervisorEvent::Exited { index, status } => self.schedule_restart(index, &status),
-                SupervisorEvent::RestartDue { index } => match self.spawn(index) {
-                    Ok(state) => {
-                        self.processes[index].state = state;
-                        self.log(index, &format!("restarted as process {}", self.nodes[index].entry.pid));
-                        return true;
-                    }
-                    Err(error) => self.schedule_restart(index, &format!("{error:?}")),
-                },
+            let exited = format!("process {} exited ({status})", self.entry.pid);
+            if !restarts {
+                self.log(&format!("{exited}; not restarting (--no-restart)"));
+                return pending().await;
             }
-        }
-    }
-
-    async fn next_event(&mut self, stop: &CancellationToken) -> SupervisorEvent {
-        let events = self.processes.iter_mut().enumerate().map(|(index, node)| {
-            async move {
-                match &mut node.state {
-                    ProcessState::Running { process, .. } => {
-                        let status = match process.wait().await {
-                            Ok(status) => status.to_string(),
-                            Err(error) => error.to_string(),
-                        };
-                        SupervisorEvent::Exited { index, status }
-                    }
-                    ProcessState::Exited { restart_at: Some(restart_at) } => {
-                        tokio::time::sleep_until(*restart_at).await;
-                        SupervisorEvent::RestartDue { index }
-                    }
-                    ProcessState::Exited { restart_at: None } => std::future::pending().await,
+            let delay = self.backoff.next_delay_with(1.0);
+            self.log(&format!("{exited}; restarting in {} ms", delay.as_millis()));
+            tokio::time::sleep(delay).await;
+            status = match self.spawn() {
+                Ok(()) => {
+                    self.log(&format!("restarted as process {}", self.entry.pid));
+                    restarted(self.entry.pid)?;
+                    self.exited().await
                 }
-            }
-            .boxed()
-        });
-        let next = select_all(events);
-        tokio::select! {
-            (event, _, _) = next => event,
-            () = stop.cancelled() => SupervisorEvent::Stop,
+                Err(error) => format!("{error:?}"),
+            };
         }
     }
 
-    /// Marks a node as exited, and schedules its restart unless restarts are disabled.
-    fn schedule_restart(&mut self, index: usize, status: &str) {
-        let node = &mut self.processes[index];
-        if let ProcessState::Running { since, .. } = &node.state
-            && since.elapsed() >= RESET_BACKOFF_AFTER
-        {
-            node.backoff.reset();
+    /// Waits until the process has exited, and returns its status.
+    async fn exited(&mut self) -> String {
+        let Some(process) = &mut self.process else { return pending().await };
+        let status = process.wait().await;
+        if self.since.elapsed() >= RESET_BACKOFF_AFTER {
+            self.backoff.reset();
         }
-        let delay = node.backoff.next_delay_with(1.0);
-        let restart_at = self.restart.then(|| Instant::now() + delay);
-        node.state = ProcessState::Exited { restart_at };
-        let next = match restart_at {
-            Some(_) => format!("restarting in {} ms", delay.as_millis()),
-            None => "not restarting (--no-restart)".to_owned(),
-        };
-        self.log(index, &format!("process {} exited ({status}); {next}", self.nodes[index].entry.pid));
+        status.map_or_else(|error| error.to_string(), |status| status.to_string())
     }
 
-    fn log(&self, index: usize, message: &str) {
-        let entry = &self.nodes[index].entry;
+    fn log(&self, message: &str) {
         // Don't use `eprintln!`. It panics if standard error is closed, but the nodes must keep running.
-        let _ = writeln!(std::io::stderr(), "node {}: {message}", entry.id);
+        let _ = writeln!(std::io::stderr(), "node {}: {message}", self.entry.id);
     }
 
-    /// Polls the status of a node until `is_ready` accepts it, and returns that status.
+    /// Polls the status of the node until `is_ready` accepts it, and returns that status.
     ///
     /// # Errors
     /// `Unavailable` at the deadline, or if the process has exited.
     pub async fn wait_for(
         &mut self,
         context: &CliContext,
-        entry: &NodeEntry,
         deadline: Instant,
         is_ready: impl Fn(&GetStatusReply) -> bool,
     ) -> Result<GetStatusReply> {
-        loop {
-            let status = admin::status_of(context, &entry.grpc, Duration::from_secs(2)).await;
-            match status {
-                Ok(status) if is_ready(&status) => return Ok(status),
-                _ => {}
+        let NodeEntry { grpc, log, .. } = &self.entry;
+        let problem = loop {
+            let status = admin::status_of(context, grpc, Duration::from_secs(2)).await;
+            if let Some(status) = status.ok().filter(&is_ready) {
+                return Ok(status);
             }
-            let exit_status = self.exit_status(entry.pid);
-            if exit_status.is_some() || Instant::now() >= deadline {
-                let problem = exit_status.map_or_else(
-                    || "was not ready in time".to_owned(),
-                    |status| format!("has exited ({status})"),
-                );
-                return Err(Error::unavailable(format!(
-                    "the node at {} {problem}; last lines of {}:\n{}",
-                    entry.grpc,
-                    entry.log.display(),
-                    tail(&entry.log)
-                )));
+            match self.process.as_mut().map(Child::try_wait) {
+                Some(Ok(Some(status))) => break format!("has exited ({status})"),
+                _ if Instant::now() >= deadline => break "was not ready in time".to_owned(),
+                _ => tokio::time::sleep(POLL_INTERVAL).await,
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        };
+        let message =
+            format!("the node at {grpc} {problem}; last lines of {}:\n{}", log.display(), tail(log));
+        Err(Error::unavailable(message))
     }
 
-    fn exit_status(&mut self, pid: u32) -> Option<String> {
-        let index = self.nodes.iter().position(|node| node.entry.pid == pid)?;
-        match &mut self.processes[index].state {
-            ProcessState::Running { process, .. } => {
-                process.try_wait().ok().flatten().map(|status| status.to_string())
-            }
-            ProcessState::Exited { .. } => Some("status unknown".to_owned()),
-        }
-    }
-
-    /// Stops all nodes with SIGTERM. Kills each node that has not exited after [`STOP_TIMEOUT`].
+    /// Stops the node with SIGTERM, and kills it if it has not exited after [`STOP_TIMEOUT`].
     pub async fn stop(&mut self) {
-        for node in &self.processes {
-            if let ProcessState::Running { process, .. } = &node.state {
-                terminate(process);
-            }
-        }
-        let deadline = Instant::now() + STOP_TIMEOUT;
-        for index in 0..self.processes.len() {
-            let ProcessState::Running { process, .. } = &mut self.processes[index].state else { continue };
-            if tokio::time::timeout_at(deadline, process.wait()).await.is_err() {
-                // Errors are ignored, because there is no other way to stop the process.
-                let _ = process.kill().await;
-                self.log(index, "did not stop in time and was killed");
-            }
+        let Some(process) = &mut self.process else { return };
+        terminate(process);
+        if tokio::time::timeout(STOP_TIMEOUT, process.wait()).await.is_err() {
+            // Errors are ignored, because there is no other way to stop the process.
+            let _ = process.kill().await;
+            self.log("did not stop in time and was killed");
         }
     }
 }

@@ -7,7 +7,6 @@ use serde_json::json;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::input;
-use crate::output::{OutputFormat, print_line};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -31,9 +30,5 @@ pub struct Args {
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let key = input::key(&args.key, context.hex)?;
     let added = context.client().await?.add(key, args.delta).await?;
-    print_line(match context.output {
-        OutputFormat::Text => added.value.to_string(),
-        OutputFormat::Json => json!({ "value": added.value, "commit_ts": added.commit_ts.0 }).to_string(),
-    })?;
-    Ok(Exit::Success)
+    context.finish(added.value, json!({ "value": added.value, "commit_ts": added.commit_ts.0 }))
 }

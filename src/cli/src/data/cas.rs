@@ -2,12 +2,13 @@
 
 use std::ffi::OsString;
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::input;
-use crate::output::{self, OutputFormat, print_line};
+use crate::objects::{self, ObjectExt};
+use crate::output;
 use kvorum_client::CasResult;
 use kvorum_types::{Expect, Timestamp};
 
@@ -73,44 +74,23 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let expect = args.expect.expect(context.hex)?;
     let new = args.new.as_deref().map(|new| input::value(new, context.hex)).transpose()?;
     let result = context.client().await?.compare_and_swap(key, expect, new).await?;
-    print_line(match context.output {
-        OutputFormat::Text => text(&result, context.hex),
-        OutputFormat::Json => json(&result, context.hex).to_string(),
-    })?;
+    let (text, json) = describe(&result, context.hex);
+    context.print(text, json.with("swapped", result.swapped()))?;
     Ok(if result.swapped() { Exit::Success } else { Exit::Negative })
 }
 
-fn text(result: &CasResult, hex: bool) -> String {
+fn describe(result: &CasResult, hex: bool) -> (String, Value) {
     match result {
-        CasResult::Written(written) => {
-            format!("ok: version {}, committed at {}", written.version, written.commit_ts)
+        CasResult::Written(written) => super::put::describe(written),
+        CasResult::Deleted { commit_ts } => {
+            (format!("ok: deleted, committed at {commit_ts}"), json!({ "commit_ts": commit_ts.0 }))
         }
-        CasResult::Deleted { commit_ts } => format!("ok: deleted, committed at {commit_ts}"),
-        CasResult::Mismatch { current: None, .. } => "not written: the key does not exist".to_owned(),
-        CasResult::Mismatch { current: Some(found), .. } => {
-            format!(
-                "not written: the key has version {} and value {}",
-                found.version,
-                output::line_bytes(&found.value, hex)
-            )
-        }
-    }
-}
-
-fn json(result: &CasResult, hex: bool) -> Value {
-    match result {
-        CasResult::Written(written) => json!({
-            "swapped": true, "commit_ts": written.commit_ts.0, "version": written.version,
-            "create_ts": written.create_ts.0,
-        }),
-        CasResult::Deleted { commit_ts } => json!({ "swapped": true, "commit_ts": commit_ts.0 }),
         CasResult::Mismatch { commit_ts, current } => {
-            let found = current.as_ref().map(|record| {
-                let mut found = Map::new();
-                output::put_record(&mut found, record, hex);
-                Value::from(found)
+            let state = current.as_ref().map_or("does not exist".to_owned(), |found| {
+                format!("has version {} and value {}", found.version, output::line_bytes(&found.value, hex))
             });
-            json!({ "swapped": false, "commit_ts": commit_ts.0, "current": found })
+            let found = current.as_ref().map(|record| objects::record(record, false, hex));
+            (format!("not written: the key {state}"), json!({ "commit_ts": commit_ts.0, "current": found }))
         }
     }
 }

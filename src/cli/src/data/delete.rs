@@ -8,7 +8,8 @@ use serde_json::json;
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::output::{self, OutputFormat, print_line};
+use crate::objects::fields;
+use crate::output;
 use crate::{input, progress};
 use kvorum_client::{Client, ScanOptions};
 use kvorum_types::Error;
@@ -60,13 +61,8 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
 
 async fn delete_key(context: &CliContext, key: Bytes) -> Result<Exit, CliError> {
     let deleted = context.client().await?.delete(key).await?;
-    print_line(match (context.output, deleted.existed) {
-        (OutputFormat::Text, true) => format!("ok: deleted, committed at {}", deleted.commit_ts),
-        (OutputFormat::Text, false) => format!("key not found at {}", deleted.commit_ts),
-        (OutputFormat::Json, existed) => {
-            json!({ "existed": existed, "commit_ts": deleted.commit_ts.0 }).to_string()
-        }
-    })?;
+    let result = if deleted.existed { "ok: deleted, committed" } else { "key not found" };
+    context.print(format!("{result} at {}", deleted.commit_ts), fields!(deleted => existed, commit_ts))?;
     Ok(if deleted.existed { Exit::Success } else { Exit::Negative })
 }
 
@@ -89,13 +85,9 @@ async fn delete_prefix(
         return Ok(Exit::Negative);
     }
     let bar = progress::bar(total, progress::Unit::Keys);
-    let result = client.delete_prefix_with(&prefix, |deleted| bar.set_position(deleted)).await;
+    let deleted = client.delete_prefix_with(&prefix, |deleted| bar.set_position(deleted)).await?;
     bar.finish_and_clear();
-    let deleted = result?;
-    print_line(match context.output {
-        OutputFormat::Text => format!("deleted {deleted} keys"),
-        OutputFormat::Json => json!({ "deleted": deleted }).to_string(),
-    })?;
+    context.print(format!("deleted {deleted} keys"), json!({ "deleted": deleted }))?;
     Ok(if deleted > 0 { Exit::Success } else { Exit::Negative })
 }
 
@@ -108,7 +100,6 @@ async fn count(client: &Client, prefix: &Bytes) -> Result<u64, CliError> {
         total += 1;
         bar.set_position(total);
     }
-    bar.finish_and_clear();
     Ok(total)
 }
 

@@ -1,16 +1,16 @@
 //! `kvorum export`: write all rows, or only rows with a prefix, to standard output in key order.
 
 use std::ffi::OsString;
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 
 use clap::ValueEnum;
 use indicatif::ProgressBar;
-use serde_json::Map;
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
+use crate::objects::{self, ObjectExt};
 use crate::{input, output, progress, records};
-use kvorum_client::{Scan, ScanOptions};
+use kvorum_client::ScanOptions;
 use kvorum_types::{Error, Timestamp};
 
 const EXAMPLES: &str = "\
@@ -57,32 +57,20 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let client = context.client().await?;
     // Show no progress bar if the rows are printed on a terminal, because the bar would be mixed with the
     // rows.
-    let bar = if output::stdout_is_terminal() {
+    let bar = if std::io::stdout().is_terminal() {
         ProgressBar::hidden()
     } else {
         progress::bar(None, progress::Unit::Keys)
     };
-    let result = write_rows(client.scan(options), args.format, context.hex, &bar).await;
-    bar.finish_and_clear();
-    result.map(|()| Exit::Success)
-}
-
-async fn write_rows(
-    mut rows: Scan,
-    format: ExportFormat,
-    hex: bool,
-    bar: &ProgressBar,
-) -> Result<(), CliError> {
-    let mut out = output::stdout();
-    let mut is_first = true;
-    while let Some(row) = rows.next().await {
-        let row = row?;
-        write_row(&mut out, format, &row.key, &row.record.value, RowOptions { hex, is_first })?;
-        is_first = false;
+    let (mut rows, mut out) = (client.scan(options), output::stdout());
+    let mut options = RowOptions { hex: context.hex, is_first: true };
+    while let Some(row) = rows.next().await.transpose()? {
+        write_row(&mut out, args.format, &row.key, &row.record.value, options)?;
+        options.is_first = false;
         bar.inc(1);
     }
     out.flush()?;
-    Ok(())
+    Ok(Exit::Success)
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -107,10 +95,7 @@ pub fn write_row(
 ) -> Result<(), CliError> {
     match format {
         ExportFormat::Ndjson => {
-            let mut object = Map::new();
-            output::put_bytes(&mut object, "key", key, options.hex);
-            output::put_bytes(&mut object, "value", value, options.hex);
-            writeln!(out, "{}", serde_json::Value::from(object))?;
+            writeln!(out, "{}", objects::key(key, options.hex).with_bytes("value", value, options.hex))?;
         }
         ExportFormat::Lines => {
             records::check_line(value, options.is_first).map_err(|reason| {

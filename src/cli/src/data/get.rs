@@ -1,13 +1,14 @@
 //! `kvorum get`: read a value.
 
 use std::ffi::OsString;
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 
-use serde_json::{Map, Value};
+use serde_json::{Value, json};
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::input;
+use crate::objects::{self, ObjectExt, fields};
 use crate::output::{self, OutputFormat, print_line};
 use crate::reads::ReadArgs;
 use kvorum_client::ReadResult;
@@ -83,47 +84,28 @@ fn explain(got: &ReadResult) -> Result<(), CliError> {
     Ok(())
 }
 
-fn explain_json(got: &ReadResult) -> Map<String, Value> {
-    let mut object = Map::new();
-    if let Some(served) = &got.read_info {
-        object.insert("node".to_owned(), served.node.0.into());
-        object.insert("role".to_owned(), served.role.name().into());
-        object.insert("level".to_owned(), served.level.name().into());
-        object.insert("at_ts".to_owned(), served.at_ts.0.into());
-        object.insert("staleness_ms".to_owned(), served.staleness_ms.into());
-        object.insert("asked_leader".to_owned(), served.asked_leader.into());
-    }
-    object.insert("route".to_owned(), got.route.clone().into());
-    object
+fn explain_json(got: &ReadResult) -> Value {
+    let object = fields!(got => route);
+    let Some(served) = &got.read_info else { return object };
+    let names = json!({ "role": served.role.name(), "level": served.level.name() });
+    object.and(names).and(fields!(served => node, at_ts, staleness_ms, asked_leader))
 }
 
-fn print(
-    context: &CliContext,
-    key: &[u8],
-    record: &Record,
-    got: Option<&ReadResult>,
-) -> Result<(), CliError> {
+fn print(context: &CliContext, key: &[u8], record: &Record, got: Option<&ReadResult>) -> std::io::Result<()> {
     match context.output {
-        OutputFormat::Json => {
-            let mut object = Map::new();
-            output::put_bytes(&mut object, "key", key, context.hex);
-            output::put_record(&mut object, record, context.hex);
-            if let Some(got) = got {
-                object.insert("served".to_owned(), explain_json(got).into());
-            }
-            print_line(serde_json::Value::from(object))
-        }
+        OutputFormat::Json => print_line(
+            objects::row(key, record, false, context.hex).with_some("served", got.map(explain_json)),
+        ),
         OutputFormat::Text if context.hex => print_line(hex::encode(&record.value)),
         OutputFormat::Text => {
             let mut out = output::stdout();
             out.write_all(&record.value)?;
             // On a terminal, add a line break, so that the shell's next prompt starts on a new line. In a
             // pipe or file, the output is exactly the value.
-            if output::stdout_is_terminal() && !record.value.ends_with(b"\n") {
+            if std::io::stdout().is_terminal() && !record.value.ends_with(b"\n") {
                 out.write_all(b"\n")?;
             }
-            out.flush()?;
-            Ok(())
+            out.flush()
         }
     }
 }

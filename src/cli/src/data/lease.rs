@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::output::{self, OutputFormat, print_line};
+use crate::objects::{self, ObjectExt};
+use crate::output::{self, cells, duration};
 use kvorum_client::Lease;
 
 const EXAMPLES: &str = "\
@@ -68,7 +69,9 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         }
         Command::KeepAlive { id, once } => match client.keep_lease_alive(id).await? {
             None => return Ok(not_found(id)),
-            Some(lease) if once => (format!("lease {id} expires in {}", time(lease.ttl_ms)), as_json(&lease)),
+            Some(lease) if once => {
+                (format!("lease {id} expires in {}", duration(lease.ttl_ms)), as_json(&lease))
+            }
             Some(_) => match client.hold_lease(id).await {
                 error if error.kind == kvorum_types::ErrorKind::Invalid => return Ok(not_found(id)),
                 error => return Err(error.into()),
@@ -87,8 +90,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
             Some(at) => (format!("revoked lease {id} at {at}"), json!({ "id": id, "commit_ts": at.0 })),
         },
     };
-    print_line(if context.output == OutputFormat::Json { json.to_string() } else { text })?;
-    Ok(Exit::Success)
+    context.finish(text, json)
 }
 
 fn not_found(id: u64) -> Exit {
@@ -96,34 +98,20 @@ fn not_found(id: u64) -> Exit {
     Exit::Negative
 }
 
-fn time(ms: u64) -> String {
-    humantime::format_duration(Duration::from_millis(ms)).to_string()
-}
-
 fn table(leases: &[Lease]) -> String {
     let mut table = output::table(&["ID", "TTL", "REMAINING", "OWNER"]);
     for lease in leases {
-        table.add_row([
-            lease.id.to_string(),
-            time(lease.ttl_ms),
-            time(lease.remaining_ms),
-            output::dash(&lease.owner),
-        ]);
+        let [ttl, remaining] = [lease.ttl_ms, lease.remaining_ms].map(duration);
+        table.add_row(cells![lease.id, ttl, remaining, output::dash(&lease.owner)]);
     }
     table.to_string()
 }
 
 fn show(context: &CliContext, lease: &Lease) -> (String, Value) {
-    let (mut text, mut json) = (table(std::slice::from_ref(lease)) + "\n\nkeys:", as_json(lease));
-    let mut keys = Vec::new();
-    for key in &lease.keys {
-        text += &format!("\n  {}", output::line_bytes(key, context.hex));
-        let mut object = Map::new();
-        output::put_bytes(&mut object, "key", key, context.hex);
-        keys.push(object);
-    }
-    json["keys"] = keys.into();
-    (if lease.keys.is_empty() { text + " none" } else { text }, json)
+    let mut text = table(std::slice::from_ref(lease)) + "\n\nkeys:";
+    text.extend(lease.keys.iter().map(|key| format!("\n  {}", output::line_bytes(key, context.hex))));
+    let keys: Value = lease.keys.iter().map(|key| objects::key(key, context.hex)).collect();
+    (if lease.keys.is_empty() { text + " none" } else { text }, as_json(lease).with("keys", keys))
 }
 
 fn as_json(lease: &Lease) -> Value {

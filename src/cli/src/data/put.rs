@@ -2,12 +2,13 @@
 
 use std::ffi::OsString;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::input;
-use crate::output::{OutputFormat, print_line};
+use crate::objects::fields;
+use kvorum_client::PutResult;
 use kvorum_rpc::validate;
 
 const EXAMPLES: &str = "\
@@ -48,19 +49,14 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     };
     if let Some(lease) = lease {
         let commit_ts = client.put_with_lease(key, value, lease).await?;
-        print_line(match context.output {
-            OutputFormat::Text => format!("ok: lease {lease}, committed at {commit_ts}"),
-            OutputFormat::Json => json!({ "commit_ts": commit_ts.0, "lease": lease }).to_string(),
-        })?;
-        return Ok(Exit::Success);
+        let text = format!("ok: lease {lease}, committed at {commit_ts}");
+        return context.finish(text, json!({ "commit_ts": commit_ts.0, "lease": lease }));
     }
-    let put = client.put(key, value).await?;
-    print_line(match context.output {
-        OutputFormat::Text => format!("ok: version {}, committed at {}", put.version, put.commit_ts),
-        OutputFormat::Json => json!({
-            "commit_ts": put.commit_ts.0, "create_ts": put.create_ts.0, "version": put.version,
-        })
-        .to_string(),
-    })?;
-    Ok(Exit::Success)
+    let (text, json) = describe(&client.put(key, value).await?);
+    context.finish(text, json)
+}
+
+pub fn describe(put: &PutResult) -> (String, Value) {
+    let text = format!("ok: version {}, committed at {}", put.version, put.commit_ts);
+    (text, fields!(put => commit_ts, create_ts, version))
 }

@@ -1,18 +1,16 @@
 //! `kvorum scan`: read a range of rows in key order, from one consistent snapshot across shards.
 
 use std::ffi::OsString;
-use std::io::Write;
-use std::time::Duration;
-
-use serde_json::Map;
+use std::io::{IsTerminal, Write};
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::input;
+use crate::objects;
 use crate::output::{self, OutputFormat};
-use crate::reads::ReadArgs;
+use crate::reads::{self, ReadArgs};
 use kvorum_client::{Row, ScanOptions};
-use kvorum_types::{ReadAt, Timestamp};
+use kvorum_types::Timestamp;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -60,8 +58,7 @@ pub struct Args {
 
 impl Args {
     fn options(&self, hex: bool) -> Result<ScanOptions, CliError> {
-        let key =
-            |argument: &Option<OsString>| argument.as_deref().map(|key| input::bound(key, hex)).transpose();
+        let key = |argument: &Option<OsString>| input::optional_bound(argument.as_deref(), hex);
         Ok(ScanOptions {
             start: key(&self.start)?.unwrap_or_default(),
             end: key(&self.end)?,
@@ -79,44 +76,19 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let options = args.options(context.hex)?;
     let at = args.reads.read_at(args.at)?;
     let client = args.reads.client(context).await?;
-    let mut rows = match at {
-        ReadAt::Latest | ReadAt::Snapshot(_) => client.scan(options),
-        ReadAt::Bounded { max_staleness_ms } => {
-            client.bounded(Duration::from_millis(max_staleness_ms)).scan(options)
-        }
-    };
+    let mut rows = reads::scan(&client, options, at);
+    let (keys_only, hex) = (args.keys_only, context.hex);
     let mut out = output::stdout();
-    let to_terminal = output::stdout_is_terminal();
-    while let Some(row) = rows.next().await {
-        let row = row?;
-        print(&mut out, context, &row, args.keys_only)?;
+    let to_terminal = std::io::stdout().is_terminal();
+    while let Some(Row { key, record }) = rows.next().await.transpose()? {
+        match context.output {
+            OutputFormat::Text => writeln!(out, "{}", output::row_line(&key, &record, keys_only, hex))?,
+            OutputFormat::Json => writeln!(out, "{}", objects::row(&key, &record, keys_only, hex))?,
+        }
         if to_terminal {
             out.flush()?;
         }
     }
     out.flush()?;
     Ok(Exit::Success)
-}
-
-fn print(out: &mut impl Write, context: &CliContext, row: &Row, keys_only: bool) -> Result<(), CliError> {
-    match context.output {
-        OutputFormat::Text if keys_only => writeln!(out, "{}", output::line_bytes(&row.key, context.hex))?,
-        OutputFormat::Text => writeln!(
-            out,
-            "{}\t{}",
-            output::line_bytes(&row.key, context.hex),
-            output::line_bytes(&row.record.value, context.hex)
-        )?,
-        OutputFormat::Json => {
-            let mut object = Map::new();
-            output::put_bytes(&mut object, "key", &row.key, context.hex);
-            output::put_record(&mut object, &row.record, context.hex);
-            if keys_only {
-                object.remove("value");
-                object.remove("value_hex");
-            }
-            writeln!(out, "{}", serde_json::Value::from(object))?;
-        }
-    }
-    Ok(())
 }

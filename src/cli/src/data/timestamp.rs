@@ -4,7 +4,6 @@ use serde_json::json;
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::output::{OutputFormat, print_line};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -23,9 +22,5 @@ pub struct Args {}
 
 pub async fn run(context: &CliContext, _args: Args) -> Result<Exit, CliError> {
     let ts = context.client().await?.timestamp().await?;
-    print_line(match context.output {
-        OutputFormat::Text => ts.to_string(),
-        OutputFormat::Json => json!({ "ts": ts.0, "unix_ms": ts.unix_ms() }).to_string(),
-    })?;
-    Ok(Exit::Success)
+    context.finish(ts, json!({ "ts": ts.0, "unix_ms": ts.unix_ms() }))
 }

@@ -14,13 +14,14 @@ use xxhash_rust::xxh3::xxh3_128;
 use crate::admin;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit, file_error};
-use crate::output::{self, OutputFormat, print_line};
+use crate::objects::{ObjectExt, fields};
+use crate::output::{self, cells};
 use crate::records::{RecordReader, SourceArgs};
 use kvorum_rpc::convert;
-use kvorum_rpc::v1::{GetMapReply, Placement, ReplicaScanRequest, Row};
-use kvorum_types::Error;
+use kvorum_rpc::v1::{GetMapReply, ReplicaScanRequest, Row};
 use kvorum_types::Result;
 use kvorum_types::codec::keyspace;
+use kvorum_types::{Error, KeyRange};
 
 /// The maximum number of wrong records that are listed for each replica.
 const MAX_EXAMPLES: usize = 10;
@@ -53,14 +54,6 @@ struct ReplicaDiff {
     examples: Vec<String>,
 }
 
-impl ReplicaDiff {
-    fn add_example(&mut self, problem: &str, key: &[u8]) {
-        if self.examples.len() < MAX_EXAMPLES {
-            self.examples.push(format!("{problem} {}", output::line_bytes(key, false)));
-        }
-    }
-}
-
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let hex = context.hex;
     let (expected, bad_lines) = tokio::task::spawn_blocking(move || read_expected(&args.source, hex))
@@ -72,32 +65,27 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let (mut replicas, mut bad) = (0_u64, 0_u64);
     for placement in &map.shards {
         let Some(shard) = placement.shard.as_ref().filter(|shard| holds_user_keys(shard)) else { continue };
-        let expected_count = expected.keys().filter(|key| covers(placement, key)).count() as u64;
+        let range = KeyRange::new(shard.start.clone(), shard.end.clone());
+        let expected_count =
+            expected.keys().filter(|key| range.contains(&keyspace::user_key(key))).count() as u64;
         for node in &shard.replicas {
-            let diff = compare(context, &map, *node, placement, &expected, expected_count).await?;
+            let diff = compare(context, &map, *node, shard.id, &expected, expected_count).await?;
             replicas += 1;
             bad += diff.wrong + diff.missing;
-            table.add_row(
-                [shard.id, *node, expected_count, diff.present, diff.wrong, diff.missing]
-                    .map(|n| n.to_string()),
-            );
-            list.push(json!({
-                "shard": shard.id, "node": node, "records": expected_count, "present": diff.present,
-                "wrong": diff.wrong, "missing": diff.missing, "examples": diff.examples,
-            }));
+            table.add_row(cells![shard.id, node, expected_count, diff.present, diff.wrong, diff.missing]);
+            let object = json!({ "shard": shard.id, "node": node, "records": expected_count });
+            list.push(object.and(fields!(diff => present, wrong, missing, examples)));
         }
     }
     let records = expected.len();
-    print_line(match context.output {
-        OutputFormat::Text => format!(
-            "{table}\n\ncompared {records} records with {replicas} replicas: {bad} wrong or missing; \
+    let text = format!(
+        "{table}\n\ncompared {records} records with {replicas} replicas: {bad} wrong or missing; \
              {bad_lines} invalid lines skipped"
-        ),
-        OutputFormat::Json => json!({
-            "records": records, "ok": bad == 0, "bad": bad, "bad_lines": bad_lines, "replicas": list,
-        })
-        .to_string(),
-    })?;
+    );
+    let json = json!({
+        "records": records, "ok": bad == 0, "bad": bad, "bad_lines": bad_lines, "replicas": list,
+    });
+    context.print(text, json)?;
     Ok(if bad == 0 { Exit::Success } else { Exit::Negative })
 }
 
@@ -118,22 +106,14 @@ fn holds_user_keys(shard: &kvorum_rpc::v1::Shard) -> bool {
     shard.end.as_deref().is_none_or(|end| end > &[keyspace::USER][..])
 }
 
-fn covers(placement: &Placement, key: &[u8]) -> bool {
-    let inner = [&[keyspace::USER], key].concat();
-    placement.shard.as_ref().is_some_and(|shard| {
-        inner >= shard.start.to_vec() && shard.end.as_deref().is_none_or(|end| inner.as_slice() < end)
-    })
-}
-
 async fn compare(
     context: &CliContext,
     map: &GetMapReply,
     node: u64,
-    placement: &Placement,
+    shard: u64,
     expected: &ExpectedRecords,
     expected_count: u64,
 ) -> Result<ReplicaDiff> {
-    let shard = placement.shard.clone().unwrap_or_default().id;
     let Some(address) = map.nodes.iter().find(|one| one.id == node).map(|one| one.grpc_addr.clone()) else {
         return Err(Error::unavailable(format!(
             "shard {shard} has a replica on node {node}, which is missing from the cluster map"
@@ -141,11 +121,7 @@ async fn compare(
     };
     let mut client =
         admin::connect(context, &address, context.deadline.max(Duration::from_secs(300))).await?;
-    let mut rows = client
-        .replica_scan(ReplicaScanRequest { shard })
-        .await
-        .map_err(|status| convert::error_from_status(&status))?
-        .into_inner();
+    let mut rows = admin::message(client.replica_scan(ReplicaScanRequest { shard }).await)?;
     let mut diff = ReplicaDiff::default();
     while let Some(reply) = rows.message().await.map_err(|status| convert::error_from_status(&status))? {
         for row in &reply.rows {
@@ -163,6 +139,8 @@ fn compare_row(diff: &mut ReplicaDiff, row: &Row, expected: &ExpectedRecords) {
         diff.present += 1;
     } else {
         diff.wrong += 1;
-        diff.add_example("different value:", &row.key);
+        if diff.examples.len() < MAX_EXAMPLES {
+            diff.examples.push(format!("different value: {}", output::line_bytes(&row.key, false)));
+        }
     }
 }

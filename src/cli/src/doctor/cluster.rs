@@ -2,8 +2,9 @@
 
 use futures::future::join_all;
 
-use super::{Diagnosis, archive};
+use super::archive::{self, ArchivedFile};
 use crate::admin;
+use crate::cluster::problems::ReportedProblem;
 use crate::cluster::{placement, problems, status};
 use crate::context::CliContext;
 use kvorum_core::health::{Problem, ProblemKind};
@@ -107,4 +108,11 @@ fn of_placement(placement: &GetPlacementReply) -> Vec<NodeProblem> {
         warning("repairs_paused", message.to_owned(), "settings --max-moves 2".to_owned())
     });
     inactive.chain(paused).collect()
+}
+
+pub struct Diagnosis {
+    /// A short description of what was checked.
+    pub checked: String,
+    pub problems: Vec<ReportedProblem>,
+    pub files: Vec<ArchivedFile>,
 }

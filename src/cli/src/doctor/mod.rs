@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 
 use crate::cluster::problems::{self, ReportedProblem};
 use crate::context::CliContext;
+use crate::doctor::cluster::Diagnosis;
 use crate::exit::{CliError, Exit, file_error};
-use crate::output::{OutputFormat, print_line};
-use archive::ArchivedFile;
+use crate::objects::ObjectExt;
 use kvorum_rpc::convert::problem_to_proto;
 use kvorum_server::check_directory;
 use kvorum_server::http::problem_json;
@@ -38,23 +38,12 @@ pub struct Args {
     archive: Option<PathBuf>,
 }
 
-struct Diagnosis {
-    /// A short description of what was checked.
-    checked: String,
-    problems: Vec<ReportedProblem>,
-    files: Vec<ArchivedFile>,
-}
-
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let Diagnosis { checked, problems, mut files } = match &args.data {
         Some(directory) => examine_directory(directory)?,
         None => cluster::examine(context, args.archive.is_some()).await?,
     };
-    let to_json = |(problem, nodes): &ReportedProblem| {
-        let mut object = problem_json(problem);
-        object["nodes"] = json!(nodes);
-        object
-    };
+    let to_json = |(problem, nodes): &ReportedProblem| problem_json(problem).with("nodes", &nodes[..]);
     let report = json!({ "checked": checked, "problems": problems.iter().map(to_json).collect::<Value>() });
     let mut paragraphs: Vec<String> = problems.iter().map(problems::details).collect();
     paragraphs.push(match problems.len() {
@@ -67,10 +56,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         archive::write(path, &files).map_err(|error| file_error(path, "write", &error))?;
         paragraphs.push(format!("wrote {}", path.display()));
     }
-    print_line(match context.output {
-        OutputFormat::Text => paragraphs.join("\n\n"),
-        OutputFormat::Json => report.to_string(),
-    })?;
+    context.print(paragraphs.join("\n\n"), report)?;
     Ok(if problems.is_empty() { Exit::Success } else { Exit::Negative })
 }
 

@@ -26,7 +26,6 @@ use tonic::Streaming;
 use super::etcd_source::{EtcdSource, EtcdSourceArgs};
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::output::{OutputFormat, print_line};
 use crate::{input, progress, serve};
 use kvorum_client::{Client, ScanOptions};
 use kvorum_etcd::pb::event::EventType;
@@ -123,17 +122,11 @@ pub async fn run(
 impl EtcdImport {
     fn report(&self, context: &CliContext, event: &str, advice: &str) -> Result<(), CliError> {
         let Self { copied, changes, revision, .. } = self;
-        print_line(match context.output {
-            OutputFormat::Text => {
-                format!(
-                    "copied {copied} keys and {changes} changes, up to revision {revision} of etcd. {advice}"
-                )
-            }
-            OutputFormat::Json => {
-                json!({ "event": event, "keys": copied, "changes": changes, "revision": revision })
-                    .to_string()
-            }
-        })
+        let text = format!(
+            "copied {copied} keys and {changes} changes, up to revision {revision} of etcd. {advice}"
+        );
+        let json = json!({ "event": event, "keys": copied, "changes": changes, "revision": revision });
+        context.print(text, json)
     }
 
     async fn range(&mut self, request: pb::RangeRequest) -> Result<pb::RangeResponse> {

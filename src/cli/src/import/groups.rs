@@ -48,7 +48,7 @@ struct ShardRecords {
 impl Groups {
     pub(super) fn add(&mut self, shard: Shard, record: InputRecord) {
         let records = self.shards.entry(shard).or_default();
-        records.collected_bytes += size(&record);
+        records.collected_bytes += record.size_bytes();
         records.collected.push(record);
         if records.collected.len() >= RUN_RECORDS || records.collected_bytes >= RUN_BYTES {
             self.complete_groups(shard);
@@ -81,7 +81,7 @@ impl Groups {
         run.sort_unstable_by(|a, b| a.key.cmp(&b.key));
         let (mut group, mut group_bytes) = (Vec::new(), 0);
         for record in run {
-            group_bytes += size(&record);
+            group_bytes += record.size_bytes();
             group.push(record);
             if group.len() >= MAX_GROUP_RECORDS || group_bytes >= MAX_GROUP_BYTES {
                 group_bytes = 0;
@@ -92,10 +92,6 @@ impl Groups {
             self.complete.push_back((shard, group));
         }
     }
-}
-
-fn size(record: &InputRecord) -> usize {
-    record.key.len() + record.value.len()
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ use tokio::task::{JoinError, JoinSet};
 
 use crate::context::{self, CliContext};
 use crate::exit::{CliError, Exit, file_error};
-use crate::output::{OutputFormat, print_line};
+use crate::objects::{ObjectExt, fields};
 use crate::progress;
 use crate::records::{BadLine, FileFormat, InputRecord, ParsedRecord, RecordReader, SourceArgs};
 use groups::{Groups, MAX_GROUP_RECORDS, RUN_RECORDS};
@@ -150,7 +150,7 @@ fn read_on_thread(
                 None => break Ok(()),
                 Some(Err(error)) => break Err(file_error(&file, "read", &error)),
                 Some(Ok(next)) => {
-                    bytes += next.as_ref().map_or(0, |record| record.key.len() + record.value.len());
+                    bytes += next.as_ref().map_or(0, |record| record.size_bytes());
                     chunk.push(next);
                 }
             }
@@ -274,7 +274,7 @@ impl Import {
         self.groups.written(group.shard);
         let mut written_bytes = 0;
         for (record, version) in group.written {
-            written_bytes += (record.key.len() + record.value.len()) as u64;
+            written_bytes += record.size_bytes() as u64;
             self.stats.acknowledged += 1;
             self.stats.replaced += u64::from(version > 1);
             let next = self.window.complete(&record);
@@ -370,27 +370,18 @@ fn report(
 ) -> Result<(), CliError> {
     let seconds = elapsed.as_secs_f64();
     let rate = stats.acknowledged as f64 / seconds.max(1e-9);
-    print_line(match context.output {
-        OutputFormat::Text => format!(
-            "{}: {} records written, of which {} replaced an existing value; {} bytes; {} invalid lines; \
+    let text = format!(
+        "{}: {} records written, of which {} replaced an existing value; {} bytes; {} invalid lines; \
              {seconds:.1} s; {rate:.0} records/s",
-            if complete { "import complete" } else { "import stopped" },
-            stats.acknowledged,
-            stats.replaced,
-            stats.bytes,
-            stats.bad_lines
-        ),
-        OutputFormat::Json => json!({
-            "complete": complete,
-            "acknowledged": stats.acknowledged,
-            "replaced": stats.replaced,
-            "bytes": stats.bytes,
-            "bad_lines": stats.bad_lines,
-            "seconds": seconds,
-            "records_per_s": rate,
-        })
-        .to_string(),
-    })
+        if complete { "import complete" } else { "import stopped" },
+        stats.acknowledged,
+        stats.replaced,
+        stats.bytes,
+        stats.bad_lines
+    );
+    let json = fields!(stats => acknowledged, replaced, bytes, bad_lines)
+        .and(json!({ "complete": complete, "seconds": seconds, "records_per_s": rate }));
+    context.print(text, json)
 }
 
 #[cfg(test)]

@@ -68,7 +68,7 @@ impl Window {
 }
 
 fn cost(record: &InputRecord) -> usize {
-    record.key.len() + record.value.len() + RECORD_OVERHEAD_BYTES
+    record.size_bytes() + RECORD_OVERHEAD_BYTES
 }
 
 #[cfg(test)]

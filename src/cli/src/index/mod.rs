@@ -19,8 +19,7 @@ use tokio::time::sleep;
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::input;
-use crate::output::{self, OutputFormat, print_line};
-pub(super) use show::{dead_letter_json, dead_letters_text};
+use crate::output::{self, OutputFormat};
 
 use kvorum_client::{Client, EnsureStatus, IndexProgress, IndexSpec, IndexStatus, build_halted_error};
 use kvorum_rpc::v1::IndexRecord;
@@ -167,7 +166,7 @@ struct CreateArgs {
     more: DefinitionArgs,
 }
 
-#[derive(clap::Args, Debug)]
+#[derive(clap::Args, Debug, Default, PartialEq)]
 struct DefinitionArgs {
     /// Index only rows whose keys have this prefix.
     #[arg(long, value_name = "KEY")]
@@ -194,19 +193,9 @@ struct DefinitionArgs {
 }
 
 impl DefinitionArgs {
-    fn is_empty(&self) -> bool {
-        self.prefix.is_none()
-            && self.on.is_empty()
-            && self.measure.is_none()
-            && self.covering.is_empty()
-            && self.missing.is_none()
-            && self.on_error.is_none()
-    }
-
     fn apply_to(self, old: IndexSpec, hex: bool) -> Result<IndexSpec, CliError> {
-        let prefix = self.prefix.as_deref().map(|prefix| input::bound(prefix, hex)).transpose()?;
         Ok(IndexSpec {
-            prefix: prefix.unwrap_or(old.prefix),
+            prefix: input::optional_bound(self.prefix.as_deref(), hex)?.unwrap_or(old.prefix),
             on: if self.on.is_empty() { old.on } else { self.on },
             measure: self.measure.unwrap_or(old.measure),
             covering: if self.covering.is_empty() { old.covering } else { self.covering },
@@ -233,18 +222,20 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
                 (false, false) => (client.create_index(spec).await?, false),
             };
             let state = if is_built { "is ready" } else { "is being built" };
-            print(context, &format!("index {name} {state}"), show::record(&record))?;
+            context.print(format!("index {name} {state}"), show::record(&record))?;
         }
         Command::List => {
             let indexes = client.indexes().await?;
-            print_line(match context.output {
-                OutputFormat::Text => show::table(&indexes),
-                OutputFormat::Json => {
-                    json!({ "indexes": indexes.iter().map(show::record).collect::<Vec<_>>() }).to_string()
-                }
-            })?;
+            let json = json!({ "indexes": indexes.iter().map(show::record).collect::<Vec<_>>() });
+            context.print(show::table(&indexes), json)?;
         }
-        Command::Status { name } => return status(context, &client, &name).await,
+        Command::Status { name } => match client.index(&name).await? {
+            Some(status) => context.print(show::status(&status), show::status_json(&status))?,
+            None => {
+                context.print(format!("index {name} does not exist"), json!({ "existed": false }))?;
+                return Ok(Exit::Negative);
+            }
+        },
         Command::Drop { name, wait } => return drop(context, &client, &name, wait).await,
         Command::Rebuild { name, definition, hold, wait } => {
             rebuild(context, &client, name, definition, (hold, wait)).await?;
@@ -252,53 +243,31 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         Command::Swap { name } => {
             let record = client.swap_index(&name).await?;
             let number = record.active.as_ref().map_or(0, |active| active.number);
-            print(context, &format!("index {name} now uses version {number}"), show::record(&record))?;
+            context.print(format!("index {name} now uses version {number}"), show::record(&record))?;
         }
         Command::Cancel { name } => {
             let record = client.cancel_index_build(&name).await?;
-            print(context, &format!("cancelled the rebuild of index {name}"), show::record(&record))?;
+            context.print(format!("cancelled the rebuild of index {name}"), show::record(&record))?;
         }
         Command::Resume { name, skip_row } => {
             let progress = client.resume_index(&name, skip_row).await?;
-            print(context, &show::line(&name, &progress), show::progress(&progress))?;
+            context.print(show::line(&name, &progress), show::progress(&progress))?;
         }
         Command::Verify { name } => return verify::run(context, &client, &name).await,
         Command::DeadLetters { name } => dead_letters(context, &client, &name).await?,
         Command::Replay { name } => {
             let progress = client.replay_dead_letters(&name).await?;
             let text = format!("{} rows still can't be indexed", progress.dead_letters);
-            print(context, &text, show::progress(&progress))?;
+            context.print(text, show::progress(&progress))?;
         }
     }
     Ok(Exit::Success)
 }
 
-fn print(context: &CliContext, text: &str, json: Value) -> Result<(), CliError> {
-    match context.output {
-        OutputFormat::Text => print_line(text),
-        OutputFormat::Json => print_line(json),
-    }
-}
-
-async fn status(context: &CliContext, client: &Client, name: &str) -> Result<Exit, CliError> {
-    match client.index(name).await? {
-        Some(status) => {
-            print(context, &show::status(&status), show::status_json(&status))?;
-            Ok(Exit::Success)
-        }
-        None => no_index(context, name),
-    }
-}
-
-fn no_index(context: &CliContext, name: &str) -> Result<Exit, CliError> {
-    print(context, &format!("index {name} does not exist"), json!({ "existed": false }))?;
-    Ok(Exit::Negative)
-}
-
 async fn drop(context: &CliContext, client: &Client, name: &str, wait: bool) -> Result<Exit, CliError> {
     let found = client.index(name).await?.and_then(|status| status.record);
     if !client.drop_index(name).await? {
-        return no_index(context, name);
+        return context.finish_drop(&format!("index {name}"), false);
     }
     let id = found.map(|record| record.id);
     let still_exists = async || -> Result<bool, Error> {
@@ -309,7 +278,7 @@ async fn drop(context: &CliContext, client: &Client, name: &str, wait: bool) -> 
         sleep(POLL_INTERVAL).await;
     }
     let suffix = if wait { "" } else { "; its data is being deleted" };
-    print(context, &format!("dropped index {name}{suffix}"), json!({ "existed": true }))?;
+    context.print(format!("dropped index {name}{suffix}"), json!({ "existed": true }))?;
     Ok(Exit::Success)
 }
 
@@ -320,7 +289,7 @@ async fn rebuild(
     definition: DefinitionArgs,
     (hold, wait): (bool, bool),
 ) -> Result<(), CliError> {
-    let spec = if definition.is_empty() {
+    let spec = if definition == DefinitionArgs::default() {
         None
     } else {
         let found = client.index(&name).await?.and_then(|status| status.record);
@@ -336,7 +305,7 @@ async fn rebuild(
         record = wait_until_built(client, &name, number).await?;
     }
     let state = if wait { "is ready" } else { "is being built" };
-    print(context, &format!("version {number} of index {name} {state}"), show::record(&record))
+    context.print(format!("version {number} of index {name} {state}"), show::record(&record))
 }
 
 /// Returns the number of the newest version.
@@ -351,12 +320,8 @@ async fn ensure(client: &Client, spec: &IndexSpec, wait: bool) -> Result<(IndexR
     let mut has_connected = false;
     loop {
         match client.ensure_index_step(spec).await {
-            Ok(EnsureStatus::Ready(record)) => {
-                bar.finish_and_clear();
-                return Ok((*record, true));
-            }
+            Ok(EnsureStatus::Ready(record)) => return Ok((*record, true)),
             Ok(EnsureStatus::Pending { record: Some(record), is_building: true, .. }) if !wait => {
-                bar.finish_and_clear();
                 return Ok((*record, false));
             }
             Ok(EnsureStatus::Pending { status, .. }) => {
@@ -375,10 +340,9 @@ async fn ensure(client: &Client, spec: &IndexSpec, wait: bool) -> Result<(IndexR
 }
 
 fn spinner() -> ProgressBar {
-    let bar = ProgressBar::new_spinner();
     let style = ProgressStyle::with_template("{spinner} {msg} [{elapsed}]");
-    bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_spinner()));
-    bar
+    crate::progress::spinner(String::new())
+        .with_style(style.unwrap_or_else(|_| ProgressStyle::default_spinner()))
 }
 
 /// Waits until version `number` of an index is built, and shows the progress. If a newer version replaces it
@@ -401,7 +365,6 @@ async fn wait_until_built(client: &Client, name: &str, number: u32) -> Result<In
         let building = match &record.building {
             Some(building) if !record.is_built => building.number,
             _ if record.is_built || record.active.as_ref().is_some_and(|active| active.number >= number) => {
-                bar.finish_and_clear();
                 return Ok(record);
             }
             _ => {
@@ -435,7 +398,7 @@ async fn dead_letters(context: &CliContext, client: &Client, name: &str) -> Resu
                     output::line_bytes(&letter.key, context.hex),
                     letter.reason
                 )?,
-                OutputFormat::Json => writeln!(out, "{}", dead_letter_json(&letter, context.hex))?,
+                OutputFormat::Json => writeln!(out, "{}", show::dead_letter_json(&letter, context.hex))?,
             }
         }
         next_from = next;

@@ -3,11 +3,12 @@
 use std::io::Write;
 
 use bytes::Bytes;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
+use super::show::{dead_letter_json, dead_letters_text};
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::index::{dead_letter_json, dead_letters_text};
+use crate::objects::{ObjectExt, fields};
 use crate::output::{self, OutputFormat};
 use crate::reads::ReadArgs;
 use kvorum_client::{IndexQuery, QueryItem, QueryPage};
@@ -88,32 +89,25 @@ const PAGE_LIMIT: u32 = 1_000;
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let client = args.reads.client(context).await?;
-    let mut query =
-        client.query(&args.name).filter(&args.filter).order(&args.order).aggregates(&args.aggregates);
-    if let Some(fields) = &args.group_by {
-        query = query.group_by(fields);
-    }
-    if args.duplicates {
-        query = query.duplicates();
-    }
-    if args.rows {
-        query = query.with_rows();
-    }
-    if args.explain {
-        query = query.explain();
-    }
-    if let Some(ts) = args.at_least {
-        query = query.at_least(ts);
-    }
-    if let ReadAt::Bounded { max_staleness_ms } = args.reads.read_at(None)? {
-        query = query.max_staleness_ms(u32::try_from(max_staleness_ms).unwrap_or(u32::MAX));
-    }
-    if let Some(token) = &args.page_token {
-        let token = hex::decode(token).map_err(|error| {
-            Error::invalid(format!("invalid --page-token: it is not hexadecimal: {error}"))
-        })?;
-        query = query.page_token(token);
-    }
+    let max_staleness_ms = match args.reads.read_at(None)? {
+        ReadAt::Bounded { max_staleness_ms } => Some(u32::try_from(max_staleness_ms).unwrap_or(u32::MAX)),
+        ReadAt::Latest | ReadAt::Snapshot(_) => None,
+    };
+    let page_token = hex::decode(args.page_token.unwrap_or_default())
+        .map_err(|error| Error::invalid(format!("invalid --page-token: it is not hexadecimal: {error}")))?;
+    let request = kvorum_rpc::v1::IndexQuery {
+        filter: args.filter,
+        order: args.order,
+        group_by: args.group_by,
+        aggregates: args.aggregates,
+        duplicates: args.duplicates,
+        with_rows: args.rows,
+        explain: args.explain,
+        page_token: page_token.into(),
+        max_staleness_ms,
+        ..Default::default()
+    };
+    let query = client.query_as(&args.name, request, args.at_least.unwrap_or_default());
     print_pages(context, &args.name, query, (args.limit, args.explain)).await
 }
 
@@ -162,15 +156,8 @@ fn print(out: &mut impl Write, context: &CliContext, item: &QueryItem) -> Result
             writeln!(out, "{key}{}{}", parts.join("\t"), value.unwrap_or_default())?;
         }
         OutputFormat::Json => {
-            let mut object = Map::new();
-            if let Some(key) = &item.key {
-                output::put_bytes(&mut object, "key", key, context.hex);
-            }
-            object.extend(item.json.clone());
-            if let Some(value) = &item.value {
-                output::put_bytes(&mut object, "value", value, context.hex);
-            }
-            writeln!(out, "{}", Value::from(object))?;
+            let object = Value::from(item.json.clone()).with_some_bytes("key", &item.key, context.hex);
+            writeln!(out, "{}", object.with_some_bytes("value", &item.value, context.hex))?;
         }
     }
     Ok(())
@@ -216,16 +203,8 @@ fn print_summary(
         }
         OutputFormat::Json => {
             let first = page.first_dead_letter.as_ref().map(|letter| dead_letter_json(letter, context.hex));
-            let end = json!({
-                "watermark": page.watermark.0,
-                "read_ts": page.read_ts.0,
-                "version": page.version,
-                "halted": page.halted,
-                "dead_letters": page.dead_letters,
-                "first_dead_letter": first,
-                "page_token": next,
-            });
-            writeln!(out, "{end}")?;
+            let end = fields!(page => watermark, read_ts, version, halted, dead_letters);
+            writeln!(out, "{}", end.with("first_dead_letter", first).with("page_token", next))?;
         }
     }
     out.flush()?;

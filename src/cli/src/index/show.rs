@@ -1,62 +1,39 @@
 //! Formats indexes as text and as JSON.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use crate::output::{self, put_bytes};
+use crate::objects::{ObjectExt, fields};
+use crate::output::{self, cells, or_dash};
 use kvorum_client::{DeadLetter, IndexProgress, IndexSpec, IndexStatus};
 use kvorum_rpc::v1::{IndexRecord, IndexVersion};
 
 pub(super) fn record(record: &IndexRecord) -> Value {
     let version = |version: &IndexVersion| {
-        let mut object = version.spec.as_ref().map(spec).unwrap_or_default();
-        object.insert("version".into(), version.number.into());
-        Value::from(object)
+        version.spec.as_ref().map_or(json!({}), spec).with("version", version.number)
     };
-    json!({
-        "name": record.name,
-        "id": record.id,
-        "created_ts": record.created_ts,
-        "active": record.active.as_ref().map(version),
-        "building": record.building.as_ref().map(version),
-        "swap_when_built": record.swap_when_built,
-        "is_built": record.is_built,
-        "deleting_versions": record.deleting_versions,
-        "dropped": record.dropped,
-        "restart_reason": record.restart_reason,
-    })
+    fields!(record => name, id, created_ts, swap_when_built, is_built, deleting_versions, dropped, restart_reason)
+        .with("active", record.active.as_ref().map(version))
+        .with("building", record.building.as_ref().map(version))
 }
 
-fn spec(spec: &IndexSpec) -> Map<String, Value> {
-    let mut object = Map::new();
-    put_bytes(&mut object, "prefix", &spec.prefix, false);
-    object.insert("kind".into(), spec.kind.clone().into());
-    object.insert("on".into(), spec.on.clone().into());
-    object.insert("measure".into(), spec.measure.clone().into());
-    object.insert("covering".into(), spec.covering.clone().into());
-    object.insert("missing".into(), spec.missing.clone().into());
-    object.insert("on_error".into(), spec.on_error.clone().into());
-    object
+fn spec(spec: &IndexSpec) -> Value {
+    fields!(spec => kind, on, measure, covering, missing, on_error).with_bytes("prefix", &spec.prefix, false)
 }
 
 pub(super) fn progress(progress: &IndexProgress) -> Value {
-    let mut object = Map::new();
-    object.insert("version".into(), progress.version.into());
-    object.insert("state".into(), state(progress).into());
-    object.insert("watermark".into(), progress.watermark.into());
-    object.insert("scanned_rows".into(), progress.scanned_rows.into());
-    object.insert("changed_rows".into(), progress.changed_rows.into());
-    object.insert("dead_letters".into(), progress.dead_letters.into());
     let first = progress.first_dead_letter.as_ref().map(|letter| dead_letter_json(letter, false));
-    object.insert("first_dead_letter".into(), first.into());
-    object.insert("lag_ms".into(), progress.lag_ms.into());
-    object.insert("lag_entries".into(), progress.lag_entries.into());
-    object.insert("failing".into(), progress.failing.clone().into());
-    if progress.state == "halted" {
-        put_bytes(&mut object, "halted_key", &progress.halted_key, false);
-        object.insert("halted_ts".into(), progress.halted_ts.into());
-        object.insert("halted_reason".into(), progress.halted_reason.clone().into());
+    let object = fields!(progress => version, watermark, scanned_rows, changed_rows, dead_letters)
+        .and(fields!(progress => lag_ms, lag_entries, failing))
+        .with("state", state(progress))
+        .with("first_dead_letter", first);
+    if progress.state != "halted" {
+        return object;
     }
-    object.into()
+    object.and(fields!(progress => halted_ts, halted_reason)).with_bytes(
+        "halted_key",
+        &progress.halted_key,
+        false,
+    )
 }
 
 pub(super) fn status_json(status: &IndexStatus) -> Value {
@@ -65,12 +42,8 @@ pub(super) fn status_json(status: &IndexStatus) -> Value {
     object
 }
 
-pub(crate) fn dead_letter_json(letter: &DeadLetter, hex: bool) -> Value {
-    let mut object = Map::new();
-    put_bytes(&mut object, "key", &letter.key, hex);
-    object.insert("commit_ts".into(), letter.commit_ts.into());
-    object.insert("reason".into(), letter.reason.clone().into());
-    object.into()
+pub(super) fn dead_letter_json(letter: &DeadLetter, hex: bool) -> Value {
+    fields!(letter => commit_ts, reason).with_bytes("key", &letter.key, hex)
 }
 
 /// Returns a warning about the rows that are missing from an index because they can't be indexed. The warning
@@ -179,12 +152,9 @@ pub(super) fn table(indexes: &[IndexRecord]) -> String {
             IndexRecord { building: Some(_), .. } => "rebuilding",
             _ => "ready",
         };
-        table.add_row([
-            record.name.clone(),
-            version.map_or_else(|| "-".to_owned(), |version| version.number.to_string()),
-            state.to_owned(),
-            version.and_then(|version| version.spec.as_ref()).map(definition).unwrap_or_default(),
-        ]);
+        let definition =
+            version.and_then(|version| version.spec.as_ref()).map(definition).unwrap_or_default();
+        table.add_row(cells![record.name, or_dash(version.map(|version| version.number)), state, definition]);
     }
     table.to_string()
 }

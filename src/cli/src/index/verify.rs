@@ -8,7 +8,8 @@ use serde_json::json;
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::output::{OutputFormat, line_bytes, print_line};
+use crate::objects::{ObjectExt, fields};
+use crate::output::line_bytes;
 use kvorum_client::{Client, IndexDump, ScanOptions};
 use kvorum_index_core::{IndexDefinition, RowErrorPolicy, from_scan};
 use kvorum_rpc::convert;
@@ -21,30 +22,14 @@ pub(super) async fn run(context: &CliContext, client: &Client, name: &str) -> Re
     let stored = client.dump_index(name).await?;
     let computed = compute(client, &stored).await?;
     let differences = differences(&stored.rows, &computed);
-    print_line(match context.output {
-        OutputFormat::Text if differences.is_empty() => format!(
-            "index {name} is correct: all {} entries match the rows at {}",
-            stored.rows.len(),
-            stored.watermark
-        ),
-        OutputFormat::Text => {
-            let listed: Vec<&str> = differences.iter().take(MAX_LISTED).map(String::as_str).collect();
-            format!(
-                "index {name} is wrong: at {}, {} entries differ\n{}",
-                stored.watermark,
-                differences.len(),
-                listed.join("\n")
-            )
-        }
-        OutputFormat::Json => json!({
-            "watermark": stored.watermark.0,
-            "version": stored.version,
-            "rows": stored.rows.len(),
-            "differences": differences.len(),
-            "first": differences.iter().take(MAX_LISTED).collect::<Vec<_>>(),
-        })
-        .to_string(),
-    })?;
+    let (watermark, rows, count) = (stored.watermark, stored.rows.len(), differences.len());
+    let listed = &differences[..count.min(MAX_LISTED)];
+    let text = match count {
+        0 => format!("index {name} is correct: all {rows} entries match the rows at {watermark}"),
+        _ => format!("index {name} is wrong: at {watermark}, {count} entries differ\n{}", listed.join("\n")),
+    };
+    let json = json!({ "rows": rows, "differences": count, "first": listed });
+    context.print(text, json.and(fields!(stored => watermark, version)))?;
     Ok(if differences.is_empty() { Exit::Success } else { Exit::Negative })
 }
 

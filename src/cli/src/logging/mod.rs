@@ -9,7 +9,6 @@ use clap::ValueEnum;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::prelude::*;
 
-use crate::context::GlobalArgs;
 use crate::logging::recent_log::RecentLog;
 use crate::logging::traces::TraceExporter;
 
@@ -24,13 +23,13 @@ pub enum LogFormat {
 }
 
 /// Starts logging. `KVORUM_LOG` sets the levels, as in `info` or `kvorum=debug,openraft=warn`.
-pub fn init(args: &GlobalArgs, traces: Option<&TraceExporter>) {
+pub fn init(format: LogFormat, traces: Option<&TraceExporter>) {
     let filter = EnvFilter::try_from_env("KVORUM_LOG")
         .unwrap_or_else(|_| EnvFilter::new("kvorum=info,openraft=error,warn"));
     let log = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal());
-    let log = match args.log_format {
+    let log = match format {
         LogFormat::Text => log.boxed(),
         LogFormat::Json => log.json().flatten_event(true).boxed(),
     };

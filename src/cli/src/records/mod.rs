@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use crate::exit::{CliError, file_error};
 use kvorum_formats::array::ArrayScanner;
+pub use kvorum_formats::input::BadLine;
 use kvorum_formats::input::{self, LineReader, RawLine, trim_line_break};
 use kvorum_formats::{csv, json};
 use kvorum_types::Error;
@@ -92,12 +93,10 @@ pub struct InputRecord {
     pub value: Bytes,
 }
 
-/// A line without a valid record.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct BadLine {
-    /// The line number, counted from 1.
-    pub line: u64,
-    pub reason: String,
+impl InputRecord {
+    pub fn size_bytes(&self) -> usize {
+        self.key.len() + self.value.len()
+    }
 }
 
 pub type ParsedRecord = Result<InputRecord, BadLine>;
@@ -178,12 +177,11 @@ impl RecordReader {
     fn read(&mut self) -> io::Result<Option<ParsedRecord>> {
         match &mut self.layout {
             RecordLayout::Csv { header, key_column, delimiter } => {
-                let row = match csv::read_row(&mut self.input, *delimiter)? {
+                let (line, fields) = match csv::read_row(&mut self.input, *delimiter)? {
                     None => return Ok(None),
-                    Some(Err(bad)) => return Ok(Some(Err(BadLine { line: bad.line, reason: bad.reason }))),
+                    Some(Err(bad)) => return Ok(Some(Err(bad))),
                     Some(Ok(row)) => row,
                 };
-                let (line, fields) = row;
                 let record = row_object(header, *key_column, fields)
                     .and_then(|(key, value)| self.record(line, key.as_bytes(), value));
                 Ok(Some(record.map_err(|reason| BadLine { line, reason })))

@@ -12,14 +12,14 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::path::PathBuf;
 
-use bytes::Bytes;
 use clap::Subcommand;
 use serde_json::json;
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::input;
-use crate::output::{self, OutputFormat, print_line, stdout};
+use crate::objects::{ObjectExt, fields};
+use crate::output::{self, OutputFormat, cells, print_line, stdout};
 use kvorum_client::{Client, SagaFilter, SagaStart, SagaView};
 use kvorum_types::Error;
 
@@ -84,7 +84,7 @@ enum Command {
         #[arg(long, default_value = "", allow_hyphen_values = true)]
         input: OsString,
         /// An attribute by which `saga list` can find the saga. Repeat the option for several attributes.
-        #[arg(long = "attribute", value_name = "NAME=VALUE", value_parser = pair)]
+        #[arg(long = "attribute", value_name = "NAME=VALUE", value_parser = input::pair)]
         attributes: Vec<(String, String)>,
         /// The version of the definition; 0 selects the latest.
         #[arg(long, default_value_t = 0)]
@@ -198,7 +198,7 @@ struct ListArgs {
     #[arg(long, value_name = "STEP")]
     at: Option<String>,
     /// Only sagas with this attribute. Repeat the option for several attributes.
-    #[arg(long = "attribute", value_name = "NAME=VALUE", value_parser = pair)]
+    #[arg(long = "attribute", value_name = "NAME=VALUE", value_parser = input::pair)]
     attributes: Vec<(String, String)>,
     /// Only sagas that were started within the last TIME, such as 10m, 2h or 30d.
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
@@ -223,11 +223,6 @@ enum QueueCommand {
     List,
 }
 
-fn pair(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("give NAME=VALUE")?;
-    Ok((name.to_owned(), value.to_owned()))
-}
-
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     if let Command::Define { file, check } = &args.command {
         return define(context, file, *check).await;
@@ -242,7 +237,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
                 id,
                 name,
                 version,
-                input: payload(context, &input)?,
+                input: input::value(&input, context.hex)?,
                 attributes: attributes.into_iter().collect(),
                 priority,
             };
@@ -253,7 +248,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         Command::Wait { id } => print_ended(context, &client.wait_for_saga(&id).await?),
         Command::History { id } => history(context, &client, &id).await,
         Command::Signal { id, name, payload: argument } => {
-            client.signal_saga(&id, &name, payload(context, &argument)?).await?;
+            client.signal_saga(&id, &name, input::value(&argument, context.hex)?).await?;
             print_update(context, &id, true, &format!("sent signal {name} to saga {id}"))
         }
         Command::Cancel(args) => {
@@ -301,19 +296,11 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     }
 }
 
-fn payload(context: &CliContext, argument: &OsString) -> Result<Bytes, CliError> {
-    input::value(argument, context.hex)
-}
-
 /// Prints the state of a saga after a command. `changed` is false if the command had no effect, because the
 /// saga was already in this state.
 fn print_update(context: &CliContext, id: &str, changed: bool, state: &str) -> Result<Exit, CliError> {
-    print_line(match context.output {
-        OutputFormat::Text if changed => state.to_owned(),
-        OutputFormat::Text => format!("no change: {state}"),
-        OutputFormat::Json => json!({ "id": id, "changed": changed }).to_string(),
-    })?;
-    Ok(Exit::Success)
+    let prefix = if changed { "" } else { "no change: " };
+    context.finish(format!("{prefix}{state}"), json!({ "id": id, "changed": changed }))
 }
 
 async fn define(context: &CliContext, file: &std::path::Path, check_only: bool) -> Result<Exit, CliError> {
@@ -366,25 +353,16 @@ async fn start_saga(
     if wait {
         return print_ended(context, &client.wait_for_saga(&id).await?);
     }
-    print_line(match context.output {
-        OutputFormat::Text if started.already_started => {
-            format!("no change: saga {id} was already started (version {})", started.version)
-        }
-        OutputFormat::Text => format!("started saga {id} (version {})", started.version),
-        OutputFormat::Json => {
-            json!({ "id": id, "version": started.version, "already_started": started.already_started })
-                .to_string()
-        }
-    })?;
-    Ok(Exit::Success)
+    let text = if started.already_started {
+        format!("no change: saga {id} was already started (version {})", started.version)
+    } else {
+        format!("started saga {id} (version {})", started.version)
+    };
+    context.finish(text, fields!(started => version, already_started).with("id", id))
 }
 
 fn print_saga(context: &CliContext, saga: &SagaView) -> Result<Exit, CliError> {
-    print_line(match context.output {
-        OutputFormat::Text => show::diagram(saga),
-        OutputFormat::Json => show::saga_json(saga, context.hex).to_string(),
-    })?;
-    Ok(Exit::Success)
+    context.finish(show::diagram(saga), show::saga_json(saga, context.hex))
 }
 
 /// Prints a saga after waiting for its end. The command succeeds only if the saga is completed.
@@ -461,30 +439,20 @@ async fn queue(context: &CliContext, client: &Client, command: QueueCommand) -> 
     match command {
         QueueCommand::Set { name, rate } => {
             client.set_saga_queue(&name, rate).await?;
-            print_line(match context.output {
-                OutputFormat::Text if rate > 0.0 => {
-                    format!("queue {name} dispatches at most {rate} tasks per second")
-                }
-                OutputFormat::Text => format!("queue {name} has no rate limit"),
-                OutputFormat::Json => json!({ "name": name, "rate_per_s": rate }).to_string(),
-            })?;
+            let text = if rate > 0.0 {
+                format!("queue {name} dispatches at most {rate} tasks per second")
+            } else {
+                format!("queue {name} has no rate limit")
+            };
+            context.finish(text, json!({ "name": name, "rate_per_s": rate }))
         }
         QueueCommand::List => {
-            let queues = client.saga_queues().await?;
-            print_line(match context.output {
-                OutputFormat::Text => {
-                    let mut table = output::table(&["QUEUE", "TASKS/S"]);
-                    for queue in &queues {
-                        table.add_row([queue.name.clone(), queue.rate_per_s.to_string()]);
-                    }
-                    table.to_string()
-                }
-                OutputFormat::Json => {
-                    let as_json = |queue: &kvorum_client::SagaQueue| json!({ "name": queue.name, "rate_per_s": queue.rate_per_s });
-                    json!({ "queues": queues.iter().map(as_json).collect::<Vec<_>>() }).to_string()
-                }
-            })?;
+            let (mut table, mut objects) = (output::table(&["QUEUE", "TASKS/S"]), Vec::new());
+            for queue in client.saga_queues().await? {
+                table.add_row(cells![queue.name, queue.rate_per_s]);
+                objects.push(fields!(queue => name, rate_per_s));
+            }
+            context.finish(table, json!({ "queues": objects }))
         }
     }
-    Ok(Exit::Success)
 }

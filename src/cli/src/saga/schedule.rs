@@ -6,10 +6,11 @@ use clap::Subcommand;
 use clap::builder::PossibleValuesParser;
 use serde_json::{Value, json};
 
-use super::{pair, payload, show};
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::output::{self, OutputFormat, print_line};
+use crate::input::{self, pair};
+use crate::objects::{ObjectExt, fields};
+use crate::output::{self, cells};
 use kvorum_client::{Client, SagaSchedule, SagaStart};
 use kvorum_saga_core::OverlapPolicy;
 
@@ -86,7 +87,7 @@ pub async fn run(context: &CliContext, client: &Client, command: Command) -> Res
                 start: Some(SagaStart {
                     name: args.saga,
                     version: args.version,
-                    input: payload(context, &args.input)?,
+                    input: input::value(&args.input, context.hex)?,
                     attributes: args.attributes.into_iter().collect(),
                     ..SagaStart::default()
                 }),
@@ -95,38 +96,19 @@ pub async fn run(context: &CliContext, client: &Client, command: Command) -> Res
                 ..SagaSchedule::default()
             };
             let put = client.put_saga_schedule(schedule).await?;
-            print_line(match context.output {
-                OutputFormat::Text => format!("schedule {}: next run {}", put.name, next(&put)),
-                OutputFormat::Json => as_json(&put).to_string(),
-            })?;
-            Ok(Exit::Success)
+            context.finish(format!("schedule {}: next run {}", put.name, next(&put)), as_json(&put))
         }
         Command::List => {
             let schedules = client.saga_schedules().await?;
-            print_line(match context.output {
-                OutputFormat::Text => table(&schedules),
-                OutputFormat::Json => {
-                    json!({ "schedules": schedules.iter().map(as_json).collect::<Vec<_>>() }).to_string()
-                }
-            })?;
-            Ok(Exit::Success)
+            let json = json!({ "schedules": schedules.iter().map(as_json).collect::<Vec<_>>() });
+            context.finish(table(&schedules), json)
         }
         Command::Drop { name } => {
-            let existed = client.drop_saga_schedule(&name).await?;
-            print_line(match context.output {
-                OutputFormat::Text if existed => format!("dropped schedule {name}"),
-                OutputFormat::Text => format!("schedule {name} does not exist"),
-                OutputFormat::Json => json!({ "existed": existed }).to_string(),
-            })?;
-            Ok(if existed { Exit::Success } else { Exit::Negative })
+            context.finish_drop(&format!("schedule {name}"), client.drop_saga_schedule(&name).await?)
         }
         Command::Trigger { name } => {
             client.trigger_saga_schedule(&name).await?;
-            print_line(match context.output {
-                OutputFormat::Text => format!("started a run of schedule {name}"),
-                OutputFormat::Json => json!({ "name": name }).to_string(),
-            })?;
-            Ok(Exit::Success)
+            context.finish(format!("started a run of schedule {name}"), json!({ "name": name }))
         }
     }
 }
@@ -134,7 +116,7 @@ pub async fn run(context: &CliContext, client: &Client, command: Command) -> Res
 fn next(schedule: &SagaSchedule) -> String {
     match schedule.next_unix_ms {
         0 => "never".to_owned(),
-        at_ms => show::time(at_ms),
+        at_ms => output::time(at_ms),
     }
 }
 
@@ -142,33 +124,16 @@ fn table(schedules: &[SagaSchedule]) -> String {
     let mut table = output::table(&["SCHEDULE", "CRON", "ZONE", "SAGA", "NEXT", "RUNS", "SKIPPED", "LAST"]);
     for one in schedules {
         let zone = if one.time_zone.is_empty() { "UTC" } else { one.time_zone.as_str() };
-        table.add_row([
-            one.name.clone(),
-            one.cron.clone(),
-            zone.to_owned(),
-            one.start.as_ref().map(|start| start.name.clone()).unwrap_or_default(),
-            if one.paused { "PAUSED".to_owned() } else { next(one) },
-            one.runs.to_string(),
-            one.skipped.to_string(),
-            one.last_id.clone(),
-        ]);
+        let saga = one.start.as_ref().map_or("", |start| &start.name);
+        let next = if one.paused { "PAUSED".to_owned() } else { next(one) };
+        table.add_row(cells![one.name, one.cron, zone, saga, next, one.runs, one.skipped, one.last_id]);
     }
     table.to_string()
 }
 
 fn as_json(schedule: &SagaSchedule) -> Value {
     let start = schedule.start.clone().unwrap_or_default();
-    json!({
-        "name": schedule.name,
-        "cron": schedule.cron,
-        "time_zone": schedule.time_zone,
-        "saga": start.name,
-        "version": start.version,
-        "overlap": schedule.overlap,
-        "paused": schedule.paused,
-        "next_unix_ms": schedule.next_unix_ms,
-        "last_id": schedule.last_id,
-        "runs": schedule.runs,
-        "skipped": schedule.skipped,
-    })
+    fields!(schedule => name, cron, time_zone, overlap, paused, next_unix_ms, last_id, runs, skipped)
+        .with("saga", start.name)
+        .with("version", start.version)
 }

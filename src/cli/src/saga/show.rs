@@ -1,8 +1,9 @@
 //! Formats sagas, their steps and their history as text and as JSON.
 
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 
-use crate::output::{self, put_bytes};
+use crate::objects::{ObjectExt, fields};
+use crate::output::{self, time};
 use kvorum_client::{SagaDefinition, SagaHistoryEntry, SagaView};
 use kvorum_definitions::saga::{Definition, StepDefinition, StepKind};
 use kvorum_rpc::v1::{SagaStepView, SagaTaskView};
@@ -10,12 +11,6 @@ use kvorum_rpc::v1::{SagaStepView, SagaTaskView};
 /// The header for the lines of [`list_line`].
 pub const LIST_HEADER: &str =
     "STATUS        STARTED                   SAGA                      ID                        AT";
-
-/// Formats a time in UTC.
-pub fn time(unix_ms: u64) -> String {
-    let at = std::time::UNIX_EPOCH + std::time::Duration::from_millis(unix_ms);
-    humantime::format_rfc3339_millis(at).to_string()
-}
 
 pub fn list_line(saga: &SagaView) -> String {
     let name = format!("{} v{}", saga.name, saga.version);
@@ -105,8 +100,7 @@ fn task_text(task: &SagaTaskView, work: &str, now_ms: u64) -> String {
         parts.push(format!("by {}", task.worker));
     }
     if task.due_unix_ms > 0 && (task.status != "running" || !is_call) {
-        let left = std::time::Duration::from_millis(task.due_unix_ms.saturating_sub(now_ms) / 100 * 100);
-        parts.push(format!("in {}", humantime::format_duration(left)));
+        parts.push(format!("in {}", output::duration(task.due_unix_ms.saturating_sub(now_ms) / 100 * 100)));
     }
     if task.status != "done"
         && let Some(failure) = &task.failure
@@ -120,65 +114,24 @@ fn task_text(task: &SagaTaskView, work: &str, now_ms: u64) -> String {
 }
 
 fn task_json(task: &SagaTaskView) -> Value {
-    let failure = task.failure.as_ref().map(|failure| {
-        json!({
-            "message": failure.message,
-            "kind": failure.kind,
-            "is_final": failure.is_final,
-            "did_nothing": failure.did_nothing,
-        })
-    });
-    json!({
-        "status": task.status,
-        "attempts": task.attempts,
-        "worker": task.worker,
-        "failure": failure,
-        "due_unix_ms": task.due_unix_ms,
-        "started_unix_ms": task.started_unix_ms,
-        "outcome_unknown": task.outcome_unknown,
-    })
+    let failure =
+        task.failure.as_ref().map(|failure| fields!(failure => message, kind, is_final, did_nothing));
+    fields!(task => status, attempts, worker, due_unix_ms, started_unix_ms, outcome_unknown)
+        .with("failure", failure)
 }
 
 pub fn saga_json(saga: &SagaView, hex: bool) -> Value {
-    let mut object = Map::new();
-    let plain = json!({
-        "id": saga.id,
-        "name": saga.name,
-        "version": saga.version,
-        "status": saga.status,
-        "created_unix_ms": saga.created_unix_ms,
-        "closed_unix_ms": saga.closed_unix_ms,
-        "reason": saga.reason,
-        "priority": saga.priority,
-        "attributes": saga.attributes,
-        "parent": saga.parent,
-        "active_steps": saga.active_steps,
-        "signals": saga.signals,
+    let steps = saga.steps.iter().map(|step| {
+        fields!(step => name, step_type, stage, is_pivot)
+            .with("action", step.action.as_ref().map(task_json))
+            .with("compensation", step.compensation.as_ref().map(task_json))
+            .with("check", step.check.as_ref().map(task_json))
+            .with_some_bytes("output", &step.output, hex)
     });
-    if let Value::Object(plain) = plain {
-        object.extend(plain);
-    }
-    if let Some(input) = &saga.input {
-        put_bytes(&mut object, "input", input, hex);
-    }
-    if !saga.steps.is_empty() {
-        let steps = saga.steps.iter().map(|step| {
-            let mut one = Map::new();
-            one.insert("name".to_owned(), step.name.clone().into());
-            one.insert("step_type".to_owned(), step.step_type.clone().into());
-            one.insert("stage".to_owned(), step.stage.into());
-            one.insert("is_pivot".to_owned(), step.is_pivot.into());
-            one.insert("action".to_owned(), step.action.as_ref().map_or(Value::Null, task_json));
-            one.insert("compensation".to_owned(), step.compensation.as_ref().map_or(Value::Null, task_json));
-            one.insert("check".to_owned(), step.check.as_ref().map_or(Value::Null, task_json));
-            if let Some(output) = &step.output {
-                put_bytes(&mut one, "output", output, hex);
-            }
-            Value::Object(one)
-        });
-        object.insert("steps".to_owned(), steps.collect());
-    }
-    Value::Object(object)
+    fields!(saga => id, name, version, priority, attributes, parent, created_unix_ms)
+        .and(fields!(saga => status, reason, active_steps, signals, closed_unix_ms))
+        .with_some_bytes("input", &saga.input, hex)
+        .with_some("steps", (!saga.steps.is_empty()).then(|| steps.collect::<Value>()))
 }
 
 pub fn record_line(record: &SagaHistoryEntry) -> String {
@@ -200,24 +153,12 @@ pub fn record_line(record: &SagaHistoryEntry) -> String {
 }
 
 pub fn record_json(record: &SagaHistoryEntry) -> Value {
-    json!({
-        "number": record.number,
-        "at_unix_ms": record.at_unix_ms,
-        "step": record.step,
-        "event": record.event,
-        "kind": record.kind,
-        "attempt": record.attempt,
-        "detail": record.detail,
-    })
+    fields!(record => number, at_unix_ms, step, event, kind, attempt, detail)
 }
 
 pub fn definition_json(definition: &SagaDefinition) -> Value {
-    json!({
-        "name": definition.name,
-        "version": definition.version,
-        "created_ts": definition.created_ts,
-        "definition": serde_json::from_str::<Value>(&definition.json).unwrap_or_default(),
-    })
+    let document: Value = serde_json::from_str(&definition.json).unwrap_or_default();
+    fields!(definition => name, version, created_ts).with("definition", document)
 }
 
 pub fn definitions_table(definitions: &[SagaDefinition]) -> String {
@@ -236,7 +177,7 @@ pub fn outline(definition: &Definition) -> String {
                 format!("{kind} {} (queue {})", call.handler, call.queue)
             }
             StepKind::Sleep { sleep_ms } => {
-                format!("sleep {}", humantime::format_duration(std::time::Duration::from_millis(*sleep_ms)))
+                format!("sleep {}", output::duration(*sleep_ms))
             }
             StepKind::Signal { signal, .. } => format!("signal {signal}"),
             StepKind::Child { saga, .. } => format!("child saga {saga}"),

@@ -15,9 +15,7 @@ use crate::context::{CliContext, TlsArgs, check_address};
 use crate::exit::{CliError, Exit, file_error};
 use crate::serve::http::HttpListeners;
 use kvorum_client::TlsFiles;
-use kvorum_server::{
-    ChangelogRetention, Node, NodeConfig, check_memory_mib, default_memory_mib, needs_restart,
-};
+use kvorum_server::{Node, NodeConfig, check_memory_mib, default_memory_mib, needs_restart};
 use kvorum_types::{ClusterVersion, Error, Result};
 
 const DEFAULT_DATA: &str = "./kvorum-data";
@@ -53,7 +51,10 @@ SIGTERM and Ctrl-C stop the node cleanly. If the disk is almost full, the node r
 If a write to disk fails, \
 the node stops with exit code 3. Restart it, or have a supervisor restart it.";
 
-#[derive(clap::Args, Debug, Default)]
+// The flags are also the keys of the configuration file. Unknown keys are rejected, so that a misspelt key is not
+// silently ignored.
+#[derive(clap::Args, Deserialize, Debug, Default)]
+#[serde(default, deny_unknown_fields)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     /// The data directory. [default: ./kvorum-data]
@@ -89,12 +90,14 @@ pub struct Args {
     /// How long to keep changes for subscribers, and old versions for reads at a timestamp. Old versions
     /// are kept for at least 10 minutes, because transactions need them. [default: 1h]
     #[arg(long, env = "KVORUM_CHANGELOG_RETENTION", value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[serde(deserialize_with = "duration")]
     changelog_retention: Option<Duration>,
     /// The maximum size of the changes that each shard keeps for subscribers, in MiB. [default: 1024]
     #[arg(long, env = "KVORUM_CHANGELOG_MIB", value_name = "MIB")]
     changelog_mib: Option<u64>,
     /// How often to compare the replicas of each shard. Replicas with wrong data are replaced. [default: 1day]
     #[arg(long, env = "KVORUM_COMPARE_INTERVAL", value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[serde(deserialize_with = "duration")]
     compare_interval: Option<Duration>,
     /// The memory limit of the node in MiB, for its caches and for the calls on all ports. At least 384. [default: a
     /// quarter of the machine's memory, or three quarters of the limit of the process's cgroup]
@@ -131,6 +134,7 @@ pub struct Args {
     max_requests: Option<u32>,
     /// Log requests that take at least this long, with the reason. [default: 1s]
     #[arg(long, env = "KVORUM_SLOW_REQUEST", value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[serde(deserialize_with = "duration")]
     slow_request: Option<Duration>,
     /// With --otlp-endpoint: the share of requests to trace, from 0 to 1, in addition to those that their clients
     /// trace. [default: 0]
@@ -138,181 +142,105 @@ pub struct Args {
     trace_ratio: Option<f64>,
     /// A configuration file in TOML.
     #[arg(long, env = "KVORUM_CONFIG", value_name = "FILE.toml")]
+    #[serde(skip)]
     config: Option<PathBuf>,
     /// For tests: let shards hibernate when no client has used them for this long. [default: 10s]
     #[arg(long, env = "KVORUM_HIBERNATE_AFTER", value_name = "TIME", value_parser = humantime::parse_duration, hide = true)]
+    #[serde(skip)]
     hibernate_after: Option<Duration>,
     /// Stop cleanly at the end of standard input, so that the node also stops if its supervisor crashes.
     #[arg(long, hide = true)]
+    #[serde(skip)]
     stop_on_stdin_eof: bool,
-}
-
-/// The configuration file. Unknown keys are rejected, so that a misspelt key is not silently ignored.
-#[derive(Deserialize, Default, Debug)]
-#[serde(deny_unknown_fields)]
-struct ConfigFile {
-    data: Option<PathBuf>,
-    listen: Option<String>,
-    advertise: Option<String>,
-    http: Option<String>,
-    temporal: Option<String>,
-    etcd: Option<String>,
-    etcd_prefix: Option<String>,
-    join: Option<Vec<String>>,
-    zone: Option<String>,
-    #[serde(default, deserialize_with = "duration")]
-    changelog_retention: Option<Duration>,
-    changelog_mib: Option<u64>,
-    #[serde(default, deserialize_with = "duration")]
-    compare_interval: Option<Duration>,
-    memory_mib: Option<u64>,
-    max_disk_mib: Option<u64>,
-    min_free_disk_mib: Option<u64>,
-    snapshot_mib_per_s: Option<u64>,
-    max_cluster_version: Option<u32>,
+    // The flags for these three keys are global.
+    #[arg(skip)]
     tls_ca: Option<PathBuf>,
+    #[arg(skip)]
     tls_cert: Option<PathBuf>,
+    #[arg(skip)]
     tls_key: Option<PathBuf>,
-    #[serde(default)]
-    insecure: bool,
-    audit_log: Option<PathBuf>,
-    probes: Option<String>,
-    max_requests: Option<u32>,
-    #[serde(default, deserialize_with = "duration")]
-    slow_request: Option<Duration>,
-    trace_ratio: Option<f64>,
 }
 
 /// The effective settings, merged from flags, environment variables, the configuration file and the defaults.
 #[derive(Debug)]
 struct ServeSettings {
-    data: PathBuf,
-    listen: String,
-    advertise: Option<String>,
+    node: NodeConfig,
     http: Option<String>,
-    temporal: Option<String>,
-    etcd: Option<String>,
-    etcd_prefix: String,
-    join: Vec<String>,
-    zone: String,
-    changelog: ChangelogRetention,
-    compare_interval: Duration,
-    memory_mib: Option<u64>,
-    max_disk_mib: Option<u64>,
-    min_free_disk_mib: Option<u64>,
-    snapshot_mib_per_s: Option<u64>,
-    max_cluster_version: ClusterVersion,
-    hibernate_after: Option<Duration>,
-    tls: Option<TlsFiles>,
-    insecure: bool,
-    audit_log: Option<PathBuf>,
     probes: Option<String>,
-    max_requests: Option<u32>,
-    slow_request: Option<Duration>,
-    trace_ratio: f64,
 }
 
 impl ServeSettings {
-    fn new(args: &Args, tls: TlsArgs, file: ConfigFile) -> Result<Self> {
-        let either = |flag: &Option<String>, file: Option<String>| flag.clone().or(file);
-        let http = either(&args.http, file.http).unwrap_or_else(|| DEFAULT_HTTP.to_owned());
-        let default = ChangelogRetention::default();
-        let mib = args.changelog_mib.or(file.changelog_mib);
-        let settings = Self {
-            data: args.data.clone().or(file.data).unwrap_or_else(|| DEFAULT_DATA.into()),
-            listen: either(&args.listen, file.listen).unwrap_or_else(|| DEFAULT_LISTEN.to_owned()),
-            advertise: either(&args.advertise, file.advertise),
-            http: (http != "none" && !http.is_empty()).then_some(http),
-            temporal: either(&args.temporal, file.temporal),
-            etcd: either(&args.etcd, file.etcd),
-            etcd_prefix: either(&args.etcd_prefix, file.etcd_prefix).unwrap_or_default(),
-            join: args.join.clone().or(file.join).unwrap_or_default(),
-            zone: either(&args.zone, file.zone).unwrap_or_default(),
-            changelog: ChangelogRetention {
-                time: args.changelog_retention.or(file.changelog_retention).unwrap_or(default.time),
-                size_bytes: mib.map_or(default.size_bytes, mib_to_bytes),
-            },
+    fn new(args: Args, tls: TlsArgs, file: Args) -> Result<Self> {
+        let mut default = NodeConfig::new(args.data.or(file.data).unwrap_or_else(|| DEFAULT_DATA.into()));
+        let bytes = |flag: Option<u64>, file| flag.or(file).map(mib_to_bytes);
+        let NodeConfig { timing, changelog, .. } = &mut default;
+        timing.hibernate_after = args.hibernate_after.unwrap_or(timing.hibernate_after);
+        timing.snapshot_bytes_per_s =
+            bytes(args.snapshot_mib_per_s, file.snapshot_mib_per_s).unwrap_or(timing.snapshot_bytes_per_s);
+        changelog.time = args.changelog_retention.or(file.changelog_retention).unwrap_or(changelog.time);
+        changelog.size_bytes = bytes(args.changelog_mib, file.changelog_mib).unwrap_or(changelog.size_bytes);
+        let memory_mib = args.memory_mib.or(file.memory_mib);
+        memory_mib.map_or(Ok(()), check_memory_mib)?;
+        let max_cluster_version = args.max_cluster_version.or(file.max_cluster_version);
+        let node = NodeConfig {
+            listen: args.listen.or(file.listen).unwrap_or_else(|| DEFAULT_LISTEN.to_owned()),
+            advertise: args.advertise.or(file.advertise),
+            temporal: args.temporal.or(file.temporal),
+            etcd: args.etcd.or(file.etcd),
+            etcd_prefix: args.etcd_prefix.or(file.etcd_prefix).unwrap_or_default().into(),
+            join: args.join.or(file.join).unwrap_or_default(),
+            zone: args.zone.or(file.zone).unwrap_or_default(),
             compare_interval: args
                 .compare_interval
                 .or(file.compare_interval)
-                .unwrap_or_else(|| NodeConfig::new("").compare_interval),
-            memory_mib: args.memory_mib.or(file.memory_mib),
-            max_disk_mib: args.max_disk_mib.or(file.max_disk_mib),
-            min_free_disk_mib: args.min_free_disk_mib.or(file.min_free_disk_mib),
-            snapshot_mib_per_s: args.snapshot_mib_per_s.or(file.snapshot_mib_per_s),
-            max_cluster_version: args
-                .max_cluster_version
-                .or(file.max_cluster_version)
-                .map_or(ClusterVersion::NEWEST, ClusterVersion),
-            hibernate_after: args.hibernate_after,
+                .unwrap_or(default.compare_interval),
+            memory_mib: memory_mib.unwrap_or_else(default_memory_mib),
+            max_disk_bytes: bytes(args.max_disk_mib, file.max_disk_mib),
+            min_free_disk_bytes: bytes(args.min_free_disk_mib, file.min_free_disk_mib),
+            max_cluster_version: max_cluster_version.map_or(ClusterVersion::NEWEST, ClusterVersion),
             tls: TlsFiles::from_options(
                 tls.tls_ca.or(file.tls_ca),
                 tls.tls_cert.or(file.tls_cert),
                 tls.tls_key.or(file.tls_key),
             )?,
             insecure: args.insecure || file.insecure,
-            audit_log: args.audit_log.clone().or(file.audit_log),
-            probes: either(&args.probes, file.probes),
-            max_requests: args.max_requests.or(file.max_requests),
-            slow_request: args.slow_request.or(file.slow_request),
+            audit_log: args.audit_log.or(file.audit_log),
+            max_requests: args.max_requests.or(file.max_requests).unwrap_or(default.max_requests),
+            slow_request: args.slow_request.or(file.slow_request).unwrap_or(default.slow_request),
             trace_ratio: args.trace_ratio.or(file.trace_ratio).unwrap_or(0.0),
+            ..default
         };
+        let http = args.http.or(file.http).unwrap_or_else(|| DEFAULT_HTTP.to_owned());
+        let http = (http != "none" && !http.is_empty()).then_some(http);
+        let settings = Self { node, http, probes: args.probes.or(file.probes) };
         settings.check()?;
         Ok(settings)
     }
 
     fn check(&self) -> Result<()> {
-        check_address(&self.listen, "--listen")?;
-        self.advertise.iter().try_for_each(|address| check_address(address, "--advertise"))?;
-        check_retention(self.changelog)?;
-        check_minimum("--compare-interval", self.compare_interval, MIN_COMPARE_INTERVAL)?;
-        self.memory_mib.map_or(Ok(()), check_memory_mib)?;
-        check_not_zero("--max-disk-mib", self.max_disk_mib)?;
-        check_not_zero("--min-free-disk-mib", self.min_free_disk_mib)?;
-        check_not_zero("--snapshot-mib-per-s", self.snapshot_mib_per_s)?;
-        check_not_zero("--max-requests", self.max_requests.map(u64::from))?;
-        if !(0.0..=1.0).contains(&self.trace_ratio) {
+        let node = &self.node;
+        check_address(&node.listen, "--listen")?;
+        node.advertise.iter().try_for_each(|address| check_address(address, "--advertise"))?;
+        check_minimum("--changelog-retention", node.changelog.time, MIN_RETENTION)?;
+        check_not_zero("--changelog-mib", Some(node.changelog.size_bytes))?;
+        check_minimum("--compare-interval", node.compare_interval, MIN_COMPARE_INTERVAL)?;
+        check_not_zero("--max-disk-mib", node.max_disk_bytes)?;
+        check_not_zero("--min-free-disk-mib", node.min_free_disk_bytes)?;
+        check_not_zero("--snapshot-mib-per-s", Some(node.timing.snapshot_bytes_per_s))?;
+        check_not_zero("--max-requests", Some(node.max_requests.into()))?;
+        if !(0.0..=1.0).contains(&node.trace_ratio) {
             return Err(Error::invalid(format!(
                 "--trace-ratio is {}, but must be from 0 to 1",
-                self.trace_ratio
+                node.trace_ratio
             )));
         }
         self.probes.iter().try_for_each(|address| check_address(address, "--probes"))?;
-        self.temporal.iter().try_for_each(|address| check_address(address, "--temporal"))?;
-        self.etcd.iter().try_for_each(|address| check_address(address, "--etcd"))?;
-        kvorum_rpc::validate::bound("--etcd-prefix", self.etcd_prefix.as_bytes())?;
-        check_cluster_version(self.max_cluster_version)?;
+        node.temporal.iter().try_for_each(|address| check_address(address, "--temporal"))?;
+        node.etcd.iter().try_for_each(|address| check_address(address, "--etcd"))?;
+        kvorum_rpc::validate::bound("--etcd-prefix", &node.etcd_prefix)?;
+        check_cluster_version(node.max_cluster_version)?;
         self.http.iter().try_for_each(|address| check_address(address, "--http"))?;
-        self.join.iter().try_for_each(|address| check_address(address, "--join"))
-    }
-
-    fn node_config(self) -> NodeConfig {
-        let mut config = NodeConfig::new(self.data);
-        config.timing.hibernate_after = self.hibernate_after.unwrap_or(config.timing.hibernate_after);
-        config.timing.snapshot_bytes_per_s =
-            self.snapshot_mib_per_s.map_or(config.timing.snapshot_bytes_per_s, mib_to_bytes);
-        NodeConfig {
-            memory_mib: self.memory_mib.unwrap_or_else(default_memory_mib),
-            max_disk_bytes: self.max_disk_mib.map(mib_to_bytes),
-            min_free_disk_bytes: self.min_free_disk_mib.map(mib_to_bytes),
-            max_cluster_version: self.max_cluster_version,
-            listen: self.listen,
-            advertise: self.advertise,
-            temporal: self.temporal,
-            etcd: self.etcd,
-            etcd_prefix: self.etcd_prefix.into(),
-            tls: self.tls,
-            insecure: self.insecure,
-            audit_log: self.audit_log,
-            max_requests: self.max_requests.unwrap_or(config.max_requests),
-            slow_request: self.slow_request.unwrap_or(config.slow_request),
-            trace_ratio: self.trace_ratio,
-            join: self.join,
-            zone: self.zone,
-            changelog: self.changelog,
-            compare_interval: self.compare_interval,
-            ..config
-        }
+        node.join.iter().try_for_each(|address| check_address(address, "--join"))
     }
 }
 
@@ -325,11 +253,6 @@ fn check_minimum(option: &str, value: Duration, minimum: Duration) -> Result<()>
         humantime::format_duration(value),
         humantime::format_duration(minimum)
     )))
-}
-
-fn check_retention(changelog: ChangelogRetention) -> Result<()> {
-    check_minimum("--changelog-retention", changelog.time, MIN_RETENTION)?;
-    check_not_zero("--changelog-mib", Some(changelog.size_bytes))
 }
 
 fn check_not_zero(option: &str, value: Option<u64>) -> Result<()> {
@@ -359,7 +282,7 @@ fn duration<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Duration
     humantime::parse_duration(&text).map(Some).map_err(serde::de::Error::custom)
 }
 
-fn read_file(path: &Path) -> Result<ConfigFile, CliError> {
+fn read_file(path: &Path) -> Result<Args, CliError> {
     let text = std::fs::read_to_string(path).map_err(|error| file_error(path, "read", &error))?;
     let file = toml::from_str(&text).map_err(|error| {
         Error::invalid(format!(
@@ -373,15 +296,15 @@ fn read_file(path: &Path) -> Result<ConfigFile, CliError> {
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let file = args.config.as_deref().map(read_file).transpose()?.unwrap_or_default();
-    let settings = ServeSettings::new(&args, context.tls.clone(), file)?;
+    let stops_on_eof = args.stop_on_stdin_eof;
+    let ServeSettings { node: mut config, http, probes } =
+        ServeSettings::new(args, context.tls.clone(), file)?;
     inject_bug()?;
     let stop = CancellationToken::new();
     stop_on_signals(&stop)?;
-    if args.stop_on_stdin_eof {
+    if stops_on_eof {
         stop_on_stdin_eof(stop.clone())?;
     }
-    let (http, probes) = (settings.http.clone(), settings.probes.clone());
-    let mut config = settings.node_config();
     let listeners = HttpListeners::start(&mut config, http.as_deref(), probes.as_deref(), &stop).await?;
     let (http, tls, memory_mib) = (config.http_addr.clone(), config.tls.is_some(), config.memory_mib);
     let data_dir = config.data_dir.clone();
@@ -488,31 +411,34 @@ mod tests {
 
     #[test]
     fn flags_override_the_file_and_the_file_overrides_the_defaults() {
-        let file: ConfigFile =
-            toml::from_str("listen = \"a:1\"\nzone = \"z\"\nhttp = \"none\"").expect("valid");
+        let file: Args = toml::from_str("listen = \"a:1\"\nzone = \"z\"\nhttp = \"none\"").expect("valid");
         let flags = Args { listen: Some("b:2".to_owned()), ..Args::default() };
-        let settings = ServeSettings::new(&flags, TlsArgs::default(), file).expect("valid");
-        assert_eq!((settings.listen.as_str(), settings.zone.as_str(), settings.http), ("b:2", "z", None));
-        assert_eq!(settings.data, Path::new(DEFAULT_DATA));
+        let settings = ServeSettings::new(flags, TlsArgs::default(), file).expect("valid");
+        assert_eq!(
+            (settings.node.listen.as_str(), settings.node.zone.as_str(), settings.http),
+            ("b:2", "z", None)
+        );
+        assert_eq!(settings.node.data_dir, Path::new(DEFAULT_DATA));
     }
 
     #[test]
     fn the_memory_limit_is_passed_to_the_node() {
         let limit_mib = |memory_mib| {
             let settings = ServeSettings::new(
-                &Args { memory_mib, ..Args::default() },
+                Args { memory_mib, ..Args::default() },
                 TlsArgs::default(),
-                ConfigFile::default(),
+                Args::default(),
             );
-            settings.expect("valid").node_config().memory_mib
+            settings.expect("valid").node.memory_mib
         };
         assert_eq!((limit_mib(Some(600)), limit_mib(None)), (600, default_memory_mib()));
     }
 
     #[test]
     fn unknown_keys_and_invalid_values_are_rejected() {
-        toml::from_str::<ConfigFile>("lisen = \"a:1\"").expect_err("misspelt key");
-        toml::from_str::<ConfigFile>("changelog_retention = \"soon\"").expect_err("not a duration");
+        toml::from_str::<Args>("lisen = \"a:1\"").expect_err("misspelt key");
+        toml::from_str::<Args>("config = \"other.toml\"").expect_err("only a flag");
+        toml::from_str::<Args>("changelog_retention = \"soon\"").expect_err("not a duration");
         for (file, wrong) in [
             ("changelog_retention = \"10ms\"", "10ms, but the minimum is 1s"),
             ("changelog_mib = 0", "minimum is 1"),
@@ -526,7 +452,7 @@ mod tests {
         ] {
             let file = toml::from_str(file).expect("valid");
             assert!(
-                ServeSettings::new(&Args::default(), TlsArgs::default(), file)
+                ServeSettings::new(Args::default(), TlsArgs::default(), file)
                     .expect_err("too small")
                     .message
                     .contains(wrong)
@@ -534,7 +460,7 @@ mod tests {
         }
         let flags = Args { join: Some(vec!["nowhere".to_owned()]), ..Args::default() };
         assert!(
-            ServeSettings::new(&flags, TlsArgs::default(), ConfigFile::default())
+            ServeSettings::new(flags, TlsArgs::default(), Args::default())
                 .expect_err("no port")
                 .message
                 .contains("--join")

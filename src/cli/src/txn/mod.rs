@@ -11,7 +11,8 @@ use bytes::Bytes;
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit, file_error};
-use kvorum_client::{Row, Txn};
+use crate::txn::report::{FailedExpectation, StatementResult};
+use kvorum_client::Txn;
 use kvorum_types::Error;
 use kvorum_types::Record;
 use kvorum_types::Result;
@@ -70,21 +71,6 @@ pub struct Args {
     /// A name for the transaction, used in error messages.
     #[arg(long, value_name = "TEXT")]
     label: Option<String>,
-}
-
-#[derive(Clone, Debug)]
-enum StatementResult {
-    Get { line: usize, key: Bytes, record: Option<Record> },
-    Scan { line: usize, rows: Vec<Row>, keys_only: bool },
-}
-
-/// An `expect` or `expect-absent` that was not met.
-#[derive(Clone, Debug)]
-struct FailedExpectation {
-    line: usize,
-    key: Bytes,
-    expected: Option<Bytes>,
-    found: Option<Record>,
 }
 
 enum ScriptError {

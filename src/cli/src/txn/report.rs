@@ -3,14 +3,14 @@
 use std::io::Write;
 
 use bytes::Bytes;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use super::{FailedExpectation, StatementResult};
 use crate::context::CliContext;
 use crate::exit::CliError;
-use crate::output::{self, OutputFormat, print_line};
+use crate::objects::{self, ObjectExt};
+use crate::output::{self, OutputFormat, print_line, row_line};
 use kvorum_client::{CommitResult, Row};
-use kvorum_types::{Record, Timestamp};
+use kvorum_types::Record;
 
 pub fn print_results(
     context: &CliContext,
@@ -22,9 +22,9 @@ pub fn print_results(
             let results: Vec<Value> =
                 result.value.iter().map(|statement| statement_json(statement, context.hex)).collect();
             let at = if has_writes { "commit_ts" } else { "read_ts" };
-            print_line(json!({
+            Ok(print_line(json!({
                 "committed": true, at: result.commit_ts.0, "attempts": result.attempts, "results": results,
-            }))
+            }))?)
         }
         OutputFormat::Text => {
             let mut out = output::stdout();
@@ -44,96 +44,59 @@ pub fn print_results(
     }
 }
 
-pub fn print_failed_expectation(
-    context: &CliContext,
-    expectation: &FailedExpectation,
-) -> Result<(), CliError> {
-    let text = |value: Option<&Bytes>| match value {
-        Some(value) => output::line_bytes(value, context.hex),
-        None => "no value".to_owned(),
-    };
-    print_line(match context.output {
-        OutputFormat::Text => format!(
-            "not committed: line {}: key {}: found {}, expected {}",
-            expectation.line,
-            output::line_bytes(&expectation.key, context.hex),
-            text(expectation.found.as_ref().map(|record| &record.value)),
-            text(expectation.expected.as_ref())
-        ),
-        OutputFormat::Json => {
-            let mut object = Map::new();
-            object.insert("line".to_owned(), expectation.line.into());
-            output::put_bytes(&mut object, "key", &expectation.key, context.hex);
-            if let Some(expected) = &expectation.expected {
-                output::put_bytes(&mut object, "expected", expected, context.hex);
-            }
-            let found = expectation.found.as_ref().map(|record| {
-                let mut found = Map::new();
-                put_record(&mut found, record, context.hex);
-                found
-            });
-            object.insert("found".to_owned(), found.map_or(Value::Null, Value::from));
-            json!({ "committed": false, "unmet": object }).to_string()
-        }
-    })
+pub fn print_failed_expectation(context: &CliContext, unmet: &FailedExpectation) -> Result<(), CliError> {
+    let (FailedExpectation { line, key, expected, found }, hex) = (unmet, context.hex);
+    let shown =
+        |value: Option<&Bytes>| value.map_or("no value".into(), |value| output::line_bytes(value, hex));
+    let text = format!(
+        "not committed: line {line}: key {}: found {}, expected {}",
+        output::line_bytes(key, hex),
+        shown(found.as_ref().map(|record| &record.value)),
+        shown(expected.as_ref())
+    );
+    let object = objects::key(key, hex)
+        .with("line", *line)
+        .with_some_bytes("expected", expected, hex)
+        .with("found", found.as_ref().map(|record| objects::record(record, false, hex)));
+    context.print(text, json!({ "committed": false, "unmet": object }))
 }
 
-fn print_statement(out: &mut impl Write, statement: &StatementResult, hex: bool) -> Result<(), CliError> {
+fn print_statement(out: &mut impl Write, statement: &StatementResult, hex: bool) -> std::io::Result<()> {
     match statement {
-        StatementResult::Get { key, record: Some(record), .. } => line(out, key, &record.value, hex)?,
-        StatementResult::Get { key, record: None, .. } => {
-            writeln!(out, "key not found: {}", output::line_bytes(key, hex))?;
-        }
-        StatementResult::Scan { rows, keys_only: true, .. } => {
-            for row in rows {
-                writeln!(out, "{}", output::line_bytes(&row.key, hex))?;
-            }
-        }
-        StatementResult::Scan { rows, .. } => {
-            rows.iter().try_for_each(|row| line(out, &row.key, &row.record.value, hex))?;
-        }
+        StatementResult::Get { key, record, .. } => match record {
+            Some(record) => writeln!(out, "{}", row_line(key, record, false, hex)),
+            None => writeln!(out, "key not found: {}", output::line_bytes(key, hex)),
+        },
+        StatementResult::Scan { rows, keys_only, .. } => rows
+            .iter()
+            .try_for_each(|row| writeln!(out, "{}", row_line(&row.key, &row.record, *keys_only, hex))),
     }
-    Ok(())
-}
-
-fn line(out: &mut impl Write, key: &Bytes, value: &Bytes, hex: bool) -> Result<(), CliError> {
-    writeln!(out, "{}\t{}", output::line_bytes(key, hex), output::line_bytes(value, hex))?;
-    Ok(())
 }
 
 fn statement_json(statement: &StatementResult, hex: bool) -> Value {
     match statement {
         StatementResult::Get { line, key, record } => {
-            let mut object = Map::new();
-            object.insert("line".to_owned(), (*line).into());
-            output::put_bytes(&mut object, "key", key, hex);
-            object.insert("found".to_owned(), record.is_some().into());
-            if let Some(record) = record {
-                put_record(&mut object, record, hex);
-            }
-            object.into()
+            let object = record.as_ref().map_or(json!({}), |record| objects::record(record, false, hex));
+            object.with_bytes("key", key, hex).with("line", *line).with("found", record.is_some())
         }
         StatementResult::Scan { line, rows, keys_only } => {
-            let row = |row: &Row| {
-                let mut object = Map::new();
-                output::put_bytes(&mut object, "key", &row.key, hex);
-                put_record(&mut object, &row.record, hex);
-                if *keys_only {
-                    object.remove("value");
-                    object.remove("value_hex");
-                }
-                Value::from(object)
-            };
-            json!({ "line": line, "rows": rows.iter().map(row).collect::<Vec<_>>() })
+            let rows = rows.iter().map(|row| objects::row(&row.key, &row.record, *keys_only, hex));
+            json!({ "line": line, "rows": rows.collect::<Value>() })
         }
     }
 }
 
-/// Adds a record to a JSON object. If the transaction itself wrote the record, adds only the value, because
-/// the record has no timestamps before the commit.
-fn put_record(object: &mut Map<String, Value>, record: &Record, hex: bool) {
-    match record.commit_ts {
-        Timestamp::ZERO => output::put_bytes(object, "value", &record.value, hex),
-        _ => output::put_record(object, record, hex),
-    }
+#[derive(Clone, Debug)]
+pub enum StatementResult {
+    Get { line: usize, key: Bytes, record: Option<Record> },
+    Scan { line: usize, rows: Vec<Row>, keys_only: bool },
+}
+
+/// An `expect` or `expect-absent` that was not met.
+#[derive(Clone, Debug)]
+pub struct FailedExpectation {
+    pub line: usize,
+    pub key: Bytes,
+    pub expected: Option<Bytes>,
+    pub found: Option<Record>,
 }

@@ -157,11 +157,13 @@ fn command(words: Vec<OsString>, hex: bool) -> Result<Command> {
         ))
     })?;
     let key = |key: &OsStr| input::key(key, hex);
-    let bound = |bound: Option<OsString>| bound.map(|bound| input::bound(&bound, hex)).transpose();
+    let bound = |bound: Option<OsString>| input::optional_bound(bound.as_deref(), hex);
+    // In a script, `@FILE` and `-` have no special meaning.
+    let literal = |value: OsString| input::literal(&value.into_vec(), "value", hex);
     Ok(match line {
         ScriptLine::Get { key: of } => Command::Get(key(&of)?),
         ScriptLine::Put { key: of, value } => {
-            let (of, value) = (key(&of)?, literal(value, hex)?);
+            let (of, value) = (key(&of)?, literal(value)?);
             validate::value(&of, &value)?;
             Command::Put(of, value)
         }
@@ -182,15 +184,9 @@ fn command(words: Vec<OsString>, hex: bool) -> Result<Command> {
             validate::bound("prefix", &options.prefix)?;
             Command::Scan(options)
         }
-        ScriptLine::Expect { key: of, value } => Command::Expect(key(&of)?, Some(literal(value, hex)?)),
+        ScriptLine::Expect { key: of, value } => Command::Expect(key(&of)?, Some(literal(value)?)),
         ScriptLine::ExpectAbsent { key: of } => Command::Expect(key(&of)?, None),
     })
-}
-
-/// Parses a value. Unlike on the command line, `-` and `@FILE` have no special meaning.
-fn literal(value: OsString, hex: bool) -> Result<Bytes> {
-    let bytes = value.into_vec();
-    if hex { input::decode_hex(&bytes, "value") } else { Ok(bytes.into()) }
 }
 
 #[cfg(test)]

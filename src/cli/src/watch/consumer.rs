@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::output::{self, OutputFormat, print_line};
+use crate::objects::{ObjectExt, fields};
+use crate::output::{self, OutputFormat, cells, or_dash, print_line};
 use kvorum_client::{Client, ConsumerStatus, Cursor};
 use kvorum_types::{Error, Result as Checked};
 
@@ -54,13 +55,8 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     match args.command {
         Command::List => {
             let consumers = client.consumers().await?;
-            print_line(match context.output {
-                OutputFormat::Text => table(&consumers),
-                OutputFormat::Json => {
-                    json!({ "consumers": consumers.iter().map(as_json).collect::<Vec<_>>() }).to_string()
-                }
-            })?;
-            Ok(Exit::Success)
+            let json = json!({ "consumers": consumers.iter().map(as_json).collect::<Vec<_>>() });
+            context.finish(table(&consumers), json)
         }
         Command::Ack { name, token } => {
             acknowledge(&client, &name, &token).await?;
@@ -71,13 +67,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
             Ok(Exit::Success)
         }
         Command::Drop { name } => {
-            let existed = client.drop_consumer(&name).await?;
-            print_line(match context.output {
-                OutputFormat::Text if existed => format!("dropped consumer {name}"),
-                OutputFormat::Text => format!("consumer {name} does not exist"),
-                OutputFormat::Json => json!({ "existed": existed }).to_string(),
-            })?;
-            Ok(if existed { Exit::Success } else { Exit::Negative })
+            context.finish_drop(&format!("consumer {name}"), client.drop_consumer(&name).await?)
         }
     }
 }
@@ -135,32 +125,18 @@ fn table(consumers: &[ConsumerStatus]) -> String {
     let mut table = output::table(&["CONSUMER", "EPOCH", "ACKED TS", "LAG", "LAG CHANGES", "STATE"]);
     for consumer in consumers {
         let record = &consumer.record;
-        let lag = consumer.lag_ms.map_or_else(|| "-".to_owned(), |ms| format!("{:.1} s", ms as f64 / 1000.0));
-        table.add_row([
-            record.name.clone(),
-            record.epoch.to_string(),
-            if record.done_ts == 0 { "-".to_owned() } else { record.done_ts.to_string() },
-            lag,
-            consumer.lag_entries.map_or_else(|| "-".to_owned(), |entries| entries.to_string()),
-            if consumer.truncated { "TRUNCATED" } else { "ok" }.to_owned(),
-        ]);
+        let lag = or_dash(consumer.lag_ms.map(|ms| format!("{:.1} s", ms as f64 / 1000.0)));
+        let done_ts = or_dash((record.done_ts != 0).then_some(record.done_ts));
+        let state = if consumer.truncated { "TRUNCATED" } else { "ok" };
+        table.add_row(cells![record.name, record.epoch, done_ts, lag, or_dash(consumer.lag_entries), state]);
     }
     table.to_string()
 }
 
 fn as_json(consumer: &ConsumerStatus) -> Value {
-    let record = &consumer.record;
-    json!({
-        "name": record.name,
-        "epoch": record.epoch,
-        "done_ts": record.done_ts,
-        "created_ts": record.created_ts,
-        "acknowledged_ts": record.acknowledged_ts,
-        "cursor": hex::encode(&record.cursor),
-        "lag_ms": consumer.lag_ms,
-        "lag_entries": consumer.lag_entries,
-        "truncated": consumer.truncated,
-    })
+    fields!(consumer.record => name, epoch, done_ts, created_ts, acknowledged_ts)
+        .and(fields!(consumer => lag_ms, lag_entries, truncated))
+        .with("cursor", hex::encode(&consumer.record.cursor))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use serde_json::{Map, Value};
+use serde_json::Value;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::print::{change_object, row_object};
 use crate::context::CliContext;
 use crate::exit::CliError;
+use crate::objects::ObjectExt;
 use crate::output;
 use kvorum_client::ChangeEvent;
 use kvorum_pacing::Backoff;
@@ -35,7 +36,7 @@ struct ChangeInput {
     key: OsString,
     commit_ts: Timestamp,
     /// The change as a JSON object, for standard input.
-    object: Map<String, Value>,
+    object: Value,
 }
 
 impl Exec<'_> {
@@ -56,13 +57,11 @@ impl Exec<'_> {
 
     fn inputs(&self, event: &ChangeEvent) -> Vec<ChangeInput> {
         let hex = self.context.hex;
-        let input =
-            |change: &'static str, key: &[u8], commit_ts: Timestamp, mut object: Map<String, Value>| {
-                object.insert("change".to_owned(), change.into());
-                object.insert("commit_ts".to_owned(), commit_ts.0.into());
-                let key = if hex { hex::encode(key).into() } else { OsStr::from_bytes(key).to_owned() };
-                ChangeInput { change, key, commit_ts, object }
-            };
+        let input = |change: &'static str, key: &[u8], commit_ts: Timestamp, object: Value| {
+            let object = object.with("change", change).with("commit_ts", commit_ts.0);
+            let key = if hex { hex::encode(key).into() } else { OsStr::from_bytes(key).to_owned() };
+            ChangeInput { change, key, commit_ts, object }
+        };
         match event {
             ChangeEvent::Row(row) => vec![input("row", &row.key, row.record.commit_ts, row_object(row, hex))],
             ChangeEvent::Changes(changes) => {
@@ -123,7 +122,7 @@ impl Exec<'_> {
         command.env("KVORUM_COMMIT_TS", input.commit_ts.to_string());
         let mut child = command.spawn()?;
         if let Some(mut stdin) = child.stdin.take() {
-            let line = format!("{}\n", Value::Object(input.object.clone()));
+            let line = format!("{}\n", input.object);
             match stdin.write_all(line.as_bytes()).await {
                 // The command may exit without reading its input, so a broken pipe is not an error.
                 Err(error) if error.kind() != io::ErrorKind::BrokenPipe => return Err(error),

@@ -149,9 +149,7 @@ impl Args {
             options = options.and_prefix(input::bound(prefix, hex)?);
         }
         if self.start.is_some() || self.end.is_some() {
-            let bound = |argument: &Option<OsString>| {
-                argument.as_deref().map(|key| input::bound(key, hex)).transpose()
-            };
+            let bound = |argument: &Option<OsString>| input::optional_bound(argument.as_deref(), hex);
             let range = KeyRange::new(bound(&self.start)?.unwrap_or_default(), bound(&self.end)?);
             if range.is_empty() {
                 return Err(Error::invalid("the range is empty: --end must be greater than --start").into());

@@ -1,10 +1,10 @@
 //! Formats the events of `kvorum watch`.
 
-use std::io::Write;
+use std::io::{self, Write};
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use crate::exit::CliError;
+use crate::objects::{self, ObjectExt, fields};
 use crate::output::{self, OutputFormat};
 use crate::watch::consumer::AckToken;
 use kvorum_client::{BeforeImage, Change, ChangeEvent, Changes, Delivery, Row};
@@ -38,30 +38,20 @@ impl Printer {
         out: &mut impl Write,
         delivery: &Delivery,
         tokens: Option<&AckTokens>,
-    ) -> Result<(), CliError> {
+    ) -> io::Result<()> {
         if !self.prints(&delivery.event) {
             return Ok(());
         }
         match self.format {
             OutputFormat::Json => {
-                let mut object = self.json(&delivery.event);
-                object["cursor"] = delivery.cursor().to_string().into();
-                if let Some(tokens) = tokens {
-                    object["ack"] = tokens.after.to_string().into();
-                }
-                writeln!(out, "{object}")?;
-                Ok(())
+                let object = self.json(&delivery.event).with("cursor", delivery.cursor().to_string());
+                writeln!(out, "{}", object.with_some("ack", tokens.map(|tokens| tokens.after.to_string())))
             }
             OutputFormat::Text => self.text(out, &delivery.event, tokens),
         }
     }
 
-    fn text(
-        &self,
-        out: &mut impl Write,
-        event: &ChangeEvent,
-        tokens: Option<&AckTokens>,
-    ) -> Result<(), CliError> {
+    fn text(&self, out: &mut impl Write, event: &ChangeEvent, tokens: Option<&AckTokens>) -> io::Result<()> {
         let bytes = |bytes: &[u8]| output::line_bytes(bytes, self.hex);
         let first_column = |is_last: bool| match tokens {
             None => String::new(),
@@ -101,56 +91,34 @@ impl Printer {
     fn json(&self, event: &ChangeEvent) -> Value {
         match event {
             ChangeEvent::Progress(ts) => json!({ "event": "progress", "ts": ts.0 }),
-            ChangeEvent::Row(row) => {
-                let mut object = row_object(row, self.hex);
-                object.insert("event".to_owned(), "row".into());
-                object.into()
+            ChangeEvent::Row(row) => row_object(row, self.hex).with("event", "row"),
+            ChangeEvent::Changes(Changes { commit_ts, changes }) => {
+                let list: Value = changes.iter().map(|change| change_object(change, self.hex)).collect();
+                json!({ "event": "changes", "commit_ts": commit_ts.0, "changes": list })
             }
-            ChangeEvent::Changes(changes) => self.json_changes(changes),
         }
-    }
-
-    fn json_changes(&self, changes: &Changes) -> Value {
-        let list: Vec<Value> =
-            changes.changes.iter().map(|change| change_object(change, self.hex).into()).collect();
-        json!({ "event": "changes", "commit_ts": changes.commit_ts.0, "changes": list })
     }
 }
 
-pub fn row_object(row: &Row, hex: bool) -> Map<String, Value> {
-    let mut object = Map::new();
-    output::put_bytes(&mut object, "key", &row.key, hex);
-    output::put_record(&mut object, &row.record, hex);
-    object
+pub fn row_object(row: &Row, hex: bool) -> Value {
+    objects::row(&row.key, &row.record, false, hex)
 }
 
 /// Formats a change as a JSON object, without its commit timestamp.
-pub fn change_object(change: &Change, hex: bool) -> Map<String, Value> {
-    let mut object = Map::new();
-    output::put_bytes(&mut object, "key", &change.key, hex);
-    match &change.value {
-        Some(value) => {
-            object.insert("change".to_owned(), "put".into());
-            output::put_bytes(&mut object, "value", value, hex);
-            object.insert("create_ts".to_owned(), change.create_ts.0.into());
-            object.insert("version".to_owned(), change.version.into());
-            object.extend(change.original_ts.map(|ts| ("original_ts".to_owned(), ts.0.into())));
-        }
-        None => {
-            object.insert("change".to_owned(), "delete".into());
-        }
-    }
+pub fn change_object(change: &Change, hex: bool) -> Value {
+    let object = objects::key(&change.key, hex).and(match &change.value {
+        Some(value) => fields!(change => create_ts, version)
+            .with("change", "put")
+            .with_bytes("value", value, hex)
+            .with_some("original_ts", change.original_ts.map(|ts| ts.0)),
+        None => json!({ "change": "delete" }),
+    });
     match &change.before {
-        BeforeImage::NotRequested => {}
-        BeforeImage::Absent => {
-            object.insert("before".to_owned(), Value::Null);
-        }
-        BeforeImage::Value(value) => output::put_bytes(&mut object, "before", value, hex),
-        BeforeImage::TooLarge => {
-            object.insert("before_too_large".to_owned(), true.into());
-        }
+        BeforeImage::NotRequested => object,
+        BeforeImage::Absent => object.with("before", Value::Null),
+        BeforeImage::Value(value) => object.with_bytes("before", value, hex),
+        BeforeImage::TooLarge => object.with("before_too_large", true),
     }
-    object
 }
 
 #[cfg(test)]

@@ -1,0 +1,28 @@
+//! The options that several backup commands share.
+
+use std::path::{Path, PathBuf};
+
+use crate::exit::{CliError, file_error};
+use kvorum_backup::{BackupLocation, EncryptionKey};
+
+pub const DEFAULT_FILE_MIB: u16 = 16;
+
+#[derive(clap::Args, Debug)]
+pub struct LocationArgs {
+    /// A directory, or a URL that begins with s3://, gs:// or az://.
+    #[arg(env = "KVORUM_BACKUP_LOCATION")]
+    pub location: String,
+    /// Encrypt and decrypt with the key in this file.
+    #[arg(long, env = "KVORUM_BACKUP_KEY_FILE", value_name = "FILE")]
+    pub key_file: Option<PathBuf>,
+}
+
+impl LocationArgs {
+    pub fn open(&self, create: bool) -> Result<BackupLocation, CliError> {
+        let read =
+            |path: &Path| std::fs::read_to_string(path).map_err(|error| file_error(path, "read", &error));
+        let text = self.key_file.as_deref().map(read).transpose()?;
+        let key = text.as_deref().map(EncryptionKey::parse).transpose()?;
+        Ok(BackupLocation::open(&self.location, key, create)?)
+    }
+}

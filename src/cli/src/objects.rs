@@ -1,0 +1,67 @@
+//! Builds the objects of `--output json`.
+
+use bytes::Bytes;
+use serde_json::{Value, json};
+
+use kvorum_types::{Record, Timestamp};
+
+/// Returns some fields of a struct as an object: `fields!(node => id)` is `json!({ "id": node.id })`.
+macro_rules! fields {
+    ($source:expr => $($field:ident),+) => { serde_json::json!({ $((stringify!($field)): $source.$field),+ }) };
+}
+pub(crate) use fields;
+
+/// Adds fields to a JSON object.
+pub trait ObjectExt: Sized {
+    fn with(self, name: &str, value: impl Into<Value>) -> Self;
+
+    /// Omits the field if there is no value.
+    fn with_some(self, name: &str, value: Option<impl Into<Value>>) -> Self {
+        if let Some(value) = value { self.with(name, value) } else { self }
+    }
+
+    /// Text is stored in the field `name`. If the bytes are not UTF-8, or if `hex` is set, they are stored in
+    /// hexadecimal in the field `{name}_hex`.
+    fn with_bytes(self, name: &str, bytes: &[u8], hex: bool) -> Self {
+        match std::str::from_utf8(bytes) {
+            Ok(text) if !hex => self.with(name, text),
+            _ => self.with(&format!("{name}_hex"), hex::encode(bytes)),
+        }
+    }
+
+    fn with_some_bytes(self, name: &str, bytes: &Option<Bytes>, hex: bool) -> Self {
+        if let Some(bytes) = bytes { self.with_bytes(name, bytes, hex) } else { self }
+    }
+
+    /// Adds all fields of another object.
+    fn and(self, other: Value) -> Self {
+        let Value::Object(fields) = other else { return self };
+        fields.into_iter().fold(self, |object, (name, value)| object.with(&name, value))
+    }
+}
+
+impl ObjectExt for Value {
+    fn with(mut self, name: &str, value: impl Into<Value>) -> Self {
+        self[name] = value.into();
+        self
+    }
+}
+
+pub fn key(key: &[u8], hex: bool) -> Value {
+    json!({}).with_bytes("key", key, hex)
+}
+
+/// Returns a record's timestamps, version and lease and, unless `keys_only` is set, its value.
+pub fn record(record: &Record, keys_only: bool, hex: bool) -> Value {
+    let object = match record.commit_ts {
+        // A transaction has read its own write, which has no version yet.
+        Timestamp::ZERO => json!({}),
+        _ => fields!(record => commit_ts, create_ts, version)
+            .with_some("lease", (record.lease != 0).then_some(record.lease)),
+    };
+    if keys_only { object } else { object.with_bytes("value", &record.value, hex) }
+}
+
+pub fn row(key: &[u8], record: &Record, keys_only: bool, hex: bool) -> Value {
+    self::record(record, keys_only, hex).with_bytes("key", key, hex)
+}
