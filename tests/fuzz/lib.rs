@@ -3,17 +3,6 @@
 //!
 //! Errors are the expected result for most inputs. Each function returns whether it has accepted its input.
 
-#![allow(dead_code, reason = "private modules of other crates are included as a whole")]
-
-#[path = "../../src/console/src/origin.rs"]
-mod origin;
-#[path = "../../src/console/src/text.rs"]
-mod text;
-#[path = "../../src/console/src/handlers/workflow_events.rs"]
-mod workflow_events;
-#[path = "../../src/cli/src/saga/yaml.rs"]
-mod yaml;
-
 mod imports;
 
 use bytes::Bytes;
@@ -21,8 +10,10 @@ use prost::Message;
 use serde::de::DeserializeOwned;
 
 use kvorum_backup::{Manifest, unseal};
+use kvorum_console::{origin, text, workflow_events};
 use kvorum_core::access::{AccessRules, Grant, Permissions};
 use kvorum_core::changelog::Cursor;
+use kvorum_formats::yaml;
 use kvorum_index_core::{CatalogueEntry, IndexDefinition, Query, QueryText, from_scan, plan};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;

@@ -5,9 +5,11 @@
 //! most one in 20 reads is hedged. Unused credit accumulates up to 1000, which is enough for 10 hedged reads
 //! at once.
 
-/// The number of replies that are needed to compute the delay of [`HedgeDelayUs::Auto`].
+use std::time::Duration;
+
+/// The number of replies that are needed to compute the delay of [`HedgeAfter::Auto`].
 const MIN_REPLIES: u64 = 64;
-/// The delay of [`HedgeDelayUs::Auto`] is this percentile of the recent latencies.
+/// The delay of [`HedgeAfter::Auto`] is this percentile of the recent latencies.
 const AUTO_PERCENT: u64 = 95;
 /// When the histogram contains this number of latencies, all counts are halved, so that old latencies lose
 /// weight.
@@ -20,27 +22,14 @@ const MAX_CREDIT_PERCENT: u64 = 1000;
 const BUCKETS_PER_OCTAVE: u64 = 4;
 const BUCKETS: usize = 160;
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum HedgeDelayUs {
-    /// The 95th percentile of the recent latencies.
-    Auto,
-    FixedUs(u64),
-}
-
-/// Configures hedged reads: copies of slow reads that are sent to a second replica.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct HedgeConfig {
-    pub after: HedgeDelayUs,
-    /// The maximum percentage of reads that are hedged in the long run.
-    pub budget_percent: u32,
-}
-
 /// Decides when a hedged read is sent. Call [`read_started`](Self::read_started) for each read. If there is
 /// no reply after the time that [`wait_us`](Self::wait_us) returns, call [`try_spend`](Self::try_spend). If
 /// that returns `true`, send a hedged read. When the read has ended, call [`read_ended`](Self::read_ended).
 #[derive(Clone, Debug)]
 pub struct HedgeBudget {
-    hedge: HedgeConfig,
+    after: HedgeAfter,
+    /// The maximum percentage of reads that are hedged in the long run.
+    budget_percent: u32,
     /// The credit for hedged reads. Each read adds `budget_percent` to it, and each hedged read costs 100.
     credit_percent: u64,
     /// A histogram of the recent latencies: the number of latencies in each bucket.
@@ -50,19 +39,19 @@ pub struct HedgeBudget {
 }
 
 impl HedgeBudget {
-    pub fn new(hedge: HedgeConfig) -> Self {
-        Self { hedge, credit_percent: 0, counts: vec![0; BUCKETS], total: 0, auto_us: None }
+    pub fn new(after: HedgeAfter, budget_percent: u32) -> Self {
+        Self { after, budget_percent, credit_percent: 0, counts: vec![0; BUCKETS], total: 0, auto_us: None }
     }
 
     /// Adds the credit that one read earns. This credit pays for hedged reads.
     pub fn read_started(&mut self) {
-        let earned = u64::from(self.hedge.budget_percent.min(100));
+        let earned = u64::from(self.budget_percent.min(100));
         self.credit_percent = (self.credit_percent + earned).min(MAX_CREDIT_PERCENT);
     }
 
     /// Records the time from the start of a read to its first reply.
     pub fn read_ended(&mut self, latency_us: u64) {
-        if self.hedge.after != HedgeDelayUs::Auto {
+        if self.after != HedgeAfter::Auto {
             return;
         }
         self.counts[bucket(latency_us)] += 1;
@@ -83,9 +72,9 @@ impl HedgeBudget {
         if self.credit_percent < 100 {
             return None;
         }
-        match self.hedge.after {
-            HedgeDelayUs::FixedUs(us) => Some(us),
-            HedgeDelayUs::Auto => self.auto_us,
+        match self.after {
+            HedgeAfter::Fixed(wait) => Some(u64::try_from(wait.as_micros()).unwrap_or(u64::MAX)),
+            HedgeAfter::Auto => self.auto_us,
         }
     }
 
@@ -126,12 +115,22 @@ fn upper_us(bucket: usize) -> u64 {
     (BUCKETS_PER_OCTAVE + next % BUCKETS_PER_OCTAVE) << (next / BUCKETS_PER_OCTAVE)
 }
 
+/// How long to wait for a reply before a read is also sent to a second replica; see
+/// `ClientBuilder::hedge`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum HedgeAfter {
+    /// The 95th percentile of the latencies of this client's recent reads.
+    Auto,
+    /// A fixed time.
+    Fixed(Duration),
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn budget(after: HedgeDelayUs, budget_percent: u32) -> HedgeBudget {
-        HedgeBudget::new(HedgeConfig { after, budget_percent })
+    fn budget(after: HedgeAfter, budget_percent: u32) -> HedgeBudget {
+        HedgeBudget::new(after, budget_percent)
     }
 
     #[test]
@@ -147,7 +146,7 @@ mod tests {
 
     #[test]
     fn twenty_reads_with_a_budget_of_five_percent_allow_one_copy() {
-        let mut budget = budget(HedgeDelayUs::FixedUs(700), 5);
+        let mut budget = budget(HedgeAfter::Fixed(Duration::from_micros(700)), 5);
         for _ in 0..19 {
             budget.read_started();
             assert_eq!(budget.wait_us(), None);
@@ -161,8 +160,8 @@ mod tests {
 
     #[test]
     fn at_most_ten_copies_can_accumulate() {
-        let mut rich = budget(HedgeDelayUs::FixedUs(1), 50);
-        let mut poor = budget(HedgeDelayUs::FixedUs(1), 0);
+        let mut rich = budget(HedgeAfter::Fixed(Duration::from_micros(1)), 50);
+        let mut poor = budget(HedgeAfter::Fixed(Duration::from_micros(1)), 0);
         for _ in 0..10_000 {
             rich.read_started();
             poor.read_started();
@@ -173,7 +172,7 @@ mod tests {
 
     #[test]
     fn the_automatic_delay_is_the_95th_percentile_of_recent_latencies() {
-        let mut budget = budget(HedgeDelayUs::Auto, 100);
+        let mut budget = budget(HedgeAfter::Auto, 100);
         budget.read_started();
         for n in 0..63 {
             budget.read_ended(if n % 10 == 0 { 10_000 } else { 1_000 });

@@ -35,7 +35,7 @@ mod node_stats;
 mod policy;
 mod selection;
 
-pub use hedge::{HedgeBudget, HedgeConfig, HedgeDelayUs};
+pub use hedge::{HedgeAfter, HedgeBudget};
 pub use node_stats::{ProbeOutcome, ReadFailure};
 pub use policy::ReadPolicy;
 pub use selection::{Balancer, Candidate, Selection};

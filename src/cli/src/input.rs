@@ -1,7 +1,7 @@
 //! Reads keys and values from arguments. Values can also come from files and from standard input. All of them
 //! can be hexadecimal.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;

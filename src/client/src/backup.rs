@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::Client;
-use crate::routing::request::{ReadRouting, RequestSpec, unexpected_reply};
+use crate::routing::request::{RequestSpec, SendMode, expect_reply};
 use crate::routing::retry::Attempts;
 use crate::routing::router::{Destination, RequestTarget};
 use kvorum_rpc::v1;
@@ -20,17 +20,11 @@ impl Client {
         let end = range.end.clone().unwrap_or_default();
         let read = v1::BackupRead { start: range.start.clone(), end, at_ts: at.0 };
         let build = |header, _: &RequestTarget| {
-            Ok(Request::Backup(v1::BackupRequest {
-                header: Some(header),
-                what: Some(What::Read(read.clone())),
-            }))
+            Ok(Request::Backup(v1::BackupRequest { header, what: Some(What::Read(read.clone())) }))
         };
-        let read = Some(ReadRouting { policy: self.policy, prefer: None, route: None, is_long_poll: false });
-        let destination = Destination::Internal(&range.start);
-        match self.send_read(RequestSpec { destination, build: &build, fresh: false, read }).await? {
-            Reply::Backup(page) => Ok(page),
-            other => Err(unexpected_reply(&other)),
-        }
+        let (mode, destination) =
+            (SendMode::ReplicaRead(self.routing()), Destination::Internal(&range.start));
+        expect_reply!(self.send(mode, destination, &build).await?, Reply::Backup)
     }
 
     /// Writes rows atomically. They must be sorted by key, and their keys must be unique. Fails with `Conflict`
@@ -45,20 +39,11 @@ impl Client {
         let Some(first) = rows.first() else { return Ok(()) };
         let build = |header, _: &RequestTarget| {
             let what = Some(What::Write(v1::RestoreWrite { rows: rows.to_vec(), guard: guard.cloned() }));
-            Ok(Request::Backup(v1::BackupRequest { header: Some(header), what }))
+            Ok(Request::Backup(v1::BackupRequest { header, what }))
         };
-        let until = self.deadline.until()?;
         let id = RequestId { seen_ts: start_ts, unique: rand::random() };
-        let spec = RequestSpec {
-            destination: Destination::Internal(&first.key),
-            build: &build,
-            fresh: true,
-            read: None,
-        };
-        match self.shared.run_attempts(Attempts::for_commit(), spec, Some(id), until).await? {
-            Reply::Commit(_) => Ok(()),
-            other => Err(unexpected_reply(&other)),
-        }
+        let reply = self.send(SendMode::Commit(id), Destination::Internal(&first.key), &build).await?;
+        expect_reply!(reply, Reply::Commit).map(drop)
     }
 
     /// Makes sure that all new timestamps of the cluster are above `ts`.
@@ -95,13 +80,12 @@ impl Client {
         id: Option<RequestId>,
     ) -> Result<v1::BackupReply> {
         let build = |header, _: &RequestTarget| {
-            Ok(Request::Backup(v1::BackupRequest { header: Some(header), what: Some(what.clone()) }))
+            Ok(Request::Backup(v1::BackupRequest { header, what: Some(what.clone()) }))
         };
         let spec = RequestSpec { destination, build: &build, fresh: false, read: None };
-        match self.shared.run_attempts(Attempts::idempotent(), spec, id, self.deadline.until()?).await? {
-            Reply::Backup(reply) => Ok(reply),
-            other => Err(unexpected_reply(&other)),
-        }
+        let reply =
+            self.shared.run_attempts(Attempts::idempotent(), spec, id, self.deadline.until()?).await?;
+        expect_reply!(reply, Reply::Backup)
     }
 
     /// Returns the record of the unfinished restore, or `None` if no restore is unfinished.

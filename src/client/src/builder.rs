@@ -7,9 +7,10 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 
 use crate::routing::observed_timestamp::ObservedTimestamp;
-use crate::routing::replicas::{HedgeAfter, ReplicaSelector};
+use crate::routing::replicas::ReplicaSelector;
 use crate::routing::shard_map::MapCache;
 use crate::{Client, ClientInner, Credentials, Deadline, Dialer, GrpcDialer, ReadPolicy, TlsFiles, index};
+use kvorum_balance::HedgeAfter;
 use kvorum_types::{ClusterId, Error, NodeId, Result, limits};
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";

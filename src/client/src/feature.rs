@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::Client;
-use crate::routing::request::{RequestSpec, unexpected_reply};
+use crate::routing::request::{SendMode, expect_reply};
 use crate::routing::router::{Destination, RequestTarget};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::session_reply::Reply;
@@ -17,15 +17,9 @@ impl Client {
     pub async fn call_feature(&self, feature: &str, key: Bytes, body: Bytes) -> Result<Bytes> {
         let request = v1::FeatureRequest { header: None, feature: feature.into(), key, body };
         let build = |header, _: &RequestTarget| {
-            Ok(Request::Feature(v1::FeatureRequest { header: Some(header), ..request.clone() }))
+            Ok(Request::Feature(v1::FeatureRequest { header, ..request.clone() }))
         };
         let destination = Destination::Internal(&request.key);
-        match self
-            .send_idempotent(RequestSpec { destination, build: &build, fresh: false, read: None })
-            .await?
-        {
-            Reply::Feature(body) => Ok(body),
-            other => Err(unexpected_reply(&other)),
-        }
+        expect_reply!(self.send(SendMode::Idempotent, destination, &build).await?, Reply::Feature)
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::routing::request::{RequestSpec, unexpected_reply};
+use crate::routing::request::{SendMode, expect_reply};
 use crate::routing::router::{Destination, RequestTarget};
 use crate::{Client, Lease};
 use kvorum_pacing::Backoff;
@@ -140,22 +140,11 @@ impl Client {
             _ => id,
         };
         let build = |header, _: &RequestTarget| {
-            Ok(Request::Lease(v1::LeaseRequest {
-                header: Some(header),
-                id,
-                user: user.into(),
-                what: Some(what),
-            }))
+            Ok(Request::Lease(v1::LeaseRequest { header, id, user: user.into(), what: Some(what) }))
         };
-        let destination = Destination::System;
-        let reply = match what {
-            What::GrantTtlMs(_) | What::Revoke(_) => self.send_write(destination, &build).await?,
-            _ => self.send_read(RequestSpec { destination, build: &build, fresh: false, read: None }).await?,
-        };
-        match reply {
-            Reply::Lease(reply) => Ok(reply),
-            other => Err(unexpected_reply(&other)),
-        }
+        let is_write = matches!(what, What::GrantTtlMs(_) | What::Revoke(_));
+        let mode = if is_write { SendMode::Write } else { SendMode::LeaderRead };
+        expect_reply!(self.send(mode, Destination::System, &build).await?, Reply::Lease)
     }
 }
 

@@ -101,7 +101,7 @@ pub use kv::scan::{Row, Scan, ScanOptions};
 pub use kv::snapshot::Snapshot;
 pub use kv::typed::{TypedClient, TypedRecord, TypedScan};
 pub use kv::writes::{AddResult, CasResult, DeleteResult, PutResult};
-pub use kvorum_balance::ReadPolicy;
+pub use kvorum_balance::{HedgeAfter, ReadPolicy};
 pub use kvorum_core::changelog::{Cursor, CursorState};
 pub use kvorum_rpc::v1::Lease;
 pub use kvorum_types::{
@@ -111,7 +111,7 @@ pub use kvorum_types::{
 pub use projection::{Projection, ProjectionBuilder, ProjectionHandle, ProjectionStatus, clear_prefix};
 #[doc(hidden)]
 pub use routing::endpoints::{ChosenCluster, choose_cluster};
-pub use routing::replicas::HedgeAfter;
+
 pub use saga::countermeasures;
 pub use saga::{
     SagaDefinition, SagaFilter, SagaHistoryEntry, SagaList, SagaQueue, SagaSchedule, SagaStart, SagaStarted,

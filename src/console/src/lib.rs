@@ -16,10 +16,12 @@ mod node;
 
 mod cluster;
 
-// Requests and replies.
+// Requests and replies. The decoders are public for the fuzzer.
 mod assets;
-mod origin;
-mod text;
+#[doc(hidden)]
+pub mod origin;
+#[doc(hidden)]
+pub mod text;
 
 mod request;
 
@@ -31,5 +33,7 @@ mod service;
 
 pub use assets::asset_paths;
 pub use endpoints::endpoint_rules;
+#[doc(hidden)]
+pub use handlers::workflow_events;
 pub use node::{ConsoleNode, NodeSample, ProblemSample, ReplicaSample, SampleRequest};
 pub use service::Console;

@@ -1,4 +1,4 @@
-//! The parsers for the files of `kvorum import`, and for the scripts of `kvorum txn`.
+//! The parsers for the files of `kvorum import`, the scripts of `kvorum txn`, and saga definitions in YAML.
 
 #![allow(missing_docs, reason = "an internal crate")]
 
@@ -7,3 +7,4 @@ pub mod csv;
 pub mod input;
 pub mod json;
 pub mod words;
+pub mod yaml;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{Subcommand, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::sleep;
 
 use crate::context::CliContext;

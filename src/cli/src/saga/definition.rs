@@ -21,5 +21,5 @@ pub fn read(file: &Path) -> Result<Definition, CliError> {
         std::fs::File::open(file).and_then(|opened| opened.take(limit + 1).read_to_string(&mut text))
     };
     read.map_err(|error| file_error(file, "read", &error))?;
-    Ok(super::yaml::parse(&text)?)
+    Ok(kvorum_formats::yaml::parse(&text)?)
 }

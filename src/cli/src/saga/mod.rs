@@ -6,7 +6,6 @@
 mod definition;
 mod schedule;
 mod show;
-mod yaml;
 
 use std::ffi::OsString;
 use std::io::Write;

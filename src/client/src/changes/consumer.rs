@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::{ChangeEvent, ChangeStream, Since, SubscribeOptions};
 use crate::Client;
-use crate::routing::request::{RequestSpec, unexpected_reply};
+use crate::routing::request::{SendMode, expect_reply};
 use crate::routing::router::{Destination, RequestTarget};
 use kvorum_core::changelog::{Cursor, CursorState};
 use kvorum_rpc::v1::consumer_request::What;
@@ -238,21 +238,10 @@ impl Client {
 
     async fn send_consumer_request(&self, what: What) -> Result<Vec<v1::ConsumerRecord>> {
         let build = |header, _: &RequestTarget| {
-            Ok(Request::Consumer(v1::ConsumerRequest { header: Some(header), what: Some(what.clone()) }))
+            Ok(Request::Consumer(v1::ConsumerRequest { header, what: Some(what.clone()) }))
         };
-        let destination = Destination::System;
-        let reply = match what {
-            What::List(_) => {
-                self.send_read(RequestSpec { destination, build: &build, fresh: false, read: None }).await?
-            }
-            What::Open(_) | What::Acknowledge(_) | What::Drop(_) => {
-                self.send_write(destination, &build).await?
-            }
-        };
-        match reply {
-            Reply::Consumer(reply) => Ok(reply.consumers),
-            other => Err(unexpected_reply(&other)),
-        }
+        let mode = if matches!(what, What::List(_)) { SendMode::LeaderRead } else { SendMode::Write };
+        Ok(expect_reply!(self.send(mode, Destination::System, &build).await?, Reply::Consumer)?.consumers)
     }
 }
 

@@ -247,15 +247,8 @@ impl ChangeStream {
             if let Some(delivery) = self.events.pop_front() {
                 return Ok(delivery);
             }
-            match self.batches.recv().await {
-                Some(Ok(batch)) => self.events.extend(batch),
-                Some(Err(error)) => return Err(error),
-                None => {
-                    return Err(Error::unavailable(
-                        "the stream of changes has ended: subscribe again with the last cursor",
-                    ));
-                }
-            }
+            let ended = "the stream of changes has ended: subscribe again with the last cursor";
+            self.events.extend(self.batches.recv().await.ok_or_else(|| Error::unavailable(ended))??);
         }
     }
 
@@ -279,10 +272,15 @@ impl ChangeStream {
     /// Requests a [`ChangeEvent::Progress`] for the timestamp `ts` or a later timestamp as soon as possible,
     /// even if nothing changes. If `ts` is in the future, the event is sent when that time has come.
     pub fn request_progress(&self, ts: Timestamp) {
-        self.progress_target.send_if_modified(|target| {
-            let is_later = ts > *target;
-            *target = ts.max(*target);
-            is_later
-        });
+        advance(&self.progress_target, ts);
     }
+}
+
+/// Raises a watched timestamp to `ts`, unless it is already higher.
+pub(crate) fn advance(watched: &watch::Sender<Timestamp>, ts: Timestamp) {
+    watched.send_if_modified(|current| {
+        let is_later = ts > *current;
+        *current = ts.max(*current);
+        is_later
+    });
 }

@@ -32,7 +32,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{ChangeEvent, Delivery, Since, StreamOrigin};
-use crate::routing::request::{ReadRouting, RequestSpec, unexpected_reply};
+use crate::routing::replicas::ReadRouting;
+use crate::routing::request::{SendMode, expect_reply};
+use crate::routing::retry::is_transient;
 use crate::routing::router::{Destination, RequestTarget};
 use crate::{Client, ScanOptions};
 use kvorum_core::changelog::{ChangelogMerger, ChangelogPage, ChangelogRequest, CursorState};
@@ -40,7 +42,7 @@ use kvorum_pacing::Backoff;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::{convert, v1};
-use kvorum_types::{Epoch, Error, ErrorKind, KeyRange, ReadAt, Result, Timestamp, key_after};
+use kvorum_types::{Epoch, Error, KeyRange, ReadAt, Result, Timestamp, key_after};
 
 /// The maximum total size of buffered changes, in bytes. The changes of a shard are buffered until the other
 /// shards have caught up. Each shard may use an equal part.
@@ -131,7 +133,7 @@ impl Subscriber {
     ) -> Result<(), StreamEnd> {
         let mut waits = ShardWaits::default();
         loop {
-            let now = self.timestamp().await?;
+            let now = self.retry(|| self.client.timestamp()).await?;
             // If progress up to a future timestamp is requested, remember the timestamp, so that the request
             // doesn't interrupt the next wait. The regular progress events will reach that timestamp.
             let target = *self.progress_target.borrow();
@@ -341,10 +343,6 @@ impl Subscriber {
         requests.flat_map(split).collect()
     }
 
-    async fn timestamp(&self) -> Result<Timestamp, StreamEnd> {
-        self.retry(|| self.client.timestamp()).await
-    }
-
     /// Repeats an operation until it succeeds or fails permanently.
     async fn retry<T, F: Future<Output = Result<T>>>(
         &self,
@@ -473,13 +471,6 @@ fn warn_occasionally(warned: &mut Instant, error: &Error) {
     }
 }
 
-fn is_transient(error: &Error) -> bool {
-    matches!(
-        error.kind,
-        ErrorKind::Unavailable | ErrorKind::Moved | ErrorKind::Undetermined | ErrorKind::Conflict
-    )
-}
-
 /// Converts a reply to a page. The merger checks that the page is consistent.
 fn page_from_proto(request: &ChangelogRequest, reply: v1::ChangesPageReply) -> Result<ChangelogPage> {
     let range = convert::range_from_proto(reply.range.unwrap_or_default())?;
@@ -525,18 +516,13 @@ impl Client {
             let shard = target.shard.as_ref().map(|(_, shard)| convert::user_range_of(shard));
             let part = shard.and_then(|shard| shard.intersect(&range)).unwrap_or_else(|| range.clone());
             let range = Some(convert::range_to_proto(part));
-            Ok(Request::ChangesPage(v1::ChangesPageRequest {
-                header: Some(header),
-                range,
-                ..request.clone()
-            }))
+            Ok(Request::ChangesPage(v1::ChangesPageRequest { header, range, ..request.clone() }))
         };
         let is_long_poll = request.up_to_ts == 0 && !request.count_only;
-        let read = Some(ReadRouting { policy: self.policy, prefer: None, route: None, is_long_poll });
-        let destination = Destination::Key(&range.start);
-        match self.send_read(RequestSpec { destination, build: &build, fresh: false, read }).await? {
-            Reply::ChangesPage(reply) => Ok(*reply),
-            other => Err(unexpected_reply(&other)),
-        }
+        let mode = SendMode::ReplicaRead(ReadRouting { is_long_poll, ..self.routing() });
+        Ok(*expect_reply!(
+            self.send(mode, Destination::Key(&range.start), &build).await?,
+            Reply::ChangesPage
+        )?)
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::{CatalogueRequest, IndexProgress, IndexSpec, single_record};
+use super::{CatalogueRequest, IndexProgress, IndexSpec};
 use crate::{Client, Deadline};
 use kvorum_rpc::convert;
 use kvorum_rpc::v1::{self, IndexRecord, IndexVersion};
@@ -164,8 +164,8 @@ impl Client {
             }),
             _ => return self.pending_status(action, found).await,
         };
-        let changed = match self.index_catalogue_request(change).await {
-            Ok(changed) => single_record(changed)?,
+        let changed = match self.change_index(change).await {
+            Ok(changed) => changed,
             Err(error) if error.kind == ErrorKind::Invalid => {
                 let now = self.find_index(&spec.name).await?;
                 if next_action(now.as_ref(), spec)? == action {

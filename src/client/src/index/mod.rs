@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::Client;
-use crate::routing::request::{ReadRouting, RequestSpec, unexpected_reply};
+use crate::routing::request::{SendMode, expect_reply, unexpected_reply};
 use crate::routing::router::{Destination, RequestTarget};
 use kvorum_rpc::v1::index_catalogue_request::What as CatalogueRequest;
 use kvorum_rpc::v1::index_version_reply::What as ReplyKind;
@@ -55,7 +55,7 @@ impl Client {
     ///
     /// `Invalid` if the definition is invalid, or if the index exists with another definition.
     pub async fn create_index(&self, spec: IndexSpec) -> Result<IndexRecord> {
-        single_record(self.index_catalogue_request(CatalogueRequest::Create(spec)).await?)
+        self.change_index(CatalogueRequest::Create(spec)).await
     }
 
     /// Returns all indexes, sorted by name.
@@ -130,7 +130,7 @@ impl Client {
         let after_version = found.active.iter().chain(&found.building).map(|version| version.number).max();
         let after_version = after_version.unwrap_or_default();
         let rebuild = v1::RebuildIndex { name: name.to_owned(), spec, hold, after_version };
-        single_record(self.index_catalogue_request(CatalogueRequest::Rebuild(rebuild)).await?)
+        self.change_index(CatalogueRequest::Rebuild(rebuild)).await
     }
 
     /// Switches queries to the new version of an index that was rebuilt with `hold`.
@@ -142,9 +142,7 @@ impl Client {
         let found = self.require_index(name).await?;
         // The request names the version, so that a retry doesn't swap again.
         let version = found.building.as_ref().map_or(0, |building| building.number);
-        single_record(
-            self.index_catalogue_request(CatalogueRequest::Swap(version_ref(name, &found, version))).await?,
-        )
+        self.change_index(CatalogueRequest::Swap(version_ref(name, &found, version))).await
     }
 
     /// Cancels the build of a new version of an index.
@@ -155,10 +153,7 @@ impl Client {
     pub async fn cancel_index_build(&self, name: &str) -> Result<IndexRecord> {
         let found = self.require_index(name).await?;
         let version = found.building.as_ref().map_or(0, |building| building.number);
-        single_record(
-            self.index_catalogue_request(CatalogueRequest::Cancel(version_ref(name, &found, version)))
-                .await?,
-        )
+        self.change_index(CatalogueRequest::Cancel(version_ref(name, &found, version))).await
     }
 
     /// Resumes an index that has halted at a row that can't be indexed. With `skip_row`, the row is skipped
@@ -200,13 +195,9 @@ impl Client {
     pub async fn dead_letters(&self, name: &str, from: Bytes) -> Result<(Vec<DeadLetter>, Option<Bytes>)> {
         let found = self.require_index(name).await?;
         let version = found.active.as_ref().or(found.building.as_ref()).map_or(0, |version| version.number);
-        match self
-            .index_version_request((found.id, version), RequestKind::DeadLettersFrom(from), None)
-            .await?
-        {
-            ReplyKind::DeadLetters(page) => Ok((page.letters, page.next)),
-            other => Err(unexpected_reply_kind(&other)),
-        }
+        let reply =
+            self.index_version_request((found.id, version), RequestKind::DeadLettersFrom(from)).await?;
+        expect_reply!(reply, ReplyKind::DeadLetters).map(|page| (page.letters, page.next))
     }
 
     /// Returns all stored rows of the active version at a single timestamp.
@@ -217,7 +208,6 @@ impl Client {
     pub async fn dump_index(&self, name: &str) -> Result<IndexDump> {
         let found = self.require_index(name).await?;
         let version = found.active.clone().ok_or_else(|| query::not_built(name))?;
-        let routing = ReadRouting { policy: self.policy, prefer: None, route: None, is_long_poll: false };
         let mut rows = IndexDump {
             id: found.id,
             version: version.number,
@@ -229,13 +219,8 @@ impl Client {
         let mut next = Some(Bytes::new());
         while let Some(from) = next.take() {
             let dump = v1::DumpIndex { from, read_ts: rows.read_ts.0 };
-            let page = match self
-                .index_version_request((rows.id, rows.version), RequestKind::Dump(dump), Some(routing))
-                .await?
-            {
-                ReplyKind::Dump(page) => page,
-                other => return Err(unexpected_reply_kind(&other)),
-            };
+            let reply = self.index_version_request((rows.id, rows.version), RequestKind::Dump(dump)).await?;
+            let page = expect_reply!(reply, ReplyKind::Dump)?;
             (rows.read_ts, rows.watermark) = (Timestamp(page.read_ts), Timestamp(page.watermark));
             rows.rows.extend(page.rows.into_iter().map(|row| (row.key, row.value)));
             next = page.next;
@@ -259,10 +244,8 @@ impl Client {
                 unchanged = progress;
                 continue;
             };
-            match self.index_version_request((found.id, version.number), request, None).await? {
-                ReplyKind::Progress(progress) => changed = changed.or(Some(progress)),
-                answer => return Err(unexpected_reply_kind(&answer)),
-            }
+            let reply = self.index_version_request((found.id, version.number), request).await?;
+            changed.get_or_insert(expect_reply!(reply, ReplyKind::Progress)?);
         }
         Ok(changed.unwrap_or(unchanged))
     }
@@ -270,10 +253,14 @@ impl Client {
     /// Returns the progress of a version without its lag, which would need a request to each of the indexed shards.
     #[doc(hidden)]
     pub async fn index_progress(&self, id: u64, version: u32) -> Result<IndexProgress> {
-        match self.index_version_request((id, version), RequestKind::Progress(true), None).await? {
-            ReplyKind::Progress(progress) => Ok(progress),
-            other => Err(unexpected_reply_kind(&other)),
-        }
+        let reply = self.index_version_request((id, version), RequestKind::Progress(true)).await?;
+        expect_reply!(reply, ReplyKind::Progress)
+    }
+
+    /// Changes the catalogue, and returns the new record of the index.
+    async fn change_index(&self, change: CatalogueRequest) -> Result<IndexRecord> {
+        let first = self.index_catalogue_request(change).await?.into_iter().next();
+        first.ok_or_else(|| Error::corrupt("a node replied without the requested index"))
     }
 
     async fn find_index(&self, name: &str) -> Result<Option<IndexRecord>> {
@@ -291,64 +278,32 @@ impl Client {
     #[doc(hidden)]
     pub async fn index_catalogue_request(&self, what: CatalogueRequest) -> Result<Vec<IndexRecord>> {
         let build = |header, _: &RequestTarget| {
-            let request = v1::IndexCatalogueRequest { header: Some(header), what: Some(what.clone()) };
+            let request = v1::IndexCatalogueRequest { header, what: Some(what.clone()) };
             Ok(Request::IndexCatalogue(request))
         };
-        let destination = Destination::System;
-        let reply = match what {
-            CatalogueRequest::List(_) | CatalogueRequest::Find(_) => {
-                self.send_read(RequestSpec { destination, build: &build, fresh: false, read: None }).await?
-            }
-            _ => self.send_write(destination, &build).await?,
-        };
-        match reply {
-            Reply::IndexCatalogue(reply) => Ok(reply.indexes),
-            other => Err(unexpected_reply(&other)),
-        }
+        let is_read = matches!(what, CatalogueRequest::List(_) | CatalogueRequest::Find(_));
+        let mode = if is_read { SendMode::LeaderRead } else { SendMode::Write };
+        Ok(expect_reply!(self.send(mode, Destination::System, &build).await?, Reply::IndexCatalogue)?.indexes)
     }
 
     /// Sends a request about one version of an index. The request goes to the leader of the version's shard
-    /// or, if `read` is given, to any replica.
-    async fn index_version_request(
-        &self,
-        (id, version): (u64, u32),
-        what: RequestKind,
-        read: Option<ReadRouting<'_>>,
-    ) -> Result<ReplyKind> {
+    /// or, if it reads rows, to any replica.
+    async fn index_version_request(&self, (id, version): (u64, u32), what: RequestKind) -> Result<ReplyKind> {
         let key = keyspace::index_version_range(id, version).start;
         let build = |header, _: &RequestTarget| {
             let what = Some(what.clone());
-            Ok(Request::IndexVersion(v1::IndexVersionRequest { header: Some(header), id, version, what }))
+            Ok(Request::IndexVersion(v1::IndexVersionRequest { header, id, version, what }))
         };
-        let spec =
-            RequestSpec { destination: Destination::Internal(&key), build: &build, fresh: false, read };
-        let reply = match what {
-            RequestKind::Resume(_) | RequestKind::Replay(_) => self.send_idempotent(spec).await?,
-            _ => self.send_read(spec).await?,
+        let mode = match what {
+            RequestKind::Resume(_) | RequestKind::Replay(_) => SendMode::Idempotent,
+            RequestKind::Query(_) | RequestKind::Dump(_) => SendMode::ReplicaRead(self.routing()),
+            _ => SendMode::LeaderRead,
         };
-        match reply {
-            Reply::IndexVersion(v1::IndexVersionReply { what: Some(what) }) => Ok(what),
-            other => Err(unexpected_reply(&other)),
-        }
+        let reply = self.send(mode, Destination::Internal(&key), &build).await?;
+        expect_reply!(reply, Reply::IndexVersion)?.what.ok_or_else(unexpected_reply)
     }
 }
 
 fn version_ref(name: &str, found: &IndexRecord, version: u32) -> v1::IndexVersionRef {
     v1::IndexVersionRef { name: name.to_owned(), id: found.id, version, reason: String::new() }
-}
-
-fn single_record(records: Vec<IndexRecord>) -> Result<IndexRecord> {
-    let first = records.into_iter().next();
-    first.ok_or_else(|| Error::corrupt("a node replied without the requested index"))
-}
-
-fn unexpected_reply_kind(answer: &ReplyKind) -> Error {
-    let name = match answer {
-        ReplyKind::Page(_) => "a page of results",
-        ReplyKind::Reached(_) => "a reached timestamp",
-        ReplyKind::Progress(_) => "the progress of an index",
-        ReplyKind::DeadLetters(_) => "dead letters",
-        ReplyKind::Dump(_) => "the rows of an index",
-    };
-    Error::undetermined(format!("the node replied with {name}, which does not match the request"))
 }

@@ -4,9 +4,9 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use super::{DeadLetter, ReplyKind, RequestKind, unexpected_reply_kind};
+use super::{DeadLetter, ReplyKind, RequestKind};
 use crate::Client;
-use crate::routing::request::ReadRouting;
+use crate::routing::request::expect_reply;
 use kvorum_rpc::v1;
 use kvorum_types::limits::PORTABLE_REPLY_BYTES;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp, value};
@@ -16,6 +16,7 @@ use kvorum_types::{Error, ErrorKind, Result, Timestamp, value};
 /// Filters, orders and field lists have the same syntax as on the command line: `country = "FR" and score >=
 /// 10`, `score desc, name`.
 #[derive(Clone, Debug)]
+#[must_use]
 pub struct IndexQuery {
     client: Client,
     name: String,
@@ -141,7 +142,6 @@ impl Client {
 impl IndexQuery {
     /// Sets the filter, such as `country = "FR" and score >= 10`. Operators: =, !=, <, <=, >, >=, prefix and
     /// in (…).
-    #[must_use]
     pub fn filter(mut self, filter: impl Into<String>) -> Self {
         self.request.filter = filter.into();
         self
@@ -149,7 +149,6 @@ impl IndexQuery {
 
     /// Sets the order of the results, such as `score desc, name`. It must match the index's order or its
     /// reverse.
-    #[must_use]
     pub fn order(mut self, order: impl Into<String>) -> Self {
         self.request.order = order.into();
         self
@@ -157,14 +156,12 @@ impl IndexQuery {
 
     /// Groups the results by fields, such as `country, type`. An empty string puts all results into a single
     /// group.
-    #[must_use]
     pub fn group_by(mut self, fields: impl Into<String>) -> Self {
         self.request.group_by = Some(fields.into());
         self
     }
 
     /// Sets the aggregates to return for each group, such as `count, sum`.
-    #[must_use]
     pub fn aggregates(mut self, aggregates: impl Into<String>) -> Self {
         self.request.aggregates = aggregates.into();
         self
@@ -173,21 +170,18 @@ impl IndexQuery {
     /// Returns only values that occur in several rows, and the number of rows for each of these values.
     /// Requires an index of the kind `unique`, which finds duplicates but doesn't prevent them. Rows with a
     /// null field don't count as duplicates.
-    #[must_use]
     pub fn duplicates(mut self) -> Self {
         self.request.duplicates = true;
         self
     }
 
     /// Sets the maximum number of results in a page, from 1 to 10,000. Defaults to 100.
-    #[must_use]
     pub fn limit(mut self, limit: u32) -> Self {
         self.request.limit = limit;
         self
     }
 
     /// Continues after a previous page, with its [token](QueryPage::next).
-    #[must_use]
     pub fn page_token(mut self, token: impl Into<Bytes>) -> Self {
         self.request.page_token = token.into();
         self
@@ -195,7 +189,6 @@ impl IndexQuery {
 
     /// Makes the query wait until the index includes all writes up to this timestamp, or until the client's
     /// deadline. Use the timestamp of a commit to read your own write.
-    #[must_use]
     pub fn at_least(mut self, ts: Timestamp) -> Self {
         self.at_least = ts;
         self
@@ -203,21 +196,18 @@ impl IndexQuery {
 
     /// Allows the index to be read as it was up to `ms` milliseconds ago. Any replica can then serve the
     /// query without contacting the leader.
-    #[must_use]
     pub fn max_staleness_ms(mut self, ms: u32) -> Self {
         self.request.max_staleness_ms = Some(ms);
         self
     }
 
     /// Also returns the rows' values, as of the page's watermark. A page then contains at most 3 MiB of values.
-    #[must_use]
     pub fn with_rows(mut self) -> Self {
         self.request.with_rows = true;
         self
     }
 
     /// Also returns a description of how the query was executed, in [`QueryPage::explain`].
-    #[must_use]
     pub fn explain(mut self) -> Self {
         self.request.explain = true;
         self
@@ -294,17 +284,14 @@ impl IndexQuery {
     async fn page_of(&self, id: (u64, u32)) -> Result<QueryPage> {
         let mut request = self.request.clone();
         if self.at_least > Timestamp::ZERO {
-            let reached = self.wait_for_timestamp(id).await?;
+            // The node replies when the index has reached the timestamp.
+            let reply = self.client.index_version_request(id, RequestKind::ReachTs(self.at_least.0)).await?;
+            let reached = expect_reply!(reply, ReplyKind::Reached)?;
             (request.read_ts, request.watermark) = (reached.read_ts, reached.watermark);
             request.max_staleness_ms = None;
         }
-        let routing =
-            ReadRouting { policy: self.client.policy, prefer: None, route: None, is_long_poll: false };
-        let page =
-            match self.client.index_version_request(id, RequestKind::Query(request), Some(routing)).await? {
-                ReplyKind::Page(page) => page,
-                other => return Err(unexpected_reply_kind(&other)),
-            };
+        let reply = self.client.index_version_request(id, RequestKind::Query(request)).await?;
+        let page = expect_reply!(reply, ReplyKind::Page)?;
         Ok(QueryPage {
             items: page.items.into_iter().map(item).collect::<Result<Vec<_>>>()?,
             watermark: Timestamp(page.watermark),
@@ -316,13 +303,6 @@ impl IndexQuery {
             dead_letters: page.dead_letters,
             first_dead_letter: page.first_dead_letter,
         })
-    }
-
-    async fn wait_for_timestamp(&self, id: (u64, u32)) -> Result<v1::IndexReached> {
-        match self.client.index_version_request(id, RequestKind::ReachTs(self.at_least.0), None).await? {
-            ReplyKind::Reached(reached) => Ok(reached),
-            other => Err(unexpected_reply_kind(&other)),
-        }
     }
 
     /// Adds the values of the rows at the page's watermark. If they are too large, returns a shorter page.

@@ -97,11 +97,6 @@ impl Batch {
         self.request.otherwise.push(step(v1::step::Step::Get(bytes(key))));
         self
     }
-
-    pub(crate) fn keys(&self) -> impl Iterator<Item = &Bytes> {
-        let conditions = self.request.conditions.iter().map(|condition| &condition.key);
-        conditions.chain(self.request.then.iter().chain(&self.request.otherwise).filter_map(step_key))
-    }
 }
 
 fn bytes(key: impl AsRef<[u8]>) -> Bytes {
@@ -120,13 +115,15 @@ fn add(key: impl AsRef<[u8]>, delta: i64) -> v1::Step {
     step(v1::step::Step::Add(v1::AddStep { key: bytes(key), delta }))
 }
 
-fn step_key(step: &v1::Step) -> Option<&Bytes> {
+/// Returns the keys of a batch's conditions and steps.
+pub(crate) fn batch_keys(batch: &v1::BatchRequest) -> impl Iterator<Item = &Bytes> {
     use v1::step::Step;
-    step.step.as_ref().map(|step| match step {
+    let steps = batch.then.iter().chain(&batch.otherwise).flat_map(|step| &step.step);
+    batch.conditions.iter().map(|condition| &condition.key).chain(steps.map(|step| match step {
         Step::Put(put) => &put.key,
         Step::Delete(key) | Step::Get(key) => key,
         Step::Add(add) => &add.key,
-    })
+    }))
 }
 
 /// The result of [`Client::batch`](crate::Client::batch).

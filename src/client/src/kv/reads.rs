@@ -8,7 +8,8 @@ use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use tokio::time::Instant;
 
-use crate::routing::request::{ReadRouting, RequestSpec, unexpected_reply};
+use crate::routing::replicas::ReadRouting;
+use crate::routing::request::{RequestSpec, SendMode, expect_reply, unexpected_reply};
 use crate::routing::router::{Destination, RequestTarget};
 use crate::{Client, ClientInner};
 use kvorum_rpc::v1::session_reply::Reply;
@@ -95,20 +96,15 @@ impl Client {
         let (at_ts, max_staleness_ms) = level_to_proto(at);
         let build = |header, _: &RequestTarget| {
             let key = key.clone();
-            Ok(Request::Get(v1::GetRequest { header: Some(header), key, at_ts, max_staleness_ms }))
+            Ok(Request::Get(v1::GetRequest { header, key, at_ts, max_staleness_ms }))
         };
-        let read = Some(ReadRouting { policy: self.policy, prefer: None, route, is_long_poll: false });
-        match self
-            .send_read(RequestSpec { destination: Destination::Key(&key), build: &build, fresh: false, read })
-            .await?
-        {
-            Reply::Get(reply) => Ok(ReadResult {
-                record: reply.record.map(convert::record_from_proto),
-                read_info: reply.read_info.as_ref().and_then(convert::read_info_from_proto),
-                route: Vec::new(),
-            }),
-            other => Err(unexpected_reply(&other)),
-        }
+        let mode = SendMode::ReplicaRead(ReadRouting { route, ..self.routing() });
+        let reply = expect_reply!(self.send(mode, Destination::Key(&key), &build).await?, Reply::Get)?;
+        Ok(ReadResult {
+            record: reply.record.map(convert::record_from_proto),
+            read_info: reply.read_info.as_ref().and_then(convert::read_info_from_proto),
+            route: Vec::new(),
+        })
     }
 
     /// Reads the latest values of several keys, all at the same timestamp. The read sees every write that was
@@ -149,7 +145,7 @@ impl Client {
         /// Each shard returns a page, and only the page of the first shard is certainly needed.
         const CONCURRENT_SHARDS: usize = 4;
         let (at, until) = (snapshot_level(at)?, self.deadline.until()?);
-        let reading = ReadRouting { policy: self.policy, prefer: None, route: None, is_long_poll: false };
+        let reading = self.routing();
         let value_bytes = |record: &Option<Record>| record.as_ref().map_or(0, |record| record.value.len());
         let (mut found, mut read_bytes) = (vec![None; keys.len()], 0);
         while read_bytes <= max_bytes {
@@ -263,12 +259,11 @@ impl MultiGet<'_> {
             self.at = ReadAt::Snapshot(Timestamp(shared.timestamp(self.until).await?));
         }
         let (at, keys, until) = (self.at, self.keys, self.until);
-        let (policy, found) = (self.client.policy, &self.found);
+        let (reading, found) = (self.client.routing(), &self.found);
         // Prefer one node for all shards. If this node has replicas of all these shards, it usually reads all
         // keys at the same timestamp, and no second round is needed.
         let one_node = match at {
             ReadAt::Bounded { .. } if groups.len() > 1 => {
-                let reading = ReadRouting { policy, prefer: None, route: None, is_long_poll: false };
                 let destination = Destination::Key(&keys[groups[0][0]]);
                 shared.choose_replica(destination, &reading, &[]).map(|chosen| chosen.target.node)
             }
@@ -277,7 +272,7 @@ impl MultiGet<'_> {
         let mut answers = stream::iter(groups)
             .map(|group| async move {
                 let prefer = found[group[0]].as_ref().and_then(|found| found.by).or(one_node);
-                let reading = ReadRouting { policy, prefer, route: None, is_long_poll: false };
+                let reading = ReadRouting { prefer, ..reading };
                 let answer = shared.get_from_shard(keys, &group, at, reading, until).await;
                 (group, answer)
             })
@@ -385,7 +380,7 @@ impl ClientInner {
             }
             let keys = group.iter().map(|index| keys[*index].clone()).collect();
             Ok(Request::GetMany(v1::GetManyRequest {
-                header: Some(header),
+                header,
                 keys,
                 at_ts,
                 max_staleness_ms,
@@ -398,14 +393,14 @@ impl ClientInner {
             fresh: at == ReadAt::Latest,
             read: Some(reading),
         };
-        match self.execute(spec, None, until).await {
+        match self.execute(spec, until).await {
             Ok(Reply::GetMany(reply)) if (1..=group.len()).contains(&reply.records.len()) => Ok(Some(reply)),
             Ok(Reply::GetMany(reply)) => Err(Error::corrupt(format!(
                 "a node replied to a read of {} keys with {} records",
                 group.len(),
                 reply.records.len()
             ))),
-            Ok(other) => Err(unexpected_reply(&other)),
+            Ok(_) => Err(unexpected_reply()),
             Err(_) if split.load(Ordering::Relaxed) => Ok(None),
             Err(error) => Err(error),
         }

@@ -9,9 +9,7 @@
 //! ```
 
 use std::collections::VecDeque;
-use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -19,13 +17,14 @@ use futures::Stream;
 use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::routing::request::{ReadRouting, RequestSpec, unexpected_reply};
+use crate::Client;
+use crate::kv::reads::{checked_level, level_to_proto, snapshot_level};
+use crate::routing::replicas::ReadRouting;
+use crate::routing::request::{RequestSpec, expect_reply};
 use crate::routing::router::{Destination, RequestTarget};
-use crate::{Client, ClientInner, Deadline, ReadPolicy};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::{convert, v1, validate};
-use kvorum_types::codec::keyspace::USER;
 use kvorum_types::{Error, KeyRange, NodeId, ReadAt, ReadInfo, Record, Result, Timestamp};
 
 /// The range and the options of a scan. By default, a scan returns all keys in ascending order, as they are
@@ -128,12 +127,6 @@ pub struct Row {
     pub record: Record,
 }
 
-impl Row {
-    fn bytes(&self) -> u64 {
-        (self.key.len() + self.record.value.len()) as u64
-    }
-}
-
 /// A stream of the rows of a scan, in order of their keys. Created by [`Client::scan`].
 ///
 /// Rows are fetched in pages. While the application processes a page, the client fetches the next page, but
@@ -160,21 +153,16 @@ enum ScanStage {
 /// The remaining part of a scan.
 #[derive(Clone)]
 struct ScanCursor {
-    shared: Arc<ClientInner>,
-    deadline: Deadline,
+    client: Client,
     start: Bytes,
     end: Option<Bytes>,
     reverse: bool,
     keys_only: bool,
-    rows_left: Option<u64>,
-    bytes_left: Option<u64>,
-    policy: ReadPolicy,
+    limits: RowBudget,
     at: ReadAt,
     /// The node that served the previous page. This node can serve the next page at the same timestamp
     /// without contacting the leader.
     by: Option<NodeId>,
-    /// Whether at least one row was returned.
-    begun: bool,
 }
 
 struct FetchedPage {
@@ -204,7 +192,7 @@ impl Client {
     /// # }
     /// ```
     pub fn scan(&self, options: ScanOptions) -> Scan {
-        let at = options.at.map_or(Ok(ReadAt::Latest), crate::kv::reads::snapshot_level);
+        let at = options.at.map_or(Ok(ReadAt::Latest), snapshot_level);
         match at {
             Ok(at) => self.scan_as_of(options, at),
             Err(error) => Scan::failed(error),
@@ -213,30 +201,20 @@ impl Client {
 
     /// Starts a scan at any read level. Ignores `options.at`.
     pub(crate) fn scan_as_of(&self, options: ScanOptions, at: ReadAt) -> Scan {
-        match self.cursor(options, at) {
-            Ok(Some(cursor)) => Scan::new(ScanStage::Ready(Box::new(cursor))),
-            Ok(None) => Scan::new(ScanStage::Done(None)),
-            Err(error) => Scan::failed(error),
-        }
-    }
-
-    fn cursor(&self, options: ScanOptions, at: ReadAt) -> Result<Option<ScanCursor>> {
-        let at = crate::kv::reads::checked_level(at)?;
-        let Some(range) = options.key_range()? else { return Ok(None) };
-        Ok(Some(ScanCursor {
-            shared: Arc::clone(&self.shared),
-            deadline: self.deadline,
+        let range = match checked_level(at).and_then(|_| options.key_range()) {
+            Ok(Some(range)) => range,
+            empty_or_invalid => return Scan::new(ScanStage::Done(empty_or_invalid.err())),
+        };
+        Scan::new(ScanStage::Ready(Box::new(ScanCursor {
+            client: self.clone(),
             start: range.start,
             end: range.end,
             reverse: options.reverse,
             keys_only: options.keys_only,
-            rows_left: options.limit_rows,
-            bytes_left: options.limit_bytes,
-            policy: self.policy,
+            limits: RowBudget::new(&options),
             at,
             by: None,
-            begun: false,
-        }))
+        })))
     }
 }
 
@@ -256,12 +234,8 @@ impl Scan {
     }
 
     /// Collects the remaining rows in memory. Intended for scans that are known to be small.
-    pub async fn collect_rows(mut self) -> Result<Vec<Row>> {
-        let mut rows = Vec::new();
-        while let Some(row) = self.next().await {
-            rows.push(row?);
-        }
-        Ok(rows)
+    pub async fn collect_rows(self) -> Result<Vec<Row>> {
+        futures::TryStreamExt::try_collect(self).await
     }
 
     /// Returns the timestamp of the scan, which is known once the first row has been returned.
@@ -319,38 +293,47 @@ impl ScanCursor {
     }
 
     async fn page(mut self: Box<Self>) -> Result<FetchedPage> {
-        let until = self.deadline.until()?;
+        let until = self.client.deadline.until()?;
         // The range that the latest attempt requested. It is the part of the remaining range that is in one
         // shard.
         let clip = Mutex::new((Bytes::new(), None));
         let build = |header, target: &RequestTarget| {
-            let part = self.clip_to_shard(target);
-            *clip.lock() = part.clone();
-            Ok(self.request(header, part))
+            let (start, end) = self.clip_to_shard(target);
+            *clip.lock() = (start.clone(), end.clone());
+            let (at_ts, max_staleness_ms) = level_to_proto(self.at);
+            let scan = v1::ScanRequest {
+                header,
+                start,
+                end,
+                prefix: Bytes::new(),
+                reverse: self.reverse,
+                keys_only: self.keys_only,
+                limit_rows: self.limits.rows_left,
+                limit_bytes: self.limits.bytes_left,
+                at_ts,
+                max_staleness_ms,
+            };
+            Ok(Request::ScanPage(v1::ScanPageRequest { scan: Some(scan) }))
         };
         let destination = if self.reverse {
             Destination::Below(self.end.as_deref())
         } else {
             Destination::Key(&self.start)
         };
-        let read =
-            Some(ReadRouting { policy: self.policy, prefer: self.by, route: None, is_long_poll: false });
+        let read = Some(ReadRouting { prefer: self.by, ..self.client.routing() });
         let spec = RequestSpec { destination, build: &build, fresh: self.at == ReadAt::Latest, read };
-        let reply = match self.shared.execute(spec, None, until).await? {
-            Reply::ScanPage(reply) => reply,
-            other => return Err(unexpected_reply(&other)),
-        };
+        let reply = expect_reply!(self.client.shared.execute(spec, until).await?, Reply::ScanPage)?;
         let clip = clip.into_inner();
         let at_ts = Timestamp(reply.at_ts);
         let read_info = reply.read_info.as_ref().and_then(convert::read_info_from_proto);
         self.by = read_info.map(|info| info.node);
         // The timestamp is 0 if the requested range was empty.
         if at_ts > Timestamp::ZERO {
-            self.at = crate::kv::reads::snapshot_level(at_ts)?;
+            self.at = snapshot_level(at_ts)?;
         }
         let (rows, mut limited) = self.apply_limits(reply.rows)?;
         let done = !self.advance(clip, reply.next)?;
-        limited |= reply.limited || (self.rows_left == Some(0) && !done);
+        limited |= reply.limited || (self.limits.rows_left == Some(0) && !done);
         let left = (!done && !limited).then_some(self);
         Ok(FetchedPage { rows, at_ts, read_info, left, limited })
     }
@@ -359,29 +342,8 @@ impl ScanCursor {
     fn clip_to_shard(&self, target: &RequestTarget) -> (Bytes, Option<Bytes>) {
         let mine = KeyRange::new(self.start.clone(), self.end.clone());
         let Some((_, shard)) = &target.shard else { return (mine.start, mine.end) };
-        let user = |bound: &Bytes| (bound.first() == Some(&USER)).then(|| bound.slice(1..));
-        // The shard may start or end in another keyspace. Ignore such a boundary, because all user keys are
-        // on the same side of it.
-        let shard = KeyRange::new(user(&shard.start).unwrap_or_default(), shard.end.as_ref().and_then(user));
-        let clip = mine.intersect(&shard).unwrap_or(mine);
+        let clip = mine.intersect(&convert::user_range_of(shard)).unwrap_or(mine);
         (clip.start, clip.end)
-    }
-
-    fn request(&self, header: v1::Header, (start, end): (Bytes, Option<Bytes>)) -> Request {
-        let (at_ts, max_staleness_ms) = crate::kv::reads::level_to_proto(self.at);
-        let scan = v1::ScanRequest {
-            header: Some(header),
-            start,
-            end,
-            prefix: Bytes::new(),
-            reverse: self.reverse,
-            keys_only: self.keys_only,
-            limit_rows: self.rows_left,
-            limit_bytes: self.bytes_left,
-            at_ts,
-            max_staleness_ms,
-        };
-        Request::ScanPage(v1::ScanPageRequest { scan: Some(scan) })
     }
 
     /// Applies the scan's limits to the rows of a page. Returns the rows to keep, and whether a limit has
@@ -391,18 +353,13 @@ impl ScanCursor {
         for row in rows {
             let (key, record) = convert::row_from_proto(row)?;
             let row = Row { key, record };
-            // The first row is returned even if it exceeds the limit.
-            let too_large = self.bytes_left.is_some_and(|left| row.bytes() > left);
-            if self.rows_left == Some(0) || (too_large && self.begun) {
+            if !self.limits.admit(&row) {
                 return Ok((kept, true));
             }
-            self.begun = true;
-            self.rows_left = self.rows_left.map(|left| left - 1);
-            self.bytes_left = self.bytes_left.map(|left| left.saturating_sub(row.bytes()));
             kept.push(row);
         }
         // End the scan if the size limit is used up, because nodes reject requests with a limit of 0 bytes.
-        let full = self.bytes_left == Some(0);
+        let full = self.limits.bytes_left == Some(0);
         Ok((kept, full))
     }
 
@@ -441,5 +398,32 @@ impl ScanCursor {
             self.start = next;
             Ok(has_more)
         }
+    }
+}
+
+/// The part of a scan's limits that is not used yet.
+#[derive(Clone)]
+pub(crate) struct RowBudget {
+    pub rows_left: Option<u64>,
+    bytes_left: Option<u64>,
+    has_rows: bool,
+}
+
+impl RowBudget {
+    pub fn new(options: &ScanOptions) -> Self {
+        Self { rows_left: options.limit_rows, bytes_left: options.limit_bytes, has_rows: false }
+    }
+
+    /// Counts a row against the limits. Returns whether the scan may return the row. The first row is always
+    /// allowed.
+    pub fn admit(&mut self, row: &Row) -> bool {
+        let bytes = (row.key.len() + row.record.value.len()) as u64;
+        if self.rows_left == Some(0) || (self.has_rows && self.bytes_left.is_some_and(|left| bytes > left)) {
+            return false;
+        }
+        self.has_rows = true;
+        self.rows_left = self.rows_left.map(|left| left - 1);
+        self.bytes_left = self.bytes_left.map(|left| left.saturating_sub(bytes));
+        true
     }
 }

@@ -173,8 +173,7 @@ impl<T: Serialize + DeserializeOwned> TypedClient<T> {
 
     /// Decodes the value of a row. Returns the key and the decoded value.
     pub fn decode_row(&self, row: Row) -> Result<(Bytes, TypedRecord<T>)> {
-        let record = decode(&row.key, row.record)?;
-        Ok((row.key, record))
+        decode_row(row)
     }
 }
 
@@ -207,12 +206,8 @@ impl<T: DeserializeOwned, R: Stream<Item = Result<Row>> + Unpin> TypedScan<T, R>
     }
 
     /// Collects the remaining rows in memory. Intended for scans that are known to be small.
-    pub async fn collect_rows(mut self) -> Result<Vec<(Bytes, TypedRecord<T>)>> {
-        let mut rows = Vec::new();
-        while let Some(row) = self.next().await {
-            rows.push(row?);
-        }
-        Ok(rows)
+    pub async fn collect_rows(self) -> Result<Vec<(Bytes, TypedRecord<T>)>> {
+        futures::TryStreamExt::try_collect(self).await
     }
 }
 
@@ -224,11 +219,7 @@ impl<T: DeserializeOwned, R: Stream<Item = Result<Row>> + Unpin> Stream for Type
             Ok(rows) => ready!(Pin::new(rows).poll_next(cx)),
             Err(error) => error.take().map(Err),
         };
-        Poll::Ready(row.map(|row| {
-            let row = row?;
-            let record = decode(&row.key, row.record)?;
-            Ok((row.key, record))
-        }))
+        Poll::Ready(row.map(|row| decode_row(row?)))
     }
 }
 
@@ -260,4 +251,8 @@ pub(crate) fn decode<T: DeserializeOwned>(key: &[u8], record: Record) -> Result<
     })?;
     let Record { commit_ts, create_ts, version, .. } = record;
     Ok(TypedRecord { value, commit_ts, create_ts, version })
+}
+
+pub(crate) fn decode_row<T: DeserializeOwned>(row: Row) -> Result<(Bytes, TypedRecord<T>)> {
+    decode(&row.key, row.record).map(|record| (row.key, record))
 }

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use crate::kv::batch::{Batch, BatchOutcome};
-use crate::routing::request::{RequestSpec, unexpected_reply};
+use crate::kv::batch::{Batch, BatchOutcome, batch_keys};
+use crate::routing::request::{BuildRequest, SendMode, expect_reply, unexpected_reply};
 use crate::routing::router::{Destination, RequestTarget};
 use crate::{Client, ClientInner};
 use kvorum_rpc::v1::session_reply::Reply;
@@ -79,11 +79,11 @@ impl Client {
         validate::key(&key)?;
         validate::value(&key, &value)?;
         let build = |header, _: &RequestTarget| {
-            Ok(Request::Put(v1::PutRequest { header: Some(header), key: key.clone(), value: value.clone() }))
+            Ok(Request::Put(v1::PutRequest { header, key: key.clone(), value: value.clone() }))
         };
         match self.send_command(&key, &build).await? {
             Outcome::Put { commit_ts, version, create_ts } => Ok(PutResult { commit_ts, version, create_ts }),
-            other => Err(unexpected(&other)),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -94,12 +94,11 @@ impl Client {
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<DeleteResult> {
         let key = Bytes::copy_from_slice(key.as_ref());
         validate::key(&key)?;
-        let build = |header, _: &RequestTarget| {
-            Ok(Request::Delete(v1::DeleteRequest { header: Some(header), key: key.clone() }))
-        };
+        let build =
+            |header, _: &RequestTarget| Ok(Request::Delete(v1::DeleteRequest { header, key: key.clone() }));
         match self.send_command(&key, &build).await? {
             Outcome::Deleted { commit_ts, existed } => Ok(DeleteResult { commit_ts, existed }),
-            other => Err(unexpected(&other)),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -124,7 +123,7 @@ impl Client {
         validate::expect_bytes(&key, expect.as_ref())?;
         let build = |header, _: &RequestTarget| {
             Ok(Request::CompareAndSwap(v1::CompareAndSwapRequest {
-                header: Some(header),
+                header,
                 key: key.clone(),
                 expect: expect.clone(),
                 value: value.clone(),
@@ -136,7 +135,7 @@ impl Client {
             }
             Outcome::Deleted { commit_ts, .. } => Ok(CasResult::Deleted { commit_ts }),
             Outcome::NotMatched { commit_ts, current } => Ok(CasResult::Mismatch { commit_ts, current }),
-            other => Err(unexpected(&other)),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -149,12 +148,11 @@ impl Client {
     pub async fn add(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<AddResult> {
         let key = Bytes::copy_from_slice(key.as_ref());
         validate::key(&key)?;
-        let build = |header, _: &RequestTarget| {
-            Ok(Request::Add(v1::AddRequest { header: Some(header), key: key.clone(), delta }))
-        };
+        let build =
+            |header, _: &RequestTarget| Ok(Request::Add(v1::AddRequest { header, key: key.clone(), delta }));
         match self.send_command(&key, &build).await? {
             Outcome::Added { commit_ts, value } => Ok(AddResult { commit_ts, value }),
-            other => Err(unexpected(&other)),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -187,20 +185,20 @@ impl Client {
     /// Like [`batch`](Self::batch), but fails with `Invalid` if the keys are in several shards.
     pub(crate) async fn batch_in_one_shard(&self, batch: &Batch) -> Result<BatchOutcome> {
         validate::batch(&batch.request)?;
-        let Some(first) = batch.keys().next().cloned() else {
+        let Some(first) = batch_keys(&batch.request).next().cloned() else {
             return Err(Error::invalid("the batch has no keys"));
         };
         let build = |header, _: &RequestTarget| {
             // The shard may have been split since the last attempt.
             self.shared.check_one_shard(batch)?;
-            Ok(Request::Batch(v1::BatchRequest { header: Some(header), ..batch.request.clone() }))
+            Ok(Request::Batch(v1::BatchRequest { header, ..batch.request.clone() }))
         };
         match self.send_command(&first, &build).await? {
             Outcome::Batch { commit_ts, succeeded, results } => {
                 let results = if batch.omits_results { Vec::new() } else { results };
                 Ok(BatchOutcome { succeeded, commit_ts, results })
             }
-            other => Err(unexpected(&other)),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -222,21 +220,12 @@ impl Client {
     pub async fn empty(&self, payload: impl Into<Bytes>) -> Result<()> {
         let payload = payload.into();
         let build = |_, _: &RequestTarget| Ok(Request::Empty(v1::EmptyRequest { payload: payload.clone() }));
-        match self
-            .send_read(RequestSpec { destination: Destination::Any, build: &build, fresh: false, read: None })
-            .await?
-        {
-            Reply::Empty(_) => Ok(()),
-            other => Err(unexpected_reply(&other)),
-        }
+        expect_reply!(self.send(SendMode::LeaderRead, Destination::Any, &build).await?, Reply::Empty)
+            .map(drop)
     }
 
-    async fn send_command(
-        &self,
-        key: &[u8],
-        build: crate::routing::request::BuildRequest<'_>,
-    ) -> Result<Outcome> {
-        convert::outcome_from_reply(self.send_write(Destination::Key(key), build).await?)
+    async fn send_command(&self, key: &[u8], build: BuildRequest<'_>) -> Result<Outcome> {
+        convert::outcome_from_reply(self.send(SendMode::Write, Destination::Key(key), build).await?)
     }
 }
 
@@ -245,7 +234,7 @@ impl ClientInner {
     fn check_one_shard(&self, batch: &Batch) -> Result<()> {
         let router = self.map.router();
         let mut first: Option<(&Bytes, ShardId)> = None;
-        for key in batch.keys() {
+        for key in batch_keys(&batch.request) {
             let Some((shard, _)) = router.shard_of(key) else { continue };
             match first {
                 Some((other, theirs)) if theirs != shard => {
@@ -260,8 +249,4 @@ impl ClientInner {
         }
         Ok(())
     }
-}
-
-fn unexpected(outcome: &Outcome) -> Error {
-    Error::undetermined(format!("the node replied with {outcome:?}, which does not match the request"))
 }

@@ -26,30 +26,6 @@ pub struct ProjectionStatus {
     pub ended: Option<Error>,
 }
 
-#[derive(Default)]
-pub(super) struct ProjectionState {
-    status: Mutex<ProjectionStatus>,
-}
-
-impl ProjectionState {
-    pub(super) fn record_commit(&self, events: usize) {
-        let mut status = self.status.lock();
-        status.events += u64::try_from(events).unwrap_or(u64::MAX);
-        status.commits += 1;
-        status.retry_error = None;
-    }
-
-    pub(super) fn set_retry_error(&self, error: Error) {
-        self.status.lock().retry_error = Some(error);
-    }
-
-    pub(super) fn end(&self, error: Error) {
-        let mut status = self.status.lock();
-        status.retry_error = None;
-        status.ended = Some(error);
-    }
-}
-
 /// A running projection. Created by [`ProjectionBuilder::start`](super::ProjectionBuilder::start).
 ///
 /// Dropping the handle stops the projection. This is safe at any time, because the next start continues after
@@ -57,7 +33,7 @@ impl ProjectionState {
 pub struct ProjectionHandle {
     pub(super) client: Client,
     pub(super) name: String,
-    pub(super) shared: Arc<ProjectionState>,
+    pub(super) shared: Arc<Mutex<ProjectionStatus>>,
     pub(super) watermark: watch::Receiver<Timestamp>,
     pub(super) target: watch::Sender<Timestamp>,
     pub(super) task: AbortOnDropHandle<()>,
@@ -78,7 +54,7 @@ impl ProjectionHandle {
     /// Returns the current status.
     pub fn status(&self) -> ProjectionStatus {
         let watermark = *self.watermark.borrow();
-        ProjectionStatus { watermark, ..self.shared.status.lock().clone() }
+        ProjectionStatus { watermark, ..self.shared.lock().clone() }
     }
 
     /// Returns how far the read model lags behind the store, or `None` before the end of the initial scan.
@@ -103,11 +79,7 @@ impl ProjectionHandle {
     /// `Unavailable` if this takes longer than `deadline`. If the projection has stopped, the error that
     /// stopped it.
     pub async fn wait_for(&self, ts: Timestamp, deadline: Duration) -> Result<Timestamp> {
-        self.target.send_if_modified(|target| {
-            let is_later = ts > *target;
-            *target = ts.max(*target);
-            is_later
-        });
+        crate::changes::advance(&self.target, ts);
         let mut watermark = self.watermark.clone();
         let reached = tokio::time::timeout(deadline, watermark.wait_for(|reached| *reached >= ts)).await;
         match reached {
@@ -143,7 +115,7 @@ impl ProjectionHandle {
     }
 
     fn stop_error(&self) -> Error {
-        let ended = self.shared.status.lock().ended.clone();
+        let ended = self.shared.lock().ended.clone();
         ended.unwrap_or_else(|| {
             Error::unavailable(format!(
                 "the task of the projection {:?} has ended without an error: `apply` or `clear` has \

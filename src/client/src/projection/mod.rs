@@ -27,7 +27,6 @@ pub use handle::{ProjectionHandle, ProjectionStatus};
 use crate::changes::{ChangeEvent, SubscribeOptions};
 use crate::{Client, ScanOptions, Txn};
 use checkpoint::{ProjectionCheckpoint, ProjectionPosition};
-use handle::ProjectionState;
 use kvorum_rpc::{convert, validate};
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 use task::{BatchLimits, ProjectionTask};
@@ -246,7 +245,7 @@ impl<P: Projection> ProjectionBuilder<P> {
             }
         }
         let (client, name) = (writer.client.clone(), writer.name.clone());
-        let shared = Arc::new(ProjectionState::default());
+        let shared = Arc::default();
         let (watermark, watermark_receiver) = watch::channel(Timestamp::ZERO);
         let (target, target_receiver) = watch::channel(Timestamp::ZERO);
         let task = ProjectionTask::new(writer, limits, Arc::clone(&shared), watermark, target_receiver);

@@ -7,14 +7,16 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Projection;
 use super::checkpoint::ProjectionPosition;
-use super::handle::ProjectionState;
-use super::writer::{BatchError, ProjectionWriter, QueuedEvent, is_transient};
-use crate::changes::{ChangeEvent, ChangeStream, Delivery, Since};
+use super::handle::ProjectionStatus;
+use super::writer::{BatchError, ProjectionWriter, QueuedEvent};
+use crate::changes::{ChangeEvent, ChangeStream, Delivery, Since, advance};
+use crate::routing::retry::is_transient;
 use kvorum_core::changelog::Cursor;
 use kvorum_pacing::Backoff;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
@@ -33,7 +35,7 @@ pub(super) struct BatchLimits {
 pub(super) struct ProjectionTask<P> {
     pub(super) writer: ProjectionWriter<P>,
     limits: BatchLimits,
-    shared: Arc<ProjectionState>,
+    shared: Arc<Mutex<ProjectionStatus>>,
     watermark: watch::Sender<Timestamp>,
     target: watch::Receiver<Timestamp>,
     /// The current maximum number of events in a batch. It is reduced after failures.
@@ -58,7 +60,7 @@ impl<P: Projection> ProjectionTask<P> {
     pub(super) fn new(
         writer: ProjectionWriter<P>,
         limits: BatchLimits,
-        shared: Arc<ProjectionState>,
+        shared: Arc<Mutex<ProjectionStatus>>,
         watermark: watch::Sender<Timestamp>,
         target: watch::Receiver<Timestamp>,
     ) -> Self {
@@ -91,7 +93,8 @@ impl<P: Projection> ProjectionTask<P> {
             }
         };
         tracing::warn!(projection = self.writer.name, %error, "the projection has stopped");
-        self.shared.end(error);
+        let mut status = self.shared.lock();
+        (status.retry_error, status.ended) = (None, Some(error));
     }
 
     async fn clear(&mut self) -> Result<()> {
@@ -112,19 +115,13 @@ impl<P: Projection> ProjectionTask<P> {
     async fn process_changes(&mut self, cursor: Cursor) -> Result<()> {
         let options = self.writer.options.clone().since(Since::Cursor(cursor));
         let mut stream = self.writer.client.subscribe(options)?;
-        self.publish_watermark(self.writer.expected.position.watermark());
+        advance(&self.watermark, self.writer.expected.position.watermark());
         stream.request_progress(*self.target.borrow_and_update());
         let mut queue = VecDeque::new();
-        loop {
-            if queue.is_empty() {
-                match self.next(&mut stream).await {
-                    Ok(delivery) => queue.push_back(queued_event(delivery)),
-                    Err(error) if is_transient(&error) => {
-                        self.wait_after_error(error).await;
-                        return Ok(());
-                    }
-                    Err(error) => return Err(error),
-                }
+        let error = loop {
+            match self.next(&mut stream).await {
+                Ok(delivery) => queue.push_back(queued_event(delivery)),
+                Err(error) => break error,
             }
             // Add the events that have already arrived. If the stream has failed, report the error only after
             // these events have been processed.
@@ -136,15 +133,15 @@ impl<P: Projection> ProjectionTask<P> {
                     BatchStatus::PositionChanged => return Ok(()),
                 }
             }
-            match error {
-                Some(error) if is_transient(&error) => {
-                    self.wait_after_error(error).await;
-                    return Ok(());
-                }
-                Some(error) => return Err(error),
-                None => {}
+            if let Some(error) = error {
+                break error;
             }
+        };
+        if !is_transient(&error) {
+            return Err(error);
         }
+        self.wait_after_error(error).await;
+        Ok(())
     }
 
     /// Waits for the next event. Meanwhile, passes progress requests from the projection's handle to the
@@ -187,7 +184,7 @@ impl<P: Projection> ProjectionTask<P> {
             && self.last_checkpoint.elapsed() < self.limits.idle
         {
             if let Some(last) = queue.last() {
-                self.publish_watermark(ProjectionPosition::At(last.cursor.clone()).watermark());
+                advance(&self.watermark, ProjectionPosition::At(last.cursor.clone()).watermark());
             }
             return Ok(BatchStatus::Committed(queue.len()));
         }
@@ -253,17 +250,12 @@ impl<P: Projection> ProjectionTask<P> {
         self.last_checkpoint = Instant::now();
         self.backoff.reset();
         self.batch_events = (self.batch_events * 2).min(self.limits.events);
-        self.shared.record_commit(events);
-        self.publish_watermark(self.writer.expected.position.watermark());
-    }
-
-    /// Updates the watermark, which never decreases.
-    fn publish_watermark(&self, watermark: Timestamp) {
-        self.watermark.send_if_modified(|current| {
-            let is_later = watermark > *current;
-            *current = watermark.max(*current);
-            is_later
-        });
+        let mut status = self.shared.lock();
+        status.events += events as u64;
+        status.commits += 1;
+        status.retry_error = None;
+        drop(status);
+        advance(&self.watermark, self.writer.expected.position.watermark());
     }
 
     #[cfg(test)]
@@ -276,7 +268,7 @@ impl<P: Projection> ProjectionTask<P> {
             tracing::warn!(projection = self.writer.name, %error, "the projection has failed; retrying");
             self.warned = Some(Instant::now());
         }
-        self.shared.set_retry_error(error);
+        self.shared.lock().retry_error = Some(error);
         self.backoff.wait().await;
     }
 }

@@ -17,7 +17,7 @@ use crate::changes::{ChangeEvent, SubscribeOptions};
 use crate::{Client, TransactionBuilder, Txn};
 use kvorum_core::changelog::Cursor;
 use kvorum_rpc::convert;
-use kvorum_types::{ClusterId, Error, ErrorKind, KeyRange, Result};
+use kvorum_types::{ClusterId, Error, KeyRange, Result};
 
 /// The number of attempts before a transaction is tried with fewer events.
 const MAX_ATTEMPTS: u32 = 5;
@@ -235,11 +235,4 @@ impl<P: Projection> ProjectionWriter<P> {
         let message = format!("the projection {:?} can't apply {description}: {}", self.name, error.message);
         Error { message, ..error }
     }
-}
-
-pub(super) fn is_transient(error: &Error) -> bool {
-    matches!(
-        error.kind,
-        ErrorKind::Conflict | ErrorKind::Unavailable | ErrorKind::Moved | ErrorKind::Undetermined
-    )
 }

@@ -12,12 +12,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use crate::routing::request::ReadRouting;
 use crate::routing::router::{Destination, RequestTarget};
 use crate::{ClientInner, LinkError, ReadPolicy};
-use kvorum_balance::{
-    Balancer, Candidate, HedgeBudget, HedgeConfig, HedgeDelayUs, ProbeOutcome, ReadFailure, Selection,
-};
+use kvorum_balance::{Balancer, Candidate, HedgeAfter, HedgeBudget, ProbeOutcome, ReadFailure, Selection};
 use kvorum_rpc::v1::index_version_reply::What;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
@@ -39,16 +36,6 @@ pub(crate) struct ReplicaSelector {
     began: Instant,
 }
 
-/// How long to wait for a reply before a read is also sent to a second replica; see
-/// [`ClientBuilder::hedge`](crate::ClientBuilder::hedge).
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum HedgeAfter {
-    /// The 95th percentile of the latencies of this client's recent reads.
-    Auto,
-    /// A fixed time.
-    Fixed(Duration),
-}
-
 pub(crate) struct ChosenReplica {
     pub(crate) target: RequestTarget,
     /// An ejected node that gets a copy of the read as a probe.
@@ -61,13 +48,7 @@ impl ReplicaSelector {
     /// Creates a selector without statistics. `hedge` contains the delay of hedged reads, and the maximum
     /// share of reads that are hedged, in percent.
     pub(crate) fn new(hedge: Option<(HedgeAfter, u32)>) -> Self {
-        let budget = |(after, budget_percent): (HedgeAfter, u32)| {
-            let after = match after {
-                HedgeAfter::Auto => HedgeDelayUs::Auto,
-                HedgeAfter::Fixed(wait) => HedgeDelayUs::FixedUs(as_us(wait)),
-            };
-            Mutex::new(HedgeBudget::new(HedgeConfig { after, budget_percent }))
-        };
+        let budget = |(after, percent)| Mutex::new(HedgeBudget::new(after, percent));
         Self { balancer: Mutex::default(), hedging: hedge.map(budget), began: Instant::now() }
     }
 
@@ -374,4 +355,18 @@ impl ClientInner {
 /// `until` is the deadline of the whole call.
 pub(crate) fn attempt_until(now: Instant, attempts: u32, until: Instant) -> Instant {
     until.min(now + FIRST_ATTEMPT * (1 << attempts.min(8)))
+}
+
+/// How to choose the replica that serves a read.
+#[derive(Clone, Copy)]
+pub(crate) struct ReadRouting<'a> {
+    pub(crate) policy: ReadPolicy,
+    /// The node to try first, if it has a replica of the shard. With [`ReadPolicy::Leader`], this applies
+    /// only if the node leads the shard.
+    pub(crate) prefer: Option<NodeId>,
+    /// Collects lines of text that explain which nodes were contacted, and why.
+    pub(crate) route: Option<&'a Mutex<Vec<String>>>,
+    /// Whether the node waits for an event before it replies. If so, the latency says nothing about the speed
+    /// of the node.
+    pub(crate) is_long_poll: bool,
 }

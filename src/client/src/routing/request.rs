@@ -11,13 +11,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::routing::replicas::{ChosenReplica, LinkResult, attempt_until};
+use crate::routing::replicas::{ChosenReplica, LinkResult, ReadRouting, attempt_until};
 use crate::routing::retry::{AttemptFailure, Attempts, RetryDecision};
 use crate::routing::router::{Destination, RequestTarget};
-use crate::{Client, ClientInner, LinkError, ReadPolicy};
+use crate::{Client, ClientInner, LinkError};
 use kvorum_definitions::saga::TaskToken;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
@@ -42,7 +41,8 @@ const FIRST_WRITE_ATTEMPT: Duration = Duration::from_millis(DEFAULT_DEADLINE_MS)
 
 /// A function that creates the request for each attempt, from the header and the target node. If it returns
 /// an error, the call fails without another attempt.
-pub(crate) type BuildRequest<'a> = &'a (dyn Fn(v1::Header, &RequestTarget) -> Result<Request> + Send + Sync);
+pub(crate) type BuildRequest<'a> =
+    &'a (dyn Fn(Option<v1::Header>, &RequestTarget) -> Result<Request> + Send + Sync);
 
 /// A logical request, which may be sent several times.
 pub(crate) struct RequestSpec<'a> {
@@ -52,6 +52,36 @@ pub(crate) struct RequestSpec<'a> {
     pub(crate) fresh: bool,
     /// How to choose a replica, for reads that any replica can serve. `None` sends the request to the leader.
     pub(crate) read: Option<ReadRouting<'a>>,
+}
+
+/// Which nodes may serve a request, and why it may be repeated.
+#[derive(Clone, Copy)]
+pub(crate) enum SendMode<'a> {
+    LeaderRead,
+    ReplicaRead(ReadRouting<'a>),
+    /// A write that needs no id, because repeating it has no further effect.
+    Idempotent,
+    /// All attempts have the same new id, so the write takes effect at most once (rule R8 in
+    /// docs/architecture/rules.md).
+    Write,
+    /// A write whose id was chosen by the caller, and may have been sent before.
+    WriteAs(RequestId),
+    Commit(RequestId),
+}
+
+/// Returns the content of a reply's expected variant, or an error if the reply has another one.
+macro_rules! expect_reply {
+    ($reply:expr, $variant:path) => {
+        match $reply {
+            $variant(content) => Ok(content),
+            _ => Err($crate::routing::request::unexpected_reply()),
+        }
+    };
+}
+pub(crate) use expect_reply;
+
+pub(crate) fn unexpected_reply() -> Error {
+    Error::undetermined("the type of the node's reply does not match the request")
 }
 
 enum SelectedNode {
@@ -72,67 +102,40 @@ impl SelectedNode {
     }
 }
 
-/// How to choose the replica that serves a read.
-#[derive(Clone, Copy)]
-pub(crate) struct ReadRouting<'a> {
-    pub(crate) policy: ReadPolicy,
-    /// The node to try first, if it has a replica of the shard. With [`ReadPolicy::Leader`], this applies
-    /// only if the node leads the shard.
-    pub(crate) prefer: Option<NodeId>,
-    /// Collects lines of text that explain which nodes were contacted, and why.
-    pub(crate) route: Option<&'a Mutex<Vec<String>>>,
-    /// Whether the node waits for an event before it replies. If so, the latency says nothing about the speed
-    /// of the node.
-    pub(crate) is_long_poll: bool,
-}
-
 impl Client {
-    /// Sends a read. It is retried until the client's deadline.
-    pub(crate) async fn send_read(&self, spec: RequestSpec<'_>) -> Result<Reply> {
-        self.shared.execute(spec, None, self.deadline.until()?).await
-    }
-
-    /// Sends a write that needs no id, because repeating it has no further effect.
-    pub(crate) async fn send_idempotent(&self, spec: RequestSpec<'_>) -> Result<Reply> {
-        self.shared.run_attempts(Attempts::idempotent(), spec, None, self.deadline.until()?).await
-    }
-
-    /// Sends a write. All attempts have the same id, so the write takes effect at most once (rule R8 in
-    /// docs/architecture/rules.md).
-    pub(crate) async fn send_write(
+    /// Sends a request, and retries it until the client's deadline.
+    pub(crate) async fn send(
         &self,
+        mode: SendMode<'_>,
         destination: Destination<'_>,
         build: BuildRequest<'_>,
     ) -> Result<Reply> {
         let until = self.deadline.until()?;
-        let id = self.shared.new_id(until).await?;
-        self.shared
-            .execute(RequestSpec { destination, build, fresh: true, read: None }, Some(id), until)
-            .await
+        let (attempts, id, read) = match mode {
+            SendMode::LeaderRead => (Attempts::new(false), None, None),
+            SendMode::ReplicaRead(routing) => (Attempts::new(false), None, Some(routing)),
+            SendMode::Idempotent => (Attempts::idempotent(), None, None),
+            SendMode::Write => {
+                let id = self.shared.new_id(until).await?;
+                (Attempts::new(true), Some(id), None)
+            }
+            SendMode::WriteAs(id) => (Attempts::with_external_id(), Some(id), None),
+            SendMode::Commit(id) => (Attempts::for_commit(), Some(id), None),
+        };
+        let spec = RequestSpec { destination, build, fresh: id.is_some(), read };
+        self.shared.run_attempts(attempts, spec, id, until).await
+    }
+
+    /// Returns the routing of an ordinary read.
+    pub(crate) fn routing(&self) -> ReadRouting<'static> {
+        ReadRouting { policy: self.policy, prefer: None, route: None, is_long_poll: false }
     }
 }
 
 impl ClientInner {
-    /// Sends a request, and retries it after failures until its deadline. `id` is `None` for a read. For a
-    /// write, it is an id that was created for this call.
-    pub(crate) async fn execute(
-        self: &Arc<Self>,
-        spec: RequestSpec<'_>,
-        id: Option<RequestId>,
-        until: Instant,
-    ) -> Result<Reply> {
-        self.run_attempts(Attempts::new(id.is_some()), spec, id, until).await
-    }
-
-    /// Like [`execute`](Self::execute), for a write whose `id` was chosen by the caller and may have been
-    /// sent before.
-    pub(crate) async fn execute_as(
-        self: &Arc<Self>,
-        spec: RequestSpec<'_>,
-        id: RequestId,
-        until: Instant,
-    ) -> Result<Reply> {
-        self.run_attempts(Attempts::with_external_id(), spec, Some(id), until).await
+    /// Sends a read, and retries it after failures until its deadline.
+    pub(crate) async fn execute(self: &Arc<Self>, spec: RequestSpec<'_>, until: Instant) -> Result<Reply> {
+        self.run_attempts(Attempts::new(false), spec, None, until).await
     }
 
     /// Sends a commit to the leader of the shard with the primary key, which is the smallest written key. All
@@ -161,14 +164,11 @@ impl ClientInner {
                 return Err(Error::invalid("the transaction has no writes, so it needs no commit"));
             }
         };
-        let build = |header, _: &RequestTarget| {
-            Ok(Request::Commit(v1::CommitRequest { header: Some(header), ..commit.clone() }))
-        };
+        let build =
+            |header, _: &RequestTarget| Ok(Request::Commit(v1::CommitRequest { header, ..commit.clone() }));
         let spec = RequestSpec { destination, build: &build, fresh: true, read: None };
-        match self.run_attempts(Attempts::for_commit(), spec, Some(id), until).await? {
-            Reply::Commit(reply) => Ok(Timestamp(reply.commit_ts)),
-            other => Err(unexpected_reply(&other)),
-        }
+        let reply = self.run_attempts(Attempts::for_commit(), spec, Some(id), until).await?;
+        Ok(Timestamp(expect_reply!(reply, Reply::Commit)?.commit_ts))
     }
 
     /// The future is boxed, so that the retry loop is compiled once, and not again for each caller.
@@ -211,7 +211,7 @@ impl ClientInner {
             };
             made += 1;
             let header = self.header(id, attempt_until - now);
-            let request = (spec.build)(header, target).map_err(|e| attempts.final_error(e))?;
+            let request = (spec.build)(Some(header), target).map_err(|e| attempts.final_error(e))?;
             let hedged;
             let (target, result) = match (&selected, &spec.read) {
                 (SelectedNode::Replica(chosen), Some(reading)) if self.needs_one_call(chosen, reading) => {
@@ -376,8 +376,7 @@ impl ClientInner {
 
     /// Returns a new timestamp, which is higher than every timestamp issued before.
     pub(crate) async fn timestamp(self: &Arc<Self>, until: Instant) -> Result<u64> {
-        let build =
-            |header, _: &RequestTarget| Ok(Request::Timestamp(v1::TimestampRequest { header: Some(header) }));
+        let build = |header, _: &RequestTarget| Ok(Request::Timestamp(v1::TimestampRequest { header }));
         // If the cached map doesn't contain the system shard, ask any node. That node gets the timestamp from
         // the leader of the system shard.
         let destination = if self.map.pick(Destination::System, &[], 0).is_some() {
@@ -386,10 +385,7 @@ impl ClientInner {
             Destination::Any
         };
         let spec = RequestSpec { destination, build: &build, fresh: true, read: None };
-        match Box::pin(self.execute(spec, None, until)).await? {
-            Reply::Timestamp(reply) => Ok(reply.ts),
-            other => Err(unexpected_reply(&other)),
-        }
+        Ok(expect_reply!(self.execute(spec, until).await?, Reply::Timestamp)?.ts)
     }
 
     fn header(&self, id: Option<RequestId>, left: Duration) -> v1::Header {
@@ -431,34 +427,6 @@ fn written_key(write: &v1::Write) -> Option<&Bytes> {
         Write::Delete(key) => key,
         Write::Add(add) => &add.key,
     })
-}
-
-/// Returns the error for a reply of the wrong type. The outcome of the request is unknown.
-pub(crate) fn unexpected_reply(reply: &Reply) -> Error {
-    let name = match reply {
-        Reply::Error(_) => "an error",
-        Reply::Put(_) => "the result of a put",
-        Reply::Get(_) => "the result of a get",
-        Reply::GetMany(_) => "the result of a get_many",
-        Reply::Delete(_) => "the result of a delete",
-        Reply::CompareAndSwap(_) => "the result of a compare_and_swap",
-        Reply::Add(_) => "the result of an add",
-        Reply::Batch(_) => "the result of a batch",
-        Reply::ScanPage(_) => "a scan page",
-        Reply::Commit(_) => "the result of a commit",
-        Reply::ChangesPage(_) => "a page of changes",
-        Reply::Consumer(_) => "information about consumers",
-        Reply::IndexCatalogue(_) => "information about indexes",
-        Reply::IndexVersion(_) => "information about an index version",
-        Reply::SagaCatalogue(_) => "saga definitions",
-        Reply::Saga(_) => "information about a saga",
-        Reply::Backup(_) => "rows for a backup",
-        Reply::Feature(_) => "the reply of a feature",
-        Reply::Lease(_) => "information about leases",
-        Reply::Timestamp(_) => "a timestamp",
-        Reply::Empty(_) => "an empty reply",
-    };
-    Error::undetermined(format!("the node replied with {name}, which does not match the request"))
 }
 
 #[cfg(test)]

@@ -207,6 +207,13 @@ impl Attempts {
     }
 }
 
+pub(crate) fn is_transient(error: &Error) -> bool {
+    matches!(
+        error.kind,
+        ErrorKind::Unavailable | ErrorKind::Moved | ErrorKind::Undetermined | ErrorKind::Conflict
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

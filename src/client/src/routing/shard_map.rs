@@ -41,10 +41,7 @@ impl MapCache {
         endpoints: Vec<Arc<str>>,
         expected: Option<ClusterId>,
     ) -> Self {
-        let cluster = OnceLock::new();
-        if let Some(expected) = expected {
-            cluster.get_or_init(|| expected.to_string());
-        }
+        let cluster = expected.map_or_else(OnceLock::new, |expected| expected.to_string().into());
         Self {
             dialer,
             endpoints,

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use super::{SagaFilter, SagaView, unexpected_reply_kind};
+use super::{SagaFilter, SagaView};
 use crate::Client;
+use crate::routing::request::expect_reply;
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_reply::What as ReplyKind;
 use kvorum_rpc::v1::saga_request::What as RequestKind;
@@ -47,10 +48,8 @@ impl SagaList {
             let Some(key) = self.next.clone() else { return Ok(None) };
             let page =
                 v1::SagaListPage { filter: Some(self.filter.clone()), limit: PAGE_SAGAS, at_ts: self.at_ts };
-            let page = match self.client.saga_request_at(&key, RequestKind::List(page)).await? {
-                ReplyKind::Page(page) => page,
-                _ => return Err(unexpected_reply_kind()),
-            };
+            let reply = self.client.saga_request_at(&key, RequestKind::List(page)).await?;
+            let page = expect_reply!(reply, ReplyKind::Page)?;
             self.at_ts = page.at_ts;
             self.page = page.sagas.into();
             self.next = Some(page.next).filter(|next| !next.is_empty());

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::Client;
 use crate::polling::PollDeadline;
-use crate::routing::request::{RequestSpec, unexpected_reply};
+use crate::routing::request::{SendMode, expect_reply, unexpected_reply};
 use crate::routing::router::{Destination, RequestTarget};
 use kvorum_definitions::saga::{Definition, check_payload};
 use kvorum_rpc::v1::saga_catalogue_request::What as CatalogueRequest;
@@ -96,10 +96,7 @@ impl Client {
         // Check the size here, and not only on the node: an oversized input might not fit into a message.
         check_payload("the saga's input", start.input.len())?;
         let id = start.id.clone();
-        match self.saga_request(&id, RequestKind::Start(start)).await? {
-            ReplyKind::Started(started) => Ok(started),
-            _ => Err(unexpected_reply_kind()),
-        }
+        expect_reply!(self.saga_request(&id, RequestKind::Start(start)).await?, ReplyKind::Started)
     }
 
     /// Returns the state of a saga, with its input and the outputs of its steps.
@@ -114,7 +111,8 @@ impl Client {
     /// Returns the state of a saga, optionally without payloads.
     #[doc(hidden)]
     pub async fn saga_with(&self, id: &str, with_payloads: bool) -> Result<SagaView> {
-        view(self.saga_request(id, RequestKind::Get(v1::SagaGet { id: id.to_owned(), with_payloads })).await?)
+        let get = RequestKind::Get(v1::SagaGet { id: id.to_owned(), with_payloads });
+        expect_reply!(self.saga_request(id, get).await?, ReplyKind::View)
     }
 
     /// Waits until a saga has ended or the client's deadline has passed. Returns the saga's state at that
@@ -142,7 +140,7 @@ impl Client {
         {
             let ask = v1::SagaWait { id: id.to_owned(), wait_ms: wait.as_millis() as u64 };
             saga = match client.saga_request(id, RequestKind::Wait(ask)).await {
-                Ok(answer) => view(answer)?,
+                Ok(answer) => expect_reply!(answer, ReplyKind::View)?,
                 // Each request is retried until the deadline, so there is no time left for another request.
                 Err(error) if error.kind == ErrorKind::Unavailable => break,
                 Err(error) => return Err(error),
@@ -158,13 +156,9 @@ impl Client {
     ///
     /// As for [`saga`](Self::saga).
     pub async fn saga_history(&self, id: &str, from: u64) -> Result<(Vec<SagaHistoryEntry>, Option<u64>)> {
-        match self
-            .saga_request(id, RequestKind::History(v1::SagaHistoryPage { id: id.to_owned(), from }))
-            .await?
-        {
-            ReplyKind::History(page) => Ok((page.entries, page.next)),
-            _ => Err(unexpected_reply_kind()),
-        }
+        let request = RequestKind::History(v1::SagaHistoryPage { id: id.to_owned(), from });
+        let page = expect_reply!(self.saga_request(id, request).await?, ReplyKind::History)?;
+        Ok((page.entries, page.next))
     }
 
     /// Sends a signal to a saga. The signal is stored until a step waits for it.
@@ -183,7 +177,7 @@ impl Client {
         check_payload("the signal", signal.payload.len())?;
         ensure_id(&mut signal.signal_id);
         let id = signal.id.clone();
-        update_reply(self.saga_request(&id, RequestKind::Signal(signal)).await?)
+        expect_reply!(self.saga_request(&id, RequestKind::Signal(signal)).await?, ReplyKind::Update)
     }
 
     /// Cancels a saga and compensates its completed steps. Returns false if the saga was already cancelled,
@@ -272,7 +266,7 @@ impl Client {
         check_payload("the schedule's input", input_bytes)?;
         let name = schedule.name.clone();
         let put = schedules(self.saga_request(&name, RequestKind::PutSchedule(schedule)).await?)?;
-        put.schedules.into_iter().next().ok_or_else(unexpected_reply_kind)
+        put.schedules.into_iter().next().ok_or_else(unexpected_reply)
     }
 
     /// Returns all schedules, sorted by name.
@@ -329,7 +323,7 @@ impl Client {
     pub async fn send_control(&self, mut control: SagaControl) -> Result<SagaUpdateReply> {
         ensure_id(&mut control.request_id);
         let id = control.id.clone();
-        update_reply(self.saga_request(&id, RequestKind::Control(control)).await?)
+        expect_reply!(self.saga_request(&id, RequestKind::Control(control)).await?, ReplyKind::Update)
     }
 
     /// Sends a request about a saga to the leader of its shard. Requests are idempotent, so they are retried.
@@ -342,18 +336,12 @@ impl Client {
     /// contains the internal key `key`.
     pub(crate) async fn saga_request_at(&self, key: &Bytes, what: RequestKind) -> Result<ReplyKind> {
         let build = |header, _: &RequestTarget| {
-            let request =
-                v1::SagaRequest { header: Some(header), place: key.clone(), what: Some(what.clone()) };
+            let request = v1::SagaRequest { header, place: key.clone(), what: Some(what.clone()) };
             Ok(Request::Saga(Box::new(request)))
         };
-        let spec =
-            RequestSpec { destination: Destination::Internal(key), build: &build, fresh: false, read: None };
-        let reply =
-            if has_effect(&what) { self.send_idempotent(spec).await? } else { self.send_read(spec).await? };
-        match reply {
-            Reply::Saga(reply) => reply.what.ok_or_else(unexpected_reply_kind),
-            other => Err(unexpected_reply(&other)),
-        }
+        let mode = if has_effect(&what) { SendMode::Idempotent } else { SendMode::LeaderRead };
+        let reply = self.send(mode, Destination::Internal(key), &build).await?;
+        expect_reply!(reply, Reply::Saga)?.what.ok_or_else(unexpected_reply)
     }
 
     /// Sends a request about definitions or queues to the leader of the system shard. Requests are
@@ -361,18 +349,14 @@ impl Client {
     #[doc(hidden)]
     pub async fn saga_catalogue_request(&self, what: CatalogueRequest) -> Result<v1::SagaCatalogueReply> {
         let build = |header, _: &RequestTarget| {
-            let request = v1::SagaCatalogueRequest { header: Some(header), what: Some(what.clone()) };
+            let request = v1::SagaCatalogueRequest { header, what: Some(what.clone()) };
             Ok(Request::SagaCatalogue(request))
         };
-        let spec = RequestSpec { destination: Destination::System, build: &build, fresh: false, read: None };
-        let reply = match what {
-            CatalogueRequest::Define(_) | CatalogueRequest::SetQueue(_) => self.send_idempotent(spec).await?,
-            CatalogueRequest::Find(_) | CatalogueRequest::Queues(_) => self.send_read(spec).await?,
+        let mode = match what {
+            CatalogueRequest::Define(_) | CatalogueRequest::SetQueue(_) => SendMode::Idempotent,
+            CatalogueRequest::Find(_) | CatalogueRequest::Queues(_) => SendMode::LeaderRead,
         };
-        match reply {
-            Reply::SagaCatalogue(reply) => Ok(reply),
-            other => Err(unexpected_reply(&other)),
-        }
+        expect_reply!(self.send(mode, Destination::System, &build).await?, Reply::SagaCatalogue)
     }
 
     /// For each shard that can contain sagas, returns the lowest possible key of a saga. The shards come from
@@ -425,29 +409,8 @@ fn new_control(id: &str, action: &str) -> SagaControl {
     SagaControl { id: id.to_owned(), action: action.to_owned(), ..SagaControl::default() }
 }
 
-fn view(answer: ReplyKind) -> Result<SagaView> {
-    match answer {
-        ReplyKind::View(view) => Ok(view),
-        _ => Err(unexpected_reply_kind()),
-    }
-}
-
-fn schedules(answer: ReplyKind) -> Result<v1::SagaSchedules> {
-    match answer {
-        ReplyKind::Schedules(schedules) => Ok(schedules),
-        _ => Err(unexpected_reply_kind()),
-    }
-}
-
-fn update_reply(answer: ReplyKind) -> Result<SagaUpdateReply> {
-    match answer {
-        ReplyKind::Update(done) => Ok(done),
-        _ => Err(unexpected_reply_kind()),
-    }
-}
-
-fn unexpected_reply_kind() -> Error {
-    Error::undetermined("the node's reply about sagas does not match the request")
+fn schedules(reply: ReplyKind) -> Result<v1::SagaSchedules> {
+    expect_reply!(reply, ReplyKind::Schedules)
 }
 
 #[cfg(test)]

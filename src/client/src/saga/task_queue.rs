@@ -6,9 +6,10 @@ use bytes::Bytes;
 use futures::future::FutureExt;
 use tokio::time::{Instant, sleep};
 
-use super::{SagaTask, update_reply};
+use super::SagaTask;
 use crate::Client;
 use crate::polling::PollDeadline;
+use crate::routing::request::expect_reply;
 use kvorum_definitions::saga::{Failure, TaskKind, TaskToken, check_payload};
 use kvorum_pacing::Backoff;
 use kvorum_rpc::convert::failure_to_proto;
@@ -128,7 +129,8 @@ impl Client {
         // the caller would not receive the task.
         let next = next.filter(|_| rejected.is_none());
         let report = v1::SagaTaskReport { token: token.to_owned(), what: Some(report), next };
-        let reply = update_reply(self.saga_request(&id, RequestKind::Report(report)).await?)?;
+        let reply =
+            expect_reply!(self.saga_request(&id, RequestKind::Report(report)).await?, ReplyKind::Update)?;
         match rejected {
             None => Ok(reply),
             Some(why) => {

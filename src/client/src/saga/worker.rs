@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
-use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
+use super::SagaTask;
 use super::task::Task;
 use super::task_queue::{POLL_WAIT, new_poll, sendable_output};
-use super::{SagaTask, unexpected_reply_kind};
+use crate::routing::request::expect_reply;
 use crate::{Client, CommitResult, Txn};
 use kvorum_definitions::saga::{Failure, TaskToken};
 use kvorum_pacing::Backoff;
@@ -219,11 +219,7 @@ impl RunningWorker {
     async fn poll_all(self: Arc<Self>, stop: &CancellationToken) -> Result<()> {
         let mut loops: HashMap<Bytes, AbortOnDropHandle<()>> = HashMap::new();
         let stopping = CancellationToken::new();
-        loop {
-            let shard_keys = tokio::select! {
-                () = stop.cancelled() => break,
-                shard_keys = self.worker.client.saga_shard_starts() => shard_keys,
-            };
+        while let Some(shard_keys) = stop.run_until_cancelled(self.worker.client.saga_shard_starts()).await {
             match shard_keys {
                 Ok(shard_keys) => {
                     let slots_per_shard = self.worker.concurrency / shard_keys.len().max(1);
@@ -248,15 +244,13 @@ impl RunningWorker {
                 }
                 Err(error) => tracing::debug!(%error, "cannot list the shards with sagas; retrying"),
             }
-            tokio::select! {
-                () = stop.cancelled() => break,
-                () = sleep(SHARD_REFRESH_INTERVAL) => {}
+            if stop.run_until_cancelled(sleep(SHARD_REFRESH_INTERVAL)).await.is_none() {
+                break;
             }
         }
         // Polls in flight can still return tasks. The worker executes these tasks before it stops.
         stopping.cancel();
-        let mut ends: FuturesUnordered<_> = loops.into_values().collect();
-        while ends.next().await.is_some() {}
+        futures::future::join_all(loops.into_values()).await;
         Ok(())
     }
 
@@ -295,13 +289,9 @@ impl RunningWorker {
             // Don't cancel this poll when the worker stops, because the reply may contain tasks.
             match client.poll_ready_tasks(queue, name, slot.num_permits()).await {
                 Ok(tasks) if tasks.is_empty() => {
-                    tokio::select! {
-                        () = stopping.cancelled() => {}
-                        waited = client.wait_for_saga_tasks(queue, name, POLL_WAIT) => {
-                            if let Err(error) = waited {
-                                self.pause(&error).await;
-                            }
-                        }
+                    let wait = client.wait_for_saga_tasks(queue, name, POLL_WAIT);
+                    if let Some(Err(error)) = stopping.run_until_cancelled(wait).await {
+                        self.pause(&error).await;
                     }
                 }
                 Ok(tasks) => self.spawn_tasks(tasks, slot),
@@ -338,10 +328,7 @@ impl RunningWorker {
                 reply?
             }
         };
-        match reply {
-            ReplyKind::Tasks(tasks) => Ok(tasks.tasks),
-            _ => Err(unexpected_reply_kind()),
-        }
+        Ok(expect_reply!(reply, ReplyKind::Tasks)?.tasks)
     }
 
     fn spawn_tasks(self: &Arc<Self>, tasks: Vec<SagaTask>, mut slots: OwnedSemaphorePermit) {

@@ -275,10 +275,7 @@ impl TxnBuffer {
             header: None,
             start_ts: 0,
             read_keys: reads.into_iter().filter(alone).collect(),
-            read_ranges: ranges
-                .iter()
-                .map(|range| v1::KeyRange { start: range.start.clone(), end: range.end.clone() })
-                .collect(),
+            read_ranges: ranges.into_iter().map(convert::range_to_proto).collect(),
             writes: writes.into_iter().map(|(key, write)| write.to_proto(key)).collect(),
             saga_starts: starts,
             saga_step: step,

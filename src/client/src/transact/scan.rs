@@ -15,7 +15,8 @@ use bytes::Bytes;
 use futures::Stream;
 
 use super::buffer::{self, BufferedWrite};
-use super::txn::TxnInner;
+use super::txn::{Txn, TxnInner};
+use crate::kv::scan::RowBudget;
 use crate::{Row, ScanOptions};
 use kvorum_types::{Error, KeyRange, Result, key_after};
 
@@ -26,22 +27,14 @@ pub struct TxnScan {
 }
 
 impl TxnScan {
-    pub(super) fn new(inner: Arc<TxnInner>, options: ScanOptions) -> Self {
-        Self { rows: Box::pin(rows(inner, options)) }
-    }
-
     /// Returns the next row, or `None` at the end.
     pub async fn next(&mut self) -> Option<Result<Row>> {
         futures::StreamExt::next(self).await
     }
 
     /// Collects the remaining rows in memory. Intended for scans that are known to be small.
-    pub async fn collect_rows(mut self) -> Result<Vec<Row>> {
-        let mut rows = Vec::new();
-        while let Some(row) = self.next().await {
-            rows.push(row?);
-        }
-        Ok(rows)
+    pub async fn collect_rows(self) -> Result<Vec<Row>> {
+        futures::TryStreamExt::try_collect(self).await
     }
 }
 
@@ -66,7 +59,9 @@ fn begin(inner: &TxnInner, options: &ScanOptions) -> Result<Option<(KeyRange, us
     let mut buffer = inner.buffer.lock();
     buffer.check_open()?;
     let Some(range) = range else { return Ok(None) };
-    let merger = ScanMerger::new(buffer.writes_in(&range), options);
+    let own = buffer.writes_in(&range);
+    let own = if options.reverse { own.into_iter().rev().collect() } else { own.into() };
+    let merger = ScanMerger { own, stored: None, reverse: options.reverse, keys_only: options.keys_only };
     Ok(Some((range, buffer.begin_scan(), merger)))
 }
 
@@ -75,18 +70,16 @@ fn rows(inner: Arc<TxnInner>, options: ScanOptions) -> impl Stream<Item = Result
     async_stream::try_stream! {
         let Some((range, scan, mut merger)) = begun? else { return };
         let at = inner.start_ts().await?;
-        let wanted = merger.stored_rows();
+        // Read more stored rows than the limit, because each of the transaction's own writes can hide one.
+        let wanted = options.limit_rows.map(|rows| rows.saturating_add(merger.own.len() as u64));
         let stored = ScanOptions { at: Some(at), limit_rows: wanted, limit_bytes: None, ..options.clone() };
         let mut stored = inner.client.scan(stored);
-        while merger.wants_rows() {
-            if merger.wants_stored() {
-                match stored.next().await {
-                    Some(row) => merger.stored = Some(row?),
-                    None => merger.stored_done = true,
-                }
-                continue;
+        let mut limits = RowBudget::new(&options);
+        while limits.rows_left != Some(0) {
+            if merger.stored.is_none() {
+                merger.stored = stored.next().await.transpose()?;
             }
-            if merger.is_done() {
+            if merger.own.is_empty() && merger.stored.is_none() {
                 inner.buffer.lock().record_scanned(scan, range.clone());
                 break;
             }
@@ -95,7 +88,7 @@ fn rows(inner: Arc<TxnInner>, options: ScanOptions) -> impl Stream<Item = Result
             // because of this row, so a change to the row must be a conflict.
             let scanned = scanned_range(&range, &row.key, options.reverse);
             inner.buffer.lock().record_scanned(scan, scanned);
-            if !merger.fits(&row) {
+            if !limits.admit(&row) {
                 break;
             }
             yield row;
@@ -116,47 +109,11 @@ fn scanned_range(range: &KeyRange, last: &Bytes, reverse: bool) -> KeyRange {
 struct ScanMerger {
     own: VecDeque<(Bytes, BufferedWrite)>,
     stored: Option<Row>,
-    stored_done: bool,
     reverse: bool,
     keys_only: bool,
-    rows_left: Option<u64>,
-    bytes_left: Option<u64>,
-    has_rows: bool,
 }
 
 impl ScanMerger {
-    fn new(own: Vec<(Bytes, BufferedWrite)>, options: &ScanOptions) -> Self {
-        let own = if options.reverse { own.into_iter().rev().collect() } else { own.into() };
-        Self {
-            own,
-            stored: None,
-            stored_done: false,
-            reverse: options.reverse,
-            keys_only: options.keys_only,
-            rows_left: options.limit_rows,
-            bytes_left: options.limit_bytes,
-            has_rows: false,
-        }
-    }
-
-    /// Returns how many stored rows to read so that the result reaches the row limit. This can be more than
-    /// the limit, because each of the transaction's own writes can hide a stored row.
-    fn stored_rows(&self) -> Option<u64> {
-        self.rows_left.map(|rows| rows.saturating_add(self.own.len() as u64))
-    }
-
-    fn wants_rows(&self) -> bool {
-        self.rows_left != Some(0)
-    }
-
-    fn wants_stored(&self) -> bool {
-        self.stored.is_none() && !self.stored_done
-    }
-
-    fn is_done(&self) -> bool {
-        self.own.is_empty() && self.stored.is_none() && self.stored_done
-    }
-
     /// Returns the next row, or `None` if the transaction has deleted the next key.
     fn next_row(&mut self) -> Result<Option<Row>> {
         use std::cmp::Ordering;
@@ -186,17 +143,17 @@ impl ScanMerger {
             Row { key, record }
         }))
     }
+}
 
-    /// Counts a row against the limits. Returns whether the scan may return the row. The first row is always
-    /// allowed.
-    fn fits(&mut self, row: &Row) -> bool {
-        let bytes = (row.key.len() + row.record.value.len()) as u64;
-        if self.has_rows && self.bytes_left.is_some_and(|left| bytes > left) {
-            return false;
-        }
-        self.has_rows = true;
-        self.rows_left = self.rows_left.map(|left| left - 1);
-        self.bytes_left = self.bytes_left.map(|left| left.saturating_sub(bytes));
-        true
+impl Txn {
+    /// Scans a range of keys. The result includes the writes that the transaction had made when the scan
+    /// began.
+    ///
+    /// The commit fails with a conflict if another transaction has inserted, changed or deleted a key in the
+    /// part of the range that the scan has returned. Changes in the rest of the range don't matter.
+    ///
+    /// If the options are invalid or contain a timestamp, the stream yields only an error.
+    pub fn scan(&self, options: ScanOptions) -> TxnScan {
+        TxnScan { rows: Box::pin(rows(Arc::clone(&self.inner), options)) }
     }
 }

@@ -9,9 +9,7 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use super::buffer::{self, BufferedWrite, TxnBuffer};
-use super::scan::TxnScan;
-use super::typed::TypedTxn;
-use crate::{Client, ScanOptions};
+use crate::Client;
 use kvorum_rpc::{v1, validate};
 use kvorum_types::{Error, KeyRange, Record, RequestId, Result, Timestamp};
 
@@ -86,17 +84,6 @@ impl Txn {
         keys.iter().zip(&own).map(show).collect()
     }
 
-    /// Scans a range of keys. The result includes the writes that the transaction had made when the scan
-    /// began.
-    ///
-    /// The commit fails with a conflict if another transaction has inserted, changed or deleted a key in the
-    /// part of the range that the scan has returned. Changes in the rest of the range don't matter.
-    ///
-    /// If the options are invalid or contain a timestamp, the stream yields only an error.
-    pub fn scan(&self, options: ScanOptions) -> TxnScan {
-        TxnScan::new(Arc::clone(&self.inner), options)
-    }
-
     /// Writes a value when the transaction is committed.
     ///
     /// # Errors
@@ -165,11 +152,6 @@ impl Txn {
     /// `Invalid` if the transaction has already written.
     pub fn read_only(&self) -> Result<()> {
         self.inner.buffer.lock().read_only()
-    }
-
-    /// Returns a view of this transaction for values of type `T`, stored as JSON.
-    pub fn typed<T: serde::Serialize + serde::de::DeserializeOwned>(&self) -> TypedTxn<T> {
-        TypedTxn::new(self.clone())
     }
 
     /// Fails with `Invalid` if the transaction is too large to be committed. Only used for the transactions

@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{Txn, TxnScan};
-use crate::kv::typed::{decode, decode_all, encode};
+use crate::kv::typed::{decode, decode_all, decode_row, encode};
 use crate::{Row, ScanOptions, TypedRecord, TypedScan};
 use kvorum_types::Result;
 
@@ -24,10 +24,6 @@ impl<T> Clone for TypedTxn<T> {
 }
 
 impl<T: Serialize + DeserializeOwned> TypedTxn<T> {
-    pub(super) fn new(txn: Txn) -> Self {
-        Self { txn, value: PhantomData }
-    }
-
     /// Reads a value, including the transaction's own writes; `None` if the key does not exist.
     ///
     /// # Errors
@@ -70,7 +66,13 @@ impl<T: Serialize + DeserializeOwned> TypedTxn<T> {
 
     /// Decodes the value of a row. Returns the key and the decoded value.
     pub fn decode_row(&self, row: Row) -> Result<(Bytes, TypedRecord<T>)> {
-        let record = decode(&row.key, row.record)?;
-        Ok((row.key, record))
+        decode_row(row)
+    }
+}
+
+impl Txn {
+    /// Returns a view of this transaction for values of type `T`, stored as JSON.
+    pub fn typed<T: Serialize + DeserializeOwned>(&self) -> TypedTxn<T> {
+        TypedTxn { txn: self.clone(), value: PhantomData }
     }
 }

@@ -11,7 +11,6 @@
 //! with every failure. Until then, calls fail immediately.
 
 use std::collections::HashMap;
-use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -347,30 +346,11 @@ impl CallClaim {
 /// The calls that were sent and are waiting for a reply.
 struct SentCalls {
     /// The channel for the reply to each call, by call number. `None` after the stream has broken.
-    replies_by_call: Mutex<Option<HashMap<u64, ReplySender, BuildHasherDefault<CallHasher>>>>,
+    /// The client chooses the call numbers itself, so their hash needs no secret key.
+    replies_by_call: Mutex<Option<HashMap<u64, ReplySender, foldhash::fast::FixedState>>>,
     next: AtomicU64,
     /// The number of calls that have not returned yet, including those whose reply has arrived.
     callers: AtomicUsize,
-}
-
-/// Hashes call numbers. The client chooses them itself, so the hash needs no secret key.
-#[derive(Default)]
-struct CallHasher(u64);
-
-impl Hasher for CallHasher {
-    fn write(&mut self, bytes: &[u8]) {
-        for byte in bytes {
-            self.write_u64(u64::from(*byte));
-        }
-    }
-
-    fn write_u64(&mut self, number: u64) {
-        self.0 = (self.0 ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    }
-
-    fn finish(&self) -> u64 {
-        self.0
-    }
 }
 
 impl GrpcSession {

@@ -126,6 +126,7 @@ pub fn failure_text(failure: &Failure) -> String {
     messages.join(": ").chars().take(MAX_FAILURE_CHARS).collect()
 }
 
+/// Returns the summary of an event that the console shows.
 pub fn event_json(event: &HistoryEvent) -> Value {
     let summary = event.attributes.as_ref().map(EventSummary::of).unwrap_or_default();
     let payloads = summary.payloads.into_iter().flat_map(|payloads| &payloads.payloads).take(MAX_PAYLOADS);

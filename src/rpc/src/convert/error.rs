@@ -5,13 +5,12 @@ use prost::Message;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
-use super::commit::locked;
 use super::{descriptor_from_proto, descriptor_to_proto};
 use crate::v1;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
-    BudgetExcess, BudgetKind, Conflict, ConflictReason, Error, ErrorKind, LeaderHint, MergeObstacle, Moved,
-    NodeId, Refusal, Timestamp,
+    AbortReason, BudgetExcess, BudgetKind, Conflict, ConflictReason, Error, ErrorKind, LeaderHint, Lock,
+    MergeObstacle, Moved, NodeId, Refusal, Timestamp,
 };
 
 /// The trailing metadata entry with the kind of an error.
@@ -51,7 +50,7 @@ pub fn printable_internal(key: &Bytes) -> String {
 }
 
 /// Returns the message for a command that exceeds a budget.
-pub(super) fn over_budget(BudgetExcess { kind, amount }: BudgetExcess) -> String {
+fn over_budget(BudgetExcess { kind, amount }: BudgetExcess) -> String {
     let (budget, advice) = match kind {
         BudgetKind::ReadRows => ("rows read", "use fewer keys in one request"),
         BudgetKind::ReadBytes => ("bytes read", "use fewer keys in one request"),
@@ -283,4 +282,56 @@ pub fn error_from_status(status: &Status) -> Error {
         message => message.to_owned(),
     };
     Error::new(kind, message)
+}
+
+/// Returns the error for a transaction that was aborted for the given reason. Every attempt with the same
+/// request id returns this error (rule R8).
+pub fn abort_to_error(reason: &AbortReason) -> Error {
+    match reason {
+        AbortReason::Changed { key, commit_ts } => {
+            let message = format!(
+                "key {} was changed at {commit_ts}, after the transaction read it: nothing was written; \
+                 retry with a new transaction",
+                printable_internal(key)
+            );
+            Error::conflict(message, conflict(ConflictReason::Changed, Some(key), Some(*commit_ts), true))
+        }
+        AbortReason::Locked(lock) => locked(lock, true),
+        AbortReason::Counter(refusal) => {
+            let key = match &**refusal {
+                Refusal::NotACounter { key } | Refusal::CounterOverflow { key, .. } => Some(key),
+                _ => None,
+            };
+            let error = refusal_to_error(refusal);
+            Error::conflict(error.message, conflict(ConflictReason::Counter, key, None, true))
+        }
+        AbortReason::OverBudget(excess) => {
+            let details = conflict(ConflictReason::Other, None, None, true);
+            Error { kind: ErrorKind::Invalid, ..Error::conflict(over_budget(*excess), details) }
+        }
+        AbortReason::RolledBack => Error::conflict(
+            "the transaction took too long and was rolled back: nothing was written; retry with a new \
+             transaction",
+            conflict(ConflictReason::RolledBack, None, None, true),
+        ),
+    }
+}
+
+/// The error for a lock held by another transaction. For the meaning of `is_final`, see [`Conflict`].
+///
+/// Errors must not contain the id of another transaction. With this id, a client could commit or abort it.
+fn locked(lock: &Lock, is_final: bool) -> Error {
+    let message = format!(
+        "key {} has been locked since {} by another transaction: nothing was written; retry",
+        printable_internal(&lock.key),
+        lock.prepare_ts
+    );
+    Error::conflict(
+        message,
+        conflict(ConflictReason::Locked, Some(&lock.key), Some(lock.prepare_ts), is_final),
+    )
+}
+
+fn conflict(reason: ConflictReason, key: Option<&Bytes>, ts: Option<Timestamp>, is_final: bool) -> Conflict {
+    Conflict { reason, key: key.and_then(keyspace::strip_user), ts, is_final }
 }

@@ -5,7 +5,6 @@
 
 mod changes;
 mod cluster;
-mod commit;
 mod error;
 mod index;
 mod reply;
@@ -17,23 +16,23 @@ pub use changes::{
     range_to_proto, subscribed_ranges, to_user_changes, user_range_of,
 };
 pub use cluster::{descriptor_from_proto, descriptor_to_proto, node_to_proto, problem_to_proto};
-pub use commit::{abort_to_error, commit_reply, commit_to_proto};
 pub use error::{
-    ERROR_BIN_METADATA, ERROR_METADATA, error_from_proto, error_from_status, error_to_proto, error_to_status,
-    kind_from_name, printable, printable_internal, refusal_to_error,
+    ERROR_BIN_METADATA, ERROR_METADATA, abort_to_error, error_from_proto, error_from_status, error_to_proto,
+    error_to_status, kind_from_name, printable, printable_internal, refusal_to_error,
 };
 pub use index::{index_spec_from_proto, index_spec_to_proto, is_same_index};
 pub use reply::{
-    add_reply, backup_row, batch_reply, compare_and_swap_reply, delete_reply, get_many_reply, get_reply,
-    outcome_from_reply, put_reply, read_info_from_proto, read_info_to_proto, record_from_proto,
-    record_to_proto, row_from_proto, row_to_proto, write_reply,
+    backup_row, commit_reply, get_many_reply, get_reply, outcome_from_reply, read_info_from_proto,
+    read_info_to_proto, record_from_proto, record_to_proto, row_from_proto, row_to_proto, write_reply,
 };
 pub use request::{
     FeatureOperations, ScanQuery, ValidatedRequest, WriteKind, batch_from_proto, expect_from_proto,
-    expect_to_proto, header_of, operation_to_proto, raw_header, raw_header_mut, request_id_to_proto,
-    scan_from_proto, validate_request,
+    expect_to_proto, header_of, raw_header, raw_header_mut, request_id_to_proto, scan_from_proto,
+    validate_request,
 };
 pub use saga::{failure_from_proto, failure_to_proto};
 
+#[cfg(test)]
+mod test_requests;
 #[cfg(test)]
 mod tests;

@@ -3,13 +3,13 @@
 use bytes::Bytes;
 
 use super::WriteKind;
-use super::error::{error_from_proto, printable, refusal_to_error};
+use super::error::{abort_to_error, error_from_proto, printable, refusal_to_error};
 use crate::v1;
 use crate::v1::session_reply::Reply;
 use kvorum_types::codec::keyspace::strip_user;
 use kvorum_types::{
-    BatchResult, Error, NodeId, Outcome, ReadInfo, ReadLevel, Record, ReplicaRole, Result, Timestamp,
-    TxnOutcome,
+    BatchResult, Error, NodeId, Outcome, ReadInfo, ReadLevel, Record, Refusal, ReplicaRole, Result,
+    Timestamp, TxnOutcome,
 };
 
 pub fn record_to_proto(record: Record) -> v1::Record {
@@ -113,82 +113,43 @@ pub fn read_info_from_proto(read_info: &v1::ReadInfo) -> Option<ReadInfo> {
     })
 }
 
-fn unexpected<T>(what: &str, outcome: &Outcome) -> Result<T> {
-    match outcome {
-        Outcome::Refused(refusal) => Err(refusal_to_error(refusal)),
-        // The client has already sent a request of another kind with the same id. This is the outcome of that
-        // request (rule R8 in docs/architecture/rules.md).
-        _ => Err(Error::invalid(format!(
-            "a {what} returned the outcome of another kind of request, because its request id was used \
-             before: generate a new id for each write"
-        ))),
-    }
-}
-
-pub fn put_reply(outcome: Outcome) -> Result<v1::PutReply> {
-    match outcome {
-        Outcome::Put { commit_ts, version, create_ts } => {
-            Ok(v1::PutReply { commit_ts: commit_ts.0, version, create_ts: create_ts.0 })
-        }
-        other => unexpected("put", &other),
-    }
-}
-
-pub fn delete_reply(outcome: Outcome) -> Result<v1::DeleteReply> {
-    match outcome {
-        Outcome::Deleted { commit_ts, existed } => Ok(v1::DeleteReply { commit_ts: commit_ts.0, existed }),
-        other => unexpected("delete", &other),
-    }
-}
-
-pub fn compare_and_swap_reply(outcome: Outcome) -> Result<v1::CompareAndSwapReply> {
-    let mut reply = v1::CompareAndSwapReply::default();
-    match outcome {
-        Outcome::Put { commit_ts, version, create_ts } => {
-            reply.swapped = true;
-            reply.commit_ts = commit_ts.0;
-            reply.version = version;
-            reply.create_ts = create_ts.0;
-        }
-        Outcome::Deleted { commit_ts, .. } => {
-            reply.swapped = true;
-            reply.commit_ts = commit_ts.0;
-        }
-        Outcome::NotMatched { commit_ts, current } => {
-            reply.commit_ts = commit_ts.0;
-            reply.current = current.map(record_to_proto);
-        }
-        other => return unexpected("compare-and-swap", &other),
-    }
-    Ok(reply)
-}
-
-pub fn add_reply(outcome: Outcome) -> Result<v1::AddReply> {
-    match outcome {
-        Outcome::Added { commit_ts, value } => Ok(v1::AddReply { commit_ts: commit_ts.0, value }),
-        other => unexpected("add", &other),
-    }
-}
-
-pub fn batch_reply(outcome: Outcome) -> Result<v1::BatchReply> {
-    match outcome {
-        Outcome::Batch { commit_ts, succeeded, results } => Ok(v1::BatchReply {
-            succeeded,
-            commit_ts: commit_ts.0,
-            results: results.into_iter().map(result_to_proto).collect(),
-        }),
-        other => unexpected("batch", &other),
-    }
-}
-
 /// Converts the outcome of a write. Returns an error if the write was refused.
 pub fn write_reply(kind: WriteKind, outcome: Outcome) -> Result<Reply> {
-    Ok(match kind {
-        WriteKind::Put => Reply::Put(put_reply(outcome)?),
-        WriteKind::Delete => Reply::Delete(delete_reply(outcome)?),
-        WriteKind::CompareAndSwap => Reply::CompareAndSwap(compare_and_swap_reply(outcome)?),
-        WriteKind::Add => Reply::Add(add_reply(outcome)?),
-        WriteKind::Batch => Reply::Batch(batch_reply(outcome)?),
+    let swap =
+        |swapped, at: Timestamp| v1::CompareAndSwapReply { swapped, commit_ts: at.0, ..Default::default() };
+    Ok(match (kind, outcome) {
+        (WriteKind::Put, Outcome::Put { commit_ts, version, create_ts }) => {
+            Reply::Put(v1::PutReply { commit_ts: commit_ts.0, version, create_ts: create_ts.0 })
+        }
+        (WriteKind::Delete, Outcome::Deleted { commit_ts, existed }) => {
+            Reply::Delete(v1::DeleteReply { commit_ts: commit_ts.0, existed })
+        }
+        (WriteKind::CompareAndSwap, Outcome::Put { commit_ts, version, create_ts: Timestamp(create_ts) }) => {
+            Reply::CompareAndSwap(v1::CompareAndSwapReply { version, create_ts, ..swap(true, commit_ts) })
+        }
+        (WriteKind::CompareAndSwap, Outcome::Deleted { commit_ts, .. }) => {
+            Reply::CompareAndSwap(swap(true, commit_ts))
+        }
+        (WriteKind::CompareAndSwap, Outcome::NotMatched { commit_ts, current }) => {
+            let current = current.map(record_to_proto);
+            Reply::CompareAndSwap(v1::CompareAndSwapReply { current, ..swap(false, commit_ts) })
+        }
+        (WriteKind::Add, Outcome::Added { commit_ts, value }) => {
+            Reply::Add(v1::AddReply { commit_ts: commit_ts.0, value })
+        }
+        (WriteKind::Batch, Outcome::Batch { commit_ts, succeeded, results }) => {
+            let results = results.into_iter().map(result_to_proto).collect();
+            Reply::Batch(v1::BatchReply { succeeded, commit_ts: commit_ts.0, results })
+        }
+        (_, Outcome::Refused(refusal)) => return Err(refusal_to_error(&refusal)),
+        // The client has already sent a request of another kind with the same id. This is the outcome of that
+        // request (rule R8 in docs/architecture/rules.md).
+        _ => {
+            return Err(Error::invalid(
+                "a write returned the outcome of another kind of request, because its request id was used \
+                 before: generate a new id for each write",
+            ));
+        }
     })
 }
 
@@ -277,4 +238,28 @@ pub fn backup_row(key: Bytes, record: Record) -> v1::BackupRow {
     let Record { value, commit_ts, create_ts, version, lease } = record;
     let (original_ts, create_ts) = (commit_ts.0, create_ts.0);
     v1::BackupRow { key, value: Some(value), commit_ts: 0, lease, original_ts, create_ts, version }
+}
+
+/// Converts the outcome of a commit. Returns an error if the transaction was not committed or its outcome is
+/// unknown.
+pub fn commit_reply(outcome: Outcome) -> Result<v1::CommitReply> {
+    match outcome {
+        Outcome::Txn(TxnOutcome::Committed { commit_ts }) => Ok(v1::CommitReply { commit_ts: commit_ts.0 }),
+        Outcome::Txn(TxnOutcome::Aborted { reason }) => Err(abort_to_error(&reason)),
+        Outcome::Txn(TxnOutcome::AbortedLate) => Err(Error::undetermined(
+            "the transaction was rolled back, but an earlier attempt may have committed it: read the keys \
+             before retrying",
+        )),
+        Outcome::Refused(Refusal::FutureId { seen_ts: seen }) => Err(Error::invalid(format!(
+            "start_ts {seen} was not yet assigned when the commit arrived: use the timestamp of the reads, \
+             never the time of a clock"
+        ))),
+        Outcome::Refused(refusal) => Err(refusal_to_error(&refusal)),
+        // The client has already sent a request of another kind with the same id. This is the outcome of that
+        // request (rule R8 in docs/architecture/rules.md).
+        _ => Err(Error::invalid(
+            "a commit returned the outcome of another kind of request, because its request id was used \
+             before: generate a new id for each transaction",
+        )),
+    }
 }

@@ -6,10 +6,10 @@ use super::changes::{ChangesQuery, changes_query_from_proto};
 use crate::v1;
 use crate::v1::session_request::Request;
 use crate::validate::{self, RequestOptions};
-use kvorum_types::codec::keyspace::{strip_user, user_key, user_range};
+use kvorum_types::codec::keyspace::{user_key, user_range};
 use kvorum_types::{
     BatchStep, Condition, Direction, Error, Expect, KeyRange, Operation, ReadAt, RequestId, Result,
-    Timestamp, TxnPart,
+    Timestamp, TxnPart, TxnWrite,
 };
 
 /// The kind of a write request. It determines the type of the reply.
@@ -178,7 +178,7 @@ pub fn validate_request(request: Request) -> Result<ValidatedRequest> {
             })?;
             ValidatedRequest::ScanPage(scan_from_proto(scan)?)
         }
-        Request::Commit(commit) => super::commit::commit_from_proto(commit)?,
+        Request::Commit(commit) => commit_from_proto(commit)?,
         Request::ChangesPage(page) => ValidatedRequest::ChangesPage(changes_query_from_proto(page)?),
         Request::Consumer(request) => ValidatedRequest::Consumer(request.what.ok_or_else(|| {
             Error::invalid("the consumer request is empty: set one of open, acknowledge, drop, list")
@@ -278,58 +278,40 @@ pub fn request_id_to_proto(id: RequestId) -> v1::RequestId {
     v1::RequestId { seen_ts: id.seen_ts.0, unique: Bytes::copy_from_slice(&id.unique.to_be_bytes()) }
 }
 
-/// Converts an operation to a request, in order to forward it. Returns `Corrupt` if a key is outside the user
-/// keyspace.
-pub fn operation_to_proto(operation: Operation, header: v1::Header) -> Result<Request> {
-    let header = Some(header);
-    Ok(match operation {
-        Operation::Put { key, value } => {
-            Request::Put(v1::PutRequest { header, key: to_user_key(&key)?, value })
-        }
-        Operation::Delete { key } => Request::Delete(v1::DeleteRequest { header, key: to_user_key(&key)? }),
-        Operation::CompareAndSwap { key, expect, value } => {
-            let (key, expect) = (to_user_key(&key)?, Some(expect_to_proto(expect)));
-            Request::CompareAndSwap(v1::CompareAndSwapRequest { header, key, expect, value })
-        }
-        Operation::Add { key, delta } => {
-            Request::Add(v1::AddRequest { header, key: to_user_key(&key)?, delta })
-        }
-        Operation::Batch { conditions, then, otherwise } => {
-            let condition = |Condition { key, expect }| {
-                Ok(v1::Condition { key: to_user_key(&key)?, expect: Some(expect_to_proto(expect)) })
-            };
-            Request::Batch(v1::BatchRequest {
-                header,
-                conditions: conditions.into_iter().map(condition).collect::<Result<_>>()?,
-                then: then.into_iter().map(step_to_proto).collect::<Result<_>>()?,
-                otherwise: otherwise.into_iter().map(step_to_proto).collect::<Result<_>>()?,
-            })
-        }
-        Operation::Txn(_)
-        | Operation::AdvanceSafePoint { .. }
-        | Operation::DiscardHistory
-        | Operation::Split { .. }
-        | Operation::Freeze { .. }
-        | Operation::Unfreeze { .. }
-        | Operation::Absorb { .. } => {
-            return Err(Error::invalid("this command is internal and can't be sent by a client"));
-        }
-    })
-}
-
-fn step_to_proto(step: BatchStep) -> Result<v1::Step> {
-    use v1::step::Step as Proto;
-    let step = match step {
-        BatchStep::Put { key, value } => Proto::Put(v1::PutStep { key: to_user_key(&key)?, value }),
-        BatchStep::Delete { key } => Proto::Delete(to_user_key(&key)?),
-        BatchStep::Add { key, delta } => Proto::Add(v1::AddStep { key: to_user_key(&key)?, delta }),
-        BatchStep::Get { key } => Proto::Get(to_user_key(&key)?),
+/// Validates a commit. Sorts its keys and merges its ranges, as [`TxnPart`] requires.
+fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRequest> {
+    validate::commit(&commit)?;
+    let start_ts = validate::start_timestamp(commit.start_ts)?;
+    let header = validate::header(commit.header.as_ref())?;
+    let id = validate::commit_id(header.id, start_ts)?;
+    let mut reads: Vec<Bytes> = commit.read_keys.iter().map(|key| user_key(key)).collect();
+    reads.sort_unstable();
+    let mut writes = commit.writes.into_iter().map(write_from_proto).collect::<Result<Vec<_>>>()?;
+    writes.sort_unstable_by(|a, b| a.key().cmp(b.key()));
+    let ranges = commit.read_ranges.into_iter().map(|range| KeyRange::new(range.start, range.end));
+    let ranges = KeyRange::merge(ranges.map(|range| user_range(&range)).collect());
+    let sagas = FeatureOperations {
+        starts: commit.saga_starts,
+        step: commit.saga_step,
+        workflows: commit.workflow_operations,
     };
-    Ok(v1::Step { step: Some(step) })
+    Ok(ValidatedRequest::Commit {
+        id_unique: id.unique,
+        start_ts,
+        part: TxnPart { reads, ranges, writes },
+        sagas,
+    })
 }
 
-pub(super) fn to_user_key(key: &Bytes) -> Result<Bytes> {
-    strip_user(key).ok_or_else(|| {
-        Error::corrupt(format!("the key {} is outside the user keyspace", super::printable(key)))
-    })
+fn write_from_proto(write: v1::Write) -> Result<TxnWrite> {
+    use v1::write::Write;
+    match write.write {
+        Some(Write::Put(put)) => Ok(TxnWrite::Put { key: user_key(&put.key), value: put.value }),
+        Some(Write::Delete(key)) => Ok(TxnWrite::Delete { key: user_key(&key) }),
+        Some(Write::Add(add)) => Ok(TxnWrite::Add { key: user_key(&add.key), delta: add.delta }),
+        Some(Write::LeasedPut(v1::LeasedPut { key, value, lease })) => {
+            Ok(TxnWrite::LeasedPut { key: user_key(&key), value, lease })
+        }
+        None => Err(Error::invalid("a write of the transaction is empty: set one of put, delete, add")),
+    }
 }

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use tonic::{Code, Status};
 
+use super::test_requests::{commit_to_proto, operation_to_proto};
 use super::*;
 use crate::v1;
 use crate::v1::session_request::Request;
@@ -202,7 +203,7 @@ fn refusals_contain_the_user_key_and_have_the_right_kind() {
         let reply = write_reply(WriteKind::Put, Outcome::Refused(refusal));
         assert_eq!(reply.expect_err("refused").kind, kind);
     }
-    let mixed = put_reply(Outcome::Added { commit_ts: Timestamp(1), value: 1 });
+    let mixed = write_reply(WriteKind::Put, Outcome::Added { commit_ts: Timestamp(1), value: 1 });
     assert_eq!(mixed.expect_err("an id used twice").kind, ErrorKind::Invalid);
 }
 
