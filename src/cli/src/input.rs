@@ -77,6 +77,7 @@ pub fn pair(text: &str) -> Result<(String, String), String> {
 #[cfg(test)]
 mod tests {
     use std::any::TypeId;
+    use std::ffi::OsString;
 
     use clap::{CommandFactory, Parser};
 
