@@ -51,7 +51,7 @@ pub use agenda::{Agenda, ProcessRows, ProcessTimer, ReadyTask};
 pub use background::spawn;
 pub use cache_budget::CacheBudget;
 pub use clock::EngineClock;
-pub use driver::{Driver, LoadedRecord, LockedProcess, Process};
+pub use driver::{CachedProcess, Driver, LoadedRecord, LockedProcess};
 pub use engine::{CachePolicy, Freshness, ProcessChange, ProcessEngine};
 pub use host::EngineHost;
 pub use queues::TaskOffer;

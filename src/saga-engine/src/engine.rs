@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::definition_cache::DefinitionCache;
+use crate::reader::SagaReader;
 use kvorum_client::Client;
 use kvorum_durable::{ChangeWaiters, Driver, Timers, WaitLimit};
 use kvorum_node::internal_rows::InternalRows;
@@ -48,6 +49,11 @@ impl SagaEngine {
     ) -> Self {
         let expiries = Timers::stored(&driver.shard, SAGA_BY_EXPIRY, SAGA_CLOSED);
         Self { driver, rows, client, definitions, end_waiters: ChangeWaiters::default(), expiries }
+    }
+
+    pub fn reader(&self, deadline: Instant) -> SagaReader<'_> {
+        let Self { rows, client, definitions, driver, .. } = self;
+        SagaReader { rows, client, definitions, clock: &driver.clock, deadline }
     }
 
     fn wait_limit(&self, until: Instant) -> WaitLimit {

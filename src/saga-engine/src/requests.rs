@@ -79,19 +79,12 @@ pub async fn serve(
         }
         what => {
             let engine = engines.host.engine_for(&shard_key)?;
-            let event = match what {
-                What::Control(control) => {
-                    let event = event_from_control(engines, &control, deadline).await?;
-                    EngineRequest::Apply(control.id, event)
-                }
-                what => engine_request(what)?,
-            };
             // Run the request in a separate Tokio task, so that it completes even if the caller disconnects.
             // Otherwise, workers might not receive the saga tasks that the request dispatches to them. The request's memory
             // stays reserved until then.
             let (sender, reply) = oneshot::channel();
             task::spawn(kvorum_memory::inherit(async move {
-                let reply = run_request(&engine, event, deadline).await;
+                let reply = run_request(&engine, what, deadline).await;
                 if let Err(Ok(Reply::Update(v1::SagaUpdateReply { next_task: Some(task), .. }))) =
                     sender.send(reply)
                 {
@@ -109,130 +102,63 @@ pub async fn serve(
     Ok(v1::SagaReply { what: Some(reply) })
 }
 
-enum EngineRequest {
-    /// Starts a saga. The second value is the parent if the saga is a child.
-    Start(v1::SagaStart, Option<ParentSaga>),
-    Apply(String, SagaEvent),
-    /// Applies the report of a worker. If the worker can start another task, the last value contains the
-    /// worker's queue and name.
-    Report(String, SagaEvent, Option<v1::SagaPoll>),
-    /// Applies an event to a saga if it is a child of the given parent.
-    ApplyToChild(String, ParentSaga, SagaEvent),
-    PutSchedule(v1::SagaSchedule),
-    DropSchedule(String),
-    /// Starts a run of a schedule now. The number is the id of the request. A retry with the same id doesn't
-    /// start a second run.
-    TriggerSchedule(String, u128),
-}
-
-impl EngineRequest {
-    /// The id of the saga or the name of the schedule that the request is for. It determines the shard.
-    fn subject(&self) -> &str {
-        match self {
-            Self::Start(start, _) => &start.id,
-            Self::PutSchedule(schedule) => &schedule.name,
-            Self::Apply(name, _)
-            | Self::Report(name, _, _)
-            | Self::ApplyToChild(name, _, _)
-            | Self::DropSchedule(name)
-            | Self::TriggerSchedule(name, _) => name,
-        }
-    }
-}
-
-fn engine_request(what: What) -> Result<EngineRequest> {
-    Ok(match what {
+/// Serves a request that changes a saga or a schedule.
+async fn run_request(engine: &SagaEngine, what: What, deadline: Instant) -> Result<Reply> {
+    let mut next = None;
+    let (id, event) = match what {
         What::Start(start) => {
             check_not_reserved(&start.id)?;
-            EngineRequest::Start(start, None)
+            return engine.start(&start, None).await.map(Reply::Started);
         }
-        What::StartRun(start) => EngineRequest::Start(start, None),
+        What::StartRun(start) => return engine.start(&start, None).await.map(Reply::Started),
+        What::StartChild(child) => return child_request(engine, child, deadline).await,
+        What::PutSchedule(schedule) => {
+            return engine.put_schedule(schedule, deadline).await.map(Reply::Schedules);
+        }
+        What::DropSchedule(name) => return engine.drop_schedule(&name, deadline).await.map(Reply::Schedules),
+        What::TriggerSchedule(trigger) => {
+            let request = parse_request_id("request_id", &trigger.request_id)?;
+            return engine.trigger_schedule(&trigger.name, request, deadline).await.map(Reply::Schedules);
+        }
         What::Report(mut end) => {
-            let next = end.next.take();
+            next = end.next.take();
             if let Some(next) = &next {
                 check_name("the queue", &next.queue)?;
                 check_worker(&next.worker)?;
             }
-            let (id, event) = event_from_task_end(end)?;
-            EngineRequest::Report(id, event, next)
+            event_from_task_end(end)?
         }
-        What::Signal(signal) => {
-            let (id, event) = event_from_signal(signal)?;
-            EngineRequest::Apply(id, event)
-        }
+        What::Signal(signal) => event_from_signal(signal)?,
+        What::Control(control) => (control.id.clone(), event_from_control(engine, &control, deadline).await?),
         What::ChildClosed(closed) => {
             let (parent, token) = TaskToken::from_text(&closed.token)?;
             let outcome = wire::outcome_of_name(&closed.outcome)
                 .ok_or_else(|| Error::invalid(format!("unknown saga outcome {:?}", closed.outcome)))?;
             let created_ms = closed.parent_created_unix_ms;
-            EngineRequest::Apply(
-                parent,
-                SagaEvent::ChildClosed { token, created_ms, outcome, output: closed.output },
-            )
+            (parent, SagaEvent::ChildClosed { token, created_ms, outcome, output: closed.output })
         }
-        What::StartChild(child) => child_request(child)?,
-        What::PutSchedule(schedule) => EngineRequest::PutSchedule(schedule),
-        What::DropSchedule(name) => EngineRequest::DropSchedule(name),
-        What::TriggerSchedule(trigger) => {
-            let request = parse_request_id("request_id", &trigger.request_id)?;
-            EngineRequest::TriggerSchedule(trigger.name, request)
-        }
-        What::Get(_)
-        | What::History(_)
-        | What::List(_)
-        | What::CheckLease(_)
-        | What::CheckId(_)
-        | What::Wait(_)
-        | What::Poll(_)
-        | What::Control(_)
-        | What::Schedules(_) => {
-            return Err(Error::corrupt("this saga request is not served by an engine"));
-        }
-    })
+        _ => return Err(Error::corrupt("this saga request is not served by an engine")),
+    };
+    engine.apply_report(&id, event, next).await.map(Reply::Update)
 }
 
-fn child_request(child: v1::SagaChildStart) -> Result<EngineRequest> {
+async fn child_request(engine: &SagaEngine, child: v1::SagaChildStart, deadline: Instant) -> Result<Reply> {
     let start = child.start.ok_or_else(|| Error::invalid("the request for a child saga has no `start`"))?;
     let reason = format!("its parent saga {} has ended or is compensating", child.parent);
     let (_, token) = TaskToken::from_text(&child.token)?;
     let parent = ParentSaga { id: child.parent, created_ms: child.parent_created_unix_ms, token };
-    Ok(match child.end.as_str() {
-        "" => EngineRequest::Start(start, Some(parent)),
-        "cancel" => EngineRequest::ApplyToChild(start.id, parent, SagaEvent::Cancel { reason }),
-        "terminate" => EngineRequest::ApplyToChild(start.id, parent, SagaEvent::Terminate { reason }),
+    let event = match child.end.as_str() {
+        "" => return engine.start(&start, Some(parent)).await.map(Reply::Started),
+        "cancel" => SagaEvent::Cancel { reason },
+        "terminate" => SagaEvent::Terminate { reason },
         other => {
             return Err(Error::invalid(format!(
                 "unknown `end` {other:?} for a child saga; expected cancel, terminate, or nothing to start it"
             )));
         }
-    })
-}
-
-async fn run_request(engine: &SagaEngine, request: EngineRequest, deadline: Instant) -> Result<Reply> {
-    engine.check_in_shard(request.subject())?;
-    let (id, event) = match request {
-        EngineRequest::Start(start, parent) => {
-            return Ok(Reply::Started(engine.start(&start, parent).await?));
-        }
-        EngineRequest::Apply(id, event) => (id, event),
-        EngineRequest::Report(id, event, next) => {
-            return Ok(Reply::Update(engine.apply_report(&id, event, next).await?));
-        }
-        EngineRequest::ApplyToChild(id, parent, event) => {
-            engine.check_child(&id, &parent, deadline).await?;
-            (id, event)
-        }
-        EngineRequest::PutSchedule(schedule) => {
-            return Ok(Reply::Schedules(engine.put_schedule(schedule, deadline).await?));
-        }
-        EngineRequest::DropSchedule(name) => {
-            return Ok(Reply::Schedules(engine.drop_schedule(&name, deadline).await?));
-        }
-        EngineRequest::TriggerSchedule(name, request) => {
-            return Ok(Reply::Schedules(engine.trigger_schedule(&name, request, deadline).await?));
-        }
     };
-    Ok(Reply::Update(engine.apply_event(&id, event).await?))
+    engine.check_child(&start.id, &parent, deadline).await?;
+    engine.apply_event(&start.id, event).await.map(Reply::Update)
 }
 
 fn valid_id(id: &str) -> Result<&str> {
@@ -277,7 +203,7 @@ fn parse_request_id(field: &str, id: &[u8]) -> Result<u128> {
 }
 
 async fn event_from_control(
-    engines: &SagaEngines,
+    engine: &SagaEngine,
     control: &v1::SagaControl,
     deadline: Instant,
 ) -> Result<SagaEvent> {
@@ -287,7 +213,7 @@ async fn event_from_control(
         if control.step.is_empty() && !is_needed {
             return Ok(None);
         }
-        engines.reader(deadline)?.step_of(&control.id, &control.step).await.map(Some)
+        engine.reader(deadline).step_of(&control.id, &control.step).await.map(Some)
     };
     let request = parse_request_id("request_id", &control.request_id)?;
     let event = match control.action.as_str() {

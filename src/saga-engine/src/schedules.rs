@@ -220,6 +220,7 @@ impl SagaEngine {
         change: impl FnOnce(Option<Schedule>, u64) -> Result<Option<Schedule>>,
         deadline: Instant,
     ) -> Result<v1::SagaSchedules> {
+        self.check_in_shard(name)?;
         // The lock only saves conflicts. Its holder may be waiting for another shard.
         let _lock = tokio::time::timeout(LOCK_TIMEOUT, self.driver.lock_record(&key_of(name))).await;
         let mut loaded = self.driver.load_record(key_of(name)).await?;

@@ -25,6 +25,7 @@ impl SagaEngine {
         request: &v1::SagaStart,
         parent: Option<ParentSaga>,
     ) -> Result<v1::SagaStarted> {
+        self.check_in_shard(&request.id)?;
         check_start(request)?;
         let definition = self.definitions.get(&self.client, &request.name, request.version).await?;
         let mut memory = self.driver.caches.work_memory(WorkKind::Coordination);

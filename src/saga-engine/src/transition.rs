@@ -17,7 +17,7 @@ use crate::cached::{CachedSaga, Transition, ready_tasks, task_with_number};
 use crate::engine::{SagaEngine, TRANSITION_TIMEOUT};
 use crate::reader::{no_saga, read_payloads};
 use crate::wire::task_to_proto;
-use kvorum_durable::{Freshness, LockedProcess, Process, ProcessChange, TaskOffer};
+use kvorum_durable::{CachedProcess, Freshness, LockedProcess, ProcessChange, TaskOffer};
 use kvorum_rpc::v1;
 use kvorum_saga_core::{
     Definition, SagaEvent, SagaPhase, TaskKind, TaskRef, TransitionError, apply, expires_ms, open_key,
@@ -51,6 +51,7 @@ impl SagaEngine {
         event: SagaEvent,
         next: Option<v1::SagaPoll>,
     ) -> Result<v1::SagaUpdateReply> {
+        self.check_in_shard(id)?;
         let (send, mut tasks) = mpsc::unbounded_channel();
         let next = next.as_ref().map(|poll| (poll, &send));
         let (error, process) = self.transition(id, Freshness::Cached, &|_| Some(&event), next).await?;
@@ -139,7 +140,7 @@ impl SagaEngine {
     pub(crate) fn notify(
         &self,
         id: &str,
-        process: &mut Process<Option<CachedSaga>>,
+        process: &mut CachedProcess<Option<CachedSaga>>,
         handovers: SagaHandovers,
     ) {
         let Some(saga) = &mut process.state else {
@@ -164,7 +165,7 @@ impl SagaEngine {
     async fn reply(
         &self,
         id: &str,
-        process: &Process<Option<CachedSaga>>,
+        process: &CachedProcess<Option<CachedSaga>>,
         event: &SagaEvent,
         error: Option<TransitionError>,
     ) -> Result<v1::SagaUpdateReply> {

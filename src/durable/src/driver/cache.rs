@@ -17,7 +17,7 @@ pub const MAX_CACHE_AGE: Duration = Duration::from_secs(30);
 /// The limit for [`CachePolicy::IfRoom`].
 const MAX_CACHED: usize = 4_096;
 
-pub struct Process<S> {
+pub struct CachedProcess<S> {
     pub state: S,
     /// The commit timestamp of the head, or `None` if the process doesn't exist.
     pub stored_ts: Option<Timestamp>,
@@ -35,8 +35,8 @@ pub struct Process<S> {
 /// The lock of a process. Releasing it applies the cache policy.
 pub struct LockedProcess<'d, E: ProcessEngine> {
     pub(super) key: Bytes,
-    pub(super) slot: LockedObject<Process<E::State>>,
-    pub(super) processes: &'d ObjectLocks<Process<E::State>>,
+    pub(super) slot: LockedObject<CachedProcess<E::State>>,
+    pub(super) processes: &'d ObjectLocks<CachedProcess<E::State>>,
     pub(super) clock: &'d EngineClock,
 }
 
@@ -67,7 +67,7 @@ impl<E: ProcessEngine> Drop for LockedProcess<'_, E> {
 }
 
 impl<E: ProcessEngine> Deref for LockedProcess<'_, E> {
-    type Target = Process<E::State>;
+    type Target = CachedProcess<E::State>;
 
     fn deref(&self) -> &Self::Target {
         self.slot.as_ref().expect("the lock is only returned after a transition")

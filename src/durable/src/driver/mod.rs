@@ -12,6 +12,6 @@ mod transition;
 
 mod run;
 
-pub use cache::{LockedProcess, Process};
+pub use cache::{CachedProcess, LockedProcess};
 pub use records::LoadedRecord;
 pub use state::Driver;

@@ -8,7 +8,7 @@ use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::cache::{LockedProcess, Process};
+use super::cache::{CachedProcess, LockedProcess};
 use crate::background::BackgroundWork;
 use crate::cache_budget::CacheBudget;
 use crate::clock::EngineClock;
@@ -45,7 +45,7 @@ pub struct Driver<E: ProcessEngine> {
     pub queues: Arc<TaskQueues<E::Task>>,
     pub stopping: CancellationToken,
     pub(super) timers: Timers,
-    pub(super) processes: ObjectLocks<Process<E::State>>,
+    pub(super) processes: ObjectLocks<CachedProcess<E::State>>,
     pub(super) records: RecordWork,
     pub(super) background: BackgroundWork,
     pub(super) own_writes: OwnWrites,

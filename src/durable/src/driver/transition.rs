@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::cache::{LockedProcess, MAX_CACHE_AGE, Process};
+use super::cache::{CachedProcess, LockedProcess, MAX_CACHE_AGE};
 use super::state::Driver;
 use crate::agenda::{Agenda, RESTORED_MS, ReadyTask};
 use crate::background::spawn;
@@ -61,7 +61,7 @@ impl<E: ProcessEngine> Driver<E> {
     async fn attempt<T: Send>(
         self: &Arc<Self>,
         key: &Bytes,
-        slot: &mut Option<Process<E::State>>,
+        slot: &mut Option<CachedProcess<E::State>>,
         freshness: Freshness,
         operation: &mut ProcessOperation<'_, E::State, T>,
     ) -> Result<Option<T>> {
@@ -96,9 +96,9 @@ impl<E: ProcessEngine> Driver<E> {
     async fn prepare<'s>(
         &self,
         key: &Bytes,
-        slot: &'s mut Option<Process<E::State>>,
+        slot: &'s mut Option<CachedProcess<E::State>>,
         freshness: Freshness,
-    ) -> Result<(&'s mut Process<E::State>, bool)> {
+    ) -> Result<(&'s mut CachedProcess<E::State>, bool)> {
         let mut is_current = false;
         if let Some(process) = slot.as_mut().filter(|process| process.memory.is_some())
             && (freshness == Freshness::Checked || process.checked_at.elapsed() >= MAX_CACHE_AGE)
@@ -126,7 +126,7 @@ impl<E: ProcessEngine> Driver<E> {
     }
 
     /// Reads a process, without locking or caching it.
-    pub async fn load(&self, key: &Bytes, at: ReadAt) -> Result<Process<E::State>> {
+    pub async fn load(&self, key: &Bytes, at: ReadAt) -> Result<CachedProcess<E::State>> {
         let mut memory = self.caches.work_memory(WorkKind::Transition);
         loop {
             let checked_at = Instant::now();
@@ -138,7 +138,7 @@ impl<E: ProcessEngine> Driver<E> {
             match loaded {
                 Ok(state) => {
                     let (agenda, memory) = (Self::agenda(&state), Some(self.caches.ticket(Some(memory))));
-                    return Ok(Process {
+                    return Ok(CachedProcess {
                         state,
                         stored_ts,
                         as_of,
@@ -158,7 +158,7 @@ impl<E: ProcessEngine> Driver<E> {
     }
 
     /// Renews a copy and its inputs, or marks it as outdated. Returns true if it is current, and has no inputs.
-    async fn check(&self, key: &Bytes, process: &mut Process<E::State>) -> Result<bool> {
+    async fn check(&self, key: &Bytes, process: &mut CachedProcess<E::State>) -> Result<bool> {
         let (checked_at, guards) = (Instant::now(), E::guards(key, &process.state));
         let (as_of, found) = self.store().read(&guards, ReadAt::Latest).await?;
         let rows = guards.into_iter().zip(found).filter_map(|(key, row)| Some((key, row?)));
@@ -176,7 +176,7 @@ impl<E: ProcessEngine> Driver<E> {
     async fn commit(
         &self,
         key: &Bytes,
-        process: &mut Process<E::State>,
+        process: &mut CachedProcess<E::State>,
         guards: Vec<Bytes>,
         mut writes: Vec<TxnWrite>,
     ) -> Result<()> {
@@ -212,12 +212,12 @@ impl<E: ProcessEngine> Driver<E> {
     fn publish(
         self: &Arc<Self>,
         key: &Bytes,
-        process: &mut Process<E::State>,
+        process: &mut CachedProcess<E::State>,
         old_timer_ms: Option<u64>,
         changed_tasks: Option<&[u64]>,
     ) {
         let was_published = std::mem::replace(&mut process.is_published, true);
-        let Process { state, agenda, .. } = &*process;
+        let CachedProcess { state, agenda, .. } = &*process;
         let tasks: Vec<_> = match changed_tasks.filter(|_| was_published) {
             Some(numbers) => numbers.iter().filter_map(|number| agenda.tasks.get_key_value(number)).collect(),
             None => agenda.tasks.iter().collect(),

@@ -6,7 +6,7 @@
 
 use super::state::{CachedWorkflow, WORKFLOW_ROWS, WorkflowEngine, workflow_key};
 use crate::calls::{PreparedWrites, TxnOperation, TxnOperations};
-use kvorum_durable::{Driver, Process};
+use kvorum_durable::{CachedProcess, Driver};
 use kvorum_types::ReadAt;
 use kvorum_workflow::machine::head_keys;
 use kvorum_workflow::{ApiCode, ApiError, ApiResult, ObjectName};
@@ -32,7 +32,7 @@ impl WorkflowEngine {
 
     async fn writes_of(
         &self,
-        stored: &mut Process<CachedWorkflow>,
+        stored: &mut CachedProcess<CachedWorkflow>,
         txn: TxnOperations,
     ) -> ApiResult<PreparedWrites> {
         let name = &stored.state.workflow.name.clone();

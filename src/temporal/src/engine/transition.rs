@@ -9,7 +9,7 @@ use super::history::RunSnapshot;
 use super::state::{CachedWorkflow, ChangeNotice, WORKFLOW_ROWS, WorkflowEngine, task_number, workflow_key};
 use super::workers::{is_sticky, queue_key};
 use crate::calls::{DispatchedTask, QueueKind};
-use kvorum_durable::{Freshness, Process, ProcessChange, ReadyTask, TaskOffer};
+use kvorum_durable::{CachedProcess, Freshness, ProcessChange, ReadyTask, TaskOffer};
 use kvorum_types::TxnWrite;
 use kvorum_workflow::api::history::HistoryEvent;
 use kvorum_workflow::machine::{Workflow, WorkflowChange, WorkflowTaskId, WorkflowTransition};
@@ -133,7 +133,7 @@ impl WorkflowEngine {
     }
 
     /// Remembers the new events, and notifies the waiting calls.
-    fn publish(&self, process: &mut Process<CachedWorkflow>, change: WorkflowChange) -> RunSnapshot {
+    fn publish(&self, process: &mut CachedProcess<CachedWorkflow>, change: WorkflowChange) -> RunSnapshot {
         if change.events.first().is_some_and(|first| first.event_id == 1) {
             process.state.recent.clear();
         }
@@ -172,7 +172,7 @@ impl WorkflowEngine {
     }
 }
 
-fn snapshot(process: &Process<CachedWorkflow>) -> RunSnapshot {
+fn snapshot(process: &CachedProcess<CachedWorkflow>) -> RunSnapshot {
     let CachedWorkflow { workflow, recent, .. } = &process.state;
     RunSnapshot {
         name: workflow.name.clone(),
