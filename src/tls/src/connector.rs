@@ -11,8 +11,10 @@ use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use tokio_util::either::Either;
 use tonic::transport::{Channel, Endpoint, Uri};
 
+use crate::coalescing::CoalescingStream;
 use crate::files::{KeyMaterial, Reloadable, TlsFiles, provider, setup_error};
 use kvorum_types::{Error, Result};
 
@@ -52,21 +54,13 @@ impl Connector {
     ///
     /// See [`connection_error`].
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<Channel> {
-        let connected = match &self.0 {
-            None => endpoint.connect().await,
-            Some(config) => {
-                endpoint.connect_with_connector(tower::service_fn(with_tls(config.clone()))).await
-            }
-        };
+        let connected = endpoint.connect_with_connector(tower::service_fn(dial(self.0.clone()))).await;
         connected.map_err(|error| connection_error(&error))
     }
 
     /// Returns a channel that connects when it is first used.
     pub fn connect_lazy(&self, endpoint: &Endpoint) -> Channel {
-        match &self.0 {
-            None => endpoint.connect_lazy(),
-            Some(config) => endpoint.connect_with_connector_lazy(tower::service_fn(with_tls(config.clone()))),
-        }
+        endpoint.connect_with_connector_lazy(tower::service_fn(dial(self.0.clone())))
     }
 }
 
@@ -85,20 +79,25 @@ fn client_config(material: KeyMaterial) -> Result<ClientConfig> {
     Ok(config)
 }
 
-type PendingTlsStream = BoxFuture<'static, io::Result<TokioIo<TlsStream<TcpStream>>>>;
+type PendingSocket =
+    BoxFuture<'static, io::Result<TokioIo<CoalescingStream<Either<TcpStream, TlsStream<TcpStream>>>>>>;
 
-fn with_tls(config: Arc<Reloadable<ClientConfig>>) -> impl Fn(Uri) -> PendingTlsStream {
+fn dial(config: Option<Arc<Reloadable<ClientConfig>>>) -> impl Fn(Uri) -> PendingSocket {
     move |uri| {
         let config = config.clone();
         Box::pin(async move {
             let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-            let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
             let stream = TcpStream::connect((host, uri.port_u16().unwrap_or(443))).await?;
             stream.set_nodelay(true)?;
+            let Some(config) = config else {
+                return Ok(TokioIo::new(CoalescingStream::new(Either::Left(stream))));
+            };
+            let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
             if let Err(error) = config.reload() {
                 tracing::warn!(%error, "using the previous certificates");
             }
-            Ok(TokioIo::new(TlsConnector::from(config.get()).connect(name, stream).await?))
+            let stream = TlsConnector::from(config.get()).connect(name, stream).await?;
+            Ok(TokioIo::new(CoalescingStream::new(Either::Right(stream))))
         })
     }
 }

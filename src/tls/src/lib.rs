@@ -6,6 +6,7 @@
 
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
+mod coalescing;
 mod files;
 
 mod connector;
