@@ -6,6 +6,7 @@ use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -31,6 +32,13 @@ pub trait SegmentDirectory: Send + Sync + 'static {
         self.create(number, contents)
     }
 
+    /// Deletes the segment `old`, and [creates](Self::create) one in its file. The old bytes after `contents` may remain
+    /// until they are overwritten or [trimmed](SegmentFile::trim). Readers of `old` may see the new bytes.
+    fn recycle(&self, old: u64, number: u64, contents: &[u8]) -> Result<Arc<dyn SegmentFile>> {
+        self.remove(old)?;
+        self.create(number, contents)
+    }
+
     /// Deletes a segment. Open files remain readable.
     fn remove(&self, number: u64) -> Result<()>;
 }
@@ -40,6 +48,11 @@ pub trait SegmentFile: Send + Sync {
     fn length(&self) -> Result<u64>;
 
     fn append(&self, bytes: &[u8]) -> Result<()>;
+
+    /// Removes the old bytes at the end of a [recycled](SegmentDirectory::recycle) file.
+    fn trim(&self) -> Result<()> {
+        Ok(())
+    }
 
     /// Syncs the file: everything appended so far is on disk when this returns.
     fn sync(&self) -> Result<()>;
@@ -93,6 +106,24 @@ impl DiskSegments {
     fn file(&self, number: u64, extension: &str) -> PathBuf {
         self.path.join(format!("{number:016}.{extension}"))
     }
+
+    /// Writes `contents` to the beginning of a segment's unfinished file, and gives the file its final name.
+    fn finish(
+        &self,
+        number: u64,
+        options: &mut OpenOptions,
+        contents: &[u8],
+    ) -> Result<Arc<dyn SegmentFile>> {
+        let (unfinished, path) = (self.file(number, UNFINISHED), self.file(number, EXTENSION));
+        let written = options.read(true).write(true).open(&unfinished).and_then(|mut file| {
+            file.write_all(contents)?;
+            file.sync_all().map(|()| file)
+        });
+        let file = written.map_err(|error| io_error("write", &unfinished, &error))?;
+        fs::rename(&unfinished, &path).map_err(|error| io_error("create", &path, &error))?;
+        sync_directory(&self.path)?;
+        Ok(Arc::new(DiskSegment { file, path, end: AtomicU64::new(contents.len() as u64) }))
+    }
 }
 
 fn sync_directory(path: &Path) -> Result<()> {
@@ -116,22 +147,23 @@ impl SegmentDirectory for DiskSegments {
         let path = self.file(number, EXTENSION);
         let file = OpenOptions::new()
             .read(true)
-            .append(!self.is_read_only)
+            .write(!self.is_read_only)
             .open(&path)
             .map_err(|error| io_error("open", &path, &error))?;
-        Ok(Arc::new(DiskSegment { file, path }))
+        let end = file.metadata().map_err(|error| io_error("read", &path, &error))?.len().into();
+        Ok(Arc::new(DiskSegment { file, path, end }))
     }
 
     fn create(&self, number: u64, contents: &[u8]) -> Result<Arc<dyn SegmentFile>> {
-        let (unfinished, path) = (self.file(number, UNFINISHED), self.file(number, EXTENSION));
-        let written = File::create(&unfinished).and_then(|mut file| {
-            file.write_all(contents)?;
-            file.sync_all()
-        });
-        written.map_err(|error| io_error("write", &unfinished, &error))?;
-        fs::rename(&unfinished, &path).map_err(|error| io_error("create", &path, &error))?;
+        self.finish(number, OpenOptions::new().create(true).truncate(true), contents)
+    }
+
+    fn recycle(&self, old: u64, number: u64, contents: &[u8]) -> Result<Arc<dyn SegmentFile>> {
+        let old = self.file(old, EXTENSION);
+        fs::rename(&old, self.file(number, UNFINISHED)).map_err(|error| io_error("rename", &old, &error))?;
+        // Otherwise, a crash could leave the new contents under the old name.
         sync_directory(&self.path)?;
-        self.open(number)
+        self.finish(number, &mut OpenOptions::new(), contents)
     }
 
     fn rewrite(&self, number: u64, contents: &[u8]) -> Result<Arc<dyn SegmentFile>> {
@@ -163,6 +195,8 @@ impl SegmentDirectory for DiskSegments {
 
 struct DiskSegment {
     file: File,
+    /// Where the next bytes are appended.
+    end: AtomicU64,
     path: PathBuf,
 }
 
@@ -173,7 +207,14 @@ impl SegmentFile for DiskSegment {
     }
 
     fn append(&self, bytes: &[u8]) -> Result<()> {
-        (&self.file).write_all(bytes).map_err(|error| io_error("write", &self.path, &error))
+        let offset = self.end.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        self.file.write_all_at(bytes, offset).map_err(|error| io_error("write", &self.path, &error))
+    }
+
+    fn trim(&self) -> Result<()> {
+        self.file
+            .set_len(self.end.load(Ordering::Relaxed))
+            .map_err(|error| io_error("truncate", &self.path, &error))
     }
 
     fn sync(&self) -> Result<()> {

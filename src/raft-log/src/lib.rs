@@ -11,6 +11,9 @@
 //! Each segment starts with the votes and purge positions of all groups. So the oldest segment can be deleted
 //! when its entries have been purged. If a group that is rarely written keeps an old segment alive, its
 //! entries are copied to the end of the log.
+//!
+//! A busy log doesn't delete its oldest file, but *recycles* it for the next segment. Overwriting a file allocates no
+//! blocks and doesn't change its size, so a sync writes no metadata.
 
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 
@@ -37,7 +40,6 @@ pub use record::{LogChange, RecordPosition};
 use entry::{LogId, StoredEntry, Vote};
 use index::{GroupIndex, LogIndex};
 use kvorum_types::{Error, Result, ShardId};
-use record::HEADER;
 
 /// When a segment has reached this size, a new segment is started.
 const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
@@ -62,7 +64,10 @@ pub struct LogSummary {
 struct Tail {
     number: u64,
     file: Arc<dyn SegmentFile>,
+    salt: u64,
     length: u64,
+    /// The size of the file. It is larger than `length` if the file was recycled.
+    file_bytes: u64,
     /// The number of bytes of the segment that are on disk.
     synced: u64,
     /// Whether old segments may have to be deleted before the next write.
@@ -78,6 +83,8 @@ struct Tail {
 pub struct SegmentLog {
     directory: Arc<dyn SegmentDirectory>,
     segment_bytes: u64,
+    /// Unused segments are kept for recycling while the log is smaller than this.
+    recycling_limit_bytes: u64,
     tail: Mutex<Tail>,
     /// The end of the log at the last sync. Unlike `tail`, this is never locked during a write.
     synced_end: Mutex<RecordPosition>,
@@ -98,7 +105,7 @@ impl SegmentLog {
         for number in directory.list()? {
             directory.remove(number)?;
         }
-        directory.create(1, HEADER).map(drop)
+        directory.create(1, &record::header(rand::random())).map(drop)
     }
 
     /// Opens the log in a directory. After a crash, removes incomplete writes and syncs the rest to disk.
@@ -112,7 +119,7 @@ impl SegmentLog {
     }
 
     fn open_with(directory: Arc<dyn SegmentDirectory>, segment_bytes: u64) -> Result<Self> {
-        let recovery::Recovered { index, files, length } = recovery::recover(directory.as_ref())?;
+        let recovery::Recovered { index, files, length, salt } = recovery::recover(directory.as_ref())?;
         let Some((number, file)) = files.last_key_value().map(|(number, file)| (*number, file.clone()))
         else {
             return Err(Error::corrupt(
@@ -120,8 +127,17 @@ impl SegmentLog {
                  writes. Delete its data directory, and let it join as a new node",
             ));
         };
-        let tail =
-            Tail { number, file, length, synced: length, cleans: true, failed: None, buffer: Vec::new() };
+        let tail = Tail {
+            number,
+            file,
+            salt,
+            length,
+            file_bytes: length,
+            synced: length,
+            cleans: true,
+            failed: None,
+            buffer: Vec::new(),
+        };
         let size_bytes = AtomicU64::new(files.values().map(|file| file.length()).sum::<Result<_>>()?);
         let (tail, index, files) = (Mutex::new(tail), RwLock::new(index), RwLock::new(files));
         let synced_end = Mutex::new(RecordPosition { segment: number, offset: length });
@@ -130,11 +146,17 @@ impl SegmentLog {
             corruption: OnceLock::new(),
             directory,
             segment_bytes,
+            recycling_limit_bytes: 0,
             tail,
             index,
             files,
             size_bytes,
         })
+    }
+
+    /// Keeps unused segments for recycling, while all segments together have at most this size.
+    pub fn with_recycling(self, limit_bytes: u64) -> Self {
+        Self { recycling_limit_bytes: limit_bytes, ..self }
     }
 
     /// Returns the total size of all segments, without waiting for the disk.
@@ -244,11 +266,11 @@ impl SegmentLog {
         if !changes.is_empty() {
             tail.buffer.clear();
             let position = RecordPosition { segment: tail.number, offset: tail.length };
-            indexed = record::encode(changes, position, tail.synced, &mut tail.buffer)?;
+            indexed = record::encode(changes, position, tail.salt, tail.synced, &mut tail.buffer)?;
             tail.file.append(&tail.buffer)?;
             bytes = tail.buffer.len() as u64;
             tail.length += bytes;
-            self.size_bytes.fetch_add(bytes, Ordering::Relaxed);
+            self.set_file_bytes(tail, tail.file_bytes.max(tail.length));
         }
         if sync {
             tail.file.sync()?;
@@ -262,28 +284,49 @@ impl SegmentLog {
         Ok(bytes)
     }
 
+    fn set_file_bytes(&self, tail: &mut Tail, file_bytes: u64) {
+        // The addition wraps around if the file shrinks.
+        self.size_bytes.fetch_add(file_bytes.wrapping_sub(tail.file_bytes), Ordering::Relaxed);
+        tail.file_bytes = file_bytes;
+    }
+
+    fn forget_segment(&self, number: u64) -> Result<()> {
+        let file = self.files.write().remove(&number);
+        self.size_bytes.fetch_sub(file.map_or(Ok(0), |file| file.length())?, Ordering::Relaxed);
+        self.index.write().forget_segment(number);
+        Ok(())
+    }
+
     /// Syncs the current segment, and starts a new one.
     fn start_segment(&self, tail: &mut Tail) -> Result<()> {
+        tail.file.trim()?;
+        self.set_file_bytes(tail, tail.length);
         tail.file.sync()?;
-        let number = tail.number + 1;
-        let mut contents = HEADER.to_vec();
+        let (number, salt) = (tail.number + 1, rand::random());
+        let mut contents = record::header(salt);
         let changes = self.index.read().votes_and_purges();
         if !changes.is_empty() {
             let position = RecordPosition { segment: number, offset: contents.len() as u64 };
-            record::encode(&changes, position, 0, &mut contents)?;
+            record::encode(&changes, position, salt, 0, &mut contents)?;
         }
-        tail.file = self.directory.create(number, &contents)?;
-        tail.number = number;
+        let oldest = self.files.read().keys().next().copied();
+        tail.file = match oldest.filter(|old| *old < tail.number && self.index.read().used_bytes(*old) == 0) {
+            Some(old) => {
+                self.forget_segment(old)?;
+                self.directory.recycle(old, number, &contents)?
+            }
+            None => self.directory.create(number, &contents)?,
+        };
+        (tail.number, tail.salt, tail.file_bytes) = (number, salt, tail.file.length()?);
         tail.length = contents.len() as u64;
         tail.synced = tail.length;
-        self.size_bytes.fetch_add(tail.length, Ordering::Relaxed);
+        self.size_bytes.fetch_add(tail.file_bytes, Ordering::Relaxed);
         self.files.write().insert(number, tail.file.clone());
         Ok(())
     }
 
-    /// Deletes the oldest segment if its entries are no longer needed. Otherwise, if most of the log is
-    /// unused, copies some entries of this segment to the end of the log. Returns whether there may be more
-    /// to do.
+    /// Deletes the oldest segment if its entries are no longer needed, unless it will be recycled. If few of them are
+    /// needed, or most of the log is unused, copies some to the end of the log. Returns whether there may be more to do.
     fn clean(&self, tail: &mut Tail, min_segments: u64) -> Result<bool> {
         let (oldest, count) = {
             let files = self.files.read();
@@ -298,20 +341,21 @@ impl SegmentLog {
         };
         if used > 0 {
             let is_mostly_unused = count.saturating_sub(min_segments) * self.segment_bytes > 2 * total_used;
-            if is_mostly_unused {
+            let copies = is_mostly_unused || (count > min_segments && used <= self.segment_bytes / 64);
+            if copies {
                 self.copy_to_end(tail, oldest)?;
             }
-            return Ok(is_mostly_unused);
+            return Ok(copies);
+        }
+        let is_busy = total_used >= self.segment_bytes;
+        if min_segments > 0 && is_busy && self.size_bytes() <= self.recycling_limit_bytes {
+            return Ok(false);
         }
         // The copies and purges that make the segment unnecessary must be on disk before it is deleted.
         tail.file.sync()?;
         tail.synced = tail.length;
-        let file = self.files.read().get(&oldest).cloned();
-        let freed_bytes = file.map_or(Ok(0), |file| file.length())?;
+        self.forget_segment(oldest)?;
         self.directory.remove(oldest)?;
-        self.size_bytes.fetch_sub(freed_bytes, Ordering::Relaxed);
-        self.files.write().remove(&oldest);
-        self.index.write().forget_segment(oldest);
         Ok(true)
     }
 
@@ -382,7 +426,10 @@ impl SegmentLog {
         let bytes = file.read(location.offset, location.length as usize)?;
         if xxh3_64(&bytes) != location.checksum {
             let error = damaged("its checksum is wrong");
-            self.corruption.get_or_init(|| error.clone());
+            // Otherwise, the file may have been recycled during the read.
+            if self.entry(group, indexed.log_id.index) == Some(*indexed) {
+                self.corruption.get_or_init(|| error.clone());
+            }
             return Err(error);
         }
         let stored = entry::decode(&bytes)?;

@@ -1,14 +1,15 @@
 //! The format of segments.
 //!
 //! ```text
-//! segment   magic and version (8 bytes) | records
+//! segment   magic and version (8 bytes) | salt (8) | inverted salt (8) | records
 //! record    header | body
 //! header    mark (4) | length of the body (4) | synced length of the segment (8) | checksum of the body (8)
-//!           | checksum of the header and its position (8)
+//!           | checksum of the header, its position and the salt (8)
 //! body      changes: kind (1) | group (8) | length (4) | content
 //! ```
 //!
-//! Numbers are big-endian. A record is valid only at the position where it was written.
+//! Numbers are big-endian. A record is valid only at the position where it was written. A recycled file still
+//! contains old values of users, but these can't imitate a record, because the salt is random.
 //!
 //! The synced length distinguishes incomplete writes from damaged data. A crash can damage only records that
 //! were not synced. So if a later record shows that a damaged record had been synced, the disk has lost data.
@@ -22,7 +23,8 @@ use kvorum_types::codec;
 use kvorum_types::{Error, Result, ShardId};
 
 /// The start of every segment. The last byte is the version of the format.
-pub(super) const HEADER: &[u8; 8] = b"kvorlog\x01";
+const MAGIC: &[u8; 8] = b"kvorlog\x02";
+pub(super) const HEADER_BYTES: usize = 24;
 const MARK: u32 = 0x6b76_726c;
 const RECORD_HEAD_BYTES: usize = 32;
 const CHANGE_HEAD_BYTES: usize = 13;
@@ -85,11 +87,22 @@ impl std::fmt::Display for RecordPosition {
     }
 }
 
+/// Returns the beginning of a segment.
+pub(super) fn header(salt: u64) -> Vec<u8> {
+    [*MAGIC, salt.to_be_bytes(), (!salt).to_be_bytes()].concat()
+}
+
+/// Returns the salt of a segment, or `None` if it doesn't begin with a valid [`header`].
+pub(super) fn salt_of(contents: &[u8]) -> Option<u64> {
+    contents.get(MAGIC.len()..)?.try_get_u64().ok().filter(|salt| contents.starts_with(&header(*salt)))
+}
+
 /// Appends an encoded record to `out`. Returns the changes that the caller must then apply to the log's index
 /// in memory. `synced` is the number of bytes of the segment that are already on disk.
 pub(super) fn encode(
     changes: &[LogChange],
     position: RecordPosition,
+    salt: u64,
     synced: u64,
     out: &mut Vec<u8>,
 ) -> Result<Vec<IndexChange>> {
@@ -136,7 +149,7 @@ pub(super) fn encode(
     head.put_u32(length);
     head.put_u64(synced);
     head.put_u64(xxh3_64(&out[body_at..]));
-    head.put_u64(head_checksum(&head, position));
+    head.put_u64(head_checksum(&head, position, salt));
     out[start..body_at].copy_from_slice(&head);
     Ok(indexed)
 }
@@ -146,8 +159,9 @@ fn length_of(bytes: usize) -> Result<u32> {
         .map_err(|_| Error::invalid(format!("{bytes} bytes are too much for a record of the Raft log")))
 }
 
-fn head_checksum(head: &[u8], position: RecordPosition) -> u64 {
+fn head_checksum(head: &[u8], position: RecordPosition, salt: u64) -> u64 {
     let mut hasher = Xxh3::new();
+    hasher.update(&salt.to_be_bytes());
     hasher.update(head);
     hasher.update(&position.segment.to_be_bytes());
     hasher.update(&position.offset.to_be_bytes());
@@ -163,13 +177,13 @@ pub(super) struct LogRecord {
 
 impl LogRecord {
     /// Reads the record at an offset of a segment. Returns `None` if there is no valid record.
-    pub fn read(segment: u64, contents: &Bytes, offset: usize) -> Option<Self> {
+    pub fn read(segment: u64, salt: u64, contents: &Bytes, offset: usize) -> Option<Self> {
         let mut head = contents.get(offset..offset.checked_add(RECORD_HEAD_BYTES)?)?;
         let position = RecordPosition { segment, offset: offset as u64 };
         let (checked, mut expected_head) = head.split_at(RECORD_HEAD_BYTES - 8);
         // If a record is damaged, recovery calls this function at every later offset to search for valid
         // records. So check the header, which is small, before reading the body.
-        if head.get_u32() != MARK || head_checksum(checked, position) != expected_head.get_u64() {
+        if head.get_u32() != MARK || head_checksum(checked, position, salt) != expected_head.get_u64() {
             return None;
         }
         let length = usize::try_from(head.get_u32()).ok()?;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::files::{SegmentDirectory, SegmentFile};
 use super::index::LogIndex;
-use super::record::{HEADER, LogRecord};
+use super::record::{self, HEADER_BYTES, LogRecord};
 use kvorum_types::{Error, Result};
 
 pub(super) struct Recovered {
@@ -15,16 +15,19 @@ pub(super) struct Recovered {
     pub files: BTreeMap<u64, Arc<dyn SegmentFile>>,
     /// The length of the last segment.
     pub length: u64,
+    /// The salt of the last segment.
+    pub salt: u64,
 }
 
-/// Reads all segments. After a crash, the last segment may end with an incomplete record, which is removed.
+/// Reads all segments. After a crash, the last segment may end with an incomplete record, or with the
+/// old bytes of a recycled file. These are removed.
 ///
 /// # Errors
 ///
 /// `Corrupt` if a segment is missing or synced data is damaged; `Unavailable` if a file can't be read.
 pub(super) fn recover(directory: &dyn SegmentDirectory) -> Result<Recovered> {
     let numbers = directory.list()?;
-    let mut recovered = Recovered { index: LogIndex::default(), files: BTreeMap::new(), length: 0 };
+    let mut recovered = Recovered { index: LogIndex::default(), files: BTreeMap::new(), length: 0, salt: 0 };
     if let Some(pair) = numbers.windows(2).find(|pair| pair[0] + 1 != pair[1]) {
         return Err(Error::corrupt(format!(
             "segment {} of the Raft log is missing, although {} and {} exist",
@@ -38,7 +41,13 @@ pub(super) fn recover(directory: &dyn SegmentDirectory) -> Result<Recovered> {
         let length = usize::try_from(file.length()?)
             .map_err(|_| Error::corrupt(format!("segment {number} of the Raft log is too large")))?;
         let contents = file.read(0, length)?;
-        let valid = replay(*number, &contents, &mut recovered.index)?;
+        recovered.salt = record::salt_of(&contents).ok_or_else(|| {
+            Error::corrupt(format!(
+                "segment {number} of the Raft log has an unknown format: it is damaged, or was written by another \
+                 version of kvorum"
+            ))
+        })?;
+        let valid = replay(*number, recovered.salt, &contents, &mut recovered.index)?;
         let is_last = Some(number) == numbers.last();
         if valid < contents.len() && !is_last {
             return Err(damaged(*number, valid));
@@ -54,22 +63,16 @@ pub(super) fn recover(directory: &dyn SegmentDirectory) -> Result<Recovered> {
 }
 
 /// Adds the changes of a segment to the index. Returns the offset at which the last valid record ends.
-fn replay(number: u64, contents: &Bytes, index: &mut LogIndex) -> Result<usize> {
-    if !contents.starts_with(HEADER) {
-        return Err(Error::corrupt(format!(
-            "segment {number} of the Raft log has an unknown format: was it written by a newer version of \
-             kvorum?"
-        )));
-    }
-    let mut offset = HEADER.len();
-    while let Some(record) = LogRecord::read(number, contents, offset) {
+fn replay(number: u64, salt: u64, contents: &Bytes, index: &mut LogIndex) -> Result<usize> {
+    let mut offset = HEADER_BYTES;
+    while let Some(record) = LogRecord::read(number, salt, contents, offset) {
         for change in record.changes()? {
             index.apply(change);
         }
         offset += record.length();
     }
     let was_synced = |later: usize| {
-        LogRecord::read(number, contents, later).is_some_and(|record| record.synced > offset as u64)
+        LogRecord::read(number, salt, contents, later).is_some_and(|record| record.synced > offset as u64)
     };
     if (offset + 1..contents.len()).any(was_synced) {
         return Err(damaged(number, offset));

@@ -356,9 +356,56 @@ fn the_format_of_records_is_unchanged() {
         ("commit", LogChange::Commit { group, upto }),
     ];
     let samples = changes.map(|(label, change)| {
-        let mut file = record::HEADER.to_vec();
-        record::encode(&[change], RecordPosition { segment: 1, offset: 8 }, 8, &mut file).expect("encodes");
+        let mut file = record::header(5);
+        record::encode(&[change], RecordPosition { segment: 1, offset: 24 }, 5, 24, &mut file).expect("encodes");
         (label, file)
     });
     kvorum_test_support::formats::check_samples(env!("CARGO_MANIFEST_DIR"), "segment-records", &samples);
+}
+
+#[test]
+fn a_busy_log_recycles_its_files_and_recovery_ignores_their_old_records() {
+    const LIMIT_BYTES: u64 = 8 * TEST_SEGMENT_BYTES;
+    let dir = tempfile::tempdir().expect("a directory");
+    let directory = Arc::new(DiskSegments::open(dir.path()).expect("opens"));
+    SegmentLog::create(&*directory).expect("creates");
+    let open = || {
+        SegmentLog::open_with(directory.clone(), TEST_SEGMENT_BYTES)
+            .expect("opens")
+            .with_recycling(LIMIT_BYTES)
+    };
+    let (mut log, group, mut overwrites) = (open(), ShardId(1), 0);
+    let files_bytes = || -> u64 {
+        let length = |number| directory.open(number).and_then(|file| file.length()).expect("reads");
+        directory.list().expect("lists").into_iter().map(length).sum()
+    };
+    for index in 0..300 {
+        let entry = entry(1, index, index as usize * 37 % 200);
+        let mut changes = vec![LogChange::Append { group, entry, end_position: index }];
+        changes.extend((index % 40 == 39).then(|| LogChange::Purge { group, upto: log_id(1, index - 25) }));
+        let before_bytes = files_bytes();
+        log.write(&changes, false).expect("writes");
+        overwrites += usize::from(files_bytes() == before_bytes);
+        assert!(log.size_bytes() == files_bytes() && files_bytes() < LIMIT_BYTES + TEST_SEGMENT_BYTES);
+        let recovered = SegmentLog::open(Arc::new(DiskSegments::read_only(dir.path()))).expect("recovers");
+        assert_eq!(contents(&recovered), contents(&log));
+        if index % 97 == 0 {
+            log = open();
+        }
+    }
+    assert!(overwrites > 120, "{overwrites}");
+    log.write(&[LogChange::Purge { group, upto: log_id(1, 299) }], true).expect("writes");
+    log.shrink(0).expect("shrinks");
+    assert!(files_bytes() < TEST_SEGMENT_BYTES / 4, "a full disk gets all unused space");
+}
+
+#[test]
+fn a_record_is_valid_only_with_the_salt_of_its_segment() {
+    let (mut bytes, position) = (Vec::new(), RecordPosition { segment: 1, offset: 0 });
+    record::encode(&[LogChange::Forget { group: ShardId(1) }], position, 7, 0, &mut bytes).expect("encodes");
+    let bytes = Bytes::from(bytes);
+    assert_eq!([7, 8].map(|salt| record::LogRecord::read(1, salt, &bytes, 0).is_some()), [true, false]);
+    let directory = log_with_entries(5);
+    damage(&directory, 1, 9);
+    assert_eq!(open_error(directory).kind, ErrorKind::Corrupt, "a damaged salt must not hide the records");
 }

@@ -77,7 +77,7 @@ impl Host {
                 let (engine, node, damage) = (Arc::clone(&engine), node.clone(), DamageState::new(&closing));
                 task::spawn_blocking(move || {
                     super::recover(engine.as_ref())?;
-                    let segments = Arc::new(SegmentLog::open(log)?);
+                    let segments = Arc::new(SegmentLog::open(log)?.with_recycling(timing.log_keep_bytes));
                     bootstrap::forget_removed(engine.as_ref(), &segments)?;
                     let witness =
                         LogWitness::open(Arc::clone(&engine), Arc::clone(&segments), cluster, &node, damage)?;
