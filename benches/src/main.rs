@@ -69,6 +69,10 @@ struct Args {
     soak: Option<u32>,
 }
 
+/// The clients of all systems share the cores with the servers, so they should need little CPU time.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 #[tokio::main]
 async fn main() -> ExitCode {
     let args = Args::parse();
