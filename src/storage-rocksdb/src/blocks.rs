@@ -16,7 +16,7 @@ use bytes::Bytes;
 use rocksdb::ColumnFamily;
 
 use super::database::{Database, TableReader};
-use super::rows::{self, EncodedRows, RowWrite};
+use kvorum_storage::engine::rows::{self, EncodedRows, RowWrite};
 use kvorum_storage::engine::{Family, KeyValue, RowIter};
 use kvorum_types::{Direction, Error, KeyRange, Result};
 
@@ -161,7 +161,7 @@ impl FamilyWrites<'_> {
             add_loose(batch, loose, &self.rows);
             return Ok(());
         };
-        self.cut_blocks(batch, &reader, blocks)?;
+        self.cut_blocks(batch, &reader, blocks).map_err(|error| database.report(error))?;
         for stream in self.rows.chunk_by(|a, b| stream_of(a.0) == stream_of(b.0)) {
             let (late, new) = stream.split_at(count_loose(&reader, [loose, blocks], stream));
             add_loose(batch, loose, late);

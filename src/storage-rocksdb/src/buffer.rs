@@ -1,6 +1,7 @@
 //! The write buffer: recent batches that RocksDB doesn't have yet.
 //!
-//! A write only appends its rows. The first read that needs them adds them to a hash table, and the first scan to a
+//! A write only appends its encoded rows, which share the memory of their log entry.
+//! The first read that needs them adds them to a hash table, and the first scan to a
 //! sorted index. So nobody pays for an index that isn't used, and a write never waits for a read.
 //!
 //! ```text
@@ -13,15 +14,14 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use foldhash::fast::RandomState;
 use indexmap::IndexMap;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use super::chunks::ChunkRing;
 use super::options;
-use super::rows::{self, EncodedRows, RowWrite};
-use kvorum_storage::engine::{BatchEntry, Family, WriteBatch};
+use kvorum_storage::engine::rows::{self, EncodedRows, RowWrite};
+use kvorum_storage::engine::{Family, RowSegment};
 use kvorum_types::{Direction, KeyRange};
 
 const FAMILIES: usize = Family::ALL.len();
@@ -32,38 +32,11 @@ const ENTRY_OVERHEAD_BYTES: usize = 80;
 /// Once an index is built, a scan holds its lock for at most this many keys at a time.
 const MAX_SCAN_STEP: usize = 256;
 
-/// Returns the family and the row of a write, or `None` if it deletes a range.
-pub(super) fn single_row(entry: &BatchEntry) -> Option<(Family, RowWrite<'_>)> {
-    match entry {
-        BatchEntry::Put(family, key, value) => Some((*family, (key, Some(value)))),
-        BatchEntry::Delete(family, key) => Some((*family, (key, None))),
-        BatchEntry::DeleteRange(..) => None,
-    }
-}
-
-/// A copy of a batch without range deletions. The batch itself may keep much larger network buffers in memory.
-pub(super) struct BufferedBatch {
-    segments: [BytesMut; FAMILIES],
-    rows: usize,
-}
-
-impl BufferedBatch {
-    pub fn new(batch: &WriteBatch, chunks: &ChunkRing) -> Self {
-        let writes = || batch.entries().iter().filter_map(single_row);
-        let mut sizes_bytes = [0; FAMILIES];
-        writes().for_each(|(family, row)| sizes_bytes[family as usize] += rows::encoded_bytes(row));
-        let mut segments = sizes_bytes.map(|size_bytes| chunks.take(size_bytes));
-        writes().for_each(|(family, row)| rows::append(&mut segments[family as usize], row));
-        Self { segments, rows: batch.entries().len() }
-    }
-}
-
 /// The number of segments in each family of a buffer. Reads ignore later segments.
 pub(super) type BufferPosition = [usize; FAMILIES];
 
 #[derive(Default)]
 pub(super) struct WriteBuffer {
-    /// A *segment* contains the rows of one batch in one family.
     segments: [Mutex<Vec<Bytes>>; FAMILIES],
     indexes: [RwLock<BufferIndex>; FAMILIES],
     size_bytes: AtomicUsize,
@@ -78,6 +51,7 @@ struct BufferIndex {
     latest: IndexMap<Bytes, u32, RandomState>,
     /// The first keys of `latest`, with their positions there.
     sorted: BTreeMap<Bytes, u32>,
+    keys_bytes: usize,
 }
 
 /// A buffer is much smaller than 4 GiB, so its positions have 32 bits.
@@ -91,12 +65,12 @@ struct IndexedRow {
 
 impl WriteBuffer {
     /// Adds a batch, and advances `end`, the position after the last batch.
-    pub fn append(&self, batch: BufferedBatch, end: &mut BufferPosition) {
-        let mut size_bytes = batch.rows * ROW_OVERHEAD_BYTES;
-        for (family, segment) in batch.segments.into_iter().enumerate().filter(|(_, rows)| !rows.is_empty()) {
-            size_bytes += segment.len() + ENTRY_OVERHEAD_BYTES;
-            self.segments[family].lock().push(segment.into());
-            end[family] += 1;
+    pub fn append(&self, batch: Vec<RowSegment>, end: &mut BufferPosition) {
+        let mut size_bytes = 0;
+        for RowSegment { family, rows, count, .. } in batch {
+            size_bytes += rows.len() + count * ROW_OVERHEAD_BYTES + ENTRY_OVERHEAD_BYTES;
+            self.segments[family as usize].lock().push(rows);
+            end[family as usize] += 1;
         }
         self.size_bytes.fetch_add(size_bytes, Ordering::Relaxed);
     }
@@ -149,26 +123,32 @@ impl WriteBuffer {
         }
         drop(index);
         let mut index = lock.write();
-        let entries = index.entries();
+        let before_bytes = index.size_bytes();
         let missing = self.segments[family as usize].lock()[index.segments.len()..].to_vec();
         missing.into_iter().for_each(|segment| index.add(segment));
         if needs_order {
             index.sort();
         }
-        self.size_bytes.fetch_add((index.entries() - entries) * ENTRY_OVERHEAD_BYTES, Ordering::Relaxed);
+        self.size_bytes.fetch_add(index.size_bytes() - before_bytes, Ordering::Relaxed);
         RwLockWriteGuard::downgrade(index)
     }
 }
 
 impl BufferIndex {
-    fn entries(&self) -> usize {
-        self.latest.len() + self.sorted.len()
+    fn size_bytes(&self) -> usize {
+        (self.latest.len() + self.sorted.len()) * ENTRY_OVERHEAD_BYTES + self.keys_bytes
     }
 
     fn add(&mut self, segment: Bytes) {
         let mut offset = 0;
         for row in EncodedRows(&segment) {
-            let previous = self.latest.insert(segment.slice_ref(row.0), self.rows.len() as u32);
+            let position = self.rows.len() as u32;
+            let previous = match self.latest.get_mut(row.0) {
+                Some(latest) => Some(std::mem::replace(latest, position)),
+                // Copies are close to each other in memory, so comparing them causes fewer cache misses.
+                None => self.latest.insert(Bytes::copy_from_slice(row.0), position),
+            };
+            self.keys_bytes += previous.map_or(row.0.len(), |_| 0);
             self.rows.push(IndexedRow { segment: self.segments.len() as u32, offset, previous });
             offset += rows::encoded_bytes(row) as u32;
         }

@@ -11,8 +11,8 @@ use rocksdb::CompactionDecision;
 use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 
-use super::rows::EncodedRows;
 use kvorum_storage::engine::Family;
+use kvorum_storage::engine::rows::EncodedRows;
 use kvorum_storage::engine::{GcFilter, GcState};
 
 const NAME: &CStr = c"kvorum.drop";

@@ -10,9 +10,6 @@
 
 // In order of dependency: a module may only import modules above it.
 
-mod chunks;
-mod rows;
-
 mod compaction;
 
 mod options;
@@ -139,7 +136,7 @@ impl Engine for RocksEngine {
     }
 
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()> {
-        if let (true, Some((_, wake))) = (self.buffered.write(&batch)?, &self.writer) {
+        if let (true, Some((_, wake))) = (self.buffered.write(batch)?, &self.writer) {
             // If the channel is full, the thread has already been woken.
             let _ = wake.try_send(());
         }
@@ -166,7 +163,7 @@ impl Engine for RocksEngine {
             clear.delete_range(*family, range.clone());
         }
         // Rows in a buffer would hide the new ones.
-        self.buffered.write_through(&clear)?;
+        self.buffered.write_through(clear)?;
         self.flush()?;
         // Copy the files instead of moving them, so that the call can be repeated after a crash.
         let mut options = IngestExternalFileOptions::default();
@@ -228,7 +225,7 @@ impl Engine for RocksEngine {
     }
 
     fn compact_all(&self) -> Result<()> {
-        self.buffered.write_through(&WriteBatch::new())?;
+        self.buffered.write_through(WriteBatch::new())?;
         self.flush()?;
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
@@ -239,7 +236,7 @@ impl Engine for RocksEngine {
     }
 
     fn compact(&self, family: Family, range: &KeyRange) -> Result<()> {
-        self.buffered.write_through(&WriteBatch::new())?;
+        self.buffered.write_through(WriteBatch::new())?;
         options::table_names(family).try_for_each(|table| self.database().compact(table, range))
     }
 

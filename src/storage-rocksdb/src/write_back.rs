@@ -14,12 +14,11 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::blocks::{self, FamilyWrites};
-use super::buffer::{self, BufferPosition, BufferedBatch, WriteBuffer};
-use super::chunks::ChunkRing;
+use super::buffer::{self, BufferPosition, WriteBuffer};
 use super::database::{Database, TableReader};
-use super::{options, rows};
+use super::options;
 use kvorum_storage::engine::{
-    BatchEntry, Family, KeyValue, RowIter, View, ViewReach, WriteBatch, merge_rows,
+    BatchEntry, Family, KeyValue, RowIter, RowSegment, View, ViewReach, WriteBatch, merge_rows, rows,
 };
 use kvorum_types::{Direction, KeyRange, Result};
 
@@ -51,7 +50,6 @@ pub(super) struct BufferedDatabase {
     pub database: Database,
     /// A buffer of this size is full.
     buffer_bytes: usize,
-    chunks: ChunkRing,
     recent: Mutex<RecentWrites>,
     /// Held for each write to RocksDB, so that it receives the batches in order.
     writing: Mutex<()>,
@@ -59,13 +57,7 @@ pub(super) struct BufferedDatabase {
 
 impl BufferedDatabase {
     pub fn new(database: Database, buffer_bytes: usize) -> Self {
-        Self {
-            database,
-            buffer_bytes,
-            chunks: ChunkRing::new(2 * buffer_bytes),
-            recent: Mutex::default(),
-            writing: Mutex::default(),
-        }
+        Self { database, buffer_bytes, recent: Mutex::default(), writing: Mutex::default() }
     }
 
     pub fn has_room(&self) -> bool {
@@ -78,16 +70,14 @@ impl BufferedDatabase {
     }
 
     /// Writes a batch. Returns whether a buffer was frozen, and needs a call of [`write_frozen`](Self::write_frozen).
-    pub fn write(&self, batch: &WriteBatch) -> Result<bool> {
+    pub fn write(&self, batch: WriteBatch) -> Result<bool> {
         self.database.check_writable()?;
-        let fits = |entry: &BatchEntry| {
-            buffer::single_row(entry)
-                .is_some_and(|(family, (_, value))| value.is_some() || options::blocks_name(family).is_none())
-        };
-        if batch.encoded_bytes() > self.buffer_bytes / 2 || !batch.entries().iter().all(fits) {
+        let fits =
+            |segment: &RowSegment| !segment.has_deletions || options::blocks_name(segment.family).is_none();
+        let segments = (batch.encoded_bytes() <= self.buffer_bytes / 2).then(|| batch.to_segments());
+        let Some(batch) = segments.flatten().filter(|segments| segments.iter().all(fits)) else {
             return self.write_through(batch).map(|()| false);
-        }
-        let batch = BufferedBatch::new(batch, &self.chunks);
+        };
         let mut recent = self.recent.lock();
         while recent.is_pending && self.is_full(&recent) {
             MutexGuard::unlocked(&mut recent, || self.write_frozen())?;
@@ -100,7 +90,7 @@ impl BufferedDatabase {
     }
 
     /// Writes all earlier batches and then this one to RocksDB. Afterwards, no buffer has rows of these batches.
-    pub fn write_through(&self, batch: &WriteBatch) -> Result<()> {
+    pub fn write_through(&self, batch: WriteBatch) -> Result<()> {
         let writing = self.writing.lock();
         self.write_both(&writing)?;
         // A concurrent write may have frozen another buffer. Its rows count as later than `batch`.
@@ -108,7 +98,7 @@ impl BufferedDatabase {
         let outdated = if recent.is_pending { None } else { recent.frozen.take() };
         drop(recent);
         drop(outdated);
-        self.write_families(&by_family(batch))
+        self.write_families(&by_family(batch.into_iter().as_slice()))
     }
 
     fn write_families(&self, families: &[FamilyWrites<'_>; Family::ALL.len()]) -> Result<()> {
@@ -167,10 +157,10 @@ impl BufferedDatabase {
     }
 }
 
-fn by_family(batch: &WriteBatch) -> [FamilyWrites<'_>; Family::ALL.len()] {
+fn by_family(batch: &[BatchEntry]) -> [FamilyWrites<'_>; Family::ALL.len()] {
     let mut families: [FamilyWrites<'_>; Family::ALL.len()] = Default::default();
-    for entry in batch.entries() {
-        if let Some((family, row)) = buffer::single_row(entry) {
+    for entry in batch {
+        if let Some((family, row)) = entry.row() {
             families[family as usize].rows.push(row);
         } else if let BatchEntry::DeleteRange(family, range) = entry
             && !range.is_empty()

@@ -27,6 +27,7 @@ use super::search::ActiveSearches;
 use super::txn::range_locks::RangeLocks;
 use super::{ShardEntry, ShardState, StateChange, changes};
 use kvorum_storage::engine::{BatchEntry, Family, Layered, Overlay, View, WrittenRows};
+use kvorum_storage::mvcc::RecentRequests;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{BudgetExcess, BudgetKind, Error, Outcome, Refusal, Result, Timestamp};
 
@@ -88,6 +89,7 @@ struct LeaderCaches {
     /// `None` until the locks are needed.
     range_locks: Option<RangeLocks>,
     searches: ActiveSearches,
+    requests: Option<RecentRequests>,
 }
 
 impl Evaluator {
@@ -124,7 +126,13 @@ impl Evaluator {
             return Ok(EvaluatedBatch { entry: None, results, read_rows: 0, engine_error: None });
         };
         let layered = Layered { base: view, layers: self.pending.iter().map(|(_, rows)| rows).collect() };
-        let meter = CommandMeter::new(&layered);
+        let mut requests = self
+            .caches
+            .requests
+            .take()
+            .unwrap_or_else(|| RecentRequests::new(base.descriptor.id, base.closed));
+        let filtered = requests.filter(&layered);
+        let meter = CommandMeter::new(&filtered);
         let mut batch = BatchEvaluation {
             overlay: Overlay::new(&meter),
             meter: &meter,
@@ -145,6 +153,9 @@ impl Evaluator {
         changes::write_rows(&mut state, &mut overlay)?;
         let (rows, written) = overlay.into_parts();
         let engine_error = meter.engine_error.take();
+        drop(filtered);
+        requests.record(&rows, closed);
+        self.caches.requests = Some(requests);
         let entry = (!rows.is_empty() || state != base).then(|| {
             state.closed = closed;
             let change = state_change(&base, &state, shards);

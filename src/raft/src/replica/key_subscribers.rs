@@ -4,7 +4,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use kvorum_storage::engine::{BatchEntry, Family, WriteBatch};
+use kvorum_storage::engine::{Family, WriteBatch};
 use kvorum_storage::mvcc;
 
 /// Applying entries never waits for a subscriber. Instead, a subscription ends if it would have more unread changes.
@@ -35,16 +35,14 @@ impl KeySubscribers {
     pub fn changes(&self, batch: &WriteBatch) -> Vec<(mpsc::Sender<KeyChange>, Vec<KeyChange>)> {
         let mut changes = Vec::new();
         self.0.lock().retain(|subscriber| {
-            let keys = batch.entries().iter().filter_map(|entry| match entry {
-                BatchEntry::Put(Family::Current, key, row) if (subscriber.filter)(key) => {
+            let keys =
+                batch.puts(Family::Current).filter(|(key, _)| (subscriber.filter)(key)).map(|(key, row)| {
                     // If a row can't be decoded, report that its key was written, not that it was deleted.
                     // The subscriber gets the error when it reads the row.
                     let is_deleted = mvcc::is_tombstone(row).unwrap_or(false);
                     // A copy doesn't keep the whole log entry in memory while the change waits.
-                    Some(KeyChange { key: Bytes::copy_from_slice(key), is_deleted })
-                }
-                _ => None,
-            });
+                    KeyChange { key: Bytes::copy_from_slice(key), is_deleted }
+                });
             let keys: Vec<_> = keys.collect();
             if keys.len() > subscriber.sender.capacity() {
                 tracing::warn!(

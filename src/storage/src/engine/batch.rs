@@ -3,14 +3,12 @@
 use bytes::{Buf, Bytes};
 
 use super::Family;
+use super::rows::{self, EncodedRows, RowWrite};
 use kvorum_types::{Error, KeyRange, Result};
 
-const PUT: u8 = 1;
-const DELETE: u8 = 2;
-const DELETE_RANGE: u8 = 3;
-/// Deletes a range that has no end.
-const DELETE_FROM: u8 = 4;
-const WRITE_HEADER_BYTES: usize = 2 + 4 + 4;
+/// A write counts with this size in addition to its key and value.
+const WRITE_HEADER_BYTES: usize = 10;
+const SEGMENT_HEADER_BYTES: usize = 1 + 4;
 
 /// A write in a batch. Later writes override earlier ones.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -20,9 +18,53 @@ pub enum BatchEntry {
     DeleteRange(Family, KeyRange),
 }
 
+impl BatchEntry {
+    /// Returns the family and the row of a write, or `None` if it deletes a range.
+    #[inline]
+    pub fn row(&self) -> Option<(Family, RowWrite<'_>)> {
+        match self {
+            Self::Put(family, key, value) => Some((*family, (key, Some(value)))),
+            Self::Delete(family, key) => Some((*family, (key, None))),
+            Self::DeleteRange(..) => None,
+        }
+    }
+}
+
+/// Consecutive writes to one family, in the encoding of [`rows`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RowSegment {
+    pub family: Family,
+    pub rows: Bytes,
+    pub count: usize,
+    pub has_deletions: bool,
+}
+
+impl RowSegment {
+    /// Removes the first segment from `encoded`. Returns `None` if it is malformed.
+    fn take(encoded: &mut Bytes) -> Option<Self> {
+        let family = *Family::ALL.get(usize::from(encoded.try_get_u8().ok()?))?;
+        let length = encoded.try_get_u32_le().ok()? as usize;
+        let (mut rest, mut count, mut has_deletions) = (EncodedRows(encoded.get(..length)?), 0, false);
+        for (_, value) in &mut rest {
+            count += 1;
+            has_deletions |= value.is_none();
+        }
+        rest.0.is_empty().then(|| Self { family, rows: encoded.split_to(length), count, has_deletions })
+    }
+
+    fn entries(&self) -> impl Iterator<Item = BatchEntry> {
+        EncodedRows(&self.rows).map(|(key, value)| match value {
+            Some(value) => BatchEntry::Put(self.family, self.rows.slice_ref(key), self.rows.slice_ref(value)),
+            None => BatchEntry::Delete(self.family, self.rows.slice_ref(key)),
+        })
+    }
+}
+
 /// An ordered list of writes that is applied atomically.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct WriteBatch {
+    /// Writes from log entries, which an engine can store without decoding them. They precede `entries`.
+    segments: Vec<RowSegment>,
     entries: Vec<BatchEntry>,
     size_bytes: usize,
 }
@@ -50,10 +92,10 @@ impl WriteBatch {
 
     pub fn append(&mut self, other: WriteBatch) {
         self.size_bytes += other.size_bytes;
-        self.entries.extend(other.entries);
+        self.entries.extend(other);
     }
 
-    /// Removes all writes except for the first `length`.
+    /// Removes all [entries](Self::entries) except for the first `length`.
     pub fn truncate(&mut self, length: usize) {
         for entry in self.entries.drain(length.min(self.entries.len())..) {
             self.size_bytes -= match entry {
@@ -64,64 +106,78 @@ impl WriteBatch {
         }
     }
 
-    /// Returns an upper limit for the size of the encoding, unless the batch deletes ranges.
+    /// Returns the approximate size of the encoding, unless the batch deletes ranges.
     pub fn encoded_bytes(&self) -> usize {
         self.size_bytes + self.entries.len() * WRITE_HEADER_BYTES
     }
 
-    /// Appends the writes to `buffer`. Each write consists of a byte for its kind, a byte for its family, and one or
-    /// two strings, each with a length of four bytes.
+    /// Appends the [entries](Self::entries) to `buffer`, as one segment for each family. A segment begins with a byte
+    /// for its family, and four for its length.
+    ///
+    /// # Panics
+    ///
+    /// If the batch deletes a range.
     pub fn encode_into(&self, buffer: &mut Vec<u8>) {
-        buffer.reserve_exact(self.encoded_bytes());
-        for entry in &self.entries {
-            let (kind, family, first, second) = match entry {
-                BatchEntry::Put(family, key, value) => (PUT, family, key, Some(value)),
-                BatchEntry::Delete(family, key) => (DELETE, family, key, None),
-                BatchEntry::DeleteRange(family, KeyRange { start, end }) => {
-                    (if end.is_some() { DELETE_RANGE } else { DELETE_FROM }, family, start, end.as_ref())
-                }
-            };
-            buffer.extend_from_slice(&[kind, *family as u8]);
-            for string in [first].into_iter().chain(second) {
-                // Keys and values are much shorter than 4 GiB.
-                buffer.extend_from_slice(&(string.len() as u32).to_le_bytes());
-                buffer.extend_from_slice(string);
-            }
-        }
+        encode(self.entries(), buffer);
     }
 
-    /// Adds the writes that [`encode_into`](Self::encode_into) has encoded. They share the memory of `encoded`.
+    /// Adds the writes that [`encode_into`](Self::encode_into) has encoded. They share the memory of `encoded`, which an
+    /// engine may keep. So it should not be a small part of a large allocation.
     ///
     /// # Errors
     ///
     /// `Corrupt` if the encoding is malformed. The batch may then contain some of the writes.
     pub fn append_encoded(&mut self, mut encoded: Bytes) -> Result<()> {
         while !encoded.is_empty() {
-            self.take_write(&mut encoded).ok_or_else(|| Error::corrupt("an encoded write is malformed"))?;
+            let segment = RowSegment::take(&mut encoded)
+                .ok_or_else(|| Error::corrupt("an encoded write is malformed"))?;
+            self.size_bytes += segment.rows.len();
+            if self.entries.is_empty() {
+                self.segments.push(segment);
+            } else {
+                self.entries.extend(segment.entries());
+            }
         }
         Ok(())
     }
 
-    fn take_write(&mut self, encoded: &mut Bytes) -> Option<()> {
-        let (kind, family) = (encoded.try_get_u8().ok()?, encoded.try_get_u8().ok()?);
-        let family = *Family::ALL.get(usize::from(family))?;
-        let first = take_string(encoded)?;
-        match kind {
-            PUT => self.put(family, first, take_string(encoded)?),
-            DELETE => self.delete(family, first),
-            DELETE_RANGE => self.delete_range(family, KeyRange::new(first, Some(take_string(encoded)?))),
-            DELETE_FROM => self.delete_range(family, KeyRange::new(first, None)),
-            _ => return None,
+    /// Returns all writes as segments, or `None` if the batch deletes a range. Copies the writes that are not encoded yet.
+    pub fn to_segments(&self) -> Option<Vec<RowSegment>> {
+        if self.entries.iter().any(|entry| entry.row().is_none()) {
+            return None;
         }
-        Some(())
+        let mut encoded = Vec::new();
+        encode(&self.entries, &mut encoded);
+        let mut encoded = Bytes::from(encoded);
+        Some(
+            self.segments
+                .iter()
+                .cloned()
+                .chain(std::iter::from_fn(|| RowSegment::take(&mut encoded)))
+                .collect(),
+        )
     }
 
+    /// Returns the keys and values that the batch puts into a family, in the order of writing.
+    pub fn puts(&self, family: Family) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let encoded = self.segments.iter().filter(move |segment| segment.family == family);
+        let single = self.entries.iter().filter_map(BatchEntry::row).filter(move |(of, _)| *of == family);
+        let rows = encoded.flat_map(|segment| EncodedRows(&segment.rows)).chain(single.map(|(_, row)| row));
+        rows.filter_map(|(key, value)| Some((key, value?)))
+    }
+
+    /// Returns the writes of a batch that was built row by row.
+    ///
+    /// # Panics
+    ///
+    /// If the batch has [encoded](Self::append_encoded) writes. Use [`puts`](Self::puts) or `into_iter` then.
     pub fn entries(&self) -> &[BatchEntry] {
+        assert!(self.segments.is_empty(), "the batch has encoded writes");
         &self.entries
     }
 
     pub fn is_empty(&self) -> bool {
-        self.entries.is_empty()
+        self.segments.is_empty() && self.entries.is_empty()
     }
 
     pub fn size_bytes(&self) -> usize {
@@ -129,9 +185,22 @@ impl WriteBatch {
     }
 }
 
-fn take_string(encoded: &mut Bytes) -> Option<Bytes> {
-    let length = encoded.try_get_u32_le().ok()? as usize;
-    (length <= encoded.len()).then(|| encoded.split_to(length))
+fn encode(entries: &[BatchEntry], buffer: &mut Vec<u8>) {
+    let writes = || entries.iter().map(|entry| entry.row().expect("deletions of ranges are never encoded"));
+    let mut sizes_bytes = [0; Family::ALL.len()];
+    for (family, row) in writes() {
+        sizes_bytes[family as usize] += rows::encoded_bytes(row);
+    }
+    let segments = Family::ALL.into_iter().zip(sizes_bytes).filter(|(_, size_bytes)| *size_bytes > 0);
+    buffer.reserve_exact(segments.clone().map(|(_, size_bytes)| SEGMENT_HEADER_BYTES + size_bytes).sum());
+    for (family, size_bytes) in segments {
+        buffer.push(family as u8);
+        // A batch is much smaller than 4 GiB.
+        buffer.extend_from_slice(&(size_bytes as u32).to_le_bytes());
+        for (_, row) in writes().filter(|(of, _)| *of == family) {
+            rows::append(buffer, row);
+        }
+    }
 }
 
 impl IntoIterator for WriteBatch {
@@ -139,7 +208,10 @@ impl IntoIterator for WriteBatch {
     type IntoIter = std::vec::IntoIter<BatchEntry>;
 
     fn into_iter(self) -> Self::IntoIter {
-        self.entries.into_iter()
+        if self.segments.is_empty() {
+            return self.entries.into_iter();
+        }
+        self.segments.iter().flat_map(RowSegment::entries).chain(self.entries).collect::<Vec<_>>().into_iter()
     }
 }
 
@@ -152,21 +224,35 @@ mod tests {
         let mut batch = WriteBatch::new();
         for family in Family::ALL {
             batch.put(family, family.name(), "");
+            batch.delete(family, "");
         }
-        batch.delete(Family::Lock, "");
-        batch.delete_range(Family::Txn, KeyRange::all());
-        batch.delete_range(Family::Txn, KeyRange::new("a", Some("b".into())));
         let mut encoded = Vec::new();
         batch.encode_into(&mut encoded);
         let encoded = Bytes::from(encoded);
         let mut decoded = WriteBatch::new();
         decoded.append_encoded(encoded.clone()).expect("decodes");
-        assert_eq!(decoded, batch);
+        assert!(decoded.into_iter().eq(batch.clone()));
         for missing in 1..12 {
             let truncated = encoded.slice(..encoded.len() - missing);
             assert!(WriteBatch::new().append_encoded(truncated).is_err(), "{missing} bytes are missing");
         }
-        decoded.truncate(1);
-        assert_eq!((decoded.entries().len(), decoded.size_bytes()), (1, "group".len()));
+        batch.truncate(1);
+        assert_eq!((batch.entries().len(), batch.size_bytes()), (1, "group".len()));
+    }
+
+    #[test]
+    fn encoded_and_single_writes_keep_their_order() {
+        let encoded = |value: &'static str| {
+            let mut buffer = Vec::new();
+            encode(&[BatchEntry::Put(Family::Current, "k".into(), value.into())], &mut buffer);
+            Bytes::from(buffer)
+        };
+        let mut batch = WriteBatch::new();
+        batch.append_encoded(encoded("1")).expect("decodes");
+        batch.put(Family::Current, "k", "2");
+        batch.append_encoded(encoded("3")).expect("decodes");
+        assert!(batch.puts(Family::Current).map(|(_, value)| value).eq([b"1", b"2", b"3"]));
+        let segments = batch.to_segments().expect("no range is deleted");
+        assert!(segments.iter().flat_map(RowSegment::entries).eq(batch));
     }
 }

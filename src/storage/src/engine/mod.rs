@@ -5,6 +5,8 @@
 //! written atomically. Batches become durable in the order in which they were written. Syncing a batch
 //! therefore also syncs all earlier batches, and a crash can only lose the most recent batches.
 
+pub mod rows;
+
 mod batch;
 mod gc;
 mod memory;
@@ -14,7 +16,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use batch::{BatchEntry, WriteBatch};
+pub use batch::{BatchEntry, RowSegment, WriteBatch};
 pub use gc::{GcFilter, GcPause, GcPolicy, GcState};
 pub use memory::MemoryEngine;
 pub use overlay::{Layered, Overlay, WrittenRows, merge_rows};

@@ -2,7 +2,8 @@
 //! each command sees the writes of the commands before it.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::OnceLock;
 
 use bytes::Bytes;
 
@@ -11,15 +12,26 @@ use kvorum_types::{Direction, KeyRange, Result, Timestamp};
 
 /// The rows that an [`Overlay`] has written. A deleted row has no value.
 #[derive(Default)]
-pub struct WrittenRows([BTreeMap<Bytes, Option<Bytes>>; Family::ALL.len()]);
+pub struct WrittenRows([FamilyRows; Family::ALL.len()]);
+
+#[derive(Default)]
+struct FamilyRows {
+    values: HashMap<Bytes, Option<Bytes>, foldhash::fast::RandomState>,
+    /// Built by the first scan, because most batches have none.
+    sorted_keys: OnceLock<BTreeSet<Bytes>>,
+}
 
 impl WrittenRows {
     fn insert(&mut self, family: Family, key: Bytes, value: Option<Bytes>) {
-        self.0[family as usize].insert(key, value);
+        let rows = &mut self.0[family as usize];
+        if let Some(sorted_keys) = rows.sorted_keys.get_mut() {
+            sorted_keys.insert(key.clone());
+        }
+        rows.values.insert(key, value);
     }
 
     fn get(&self, family: Family, key: &[u8]) -> Option<&Option<Bytes>> {
-        self.0[family as usize].get(key)
+        self.0[family as usize].values.get(key)
     }
 
     /// Merges the written rows of a range into `base`, which is a scan of this range.
@@ -30,9 +42,10 @@ impl WrittenRows {
         range: &KeyRange,
         direction: Direction,
     ) -> RowIter<'a> {
-        let rows = self.0[family as usize].range(range.start.clone()..);
-        let rows = rows.take_while(|(key, _)| range.contains(key));
-        let mut written: Vec<_> = rows.map(|(key, value)| (key.clone(), value.clone())).collect();
+        let FamilyRows { values, sorted_keys } = &self.0[family as usize];
+        let keys = sorted_keys.get_or_init(|| values.keys().cloned().collect()).range(range.start.clone()..);
+        let keys = keys.take_while(|key| range.contains(key));
+        let mut written: Vec<_> = keys.map(|key| (key.clone(), values[key].clone())).collect();
         if written.is_empty() {
             return base;
         }

@@ -51,6 +51,7 @@ mod family;
 mod gc;
 mod gc_watermarks;
 mod read;
+mod recent_requests;
 mod row;
 mod write;
 
@@ -65,5 +66,6 @@ pub use gc::{
 };
 pub use gc_watermarks::{GcWatermark, GcWatermarks, MayDrop, ProtectedRead, ShardRetention};
 pub use read::{ScannedKey, at, committed_at, current, latest, scan, superseded_at, written_by};
+pub use recent_requests::RecentRequests;
 pub use row::{StoredValue, Version, VersionRow, VersionSummary, is_tombstone};
 pub use write::{overwrite, write};

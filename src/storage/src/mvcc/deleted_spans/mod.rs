@@ -29,7 +29,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::row::tombstone_ts;
-use crate::engine::{BatchEntry, Engine, Family, RowIter, View, ViewReach, WriteBatch};
+use crate::engine::{Engine, Family, RowIter, View, ViewReach, WriteBatch};
 use kvorum_types::{Direction, KeyRange, Result, Timestamp};
 use set::SpanSet;
 
@@ -75,10 +75,8 @@ impl DeletedSpans {
         }
         let mut set = self.set.lock();
         if !set.is_empty() {
-            for entry in batch.entries() {
-                if let BatchEntry::Put(Family::Current, key, _) = entry {
-                    set.cut(key);
-                }
+            for (key, _) in batch.puts(Family::Current) {
+                set.cut(key);
             }
         }
         AnnouncedWrite { _range: own }

@@ -1,35 +1,36 @@
-//! The encoding of a sequence of rows, in the write buffer and in the blocks of journals.
+//! The encoding of a sequence of rows, in log entries, in the write buffer and in the blocks of journals.
 //!
 //! ```text
 //! length of the key (4 bytes) | length of the value (4 bytes; all ones for a deletion) | key | value
 //! ```
 
-use bytes::BufMut;
-
 const DELETED: u32 = u32::MAX;
 const HEADER_BYTES: usize = 8;
 
 /// A key and its value. A deletion has no value.
-pub(super) type RowWrite<'a> = (&'a [u8], Option<&'a [u8]>);
+pub type RowWrite<'a> = (&'a [u8], Option<&'a [u8]>);
 
-pub(super) fn encoded_bytes((key, value): RowWrite<'_>) -> usize {
+#[inline]
+pub fn encoded_bytes((key, value): RowWrite<'_>) -> usize {
     HEADER_BYTES + key.len() + value.map_or(0, <[u8]>::len)
 }
 
-pub(super) fn append(buffer: &mut impl BufMut, (key, value): RowWrite<'_>) {
+#[inline]
+pub fn append(buffer: &mut Vec<u8>, (key, value): RowWrite<'_>) {
     // Keys and values are much shorter than 4 GiB.
-    buffer.put_slice(&(key.len() as u32).to_le_bytes());
-    buffer.put_slice(&value.map_or(DELETED, |value| value.len() as u32).to_le_bytes());
-    buffer.put_slice(key);
-    buffer.put_slice(value.unwrap_or_default());
+    buffer.extend_from_slice(&(key.len() as u32).to_le_bytes());
+    buffer.extend_from_slice(&value.map_or(DELETED, |value| value.len() as u32).to_le_bytes());
+    buffer.extend_from_slice(key);
+    buffer.extend_from_slice(value.unwrap_or_default());
 }
 
 /// Decodes rows. Holds the remaining bytes, which are not empty at the end if a row is malformed.
-pub(super) struct EncodedRows<'a>(pub &'a [u8]);
+pub struct EncodedRows<'a>(pub &'a [u8]);
 
 impl<'a> Iterator for EncodedRows<'a> {
     type Item = RowWrite<'a>;
 
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         let (key_bytes, rest) = self.0.split_first_chunk()?;
         let (value_bytes, rest) = rest.split_first_chunk()?;
@@ -42,8 +43,12 @@ impl<'a> Iterator for EncodedRows<'a> {
 }
 
 /// Sorts writes by key, and keeps only the last write of each key.
-pub(super) fn sort_and_keep_last(rows: &mut Vec<RowWrite<'_>>) {
-    rows.sort_by_key(|(key, _)| *key);
+pub fn sort_and_keep_last(rows: &mut Vec<RowWrite<'_>>) {
+    if rows.is_sorted_by(|a, b| a.0 < b.0) {
+        return;
+    }
+    // The keys are scattered in memory. With copies of their beginnings, most comparisons don't have to read them.
+    rows.sort_by_cached_key(|(key, _)| (first_words(key), *key));
     rows.dedup_by(|later, kept| {
         let is_same = later.0 == kept.0;
         if is_same {
@@ -51,4 +56,12 @@ pub(super) fn sort_and_keep_last(rows: &mut Vec<RowWrite<'_>>) {
         }
         is_same
     });
+}
+
+/// Returns the first 24 bytes of a key, padded with zeros.
+fn first_words(key: &[u8]) -> [u64; 3] {
+    let mut words = [[0; 8]; 3];
+    let length = key.len().min(size_of_val(&words));
+    words.as_flattened_mut()[..length].copy_from_slice(&key[..length]);
+    words.map(u64::from_be_bytes)
 }

@@ -1,0 +1,105 @@
+//! Saves a leader most reads of the family `request`.
+//!
+//! If a key was written after a request began, the leader must look for an earlier attempt of the request. There is
+//! hardly ever one, but the read makes the engine index all recent rows. So the leader remembers the hashes of the rows
+//! that it has written lately. A row is never written before the timestamp in its key.
+
+use std::collections::HashSet;
+use std::hash::BuildHasher;
+
+use bytes::Bytes;
+use foldhash::fast::{FixedState, RandomState};
+
+use crate::engine::{Family, RowIter, View, WriteBatch};
+use crate::journal;
+use kvorum_types::{Direction, KeyRange, Result, ShardId, Timestamp};
+
+/// The maximum number of rows in each of the two generations. It just fits into a hash table of 10 KiB.
+const GENERATION_ROWS: usize = 1792;
+
+/// The rows that a shard has added to its journal of requests since some time.
+pub struct RecentRequests {
+    shard: ShardId,
+    /// The older and the newer generation: a timestamp, and the hashes of the rows that were written after it.
+    generations: [(Timestamp, HashSet<u32, RandomState>); 2],
+}
+
+fn hash(row: &[u8]) -> u32 {
+    FixedState::default().hash_one(row) as u32
+}
+
+impl RecentRequests {
+    /// The caller must [record](Self::record) every batch of the shard after the timestamp `closed`.
+    pub fn new(shard: ShardId, closed: Timestamp) -> Self {
+        Self { shard, generations: [(closed, HashSet::default()), (closed, HashSet::default())] }
+    }
+
+    /// Adds the rows of a batch whose last timestamp is `closed`.
+    pub fn record(&mut self, batch: &WriteBatch, closed: Timestamp) {
+        let [older, newer] = &mut self.generations;
+        for (row, _) in batch.puts(Family::Request) {
+            if newer.1.len() == GENERATION_ROWS {
+                std::mem::swap(older, newer);
+                newer.0 = closed;
+                newer.1.clear();
+            }
+            newer.1.insert(hash(row));
+        }
+    }
+
+    /// Returns a view with the rows of `base`, which doesn't read rows that can't exist.
+    pub fn filter<'v>(&'v self, base: &'v dyn View) -> impl View + 'v {
+        RequestFilter { recent: self, base }
+    }
+
+    fn excludes(&self, row: &[u8]) -> bool {
+        row.starts_with(&self.shard.0.to_be_bytes())
+            && journal::timestamp(row) > Some(self.generations[0].0)
+            && !self.generations.iter().any(|(_, hashes)| hashes.contains(&hash(row)))
+    }
+}
+
+struct RequestFilter<'v> {
+    recent: &'v RecentRequests,
+    base: &'v dyn View,
+}
+
+impl View for RequestFilter<'_> {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
+        if family == Family::Request && self.recent.excludes(key) {
+            Ok(None)
+        } else {
+            self.base.get(family, key)
+        }
+    }
+
+    fn scan(&self, family: Family, range: &KeyRange, direction: Direction) -> RowIter<'_> {
+        self.base.scan(family, range, direction)
+    }
+
+    fn scan_current(&self, range: &KeyRange, direction: Direction, at: Timestamp) -> RowIter<'_> {
+        self.base.scan_current(range, direction, at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_recent_rows_that_were_never_written_are_excluded() {
+        let row = |shard, ts, rest: &str| journal::key(ShardId(shard), Timestamp(ts), rest.as_bytes());
+        let (mut recent, mut closed) = (RecentRequests::new(ShardId(1), Timestamp(10)), 10);
+        for rows in [1, 1500, 1500, 7, 9000, 1, 1792, 1792, 1] {
+            let mut batch = WriteBatch::new();
+            for ts in closed + 1..=closed + rows {
+                batch.put(Family::Request, row(1, ts, "written"), "");
+            }
+            closed += rows;
+            recent.record(&batch, Timestamp(closed));
+            assert!((1..=closed).all(|ts| !recent.excludes(&row(1, ts, "written"))), "at {closed}");
+            assert!(rows > 1792 || recent.excludes(&row(1, closed, "other")), "at {closed}");
+            assert!(!recent.excludes(&row(2, closed, "inherited")));
+        }
+    }
+}
