@@ -153,8 +153,8 @@ pub fn main() -> ExitCode {
         Err(error) => return CliError::from(error).report(cli.global.output),
     };
     let serves = matches!(cli.command, Command::Serve(_));
-    if serves {
-        serve::allocator::restart_with_settings();
+    if let Command::Serve(args) = &cli.command {
+        serve::allocator::restart_with_settings(serve::memory_mib(args));
     }
     let runtime = match build_runtime(serves) {
         Ok(runtime) => runtime,

@@ -14,16 +14,28 @@ const TRIM_THRESHOLD_BYTES: usize = 4 * 1024 * 1024;
 /// jemalloc returns freed pages within this time, during later allocations. Its background thread is not used: under
 /// libfaketime, which the fault-injection tests need, that thread made requests twenty times slower.
 const DECAY_MS: u32 = 1000;
+/// With at least this limit, the allocators keep freed write buffers for the next ones. Otherwise, every page of a buffer
+/// causes a page fault.
+const AMPLE_MEMORY_MIB: u64 = 4096;
+const AMPLE_MMAP_THRESHOLD_BYTES: usize = 32 * 1024 * 1024;
+/// For all arenas together.
+const AMPLE_TRIM_THRESHOLD_BYTES: usize = 256 * 1024 * 1024;
+const AMPLE_DECAY_MS: u32 = 10_000;
 
 /// Replaces the process with the same command and the allocators' settings. A variable that is already set keeps its
 /// value. Returns if all of them are set, or if the restart fails. Must be called before any thread is started or any
 /// input is read.
-pub fn restart_with_settings() {
+pub fn restart_with_settings(memory_mib: Option<u64>) {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let (decay_ms, mmap_threshold_bytes, trim_threshold_bytes) = if memory_mib >= Some(AMPLE_MEMORY_MIB) {
+        (AMPLE_DECAY_MS, AMPLE_MMAP_THRESHOLD_BYTES, AMPLE_TRIM_THRESHOLD_BYTES / cores)
+    } else {
+        (DECAY_MS, MMAP_THRESHOLD_BYTES, TRIM_THRESHOLD_BYTES)
+    };
     let mut settings = vec![
-        ("_RJEM_MALLOC_CONF", format!("dirty_decay_ms:{DECAY_MS},narenas:{cores}")),
-        ("MALLOC_MMAP_THRESHOLD_", MMAP_THRESHOLD_BYTES.to_string()),
-        ("MALLOC_TRIM_THRESHOLD_", TRIM_THRESHOLD_BYTES.to_string()),
+        ("_RJEM_MALLOC_CONF", format!("dirty_decay_ms:{decay_ms},narenas:{cores}")),
+        ("MALLOC_MMAP_THRESHOLD_", mmap_threshold_bytes.to_string()),
+        ("MALLOC_TRIM_THRESHOLD_", trim_threshold_bytes.to_string()),
         ("MALLOC_ARENA_MAX", cores.to_string()),
     ];
     settings.retain(|(name, _)| std::env::var_os(name).is_none());

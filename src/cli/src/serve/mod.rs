@@ -282,6 +282,17 @@ fn duration<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Duration
     humantime::parse_duration(&text).map(Some).map_err(serde::de::Error::custom)
 }
 
+/// Returns the memory limit, or `None` if the configuration file is invalid, which [`run`] reports, or is a pipe, which
+/// can be read only once.
+pub fn memory_mib(args: &Args) -> Option<u64> {
+    let in_file = match &args.config {
+        Some(path) if path.is_file() => read_file(path).ok()?.memory_mib,
+        Some(_) => return args.memory_mib,
+        None => None,
+    };
+    Some(args.memory_mib.or(in_file).unwrap_or_else(default_memory_mib))
+}
+
 fn read_file(path: &Path) -> Result<Args, CliError> {
     let text = std::fs::read_to_string(path).map_err(|error| file_error(path, "read", &error))?;
     let file = toml::from_str(&text).map_err(|error| {
