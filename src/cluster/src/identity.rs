@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use kvorum_types::{ClusterId, Error, NodeId, Result, StoreId};
 
-pub const DATA_FORMAT: u32 = 9;
+pub const DATA_FORMAT: u32 = 10;
 pub const FILE_NAME: &str = "node.json";
 
 /// The cluster of a node, and the node's ID in it.

@@ -357,7 +357,8 @@ fn the_format_of_records_is_unchanged() {
     ];
     let samples = changes.map(|(label, change)| {
         let mut file = record::header(5);
-        record::encode(&[change], RecordPosition { segment: 1, offset: 24 }, 5, 24, &mut file).expect("encodes");
+        record::encode(&[change], RecordPosition { segment: 1, offset: 24 }, 5, 24, &mut file)
+            .expect("encodes");
         (label, file)
     });
     kvorum_test_support::formats::check_samples(env!("CARGO_MANIFEST_DIR"), "segment-records", &samples);
