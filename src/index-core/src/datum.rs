@@ -170,7 +170,9 @@ pub(super) fn describe_number(text: &str) -> String {
 
 fn invert_if_desc(order: SortOrder, bytes: &mut [u8]) {
     if order == SortOrder::Desc {
-        bytes.iter_mut().for_each(|byte| *byte = !*byte);
+        for byte in bytes {
+            *byte = !*byte;
+        }
     }
 }
 
