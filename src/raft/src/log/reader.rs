@@ -32,7 +32,7 @@ pub(crate) struct LogState {
     pub(crate) first: u64,
     /// The last entry, or the last purged entry if the log is empty.
     pub(crate) last: Option<LogId>,
-    /// The position in bytes at which the first entry starts (see [`StoredEntry::end_position`]).
+    /// The position in bytes at which the first entry starts (see [`entry::StoredEntry::end_position`]).
     pub(crate) start_position: u64,
     pub(crate) end_position: u64,
     /// The number of truncations and purges so far. If it changes during a read, the log was truncated or
