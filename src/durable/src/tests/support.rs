@@ -105,17 +105,17 @@ impl ShardStore for TestStore {
 
     async fn commit(&self, start: Timestamp, reads: Vec<Bytes>, writes: Vec<TxnWrite>) -> Result<Timestamp> {
         tokio::task::yield_now().await;
-        let mut rows = self.0.lock();
-        let changed_ts =
-            |key| rows.values.get(key).map(|row: &Record| row.commit_ts).or(rows.deleted.get(key).copied());
+        let changed_ts = |key: &Bytes| {
+            let rows = self.0.lock();
+            rows.values.get(key).map(|row| row.commit_ts).or(rows.deleted.get(key).copied())
+        };
         if reads.iter().any(|key| changed_ts(key) > Some(start)) {
             return Err(Error::conflict(
                 "changed",
                 Conflict { reason: ConflictReason::Changed, key: None, ts: None, is_final: true },
             ));
         }
-        let failure = rows.failure.take();
-        drop(rows);
+        let failure = self.0.lock().failure.take();
         let ts = self.write(if failure == Some(false) { Vec::new() } else { writes });
         tokio::task::yield_now().await;
         failure.map_or(Ok(ts), |_| Err(Error::undetermined("no reply")))
