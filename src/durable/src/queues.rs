@@ -21,6 +21,7 @@ use tokio::sync::{Mutex as AsyncMutex, Notify, mpsc, oneshot};
 use tokio::time::{Duration, Instant, timeout};
 
 use crate::agenda::{ProcessRows, ReadyTask, parse_task, partition, row_key};
+use crate::background::spawn;
 use crate::pollers::{MAX_BATCH_BYTES, PolledTasks, Poller, Pollers, charge_tasks};
 use crate::store::EngineShard;
 use crate::window::{ListWindow, MAX_WINDOW_BYTES, WindowEntry, read_pages};
@@ -163,9 +164,9 @@ struct QueuesState<M> {
 /// The result of an attempt to pair ready tasks with waiting workers.
 pub struct TaskMatches<M> {
     pub pairs: Vec<(QueuedTask, Poller<M>)>,
-    /// The queues whose next tasks must be read first.
-    unread: Vec<String>,
-    /// The time after which a rate limit permits further tasks.
+    /// The queues whose next tasks must be read first. A queue counts as being read while its lock is shared.
+    unread: Vec<(String, Arc<AsyncMutex<()>>)>,
+    /// The time after which a rate limit permits further tasks, or a read may have to be repeated.
     pub delay: Option<Duration>,
 }
 
@@ -360,8 +361,12 @@ impl<M> TaskQueues<M> {
                 continue;
             }
             if queue.ready.must_read() {
-                matches.unread.push(name.clone());
-            } else if let Some(delay) = delay {
+                if Arc::strong_count(&queue.reading) == 1 {
+                    matches.unread.push((name.clone(), queue.reading.clone()));
+                }
+                delay = Some(Backoff::REQUEST.steady_delay());
+            }
+            if let Some(delay) = delay {
                 matches.delay = Some(delay.min(matches.delay.unwrap_or(delay)));
             } else {
                 for watcher in queue.watchers.drain(..) {
@@ -374,11 +379,23 @@ impl<M> TaskQueues<M> {
     }
 
     /// Waits until ready tasks can be paired with waiting workers, and returns the pairs.
-    pub(crate) async fn next_matches(&self) -> Vec<(QueuedTask, Poller<M>)> {
+    pub(crate) async fn next_matches(self: &Arc<Self>) -> Vec<(QueuedTask, Poller<M>)>
+    where
+        M: Send + 'static,
+    {
         loop {
             let TaskMatches { pairs, unread, delay } = self.match_pollers();
-            for name in &unread {
-                Backoff::BACKGROUND.until_ok("read the next tasks", || self.read_next(name)).await;
+            // A slow read must not delay the other queues.
+            for (name, reading) in unread {
+                let queues = self.clone();
+                spawn(async move {
+                    if let Err(error) = queues.read_next(&name).await {
+                        tracing::debug!(%error, "can't read the next tasks; retrying");
+                        tokio::time::sleep(Backoff::BACKGROUND.steady_delay()).await;
+                    }
+                    drop(reading);
+                    queues.match_possible.notify_one();
+                });
             }
             match delay {
                 _ if !pairs.is_empty() => return pairs,

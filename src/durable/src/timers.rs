@@ -19,6 +19,9 @@ use kvorum_types::Result;
 
 /// A new leader first reads only the timers that are due within this time.
 const FIRST_READ_MS: u64 = 60_000;
+/// From this number on, due transient timers precede older stored ones. So if all work fails, its retries stop further
+/// rows from piling up in memory.
+const MANY_TRANSIENT: usize = 65_536;
 pub const TICK: Duration = Duration::from_millis(1);
 
 pub struct DueProcess {
@@ -123,8 +126,9 @@ impl Timers {
                 if inner.first_ms() > now_ms {
                     return Ok(None);
                 }
-                // Transient timers go first. So if all work fails, its retries stop further rows from piling up in memory.
-                if let Some((_, key)) = inner.transient.first().filter(|(at_ms, _)| *at_ms <= now_ms).cloned()
+                let until_ms = if inner.transient.len() < MANY_TRANSIENT { inner.first_ms() } else { now_ms };
+                if let Some((_, key)) =
+                    inner.transient.first().filter(|(at_ms, _)| *at_ms <= until_ms).cloned()
                 {
                     inner.set(&key, None);
                     return Ok(Some(DueProcess { key, is_restored: false }));
