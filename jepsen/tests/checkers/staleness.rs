@@ -82,7 +82,9 @@ fn a_stale_read_must_respect_its_bound() {
 #[test]
 fn a_read_without_a_bound_must_not_be_stale() {
     let mut ops = register(32_400, 2).ops().to_vec();
-    ops.iter_mut().for_each(|op| op.staleness_ms = None);
+    for op in &mut ops {
+        op.staleness_ms = None;
+    }
     assert!(is_refused(&History::new(ops).expect("a valid history")));
 }
 

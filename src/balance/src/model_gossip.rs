@@ -129,7 +129,9 @@ mod tests {
         let config =
             ReadSimConfig::new(1, ReadLoad::Closed(1), 30).disrupt(1, 8..20, DisruptionKind::Paused(50 * MS));
         let (mut servers, mut random) = (config.servers, SimRng(seed));
-        servers.iter_mut().for_each(|server| server.stall(stalls_us, 30 * SECOND, &mut random));
+        for server in &mut servers {
+            server.stall(stalls_us, 30 * SECOND, &mut random);
+        }
         servers
     }
 
@@ -155,7 +157,9 @@ mod tests {
     fn no_server_is_reported_as_slow_if_all_are_paused() {
         let mut servers = servers(1, SECOND);
         let disruptions = servers[1].disruptions.clone();
-        servers.iter_mut().for_each(|server| server.disruptions = disruptions.clone());
+        for server in &mut servers {
+            server.disruptions = disruptions.clone();
+        }
         let listed: Vec<_> = lists(&servers, 30 * SECOND).into_iter().flat_map(|list| list.0).collect();
         assert!(listed.iter().all(|(_, slow)| slow.len() < 3), "{listed:?}");
     }

@@ -121,7 +121,9 @@ impl ClusterCache {
         for (source, points) in sample.replies().flat_map(|sample| &sample.lag) {
             all.entry(source.clone()).or_default().extend(points);
         }
-        all.values_mut().for_each(|points| points.sort_by_key(|point| point.unix_ms));
+        for points in all.values_mut() {
+            points.sort_by_key(|point| point.unix_ms);
+        }
         Ok(all)
     }
 

@@ -192,7 +192,9 @@ impl Queue {
                 None => drop(waiting.wake.send(())),
             }
         }
-        writers.into_iter().for_each(|(key, waiting)| self.wake_next(key, waiting));
+        for (key, waiting) in writers {
+            self.wake_next(key, waiting);
+        }
     }
 
     /// Wakes the command with the smallest id. If this command acquires no locks, also wakes the commands

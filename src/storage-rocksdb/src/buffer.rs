@@ -125,7 +125,9 @@ impl WriteBuffer {
         let mut index = lock.write();
         let before_bytes = index.size_bytes();
         let missing = self.segments[family as usize].lock()[index.segments.len()..].to_vec();
-        missing.into_iter().for_each(|segment| index.add(segment));
+        for segment in missing {
+            index.add(segment);
+        }
         if needs_order {
             index.sort();
         }

@@ -170,7 +170,9 @@ fn by_family(batch: &[BatchEntry]) -> [FamilyWrites<'_>; Family::ALL.len()] {
             writes.deleted.push(range);
         }
     }
-    families.iter_mut().for_each(|writes| rows::sort_and_keep_last(&mut writes.rows));
+    for writes in &mut families {
+        rows::sort_and_keep_last(&mut writes.rows);
+    }
     families
 }
 

@@ -54,7 +54,9 @@ impl EngineRouter {
             let mut part = ListPage::new(scan.max_entries);
             let shards =
                 self.call_all(|partition| ShardCall::List(partition, Box::new(scan.clone()))).await?;
-            shards.into_iter().for_each(|shard| part.merge(shard));
+            for shard in shards {
+                part.merge(shard);
+            }
             page.append(part);
             scan = scan.page(page.next_token(), page.room());
             if scan.after.is_empty() || scan.max_entries == 0 || began.elapsed() > MAX_SEARCH_TIME {

@@ -113,9 +113,9 @@ impl Shop {
                     let key = format!("stock/{:03}", rand::random_range(0..PRODUCTS));
                     let value = json!({ "available": rand::random_range(0..500), "warehouse": "Utrecht" });
                     if rand::random_bool(0.25) {
-                        drop(client.put(key, value.to_string()).await.expect("written"))
+                        client.put(key, value.to_string()).await.expect("written");
                     } else {
-                        drop(client.get(key).await.expect("read"))
+                        client.get(key).await.expect("read");
                     }
                     let pause_s = 0.03 + 0.008 * (began.elapsed().as_secs_f64() / 7.0).sin();
                     tokio::time::sleep(Duration::from_secs_f64(pause_s)).await;

@@ -194,7 +194,9 @@ impl Attacker {
         let send = async |number| send_alone(&connection, case, &self.requests(case, number, 1)[0]).await;
         let at_once = (8 * MIB / size_bytes.max(1)).clamp(1, 32);
         let results: Vec<_> = stream::iter(1..=count).map(send).buffer_unordered(at_once).collect().await;
-        results.into_iter().for_each(|result| self.check_result(case, result));
+        for result in results {
+            self.check_result(case, result);
+        }
         "prepared".to_owned()
     }
 

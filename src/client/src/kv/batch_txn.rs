@@ -27,7 +27,9 @@ impl Client {
             .transact(async |txn| execute(&txn, &conditions, &then, &otherwise, batch.omits_results).await)
             .await?;
         let (succeeded, mut results) = committed.value;
-        results.iter_mut().for_each(|result| set_commit_ts(result, committed.commit_ts));
+        for result in &mut results {
+            set_commit_ts(result, committed.commit_ts);
+        }
         Ok(BatchOutcome { succeeded, commit_ts: committed.commit_ts, results })
     }
 }

@@ -121,8 +121,9 @@ impl PlacementDriver {
                     };
                     change_record(&records, update).await?;
                 }
-                let changed = survey.picture.nodes.iter_mut().find(|known| known.id == node);
-                changed.into_iter().for_each(|known| known.state = state);
+                if let Some(known) = survey.picture.nodes.iter_mut().find(|known| known.id == node) {
+                    known.state = state;
+                }
                 plan(&survey.picture, &record.policy).iter().map(step_to_proto).collect()
             }
         };

@@ -142,7 +142,7 @@ mod tests {
             ranges.iter().enumerate().for_each(|(id, (range, _))| index.insert(id, range));
             let (mut expected, mut found) = (Vec::new(), Vec::new());
             for (id, (range, is_kept)) in ranges.iter().enumerate() {
-                if is_kept {
+                if *is_kept {
                     expected.extend(keys.iter().any(|key| range.contains(key)).then_some(id))
                 } else {
                     index.remove(id, range)

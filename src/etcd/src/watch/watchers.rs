@@ -111,7 +111,9 @@ impl StreamWatchers {
         }
         if !ready.is_empty() && self.hub.window().attach(self.stream, &keys, oldest) {
             self.attached_keys = keys;
-            ready.into_iter().for_each(|id| _ = self.behind.remove(id));
+            for id in ready {
+                self.behind.remove(id);
+            }
         }
     }
 

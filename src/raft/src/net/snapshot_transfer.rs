@@ -95,7 +95,7 @@ impl Drop for KeptLogGuard<'_> {
         if self.installed {
             logs[position].until = Some(Instant::now() + KEEP_LOG_AFTER)
         } else {
-            drop(logs.swap_remove(position))
+            logs.swap_remove(position);
         }
     }
 }

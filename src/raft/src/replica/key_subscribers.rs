@@ -73,7 +73,9 @@ mod tests {
         for _ in 0..=MAX_QUEUED_CHANGES / 1000 {
             assert!(!receiver.is_closed());
             for (sender, keys) in subscribers.changes(&batch) {
-                keys.into_iter().for_each(|key| sender.try_send(key).expect("there is room"));
+                for key in keys {
+                    sender.try_send(key).expect("there is room");
+                }
             }
         }
         assert!(receiver.is_closed() && receiver.len() == MAX_QUEUED_CHANGES);

@@ -355,7 +355,9 @@ impl ReplicaStateMachine {
             .inspect_err(|error| self.writer.fail(error))?;
         // Add the new shards before publishing the smaller range. Otherwise, garbage collection could see the
         // smaller range, but not the new shards, and delete data that they need.
-        new_shards.into_iter().for_each(|new| self.new_shards.add(new));
+        for new in new_shards {
+            self.new_shards.add(new);
+        }
         self.replica.publish(applied);
         drop((announced, applying, permission));
         self.absorbed.complete(&absorbed);

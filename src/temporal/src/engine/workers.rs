@@ -89,9 +89,9 @@ impl RecentWorkers {
     /// Forgets workers that have stopped. Returns the queues whose rate limit ends because they have no workers left.
     pub fn sweep(&self) -> Vec<String> {
         let mut queues = self.queues.lock();
-        queues
-            .values_mut()
-            .for_each(|queue| queue.workers.retain(|_, polled_at| polled_at.elapsed() < LISTED));
+        for queue in queues.values_mut() {
+            queue.workers.retain(|_, polled_at| polled_at.elapsed() < LISTED);
+        }
         let unused =
             queues.extract_if(|_, queue| queue.workers.is_empty() && queue.active_until < Instant::now());
         let unlimited = unused.filter(|(_, queue)| queue.rate_per_s.is_some()).map(|(key, _)| key).collect();

@@ -312,7 +312,9 @@ impl WorkflowTransition<'_> {
                 ..Default::default()
             };
             let started_id = self.deliver(event_at(0, started_ms, started.into()));
-            start_reference(&mut result).into_iter().for_each(|(_, field)| *field = started_id);
+            if let Some((_, field)) = start_reference(&mut result) {
+                *field = started_id;
+            }
         }
         self.notify(self.event(result));
     }

@@ -37,6 +37,8 @@ impl WorkflowTransition<'_> {
             activities.partition(|(_, activity)| activity.heartbeat_details.is_some());
         let ids: Vec<i64> =
             small.into_iter().chain(large.into_iter().take(MAX_DUE_ACTIVITIES)).map(|(id, _)| *id).collect();
-        ids.into_iter().for_each(|id| self.tick_activity(id));
+        for id in ids {
+            self.tick_activity(id);
+        }
     }
 }

@@ -109,7 +109,9 @@ fn components(graph: &Graph, classes: u8) -> Vec<Vec<u32>> {
     let indexes = |members: Vec<NodeIndex>| members.into_iter().map(|node| node.index() as u32).collect();
     let mut components: Vec<Vec<u32>> =
         kosaraju_scc(&digraph).into_iter().filter(|members| members.len() > 1).map(indexes).collect();
-    components.iter_mut().for_each(|members| members.sort_unstable());
+    for members in &mut components {
+        members.sort_unstable();
+    }
     components.sort_unstable();
     components
 }

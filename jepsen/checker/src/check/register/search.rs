@@ -344,7 +344,9 @@ impl<'a> Search<'a> {
                 _ => false,
             })
             .collect();
-        silent.into_iter().for_each(|position| self.take(position));
+        for position in silent {
+            self.take(position);
+        }
     }
 
     fn take(&mut self, position: usize) {

@@ -89,7 +89,9 @@ fn expected(model: &BTreeMap<String, String>, options: &ScanOptions) -> Vec<(Str
         rows.reverse();
     }
     if options.keys_only {
-        rows.iter_mut().for_each(|(_, value)| value.clear());
+        for (_, value) in &mut rows {
+            value.clear();
+        }
     }
     if let Some(limit) = options.limit_rows {
         rows.truncate(limit as usize);

@@ -371,7 +371,9 @@ impl ConsumerModel {
             for request in requests {
                 let page = self.page_for(&request, 2);
                 assert!(page.is_some() || request.after == end, "a shard can serve {request:?}");
-                page.into_iter().for_each(|page| self.accept(page));
+                if let Some(page) = page {
+                    self.accept(page);
+                }
             }
             self.next(usize::MAX);
             self.check();

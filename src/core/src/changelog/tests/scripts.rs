@@ -169,7 +169,9 @@ impl ChangelogScript {
                 if !shards.iter().all(|shard| self.store.locked(txn).contains(shard)) || shards.is_empty() {
                     return Err("the transaction has no lock there".into());
                 }
-                shards.into_iter().for_each(|shard| self.store.finish(txn, committed, shard));
+                for shard in shards {
+                    self.store.finish(txn, committed, shard);
+                }
             }
             "close" => {
                 let ts = ts(args.next_pos())?;

@@ -552,7 +552,7 @@ impl HistoryModel {
                     TxnWrite::Put { key, value }
                     | TxnWrite::LeasedPut { key, value, .. }
                     | TxnWrite::RestoredPut { key, value, .. } => {
-                        drop(keys.insert(key.clone(), value.clone()))
+                        keys.insert(key.clone(), value.clone());
                     }
                     TxnWrite::Delete { key } => drop(keys.remove(key)),
                     TxnWrite::Add { key, delta } => {
