@@ -8,7 +8,7 @@ use crate::v1::session_request::Request;
 use kvorum_types::codec::keyspace::strip_user;
 use kvorum_types::{BatchStep, Condition, Error, KeyRange, Operation, Result, Timestamp, TxnPart, TxnWrite};
 
-/// Converts an operation to a request, in order to forward it. Returns `Corrupt` if a key is outside the user
+/// Converts an operation to a request. Returns `Corrupt` if a key is outside the user
 /// keyspace.
 pub fn operation_to_proto(operation: Operation, header: v1::Header) -> Result<Request> {
     let header = Some(header);
