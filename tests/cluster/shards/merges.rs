@@ -125,7 +125,12 @@ async fn a_removed_replica_does_not_rejoin_with_its_old_rows() {
     cluster.merge(&client, 0).await;
 
     cluster.nodes[3].start_with(&[("KVORUM_IGNORE_REMOVALS", "1")]);
-    cluster.nodes[3].wait_state("serving").await;
+    // The node doesn't become ready, because its old replica has no leader.
+    eventually("the old replica has started", async || {
+        let status = cluster.nodes[3].status().await.map_err(|error| error.to_string())?;
+        if status.replicas.is_empty() { Err(status.state) } else { Ok(()) }
+    })
+    .await;
     assert_eq!(cluster.replica_rows(3).await.len(), 1, "the old replica still exists");
     move_replica(&cluster, None, 4).await;
     assert!(cluster.nodes[3].log().contains("removed the replica"));
