@@ -129,7 +129,9 @@ impl RequestGate {
             }
         }
         self.authorize(&user, &mut request).await.map_err(denied)?;
-        let waiting = request_kind::is_wait(&request).then(|| request.clone());
+        // A generic call may change data, so its reply must never be replaced with a denial.
+        let only_waits = request_kind::is_wait(&request) && !matches!(*request, Request::Feature(_));
+        let waiting = only_waits.then(|| request.clone());
         let is_list = matches!(
             &*request,
             Request::Consumer(v1::ConsumerRequest { what: Some(v1::consumer_request::What::List(_)), .. })
