@@ -108,7 +108,7 @@ pub enum Contention {
 }
 
 impl Contention {
-    fn keys(self) -> u64 {
+    pub fn keys(self) -> u64 {
         match self {
             Self::Low => KEYS,
             Self::Medium => 64,

@@ -9,7 +9,7 @@ use rand::rngs::SmallRng;
 use tokio::time::{Instant, sleep};
 
 use crate::clients::measure;
-use crate::data::{key, value};
+use crate::data::value;
 use crate::figures::{CLIENTS, LOG_MIB, MEMORY_LIMIT_MIB, MEMORY_MIB, SNAPSHOT_RATIO};
 use crate::load::{self, BenchOperation, Load};
 use crate::loads::import;

@@ -13,7 +13,7 @@ pub const FEATURES: &[FeatureEntry] = &[
     #[cfg(feature = "console")]
     FeatureEntry::of::<crate::console::ConsoleFeature>(),
     #[cfg(test)]
-    FeatureEntry::of::<tests::Notes>(),
+    FeatureEntry::of::<tests::Probe>(),
 ];
 
 #[cfg(test)]
@@ -30,16 +30,16 @@ mod tests {
     use kvorum_types::codec::keyspace::feature_key;
     use kvorum_types::{ErrorKind, KeyRange, Result, Timestamp, TxnWrite};
 
-    pub struct Notes(Arc<FeatureContext>);
+    pub struct Probe(Arc<FeatureContext>);
 
     #[tonic::async_trait]
-    impl Feature for Notes {
+    impl Feature for Probe {
         fn new(node: Arc<FeatureContext>) -> Self {
             Self(node)
         }
 
         fn name(&self) -> &'static str {
-            "notes"
+            "probe"
         }
 
         async fn call(&self, key: Bytes, value: Bytes, deadline: Instant) -> Result<Bytes> {
@@ -55,7 +55,7 @@ mod tests {
         let store =
             Embedded::open_with(NodeConfig { in_memory: true, ..NodeConfig::new(dir.path()) }).await?;
         let member = store.core.member()?;
-        for (name, feature) in [("author", "notes"), ("stranger", "other")] {
+        for (name, feature) in [("author", "probe"), ("stranger", "other")] {
             let grant = Grant::new(AccessLevel::Write, GrantScope::Feature, feature.into())?;
             let user = UserRecord { roles: [name.to_owned()].into(), ..UserRecord::default() };
             for change in
@@ -67,11 +67,11 @@ mod tests {
         store.core.gate()?.rules().latest().await?;
         let (author, stranger) =
             (store.core.client_of("author").await?, store.core.client_of("stranger").await?);
-        let key = feature_key("notes", b"a");
-        assert_eq!(author.call_feature("notes", key.clone(), "first".into()).await?, "stored");
+        let key = feature_key("probe", b"a");
+        assert_eq!(author.call_feature("probe", key.clone(), "first".into()).await?, "stored");
         for (client, feature, key, expected) in [
-            (&stranger, "notes", key.clone(), ErrorKind::Denied),
-            (&author, "notes", feature_key("other", b"a"), ErrorKind::Invalid),
+            (&stranger, "probe", key.clone(), ErrorKind::Denied),
+            (&author, "probe", feature_key("other", b"a"), ErrorKind::Invalid),
             (&store.client(), "missing", key.clone(), ErrorKind::Invalid),
         ] {
             let error = client.call_feature(feature, key, "second".into()).await.expect_err("refused");
