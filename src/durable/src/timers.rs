@@ -21,7 +21,9 @@ use kvorum_types::Result;
 const FIRST_READ_MS: u64 = 60_000;
 /// From this number on, due transient timers precede older stored ones. So if all work fails, its retries stop further
 /// rows from piling up in memory.
-const MANY_TRANSIENT: usize = 65_536;
+pub const MANY_TRANSIENT: usize = 65_536;
+/// The clock can jump ahead during a sleep, for example after the machine was suspended. This limits the delay of timers.
+const MAX_SLEEP: Duration = Duration::from_secs(1);
 pub const TICK: Duration = Duration::from_millis(1);
 
 pub struct DueProcess {
@@ -158,7 +160,9 @@ impl Timers {
             }
             match self.first_ms() {
                 Some(_) if clock.skips() => tokio::time::sleep(TICK).await,
-                Some(first_ms) => _ = timeout(clock.until(first_ms).max(TICK), self.earlier.notified()).await,
+                Some(first_ms) => {
+                    _ = timeout(clock.until(first_ms).clamp(TICK, MAX_SLEEP), self.earlier.notified()).await
+                }
                 None => self.earlier.notified().await,
             }
         }

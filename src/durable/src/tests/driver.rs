@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 
 use super::support::{HOUR_MS, Job, Jobs, NOW_MS, TestStore, key, until};
+use crate::timers::MANY_TRANSIENT;
 use crate::window::MAX_WINDOW_BYTES;
 use crate::{EngineClock, ProcessEngine, Timers};
 use kvorum_types::KeyRange;
@@ -75,9 +76,7 @@ async fn timers_and_tasks_that_do_not_fit_into_memory_are_read_again() {
         assert_eq!(jobs.poll(Duration::ZERO).await, Some(key(number)));
     }
     jobs.driver.clock.advance_to(NOW_MS + 2 * HOUR_MS);
-    // The driver notices the jump of its clock at the next earlier timer.
-    jobs.change(&key(COUNT), |job| *job = Job::sleeping(NOW_MS)).await.expect("started");
-    until(|| jobs.fired.lock().len() == COUNT + 1).await;
+    until(|| jobs.fired.lock().len() == COUNT).await;
     assert!(store.0.lock().values.is_empty());
 }
 
@@ -180,4 +179,27 @@ async fn each_transient_timer_is_returned_once_in_order_of_its_due_time() {
         );
     }
     assert_eq!(timers.first_ms(), None);
+}
+
+#[tokio::test]
+async fn a_jump_of_the_clock_ends_the_wait_for_a_timer() {
+    let (timers, store, clock) = (Timers::default(), TestStore::default(), EngineClock::new(false));
+    timers.set(&key("a"), Some(HOUR_MS));
+    let mut next = std::pin::pin!(timers.next_due(&store, &clock));
+    assert!(next.as_mut().now_or_never().is_none());
+    clock.advance_to(HOUR_MS);
+    assert_eq!(tokio::time::timeout(PATIENCE, next).await.expect("the timer is due").key, key("a"));
+}
+
+#[tokio::test]
+async fn retries_precede_an_older_stored_timer_only_if_there_are_many() {
+    for (retries, first_letter) in [(1, b's'), (MANY_TRANSIENT, b'r')] {
+        let (timers, store, clock) = (Timers::default(), TestStore::default(), EngineClock::new(false));
+        timers.move_stored(&key("stored"), None, Some(HOUR_MS));
+        for number in 0..retries {
+            timers.set_at_most(&key(&format!("retry {number}")), NOW_MS);
+        }
+        clock.advance_to(NOW_MS);
+        assert_eq!(timers.next_due(&store, &clock).await.key[3], first_letter);
+    }
 }

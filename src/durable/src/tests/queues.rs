@@ -1,8 +1,9 @@
-//! Task queues whose tasks are all in memory.
+//! Task queues, without a driver.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use super::support::{Jobs, TestStore, key};
+use super::support::{Job, Jobs, TestStore, key};
 use crate::pollers::{MAX_BATCH_BYTES, PolledTasks, Poller};
 use crate::queues::{MAX_POLLERS, PollResult, SWEEP_QUEUES, TaskQueues};
 use crate::{EngineShard, ProcessEngine, ReadyTask};
@@ -151,4 +152,15 @@ fn queues_that_were_only_watched_are_removed() {
         drop(queues.watch(&number.to_string()));
     }
     assert!(queues.counts().len() <= SWEEP_QUEUES);
+}
+
+#[tokio::test]
+async fn a_stalled_read_does_not_delay_other_queues() {
+    let store = Arc::<TestStore>::default();
+    store.replace("a", Job::default(), Job::ready(1));
+    store.0.lock().stalled_suffix = Some("slow");
+    let queues = TaskQueues::<()>::new(EngineShard { store, keys: saga_range() }, Jobs::ROWS);
+    let _polls = ["slow", "q"].map(|queue| wait(&queues, queue, "w"));
+    let pairs = tokio::time::timeout(Duration::from_secs(120), queues.next_matches()).await;
+    assert_eq!(pairs.expect("the other queue is read")[0].0, (key("a"), 0));
 }

@@ -31,6 +31,8 @@ pub struct Rows {
     pub rows_written: usize,
     /// If set, the next commit fails. The value says whether it takes effect anyway.
     pub failure: Option<bool>,
+    /// Reads of a range whose first key ends with this text never finish.
+    pub stalled_suffix: Option<&'static str>,
 }
 
 /// Keeps no old versions: each read returns the latest rows.
@@ -90,6 +92,10 @@ impl ShardStore for TestStore {
         _: Timestamp,
         max_rows: usize,
     ) -> Result<(StoredRows, Option<Bytes>)> {
+        let stalled_suffix = self.0.lock().stalled_suffix;
+        if stalled_suffix.is_some_and(|suffix| range.start.ends_with(suffix.as_bytes())) {
+            return std::future::pending().await;
+        }
         let result = {
             let rows = &mut *self.0.lock();
             let mut found =
