@@ -284,8 +284,8 @@ fn needed_files<'a>(
         let has_sagas = chain.iter().rev().take(2).any(|one| files_of(one, Section::Sagas).next().is_some());
         if has_sagas && options.at != Some(last.ts) {
             return Err(Error::invalid(format!(
-                "sagas can be restored only to the timestamp of a backup, such as {} or {}. Nothing was written: use one \
-                 of these timestamps, or add --without-sagas",
+                "sagas and workflows can be restored only to the timestamp of a backup, such as {} or {}. Nothing was written: use one \
+                 of these timestamps, or add --without-sagas to omit both",
                 last.previous_ts().unwrap_or(last.ts),
                 last.ts
             )));

@@ -80,7 +80,7 @@ enum Command {
         /// Restore only the keys with this prefix. The cluster must have no such keys.
         #[arg(long, value_name = "PREFIX")]
         prefix: Option<String>,
-        /// Don't restore sagas and their schedules. Needed for a time between two backups that contain sagas.
+        /// Don't restore sagas, workflows, schedules and namespaces. Needed for a time between two backups that contain any.
         #[arg(long)]
         without_sagas: bool,
     },
