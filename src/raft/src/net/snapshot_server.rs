@@ -136,12 +136,29 @@ pub(crate) struct ReceiveGuard<'a> {
 
 impl<'a> ReceiveGuard<'a> {
     pub fn enter(shards: &'a Mutex<HashSet<ShardId>>, shard: ShardId) -> Option<Self> {
-        shards.lock().insert(shard).then_some(Self { shards, shard })
+        // Create no guard for a refused snapshot: dropping it would release the shard.
+        if shards.lock().insert(shard) { Some(Self { shards, shard }) } else { None }
     }
 }
 
 impl Drop for ReceiveGuard<'_> {
     fn drop(&mut self) {
         self.shards.lock().remove(&self.shard);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn further_snapshots_are_refused_until_the_first_one_ends() {
+        let shards = Mutex::default();
+        let first = ReceiveGuard::enter(&shards, ShardId(1)).expect("the first snapshot");
+        for _ in 0..2 {
+            assert!(ReceiveGuard::enter(&shards, ShardId(1)).is_none());
+        }
+        drop(first);
+        assert!(ReceiveGuard::enter(&shards, ShardId(1)).is_some());
     }
 }
