@@ -98,30 +98,18 @@ impl fmt::Display for OrderBy {
     }
 }
 
-/// An aggregate of a group of rows.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Aggregate {
-    /// The number of rows. Available in `unique`, `count` and `sum` indexes.
-    Count,
-    /// The sum of the measure. Available in `sum` indexes.
-    Sum,
-    /// The smallest measure. Available in `min` and `max` indexes.
-    Min,
-    /// The largest measure. Available in `min` and `max` indexes.
-    Max,
-}
-
-impl Aggregate {
-    pub(super) const ALL: [Self; 4] = [Self::Count, Self::Sum, Self::Min, Self::Max];
-
-    /// Returns the aggregate's name, such as `count`.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Count => "count",
-            Self::Sum => "sum",
-            Self::Min => "min",
-            Self::Max => "max",
-        }
+kvorum_types::named_enum! {
+    /// An aggregate of a group of rows.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub enum Aggregate {
+        /// The number of rows. Available in `unique`, `count` and `sum` indexes.
+        Count = "count",
+        /// The sum of the measure. Available in `sum` indexes.
+        Sum = "sum",
+        /// The smallest measure. Available in `min` and `max` indexes.
+        Min = "min",
+        /// The largest measure. Available in `min` and `max` indexes.
+        Max = "max",
     }
 }
 

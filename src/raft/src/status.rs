@@ -5,26 +5,15 @@ use openraft::{RaftMetrics, ServerState};
 use super::TypeConfig;
 use kvorum_types::{NodeId, ShardId};
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Role {
-    Leader,
-    Follower,
-    Candidate,
-    /// A replica that receives the log but has no vote.
-    Learner,
-    Stopped,
-}
-
-impl Role {
-    /// The role's name in the JSON output of `kvorum status`.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Leader => "leader",
-            Self::Follower => "follower",
-            Self::Candidate => "candidate",
-            Self::Learner => "learner",
-            Self::Stopped => "stopped",
-        }
+kvorum_types::named_enum! {
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub enum Role {
+        Leader = "leader",
+        Follower = "follower",
+        Candidate = "candidate",
+        /// A replica that receives the log but has no vote.
+        Learner = "learner",
+        Stopped = "stopped",
     }
 }
 

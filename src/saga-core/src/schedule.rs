@@ -18,46 +18,35 @@ use super::{check_name, check_payload};
 use kvorum_calendar::{ClockChanges, parse_cron};
 use kvorum_types::{Error, Result};
 
-/// What happens when a run is due while the previous one has not ended.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum OverlapPolicy {
-    /// The new run is skipped.
-    #[default]
-    Skip,
-    /// The new run starts once the previous one has ended. At most one run waits, and further runs are
-    /// skipped.
-    Wait,
-    /// The new run starts at once, while the previous one continues.
-    Allow,
-    /// The previous run is cancelled, and the new run starts at once. The new run does not wait until the
-    /// previous run is compensated.
-    Cancel,
+kvorum_types::named_enum! {
+    /// What happens when a run is due while the previous one has not ended.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+    pub enum OverlapPolicy {
+        /// The new run is skipped.
+        #[default]
+        Skip = "skip",
+        /// The new run starts once the previous one has ended. At most one run waits, and further runs are
+        /// skipped.
+        Wait = "wait",
+        /// The new run starts at once, while the previous one continues.
+        Allow = "allow",
+        /// The previous run is cancelled, and the new run starts at once. The new run does not wait until the
+        /// previous run is compensated.
+        Cancel = "cancel",
+    }
 }
 
 impl OverlapPolicy {
-    /// All policies.
-    pub const ALL: [Self; 4] = [Self::Skip, Self::Wait, Self::Allow, Self::Cancel];
-
-    /// Returns the policy's name, such as `skip`.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Skip => "skip",
-            Self::Wait => "wait",
-            Self::Allow => "allow",
-            Self::Cancel => "cancel",
-        }
-    }
-
     /// Returns the policy with the given name; the default policy if the name is empty.
     ///
     /// # Errors
     ///
     /// `Invalid` if the name is unknown.
-    pub fn from_name(name: &str) -> Result<Self> {
+    pub fn parse(name: &str) -> Result<Self> {
         if name.is_empty() {
             return Ok(Self::default());
         }
-        Self::ALL.into_iter().find(|policy| policy.name() == name).ok_or_else(|| {
+        Self::from_name(name).ok_or_else(|| {
             Error::invalid(format!(
                 "unknown overlap policy {name:?}: use one of {}",
                 Self::ALL.map(Self::name).join(", ")

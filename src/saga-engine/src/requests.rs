@@ -6,7 +6,7 @@ use tokio::time::{Duration, Instant};
 
 use crate::engine::{SagaEngine, check_worker};
 use crate::engines::SagaEngines;
-use crate::{transactions, wire};
+use crate::transactions;
 use kvorum_memory::CallMemory;
 use kvorum_raft::task;
 use kvorum_rpc::convert::failure_from_proto;
@@ -15,7 +15,8 @@ use kvorum_rpc::v1::saga_reply::What as Reply;
 use kvorum_rpc::v1::saga_request::What;
 use kvorum_rpc::v1::saga_task_report::What as End;
 use kvorum_saga_core::{
-    ParentSaga, SagaEvent, Signal, TaskToken, check_id, check_name, check_not_reserved, check_payload,
+    ParentSaga, SagaEvent, SagaOutcome, Signal, TaskToken, check_id, check_name, check_not_reserved,
+    check_payload,
 };
 use kvorum_types::{Error, ReadAt, Result, Timestamp, limits};
 
@@ -132,7 +133,7 @@ async fn run_request(engine: &SagaEngine, what: What, deadline: Instant) -> Resu
         What::Control(control) => (control.id.clone(), event_from_control(engine, &control, deadline).await?),
         What::ChildClosed(closed) => {
             let (parent, token) = TaskToken::from_text(&closed.token)?;
-            let outcome = wire::outcome_of_name(&closed.outcome)
+            let outcome = SagaOutcome::from_name(&closed.outcome)
                 .ok_or_else(|| Error::invalid(format!("unknown saga outcome {:?}", closed.outcome)))?;
             let created_ms = closed.parent_created_unix_ms;
             (parent, SagaEvent::ChildClosed { token, created_ms, outcome, output: closed.output })

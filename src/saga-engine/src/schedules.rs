@@ -47,7 +47,7 @@ fn spec_from_proto(request: &v1::SagaSchedule) -> Result<ScheduleSpec> {
         input: start.input,
         attributes: start.attributes.into_iter().collect(),
         priority: start.priority as u8,
-        overlap: OverlapPolicy::from_name(&request.overlap)?,
+        overlap: OverlapPolicy::parse(&request.overlap)?,
         is_paused: request.paused,
     };
     Ok(spec)

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use kvorum_rpc::convert::failure_to_proto;
 use kvorum_rpc::v1;
 use kvorum_saga_core::{
-    Definition, HistoryEntry, HistoryEntryKind, PauseCause, SagaOutcome, SagaState, Schedule, StepKind,
-    TaskDefinition, TaskKind, TaskRef, TaskState, TaskStatus, TaskToken, task_definition,
+    Definition, HistoryEntry, HistoryEntryKind, PauseCause, SagaState, Schedule, StepKind, TaskDefinition,
+    TaskKind, TaskRef, TaskState, TaskStatus, TaskToken, task_definition,
 };
 use kvorum_types::Timestamp;
 
@@ -233,10 +233,6 @@ fn history_text(what: HistoryEntryKind) -> (&'static str, Option<TaskKind>, u32,
             why("closed", detail)
         }
     }
-}
-
-pub(super) fn outcome_of_name(name: &str) -> Option<SagaOutcome> {
-    SagaOutcome::ALL.into_iter().find(|outcome| outcome.name() == name)
 }
 
 pub(super) fn schedule_to_proto(name: &str, schedule: &Schedule) -> v1::SagaSchedule {

@@ -11,60 +11,36 @@ use super::{NodeId, ShardDescriptor, Timestamp};
 /// The result type of all crates.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// The kind of an error, which tells the caller what to do next.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ErrorKind {
-    /// Another operation conflicted with this one, and nothing was done. Retry. If the operation depends on
-    /// data that was read before, read it again first.
-    Conflict,
-    /// The request was sent to the wrong node, and nothing was done. Retry at the node that the error's field
-    /// `moved` names; the client library does this automatically.
-    Moved,
-    /// No node or no quorum could be reached in time, and nothing was done. Retry later.
-    Unavailable,
-    /// The operation may or may not have taken effect, and this cannot be determined. Read the data before
-    /// you repeat the operation.
-    Undetermined,
-    /// The request is invalid, and nothing was done. Correct it before you send it again.
-    Invalid,
-    /// The requested data has been garbage-collected, or the request id is too old to recognise retries.
-    /// Start again at a newer timestamp.
-    TooOld,
-    /// The request is not allowed: for example, the credentials are wrong, the user lacks a permission, the
-    /// request names another cluster, or another process has taken over the consumer, projection or saga task.
-    Denied,
-    /// Stored data failed a check or has an unknown format. An operator must intervene.
-    Corrupt,
+crate::named_enum! {
+    /// The kind of an error, which tells the caller what to do next.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum ErrorKind {
+        /// Another operation conflicted with this one, and nothing was done. Retry. If the operation depends on
+        /// data that was read before, read it again first.
+        Conflict = "conflict",
+        /// The request was sent to the wrong node, and nothing was done. Retry at the node that the error's field
+        /// `moved` names; the client library does this automatically.
+        Moved = "moved",
+        /// No node or no quorum could be reached in time, and nothing was done. Retry later.
+        Unavailable = "unavailable",
+        /// The operation may or may not have taken effect, and this cannot be determined. Read the data before
+        /// you repeat the operation.
+        Undetermined = "undetermined",
+        /// The request is invalid, and nothing was done. Correct it before you send it again.
+        Invalid = "invalid",
+        /// The requested data has been garbage-collected, or the request id is too old to recognise retries.
+        /// Start again at a newer timestamp.
+        TooOld = "too_old",
+        /// The request is not allowed: for example, the credentials are wrong, the user lacks a permission, the
+        /// request names another cluster, or another process has taken over the consumer, projection or saga task.
+        Denied = "denied",
+        /// Stored data failed a check or has an unknown format. An operator must intervene.
+        Corrupt = "corrupt",
+    }
 }
 
 impl ErrorKind {
-    /// All kinds of errors.
-    pub const ALL: &[Self] = &[
-        Self::Conflict,
-        Self::Moved,
-        Self::Unavailable,
-        Self::Undetermined,
-        Self::Invalid,
-        Self::TooOld,
-        Self::Denied,
-        Self::Corrupt,
-    ];
-
-    /// Returns the name of the kind in JSON and in gRPC metadata.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Conflict => "conflict",
-            Self::Moved => "moved",
-            Self::Unavailable => "unavailable",
-            Self::Undetermined => "undetermined",
-            Self::Invalid => "invalid",
-            Self::TooOld => "too_old",
-            Self::Denied => "denied",
-            Self::Corrupt => "corrupt",
-        }
-    }
-
     /// Returns the exit code of the `kvorum` command for this kind. Code 0 means success, and 1 means a
     /// negative answer, such as a missing key or an unmet condition.
     pub const fn exit_code(self) -> u8 {

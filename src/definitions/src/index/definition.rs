@@ -12,23 +12,25 @@ use kvorum_types::codec::keyspace::index_version_range;
 use kvorum_types::limits::{MAX_INDEX_COVERING_FIELDS, MAX_INDEX_FIELDS, MAX_KEY_BYTES, MAX_NAME_BYTES};
 use kvorum_types::{Error, KeyRange, Result, codec, is_valid_name};
 
-/// The kind of an index, which determines the queries that it supports.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum IndexKind {
-    /// Lists rows by their fields.
-    Value,
-    /// Like `Value`, and also finds duplicates: field values that occur in several rows. As in SQL, rows with
-    /// a null field are never duplicates.
-    Unique,
-    /// Counts the rows for each combination of field values.
-    Count,
-    /// Like `Count`, and also sums up a field, the measure.
-    Sum,
-    /// Finds the smallest measure for each combination of field values.
-    Min,
-    /// Finds the largest measure for each combination of field values.
-    Max,
+kvorum_types::named_enum! {
+    /// The kind of an index, which determines the queries that it supports.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum IndexKind {
+        /// Lists rows by their fields.
+        Value = "value",
+        /// Like `Value`, and also finds duplicates: field values that occur in several rows. As in SQL, rows with
+        /// a null field are never duplicates.
+        Unique = "unique",
+        /// Counts the rows for each combination of field values.
+        Count = "count",
+        /// Like `Count`, and also sums up a field, the measure.
+        Sum = "sum",
+        /// Finds the smallest measure for each combination of field values.
+        Min = "min",
+        /// Finds the largest measure for each combination of field values.
+        Max = "max",
+    }
 }
 
 impl From<IndexKind> for String {
@@ -38,20 +40,6 @@ impl From<IndexKind> for String {
 }
 
 impl IndexKind {
-    const ALL: [Self; 6] = [Self::Value, Self::Unique, Self::Count, Self::Sum, Self::Min, Self::Max];
-
-    /// Returns the kind's name, such as `value`.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Value => "value",
-            Self::Unique => "unique",
-            Self::Count => "count",
-            Self::Sum => "sum",
-            Self::Min => "min",
-            Self::Max => "max",
-        }
-    }
-
     /// Whether indexes of this kind have a measure.
     pub const fn has_measure(self) -> bool {
         matches!(self, Self::Sum | Self::Min | Self::Max)
@@ -64,54 +52,33 @@ impl IndexKind {
     }
 }
 
-/// What to do with a row that lacks one of the fields in `on`.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum MissingFieldPolicy {
-    /// The row is not in the index.
-    #[default]
-    Skip,
-    /// The field counts as null.
-    Null,
-}
-
-/// What to do with a row that can't be indexed. With every policy, the row is left out of the index.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum RowErrorPolicy {
-    /// The index stops before the transaction that wrote the row. It receives no further updates until it is
-    /// resumed or rebuilt.
-    Halt,
-    /// The index continues without the row and records it as a dead letter. Query results contain the number
-    /// of dead letters.
-    #[default]
-    DeadLetter,
-    /// The index continues without the row and does not report it.
-    Skip,
-}
-
-impl MissingFieldPolicy {
-    const ALL: [Self; 2] = [Self::Skip, Self::Null];
-
-    /// Returns the policy's name, such as `skip`.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Skip => "skip",
-            Self::Null => "null",
-        }
+kvorum_types::named_enum! {
+    /// What to do with a row that lacks one of the fields in `on`.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum MissingFieldPolicy {
+        /// The row is not in the index.
+        #[default]
+        Skip = "skip",
+        /// The field counts as null.
+        Null = "null",
     }
 }
 
-impl RowErrorPolicy {
-    const ALL: [Self; 3] = [Self::Halt, Self::DeadLetter, Self::Skip];
-
-    /// Returns the policy's name, such as `dead-letter`.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Halt => "halt",
-            Self::DeadLetter => "dead-letter",
-            Self::Skip => "skip",
-        }
+kvorum_types::named_enum! {
+    /// What to do with a row that can't be indexed. With every policy, the row is left out of the index.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
+    #[serde(rename_all = "kebab-case")]
+    pub enum RowErrorPolicy {
+        /// The index stops before the transaction that wrote the row. It receives no further updates until it is
+        /// resumed or rebuilt.
+        Halt = "halt",
+        /// The index continues without the row and records it as a dead letter. Query results contain the number
+        /// of dead letters.
+        #[default]
+        DeadLetter = "dead-letter",
+        /// The index continues without the row and does not report it.
+        Skip = "skip",
     }
 }
 

@@ -42,7 +42,7 @@ impl RequestKind {
 
     /// Returns all outcomes that [`record`](Self::record) counts.
     pub fn outcomes() -> impl Iterator<Item = &'static str> {
-        ErrorKind::ALL.iter().map(|kind| kind.name()).chain(["ok", "overloaded"])
+        ErrorKind::ALL.into_iter().map(ErrorKind::name).chain(["ok", "overloaded"])
     }
 
     pub fn of(request: &Request) -> &'static Self {

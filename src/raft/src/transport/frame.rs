@@ -93,17 +93,6 @@ pub fn frame_bytes(frame: &Frame) -> usize {
     frame.body.len() + 32
 }
 
-const KINDS: [ErrorKind; 8] = [
-    ErrorKind::Conflict,
-    ErrorKind::Moved,
-    ErrorKind::Unavailable,
-    ErrorKind::Undetermined,
-    ErrorKind::Invalid,
-    ErrorKind::TooOld,
-    ErrorKind::Denied,
-    ErrorKind::Corrupt,
-];
-
 fn error_to_proto(error: Error) -> v1::Error {
     let moved = error.moved.and_then(|moved| moved.leader).map(|leader| v1::Moved {
         shard: None,
@@ -121,7 +110,7 @@ fn error_to_proto(error: Error) -> v1::Error {
 fn error_from_proto(error: v1::Error) -> Error {
     // A newer version may send a kind of error that this version does not know. It is reported as
     // `Unavailable`.
-    let kind = KINDS.into_iter().find(|kind| kind.name() == error.kind).unwrap_or(ErrorKind::Unavailable);
+    let kind = ErrorKind::from_name(&error.kind).unwrap_or(ErrorKind::Unavailable);
     let moved = error.moved.map(|moved| {
         let leader = LeaderHint { node: NodeId(moved.leader_node), grpc_addr: moved.leader_grpc_addr };
         Box::new(Moved { shard: None, leader: (moved.leader_node != 0).then_some(leader) })
@@ -145,7 +134,7 @@ mod tests {
 
     #[test]
     fn errors_keep_their_kind_and_leader_hint() {
-        for kind in KINDS {
+        for kind in ErrorKind::ALL {
             let sent = Error::new(kind, "why");
             assert_eq!(reply_result(reply(1, FrameKind::Reply, Err(sent.clone()))), Err(sent));
         }
