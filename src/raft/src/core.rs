@@ -83,11 +83,11 @@ impl Env {
 
     /// Makes all applied rows durable. After an error of the engine, the node shuts down.
     pub async fn sync_rows(&self) -> Result<()> {
-        let engine = Arc::clone(&self.engine);
-        task::spawn_blocking(move || engine.write(WriteBatch::new(), Durability::Synced))
-            .await
-            .map_err(|error| Error::unavailable(format!("the sync of the store was interrupted: {error}")))?
-            .inspect_err(|error| self.writer.fail(error))
+        let (engine, writer) = (Arc::clone(&self.engine), Arc::clone(&self.writer));
+        task::run_blocking("syncing the store", move || {
+            engine.write(WriteBatch::new(), Durability::Synced).inspect_err(|error| writer.fail(error))
+        })
+        .await
     }
 }
 
@@ -129,21 +129,18 @@ impl RaftCore {
             // If an earlier sync has failed, entries may be readable without being on disk. Raft treats every
             // entry in the log as durable, so don't start unless a sync succeeds.
             env.writer.sync().await?;
-            let opening = {
-                let (engine, writer, node_id) =
-                    (Arc::clone(&env.engine), Arc::clone(&env.writer), env.node_id);
-                task::spawn_blocking(move || {
-                    let record: Option<ReplicaRecord> = records::read(&*engine, shard, RecordKind::Replica)?;
-                    let is_first_on_node = record.is_some_and(|record| record.is_first_on_node);
-                    let machine = ReplicaStateMachine::open(Arc::clone(&engine), Arc::clone(&writer), shard)?;
-                    let log_store = LogStore::open(engine, writer, shard, DEFAULT_CACHE_BYTES)?;
-                    let only_voter = is_only_voter(node_id, &machine.replica().applied(), &log_store.log())?;
-                    Ok::<_, Error>((machine, log_store, only_voter, is_first_on_node))
-                })
+
+            let (engine, writer, node_id) = (Arc::clone(&env.engine), Arc::clone(&env.writer), env.node_id);
+            let open = move || {
+                let record: Option<ReplicaRecord> = records::read(&*engine, shard, RecordKind::Replica)?;
+                let is_first_on_node = record.is_some_and(|record| record.is_first_on_node);
+                let machine = ReplicaStateMachine::open(Arc::clone(&engine), Arc::clone(&writer), shard)?;
+                let log_store = LogStore::open(engine, writer, shard, DEFAULT_CACHE_BYTES)?;
+                let only_voter = is_only_voter(node_id, &machine.replica().applied(), &log_store.log())?;
+                Ok((machine, log_store, only_voter, is_first_on_node))
             };
-            let (machine, log_store, only_voter, is_first_on_node) = opening.await.map_err(|error| {
-                Error::unavailable(format!("opening shard {shard} was interrupted: {error}"))
-            })??;
+            let (machine, log_store, only_voter, is_first_on_node) =
+                task::run_blocking("opening a replica", open).await?;
             let machine = machine.connect(&env.new_shards, &env.absorbed, &env.row_write_lock);
             let (replica, log) = (machine.replica(), log_store.log());
             log.cache_budget.get_or_init(|| env.log_caches.clone());

@@ -21,9 +21,9 @@ use super::net::snapshot_transfer::SnapshotSender;
 use super::replica::bootstrap;
 use super::replica::removed_replicas::delete_removed_replicas;
 use super::support::suspend_detector::SuspendDetector;
-use super::transport::{Faults, FrameKind, FrameStream, LocalIdentity, Transport};
+use super::transport::{Faults, FrameKind, FrameStream, LocalIdentity, Transport, accept};
 use super::{Group, NewShard, PeerBook, StoredVersion, Timing, Vote};
-use crate::net::snapshot_server::{ReceiveGuard, SnapshotServer};
+use crate::net::snapshot_server::{self, ReceiveGuard};
 use crate::registry::{CallHandler, GroupRegistry};
 use crate::{Opaque, task};
 use kvorum_raft_log::{SegmentDirectory, SegmentLog};
@@ -75,19 +75,17 @@ impl Host {
             let closing = CancellationToken::new();
             let opening = {
                 let (engine, node, damage) = (Arc::clone(&engine), node.clone(), DamageState::new(&closing));
-                task::spawn_blocking(move || {
+                task::run_blocking("opening the store", move || {
                     super::recover(engine.as_ref())?;
                     let segments = Arc::new(SegmentLog::open(log)?.with_recycling(timing.log_keep_bytes));
                     bootstrap::forget_removed(engine.as_ref(), &segments)?;
                     let witness =
                         LogWitness::open(Arc::clone(&engine), Arc::clone(&segments), cluster, &node, damage)?;
                     let peers = PeerBook::open(engine, node_id, &peers)?;
-                    Ok::<_, Error>((peers, Arc::new(witness), LogWriter::start(segments)?))
+                    Ok((peers, Arc::new(witness), LogWriter::start(segments)?))
                 })
             };
-            let (peers, witness, writer) = opening.await.map_err(|error| {
-                Error::unavailable(format!("opening the store was interrupted: {error}"))
-            })??;
+            let (peers, witness, writer) = opening.await?;
             let election_max_ms = timing.election_max.as_millis() as u64;
             let identity = LocalIdentity { cluster, node, election_max_ms, witness, version };
             let transport = Arc::new(Transport::new(identity, Arc::new(peers), timing.clone(), connector));
@@ -146,9 +144,8 @@ impl Host {
     pub async fn open_groups(&self) -> Result<Vec<Arc<Group>>> {
         let _one_at_a_time = self.create_lock.lock().await;
         let engine = Arc::clone(&self.env.engine);
-        let shards = task::spawn_blocking(move || bootstrap::list_groups(engine.as_ref()))
-            .await
-            .map_err(|error| Error::unavailable(format!("listing the groups was interrupted: {error}")))??;
+        let shards =
+            task::run_blocking("listing the groups", move || bootstrap::list_groups(&*engine)).await?;
         let count = shards.len();
         let delay = |shard| hibernation::election_delay(&self.env.timing, shard, count);
         let opened = futures::stream::iter(shards).map(|shard| self.open_stored(shard, delay(shard)));
@@ -208,11 +205,8 @@ impl Host {
         let shard = descriptor.id;
         let is_first_replica = descriptor.replicas.first() == Some(&node_id);
         let engine = Arc::clone(&self.env.engine);
-        let created = task::spawn_blocking(move || bootstrap::create_group(engine.as_ref(), &descriptor))
-            .await
-            .map_err(|error| {
-                Error::unavailable(format!("creating shard {shard} was interrupted: {error}"))
-            })??;
+        let create = move || bootstrap::create_group(engine.as_ref(), &descriptor);
+        let created = task::run_blocking("creating a shard", create).await?;
         let group = self.open(shard).await?;
         if created && is_first_replica {
             task::spawn(Arc::clone(&group).campaign_until_led());
@@ -236,9 +230,7 @@ impl Host {
         let is_first_on_node = self.env.writer.segments().summary(shard).vote.is_none();
         let create =
             move || bootstrap::create_empty_replica(engine.as_ref(), shard, &range, is_first_on_node);
-        task::spawn_blocking(create).await.map_err(|error| {
-            Error::unavailable(format!("creating a replica of shard {shard} was interrupted: {error}"))
-        })??;
+        task::run_blocking("creating a replica", create).await?;
         self.open(shard).await
     }
 
@@ -318,17 +310,13 @@ impl Host {
         let vote = group.core().log.state.lock().vote;
         let begin = move || {
             let remove = || bootstrap::begin_removal(env.engine.as_ref(), shard, vote);
-            env.reserved_ranges.unless_reserved(&range, remove)
+            env.reserved_ranges.unless_reserved(&range, remove).unwrap_or_else(|| {
+                Err(Error::unavailable(format!(
+                    "a snapshot is about to replace the rows of shard {shard}: retry"
+                )))
+            })
         };
-        let begun = task::spawn_blocking(begin).await;
-        let begun = begun.map_err(|error| {
-            Error::unavailable(format!("removing shard {shard} was interrupted: {error}"))
-        })?;
-        begun.unwrap_or_else(|| {
-            Err(Error::unavailable(format!(
-                "a snapshot is about to replace the rows of shard {shard}: retry"
-            )))
-        })?;
+        task::run_blocking("removing a replica", begin).await?;
         self.env.writer.write_synced(bootstrap::forget(shard, vote)).await?;
         self.registry.remove(shard);
         self.env.replica_removed.notify_one();
@@ -389,9 +377,8 @@ impl Host {
 
     async fn begin_removal(&self, shard: ShardId, vote: Option<Vote>) -> Result<()> {
         let engine = Arc::clone(&self.env.engine);
-        task::spawn_blocking(move || bootstrap::begin_removal(engine.as_ref(), shard, vote)).await.map_err(
-            |error| Error::unavailable(format!("removing shard {shard} was interrupted: {error}")),
-        )??;
+        let begin = move || bootstrap::begin_removal(engine.as_ref(), shard, vote);
+        task::run_blocking("removing a replica", begin).await?;
         self.env.writer.write_synced(bootstrap::forget(shard, vote)).await
     }
 
@@ -527,7 +514,7 @@ impl Host {
     pub fn accept_channel(&self, frames: Streaming<Frames>) -> BoxFuture<'_, Result<FrameStream, Status>> {
         Box::pin(async move {
             let handler = Arc::clone(&self.inbound);
-            self.env.transport.accept(handler, frames).await
+            accept(Arc::clone(&self.env.transport), handler, frames).await
         })
     }
 
@@ -543,20 +530,13 @@ impl Host {
         mut chunks: Streaming<SnapshotChunk>,
     ) -> BoxFuture<'_, Result<SnapshotReply, Status>> {
         Box::pin(async move {
-            let timing = &self.env.timing;
-            let receiving = SnapshotServer {
-                engine: Arc::clone(&self.env.engine),
-                reserved_ranges: Arc::clone(&self.env.reserved_ranges),
-                identity: self.env.transport.identity().clone(),
-                stall: timing.snapshot_stall,
-            };
-            let first = tokio::time::timeout(timing.snapshot_stall, chunks.message())
+            let first = tokio::time::timeout(self.env.timing.snapshot_stall, chunks.message())
                 .await
                 .map_err(|_| Status::deadline_exceeded("the first chunk did not arrive in time"))??;
             let head = first.and_then(|chunk| chunk.head).ok_or_else(|| {
                 Status::invalid_argument("the first chunk of a snapshot must contain its header")
             })?;
-            receiving.check(&head)?;
+            snapshot_server::check(self.env.transport.identity(), &head)?;
             if self.faults().is_blocked(NodeId(head.from_node)) {
                 return Err(Status::unavailable("blocked by an injected network fault"));
             }
@@ -568,7 +548,7 @@ impl Host {
             let _alone = ReceiveGuard::enter(&self.receiving, shard).ok_or_else(|| {
                 Status::resource_exhausted(format!("shard {shard} is already receiving a snapshot"))
             })?;
-            receiving.receive(&group, head, chunks).await
+            snapshot_server::receive(&group, head, chunks).await
         })
     }
 
@@ -586,11 +566,11 @@ impl Host {
         }
         self.env.transport.close();
         let env = Arc::clone(&self.env);
-        let flushing = task::spawn_blocking(move || {
+        let flushing = task::run_blocking("flushing the store", move || {
             env.writer.stop();
             env.save_marks();
             env.engine.flush()
         });
-        flushing.await.map_err(|error| Error::unavailable(format!("flushing was interrupted: {error}")))?
+        flushing.await
     }
 }

@@ -104,8 +104,7 @@ pub use replica::new_shards::NewShard;
 pub use replica::records::{AppliedRecord, SnapshotMeta, StoredMembership, Vote};
 pub use replica::snapshot::recover;
 pub use replica::snapshot::{
-    ReceivedSnapshot, SnapshotData, SnapshotPart, SnapshotReceiver, SnapshotRow, SnapshotSource,
-    family_number,
+    ReceivedSnapshot, SnapshotData, SnapshotPart, SnapshotReceiver, SnapshotSource, family_number,
 };
 pub use replica::state_machine::{
     ApplyProgress, GroupSnapshot, ReplicaData, ReplicaStateMachine, SnapshotBuilder,

@@ -6,6 +6,8 @@
 use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
 
+use kvorum_types::{Error, Result};
+
 /// Like [`tokio::spawn`].
 #[track_caller]
 pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
@@ -18,4 +20,12 @@ pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     let work: Box<dyn FnOnce() -> T + Send> = Box::new(work);
     tokio::task::spawn_blocking(work)
+}
+
+/// Runs background work on a thread for blocking work, without a limit. `what` names it, as in "syncing the store".
+pub async fn run_blocking<T: Send + 'static>(
+    what: &str,
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    spawn_blocking(work).await.map_err(|error| Error::unavailable(format!("{what} was aborted: {error}")))?
 }

@@ -9,16 +9,6 @@ use tokio_util::task::AbortOnDropHandle;
 use kvorum_raft::task;
 use kvorum_types::{Error, Result};
 
-/// Runs background work on a thread for blocking work, without a limit. `what` names it, as in "syncing the store".
-pub async fn run_blocking<T: Send + 'static>(
-    what: &str,
-    work: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    task::spawn_blocking(work)
-        .await
-        .map_err(|error| Error::unavailable(format!("{what} was aborted: {error}")))?
-}
-
 /// A limit for the reads of this process that run at once.
 pub struct BlockingReads(Semaphore);
 

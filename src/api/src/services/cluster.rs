@@ -72,14 +72,11 @@ async fn checksums(call: ClusterCall, request: v1::ChecksumRequest) -> Result<v1
     for group in groups(&call.state, request.shard.map(ShardId))? {
         // Can't fail: the semaphore is never closed.
         let turn = CHECKSUMS.acquire().await;
-        let summed = task::spawn_blocking(move || {
+        let summed = task::run_blocking("the checksum", move || {
             let _turn = turn;
             checksum(&group)
         });
-        let summed = summed.await;
-        replicas.push(
-            summed.map_err(|error| Error::unavailable(format!("the checksum was aborted: {error}")))??,
-        );
+        replicas.push(summed.await?);
     }
     Ok(v1::ChecksumReply { replicas })
 }

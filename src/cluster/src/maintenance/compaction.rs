@@ -237,8 +237,7 @@ impl Compactor {
         work: impl FnOnce(&dyn Engine) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let engine = self.engine.clone();
-        let done = task::spawn_blocking(move || work(&*engine)).await;
-        done.map_err(|error| Error::unavailable(format!("the thread that frees disk space failed: {error}")))?
+        task::run_blocking("freeing disk space", move || work(&*engine)).await
     }
 }
 

@@ -202,9 +202,7 @@ async fn ask(connector: &Connector, member: &Arc<Member>, addr: &str) -> Result<
         let (record, host) = (bootstrap::peer_from_proto(peer)?, member.host().clone());
         if !host.is_connected(record.id) && !host.peers().is_removed(record.id) {
             host.peers().suggest(record.id, record.grpc_addr.clone());
-            let added = task::spawn_blocking(move || host.add_peer(&record)).await;
-            added
-                .map_err(|error| Error::unavailable(format!("storing a node was interrupted: {error}")))??;
+            task::run_blocking("storing a node", move || host.add_peer(&record)).await?;
         }
     }
     Ok(())

@@ -7,7 +7,7 @@ use super::bootstrap;
 use crate::peer_client;
 use kvorum_node::cluster_map;
 use kvorum_node::member::Member;
-use kvorum_replica::blocking_reads::run_blocking;
+use kvorum_raft::task::run_blocking;
 use kvorum_rpc::internal::v1::JoinReply;
 use kvorum_tls::Connector;
 use kvorum_types::codec::{self, keyspace};

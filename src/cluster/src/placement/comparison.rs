@@ -23,8 +23,8 @@ use tokio_util::sync::CancellationToken;
 use super::calls::{self, ComparedRecords};
 use kvorum_core::shard::{self, RowsChecksum};
 use kvorum_node::member::Member;
+use kvorum_raft::task::run_blocking;
 use kvorum_replica::blocking_reads::BlockingReads;
-use kvorum_replica::blocking_reads::run_blocking;
 use kvorum_replica::replica::Replica;
 use kvorum_types::{Error, NodeId, Result, ShardId};
 

@@ -23,7 +23,7 @@ use kvorum_core::shard::ShardState;
 use kvorum_node::candidates::{Candidates, TimeLimit};
 use kvorum_node::member::Member;
 use kvorum_raft::Group;
-use kvorum_replica::blocking_reads::run_blocking;
+use kvorum_raft::task::run_blocking;
 use kvorum_replica::failpoint;
 use kvorum_replica::read_index::ReadRequirement;
 use kvorum_replica::replica::Replica;

@@ -7,7 +7,7 @@ use super::capacity::DiskCapacity;
 use super::changes::ReplicaChanges;
 use kvorum_core::placement::PlacementAction;
 use kvorum_node::member::Member;
-use kvorum_replica::blocking_reads::run_blocking;
+use kvorum_raft::task::run_blocking;
 use kvorum_storage::mvcc;
 use kvorum_types::{NodeId, NodeRecord, Result, ShardDescriptor};
 

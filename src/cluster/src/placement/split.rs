@@ -17,7 +17,7 @@ use tokio::time::{Duration, Instant};
 
 use kvorum_core::shard;
 use kvorum_node::member::Member;
-use kvorum_replica::blocking_reads::run_blocking;
+use kvorum_raft::task::run_blocking;
 use kvorum_replica::failpoint;
 use kvorum_replica::replica::Replica;
 use kvorum_rpc::convert;

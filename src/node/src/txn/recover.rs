@@ -18,8 +18,8 @@ use crate::leader_tasks::next_tick;
 use crate::member::Member;
 use kvorum_core::shard;
 use kvorum_core::txn::{Recovery, TxnAction};
+use kvorum_raft::task::run_blocking;
 use kvorum_raft::{AlignedTimer, AppliedRecord, LeaderToken, ReplicaScan, task};
-use kvorum_replica::blocking_reads::run_blocking;
 use kvorum_replica::replica::Replica;
 use kvorum_types::{Epoch, KeyRange, Lock, Result, ShardId, Timestamp, TxnId, limits};
 

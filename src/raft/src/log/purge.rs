@@ -117,9 +117,8 @@ pub(crate) async fn change_files(
     change: impl FnOnce(&SegmentLog) -> Result<()> + Send + 'static,
 ) -> Result<()> {
     let writer = env.writer.clone();
-    task::spawn_blocking(move || change(writer.segments()).inspect_err(|error| writer.fail(error)))
-        .await
-        .map_err(|error| Error::unavailable(format!("shrinking the log was interrupted: {error}")))?
+    let shrink = move || change(writer.segments()).inspect_err(|error| writer.fail(error));
+    task::run_blocking("shrinking the log", shrink).await
 }
 
 /// Purges the log of each group up to and including its index, which the group must have applied. The groups share one

@@ -34,6 +34,7 @@ use kvorum_types::{NodeId, ShardId};
 /// The factor is large because a follower syncs the entries to disk before it responds.
 const STALL_FACTOR: u32 = 8;
 
+#[derive(Clone)]
 pub(crate) struct NetworkFactory {
     pub transport: Arc<Transport>,
     pub snapshot_sender: Arc<SnapshotSender>,
@@ -45,16 +46,7 @@ pub(crate) struct NetworkFactory {
 
 impl NetworkFactory {
     fn peer_network(&self, target: NodeId, heartbeat: bool) -> PeerNetwork {
-        PeerNetwork {
-            transport: Arc::clone(&self.transport),
-            snapshot_sender: Arc::clone(&self.snapshot_sender),
-            link: self.transport.link(target),
-            group: self.group,
-            node_id: self.node_id,
-            last_index: self.last_index.clone(),
-            target,
-            heartbeat,
-        }
+        PeerNetwork { local: self.clone(), link: self.transport.link(target), target, heartbeat }
     }
 }
 
@@ -71,12 +63,8 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
 }
 
 pub(crate) struct PeerNetwork {
-    transport: Arc<Transport>,
-    snapshot_sender: Arc<SnapshotSender>,
+    local: NetworkFactory,
     link: Arc<PeerLink>,
-    group: ShardId,
-    node_id: NodeId,
-    last_index: watch::Receiver<u64>,
     target: NodeId,
     /// Whether this client only sends heartbeats. Such a client sends one request at a time, so it makes
     /// single calls, which are cheaper than a stream.
@@ -93,15 +81,18 @@ impl PeerNetwork {
     ) -> Result<A, RPCError<TypeConfig>> {
         let timeout = option.soft_ttl();
         let body = Bytes::from(codec::encode_message(request));
-        match self.transport.call(self.target, kind, self.group.0, body, timeout).await {
+        match self.local.transport.call(self.target, kind, self.local.group.0, body, timeout).await {
             // The handshake for this very call may have shown that the node must not be elected.
-            Ok(_) if self.transport.identity().witness.damage.is_quarantined() => {
+            Ok(_) if self.local.transport.identity().witness.damage.is_quarantined() => {
                 Err(unreachable("this node has damaged data"))
             }
             Ok(answer) => codec::decode_message(&answer, "a response from another node").map_err(unreachable),
-            Err(CallError::Timeout { timeout, .. }) => {
-                Err(RPCError::Timeout(Timeout { action, id: self.node_id, target: self.target, timeout }))
-            }
+            Err(CallError::Timeout { timeout, .. }) => Err(RPCError::Timeout(Timeout {
+                action,
+                id: self.local.node_id,
+                target: self.target,
+                timeout,
+            })),
             Err(error) => Err(unreachable(error)),
         }
     }
@@ -161,7 +152,7 @@ impl PeerNetwork {
             };
             let input = futures::stream::iter([first]).chain(input);
             let stall = option.soft_ttl() * STALL_FACTOR;
-            let answers = stream_appends(call, input, self.last_index.clone(), self.link.large_appends(), stall);
+            let answers = stream_appends(call, input, self.local.last_index.clone(), self.link.large_appends(), stall);
             let mut answers = std::pin::pin!(answers);
             while let Some(answer) = answers.next().await {
                 yield answer;
@@ -171,7 +162,7 @@ impl PeerNetwork {
 
     async fn open_append(&self, timeout: Duration) -> Result<AppendCall, RPCError<TypeConfig>> {
         let connection = self.link.connection(timeout).await.map_err(unreachable)?;
-        tokio::time::timeout(timeout, connection.open_append(self.group.0))
+        tokio::time::timeout(timeout, connection.open_append(self.local.group.0))
             .await
             .map_err(|_| unreachable("the send queue is full"))?
             .map_err(unreachable)
@@ -217,7 +208,7 @@ impl NetSnapshot<TypeConfig> for PeerNetwork {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         tokio::select! {
-            sent = self.snapshot_sender.send(self.target, self.group, vote, snapshot) => {
+            sent = self.local.snapshot_sender.send(self.target, self.local.group, vote, snapshot) => {
                 sent.map_err(|error| StreamingError::Unreachable(Unreachable::from_string(error)))
             }
             closed = cancel => Err(StreamingError::Closed(closed)),

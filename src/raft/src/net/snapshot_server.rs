@@ -2,7 +2,6 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use openraft::raft::SnapshotResponse;
 use openraft::storage::Snapshot;
@@ -13,101 +12,89 @@ use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
 use super::snapshot_transfer::CHUNKS_WAITING;
-use crate::replica::reserved_ranges::ReservedRanges;
-use crate::replica::snapshot::{ReceivedSnapshot, SnapshotData, SnapshotReceiver, SnapshotRow};
+use crate::replica::snapshot::{ReceivedSnapshot, SnapshotData, SnapshotReceiver};
 use crate::transport::{LocalIdentity, refusal};
 use crate::{Group, TypeConfig, task};
 use kvorum_rpc::internal::v1;
 use kvorum_storage::engine::SharedEngine;
 use kvorum_types::{ClusterId, Error, Result, ShardId, codec};
 
-pub(crate) struct SnapshotServer {
-    pub engine: SharedEngine,
-    pub reserved_ranges: Arc<ReservedRanges>,
-    pub identity: LocalIdentity,
-    pub stall: Duration,
+/// Verifies the cluster and the destination node in the header.
+pub fn check(identity: &LocalIdentity, head: &v1::SnapshotHead) -> Result<(), Status> {
+    let cluster: ClusterId = head.cluster_id.parse().map_err(|error: Error| refusal(&error))?;
+    if cluster != identity.cluster {
+        let own = identity.cluster;
+        return Err(Status::permission_denied(format!(
+            "the snapshot belongs to cluster {cluster}, but this node to cluster {own}"
+        )));
+    }
+    if head.to_node != identity.node.id.0 {
+        return Err(Status::failed_precondition(format!(
+            "the snapshot is for node {}, but this is node {}",
+            head.to_node, identity.node.id
+        )));
+    }
+    Ok(())
 }
 
-impl SnapshotServer {
-    /// Verifies the cluster and the destination node in the header.
-    pub fn check(&self, head: &v1::SnapshotHead) -> Result<(), Status> {
-        let cluster: ClusterId = head.cluster_id.parse().map_err(|error: Error| refusal(&error))?;
-        if cluster != self.identity.cluster {
-            let own = self.identity.cluster;
-            return Err(Status::permission_denied(format!(
-                "the snapshot belongs to cluster {cluster}, but this node to cluster {own}"
-            )));
-        }
-        if head.to_node != self.identity.node.id.0 {
-            return Err(Status::failed_precondition(format!(
-                "the snapshot is for node {}, but this is node {}",
-                head.to_node, self.identity.node.id
-            )));
-        }
-        Ok(())
-    }
-
-    /// Receives the remaining chunks and installs the snapshot.
-    pub async fn receive(
-        &self,
-        group: &Group,
-        head: v1::SnapshotHead,
-        mut chunks: Streaming<v1::SnapshotChunk>,
-    ) -> Result<v1::SnapshotReply, Status> {
-        let vote: VoteOf<TypeConfig> =
-            codec::decode_message(&head.vote, "the vote of a snapshot").map_err(|error| refusal(&error))?;
-        let (parts, waiting) = mpsc::channel(CHUNKS_WAITING);
-        let (engine, shard, meta) = (Arc::clone(&self.engine), group.id(), head.meta);
-        let ranges = Arc::clone(&self.reserved_ranges);
-        let staging = task::spawn_blocking(move || {
-            stage(&engine, shard, &meta, waiting).and_then(|received| received.reserve(&ranges))
-        });
-        let mut room = group.env().disk_room.for_snapshot();
-        loop {
-            let chunk = tokio::time::timeout(self.stall, chunks.message()).await;
-            match chunk {
-                Ok(Ok(Some(chunk))) => {
-                    room.grow(chunk.encoded_len() as u64).map_err(|error| {
-                        tracing::warn!(%shard, %error, "refusing a snapshot");
-                        Status::unavailable(error.message)
-                    })?;
-                    // If staging has failed, its error is returned below.
-                    if parts.send(chunk).await.is_err() {
-                        break;
-                    }
-                }
-                Ok(Ok(None)) => break,
-                Ok(Err(status)) => return Err(status),
-                Err(_) => {
-                    return Err(Status::deadline_exceeded(format!("no chunk received for {:?}", self.stall)));
+/// Receives the remaining chunks and installs the snapshot.
+pub async fn receive(
+    group: &Group,
+    head: v1::SnapshotHead,
+    mut chunks: Streaming<v1::SnapshotChunk>,
+) -> Result<v1::SnapshotReply, Status> {
+    let vote: VoteOf<TypeConfig> =
+        codec::decode_message(&head.vote, "the vote of a snapshot").map_err(|error| refusal(&error))?;
+    let (parts, waiting) = mpsc::channel(CHUNKS_WAITING);
+    let (engine, shard, meta) = (Arc::clone(group.engine()), group.id(), head.meta);
+    let (ranges, stall) = (Arc::clone(&group.env().reserved_ranges), group.env().timing.snapshot_stall);
+    let staging = task::spawn_blocking(move || {
+        stage(&engine, shard, &meta, waiting).and_then(|received| received.reserve(&ranges))
+    });
+    let mut room = group.env().disk_room.for_snapshot();
+    loop {
+        let chunk = tokio::time::timeout(stall, chunks.message()).await;
+        match chunk {
+            Ok(Ok(Some(chunk))) => {
+                room.grow(chunk.encoded_len() as u64).map_err(|error| {
+                    tracing::warn!(%shard, %error, "refusing a snapshot");
+                    Status::unavailable(error.message)
+                })?;
+                // If staging has failed, its error is returned below.
+                if parts.send(chunk).await.is_err() {
+                    break;
                 }
             }
+            Ok(Ok(None)) => break,
+            Ok(Err(status)) => return Err(status),
+            Err(_) => {
+                return Err(Status::deadline_exceeded(format!("no chunk received for {stall:?}")));
+            }
         }
-        drop(parts);
-        let received = staging
-            .await
-            .map_err(|error| Status::internal(format!("staging the snapshot was interrupted: {error}")))?
-            .map_err(|error| refusal(&error))?;
-        let response = self.install(group, vote, received).await?;
-        Ok(v1::SnapshotReply { body: codec::encode_message(&response).into() })
     }
+    drop(parts);
+    let received = staging
+        .await
+        .map_err(|error| Status::internal(format!("staging the snapshot was interrupted: {error}")))?
+        .map_err(|error| refusal(&error))?;
+    let response = install(group, vote, received).await?;
+    Ok(v1::SnapshotReply { body: codec::encode_message(&response).into() })
+}
 
-    async fn install(
-        &self,
-        group: &Group,
-        vote: VoteOf<TypeConfig>,
-        received: ReceivedSnapshot,
-    ) -> Result<SnapshotResponse<TypeConfig>, Status> {
-        // If openraft drops the snapshot without installing it, the staged rows are discarded.
-        let snapshot = Snapshot { meta: received.meta(), snapshot: SnapshotData::Received(received) };
-        let installed = group.core().raft.install_full_snapshot(vote, snapshot).await;
-        let response =
-            installed.map_err(|error| Status::unavailable(format!("the replica is not running: {error}")))?;
-        if response.vote != vote {
-            tracing::info!(shard = %group.id(), "rejected a snapshot from an old leader");
-        }
-        Ok(response)
+async fn install(
+    group: &Group,
+    vote: VoteOf<TypeConfig>,
+    received: ReceivedSnapshot,
+) -> Result<SnapshotResponse<TypeConfig>, Status> {
+    // If openraft drops the snapshot without installing it, the staged rows are discarded.
+    let snapshot = Snapshot { meta: received.meta(), snapshot: SnapshotData::Received(received) };
+    let installed = group.core().raft.install_full_snapshot(vote, snapshot).await;
+    let response =
+        installed.map_err(|error| Status::unavailable(format!("the replica is not running: {error}")))?;
+    if response.vote != vote {
+        tracing::info!(shard = %group.id(), "rejected a snapshot from an old leader");
     }
+    Ok(response)
 }
 
 fn stage(
@@ -118,9 +105,7 @@ fn stage(
 ) -> Result<ReceivedSnapshot> {
     let mut receiver = SnapshotReceiver::begin(engine, shard, meta)?;
     while let Some(chunk) = chunks.blocking_recv() {
-        let row = |row: v1::SnapshotRow| SnapshotRow { family: row.family, key: row.key, value: row.value };
-        let rows: Vec<SnapshotRow> = chunk.rows.into_iter().map(row).collect();
-        receiver.rows(&rows)?;
+        receiver.rows(&chunk.rows)?;
         if let Some(checksum) = chunk.end_checksum {
             return receiver.finish(checksum);
         }

@@ -14,7 +14,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::replica::snapshot::{SnapshotData, SnapshotPart, SnapshotRow};
+use crate::replica::snapshot::{SnapshotData, SnapshotPart};
 use crate::replica::state_machine::GroupSnapshot;
 use crate::task;
 use crate::transport::{MAX_MESSAGE_BYTES, Transport};
@@ -223,11 +223,7 @@ fn chunk(part: SnapshotPart, head: &v1::SnapshotHead) -> v1::SnapshotChunk {
         SnapshotPart::Head(meta) => {
             v1::SnapshotChunk { head: Some(v1::SnapshotHead { meta, ..head.clone() }), ..Default::default() }
         }
-        SnapshotPart::Rows(rows) => {
-            let row =
-                |row: SnapshotRow| v1::SnapshotRow { family: row.family, key: row.key, value: row.value };
-            v1::SnapshotChunk { rows: rows.into_iter().map(row).collect(), ..Default::default() }
-        }
+        SnapshotPart::Rows(rows) => v1::SnapshotChunk { rows, ..Default::default() },
         SnapshotPart::End(checksum) => {
             v1::SnapshotChunk { end_checksum: Some(checksum), ..Default::default() }
         }

@@ -29,6 +29,7 @@ use super::row_deletion;
 use crate::keys::{self, RecordKind};
 use kvorum_core::shard::ShardState;
 use kvorum_raft_log::entry::LeaderId;
+use kvorum_rpc::internal::v1::SnapshotRow;
 use kvorum_storage::engine::{
     Durability, Engine, Family, SharedEngine, StagedName, Staging, View, WriteBatch,
 };
@@ -40,14 +41,6 @@ use kvorum_types::{Direction, Error, KeyRange, NodeId, Result, ShardId};
 const CHUNK_BYTES: usize = 256 * 1024;
 /// The maximum size of the rows that are read for one chunk, including rows of other shards.
 const MAX_READ_BYTES: usize = 16 * 1024 * 1024;
-
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SnapshotRow {
-    /// The number of the family in the network protocol (see [`family_number`]).
-    pub family: u32,
-    pub key: Bytes,
-    pub value: Bytes,
-}
 
 /// A part of a snapshot. The variants are sent in this order.
 #[derive(Clone, PartialEq, Eq, Debug)]

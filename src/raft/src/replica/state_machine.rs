@@ -444,7 +444,7 @@ impl ReplicaStateMachine {
             SnapshotData::Received(received) => received,
             SnapshotData::Source(source) => {
                 let engine = replica.engine.clone();
-                blocking(move || source.copy_to(&engine)).await?
+                task::run_blocking("copying a snapshot", move || source.copy_to(&engine)).await?
             }
         };
         received.check(self.replica.group, meta)?;
@@ -487,16 +487,8 @@ impl ReplicaStateMachine {
             node_absorbed.complete(&absorbed);
             replica.engine.discard_staged(&staged)
         };
-        blocking(move || install().inspect_err(|error| writer.fail(error))).await
-    }
-}
-
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    match task::spawn_blocking(work).await {
-        Ok(result) => result,
-        Err(error) => {
-            Err(Error::unavailable(format!("writing the rows of a replica was interrupted: {error}")))
-        }
+        let install = move || install().inspect_err(|error| writer.fail(error));
+        task::run_blocking("installing a snapshot", install).await
     }
 }
 
@@ -535,7 +527,8 @@ impl RaftStateMachine<TypeConfig> for ReplicaStateMachine {
             let machine = self.clone();
             let apply = move || machine.replica.write_timer.measure(|| machine.apply_chunk(chunk));
             let is_short = bytes < BLOCKING_BYTES && self.replica.engine.has_room();
-            let applied = if is_short { apply() } else { blocking(apply).await };
+            let applied =
+                if is_short { apply() } else { task::run_blocking("applying entries", apply).await };
             applied.map_err(io::Error::other)?;
             if let Some(error) = failed {
                 return Err(error);

@@ -16,7 +16,7 @@ use super::frame::{FrameKind, reply};
 use super::hello::refusal;
 use super::link::superseded;
 use super::send_queue::{Lane, QueuedMessages, SendQueue, send_queue};
-use super::{APPEND_WINDOW, Initiator, TransportShared};
+use super::{APPEND_WINDOW, Initiator, Transport};
 use crate::task;
 use kvorum_rpc::internal::v1::{Frame, Frames};
 use kvorum_types::{Error, NodeId};
@@ -82,7 +82,7 @@ pub type FrameStream = BoxStream<'static, Result<Frames, Status>>;
 /// Waits for the peer's Hello, and starts a task that handles all further frames of the connection. Returns
 /// the stream of frames to send to the peer, which begins with this node's Hello.
 pub async fn accept(
-    shared: Arc<TransportShared>,
+    transport: Arc<Transport>,
     handler: Arc<dyn FrameHandler>,
     mut frames: Streaming<Frames>,
 ) -> Result<FrameStream, Status> {
@@ -94,37 +94,37 @@ pub async fn accept(
         Status::invalid_argument("the first message of a connection must be a Hello")
     })?;
     let (claimed, process) = (NodeId(hello.from_node), hello.from_process);
-    if let Some(copy) = shared.find_original(&hello).await.map_err(|error| refusal(&error))? {
+    if let Some(copy) = transport.find_original(&hello).await.map_err(|error| refusal(&error))? {
         return Err(Status::already_exists(copy.refusal().message));
     }
-    let from = shared.check_hello(hello).await.map_err(|error| {
-        if shared.record_failure(Initiator::Remote, claimed, &error.message) {
+    let from = transport.check_hello(hello).await.map_err(|error| {
+        if transport.record_failure(Initiator::Remote, claimed, &error.message) {
             tracing::error!(from = claimed.0, error = %error.message, "rejected a connection");
         }
         refusal(&error)
     })?;
-    if shared.faults.is_blocked(from) {
+    if transport.faults.is_blocked(from) {
         return Err(Status::unavailable("blocked by an injected network fault"));
     }
-    shared.clear_failure(Initiator::Remote, from);
-    shared.peer_is_alive(from);
+    transport.clear_failure(Initiator::Remote, from);
+    transport.peer_is_alive(from);
     let (send_queue, messages) = send_queue();
     let reader = FrameReader {
         from,
         process,
-        shared: Arc::clone(&shared),
+        transport: Arc::clone(&transport),
         handler,
         send_queue,
         calls: std::array::from_fn(|_| Arc::new(Semaphore::new(CALLS_AT_A_TIME))),
         appends: HashMap::new(),
     };
     task::spawn(reader.run(frames));
-    let hello = Frames { hello: Some(shared.identity.hello(from)), frames: Vec::new() };
-    Ok(answers(shared, from, hello, messages).boxed())
+    let hello = Frames { hello: Some(transport.identity.hello(from)), frames: Vec::new() };
+    Ok(answers(transport, from, hello, messages).boxed())
 }
 
 fn answers(
-    shared: Arc<TransportShared>,
+    transport: Arc<Transport>,
     from: NodeId,
     hello: Frames,
     messages: QueuedMessages,
@@ -136,7 +136,7 @@ fn answers(
             Err(status) => Some((Err(status), None)),
         }
     });
-    let passed = queued.filter(move |_| futures::future::ready(!shared.faults.is_blocked(from)));
+    let passed = queued.filter(move |_| futures::future::ready(!transport.faults.is_blocked(from)));
     futures::stream::once(futures::future::ready(Ok(hello))).chain(passed)
 }
 
@@ -144,7 +144,7 @@ fn answers(
 struct FrameReader {
     from: NodeId,
     process: u64,
-    shared: Arc<TransportShared>,
+    transport: Arc<Transport>,
     handler: Arc<dyn FrameHandler>,
     send_queue: SendQueue,
     calls: [Arc<Semaphore>; CALL_LIMITS],
@@ -157,7 +157,7 @@ impl FrameReader {
             let message = tokio::select! {
                 message = frames.message() => message,
                 () = self.send_queue.closed() => break,
-                () = self.shared.closing.cancelled() => {
+                () = self.transport.closing.cancelled() => {
                     self.send_queue.end_with(Status::unavailable("the node is shutting down"));
                     break;
                 }
@@ -170,11 +170,11 @@ impl FrameReader {
                     break;
                 }
             };
-            if !self.shared.is_current(self.from, self.process) {
+            if !self.transport.is_current(self.from, self.process) {
                 self.send_queue.end_with(refusal(&superseded(self.from)));
                 break;
             }
-            if self.shared.faults.is_blocked(self.from) {
+            if self.transport.faults.is_blocked(self.from) {
                 continue;
             }
             for frame in message.frames {

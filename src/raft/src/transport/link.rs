@@ -11,7 +11,7 @@ use tonic::transport::Channel;
 
 use super::connection::{CallError, PeerConnection};
 use super::send_queue::{QueuedMessages, send_queue};
-use super::{Initiator, MAX_MESSAGE_BYTES, TransportShared};
+use super::{Initiator, MAX_MESSAGE_BYTES, Transport};
 use crate::support::byte_semaphore::ByteSemaphore;
 use crate::task;
 use kvorum_pacing::Backoff;
@@ -46,14 +46,14 @@ pub struct PeerLink {
 }
 
 impl PeerLink {
-    pub fn start(to: NodeId, shared: Arc<TransportShared>) -> Arc<Self> {
+    pub fn start(to: NodeId, transport: Arc<Transport>) -> Arc<Self> {
         let link = Arc::new(Self {
             to,
             state: watch::Sender::new(LinkState::Connecting),
             wake: Notify::new(),
-            large_appends: ByteSemaphore::new(shared.timing.log_caches_bytes),
+            large_appends: ByteSemaphore::new(transport.timing.log_caches_bytes),
         });
-        task::spawn(LinkDriver { link: Arc::clone(&link), shared }.run());
+        task::spawn(LinkDriver { link: Arc::clone(&link), transport }.run());
         link
     }
 
@@ -93,7 +93,7 @@ impl PeerLink {
 
 struct LinkDriver {
     link: Arc<PeerLink>,
-    shared: Arc<TransportShared>,
+    transport: Arc<Transport>,
 }
 
 struct OpenConnection {
@@ -104,11 +104,11 @@ struct OpenConnection {
 
 impl LinkDriver {
     async fn run(self) {
-        let timing = &self.shared.timing;
+        let timing = &self.transport.timing;
         let mut backoff = Backoff::new(timing.reconnect_min, timing.reconnect_max);
-        let closing = self.shared.closing.clone();
+        let closing = self.transport.closing.clone();
         while !closing.is_cancelled() {
-            if self.shared.peers.is_removed(self.link.to) {
+            if self.transport.peers.is_removed(self.link.to) {
                 self.link.state.send_replace(LinkState::Down("the node was removed from the cluster".into()));
                 return;
             }
@@ -138,7 +138,7 @@ impl LinkDriver {
     /// Publishes why there is no connection. Repeated failures with the same reason are logged only once.
     fn down(&self, reason: &Error) {
         let to = self.link.to;
-        if self.shared.record_failure(Initiator::Local, to, &reason.message) {
+        if self.transport.record_failure(Initiator::Local, to, &reason.message) {
             tracing::warn!(%to, error = %reason.message, "no connection to node");
         }
         self.link.state.send_replace(LinkState::Down(reason.message.as_str().into()));
@@ -146,19 +146,19 @@ impl LinkDriver {
 
     async fn connect(&self) -> Result<OpenConnection> {
         let to = self.link.to;
-        if self.shared.faults.is_blocked(to) {
+        if self.transport.faults.is_blocked(to) {
             return Err(Error::unavailable(format!("node {to} is blocked by an injected network fault")));
         }
-        let suggested = self.shared.peers.take_suggestion(to);
+        let suggested = self.transport.peers.take_suggestion(to);
         let channel = match &suggested {
-            Some(address) => connect_at(&self.shared, to, address).await?,
-            None => connect(&self.shared, to).await?,
+            Some(address) => connect_at(&self.transport, to, address).await?,
+            None => connect(&self.transport, to).await?,
         };
         let mut client = NodeClient::new(channel)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         let (send_queue, messages) = send_queue();
-        let hello = Frames { hello: Some(self.shared.identity.hello(to)), frames: Vec::new() };
+        let hello = Frames { hello: Some(self.transport.identity.hello(to)), frames: Vec::new() };
         let requests = self.requests(hello, messages);
         let status_error = |status: tonic::Status| self.handle_refusal(&status);
         let mut replies = client.channel(requests).await.map_err(status_error)?.into_inner();
@@ -167,12 +167,12 @@ impl LinkDriver {
             Error::invalid(format!("node {to} responded without a Hello: is it a kvorum node?"))
         })?;
         if suggested.is_some()
-            && let Some(copy) = self.shared.find_original(&hello).await?
+            && let Some(copy) = self.transport.find_original(&hello).await?
         {
             return Err(copy.refusal());
         }
         let process = hello.from_process;
-        let from = self.shared.check_hello(hello).await?;
+        let from = self.transport.check_hello(hello).await?;
         if from != to {
             return Err(Error::denied(format!("node {from} responded at the address of node {to}")));
         }
@@ -183,11 +183,11 @@ impl LinkDriver {
     /// otherwise, the copy would take the place of the original during the original's next restart.
     fn handle_refusal(&self, status: &tonic::Status) -> Error {
         if status.code() == tonic::Code::OutOfRange {
-            self.shared.identity.witness.report_loss(status.message().to_owned());
+            self.transport.identity.witness.report_loss(status.message().to_owned());
         }
         if status.code() == tonic::Code::AlreadyExists {
-            self.shared.closing.cancel();
-            self.shared.peers.impostors().record_own_refusal(Error::denied(status.message()));
+            self.transport.closing.cancel();
+            self.transport.peers.impostors().record_own_refusal(Error::denied(status.message()));
         }
         Error::unavailable(status.message())
     }
@@ -198,14 +198,14 @@ impl LinkDriver {
         hello: Frames,
         messages: QueuedMessages,
     ) -> impl futures::Stream<Item = Frames> + use<> {
-        let (to, shared) = (self.link.to, Arc::clone(&self.shared));
+        let (to, transport) = (self.link.to, Arc::clone(&self.transport));
         let queued = futures::stream::unfold(messages, |mut messages| async move {
             // This side has opened the connection. Only the side that accepted it queues errors, so the
             // message is never an error here.
             let message = messages.next().await?.ok()?;
             Some((message, messages))
         });
-        let passed = queued.filter(move |_| futures::future::ready(!shared.faults.is_blocked(to)));
+        let passed = queued.filter(move |_| futures::future::ready(!transport.faults.is_blocked(to)));
         futures::stream::once(futures::future::ready(hello)).chain(passed)
     }
 
@@ -213,7 +213,7 @@ impl LinkDriver {
     async fn serve(&self, open: OpenConnection, closing: &CancellationToken) -> Error {
         let OpenConnection { connection, mut replies, process } = open;
         let to = self.link.to;
-        self.shared.clear_failure(Initiator::Local, to);
+        self.transport.clear_failure(Initiator::Local, to);
         tracing::info!(%to, "connected to node");
         self.link.state.send_replace(LinkState::Up(Arc::clone(&connection)));
         let reason = loop {
@@ -222,8 +222,8 @@ impl LinkDriver {
                 () = closing.cancelled() => break Error::unavailable("this node is shutting down"),
             };
             match message {
-                Ok(Some(_)) if !self.shared.is_current(to, process) => break superseded(to),
-                Ok(Some(message)) if self.shared.faults.is_blocked(to) => drop(message),
+                Ok(Some(_)) if !self.transport.is_current(to, process) => break superseded(to),
+                Ok(Some(message)) if self.transport.faults.is_blocked(to) => drop(message),
                 Ok(Some(message)) => {
                     let received = message.frames.into_iter().try_for_each(|reply| connection.receive(reply));
                     if let Err(error) = received {
@@ -239,11 +239,12 @@ impl LinkDriver {
     }
 }
 
-pub async fn connect(shared: &TransportShared, to: NodeId) -> Result<Channel> {
-    connect_at(shared, to, &shared.peers.get(to).map(|record| record.grpc_addr).unwrap_or_default()).await
+pub async fn connect(transport: &Transport, to: NodeId) -> Result<Channel> {
+    connect_at(transport, to, &transport.peers.get(to).map(|record| record.grpc_addr).unwrap_or_default())
+        .await
 }
 
-pub async fn connect_at(shared: &TransportShared, to: NodeId, address: &str) -> Result<Channel> {
+pub async fn connect_at(transport: &Transport, to: NodeId, address: &str) -> Result<Channel> {
     if address.is_empty() {
         return Err(Error::unavailable(format!(
             "the address of node {to} is unknown: if the node is running, add its address to --join"
@@ -257,11 +258,11 @@ pub async fn connect_at(shared: &TransportShared, to: NodeId, address: &str) -> 
         .keep_alive_while_idle(true)
         .initial_stream_window_size(super::STREAM_WINDOW_BYTES)
         .initial_connection_window_size(super::STREAM_WINDOW_BYTES);
-    let connected = shared.connector.connect(&endpoint).await;
+    let connected = transport.connector.connect(&endpoint).await;
     connected.map_err(|error| Error::unavailable(format!("can't connect to node {to} at {address}: {error}")))
 }
 
-/// The reason for closing a connection to a process that is no longer [current](TransportShared::is_current).
+/// The reason for closing a connection to a process that is no longer [current](Transport::is_current).
 pub(super) fn superseded(node: NodeId) -> Error {
     Error::unavailable(format!("another process has connected as node {node}"))
 }

@@ -28,11 +28,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
-use tonic::Streaming;
 use tonic::transport::Channel;
 
 pub use accept::FrameStream;
-pub(super) use accept::{AppendRequests, FrameHandler, HandlerError};
+pub(super) use accept::{AppendRequests, FrameHandler, HandlerError, accept};
 pub(super) use connection::{AppendCall, CallError};
 pub use faults::Faults;
 pub(super) use frame::FrameKind;
@@ -40,7 +39,7 @@ pub(super) use hello::{LocalIdentity, refusal};
 pub(super) use link::PeerLink;
 
 use super::{PeerBook, Timing};
-use kvorum_rpc::internal::v1::Frames;
+use kvorum_rpc::internal::v1::Hello;
 use kvorum_tls::Connector;
 use kvorum_types::{NodeId, Result};
 
@@ -58,7 +57,7 @@ enum Initiator {
     Remote,
 }
 
-pub(super) struct TransportShared {
+pub(super) struct Transport {
     identity: LocalIdentity,
     peers: Arc<PeerBook>,
     timing: Timing,
@@ -73,22 +72,70 @@ pub(super) struct TransportShared {
     last_failures: Mutex<HashMap<(Initiator, NodeId), String>>,
 }
 
-impl TransportShared {
-    /// Calls [`LocalIdentity::check`] on a thread for blocking work, because it may have to sync the engine.
-    async fn check_hello(
+impl Transport {
+    pub fn new(identity: LocalIdentity, peers: Arc<PeerBook>, timing: Timing, connector: Connector) -> Self {
+        Self {
+            identity,
+            peers,
+            timing,
+            connector,
+            faults: Arc::new(Faults::default()),
+            closing: CancellationToken::new(),
+            links: Mutex::new(HashMap::new()),
+            processes: Mutex::default(),
+            last_failures: Mutex::new(HashMap::new()),
+        }
+    }
+
+    pub fn identity(&self) -> &LocalIdentity {
+        &self.identity
+    }
+
+    pub fn peers(&self) -> &Arc<PeerBook> {
+        &self.peers
+    }
+
+    pub fn faults(&self) -> &Arc<Faults> {
+        &self.faults
+    }
+
+    /// Calls a node and waits for the response. `timeout` includes the time to connect.
+    pub async fn call(
         self: &Arc<Self>,
-        hello: kvorum_rpc::internal::v1::Hello,
-    ) -> kvorum_types::Result<NodeId> {
-        let (shared, process) = (Arc::clone(self), hello.from_process);
-        let checking = crate::task::spawn_blocking(move || shared.identity.check(&hello, &shared.peers));
-        let from = checking.await.map_err(|error| {
-            kvorum_types::Error::unavailable(format!("checking the other node was interrupted: {error}"))
-        })??;
+        to: NodeId,
+        kind: FrameKind,
+        group: u64,
+        body: Bytes,
+        timeout: Duration,
+    ) -> Result<Bytes, CallError> {
+        let started = tokio::time::Instant::now();
+        let connection = self.link(to).connection(timeout).await?;
+        connection.call(kind, group, body, timeout.saturating_sub(started.elapsed())).await
+    }
+
+    /// Opens a separate connection to a node for bulk data. On the shared connection, this data would delay
+    /// other frames.
+    pub async fn connect_dedicated(&self, to: NodeId) -> Result<Channel> {
+        if self.faults.is_blocked(to) {
+            return Err(kvorum_types::Error::unavailable("blocked by an injected network fault"));
+        }
+        link::connect(self, to).await
+    }
+
+    pub fn close(&self) {
+        self.closing.cancel();
+    }
+
+    /// Calls [`LocalIdentity::check`] on a thread for blocking work, because it may have to sync the engine.
+    async fn check_hello(self: &Arc<Self>, hello: Hello) -> Result<NodeId> {
+        let (transport, process) = (Arc::clone(self), hello.from_process);
+        let check = move || transport.identity.check(&hello, &transport.peers);
+        let from = crate::task::run_blocking("checking the other node", check).await?;
         self.processes.lock().insert(from, process);
         Ok(from)
     }
 
-    fn is_connected(&self, to: NodeId) -> bool {
+    pub fn is_connected(&self, to: NodeId) -> bool {
         self.links.lock().get(&to).is_some_and(|link| link.is_up())
     }
 
@@ -107,7 +154,7 @@ impl TransportShared {
     }
 
     /// Returns the link to a node. The first call creates it and starts to connect.
-    fn link(self: &Arc<Self>, to: NodeId) -> Arc<PeerLink> {
+    pub fn link(self: &Arc<Self>, to: NodeId) -> Arc<PeerLink> {
         let mut links = self.links.lock();
         Arc::clone(links.entry(to).or_insert_with(|| PeerLink::start(to, Arc::clone(self))))
     }
@@ -116,81 +163,5 @@ impl TransportShared {
     /// shows that the node is running.
     fn peer_is_alive(self: &Arc<Self>, node: NodeId) {
         self.link(node).wake();
-    }
-}
-
-pub(super) struct Transport {
-    shared: Arc<TransportShared>,
-}
-
-impl Transport {
-    pub fn new(identity: LocalIdentity, peers: Arc<PeerBook>, timing: Timing, connector: Connector) -> Self {
-        let shared = TransportShared {
-            identity,
-            peers,
-            timing,
-            connector,
-            faults: Arc::new(Faults::default()),
-            closing: CancellationToken::new(),
-            links: Mutex::new(HashMap::new()),
-            processes: Mutex::default(),
-            last_failures: Mutex::new(HashMap::new()),
-        };
-        Self { shared: Arc::new(shared) }
-    }
-
-    pub fn identity(&self) -> &LocalIdentity {
-        &self.shared.identity
-    }
-
-    pub fn peers(&self) -> &Arc<PeerBook> {
-        &self.shared.peers
-    }
-
-    pub fn faults(&self) -> &Arc<Faults> {
-        &self.shared.faults
-    }
-
-    pub fn link(&self, to: NodeId) -> Arc<PeerLink> {
-        self.shared.link(to)
-    }
-
-    pub fn is_connected(&self, to: NodeId) -> bool {
-        self.shared.is_connected(to)
-    }
-
-    /// Calls a node and waits for the response. `timeout` includes the time to connect.
-    pub async fn call(
-        &self,
-        to: NodeId,
-        kind: FrameKind,
-        group: u64,
-        body: Bytes,
-        timeout: Duration,
-    ) -> Result<Bytes, CallError> {
-        let started = tokio::time::Instant::now();
-        let connection = self.link(to).connection(timeout).await?;
-        connection.call(kind, group, body, timeout.saturating_sub(started.elapsed())).await
-    }
-
-    /// Opens a separate connection to a node for bulk data. On the shared connection, this data would delay
-    /// other frames.
-    pub async fn connect_dedicated(&self, to: NodeId) -> Result<Channel> {
-        if self.shared.faults.is_blocked(to) {
-            return Err(kvorum_types::Error::unavailable("blocked by an injected network fault"));
-        }
-        link::connect(&self.shared, to).await
-    }
-
-    pub async fn accept(
-        &self,
-        handler: Arc<dyn FrameHandler>,
-        frames: Streaming<Frames>,
-    ) -> Result<FrameStream, tonic::Status> {
-        accept::accept(Arc::clone(&self.shared), handler, frames).await
-    }
-
-    pub fn close(&self) {
-        self.shared.closing.cancel();
     }
 }

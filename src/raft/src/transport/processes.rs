@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use super::{TransportShared, link};
+use super::{Transport, link};
 use crate::NodeCopy;
 use kvorum_rpc::internal::v1::node_client::NodeClient;
 use kvorum_rpc::internal::v1::{Hello, ProbeRequest};
@@ -20,7 +20,7 @@ use kvorum_types::{Error, NodeId, NodeRecord, Result};
 /// This must be shorter than the time for which the other node waits for the reply to its Hello.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl TransportShared {
+impl Transport {
     /// Returns `Some` if the sender of `hello` is a copy of a node that is running.
     ///
     /// # Errors
