@@ -364,7 +364,8 @@ impl NodeLifecycle {
         let peers = peers.into_iter().filter(|peer| peer.id != record.id).collect();
         let node: Weak<dyn LocalNode> = Arc::<Self>::downgrade(self);
         let others = GrpcDialer::new(self.config.tls.clone(), None)?;
-        let dialer = Arc::new(NodeDialer::new(node, self.own.grpc_addr.clone(), others, self.memory.clone()));
+        let own_addr = self.own.grpc_addr.clone();
+        let dialer = Arc::new(NodeDialer { node, own_addr, others, memory: self.memory.clone() });
         let resources = NodeResources {
             dialer,
             security: self.security.clone(),

@@ -29,22 +29,10 @@ pub trait LocalNode: Send + Sync + 'static {
 
 /// Connects to the local node without a socket, and to all other addresses over gRPC.
 pub struct NodeDialer {
-    node: Weak<dyn LocalNode>,
-    own_addr: String,
-    others: GrpcDialer,
-    memory: Arc<MemoryLimit>,
-}
-
-impl NodeDialer {
-    /// Creates a dialer for a node with the advertised address `own_addr`.
-    pub fn new(
-        node: Weak<dyn LocalNode>,
-        own_addr: String,
-        others: GrpcDialer,
-        memory: Arc<MemoryLimit>,
-    ) -> Self {
-        Self { node, own_addr, others, memory }
-    }
+    pub node: Weak<dyn LocalNode>,
+    pub own_addr: String,
+    pub others: GrpcDialer,
+    pub memory: Arc<MemoryLimit>,
 }
 
 fn stopped() -> Error {

@@ -3,8 +3,9 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use kvorum_types::ShardId;
-use kvorum_types::codec::ordered;
+use kvorum_storage::engine::{Engine, Family, WriteBatch};
+use kvorum_types::codec::{self, Stored, ordered};
+use kvorum_types::{Result, ShardId};
 
 /// The group id in the keys of records that belong to the node itself. No shard has this id.
 pub const NODE_GROUP: ShardId = ShardId(u64::MAX);
@@ -31,10 +32,14 @@ pub fn record(group: ShardId, kind: RecordKind) -> Bytes {
     record_key(group, kind as u8)
 }
 
-/// Returns the key of a record that belongs to the node itself, not to a group. The caller chooses the
-/// number.
-pub fn node_record(number: u8) -> Bytes {
-    record_key(NODE_GROUP, number)
+/// Reads a record that belongs to the node itself, not to a group. The caller chooses the number.
+pub fn read_node_record<T: Stored>(engine: &dyn Engine, number: u8, what: &str) -> Result<Option<T>> {
+    let stored = engine.get(Family::Group, &record_key(NODE_GROUP, number))?;
+    stored.map(|bytes| codec::decode(&bytes, what)).transpose()
+}
+
+pub fn put_node_record(batch: &mut WriteBatch, number: u8, record: &impl Stored) {
+    batch.put(Family::Group, record_key(NODE_GROUP, number), codec::encode(record));
 }
 
 fn record_key(group: ShardId, number: u8) -> Bytes {
@@ -58,7 +63,7 @@ mod tests {
     fn keys_round_trip() {
         let group = ShardId(7);
         assert_eq!(parse_record(&record(group, RecordKind::Applied)), Some((group, 3)));
-        assert_eq!(parse_record(&node_record(9)), Some((NODE_GROUP, 9)));
+        assert_eq!(parse_record(&record_key(NODE_GROUP, 9)), Some((NODE_GROUP, 9)));
         assert_eq!(parse_record(b"short"), None);
         assert_eq!(parse_record(b"more than 9 bytes"), None);
     }

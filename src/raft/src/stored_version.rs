@@ -6,11 +6,10 @@
 use parking_lot::Mutex;
 
 use super::keys;
-use kvorum_storage::engine::{Durability, Family, SharedEngine, WriteBatch};
-use kvorum_types::codec;
+use kvorum_storage::engine::{Durability, SharedEngine, WriteBatch};
 use kvorum_types::{ClusterVersion, Error, Result};
 
-/// The number of the record with the version: see [`keys::node_record`].
+/// The number of the record with the version: see [`keys::read_node_record`].
 const RECORD: u8 = 1;
 
 /// The cluster version that this node has stored, and the newest one that it supports.
@@ -29,10 +28,8 @@ impl StoredVersion {
     ///
     /// `Denied` if the stored version is newer than `max`. Errors of the engine.
     pub fn open(engine: SharedEngine, max: ClusterVersion) -> Result<Self> {
-        let stored = match engine.get(Family::Group, &keys::node_record(RECORD))? {
-            Some(bytes) => codec::decode(&bytes, "the cluster version")?,
-            None => ClusterVersion::OLDEST,
-        };
+        let stored = keys::read_node_record(&*engine, RECORD, "the cluster version")?
+            .unwrap_or(ClusterVersion::OLDEST);
         check_version(stored, "this node", max)?;
         Ok(Self { engine, max, stored: Mutex::new(stored), raising: Mutex::new(()) })
     }
@@ -56,7 +53,7 @@ impl StoredVersion {
         let _raising = self.raising.lock();
         if version > self.get() {
             let mut batch = WriteBatch::new();
-            batch.put(Family::Group, keys::node_record(RECORD), codec::encode(&version));
+            keys::put_node_record(&mut batch, RECORD, &version);
             self.engine.write(batch, Durability::Synced)?;
             *self.stored.lock() = version;
         }

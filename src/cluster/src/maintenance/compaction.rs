@@ -16,9 +16,9 @@ use kvorum_raft::{AlignedTimer, keys, task};
 use kvorum_storage::engine::{Durability, Engine, Family, SharedEngine, WriteBatch};
 use kvorum_storage::journal;
 use kvorum_storage::mvcc::{self, GcWatermarks};
-use kvorum_types::{Error, ErrorKind, KeyRange, Result, ShardId, Timestamp, codec};
+use kvorum_types::{Error, ErrorKind, KeyRange, Result, ShardId, Timestamp};
 
-/// The number of the record with the ledgers: see [`keys::node_record`].
+/// The number of the record with the ledgers: see [`keys::read_node_record`].
 const LEDGERS_RECORD: u8 = 32;
 const FAMILIES_BY_KEY: [Family; 4] = [Family::Value, Family::Current, Family::Lock, Family::Txn];
 
@@ -113,7 +113,7 @@ impl Compactor {
             ledgers.0.entry(shard).or_default().record(is_complete);
         }
         let mut batch = WriteBatch::new();
-        batch.put(Family::Group, keys::node_record(LEDGERS_RECORD), codec::encode(&*ledgers));
+        keys::put_node_record(&mut batch, LEDGERS_RECORD, &*ledgers);
         self.on_engine(move |engine| engine.write(batch, Durability::Buffered)).await?;
         Ok(true)
     }
@@ -253,8 +253,7 @@ fn has_expired_values(engine: &dyn Engine, keys: &KeyRange, safe_point: Timestam
 }
 
 fn load_ledgers(engine: &dyn Engine) -> Result<GarbageLedgers> {
-    let stored = engine.get(Family::Group, &keys::node_record(LEDGERS_RECORD))?;
-    stored.map_or(Ok(GarbageLedgers::default()), |stored| codec::decode(&stored, "the record of compactions"))
+    Ok(keys::read_node_record(engine, LEDGERS_RECORD, "the record of compactions")?.unwrap_or_default())
 }
 
 /// Returns the updated ledgers of `states`, and the shards that should be compacted.

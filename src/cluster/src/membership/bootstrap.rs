@@ -13,7 +13,6 @@
 use std::path::Path;
 use std::time::Duration;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::initial_shards::{self, SplitPolicy};
@@ -290,11 +289,6 @@ pub fn peer_from_proto(peer: internal::Peer) -> Result<NodeRecord> {
 /// Parses an ID, or returns `None` for an empty string.
 pub fn parse_optional<T: std::str::FromStr<Err = Error>>(text: &str) -> Result<Option<T>> {
     if text.is_empty() { Ok(None) } else { text.parse().map(Some) }
-}
-
-/// Returns the key of the counter that assigns the IDs of joining nodes.
-pub fn last_node_id_key() -> Bytes {
-    Bytes::from_static(kvorum_types::codec::keyspace::LAST_NODE_ID)
 }
 
 #[cfg(test)]

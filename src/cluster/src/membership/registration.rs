@@ -142,7 +142,7 @@ async fn next_node_id(member: &Arc<Member>, known: &[NodeRecord]) -> Result<Node
     let highest = known.iter().map(|node| node.id.0).max().unwrap_or(0);
     loop {
         // `init` assigns the first IDs without this counter, so skip IDs that are or were in use.
-        let increment = Operation::Add { key: bootstrap::last_node_id_key(), delta: 1 };
+        let increment = Operation::Add { key: bytes::Bytes::from_static(keyspace::LAST_NODE_ID), delta: 1 };
         match member.write_system(increment).await? {
             Outcome::Added { value, .. } => {
                 let id = NodeId(value as u64);

@@ -6,7 +6,6 @@
 use std::fs::{self, File};
 use std::ops::ControlFlow;
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 
@@ -17,6 +16,7 @@ use crate::placement::PlacementRecord;
 use kvorum_core::oracle::{CEILING_AHEAD_MS, PhysicalMs};
 use kvorum_core::shard::ShardState;
 use kvorum_definitions::index::CatalogueEntry;
+use kvorum_node::measurements::now_unix_ms;
 use kvorum_node::requests::consumers;
 use kvorum_raft::{DiskSegments, SegmentLog};
 use kvorum_storage::engine::{Durability, Engine, MemoryEngine, Overlay, WriteBatch};
@@ -131,9 +131,7 @@ impl SurvivingData {
     /// Returns a timestamp above all that the old cluster has issued. The lost nodes may have continued until now, with
     /// a ceiling that no survivor knows.
     fn start_ts(&self) -> Timestamp {
-        let unix_ms =
-            SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
-        let by_clock = Timestamp::from_ms(PhysicalMs::from_unix_ms(unix_ms).0 + CEILING_AHEAD_MS);
+        let by_clock = Timestamp::from_ms(PhysicalMs::from_unix_ms(now_unix_ms()).0 + CEILING_AHEAD_MS);
         let known = self.replicas().map(|replica| replica.state.ceiling.max(replica.state.closed));
         known.fold(by_clock, Timestamp::max).plus(1)
     }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::Duration;
 
+use super::load::ShardLoad;
 use kvorum_core::placement::{FailedChange, PlacementAction};
 use kvorum_core::shard::RowsChecksum;
 use kvorum_node::candidates::{Candidates, TimeLimit};
@@ -115,14 +116,7 @@ pub struct LedShard {
     pub is_start_fixed: bool,
     /// The age of the boundary at the end of the range.
     pub end_age_ms: u64,
-    /// See [`PlacementShard::requests_per_s`](kvorum_core::placement::PlacementShard::requests_per_s).
-    pub requests_per_s: Option<u64>,
-    /// See [`PlacementShard::reads_per_s`](kvorum_core::placement::PlacementShard::reads_per_s).
-    pub reads_per_s: u64,
-    /// See [`PlacementShard::writes_per_s`](kvorum_core::placement::PlacementShard::writes_per_s).
-    pub writes_per_s: u64,
-    /// See [`PlacementShard::busy_percent`](kvorum_core::placement::PlacementShard::busy_percent).
-    pub busy_percent: u64,
+    pub load: ShardLoad,
 }
 
 /// An order of the placement driver to the leader of a shard.

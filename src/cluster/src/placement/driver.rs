@@ -251,8 +251,7 @@ impl PlacementDriver {
         if decisions.is_empty() && empty.is_empty() && replaced.is_empty() {
             return Ok(());
         }
-        let update = |old: Option<PlacementRecord>, now| {
-            let mut record = old.unwrap_or_default();
+        let update = |mut record: PlacementRecord, now| {
             for decision in decisions {
                 record.add_event(PlacementEvent::new(now, decision));
             }
@@ -266,7 +265,7 @@ impl PlacementDriver {
                     record.remove(*node);
                 }
             }
-            Ok(Some(record))
+            Ok(record)
         };
         let record = change_record(records, update).await?;
         for node in empty.into_iter().filter(|node| record.removed.contains(node)) {
@@ -424,9 +423,10 @@ pub async fn read_record(records: &SystemRecords<'_>) -> Result<PlacementRecord>
 /// Changes the record of the placement driver, and returns the new record.
 pub async fn change_record(
     records: &SystemRecords<'_>,
-    change: impl Fn(Option<PlacementRecord>, kvorum_types::Timestamp) -> Result<Option<PlacementRecord>>,
+    change: impl Fn(PlacementRecord, kvorum_types::Timestamp) -> Result<PlacementRecord>,
 ) -> Result<PlacementRecord> {
     let key = Bytes::from_static(keyspace::PLACEMENT);
+    let change = |old: Option<PlacementRecord>, now| change(old.unwrap_or_default(), now).map(Some);
     let (_, new) = records.change(&key, "the record of the placement driver", change).await?;
     Ok(new.unwrap_or_default())
 }

@@ -11,7 +11,7 @@ use kvorum_types::ShardId;
 const LOAD_PERIOD: Duration = Duration::from_secs(10);
 
 /// The load of a shard in the last period of at least [`LOAD_PERIOD`].
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct ShardLoad {
     /// The number of reads and writes per second. `None` until the first period has ended.
     pub requests_per_s: Option<u64>,

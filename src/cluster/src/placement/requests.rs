@@ -100,9 +100,8 @@ impl PlacementDriver {
             Some(What::Settings(settings)) => {
                 let policy = change_policy(record.policy, &settings)?;
                 if !request.dry_run {
-                    let update = |old: Option<PlacementRecord>, _| {
-                        let old = old.unwrap_or_default();
-                        Ok(Some(PlacementRecord { policy: change_policy(old.policy, &settings)?, ..old }))
+                    let update = |old: PlacementRecord, _| {
+                        Ok(PlacementRecord { policy: change_policy(old.policy, &settings)?, ..old })
                     };
                     change_record(&records, update).await?;
                 }
@@ -111,13 +110,12 @@ impl PlacementDriver {
             Some(What::NodeState(wanted)) => {
                 let (node, state) = check_node_state(&survey, &record, &wanted)?;
                 if !request.dry_run {
-                    let update = |old: Option<PlacementRecord>, _| {
-                        let mut record = old.unwrap_or_default();
+                    let update = |mut record: PlacementRecord, _| {
                         // Check again, because another operator may have changed the state of a node in the
                         // meantime.
                         check_node_state(&survey.with_states(&record), &record, &wanted)?;
                         record.set_state(node, state);
-                        Ok(Some(record))
+                        Ok(record)
                     };
                     change_record(&records, update).await?;
                 }
@@ -143,10 +141,9 @@ async fn send_and_record(
     let (shard, action, reason) = (order.shard, order.action.to_string(), "an operator has requested it");
     if !dry_run {
         send_order(member, survey, order).await?;
-        let update = |old: Option<PlacementRecord>, ts| {
-            let mut record = old.unwrap_or_default();
+        let update = |mut record: PlacementRecord, ts| {
             record.add_event(PlacementEvent { ts, shard, action: action.clone(), reason: reason.to_owned() });
-            Ok(Some(record))
+            Ok(record)
         };
         // The change has begun, so don't report an error if only its event can't be stored.
         if let Err(error) = change_record(records, update).await {

@@ -23,12 +23,11 @@ impl PlacementDriver {
         let system = system(&member)?;
         let records = self.records(&member, &system, Instant::now() + TIMEOUT);
         let survey = self.survey(&member, &read_record(&records).await?).await?;
-        let update = |old: Option<PlacementRecord>, _| {
-            let mut record = old.unwrap_or_default();
+        let update = |mut record: PlacementRecord, _| {
             // Use the stored states, so that two damaged nodes never count on each other.
             check(&survey.with_states(&record), &record, &node)?;
             record.set_state(node.id, OperatorState::Lost);
-            Ok(Some(record))
+            Ok(record)
         };
         change_record(&records, update).await?;
         tracing::warn!(node = %node.id, "a node has damaged data, and will be rebuilt");

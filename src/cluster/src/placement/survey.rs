@@ -63,7 +63,7 @@ pub fn shards(
         catalogue.into_iter().map(|descriptor| (descriptor.id, descriptor)).collect();
     known.extend(led.iter().map(|(id, (_, shard))| (*id, shard.descriptor.clone())));
     let known = cluster_map::without_merged(known.into_values().collect(), |descriptor| descriptor);
-    let is_quiet = |shard: &LedShard| shard.requests_per_s.is_some_and(|rate| rate <= MAX_QUIET_PER_S);
+    let is_quiet = |shard: &LedShard| shard.load.requests_per_s.is_some_and(|rate| rate <= MAX_QUIET_PER_S);
     // The left neighbour into which a shard may be merged automatically.
     let neighbours: BTreeMap<ShardId, ShardId> = known
         .windows(2)
@@ -93,10 +93,10 @@ pub fn shards(
             bytes: shard.size_bytes,
             old_bytes: shard.old_bytes,
             can_split: shard.can_split,
-            busy_percent: shard.busy_percent,
-            reads_per_s: shard.reads_per_s,
-            writes_per_s: shard.writes_per_s,
-            requests_per_s: shard.requests_per_s,
+            busy_percent: shard.load.busy_percent,
+            reads_per_s: shard.load.reads_per_s,
+            writes_per_s: shard.load.writes_per_s,
+            requests_per_s: shard.load.requests_per_s,
             diverged: diverged(descriptor.id),
             merge_into: neighbours.get(&descriptor.id).copied(),
         },

@@ -46,12 +46,7 @@ impl NewestSagas {
             for mut list in lists {
                 while let Some(saga) = list.next().await? {
                     let position = (saga.created_unix_ms, saga.id.clone());
-                    // Nodes with an older version ignore `id_contains`.
-                    if saga.id.contains(&filter.id_contains)
-                        && filter
-                            .attributes
-                            .iter()
-                            .all(|(name, value)| saga.attributes.get(name) == Some(value))
+                    if filter.attributes.iter().all(|(name, value)| saga.attributes.get(name) == Some(value))
                         && before.as_ref().is_none_or(|before| position < *before)
                     {
                         found.sagas.insert(position, saga);

@@ -23,10 +23,10 @@ use serde::{Deserialize, Serialize};
 use super::damage::{DamageKind, DamageState, NodeDamage};
 use crate::keys::{self, NODE_GROUP};
 use kvorum_raft_log::{LogChange, RecordPosition, SegmentLog};
-use kvorum_storage::engine::{Durability, Engine, Family, SharedEngine, WriteBatch};
+use kvorum_storage::engine::{Durability, Engine, SharedEngine, WriteBatch};
 use kvorum_types::{ClusterId, Error, ErrorKind, NodeId, NodeRecord, Result, codec};
 
-/// The numbers of this module's records; see [`keys::node_record`]. Each record names its cluster, and has no
+/// The numbers of this module's records; see [`keys::read_node_record`]. Each record names its cluster, and has no
 /// meaning in a cluster that was recovered from the same data.
 const MARKS: u8 = 64;
 const DAMAGE: u8 = 65;
@@ -186,7 +186,7 @@ impl LogWitness {
 
     fn write(&self, number: u8, record: &impl codec::Stored, durability: Durability) -> Result<()> {
         let mut batch = WriteBatch::new();
-        batch.put(Family::Group, keys::node_record(number), codec::encode(record));
+        keys::put_node_record(&mut batch, number, record);
         self.engine.write(batch, durability)
     }
 }
@@ -204,9 +204,9 @@ fn read<T>(engine: &dyn Engine, cluster: ClusterId, number: u8) -> Result<Option
 where
     HealthRecord<T>: codec::Stored,
 {
-    let Some(bytes) = engine.get(Family::Group, &keys::node_record(number))? else { return Ok(None) };
-    let HealthRecord(written_in, record) = codec::decode(&bytes, "a record about the health of the node")?;
-    Ok((written_in == cluster).then_some(record))
+    let stored: Option<HealthRecord<T>> =
+        keys::read_node_record(engine, number, "a record about the health of the node")?;
+    Ok(stored.and_then(|HealthRecord(written_in, record)| (written_in == cluster).then_some(record)))
 }
 
 fn check_address(node: NodeId, current: &LogMark, earlier: Option<&LogMark>) -> Result<()> {

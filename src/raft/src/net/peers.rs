@@ -5,11 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use parking_lot::{Mutex, RwLock};
 
 use crate::{ForeignCallers, Impostors, keys};
-use kvorum_storage::engine::{Durability, Family, SharedEngine, WriteBatch};
-use kvorum_types::codec;
+use kvorum_storage::engine::{Durability, SharedEngine, WriteBatch};
 use kvorum_types::{ClusterId, Error, NodeId, NodeRecord, Result};
 
-/// The number that identifies the peer book among the records of this node: see [`keys::node_record`].
+/// The number that identifies the peer book among the records of this node: see [`keys::read_node_record`].
 /// Numbers from 128 are reserved for this module.
 const BOOK: u8 = 128;
 /// The number of the record with the ids of removed nodes.
@@ -40,10 +39,10 @@ pub struct PeerBook {
     impostors: Impostors,
 }
 
-#[derive(serde::Serialize, serde::Deserialize)]
+#[derive(Default, serde::Serialize, serde::Deserialize)]
 struct StoredPeers(Vec<NodeRecord>);
 
-#[derive(serde::Serialize, serde::Deserialize)]
+#[derive(Default, serde::Serialize, serde::Deserialize)]
 struct RemovedPeers(BTreeSet<NodeId>);
 
 kvorum_types::stored!(StoredPeers, RemovedPeers);
@@ -55,18 +54,12 @@ impl PeerBook {
     ///
     /// `Corrupt` if a record can't be read. Errors of the engine.
     pub fn open(engine: SharedEngine, node_id: NodeId, known: &[NodeRecord]) -> Result<Self> {
-        let records: Vec<NodeRecord> = match engine.get(Family::Group, &keys::node_record(BOOK))? {
-            Some(bytes) => codec::decode::<StoredPeers>(&bytes, "the peer book")?.0,
-            None => Vec::new(),
-        };
+        let StoredPeers(records) =
+            keys::read_node_record(&*engine, BOOK, "the peer book")?.unwrap_or_default();
         let records = records.into_iter().map(|record| (record.id, record)).collect();
-        let removed: BTreeSet<NodeId> = match engine.get(Family::Group, &keys::node_record(REMOVED))? {
-            Some(bytes) => codec::decode::<RemovedPeers>(&bytes, "the list of removed nodes")?.0,
-            None => BTreeSet::new(),
-        };
-        let predecessor = engine.get(Family::Group, &keys::node_record(PREDECESSOR))?;
-        let predecessor =
-            predecessor.map(|bytes| codec::decode(&bytes, "the id of the previous cluster")).transpose()?;
+        let RemovedPeers(removed) =
+            keys::read_node_record(&*engine, REMOVED, "the list of removed nodes")?.unwrap_or_default();
+        let predecessor = keys::read_node_record(&*engine, PREDECESSOR, "the id of the previous cluster")?;
         let (records, removed) = (RwLock::new(records), RwLock::new(removed));
         let book = Self {
             engine,
@@ -87,7 +80,7 @@ impl PeerBook {
 
     /// Records in a new store that its cluster replaces `cluster`, which is then never a [rival](Self::rival_cluster).
     pub fn put_predecessor(batch: &mut WriteBatch, cluster: ClusterId) {
-        batch.put(Family::Group, keys::node_record(PREDECESSOR), codec::encode(&cluster));
+        keys::put_node_record(batch, PREDECESSOR, &cluster);
     }
 
     pub fn get(&self, node: NodeId) -> Option<NodeRecord> {
@@ -130,8 +123,7 @@ impl PeerBook {
     ///
     /// `Corrupt` if the record can't be read.
     pub fn own_address(&self) -> Result<Option<String>> {
-        let bytes = self.engine.get(Family::Group, &keys::node_record(OWN_ADDRESS))?;
-        bytes.map(|bytes| codec::decode(&bytes, "the last address of this node")).transpose()
+        keys::read_node_record(&*self.engine, OWN_ADDRESS, "the last address of this node")
     }
 
     /// Stores the address of this node. Blocks until it is synced.
@@ -141,7 +133,7 @@ impl PeerBook {
     /// Errors of the engine.
     pub fn set_own_address(&self, address: &str) -> Result<()> {
         let mut batch = WriteBatch::new();
-        batch.put(Family::Group, keys::node_record(OWN_ADDRESS), codec::encode(&address.to_owned()));
+        keys::put_node_record(&mut batch, OWN_ADDRESS, &address.to_owned());
         self.engine.write(batch, Durability::Synced)
     }
 
@@ -179,12 +171,8 @@ impl PeerBook {
         book.retain(|node, _| !new.contains(node));
         let all: BTreeSet<NodeId> = self.removed.read().iter().chain(&new).copied().collect();
         let mut batch = WriteBatch::new();
-        batch.put(
-            Family::Group,
-            keys::node_record(BOOK),
-            codec::encode(&StoredPeers(book.values().cloned().collect())),
-        );
-        batch.put(Family::Group, keys::node_record(REMOVED), codec::encode(&RemovedPeers(all.clone())));
+        keys::put_node_record(&mut batch, BOOK, &StoredPeers(book.values().cloned().collect()));
+        keys::put_node_record(&mut batch, REMOVED, &RemovedPeers(all.clone()));
         self.engine.write(batch, Durability::Synced)?;
         *self.removed.write() = all;
         *self.records.write() = book;
@@ -244,11 +232,7 @@ impl PeerBook {
 
     fn store(&self, book: BTreeMap<NodeId, NodeRecord>, durability: Durability) -> Result<()> {
         let mut batch = WriteBatch::new();
-        batch.put(
-            Family::Group,
-            keys::node_record(BOOK),
-            codec::encode(&StoredPeers(book.values().cloned().collect())),
-        );
+        keys::put_node_record(&mut batch, BOOK, &StoredPeers(book.values().cloned().collect()));
         self.engine.write(batch, durability)?;
         // Update memory only after the write has succeeded.
         *self.records.write() = book;
