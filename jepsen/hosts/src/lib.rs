@@ -150,6 +150,11 @@ impl TestCluster {
         self.nodes.len()
     }
 
+    /// Returns the keys at which the cluster was split when it was bootstrapped.
+    pub fn split_keys(&self) -> &[String] {
+        &self.settings.split_keys
+    }
+
     /// Returns the addresses of the nodes' etcd API.
     pub fn etcd_addresses(&self) -> Vec<String> {
         (0..self.len()).map(|node| self.network.lock().etcd_address(node)).collect()

@@ -71,6 +71,7 @@ impl WorkloadRequest {
                 Function::Read
                     | Function::Consume
                     | Function::Query
+                    | Function::Count
                     | Function::Dump
                     | Function::Await
                     | Function::Inspect
@@ -254,7 +255,7 @@ impl WorkloadKind {
                 "start, cancel and signal sagas with failing workers; each saga completes or is compensated"
             }
             Self::Etcd => {
-                "use registers, watches, leases and a lock through etcd's API; no event is lost, and no lock is shared"
+                "use registers, ranges, watches, leases and a lock through etcd's API; no event is lost, and no lock is shared"
             }
             Self::Temporal => {
                 "start and signal workflows with Temporal's SDK while workers are killed; each workflow completes once"

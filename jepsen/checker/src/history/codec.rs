@@ -195,7 +195,9 @@ fn bad_value(f: Function, value: &Form) -> String {
         Function::Dump => "nil, or a map with rows, stored and computed",
         Function::Cancel => "nil, or 1 or 0",
         Function::Signal => "nil, or a number",
-        Function::Lock | Function::Lease => "nil, or a map from names to numbers",
+        Function::Lock | Function::Lease | Function::Fill | Function::Delete | Function::Count => {
+            "nil, or a map from names to numbers"
+        }
         Function::Start
         | Function::Await
         | Function::Inspect
@@ -216,7 +218,20 @@ fn value_from_form(f: Function, form: &Form) -> Option<OpValue> {
         (_, Form::Nil) => OpValue::Nil,
         (Function::Read | Function::Write | Function::Add, Form::Int(_)) => OpValue::Int(int_of(form)?),
         (Function::Read, Form::List(elements)) => OpValue::List(ints_of(elements)?),
-        (Function::Read | Function::Write | Function::Lock | Function::Lease, Form::Map(entries)) => {
+        (Function::Consume, Form::Map(_)) if form.get("from").is_none() => {
+            OpValue::Subscription(subscription_from_form(form)?)
+        }
+        (
+            Function::Read
+            | Function::Write
+            | Function::Consume
+            | Function::Lock
+            | Function::Lease
+            | Function::Fill
+            | Function::Delete
+            | Function::Count,
+            Form::Map(entries),
+        ) => {
             let balance = |(account, amount): &(Form, Form)| Some((account.name()?, int_of(amount)?));
             OpValue::Map(entries.iter().map(balance).collect::<Option<_>>()?)
         }
@@ -230,7 +245,6 @@ fn value_from_form(f: Function, form: &Form) -> Option<OpValue> {
             to: form.get("to")?.name()?,
             amount: int_of(form.get("amount")?)?,
         },
-        (Function::Consume, Form::Map(_)) => OpValue::Subscription(subscription_from_form(form)?),
         (Function::Consume, Form::List(events)) => {
             OpValue::Events(events.iter().map(event_from_form).collect::<Option<_>>()?)
         }

@@ -85,10 +85,16 @@ pub enum Function {
     Lock,
     /// Writes two keys with a lease, renews the lease, and reads the keys.
     Lease,
+    /// Writes one value to all keys of a range, in a transaction.
+    Fill,
+    /// Deletes the keys in a range.
+    Delete,
+    /// Counts the keys in a range.
+    Count,
 }
 
 impl Function {
-    pub const ALL: [Function; 22] = [
+    pub const ALL: [Function; 25] = [
         Function::Read,
         Function::Write,
         Function::Cas,
@@ -111,6 +117,9 @@ impl Function {
         Function::Intervene,
         Function::Lock,
         Function::Lease,
+        Function::Fill,
+        Function::Delete,
+        Function::Count,
     ];
 
     pub fn name(self) -> &'static str {
@@ -137,6 +146,9 @@ impl Function {
             Function::Intervene => "intervene",
             Function::Lock => "lock",
             Function::Lease => "lease",
+            Function::Fill => "fill",
+            Function::Delete => "delete",
+            Function::Count => "count",
         }
     }
 
@@ -268,6 +280,19 @@ pub enum OpValue {
 }
 
 impl OpValue {
+    /// Returns a map of named numbers.
+    pub fn fields<const N: usize>(fields: [(&str, i64); N]) -> Self {
+        OpValue::Map(fields.map(|(name, value)| (name.to_owned(), value)).into())
+    }
+
+    /// Returns a named number of a map, or 0 if it is missing.
+    pub fn field(&self, name: &str) -> i64 {
+        match self {
+            OpValue::Map(fields) => fields.get(name).copied().unwrap_or_default(),
+            _ => 0,
+        }
+    }
+
     /// Returns the value of a register; [`OpValue::Nil`] if it does not exist.
     pub fn register(value: Option<i64>) -> Self {
         value.map_or(OpValue::Nil, OpValue::Int)

@@ -24,7 +24,7 @@ const HOLDER_PAUSE: Duration = Duration::from_millis(3000);
 const HOLDER_PAUSE_CHANCE: f64 = 0.05;
 
 fn observed<const N: usize>(values: [(&str, i64); N]) -> RequestOutcome {
-    RequestOutcome::Ok(OpValue::Map(values.map(|(name, value)| (name.to_owned(), value)).into()), None)
+    RequestOutcome::Ok(OpValue::fields(values), None)
 }
 
 async fn grant(nodes: &EtcdNodes) -> Result<i64, Error> {

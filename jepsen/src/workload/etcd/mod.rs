@@ -1,9 +1,11 @@
-//! The `etcd` workload: registers, watches, leases and a lock, all through etcd's API. Each call goes to a random node.
+//! The `etcd` workload: registers, ranges, watches, leases and a lock, through etcd's API. Each call goes to a random node.
 
 mod connection;
 mod leases;
+mod ranges;
 mod watches;
 
+use std::ops::Range;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -19,12 +21,23 @@ use super::{RequestOutcome, Workload, WorkloadReadLevel, WorkloadRequest, bucket
 use crate::history::{Function, OpValue};
 use crate::hosts::{HarnessError, TestCluster};
 use connection::{EtcdNodes, equals, put};
-use watches::RegisterWatcher;
+use ranges::{ITEMS, ItemKeys};
+use watches::ResumingWatcher;
+
+/// The ranges of the watchers that don't watch all keys. The first one is mostly idle, and so receives periodic progress
+/// notifications. The second one receives only one shard's part of each write.
+const WATCHED_ITEMS: [Range<i64>; 2] = [0..1, ITEMS / 2..ITEMS];
+
+/// Returns the argument of each watcher's requests.
+fn watcher_arguments() -> [OpValue; 4] {
+    let [idle, half] = WATCHED_ITEMS.map(ranges::argument);
+    [OpValue::Nil, OpValue::Nil, idle, half]
+}
 
 pub struct EtcdWorkload {
     registers: RegisterWorkload,
-    nodes: OnceLock<EtcdNodes>,
-    watchers: [Mutex<RegisterWatcher>; 2],
+    nodes: OnceLock<(EtcdNodes, ItemKeys)>,
+    watchers: [(OpValue, Mutex<ResumingWatcher>); 4],
     /// Requests for locks and leases take seconds. These limits leave enough clients for the registers.
     lock_turns: Semaphore,
     lease_turns: Semaphore,
@@ -35,7 +48,7 @@ impl Default for EtcdWorkload {
         Self {
             registers: RegisterWorkload::default(),
             nodes: OnceLock::new(),
-            watchers: Default::default(),
+            watchers: watcher_arguments().map(|argument| (argument, Mutex::default())),
             lock_turns: Semaphore::new(3),
             lease_turns: Semaphore::new(2),
         }
@@ -44,17 +57,19 @@ impl Default for EtcdWorkload {
 
 impl EtcdWorkload {
     async fn execute(&self, request: &WorkloadRequest) -> Result<RequestOutcome, Error> {
-        let nodes = self.nodes.get().ok_or_else(|| Error::invalid("the workload is not connected"))?;
+        let (nodes, items) =
+            self.nodes.get().ok_or_else(|| Error::invalid("the workload is not connected"))?;
         let skipped = || Error::unavailable("skipped, because enough clients are doing this");
         match request.f {
             Function::Consume => {
-                self.watchers
+                let free = self
+                    .watchers
                     .iter()
-                    .find_map(|watcher| watcher.try_lock().ok())
-                    .ok_or_else(skipped)?
-                    .consume(nodes)
-                    .await
+                    .filter(|(argument, _)| *argument == request.value)
+                    .find_map(|(_, watcher)| watcher.try_lock().ok());
+                free.ok_or_else(skipped)?.consume(nodes, items.bounds(&request.value)).await
             }
+            Function::Fill | Function::Delete | Function::Count => items.perform(nodes, request).await,
             Function::Lock => {
                 let _turn = self.lock_turns.try_acquire().map_err(|_| skipped())?;
                 leases::lock(nodes).await
@@ -92,15 +107,23 @@ async fn register(nodes: &EtcdNodes, key: &str, value: &OpValue) -> Result<Reque
 
 impl Workload for EtcdWorkload {
     fn connect(&self, cluster: &TestCluster, deadline: Duration, _: u64) -> Result<(), HarnessError> {
-        self.nodes.get_or_init(|| EtcdNodes::new(&cluster.etcd_addresses(), deadline));
+        self.nodes.get_or_init(|| {
+            (EtcdNodes::new(&cluster.etcd_addresses(), deadline), ItemKeys::new(cluster.split_keys()))
+        });
         Ok(())
     }
 
     fn next(&self, rng: &mut SmallRng) -> WorkloadRequest {
         match rng.random_range(0..100) {
-            0..8 => WorkloadRequest::new(Function::Consume, OpValue::Nil),
-            8..16 => WorkloadRequest::new(Function::Lock, OpValue::Nil),
-            16..19 => WorkloadRequest::new(Function::Lease, OpValue::Nil),
+            0..12 => {
+                let (argument, _) = &self.watchers[rng.random_range(0..self.watchers.len())];
+                WorkloadRequest::new(Function::Consume, argument.clone())
+            }
+            12..20 => WorkloadRequest::new(Function::Lock, OpValue::Nil),
+            20..23 => WorkloadRequest::new(Function::Lease, OpValue::Nil),
+            23..31 => ranges::request(Function::Fill, rng),
+            31..37 => ranges::request(Function::Delete, rng),
+            37..45 => ranges::request(Function::Count, rng),
             _ => self.registers.next(rng),
         }
     }
@@ -117,10 +140,11 @@ impl Workload for EtcdWorkload {
     }
 
     fn final_reads(&self) -> Vec<WorkloadRequest> {
-        let others = [Function::Consume, Function::Consume, Function::List];
-        others
-            .map(|f| WorkloadRequest::new(f, OpValue::Nil))
+        let watches = watcher_arguments().map(|argument| (Function::Consume, argument));
+        [(Function::Count, ranges::argument(0..ITEMS)), (Function::List, OpValue::Nil)]
             .into_iter()
+            .chain(watches)
+            .map(|(f, argument)| WorkloadRequest::new(f, argument))
             .chain(self.registers.final_reads())
             .collect()
     }

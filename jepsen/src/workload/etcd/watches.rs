@@ -1,4 +1,4 @@
-//! A watcher of all registers. After an error, and sometimes without one, it resumes at another node.
+//! A watcher of registers and items. After an error, and sometimes without one, it resumes at another node.
 
 use bytes::Bytes;
 use futures::channel::mpsc::{UnboundedSender, unbounded};
@@ -18,7 +18,7 @@ const RESUME_CHANCE: f64 = 0.1;
 type WatchCall = (UnboundedSender<WatchRequest>, Streaming<WatchResponse>);
 
 #[derive(Default)]
-pub struct RegisterWatcher {
+pub struct ResumingWatcher {
     /// The revision up to which the watcher has received all events.
     after: i64,
     call: Option<WatchCall>,
@@ -29,51 +29,69 @@ fn send(requests: &UnboundedSender<WatchRequest>, request: RequestUnion) {
     let _ = requests.unbounded_send(WatchRequest { request_union: Some(request) });
 }
 
-impl RegisterWatcher {
-    /// Requests a progress notification. Returns the previous position as a `Progress` event, the events since then,
-    /// and the notification, unless an error occurred before it.
-    pub async fn consume(&mut self, nodes: &EtcdNodes) -> Result<RequestOutcome, Error> {
+/// Adds the events of one response. If a revision is split over two responses, the checker reports it as reordered.
+fn record(response: &WatchResponse, events: &mut Vec<RecordedEvent>) -> Result<(), Error> {
+    let kvs: Vec<_> = response.events.iter().filter_map(|event| event.kv.as_ref()).collect();
+    for kvs in kvs.chunk_by(|a, b| a.mod_revision == b.mod_revision) {
+        let mut changes = Vec::new();
+        for kv in kvs {
+            let key = String::from_utf8_lossy(&kv.key);
+            if let Some((_, key)) = key.split_once('/').filter(|(_, key)| key.starts_with(['r', 'i'])) {
+                // A deleted key has the version 0.
+                let value = (kv.version > 0).then(|| number(&kv.value)).transpose()?;
+                changes.push(RecordedChange { key: key.into(), value, before: None });
+            }
+        }
+        if !changes.is_empty() {
+            events.push(RecordedEvent::Changes { at: kvs[0].mod_revision.cast_unsigned(), changes });
+        }
+    }
+    if kvs.is_empty() && !response.created {
+        events.push(RecordedEvent::Progress { at: revision(response.header).cast_unsigned() });
+    }
+    Ok(())
+}
+
+impl ResumingWatcher {
+    /// Requests a progress notification. Returns the previous position as a `Progress` event, the events and periodic
+    /// notifications since then, and the requested notification, unless an error occurred before it.
+    pub async fn consume(&mut self, nodes: &EtcdNodes, bounds: [Bytes; 2]) -> Result<RequestOutcome, Error> {
         let (requests, mut responses) = match self.call.take().filter(|_| !rand::random_bool(RESUME_CHANCE)) {
             Some(call) => call,
-            None => self.open(nodes).await?,
+            None => self.open(nodes, bounds).await?,
         };
         send(&requests, RequestUnion::ProgressRequest(WatchProgressRequest {}));
-        let (mut events, mut after) =
-            (vec![RecordedEvent::Progress { at: self.after.cast_unsigned() }], self.after);
+        let mut events = vec![RecordedEvent::Progress { at: self.after.cast_unsigned() }];
         let until = tokio::time::Instant::now() + nodes.deadline;
         while let Ok(Ok(Some(response))) = tokio::time::timeout_at(until, responses.message()).await {
             if response.canceled {
                 return Err(Error::corrupt(format!("the watch was cancelled: {response:?}")));
             }
-            for kv in response.events.into_iter().filter_map(|event| event.kv) {
-                after = kv.mod_revision;
-                let key = String::from_utf8_lossy(&kv.key);
-                if let Some((_, key)) = key.split_once('/').filter(|(_, key)| key.starts_with('r')) {
-                    let change =
-                        RecordedChange { key: key.into(), value: Some(number(&kv.value)?), before: None };
-                    events.push(RecordedEvent::Changes { at: after.cast_unsigned(), changes: vec![change] });
-                }
-            }
+            record(&response, &mut events)?;
             if response.watch_id == -1 {
                 self.after = revision(response.header);
                 self.call = Some((requests, responses));
-                events.push(RecordedEvent::Progress { at: self.after.cast_unsigned() });
                 return Ok(RequestOutcome::Ok(OpValue::Events(events), None));
             }
         }
-        match events[1..].last() {
+        // The checker takes a notification at the end for the requested one.
+        while matches!(events.last(), Some(RecordedEvent::Progress { .. })) {
+            events.pop();
+        }
+        match events.last() {
             // Resume after the last recorded event, so that the checker sees consecutive intervals.
             Some(RecordedEvent::Changes { at, .. }) => self.after = at.cast_signed(),
-            _ => return Err(Error::unavailable(format!("no progress after revision {after}"))),
+            _ => return Err(Error::unavailable(format!("no progress after revision {}", self.after))),
         }
         Ok(RequestOutcome::Ok(OpValue::Events(events), None))
     }
 
-    async fn open(&self, nodes: &EtcdNodes) -> Result<WatchCall, Error> {
-        let ((requests, receiver), zero) = (unbounded(), Bytes::from_static(&[0]));
+    async fn open(&self, nodes: &EtcdNodes, [key, range_end]: [Bytes; 2]) -> Result<WatchCall, Error> {
+        let (requests, receiver) = unbounded();
         let create = WatchCreateRequest {
-            key: zero.clone(),
-            range_end: zero,
+            key,
+            range_end,
+            progress_notify: true,
             start_revision: self.after + 1,
             ..Default::default()
         };

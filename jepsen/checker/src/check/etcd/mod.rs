@@ -1,5 +1,7 @@
 //! The checker of the `etcd` workload.
 
+mod ranges;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::result::Findings;
@@ -14,12 +16,16 @@ const EARLY_EXPIRY: &str = "early-expiry";
 const PARTIAL_EXPIRY: &str = "partial-expiry";
 const SHARED_LOCK: &str = "shared-lock";
 
-/// Checks registers as [`RegisterChecker`](super::RegisterChecker) does, and also watches, leases and locks.
+/// Checks registers as [`RegisterChecker`](super::RegisterChecker) does, and also ranges, watches, leases and locks.
 ///
 /// - `missing-event`: a watcher has skipped a successful write.
 /// - `unexpected-event`: an event belongs to no write, to a failed write, or has another revision than its write.
 /// - `reordered-event`: the revisions of a watcher's events don't increase.
 /// - `stale-progress`: a requested progress notification is older than a write that was acknowledged before.
+/// - `watchers-differ`: two watchers have received different events of an item.
+/// - `wrong-range-events`: the events of a revision are not exactly those of one fill or range deletion.
+/// - `wrong-count`: a count or range deletion has reported another number of keys than its range had at its revision.
+/// - `stale-revision`: an operation on a range has a lower revision than a write of items that was acknowledged before.
 /// - `early-expiry`: keys were deleted within the time to live of an acknowledged grant or renewal.
 /// - `partial-expiry`: a read has found only some of the keys of a lease.
 /// - `shared-lock`: a holder has written after the next holder acquired the lock, or an increment was lost.
@@ -49,6 +55,10 @@ impl Checker for EtcdChecker {
             UNEXPECTED,
             REORDERED,
             STALE_PROGRESS,
+            ranges::WATCHERS_DIFFER,
+            ranges::WRONG_EVENTS,
+            ranges::WRONG_COUNT,
+            ranges::STALE_REVISION,
             EARLY_EXPIRY,
             PARTIAL_EXPIRY,
             SHARED_LOCK,
@@ -62,9 +72,10 @@ impl Checker for EtcdChecker {
             |call: &ClientCall<'_>| matches!(call.f(), Function::Read | Function::Write | Function::Cas);
         register::check_calls(history.calls().filter(is_register), &self.options, &mut findings);
         let successful = |f| history.calls().filter(move |call| call.f() == f && call.is_ok());
-        let writes = RegisterWrites::of(history);
+        let writes = WatchedWrites::of(history);
         successful(Function::Consume).for_each(|call| check_events(call, &writes, &mut findings));
         successful(Function::Lease).for_each(|call| check_lease(call, &mut findings));
+        ranges::check(history, &mut findings);
         check_lock(successful(Function::Lock).collect(), &mut findings);
         for (what, f) in [("a successful watch", Function::Consume), ("a successful lock", Function::Lock)] {
             findings.require(what, findings.count(OpType::Ok, f), 1);
@@ -73,26 +84,28 @@ impl Checker for EtcdChecker {
     }
 }
 
-struct RegisterWrites<'a> {
+struct WatchedWrites<'a> {
     by_value: HashMap<(&'a str, i64), ClientCall<'a>>,
     by_revision: BTreeMap<u64, ClientCall<'a>>,
 }
 
-impl<'a> RegisterWrites<'a> {
+impl<'a> WatchedWrites<'a> {
     fn of(history: &'a History) -> Self {
         let mut writes = Self { by_value: HashMap::new(), by_revision: BTreeMap::new() };
         for call in history.calls() {
             if let OpValue::Int(value) | OpValue::Cas { new: value, .. } = call.argument() {
                 writes.by_value.insert((call.key(), *value), call);
-                writes.by_revision.extend(call.timestamp().map(|revision| (revision, call)));
+            } else if !ranges::is_write(&call) {
+                continue;
             }
+            writes.by_revision.extend(call.timestamp().map(|revision| (revision, call)));
         }
         writes
     }
 }
 
 /// The first event of a response is the watcher's previous position.
-fn check_events(call: ClientCall<'_>, writes: &RegisterWrites<'_>, findings: &mut Findings) {
+fn check_events(call: ClientCall<'_>, writes: &WatchedWrites<'_>, findings: &mut Findings) {
     let Some(OpValue::Events(events)) = call.response() else { return };
     let [RecordedEvent::Progress { at: from }, events @ ..] = &events[..] else { return };
     let (mut through, mut seen) = (*from, BTreeSet::new());
@@ -110,6 +123,9 @@ fn check_events(call: ClientCall<'_>, writes: &RegisterWrites<'_>, findings: &mu
         through = through.max(at);
         for change in changes {
             seen.insert(at);
+            if ranges::item_number(&change.key).is_some() {
+                continue;
+            }
             let write = change.value.and_then(|value| writes.by_value.get(&(change.key.as_str(), value)));
             if !write.is_some_and(|write| {
                 write.outcome() != OpType::Fail && write.timestamp().is_none_or(|own| own == at)
@@ -121,10 +137,14 @@ fn check_events(call: ClientCall<'_>, writes: &RegisterWrites<'_>, findings: &mu
         }
     }
     findings.add("events", seen.len() as u64);
+    let before_last = events.iter().rev().skip(1);
+    let unrequested = before_last.filter(|event| matches!(event, RecordedEvent::Progress { .. }));
+    findings.add("unrequested progress notifications", unrequested.count() as u64);
+    let watches_all = *call.argument() == OpValue::Nil;
     let has_progress = matches!(events.last(), Some(RecordedEvent::Progress { .. }));
     for (at, write) in writes.by_revision.range(from + 1..) {
         let indexes = || [call.indexes(), write.indexes()].concat();
-        if *at <= through && !seen.contains(at) {
+        if *at <= through && watches_all && !seen.contains(at) {
             findings.anomaly(MISSING, || {
                 (indexes(), format!("The events from {from} to {through} lack revision {at}."))
             });
@@ -137,10 +157,7 @@ fn check_events(call: ClientCall<'_>, writes: &RegisterWrites<'_>, findings: &mu
 }
 
 fn field(call: &ClientCall<'_>, name: &str) -> i64 {
-    match call.response() {
-        Some(OpValue::Map(fields)) => fields.get(name).copied().unwrap_or_default(),
-        _ => 0,
-    }
+    call.response().map_or(0, |response| response.field(name))
 }
 
 fn check_lease(call: ClientCall<'_>, findings: &mut Findings) {

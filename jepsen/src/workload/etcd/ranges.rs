@@ -1,0 +1,94 @@
+//! Writes, deletions and counts of ranges of items. Items are consecutive keys on both sides of a shard boundary.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use kvorum::Error;
+use kvorum_etcd::pb::kv_client::KvClient;
+use kvorum_etcd::pb::{DeleteRangeRequest, RangeRequest};
+use rand::RngExt;
+use rand::rngs::SmallRng;
+
+use super::connection::{EtcdNodes, put, revision};
+use crate::history::{Function, OpValue};
+use crate::workload::{RequestOutcome, WorkloadRequest};
+
+pub const ITEMS: i64 = 256;
+/// etcd's limit for the operations in a transaction.
+const MAX_FILL: i64 = 128;
+
+pub fn argument(items: Range<i64>) -> OpValue {
+    OpValue::fields([("from", items.start), ("to", items.end)])
+}
+
+/// Returns a request for a random range.
+pub fn request(f: Function, rng: &mut SmallRng) -> WorkloadRequest {
+    let (a, b) = (rng.random_range(0..ITEMS), rng.random_range(0..ITEMS));
+    let (from, to) = (a.min(b), a.max(b) + 1);
+    if f != Function::Fill {
+        return WorkloadRequest::new(f, argument(from..to));
+    }
+    let value = rng.random_range(0..1_i64 << 53);
+    WorkloadRequest::new(
+        f,
+        OpValue::fields([("from", from), ("to", to.min(from + MAX_FILL)), ("value", value)]),
+    )
+}
+
+pub struct ItemKeys {
+    /// The first bucket of a shard.
+    bucket: u8,
+}
+
+impl ItemKeys {
+    pub fn new(split_keys: &[String]) -> Self {
+        Self { bucket: split_keys.first().and_then(|key| u8::from_str_radix(key, 16).ok()).unwrap_or(1) }
+    }
+
+    /// Other keys have a slash after their bucket, so none of them is between two items.
+    fn key(&self, item: i64) -> String {
+        let (bucket, mark) = if item < ITEMS / 2 { (self.bucket - 1, '~') } else { (self.bucket, '-') };
+        format!("{bucket:02x}{mark}/i{item:03}")
+    }
+
+    /// Returns `key` and `range_end` for the argument of a request. Without an argument, they cover all keys.
+    pub fn bounds(&self, argument: &OpValue) -> [Bytes; 2] {
+        ["from", "to"].map(|name| match argument {
+            OpValue::Nil => Bytes::from_static(&[0]),
+            _ => self.key(argument.field(name)).into(),
+        })
+    }
+
+    pub async fn perform(
+        &self,
+        nodes: &EtcdNodes,
+        request: &WorkloadRequest,
+    ) -> Result<RequestOutcome, Error> {
+        let [key, range_end] = self.bounds(&request.value);
+        let (keys, at) = match request.f {
+            Function::Fill => {
+                let [from, to, value] = ["from", "to", "value"].map(|name| request.value.field(name));
+                let puts = (from..to).map(|item| put(&self.key(item), value, 0)).collect();
+                (to - from, nodes.write_if(Vec::new(), puts).await?.unwrap_or_default())
+            }
+            Function::Delete => {
+                let request = DeleteRangeRequest { key, range_end, prev_kv: rand::random_bool(0.2) };
+                let response =
+                    nodes.call(|node| async { KvClient::new(node).delete_range(request).await }).await?;
+                (response.deleted, revision(response.header))
+            }
+            _ => {
+                let request = RangeRequest {
+                    key,
+                    range_end,
+                    limit: 1,
+                    count_only: rand::random(),
+                    ..Default::default()
+                };
+                let response = nodes.call(|node| async { KvClient::new(node).range(request).await }).await?;
+                (response.count, revision(response.header))
+            }
+        };
+        Ok(RequestOutcome::Ok(OpValue::fields([("keys", keys)]), Some(at.cast_unsigned())))
+    }
+}
