@@ -30,6 +30,7 @@ pub trait LocalNode: Send + Sync + 'static {
 /// Connects to the local node without a socket, and to all other addresses over gRPC.
 pub struct NodeDialer {
     pub node: Weak<dyn LocalNode>,
+    /// The advertised address of this node.
     pub own_addr: String,
     pub others: GrpcDialer,
     pub memory: Arc<MemoryLimit>,

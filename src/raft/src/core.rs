@@ -129,7 +129,6 @@ impl RaftCore {
             // If an earlier sync has failed, entries may be readable without being on disk. Raft treats every
             // entry in the log as durable, so don't start unless a sync succeeds.
             env.writer.sync().await?;
-
             let (engine, writer, node_id) = (Arc::clone(&env.engine), Arc::clone(&env.writer), env.node_id);
             let open = move || {
                 let record: Option<ReplicaRecord> = records::read(&*engine, shard, RecordKind::Replica)?;

@@ -15,10 +15,10 @@ use tokio::time::{Instant, timeout_at};
 use crate::routing::router::{Destination, RequestTarget};
 use crate::{ClientInner, LinkError, ReadPolicy};
 use kvorum_balance::{Balancer, Candidate, HedgeAfter, HedgeBudget, ProbeOutcome, ReadFailure, Selection};
+use kvorum_rpc::v1;
 use kvorum_rpc::v1::index_version_reply::What;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
-use kvorum_rpc::{convert, v1};
 use kvorum_types::{ErrorKind, NodeId};
 
 /// The time limit for the first attempt of a read. After that, the read is sent to another replica. The limit
@@ -168,7 +168,7 @@ fn node_feedback(result: &LinkResult) -> NodeFeedback {
         Ok(Reply::ScanPage(page)) => page.read_info.as_ref(),
         Ok(Reply::ChangesPage(page)) => page.read_info.as_ref(),
         Ok(Reply::Error(error)) => {
-            return match convert::kind_from_name(&error.kind) {
+            return match ErrorKind::from_name(&error.kind) {
                 Some(ErrorKind::Unavailable) if error.overloaded => {
                     NodeFeedback::Failed(ReadFailure::Overloaded)
                 }

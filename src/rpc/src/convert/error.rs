@@ -126,13 +126,6 @@ pub fn refusal_to_error(refusal: &Refusal) -> Error {
     }
 }
 
-pub fn kind_from_name(name: &str) -> Option<ErrorKind> {
-    use ErrorKind::{Conflict, Corrupt, Denied, Invalid, Moved, TooOld, Unavailable, Undetermined};
-    [Conflict, Moved, Unavailable, Undetermined, Invalid, TooOld, Denied, Corrupt]
-        .into_iter()
-        .find(|kind| kind.name() == name)
-}
-
 fn moved_to_proto(moved: &Moved) -> v1::Moved {
     // Omit shards with an empty range, because they are being merged.
     let shard = moved.shard.as_ref().filter(|shard| !shard.range.is_empty());
@@ -201,7 +194,7 @@ fn conflict_from_proto(conflict: v1::Conflict) -> Conflict {
 /// Converts a protobuf message to an error. Returns `Undetermined` if this version does not know the kind of
 /// the error, because the request may have taken effect.
 pub fn error_from_proto(error: v1::Error) -> Error {
-    let Some(kind) = kind_from_name(&error.kind) else {
+    let Some(kind) = ErrorKind::from_name(&error.kind) else {
         return Error::undetermined(format!("{} (unknown kind of error: {:?})", error.message, error.kind));
     };
     Error {
@@ -267,8 +260,11 @@ pub fn error_from_status(status: &Status) -> Error {
         whole.message = status.message().to_owned();
         return error_from_proto(whole);
     }
-    let named =
-        status.metadata().get(ERROR_METADATA).and_then(|name| name.to_str().ok()).and_then(kind_from_name);
+    let named = status
+        .metadata()
+        .get(ERROR_METADATA)
+        .and_then(|name| name.to_str().ok())
+        .and_then(ErrorKind::from_name);
     let kind = named.unwrap_or(match status.code() {
         Code::Aborted => ErrorKind::Conflict,
         Code::Unavailable | Code::ResourceExhausted => ErrorKind::Unavailable,

@@ -18,7 +18,7 @@ pub use changes::{
 pub use cluster::{descriptor_from_proto, descriptor_to_proto, node_to_proto, problem_to_proto};
 pub use error::{
     ERROR_BIN_METADATA, ERROR_METADATA, abort_to_error, error_from_proto, error_from_status, error_to_proto,
-    error_to_status, kind_from_name, printable, printable_internal, refusal_to_error,
+    error_to_status, printable, printable_internal, refusal_to_error,
 };
 pub use index::{index_spec_from_proto, index_spec_to_proto, is_same_index};
 pub use reply::{
