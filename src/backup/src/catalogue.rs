@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use futures::{StreamExt, TryStreamExt};
 
-use crate::location::{BackupLocation, MANIFEST, ManifestFile, PROGRESS};
-use crate::manifest::{BackupKind, Manifest, parse_id};
+use crate::location::{BackupLocation, ManifestFile, PROGRESS};
+use kvorum_backup_format::manifest::{BackupKind, MANIFEST, Manifest, parse_id};
 use kvorum_types::{Error, Result, Timestamp};
 
 const MANIFESTS_AT_A_TIME: usize = 16;

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::catalogue::{self, BackupEntry, BackupState};
-use crate::location::{BackupLocation, MANIFEST, ManifestFile};
-use crate::manifest::{BackupKind, Manifest, ResumePoint, Section};
+use crate::location::{BackupLocation, ManifestFile};
 use crate::progress::ReportProgress;
 use crate::source::BackupSource;
+use kvorum_backup_format::manifest::{BackupKind, MANIFEST, Manifest, ResumePoint, Section};
 use kvorum_client::{ChangeEvent, Client, Since, SubscribeOptions};
 use kvorum_rpc::v1::BackupRow;
 use kvorum_types::codec::keyspace;
@@ -180,17 +180,12 @@ impl BackupWriter<'_> {
         if let Some(ResumePoint::ChangesAfter(after)) = self.manifest.resume {
             self.copy_changes(after).await?;
         }
-        let mut ranges: Vec<_> = keyspace::backed_up_records().map(|range| (Section::System, range)).into();
-        if self.manifest.kind() == BackupKind::Full {
-            ranges.push((Section::Keys, keyspace::user_range(&KeyRange::all())));
-        }
-        ranges.push((Section::Sagas, keyspace::saga_range()));
         let from = match &self.manifest.resume {
             Some(ResumePoint::SnapshotFrom(key)) => Bytes::copy_from_slice(key),
             _ => Bytes::new(),
         };
         let rest = KeyRange::new(from, None);
-        for (section, range) in ranges {
+        for (section, range) in self.manifest.kind().sections() {
             if let Some(range) = range.intersect(&rest) {
                 self.copy_snapshot(section, range).await?;
             }

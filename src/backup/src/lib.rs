@@ -16,8 +16,6 @@
 
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
-mod envelope;
-mod manifest;
 mod progress;
 mod source;
 mod storage_error;
@@ -33,17 +31,18 @@ mod verify;
 mod restore_record;
 
 mod abandon;
+mod import;
 mod restore;
 
 pub use abandon::{abandon_restore, unfinished_restore};
 pub use catalogue::{BackupEntry, BackupState, list, prune};
 pub use create::{BackupOptions, CreatedBackup, create, create_from};
-pub use envelope::{EncryptionKey, seal, unseal};
+pub use import::ImportTarget;
+pub use kvorum_backup_format::envelope::{EncryptionKey, seal, unseal};
+pub use kvorum_backup_format::manifest::{BackupKind, Manifest};
 pub use location::BackupLocation;
-pub use manifest::{BackupKind, Manifest};
 pub use progress::ReportProgress;
 pub use restore::{RestoreReport, restore};
 pub use restore_record::RestoreOptions;
 pub use source::BackupSource;
-pub use target::{has_keys_outside, write_rows};
 pub use verify::{BackupProblem, verify};

@@ -1,4 +1,4 @@
-//! Reads and writes the files of backups, in a directory or in object storage.
+//! Reads and writes the files of backups, in a directory or in object storage. Also reads them from an archive.
 //!
 //! Several commands may work on the same backup. The first one that creates the file `manifest` decides its fate, with
 //! a conditional write. The file either describes the complete backup, or marks it as discarded. Files are deleted only
@@ -16,13 +16,13 @@ use object_store::{ObjectStore, ObjectStoreExt, PutMode};
 use prost::Message;
 use url::Url;
 
-use crate::envelope::{EncryptionKey, checksum, damaged, seal, unseal};
-use crate::manifest::{DataFile, Manifest, Section};
 use crate::storage_error::{is_missing_file, storage_error};
+use kvorum_backup_format::archive::ArchiveReader;
+use kvorum_backup_format::envelope::{EncryptionKey, checksum, damaged, seal, unseal};
+use kvorum_backup_format::manifest::{DataFile, MANIFEST, Manifest, Section};
 use kvorum_rpc::v1::{BackupRow, BackupRows};
 use kvorum_types::{Error, Result};
 
-pub(crate) const MANIFEST: &str = "manifest";
 pub(crate) const PROGRESS: &str = "progress";
 /// The content of the manifest of a discarded backup.
 const DISCARDED: &[u8] = b"discarded";
@@ -37,9 +37,14 @@ pub(crate) enum ManifestFile {
     Present(Manifest),
 }
 
+enum BackupMedium {
+    Store(Arc<dyn ObjectStore>),
+    Archive(ArchiveReader),
+}
+
 /// The place where the backups of a cluster are stored, and the key with which they are encrypted.
 pub struct BackupLocation {
-    store: Arc<dyn ObjectStore>,
+    medium: BackupMedium,
     root: Path,
     /// Set if the location is a directory.
     directory: Option<std::path::PathBuf>,
@@ -49,17 +54,28 @@ pub struct BackupLocation {
 impl BackupLocation {
     /// Opens a directory, or a URL such as `s3://bucket/path`, `gs://bucket/path` or `az://container/path`. The
     /// credentials come from the usual environment variables of these services. With `create`, a missing directory is
-    /// created, and only its owner can read it.
+    /// created, and only its owner can read it. Without `create`, the location can also be a file from
+    /// `etcdctl snapshot save`.
     ///
     /// # Errors
     ///
-    /// `Invalid` if the location can't be used.
+    /// `Invalid` if the location can't be used. `Corrupt` if it is a damaged file.
     pub fn open(location: &str, key: Option<EncryptionKey>, create: bool) -> Result<Self> {
         // Omit the location's query, which may contain credentials.
         let shown = location.split('?').next().unwrap_or_default();
         let unusable =
             |error: &dyn std::fmt::Display| Error::invalid(format!("can't use {shown} for backups: {error}"));
         let directory = location.strip_prefix("file://").unwrap_or(location);
+        if !create && std::path::Path::new(directory).is_file() {
+            let archive = ArchiveReader::open(directory.as_ref())
+                .map_err(|error| Error::new(error.kind, format!("the file {directory} {error}")))?;
+            return Ok(Self {
+                medium: BackupMedium::Archive(archive),
+                root: Path::default(),
+                directory: None,
+                key,
+            });
+        }
         if !directory.contains("://") {
             let exists = if create {
                 DirBuilder::new().recursive(true).mode(0o700).create(directory)
@@ -70,7 +86,7 @@ impl BackupLocation {
             let store = LocalFileSystem::new_with_prefix(directory).map_err(|error| unusable(&error))?;
             let store = store.with_fsync(true);
             return Ok(Self {
-                store: Arc::new(store),
+                medium: BackupMedium::Store(Arc::new(store)),
                 root: Path::default(),
                 directory: Some(directory.into()),
                 key,
@@ -84,7 +100,16 @@ impl BackupLocation {
         let _ = Arc::unwrap_or_clone(kvorum_tls::provider()).install_default();
         let (store, root) =
             object_store::parse_url_opts(&url, storage_options()).map_err(|error| unusable(&error))?;
-        Ok(Self { store: store.into(), root, directory: None, key })
+        Ok(Self { medium: BackupMedium::Store(store.into()), root, directory: None, key })
+    }
+
+    fn store(&self) -> Result<&Arc<dyn ObjectStore>> {
+        match &self.medium {
+            BackupMedium::Store(store) => Ok(store),
+            BackupMedium::Archive(_) => {
+                Err(Error::invalid("a snapshot file can't be changed: use a directory"))
+            }
+        }
     }
 
     fn path(&self, id: &str, name: &str) -> Path {
@@ -93,8 +118,11 @@ impl BackupLocation {
 
     /// Returns the names of all directories in the location.
     pub(crate) async fn directories(&self) -> Result<Vec<String>> {
+        if let BackupMedium::Archive(archive) = &self.medium {
+            return Ok(vec![archive.id.clone()]);
+        }
         let listed = self
-            .store
+            .store()?
             .list_with_delimiter(Some(&self.root))
             .await
             .map_err(storage_error("list the backups"))?;
@@ -102,20 +130,24 @@ impl BackupLocation {
     }
 
     async fn get(&self, id: &str, name: &str) -> Result<Option<Bytes>> {
-        match async { self.store.get(&self.path(id, name)).await?.bytes().await }.await {
+        let store = match &self.medium {
+            BackupMedium::Store(store) => store,
+            BackupMedium::Archive(archive) => return archive.get(name).map_err(about(id, name)),
+        };
+        match async { store.get(&self.path(id, name)).await?.bytes().await }.await {
             Err(error) if is_missing_file(&error) => Ok(None),
             read => read.map(Some).map_err(storage_error(&format!("read {id}/{name}"))),
         }
     }
 
     async fn put(&self, id: &str, name: &str, file: Vec<u8>) -> Result<()> {
-        let written = self.store.put(&self.path(id, name), file.into()).await;
+        let written = self.store()?.put(&self.path(id, name), file.into()).await;
         written.map(drop).map_err(storage_error(&format!("write {id}/{name}")))
     }
 
     /// Returns the names of a backup's files.
     pub(crate) async fn file_names(&self, id: &str) -> Result<BTreeSet<String>> {
-        let listed = self.store.list_with_delimiter(Some(&self.root.clone().join(id))).await;
+        let listed = self.store()?.list_with_delimiter(Some(&self.root.clone().join(id))).await;
         let files = listed.map_err(storage_error(&format!("list the files of {id}")))?.objects;
         // Some stores also list an object for the directory itself.
         Ok(files
@@ -145,9 +177,7 @@ impl BackupLocation {
 
     /// Returns a file with a manifest. Without one, the file marks the backup as discarded.
     fn seal_manifest(&self, id: &str, name: &str, manifest: Option<&Manifest>) -> Result<Vec<u8>> {
-        let content = manifest
-            .map_or(Ok(DISCARDED.to_vec()), serde_json::to_vec)
-            .map_err(|error| Error::corrupt(format!("can't encode a manifest: {error}")))?;
+        let content = manifest.map_or(Ok(DISCARDED.to_vec()), Manifest::encode)?;
         seal(&content, &format!("{id}/{name}"), self.key.as_ref())
     }
 
@@ -162,7 +192,8 @@ impl BackupLocation {
         // Look first, because some stores ignore the condition.
         if self.get(id, MANIFEST).await?.is_none() {
             let file = self.seal_manifest(id, MANIFEST, proposed)?;
-            match self.store.put_opts(&self.path(id, MANIFEST), file.into(), PutMode::Create.into()).await {
+            match self.store()?.put_opts(&self.path(id, MANIFEST), file.into(), PutMode::Create.into()).await
+            {
                 Ok(_) | Err(object_store::Error::AlreadyExists { .. }) => {}
                 Err(error) => return Err(storage_error(&format!("create {id}/{MANIFEST}"))(error)),
             }
@@ -195,10 +226,7 @@ impl BackupLocation {
         section: Section,
         rows: Vec<BackupRow>,
     ) -> Result<DataFile> {
-        let count = rows.len() as u64;
-        let content = seal(&BackupRows { rows }.encode_to_vec(), id, self.key.as_ref())?;
-        let file =
-            DataFile { section, rows: count, size_bytes: content.len() as u64, sha256: checksum(&content) };
+        let (file, content) = DataFile::seal(id, section, rows, self.key.as_ref())?;
         self.put(id, &file.name(), content).await?;
         Ok(file)
     }
@@ -234,7 +262,7 @@ impl BackupLocation {
     }
 
     async fn delete(&self, path: &Path) -> Result<()> {
-        match self.store.delete(path).await {
+        match self.store()?.delete(path).await {
             Err(error) if is_missing_file(&error) => Ok(()),
             deleted => deleted.map_err(storage_error(&format!("delete {path}"))),
         }

@@ -10,10 +10,12 @@ use std::collections::BTreeMap;
 
 use crate::catalogue::{self, BackupEntry};
 use crate::location::BackupLocation;
-use crate::manifest::{DataFile, Manifest, Section};
 use crate::progress::ReportProgress;
-use crate::restore_record::{RestoreOptions, RestoreProgress, RestoreWriter, unfinished_restores};
+use crate::restore_record::{
+    RestoreOptions, RestoreProgress, RestoreWriter, check_no_overlap, other_restore,
+};
 use crate::target::{has_keys_outside, has_rows, key_range, read_value};
+use kvorum_backup_format::manifest::{DataFile, Manifest, Section};
 use kvorum_client::Client;
 use kvorum_core::access::{AccessRules, NameCollisions};
 use kvorum_definitions::index::CatalogueEntry;
@@ -303,14 +305,7 @@ async fn interrupted_restore(
     options: &RestoreOptions,
 ) -> Result<Option<RestoreProgress>> {
     let client = writer.client;
-    // Finishing or abandoning an overlapping restore later would destroy the keys of this one.
-    let overlaps = |other: &&RestoreProgress| {
-        let [own, other] = [options, &other.options].map(|options| options.prefix.as_ref());
-        own != other && key_range(own).intersect(&key_range(other)).is_some()
-    };
-    if let Some(other) = unfinished_restores(client).await?.iter().find(overlaps) {
-        return Err(other_restore(other));
-    }
+    check_no_overlap(client, options).await?;
     let mut has_data = has_rows(client, [key_range(options.prefix.as_ref())]).await?;
     if !has_data && options.prefix.is_none() {
         has_data = has_rows(client, [keyspace::saga_range(), keyspace::saga_records()]).await?
@@ -338,14 +333,6 @@ async fn interrupted_restore(
              only some keys with --prefix",
         )),
     }
-}
-
-fn other_restore(stored: &RestoreProgress) -> Error {
-    Error::invalid(format!(
-        "another restore, from backup {} of cluster {}, is unfinished. Nothing was written: rerun that restore with its original \
-         location and options, or delete its data with `kvorum backup abandon-restore`",
-        stored.backup, stored.cluster_id
-    ))
 }
 
 /// Returns the last version of each key in `range` that was committed at or before `at`, in key order.

@@ -8,13 +8,15 @@ use futures::{StreamExt, TryStreamExt};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use crate::envelope::checksum;
-use crate::target::{next_rows, plain_row, read_value, write_if};
+use crate::target::{key_range, next_rows, plain_row, read_value, write_if};
+use kvorum_backup_format::envelope::checksum;
 use kvorum_client::Client;
 use kvorum_rpc::v1::BackupRow;
 use kvorum_types::codec::{self, keyspace};
-use kvorum_types::{KeyRange, Result, Timestamp};
+use kvorum_types::{Error, KeyRange, Result, Timestamp};
 
+/// The `backup` in the record of an import. Its `cluster_id` describes the source.
+pub(crate) const IMPORT: &str = "etcd-import";
 const BATCH_ROWS: usize = 1000;
 const BATCH_BYTES: usize = 1024 * 1024;
 const BATCHES_AT_A_TIME: usize = 4;
@@ -65,6 +67,27 @@ pub(crate) async fn unfinished_restores(client: &Client) -> Result<Vec<RestorePr
     records.iter().filter_map(|row| row.value.as_deref()).map(RestoreProgress::decode).collect()
 }
 
+/// Fails if an unfinished restore with another prefix overlaps this one. Finishing or abandoning it later would destroy the
+/// keys of this one.
+pub(crate) async fn check_no_overlap(client: &Client, options: &RestoreOptions) -> Result<()> {
+    let overlaps = |other: &&RestoreProgress| {
+        let [own, other] = [options, &other.options].map(|options| options.prefix.as_ref());
+        own != other && key_range(own).intersect(&key_range(other)).is_some()
+    };
+    unfinished_restores(client).await?.iter().find(overlaps).map_or(Ok(()), |other| Err(other_restore(other)))
+}
+
+pub(crate) fn other_restore(RestoreProgress { backup, cluster_id, .. }: &RestoreProgress) -> Error {
+    let (what, source) = match backup.as_str() {
+        IMPORT => ("import", cluster_id.clone()),
+        _ => ("restore", format!("backup {backup} of cluster {cluster_id}")),
+    };
+    Error::invalid(format!(
+        "another {what}, from {source}, is unfinished. Nothing was written: rerun that {what} with its original \
+         location and options, or delete its data with `kvorum backup abandon-restore`"
+    ))
+}
+
 /// Writes for a restore, as long as nobody else changes its record.
 pub(crate) struct RestoreWriter<'a> {
     pub client: &'a Client,
@@ -98,7 +121,7 @@ impl<'a> RestoreWriter<'a> {
     /// Stores the progress. From then on, the writes of earlier commands fail.
     pub async fn store(&mut self, progress: &RestoreProgress) -> Result<()> {
         let record = self.record_of(progress);
-        write_if(self.client, std::slice::from_ref(&record), Some(&self.record)).await?;
+        write_if(self.client, std::slice::from_ref(&record), &self.record).await?;
         self.record = record;
         Ok(())
     }
@@ -123,14 +146,14 @@ impl<'a> RestoreWriter<'a> {
 
     /// Writes rows that are sorted by key.
     pub async fn write(&self, rows: &[BackupRow]) -> Result<()> {
-        let writes = batches(rows).into_iter().map(|batch| write_if(self.client, batch, Some(&self.record)));
+        let writes = batches(rows).into_iter().map(|batch| write_if(self.client, batch, &self.record));
         futures::stream::iter(writes).buffer_unordered(BATCHES_AT_A_TIME).try_collect().await
     }
 
     /// Deletes the record. The users are added in the same transaction, so an abandoned restore leaves none behind.
-    pub async fn finish(self, users: Option<BackupRow>) -> Result<()> {
+    pub async fn finish(&self, users: Option<BackupRow>) -> Result<()> {
         let rows: Vec<_> = users.into_iter().chain([plain_row(self.record.key.clone(), None)]).collect();
-        write_if(self.client, &rows, Some(&self.record)).await
+        write_if(self.client, &rows, &self.record).await
     }
 }
 

@@ -45,40 +45,26 @@ pub(crate) async fn read_value(client: &Client, key: &Bytes, at: Timestamp) -> R
 }
 
 /// Returns whether the cluster has user keys without this prefix. If so, their consumers still need its history.
-///
-/// # Errors
-///
-/// `Unavailable` if the cluster fails.
-pub async fn has_keys_outside(client: &Client, prefix: &Bytes) -> Result<bool> {
+pub(crate) async fn has_keys_outside(client: &Client, prefix: &Bytes) -> Result<bool> {
     let (all, inside) = (key_range(None), key_range(Some(prefix)));
     let after = KeyRange::new(inside.end.unwrap_or_default(), all.end);
     has_rows(client, [KeyRange::new(all.start, Some(inside.start)), after]).await
 }
 
-/// Writes rows with their original metadata, atomically. They must be sorted by key, and their keys must be unique.
-///
-/// # Errors
-///
-/// `Invalid` if a row exceeds a limit. `Unavailable` or `Undetermined` if the cluster fails.
-pub async fn write_rows(client: &Client, rows: &[BackupRow]) -> Result<()> {
-    write_if(client, rows, None).await
-}
-
-/// Like [`write_rows`], but only if the record of the restore still has the key and the value of `guard`.
-pub(crate) async fn write_if(client: &Client, rows: &[BackupRow], guard: Option<&BackupRow>) -> Result<()> {
+/// Writes rows with their original metadata, atomically, if the record of the restore still has the value of `guard`.
+/// The rows must be sorted by key, and their keys must be unique.
+pub(crate) async fn write_if(client: &Client, rows: &[BackupRow], guard: &BackupRow) -> Result<()> {
     let mut retries = 0;
     loop {
         let start_ts = client.timestamp().await?;
-        if let Some(guard) = guard
-            && read_value(client, &guard.key, start_ts).await? != guard.value
-        {
+        if read_value(client, &guard.key, start_ts).await? != guard.value {
             return Err(Error::new(
                 ErrorKind::Conflict,
                 "another command has continued or abandoned this restore, so this one has stopped: `kvorum status` \
                  shows whether the restore is still unfinished",
             ));
         }
-        match client.write_for_restore(rows, start_ts, guard.map(|guard| &guard.key)).await {
+        match client.write_for_restore(rows, start_ts, Some(&guard.key)).await {
             Err(error)
                 if matches!(error.kind, ErrorKind::Conflict | ErrorKind::TooOld)
                     && retries < CONFLICT_RETRIES =>

@@ -668,6 +668,19 @@ pub struct DefragmentResponse {
     pub header: ::core::option::Option<ResponseHeader>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    #[prost(uint64, tag = "2")]
+    pub remaining_bytes: u64,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub blob: ::prost::bytes::Bytes,
+    #[prost(string, tag = "4")]
+    pub version: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HashRequest {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HashResponse {
@@ -1857,9 +1870,9 @@ pub mod maintenance_client {
         }
         pub async fn snapshot(
             &mut self,
-            request: impl tonic::IntoRequest<super::Unsupported>,
+            request: impl tonic::IntoRequest<super::SnapshotRequest>,
         ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::Unsupported>>,
+            tonic::Response<tonic::codec::Streaming<super::SnapshotResponse>>,
             tonic::Status,
         > {
             self.inner

@@ -43,6 +43,8 @@ mod txn;
 mod cluster;
 mod locks;
 
+mod backup;
+
 mod methods;
 
 mod http;

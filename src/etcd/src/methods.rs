@@ -10,7 +10,7 @@ use tonic::Status;
 
 use crate::call::{EtcdApi, EtcdCall};
 use crate::errors::{self, OrStatus};
-use crate::{auth, cluster, lease, locks, pb, range, semantics, txn, watch};
+use crate::{auth, backup, cluster, lease, locks, pb, range, semantics, txn, watch};
 use kvorum_gateway::{
     CallRoute, GrpcDialect, GrpcMethod, GrpcReplies, MessageStream, MethodHandler, Rejection,
 };
@@ -151,7 +151,6 @@ macro_rules! unsupported {
 
 const MEMBERS: EtcdHandler =
     unsupported!("add nodes with `kvorum serve --join`, and remove them with `kvorum cluster decommission`");
-const SNAPSHOT: EtcdHandler = unsupported!("create backups with `kvorum backup create`");
 const MOVE_LEADER: EtcdHandler = unsupported!("each shard has its own leader: see `kvorum cluster --help`");
 const DOWNGRADE: EtcdHandler =
     unsupported!("to keep a downgrade possible, start the nodes with --max-cluster-version");
@@ -210,7 +209,7 @@ pub static METHODS: &[EtcdMethod] = methods! {
         "Defragment" ["/maintenance/defragment"] WRITE_CLUSTER unary!(cluster::defragment);
         "Hash" ["/maintenance/hash"] DATA unary!(cluster::hash);
         "HashKV" ["/maintenance/hashkv"] DATA unary!(cluster::hash_kv);
-        "Snapshot" ["/maintenance/snapshot"] ADMIN SNAPSHOT;
+        "Snapshot" ["/maintenance/snapshot"] WAITING responses!(backup::snapshot);
         "MoveLeader" ["/maintenance/transfer-leadership"] ADMIN MOVE_LEADER;
         "Downgrade" ["/maintenance/downgrade"] ADMIN DOWNGRADE;
     }

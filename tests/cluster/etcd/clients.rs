@@ -142,12 +142,6 @@ async fn etcdctl_works_with_members_users_and_roles() {
     assert_ne!(hash(&one), hash(&two));
     assert_eq!(ctl.run(&format!("compact {two}")), format!("compacted revision {two}"));
     assert_eq!((ctl.run("alarm list").len(), ctl.run("defrag").lines().count()), (0, 3));
-    let mut snapshot = Etcdctl(cluster.nodes[0].etcd.clone()).command("snapshot save");
-    let snapshot = snapshot.arg(cluster.dir.path().join("snapshot")).output().expect("started");
-    assert!(
-        !snapshot.status.success() && String::from_utf8_lossy(&snapshot.stderr).contains("kvorum backup"),
-        "{snapshot:?}"
-    );
 
     for change in [
         "role add app",

@@ -1,13 +1,13 @@
 //! `kvorum import --from-etcd` with a real etcd.
 
 use std::io::{BufRead, BufReader};
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 
 use etcd_client::{Client as EtcdClient, DeleteOptions, PutOptions, Txn, TxnOp};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use super::{Background, RealEtcd, assert_compacted, connect, contents, revision};
+use super::{Background, RealEtcd, assert_compacted, connect, contents, program, revision};
 use crate::security::success;
 use crate::support::{Cluster, kvorum};
 
@@ -19,7 +19,16 @@ fn import(cluster: &Cluster, etcd: &RealEtcd, options: &[&str]) -> Command {
     command
 }
 
-async fn write_round(source: &mut EtcdClient, round: usize) {
+#[track_caller]
+pub fn assert_fails(output: std::io::Result<Output>, code: i32, text: &str) {
+    let output = output.expect("started");
+    assert!(
+        output.status.code() == Some(code) && String::from_utf8_lossy(&output.stderr).contains(text),
+        "{output:?}"
+    );
+}
+
+pub async fn write_round(source: &mut EtcdClient, round: usize) {
     let puts: Vec<TxnOp> = (0..100)
         .map(|number| {
             TxnOp::put(format!("{}/{}", ["a", "z"][number % 2], round * 50 + number), round.to_string(), None)
@@ -68,28 +77,56 @@ async fn a_running_etcd_is_copied_and_followed_until_the_switch_over() {
         target.leases().await.expect("listed").leases().iter().map(|lease| lease.id()).collect();
     assert_eq!(copied, [leases[0]]);
 
-    // A second copy is rejected, but the import can be continued. It also restores leases that were lost meanwhile.
-    let again = import(&cluster, &etcd, &["--no-follow"]).output().expect("started");
-    assert!(
-        again.status.code() == Some(2) && String::from_utf8_lossy(&again.stderr).contains("already has keys"),
-        "{again:?}"
-    );
-    target.lease_revoke(leases[0]).await.expect("revoked");
+    assert_fails(import(&cluster, &etcd, &["--no-follow"]).output(), 2, "already has keys");
     write_round(&mut source, 81).await;
-    success(
-        import(&cluster, &etcd, &["--no-follow", "--after-revision", &finished["revision"].to_string()])
-            .output(),
-    );
+    success(import(&cluster, &etcd, &["--no-follow", "--replace"]).output());
     assert_eq!(contents(&mut target).await, contents(&mut source).await);
 
-    source.put("large", vec![0; 1_500_000], None).await.expect("written");
+    source.put("large", vec![0; 1_572_744], None).await.expect("written");
     success(import(&cluster, &etcd, &["--no-follow", "--prefix", "copy/"]).output());
-    assert_eq!(target.get("copy/large", None).await.expect("read").kvs()[0].value().len(), 1_500_000);
+    assert_eq!(target.get("copy/large", None).await.expect("read").kvs()[0].value().len(), 1_572_744);
+}
 
-    source.put(vec![b'k'; 5000], "value", None).await.expect("written");
-    let rejected = import(&cluster, &etcd, &["--no-follow", "--prefix", "other/"]).output().expect("started");
-    assert!(
-        rejected.status.code() == Some(2) && String::from_utf8_lossy(&rejected.stderr).contains("4096"),
-        "{rejected:?}"
-    );
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_checks_first_and_continues_without_the_history_of_etcd() {
+    let (cluster, etcd) =
+        (super::start(1, &[]).await, RealEtcd::start(&["--max-request-bytes", "3000000"]).await);
+    let (mut source, mut target) = (connect(&etcd.address).await, connect(&cluster.nodes[0].etcd).await);
+    let repeat = || import(&cluster, &etcd, &["--no-follow"]).output();
+    write_round(&mut source, 0).await;
+    let lease = source.lease_grant(600, None).await.expect("granted").id();
+    source.put("leased", "", Some(PutOptions::new().with_lease(lease))).await.expect("written");
+    source.put("zz-large", vec![0; 2_500_000], None).await.expect("written");
+    source.put(vec![b'z'; 5000], "", None).await.expect("written");
+    for text in ["2 of 102 keys", "zz-large", "4096", "Nothing was written"] {
+        assert_fails(repeat(), 2, text);
+    }
+    assert!(contents(&mut target).await.is_empty());
+
+    // A key that can't be imported appears after the check.
+    source.delete("zz", Some(DeleteOptions::new().with_prefix())).await.expect("deleted");
+    let mut running =
+        import(&cluster, &etcd, &[]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("started");
+    BufReader::new(running.stdout.as_mut().expect("a pipe")).read_line(&mut String::new()).expect("read");
+    source.put("zz-large", vec![0; 2_500_000], None).await.expect("written");
+    assert_fails(running.wait_with_output(), 2, "100 of 100 keys");
+    let mut save = program("etcdctl");
+    save.args(["--dial-timeout", "60s", "--endpoints", &cluster.nodes[0].etcd, "snapshot", "save"]);
+    let saved = save.arg(cluster.dir.path().join("snapshot")).output().expect("started");
+    assert!(String::from_utf8_lossy(&saved.stderr).contains("an import is unfinished"), "{saved:?}");
+
+    // Meanwhile, etcd changes and compacts, the copy of the lease ends, and a client writes too early.
+    source.put("zz-large", "small", None).await.expect("written");
+    let deleted = revision(source.delete("z/1", None).await.expect("deleted").header());
+    source.compact(deleted, None).await.expect("compacted");
+    target.lease_revoke(lease).await.expect("revoked");
+    target.put("early", "", None).await.expect("written");
+    assert_fails(repeat(), 2, "is newer than the source");
+    target.delete("early", None).await.expect("deleted");
+    let other = RealEtcd::start(&["--initial-cluster-token", "other"]).await;
+    assert_fails(import(&cluster, &other, &["--no-follow"]).output(), 2, "another import");
+
+    let report: Value = success(repeat()).parse().expect("JSON");
+    assert!(report["keys"] == 100 && report["written_keys"] == 2 && report["leases"] == 1, "{report}");
+    assert_eq!(contents(&mut target).await, contents(&mut source).await);
 }

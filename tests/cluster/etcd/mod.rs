@@ -6,6 +6,7 @@ mod conformance;
 mod import;
 mod kubernetes;
 mod security;
+mod snapshots;
 mod watches;
 
 use std::net::UdpSocket;

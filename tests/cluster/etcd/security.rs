@@ -93,6 +93,8 @@ async fn every_method_needs_credentials_and_the_right_role() {
         cluster.create_user(name, grants);
         cluster.token(name, "1h")
     });
+    cluster.create_user("backup", "read backup");
+    let backup = cluster.token("backup", "1h");
     cluster.run("user remove-role former former");
     let lease = cluster
         .client("app")
@@ -115,6 +117,7 @@ async fn every_method_needs_credentials_and_the_right_role() {
         let is_for_admins =
             ["User", "Role", "AuthEnable", "AuthDisable"].iter().any(|start| name.starts_with(start));
         let (wrong, right) = match (name, &of_app) {
+            ("Snapshot", _) => (&operator, &backup),
             ("Hash" | "HashKV", _) => (&app, &admin),
             ("Compact" | "Defragment", _) => (&app, &operator),
             _ if is_for_admins || method.route == CallRoute::ADMIN => (&operator, &admin),

@@ -30,6 +30,7 @@ Examples:
   kvorum backup verify /mnt/backups
   kvorum backup restore /mnt/backups                       restore the newest backup into a new cluster
   kvorum backup restore /mnt/backups --prefix order/ --at 2026-12-24T18:00:00Z
+  kvorum backup restore snapshot.db                        restore a file from `etcdctl snapshot save`
   kvorum backup abandon-restore                            delete the data of an unfinished restore
   kvorum backup create-key backup.key
   kvorum backup schedule s3://bucket/kvorum --key-file backup.key --every 15m --full-every 1d --keep 7d

@@ -15,8 +15,6 @@
 
 #[cfg(feature = "etcd")]
 mod etcd;
-#[cfg(feature = "etcd")]
-mod etcd_source;
 mod groups;
 mod window;
 
@@ -50,6 +48,9 @@ const MAX_CHUNK_RECORDS: usize = 128;
 /// A chunk is sent when its keys and values have this size, in bytes.
 const MAX_CHUNK_BYTES: usize = 256 * 1024;
 
+#[cfg(feature = "etcd")]
+const ETCD_SOURCES: [&str; 2] = ["from_etcd", "from_etcd_snapshot"];
+
 const EXAMPLES: &str = "\
 Examples:
   kvorum import users.ndjson --key id --prefix user/
@@ -58,6 +59,7 @@ Examples:
   kvorum import /usr/share/dict/words --format lines --prefix word/
   kvorum export | kvorum --endpoints other:7400 import -
   kvorum import --from-etcd 10.0.0.1:2379,10.0.0.2:2379
+  kvorum import --from-etcd-snapshot snapshot.db
 
 A JSON object is stored exactly as it is in the file. A CSV row is stored as a JSON object whose fields are \
 strings. A number that is used as a key keeps its digits: 1.50 and 1.5 are different keys. The number 1 and \
@@ -69,17 +71,19 @@ rows. Empty lines are skipped. Byte order marks and Windows line breaks are remo
 With --from-etcd, the command copies all keys and leases of a running etcd, and then follows its changes. To switch \
 over, stop the programs that write to etcd, and press Ctrl-C: the command applies the remaining changes, and exits.
 
+An import from etcd checks all keys first. If it is interrupted, repeat the command.
+
 Exit code 1: some lines were skipped (with --on-error skip).";
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = EXAMPLES)]
-#[cfg_attr(feature = "etcd", command(mut_arg("file", |file| file.required(false).required_unless_present("from_etcd").default_value_if("from_etcd", ArgPredicate::IsPresent, "-"))))]
+#[cfg_attr(feature = "etcd", command(mut_arg("file", |file| file.required(false).required_unless_present_any(ETCD_SOURCES).default_value_ifs(ETCD_SOURCES.map(|id| (id, ArgPredicate::IsPresent, "-"))))))]
 pub struct Args {
     #[command(flatten)]
     source: SourceArgs,
     #[cfg(feature = "etcd")]
     #[command(flatten)]
-    etcd: etcd_source::EtcdSourceArgs,
+    etcd: etcd::EtcdSourceArgs,
     /// What to do with a line without a valid record: stop the import, or report and skip the line.
     #[arg(long, value_name = "WHAT", default_value = "stop")]
     on_error: BadLinePolicy,
@@ -109,7 +113,7 @@ struct ImportStats {
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     #[cfg(feature = "etcd")]
-    if !args.etcd.from_etcd.is_empty() {
+    if !args.etcd.from_etcd.is_empty() || args.etcd.from_etcd_snapshot.is_some() {
         return etcd::run(context, args.etcd, &args.source.prefix, args.patience).await;
     }
     // Open the file first, so that its errors are reported even if the cluster is unreachable.

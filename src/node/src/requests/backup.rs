@@ -150,9 +150,9 @@ pub fn unfinished_restore(member: &Member) -> Option<Problem> {
     member.is_restoring().load(Ordering::Relaxed).then(|| {
         Problem::new(
             ProblemKind::RestoreUnfinished,
-            "a restore is running or was interrupted, so the data is incomplete",
-            "if it is not running, repeat `kvorum backup restore` with the same arguments, or delete its data with \
-             `kvorum backup abandon-restore`",
+            "a restore or an import is running or was interrupted, so the data is incomplete",
+            "if it is not running, repeat `kvorum backup restore` or `kvorum import` with the same arguments, or delete \
+             its data with `kvorum backup abandon-restore`",
         )
     })
 }

@@ -1,9 +1,15 @@
 //! The description of a backup, stored as JSON.
 
+use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use crate::envelope::damaged;
-use kvorum_types::{Result, Timestamp};
+use crate::envelope::{EncryptionKey, checksum, damaged, seal};
+use kvorum_rpc::v1::{BackupRow, BackupRows};
+use kvorum_types::codec::keyspace;
+use kvorum_types::{Error, KeyRange, Result, Timestamp};
+
+/// The name of the file with the manifest.
+pub const MANIFEST: &str = "manifest";
 
 /// Whether a backup depends on an earlier one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -15,6 +21,16 @@ pub enum BackupKind {
 }
 
 impl BackupKind {
+    /// Returns the ranges that a backup reads at its timestamp, in key order.
+    pub fn sections(self) -> Vec<(Section, KeyRange)> {
+        let mut ranges: Vec<_> = keyspace::backed_up_records().map(|range| (Section::System, range)).into();
+        if self == Self::Full {
+            ranges.push((Section::Keys, keyspace::user_range(&KeyRange::all())));
+        }
+        ranges.push((Section::Sagas, keyspace::saga_range()));
+        ranges
+    }
+
     /// The name in the ids of backups.
     pub const fn name(self) -> &'static str {
         match self {
@@ -24,12 +40,12 @@ impl BackupKind {
     }
 }
 
-pub(crate) fn backup_id(ts: Timestamp, kind: BackupKind) -> String {
+pub fn backup_id(ts: Timestamp, kind: BackupKind) -> String {
     format!("{:016}-{}", ts.0, kind.name())
 }
 
 /// Parses the id of a backup. Returns `None` for any other text.
-pub(crate) fn parse_id(id: &str) -> Option<(Timestamp, BackupKind)> {
+pub fn parse_id(id: &str) -> Option<(Timestamp, BackupKind)> {
     let ts = Timestamp(id.split_once('-')?.0.parse().ok().filter(|ts| *ts <= Timestamp::MAX.0)?);
     [BackupKind::Full, BackupKind::Incremental]
         .into_iter()
@@ -40,7 +56,7 @@ pub(crate) fn parse_id(id: &str) -> Option<(Timestamp, BackupKind)> {
 /// What a data file contains.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Section {
+pub enum Section {
     /// Users, roles, and the definitions of indexes and sagas.
     System,
     /// User keys at the backup's timestamp.
@@ -51,7 +67,7 @@ pub(crate) enum Section {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct DataFile {
+pub struct DataFile {
     pub section: Section,
     pub rows: u64,
     pub size_bytes: u64,
@@ -60,6 +76,21 @@ pub(crate) struct DataFile {
 }
 
 impl DataFile {
+    /// Returns the description and the content of a file of the backup `id`.
+    pub fn seal(
+        id: &str,
+        section: Section,
+        rows: Vec<BackupRow>,
+        key: Option<&EncryptionKey>,
+    ) -> Result<(Self, Vec<u8>)> {
+        let count = rows.len() as u64;
+        let content = seal(&BackupRows { rows }.encode_to_vec(), id, key)?;
+        Ok((
+            Self { section, rows: count, size_bytes: content.len() as u64, sha256: checksum(&content) },
+            content,
+        ))
+    }
+
     pub fn name(&self) -> String {
         format!("{}.data", self.sha256.get(..16).unwrap_or_default())
     }
@@ -68,7 +99,7 @@ impl DataFile {
 /// The position at which an unfinished backup continues. Changes are copied before the snapshots.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum ResumePoint {
+pub enum ResumePoint {
     ChangesAfter(Timestamp),
     /// An internal key.
     SnapshotFrom(Vec<u8>),
@@ -83,12 +114,16 @@ pub struct Manifest {
     pub ts: Timestamp,
     /// The id of the backup that this one continues. `None` for a full backup.
     pub previous: Option<String>,
-    pub(crate) files: Vec<DataFile>,
+    pub files: Vec<DataFile>,
     /// `None` if the backup is complete.
-    pub(crate) resume: Option<ResumePoint>,
+    pub resume: Option<ResumePoint>,
 }
 
 impl Manifest {
+    pub fn encode(&self) -> Result<Vec<u8>> {
+        serde_json::to_vec(self).map_err(|error| Error::corrupt(format!("can't encode a manifest: {error}")))
+    }
+
     /// Parses and checks a manifest.
     ///
     /// # Errors
@@ -135,7 +170,7 @@ impl Manifest {
     }
 
     /// Whether keys can be restored to `ts` with this backup as the last one.
-    pub(crate) fn covers(&self, ts: Timestamp) -> bool {
+    pub fn covers(&self, ts: Timestamp) -> bool {
         ts == self.ts || self.previous_ts().is_some_and(|previous| previous < ts && ts < self.ts)
     }
 }

@@ -1,35 +1,52 @@
 //! The connection to the etcd from which `kvorum import --from-etcd` reads.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request, Status, Streaming};
 
-use kvorum_etcd::pb::AuthenticateRequest;
 use kvorum_etcd::pb::auth_client::AuthClient;
+use kvorum_etcd::pb::kv_client::KvClient;
+use kvorum_etcd::pb::lease_client::LeaseClient;
+use kvorum_etcd::pb::watch_client::WatchClient;
+use kvorum_etcd::pb::watch_request::RequestUnion;
+use kvorum_etcd::pb::{self, AuthenticateRequest};
 use kvorum_pacing::Backoff;
+use kvorum_rpc::v1::{BackupReply, BackupRow};
 use kvorum_tls::{Connector, TlsFiles};
-use kvorum_types::{Error, ErrorKind, Result};
+use kvorum_types::{Error, ErrorKind, Result, key_after};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+const ALL_KEYS: Bytes = Bytes::from_static(&[0]);
+/// The number of keys in a page while the size of the values is unknown.
+const FIRST_PAGE_KEYS: usize = 16;
+const MAX_PAGE_KEYS: usize = 10_000;
+const PAGE_BYTES: usize = 16 * 1024 * 1024;
+const MAX_RESPONSE_BYTES: usize = 4 * PAGE_BYTES;
 const PASSWORD: &str = "KVORUM_ETCD_PASSWORD";
 
 #[derive(clap::Args, Debug, Default)]
 #[command(next_help_heading = "Importing from etcd")]
 pub struct EtcdSourceArgs {
     /// Instead of a file, import the etcd cluster with these client addresses.
-    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', conflicts_with_all = ["file", "format", "key", "delimiter"])]
+    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', group = "etcd_source", conflicts_with_all = ["file", "format", "key", "delimiter"])]
     pub from_etcd: Vec<String>,
     /// Exit as soon as the copy has caught up, instead of following the changes until Ctrl-C.
     #[arg(long, requires = "from_etcd")]
     pub no_follow: bool,
-    /// Continue an interrupted import: copy no keys, and apply the changes after this revision of etcd.
-    #[arg(long, value_name = "REVISION", requires = "from_etcd", value_parser = clap::value_parser!(i64).range(1..i64::MAX))]
-    pub after_revision: Option<i64>,
+    /// Import this file, which `etcdctl snapshot save` has received from etcd.
+    #[arg(long, value_name = "FILE", group = "etcd_source", conflicts_with_all = ["file", "format", "key", "delimiter"])]
+    pub from_etcd_snapshot: Option<PathBuf>,
+    /// Import even if the cluster has keys with the prefix. They are overwritten, or deleted if etcd doesn't have them.
+    #[arg(long, requires = "etcd_source")]
+    pub replace: bool,
     /// The certificate of etcd's CA. With this option, the connection uses TLS.
     #[arg(long, value_name = "FILE", requires = "from_etcd")]
     etcd_ca: Option<PathBuf>,
@@ -46,13 +63,13 @@ pub struct EtcdSourceArgs {
 
 /// A connection to one member of etcd. Cheap to clone.
 #[derive(Clone)]
-pub struct EtcdConnection {
-    pub channel: Channel,
+struct EtcdConnection {
+    channel: Channel,
     token: Option<AsciiMetadataValue>,
 }
 
 impl EtcdConnection {
-    pub fn request<T>(&self, message: T) -> Request<T> {
+    fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         // With this header, a member ends its watches if it is cut off from the others.
         request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
@@ -63,15 +80,16 @@ impl EtcdConnection {
     }
 }
 
-pub struct EtcdSource {
+pub struct RunningEtcd {
     addresses: Vec<String>,
     connector: Connector,
     login: Option<AuthenticateRequest>,
     patience: Duration,
     current: Option<EtcdConnection>,
+    page_keys: usize,
 }
 
-impl EtcdSource {
+impl RunningEtcd {
     pub fn new(args: &EtcdSourceArgs, patience: Duration) -> Result<Self> {
         if args.etcd_ca.is_none() && args.from_etcd.iter().any(|url| url.starts_with("https://")) {
             return Err(Error::invalid(
@@ -94,11 +112,92 @@ impl EtcdSource {
             login: login.transpose()?,
             patience,
             current: None,
+            page_keys: FIRST_PAGE_KEYS,
         })
     }
 
+    pub async fn header(&mut self) -> Result<pb::ResponseHeader> {
+        let response =
+            self.range(pb::RangeRequest { key: ALL_KEYS, count_only: true, ..Default::default() }).await?;
+        response
+            .and_then(|response| response.header)
+            .ok_or_else(|| Error::invalid("etcd's response has no header"))
+    }
+
+    /// Returns `None` if the response is too large.
+    async fn range(&mut self, request: pb::RangeRequest) -> Result<Option<pb::RangeResponse>> {
+        let is_too_large = |status: &Status| {
+            ["length too large", "larger than max"].iter().any(|text| status.message().contains(text))
+        };
+        self.call(async |etcd| {
+            let mut kv = KvClient::new(etcd.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+            match kv.range(etcd.request(request.clone())).await {
+                Err(status) if is_too_large(&status) => Ok(None),
+                response => response.map(|response| Some(response.into_inner())),
+            }
+        })
+        .await
+    }
+
+    /// etcd can't limit the size of a page, so the number of keys follows the size of the previous page.
+    pub async fn page(&mut self, from: &Bytes, revision: u64) -> Result<BackupReply> {
+        let (key, revision) = (from.clone().max(ALL_KEYS), revision.cast_signed());
+        let request = pb::RangeRequest { key, range_end: ALL_KEYS, revision, ..Default::default() };
+        if from.is_empty() {
+            self.page_keys = FIRST_PAGE_KEYS;
+        }
+        while self.page_keys > 0 {
+            let limit = self.page_keys as i64;
+            let Some(page) = self.range(pb::RangeRequest { limit, ..request.clone() }).await? else {
+                self.page_keys = (self.page_keys / 2).min(FIRST_PAGE_KEYS);
+                continue;
+            };
+            let size_bytes: usize = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+            self.page_keys = (PAGE_BYTES * page.kvs.len() / size_bytes.max(1))
+                .clamp(1, MAX_PAGE_KEYS.min(self.page_keys * 4));
+            let next = page.kvs.last().filter(|_| page.more).map(|last| key_after(&last.key));
+            return Ok(BackupReply { rows: page.kvs.into_iter().map(|kv| to_row(true, kv)).collect(), next });
+        }
+        Err(Error::invalid(format!("etcd has a value of more than {MAX_RESPONSE_BYTES} bytes: delete it")))
+    }
+
+    pub async fn watch(&mut self, revision: u64) -> Result<Streaming<pb::WatchResponse>> {
+        let create = pb::WatchCreateRequest {
+            key: ALL_KEYS,
+            range_end: ALL_KEYS,
+            start_revision: revision.cast_signed(),
+            fragment: true,
+            ..Default::default()
+        };
+        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let opened = self.call(async |etcd| {
+            let requests = stream::iter([request.clone()]).chain(stream::pending());
+            let mut watches =
+                WatchClient::new(etcd.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+            watches.watch(etcd.request(requests)).await
+        });
+        Ok(opened.await?.into_inner())
+    }
+
+    pub async fn leases(&mut self) -> Result<BTreeSet<u64>> {
+        let list = self.call(async |etcd| {
+            let mut leases =
+                LeaseClient::new(etcd.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+            leases.lease_leases(etcd.request(pb::LeaseLeasesRequest {})).await
+        });
+        Ok(list.await?.into_inner().leases.iter().map(|lease| lease.id.cast_unsigned()).collect())
+    }
+
+    pub async fn lease_ttl_s(&mut self, id: u64) -> Result<Option<u64>> {
+        let lease = self.call(async |etcd| {
+            let request = etcd.request(pb::LeaseTimeToLiveRequest { id: id.cast_signed(), keys: false });
+            LeaseClient::new(etcd.channel.clone()).lease_time_to_live(request).await
+        });
+        Ok(u64::try_from(lease.await?.into_inner().granted_ttl).ok().filter(|ttl_s| *ttl_s > 0))
+    }
+
     /// Makes a call. After temporary errors, repeats it with the next member.
-    pub async fn call<T>(&mut self, call: impl AsyncFn(EtcdConnection) -> Result<T, Status>) -> Result<T> {
+    async fn call<T>(&mut self, call: impl AsyncFn(EtcdConnection) -> Result<T, Status>) -> Result<T> {
         let until = Instant::now() + self.patience;
         loop {
             let attempt = async { call(self.connection().await?).await };
@@ -159,5 +258,18 @@ impl EtcdSource {
                 Some(reply.token.parse().map_err(|_| Status::failed_precondition("the token is malformed"))?);
         }
         Ok(self.current.insert(EtcdConnection { channel, token }).clone())
+    }
+}
+
+/// Converts a put or a deletion. The row has etcd's key instead of an internal key.
+pub fn to_row(is_put: bool, kv: pb::KeyValue) -> BackupRow {
+    BackupRow {
+        key: kv.key,
+        value: is_put.then_some(kv.value),
+        commit_ts: 0,
+        lease: kv.lease.cast_unsigned(),
+        original_ts: kv.mod_revision.cast_unsigned(),
+        create_ts: kv.create_revision.cast_unsigned(),
+        version: kv.version.cast_unsigned(),
     }
 }

@@ -42,7 +42,7 @@ impl EncryptionKey {
     }
 }
 
-pub(crate) fn checksum(bytes: &[u8]) -> String {
+pub fn checksum(bytes: &[u8]) -> String {
     hex::encode(digest(&SHA256, bytes))
 }
 
@@ -111,7 +111,7 @@ fn decompress(body: &[u8]) -> Result<Vec<u8>> {
     lz4_flex::decompress(block, size_bytes).map_err(damaged)
 }
 
-pub(crate) fn damaged(reason: impl std::fmt::Display) -> Error {
+pub fn damaged(reason: impl std::fmt::Display) -> Error {
     Error::corrupt(format!("is damaged: {reason}"))
 }
 

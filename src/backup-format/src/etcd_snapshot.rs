@@ -1,0 +1,219 @@
+//! Reads the snapshot files of etcd: a bolt database, followed by its SHA-256.
+//!
+//! The bucket `key` contains all changes in the order of their revisions. To return the current keys in key order with
+//! bounded memory, the reader passes over this bucket repeatedly. Each pass finds the positions of the next keys:
+//!
+//! ```text
+//! changes: c=1 a=1 d=1 b=1 a=2 c=deleted     pass 1: a=2 b=1     pass 2: d=1
+//! ```
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use bytes::Bytes;
+use prost::Message;
+use ring::digest::{Context, SHA256};
+
+use crate::archive::is_archive;
+use crate::bolt::{BoltReader, BoltRow};
+use crate::envelope::damaged;
+use crate::file::{CHECKSUM_BYTES, UntrustedFile};
+use kvorum_rpc::v1::{BackupReply, BackupRow};
+use kvorum_types::{Error, KeyRange, Result, Timestamp, limits};
+
+const MAX_INDEX_BYTES: usize = 128 * 1024 * 1024;
+/// The memory for a key in the index or in a page, in addition to its bytes.
+pub(crate) const ENTRY_BYTES: usize = 128;
+const PAGE_BYTES: usize = 8 * 1024 * 1024;
+/// The size of a revision and its sub-revision. The key of a deletion has one more byte.
+const REVISION_BYTES: usize = 17;
+
+#[derive(Message)]
+pub(crate) struct EtcdKeyRow {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: Bytes,
+    #[prost(uint64, tag = "2")]
+    pub create_revision: u64,
+    #[prost(uint64, tag = "3")]
+    pub mod_revision: u64,
+    #[prost(uint64, tag = "4")]
+    pub version: u64,
+    #[prost(bytes = "bytes", tag = "5")]
+    pub value: Bytes,
+    #[prost(uint64, tag = "6")]
+    pub lease: u64,
+}
+
+#[derive(Message)]
+pub(crate) struct EtcdLeaseRow {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(uint64, tag = "2")]
+    pub ttl_s: u64,
+}
+
+pub struct EtcdSnapshotFile {
+    database: BoltReader,
+    /// The file's checksum, in hexadecimal.
+    pub sha256: String,
+    pub revision: u64,
+    /// The granted time to live of each lease. etcd doesn't store the remaining time.
+    pub lease_ttls_s: BTreeMap<u64, u64>,
+    pub users: u64,
+    /// The offset and the size of the newest row of each key in `indexed`.
+    index: BTreeMap<Bytes, (u64, u64)>,
+    indexed: KeyRange,
+    pub(crate) max_index_bytes: usize,
+}
+
+impl EtcdSnapshotFile {
+    /// Opens a snapshot, and verifies its checksum and all its rows. `progress` receives the hashed and the total bytes.
+    pub fn open(path: &Path, progress: &dyn Fn(u64, u64)) -> Result<Self> {
+        let file = UntrustedFile::open(path)?;
+        let sha256 = verify_checksum(&file, progress)?;
+        let (database, mut users) = (BoltReader::open(file)?, 0);
+        database.visit("authUsers", &mut |_| {
+            users += 1;
+            Ok(())
+        })?;
+        Ok(Self {
+            sha256,
+            revision: read_revision(&database)?,
+            lease_ttls_s: read_leases(&database)?,
+            users,
+            database,
+            index: BTreeMap::new(),
+            indexed: KeyRange::new(Bytes::new(), Some(Bytes::new())),
+            max_index_bytes: MAX_INDEX_BYTES,
+        })
+    }
+
+    /// Returns the first keys from `from` on. The rows have etcd's keys instead of internal keys.
+    pub fn page(&mut self, from: &Bytes) -> Result<BackupReply> {
+        if !self.indexed.contains(from) {
+            self.build_index(from)?;
+        }
+        let (mut rows, mut page_bytes) = (Vec::new(), 0);
+        for (key, (offset, size_bytes)) in self.index.range(from.clone()..) {
+            if page_bytes >= PAGE_BYTES {
+                return Ok(BackupReply { rows, next: Some(key.clone()) });
+            }
+            page_bytes += *size_bytes as usize + ENTRY_BYTES;
+            let row = EtcdKeyRow::decode(self.database.file.read(*offset, *size_bytes)?).map_err(damaged)?;
+            rows.push(BackupRow {
+                key: row.key,
+                value: Some(row.value),
+                commit_ts: 0,
+                // Without its lease, a key never expires.
+                lease: if self.lease_ttls_s.contains_key(&row.lease) { row.lease } else { 0 },
+                original_ts: row.mod_revision,
+                create_ts: row.create_revision,
+                version: row.version,
+            });
+        }
+        Ok(BackupReply { rows, next: self.indexed.end.clone() })
+    }
+
+    fn build_index(&mut self, from: &Bytes) -> Result<()> {
+        let Self { database, index, indexed, max_index_bytes, .. } = self;
+        (*index, indexed.end) = (BTreeMap::new(), Some(Bytes::new()));
+        let (mut range, mut size_bytes) = (KeyRange::new(from.clone(), None), 0);
+        database.visit("key", &mut |row| {
+            let (key, is_put) = parse_change(&row)?;
+            if !range.contains(&key) {
+                return Ok(());
+            }
+            if index.remove(&key).is_some() {
+                size_bytes -= key.len() + ENTRY_BYTES;
+            }
+            if is_put {
+                // Copy the key, because it would keep its whole page in memory.
+                index.insert(Bytes::copy_from_slice(&key), (row.value_offset, row.value.len() as u64));
+                size_bytes += key.len() + ENTRY_BYTES;
+            }
+            while size_bytes > *max_index_bytes
+                && index.len() > 1
+                && let Some((last, _)) = index.pop_last()
+            {
+                size_bytes -= last.len() + ENTRY_BYTES;
+                range.end = Some(last);
+            }
+            Ok(())
+        })?;
+        *indexed = range;
+        Ok(())
+    }
+}
+
+fn verify_checksum(file: &UntrustedFile, progress: &dyn Fn(u64, u64)) -> Result<String> {
+    let (end, mut hash) = (file.content_bytes()?, Context::new(&SHA256));
+    for offset in (0..end).step_by(PAGE_BYTES) {
+        progress(offset, end);
+        hash.update(&file.read(offset, (end - offset).min(PAGE_BYTES as u64))?);
+    }
+    let stored = file.read(end, CHECKSUM_BYTES)?;
+    if stored[..] == *hash.finish().as_ref() {
+        Ok(hex::encode(stored))
+    } else if is_archive(file) {
+        Err(Error::invalid("is a snapshot of kvorum: use `kvorum backup restore`"))
+    } else {
+        Err(damaged("its checksum is wrong"))
+    }
+}
+
+fn read_revision(database: &BoltReader) -> Result<u64> {
+    let (mut revision, mut previous) = (1, Bytes::new());
+    let has_keys = database.visit("key", &mut |row| {
+        parse_change(&row)?;
+        if row.key <= previous {
+            return Err(damaged("its revisions are not in order"));
+        }
+        (revision, previous) = (parse_revision(&row.key)?, row.key);
+        Ok(())
+    })?;
+    // A compaction removes deletions, even the newest ones.
+    let has_meta = database.visit("meta", &mut |row| {
+        if row.key == "scheduledCompactRev" || row.key == "finishedCompactRev" {
+            revision = parse_revision(&row.value)?.max(revision);
+        }
+        Ok(())
+    })?;
+    if has_keys && has_meta { Ok(revision) } else { Err(damaged("it lacks the bucket `key` or `meta`")) }
+}
+
+fn read_leases(database: &BoltReader) -> Result<BTreeMap<u64, u64>> {
+    let mut leases = BTreeMap::new();
+    database.visit("lease", &mut |row| {
+        let EtcdLeaseRow { id, ttl_s } = EtcdLeaseRow::decode(row.value).map_err(damaged)?;
+        if id == 0 || !(1..=limits::MAX_LEASE_TTL_MS / 1000).contains(&ttl_s) {
+            return Err(damaged(format!("lease {id} with a time to live of {ttl_s} s is impossible")));
+        }
+        if leases.len() == limits::MAX_LEASES {
+            return Err(Error::invalid(format!("has more leases than the limit of {}", limits::MAX_LEASES)));
+        }
+        leases.insert(id, ttl_s);
+        Ok(())
+    })?;
+    Ok(leases)
+}
+
+fn parse_revision(bytes: &[u8]) -> Result<u64> {
+    let is_well_formed = matches!(bytes.get(REVISION_BYTES..), Some([] | [b't'])) && bytes[8] == b'_';
+    let revision = bytes.first_chunk().map(|first| u64::from_be_bytes(*first));
+    revision
+        .filter(|revision| is_well_formed && *revision <= Timestamp::MAX.0)
+        .ok_or_else(|| damaged("a revision is malformed"))
+}
+
+/// Returns the key that a row changes, and whether the change is a put.
+fn parse_change(row: &BoltRow) -> Result<(Bytes, bool)> {
+    let (revision, is_put) = (parse_revision(&row.key)?, row.key.len() == REVISION_BYTES);
+    let change = EtcdKeyRow::decode(row.value.clone()).map_err(damaged)?;
+    let is_possible = change.mod_revision == revision
+        && (1..=revision).contains(&change.create_revision)
+        && (1..=Timestamp::MAX.0).contains(&change.version);
+    if change.key.is_empty() || (is_put && !is_possible) {
+        return Err(damaged(format!("the change at revision {revision} is malformed")));
+    }
+    Ok((change.key, is_put))
+}

@@ -1,0 +1,137 @@
+//! The cluster's side of an import from etcd. An import is recorded like the restore of a prefix, so `kvorum status`
+//! reports it, only one command can write for it, and it can be abandoned.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::restore_record::{
+    IMPORT, RestoreOptions, RestoreProgress, RestoreWriter, check_no_overlap, other_restore,
+};
+use crate::target::{has_keys_outside, has_rows, key_range, next_rows, plain_row};
+use kvorum_client::Client;
+use kvorum_rpc::convert::printable;
+use kvorum_rpc::v1::{BackupReply, BackupRow};
+use kvorum_types::codec::keyspace;
+use kvorum_types::{Error, KeyRange, Result, Timestamp};
+
+/// Writes imported rows under a prefix. The keys in all arguments are those of the source.
+pub struct ImportTarget<'a> {
+    writer: RestoreWriter<'a>,
+    state: RestoreProgress,
+    prefix: Bytes,
+}
+
+impl<'a> ImportTarget<'a> {
+    /// Begins or continues an import. `source` identifies the source, and describes it in messages. `revision` is its
+    /// newest revision. Without `replaces`, the prefix may only have keys from an unfinished import of this source.
+    pub async fn begin(
+        client: &'a Client,
+        prefix: Bytes,
+        source: String,
+        revision: u64,
+        replaces: bool,
+    ) -> Result<Self> {
+        let state = RestoreProgress {
+            cluster_id: source,
+            backup: IMPORT.into(),
+            options: RestoreOptions { prefix: Some(prefix.clone()), ..Default::default() },
+            files_done: 0,
+            target_id: client.cluster_id(),
+            discards_history: false,
+            is_abandoned: false,
+        };
+        let checked_ts = client.timestamp().await?;
+        let mut target = Self { writer: RestoreWriter::open(client, Some(&prefix)).await?, state, prefix };
+        target.check(revision, replaces).await?;
+        match target.writer.progress()? {
+            Some(_) => target.claim().await?,
+            None => target.writer.begin(&target.state, checked_ts).await?,
+        }
+        Ok(target)
+    }
+
+    async fn check(&self, revision: u64, replaces: bool) -> Result<()> {
+        let (client, mut range) = (self.writer.client, key_range(Some(&self.prefix)));
+        check_no_overlap(client, &self.state.options).await?;
+        if replaces || !has_rows(client, [range.clone()]).await? {
+            return Ok(());
+        }
+        let stored = self.writer.progress()?.ok_or_else(|| {
+            Error::invalid(
+                "the cluster already has keys with this prefix. Nothing was written: choose another --prefix, or add \
+                 --replace to delete or overwrite them",
+            )
+        })?;
+        if stored.cluster_id != self.state.cluster_id {
+            return Err(other_restore(&stored));
+        }
+        while !range.is_empty() {
+            if let Some(row) =
+                next_rows(client, &mut range).await?.iter().find(|row| row.original_ts > revision)
+            {
+                return Err(Error::invalid(format!(
+                    "the key {} is newer than the source, so a client or another import has written it. Nothing was \
+                     written: add --replace to discard such writes",
+                    printable(&keyspace::strip_user(&row.key).unwrap_or_default())
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that this command is importing. Fails with `Conflict` if another command has taken over.
+    pub async fn claim(&mut self) -> Result<()> {
+        self.writer.store(&self.state).await
+    }
+
+    /// Makes sure that new revisions are above `revision`. This matters only if it is very large.
+    pub async fn advance_time_past(&self, revision: u64) -> Result<()> {
+        let (client, ts) = (self.writer.client, Timestamp(revision));
+        if client.timestamp().await? > ts { Ok(()) } else { client.advance_time_past(ts).await }
+    }
+
+    /// Makes the keys from `from` to the end of `page` equal to the page. Returns the number of keys that it has put.
+    pub async fn replace(&self, from: &[u8], page: BackupReply) -> Result<u64> {
+        let end = page.next.map(|next| self.stored_key(&next)).or(key_range(Some(&self.prefix)).end);
+        let (mut range, mut puts) = (KeyRange::new(self.stored_key(from), end), self.stored_rows(page.rows));
+        while !range.is_empty() {
+            let mut deletions = Vec::new();
+            for old in next_rows(self.writer.client, &mut range).await? {
+                match puts.get(&old.key) {
+                    Some(new) if *new == old => _ = puts.remove(&old.key),
+                    Some(_) => {}
+                    None => deletions.push(plain_row(old.key, None)),
+                }
+            }
+            self.writer.write(&deletions).await?;
+        }
+        let puts: Vec<_> = puts.into_values().collect();
+        self.writer.write(&puts).await.map(|()| puts.len() as u64)
+    }
+
+    /// Writes the last change of each key.
+    pub async fn apply(&self, changes: Vec<BackupRow>) -> Result<()> {
+        self.writer.write(&self.stored_rows(changes).into_values().collect::<Vec<_>>()).await
+    }
+
+    /// Deletes the record. Also discards the history, whose snapshots are incomplete, unless other keys need it.
+    pub async fn finish(&mut self) -> Result<()> {
+        self.state.discards_history = !has_keys_outside(self.writer.client, &self.prefix).await?;
+        self.writer.discard_history(&self.state).await?;
+        self.writer.finish(None).await
+    }
+
+    fn stored_key(&self, key: &[u8]) -> Bytes {
+        keyspace::user_key(&[&self.prefix[..], key].concat())
+    }
+
+    fn stored_rows(&self, rows: Vec<BackupRow>) -> BTreeMap<Bytes, BackupRow> {
+        let mut stored = BTreeMap::new();
+        for row in rows {
+            let key = self.stored_key(&row.key);
+            stored.insert(key.clone(), BackupRow { key, ..row });
+        }
+        stored
+    }
+}

@@ -1,0 +1,123 @@
+//! The copies of etcd's leases. They keep their ids, so that clients can renew them after the switch-over. Until then,
+//! the import renews them, and etcd decides when they end.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use super::source::EtcdSource;
+use kvorum_client::Client;
+use kvorum_rpc::lease::SHARED_OWNER;
+use kvorum_rpc::v1::BackupRow;
+use kvorum_rpc::v1::lease_request::What;
+use kvorum_types::{Error, ErrorKind, Result};
+
+const RENEWAL_TICK: Duration = Duration::from_millis(250);
+const CONCURRENT_REQUESTS: usize = 64;
+
+pub struct CopiedLeases {
+    client: Client,
+    /// The time of each lease's next renewal.
+    held: Mutex<BTreeMap<u64, Instant>>,
+    /// Whether a copy has expired, and its keys with it.
+    has_lost_keys: AtomicBool,
+}
+
+impl CopiedLeases {
+    pub fn new(client: Client) -> Arc<Self> {
+        Arc::new(Self { client, held: Mutex::default(), has_lost_keys: AtomicBool::new(false) })
+    }
+
+    pub fn count(&self) -> usize {
+        self.held.lock().len()
+    }
+
+    /// Copies the leases of these rows. A row whose lease has ended in the meantime becomes a deletion.
+    pub async fn copy_for(&self, source: &mut EtcdSource, rows: &mut [BackupRow]) -> Result<()> {
+        self.copy(source, rows.iter().map(|row| row.lease).filter(|id| *id != 0).collect()).await?;
+        let held = self.held.lock();
+        for row in rows.iter_mut().filter(|row| row.lease != 0 && !held.contains_key(&row.lease)) {
+            row.value = None;
+        }
+        Ok(())
+    }
+
+    /// Copies the leases that are missing, and revokes those that have ended. Fails with `TooOld` if the keys must be
+    /// copied again.
+    pub async fn copy_all(&self, source: &mut EtcdSource) -> Result<()> {
+        let existing = source.leases().await?;
+        let ended: Vec<u64> = self.held.lock().keys().copied().filter(|id| !existing.contains(id)).collect();
+        for id in ended {
+            // The list may come from a member that lags behind.
+            if source.lease_ttl_s(id).await?.is_none() {
+                self.held.lock().remove(&id);
+                self.client.revoke_lease(id).await?;
+            }
+        }
+        self.copy(source, existing).await?;
+        if self.has_lost_keys.swap(false, Ordering::Relaxed) {
+            return Err(Error::new(ErrorKind::TooOld, "the copy of a lease has ended before it was renewed"));
+        }
+        Ok(())
+    }
+
+    async fn copy(&self, source: &mut EtcdSource, mut ids: BTreeSet<u64>) -> Result<()> {
+        ids.retain(|id| !self.held.lock().contains_key(id));
+        let mut leases = Vec::new();
+        for id in ids {
+            leases.extend(source.lease_ttl_s(id).await?.map(|ttl_s| (id, ttl_s.saturating_mul(1000))));
+        }
+        let grants = stream::iter(leases).map(|(id, ttl_ms)| self.grant(id, ttl_ms));
+        grants.buffer_unordered(CONCURRENT_REQUESTS).try_collect().await
+    }
+
+    async fn grant(&self, id: u64, ttl_ms: u64) -> Result<()> {
+        // After an interruption, the copy may still exist. If it has expired, it must be deleted first.
+        while self
+            .client
+            .lease_request_as(SHARED_OWNER, id, What::GrantTtlMs(ttl_ms))
+            .await?
+            .leases
+            .is_empty()
+            && self.client.keep_lease_alive(id).await?.is_none()
+        {
+            self.client.revoke_lease(id).await?;
+        }
+        self.held.lock().insert(id, Instant::now());
+        Ok(())
+    }
+
+    pub async fn keep_alive(self: Arc<Self>) {
+        loop {
+            sleep(RENEWAL_TICK).await;
+            if let Err(error) = self.renew_due(Some(Instant::now())).await {
+                tracing::warn!(%error, "can't renew the copied leases; retrying");
+            }
+        }
+    }
+
+    /// Renews the leases that are due at the time `now`, or all leases.
+    pub async fn renew_due(&self, now: Option<Instant>) -> Result<()> {
+        let is_due = |(_, due): &(&u64, &Instant)| now.is_none_or(|now| **due <= now);
+        let due: Vec<u64> = self.held.lock().iter().filter(is_due).map(|(id, _)| *id).collect();
+        stream::iter(due).map(|id| self.renew(id)).buffer_unordered(CONCURRENT_REQUESTS).try_collect().await
+    }
+
+    async fn renew(&self, id: u64) -> Result<()> {
+        let sent = Instant::now();
+        let renewed = self.client.keep_lease_alive(id).await?;
+        let mut held = self.held.lock();
+        match renewed {
+            Some(lease) => {
+                _ = held.entry(id).and_modify(|due| *due = sent + Duration::from_millis(lease.ttl_ms / 3))
+            }
+            None => _ = self.has_lost_keys.fetch_or(held.remove(&id).is_some(), Ordering::Relaxed),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,226 @@
+//! `kvorum import --from-etcd` and `--from-etcd-snapshot`.
+//!
+//! ```text
+//! check all keys -> copy them at revision R -> watch from R -> Ctrl-C -> apply the changes up to etcd's revision
+//!                   ^                          |
+//!                   +-- after an interruption, a compaction or the loss of a lease
+//! ```
+//!
+//! The copy compares both sides, and writes only the differences. So it can continue from any state, without etcd's
+//! history. Keys keep their revisions and versions, so locks and elections keep their order.
+
+mod connection;
+mod leases;
+mod source;
+
+use std::ffi::OsStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde_json::json;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::context::CliContext;
+use crate::exit::{CliError, Exit};
+use crate::{input, progress, serve};
+pub use connection::EtcdSourceArgs;
+use connection::{RunningEtcd, to_row};
+use kvorum_backup::ImportTarget;
+use kvorum_etcd::pb::WatchResponse;
+use kvorum_etcd::pb::event::EventType;
+use kvorum_types::{Error, ErrorKind, Result};
+use leases::CopiedLeases;
+use source::EtcdSource;
+
+/// How often the list of leases is compared with etcd's.
+const LEASE_LIST_INTERVAL: Duration = Duration::from_secs(10);
+/// How many times a command repeats the copy before it gives up.
+const MAX_REPEATS: u32 = 5;
+
+#[derive(Default)]
+struct EtcdImportStats {
+    checked: u64,
+    /// The keys that the latest copy has found equal or written.
+    copied: u64,
+    written: u64,
+    changes: u64,
+    repeats: u32,
+}
+
+struct EtcdImport<'a> {
+    source: EtcdSource,
+    target: ImportTarget<'a>,
+    leases: Arc<CopiedLeases>,
+    stats: EtcdImportStats,
+    /// The revision of etcd that the copy reflects.
+    revision: u64,
+}
+
+pub async fn run(
+    context: &CliContext,
+    args: EtcdSourceArgs,
+    prefix: &OsStr,
+    patience: Duration,
+) -> Result<Exit, CliError> {
+    let prefix = input::bound(prefix, context.hex)?;
+    let (mut source, follows) = match &args.from_etcd_snapshot {
+        Some(path) => (EtcdSource::open_file(path)?, false),
+        None => (EtcdSource::Running(Box::new(RunningEtcd::new(&args, patience)?)), !args.no_follow),
+    };
+    let client = context.client().await?.with_deadline(patience);
+    let unwritten = |error: Error| Error::new(error.kind, format!("{error}. Nothing was written"));
+    let checked = source.check(&prefix).await.map_err(unwritten)?;
+    let (name, revision) = source.identify().await.map_err(unwritten)?;
+    let target = ImportTarget::begin(&client, prefix, name, revision, args.replace).await?;
+
+    let (leases, stop) = (CopiedLeases::new(client.clone()), CancellationToken::new());
+    let _renewals = AbortOnDropHandle::new(tokio::spawn(leases.clone().keep_alive()));
+    let stats = EtcdImportStats { checked, ..Default::default() };
+    let mut import = EtcdImport { source, target, leases, stats, revision };
+    serve::stop_on_signals(&stop)?;
+    let copied = stop.run_until_cancelled(import.copy()).await;
+    copied
+        .unwrap_or_else(|| Err(Error::unavailable("a signal has stopped the copy")))
+        .map_err(|error| import.unfinished(&error))?;
+    if follows {
+        import.report(context, "following", "Following its changes; press Ctrl-C to switch over.")?;
+    } else {
+        stop.cancel();
+    }
+    import.finish(&stop).await.map_err(|error| import.unfinished(&error))?;
+    import.report(context, "finished", "Clients can switch over now.")?;
+    Ok(Exit::Success)
+}
+
+impl EtcdImport<'_> {
+    fn report(&self, context: &CliContext, event: &str, advice: &str) -> Result<(), CliError> {
+        let Self { stats: EtcdImportStats { copied, written, changes, .. }, revision, .. } = self;
+        let text = format!(
+            "copied {copied} keys and {changes} changes, up to revision {revision} of etcd. {advice}"
+        );
+        let json = json!({
+            "event": event, "keys": copied, "written_keys": written, "leases": self.leases.count(),
+            "changes": changes, "revision": revision,
+        });
+        context.print(text, json)
+    }
+
+    fn unfinished(&self, error: &Error) -> Error {
+        let EtcdImportStats { checked, copied, changes, .. } = self.stats;
+        // Such a remark is about one request, and would be wrong for the import.
+        let reason = error.message.split(". Nothing was").next().unwrap_or_default();
+        let message = format!(
+            "{reason}. The import is unfinished: it has copied at least {copied} of {} keys, and {changes} changes. To \
+             continue, repeat the command",
+            checked.max(copied)
+        );
+        Error::new(error.kind, message)
+    }
+
+    /// Returns the error, unless another copy can overcome it.
+    fn allow_repeat(&mut self, error: Error) -> Result<()> {
+        if error.kind != ErrorKind::TooOld || self.stats.repeats == MAX_REPEATS {
+            return Err(error);
+        }
+        tracing::warn!(%error, "comparing all keys again");
+        self.stats.repeats += 1;
+        Ok(())
+    }
+
+    async fn copy(&mut self) -> Result<()> {
+        while let Err(error) = self.copy_once().await {
+            self.allow_repeat(error)?;
+        }
+        Ok(())
+    }
+
+    async fn copy_once(&mut self) -> Result<()> {
+        (self.revision, self.stats.copied) = (self.source.identify().await?.1, 0);
+        self.target.advance_time_past(self.revision).await?;
+        let (mut next, bar) =
+            (Some(Bytes::new()), progress::bar(Some(self.stats.checked), progress::Unit::Keys));
+        while let Some(from) = next {
+            let mut page = self.source.page(&from, self.revision).await?;
+            self.leases.copy_for(&mut self.source, &mut page.rows).await?;
+            page.rows.retain(|row| row.value.is_some());
+            let keys = page.rows.len() as u64;
+            next = page.next.clone();
+            self.stats.written += self.target.replace(&from, page).await?;
+            self.stats.copied += keys;
+            bar.set_position(self.stats.copied);
+        }
+        Ok(())
+    }
+
+    async fn finish(&mut self, stop: &CancellationToken) -> Result<()> {
+        while let Err(error) = self.follow(stop).await {
+            self.allow_repeat(error)?;
+            self.copy().await?;
+        }
+        self.target.finish().await
+    }
+
+    /// Applies the changes until `stop` is cancelled, and then up to etcd's revision at that time.
+    async fn follow(&mut self, stop: &CancellationToken) -> Result<()> {
+        let (mut last, mut events, status) = (None, None, progress::spinner(String::new()));
+        let mut lease_list = tokio::time::interval(LEASE_LIST_INTERVAL);
+        // Each revision of etcd has an event, because all keys are watched.
+        while last.is_none_or(|last| self.revision < last) {
+            let EtcdSource::Running(etcd) = &mut self.source else { break };
+            let responses = match &mut events {
+                Some(responses) => responses,
+                // Not from the next revision: a compaction at that revision would silently remove its deletions.
+                None => events.insert(etcd.watch(self.revision).await?),
+            };
+            tokio::select! {
+                () = stop.cancelled(), if last.is_none() => last = Some(etcd.header().await?.revision.cast_unsigned()),
+                _ = lease_list.tick() => {
+                    self.copy_leases().await?;
+                    lease_list.reset();
+                }
+                response = responses.message() => match response {
+                    Ok(Some(response)) => self.apply(response).await?,
+                    ended => {
+                        events = None;
+                        etcd.switch_member(&ended.err().unwrap_or(tonic::Status::unavailable("the watch has ended"))).await?;
+                    }
+                },
+            }
+            status.set_message(format!("{} changes, up to revision {}", self.stats.changes, self.revision));
+        }
+        self.leases.renew_due(None).await?;
+        self.copy_leases().await
+    }
+
+    async fn copy_leases(&mut self) -> Result<()> {
+        // After another command has finished the import, the leases belong to the clients.
+        self.target.claim().await?;
+        self.leases.copy_all(&mut self.source).await
+    }
+
+    async fn apply(&mut self, response: WatchResponse) -> Result<()> {
+        if response.compact_revision != 0 {
+            let message = format!("etcd has compacted the changes after revision {}", self.revision);
+            return Err(Error::new(ErrorKind::TooOld, message));
+        }
+        if response.canceled {
+            return Err(Error::denied(format!("etcd has cancelled the watch: {}", response.cancel_reason)));
+        }
+        let rows = response
+            .events
+            .into_iter()
+            .filter_map(|event| Some(to_row(event.r#type() == EventType::Put, event.kv?)));
+        let mut rows: Vec<_> = rows.filter(|row| row.original_ts > self.revision).collect();
+        let Some(newest) = rows.last().map(|row| row.original_ts) else { return Ok(()) };
+        self.leases.copy_for(&mut self.source, &mut rows).await?;
+        self.target.advance_time_past(newest).await?;
+        let changes = rows.len() as u64;
+        self.target.apply(rows).await?;
+        self.stats.changes += changes;
+        // The next fragment may continue the newest revision.
+        self.revision = newest - u64::from(response.fragment);
+        Ok(())
+    }
+}

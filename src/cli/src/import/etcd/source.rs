@@ -1,0 +1,123 @@
+//! Reads keys and leases from a running etcd or from a snapshot file.
+
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::connection::RunningEtcd;
+use crate::exit::CliError;
+use crate::progress;
+use kvorum_backup_format::etcd_snapshot::EtcdSnapshotFile;
+use kvorum_rpc::v1::BackupReply;
+use kvorum_rpc::validate;
+use kvorum_types::{Error, Result, limits};
+
+/// The number of problems that the check names.
+const MAX_LISTED_PROBLEMS: usize = 10;
+
+pub enum EtcdSource {
+    Running(Box<RunningEtcd>),
+    File(Arc<Mutex<EtcdSnapshotFile>>),
+}
+
+impl EtcdSource {
+    pub fn open_file(path: &Path) -> Result<Self, CliError> {
+        let bar = progress::bar(Some(1), progress::Unit::Bytes).with_message("verifying");
+        let opened = EtcdSnapshotFile::open(path, &|done_bytes, total_bytes| {
+            bar.set_length(total_bytes);
+            bar.set_position(done_bytes);
+        });
+        bar.finish_and_clear();
+        let file = opened.map_err(|error| {
+            Error::new(error.kind, format!("the file {} {error}. Nothing was written", path.display()))
+        })?;
+        if file.users > 0 {
+            writeln!(
+                std::io::stderr(),
+                "warning: the snapshot's users ({}) and roles are not copied",
+                file.users
+            )?;
+        }
+        Ok(Self::File(Arc::new(Mutex::new(file))))
+    }
+
+    /// Returns a text that identifies the source, and its newest revision.
+    pub async fn identify(&mut self) -> Result<(String, u64)> {
+        match self {
+            Self::Running(etcd) => {
+                let header = etcd.header().await?;
+                Ok((format!("the etcd cluster {:x}", header.cluster_id), header.revision.cast_unsigned()))
+            }
+            Self::File(file) => {
+                let file = file.lock();
+                Ok((format!("the snapshot with the checksum {}", file.sha256), file.revision))
+            }
+        }
+    }
+
+    /// Returns the first keys from `from` on. The revision 0 stands for the newest one.
+    pub async fn page(&mut self, from: &Bytes, revision: u64) -> Result<BackupReply> {
+        match self {
+            Self::Running(etcd) => etcd.page(from, revision).await,
+            Self::File(file) => {
+                let (file, from) = (file.clone(), from.clone());
+                let read = tokio::task::spawn_blocking(move || file.lock().page(&from)).await;
+                read.map_err(|error| Error::unavailable(format!("the reading thread failed: {error}")))?
+                    .map_err(|error| Error::new(error.kind, format!("the snapshot {error}")))
+            }
+        }
+    }
+
+    pub async fn leases(&mut self) -> Result<BTreeSet<u64>> {
+        match self {
+            Self::Running(etcd) => etcd.leases().await,
+            Self::File(file) => Ok(file.lock().lease_ttls_s.keys().copied().collect()),
+        }
+    }
+
+    /// Returns the granted time to live of a lease, or `None` if the lease has ended.
+    pub async fn lease_ttl_s(&mut self, id: u64) -> Result<Option<u64>> {
+        match self {
+            Self::Running(etcd) => etcd.lease_ttl_s(id).await,
+            Self::File(file) => Ok(file.lock().lease_ttls_s.get(&id).copied()),
+        }
+    }
+
+    /// Checks that all keys, values and leases are within kvorum's limits. Returns the number of keys.
+    pub async fn check(&mut self, prefix: &[u8]) -> Result<u64> {
+        let leases = self.leases().await?.len();
+        if leases > limits::MAX_LEASES {
+            return Err(Error::invalid(format!(
+                "etcd has {leases} leases, but the limit is {}",
+                limits::MAX_LEASES
+            )));
+        }
+        let (mut keys, mut rejected, mut problems) = (0, 0, Vec::new());
+        let (mut next, status) = (Some(Bytes::new()), progress::spinner(String::new()));
+        while let Some(from) = next {
+            status.set_message(format!("checked {keys} keys"));
+            let page = self.page(&from, 0).await?;
+            (keys, next) = (keys + page.rows.len() as u64, page.next);
+            for row in page.rows {
+                let key = [prefix, &row.key[..]].concat();
+                if let Err(error) =
+                    validate::key(&key).and(validate::value(&key, &row.value.unwrap_or_default()))
+                {
+                    rejected += 1;
+                    problems.extend((rejected <= MAX_LISTED_PROBLEMS).then_some(error.message));
+                }
+            }
+        }
+        match rejected {
+            0 => Ok(keys),
+            _ => Err(Error::invalid(format!(
+                "{rejected} of {keys} keys can't be imported:\n  {}",
+                problems.join("\n  ")
+            ))),
+        }
+    }
+}

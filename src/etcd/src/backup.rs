@@ -1,0 +1,101 @@
+//! `Snapshot`: streams a full backup as an archive.
+
+use bytes::Bytes;
+use tonic::Status;
+
+use crate::call::{EtcdCall, MEMORY_PATIENCE};
+use crate::cluster::VERSION;
+use crate::errors::OrStatus;
+use crate::pb;
+use kvorum_backup_format::archive;
+use kvorum_backup_format::manifest::{BackupKind, DataFile, Manifest, Section};
+use kvorum_gateway::MessageStream;
+use kvorum_memory::Purpose;
+use kvorum_types::codec::keyspace;
+use kvorum_types::{KeyRange, key_after, limits};
+
+const BLOB_BYTES: usize = 256 * 1024;
+/// The memory for a page of rows, its encoding, its compressed form and its file.
+const PAGE_MEMORY_BYTES: usize = 4 * (limits::MAX_PAGE_BYTES + limits::MAX_VALUE_BYTES);
+/// The memory for the description of a data file, including its encodings in the manifest.
+const DESCRIPTION_BYTES: usize = 768;
+
+/// Reads with the caller's permissions, so each page requires the grant `read backup`.
+pub fn snapshot(call: EtcdCall, _: pb::SnapshotRequest) -> MessageStream<pb::SnapshotResponse> {
+    Box::pin(async_stream::try_stream! {
+        let mut manifest = begin(&call).await?;
+        let header = call.header(manifest.ts);
+        // The size is unknown until the end, but some clients stop at `remaining_bytes` 0. So it is a lower bound.
+        let responses = move |part: Vec<u8>, later_bytes: usize| {
+            let mut rest = Bytes::from(part);
+            std::iter::from_fn(move || {
+                let blob = Some(rest.split_to(rest.len().min(BLOB_BYTES))).filter(|blob| !blob.is_empty())?;
+                let remaining_bytes = (rest.len() + later_bytes) as u64;
+                Some(pb::SnapshotResponse { header, remaining_bytes, blob, version: VERSION.into() })
+            })
+        };
+        let mut memory = call.memory.reservation(Purpose::Streams);
+        // A snapshot that has begun never waits for this memory.
+        memory.grow(PAGE_MEMORY_BYTES).or_status()?;
+        for response in responses(archive::header(manifest.ts), 1) {
+            yield response;
+        }
+        for (section, mut range) in sections(&call.prefix().0) {
+            while !range.is_empty() {
+                memory.grow_within(DESCRIPTION_BYTES, MEMORY_PATIENCE).await.or_status()?;
+                let file = next_file(&call, &mut manifest, section, &mut range).await?;
+                for response in responses(file, 1) {
+                    yield response;
+                }
+            }
+        }
+        let trailer = call.work(memory.size_bytes(), move || archive::trailer(&manifest).or_status()).await?;
+        for response in responses(trailer, 0) {
+            yield response;
+        }
+    })
+}
+
+async fn begin(call: &EtcdCall) -> Result<Manifest, Status> {
+    let client = call.client();
+    let ts = client.timestamp().await.or_status()?;
+    let restores = client.read_for_backup(&KeyRange::prefix(keyspace::RESTORE_PROGRESS), ts).await;
+    if !restores.or_status()?.rows.is_empty() {
+        return Err(Status::failed_precondition(
+            "kvorum: the data is incomplete, because a restore or an import is unfinished: finish or abandon it first",
+        ));
+    }
+    Ok(Manifest { cluster_id: client.cluster_id(), ts, previous: None, files: Vec::new(), resume: None })
+}
+
+/// With `--etcd-prefix`, a snapshot contains only what etcd's API shows.
+fn sections(prefix: &Bytes) -> Vec<(Section, KeyRange)> {
+    if prefix.is_empty() {
+        return BackupKind::Full.sections();
+    }
+    vec![
+        (Section::System, KeyRange::new(keyspace::ACCESS_RULES, Some(key_after(keyspace::ACCESS_RULES)))),
+        (Section::System, keyspace::lease_records()),
+        (Section::Keys, keyspace::user_range(&KeyRange::prefix(prefix.clone()))),
+    ]
+}
+
+/// Removes the first page from `range`, adds it to the manifest, and returns its file. An empty page has no file.
+async fn next_file(
+    call: &EtcdCall,
+    manifest: &mut Manifest,
+    section: Section,
+    range: &mut KeyRange,
+) -> Result<Vec<u8>, Status> {
+    call.check_keys(&[], &[]).await?;
+    let page = call.client().read_for_backup(range, manifest.ts).await.or_status()?;
+    range.start = page.next.or(range.end.clone()).unwrap_or_default();
+    let (id, rows) = (manifest.id(), page.rows);
+    if rows.is_empty() {
+        return Ok(Vec::new());
+    }
+    let seal = move || DataFile::seal(&id, section, rows, None).or_status();
+    let (file, content) = call.work(PAGE_MEMORY_BYTES, seal).await?;
+    manifest.files.push(file);
+    Ok(content)
+}
