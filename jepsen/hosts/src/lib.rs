@@ -126,6 +126,7 @@ impl TestCluster {
             command.extend(["--insecure".into(), "--etcd".into(), network.etcd_address(at)]);
             command.extend(["--temporal".into(), network.temporal_address(at)]);
             let mut environment = settings.environment.clone();
+            environment.push(("KVORUM_ETCD_PROGRESS_INTERVAL".into(), "1s".into()));
             environment.extend(clock.iter().flat_map(FakeClock::environment));
             let log = logs.join(format!("{}.log", at + 1));
             let line = CommandLine { words: command, environment, log, manifest: Arc::clone(&manifest) };
