@@ -1,4 +1,4 @@
-//! A small certificate authority (CA), for users who don't have their own. All keys are ECDSA P-256.
+//! A small certificate authority (CA), for users who don't have their own. New keys are ECDSA P-256.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -12,6 +12,7 @@ use rcgen::{
 };
 use rustls::pki_types::ServerName;
 
+use crate::signing::AuthorityKey;
 use kvorum_types::{Error, Result};
 
 /// Certificates are valid from this long before they are issued, because the clocks of other machines may be behind.
@@ -58,7 +59,7 @@ fn replace_file(directory: &Path, path: &Path, content: &str, mode: u32) -> io::
 }
 
 /// Issues certificates.
-pub struct Authority(Issuer<'static, KeyPair>);
+pub struct Authority(Issuer<'static, AuthorityKey>);
 
 impl Authority {
     /// Creates the certificate of a new CA.
@@ -95,10 +96,10 @@ impl Authority {
             })
         };
         let malformed =
-            |error| Error::invalid(format!("can't use the CA in {}: {error}", directory.display()));
+            |error: &str| Error::invalid(format!("can't use the CA in {}: {error}", directory.display()));
         let (certificate, key) = (read("ca.crt")?, read("ca.key")?);
-        let key = KeyPair::from_pem(&key).map_err(malformed)?;
-        Ok(Self(Issuer::from_ca_cert_pem(&certificate, key).map_err(malformed)?))
+        let key = AuthorityKey::parse(&certificate, &key).map_err(malformed)?;
+        Ok(Self(Issuer::from_ca_cert_pem(&certificate, key).map_err(|error| malformed(&error.to_string()))?))
     }
 
     /// Issues a certificate with the common name `name`. It is valid for clients, and also for servers with the host

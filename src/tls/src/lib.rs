@@ -13,6 +13,8 @@ mod connector;
 
 #[cfg(feature = "server")]
 mod certificate;
+#[cfg(feature = "server")]
+mod signing;
 
 #[cfg(feature = "server")]
 mod acceptor;
