@@ -1,15 +1,24 @@
 //! Leases through kvorum's own client and commands.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use kvorum::client::{ChangeEvent, Changes, ScanOptions, SubscribeOptions, Timestamp};
+use futures::future::BoxFuture;
+use kvorum::client::{
+    ChangeEvent, Changes, Dialer, GrpcDialer, Link, LinkError, ScanOptions, SubscribeOptions, Timestamp,
+};
 use kvorum::{Client, ErrorKind};
+use kvorum_rpc::v1;
+use kvorum_rpc::v1::lease_request::What;
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
 use rustix::process::Signal;
 
 use crate::backups::{Backups, on, test_each_storage};
 use crate::security::success;
 use crate::shards::placement::command;
-use crate::support::{Cluster, eventually};
+use crate::support::{Cluster, PATIENCE, eventually};
 
 const LONG: Duration = Duration::from_secs(600);
 
@@ -173,4 +182,64 @@ async fn the_commands_grant_renew_show_and_revoke_leases() {
     ] {
         assert_eq!(attempt(arguments).status.code(), Some(code), "{arguments}");
     }
+}
+
+/// Connects to a single node. Loses the first reply about a lease, and grants the lease 7 before the client retries.
+#[derive(Clone)]
+struct RegrantingLink {
+    dialer: Arc<dyn Dialer>,
+    link: Arc<dyn Link>,
+    other: Client,
+    has_lost: Arc<AtomicBool>,
+}
+
+impl Dialer for RegrantingLink {
+    fn link(&self, _: &str) -> Arc<dyn Link> {
+        Arc::new(self.clone())
+    }
+
+    fn map(&self, addr: &str) -> BoxFuture<'static, kvorum::Result<v1::GetMapReply>> {
+        self.dialer.map(addr)
+    }
+
+    fn status(&self, addr: &str) -> BoxFuture<'static, kvorum::Result<v1::GetStatusReply>> {
+        self.dialer.status(addr)
+    }
+}
+
+impl Link for RegrantingLink {
+    fn call(
+        &self,
+        request: Request,
+        deadline: tokio::time::Instant,
+    ) -> BoxFuture<'static, Result<Reply, LinkError>> {
+        let Self { link, other, has_lost, .. } = self.clone();
+        Box::pin(async move {
+            let reply = link.call(request, deadline).await?;
+            if !matches!(reply, Reply::Lease(_)) || has_lost.swap(true, Ordering::Relaxed) {
+                return Ok(reply);
+            }
+            assert_eq!(
+                other.lease_request(7, What::GrantTtlMs(600_000)).await.expect("granted").leases.len(),
+                1
+            );
+            Err(LinkError::Unknown("the reply was lost".into()))
+        })
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retried_revoke_does_not_end_a_new_lease_with_the_same_id() {
+    let cluster = Cluster::start(1, 1).await;
+    let (other, dialer) = (cluster.client().await, Arc::new(GrpcDialer::new(None, None).expect("a dialer")));
+    other.lease_request(7, What::GrantTtlMs(900_000)).await.expect("granted");
+    let link = RegrantingLink {
+        link: dialer.link(&cluster.nodes[0].grpc),
+        dialer,
+        other: other.clone(),
+        has_lost: Arc::default(),
+    };
+    let client = Client::builder().endpoints(cluster.endpoints()).deadline(PATIENCE).dialer(Arc::new(link));
+    assert!(client.connect().await.expect("connected").revoke_lease(7).await.expect("revoked").is_some());
+    assert_eq!(other.lease(7).await.expect("read").expect("the new lease").ttl_ms, 600_000);
 }

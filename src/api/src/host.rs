@@ -42,6 +42,10 @@ impl GatewayNode for GatewayHost {
         self.core.security().uses_tls()
     }
 
+    fn is_node_name(&self, name: &str) -> bool {
+        self.core.security().is_node_name(name)
+    }
+
     fn cluster(&self) -> Result<ClusterId> {
         Ok(self.core.member()?.cluster())
     }

@@ -97,12 +97,12 @@ impl Client {
         }
     }
 
-    /// Deletes a lease and its keys, and returns the commit timestamp. Returns `None` if the lease no longer exists,
-    /// possibly because the reply to an earlier attempt of this call was lost.
+    /// Deletes a lease and its keys, and returns the commit timestamp. Returns `None` if the lease doesn't exist.
     ///
     /// # Errors
     ///
-    /// As for [`keep_lease_alive`](Self::keep_lease_alive). `Undetermined` if the lease may have been revoked.
+    /// As for [`keep_lease_alive`](Self::keep_lease_alive). `Denied` if the user may not write one of its keys.
+    /// `Undetermined` if the lease may have been revoked.
     pub async fn revoke_lease(&self, id: u64) -> Result<Option<Timestamp>> {
         let reply = self.lease_request(id, What::Revoke(true)).await?;
         Ok((!reply.leases.is_empty()).then_some(Timestamp(reply.ts)))
@@ -135,14 +135,28 @@ impl Client {
     /// Like [`lease_request`](Self::lease_request), in the name of `user`. Only administrators can choose the user.
     #[doc(hidden)]
     pub async fn lease_request_as(&self, user: &str, id: u64, what: What) -> Result<v1::LeaseReply> {
-        let id = match what {
-            What::GrantTtlMs(_) if id == 0 => rand::random_range(1..ID_LIMIT),
-            _ => id,
-        };
-        let build = |header, _: &RequestTarget| {
-            Ok(Request::Lease(v1::LeaseRequest { header, id, user: user.into(), what: Some(what) }))
-        };
-        let is_write = matches!(what, What::GrantTtlMs(_) | What::Revoke(_));
+        self.send_lease_request(v1::LeaseRequest {
+            id,
+            user: user.into(),
+            what: Some(what),
+            ..Default::default()
+        })
+        .await
+    }
+
+    /// Like [`lease_request`](Self::lease_request), with all fields.
+    #[doc(hidden)]
+    pub async fn send_lease_request(&self, mut request: v1::LeaseRequest) -> Result<v1::LeaseReply> {
+        match request.what {
+            Some(What::GrantTtlMs(_)) if request.id == 0 => request.id = rand::random_range(1..ID_LIMIT),
+            Some(What::Revoke(_)) if request.revoke_at_ts == 0 => {
+                request.revoke_at_ts = self.timestamp().await?.0
+            }
+            _ => {}
+        }
+        let build =
+            |header, _: &RequestTarget| Ok(Request::Lease(v1::LeaseRequest { header, ..request.clone() }));
+        let is_write = matches!(request.what, Some(What::GrantTtlMs(_) | What::Revoke(_)));
         let mode = if is_write { SendMode::Write } else { SendMode::LeaderRead };
         expect_reply!(self.send(mode, Destination::System, &build).await?, Reply::Lease)
     }

@@ -71,7 +71,7 @@ impl Console {
         match self.call(endpoint, head, body).await {
             Ok(json) if json == b"null" => StatusCode::NO_CONTENT.into_response(),
             Ok(json) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),
-            Err(Rejection::Unauthenticated(error)) => {
+            Err(Rejection::Unauthenticated(error, _)) => {
                 ([(header::WWW_AUTHENTICATE, "Bearer")], error_response(StatusCode::UNAUTHORIZED, &error))
                     .into_response()
             }

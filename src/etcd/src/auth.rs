@@ -1,19 +1,18 @@
 //! The `Auth` service, on kvorum's users and roles.
-//!
-//! kvorum grants permissions for prefixes, and its `write` includes `read`. Permissions that can't be represented
-//! exactly are rejected, so that nobody gets more access than requested.
 
 use bytes::Bytes;
 use tonic::Status;
 
 use crate::call::EtcdCall;
 use crate::errors::{self, OrStatus, to_status};
+use crate::keys::{all_keys, is_single, selected};
 use crate::pb;
 use crate::pb::authpb::Permission;
 use crate::pb::authpb::permission::Type;
+use kvorum_core::access::{AccessLevel, Grant, GrantScope};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::change_access_request::What;
-use kvorum_types::{ErrorKind, prefix_end};
+use kvorum_types::{ErrorKind, KeyRange};
 
 /// In etcd, the role with this name may do everything. kvorum's user with this name is built in.
 const ROOT: &str = "root";
@@ -103,7 +102,7 @@ pub async fn user_add(call: &EtcdCall, request: pb::AuthUserAddRequest) -> Chang
     let has_password = request.options.is_none_or(|options| !options.no_password);
     let user = v1::CreateUser {
         password: if has_password { request.password } else { String::new() },
-        roles: Vec::new(),
+        ..Default::default()
     };
     change(call, &request.name, What::CreateUser(user)).await
 }
@@ -171,19 +170,23 @@ pub async fn role_get(
     call: &EtcdCall,
     request: pb::AuthRoleGetRequest,
 ) -> Result<pb::AuthRoleGetResponse, Status> {
+    let visible = call.prefix().stored_range(&all_keys());
     let permission = |grant: &v1::Grant| {
-        let prefix = match (grant.scope.as_str(), grant.level.as_str()) {
-            ("cluster", "admin") => Bytes::new(),
-            ("keys", _) if call.prefix().0.starts_with(&grant.target) => Bytes::new(),
-            ("keys", _) => call.prefix().strip(&grant.target)?,
-            _ => return None,
+        let grant = parse(grant)?;
+        let (kind, keys) = match (grant.scope, grant.level) {
+            (GrantScope::Cluster, AccessLevel::Admin) => (Type::Readwrite, KeyRange::all()),
+            (GrantScope::WriteOnlyRange, _) => (Type::Write, grant.keys()?),
+            (_, AccessLevel::Read) => (Type::Read, grant.keys()?),
+            _ => (Type::Readwrite, grant.keys()?),
         };
-        let perm_type = if grant.level == "read" { Type::Read } else { Type::Readwrite }.into();
-        let range_end = prefix_end(&prefix).unwrap_or(ZERO);
-        Some(Permission { perm_type, key: if prefix.is_empty() { ZERO } else { prefix }, range_end })
+        let keys = keys.intersect(&visible)?;
+        let end = keys.end.as_ref().and_then(|end| call.prefix().strip(end)).unwrap_or(ZERO);
+        let range_end = if is_single(&keys) { Bytes::new() } else { end };
+        Some(Permission { perm_type: kind.into(), key: call.prefix().strip(&keys.start)?, range_end })
     };
-    let perm =
+    let mut perm: Vec<_> =
         UsersAndRoles::read(call).await?.role(&request.role)?.grants.iter().filter_map(permission).collect();
+    perm.sort_by(|a, b| a.key.cmp(&b.key));
     Ok(pb::AuthRoleGetResponse { header: call.recent_header(), perm })
 }
 
@@ -200,34 +203,30 @@ pub async fn role_delete(call: &EtcdCall, request: pb::AuthRoleDeleteRequest) ->
     change(call, &request.role, What::DropRole(true)).await
 }
 
-/// Returns the stored prefix that consists of exactly these keys.
-fn as_prefix(call: &EtcdCall, key: &Bytes, range_end: &Bytes) -> Option<Bytes> {
-    match (&key[..], &range_end[..]) {
-        ([] | [0], [0]) => Some(call.prefix().0.clone()),
-        _ => (prefix_end(key).unwrap_or(ZERO) == range_end).then(|| call.prefix().stored(key)),
-    }
+fn parse(grant: &v1::Grant) -> Option<Grant> {
+    Grant::new(grant.level.parse().ok()?, grant.scope.parse().ok()?, grant.target.clone()).ok()
+}
+
+/// Returns the stored keys of a permission, unless it has none.
+fn permitted_keys(call: &EtcdCall, key: &Bytes, range_end: &Bytes) -> Option<KeyRange> {
+    let keys = selected(key, range_end).intersect(&all_keys())?;
+    Some(call.prefix().stored_range(&if keys == all_keys() { KeyRange::all() } else { keys }))
 }
 
 pub async fn role_grant_permission(call: &EtcdCall, request: pb::AuthRoleGrantPermissionRequest) -> Changed {
     let permission =
         request.perm.ok_or_else(|| Status::invalid_argument("etcdserver: permission not given"))?;
     UsersAndRoles::read(call).await?.role(&request.name)?;
-    let target = as_prefix(call, &permission.key, &permission.range_end).ok_or_else(|| {
-        Status::invalid_argument(
-            "kvorum: permissions can be granted only for prefixes, not for single keys or other ranges. Nothing was \
-             changed: use --prefix",
-        )
-    })?;
-    let level = match Type::try_from(permission.perm_type) {
-        Ok(Type::Read) => "read",
-        Ok(Type::Readwrite) => "write",
-        Ok(Type::Write) | Err(_) => {
-            return Err(Status::invalid_argument(
-                "kvorum: the permission to write includes the permission to read. Nothing was changed: use readwrite",
-            ));
-        }
+    let keys = permitted_keys(call, &permission.key, &permission.range_end)
+        .ok_or_else(errors::invalid_permission)?;
+    let kind = Type::try_from(permission.perm_type).map_err(|_| errors::invalid_permission())?;
+    let level = if kind == Type::Read { AccessLevel::Read } else { AccessLevel::Write };
+    let (scope, target) = match kind {
+        Type::Write => (GrantScope::WriteOnlyRange, Grant::range_target(&keys)),
+        _ if keys == KeyRange::prefix(keys.start.clone()) => (GrantScope::Keys, keys.start),
+        _ => (GrantScope::Range, Grant::range_target(&keys)),
     };
-    let grant = v1::Grant { level: level.into(), scope: "keys".into(), target };
+    let grant = v1::Grant { level: level.name().into(), scope: scope.name().into(), target };
     change(call, &request.name, What::Grant(grant)).await
 }
 
@@ -235,9 +234,10 @@ pub async fn role_revoke_permission(
     call: &EtcdCall,
     request: pb::AuthRoleRevokePermissionRequest,
 ) -> Changed {
-    let (existing, target) =
-        (UsersAndRoles::read(call).await?, as_prefix(call, &request.key, &request.range_end));
-    let is_meant = |grant: &&v1::Grant| grant.scope == "keys" && Some(&grant.target) == target.as_ref();
+    let (existing, keys) =
+        (UsersAndRoles::read(call).await?, permitted_keys(call, &request.key, &request.range_end));
+    let is_meant =
+        |grant: &&v1::Grant| keys.is_some() && parse(grant).is_some_and(|grant| grant.keys() == keys);
     let grant = existing
         .role(&request.role)?
         .grants

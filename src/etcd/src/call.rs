@@ -10,13 +10,13 @@ use prost_reflect::MethodDescriptor;
 use tonic::Status;
 
 use crate::counts::KeyCounts;
-use crate::errors::{OrStatus, to_status};
+use crate::errors::{self, OrStatus, to_status};
 use crate::events::hub::WatchHub;
 use crate::gets::GetBatcher;
 use crate::json;
 use crate::keys::KeyPrefix;
-use crate::node::EtcdNode;
-use crate::pb::ResponseHeader;
+use crate::node::{AlarmCache, EtcdNode};
+use crate::pb::{AlarmType, ResponseHeader};
 use kvorum_client::Client;
 use kvorum_core::access::AccessLevel;
 use kvorum_gateway::{AdmittedCall, GatewayNode, UserRights, encode_frame, lacks, run_work};
@@ -35,6 +35,7 @@ pub const MEMORY_PATIENCE: Duration = Duration::from_secs(20);
 /// The etcd API of a node.
 pub struct EtcdApi {
     pub(crate) node: Arc<dyn EtcdNode>,
+    pub(crate) alarms: AlarmCache,
     pub(crate) prefix: KeyPrefix,
     pub(crate) hub: Arc<WatchHub>,
     pub(crate) gets: Arc<GetBatcher>,
@@ -47,6 +48,7 @@ impl EtcdApi {
     /// Creates the API. All keys are stored with the prefix `prefix`.
     pub fn new(gateway: &Arc<dyn GatewayNode>, node: Arc<dyn EtcdNode>, prefix: KeyPrefix) -> Arc<Self> {
         Arc::new(Self {
+            alarms: AlarmCache::default(),
             hub: WatchHub::new(gateway.clone(), prefix.clone()),
             gets: GetBatcher::new(gateway.clone()),
             // A caller's share must hold the keys that were read, the response, and its encodings.
@@ -83,6 +85,10 @@ impl EtcdCall {
         &self.client
     }
 
+    pub fn with_client(&self, client: Client) -> Self {
+        Self { client, ..self.clone() }
+    }
+
     pub fn prefix(&self) -> &KeyPrefix {
         &self.api.prefix
     }
@@ -103,17 +109,41 @@ impl EtcdCall {
         self.admitted.head.header("hasleader") == Some("true")
     }
 
-    /// Checks that the caller would still be admitted, and may read and write these stored keys.
+    /// Checks that the caller would still be admitted, and may read and write these stored keys. The permission to
+    /// write doesn't include the permission to read.
     pub async fn check_keys(&self, reads: &[KeyRange], writes: &[KeyRange]) -> Result<(), Status> {
         let check = |user: &UserRights| {
-            for (level, ranges) in [(AccessLevel::Read, reads), (AccessLevel::Write, writes)] {
-                if !ranges.iter().all(|range| user.permissions.allows_range(level, range)) {
-                    return Err(lacks(user, level, "the requested keys"));
-                }
+            if !reads.iter().all(|range| user.permissions.allows_range(AccessLevel::Read, range)) {
+                return Err(lacks(user, AccessLevel::Read, "the requested keys"));
+            }
+            if !writes.iter().all(|range| user.permissions.allows_change(range)) {
+                return Err(lacks(user, AccessLevel::Write, "the requested keys"));
             }
             self.admitted.route.rule.check(&self.admitted.caller.principal, user)
         };
-        self.admitted.check(&check).await.map_err(|rejection| to_status(rejection.into()))
+        self.check(&check).await
+    }
+
+    /// Applies `check` to the current rights of a restricted caller.
+    pub async fn check(
+        &self,
+        check: &(dyn Fn(&UserRights) -> kvorum_types::Result<()> + Sync),
+    ) -> Result<(), Status> {
+        self.admitted.check(check).await.map_err(|rejection| to_status(rejection.into()))
+    }
+
+    /// Checks that no activated alarm blocks a write.
+    pub async fn check_alarms(&self, needs_space: bool) -> Result<(), Status> {
+        let alarms = self.api.alarms.get(&*self.api.node).await;
+        let status = match alarms.iter().map(|(_, kind)| *kind).max().map(AlarmType::try_from) {
+            Some(Ok(AlarmType::Corrupt)) => errors::corrupt(),
+            Some(_) if needs_space => errors::no_space(),
+            _ => return Ok(()),
+        };
+        Err(errors::with_details(
+            status,
+            "a client has activated an alarm. Nothing was done: run `etcdctl alarm disarm`",
+        ))
     }
 
     pub async fn check_read(&self, range: &KeyRange) -> Result<(), Status> {

@@ -14,6 +14,7 @@ use tonic::codegen::http::{HeaderName, HeaderValue, Method, Response, StatusCode
 use tonic::{Code, Status};
 
 use crate::call::{EtcdApi, EtcdCall};
+use crate::cluster::health::{self, TextPage};
 use crate::keys::KeyPrefix;
 use crate::methods::{DIALECT, METHODS};
 use crate::node::EtcdNode;
@@ -21,13 +22,18 @@ use crate::{cluster, errors, json};
 use kvorum_gateway::{
     CallHead, CallRoute, GatewayNode, GrpcApi, GrpcReplies, MessageStream, PortHandler, admit,
 };
+use kvorum_memory::{CallMemory, Purpose};
 
 static TOKEN: HeaderName = HeaderName::from_static("token");
+const JSON: &str = "application/json";
+const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// The handler for the port of etcd's API.
 pub struct EtcdPort {
     api: Arc<EtcdApi>,
     grpc: Arc<GrpcApi>,
+    /// The origins of the web pages that may send requests.
+    origins: Vec<String>,
 }
 
 impl PortHandler for EtcdPort {
@@ -37,26 +43,40 @@ impl PortHandler for EtcdPort {
 
     fn handle(self: Arc<Self>, mut head: Box<CallHead>, body: Body) -> BoxFuture<'static, Response<Body>> {
         convert_token(&mut head);
-        let (is_grpc, has_origin) = (head.is_grpc(), head.http.headers.contains_key(header::ORIGIN));
-        if is_grpc && !has_origin {
+        let (is_grpc, origin) = (head.is_grpc(), head.http.headers.get(header::ORIGIN).cloned());
+        // By default, no web page can write to a node on the machine of its visitor.
+        let is_allowed = origin
+            .as_ref()
+            .is_none_or(|origin| self.origins.iter().any(|allowed| allowed == "*" || origin == allowed));
+        if is_grpc && is_allowed {
             return self.grpc.clone().handle(head, body);
         }
         Box::pin(async move {
-            let served = if has_origin {
-                // Otherwise, any web page could write to a node on the machine of its visitor.
-                Err(Status::permission_denied("kvorum: requests from web pages are not allowed"))
+            let served = if is_allowed {
+                self.serve_http(head, body).await
             } else {
-                self.serve_json(head, body).await
+                Err(Status::permission_denied(
+                    "kvorum: this web page may not send requests: add its origin to --etcd-cors",
+                ))
             };
             self.grpc.count(served.as_ref().err());
-            let (code, body) = match served {
+            let (code, kind, body) = match served {
                 Ok(response) => response,
                 Err(status) if is_grpc => return status.into_http(),
-                Err(status) => (http_status(status.code()), Body::new(error_json(&status).to_string())),
+                Err(status) => (http_status(status.code()), JSON, Body::new(error_json(&status).to_string())),
             };
             let mut response = Response::new(body);
             *response.status_mut() = code;
-            response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+            let headers = response.headers_mut();
+            headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+            if let Some(origin) = origin.filter(|_| is_allowed) {
+                headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+                headers.insert(
+                    header::ACCESS_CONTROL_ALLOW_HEADERS,
+                    HeaderValue::from_static("content-type, authorization"),
+                );
+                headers.insert(header::VARY, header::ORIGIN.into());
+            }
             response
         })
     }
@@ -74,17 +94,19 @@ fn convert_token(head: &mut CallHead) {
 
 impl EtcdPort {
     /// Creates the API. All keys are stored with the prefix `prefix`.
-    pub fn new(gateway: Arc<dyn GatewayNode>, node: Arc<dyn EtcdNode>, prefix: Bytes) -> Arc<Self> {
+    pub fn new(
+        gateway: Arc<dyn GatewayNode>,
+        node: Arc<dyn EtcdNode>,
+        prefix: Bytes,
+        origins: Vec<String>,
+    ) -> Arc<Self> {
         let api = EtcdApi::new(&gateway, node, KeyPrefix(prefix));
         let methods = METHODS.iter().map(|method| method.bind(api.clone())).collect();
-        Arc::new(Self { api, grpc: GrpcApi::new(gateway, &DIALECT, methods) })
+        Arc::new(Self { api, origins, grpc: GrpcApi::new(gateway, &DIALECT, methods) })
     }
 
     async fn serve_json(&self, mut head: Box<CallHead>, body: Body) -> Result<(StatusCode, Body), Status> {
         let path = head.path();
-        if matches!(path, "/version" | "/health") {
-            return self.describe_node(head).await.map(|(code, json)| (code, Body::new(json.to_string())));
-        }
         let short = path.strip_prefix("/v3beta").or_else(|| path.strip_prefix("/v3")).unwrap_or_default();
         let method = METHODS.iter().find(|method| method.json_paths.contains(&short));
         let found = method.and_then(|method| Some((method.grpc_path, json::method(method.grpc_path)?)));
@@ -104,16 +126,39 @@ impl EtcdPort {
         })
     }
 
-    async fn describe_node(&self, head: Box<CallHead>) -> Result<(StatusCode, serde_json::Value), Status> {
-        let admitted = admit(&self.grpc.node, head, CallRoute::DATA).await.map_err(DIALECT.refused)?;
-        let call = EtcdCall::new(self.api.clone(), Arc::new(admitted)).await?;
-        Ok(if call.admitted.head.path() == "/version" {
-            (StatusCode::OK, json!({ "etcdserver": cluster::VERSION, "etcdcluster": cluster::VERSION }))
-        } else if cluster::check_health(&call).await.is_some() {
-            (StatusCode::OK, json!({ "health": "true", "reason": "" }))
-        } else {
-            (StatusCode::SERVICE_UNAVAILABLE, json!({ "health": "false", "reason": "RAFT NO LEADER" }))
-        })
+    /// Returns the status, the content type and the body.
+    async fn serve_http(
+        &self,
+        head: Box<CallHead>,
+        body: Body,
+    ) -> Result<(StatusCode, &'static str, Body), Status> {
+        let (uri, node) = (head.http.uri.clone(), &self.grpc.node);
+        let (kind, (code, text)): (_, TextPage) = match (uri.path(), uri.path().split('/').nth(1)) {
+            _ if head.http.method == Method::OPTIONS => (TEXT, (StatusCode::OK, String::new())),
+            ("/version", _) => {
+                let versions = json!({ "etcdserver": cluster::VERSION, "etcdcluster": cluster::VERSION });
+                (JSON, (StatusCode::OK, versions.to_string()))
+            }
+            (_, Some("livez")) => {
+                // A node must not be restarted for lack of memory, or because it waits for its cluster.
+                CallMemory::current().open(node.memory().node_account().reservation(Purpose::Requests));
+                (TEXT, health::liveness(&uri, &node.status()))
+            }
+            (_, Some("readyz")) => {
+                (TEXT, health::readiness(&self.admit(head, CallRoute::PUBLIC).await?).await)
+            }
+            ("/health", _) => (JSON, health::health(&self.admit(head, CallRoute::PUBLIC).await?).await),
+            ("/metrics", _) => {
+                (TEXT, health::metrics(&self.admit(head, CallRoute::READ_CLUSTER).await?).await?)
+            }
+            _ => return self.serve_json(head, body).await.map(|(code, body)| (code, JSON, body)),
+        };
+        Ok((code, kind, Body::new(text)))
+    }
+
+    async fn admit(&self, head: Box<CallHead>, route: CallRoute) -> Result<EtcdCall, Status> {
+        let admitted = admit(&self.grpc.node, head, route).await.map_err(DIALECT.refused)?;
+        EtcdCall::new(self.api.clone(), Arc::new(admitted)).await
     }
 }
 

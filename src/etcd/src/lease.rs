@@ -9,6 +9,7 @@ use crate::pb;
 use kvorum_client::Lease;
 use kvorum_gateway::MessageStream;
 use kvorum_memory::Purpose;
+use kvorum_rpc::v1::LeaseRequest;
 use kvorum_rpc::v1::lease_request::What;
 use kvorum_types::{Timestamp, limits};
 
@@ -29,7 +30,13 @@ async fn send(
     if id == 0 && !matches!(what, What::GrantTtlMs(_)) {
         return Ok((None, call.recent_header()));
     }
-    let mut reply = call.client().lease_request(id.cast_unsigned(), what).await.or_status()?;
+    let request = LeaseRequest {
+        id: id.cast_unsigned(),
+        what: Some(what),
+        revoke_prefix: call.prefix().0.clone(),
+        ..Default::default()
+    };
+    let mut reply = call.client().send_lease_request(request).await.or_status()?;
     Ok((reply.leases.pop(), call.header(Timestamp(reply.ts))))
 }
 
@@ -44,6 +51,7 @@ pub async fn grant(
     if request.ttl > seconds(limits::MAX_LEASE_TTL_MS) {
         return Err(errors::ttl_too_large());
     }
+    call.check_alarms(true).await?;
     let ttl = request.ttl.max(MIN_TTL_S);
     let (lease, header) = send(call, request.id, What::GrantTtlMs(ttl.cast_unsigned() * 1000)).await?;
     let id = lease.ok_or_else(errors::lease_exists)?.id.cast_signed();
@@ -54,6 +62,7 @@ pub async fn revoke(
     call: &EtcdCall,
     request: pb::LeaseRevokeRequest,
 ) -> Result<pb::LeaseRevokeResponse, Status> {
+    call.check_alarms(false).await?;
     let (lease, header) = send(call, request.id, What::Revoke(true)).await?;
     lease.map(|_| pb::LeaseRevokeResponse { header }).ok_or_else(errors::lease_not_found)
 }

@@ -40,6 +40,8 @@ mod snapshot;
 
 mod txn;
 
+mod guard;
+
 mod cluster;
 mod locks;
 
@@ -51,4 +53,4 @@ mod http;
 
 pub use http::EtcdPort;
 pub use methods::{EtcdMethod, METHODS};
-pub use node::{EtcdNode, EtcdRecord};
+pub use node::{EtcdNode, EtcdRecord, MemberAlarm};

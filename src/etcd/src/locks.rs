@@ -26,7 +26,7 @@ use crate::pb::response_op::Response;
 use crate::pb::watch_create_request::FilterType;
 use crate::pb::watch_request::RequestUnion;
 use crate::pb::{self, KeyValue, LeaderKey, RangeRequest, ResponseHeader, TxnRequest, WatchCreateRequest};
-use crate::{errors, lease, range, txn, watch};
+use crate::{errors, guard, lease, range, watch};
 use kvorum_gateway::MessageStream;
 
 /// The time to live of the lease for a contender without one.
@@ -137,7 +137,8 @@ async fn enqueue(
     let request = contenders(&name);
     let keys = call.prefix().stored_range(&selected(&request.key, &request.range_end));
     kvorum_rpc::validate::non_empty_range(&keys).or_status()?;
-    call.check_keys(&[], &[keys]).await?;
+    let keys = [keys];
+    call.check_keys(&keys, &keys).await?;
     let lease = match lease {
         0 => lease::grant(call, pb::LeaseGrantRequest { ttl: DEFAULT_TTL_S, id: 0 }).await?.id,
         lease => lease,
@@ -146,7 +147,7 @@ async fn enqueue(
     let mut own =
         LeaderKey { key: [&request.key[..], suffix.as_bytes()].concat().into(), name, rev: 0, lease };
     let create = if_created(&own, put(&own, value.clone().unwrap_or_default()));
-    let response = txn::txn(call, TxnRequest { failure: vec![get(&own.key).into()], ..create }).await?;
+    let response = guard::txn(call, TxnRequest { failure: vec![get(&own.key).into()], ..create }).await?;
     own.rev = revision(response.header);
     let is_new = response.succeeded;
     if let Some(existing) = first_key(response) {
@@ -186,7 +187,7 @@ async fn wait_for_turn(call: &EtcdCall, own: &LeaderKey) -> Result<Option<Respon
 
 async fn release(call: &EtcdCall, own: &LeaderKey) -> Result<Option<ResponseHeader>, Status> {
     let delete = pb::DeleteRangeRequest { key: own.key.clone(), ..Default::default() };
-    Ok(txn::txn(call, if_created(own, Request::RequestDeleteRange(delete))).await?.header)
+    Ok(guard::txn(call, if_created(own, Request::RequestDeleteRange(delete))).await?.header)
 }
 
 pub async fn lock(call: &EtcdCall, request: pb::LockRequest) -> Result<pb::LockResponse, Status> {
@@ -196,7 +197,7 @@ pub async fn lock(call: &EtcdCall, request: pb::LockRequest) -> Result<pb::LockR
 
 pub async fn unlock(call: &EtcdCall, request: pb::UnlockRequest) -> Result<pb::UnlockResponse, Status> {
     let delete = pb::DeleteRangeRequest { key: request.key, ..Default::default() };
-    Ok(pb::UnlockResponse { header: txn::delete_range(call, delete).await?.header })
+    Ok(pb::UnlockResponse { header: guard::delete_range(call, delete).await?.header })
 }
 
 pub async fn campaign(call: &EtcdCall, request: pb::CampaignRequest) -> Result<pb::CampaignResponse, Status> {
@@ -210,7 +211,7 @@ fn required(leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {
 
 pub async fn proclaim(call: &EtcdCall, request: pb::ProclaimRequest) -> Result<pb::ProclaimResponse, Status> {
     let leader = required(request.leader)?;
-    match txn::txn(call, if_created(&leader, put(&leader, request.value))).await.map_err(unknown)? {
+    match guard::txn(call, if_created(&leader, put(&leader, request.value))).await.map_err(unknown)? {
         response if response.succeeded => Ok(pb::ProclaimResponse { header: response.header }),
         _ => Err(Status::unknown("election: not leader")),
     }

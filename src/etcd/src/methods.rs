@@ -10,9 +10,10 @@ use tonic::Status;
 
 use crate::call::{EtcdApi, EtcdCall};
 use crate::errors::{self, OrStatus};
-use crate::{auth, backup, cluster, lease, locks, pb, range, semantics, txn, watch};
+use crate::{auth, backup, cluster, guard, lease, locks, pb, range, semantics, watch};
 use kvorum_gateway::{
-    CallRoute, GrpcDialect, GrpcMethod, GrpcReplies, MessageStream, MethodHandler, Rejection,
+    CallRoute, CredentialProblem, GrpcDialect, GrpcMethod, GrpcReplies, MessageStream, MethodHandler,
+    Rejection,
 };
 use kvorum_memory::Purpose;
 
@@ -27,7 +28,14 @@ const TXN_OPERATION_BYTES: usize = 1536;
 
 pub static DIALECT: GrpcDialect = GrpcDialect {
     refused: |rejection| match rejection {
-        Rejection::Unauthenticated(error) => errors::with_details(errors::invalid_token(), &error.message),
+        Rejection::Unauthenticated(error, problem) => {
+            let status = match problem {
+                CredentialProblem::Missing => errors::no_user(),
+                CredentialProblem::InvalidToken => errors::invalid_token(),
+                CredentialProblem::UnknownUser => errors::permission_denied(),
+            };
+            errors::with_details(status, &error.message)
+        }
         Rejection::Other(error) => errors::to_status(error),
     },
     too_large: |size_bytes, _| match size_bytes {
@@ -169,11 +177,11 @@ macro_rules! methods {
 pub static METHODS: &[EtcdMethod] = methods! {
     "etcdserverpb.KV" {
         "Range" ["/kv/range"] DATA unary!(range::range);
-        "Put" ["/kv/put"] DATA unary!(txn::put);
-        "Txn" ["/kv/txn"] DATA unary!(txn::txn, decode_txn);
-        "DeleteRange" ["/kv/deleterange"] DATA unary!(txn::delete_range);
+        "Put" ["/kv/put"] DATA unary!(guard::put);
+        "Txn" ["/kv/txn"] DATA unary!(guard::txn, decode_txn);
+        "DeleteRange" ["/kv/deleterange"] DATA unary!(guard::delete_range);
         "RangeStream" [] DATA responses!(range::range_stream);
-        "Compact" ["/kv/compaction"] WRITE_CLUSTER unary!(range::compact);
+        "Compact" ["/kv/compaction"] DATA unary!(guard::compact);
     }
     "etcdserverpb.Watch" {
         "Watch" ["/watch"] WAITING duplex!(watch::watch);
@@ -197,7 +205,7 @@ pub static METHODS: &[EtcdMethod] = methods! {
         "Resign" ["/election/resign"] DATA unary!(locks::resign);
     }
     "etcdserverpb.Cluster" {
-        "MemberList" ["/cluster/member/list"] DATA unary!(cluster::member_list);
+        "MemberList" ["/cluster/member/list"] PUBLIC unary!(cluster::member_list);
         "MemberAdd" ["/cluster/member/add"] ADMIN MEMBERS;
         "MemberRemove" ["/cluster/member/remove"] ADMIN MEMBERS;
         "MemberUpdate" ["/cluster/member/update"] ADMIN MEMBERS;

@@ -1,10 +1,19 @@
 //! What the etcd API needs from the node that serves it, in addition to the gateway.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout};
 
 use kvorum_types::{Result, Timestamp};
+
+/// The time within which all nodes notice that an alarm was activated or deactivated.
+pub const ALARM_DELAY: Duration = Duration::from_secs(1);
+
+/// The id of a member, and an [`AlarmType`](crate::pb::AlarmType).
+pub type MemberAlarm = (u64, i32);
 
 /// The state that all nodes share. It is stored in the system shard.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -13,6 +22,8 @@ pub struct EtcdRecord {
     pub compacted: Option<i64>,
     /// The URL of each node's etcd API, by node id.
     pub client_urls: BTreeMap<u64, String>,
+    /// The alarms that clients have activated.
+    pub alarms: BTreeSet<MemberAlarm>,
 }
 
 kvorum_types::stored!(EtcdRecord);
@@ -22,9 +33,54 @@ pub trait EtcdNode: Send + Sync + 'static {
     /// Returns the shared state and a new timestamp.
     async fn record(&self) -> Result<(EtcdRecord, Timestamp)>;
 
+    async fn set_alarm(&self, alarm: MemberAlarm, is_active: bool) -> Result<()>;
+
+    /// Returns the ids of the nodes whose disks are full.
+    fn full_disks(&self) -> Vec<u64>;
+
+    /// Returns the node's metrics in Prometheus' format.
+    fn metrics(&self) -> String;
+
     /// Raises the compacted revision.
     async fn compact(&self, revision: i64) -> Result<()>;
 
     /// Returns a number for the cluster, the id of this node, and the newest timestamp that this node has received.
     fn identity(&self) -> (u64, u64, Timestamp);
+}
+
+/// A node's copy of [`EtcdRecord::alarms`]. Only calls refresh it, so that an idle cluster can hibernate.
+#[derive(Default)]
+pub struct AlarmCache {
+    /// The alarms, and the time until which they may be used.
+    current: RwLock<(BTreeSet<MemberAlarm>, Option<Instant>)>,
+    refreshing: tokio::sync::Mutex<()>,
+}
+
+impl AlarmCache {
+    /// Returns the alarms. A node that can't read them keeps the last ones.
+    pub async fn get(&self, node: &dyn EtcdNode) -> BTreeSet<MemberAlarm> {
+        let now = Instant::now();
+        if self.is_outdated(now) {
+            Box::pin(self.refresh(node, now)).await;
+        } else if self.is_outdated(now + ALARM_DELAY / 2) && self.refreshing.try_lock().is_ok() {
+            // One call refreshes the copy early, so that the others don't have to wait.
+            Box::pin(self.refresh(node, now + ALARM_DELAY / 2)).await;
+        }
+        self.current.read().0.clone()
+    }
+
+    fn is_outdated(&self, at: Instant) -> bool {
+        self.current.read().1 < Some(at)
+    }
+
+    async fn refresh(&self, node: &dyn EtcdNode, needed_at: Instant) {
+        let _alone = self.refreshing.lock().await;
+        if self.is_outdated(needed_at) {
+            let began = Instant::now();
+            match timeout(ALARM_DELAY / 2, node.record()).await {
+                Ok(Ok((record, _))) => *self.current.write() = (record.alarms, Some(began + ALARM_DELAY)),
+                _ => self.current.write().1 = Some(began + ALARM_DELAY),
+            }
+        }
+    }
 }

@@ -19,7 +19,7 @@ use crate::caller::{Caller, Principal, UserRights};
 use crate::connections::ConnectionInfo;
 use crate::overload::{CallClass, CallLimits, QuotaPermit};
 use crate::responses::OpenResponses;
-use crate::route::{CallRoute, Rejection, RouteRule};
+use crate::route::{CallRoute, CredentialProblem, Rejection, RouteRule};
 use kvorum_client::Client;
 use kvorum_memory::{CallMemory, MemoryAccount, MemoryLimit, Purpose};
 use kvorum_rpc::v1;
@@ -33,6 +33,8 @@ const CALL_BYTES: usize = 24 * 1024;
 pub trait GatewayNode: Send + Sync + 'static {
     /// Whether the node uses TLS, and therefore checks users.
     fn uses_tls(&self) -> bool;
+    /// Whether a certificate with this common name belongs to a node.
+    fn is_node_name(&self, name: &str) -> bool;
     fn cluster(&self) -> Result<ClusterId>;
     /// Fails if the addresses of this node's cluster lead to another cluster.
     fn check_no_rival(&self) -> Result<()>;
@@ -144,27 +146,38 @@ pub async fn admit(
 impl AdmittedCall {
     async fn authenticate(&mut self) -> Result<(), Rejection> {
         let authorization = self.head.header(header::AUTHORIZATION).map(|header| header.split_once(' '));
-        let principal = match (authorization, self.head.connection.peer.certificate_name()) {
+        let problem = authorization.map_or(CredentialProblem::Missing, |_| CredentialProblem::InvalidToken);
+        let name = self.head.connection.peer.certificate_name().filter(|name| !name.is_empty());
+        let principal = match (authorization, name) {
             (Some(Some((scheme, token))), _) if scheme.eq_ignore_ascii_case("bearer") => {
                 self.node.authenticate(token.trim()).await
             }
             (Some(_), _) => {
                 Err(Error::denied("the header `authorization` must have the form `Bearer TOKEN`"))
             }
+            (None, Some(name)) if self.node.is_node_name(name) => Ok(Principal::Node),
             (None, Some(name)) => Ok(Principal::named(name)),
             (None, None) => Err(Error::denied(
                 "the request has no credentials: use a certificate (--tls-cert and --tls-key), a password (--user), or \
                  a token (KVORUM_TOKEN)",
             )),
         };
-        self.caller.principal = principal.map_err(|error| Rejection::of_credentials(self.denied(error)))?;
-        self.user = self.current_rights().await?;
+        self.caller.principal =
+            principal.map_err(|error| Rejection::of_credentials(self.denied(error), problem))?;
+        // Calls between nodes also occur before there is a cluster, and therefore before there are users.
+        if self.route.rule != RouteRule::Nodes {
+            self.user = self.current_rights().await?;
+        }
         Ok(self.route.rule.check(&self.caller.principal, &self.user).map_err(|error| self.denied(error))?)
     }
 
     async fn current_rights(&self) -> Result<Arc<UserRights>, Rejection> {
         let user = self.node.rights(&self.caller.principal).await;
-        user.map_err(|error| Rejection::of_credentials(self.denied(error)))
+        let problem = match self.caller.principal {
+            Principal::User { token: None, .. } => CredentialProblem::UnknownUser,
+            _ => CredentialProblem::InvalidToken,
+        };
+        user.map_err(|error| Rejection::of_credentials(self.denied(error), problem))
     }
 
     fn denied(&self, error: Error) -> Error {

@@ -21,6 +21,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep};
 
+use crate::http2::{Http2Filter, PREFACE};
 use crate::overload::QuotaPermit;
 use kvorum_memory::{CallMemory, MemoryAccount, MemoryLimit, Purpose, Reservation};
 use kvorum_pacing::Backoff;
@@ -45,7 +46,7 @@ const TARGET_FILES: u64 = 64 * 1024;
 /// The maximum number of open files of the store.
 const MAX_STORE_FILES: usize = 1024;
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
-const PREFACE_BYTES: usize = 24;
+const PREFACE_BYTES: usize = PREFACE.len();
 /// A connection that combines its writes doesn't delay those of at least this size.
 const COMBINED_BYTES: usize = 8 * 1024;
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
@@ -138,6 +139,7 @@ pub struct IncomingConnection {
     preface: Option<(usize, Pin<Box<Sleep>>)>,
     /// What the next small write waits for, if writes are combined.
     write_turn: Option<AfterReadyTasks>,
+    filter: Http2Filter,
 }
 
 impl IncomingConnection {
@@ -173,7 +175,44 @@ impl IncomingConnection {
         if let Some(turn) = &mut self.write_turn {
             *turn = AfterReadyTasks::default();
         }
-        Poll::Ready(written)
+        let mut rest_bytes = *written.as_ref().unwrap_or(&0);
+        for slice in slices {
+            let sent = &slice[..rest_bytes.min(slice.len())];
+            rest_bytes -= sent.len();
+            if self.filter.send(sent) && RESETS.is_due() {
+                tracing::warn!(
+                    from = %self.stream.peer().addr(),
+                    "reset a request that violates HTTP/2: to log the reason, set KVORUM_LOG=info,h2=debug"
+                );
+            }
+        }
+        Poll::Ready(self.log_tls_error(written))
+    }
+
+    fn log_tls_error<T>(&self, result: io::Result<T>) -> io::Result<T> {
+        result.inspect_err(|error| {
+            if error.kind() == io::ErrorKind::InvalidData && TLS_ERRORS.is_due() {
+                tracing::warn!(from = %self.stream.peer().addr(), %error, "closed a connection after a TLS error");
+            }
+        })
+    }
+}
+
+/// Limits how often clients can cause a warning.
+struct WarningTimer(Mutex<Option<Instant>>);
+
+static REJECTIONS: WarningTimer = WarningTimer(Mutex::new(None));
+static RESETS: WarningTimer = WarningTimer(Mutex::new(None));
+static TLS_ERRORS: WarningTimer = WarningTimer(Mutex::new(None));
+
+impl WarningTimer {
+    fn is_due(&self) -> bool {
+        let mut last = self.0.lock();
+        let is_due = last.is_none_or(|last| last.elapsed() > WARNING_INTERVAL);
+        if is_due {
+            *last = Some(Instant::now());
+        }
+        is_due
     }
 }
 
@@ -186,7 +225,6 @@ pub fn incoming(
     slots: ConnectionSlots,
 ) -> impl Stream<Item = IncomingConnection> {
     async_stream::stream! {
-        let mut last_warning: Option<Instant> = None;
         loop {
             let reason = match listener.accept().await {
                 Ok(accepted) => match slots.take() {
@@ -207,8 +245,7 @@ pub fn incoming(
                     format!("the system can't accept connections: {error}")
                 }
             };
-            if last_warning.is_none_or(|last| last.elapsed() > WARNING_INTERVAL) {
-                last_warning = Some(Instant::now());
+            if REJECTIONS.is_due() {
                 tracing::warn!(
                     reason,
                     "rejecting connections: close idle connections, or raise the limit of open files (ulimit \
@@ -237,7 +274,7 @@ fn connection(
     }
     let stream = ServerStream::new(stream, addr, tls, version);
     let preface = Some((PREFACE_BYTES, Box::pin(sleep(preface_timeout))));
-    IncomingConnection { stream, slot, preface, write_turn: None }
+    IncomingConnection { stream, slot, preface, write_turn: None, filter: Http2Filter::default() }
 }
 
 fn configure(stream: &TcpStream) -> io::Result<()> {
@@ -332,11 +369,12 @@ impl AsyncRead for IncomingConnection {
             },
             Poll::Ready(read) => {
                 let received = buffer.filled().len() - before;
+                self.filter.receive(&mut buffer.filled_mut()[before..]);
                 self.preface = match self.preface.take() {
                     Some((missing, deadline)) if missing > received => Some((missing - received, deadline)),
                     _ => None,
                 };
-                Poll::Ready(read)
+                Poll::Ready(self.log_tls_error(read))
             }
         }
     }

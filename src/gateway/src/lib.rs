@@ -13,6 +13,7 @@
 // In order of dependency: a module may only import modules above it. `tests/layers` checks this.
 
 mod caller;
+mod http2;
 mod overload;
 mod responses;
 mod work;
@@ -40,6 +41,6 @@ pub use messages::{FRAME_HEADER_BYTES, GrpcDialect, MessageReader, MessageStream
 pub use overload::{CallClass, CallLimits, ConcurrencyLimit, QuotaPermit, may_exceed};
 pub use port::{PortSettings, STREAM_WINDOW_BYTES, serve};
 pub use responses::OpenResponses;
-pub use route::{CallRoute, MAX_LOGIN_BYTES, Rejection, RouteRule, no_grants};
+pub use route::{CallRoute, CredentialProblem, MAX_LOGIN_BYTES, Rejection, RouteRule, no_grants};
 pub use service::{GrpcService, KVORUM_DIALECT, ServiceCall, count_fitting, decode_request, required};
 pub use work::{LIGHT_WORK_BYTES, run_work};

@@ -20,6 +20,8 @@ pub struct CallRoute {
 
 impl CallRoute {
     pub const LOGIN: Self = Self { rule: RouteRule::Login, class: CallClass::Login };
+    /// For information that clients need before they log in. Credentials are ignored.
+    pub const PUBLIC: Self = Self { rule: RouteRule::Login, class: CallClass::Other };
     pub const NODES: Self = Self { rule: RouteRule::Nodes, class: CallClass::Other };
     pub const DATA: Self = Self { rule: RouteRule::AnyGrant, class: CallClass::Data };
     pub const WAITING: Self = Self { rule: RouteRule::AnyGrant, class: CallClass::Waiting };
@@ -37,7 +39,7 @@ impl CallRoute {
 /// Who may use a route.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RouteRule {
-    /// Everyone, because the request itself contains the credentials.
+    /// Everyone: the call is a login, or precedes one.
     Login,
     Nodes,
     /// Users with at least one grant. The cluster checks each request that the handler makes for them.
@@ -49,7 +51,8 @@ impl RouteRule {
     pub fn check(self, principal: &Principal, user: &UserRights) -> Result<()> {
         match self {
             Self::Nodes if !matches!(principal, Principal::Node) => Err(Error::denied(
-                "only nodes may make this call: use a certificate from `kvorum cert create-node`",
+                "only nodes may make this call: use a certificate from `kvorum cert create-node`, or add its common \
+                 name to --node-names on all nodes",
             )),
             Self::AnyGrant if user.permissions.grants().is_empty() => Err(no_grants(user)),
             Self::Cluster(level) if !user.permissions.allows_any(level, GrantScope::Cluster) => {
@@ -64,23 +67,34 @@ pub fn no_grants(user: &UserRights) -> Error {
     Error::denied(format!("user {} has no permissions: add a role with `kvorum user add-role`", user.name))
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CredentialProblem {
+    Missing,
+    InvalidToken,
+    /// The certificate is valid, but no user has its name.
+    UnknownUser,
+}
+
 /// Why a call was refused.
 #[derive(Debug)]
 pub enum Rejection {
-    /// The credentials are missing or invalid.
-    Unauthenticated(Error),
+    Unauthenticated(Error, CredentialProblem),
     Other(Error),
 }
 
 impl Rejection {
-    pub fn of_credentials(error: Error) -> Self {
-        if error.kind == ErrorKind::Denied { Self::Unauthenticated(error) } else { Self::Other(error) }
+    pub fn of_credentials(error: Error, problem: CredentialProblem) -> Self {
+        if error.kind == ErrorKind::Denied {
+            Self::Unauthenticated(error, problem)
+        } else {
+            Self::Other(error)
+        }
     }
 
     /// Converts the rejection for kvorum's own API.
     pub fn into_status(self) -> Status {
         match self {
-            Self::Unauthenticated(error) => {
+            Self::Unauthenticated(error, _) => {
                 let status = convert::error_to_status(&error);
                 Status::with_metadata(Code::Unauthenticated, status.message(), status.metadata().clone())
             }
@@ -96,7 +110,7 @@ impl From<Error> for Rejection {
 }
 
 impl From<Rejection> for Error {
-    fn from((Rejection::Unauthenticated(error) | Rejection::Other(error)): Rejection) -> Self {
+    fn from((Rejection::Unauthenticated(error, _) | Rejection::Other(error)): Rejection) -> Self {
         error
     }
 }

@@ -17,7 +17,8 @@ use kvorum_rpc::v1::lease_request::What;
 use kvorum_rpc::{convert, lease, v1, validate};
 use kvorum_types::codec::{self, keyspace};
 use kvorum_types::{
-    ClusterVersion, Error, Expect, KeyRange, Operation, Outcome, ReadAt, RequestId, Result, Timestamp, limits,
+    ClusterVersion, Error, ErrorKind, Expect, KeyRange, Operation, Outcome, ReadAt, RequestId, Result,
+    Timestamp, limits,
 };
 
 /// The time during which this node keeps the leases. It ends with the leader term.
@@ -122,7 +123,7 @@ impl LeaseKeeper {
                 call().await?.grant(ttl_ms, request_id).await
             }
             What::KeepAlive(_) => call().await?.keep_alive().await,
-            What::Revoke(_) => call().await?.revoke().await,
+            What::Revoke(_) => call().await?.revoke(&request).await,
             What::GetWithKeys(with_keys) => call().await?.get(with_keys).await,
             What::List(_) => call().await?.list().await,
             What::ExistsAtTs(at) => {
@@ -179,6 +180,10 @@ impl KeeperCall<'_> {
             self.keeper.resign(&self.term);
             return Err(not_keeper());
         }
+        self.check_owner(lease)
+    }
+
+    fn check_owner(&self, lease: LeaseSnapshot) -> Result<LeaseSnapshot> {
         match &lease.record {
             Some(record) if !self.may_use(record) => Err(Error::denied(format!(
                 "user {} has no permission for lease {}, which was granted to another user. Nothing was done",
@@ -209,14 +214,20 @@ impl KeeperCall<'_> {
         }
     }
 
-    async fn revoke(&self) -> Result<v1::LeaseReply> {
-        let LeaseSnapshot { at, record, .. } = self.read().await?;
+    async fn revoke(&self, request: &v1::LeaseRequest) -> Result<v1::LeaseReply> {
+        let protected = &protected_attachments(request)?;
+        let at = match request.revoke_at_ts {
+            0 => ReadAt::Latest,
+            at => ReadAt::Snapshot(validate::timestamp("revoke_at_ts", at)?),
+        };
+        let LeaseSnapshot { at, record, .. } = self.check_owner(self.rows.read(self.id, at).await?)?;
         let Some(record) = record else { return Ok(reply(None, at)) };
-        match self.rows.end(self.id, EndCause::Revoked { grant: record.grant }).await {
+        match self.rows.end(self.id, EndCause::Revoked { grant: record.grant, protected }).await {
             Ok(ended) => {
                 self.term.timers.lock().forget((self.id, record.grant));
                 Ok(reply(Some(describe(self.id, &record, 0)), ended))
             }
+            Err(error) if error.kind == ErrorKind::Denied => Err(error),
             // The first of several transactions may have been committed.
             Err(error) => Err(Error::undetermined(format!(
                 "lease {} may or may not have been revoked ({error}): revoke it again",
@@ -272,6 +283,24 @@ impl KeeperCall<'_> {
         let remaining_ms = self.term.timers.lock().track(id, record, self.term.now_ms())?;
         Some(describe(id, record, remaining_ms))
     }
+}
+
+/// Returns the ranges of the lease's attachments whose keys the request must not delete.
+fn protected_attachments(request: &v1::LeaseRequest) -> Result<Vec<KeyRange>> {
+    validate::bound("revoke_prefix", &request.revoke_prefix)?;
+    let row = |key: &[u8]| keyspace::attachment(request.id, key);
+    let (all, visible) = (KeyRange::prefix(row(b"")), KeyRange::prefix(row(&request.revoke_prefix)));
+    let rows = |keys: &v1::KeyRange| {
+        KeyRange::new(row(&keys.start), keys.end.as_deref().map(row)).intersect(&visible)
+    };
+    let allowed = match &request.revoke_ranges[..] {
+        [] => vec![visible.clone()],
+        ranges => KeyRange::merge(ranges.iter().filter_map(rows).collect()),
+    };
+    // The gaps before, between and after the allowed ranges.
+    let starts = std::iter::once(all.start).chain(allowed.iter().filter_map(|range| range.end.clone()));
+    let ends = allowed.iter().map(|range| Some(range.start.clone())).chain([all.end]);
+    Ok(KeyRange::merge(starts.zip(ends).map(|(start, end)| KeyRange::new(start, end)).collect()))
 }
 
 fn describe(id: u64, record: &LeaseRecord, remaining_ms: u64) -> v1::Lease {

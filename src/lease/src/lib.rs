@@ -38,6 +38,7 @@ use kvorum_core::access::{AccessLevel, GrantScope, Permissions};
 use kvorum_core::txn::TxnCommit;
 use kvorum_node::access::RequestCheck;
 use kvorum_node::{Feature, FeatureContext, unknown_request};
+use kvorum_rpc::convert::range_to_proto;
 use kvorum_rpc::lease::not_found;
 use kvorum_rpc::v1::lease_request::What;
 use kvorum_rpc::v1::session_reply::Reply;
@@ -77,6 +78,10 @@ impl Feature for LeaseFeature {
         let Request::Lease(request) = request else { return check.unrestricted() };
         // The keeper checks that the lease belongs to this user.
         request.user = check.user.name.clone();
+        if matches!(request.what, Some(What::Revoke(_))) {
+            request.revoke_ranges =
+                check.user.permissions.changeable().iter().cloned().map(range_to_proto).collect();
+        }
         let is_read =
             matches!(request.what, Some(What::GetWithKeys(_) | What::List(_) | What::ExistsAtTs(_)));
         check.any_in(if is_read { AccessLevel::Read } else { AccessLevel::Write }, GrantScope::Keys)

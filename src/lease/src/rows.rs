@@ -47,9 +47,11 @@ pub struct Attachment {
 
 /// Why a lease is deleted.
 #[derive(Clone, Copy)]
-pub enum EndCause {
+pub enum EndCause<'a> {
     Revoked {
         grant: u128,
+        /// The attachments whose keys the caller must not delete.
+        protected: &'a [KeyRange],
     },
     Expired {
         grant: u128,
@@ -143,14 +145,24 @@ impl LeaseRows<'_> {
     ///
     /// Usually, this takes one transaction. If there are too many keys, or if the transaction conflicts with writes
     /// that attach more keys, the lease is first marked as ending. No key can be attached after that.
-    pub async fn end(&self, id: u64, cause: EndCause) -> Result<Timestamp> {
+    pub async fn end(&self, id: u64, cause: EndCause<'_>) -> Result<Timestamp> {
         let (mut had_conflict, mut turn) = (false, None);
         loop {
             let lease = self.read(id, ReadAt::Latest).await?;
             let mut part = TxnPart { reads: vec![keyspace::lease_record(id)], ..TxnPart::default() };
             match (cause, &lease.record) {
                 (EndCause::Orphaned, None) => {}
-                (EndCause::Revoked { grant }, Some(record)) if record.grant == grant => {}
+                (EndCause::Revoked { grant, .. }, Some(record))
+                    if record.grant == grant && record.is_ending => {}
+                (EndCause::Revoked { grant, protected }, Some(record)) if record.grant == grant => {
+                    self.check_unused(protected, lease.at, &mut turn).await?;
+                    // The commit fails if a protected key is attached in the meantime.
+                    part.ranges = if protected.len() < limits::MAX_TXN_RANGES {
+                        protected.to_vec()
+                    } else {
+                        vec![KeyRange::prefix(keyspace::attachment(id, b""))]
+                    };
+                }
                 (EndCause::Expired { grant, epoch }, Some(record)) if record.grant == grant => {
                     if lease.epoch != Some(epoch) {
                         return Err(not_keeper());
@@ -180,6 +192,27 @@ impl LeaseRows<'_> {
         }
     }
 
+    /// Fails with `Denied` if one of the attachments in these ranges is current.
+    async fn check_unused(
+        &self,
+        protected: &[KeyRange],
+        at: Timestamp,
+        turn: &mut Option<FairTurn>,
+    ) -> Result<()> {
+        let mut unchecked = protected.to_vec();
+        while let Some(range) = unchecked.pop() {
+            let (attachments, next) = self.attachments(&range, at, turn).await?;
+            if let Some(Attachment { lease, .. }) = attachments.iter().find(|one| one.is_current) {
+                return Err(Error::denied(format!(
+                    "lease {lease} has a key that the caller may not delete. Nothing was done: let the lease expire, \
+                     or run `kvorum lease revoke` as an administrator"
+                )));
+            }
+            unchecked.extend(next.map(|next| KeyRange::new(next, range.end)));
+        }
+        Ok(())
+    }
+
     /// Adds the deletions of a lease's first keys to a transaction. Returns whether these are all of its keys.
     async fn delete_keys(
         &self,
@@ -197,7 +230,7 @@ impl LeaseRows<'_> {
                 part.writes.push(TxnWrite::Delete { key: keyspace::user_key(&key) });
             }
         }
-        part.ranges.push(range);
+        part.ranges = vec![range];
         Ok(next.is_none())
     }
 

@@ -42,6 +42,10 @@ pub struct NodeConfig {
     pub etcd: Option<String>,
     /// The prefix with which the keys of etcd's clients are stored. It must be the same on all nodes.
     pub etcd_prefix: bytes::Bytes,
+    /// The origins of the web pages that may use etcd's API. `*` stands for all.
+    pub etcd_cors: Vec<String>,
+    /// The common names in the certificates of other nodes, in addition to `node` and this node's own name.
+    pub node_names: Vec<String>,
     /// The address on which the node serves Temporal's API, as `host:port`, or `None` to disable this API.
     pub temporal: Option<String>,
     /// The gRPC addresses of nodes of the cluster to join. A new node waits until one of them belongs to a
@@ -100,6 +104,8 @@ impl NodeConfig {
             etcd: None,
             temporal: None,
             etcd_prefix: bytes::Bytes::new(),
+            etcd_cors: Vec::new(),
+            node_names: Vec::new(),
             join: Vec::new(),
             zone: String::new(),
             tls: None,

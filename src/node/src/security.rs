@@ -1,12 +1,13 @@
 //! The TLS settings of a node. With TLS, a node also checks users and keeps an audit log.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use tokio_util::sync::CancellationToken;
 
 use crate::config::NodeConfig;
-use kvorum_core::access::NODE_USER;
+use kvorum_core::access::{NODE_USER, ROOT_USER};
 use kvorum_core::health::{Problem, ProblemKind};
 use kvorum_gateway::audit::AuditLog;
 use kvorum_raft::AlignedTimer;
@@ -25,6 +26,8 @@ pub struct NodeSecurity {
     pub acceptor: Option<Acceptor>,
     pub connector: Connector,
     pub audit: AuditLog,
+    /// The common names in the certificates of nodes.
+    node_names: Arc<[String]>,
 }
 
 impl NodeSecurity {
@@ -36,11 +39,27 @@ impl NodeSecurity {
     pub fn open(config: &NodeConfig, advertised: &str) -> Result<Self> {
         let Some(files) = &config.tls else { return Ok(Self::default()) };
         let acceptor = Acceptor::new(files.clone())?;
-        check_name(&acceptor)?;
+        let own_names = [NODE_USER.to_owned(), acceptor.certificate().name];
+        let node_names: Arc<[String]> = config.node_names.iter().cloned().chain(own_names).collect();
+        if let Some(name) = node_names.iter().find(|name| ["", ROOT_USER].contains(&name.as_str())) {
+            return Err(Error::invalid(format!(
+                "a node can't have the common name {name:?}: check --tls-cert and --node-names, or create a \
+                 certificate with `kvorum cert create-node`"
+            )));
+        }
         acceptor.check_address(advertised)?;
         let audit =
             AuditLog::open(config.audit_log.clone().unwrap_or_else(|| config.data_dir.join("audit.log")))?;
-        Ok(Self { acceptor: Some(acceptor), connector: Connector::new(Some(files.clone()))?, audit })
+        Ok(Self {
+            acceptor: Some(acceptor),
+            connector: Connector::new(Some(files.clone()))?,
+            audit,
+            node_names,
+        })
+    }
+
+    pub fn is_node_name(&self, name: &str) -> bool {
+        self.node_names.iter().any(|known| known == name)
     }
 
     pub fn uses_tls(&self) -> bool {
@@ -75,8 +94,9 @@ impl NodeSecurity {
         let mut last_error = None;
         publish_expiry(&acceptor);
         while stopping.run_until_cancelled(timer.tick()).await.is_some() {
-            let reloaded =
-                acceptor.reload().and_then(|has_changed| check_name(&acceptor).map(|()| has_changed));
+            let reloaded = acceptor
+                .reload()
+                .and_then(|has_changed| check_name(&acceptor, &self.node_names).map(|()| has_changed));
             let expires = acceptor.certificate().expires;
             match &reloaded {
                 Ok(true) => {
@@ -111,12 +131,12 @@ fn publish_expiry(acceptor: &Acceptor) {
     metrics::gauge!("kvorum_ca_expiry_timestamp_seconds").set(unix_s(acceptor.authority().expires));
 }
 
-fn check_name(acceptor: &Acceptor) -> Result<()> {
+fn check_name(acceptor: &Acceptor, node_names: &[String]) -> Result<()> {
     match acceptor.certificate().name {
-        name if name == NODE_USER => Ok(()),
+        name if node_names.contains(&name) => Ok(()),
         name => Err(Error::invalid(format!(
-            "the certificate in --tls-cert has the common name {name:?}, but a node needs the name {NODE_USER:?}: \
-             create one with `kvorum cert create-node`"
+            "the certificate in --tls-cert has the common name {name:?}, which is not the name of a node: \
+             add it to --node-names on all nodes, or create a certificate with `kvorum cert create-node`"
         ))),
     }
 }

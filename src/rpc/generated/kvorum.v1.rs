@@ -2410,7 +2410,7 @@ pub struct BackupReply {
 }
 /// Manages leases. Only available in a `Session`, and only from the leader of the system shard. The `Leases` service
 /// offers the same calls.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LeaseRequest {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
@@ -2420,6 +2420,17 @@ pub struct LeaseRequest {
     /// The user whose leases the request may use; empty for all leases. Only administrators can choose it.
     #[prost(string, tag = "3")]
     pub user: ::prost::alloc::string::String,
+    /// `revoke` applies only to the lease that had the id at this timestamp; 0 means now. With the same timestamp in all
+    /// attempts, a retry can't revoke a later lease.
+    #[prost(uint64, tag = "10")]
+    pub revoke_at_ts: u64,
+    /// `revoke` is denied if a key of the lease doesn't have this prefix.
+    #[prost(bytes = "bytes", tag = "11")]
+    pub revoke_prefix: ::prost::bytes::Bytes,
+    /// If not empty, `revoke` is denied if a key of the lease is outside these ranges. The node sets them to the keys that
+    /// the user may write.
+    #[prost(message, repeated, tag = "12")]
+    pub revoke_ranges: ::prost::alloc::vec::Vec<KeyRange>,
     #[prost(oneof = "lease_request::What", tags = "4, 5, 6, 7, 8, 9")]
     pub what: ::core::option::Option<lease_request::What>,
 }
@@ -6348,11 +6359,12 @@ pub struct Grant {
     /// read, write or admin. Each level includes the levels before it.
     #[prost(string, tag = "1")]
     pub level: ::prost::alloc::string::String,
-    /// keys, index, consumer, saga, queue, namespace, feature, backup or cluster.
+    /// keys, range, write-only-range, index, consumer, saga, queue, namespace, feature, backup or cluster.
     #[prost(string, tag = "2")]
     pub scope: ::prost::alloc::string::String,
     /// For `keys`, a key prefix. For `backup` and `cluster`, empty. Otherwise, a name. A name that ends with `*`
-    /// matches all names that begin with the text before the `*`.
+    /// matches all names that begin with the text before the `*`. For `range` and `write-only-range`: `KEY`,
+    /// `START..END` or `START..`, where `%XX` stands for any byte.
     #[prost(bytes = "bytes", tag = "3")]
     pub target: ::prost::bytes::Bytes,
 }
@@ -6395,10 +6407,10 @@ pub struct ListAccessReply {
     #[prost(message, repeated, tag = "2")]
     pub roles: ::prost::alloc::vec::Vec<Role>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct ChangeAccessRequest {
-    /// The name of the user or role: 1 to 64 characters from a-z, 0-9, _ and -.
+    /// The name of the user or role: 1 to 64 letters, digits or characters from _-.:@.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     #[prost(
@@ -6409,7 +6421,7 @@ pub struct ChangeAccessRequest {
 }
 /// Nested message and enum types in `ChangeAccessRequest`.
 pub mod change_access_request {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     #[prost(skip_debug)]
     pub enum What {
         #[prost(message, tag = "2")]
@@ -6441,7 +6453,7 @@ pub mod change_access_request {
         Revoke(super::Grant),
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct CreateUser {
     /// 8 to 1,024 bytes, or empty for a user who authenticates only with a certificate.
@@ -6449,6 +6461,9 @@ pub struct CreateUser {
     pub password: ::prost::alloc::string::String,
     #[prost(string, repeated, tag = "2")]
     pub roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// If not empty, the user also gets a new role with the user's name and these grants.
+    #[prost(message, repeated, tag = "3")]
+    pub grants: ::prost::alloc::vec::Vec<Grant>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeAccessReply {}

@@ -16,7 +16,7 @@ use kvorum_workflow::limits::MAX_REQUEST_BYTES;
 
 static DIALECT: GrpcDialect = GrpcDialect {
     refused: |rejection| match rejection {
-        Rejection::Unauthenticated(error) => Status::unauthenticated(error.message),
+        Rejection::Unauthenticated(error, _) => Status::unauthenticated(error.message),
         Rejection::Other(error) if error.overloaded => Status::resource_exhausted(error.message),
         Rejection::Other(error) => to_status(error.into()),
     },

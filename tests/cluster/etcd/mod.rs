@@ -5,6 +5,7 @@ mod clients;
 mod conformance;
 mod import;
 mod kubernetes;
+mod operations;
 mod security;
 mod snapshots;
 mod watches;

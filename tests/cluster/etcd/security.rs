@@ -1,10 +1,12 @@
 //! Users and permissions in etcd's API.
 
+use std::process::Output;
+
 use bytes::Bytes;
 use kvorum_etcd::pb::watch_client::WatchClient;
 use kvorum_etcd::pb::watch_request::RequestUnion;
 use kvorum_etcd::{METHODS, pb};
-use kvorum_gateway::CallRoute;
+use kvorum_gateway::{CallRoute, RouteRule};
 use kvorum_tls::Connector;
 use prost::Message;
 use serde_json::{Value, json};
@@ -14,6 +16,24 @@ use tonic::{Code, Status};
 use super::program;
 use crate::security::{PASSWORD, RawCodec, SecureCluster, success};
 use crate::support::{WITH_ETCD, eventually, kvorum};
+
+/// Runs `etcdctl` on the first node. `user` is `NAME:PASSWORD`, or the name of a certificate.
+pub fn etcdctl(cluster: &SecureCluster, user: &str, arguments: &str) -> std::io::Result<Output> {
+    let credentials = if user.contains(':') {
+        format!("--user {user}")
+    } else {
+        format!("--cert {user}.crt --key {user}.key")
+    };
+    let options = format!("--cacert ca.crt --endpoints https://{} {credentials}", cluster.nodes[0].etcd);
+    let line = format!("{options} --command-timeout 60s --dial-timeout 60s {arguments}");
+    program("etcdctl").current_dir(cluster.certificates.path("")).args(line.split(' ')).output()
+}
+
+#[track_caller]
+pub fn assert_permission_denied(output: std::io::Result<Output>) {
+    let output = output.expect("started");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("etcdserver: permission denied"), "{output:?}");
+}
 
 async fn channel(cluster: &SecureCluster) -> Channel {
     let connector = Connector::new(Some(cluster.certificates.only_ca())).expect("valid files");
@@ -111,7 +131,7 @@ async fn every_method_needs_credentials_and_the_right_role() {
     // Revoke the lease last, because other calls need it.
     let (last, first): (Vec<_>, Vec<_>) =
         METHODS.iter().partition(|method| method.grpc_path.ends_with("LeaseRevoke"));
-    for method in first.into_iter().chain(last).filter(|method| method.route != CallRoute::LOGIN) {
+    for method in first.into_iter().chain(last).filter(|method| method.route.rule != RouteRule::Login) {
         let (path, name) = (method.grpc_path, method.grpc_path.rsplit('/').next().unwrap_or_default());
         let of_app = request_of_app(name, lease.cast_signed());
         let is_for_admins =
@@ -126,12 +146,12 @@ async fn every_method_needs_credentials_and_the_right_role() {
         };
         let mut codes = Vec::new();
         for token in ["", wrong, right] {
-            codes.push(
-                send(&channel, path, token, of_app.clone().unwrap_or_default())
-                    .await
-                    .err()
-                    .map(|status| status.code()),
-            );
+            codes.push(send(&channel, path, token, of_app.clone().unwrap_or_default()).await.err().map(
+                |status| match status.message() {
+                    "etcdserver: user name is empty" => Code::Unauthenticated,
+                    _ => status.code(),
+                },
+            ));
         }
         let is_refused =
             |code: &Option<Code>| matches!(code, Some(Code::Unauthenticated | Code::PermissionDenied));
@@ -141,15 +161,10 @@ async fn every_method_needs_credentials_and_the_right_role() {
         }
         for path in method.json_paths.iter().map(|path| format!("/v3{path}")) {
             let mut codes = Vec::new();
-            for token in [None, Some(&without_grants)] {
-                codes.push(
-                    cluster
-                        .https(&cluster.nodes[0].etcd, &path, token.map(String::as_str), Some("{}".into()))
-                        .await
-                        .0,
-                );
+            for token in [None, Some("wrong"), Some(&*without_grants)] {
+                codes.push(cluster.https(&cluster.nodes[0].etcd, &path, token, Some("{}".into())).await.0);
             }
-            problems.extend((codes != [401, 403]).then(|| format!("{path}: {codes:?}")));
+            problems.extend((codes != [400, 401, 403]).then(|| format!("{path}: {codes:?}")));
         }
     }
     assert!(problems.is_empty(), "{}", problems.join("\n"));
@@ -163,14 +178,22 @@ async fn every_method_needs_credentials_and_the_right_role() {
     };
     let denied = send(&channel, "/etcdserverpb.KV/Txn", &app, txn.encode_to_vec()).await;
     assert_eq!(denied.expect_err("denied").code(), Code::PermissionDenied);
-    for path in ["/health", "/version"] {
-        for (token, code) in [(None, 401), (Some(&*without_grants), 403), (Some(&*app), 200)] {
-            assert_eq!(cluster.https(&cluster.nodes[0].etcd, path, token, None).await.0, code, "{path}");
-        }
+    for path in ["/version", "/health", "/livez", "/readyz"] {
+        eventually(path, async || match cluster.https(&cluster.nodes[0].etcd, path, None, None).await {
+            (200, _) => Ok(()),
+            (_, text) => Err(text),
+        })
+        .await;
+    }
+    for (token, code) in [(None, 400), (Some(&*app), 403), (Some(&*operator), 200)] {
+        assert_eq!(cluster.https(&cluster.nodes[0].etcd, "/metrics", token, None).await.0, code);
     }
     let post = async |path, token, body: Value| {
         cluster.https(&cluster.nodes[0].etcd, path, token, Some(body.to_string())).await
     };
+    assert!(post("/v3/cluster/member/list", None, json!({})).await.1.contains("clientURLs"));
+    let activate = json!({ "action": "ACTIVATE", "alarm": "NOSPACE" });
+    assert_eq!(post("/v3/maintenance/alarm", Some(&*app), activate).await.0, 403);
     assert_eq!(
         post("/v3/auth/authenticate", None, json!({ "name": "app", "password": "wrong" })).await.0,
         400
@@ -189,23 +212,7 @@ async fn every_method_needs_credentials_and_the_right_role() {
 #[tokio::test(flavor = "multi_thread")]
 async fn etcdctl_logs_in_and_a_watch_ends_when_its_permission_is_revoked() {
     let cluster = SecureCluster::start_with(1, 1, &[WITH_ETCD]).await;
-    let etcdctl = |credentials: &[&str], arguments: &str| {
-        let mut command = program("etcdctl");
-        command.current_dir(cluster.certificates.path("")).args([
-            "--cacert",
-            "ca.crt",
-            "--command-timeout",
-            "60s",
-            "--dial-timeout",
-            "60s",
-        ]);
-        command
-            .args(["--endpoints", &format!("https://{}", cluster.nodes[0].etcd)])
-            .args(credentials)
-            .args(arguments.split(' '))
-            .output()
-    };
-    let (root, ada) = (["--cert", "root.crt", "--key", "root.key"], ["--user", "ada:correct-horse"]);
+    let (root, ada) = ("root", "ada:correct-horse");
     for change in [
         "role add app",
         "role grant-permission app readwrite app/ --prefix",
@@ -214,15 +221,11 @@ async fn etcdctl_logs_in_and_a_watch_ends_when_its_permission_is_revoked() {
         "user grant-role ada app",
         "auth enable",
     ] {
-        success(etcdctl(&root, change));
+        success(etcdctl(&cluster, root, change));
     }
-    assert_eq!(success(etcdctl(&ada, "put app/key value")), "OK");
+    assert_eq!(success(etcdctl(&cluster, ada, "put app/key value")), "OK");
     for denied in ["put other/key value", "get --prefix a", "del other/key", "user list"] {
-        let output = etcdctl(&ada, denied).expect("started");
-        assert!(
-            String::from_utf8_lossy(&output.stderr).contains("etcdserver: permission denied"),
-            "{denied}: {output:?}"
-        );
+        assert_permission_denied(etcdctl(&cluster, ada, denied));
     }
     let login = pb::AuthenticateRequest { name: "ada".into(), password: "correct-horse".into() };
     let channel = channel(&cluster).await;
@@ -236,7 +239,7 @@ async fn etcdctl_logs_in_and_a_watch_ends_when_its_permission_is_revoked() {
         WatchClient::new(channel).watch(with_token(futures::stream::iter([watch_request()]), &token)).await;
     let mut watch = watch.expect("watching").into_inner();
     assert!(!watch.message().await.expect("no error").expect("a response").canceled);
-    success(etcdctl(&root, "role revoke-permission app app/ --prefix"));
+    success(etcdctl(&cluster, root, "role revoke-permission app app/ --prefix"));
     let client = cluster.client("root").await;
     eventually("the watch is cancelled", async || {
         client.put("app/key", "secret").await.expect("written");
@@ -255,7 +258,7 @@ async fn etcdctl_logs_in_and_a_watch_ends_when_its_permission_is_revoked() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_tls_the_api_is_not_open_to_other_machines_or_to_web_pages() {
-    let cluster = super::start(1, &[]).await;
+    let cluster = super::start(1, &[("KVORUM_ETCD_CORS", "https://example.com")]).await;
     let mut serve = kvorum();
     serve.args(["serve", "--listen", "127.0.0.1:0", "--http", "none", "--etcd", "0.0.0.0:0", "--data"]);
     let refused = serve.arg(cluster.dir.path().join("exposed")).output().expect("started");
@@ -277,5 +280,48 @@ async fn without_tls_the_api_is_not_open_to_other_machines_or_to_web_pages() {
     ] {
         assert_eq!(request.send().await.expect("a response").status(), code);
     }
+    let allowed = put(r#"{"key":"Yg=="}"#).header("origin", "https://example.com").send().await;
+    let allowed = allowed.and_then(|response| response.error_for_status()).expect("allowed");
+    assert_eq!(allowed.headers()["access-control-allow-origin"], "https://example.com");
     assert_eq!(cluster.client().await.get("a").await.expect("read"), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn permissions_apply_to_any_range_and_can_be_write_only() {
+    let cluster = SecureCluster::start_with(1, 1, &[WITH_ETCD]).await;
+    let ada = "Ada.L:correct-horse";
+    for change in [
+        "role add app",
+        "role grant-permission app readwrite key",
+        "role grant-permission app read b d",
+        "role grant-permission app write w --from-key",
+        &format!("user add {ada}"),
+        "user grant-role Ada.L app",
+    ] {
+        success(etcdctl(&cluster, "root", change));
+    }
+    for (allowed, output) in
+        [("put key 1", "OK"), ("get key", "key\n1"), ("get c d", ""), ("put x 1", "OK"), ("del w z", "1")]
+    {
+        assert_eq!(success(etcdctl(&cluster, ada, allowed)), output);
+    }
+    let root = cluster.client("root").await;
+    let lease = root.grant_lease(std::time::Duration::from_secs(600)).await.expect("granted").id;
+    let attach = format!("put x 1 --lease {lease:x}");
+    success(etcdctl(&cluster, ada, &attach));
+    root.put_with_lease("secret", "", lease).await.expect("written");
+    for denied in [
+        "put key2 1",
+        "get d",
+        "put c 1",
+        "del v z",
+        "get x",
+        "put x 2 --prev-kv",
+        "del x --prev-kv",
+        &attach,
+    ] {
+        assert_permission_denied(etcdctl(&cluster, ada, denied));
+    }
+    cluster.certificates.issue("create-client Ada.L");
+    crate::security::assert_denied(cluster.client("Ada.L").await.add("x", 0).await, "no write permission");
 }

@@ -100,7 +100,10 @@ fn etcd_calls() -> Vec<Call> {
             calls.push(Call { name, path, encoding: Encoding::Json, ..grpc });
         }
     }
-    calls.extend(["/version", "/health"].map(|path| http_call(Port::Etcd, "etcd", path)));
+    calls.extend(
+        ["/version", "/health", "/livez", "/readyz", "/metrics"]
+            .map(|path| http_call(Port::Etcd, "etcd", path)),
+    );
     calls
 }
 

@@ -114,6 +114,10 @@ async fn users_see_and_change_only_their_own_leases() {
     }
     assert_eq!(ada.lease(lease).await.expect("read").expect("a lease").keys, ["ada/key"]);
     assert_eq!(root.leases().await.expect("listed")[0].owner, "ada");
+    assert_denied(ada.revoke_lease(lease).await, "may not delete");
+    assert_eq!(root.lease(lease).await.expect("read").expect("a lease").keys, ["ada/key", "secret"]);
+    root.put("secret", "").await.expect("detached");
+    assert!(ada.revoke_lease(lease).await.expect("revoked").is_some());
 
     // Only an administrator can create a lease that all users may renew, as an import does.
     let grant = kvorum_rpc::v1::lease_request::What::GrantTtlMs(600_000);

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use kvorum_cluster::lifecycle::NodeLifecycle;
-use kvorum_core::access::{AccessChange, Grant, UserRecord};
+use kvorum_core::access::{AccessChange, Grant, UserRecord, check_user_name};
 use kvorum_gateway::{CallRoute, Caller, GrpcMethod, GrpcService, MAX_LOGIN_BYTES, Principal, no_grants};
 use kvorum_node::access::{self, Passwords};
 use kvorum_rpc::v1::change_access_request::What;
-use kvorum_rpc::{convert, v1, validate};
+use kvorum_rpc::{convert, v1};
 use kvorum_types::{Error, Result};
 
 const DEFAULT_TOKEN_LIFETIME_S: u32 = 3600;
@@ -62,7 +62,7 @@ impl AccessService {
         let lifetime_s = if lifetime_s == 0 { DEFAULT_TOKEN_LIFETIME_S } else { lifetime_s };
         let mut caller = Caller { principal: Principal::Anonymous, addr: Some(addr) };
         let audit = &self.core.security().audit;
-        validate::name("a user", &name)
+        check_user_name(&name)
             .map_err(|error| audit.denied(&caller, "login", Error::denied(error.message)))?;
         caller.principal = Principal::User { name: name.as_str().into(), token: None };
         let denied = |error| audit.denied(&caller, "login", error);
@@ -111,12 +111,20 @@ impl AccessService {
     async fn change_from_proto(&self, what: What) -> Result<AccessChange> {
         let grant = |grant: v1::Grant| Grant::new(grant.level.parse()?, grant.scope.parse()?, grant.target);
         Ok(match what {
-            What::CreateUser(user) => AccessChange::CreateUser(UserRecord {
-                roles: user.roles.into_iter().collect(),
-                password_hash: self.passwords.hash(user.password).await?,
-                token_key: access::new_token_key(),
-                ..UserRecord::default()
-            }),
+            What::CreateUser(user) => {
+                let grants = user.grants.into_iter().map(grant).collect::<Result<Vec<_>>>()?;
+                let record = UserRecord {
+                    roles: user.roles.into_iter().collect(),
+                    password_hash: self.passwords.hash(user.password).await?,
+                    token_key: access::new_token_key(),
+                    ..UserRecord::default()
+                };
+                if grants.is_empty() {
+                    AccessChange::CreateUser(record)
+                } else {
+                    AccessChange::CreateUserWithRole(record, grants)
+                }
+            }
             What::DropUser(_) => AccessChange::DropUser,
             What::SetPassword(password) => {
                 AccessChange::SetPassword(self.passwords.hash(password).await?, access::new_token_key())
@@ -130,7 +138,7 @@ impl AccessService {
             What::DropRole(_) => AccessChange::DropRole,
             What::Grant(added) => AccessChange::Grant(grant(added)?),
             What::Revoke(removed) => {
-                AccessChange::Revoke(grant(v1::Grant { level: "read".into(), ..removed })?)
+                AccessChange::Revoke(grant(v1::Grant { level: "write".into(), ..removed })?)
             }
         })
     }
@@ -141,6 +149,10 @@ fn describe(change: &AccessChange) -> (&'static str, String) {
     match change {
         AccessChange::CreateUser(user) => {
             ("user.create", Vec::from_iter(user.roles.iter().cloned()).join(","))
+        }
+        AccessChange::CreateUserWithRole(user, grants) => {
+            let details = user.roles.iter().cloned().chain(grants.iter().map(Grant::to_string));
+            ("user.create", Vec::from_iter(details).join(","))
         }
         AccessChange::DropUser => ("user.drop", String::new()),
         AccessChange::SetPassword(..) => ("user.set_password", String::new()),

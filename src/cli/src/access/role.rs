@@ -18,6 +18,7 @@ Examples:
   kvorum role create shop
   kvorum role grant shop write keys order/           read and write the keys that begin with order/
   kvorum role grant shop read keys ''                read all keys
+  kvorum role grant shop read range a..m             read the keys from a up to, but not including, m
   kvorum role grant shop read index 'orders_*'       query the indexes whose names begin with orders_
   kvorum role grant shop write saga checkout         start, signal and cancel these sagas
   kvorum role grant shop write namespace default     run the Temporal workflows of this namespace
@@ -40,7 +41,7 @@ enum Command {
     List,
     /// Create a role without permissions.
     Create {
-        /// The name: 1 to 64 characters from a-z, 0-9, _ and -.
+        /// The name: 1 to 64 letters, digits or characters from _-.:@.
         name: String,
     },
     /// Delete a role, and take it away from all users.
@@ -72,7 +73,7 @@ struct TargetArgs {
     /// The kind of objects.
     #[arg(value_parser = PossibleValuesParser::new(GrantScope::ALL.map(GrantScope::name)))]
     scope: String,
-    /// A key prefix, or a name that may end with *. Omit it for the scopes backup and cluster.
+    /// A key prefix, a range (KEY, START..END or START..), or a name that may end with *. Omit it for the scopes backup and cluster.
     target: Option<String>,
 }
 
@@ -81,7 +82,9 @@ impl TargetArgs {
         let target = match (self.scope.parse()?, self.target) {
             // A forgotten prefix must not give access to all keys.
             (GrantScope::Keys, None) => {
-                return Err(Error::invalid("the key prefix is missing: give one, or '' for all keys"));
+                return Err(Error::invalid(
+                    "the key prefix is missing: give one, or an empty one for all keys",
+                ));
             }
             (GrantScope::Keys, Some(prefix)) if context.hex => hex::decode(&prefix)
                 .map_err(|error| Error::invalid(format!("{prefix:?} is not hexadecimal: {error}")))?,
@@ -94,6 +97,17 @@ impl TargetArgs {
         };
         Ok(v1::Grant { level, scope: self.scope, target: target.into() })
     }
+}
+
+/// Parses `LEVEL:SCOPE` or `LEVEL:SCOPE:TARGET`.
+pub fn parse_grant(context: &CliContext, text: &str) -> Result<v1::Grant> {
+    let mut parts = text.splitn(3, ':').map(str::to_owned);
+    let (Some(level), Some(scope)) = (parts.next(), parts.next()) else {
+        return Err(Error::invalid(format!(
+            "invalid grant {text:?}: expected LEVEL:SCOPE[:TARGET], such as write:keys:order/"
+        )));
+    };
+    TargetArgs { scope, target: parts.next() }.grant(context, level)
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {

@@ -16,6 +16,8 @@ Examples:
   kvorum user create ada --role shop                      asks for the password
   kvorum user create ci --password-stdin < password.txt
   kvorum user create billing --no-password --role shop    authenticates with a certificate
+  kvorum user create app --grant write:keys:app/          also creates the role app
+  kvorum user create kube-apiserver-etcd-client --no-password --grant write:keys:
   kvorum user add-role ada reports
   kvorum user set-quota ada --requests-per-s 1000 --connections 50
   kvorum user whoami
@@ -37,11 +39,14 @@ enum Command {
     Whoami,
     /// Create a user.
     Create {
-        /// The name: 1 to 64 characters from a-z, 0-9, _ and -.
+        /// The name: 1 to 64 letters, digits or characters from _-.:@.
         name: String,
         /// A role of the user. Can be repeated.
         #[arg(long, value_name = "ROLE")]
         role: Vec<String>,
+        /// Also create a role with the user's name and this permission: see `kvorum role grant`. Can be repeated.
+        #[arg(long, value_name = "LEVEL:SCOPE:TARGET")]
+        grant: Vec<String>,
         #[command(flatten)]
         password: PasswordArgs,
     },
@@ -132,11 +137,13 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let (done, what, name) = match args.command {
         Command::List => return list(context).await,
         Command::Whoami => return whoami(context).await,
-        Command::Create { name, role, password } => (
-            format!("created user {name}"),
-            What::CreateUser(v1::CreateUser { password: password.read()?, roles: role }),
-            name,
-        ),
+        Command::Create { name, role, grant, password } => {
+            let grants =
+                grant.iter().map(|text| super::role::parse_grant(context, text)).collect::<Result<_>>()?;
+            let user = v1::CreateUser { password: password.read()?, roles: role, grants };
+            let and_role = if grant.is_empty() { String::new() } else { format!(" and role {name}") };
+            (format!("created user {name}{and_role}"), What::CreateUser(user), name)
+        }
         Command::Drop { name } => (format!("dropped user {name}"), What::DropUser(true), name),
         Command::SetPassword { name, password } => {
             (format!("changed the password of user {name}"), What::SetPassword(password.read()?), name)

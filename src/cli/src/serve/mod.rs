@@ -45,7 +45,7 @@ Flags take precedence over environment variables (KVORUM_DATA, KVORUM_LISTEN, ..
 over the configuration file. The file is in TOML, with these keys: data, listen, advertise, http, join, \
 zone, changelog_retention, changelog_mib, compare_interval, memory_mib, max_disk_mib, snapshot_mib_per_s, \
 max_cluster_version, tls_ca, tls_cert, tls_key, insecure, audit_log, probes, max_requests, slow_request, \
-min_free_disk_mib, trace_ratio, etcd, etcd_prefix, temporal.
+min_free_disk_mib, trace_ratio, etcd, etcd_prefix, etcd_cors, temporal, node_names.
 
 SIGTERM and Ctrl-C stop the node cleanly. If the disk is almost full, the node refuses writes that need space. \
 If a write to disk fails, \
@@ -76,6 +76,9 @@ pub struct Args {
     /// Store the keys of etcd's clients with this prefix. Use the same prefix on all nodes. [default: none]
     #[arg(long, env = "KVORUM_ETCD_PREFIX", value_name = "PREFIX")]
     etcd_prefix: Option<String>,
+    /// Let web pages from these origins use etcd's API, or * for all. [default: none]
+    #[arg(long, env = "KVORUM_ETCD_CORS", value_name = "ORIGIN,...", value_delimiter = ',')]
+    etcd_cors: Option<Vec<String>>,
     /// Serve Temporal's gRPC API at this address. Temporal's usual port is 7233.
     #[arg(long, env = "KVORUM_TEMPORAL", value_name = "HOST:PORT")]
     temporal: Option<String>,
@@ -122,6 +125,10 @@ pub struct Args {
     /// node can then read, change and delete all data.
     #[arg(long, env = "KVORUM_INSECURE", value_parser = clap::builder::BoolishValueParser::new())]
     insecure: bool,
+    /// The common names in the certificates of the other nodes. These certificates may do everything. The name
+    /// `node` and the name in this node's own certificate are always included.
+    #[arg(long, env = "KVORUM_NODE_NAMES", value_name = "NAME,...", value_delimiter = ',')]
+    node_names: Option<Vec<String>>,
     /// The audit log of a node with TLS. [default: audit.log in the data directory]
     #[arg(long, env = "KVORUM_AUDIT_LOG", value_name = "FILE")]
     audit_log: Option<PathBuf>,
@@ -188,6 +195,8 @@ impl ServeSettings {
             temporal: args.temporal.or(file.temporal),
             etcd: args.etcd.or(file.etcd),
             etcd_prefix: args.etcd_prefix.or(file.etcd_prefix).unwrap_or_default().into(),
+            etcd_cors: args.etcd_cors.or(file.etcd_cors).unwrap_or_default(),
+            node_names: args.node_names.or(file.node_names).unwrap_or_default(),
             join: args.join.or(file.join).unwrap_or_default(),
             zone: args.zone.or(file.zone).unwrap_or_default(),
             compare_interval: args

@@ -4,9 +4,13 @@ use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode, percent_encode};
 use serde::{Deserialize, Serialize};
 
-use kvorum_types::{Error, Result, limits};
+use kvorum_types::{Error, KeyRange, Result, key_after, limits};
+
+/// The characters that are written as `%XX` in the target of a range.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b'.').add(b' ');
 
 kvorum_types::named_enum! {
     /// What a grant allows. Each level includes the lower ones.
@@ -52,10 +56,19 @@ kvorum_types::named_enum! {
         Namespace = "namespace",
         /// The calls of a feature that has no scope of its own, by its name.
         Feature = "feature",
+        /// Like `Keys`, for one key or a range: `KEY`, `START..END` or `START..`. `%XX` stands for any byte.
+        Range = "range",
+        /// Like `Range`, but the keys can't be read, and can be written only through etcd's API.
+        WriteOnlyRange = "write-only-range",
     }
 }
 
 impl GrantScope {
+    /// Whether grants in this scope apply to keys.
+    pub const fn has_keys(self) -> bool {
+        matches!(self, Self::Keys | Self::Range | Self::WriteOnlyRange)
+    }
+
     /// Whether grants in this scope have a target.
     pub const fn has_target(self) -> bool {
         !matches!(self, Self::Backup | Self::Cluster)
@@ -80,7 +93,7 @@ pub struct Grant {
     pub level: AccessLevel,
     /// The kind of objects.
     pub scope: GrantScope,
-    /// A key prefix, or a name. A name that ends with `*` matches all names that begin with the text before the
+    /// A key prefix, a range, or a name. A name that ends with `*` matches all names that begin with the text before the
     /// `*`. Empty if the scope [has no target](GrantScope::has_target).
     pub target: Bytes,
 }
@@ -95,6 +108,13 @@ impl Grant {
         let problem = match scope {
             GrantScope::Keys if target.len() > limits::MAX_KEY_BYTES => {
                 format!("the prefix has {} bytes, but the limit is {}", target.len(), limits::MAX_KEY_BYTES)
+            }
+            GrantScope::Range | GrantScope::WriteOnlyRange if parse_range(&target).is_none() => format!(
+                "expected KEY, START.. or START..END with START before END. A key has at most {} bytes",
+                limits::MAX_KEY_BYTES
+            ),
+            GrantScope::WriteOnlyRange if level != AccessLevel::Write => {
+                format!("the scope {} has only the level write", scope.name())
             }
             GrantScope::Backup | GrantScope::Cluster if !target.is_empty() => {
                 format!("the scope {} has no names: omit the name", scope.name())
@@ -119,6 +139,24 @@ impl Grant {
         Err(Error::invalid(format!("invalid grant: {problem}")))
     }
 
+    /// Returns the target for a range in the scopes `Range` and `WriteOnlyRange`.
+    pub fn range_target(range: &KeyRange) -> Bytes {
+        let start = percent_encode(&range.start, ESCAPED);
+        match range.end.as_deref().unwrap_or_default() {
+            end if *end == *key_after(&range.start) => start.to_string().into(),
+            end => format!("{start}..{}", percent_encode(end, ESCAPED)).into(),
+        }
+    }
+
+    /// Returns the keys to which the grant applies, if its scope [has keys](GrantScope::has_keys).
+    pub fn keys(&self) -> Option<KeyRange> {
+        match self.scope {
+            GrantScope::Keys => Some(KeyRange::prefix(self.target.clone())),
+            GrantScope::Range | GrantScope::WriteOnlyRange => parse_range(&self.target),
+            _ => None,
+        }
+    }
+
     /// Whether the grant applies to the object with this name. Not for the scope `Keys`.
     pub fn matches(&self, name: &str) -> bool {
         match self.target.strip_suffix(b"*") {
@@ -126,6 +164,18 @@ impl Grant {
             None => self.target == name.as_bytes(),
         }
     }
+}
+
+fn parse_range(target: &[u8]) -> Option<KeyRange> {
+    let key = |text: &str| percent_decode(text.as_bytes()).collect::<Bytes>();
+    let text = std::str::from_utf8(target).ok().filter(|text| !text.is_empty())?;
+    let range = match text.split_once("..") {
+        None => KeyRange::new(key(text), Some(key_after(&key(text)))),
+        Some((start, end)) => KeyRange::new(key(start), (!end.is_empty()).then(|| key(end))),
+    };
+    let fits = range.start.len() <= limits::MAX_KEY_BYTES
+        && range.end.as_ref().is_none_or(|end| end.len() <= limits::MAX_KEY_BYTES + 1);
+    (fits && !range.is_empty()).then_some(range)
 }
 
 fn is_name_pattern(target: &[u8]) -> bool {
@@ -148,6 +198,15 @@ impl fmt::Display for Grant {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_target_of_a_range_represents_it_exactly() {
+        let keys = [&b"%2E"[..], b"a.", b"a.\0", b"a..b", b"\xff"].map(Bytes::from_static);
+        for (start, end) in keys.iter().flat_map(|start| (0..=keys.len()).map(move |end| (start, end))) {
+            let range = KeyRange::new(start.clone(), keys.get(end).cloned());
+            assert_eq!(parse_range(&Grant::range_target(&range)), (!range.is_empty()).then_some(range));
+        }
+    }
 
     #[test]
     fn targets_must_fit_their_scope() {

@@ -10,8 +10,10 @@ pub struct Permissions {
     is_unrestricted: bool,
     /// The user keys that may be read, as sorted ranges that neither overlap nor touch.
     readable: Vec<KeyRange>,
-    /// The user keys that may be written, in the same form.
+    /// The user keys that may be both read and written, in the same form.
     writable: Vec<KeyRange>,
+    /// Like `writable`, but including the keys of write-only grants.
+    changeable: Vec<KeyRange>,
 }
 
 impl Permissions {
@@ -23,14 +25,17 @@ impl Permissions {
         let ranges = |level: AccessLevel| {
             let ranges = grants.iter().filter_map(|grant| match grant.scope {
                 _ if is_unrestricted => Some(KeyRange::all()),
-                GrantScope::Keys if grant.level >= level => Some(KeyRange::prefix(grant.target.clone())),
+                GrantScope::Keys | GrantScope::Range if grant.level >= level => grant.keys(),
                 GrantScope::Backup if level == AccessLevel::Read => Some(KeyRange::all()),
                 _ => None,
             });
             KeyRange::merge(ranges.collect())
         };
         let (readable, writable) = (ranges(AccessLevel::Read), ranges(AccessLevel::Write));
-        Self { grants, is_unrestricted, readable, writable }
+        let write_only = grants.iter().filter(|grant| grant.scope == GrantScope::WriteOnlyRange);
+        let changeable =
+            KeyRange::merge(write_only.filter_map(Grant::keys).chain(writable.clone()).collect());
+        Self { grants, is_unrestricted, readable, writable, changeable }
     }
 
     /// The permissions of an administrator of the cluster.
@@ -50,18 +55,26 @@ impl Permissions {
     }
 
     pub fn allows_key(&self, level: AccessLevel, key: &[u8]) -> bool {
-        self.range_at(level, key).is_some_and(|range| range.contains(key))
+        range_at(self.ranges(level), key).is_some_and(|range| range.contains(key))
     }
 
     /// Whether the user may access every possible key in a range of user keys.
     pub fn allows_range(&self, level: AccessLevel, range: &KeyRange) -> bool {
-        self.range_at(level, &range.start).is_some_and(|allowed| allowed.covers(range))
+        range_at(self.ranges(level), &range.start).is_some_and(|allowed| allowed.covers(range))
     }
 
-    /// Returns the last allowed range that starts at or before `key`.
-    fn range_at(&self, level: AccessLevel, key: &[u8]) -> Option<&KeyRange> {
-        let ranges = if level == AccessLevel::Read { &self.readable } else { &self.writable };
-        ranges.get(ranges.partition_point(|range| range.start.as_ref() <= key).checked_sub(1)?)
+    fn ranges(&self, level: AccessLevel) -> &[KeyRange] {
+        if level == AccessLevel::Read { &self.readable } else { &self.writable }
+    }
+
+    /// The keys that the user may write, but not necessarily read.
+    pub fn changeable(&self) -> &[KeyRange] {
+        &self.changeable
+    }
+
+    /// Whether all keys of a range are [`changeable`](Self::changeable).
+    pub fn allows_change(&self, range: &KeyRange) -> bool {
+        range_at(&self.changeable, &range.start).is_some_and(|allowed| allowed.covers(range))
     }
 
     /// Whether the user may access the object with this name. If the scope has no targets, the name is empty.
@@ -76,13 +89,20 @@ impl Permissions {
 
     /// Whether the user may access at least some objects in a scope.
     pub fn allows_any(&self, level: AccessLevel, scope: GrantScope) -> bool {
+        let is_for_keys = |grant: &Grant| grant.scope.has_keys() && grant.level >= level;
         self.has_grant(level, scope, |_| true)
+            || (scope == GrantScope::Keys && self.grants.iter().any(is_for_keys))
     }
 
     fn has_grant(&self, level: AccessLevel, scope: GrantScope, applies: impl Fn(&Grant) -> bool) -> bool {
         self.is_unrestricted
             || self.grants.iter().any(|grant| grant.scope == scope && grant.level >= level && applies(grant))
     }
+}
+
+/// Returns the last of the sorted ranges that starts at or before `key`.
+fn range_at<'a>(ranges: &'a [KeyRange], key: &[u8]) -> Option<&'a KeyRange> {
+    ranges.get(ranges.partition_point(|range| range.start.as_ref() <= key).checked_sub(1)?)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::grant::Grant;
 use super::permissions::Permissions;
-use kvorum_types::{Error, Result, codec, is_valid_name, limits};
+use kvorum_types::{Error, Result, codec, limits};
 
 /// The built-in user who may do everything. This user can authenticate only with a certificate.
 pub const ROOT_USER: &str = "root";
@@ -78,6 +78,8 @@ pub enum AccessChange {
     Grant(Grant),
     /// Removes the grant with the same scope and target from a role.
     Revoke(Grant),
+    /// Creates a user, and gives it a new role with the same name and these grants.
+    CreateUserWithRole(UserRecord, Vec<Grant>),
 }
 
 /// The names that both a cluster and a restored backup use.
@@ -166,6 +168,12 @@ impl AccessRules {
     fn change(&mut self, name: &str, change: AccessChange) -> Result<()> {
         match change {
             AccessChange::CreateUser(user) => self.create_user(name, user)?,
+            AccessChange::CreateUserWithRole(user, grants) => {
+                self.create_user(name, user)?;
+                check_new("role", name, &self.roles)?;
+                self.roles.insert(name.to_owned(), grants);
+                self.user(name)?.roles.insert(name.to_owned());
+            }
             AccessChange::DropUser => drop(self.users.remove(name).ok_or_else(|| missing("user", name))?),
             AccessChange::SetPassword(hash, key) => {
                 let user = self.user(name)?;
@@ -221,11 +229,15 @@ impl AccessRules {
         Ok(())
     }
 
-    /// Removes the grant with the scope and target of `grant`. Returns whether there was one.
+    /// Removes the grants for the same objects as `grant`. Returns whether there were any.
     fn revoke(&mut self, role: &str, grant: &Grant) -> Result<bool> {
         let grants = self.role(role)?;
-        let found = grants.iter().position(|old| old.scope == grant.scope && old.target == grant.target);
-        Ok(found.map(|at| grants.remove(at)).is_some())
+        let (count, keys) = (grants.len(), grant.keys());
+        grants.retain(|old| match keys {
+            Some(_) => old.keys() != keys,
+            None => old.scope != grant.scope || old.target != grant.target,
+        });
+        Ok(grants.len() < count)
     }
 
     fn user(&mut self, name: &str) -> Result<&mut UserRecord> {
@@ -257,11 +269,14 @@ pub fn check_user_name(name: &str) -> Result<()> {
 }
 
 fn check_name(kind: &str, name: &str) -> Result<()> {
-    if is_valid_name(name) {
+    // Names from etcd, and the common names of certificates, often contain these characters.
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.:@".contains(&byte);
+    if (1..=limits::MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_allowed) {
         return Ok(());
     }
     Err(Error::invalid(format!(
-        "{name:?} is not a valid {kind} name: use 1 to {} characters from a-z, 0-9, _ and -",
+        "{:?} is not a valid {kind} name: use 1 to {} letters, digits or characters from _-.:@",
+        name.chars().take(2 * limits::MAX_NAME_BYTES).collect::<String>(),
         limits::MAX_NAME_BYTES
     )))
 }
@@ -330,8 +345,9 @@ mod tests {
         for (name, change, reason) in [
             ("root", create(), "built in"),
             ("node", create(), "reserved"),
-            ("Ada", create(), "not a valid user name"),
+            ("ada l", create(), "not a valid user name"),
             ("ada", create(), "already exists"),
+            ("shop", AccessChange::CreateUserWithRole(UserRecord::default(), Vec::new()), "already exists"),
             ("bob", AccessChange::DropUser, "no user"),
             ("ada", AccessChange::AddRole("bank".into()), "no role"),
             ("ada", AccessChange::RemoveRole("bank".into()), "does not have"),

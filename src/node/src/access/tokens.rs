@@ -27,7 +27,7 @@ pub fn issue_token(user: &str, key: TokenKey, lifetime_s: u32) -> String {
 /// Checks the signature of a token, but not its expiry. `key_of` returns the key of a user. Returns the user's name.
 pub fn verify_token(token: &str, key_of: impl Fn(&str) -> Option<TokenKey>) -> Option<(&str, VerifiedToken)> {
     let (claim, signature) = token.rsplit_once('.')?;
-    let (user, expiry) = claim.split_once('.')?;
+    let (user, expiry) = claim.rsplit_once('.')?;
     let key = key_of(user)?;
     hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, &key.0), claim.as_bytes(), &hex::decode(signature).ok()?)
         .ok()?;

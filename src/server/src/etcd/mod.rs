@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use tokio::net::TcpListener;
 
 use kvorum_cluster::lifecycle::NodeLifecycle;
-use kvorum_etcd::{EtcdNode, EtcdPort, EtcdRecord};
+use kvorum_etcd::{EtcdNode, EtcdPort, EtcdRecord, MemberAlarm};
 use kvorum_gateway::{GatewayNode, PortSettings};
 use kvorum_pacing::Backoff;
 use kvorum_raft::task;
@@ -37,7 +37,12 @@ pub fn serve(
         ..settings.clone()
     };
     let host = Arc::new(EtcdHost { core: core.clone() });
-    let port = EtcdPort::new(gateway.clone(), host, core.config().etcd_prefix.clone());
+    let port = EtcdPort::new(
+        gateway.clone(),
+        host,
+        core.config().etcd_prefix.clone(),
+        core.config().etcd_cors.clone(),
+    );
     kvorum_gateway::serve(listener, settings, port, core.stopping().clone())
 }
 
@@ -68,6 +73,19 @@ struct EtcdHost {
 impl EtcdNode for EtcdHost {
     async fn record(&self) -> Result<(EtcdRecord, Timestamp)> {
         record::call(&*self.core.member()?, EtcdRecordCall::Read).await
+    }
+
+    async fn set_alarm(&self, alarm: MemberAlarm, is_active: bool) -> Result<()> {
+        record::call(&*self.core.member()?, EtcdRecordCall::SetAlarm(alarm, is_active)).await.map(drop)
+    }
+
+    fn full_disks(&self) -> Vec<u64> {
+        let Ok(member) = self.core.member() else { return Vec::new() };
+        member.disk().full_disks().into_iter().map(|(node, _)| node.0).collect()
+    }
+
+    fn metrics(&self) -> String {
+        self.core.diagnostics.get().map(|collect| collect(&self.core.status()).metrics).unwrap_or_default()
     }
 
     fn identity(&self) -> (u64, u64, Timestamp) {

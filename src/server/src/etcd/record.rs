@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use kvorum_etcd::EtcdRecord;
+use kvorum_etcd::{EtcdRecord, MemberAlarm};
 use kvorum_node::member::Member;
 use kvorum_node::{Feature, FeatureContext};
 use kvorum_pacing::Backoff;
@@ -21,6 +21,7 @@ pub const CALL: PeerCall<EtcdRecordCall, (EtcdRecord, Timestamp)> = PeerCall::ne
 
 const RECORD: &str = "the state of the etcd API";
 const TIMEOUT: Duration = Duration::from_secs(8);
+const MAX_ALARMS: usize = 256;
 
 /// What a call does. Repeating a call has no further effect.
 #[derive(Serialize, Deserialize)]
@@ -30,6 +31,8 @@ pub enum EtcdRecordCall {
     Compact(i64),
     /// Sets the URL of a node's etcd API.
     Advertise(u64, String),
+    /// Activates an alarm if the value is true, and otherwise deactivates it.
+    SetAlarm(MemberAlarm, bool),
 }
 
 /// Makes a call. Returns the record before the call, and a new timestamp.
@@ -76,6 +79,13 @@ async fn answer(node: Arc<FeatureContext>, call: EtcdRecordCall) -> Result<(Etcd
             EtcdRecordCall::Read => {}
             EtcdRecordCall::Compact(revision) => record.compacted = record.compacted.max(Some(*revision)),
             EtcdRecordCall::Advertise(node, url) => drop(record.client_urls.insert(*node, url.clone())),
+            EtcdRecordCall::SetAlarm(alarm, true) => _ = record.alarms.insert(*alarm),
+            EtcdRecordCall::SetAlarm(alarm, false) => _ = record.alarms.remove(alarm),
+        }
+        if record.alarms.len() > MAX_ALARMS {
+            return Err(Error::invalid(format!(
+                "{MAX_ALARMS} alarms are active, which is the limit. Nothing was done: deactivate some"
+            )));
         }
         Ok(Some(record))
     };

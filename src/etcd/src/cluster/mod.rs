@@ -1,4 +1,7 @@
-//! The `Cluster` and `Maintenance` services, and the HTTP paths `/health` and `/version`.
+//! The `Cluster` and `Maintenance` services, and the health checks.
+
+mod alarms;
+pub mod health;
 
 use std::time::Duration;
 
@@ -8,10 +11,11 @@ use xxhash_rust::xxh3::Xxh3;
 use crate::call::EtcdCall;
 use crate::errors::{self, OrStatus};
 use crate::keys::all_keys;
-use crate::pb::alarm_request::AlarmAction;
 use crate::{pb, range};
 use kvorum_client::ScanOptions;
 use kvorum_types::{KeyRange, ShardId, Timestamp};
+
+pub use alarms::alarm;
 
 /// The version of etcd whose API is implemented. Clients use it to decide which features they can use.
 pub const VERSION: &str = "3.7.0";
@@ -35,13 +39,18 @@ pub async fn member_list(
 }
 
 /// Returns a new timestamp, or `None` if the node is cut off from the cluster.
-pub async fn check_health(call: &EtcdCall) -> Option<Timestamp> {
+async fn check_health(call: &EtcdCall) -> Option<Timestamp> {
     call.client().with_deadline(HEALTH_TIMEOUT).timestamp().await.ok()
 }
 
 /// Returns the status of the node. The Raft figures are those of the system shard.
 pub async fn status(call: &EtcdCall, _: pb::StatusRequest) -> Result<pb::StatusResponse, Status> {
     let (now, status) = (check_health(call).await, call.admitted.node.status());
+    let alarms = alarms::active(call, &status).await;
+    let mut errors = Vec::from_iter(now.is_none().then(|| errors::no_leader().message().to_owned()));
+    errors.extend(
+        alarms.iter().map(|(member, kind)| format!("memberID:{member} alarm:{} ", alarms::name(*kind))),
+    );
     let is_system = |shard: &Option<kvorum_rpc::v1::Shard>| {
         shard.as_ref().is_some_and(|shard| shard.id == ShardId::SYSTEM.0)
     };
@@ -67,21 +76,9 @@ pub async fn status(call: &EtcdCall, _: pb::StatusRequest) -> Result<pb::StatusR
         raft_index: system.last_log_index,
         raft_term: system.term,
         raft_applied_index: system.applied_index,
-        errors: now.is_none().then(|| errors::no_leader().message().to_owned()).into_iter().collect(),
+        errors,
         is_learner: false,
     })
-}
-
-/// Reports `NOSPACE` while this node refuses writes because of a full disk. The alarm ends by itself.
-pub async fn alarm(call: &EtcdCall, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Status> {
-    if request.action() == AlarmAction::Activate {
-        return Err(Status::unimplemented("kvorum: alarms can't be activated manually"));
-    }
-    let status = call.admitted.node.status();
-    let is_full = status.problems.iter().any(|problem| problem.kind == "disk_full");
-    let node = status.node.filter(|_| is_full && request.action() == AlarmAction::Get);
-    let alarm = node.map(|node| pb::AlarmMember { member_id: node.id, alarm: pb::AlarmType::Nospace.into() });
-    Ok(pb::AlarmResponse { header: call.recent_header(), alarms: alarm.into_iter().collect() })
 }
 
 /// Does nothing, because RocksDB frees unused space in the background.
