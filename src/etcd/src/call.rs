@@ -142,7 +142,7 @@ impl EtcdCall {
         };
         Err(errors::with_details(
             status,
-            "a client has activated an alarm. Nothing was done: run `etcdctl alarm disarm`",
+            "an alarm is active. Nothing was done: fix its cause, and run `etcdctl alarm disarm`",
         ))
     }
 

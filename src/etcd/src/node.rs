@@ -7,12 +7,13 @@ use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
+use crate::pb::AlarmType;
 use kvorum_types::{Result, Timestamp};
 
 /// The time within which all nodes notice that an alarm was activated or deactivated.
 pub const ALARM_DELAY: Duration = Duration::from_secs(1);
 
-/// The id of a member, and an [`AlarmType`](crate::pb::AlarmType).
+/// The id of a member, and an [`AlarmType`].
 pub type MemberAlarm = (u64, i32);
 
 /// The state that all nodes share. It is stored in the system shard.
@@ -22,7 +23,7 @@ pub struct EtcdRecord {
     pub compacted: Option<i64>,
     /// The URL of each node's etcd API, by node id.
     pub client_urls: BTreeMap<u64, String>,
-    /// The alarms that clients have activated.
+    /// The alarms that a client or the quota has activated.
     pub alarms: BTreeSet<MemberAlarm>,
 }
 
@@ -34,6 +35,9 @@ pub trait EtcdNode: Send + Sync + 'static {
     async fn record(&self) -> Result<(EtcdRecord, Timestamp)>;
 
     async fn set_alarm(&self, alarm: MemberAlarm, is_active: bool) -> Result<()>;
+
+    /// Whether this node's store is larger than `--etcd-quota-mib`.
+    fn exceeds_quota(&self) -> bool;
 
     /// Returns the ids of the nodes whose disks are full.
     fn full_disks(&self) -> Vec<u64>;
@@ -77,10 +81,19 @@ impl AlarmCache {
         let _alone = self.refreshing.lock().await;
         if self.is_outdated(needed_at) {
             let began = Instant::now();
-            match timeout(ALARM_DELAY / 2, node.record()).await {
-                Ok(Ok((record, _))) => *self.current.write() = (record.alarms, Some(began + ALARM_DELAY)),
+            match timeout(ALARM_DELAY / 2, read_alarms(node)).await {
+                Ok(Ok(alarms)) => *self.current.write() = (alarms, Some(began + ALARM_DELAY)),
                 _ => self.current.write().1 = Some(began + ALARM_DELAY),
             }
         }
     }
+}
+
+/// Reads the stored alarms, and adds `NOSPACE` if this node exceeds its quota.
+async fn read_alarms(node: &dyn EtcdNode) -> Result<BTreeSet<MemberAlarm>> {
+    let (mut alarms, own) = (node.record().await?.0.alarms, (node.identity().1, AlarmType::Nospace.into()));
+    if node.exceeds_quota() && alarms.insert(own) {
+        node.set_alarm(own, true).await?;
+    }
+    Ok(alarms)
 }

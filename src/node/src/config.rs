@@ -44,6 +44,8 @@ pub struct NodeConfig {
     pub etcd_prefix: bytes::Bytes,
     /// The origins of the web pages that may use etcd's API. `*` stands for all.
     pub etcd_cors: Vec<String>,
+    /// The size of the store above which etcd's API raises the alarm `NOSPACE`, or `None` for no limit.
+    pub etcd_quota_bytes: Option<u64>,
     /// The common names in the certificates of other nodes, in addition to `node` and this node's own name.
     pub node_names: Vec<String>,
     /// The address on which the node serves Temporal's API, as `host:port`, or `None` to disable this API.
@@ -105,6 +107,7 @@ impl NodeConfig {
             temporal: None,
             etcd_prefix: bytes::Bytes::new(),
             etcd_cors: Vec::new(),
+            etcd_quota_bytes: None,
             node_names: Vec::new(),
             join: Vec::new(),
             zone: String::new(),

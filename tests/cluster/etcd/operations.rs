@@ -105,6 +105,21 @@ async fn health_checks_follow_alarms_and_the_quorum() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_store_over_its_quota_accepts_only_reads_and_deletions() {
+    let cluster = super::start(1, &[("KVORUM_ETCD_QUOTA_MIB", "1")]).await;
+    let mut client = connect(&cluster.nodes[0].etcd).await;
+    let value: Vec<u8> = std::iter::repeat_with(rand::random::<u8>).take(100_000).collect();
+    eventually("the quota is exceeded", async || match client.put("a", value.clone(), None).await {
+        Err(error) if error.to_string().contains("database space exceeded") => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await;
+    wait_for_page(&cluster.nodes[0].etcd, "/health", 503, "ALARM NOSPACE").await;
+    client.delete("a", None).await.expect("deleted");
+    assert_eq!(client.get("a", None).await.expect("read").count(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_revoke_deletes_no_keys_outside_the_prefix() {
     let cluster = super::start(1, &[("KVORUM_ETCD_PREFIX", "etcd/")]).await;
     let (native, mut client) = (cluster.client().await, connect(&cluster.nodes[0].etcd).await);

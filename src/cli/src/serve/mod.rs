@@ -45,7 +45,7 @@ Flags take precedence over environment variables (KVORUM_DATA, KVORUM_LISTEN, ..
 over the configuration file. The file is in TOML, with these keys: data, listen, advertise, http, join, \
 zone, changelog_retention, changelog_mib, compare_interval, memory_mib, max_disk_mib, snapshot_mib_per_s, \
 max_cluster_version, tls_ca, tls_cert, tls_key, insecure, audit_log, probes, max_requests, slow_request, \
-min_free_disk_mib, trace_ratio, etcd, etcd_prefix, etcd_cors, temporal, node_names.
+min_free_disk_mib, trace_ratio, etcd, etcd_prefix, etcd_cors, etcd_quota_mib, temporal, node_names.
 
 SIGTERM and Ctrl-C stop the node cleanly. If the disk is almost full, the node refuses writes that need space. \
 If a write to disk fails, \
@@ -79,6 +79,9 @@ pub struct Args {
     /// Let web pages from these origins use etcd's API, or * for all. [default: none]
     #[arg(long, env = "KVORUM_ETCD_CORS", value_name = "ORIGIN,...", value_delimiter = ',')]
     etcd_cors: Option<Vec<String>>,
+    /// Raise etcd's alarm NOSPACE when this node's store is larger than this, in MiB. [default: no limit]
+    #[arg(long, env = "KVORUM_ETCD_QUOTA_MIB", value_name = "MIB")]
+    etcd_quota_mib: Option<u64>,
     /// Serve Temporal's gRPC API at this address. Temporal's usual port is 7233.
     #[arg(long, env = "KVORUM_TEMPORAL", value_name = "HOST:PORT")]
     temporal: Option<String>,
@@ -196,6 +199,7 @@ impl ServeSettings {
             etcd: args.etcd.or(file.etcd),
             etcd_prefix: args.etcd_prefix.or(file.etcd_prefix).unwrap_or_default().into(),
             etcd_cors: args.etcd_cors.or(file.etcd_cors).unwrap_or_default(),
+            etcd_quota_bytes: bytes(args.etcd_quota_mib, file.etcd_quota_mib),
             node_names: args.node_names.or(file.node_names).unwrap_or_default(),
             join: args.join.or(file.join).unwrap_or_default(),
             zone: args.zone.or(file.zone).unwrap_or_default(),
@@ -233,6 +237,7 @@ impl ServeSettings {
         check_minimum("--changelog-retention", node.changelog.time, MIN_RETENTION)?;
         check_not_zero("--changelog-mib", Some(node.changelog.size_bytes))?;
         check_minimum("--compare-interval", node.compare_interval, MIN_COMPARE_INTERVAL)?;
+        check_not_zero("--etcd-quota-mib", node.etcd_quota_bytes)?;
         check_not_zero("--max-disk-mib", node.max_disk_bytes)?;
         check_not_zero("--min-free-disk-mib", node.min_free_disk_bytes)?;
         check_not_zero("--snapshot-mib-per-s", Some(node.timing.snapshot_bytes_per_s))?;

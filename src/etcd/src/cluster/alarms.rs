@@ -1,5 +1,5 @@
-//! Alarms. Full disks and corrupt data raise alarms that end by themselves. Alarms that a client activates are stored,
-//! and block writes through etcd's API until they are deactivated.
+//! Alarms. Full disks and corrupt data raise alarms that end by themselves. Alarms from a client or from the quota
+//! are stored, and block writes through etcd's API until they are deactivated.
 
 use std::collections::BTreeSet;
 

@@ -79,6 +79,10 @@ impl EtcdNode for EtcdHost {
         record::call(&*self.core.member()?, EtcdRecordCall::SetAlarm(alarm, is_active)).await.map(drop)
     }
 
+    fn exceeds_quota(&self) -> bool {
+        self.core.config().etcd_quota_bytes.is_some_and(|quota| self.core.status().store_bytes > quota)
+    }
+
     fn full_disks(&self) -> Vec<u64> {
         let Ok(member) = self.core.member() else { return Vec::new() };
         member.disk().full_disks().into_iter().map(|(node, _)| node.0).collect()
