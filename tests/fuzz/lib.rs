@@ -213,9 +213,14 @@ fn etcd(data: &[u8]) -> bool {
         let txn = pb::TxnRequest::decode(message).ok().filter(|txn| semantics::check_txn(txn).is_ok())?;
         let mut cost = semantics::TxnCost::new(1024 * 1024);
         let branch = semantics::choose(&txn, &kvs, &mut cost).ok()?;
-        drop((semantics::accessed_keys(&txn), semantics::compared_ranges(&txn), branch.needed_ranges()));
+        drop((
+            semantics::accessed_keys(&txn),
+            semantics::compared_ranges(&txn),
+            branch.needed_keys(),
+            branch.range_scans(&mut cost),
+        ));
         let historical = vec![pb::RangeResponse::default(); branch.historical_reads().len()];
-        branch.execute(&kvs, &historical, 3, &mut cost).ok()
+        branch.execute(&kvs, &semantics::OmittedKeys::new(), &historical, 3, &mut cost).ok()
     };
     let (mut buffer, method) =
         (json::RequestBuffer::default(), json::method("/etcdserverpb.KV/Txn").expect("a method"));

@@ -128,8 +128,14 @@ impl<'s> CommittedVersions<'s> {
     /// Checks that all writes of a transaction took effect with the correct values.
     fn check_writes(&self, operation: &OperationRecord, commit_ts: Timestamp) -> Check {
         let written = operation.id.and_then(|id| self.commits.get(&id)).map(|(_, keys)| keys.clone());
-        let expected: BTreeSet<Bytes> =
+        let mut expected: BTreeSet<Bytes> =
             operation.part.writes.iter().map(|write| write.key().clone()).collect();
+        for range in &operation.part.deletions {
+            expected.extend(self.rows(range, commit_ts.prev()).into_iter().map(|(key, _)| key));
+            if !self.rows(range, commit_ts).is_empty() {
+                return Err(format!("atomicity: {range:?} has keys after its deletion at {commit_ts}"));
+            }
+        }
         if written.as_ref() != Some(&expected) {
             return Err(format!("atomicity: expected writes to {expected:?}, found {written:?}"));
         }

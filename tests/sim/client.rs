@@ -118,6 +118,11 @@ impl Simulation {
         if self.rng.percent(self.config.ranges) {
             client.part.ranges.push(self.some_range());
         }
+        if self.deletes_ranges && client.kind == OperationKind::Transaction && self.rng.percent(35) {
+            let written = client.part.writes.iter().map(|write| KeyRange::single(write.key().clone()));
+            let written = KeyRange::merge(written.collect());
+            client.part.deletions = self.some_range().without(&written);
+        }
         let ranges = client.part.ranges.iter();
         let pages =
             ranges.flat_map(|range| self.shard_ranges.iter().filter_map(|shard| range.intersect(shard)));

@@ -27,6 +27,8 @@ use simulation::Simulation;
 
 /// The number of seeds that `scripts/test --full` runs.
 const SEEDS: u64 = 25_000;
+/// From this seed on, the transactions of two in three runs also delete ranges.
+const FIRST_DELETING_SEED: u64 = 100_000;
 /// Seeds that detected a defect in the past, with the injected bug that reproduces it.
 const REGRESSIONS: &[(u64, Bug)] = &[
     // A commit that was blocked by a lock was reported as aborted, although a copy of it was still in
@@ -109,11 +111,13 @@ fn histories_are_strictly_serializable() {
 }
 
 fn check_seeds(count: u64) {
-    let (failure, tried) = first_failure(1..count + 1, None);
-    if let Some((seed, error)) = failure {
-        panic!("seed {seed}: {error}\nrun SEED={seed} scripts/sim for details");
+    for first in [1, FIRST_DELETING_SEED] {
+        let (failure, tried) = first_failure(first..first + count, None);
+        if let Some((seed, error)) = failure {
+            panic!("seed {seed}: {error}\nrun SEED={seed} scripts/sim for details");
+        }
+        assert_eq!(tried, count);
     }
-    assert_eq!(tried, count);
 }
 
 #[test]

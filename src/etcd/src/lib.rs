@@ -36,8 +36,6 @@ mod lease;
 mod range;
 mod watch;
 
-mod snapshot;
-
 mod txn;
 
 mod guard;
@@ -53,4 +51,4 @@ mod http;
 
 pub use http::EtcdPort;
 pub use methods::{EtcdMethod, METHODS};
-pub use node::{EtcdNode, EtcdRecord, MemberAlarm};
+pub use node::{EtcdClaims, EtcdNode, EtcdRecord, MemberAlarm};

@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::pb::AlarmType;
 use kvorum_types::{Result, Timestamp};
+use kvorum_types::{KeyRange, Result, Timestamp};
 
 /// The time within which all nodes notice that an alarm was activated or deactivated.
 pub const ALARM_DELAY: Duration = Duration::from_secs(1);
@@ -29,8 +30,18 @@ pub struct EtcdRecord {
 
 kvorum_types::stored!(EtcdRecord);
 
+/// A transaction's claims on its keys. Other writers wait for them until this value is dropped, or for a few seconds.
+#[tonic::async_trait]
+pub trait EtcdClaims: Send {
+    /// Acquires or renews the claims.
+    async fn acquire(&mut self) -> Result<()>;
+}
+
 #[tonic::async_trait]
 pub trait EtcdNode: Send + Sync + 'static {
+    /// Returns claims on stored keys, for the commits whose ids have this unique part.
+    fn claims(&self, unique: u128, ranges: &[KeyRange]) -> Result<Box<dyn EtcdClaims>>;
+
     /// Returns the shared state and a new timestamp.
     async fn record(&self) -> Result<(EtcdRecord, Timestamp)>;
 

@@ -159,7 +159,7 @@ impl<'a> RangeReader<'a> {
     }
 }
 
-async fn count(call: &EtcdCall, stored: KeyRange, at: Timestamp) -> Result<u64, Status> {
+pub async fn count(call: &EtcdCall, stored: KeyRange, at: Timestamp) -> Result<u64, Status> {
     if is_single(&stored) {
         return Ok(call.client().get_at(stored.start, at).await.or_status()?.is_some().into());
     }

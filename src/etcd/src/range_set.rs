@@ -37,6 +37,18 @@ impl RangeSet {
         last.is_some_and(|(_, end)| end.as_ref().is_none_or(|end| key < end))
     }
 
+    /// Returns the parts of a range that are not in the set.
+    pub fn missing_in(&self, range: &KeyRange) -> Vec<KeyRange> {
+        let before = self.0.range::<Bytes, _>(..&range.start).next_back();
+        let inside = self.0.range::<Bytes, _>(&range.start..).take_while(|(start, _)| range.contains(start));
+        let holes: Vec<_> = before
+            .into_iter()
+            .chain(inside)
+            .map(|(start, end)| KeyRange::new(start.clone(), end.clone()))
+            .collect();
+        range.without(&holes)
+    }
+
     pub fn range_count(&self) -> usize {
         self.0.len()
     }

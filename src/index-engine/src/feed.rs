@@ -29,6 +29,7 @@ use tokio_util::task::AbortOnDropHandle;
 use kvorum_client::{ChangeEvent, ChangeStream, Client, Delivery, Since, SubscribeOptions};
 use kvorum_memory::{CallMemory, MemoryAccount, Purpose};
 use kvorum_raft::task;
+use kvorum_types::limits::MAX_TXN_KEYS;
 use kvorum_types::{Result, Timestamp};
 
 /// The number of batches that the feed keeps for a slow projector.
@@ -62,7 +63,8 @@ impl ChangeFeeds {
     fn subscribe(&self, client: &Client, prefix: &Bytes, since: Since) -> Result<ChangeStream> {
         let call = CallMemory::unopened();
         call.open(self.account.reservation(Purpose::Requests));
-        call.enter(|| client.subscribe(subscribe_options(prefix).since(since)))
+        // One step can't index a larger transaction, so the index is then built again.
+        call.enter(|| client.subscribe_until_larger(subscribe_options(prefix).since(since), MAX_TXN_KEYS))
     }
 
     /// Returns the running feed for a prefix, or starts one.
@@ -143,7 +145,7 @@ async fn publish(
     mut target: watch::Receiver<Timestamp>,
 ) -> Result<()> {
     let start = client.timestamp().await?;
-    let mut stream = client.subscribe(options.since(Since::Timestamp(start)))?;
+    let mut stream = client.subscribe_until_larger(options.since(Since::Timestamp(start)), MAX_TXN_KEYS)?;
     let batches = broadcast::Sender::new(MAX_BATCHES);
     *published.lock() = Some(PublishedChanges { batches, position: start });
     let (mut position, mut previous_bytes, mut awaited) = (start, 0, target.clone());

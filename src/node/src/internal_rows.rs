@@ -265,7 +265,7 @@ impl InternalRows {
         writes: Vec<TxnWrite>,
         deadline: Instant,
     ) -> Result<Timestamp> {
-        self.commit_part(start, TxnPart { reads, ranges: Vec::new(), writes }, deadline).await
+        self.commit_part(start, TxnPart { reads, writes, ..TxnPart::default() }, deadline).await
     }
 
     /// Like [`commit`](Self::commit), for a transaction that may also have read ranges.

@@ -169,8 +169,10 @@ impl Replica {
         let read = move |state: &ShardState, view: &dyn View| {
             let outline = ChangesOutline::new(view, state, &request)?;
             let (max_bytes, has_changes) = (outline.max_page_bytes(&request), !outline.is_empty());
-            let is_wanted =
-                has_changes && content != WaitContent::Timestamp && max_bytes <= MAX_WAKING_PAGE_BYTES;
+            let is_wanted = has_changes
+                && outline.rest.is_none()
+                && content != WaitContent::Timestamp
+                && max_bytes <= MAX_WAKING_PAGE_BYTES;
             match is_wanted.then(|| call.reserve(Purpose::Results, max_bytes)) {
                 Some(Ok(_memory)) => Ok((outline.read_values(view, &request)?, true)),
                 None | Some(Err(_)) => Ok((empty_page(outline.through), has_changes)),
@@ -281,7 +283,7 @@ fn request(range: &KeyRange, (after, up_to): (Timestamp, Timestamp), content: Wa
 }
 
 /// Fails permanently if a page doesn't fit into a message. Sending it would break the session, and the subscriber
-/// would retry for ever. The limits of transactions prevent such pages.
+/// would retry for ever. `ChangesOutline` prevents such pages.
 fn check_page_size(size_bytes: usize, through: Timestamp) -> Result<()> {
     if size_bytes <= limits::MAX_CHANGES_PAGE_BYTES {
         return Ok(());
@@ -294,7 +296,7 @@ fn check_page_size(size_bytes: usize, through: Timestamp) -> Result<()> {
 }
 
 fn empty_page(through: Timestamp) -> ChangesPage {
-    ChangesPage { transactions: Vec::new(), through }
+    ChangesPage { transactions: Vec::new(), through, rest: None }
 }
 
 /// Returns an error if changes after the timestamp `after` have been deleted from the changelog.

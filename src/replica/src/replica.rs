@@ -2,6 +2,7 @@
 //! `reads` adds the methods that read rows.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -13,7 +14,7 @@ use crate::lock_queue::{LockQueue, LockWaiter};
 use crate::read_index::ReadIndexes;
 use crate::recent_keys::RecentKeys;
 use crate::round_trips::RoundTrips;
-use crate::sequencer::{RowAllowance, Sequencer};
+use crate::sequencer::{KeyClaims, RowAllowance, Sequencer};
 use crate::timestamps::Timestamps;
 use crate::wait_times::{WaitCause, WaitTimer};
 use kvorum_core::shard;
@@ -27,6 +28,8 @@ use kvorum_types::{
 /// Determines how long a commit waits for a lock of another transaction. The last `1 / REPLY_SHARE` of the
 /// time until the commit's deadline is reserved for reporting the lock to the client.
 const REPLY_SHARE: u32 = 4;
+/// How long a transaction that may hold locks in other shards waits for a claim.
+const CLAIM_PATIENCE: Duration = Duration::from_millis(50);
 
 /// A function that returns the address of a node, or `None` if the node is unknown.
 pub type AddressResolver = Arc<dyn Fn(NodeId) -> Option<LeaderHint> + Send + Sync>;
@@ -36,6 +39,7 @@ pub struct Replica {
     pub(crate) group: Arc<Group>,
     sequencer: Sequencer,
     locks: Arc<LockQueue>,
+    pub claims: KeyClaims,
     pub(crate) timestamps: Timestamps,
     pub gc_watermarks: Arc<GcWatermarks>,
     pub(crate) read_indexes: Arc<ReadIndexes>,
@@ -98,6 +102,7 @@ impl Replica {
             group,
             sequencer,
             locks,
+            claims: KeyClaims::default(),
             timestamps,
             gc_watermarks,
             read_indexes,
@@ -120,6 +125,11 @@ impl Replica {
     ///
     /// The errors of [`Sequencer::execute`]; `Conflict` if a lock is not released before the deadline.
     pub async fn execute(&self, id: RequestId, operation: Operation, deadline: Instant) -> Result<Outcome> {
+        if self.claims.is_used() {
+            // A claim never makes a single command fail: after half of its time, the command continues anyway.
+            let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+            Box::pin(self.wait_for_claims(id, &operation, until)).await;
+        }
         match self.execute_unlocked(id, &operation, deadline, deadline).await? {
             Outcome::Refused(Refusal::Locked(lock)) => Err(Error::new(
                 ErrorKind::Conflict,
@@ -134,26 +144,45 @@ impl Replica {
 
     /// Executes a command of a transaction's commit. If another transaction has locked a key, waits until the
     /// lock is released. If the wait takes too long, returns the lock as the outcome, early enough for the
-    /// coordinator to report the lock to the client.
+    /// coordinator to report the lock to the client. Returns `None` without executing the command if it has waited too long
+    /// for a claim. The transaction should then be aborted.
     ///
     /// # Errors
     ///
     /// The errors of [`Sequencer::execute`].
-    pub async fn execute_txn(&self, txn: TxnId, command: TxnCommand, deadline: Instant) -> Result<Outcome> {
+    pub async fn execute_txn(
+        &self,
+        txn: TxnId,
+        command: TxnCommand,
+        deadline: Instant,
+    ) -> Result<Option<Outcome>> {
         let remaining = deadline.saturating_duration_since(Instant::now());
         let lock_deadline = deadline - remaining / REPLY_SHARE;
-        self.execute_unlocked(txn, &Operation::Txn(command), deadline, lock_deadline).await
+        let patience =
+            if matches!(command, TxnCommand::Commit { .. }) { remaining / 2 } else { CLAIM_PATIENCE };
+        let operation = Operation::Txn(command);
+        if self.claims.is_used()
+            && !Box::pin(self.wait_for_claims(txn, &operation, Instant::now() + patience)).await
+        {
+            return Ok(None);
+        }
+        self.execute_unlocked(txn, &operation, deadline, lock_deadline).await.map(Some)
+    }
+
+    async fn wait_for_claims(&self, id: RequestId, operation: &Operation, until: Instant) -> bool {
+        let _timer = WaitTimer::start(WaitCause::Lock);
+        self.claims.admit(id, operation, until).await
     }
 
     /// Executes a command once, without waiting for locks. Does nothing, and returns `None`, if it could overtake a
-    /// command that waits for a lock.
+    /// command that waits for a lock or a claim.
     pub async fn execute_once(
         &self,
         id: RequestId,
         operation: &Operation,
         deadline: Instant,
     ) -> Option<Result<Outcome>> {
-        if self.locks.has_queued_keys() {
+        if self.locks.has_queued_keys() || self.claims.is_used() {
             return None;
         }
         self.recent_writes.record(|| operation.keys().first().copied());

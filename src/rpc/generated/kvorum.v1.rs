@@ -1579,6 +1579,10 @@ pub struct CommitRequest {
     /// Operations on Temporal workflows that take effect atomically with the commit. They are applied in this order.
     #[prost(message, repeated, tag = "8")]
     pub workflow_operations: ::prost::alloc::vec::Vec<WorkflowOperation>,
+    /// Ranges whose keys are all deleted, however many they have at the commit timestamp. They must not contain a key
+    /// of `writes`. To delete only a range, delete its first key with `writes`, and the others with this field.
+    #[prost(message, repeated, tag = "9")]
+    pub delete_ranges: ::prost::alloc::vec::Vec<KeyRange>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CommitReply {
@@ -1686,7 +1690,8 @@ pub struct ChangesPageReply {
     /// these timestamps can be committed later.
     #[prost(uint64, tag = "2")]
     pub through_ts: u64,
-    /// The keys covered by this reply.
+    /// The keys covered by this reply. It ends early at the end of the shard, and if one transaction has too many
+    /// changes for a reply. Request the other keys separately.
     #[prost(message, optional, tag = "3")]
     pub range: ::core::option::Option<KeyRange>,
     /// The epoch of the shard.

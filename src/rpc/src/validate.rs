@@ -328,7 +328,11 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
             limits::MAX_TXN_SAGAS
         )));
     }
-    txn_counts(commit.read_keys.len(), commit.read_ranges.len(), commit.writes.len() + sagas)?;
+    txn_counts(
+        commit.read_keys.len(),
+        commit.read_ranges.len() + commit.delete_ranges.len(),
+        commit.writes.len() + sagas,
+    )?;
     let mut bytes = 0;
     let mut seen = HashSet::with_capacity(commit.read_keys.len());
     for read in &commit.read_keys {
@@ -342,7 +346,7 @@ pub fn commit(commit: &v1::CommitRequest) -> Result<()> {
         check_unique(&mut seen, of, "written")?;
         bytes += write_bytes;
     }
-    for range in &commit.read_ranges {
+    for range in commit.read_ranges.iter().chain(&commit.delete_ranges) {
         bytes += read_range(range)?;
     }
     bytes += commit.saga_starts.iter().map(|start| start.id.len() + start.input.len()).sum::<usize>();
@@ -395,7 +399,7 @@ pub fn txn_counts(reads: usize, ranges: usize, writes: usize) -> Result<()> {
     }
     if ranges > limits::MAX_TXN_RANGES {
         return Err(Error::invalid(format!(
-            "the transaction reads {ranges} ranges, but the limit is {}: read fewer and larger ones, or \
+            "the transaction has {ranges} ranges, but the limit is {}: read fewer and larger ones, or \
              split it",
             limits::MAX_TXN_RANGES
         )));

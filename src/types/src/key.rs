@@ -45,6 +45,35 @@ impl KeyRange {
         Self { start, end }
     }
 
+    /// Returns the range that contains only `key`.
+    pub fn single(key: Bytes) -> Self {
+        Self { end: Some(key_after(&key)), start: key }
+    }
+
+    /// Returns the size of both bounds.
+    pub fn size_bytes(&self) -> usize {
+        self.start.len() + self.end.as_ref().map_or(0, Bytes::len)
+    }
+
+    /// Returns those of the ranges that overlap this one. They must be sorted, and must not overlap each other.
+    pub fn overlapping<'r>(&self, sorted: &'r [KeyRange]) -> &'r [KeyRange] {
+        let is_before = |a: &KeyRange, b: &KeyRange| a.end.as_ref().is_some_and(|end| *end <= b.start);
+        let rest = &sorted[sorted.partition_point(|other| is_before(other, self))..];
+        &rest[..rest.partition_point(|other| !is_before(self, other))]
+    }
+
+    /// Returns the parts of this range that are in none of the given ranges, which must be sorted.
+    pub fn without<'r>(&self, sorted: impl IntoIterator<Item = &'r KeyRange>) -> Vec<KeyRange> {
+        let (mut parts, mut rest) = (Vec::new(), Some(self.clone()));
+        for hole in sorted {
+            let Some(range) = rest.take() else { break };
+            parts.extend(range.intersect(&Self::new(Bytes::new(), Some(hole.start.clone()))));
+            rest = hole.end.clone().and_then(|end| range.intersect(&Self::new(end, None)));
+        }
+        parts.extend(rest.filter(|rest| !rest.is_empty()));
+        parts
+    }
+
     /// Returns whether the range contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= self.start.as_ref() && self.end.as_ref().is_none_or(|end| key < end.as_ref())

@@ -44,6 +44,9 @@ pub const MAX_CHANGES_PAGE_BYTES: usize =
     MAX_TXN_BYTES + MAX_BEFORE_IMAGE_BYTES + MAX_TXN_KEYS * CHANGE_OVERHEAD_BYTES + 256 * 1024;
 // A message also has room for the small replies that a session sends together with the page.
 const _: () = assert!(MAX_CHANGES_PAGE_BYTES + 512 * 1024 <= MAX_MESSAGE_BYTES);
+/// The maximum number of changes in a transaction that the call `Subscribe` delivers. Only the deletion of a range can
+/// have more.
+pub const MAX_STREAMED_CHANGES: usize = 100_000;
 /// The maximum number of ranges and prefixes in a changelog subscription.
 pub const MAX_SUBSCRIBED_RANGES: usize = 100;
 /// The maximum length of a name, for example of a consumer, a projection, an index or an index field.
@@ -66,7 +69,7 @@ pub const MAX_SHARDS: usize = 4096;
 /// The maximum number of keys that a transaction may read and write. A key that is both read and written
 /// counts twice.
 pub const MAX_TXN_KEYS: usize = 10_000;
-/// The maximum number of ranges that a transaction may read.
+/// The maximum number of ranges that a transaction may read and delete.
 pub const MAX_TXN_RANGES: usize = 1_000;
 /// The maximum size of a transaction, in bytes of keys and values. The maximum lifetime of a transaction is
 /// [`MAX_COMMAND_AGE_MS`].

@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{BudgetExcess, KeyRange, Refusal, Timestamp, key_after};
+use super::{BudgetExcess, KeyRange, Refusal, Timestamp};
 use crate::refusal::Lock;
 
 /// A write of a transaction.
@@ -90,6 +90,9 @@ pub struct TxnPart {
     pub ranges: Vec<KeyRange>,
     /// The writes.
     pub writes: Vec<TxnWrite>,
+    /// The ranges whose keys are all deleted (rule R12). They contain no written key. A shard accepts them only in a
+    /// `Prepare` that has nothing else.
+    pub deletions: Vec<KeyRange>,
 }
 
 impl TxnPart {
@@ -108,16 +111,20 @@ impl TxnPart {
         keys
     }
 
+    /// Returns the ranges that were read or are deleted.
+    pub fn all_ranges(&self) -> impl Iterator<Item = &KeyRange> {
+        self.ranges.iter().chain(&self.deletions)
+    }
+
     /// Returns the keys that are read or written, and the start of each range. A key can occur more than once.
     pub fn named_keys(&self) -> impl Iterator<Item = &Bytes> {
-        let ranges = self.ranges.iter().map(|range| &range.start);
+        let ranges = self.all_ranges().map(|range| &range.start);
         self.reads.iter().chain(self.writes.iter().map(TxnWrite::key)).chain(ranges)
     }
 
     /// Returns the size of all keys and values in bytes, which counts towards the limits.
     pub fn size_bytes(&self) -> usize {
-        let ranges =
-            self.ranges.iter().map(|range| range.start.len() + range.end.as_ref().map_or(0, Bytes::len));
+        let ranges = self.all_ranges().map(KeyRange::size_bytes);
         self.reads.iter().map(Bytes::len).sum::<usize>()
             + ranges.sum::<usize>()
             + self.writes.iter().map(TxnWrite::size_bytes).sum::<usize>()
@@ -125,7 +132,7 @@ impl TxnPart {
 
     /// Returns whether there are no reads, ranges or writes.
     pub fn is_empty(&self) -> bool {
-        self.reads.is_empty() && self.ranges.is_empty() && self.writes.is_empty()
+        self.named_keys().next().is_none()
     }
 
     /// Returns the reads, ranges and writes that lie in `range`. Ranges that extend beyond it are clipped
@@ -135,15 +142,13 @@ impl TxnPart {
             reads: self.reads.iter().filter(|key| range.contains(key)).cloned().collect(),
             ranges: self.ranges.iter().filter_map(|read| read.intersect(range)).collect(),
             writes: self.writes.iter().filter(|write| range.contains(write.key())).cloned().collect(),
+            deletions: self.deletions.iter().filter_map(|deleted| deleted.intersect(range)).collect(),
         }
     }
 
-    /// Returns the smallest range that contains all keys and ranges, or `None` if there are none.
+    /// Returns the smallest range that contains all keys and read ranges, or `None` if there are none.
     pub fn span(&self) -> Option<KeyRange> {
-        let points = self.keys().into_iter().map(|key| {
-            let end = Some(key_after(&key));
-            KeyRange { start: key, end }
-        });
+        let points = self.keys().into_iter().map(KeyRange::single);
         points.chain(self.ranges.iter().cloned()).reduce(|a, b| KeyRange {
             start: a.start.min(b.start),
             end: match (a.end, b.end) {
@@ -270,23 +275,20 @@ impl TxnCommand {
         }
     }
 
-    /// Returns the ranges in which the command releases locks. The command can therefore change more keys
-    /// than [`keys`](Self::keys) returns.
+    /// Returns the ranges in which the command releases locks, or that it locks for their deletion. The command can
+    /// therefore change more keys than [`keys`](Self::keys) returns.
     pub fn spans(&self) -> &[KeyRange] {
         match self {
             Self::Decide { spans, .. } | Self::Abort { spans, .. } => spans,
             Self::Finish { span, .. } => std::slice::from_ref(span),
-            Self::Commit { .. }
-            | Self::Prepare { .. }
-            | Self::Mark { .. }
-            | Self::Forget { .. }
-            | Self::CommitPrimary { .. } => &[],
+            Self::Prepare { part, .. } => &part.deletions,
+            Self::Commit { .. } | Self::Mark { .. } | Self::Forget { .. } | Self::CommitPrimary { .. } => &[],
         }
     }
 
     /// Returns the size of all keys and values in bytes, which counts towards the limits.
     pub fn size_bytes(&self) -> usize {
-        let range = |range: &KeyRange| range.start.len() + range.end.as_ref().map_or(0, Bytes::len);
+        let range = KeyRange::size_bytes;
         match self {
             Self::Commit { primary, part } => primary.len() + part.size_bytes(),
             Self::Prepare { primary, part, listed } => {

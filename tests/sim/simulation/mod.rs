@@ -60,6 +60,7 @@ pub struct Simulation {
     /// Whether the run is ending. Messages are then no longer lost, delayed or duplicated.
     draining: bool,
     numbers: i64,
+    pub deletes_ranges: bool,
     pub trace: Option<Vec<String>>,
 }
 
@@ -95,6 +96,7 @@ impl Simulation {
             versions: BTreeMap::new(),
             draining: false,
             numbers: 0,
+            deletes_ranges: seed >= crate::FIRST_DELETING_SEED && seed % 3 != 2,
             trace: traced.then(Vec::new),
         }
     }

@@ -75,7 +75,10 @@ async fn subscribe(
     };
     let ranges = convert::subscribed_ranges(request.ranges, request.prefixes)?;
     let options = SubscribeOptions { ranges, since, before_images: request.before_images };
-    let changes = call.client_for(request.header).await?.subscribe(options)?;
+    let changes = call
+        .client_for(request.header)
+        .await?
+        .subscribe_until_larger(options, limits::MAX_STREAMED_CHANGES)?;
     Ok(reply_stream(changes, permit, call.node.stopping().clone()))
 }
 

@@ -172,6 +172,33 @@ impl Client {
     /// `Invalid` if a range is empty, or if the cursor is from a scan of other ranges. `TooOld` if it is from
     /// another cluster.
     pub fn subscribe(&self, options: SubscribeOptions) -> Result<ChangeStream> {
+        self.start_subscriber(options, None, false)
+    }
+
+    /// Like [`subscribe`](Self::subscribe), with bounded memory even if large ranges are deleted. A transaction with more
+    /// than `max_changes` changes, or more than 16 MiB of keys and values, is delivered with an empty list of changes.
+    /// Read them with [`changes_at`](Self::changes_at).
+    pub fn subscribe_bounded(&self, options: SubscribeOptions, max_changes: usize) -> Result<ChangeStream> {
+        self.start_subscriber(options, Some(max_changes), false)
+    }
+
+    /// Like [`subscribe_bounded`](Self::subscribe_bounded), but a larger transaction ends the stream with `TooOld`, as if
+    /// the changelog had been truncated there.
+    #[doc(hidden)]
+    pub fn subscribe_until_larger(
+        &self,
+        options: SubscribeOptions,
+        max_changes: usize,
+    ) -> Result<ChangeStream> {
+        self.start_subscriber(options, Some(max_changes), true)
+    }
+
+    fn start_subscriber(
+        &self,
+        options: SubscribeOptions,
+        max_changes: Option<usize>,
+        ends_at_larger: bool,
+    ) -> Result<ChangeStream> {
         let key_ranges = options.key_ranges()?;
         let cluster = self.cluster()?;
         if let Since::Cursor(cursor) = &options.since {
@@ -185,6 +212,8 @@ impl Client {
             client: self.with_deadline(CALL_DEADLINE),
             origin: Arc::new(StreamOrigin { cursor, key_ranges }),
             before_images: options.before_images,
+            max_changes,
+            ends_at_larger,
             sender,
             progress_target: progress_receiver,
             future_target: Timestamp::ZERO,

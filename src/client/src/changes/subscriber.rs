@@ -42,7 +42,7 @@ use kvorum_pacing::Backoff;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::{convert, v1};
-use kvorum_types::{Epoch, Error, KeyRange, ReadAt, Result, Timestamp, key_after};
+use kvorum_types::{Changes, Epoch, Error, KeyRange, ReadAt, Result, Timestamp, key_after};
 
 /// The maximum total size of buffered changes, in bytes. The changes of a shard are buffered until the other
 /// shards have caught up. Each shard may use an equal part.
@@ -69,6 +69,10 @@ pub(super) struct Subscriber {
     pub(super) client: Client,
     pub(super) origin: Arc<StreamOrigin>,
     pub(super) before_images: bool,
+    /// See [`ChangelogMerger::with_max_changes`].
+    pub(super) max_changes: Option<usize>,
+    /// Whether a larger transaction ends the stream.
+    pub(super) ends_at_larger: bool,
     pub(super) sender: mpsc::Sender<Result<Vec<Delivery>>>,
     pub(super) progress_target: watch::Receiver<Timestamp>,
     /// The timestamp up to which progress was requested. Zero unless this timestamp is in the future.
@@ -112,7 +116,8 @@ impl Subscriber {
             CursorState::Scanning { at, next } => self.scan(at, next).await?,
         };
         loop {
-            let mut merger = ChangelogMerger::new(self.origin.key_ranges.clone(), after)?;
+            let mut merger = ChangelogMerger::new(self.origin.key_ranges.clone(), after)?
+                .with_max_changes(self.max_changes);
             match self.stream_changes(&mut merger, after).await {
                 // The changelog was truncated before any change was delivered. Continue with the oldest
                 // change that is left.
@@ -238,6 +243,12 @@ impl Subscriber {
                 && size_bytes < MAX_BATCH_BYTES
                 && let Some(changes) = merger.next()
             {
+                if let Some(max_changes) =
+                    self.max_changes.filter(|_| self.ends_at_larger && changes.changes.is_empty())
+                {
+                    self.send(batch).await?;
+                    return Err(too_large(changes.commit_ts, max_changes).into());
+                }
                 size_bytes += changes.encoded_bytes();
                 let position = CursorState::Streaming { after: changes.commit_ts };
                 batch.push(self.delivery(ChangeEvent::Changes(changes), position));
@@ -455,6 +466,14 @@ fn wait_for_changes(client: Client, request: ChangelogRequest, wait: v1::Changes
     })
 }
 
+fn too_large(commit_ts: Timestamp, max_changes: usize) -> Error {
+    let message = format!(
+        "the transaction at {commit_ts} has more than {max_changes} changes or 16 MiB, which is the limit of this \
+         subscription; start again with a scan"
+    );
+    Error::truncated(message, commit_ts)
+}
+
 fn request_to_proto(request: &ChangelogRequest) -> v1::ChangesPageRequest {
     v1::ChangesPageRequest {
         range: Some(convert::range_to_proto(request.range.clone())),
@@ -484,6 +503,33 @@ fn page_from_proto(request: &ChangelogRequest, reply: v1::ChangesPageReply) -> R
 }
 
 impl Client {
+    /// Returns the first changes that the transaction at `commit_ts` has made in a range: at most 10,000, and possibly
+    /// none. Also returns the rest of the range, unless these are the last changes.
+    ///
+    /// # Errors
+    /// `TooOld` if the changelog was truncated. `Unavailable` if the changes are not complete before the deadline.
+    pub async fn changes_at(
+        &self,
+        range: KeyRange,
+        commit_ts: Timestamp,
+        before_images: bool,
+    ) -> Result<(Changes, Option<KeyRange>)> {
+        let client = self.with_deadline_at(self.deadline.until()?.into_std());
+        let (part, mut locked) =
+            (ChangelogRequest { range, after: commit_ts.prev(), epoch: None }, LOCKED_BACKOFF);
+        loop {
+            let request =
+                v1::ChangesPageRequest { up_to_ts: commit_ts.0, before_images, ..request_to_proto(&part) };
+            let mut page = page_from_proto(&part, client.changes_page(request).await?)?;
+            if page.through >= commit_ts {
+                let changes = page.transactions.pop().map(|found| found.changes).unwrap_or_default();
+                let rest = page.range.end.and_then(|end| part.range.intersect(&KeyRange::new(end, None)));
+                return Ok((Changes { commit_ts, changes }, rest));
+            }
+            locked.wait().await;
+        }
+    }
+
     /// Returns the timestamp after which all changes are still available in the shards of `ranges`. Earlier
     /// changes may have been truncated.
     pub(super) async fn oldest_change(&self, ranges: &[KeyRange]) -> Result<Timestamp> {

@@ -280,6 +280,7 @@ impl TxnBuffer {
             saga_starts: starts,
             saga_step: step,
             workflow_operations: workflows,
+            delete_ranges: Vec::new(),
         })
     }
 }

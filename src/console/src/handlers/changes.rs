@@ -62,7 +62,8 @@ pub async fn poll(request: &ApiRequest) -> Result<Value> {
         Some(ts) => ts,
         None => client.timestamp().await?,
     };
-    let mut stream = client.subscribe(SubscribeOptions::prefix(prefix).since(Since::Timestamp(after_ts)))?;
+    let options = SubscribeOptions::prefix(prefix).since(Since::Timestamp(after_ts));
+    let mut stream = client.subscribe_until_larger(options, kvorum_types::limits::MAX_STREAMED_CHANGES)?;
     let mut page = ChangePage { changes: Vec::new(), omitted: 0, next_ts: after_ts };
     let first = page.fill(&mut stream, 1, wait);
     request.cluster.node.gateway().stopping().run_until_cancelled(first).await.transpose()?;

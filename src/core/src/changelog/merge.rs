@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{AcceptResult, ChangelogPage, ChangelogRequest, RangeProgress};
-use kvorum_types::{BeforeImage, Change, Changes, Error, KeyRange, Result, Timestamp};
+use kvorum_types::{BeforeImage, Change, Changes, Error, KeyRange, Result, Timestamp, limits};
 
 /// Merges [`ChangelogPage`]s into one stream of transactions.
 ///
@@ -29,8 +29,9 @@ pub struct ChangelogMerger {
     ranges: Vec<RangeProgress>,
     /// The smallest position of all parts.
     watermark: Timestamp,
-    /// The changes that are known but have not been delivered yet, by commit timestamp.
+    /// The changes that are known but have not been delivered yet, by commit timestamp. An omitted transaction has none.
     pending: BTreeMap<Timestamp, Vec<Change>>,
+    max_changes: Option<usize>,
 }
 
 impl ChangelogMerger {
@@ -53,7 +54,13 @@ impl ChangelogMerger {
                  start"
             )));
         }
-        Ok(Self { ranges, watermark: after, pending: BTreeMap::new() })
+        Ok(Self { ranges, watermark: after, pending: BTreeMap::new(), max_changes: None })
+    }
+
+    /// Limits the memory for one transaction. If it has more changes than this, or more than
+    /// [`MAX_TXN_BYTES`](limits::MAX_TXN_BYTES) of keys and values, it is *omitted*: delivered without any changes.
+    pub fn with_max_changes(self, max_changes: Option<usize>) -> Self {
+        Self { max_changes, ..self }
     }
 
     /// Buffers the new changes of a page. Ignores changes that are already known, and changes of keys that
@@ -69,10 +76,18 @@ impl ChangelogMerger {
             for change in transaction.changes {
                 self.buffer(&advancing, transaction.commit_ts, change);
             }
+            self.omit_if_too_large(transaction.commit_ts);
         }
         for index in &advancing {
             self.ranges[*index].position = page.through;
             self.ranges[*index].epoch = Some(page.epoch);
+        }
+        // The other parts of an omitted transaction are not needed, and no other transaction has its timestamp.
+        if self.pending.get(&page.through).is_some_and(Vec::is_empty) {
+            for progress in self.ranges.iter_mut().filter(|progress| progress.position == page.through.prev())
+            {
+                progress.position = page.through;
+            }
         }
         self.merge_ranges();
         self.watermark = self.ranges.iter().map(|progress| progress.position).min().unwrap_or(self.watermark);
@@ -91,13 +106,29 @@ impl ChangelogMerger {
         let first = self.pending.first_entry().filter(|first| *first.key() <= self.watermark)?;
         let (commit_ts, mut changes) = first.remove_entry();
         changes.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-        for change in &changes {
+        self.uncount(&changes);
+        Some(Changes { commit_ts, changes })
+    }
+
+    fn omit_if_too_large(&mut self, commit_ts: Timestamp) {
+        let Some(max_changes) = self.max_changes else { return };
+        let Some(changes) = self.pending.get_mut(&commit_ts) else { return };
+        let sizes =
+            changes.iter().map(|change| change.key.len() + change.value.as_ref().map_or(0, Bytes::len));
+        if changes.len() > max_changes || sizes.sum::<usize>() > limits::MAX_TXN_BYTES {
+            let omitted = std::mem::take(changes);
+            self.uncount(&omitted);
+        }
+    }
+
+    /// Subtracts changes that are no longer buffered from the sizes of their parts.
+    fn uncount(&mut self, changes: &[Change]) {
+        for change in changes {
             if let Some(index) = self.find(&change.key) {
                 let progress = &mut self.ranges[index];
                 progress.buffered = progress.buffered.saturating_sub(buffered_bytes(change));
             }
         }
-        Some(Changes { commit_ts, changes })
     }
 
     /// Returns the position to store in the consumer's cursor. [`next`](Self::next) has returned all
@@ -221,7 +252,9 @@ impl ChangelogMerger {
     /// change is ignored if its key is in none of these parts, or if it is already known.
     fn buffer(&mut self, advancing: &[usize], commit_ts: Timestamp, change: Change) {
         let Some(index) = self.find(&change.key) else { return };
-        if advancing.binary_search(&index).is_err() || commit_ts <= self.ranges[index].position {
+        let is_omitted = self.pending.get(&commit_ts).is_some_and(Vec::is_empty);
+        if is_omitted || advancing.binary_search(&index).is_err() || commit_ts <= self.ranges[index].position
+        {
             return;
         }
         self.ranges[index].buffered += buffered_bytes(&change);

@@ -1,11 +1,14 @@
 //! The changelog of a shard: adds a row for every change, and reads pages of changes.
 //!
-//! A page contains all transactions of a time range, and never a part of a transaction. It ends at the
+//! A page contains all transactions of a time range, with all their changes in its key range. It ends at the
 //! *resolved* timestamp at the latest. No more transactions can be committed at or below this timestamp.
 //!
 //! If there are no write locks on the requested keys, the resolved timestamp is the closed timestamp.
 //! Otherwise, it is just below the oldest prepare timestamp of these locks, because a staged value may still
 //! be committed at that timestamp or later.
+//!
+//! The deletion of a range can have any number of changes. Such a transaction gets its own page, which may cover only
+//! the first of the requested keys.
 
 use std::collections::HashMap;
 use std::iter::Peekable;
@@ -27,6 +30,9 @@ use kvorum_types::{
 
 /// The maximum size of a changelog row without the changed key.
 const MAX_ROW_OVERHEAD_BYTES: usize = journal::PREFIX_BYTES + ChangelogValue::MAX_BYTES;
+
+/// The maximum size of the changes of one transaction in a page, without their previous values.
+const MAX_PART_BYTES: usize = limits::MAX_CHANGES_PAGE_BYTES - limits::MAX_BEFORE_IMAGE_BYTES;
 
 /// Adds a changelog row for every version in the overlay's batch, except for index and saga rows.
 ///
@@ -81,6 +87,23 @@ impl<'v> ChangelogRows<'v> {
         let rows = |changelog| rows_of(view, changelog, after, through).peekable();
         Self(changelogs(state, through).filter(|changelog| changelog.through > after).map(rows).collect())
     }
+}
+
+/// Returns the rows of one transaction, starting at the key `first`.
+fn rows_at<'v>(
+    view: &'v dyn View,
+    state: &ShardState,
+    commit_ts: Timestamp,
+    first: &[u8],
+) -> ChangelogRows<'v> {
+    let rows = |InheritedJournal { shard, .. }| {
+        let end = journal::between(shard, commit_ts.prev(), commit_ts).end;
+        let range = KeyRange::new(journal::key(shard, commit_ts, first), end);
+        view.scan(Family::Changelog, &range, Direction::Forward).peekable()
+    };
+    ChangelogRows(
+        changelogs(state, commit_ts).filter(|changelog| changelog.through >= commit_ts).map(rows).collect(),
+    )
 }
 
 /// Returns the rows of a single changelog after `after`, up to and including `through`.
@@ -144,6 +167,8 @@ pub struct ChangesPage {
     /// The page contains all transactions after the request's `after` and up to this timestamp. No more
     /// transactions will be committed in this time range.
     pub through: Timestamp,
+    /// If set, the page covers only the requested keys before this one.
+    pub rest: Option<Bytes>,
 }
 
 /// A changed key, and the shard whose journal contains the change and the previous version.
@@ -158,6 +183,8 @@ pub struct ChangesOutline {
     size_bytes: usize,
     /// As in [`ChangesPage::through`].
     pub through: Timestamp,
+    /// As in [`ChangesPage::rest`].
+    pub rest: Option<Bytes>,
 }
 
 /// Reads a page of changes: see [`ChangesOutline::new`] and [`ChangesOutline::read_values`].
@@ -186,9 +213,10 @@ impl ChangesOutline {
         // missed: if the lock's transaction was committed at or below `after`, the snapshot contains its changes.
         // If it is committed above `after`, a later page contains them.
         let mut outline =
-            Self { transactions: Vec::new(), size_bytes: 0, through: through.max(request.after) };
+            Self { transactions: Vec::new(), size_bytes: 0, through: through.max(request.after), rest: None };
         // The timestamp of the last row, and the end and size of the page without the transaction of that row.
         let (mut last, mut complete) = (request.after, (request.after, 0));
+        let mut first_row = 0;
         for (rows, row) in ChangelogRows::new(view, state, request.after, outline.through).enumerate() {
             let (row, value) = row?;
             let (shard, commit_ts, key) = journal::parse_key(&row)?;
@@ -197,13 +225,23 @@ impl ChangesOutline {
                     outline.through = last;
                     break;
                 }
-                (complete, last) = ((last, outline.size_bytes), commit_ts);
+                (complete, last, first_row) = ((last, outline.size_bytes), commit_ts, rows);
+            }
+            let change_bytes = change_bytes(&key, &value)?;
+            if rows - first_row >= limits::MAX_TXN_KEYS
+                || outline.size_bytes - complete.1 + change_bytes > MAX_PART_BYTES
+            {
+                if request.after == commit_ts.prev() {
+                    return Self::of_large_txn(view, state, &request.range, commit_ts);
+                }
+                outline.transactions.retain(|(ts, _)| *ts < commit_ts);
+                (outline.through, outline.size_bytes) = (commit_ts.prev(), complete.1);
+                break;
             }
             if !request.range.contains(&key) {
                 continue;
             }
-            let value_bytes = ChangelogValue::decode(&value)?.value_bytes as usize;
-            outline.size_bytes += key.len() + value_bytes + limits::CHANGE_OVERHEAD_BYTES;
+            outline.size_bytes += change_bytes;
             match outline.transactions.last_mut() {
                 Some((ts, keys)) if *ts == commit_ts => keys.push((key, shard)),
                 _ => outline.transactions.push((commit_ts, vec![(key, shard)])),
@@ -215,6 +253,29 @@ impl ChangesOutline {
             }
         }
         Ok(outline)
+    }
+
+    /// Reads as many keys of one transaction as a page can have.
+    fn of_large_txn(
+        view: &dyn View,
+        state: &ShardState,
+        range: &KeyRange,
+        commit_ts: Timestamp,
+    ) -> Result<Self> {
+        let (mut keys, mut size_bytes, mut rest) = (Vec::new(), 0, None);
+        for row in rows_at(view, state, commit_ts, &range.start) {
+            let (row, value) = row?;
+            let (shard, _, key) = journal::parse_key(&row)?;
+            let new_bytes = size_bytes + change_bytes(&key, &value)?;
+            if !range.contains(&key) || keys.len() >= limits::MAX_TXN_KEYS || new_bytes > MAX_PART_BYTES {
+                rest = range.contains(&key).then_some(key);
+                break;
+            }
+            size_bytes = new_bytes;
+            keys.push((key, shard));
+        }
+        let transactions = if keys.is_empty() { Vec::new() } else { vec![(commit_ts, keys)] };
+        Ok(Self { transactions, size_bytes, through: commit_ts, rest })
     }
 
     /// Whether the page has no changes.
@@ -238,7 +299,7 @@ impl ChangesOutline {
     ///
     /// Errors of the storage engine; `Corrupt` if rows are invalid.
     pub fn read_values(self, view: &dyn View, request: &ChangesRequest) -> Result<ChangesPage> {
-        let mut page = ChangesPage { transactions: Vec::new(), through: self.through };
+        let mut page = ChangesPage { transactions: Vec::new(), through: self.through, rest: self.rest };
         let mut values = MissingValues { view, last_changes: HashMap::new() };
         let mut before_bytes = 0;
         for (commit_ts, keys) in self.transactions {
@@ -257,6 +318,11 @@ impl ChangesOutline {
         values.read_rest(&mut page.transactions)?;
         Ok(page)
     }
+}
+
+/// Returns the encoded size of the change in a row of the changelog, without the previous value.
+fn change_bytes(key: &[u8], row_value: &[u8]) -> Result<usize> {
+    Ok(key.len() + ChangelogValue::decode(row_value)?.value_bytes as usize + limits::CHANGE_OVERHEAD_BYTES)
 }
 
 /// Reads the new values of the changes in a page.

@@ -217,12 +217,19 @@ fn in_range(range: &KeyRange, operation: &Operation) -> bool {
     let covered = |read: &KeyRange| !read.is_empty() && range.covers(read);
     named
         && match operation {
+            Operation::Txn(TxnCommand::Commit { part, .. } | TxnCommand::CommitPrimary { part, .. })
+                if !part.deletions.is_empty() =>
+            {
+                false
+            }
             Operation::Txn(TxnCommand::Commit { part, .. }) => part.ranges.iter().all(covered),
             Operation::Txn(TxnCommand::Prepare { primary, part, listed }) => {
                 // A STAGING record requires a write lock on the primary key.
                 let staged =
                     listed.is_none() || part.writes.iter().map(TxnWrite::key).any(|key| key == primary);
-                part.ranges.iter().all(covered) && staged && !part.is_empty()
+                // A prepare has either deletions, or reads and writes.
+                let has_one_kind = part.deletions.is_empty() == (part.has_reads() || !part.writes.is_empty());
+                part.all_ranges().all(covered) && staged && has_one_kind
             }
             Operation::Txn(TxnCommand::CommitPrimary { primary, part, .. }) => {
                 // The command must write the primary key: after the transaction record has been deleted, only

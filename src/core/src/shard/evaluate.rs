@@ -261,7 +261,7 @@ impl BatchEvaluation<'_> {
         self.meter.start(budget.unlimited());
         let range_locks = match &mut self.caches.range_locks {
             Some(known) => known,
-            unknown if self.state.counts.range_locks == 0 => unknown.insert(RangeLocks::default()),
+            unknown if !self.state.counts.has_locked_ranges() => unknown.insert(RangeLocks::default()),
             unknown => unknown.insert(RangeLocks::load(&self.overlay, self.state.stored_range())?),
         };
         if let Some(search) = search {

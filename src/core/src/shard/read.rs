@@ -131,6 +131,12 @@ pub fn read_key(
         at => mvcc::at(view, key, at)?,
     };
     let held = if counts.write_locks() > 0 { lock::write_lock(view, key)? } else { None };
+    let held = match held {
+        None if counts.deletion_locks > 0 && row.is_some() => {
+            lock::deletions(view, counts, &KeyRange::single(Bytes::copy_from_slice(key)))?.pop()
+        }
+        held => held,
+    };
     let effect = held.map_or(LockEffect::Ignored, |held| lock_effect(held, at, resolved));
     effect.read(row, |row| Ok(row.load(view, key)?.record()))
 }
@@ -141,6 +147,8 @@ enum LockEffect {
     Unresolved(Lock),
     /// The transaction is committed at or below the read timestamp, so its staged value is visible.
     Committed(StagedValue),
+    /// The same for a transaction that deletes a range with the key.
+    Deleted,
 }
 
 impl LockEffect {
@@ -153,6 +161,7 @@ impl LockEffect {
     ) -> Result<KeyRead> {
         Ok(match self {
             Self::Ignored => KeyRead::Value(row.map(load).transpose()?.flatten()),
+            Self::Deleted => KeyRead::Value(None),
             Self::Unresolved(lock) => KeyRead::Locked(lock),
             Self::Committed(staged) => KeyRead::Value(staged.into_record(row.as_ref())),
         })
@@ -177,15 +186,19 @@ impl StagedValue {
     }
 }
 
-/// Returns the effect of a lock on a read. Only write locks matter. A snapshot read also ignores locks that
+/// Returns the effect of a lock on a read. Read locks don't matter. A snapshot read also ignores locks that
 /// were prepared after its timestamp, because a commit timestamp is never below the prepare timestamp.
 fn lock_effect(held: StoredLock, at: Timestamp, resolved: &ResolvedTxns) -> LockEffect {
     let visibility = resolved.get(&held.txn);
     match (&held.kind, visibility) {
         (LockKind::Read | LockKind::Range { .. }, _) => LockEffect::Ignored,
-        (LockKind::Write { .. }, _) if held.prepare_ts > at => LockEffect::Ignored,
-        (LockKind::Write { .. }, None) => LockEffect::Unresolved(held.to_lock()),
-        (LockKind::Write { .. }, Some(TxnVisibility::NotVisible)) => LockEffect::Ignored,
+        _ if held.prepare_ts > at => LockEffect::Ignored,
+        (_, None) => LockEffect::Unresolved(held.to_lock()),
+        (LockKind::Deletion { .. }, Some(TxnVisibility::Committed { commit_ts }))
+            if *commit_ts <= at && held.deletes_at(*commit_ts) =>
+        {
+            LockEffect::Deleted
+        }
         (LockKind::Write { value, metadata }, Some(TxnVisibility::Committed { commit_ts }))
             if *commit_ts <= at =>
         {
@@ -196,7 +209,7 @@ fn lock_effect(held: StoredLock, at: Timestamp, resolved: &ResolvedTxns) -> Lock
                 metadata: *metadata,
             })
         }
-        (LockKind::Write { .. }, Some(TxnVisibility::Committed { .. })) => LockEffect::Ignored,
+        (_, Some(_)) => LockEffect::Ignored,
     }
 }
 
@@ -358,6 +371,7 @@ fn examine<'v>(
         return Box::new(versions.map(|found| found.map(|(key, row)| (key, row, LockEffect::Ignored))));
     }
     let locks = lock::scan(view, &request.range, direction).filter_map(move |held| match held {
+        Ok(held) if held.is_deletion() => None,
         Ok(held) => {
             let key = held.key.clone();
             match lock_effect(held, at, resolved) {
@@ -367,7 +381,17 @@ fn examine<'v>(
         }
         Err(error) => Some(Err(error)),
     });
-    Box::new(KeyMerge { versions: versions.peekable(), locks: locks.peekable(), direction })
+    let deletions = match lock::deletions(view, counts, &request.range) {
+        Ok(deletions) => deletions,
+        Err(error) => return Box::new(std::iter::once(Err(error))),
+    };
+    let with_deletion = move |(key, row, effect): ExaminedKey| {
+        let last = deletions[..deletions.partition_point(|held| held.key <= key)].last();
+        let covering = last.filter(|held| row.is_some() && held.range().contains(&key));
+        (key, row, covering.map_or(effect, |held| lock_effect(held.clone(), at, resolved)))
+    };
+    let keys = KeyMerge { versions: versions.peekable(), locks: locks.peekable(), direction };
+    Box::new(keys.map(move |found| found.map(&with_deletion)))
 }
 
 /// Merges the versions and locks of a range by key. A key may have a version, a write lock, or both.

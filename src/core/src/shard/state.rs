@@ -29,13 +29,20 @@ pub struct TxnCounts {
     pub read_locks: u64,
     /// The number of read locks on ranges.
     pub range_locks: u64,
+    /// The number of locks on ranges that are being deleted.
+    pub deletion_locks: u64,
     /// The number of COMMITTED records, which are kept until all participants have finished (rule R7). A
     /// split copies this count to both shards, so it can be too high. A merge adds the counts of both shards.
     pub committed: u64,
 }
 
 impl TxnCounts {
-    /// Returns the number of write locks. Only they affect reads.
+    /// Returns whether any range is locked, for reading or for its deletion.
+    pub fn has_locked_ranges(&self) -> bool {
+        self.range_locks > 0 || self.deletion_locks > 0
+    }
+
+    /// Returns the number of write locks, including deletion locks. Only they affect reads.
     pub fn write_locks(&self) -> u64 {
         self.locks.saturating_sub(self.read_locks + self.range_locks)
     }

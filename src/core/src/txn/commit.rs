@@ -50,7 +50,7 @@ pub enum CommitPath {
     /// are locked.
     Parallel,
     /// Two round trips: after all other shards have been prepared, the transaction is committed by a single
-    /// command in the shard of the primary key. Used if the transaction reads ranges, or has too many keys
+    /// command in the shard of the primary key. Used if the transaction reads or deletes ranges, or has too many keys
     /// for a STAGING record.
     ///
     /// Also used if the transaction adds to a counter. The counter is then the primary key. This protocol
@@ -74,7 +74,7 @@ impl TxnCommit {
     }
 
     fn check_limits(&self, max: &TxnLimits) -> Result<()> {
-        let TxnPart { reads, ranges, writes } = &self.part;
+        let TxnPart { reads, ranges, writes, deletions } = &self.part;
         if writes.is_empty() {
             return Err(Error::invalid(
                 "the transaction has no writes: a read-only transaction needs no commit",
@@ -89,10 +89,10 @@ impl TxnCommit {
                 max.keys
             )));
         }
-        if ranges.len() > limits::MAX_TXN_RANGES {
+        if ranges.len() + deletions.len() > limits::MAX_TXN_RANGES {
             return Err(Error::invalid(format!(
-                "the transaction reads {} ranges, over the limit of {}: read fewer, larger ranges",
-                ranges.len(),
+                "the transaction reads or deletes {} ranges, over the limit of {}: read fewer, larger ranges",
+                ranges.len() + deletions.len(),
                 limits::MAX_TXN_RANGES
             )));
         }
@@ -101,7 +101,8 @@ impl TxnCommit {
             .chain(writes.iter().map(TxnWrite::key))
             .try_for_each(|key| check_key(key, max.key_bytes))?;
         writes.iter().try_for_each(|write| check_value(write, max.value_bytes))?;
-        ranges.iter().try_for_each(check_range)?;
+        self.part.all_ranges().try_for_each(check_range)?;
+        check_not_deleted(writes, deletions)?;
         check_size(&self.part, max.bytes)?;
         check_once("read", reads.iter())?;
         check_once("written", writes.iter().map(TxnWrite::key))
@@ -131,7 +132,8 @@ impl TxnCommit {
     fn sorted(mut self) -> Self {
         self.part.reads.sort_unstable();
         self.part.writes.sort_unstable_by(|a, b| a.key().cmp(b.key()));
-        self.part.ranges = merge(std::mem::take(&mut self.part.ranges));
+        self.part.ranges = KeyRange::merge(std::mem::take(&mut self.part.ranges));
+        self.part.deletions = KeyRange::merge(std::mem::take(&mut self.part.deletions));
         self
     }
 
@@ -154,7 +156,7 @@ impl TxnCommit {
         let few = keys.len() <= limits::MAX_LISTED_KEYS
             && keys.iter().map(Bytes::len).sum::<usize>() <= limits::MAX_LISTED_BYTES;
         let adds = self.part.writes.iter().any(is_addition);
-        if self.part.ranges.is_empty() && few && !adds {
+        if self.part.all_ranges().next().is_none() && few && !adds {
             CommitPath::Parallel
         } else {
             CommitPath::PrimaryLast
@@ -252,22 +254,19 @@ fn check_once<'k>(how: &str, keys: impl Iterator<Item = &'k Bytes>) -> Result<()
     }
 }
 
-/// Merges overlapping and adjacent ranges, and returns them in key order.
-pub(super) fn merge(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
-    ranges.sort_unstable_by(|a, b| a.start.cmp(&b.start));
-    let mut merged: Vec<KeyRange> = Vec::with_capacity(ranges.len());
-    for range in ranges {
-        match merged.last_mut() {
-            Some(last) if last.end.as_ref().is_none_or(|end| range.start <= *end) => {
-                last.end = match (last.end.take(), range.end) {
-                    (Some(a), Some(b)) => Some(a.max(b)),
-                    _ => None,
-                };
-            }
-            _ => merged.push(range),
-        }
+fn check_not_deleted(writes: &[TxnWrite], deletions: &[KeyRange]) -> Result<()> {
+    if deletions.is_empty() {
+        return Ok(());
     }
-    merged
+    let deleted = KeyRange::merge(deletions.to_vec());
+    match writes.iter().find(|write| !KeyRange::single(write.key().clone()).overlapping(&deleted).is_empty())
+    {
+        None => Ok(()),
+        Some(write) => Err(Error::invalid(format!(
+            "the transaction writes the key {} in a range that it deletes: delete the ranges before and after this key",
+            display_key(write.key())
+        ))),
+    }
 }
 
 fn display_key(key: &[u8]) -> String {
@@ -310,6 +309,7 @@ mod tests {
         refused(TxnPart { reads: vec!["\x01b".into(), "\x01b".into()], ..good() }, "read twice");
         refused(TxnPart { ranges: vec![range("\x01b", "\x01b")], ..good() }, "is empty");
         refused(TxnPart { ranges: vec![range("\x01c", "\x01b")], ..good() }, "is reversed");
+        refused(TxnPart { deletions: vec![range("\x01a", "\x01b")], ..good() }, "range that it deletes");
         refused(TxnPart { ranges: vec![KeyRange::all()], ..good() }, "keyspace byte");
         refused(TxnPart { reads: vec![Bytes::new()], ..good() }, "keyspace byte");
         refused(
@@ -338,6 +338,7 @@ mod tests {
                 range("\x01b", "\x01d"),
             ],
             writes: vec![put("\x01z"), put("\x01y")],
+            ..TxnPart::default()
         };
         let commit = commit(part).normalise().expect("a valid transaction");
         assert_eq!(commit.part.reads, ["\x01b", "\x01d"].map(Bytes::from));

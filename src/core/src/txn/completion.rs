@@ -22,8 +22,7 @@
 use bytes::Bytes;
 
 use super::actions::{CallId, PendingCalls, TxnAction, TxnCall, TxnEvent, TxnResult};
-use super::commit::merge;
-use super::shard_ranges::{ShardRanges, subtract};
+use super::shard_ranges::ShardRanges;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::{AbortReason, Decision, KeyRange, Outcome, Timestamp, TxnCommand, TxnOutcome, TxnStatus};
 
@@ -59,6 +58,8 @@ pub(super) struct Completion {
     pub(super) shards: ShardRanges,
     /// The ranges in which the transaction may hold locks.
     lock_spans: Vec<KeyRange>,
+    /// The ranges that a coordinator deletes. They are locked in addition to `lock_spans`.
+    pub(super) deletions: Vec<KeyRange>,
     /// Whether `lock_spans` contains all locks of the transaction. If not, its COMMITTED record is kept,
     /// because the nodes that find the other locks need it.
     all_spans_known: bool,
@@ -93,7 +94,8 @@ impl Completion {
             stage: CompletionStage::NotStarted,
             calls: PendingCalls::default(),
             shards,
-            lock_spans: merge(lock_spans),
+            lock_spans: KeyRange::merge(lock_spans),
+            deletions: Vec::new(),
             all_spans_known,
             unlocked: Vec::new(),
             acknowledged: false,
@@ -111,7 +113,7 @@ impl Completion {
     }
 
     pub(super) fn set_lock_spans(&mut self, spans: Vec<KeyRange>) {
-        self.lock_spans = merge(spans);
+        self.lock_spans = KeyRange::merge(spans);
         self.all_spans_known = true;
     }
 
@@ -202,11 +204,18 @@ impl Completion {
     }
 
     fn send_finishes(&mut self, decision: Decision, actions: &mut Vec<TxnAction>) {
-        let mut spans: Vec<KeyRange> =
-            self.lock_spans.iter().flat_map(|span| self.shards.split_range(span)).collect();
-        if decision == Decision::Aborted {
+        let split = |spans: &[KeyRange]| -> Vec<KeyRange> {
+            spans.iter().flat_map(|span| self.shards.split_range(span)).collect()
+        };
+        let spans = if decision == Decision::Aborted {
+            let mut spans = split(&self.lock_spans);
             spans.retain(|span| !self.unlocked.iter().any(|unlocked| unlocked.covers(span)));
-        }
+            // Each `Finish` leaves a marker at its first key, where a delayed prepare looks for it.
+            [spans, split(&self.deletions)].concat()
+        } else {
+            // The locks of a prepare must be released in the order of their keys, so spans must not overlap.
+            split(&KeyRange::merge([&self.lock_spans[..], &self.deletions[..]].concat()))
+        };
         for span in spans {
             self.send_finish(span, decision, actions);
         }
@@ -309,7 +318,7 @@ impl Completion {
         else {
             return self.calls.mark_failed(call);
         };
-        let rest = subtract(span, covered);
+        let rest = span.without([covered]);
         if rest.first() == Some(span) {
             return self.calls.mark_failed(call);
         }

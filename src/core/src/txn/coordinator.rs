@@ -45,6 +45,9 @@ struct Participants {
     last: Option<TxnPart>,
     /// The call that commits the part in `last`, or `None` before this call is sent.
     last_call: Option<CallId>,
+    /// The reads and writes, while the deleted ranges are being prepared. These are always locked first, also in the
+    /// shard of the primary key (rule R12).
+    after_deletions: Option<TxnPart>,
 }
 
 #[derive(Clone, Debug)]
@@ -72,22 +75,26 @@ pub struct Coordinator {
 impl Coordinator {
     /// Starts a commit, which must have been normalised with [`TxnCommit::normalise`]. `shards` are the known
     /// ranges of the shards, which may be out of date.
-    pub fn start(commit: TxnCommit, shards: &[KeyRange]) -> (Self, Vec<TxnAction>) {
+    pub fn start(mut commit: TxnCommit, shards: &[KeyRange]) -> (Self, Vec<TxnAction>) {
         let primary = commit.primary().cloned().unwrap_or_default();
         let shards = ShardRanges::new(shards);
-        let parts = shards.split_part(&commit.part);
+        let path = commit.path();
+        let deleted = TxnPart { deletions: std::mem::take(&mut commit.part.deletions), ..TxnPart::default() };
+        let after_deletions = (!deleted.is_empty()).then(|| commit.part.clone());
+        let parts = shards.split_part(if deleted.is_empty() { &commit.part } else { &deleted });
+        let is_one_command = parts.len() == 1 && deleted.is_empty();
         let mut actions = Vec::new();
         let mut completion = Completion::new(primary.clone(), shards, Vec::new(), true);
-        let phase = if parts.len() == 1 {
+        completion.deletions = deleted.deletions;
+        let phase = if is_one_command {
             let command = TxnCommand::Commit { primary: primary.clone(), part: commit.part.clone() };
             let call = completion.calls.send(&primary, command, &mut actions);
             CommitPhase::OneShard { call }
         } else {
-            CommitPhase::Preparing(Participants::default())
+            CommitPhase::Preparing(Participants { after_deletions, ..Participants::default() })
         };
-        let path = commit.path();
         let mut coordinator = Self { commit, primary, path, phase, blocked_by: None, completion };
-        if parts.len() != 1 {
+        if !is_one_command {
             coordinator.send_prepares(parts, &mut actions);
         }
         (coordinator, actions)
@@ -193,9 +200,19 @@ impl Coordinator {
             participant.prepare_ts = Some(prepare_ts);
         }
         self.completion.calls.remove(call);
+        self.continue_if_prepared(actions);
+    }
+
+    fn continue_if_prepared(&mut self, actions: &mut Vec<TxnAction>) {
+        let CommitPhase::Preparing(participants) = &mut self.phase else { return };
         let prepared = participants.prepared.values();
         let timestamps = prepared.map(|participant| participant.prepare_ts).collect::<Option<Vec<_>>>();
         let Some(timestamps) = timestamps else { return };
+        if let Some(rest) = participants.after_deletions.take() {
+            let parts = self.completion.shards.split_part(&rest);
+            self.send_prepares(parts, actions);
+            return self.continue_if_prepared(actions);
+        }
         if let Some(last) = participants.last.clone() {
             return self.commit_primary(last, actions);
         }
@@ -225,7 +242,8 @@ impl Coordinator {
             participants.prepared.values().filter(|participant| !participant.part.writes.is_empty());
         let after = writers.filter_map(|participant| participant.prepare_ts).max();
         let after = after.unwrap_or(self.commit.start_ts());
-        let prepared = PreparedShards { after, spans: self.lock_spans() };
+        let prepared =
+            PreparedShards { after, spans: [self.lock_spans(), self.completion.deletions.clone()].concat() };
         let command = TxnCommand::CommitPrimary { primary: self.primary.clone(), part, prepared };
         let call = self.completion.calls.send(&self.primary, command, actions);
         if let CommitPhase::Preparing(participants) = &mut self.phase {
@@ -263,7 +281,7 @@ impl Coordinator {
                 continue;
             }
             let listed = has_primary.then(|| self.commit.part.keys());
-            let to = part.keys().first().or(part.ranges.first().map(|range| &range.start)).cloned();
+            let to = part.keys().first().or(part.all_ranges().next().map(|range| &range.start)).cloned();
             let command = TxnCommand::Prepare { primary: self.primary.clone(), part: part.clone(), listed };
             let call = self.completion.calls.send(&to.unwrap_or_default(), command, actions);
             if let CommitPhase::Preparing(participants) = &mut self.phase {

@@ -59,13 +59,6 @@ impl ShardRanges {
     }
 }
 
-/// Returns the parts of `span` that are outside `covered`: none, one or two ranges.
-pub(super) fn subtract(span: &KeyRange, covered: &KeyRange) -> Vec<KeyRange> {
-    let before = KeyRange::new(Bytes::new(), Some(covered.start.clone()));
-    let after = covered.end.clone().map(|end| KeyRange::new(end, None));
-    [Some(before), after].into_iter().flatten().filter_map(|rest| span.intersect(&rest)).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -88,6 +81,7 @@ mod tests {
 
     #[test]
     fn subtracting_a_range_leaves_the_rest() {
+        let subtract = |span: &KeyRange, covered: &KeyRange| span.without([covered]);
         let span = range("c", "p");
         assert_eq!(subtract(&span, &range("a", "z")), []);
         assert_eq!(subtract(&span, &range("", "")), []);

@@ -14,4 +14,6 @@ mod tests;
 pub use check::{AccessedKeys, accessed_keys, check_delete, check_put, check_range, check_txn};
 pub use cost::{MAX_TXN_OPERATIONS, TxnCost, check_budget, check_response, count_operations};
 pub use range::RangeCollector;
-pub use txn::{ChosenBranch, KeyValues, NeededRange, TxnEffects, choose, compared_ranges};
+pub use txn::{
+    ChosenBranch, KeyValues, NeededRange, OmittedKeys, RangeScan, TxnEffects, choose, compared_ranges,
+};

@@ -41,7 +41,8 @@ fn stored(count: usize, value_bytes: usize) -> KeyValues {
 fn execute(txn: &TxnRequest, kvs: &KeyValues) -> (String, TxnCost) {
     check_txn(txn).expect("valid");
     let mut cost = TxnCost::new(16 * MIB);
-    let effects = choose(txn, kvs, &mut cost).and_then(|branch| branch.execute(kvs, &[], 2, &mut cost));
+    let effects = choose(txn, kvs, &mut cost)
+        .and_then(|branch| branch.execute(kvs, &OmittedKeys::new(), &[], 2, &mut cost));
     (effects.err().map(|status| status.message().to_owned()).unwrap_or_default(), cost)
 }
 

@@ -1,7 +1,7 @@
 //! Executes a transaction on keys in memory. The caller reads the keys from one snapshot, in two steps:
 //!
 //! ```text
-//! compared_ranges -> read -> choose -> needed_ranges -> read -> execute -> response and writes
+//! compared_ranges -> read -> choose -> needed_keys, range_scans -> read -> execute -> response and writes
 //! ```
 //!
 //! As in etcd, all comparisons see the state before the transaction, even those of nested transactions.
@@ -15,7 +15,7 @@ use tonic::Status;
 use super::cost::TxnCost;
 use super::range::RangeCollector;
 use crate::errors;
-use crate::keys::{memory_bytes, selected};
+use crate::keys::{is_single, memory_bytes, selected};
 use crate::pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::pb::range_request::SortTarget;
 use crate::pb::request_op::Request;
@@ -23,12 +23,15 @@ use crate::pb::response_op::Response;
 use crate::pb::{
     self, Compare, KeyValue, RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest,
 };
+use crate::range_set::RangeSet;
 use kvorum_types::KeyRange;
 
 /// The size of the response to an operation, without its keys.
 const OPERATION_BYTES: usize = size_of::<pb::ResponseOp>();
 /// Sorting compares a key with about this many others.
 const SORT_COMPARISONS: usize = 16;
+/// Beginning a scan counts like examining this many keys.
+const SCAN_COST_KEYS: usize = 50;
 
 pub type KeyValues = BTreeMap<Bytes, KeyValue>;
 
@@ -37,8 +40,37 @@ pub type KeyValues = BTreeMap<Bytes, KeyValue>;
 pub struct NeededRange {
     pub range: KeyRange,
     pub with_values: bool,
-    /// Whether only the response depends on these keys, and not the writes.
-    pub is_for_response: bool,
+}
+
+/// Stored keys that a `Range` or `DeleteRange` sees, because no earlier operation deletes them.
+pub struct RangeScan {
+    pub range: KeyRange,
+    /// The position of the operation in its branch, with the nested transactions flattened.
+    pub operation: usize,
+    pub deletes: bool,
+    /// Selects the keys that the response may contain. The others only have to be counted.
+    pub selection: RangeRequest,
+}
+
+/// For each [operation](RangeScan::operation), the number of its stored keys that were only counted.
+pub type OmittedKeys = BTreeMap<usize, u64>;
+
+/// Returns the [selection](RangeScan::selection) for a read. Each earlier put may move a key out of the result.
+fn selection(read: &RangeRequest, puts: i64) -> RangeRequest {
+    let collector = RangeCollector::new(read);
+    let all = RangeRequest {
+        keys_only: !collector.needs_values(),
+        count_only: read.count_only,
+        ..RangeRequest::default()
+    };
+    // One more key shows whether the response has `more`.
+    let limit = read.limit.saturating_add(1 + puts);
+    match collector.max_needed() {
+        Some(_) => RangeRequest { limit, ..all },
+        // Other operations read keys without their values, which would be sorted wrongly.
+        None if read.limit <= 0 || read.sort_target() == SortTarget::Value => all,
+        None => RangeRequest { limit, ..read.clone() },
+    }
 }
 
 /// The start of the range must not be after its end.
@@ -56,7 +88,6 @@ pub fn compared_ranges(txn: &TxnRequest) -> Vec<NeededRange> {
     let needed = |compare: &Compare| NeededRange {
         range: selected(&compare.key, &compare.range_end),
         with_values: compare.target() == CompareTarget::Value,
-        is_for_response: false,
     };
     let mut ranges: Vec<_> = txn.compare.iter().map(needed).collect();
     for request in requests(&txn.success).chain(requests(&txn.failure)) {
@@ -170,31 +201,61 @@ impl ChosenBranch {
         }
     }
 
-    /// Returns the keys whose current state the operations need. A plain put needs none.
-    pub fn needed_ranges(&self) -> Vec<NeededRange> {
-        let mut ranges = Vec::new();
+    /// Returns the single keys whose current state the operations need. A plain put needs it only if a read of a range
+    /// may return the new version.
+    pub fn needed_keys(&self) -> Vec<NeededRange> {
+        let (mut keys, mut plain_puts, mut scanned) = (Vec::new(), Vec::new(), RangeSet::default());
         self.visit(&mut |operation| {
             let (range, with_values) = match operation {
                 ChosenOperation::Range(read) if read.revision <= 0 => {
                     (selected(&read.key, &read.range_end), RangeCollector::new(read).needs_values())
                 }
                 ChosenOperation::Put(put) if put.prev_kv || put.ignore_value || put.ignore_lease => {
-                    (selected(&put.key, &Bytes::new()), put.prev_kv || put.ignore_value)
+                    (KeyRange::single(put.key.clone()), put.prev_kv || put.ignore_value)
                 }
+                ChosenOperation::Put(put) => return plain_puts.push(put.key.clone()),
                 ChosenOperation::Delete(delete) => (selected(&delete.key, &delete.range_end), delete.prev_kv),
                 _ => return,
             };
-            let is_for_response = matches!(operation, ChosenOperation::Range(_));
-            ranges.push(NeededRange { range, with_values, is_for_response });
+            if is_single(&range) {
+                keys.push(NeededRange { range, with_values });
+            } else {
+                scanned.insert(range);
+            }
         });
-        ranges
+        let returned = plain_puts.into_iter().filter(|key| scanned.contains(key));
+        keys.extend(returned.map(|key| NeededRange { range: KeyRange::single(key), with_values: false }));
+        keys
     }
 
-    /// Whether the branch has a put, and therefore certainly writes.
-    pub fn has_put(&self) -> bool {
-        let mut has_put = false;
-        self.visit(&mut |operation| has_put |= matches!(operation, ChosenOperation::Put(_)));
-        has_put
+    /// Returns the scans for the operations on more than one key.
+    pub fn range_scans(&self, cost: &mut TxnCost) -> Result<Vec<RangeScan>, Status> {
+        let (mut operations, mut scans, mut deleted, mut puts) =
+            (Vec::new(), Vec::new(), RangeSet::default(), 0);
+        self.visit(&mut |operation| operations.push(operation));
+        for (operation, chosen) in operations.into_iter().enumerate() {
+            puts += i64::from(matches!(chosen, ChosenOperation::Put(_)));
+            let (whole, deletes, selection) = match chosen {
+                ChosenOperation::Range(read) if read.revision <= 0 => {
+                    (selected(&read.key, &read.range_end), false, selection(read, puts))
+                }
+                ChosenOperation::Delete(delete) => {
+                    let all = RangeRequest { keys_only: !delete.prev_kv, ..RangeRequest::default() };
+                    (selected(&delete.key, &delete.range_end), true, all)
+                }
+                _ => continue,
+            };
+            if !is_single(&whole) {
+                for range in deleted.missing_in(&whole) {
+                    cost.examine(SCAN_COST_KEYS, 0)?;
+                    scans.push(RangeScan { range, operation, deletes, selection: selection.clone() });
+                }
+            }
+            if deletes {
+                deleted.insert(whole);
+            }
+        }
+        Ok(scans)
     }
 
     /// Returns the reads at earlier revisions. The caller executes them, and passes their responses to
@@ -208,18 +269,28 @@ impl ChosenBranch {
         reads
     }
 
-    /// Executes the operations. `kvs` must contain the keys of [`needed_ranges`](Self::needed_ranges). The writes get
+    /// Executes the operations. `kvs` must contain the keys of [`needed_keys`](Self::needed_keys), and those that the
+    /// [`range_scans`](Self::range_scans) select. The writes don't include omitted keys. They get
     /// the revision `revision`, and don't depend on it otherwise.
     pub fn execute(
         &self,
         kvs: &KeyValues,
+        omitted: &OmittedKeys,
         historical: &[RangeResponse],
         revision: i64,
         cost: &mut TxnCost,
     ) -> Result<TxnEffects, Status> {
         let (kvs, historical) = (kvs.clone(), historical.iter());
-        let mut draft =
-            TxnDraft { kvs, historical, revision, writes: Vec::new(), cost, unchanged: revision - 1 };
+        let mut draft = TxnDraft {
+            kvs,
+            omitted,
+            operation: 0,
+            historical,
+            revision,
+            writes: Vec::new(),
+            cost,
+            unchanged: revision - 1,
+        };
         let mut response = draft.run(self)?;
         if draft.writes.is_empty() {
             // Without writes, all operations have the revision of the transaction.
@@ -248,6 +319,8 @@ fn header_at(revision: i64) -> Option<ResponseHeader> {
 
 struct TxnDraft<'a> {
     kvs: KeyValues,
+    omitted: &'a OmittedKeys,
+    operation: usize,
     historical: std::slice::Iter<'a, RangeResponse>,
     revision: i64,
     /// The revision of the operations before the first write.
@@ -261,6 +334,10 @@ impl TxnDraft<'_> {
         header_at(if self.writes.is_empty() { self.unchanged } else { self.revision })
     }
 
+    fn omitted(&self) -> u64 {
+        self.omitted.get(&self.operation).copied().unwrap_or_default()
+    }
+
     fn run(&mut self, branch: &ChosenBranch) -> Result<pb::TxnResponse, Status> {
         self.cost.add_to_response(branch.operations.len() * OPERATION_BYTES)?;
         let mut responses = Vec::with_capacity(branch.operations.len());
@@ -271,6 +348,7 @@ impl TxnDraft<'_> {
                 ChosenOperation::Delete(delete) => Response::ResponseDeleteRange(self.delete(delete)?),
                 ChosenOperation::Txn(nested) => Response::ResponseTxn(self.run(nested)?),
             };
+            self.operation += usize::from(!matches!(operation, ChosenOperation::Txn(_)));
             responses.push(pb::ResponseOp { response: Some(response) });
         }
         Ok(pb::TxnResponse { header: header_at(0), succeeded: branch.succeeded, responses })
@@ -293,7 +371,7 @@ impl TxnDraft<'_> {
             self.cost.examine(1, compared_bytes * SORT_COMPARISONS)?;
             collector.add(kv, KeyValue::clone);
         }
-        let mut response = collector.finish(0);
+        let mut response = collector.finish(self.omitted());
         response.kvs.shrink_to_fit();
         response.kvs.iter().try_for_each(|kv| self.cost.add_to_response(memory_bytes(kv)))?;
         Ok(RangeResponse { header: self.header(), ..response })
@@ -327,7 +405,7 @@ impl TxnDraft<'_> {
             self.kvs.remove(&kv.key);
             self.writes.push((kv.key.clone(), None));
         }
-        let deleted = found.len() as i64;
+        let deleted = (found.len() as u64 + self.omitted()).cast_signed();
         let prev_kvs = if delete.prev_kv { found } else { Vec::new() };
         Ok(pb::DeleteRangeResponse { header: self.header(), deleted, prev_kvs })
     }

@@ -77,8 +77,8 @@ impl RequestCheck<'_> {
         self.key(Write, key)
     }
 
-    fn range(self, range: &KeyRange) -> Result<()> {
-        self.require(self.user.permissions.allows_range(Read, range), Read, || match &range.end {
+    fn range(self, level: AccessLevel, range: &KeyRange) -> Result<()> {
+        self.require(self.user.permissions.allows_range(level, range), level, || match &range.end {
             None if range.start.is_empty() => "all keys".into(),
             None => format!("all keys from {}", printable(&range.start)),
             Some(end) => format!("all keys from {} to {}", printable(&range.start), printable(end)),
@@ -87,19 +87,20 @@ impl RequestCheck<'_> {
 
     fn read_range(self, range: Option<&v1::KeyRange>) -> Result<()> {
         self.range(
+            Read,
             &range.map_or_else(KeyRange::all, |range| KeyRange::new(range.start.clone(), range.end.clone())),
         )
     }
 
     pub fn read_prefix(self, prefix: &Bytes) -> Result<()> {
-        self.range(&KeyRange::prefix(prefix.clone()))
+        self.range(Read, &KeyRange::prefix(prefix.clone()))
     }
 
     fn scan(self, scan: Option<&v1::ScanRequest>) -> Result<()> {
         let Some(scan) = scan else { return self.unrestricted() };
         let bounds = KeyRange::new(scan.start.clone(), scan.end.clone());
         match bounds.intersect(&KeyRange::prefix(scan.prefix.clone())) {
-            Some(range) => self.range(&range),
+            Some(range) => self.range(Read, &range),
             None => self.any_grant(),
         }
     }
@@ -122,6 +123,9 @@ impl RequestCheck<'_> {
         use v1::write::Write;
         commit.read_keys.iter().try_for_each(|key| self.read_key(key))?;
         commit.read_ranges.iter().try_for_each(|range| self.read_range(Some(range)))?;
+        for range in &commit.delete_ranges {
+            self.range(AccessLevel::Write, &KeyRange::new(range.start.clone(), range.end.clone()))?;
+        }
         commit.writes.iter().try_for_each(|write| match &write.write {
             Some(
                 Write::Put(v1::PutStep { key, .. })

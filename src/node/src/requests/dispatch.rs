@@ -349,6 +349,9 @@ impl Dispatcher {
         let (page, ready) =
             replica.changes(&range, (query.after, up_to), query.before_images, deadline).await?;
         reply.through_ts = page.through.0;
+        if let (Some(covered), Some(rest)) = (&mut reply.range, &page.rest) {
+            covered.end = Some(user_bound(rest));
+        }
         reply.transactions = transactions_to_proto(page)?;
         reply.read_info = Some(self.read_info(&ReadResponse::from_snapshot((), up_to, ready), &guard));
         Ok(Reply::ChangesPage(Box::new(reply)))

@@ -9,14 +9,14 @@ use tracing::{Instrument, Span};
 
 use super::drive::{DriveDeadlines, drive};
 use super::router::TxnRouter;
-use kvorum_core::disk_space::needs_of_writes;
+use kvorum_core::disk_space::{SpaceNeed, needs_of_writes};
 use kvorum_core::txn::{Coordinator, TxnCommit, TxnResult};
 use kvorum_memory::CallMemory;
 use kvorum_raft::task;
 use kvorum_replica::wait_times::WaitTimes;
 use kvorum_rpc::convert;
 use kvorum_rpc::trace::{self, TRACE_TARGET};
-use kvorum_types::{Error, KeyRange, Outcome, Result, Timestamp, TxnOutcome, key_after, limits};
+use kvorum_types::{Error, KeyRange, Outcome, Result, Timestamp, TxnOutcome, limits};
 
 /// How long a coordinator continues to release locks after its client's deadline. If any locks remain after
 /// this time, the recovery of the transaction releases them.
@@ -36,6 +36,14 @@ const ROLLBACK_MARGIN: Duration = Duration::from_secs(1);
 /// was not started. `Undetermined` if the transaction may have been committed.
 pub async fn commit(router: &TxnRouter, commit: TxnCommit, deadline: Instant) -> Result<Timestamp> {
     router.check_space(|| needs_of_writes(&commit.part.writes)).await?;
+    if !commit.part.deletions.is_empty() {
+        let shards = router.shard_ranges(&commit.part.deletions).await?;
+        let first_key = |shard: &KeyRange| {
+            Some(shard.overlapping(&commit.part.deletions).first()?.intersect(shard)?.start)
+        };
+        let keys: Vec<_> = shards.iter().filter_map(first_key).collect();
+        router.check_space(|| keys.iter().map(|key| (key, SpaceNeed::Temporary)).collect()).await?;
+    }
     let txn = commit.id;
     // The memory of the request stays reserved until the coordinator has ended. Work outside of calls has none.
     let call = CallMemory::current();
@@ -100,11 +108,7 @@ async fn run_coordinator(
 }
 
 fn spans(commit: &TxnCommit) -> Vec<KeyRange> {
-    let points = commit.part.keys().into_iter().map(|key| {
-        let end = Some(key_after(&key));
-        KeyRange::new(key, end)
-    });
-    points.chain(commit.part.ranges.iter().cloned()).collect()
+    commit.part.keys().into_iter().map(KeyRange::single).chain(commit.part.all_ranges().cloned()).collect()
 }
 
 fn to_reply(result: TxnResult) -> Result<Timestamp> {

@@ -134,6 +134,9 @@ pub(super) fn execute(
             AttemptResult::Answered(TxnReply::LockStatus(locked)) => {
                 TxnEvent::LockStatus { call, prepare_ts: locked }
             }
+            // The owner of the claim may be waiting for the locks of this transaction in another shard.
+            AttemptResult::Answered(TxnReply::ClaimedByOther) => TxnEvent::GiveUp,
+            AttemptResult::Answered(TxnReply::Done) => TxnEvent::Failed { call },
             AttemptResult::WrongShard => match router.newest_ranges().await {
                 Ok(shards) => TxnEvent::Moved { call, shards },
                 Err(error) => failed(txn, call, &error),

@@ -7,6 +7,7 @@
 //! resolve     locks that readers find   -+                      or, through `wire`, on another one
 //! ```
 
+mod claim;
 mod coordinate;
 mod drive;
 mod recover;
@@ -14,6 +15,7 @@ mod resolve;
 mod router;
 mod wire;
 
+pub use claim::TxnClaims;
 pub use coordinate::commit;
 pub use recover::run as run_recovery;
 pub use resolve::resolve;

@@ -84,7 +84,7 @@ impl TxnRouter {
     /// Makes one attempt to commit a transaction with a single command, if this node leads a shard without locks that
     /// contains all of its keys. Returns `None` otherwise.
     pub async fn commit_here(&self, commit: &TxnCommit, deadline: Instant) -> Option<Result<Outcome>> {
-        let primary = commit.primary()?;
+        let primary = commit.primary().filter(|_| commit.part.deletions.is_empty())?;
         let replica = self.member.upgrade()?.replicas().containing(primary)?;
         let state = replica.group().state();
         let range = &state.descriptor.range;

@@ -13,7 +13,7 @@ use kvorum_replica::local_replicas::LocalReplicas;
 use kvorum_replica::peer_call::{CallKind, PeerCall};
 use kvorum_rpc::trace::{self, TRACE_TARGET};
 use kvorum_types::{
-    Error, ErrorKind, Moved, Outcome, Result, Timestamp, TxnCommand, TxnId, TxnStatus, limits,
+    Error, ErrorKind, KeyRange, Moved, Outcome, Result, Timestamp, TxnCommand, TxnId, TxnStatus, limits,
 };
 
 /// A message with the `traceparent` of its trace, if any.
@@ -44,6 +44,9 @@ pub enum TxnRequest {
         /// `at`.
         at: Option<Timestamp>,
     },
+    /// Claim keys for all transactions with the unique part of this id, or renew this claim.
+    Claim(Vec<KeyRange>),
+    ReleaseClaim,
 }
 
 /// A request about a transaction, with a key that determines the shard.
@@ -64,6 +67,10 @@ pub enum TxnReply {
     Status(TxnStatus),
     /// The prepare timestamp of the lock. `None` if the transaction has not locked the key.
     LockStatus(Option<Timestamp>),
+    /// The claim was acquired or released.
+    Done,
+    /// The claim of another transaction is still in the way. A command was not executed.
+    ClaimedByOther,
 }
 
 impl TxnRequest {
@@ -72,8 +79,9 @@ impl TxnRequest {
         match self {
             Self::Command(
                 TxnCommand::Commit { .. } | TxnCommand::Prepare { .. } | TxnCommand::CommitPrimary { .. },
-            ) => WAITING_CALL,
-            Self::Command(_) | Self::Status { .. } | Self::LockStatus { .. } => CALL,
+            )
+            | Self::Claim(_) => WAITING_CALL,
+            Self::Command(_) | Self::Status { .. } | Self::LockStatus { .. } | Self::ReleaseClaim => CALL,
         }
     }
 }
@@ -116,6 +124,7 @@ pub fn span(replicas: &LocalReplicas, call: &TxnMessage) -> Span {
     let name = match &call.request {
         TxnRequest::Command(command) => command_name(command),
         TxnRequest::Status { .. } | TxnRequest::LockStatus { .. } => "shard status",
+        TxnRequest::Claim(_) | TxnRequest::ReleaseClaim => "shard claim",
     };
     let shard = replicas.containing(&call.to).map(|replica| replica.group().id().to_string());
     tracing::info_span!(target: TRACE_TARGET, "shard", otel.name = name, shard)
@@ -140,8 +149,21 @@ pub async fn serve(replicas: &LocalReplicas, call: TxnMessage, deadline: Instant
         Error::moved("this node has no replica of the key's shard; refresh the shard map", Moved::default())
     })?;
     match call.request {
-        TxnRequest::Command(command) => {
-            replica.execute_txn(call.txn, command, deadline).await.map(TxnReply::Outcome)
+        TxnRequest::Command(command) => Ok(replica
+            .execute_txn(call.txn, command, deadline)
+            .await?
+            .map_or(TxnReply::ClaimedByOther, TxnReply::Outcome)),
+        TxnRequest::Claim(ranges) => {
+            replica.check_leads()?;
+            let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+            // Like a lock, a claim expires, because its owner may crash.
+            let expires = Instant::now() + Duration::from_millis(limits::LOCK_TTL_MS);
+            let is_first = replica.claims.claim(call.txn.unique, ranges, expires, until).await;
+            Ok(if is_first { TxnReply::Done } else { TxnReply::ClaimedByOther })
+        }
+        TxnRequest::ReleaseClaim => {
+            replica.claims.release(call.txn.unique);
+            replica.check_leads().map(|()| TxnReply::Done)
         }
         TxnRequest::Status { primary, at } => {
             replica.txn_status(&primary, call.txn, at, deadline).await.map(TxnReply::Status)

@@ -15,6 +15,7 @@
 // In order of dependency.
 mod queue;
 
+mod claims;
 mod in_flight;
 mod searches;
 
@@ -33,6 +34,7 @@ use crate::barrier::Barrier;
 use crate::lock_queue::LockQueue;
 use crate::round_trips::RoundTrips;
 use crate::timestamps::Timestamps;
+pub use claims::KeyClaims;
 use kvorum_core::shard::{CommandBudget, CommandResult, RangeSearch, ShardCommand};
 use kvorum_memory::{CallMemory, Purpose};
 use kvorum_raft::Group;

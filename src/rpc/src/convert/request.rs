@@ -288,8 +288,11 @@ fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRequest> {
     reads.sort_unstable();
     let mut writes = commit.writes.into_iter().map(write_from_proto).collect::<Result<Vec<_>>>()?;
     writes.sort_unstable_by(|a, b| a.key().cmp(b.key()));
-    let ranges = commit.read_ranges.into_iter().map(|range| KeyRange::new(range.start, range.end));
-    let ranges = KeyRange::merge(ranges.map(|range| user_range(&range)).collect());
+    let [ranges, deletions] = [commit.read_ranges, commit.delete_ranges].map(|ranges| {
+        KeyRange::merge(
+            ranges.into_iter().map(|range| user_range(&KeyRange::new(range.start, range.end))).collect(),
+        )
+    });
     let sagas = FeatureOperations {
         starts: commit.saga_starts,
         step: commit.saga_step,
@@ -298,7 +301,7 @@ fn commit_from_proto(commit: v1::CommitRequest) -> Result<ValidatedRequest> {
     Ok(ValidatedRequest::Commit {
         id_unique: id.unique,
         start_ts,
-        part: TxnPart { reads, ranges, writes },
+        part: TxnPart { reads, ranges, writes, deletions },
         sagas,
     })
 }

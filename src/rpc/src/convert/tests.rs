@@ -135,6 +135,7 @@ fn part() -> impl Strategy<Value = TxnPart> {
         reads: reads.into_iter().collect(),
         ranges: KeyRange::merge(ranges.into_iter().map(|(a, b)| KeyRange::new(a, Some(b))).collect()),
         writes,
+        ..TxnPart::default()
     })
 }
 

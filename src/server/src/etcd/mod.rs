@@ -9,12 +9,14 @@ use futures::future::BoxFuture;
 use tokio::net::TcpListener;
 
 use kvorum_cluster::lifecycle::NodeLifecycle;
-use kvorum_etcd::{EtcdNode, EtcdPort, EtcdRecord, MemberAlarm};
+use kvorum_etcd::{EtcdClaims, EtcdNode, EtcdPort, EtcdRecord, MemberAlarm};
 use kvorum_gateway::{GatewayNode, PortSettings};
+use kvorum_node::txn::{TxnClaims, TxnRouter};
 use kvorum_pacing::Backoff;
 use kvorum_raft::task;
 use kvorum_tls::HttpVersion;
-use kvorum_types::{Result, Timestamp};
+use kvorum_types::codec::keyspace;
+use kvorum_types::{KeyRange, Result, Timestamp};
 pub use record::EtcdFeature;
 use record::EtcdRecordCall;
 
@@ -65,12 +67,30 @@ async fn advertise(core: Arc<NodeLifecycle>, addr: SocketAddr) {
     }
 }
 
+struct HostClaims(TxnClaims);
+
+#[tonic::async_trait]
+impl EtcdClaims for HostClaims {
+    async fn acquire(&mut self) -> Result<()> {
+        self.0.acquire().await
+    }
+}
+
 struct EtcdHost {
     core: Arc<NodeLifecycle>,
 }
 
 #[tonic::async_trait]
 impl EtcdNode for EtcdHost {
+    fn claims(&self, unique: u128, ranges: &[KeyRange]) -> Result<Box<dyn EtcdClaims>> {
+        let router = TxnRouter::new(Arc::downgrade(&self.core.member()?), self.core.stopping().clone());
+        Ok(Box::new(HostClaims(TxnClaims::new(
+            router,
+            unique,
+            ranges.iter().map(keyspace::user_range).collect(),
+        ))))
+    }
+
     async fn record(&self) -> Result<(EtcdRecord, Timestamp)> {
         record::call(&*self.core.member()?, EtcdRecordCall::Read).await
     }

@@ -85,6 +85,7 @@ pub(in crate::shard) fn absorb(
         locks: ours.locks + theirs.locks,
         read_locks: ours.read_locks + theirs.read_locks,
         range_locks: ours.range_locks + theirs.range_locks,
+        deletion_locks: ours.deletion_locks + theirs.deletion_locks,
         committed: (ours.committed + theirs.committed).min(MAX_COMMITTED),
     };
     state.safe_point = state.safe_point.max(neighbour.safe_point);

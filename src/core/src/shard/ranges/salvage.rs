@@ -96,6 +96,10 @@ pub fn end_open_txns(ranges: &RangeViews<'_, '_>) -> Result<SalvagedTxns> {
             primaries.insert(held.txn, held.primary);
         }
     }
+    for (range, view) in ranges {
+        let deletions = lock::deletions_from(*view, &Bytes::new(), range)?;
+        primaries.extend(deletions.into_iter().map(|held| (held.txn, held.primary)));
+    }
     let mut committed = HashMap::new();
     for (txn, primary) in &primaries {
         committed.extend(commit_ts_at_primary(ranges, primary, *txn)?.map(|commit_ts| (*txn, commit_ts)));
@@ -160,6 +164,22 @@ fn write_committed(
         };
         // No history is kept, so the journal is irrelevant.
         mvcc::write(&mut overlay, ShardId::SYSTEM, &key, None, &version)?;
+    }
+    for held in lock::deletions_from(view, &Bytes::new(), range)? {
+        let commit_ts = committed.get(&held.txn).filter(|commit_ts| held.deletes_at(**commit_ts));
+        let (Some(&commit_ts), Some(deleted)) = (commit_ts, held.range().intersect(range)) else { continue };
+        for found in mvcc::scan(view, &deleted, Direction::Forward, Timestamp::MAX) {
+            let found = found?;
+            if found.row.is_some_and(|row| row.version.commit_ts < commit_ts) {
+                mvcc::write(
+                    &mut overlay,
+                    ShardId::SYSTEM,
+                    &found.key,
+                    None,
+                    &Version::tombstone(commit_ts, held.txn),
+                )?;
+            }
+        }
     }
     Ok(overlay.into_parts().1)
 }

@@ -44,7 +44,7 @@ pub(in crate::shard) fn split(
     }
     let kept = KeyRange::new(range.start, Some(at.clone()));
     let moved = KeyRange::new(at.clone(), range.end);
-    if state.counts.range_locks > 0 && !bugs::on(Bug::SplitKeepsRangeLocks) {
+    if state.counts.has_locked_ranges() && !bugs::on(Bug::SplitKeepsRangeLocks) {
         lock::split_range_locks(overlay, &kept, at)?;
     }
     let mut counts = count(state.counts, overlay, &moved)?;

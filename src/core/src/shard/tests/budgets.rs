@@ -93,7 +93,7 @@ fn add(key: &'static str) -> Operation {
 
 fn commit(ranges: Vec<KeyRange>, writes: Vec<TxnWrite>) -> Operation {
     let primary = writes[0].key().clone();
-    Operation::Txn(TxnCommand::Commit { primary, part: TxnPart { reads: Vec::new(), ranges, writes } })
+    Operation::Txn(TxnCommand::Commit { primary, part: TxnPart { ranges, writes, ..TxnPart::default() } })
 }
 
 fn key(number: usize) -> Bytes {
@@ -204,7 +204,7 @@ fn a_transaction_over_the_largest_budget_is_aborted_for_all_attempts() {
 fn a_failed_command_is_undone_and_the_others_of_its_batch_are_not() {
     let mut leader = TestLeader::new();
     let writes = vec![TxnWrite::Add { key: "n".into(), delta: 100 }];
-    let part = TxnPart { writes, ranges: vec![KeyRange::new("m", None)], reads: Vec::new() };
+    let part = TxnPart { writes, ranges: vec![KeyRange::new("m", None)], ..TxnPart::default() };
     let prepare = Operation::Txn(TxnCommand::Prepare { primary: "n".into(), part, listed: None });
     let freeze = Operation::Freeze { into: ShardId(9) };
     let commands =
@@ -272,7 +272,7 @@ fn a_long_range_is_searched_outside_of_the_evaluator_and_no_change_is_missed() {
 fn a_put_does_not_read_the_locks_of_other_keys() {
     let mut leader = TestLeader::new();
     let reads = (0..5000).map(key).collect();
-    let part = TxnPart { reads, ranges: vec![KeyRange::prefix("a")], writes: Vec::new() };
+    let part = TxnPart { reads, ranges: vec![KeyRange::prefix("a")], ..TxnPart::default() };
     leader.run(Operation::Txn(TxnCommand::Prepare { primary: "elsewhere".into(), part, listed: None }));
     for _ in 0..2 {
         let command = ShardCommand { budget: CommandBudget::SMALL, ..leader.command(put("z", "1")) };
@@ -280,5 +280,62 @@ fn a_put_does_not_read_the_locks_of_other_keys() {
         assert!(matches!(leader.run(put("a1", "1")), Outcome::Refused(Refusal::Locked(_))));
         // A new leader has to read the range locks once.
         leader.evaluator.reset();
+    }
+}
+
+#[test]
+fn a_range_is_deleted_in_small_steps_and_a_late_prepare_deletes_nothing() {
+    use crate::changelog::{ChangelogMerger, ChangelogPage};
+    use crate::shard::{ChangesRequest, changes_page};
+
+    const KEYS: usize = 2 * limits::MAX_TXN_KEYS + 500;
+    let (mut leader, range) = (TestLeader::new(), KeyRange::prefix("k"));
+    leader.run(commit(
+        Vec::new(),
+        (0..KEYS).map(|number| TxnWrite::Put { key: key(number), value: "v".into() }).collect(),
+    ));
+    let part = TxnPart { deletions: vec![range.clone()], ..TxnPart::default() };
+    let prepare =
+        leader.command(Operation::Txn(TxnCommand::Prepare { primary: "p".into(), part, listed: None }));
+    leader.submit(&prepare);
+    assert!(matches!(leader.run(put("k-new", "v")), Outcome::Refused(Refusal::Locked(_))));
+    let commit_ts = leader.now;
+    let finish = TxnCommand::Finish { span: range.clone(), decision: Decision::Committed { commit_ts } };
+    let finish = ShardCommand { operation: Operation::Txn(finish), ..prepare.clone() };
+    leader.submit(&finish);
+    assert!(matches!(leader.run(put(key(0), "later")), Outcome::Put { version: 1, .. }));
+    leader.submit(&prepare);
+    assert_eq!(leader.state.counts.deletion_locks, 2);
+    for _ in 0..KEYS / 1000 {
+        let batch = leader.evaluate(&finish);
+        assert!(leader.apply(&batch).expect("is applied") < 1024 * 1024);
+    }
+    assert_eq!(leader.state.counts, TxnCounts::default());
+    assert_eq!((leader.get("k00000"), leader.get("k20499")), (Some("later".into()), None));
+
+    // The first page ends before the deletion. A merger that omits the deletion doesn't need its last part.
+    for (max_changes, expected) in [(None, (KEYS, 4)), (Some(limits::MAX_TXN_KEYS), (0, 3))] {
+        let merger = ChangelogMerger::new(vec![range.clone()], prepare.id.seen_ts).expect("keys");
+        let (mut merger, mut pages) = (merger.with_max_changes(max_changes), 0);
+        while merger.watermark() < commit_ts {
+            let next = merger.next_requests(usize::MAX).remove(0);
+            let request = ChangesRequest {
+                range: next.range.clone(),
+                after: next.after,
+                up_to: commit_ts,
+                before_images: false,
+                max_bytes: limits::MAX_PAGE_BYTES,
+                max_rows: 100,
+                max_before_bytes: 0,
+            };
+            let page = changes_page(&*leader.engine.view(), &leader.state, &request).expect("reads");
+            let range = KeyRange::new(next.range.start, page.rest.or(next.range.end));
+            let (after, through, transactions) = (next.after, page.through, page.transactions);
+            merger
+                .accept(ChangelogPage { range, epoch: Epoch(1), after, through, transactions })
+                .expect("valid");
+            pages += 1;
+        }
+        assert_eq!((merger.next().expect("the deletion").changes.len(), pages), expected);
     }
 }

@@ -15,6 +15,7 @@ fn the_format_of_entries_and_rows_is_unchanged() {
         reads: vec![user_key(b"read")],
         ranges: vec![KeyRange::prefix(user_key(b"scan"))],
         writes: vec![TxnWrite::RestoredPut { key: user_key(b"write"), value: "v".into(), lease: 9, origin }],
+        ..TxnPart::default()
     };
     let decision = Decision::Committed { commit_ts: Timestamp(50) };
     let operations = [

@@ -127,7 +127,7 @@ impl TxnScript {
         let committed = state.counts.committed;
         let was_split = state.descriptor.epoch > Epoch(1);
         assert!(found == committed || (was_split && found < committed), "{found} of {committed} records");
-        assert_eq!(state.counts, TxnCounts { locks, read_locks, range_locks, committed });
+        assert_eq!(state.counts, TxnCounts { locks, read_locks, range_locks, deletion_locks: 0, committed });
     }
 
     fn run_txn(

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::record::{self, TxnRow};
-use super::{finish, lock};
+use super::{deletion, finish, lock};
 use crate::shard::context::TxnExecution;
 use kvorum_types::{AbortReason, Decision, KeyRange, Outcome, Result, Timestamp, TxnOutcome, key_after};
 
@@ -90,6 +90,8 @@ fn release_own(
         // nothing, no version proves the commit.
         if matches!(decision, Decision::Committed { .. }) {
             finish::record_decision(exec, &span, released, decision)?;
+        } else {
+            deletion::release(exec, &span, decision)?;
         }
     }
     Ok(any)

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 
-use super::lock;
 use super::lock_row::{LockKind, StagedMetadata, StoredLock};
 use super::record::{self, TxnRow};
+use super::{deletion, lock};
 use crate::shard::context::TxnExecution;
 use kvorum_storage::mvcc::{self, Version};
 use kvorum_types::bugs::{self, Bug};
@@ -28,6 +28,9 @@ pub(in crate::shard) fn finish(
             covered.end = Some(rest.clone());
         }
         record_decision(exec, covered, released, decision)?;
+        if let Some(rest) = deletion::release(exec, covered, decision)? {
+            covered.end = Some(rest);
+        }
     }
     let covered = covered.unwrap_or_else(|| KeyRange::new(span.start.clone(), Some(span.start.clone())));
     Ok(Outcome::Txn(TxnOutcome::Finished { covered }))

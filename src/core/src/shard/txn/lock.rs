@@ -10,6 +10,8 @@
 //! | write lock on a key | conflict | conflict | conflict if the key is in the range |
 //! | lock on a range | | conflict if the key is in the range | |
 //!
+//! A deletion lock is like a write lock on every key of its range, including the keys that don't exist.
+//!
 //! The rows of the family `lock` start with the encoded key, or the start of the range, followed by one byte
 //! for the kind. Locks are therefore sorted like their keys. A key has at most one write lock, whose row key
 //! does not contain the transaction id. The lock is therefore found with a single lookup. A scan would be
@@ -21,8 +23,8 @@ use std::collections::HashSet;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::lock_row::{
-    BOUNDED, LockKind, LockValue, LockValueHead, RANGE_LOCK, READ_LOCK, StagedMetadata, StoredLock,
-    UNBOUNDED, WRITE_LOCK, decode,
+    BOUNDED, DELETION_LOCK, LockKind, LockValue, LockValueHead, RANGE_LOCK, READ_LOCK, StagedMetadata,
+    StoredLock, UNBOUNDED, WRITE_LOCK, decode,
 };
 use crate::shard::TxnCounts;
 use crate::shard::context::{CommandContext, TxnExecution};
@@ -30,7 +32,7 @@ use kvorum_storage::engine::{Family, Overlay, View};
 use kvorum_storage::mvcc;
 use kvorum_types::bugs::{self, Bug};
 use kvorum_types::codec::{self, ordered};
-use kvorum_types::{Direction, KeyRange, Lock, Result, Timestamp, TxnId, key_after};
+use kvorum_types::{Direction, KeyRange, Lock, Result, Timestamp, TxnId};
 
 fn row_of_kind(key: &[u8], kind: u8) -> BytesMut {
     let mut row = BytesMut::with_capacity(key.len() + 2 + 1 + 8 + 16);
@@ -54,8 +56,8 @@ fn read_row(key: &[u8], id: TxnId) -> Bytes {
     row.freeze()
 }
 
-fn range_row(start: &[u8], end: Option<&Bytes>, id: TxnId) -> Bytes {
-    let mut row = row_of_kind(start, RANGE_LOCK);
+fn range_row(kind: u8, start: &[u8], end: Option<&Bytes>, id: TxnId) -> Bytes {
+    let mut row = row_of_kind(start, kind);
     put_id(&mut row, id);
     match end {
         Some(end) => {
@@ -71,7 +73,8 @@ fn row_of(held: &StoredLock) -> Bytes {
     match &held.kind {
         LockKind::Write { .. } => write_row(&held.key),
         LockKind::Read => read_row(&held.key, held.txn),
-        LockKind::Range { end } => range_row(&held.key, end.as_ref(), held.txn),
+        LockKind::Range { end } => range_row(RANGE_LOCK, &held.key, end.as_ref(), held.txn),
+        LockKind::Deletion { end } => range_row(DELETION_LOCK, &held.key, end.as_ref(), held.txn),
     }
 }
 
@@ -100,8 +103,47 @@ pub(in crate::shard) fn write_lock(view: &dyn View, key: &[u8]) -> Result<Option
     get(view, &write_row(key))
 }
 
-/// Returns the smallest prepare timestamp of all write locks in a range. The staged values, which may be
-/// large, are not decoded.
+/// Returns the deletion locks that overlap a range, sorted by key. Reads nothing if the shard has none.
+pub(in crate::shard) fn deletions(
+    view: &dyn View,
+    counts: TxnCounts,
+    range: &KeyRange,
+) -> Result<Vec<StoredLock>> {
+    if counts.deletion_locks == 0 || range.is_empty() {
+        return Ok(Vec::new());
+    }
+    deletions_from(view, &Bytes::new(), range)
+}
+
+/// Returns the deletion locks that overlap a range, and don't start before the key `first`.
+pub(in crate::shard) fn deletions_from(
+    view: &dyn View,
+    first: &Bytes,
+    range: &KeyRange,
+) -> Result<Vec<StoredLock>> {
+    let mut found = Vec::new();
+    let rows = mvcc::family_range(Family::Lock, &KeyRange::new(first.clone(), range.end.clone()));
+    for row in view.scan(Family::Lock, &rows, Direction::Reverse) {
+        let (row, value) = row?;
+        let mut input = &row[..];
+        let is_before = ordered::take_bytes(&mut input).is_some_and(|key| key <= range.start);
+        match input.first() {
+            Some(&DELETION_LOCK) => found.push(decode(&row, &value)?),
+            Some(&WRITE_LOCK) => {}
+            _ => continue,
+        }
+        // No earlier deletion lock extends beyond the key of this lock.
+        if is_before {
+            break;
+        }
+    }
+    found.retain(|held| held.range().intersect(range).is_some());
+    found.reverse();
+    Ok(found)
+}
+
+/// Returns the smallest prepare timestamp of all write locks and deletion locks in a range. The staged values, which
+/// may be large, are not decoded.
 pub(in crate::shard) fn oldest_write_lock(
     view: &dyn View,
     counts: TxnCounts,
@@ -110,7 +152,7 @@ pub(in crate::shard) fn oldest_write_lock(
     if counts.write_locks() == 0 {
         return Ok(None);
     }
-    let mut oldest = None;
+    let mut oldest = deletions(view, counts, range)?.iter().map(|held| held.prepare_ts).min();
     for row in view.scan(Family::Lock, &mvcc::family_range(Family::Lock, range), Direction::Forward) {
         let (row, value) = row?;
         let mut input = &row[..];
@@ -129,10 +171,8 @@ pub(in crate::shard) fn range_locks_from<'v>(
     view: &'v dyn View,
     start: &[u8],
 ) -> impl Iterator<Item = Result<StoredLock>> + use<'v> {
-    let mut prefix = BytesMut::with_capacity(start.len() + 3);
-    ordered::put_bytes(&mut prefix, start);
-    prefix.put_u8(RANGE_LOCK);
-    rows(view, &KeyRange::prefix(prefix.freeze()), Direction::Forward)
+    let [first, end] = [RANGE_LOCK, DELETION_LOCK + 1].map(|kind| row_of_kind(start, kind).freeze());
+    rows(view, &KeyRange::new(first, Some(end)), Direction::Forward)
 }
 
 pub(in crate::shard) fn own_lock(view: &dyn View, key: &[u8], id: TxnId) -> Result<Option<StoredLock>> {
@@ -147,10 +187,12 @@ pub(in crate::shard) fn own_range_lock(
     range: &KeyRange,
     id: TxnId,
 ) -> Result<Option<StoredLock>> {
-    get(view, &range_row(&range.start, range.end.as_ref(), id))
+    get(view, &range_row(RANGE_LOCK, &range.start, range.end.as_ref(), id))
 }
 
-/// Returns the locks that transaction `id` holds in a range, sorted by key. If the first key has a lock with
+/// Returns the locks that transaction `id` holds in a range, sorted by key, without its deletion locks.
+///
+/// If the first key has a lock with
 /// a list of other locks, these are read directly, and only the keys after them are searched. Usually, there
 /// are no such keys. A search can be slow because of deleted rows and the locks of other transactions.
 pub(in crate::shard) fn own_locks_in(view: &dyn View, span: &KeyRange, id: TxnId) -> Result<Vec<StoredLock>> {
@@ -168,7 +210,7 @@ pub(in crate::shard) fn own_locks_in(view: &dyn View, span: &KeyRange, id: TxnId
     }
     for other in rest.iter().flat_map(|rest| scan(view, rest, Direction::Forward)) {
         let other = other?;
-        if other.txn == id {
+        if other.txn == id && !other.is_deletion() {
             held.push(other);
         }
     }
@@ -177,10 +219,7 @@ pub(in crate::shard) fn own_locks_in(view: &dyn View, span: &KeyRange, id: TxnId
 
 /// Returns the first key after all given locks, or `None` if one of them has no end.
 fn end_of(locks: &[StoredLock]) -> Option<Bytes> {
-    let ends = locks.iter().map(|held| match &held.kind {
-        LockKind::Range { end } => end.clone(),
-        LockKind::Read | LockKind::Write { .. } => Some(key_after(&held.key)),
-    });
+    let ends = locks.iter().map(|held| held.range().end);
     ends.collect::<Option<Vec<_>>>()?.into_iter().max()
 }
 
@@ -190,6 +229,7 @@ pub(in crate::shard) enum Access<'k> {
     /// Writing a key, or checking a condition before writing it.
     Write(&'k [u8]),
     Range(&'k KeyRange),
+    Delete(&'k KeyRange),
 }
 
 /// Returns a lock that conflicts with the access.
@@ -203,22 +243,36 @@ pub(in crate::shard) fn find_conflict(
     context: CommandContext<'_>,
     access: Access<'_>,
 ) -> Result<Option<Lock>> {
-    let counts = context.counts;
+    let (counts, ranges) = (context.counts, context.support.range_locks);
+    // A transaction may read the keys that it deletes.
+    let is_foreign = |held: &&StoredLock| held.txn != context.id;
     let found = match access {
-        Access::Read(key) => write_conflict(view, context, key)?,
-        Access::Range(range) if counts.write_locks() > 0 => {
-            first_conflict(scan(view, range, Direction::Forward), context, StoredLock::is_write)?
+        Access::Read(_) | Access::Range(_) if counts.write_locks() == 0 => None,
+        Access::Read(key) => write_conflict(view, context, key)?
+            .or_else(|| ranges.covering(key).filter(is_foreign).find(|held| held.is_deletion()).cloned()),
+        Access::Range(range) => {
+            first_conflict(scan(view, range, Direction::Forward), context, StoredLock::is_write)?.or_else(
+                || ranges.overlapping(range).filter(is_foreign).find(|held| held.is_deletion()).cloned(),
+            )
         }
-        Access::Range(_) => None,
+        Access::Delete(_) if counts.locks == 0 => None,
+        Access::Delete(range) => {
+            let (locks, of_all) =
+                (scan(view, range, Direction::Forward), CommandContext { ignore_locks_of: None, ..context });
+            first_conflict(locks, of_all, |held| held.is_write() || is_foreign(&held))?
+                .or_else(|| ranges.overlapping(range).find(is_foreign).cloned())
+        }
         Access::Write(key) => {
             let mut found = write_conflict(view, context, key)?;
             if found.is_none() && counts.read_locks > 0 && !bugs::on(Bug::ReadLocksIgnored) {
                 let readers = KeyRange::prefix(row_of_kind(key, READ_LOCK).freeze());
                 found = first_conflict(rows(view, &readers, Direction::Forward), context, |_| true)?;
             }
-            if found.is_none() && counts.range_locks > 0 && !bugs::on(Bug::RangeLocksIgnored) {
-                let mut covering = context.support.range_locks.covering(key);
-                found = covering.find(|held| context.ignore_locks_of != Some(held.txn)).cloned();
+            if found.is_none() && counts.has_locked_ranges() && !bugs::on(Bug::RangeLocksIgnored) {
+                let mut covering = ranges.covering(key);
+                found = covering
+                    .find(|held| held.is_deletion() || context.ignore_locks_of != Some(held.txn))
+                    .cloned();
             }
             found
         }
@@ -278,7 +332,9 @@ fn put(overlay: &mut Overlay<'_>, held: StoredLock) {
     let row = row_of(&held);
     let StoredLock { txn, primary, prepare_ts, kind, others, .. } = held;
     let (staged, metadata) = match kind {
-        LockKind::Read | LockKind::Range { .. } => (None, StagedMetadata::default()),
+        LockKind::Read | LockKind::Range { .. } | LockKind::Deletion { .. } => {
+            (None, StagedMetadata::default())
+        }
         LockKind::Write { value, metadata } => (value, metadata),
     };
     let mut value = codec::encode(&LockValue { txn, primary, prepare_ts, staged, others });
@@ -304,19 +360,18 @@ pub(in crate::shard) fn split_range_locks(
     before: &KeyRange,
     at: &Bytes,
 ) -> Result<()> {
-    let is_affected =
-        |held: &StoredLock| held.others.is_some() || matches!(held.kind, LockKind::Range { .. });
+    let is_affected = |held: &StoredLock| held.others.is_some() || held.is_on_range();
     let locks =
         scan(&*overlay, before, Direction::Forward).filter(|held| held.as_ref().map_or(true, is_affected));
     let locks = locks.collect::<Result<Vec<_>>>()?;
     let mut divided = HashSet::new();
     for held in &locks {
-        let LockKind::Range { end } = &held.kind else { continue };
+        let (LockKind::Range { end } | LockKind::Deletion { end }) = &held.kind else { continue };
         if end.as_ref().is_some_and(|end| end <= at) {
             continue;
         }
         overlay.delete(Family::Lock, row_of(held));
-        put(overlay, StoredLock { kind: LockKind::Range { end: Some(at.clone()) }, ..held.clone() });
+        put(overlay, held.with_range(KeyRange::new(held.key.clone(), Some(at.clone()))));
         put(overlay, StoredLock { key: at.clone(), ..held.clone() });
         divided.insert(held.txn);
     }
@@ -326,6 +381,12 @@ pub(in crate::shard) fn split_range_locks(
         put(overlay, StoredLock { others: None, ..held });
     }
     Ok(())
+}
+
+/// Adds a lock, which must not exist.
+pub(super) fn insert(exec: &mut TxnExecution<'_, '_>, held: StoredLock) {
+    held.count(exec.counts, |count| *count += 1);
+    put(exec.overlay, held);
 }
 
 /// Removes a lock, which must exist.

@@ -6,11 +6,12 @@ use serde::{Deserialize, Serialize};
 use crate::shard::TxnCounts;
 use kvorum_storage::mvcc::Version;
 use kvorum_types::codec::ordered;
-use kvorum_types::{Error, Lock, Result, Timestamp, TxnId, TxnWrite, VersionOrigin, codec};
+use kvorum_types::{Error, KeyRange, Lock, Result, Timestamp, TxnId, TxnWrite, VersionOrigin, codec};
 
 pub(super) const WRITE_LOCK: u8 = 1;
 pub(super) const READ_LOCK: u8 = 2;
 pub(super) const RANGE_LOCK: u8 = 3;
+pub(super) const DELETION_LOCK: u8 = 4;
 /// In the row key of a range lock, this byte precedes the end of the range. If the range has no end, the byte
 /// `UNBOUNDED` is there instead.
 pub(super) const BOUNDED: u8 = 1;
@@ -50,6 +51,10 @@ pub(in crate::shard) enum LockKind {
         /// The first key after the range, or `None` if it is unbounded.
         end: Option<Bytes>,
     },
+    /// A lock on a range whose keys are deleted, with the same bounds as `Range`.
+    Deletion {
+        end: Option<Bytes>,
+    },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -82,20 +87,51 @@ impl StoredLock {
         matches!(self.kind, LockKind::Write { .. })
     }
 
-    /// Applies `change` to the counts that include this lock: the number of all locks and, for a read or
-    /// range lock, the number of locks of this kind.
+    pub(in crate::shard) fn is_deletion(&self) -> bool {
+        matches!(self.kind, LockKind::Deletion { .. })
+    }
+
+    pub(super) fn is_on_range(&self) -> bool {
+        matches!(self.kind, LockKind::Range { .. } | LockKind::Deletion { .. })
+    }
+
+    /// Returns whether a deletion lock is part of its transaction's commit. A newer lock comes from a delayed copy of
+    /// the prepare, and its range may contain keys that were written after the commit.
+    pub(in crate::shard) fn deletes_at(&self, commit_ts: Timestamp) -> bool {
+        self.prepare_ts < commit_ts
+    }
+
+    /// Returns the locked keys.
+    pub(in crate::shard) fn range(&self) -> KeyRange {
+        match &self.kind {
+            LockKind::Range { end } | LockKind::Deletion { end } => {
+                KeyRange::new(self.key.clone(), end.clone())
+            }
+            LockKind::Read | LockKind::Write { .. } => KeyRange::single(self.key.clone()),
+        }
+    }
+
+    /// Returns a part of a lock on a range.
+    pub(super) fn with_range(&self, KeyRange { start, end }: KeyRange) -> Self {
+        let kind = if self.is_deletion() { LockKind::Deletion { end } } else { LockKind::Range { end } };
+        Self { key: start, kind, ..self.clone() }
+    }
+
+    /// Applies `change` to the counts that include this lock: the number of all locks and, except for a
+    /// write lock, the number of locks of this kind.
     pub(super) fn count(&self, counts: &mut TxnCounts, change: impl Fn(&mut u64)) {
         change(&mut counts.locks);
         match self.kind {
             LockKind::Write { .. } => {}
             LockKind::Read => change(&mut counts.read_locks),
             LockKind::Range { .. } => change(&mut counts.range_locks),
+            LockKind::Deletion { .. } => change(&mut counts.deletion_locks),
         }
     }
 }
 
 pub(in crate::shard) fn is_range_row(mut row: &[u8]) -> bool {
-    ordered::take_bytes(&mut row).is_some() && row.first() == Some(&RANGE_LOCK)
+    ordered::take_bytes(&mut row).is_some() && matches!(row.first(), Some(&(RANGE_LOCK | DELETION_LOCK)))
 }
 
 pub(in crate::shard) fn decode(row: &Bytes, value: &[u8]) -> Result<StoredLock> {
@@ -122,6 +158,10 @@ pub(in crate::shard) fn decode(row: &Bytes, value: &[u8]) -> Result<StoredLock> 
             (READ_LOCK, []) => LockKind::Read,
             (RANGE_LOCK, [UNBOUNDED]) => LockKind::Range { end: None },
             (RANGE_LOCK, [BOUNDED, end @ ..]) => LockKind::Range { end: Some(Bytes::copy_from_slice(end)) },
+            (DELETION_LOCK, [UNBOUNDED]) => LockKind::Deletion { end: None },
+            (DELETION_LOCK, [BOUNDED, end @ ..]) => {
+                LockKind::Deletion { end: Some(Bytes::copy_from_slice(end)) }
+            }
             _ => return Err(malformed()),
         }
     };

@@ -2,6 +2,7 @@
 
 pub(super) mod commit;
 pub(super) mod decide;
+mod deletion;
 pub(super) mod finish;
 pub(super) mod lock;
 pub(super) mod lock_row;

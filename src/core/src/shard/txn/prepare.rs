@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::lock;
 use super::lock_row::{LockKind, StoredLock};
 use super::record::{self, TxnRow};
 use super::validate::{self, StagedWrites};
+use super::{deletion, lock};
 use crate::shard::context::TxnExecution;
 use kvorum_storage::engine::View;
 use kvorum_types::bugs::{self, Bug};
@@ -36,6 +36,9 @@ pub(in crate::shard) struct PrepareBody<'c> {
 /// repeated when the lock is released (rule R9).
 pub(in crate::shard) fn prepare(exec: &mut TxnExecution<'_, '_>, body: PrepareBody<'_>) -> Result<Outcome> {
     let PrepareBody { primary, part, listed } = body;
+    if !part.deletions.is_empty() {
+        return deletion::prepare(exec, primary, &part.deletions);
+    }
     let context = exec.context();
     if context.counts.locks > 0
         && let Some(prepare_ts) = prepare_ts_of_locks(&*exec.overlay, part, context.id)?

@@ -1,4 +1,4 @@
-//! The range locks of a shard, in the memory of its leader.
+//! The range locks and deletion locks of a shard, in the memory of its leader.
 //!
 //! Any range lock that starts before a key may cover it. Without this copy, each write would have to read all locks
 //! before its key.
@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::lock_row::{LockKind, StoredLock, decode, is_range_row};
+use super::lock_row::{StoredLock, decode, is_range_row};
 use kvorum_storage::engine::{BatchEntry, Family, View};
 use kvorum_storage::mvcc;
 use kvorum_types::{Direction, KeyRange, Result};
@@ -56,14 +56,21 @@ impl RangeLocks {
         locks.filter(move |(range, _)| range.contains(key)).map(|(_, held)| held)
     }
 
+    /// Returns the locks that overlap a range.
+    pub fn overlapping<'a>(&'a self, other: &'a KeyRange) -> impl Iterator<Item = &'a StoredLock> {
+        let is_locked = !other.overlapping(&self.locked).is_empty();
+        let locks = self.locks.values().take(if is_locked { usize::MAX } else { 0 });
+        locks
+            .filter(move |(range, _)| range.contains(&other.start) || other.contains(&range.start))
+            .map(|(_, held)| held)
+    }
+
     /// Adds the lock in a row if it is a range lock, and returns whether it is.
     fn insert(&mut self, row: &Bytes, value: &[u8]) -> Result<bool> {
         if is_range_row(row) {
             let held = decode(row, value)?;
-            if let LockKind::Range { end } = &held.kind {
-                self.locks.insert(row.clone(), (KeyRange::new(held.key.clone(), end.clone()), held));
-                return Ok(true);
-            }
+            self.locks.insert(row.clone(), (held.range(), held));
+            return Ok(true);
         }
         Ok(false)
     }

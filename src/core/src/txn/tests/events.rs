@@ -21,6 +21,7 @@ fn commit(reads: &[&'static str], ranges: Vec<KeyRange>, writes: &[&'static str]
         reads: reads.iter().map(|key| (*key).into()).collect(),
         ranges,
         writes: writes.iter().map(put).collect(),
+        ..TxnPart::default()
     };
     TxnCommit { id: TxnId { seen_ts: Timestamp(10), unique: 1 }, part }.normalise().expect("valid")
 }

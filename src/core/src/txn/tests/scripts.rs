@@ -176,6 +176,7 @@ impl ScriptDriver {
             reads: keys(args.take_key("read")),
             ranges: ranges(args.take_key("range"))?,
             writes: writes.chain(added).collect(),
+            ..TxnPart::default()
         };
         let commit = TxnCommit { id: TXN, part }.normalise()?;
         let (machine, actions) = Coordinator::start(commit, &self.shards);

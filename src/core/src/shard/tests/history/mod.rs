@@ -248,8 +248,12 @@ impl HistoryModel {
             })
             .map(|write| (write.key().clone(), write))
             .collect();
-        let part =
-            TxnPart { reads, ranges: range.into_iter().collect(), writes: writes.into_values().collect() };
+        let part = TxnPart {
+            reads,
+            ranges: range.into_iter().collect(),
+            writes: writes.into_values().collect(),
+            ..TxnPart::default()
+        };
         let saw = part.reads.iter().map(|key| (key.clone(), self.get(key, id.seen_ts))).collect();
         let saw_ranges = part.ranges.iter().map(|range| self.scan(range, id.seen_ts)).collect();
         self.txns.push(HistoryTxn {

@@ -25,6 +25,7 @@ impl TxnScript {
         let mut out = String::new();
         for held in locks {
             let kind = match &held.kind {
+                LockKind::Deletion { .. } => format!("deleted {:?}", held.range()),
                 LockKind::Read => "read".to_owned(),
                 LockKind::Write { value: None, .. } => "removed".to_owned(),
                 LockKind::Write { value: Some(value), .. } => format!("written {}", show(value)),

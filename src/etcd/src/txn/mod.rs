@@ -1,14 +1,19 @@
-//! `Put`, `DeleteRange` and `Txn`. Each request takes the cheapest of three ways:
+//! `Put`, `DeleteRange` and `Txn`. Each request takes the cheapest of four ways:
 //!
 //! | Request | Executed as |
 //! | --- | --- |
 //! | a plain put or delete of one key | the same command of kvorum |
-//! | simple conditions and writes of single keys, as Kubernetes uses them | a batch, followed by reads just before its commit timestamp |
-//! | everything else | a transaction, which is repeated after conflicts |
+//! | one condition and one write of the same key, as Kubernetes uses them | a compare-and-swap |
+//! | simple conditions and writes of single keys in one shard | a batch |
+//! | everything else | a transaction: see `attempts` |
 //!
-//! If a transaction has a put, the ranges that only its response needs are also read afterwards, at its timestamp. So the
-//! contenders for a lock, which each put a key and read all the others, don't conflict. These ranges are also read
-//! before the commit, so that a response over the budget is refused before anything is written.
+//! If the response to a compare-and-swap or a batch needs keys, they are read just before its commit timestamp.
+
+// In order of dependency: a module may only import modules above it. `tests/layers` checks this.
+
+mod snapshot;
+
+mod attempts;
 
 use std::sync::Arc;
 
@@ -16,18 +21,17 @@ use bytes::Bytes;
 use tonic::Status;
 
 use crate::call::EtcdCall;
-use crate::errors::{self, OrStatus, to_status};
+use crate::errors::{self, OrStatus};
 use crate::keys::{KeyPrefix, is_single};
 use crate::pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::pb::request_op::Request;
 use crate::pb::response_op::Response;
 use crate::pb::{self, Compare, RequestOp, TxnRequest, TxnResponse};
-use crate::semantics::{self, ChosenBranch, KeyValues, NeededRange, TxnCost};
-use crate::snapshot::{AttemptError, TxnSnapshot, work_bytes};
-use kvorum_client::{Batch, Expect, ScanOptions, Txn};
-use kvorum_rpc::v1::lease_request::What;
+use crate::semantics::{self, ChosenBranch, KeyValues, OmittedKeys, TxnCost};
+use kvorum_client::{Batch, CasResult, Expect, PutResult};
 use kvorum_rpc::validate;
-use kvorum_types::{Error, ErrorKind, KeyRange, Timestamp, limits};
+use kvorum_types::{KeyRange, Timestamp, limits};
+use snapshot::work_bytes;
 
 /// The maximum number of keys that a branch of a batch reads. They are read after the commit, so they must always fit
 /// into a response.
@@ -83,10 +87,16 @@ pub async fn txn(call: &EtcdCall, request: TxnRequest) -> Result<TxnResponse, St
     let (checked, prefix) = (request.clone(), call.prefix().clone());
     let [reads, writes] = call.work(work_bytes(operations, 0), move || check(&prefix, &checked)).await?;
     call.check_keys(&reads, &writes).await?;
-    drop((reads, writes));
-    let (response, at) = match as_batch(call.prefix(), &request) {
-        Some(batch) => run_batch(call, &request, batch).await?,
-        None => Box::pin(run_transaction(call, &request, operations)).await?,
+    let mut accessed = reads;
+    accessed.extend(writes);
+    let (response, at) = if let Some(swap) = as_swap(&request) {
+        run_swap(call, &request, swap).await?
+    } else if let Some(batch) = as_batch(call.prefix(), &request).filter(|_| is_in_one_shard(call, &accessed))
+    {
+        let outcome = Box::pin(call.client().batch(batch)).await.or_status()?;
+        respond(call, &request, outcome.succeeded, outcome.commit_ts, KeyValues::new()).await?
+    } else {
+        Box::pin(attempts::run(call, (&request, operations), accessed)).await?
     };
     Ok(TxnResponse { header: call.header(at), ..response })
 }
@@ -173,20 +183,62 @@ fn expectation(compare: &Compare) -> Option<Expect> {
     })
 }
 
-async fn run_batch(
+fn is_in_one_shard(call: &EtcdCall, keys: &[KeyRange]) -> bool {
+    let mut shards = keys.iter().map(|key| call.client().cached_shard(&key.start));
+    shards.next().is_none_or(|first| shards.all(|shard| shard == first))
+}
+
+/// A key, its expected state, and its new value.
+type KeySwap<'a> = (&'a Bytes, Expect, Option<Bytes>);
+
+/// Unlike a batch, a successful compare-and-swap stores no outcome for retries, and its response needs no read.
+fn as_swap(request: &TxnRequest) -> Option<KeySwap<'_>> {
+    let ([compare], [write]) = (&request.compare[..], &request.success[..]) else { return None };
+    let (key, value) = match write.request.as_ref()? {
+        Request::RequestPut(put) if is_plain(put) && !put.prev_kv => (&put.key, Some(put.value.clone())),
+        Request::RequestDeleteRange(delete) if delete.range_end.is_empty() && !delete.prev_kv => {
+            (&delete.key, None)
+        }
+        _ => return None,
+    };
+    let is_get = |operation: &RequestOp| matches!(&operation.request, Some(Request::RequestRange(read)) if read.range_end.is_empty() && read.revision <= 0);
+    let only_reads = request.failure.len() <= MAX_BATCH_READS && request.failure.iter().all(is_get);
+    (*key == compare.key && only_reads).then_some((key, expectation(compare)?, value))
+}
+
+async fn run_swap(
     call: &EtcdCall,
     request: &TxnRequest,
-    batch: Batch,
+    (key, expect, value): KeySwap<'_>,
 ) -> Result<(TxnResponse, Timestamp), Status> {
-    let outcome = call.client().batch(batch).await.or_status()?;
-    let (at, mut kvs) = (outcome.commit_ts, KeyValues::new());
+    let (must_exist, mut known) = (expect != Expect::Absent, KeyValues::new());
+    let result =
+        call.client().compare_and_swap(call.prefix().stored(key), expect, value).await.or_status()?;
+    if must_exist && matches!(result, CasResult::Deleted { .. }) {
+        known.insert(key.clone(), pb::KeyValue { key: key.clone(), ..pb::KeyValue::default() });
+    }
+    let (CasResult::Written(PutResult { commit_ts, .. })
+    | CasResult::Deleted { commit_ts }
+    | CasResult::Mismatch { commit_ts, .. }) = result;
+    respond(call, request, result.swapped(), commit_ts, known).await
+}
+
+/// Builds the response to a command that has executed a branch at `at`. Reads the needed keys that are not in `kvs`.
+async fn respond(
+    call: &EtcdCall,
+    request: &TxnRequest,
+    succeeded: bool,
+    at: Timestamp,
+    mut kvs: KeyValues,
+) -> Result<(TxnResponse, Timestamp), Status> {
     let respond = async {
         let mut cost = TxnCost::new(usize::MAX);
-        let branch = ChosenBranch::new(request, outcome.succeeded, &kvs, &mut cost)?;
-        let keys: Vec<Bytes> =
-            branch.needed_ranges().iter().map(|one| call.prefix().stored(&one.range.start)).collect();
+        let branch = ChosenBranch::new(request, succeeded, &kvs, &mut cost)?;
+        let mut needed = branch.needed_keys();
+        needed.retain(|one| !kvs.contains_key(&one.range.start));
+        let keys: Vec<Bytes> = needed.iter().map(|one| call.prefix().stored(&one.range.start)).collect();
         if !keys.is_empty() {
-            let records = call.client().get_many_at(&keys, at.prev()).await.or_status()?.records;
+            let records = Box::pin(call.client().get_many_at(&keys, at.prev())).await.or_status()?.records;
             let found = keys.iter().zip(records).filter_map(|(key, record)| Some((key, record?)));
             kvs.extend(
                 found
@@ -194,126 +246,10 @@ async fn run_batch(
                     .map(|kv| (kv.key.clone(), kv)),
             );
         }
-        let response = branch.execute(&kvs, &[], at.0.cast_signed(), &mut cost)?.response;
+        let response =
+            branch.execute(&kvs, &OmittedKeys::new(), &[], at.0.cast_signed(), &mut cost)?.response;
         call.overdraw_response(cost.response_bytes)?;
         Ok((response, at))
     };
     respond.await.map_err(|status| errors::after_commit(&status))
-}
-
-/// A transaction that is ready to be committed.
-struct EvaluatedEtcdTxn {
-    branch: Arc<ChosenBranch>,
-    snapshot: TxnSnapshot,
-    /// The ranges that are read again after the commit.
-    deferred: Vec<NeededRange>,
-}
-
-async fn run_transaction(
-    call: &EtcdCall,
-    request: &Arc<TxnRequest>,
-    operations: usize,
-) -> Result<(TxnResponse, Timestamp), Status> {
-    let leases = parking_lot::Mutex::new(Vec::new());
-    let prepare = |txn| attempt(call, (request.clone(), operations), txn, &leases);
-    let committed = match call.client().try_transact(prepare).await {
-        Ok(committed) => committed,
-        Err(AttemptError::Store(error)) if error.kind == ErrorKind::Invalid => {
-            return Err(explain(call, error, leases.into_inner()).await);
-        }
-        Err(error) => return Err(error.into_status()),
-    };
-    let (EvaluatedEtcdTxn { branch, snapshot, deferred }, at) = (committed.value, committed.commit_ts);
-    let respond = async {
-        let roll_back = |snapshot: &mut TxnSnapshot| {
-            snapshot.roll_back();
-            Ok(())
-        };
-        let (mut snapshot, ()) = snapshot.work(call, roll_back).await?;
-        snapshot.scan(call, &deferred, |options| call.client().scan(options.at(at.prev()))).await?;
-        // Execute the operations again, because their responses contain the commit timestamp.
-        let execute = move |snapshot: &mut TxnSnapshot| snapshot.execute(&branch, at.0.cast_signed());
-        let (snapshot, effects) = snapshot.work(call, execute).await?;
-        call.overdraw_response(snapshot.cost.response_bytes)?;
-        Ok((effects.response, at))
-    };
-    respond.await.map_err(|error: AttemptError| errors::after_commit(&error.into_status()))
-}
-
-/// Returns etcd's error if a commit was rejected because one of its leases doesn't exist.
-async fn explain(call: &EtcdCall, error: Error, leases: Vec<u64>) -> Status {
-    for lease in leases {
-        let exists = async {
-            let now = call.client().timestamp().await?;
-            call.client().lease_request(lease, What::ExistsAtTs(now.0)).await
-        };
-        if exists.await.is_ok_and(|reply| reply.leases.is_empty()) {
-            return errors::lease_not_found();
-        }
-    }
-    to_status(error)
-}
-
-/// Reads the keys, and buffers the writes in `txn`. Stores the leases of these writes in `leases`.
-async fn attempt(
-    call: &EtcdCall,
-    (request, operations): (Arc<TxnRequest>, usize),
-    txn: Txn,
-    leases: &parking_lot::Mutex<Vec<u64>>,
-) -> Result<EvaluatedEtcdTxn, AttemptError> {
-    let mut snapshot = TxnSnapshot::new(call, operations);
-    snapshot.read(call, &txn, semantics::compared_ranges(&request)).await?;
-    let choose = move |snapshot: &mut TxnSnapshot| {
-        let branch = semantics::choose(&request, &snapshot.kvs, &mut snapshot.cost)?;
-        Ok((branch.needed_ranges(), branch.has_put(), Arc::new(branch)))
-    };
-    let (mut snapshot, (mut needed, has_put, branch)) = snapshot.work(call, choose).await?;
-    let deferred: Vec<_> =
-        needed.extract_if(.., |one| has_put && one.is_for_response && !is_single(&one.range)).collect();
-    snapshot.read(call, &txn, needed).await?;
-    for read in branch.historical_reads() {
-        snapshot.read_historical(call, read).await?;
-    }
-    let start = txn.start_ts().await?;
-    snapshot.set_savepoint();
-    snapshot.scan(call, &deferred, |options: ScanOptions| call.client().scan(options.at(start))).await?;
-    let (chosen, own_call) = (branch.clone(), call.clone());
-    let execute = move |snapshot: &mut TxnSnapshot| {
-        let writes = snapshot.execute(&chosen, start.0.cast_signed() + 1)?.writes;
-        own_call.reserve_response(snapshot.cost.response_bytes)?;
-        let advice = "delete smaller ranges, or use `kvorum delete --prefix`";
-        semantics::check_budget(
-            "keys that a transaction changes",
-            writes.len(),
-            limits::MAX_TXN_KEYS,
-            advice,
-        )?;
-        buffer_writes(own_call.prefix(), &txn, writes).or_status()
-    };
-    let (snapshot, used) = snapshot.work(call, execute).await?;
-    *leases.lock() = used;
-    Ok(EvaluatedEtcdTxn { branch, snapshot, deferred })
-}
-
-/// Returns the leases of the writes.
-fn buffer_writes(
-    prefix: &KeyPrefix,
-    txn: &Txn,
-    writes: Vec<(Bytes, Option<pb::KeyValue>)>,
-) -> Result<Vec<u64>, Error> {
-    let mut leases = Vec::new();
-    for (key, kv) in writes {
-        let key = prefix.stored(&key);
-        match kv {
-            None => txn.delete(key)?,
-            Some(kv) if kv.lease == 0 => txn.put(key, kv.value)?,
-            Some(kv) => {
-                leases.push(kv.lease.cast_unsigned());
-                txn.put_with_lease(key, kv.value, kv.lease.cast_unsigned())?;
-            }
-        }
-    }
-    leases.sort_unstable();
-    leases.dedup();
-    Ok(leases)
 }

@@ -1,0 +1,143 @@
+//! Deleting all keys of a range atomically, however many there are (rule R12 in docs/architecture/rules.md).
+//!
+//! One *deletion lock* stands for a staged tombstone at every key of its range. After the commit, each `Finish`
+//! command writes some of these tombstones, and shortens the lock:
+//!
+//! ```text
+//! prepared at 10     [a=1   b=2   c=3   d=4]     writers wait; readers ask the primary (rule R3)
+//! committed at 12    [a=1   b=2   c=3   d=4]     a read at 12 finds no key
+//! Finish              a†12  b†12 [c=3   d=4]     a and b can be written again
+//! Finish              a†12  b†12  c†12  d†12
+//! ```
+//!
+//! A deletion lock overlaps no other lock, except for the read locks of its own transaction.
+
+use bytes::Bytes;
+
+use super::lock::{self, Access};
+use super::lock_row::{LockKind, StoredLock};
+use super::record;
+use crate::shard::context::TxnExecution;
+use kvorum_storage::mvcc::{self, ScannedKey, Version};
+use kvorum_types::{
+    AbortReason, Decision, Direction, KeyRange, Outcome, Refusal, Result, Timestamp, TxnOutcome,
+};
+
+/// A `Finish` command writes about this much for deleted ranges, so that it delays other commands only briefly.
+const STEP_BYTES: usize = 768 * 1024;
+/// Deleting a key writes it in this many rows.
+const ROWS_PER_KEY: usize = 5;
+const ROW_HEADER_BYTES: usize = 48;
+
+/// Locks ranges for their deletion. Nothing was read, so only the locks of other transactions can prevent this.
+///
+/// A repeated prepare keeps the existing locks, and locks only the keys between them. If it arrives after the
+/// commit, these new locks [delete nothing](StoredLock::deletes_at).
+pub(super) fn prepare(
+    exec: &mut TxnExecution<'_, '_>,
+    primary: &Bytes,
+    ranges: &[KeyRange],
+) -> Result<Outcome> {
+    let context = exec.context();
+    if let Some(known) =
+        record::find_result(&*exec.overlay, context, None, ranges.iter().map(|range| &range.start))?
+    {
+        return Ok(Outcome::Txn(known));
+    }
+    if let Some(refusal) = context.too_old() {
+        return Ok(Outcome::Refused(refusal));
+    }
+    let mut missing = Vec::new();
+    for range in ranges {
+        let reason = match context.support.excess {
+            Some(excess) => Some(AbortReason::OverBudget(excess)),
+            None => match lock::find_conflict(&*exec.overlay, context, Access::Delete(range))? {
+                Some(lock) if lock.txn < context.id => return Ok(Outcome::Refused(Refusal::Locked(lock))),
+                younger => younger.map(AbortReason::Locked),
+            },
+        };
+        if let Some(reason) = reason {
+            record::put_aborted(exec, &range.start, reason.clone())?;
+            return Ok(Outcome::Txn(TxnOutcome::Aborted { reason }));
+        }
+        let locked: Vec<_> = own_locks(exec, range)?.iter().map(StoredLock::range).collect();
+        missing.extend(range.without(&locked));
+    }
+    let (txn, prepare_ts) = (context.id, context.timestamp);
+    for KeyRange { start: key, end } in missing {
+        let (primary, kind) = (primary.clone(), LockKind::Deletion { end });
+        lock::insert(exec, StoredLock { key, txn, primary, prepare_ts, kind, others: None });
+    }
+    Ok(Outcome::Txn(TxnOutcome::Prepared { prepare_ts }))
+}
+
+fn own_locks(exec: &TxnExecution<'_, '_>, span: &KeyRange) -> Result<Vec<StoredLock>> {
+    if exec.counts.deletion_locks == 0 {
+        return Ok(Vec::new());
+    }
+    let mut locks = lock::deletions_from(&*exec.overlay, &exec.range.start, span)?;
+    locks.retain(|held| held.txn == exec.context.id);
+    Ok(locks)
+}
+
+/// Releases the transaction's deletion locks in `span`, which must be in the shard. After a commit, this can take
+/// several commands: the result is then the key at which the next one continues, which is after the start of `span`.
+pub(super) fn release(
+    exec: &mut TxnExecution<'_, '_>,
+    span: &KeyRange,
+    decision: Decision,
+) -> Result<Option<Bytes>> {
+    let mut has_deleted = false;
+    for held in own_locks(exec, span)? {
+        let Some(mut released) = held.range().intersect(span) else { continue };
+        if has_deleted {
+            return Ok(Some(released.start));
+        }
+        let rest = match decision {
+            Decision::Committed { commit_ts } if held.deletes_at(commit_ts) => {
+                has_deleted = true;
+                delete_first_keys(exec, &released, commit_ts)?
+            }
+            Decision::Committed { .. } | Decision::Aborted => None,
+        };
+        released.end = rest.clone().or(released.end);
+        lock::remove(exec, &held);
+        for kept in held.range().without([&released]) {
+            lock::insert(exec, held.with_range(kept));
+        }
+        if rest.is_some() {
+            return Ok(rest);
+        }
+    }
+    Ok(None)
+}
+
+/// Writes tombstones for the first keys of a range. Returns the first key that it has not examined.
+fn delete_first_keys(
+    exec: &mut TxnExecution<'_, '_>,
+    range: &KeyRange,
+    commit_ts: Timestamp,
+) -> Result<Option<Bytes>> {
+    let max_rows = exec.context.support.meter.budget().range_rows.max(1);
+    let (mut existing, mut size_bytes, mut rest) = (Vec::new(), 0, None);
+    for (examined, found) in mvcc::scan(&*exec.overlay, range, Direction::Forward, Timestamp::MAX).enumerate()
+    {
+        let ScannedKey { key, row } = found?;
+        // The new rows must not keep the buffers of the scan in memory.
+        let key = Bytes::copy_from_slice(&key);
+        if examined >= max_rows || size_bytes >= STEP_BYTES {
+            rest = Some(key);
+            break;
+        }
+        if let Some(row) = row {
+            size_bytes +=
+                ROWS_PER_KEY * (ROW_HEADER_BYTES + key.len()) + row.inline_value().map_or(0, Bytes::len);
+            existing.push((key, row));
+        }
+    }
+    let tombstone = Version::tombstone(commit_ts, exec.context.id);
+    for (key, row) in existing {
+        mvcc::write(exec.overlay, exec.context.journals.own, &key, Some(row), &tombstone)?;
+    }
+    Ok(rest)
+}

@@ -1,0 +1,192 @@
+//! Executes a request as a transaction of kvorum. After a conflict, it claims its keys, so that other writers wait for
+//! its next attempt.
+//!
+//! The commit validates the comparisons, single keys, and small deleted ranges. All other ranges affect only the
+//! response, and are read again just before the commit timestamp. So the contenders for a lock, which each put a key
+//! and read all the others, don't conflict. These ranges are also read before the commit, so that a response over the
+//! budget is refused before anything is written.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, timeout_at};
+use tonic::Status;
+
+use super::snapshot::TxnSnapshot;
+use crate::call::EtcdCall;
+use crate::errors::{self, OrStatus, to_status};
+use crate::keys::{KeyPrefix, is_single};
+use crate::pb::{KeyValue, TxnRequest, TxnResponse};
+use crate::semantics::{self, ChosenBranch, RangeScan};
+use kvorum_pacing::Backoff;
+use kvorum_rpc::v1::lease_request::What;
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_rpc::v1::write::Write;
+use kvorum_rpc::{convert, v1};
+use kvorum_types::{Error, ErrorKind, KeyRange, RequestId, Timestamp, limits};
+
+/// No attempt begins after this time.
+const RETRY_TIME: Duration = Duration::from_millis(limits::DEFAULT_DEADLINE_MS);
+
+/// An attempt that has read its keys.
+struct EvaluatedEtcdTxn {
+    branch: Arc<ChosenBranch>,
+    snapshot: TxnSnapshot,
+    scans: Vec<RangeScan>,
+}
+
+/// Returns the response and its revision. `accessed` contains the stored keys of all branches.
+pub async fn run(
+    call: &EtcdCall,
+    (request, operations): (&Arc<TxnRequest>, usize),
+    accessed: Vec<KeyRange>,
+) -> Result<(TxnResponse, Timestamp), Status> {
+    let (unique, until, mut backoff) = (rand::random(), Instant::now() + RETRY_TIME, Backoff::URGENT);
+    let mut claims = None;
+    loop {
+        let start = call.client().timestamp().await.or_status()?;
+        let (evaluated, commit) =
+            evaluate(call, request.clone(), TxnSnapshot::new(call, operations, start)).await?;
+        if commit.writes.is_empty() {
+            drop(claims);
+            return evaluated.respond(call, start).await;
+        }
+        let leases = commit.writes.iter().filter_map(lease_of).collect();
+        let id = RequestId { seen_ts: start, unique };
+        let conflict = match call.client().forward(Request::Commit(commit), Some(id)).await {
+            Ok(Reply::Commit(reply)) => {
+                drop(claims);
+                let response = evaluated.respond(call, Timestamp(reply.commit_ts)).await;
+                return response.map_err(|status| errors::after_commit(&status));
+            }
+            Ok(_) => return Err(Status::internal("a commit has the reply of another request")),
+            Err(error) if error.kind == ErrorKind::Conflict && Instant::now() < until => error,
+            Err(error) if error.kind == ErrorKind::Invalid => return Err(explain(call, error, leases).await),
+            Err(error) => return Err(to_status(error)),
+        };
+        drop(evaluated);
+        let mut held = match claims.take() {
+            None => call.api.node.claims(unique, &accessed).or_status()?,
+            // The conflict was with a write that had begun before the claim.
+            Some(held) => {
+                backoff.wait().await;
+                held
+            }
+        };
+        timeout_at(until, held.acquire()).await.unwrap_or(Err(conflict)).or_status()?;
+        claims = Some(held);
+    }
+}
+
+/// Reads the keys, and returns the commit. If it has no writes, it is not needed.
+async fn evaluate(
+    call: &EtcdCall,
+    request: Arc<TxnRequest>,
+    mut snapshot: TxnSnapshot,
+) -> Result<(EvaluatedEtcdTxn, v1::CommitRequest), Status> {
+    snapshot.read(call, semantics::compared_ranges(&request)).await?;
+    let choose = move |snapshot: &mut TxnSnapshot| {
+        let branch = semantics::choose(&request, &snapshot.kvs, &mut snapshot.cost)?;
+        Ok((branch.needed_keys(), branch.range_scans(&mut snapshot.cost)?, Arc::new(branch)))
+    };
+    let (mut snapshot, (needed, scans, branch)) = snapshot.work(call, choose).await?;
+    snapshot.read(call, needed).await?;
+    for read in branch.historical_reads() {
+        snapshot.read_historical(call, read).await?;
+    }
+    snapshot.set_savepoint();
+    snapshot.read_scans(call, &scans).await?;
+    let (chosen, own_call) = (branch.clone(), call.clone());
+    let execute = move |snapshot: &mut TxnSnapshot| {
+        let (effects, response_bytes) = snapshot.execute(&chosen, snapshot.at.plus(1))?;
+        own_call.reserve_response(response_bytes)?;
+        commit_request(own_call.prefix(), snapshot, effects.writes)
+    };
+    let (snapshot, commit) = snapshot.work(call, execute).await?;
+    Ok((EvaluatedEtcdTxn { branch, snapshot, scans }, commit))
+}
+
+impl EvaluatedEtcdTxn {
+    /// Executes the operations again, because their responses contain the revision `at`.
+    async fn respond(self, call: &EtcdCall, at: Timestamp) -> Result<(TxnResponse, Timestamp), Status> {
+        let Self { branch, mut snapshot, scans } = self;
+        let is_validated = snapshot.large_deletions.is_empty() && scans.iter().all(|scan| scan.deletes);
+        if at != snapshot.at && !is_validated {
+            let roll_back = move |snapshot: &mut TxnSnapshot| {
+                snapshot.roll_back_and_move(at.prev());
+                Ok(())
+            };
+            snapshot = snapshot.work(call, roll_back).await?.0;
+            snapshot.read_scans(call, &scans).await?;
+        }
+        snapshot.count_omitted(call).await?;
+        let execute = move |snapshot: &mut TxnSnapshot| snapshot.execute(&branch, at);
+        let (_snapshot, (effects, response_bytes)) = snapshot.work(call, execute).await?;
+        call.overdraw_response(response_bytes)?;
+        Ok((effects.response, at))
+    }
+}
+
+fn commit_request(
+    prefix: &KeyPrefix,
+    snapshot: &TxnSnapshot,
+    mut writes: Vec<(Bytes, Option<KeyValue>)>,
+) -> Result<v1::CommitRequest, Status> {
+    let mut deleted = KeyRange::merge(snapshot.large_deletions.clone());
+    if !deleted.is_empty() {
+        // A commit needs one written key, which stores its outcome.
+        let kept = writes.first().map(|(key, _)| KeyRange::single(key.clone()));
+        deleted = deleted.iter().flat_map(|range| range.without(&kept)).collect();
+        writes.retain(|(key, _)| KeyRange::single(key.clone()).overlapping(&deleted).is_empty());
+    }
+    let advice = "split it into several transactions";
+    semantics::check_budget(
+        "single keys that a transaction changes",
+        writes.len(),
+        limits::MAX_TXN_KEYS,
+        advice,
+    )?;
+    let write = |(key, kv): (Bytes, Option<KeyValue>)| {
+        let key = prefix.stored(&key);
+        let write = match kv {
+            None => Write::Delete(key),
+            Some(kv) if kv.lease == 0 => Write::Put(v1::PutStep { key, value: kv.value }),
+            Some(kv) => {
+                Write::LeasedPut(v1::LeasedPut { key, value: kv.value, lease: kv.lease.cast_unsigned() })
+            }
+        };
+        v1::Write { write: Some(write) }
+    };
+    let stored = |range: &KeyRange| convert::range_to_proto(prefix.stored_range(range));
+    let (keys, ranges): (Vec<_>, Vec<_>) =
+        KeyRange::merge(snapshot.validated.clone()).into_iter().partition(is_single);
+    Ok(v1::CommitRequest {
+        start_ts: snapshot.at.0,
+        read_keys: keys.iter().map(|key| prefix.stored(&key.start)).collect(),
+        read_ranges: ranges.iter().map(stored).collect(),
+        writes: writes.into_iter().map(write).collect(),
+        delete_ranges: deleted.iter().map(stored).collect(),
+        ..v1::CommitRequest::default()
+    })
+}
+
+fn lease_of(write: &v1::Write) -> Option<u64> {
+    if let Some(Write::LeasedPut(put)) = &write.write { Some(put.lease) } else { None }
+}
+
+/// Returns etcd's error if a commit was rejected because one of its leases doesn't exist.
+async fn explain(call: &EtcdCall, error: Error, leases: BTreeSet<u64>) -> Status {
+    for lease in leases {
+        let exists = async {
+            let now = call.client().timestamp().await?;
+            call.client().lease_request(lease, What::ExistsAtTs(now.0)).await
+        };
+        if exists.await.is_ok_and(|reply| reply.leases.is_empty()) {
+            return errors::lease_not_found();
+        }
+    }
+    to_status(error)
+}

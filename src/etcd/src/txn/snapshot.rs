@@ -1,0 +1,287 @@
+//! The keys that an attempt of a transaction has read, and the budgets for them.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use tonic::Status;
+
+use crate::call::EtcdCall;
+use crate::errors::OrStatus;
+use crate::keys::{detached, is_single, memory_bytes};
+use crate::pb::{KeyValue, RangeRequest, RangeResponse};
+use crate::range;
+use crate::semantics::{
+    ChosenBranch, KeyValues, NeededRange, OmittedKeys, RangeCollector, RangeScan, TxnCost, TxnEffects,
+    check_budget,
+};
+use kvorum_client::ScanOptions;
+use kvorum_memory::{Purpose, Reservation};
+use kvorum_types::limits::KEYS_PER_READ;
+use kvorum_types::{KeyRange, Timestamp};
+
+/// The memory for the entries of a key in the map, in its copy during the execution, and in the list of writes.
+const ENTRY_BYTES: usize = 3 * size_of::<KeyValue>();
+/// A get always returns the value. After this many bytes of values that were not needed, single keys are scanned instead.
+const MAX_UNNEEDED_BYTES: usize = 4 * 1024 * 1024;
+/// A transaction deletes up to this many keys of ranges one by one, which in one shard takes a single command.
+const MAX_LISTED_DELETIONS: u64 = 128;
+/// Counting the keys of a range counts like examining this many keys.
+const COUNT_COST_KEYS: usize = 2_000;
+
+/// Estimates the work for a transaction: each operation may examine all keys that were read or written.
+pub fn work_bytes(operations: usize, held_bytes: usize) -> usize {
+    operations.saturating_mul(held_bytes + operations * ENTRY_BYTES) / 4
+}
+
+/// The state of a snapshot before the ranges that are read again after the commit.
+struct SnapshotSavepoint {
+    cost: TxnCost,
+    held_bytes: usize,
+    added_keys: Vec<Bytes>,
+}
+
+pub struct TxnSnapshot {
+    pub kvs: KeyValues,
+    pub cost: TxnCost,
+    /// The timestamp of the reads.
+    pub at: Timestamp,
+    /// The keys that must not change before the commit.
+    pub validated: Vec<KeyRange>,
+    /// The ranges that the commit deletes as a whole.
+    pub large_deletions: Vec<KeyRange>,
+    /// The operation and the range of each scan, and the number of its keys if it has seen all of them.
+    scanned: Vec<(usize, KeyRange, Option<u64>)>,
+    omitted: OmittedKeys,
+    operations: usize,
+    /// The keys that were read one by one, and whether their values were kept.
+    single_keys: BTreeMap<Bytes, bool>,
+    unneeded_bytes: usize,
+    historical: Vec<RangeResponse>,
+    historical_bytes: usize,
+    /// The size of `kvs`.
+    held_bytes: usize,
+    max_held_bytes: usize,
+    memory: Reservation,
+    savepoint: Option<SnapshotSavepoint>,
+}
+
+impl TxnSnapshot {
+    pub fn new(call: &EtcdCall, operations: usize, at: Timestamp) -> Self {
+        Self {
+            kvs: KeyValues::new(),
+            cost: TxnCost::new(call.api.max_response_bytes),
+            at,
+            validated: Vec::new(),
+            large_deletions: Vec::new(),
+            scanned: Vec::new(),
+            omitted: OmittedKeys::new(),
+            operations,
+            single_keys: BTreeMap::new(),
+            unneeded_bytes: 0,
+            historical: Vec::new(),
+            historical_bytes: 0,
+            held_bytes: 0,
+            max_held_bytes: call.api.max_response_bytes,
+            memory: call.memory.reservation(Purpose::Results),
+            savepoint: None,
+        }
+    }
+
+    /// Runs a step of the evaluation, on another thread unless the transaction is small.
+    pub async fn work<T: Send + 'static>(
+        mut self,
+        call: &EtcdCall,
+        step: impl FnOnce(&mut Self) -> Result<T, Status> + Send + 'static,
+    ) -> Result<(Self, T), Status> {
+        let size_bytes = work_bytes(self.operations, self.held_bytes + self.historical_bytes);
+        call.work(size_bytes, move || step(&mut self).map(|result| (self, result))).await
+    }
+
+    /// Returns the effects of a branch at a revision, and the size of its response.
+    pub fn execute(&self, branch: &ChosenBranch, revision: Timestamp) -> Result<(TxnEffects, usize), Status> {
+        let mut cost = self.cost;
+        let effects = branch.execute(
+            &self.kvs,
+            &self.omitted,
+            &self.historical,
+            revision.0.cast_signed(),
+            &mut cost,
+        )?;
+        Ok((effects, cost.response_bytes))
+    }
+
+    pub fn set_savepoint(&mut self) {
+        let (cost, held_bytes) = (self.cost, self.held_bytes);
+        self.savepoint = Some(SnapshotSavepoint { cost, held_bytes, added_keys: Vec::new() });
+    }
+
+    /// Forgets the keys and the work since the savepoint, and reads at `at` from now on. Their memory stays reserved.
+    pub fn roll_back_and_move(&mut self, at: Timestamp) {
+        (self.at, self.scanned) = (at, Vec::new());
+        if let Some(SnapshotSavepoint { cost, held_bytes, added_keys }) = self.savepoint.take() {
+            (self.cost, self.held_bytes) = (cost, held_bytes);
+            for key in &added_keys {
+                self.kvs.remove(key);
+            }
+        }
+    }
+
+    /// Checks the budget, and reserves the memory for `kvs` and for `other_bytes`.
+    fn reserve(&mut self, other_bytes: usize) -> Result<(), Status> {
+        let size_bytes = self.held_bytes + other_bytes;
+        let advice = "set a limit, compare smaller ranges, omit prev_kv, or read outside of a transaction";
+        check_budget("bytes that a transaction reads", size_bytes, self.max_held_bytes, advice)?;
+        self.memory.grow(size_bytes.saturating_sub(self.memory.size_bytes())).or_status()
+    }
+
+    /// Adds a key that was read. Without `with_value`, its value is dropped.
+    fn add(&mut self, mut kv: KeyValue, with_value: bool) -> Result<(), Status> {
+        if !with_value {
+            self.unneeded_bytes += std::mem::take(&mut kv.value).len();
+        }
+        let known = self.kvs.get(&kv.key);
+        if known.is_some_and(|known| known.value.len() >= kv.value.len()) {
+            return Ok(());
+        }
+        let is_new = known.is_none();
+        // The key is also copied into the writes of the commit.
+        self.held_bytes += memory_bytes(&kv) + kv.key.len() + ENTRY_BYTES;
+        self.reserve(0)?;
+        let kv = detached(&kv);
+        if let Some(savepoint) = self.savepoint.as_mut().filter(|_| is_new) {
+            savepoint.added_keys.push(kv.key.clone());
+        }
+        self.kvs.insert(kv.key.clone(), kv);
+        Ok(())
+    }
+
+    /// Reads keys in the transaction, so that its commit fails if they have changed.
+    pub async fn read(&mut self, call: &EtcdCall, needed: Vec<NeededRange>) -> Result<(), Status> {
+        self.validated.extend(needed.iter().map(|one| one.range.clone()));
+        let (single, mut ranges): (Vec<_>, Vec<_>) =
+            needed.into_iter().partition(|one| is_single(&one.range));
+        let mut wanted = BTreeMap::new();
+        for NeededRange { range, with_values, .. } in single {
+            *wanted.entry(range.start).or_default() |= with_values;
+        }
+        wanted.retain(|key, with_value| {
+            self.single_keys.get(key).is_none_or(|had_value| *with_value && !had_value)
+        });
+        let mut chunk = Vec::new();
+        for (key, with_value) in wanted {
+            self.single_keys.insert(key.clone(), with_value);
+            if with_value || self.unneeded_bytes <= MAX_UNNEEDED_BYTES {
+                chunk.push((key, with_value));
+            } else {
+                let range = KeyRange::single(key);
+                ranges.push(NeededRange { range, with_values: false });
+            }
+            if chunk.len() == KEYS_PER_READ {
+                self.get(call, std::mem::take(&mut chunk)).await?;
+            }
+        }
+        if !chunk.is_empty() {
+            self.get(call, chunk).await?;
+        }
+        // Read each key at most twice: with its value, and without.
+        for keys_only in [false, true] {
+            let wanted: Vec<_> = ranges
+                .iter()
+                .filter(|one| one.with_values != keys_only)
+                .map(|one| one.range.clone())
+                .collect();
+            for range in KeyRange::merge(wanted) {
+                self.scan(call, &range, &RangeRequest { keys_only, ..RangeRequest::default() }).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn get(&mut self, call: &EtcdCall, keys: Vec<(Bytes, bool)>) -> Result<(), Status> {
+        let stored: Vec<Bytes> = keys.iter().map(|(key, _)| call.prefix().stored(key)).collect();
+        let records = call.client().get_many_at(&stored, self.at).await.or_status()?.records;
+        for ((key, record), (_, with_value)) in stored.iter().zip(records).zip(keys) {
+            let Some(record) = record else { continue };
+            self.cost.examine(1, key.len() + record.value.len())?;
+            self.add(call.prefix().key_value(key, record), with_value)?;
+        }
+        Ok(())
+    }
+
+    /// Adds the selected keys of a range. Returns the number of all its keys, unless the scan has ended early.
+    async fn scan(
+        &mut self,
+        call: &EtcdCall,
+        range: &KeyRange,
+        selection: &RangeRequest,
+    ) -> Result<Option<u64>, Status> {
+        if selection.count_only {
+            return Ok(None);
+        }
+        let (mut collector, KeyRange { start, end }) =
+            (RangeCollector::new(selection), call.prefix().stored_range(range));
+        let (limit_rows, keys_only) =
+            (collector.max_needed().map(|max| max as u64), !collector.needs_values());
+        let mut rows = call
+            .client()
+            .scan(ScanOptions { start, end, limit_rows, keys_only, ..ScanOptions::all() }.at(self.at));
+        let keep: fn(&KeyValue) -> KeyValue =
+            if collector.is_in_key_order() { KeyValue::clone } else { detached };
+        while collector.needs_more() {
+            let Some(row) = rows.next().await.transpose().or_status()? else { break };
+            self.cost.examine(1, row.key.len() + row.record.value.len())?;
+            collector.add(&call.prefix().key_value(&row.key, row.record), keep);
+            collector.take_ready().into_iter().try_for_each(|kv| self.add(kv, true))?;
+            self.reserve(collector.size_bytes())?;
+        }
+        let (is_complete, found) = (collector.needs_more(), collector.finish(0));
+        found.kvs.into_iter().try_for_each(|kv| self.add(kv, true))?;
+        Ok(is_complete.then_some(found.count.cast_unsigned()))
+    }
+
+    /// Adds the keys that the response may contain, and decides how the ranges are deleted. At least one key of each
+    /// deleted range is added, unless it is empty.
+    pub async fn read_scans(&mut self, call: &EtcdCall, scans: &[RangeScan]) -> Result<(), Status> {
+        let mut unlisted = MAX_LISTED_DELETIONS;
+        for RangeScan { range, operation, deletes, selection } in scans {
+            let limit =
+                if *deletes && selection.keys_only { unlisted.max(1).cast_signed() } else { selection.limit };
+            let count = self.scan(call, range, &RangeRequest { limit, ..selection.clone() }).await?;
+            self.cost.examine(if count.is_none() { COUNT_COST_KEYS } else { 0 }, 0)?;
+            self.scanned.push((*operation, range.clone(), count));
+            match count.and_then(|count| unlisted.checked_sub(count)) {
+                _ if !deletes => {}
+                Some(left) => {
+                    unlisted = left;
+                    self.validated.push(range.clone());
+                }
+                None => self.large_deletions.push(range.clone()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts the keys that the scans have not added.
+    pub async fn count_omitted(&mut self, call: &EtcdCall) -> Result<(), Status> {
+        for (operation, range, known) in std::mem::take(&mut self.scanned) {
+            let count = match known {
+                Some(count) => count,
+                None => range::count(call, call.prefix().stored_range(&range), self.at).await?,
+            };
+            let added =
+                self.kvs.range::<Bytes, _>(&range.start..).take_while(|(key, _)| range.contains(key)).count();
+            *self.omitted.entry(operation).or_default() += count.saturating_sub(added as u64);
+            tokio::task::consume_budget().await;
+        }
+        Ok(())
+    }
+
+    /// Executes a read at an earlier revision.
+    pub async fn read_historical(&mut self, call: &EtcdCall, read: &RangeRequest) -> Result<(), Status> {
+        let response = range::collect(call, read, self.historical_bytes).await?;
+        self.historical_bytes += response.kvs.iter().map(memory_bytes).sum::<usize>();
+        self.cost.examine(usize::try_from(response.count).unwrap_or_default(), 0)?;
+        self.historical.push(response);
+        Ok(())
+    }
+}

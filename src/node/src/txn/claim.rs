@@ -1,0 +1,58 @@
+//! Claims keys in any number of shards: see [`KeyClaims`](kvorum_replica::sequencer::KeyClaims).
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::router::{AttemptResult, TxnRouter};
+use super::wire::{TxnReply, TxnRequest};
+use kvorum_pacing::Backoff;
+use kvorum_raft::task;
+use kvorum_types::{KeyRange, Result, Timestamp, TxnId};
+
+/// The claims of one transaction. They are released when this value is dropped.
+pub struct TxnClaims {
+    router: TxnRouter,
+    owner: TxnId,
+    ranges: Vec<KeyRange>,
+    /// A key in each shard that may have a claim.
+    claimed: BTreeSet<Bytes>,
+}
+
+impl TxnClaims {
+    /// `unique` must be the unique part of the id of each attempt. `ranges` contains internal keys.
+    pub fn new(router: TxnRouter, unique: u128, ranges: Vec<KeyRange>) -> Self {
+        let owner = TxnId { seen_ts: Timestamp::ZERO, unique };
+        Self { router, owner, ranges: KeyRange::merge(ranges), claimed: BTreeSet::new() }
+    }
+
+    /// Acquires or renews the claims, in the order of the keys, so that transactions don't wait for each other in a
+    /// cycle. The caller must limit the time.
+    pub async fn acquire(&mut self) -> Result<()> {
+        let mut shards = self.router.shard_ranges(&self.ranges).await?;
+        shards.sort_unstable_by(|a, b| a.start.cmp(&b.start));
+        for shard in shards {
+            let here: Vec<_> =
+                shard.overlapping(&self.ranges).iter().filter_map(|range| range.intersect(&shard)).collect();
+            let Some(to) = here.first().map(|range| range.start.clone()) else { continue };
+            self.claimed.insert(to.clone());
+            // After a failure, continue without this claim: the transaction may not even need the shard.
+            while let AttemptResult::Answered(TxnReply::ClaimedByOther) =
+                self.router.attempt(self.owner, &to, TxnRequest::Claim(here.clone())).await
+            {
+                tokio::time::sleep(Backoff::URGENT.steady_delay()).await;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for TxnClaims {
+    fn drop(&mut self) {
+        for to in std::mem::take(&mut self.claimed) {
+            let (router, owner) = (self.router.clone(), self.owner);
+            // If this fails, the claim expires.
+            task::spawn(async move { drop(router.attempt(owner, &to, TxnRequest::ReleaseClaim).await) });
+        }
+    }
+}
