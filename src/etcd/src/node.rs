@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use crate::pb::AlarmType;
-use kvorum_types::{Result, Timestamp};
 use kvorum_types::{KeyRange, Result, Timestamp};
 
 /// The time within which all nodes notice that an alarm was activated or deactivated.
