@@ -9,7 +9,6 @@ use prost::Message;
 use prost_reflect::MethodDescriptor;
 use tonic::Status;
 
-use crate::counts::KeyCounts;
 use crate::errors::{self, OrStatus, to_status};
 use crate::events::hub::WatchHub;
 use crate::gets::GetBatcher;
@@ -26,7 +25,7 @@ use kvorum_types::{KeyRange, Timestamp};
 /// The limit for a response on nodes with plenty of memory.
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024 * 1024;
 /// The limit of etcd's own client.
-const MAX_FRAME_BYTES: usize = i32::MAX as usize;
+pub const MAX_FRAME_BYTES: usize = i32::MAX as usize;
 /// Smaller responses are covered by the memory that each call reserves when it is admitted.
 const MIN_RESERVED_BYTES: usize = 2 * 1024;
 /// How long a call waits for the memory for its next response.
@@ -39,7 +38,8 @@ pub struct EtcdApi {
     pub(crate) prefix: KeyPrefix,
     pub(crate) hub: Arc<WatchHub>,
     pub(crate) gets: Arc<GetBatcher>,
-    pub(crate) counts: KeyCounts,
+    /// When this node last answered a serializable read without the cluster.
+    pub(crate) cut_off_at: Mutex<Option<tokio::time::Instant>>,
     /// The budget for the keys and values in one response, and for those that one transaction holds.
     pub(crate) max_response_bytes: usize,
 }
@@ -49,13 +49,13 @@ impl EtcdApi {
     pub fn new(gateway: &Arc<dyn GatewayNode>, node: Arc<dyn EtcdNode>, prefix: KeyPrefix) -> Arc<Self> {
         Arc::new(Self {
             alarms: AlarmCache::default(),
-            hub: WatchHub::new(gateway.clone(), prefix.clone()),
+            hub: WatchHub::new(gateway.clone(), node.clone(), prefix.clone()),
             gets: GetBatcher::new(gateway.clone()),
             // A caller's share must hold the keys that were read, the response, and its encodings.
             max_response_bytes: (gateway.memory().node_account().max_bytes() / 5).min(MAX_RESPONSE_BYTES),
             node,
             prefix,
-            counts: KeyCounts::default(),
+            cut_off_at: Mutex::default(),
         })
     }
 }
@@ -87,6 +87,10 @@ impl EtcdCall {
 
     pub fn with_client(&self, client: Client) -> Self {
         Self { client, ..self.clone() }
+    }
+
+    pub fn is_json(&self) -> bool {
+        self.json.is_some()
     }
 
     pub fn prefix(&self) -> &KeyPrefix {

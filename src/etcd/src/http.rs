@@ -122,7 +122,7 @@ impl EtcdPort {
         let requests = json::requests(descriptor, body, 2 * self.grpc.method(path)?.max_request_bytes);
         Ok(match self.grpc.call(head, Body::new(StreamBody::new(requests.map_ok(Frame::data)))).await? {
             GrpcReplies::One(json) => (StatusCode::OK, Body::new(Full::new(json))),
-            GrpcReplies::Stream(lines) => (StatusCode::OK, json_lines(lines)),
+            GrpcReplies::Stream(lines) | GrpcReplies::Pieces(lines) => (StatusCode::OK, json_lines(lines)),
         })
     }
 

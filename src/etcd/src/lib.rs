@@ -25,7 +25,6 @@ pub mod semantics;
 
 pub mod json;
 
-mod counts;
 mod events;
 mod gets;
 
@@ -51,4 +50,4 @@ mod http;
 
 pub use http::EtcdPort;
 pub use methods::{EtcdMethod, METHODS};
-pub use node::{EtcdClaims, EtcdNode, EtcdRecord, MemberAlarm};
+pub use node::{EtcdClaims, EtcdNode, EtcdRecord, ListListener, MemberAlarm};

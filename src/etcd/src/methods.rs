@@ -157,6 +157,9 @@ macro_rules! unsupported {
     };
 }
 
+const RANGE: EtcdHandler = EtcdHandler::Single(|call, request| {
+    Box::pin(async move { range::respond(call, decode(call, request).await?).await })
+});
 const MEMBERS: EtcdHandler =
     unsupported!("add nodes with `kvorum serve --join`, and remove them with `kvorum cluster decommission`");
 const MOVE_LEADER: EtcdHandler = unsupported!("each shard has its own leader: see `kvorum cluster --help`");
@@ -176,7 +179,7 @@ macro_rules! methods {
 
 pub static METHODS: &[EtcdMethod] = methods! {
     "etcdserverpb.KV" {
-        "Range" ["/kv/range"] DATA unary!(range::range);
+        "Range" ["/kv/range"] DATA RANGE;
         "Put" ["/kv/put"] DATA unary!(guard::put);
         "Txn" ["/kv/txn"] DATA unary!(guard::txn, decode_txn);
         "DeleteRange" ["/kv/deleterange"] DATA unary!(guard::delete_range);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
@@ -36,6 +37,9 @@ pub trait EtcdClaims: Send {
     async fn acquire(&mut self) -> Result<()>;
 }
 
+/// Receives the arguments of [`EtcdNode::announce_list`].
+pub type ListListener = Box<dyn Fn(&Bytes, i64) + Send + Sync>;
+
 #[tonic::async_trait]
 pub trait EtcdNode: Send + Sync + 'static {
     /// Returns claims on stored keys, for the commits whose ids have this unique part.
@@ -60,6 +64,19 @@ pub trait EtcdNode: Send + Sync + 'static {
 
     /// Returns a number for the cluster, the id of this node, and the newest timestamp that this node has received.
     fn identity(&self) -> (u64, u64, Timestamp);
+
+    /// The interval of progress notifications for idle watchers.
+    fn progress_interval(&self) -> Duration;
+
+    /// Tells all nodes that a client waits until its watcher of `prefix` reaches `revision`. The message may be lost.
+    fn announce_list(&self, prefix: Bytes, revision: i64);
+
+    /// Sets the listener of this node. Only the first call has an effect.
+    fn listen_for_lists(&self, listener: ListListener);
+
+    /// If this node's replicas of the stored keys receive no updates, returns the newest timestamp at which they can be
+    /// read without other nodes. Returns `None` if they are up to date, or if the node doesn't have all of them.
+    fn stale_timestamp(&self, stored: &[KeyRange]) -> Option<Timestamp>;
 }
 
 /// A node's copy of [`EtcdRecord::alarms`]. Only calls refresh it, so that an idle cluster can hibernate.

@@ -37,6 +37,8 @@ pub enum GrpcReplies {
     One(Bytes),
     /// Ends after the first error.
     Stream(MessageStream<Bytes>),
+    /// The consecutive pieces of one reply that is too large for the memory. It is never compressed.
+    Pieces(MessageStream<Bytes>),
 }
 
 pub type HandlerFuture = BoxFuture<'static, Result<GrpcReplies, Status>>;
@@ -113,6 +115,7 @@ impl GrpcApi {
         };
         Ok(match (handled.await?, deadline) {
             (GrpcReplies::Stream(replies), Some(deadline)) => GrpcReplies::Stream(until(deadline, replies)),
+            (GrpcReplies::Pieces(pieces), Some(deadline)) => GrpcReplies::Pieces(until(deadline, pieces)),
             (replies, _) => replies,
         })
     }
@@ -172,6 +175,7 @@ fn respond(replies: GrpcReplies, compresses: bool) -> Response<Body> {
         }
         GrpcReplies::One(reply) => streamed_body(futures::stream::iter([Ok(reply)]).boxed(), compresses),
         GrpcReplies::Stream(replies) => streamed_body(replies, compresses),
+        GrpcReplies::Pieces(pieces) => streamed_body(pieces, false),
     });
     response.headers_mut().insert(header::CONTENT_TYPE, GRPC);
     if compresses {

@@ -48,6 +48,8 @@ pub struct NodeConfig {
     pub etcd_quota_bytes: Option<u64>,
     /// The common names in the certificates of other nodes, in addition to `node` and this node's own name.
     pub node_names: Vec<String>,
+    /// The interval of progress notifications for etcd's idle watchers.
+    pub etcd_progress_interval: Duration,
     /// The address on which the node serves Temporal's API, as `host:port`, or `None` to disable this API.
     pub temporal: Option<String>,
     /// The gRPC addresses of nodes of the cluster to join. A new node waits until one of them belongs to a
@@ -109,6 +111,7 @@ impl NodeConfig {
             etcd_cors: Vec::new(),
             etcd_quota_bytes: None,
             node_names: Vec::new(),
+            etcd_progress_interval: Duration::from_secs(600),
             join: Vec::new(),
             zone: String::new(),
             tls: None,

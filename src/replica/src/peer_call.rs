@@ -44,6 +44,7 @@ pub enum CallKind {
     EtcdRecord = 23,
     Sample = 30,
     LastSurvey = 31,
+    EtcdList = 45,
     DiskState = 50,
     DiscardVersions = 51,
     AdvanceTime = 60,

@@ -13,11 +13,15 @@ use crate::closed_timestamps::ClosedTimestampUpdate;
 use crate::read_index::ReadRequirement;
 use crate::replica::Replica;
 use crate::wait_times::{WaitCause, WaitTimer};
-use kvorum_core::shard::{self, KeyRead, PageRead, PageRequest, ResolvedTxns, ScanPage};
+use kvorum_core::shard::{
+    self, CountPage, KeyCounter, KeyRead, PageRead, PageRequest, ResolvedTxns, ScanPage,
+};
 use kvorum_raft::{Leadership, ReplicaData};
 use kvorum_storage::engine::{ViewReach, is_not_cached};
 use kvorum_types::bugs::{self, Bug};
-use kvorum_types::{Error, ErrorKind, Lock, NodeId, Record, ReplicaRole, Result, ShardId, Timestamp, limits};
+use kvorum_types::{
+    Error, ErrorKind, KeyRange, Lock, NodeId, Record, ReplicaRole, Result, ShardId, Timestamp, limits,
+};
 
 /// How long a read waits until a follower has applied its log up to the read index. If the follower is
 /// further behind, it is faster to read from another replica.
@@ -214,11 +218,7 @@ impl Replica {
 
     /// Waits until this replica can be read at a timestamp. If the timestamp is closed, no other node is
     /// contacted, unless [`ReadTimestamp::confirm`] is set.
-    pub(crate) async fn wait_readable_at(
-        &self,
-        read_ts: ReadTimestamp,
-        deadline: Instant,
-    ) -> Result<ReadSource> {
+    pub async fn wait_readable_at(&self, read_ts: ReadTimestamp, deadline: Instant) -> Result<ReadSource> {
         if !read_ts.confirm && read_ts.at <= self.closed_ts() {
             self.group.mark_used();
             let leads = matches!(self.group.leadership(), Leadership::Leading(_));
@@ -321,6 +321,42 @@ impl Replica {
             PageRead::Locked(locks) => ReadAttempt::Locked(locks),
         };
         Ok((seen, ready))
+    }
+
+    /// Counts the user keys in the first part of a range. The replica must be [readable](Self::wait_readable_at) at `at`.
+    ///
+    /// # Errors
+    ///
+    /// `Moved` if the range doesn't belong to the shard; `TooOld` for a timestamp below the safe point.
+    pub async fn count_page(
+        &self,
+        range: KeyRange,
+        at: Timestamp,
+        resolved: ResolvedTxns,
+    ) -> Result<CountPage> {
+        let (replica, spans) = (self.group.replica(), self.counted_spans.clone());
+        let watermarks = self.gc_watermarks.clone();
+        let count = move || {
+            let _hold = watermarks.protect(replica.group(), at)?;
+            let known = spans.lock().within(&range);
+            let oldest =
+                known.iter().map(|span| span.at).fold(at, Timestamp::min).max(replica.state().truncated);
+            let journal_hold = watermarks.protect(replica.group(), oldest);
+            let (state, view) = replica.state_and_view(|shard| shard.covers(&range))?;
+            // A snapshot from the leader may have replaced the data before the view was created.
+            let current = replica.state();
+            shard::check_readable(&current, at)?;
+            let journal_start = if journal_hold.is_ok() { current.truncated } else { Timestamp::MAX };
+            let (resolved, span_keys) = (&resolved, shard::SPAN_KEYS);
+            let counter = KeyCounter { view: &*view, state: &state, journal_start, at, resolved, span_keys };
+            let (page, counted) = counter.count(&range, known)?;
+            let mut spans = spans.lock();
+            for span in counted {
+                spans.insert(span);
+            }
+            Ok(page)
+        };
+        PAGE_READS.run(count).await
     }
 }
 

@@ -45,6 +45,7 @@ pub struct Replica {
     pub(crate) read_indexes: Arc<ReadIndexes>,
     pub(crate) closed_timestamp_tracker: Mutex<ClosedTimestampTracker>,
     pub(crate) closed_timestamps: Arc<ClosedTimestamps>,
+    pub(crate) counted_spans: Arc<Mutex<shard::CountedSpans>>,
     resolve: AddressResolver,
     /// The reads of this replica. On the leader, this includes the reads for which followers request a read
     /// index.
@@ -109,6 +110,7 @@ impl Replica {
             closed_timestamp_tracker: Mutex::default(),
             closed_timestamps,
             resolve,
+            counted_spans: Arc::default(),
             recent_reads: RecentKeys::default(),
             recent_writes: RecentKeys::default(),
         }

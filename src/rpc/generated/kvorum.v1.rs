@@ -1470,6 +1470,9 @@ pub struct ScanPageRequest {
     /// The options of the scan, with the part of the range that has not been read yet.
     #[prost(message, optional, tag = "1")]
     pub scan: ::core::option::Option<ScanRequest>,
+    /// Whether to return the number of keys instead of the rows. The scan must not have `reverse` or a limit.
+    #[prost(bool, tag = "2")]
+    pub count_only: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ScanPageReply {
@@ -1488,6 +1491,9 @@ pub struct ScanPageReply {
     /// Which replica served the page, and how fresh it is.
     #[prost(message, optional, tag = "5")]
     pub read_info: ::core::option::Option<ReadInfo>,
+    /// With `count_only`, the number of keys before `next`.
+    #[prost(uint64, tag = "6")]
+    pub count: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TimestampRequest {

@@ -115,7 +115,8 @@ async fn slow_scans(node: &Process, client: &Client) {
 /// Opens sessions that request much more data than they read: pages of a scan, large values, and batches with
 /// several values.
 async fn slow_sessions(node: &Process, client: &Client) {
-    let page = Request::ScanPage(v1::ScanPageRequest { scan: Some(v1::ScanRequest::default()) });
+    let page =
+        Request::ScanPage(v1::ScanPageRequest { count_only: false, scan: Some(v1::ScanRequest::default()) });
     let value = Request::Get(v1::GetRequest { key: key(7).into(), ..Default::default() });
     let step = v1::Step { step: Some(v1::step::Step::Get(key(7).into())) };
     let batch = Request::Batch(v1::BatchRequest { then: vec![step; 15], ..Default::default() });

@@ -185,7 +185,7 @@ async fn invalid_reads_are_rejected() {
             Err(status) => Err(status),
         };
         assert_rejected(what, reply, Invalid, &words);
-        let page = v1::ScanPageRequest { scan: Some(request) };
+        let page = v1::ScanPageRequest { count_only: false, scan: Some(request) };
         session.assert_rejected(what, Request::ScanPage(page), Invalid, &words).await;
     }
     let future = v1::GetRequest { at_ts: FUTURE, ..get("b") };

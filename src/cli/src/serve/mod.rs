@@ -45,7 +45,7 @@ Flags take precedence over environment variables (KVORUM_DATA, KVORUM_LISTEN, ..
 over the configuration file. The file is in TOML, with these keys: data, listen, advertise, http, join, \
 zone, changelog_retention, changelog_mib, compare_interval, memory_mib, max_disk_mib, snapshot_mib_per_s, \
 max_cluster_version, tls_ca, tls_cert, tls_key, insecure, audit_log, probes, max_requests, slow_request, \
-min_free_disk_mib, trace_ratio, etcd, etcd_prefix, etcd_cors, etcd_quota_mib, temporal, node_names.
+min_free_disk_mib, trace_ratio, etcd, etcd_prefix, etcd_cors, etcd_quota_mib, etcd_progress_interval, temporal, node_names.
 
 SIGTERM and Ctrl-C stop the node cleanly. If the disk is almost full, the node refuses writes that need space. \
 If a write to disk fails, \
@@ -82,6 +82,10 @@ pub struct Args {
     /// Raise etcd's alarm NOSPACE when this node's store is larger than this, in MiB. [default: no limit]
     #[arg(long, env = "KVORUM_ETCD_QUOTA_MIB", value_name = "MIB")]
     etcd_quota_mib: Option<u64>,
+    /// The interval of progress notifications for etcd's idle watchers. At least 100ms. [default: 10m]
+    #[arg(long, env = "KVORUM_ETCD_PROGRESS_INTERVAL", value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[serde(deserialize_with = "duration")]
+    etcd_progress_interval: Option<Duration>,
     /// Serve Temporal's gRPC API at this address. Temporal's usual port is 7233.
     #[arg(long, env = "KVORUM_TEMPORAL", value_name = "HOST:PORT")]
     temporal: Option<String>,
@@ -201,6 +205,10 @@ impl ServeSettings {
             etcd_cors: args.etcd_cors.or(file.etcd_cors).unwrap_or_default(),
             etcd_quota_bytes: bytes(args.etcd_quota_mib, file.etcd_quota_mib),
             node_names: args.node_names.or(file.node_names).unwrap_or_default(),
+            etcd_progress_interval: args
+                .etcd_progress_interval
+                .or(file.etcd_progress_interval)
+                .unwrap_or(default.etcd_progress_interval),
             join: args.join.or(file.join).unwrap_or_default(),
             zone: args.zone.or(file.zone).unwrap_or_default(),
             compare_interval: args
@@ -252,6 +260,7 @@ impl ServeSettings {
         node.temporal.iter().try_for_each(|address| check_address(address, "--temporal"))?;
         node.etcd.iter().try_for_each(|address| check_address(address, "--etcd"))?;
         kvorum_rpc::validate::bound("--etcd-prefix", &node.etcd_prefix)?;
+        check_minimum("--etcd-progress-interval", node.etcd_progress_interval, Duration::from_millis(100))?;
         check_cluster_version(node.max_cluster_version)?;
         self.http.iter().try_for_each(|address| check_address(address, "--http"))?;
         node.join.iter().try_for_each(|address| check_address(address, "--join"))

@@ -257,6 +257,12 @@ impl Client {
     pub async fn value_before(&self, commit_ts: Timestamp, change: &Change) -> Result<Option<Bytes>> {
         Ok(self.get_at(&change.key, commit_ts.prev()).await?.map(|record| record.value))
     }
+
+    /// Returns the keys of all shards that overlap `range` in the cached map, and the number of these shards.
+    #[doc(hidden)]
+    pub fn covering_shards(&self, range: &KeyRange) -> (KeyRange, usize) {
+        self.shared.map.router().covering_shards(range)
+    }
 }
 
 impl ChangeStream {

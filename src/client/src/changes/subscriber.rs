@@ -455,6 +455,10 @@ fn wait_for_changes(client: Client, request: ChangelogRequest, wait: v1::Changes
     Box::pin(async move {
         let waited = async {
             let reply = client.changes_page(wait).await?;
+            if reply.range.as_ref().is_some_and(|covered| covered.end != request.range.end) {
+                // The shard was split, and no long poll waits at the new shard yet.
+                client.shared.refresh_map();
+            }
             let available_ts = Timestamp(reply.available_ts);
             Ok((page_from_proto(&request, reply)?, available_ts))
         };

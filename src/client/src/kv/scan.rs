@@ -158,6 +158,7 @@ struct ScanCursor {
     end: Option<Bytes>,
     reverse: bool,
     keys_only: bool,
+    count_only: bool,
     limits: RowBudget,
     at: ReadAt,
     /// The node that served the previous page. This node can serve the next page at the same timestamp
@@ -167,6 +168,8 @@ struct ScanCursor {
 
 struct FetchedPage {
     rows: Vec<Row>,
+    /// The number of keys, if they are only counted.
+    count: u64,
     at_ts: Timestamp,
     read_info: Option<ReadInfo>,
     /// The remaining part of the scan; `None` if this is the last page.
@@ -199,6 +202,27 @@ impl Client {
         }
     }
 
+    /// Returns the exact number of keys in a range at one timestamp. Replicas remember earlier counts, so only the first
+    /// count of a range reads all of its keys.
+    ///
+    /// # Errors
+    ///
+    /// The errors of a [`scan`](Self::scan). `Invalid` if the options have `reverse` or a limit.
+    pub async fn count(&self, options: ScanOptions) -> Result<u64> {
+        let mut left = match self.scan(options).stage {
+            ScanStage::Ready(cursor) => Some(cursor),
+            ScanStage::Done(Some(error)) => return Err(error),
+            ScanStage::Done(None) | ScanStage::Fetching(_) => None,
+        };
+        let mut count = 0;
+        while let Some(mut cursor) = left {
+            cursor.count_only = true;
+            let page = Box::pin(cursor.page()).await?;
+            (count, left) = (count + page.count, page.left);
+        }
+        Ok(count)
+    }
+
     /// Starts a scan at any read level. Ignores `options.at`.
     pub(crate) fn scan_as_of(&self, options: ScanOptions, at: ReadAt) -> Scan {
         let range = match checked_level(at).and_then(|_| options.key_range()) {
@@ -211,6 +235,7 @@ impl Client {
             end: range.end,
             reverse: options.reverse,
             keys_only: options.keys_only,
+            count_only: false,
             limits: RowBudget::new(&options),
             at,
             by: None,
@@ -313,7 +338,7 @@ impl ScanCursor {
                 at_ts,
                 max_staleness_ms,
             };
-            Ok(Request::ScanPage(v1::ScanPageRequest { scan: Some(scan) }))
+            Ok(Request::ScanPage(v1::ScanPageRequest { scan: Some(scan), count_only: self.count_only }))
         };
         let destination = if self.reverse {
             Destination::Below(self.end.as_deref())
@@ -335,7 +360,7 @@ impl ScanCursor {
         let done = !self.advance(clip, reply.next)?;
         limited |= reply.limited || (self.limits.rows_left == Some(0) && !done);
         let left = (!done && !limited).then_some(self);
-        Ok(FetchedPage { rows, at_ts, read_info, left, limited })
+        Ok(FetchedPage { rows, count: reply.count, at_ts, read_info, left, limited })
     }
 
     /// Returns the part of the range that is in the target's shard.

@@ -208,6 +208,19 @@ impl ShardRouter {
         pieces.iter().map(convert::user_range_of).collect()
     }
 
+    /// Returns the user keys of all shards that overlap a range of user keys, and the number of these shards.
+    pub(crate) fn covering_shards(&self, range: &KeyRange) -> (KeyRange, usize) {
+        let KeyRange { start, end } = user_range(range);
+        let first = self.routes.partition_point(|route| route.shard.range.start <= start);
+        let (before, rest) = self.routes.split_at(first);
+        let inside =
+            rest.partition_point(|route| end.as_ref().is_none_or(|end| route.shard.range.start < *end));
+        let start_of = |route: &ShardRoute| route.shard.range.start.clone();
+        let keys =
+            KeyRange::new(before.last().map(start_of).unwrap_or_default(), rest.get(inside).map(start_of));
+        (convert::user_range_of(&keys), 1 + inside)
+    }
+
     /// Splits `range` at the shard boundaries in the map, and returns the start of each part. All keys
     /// include their keyspace byte.
     pub(crate) fn shard_starts(&self, range: &KeyRange) -> Vec<Bytes> {

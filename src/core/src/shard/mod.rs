@@ -20,7 +20,7 @@
 //! | `txn/` | the commands of the commit protocol, locks, transaction records and validation |
 //! | `ranges/` | splitting and merging shards; combining the replicas that have survived the loss of a majority |
 //! | `outcome` | recognising retries |
-//! | `read`, `changes` | reads of data and of the changelog |
+//! | `read`, `changes`, `count` | reads of data and of the changelog; counts of keys |
 //! | `checksum`, `garbage`, `gc` | checksums for comparing replicas, and garbage collection |
 
 mod apply;
@@ -30,6 +30,7 @@ mod changes;
 mod checksum;
 mod command;
 mod context;
+mod count;
 mod counter;
 mod evaluate;
 mod garbage;
@@ -52,6 +53,7 @@ pub use changes::{
 };
 pub use checksum::{RowsChecksum, checksum_at, checksum_rows};
 pub use command::ShardCommand;
+pub use count::{CountPage, CountedSpan, CountedSpans, KeyCounter, SPAN_KEYS};
 pub use evaluate::{CommandGuard, CommandResult, EvaluatedBatch, Evaluator};
 pub use garbage::GarbageTotals;
 pub use gc::may_drop;

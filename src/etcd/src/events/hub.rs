@@ -1,19 +1,33 @@
 //! The source of events for all watches of a node.
 //!
-//! While watch streams are open, the hub reads the changelog with a single subscription, and keeps the newest revisions
-//! in a [window](super::window) of fixed size. It never waits for a client. Streams that need older revisions read them
-//! from the changelog, a few streams at a time.
+//! Each watcher belongs to the [feed](super::feed) of the shards that contain its keys, and depends on no other shard.
+//! A feed reads the changelog with one subscription for all of its watchers:
+//!
+//! ```text
+//! shards     |--- 1 ---|--- 2 ---|--- 3 ---|--- 4 ---|
+//! watchers     a   b     c    |-- d --|
+//! feeds      |- a, b --|--- c ---|                        shard 4 is not read
+//!                      |-------- d --------|
+//! ```
+//!
+//! The feeds keep their newest revisions in [windows](super::window) of a fixed total size, and never wait for a client.
+//! Streams that need older revisions read them from the changelog, a few streams at a time.
 
+use std::collections::HashMap;
+use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Notify, watch};
+use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::feed::{FeedShards, ShardFeed};
 use super::revision::{RevisionBatch, RevisionEvents, timestamp};
-use super::window::{BATCH_BYTES, RevisionWindow, StreamId};
+use super::window::{BATCH_BYTES, RevisionWindow};
 use crate::keys::{KeyPrefix, all_keys};
+use crate::node::EtcdNode;
 use crate::range_set::RangeSet;
 use kvorum_client::{ChangeEvent, ChangeStream, Changes, Client, Since, SubscribeOptions};
 use kvorum_gateway::GatewayNode;
@@ -27,22 +41,25 @@ const MAX_WINDOW_BYTES: usize = 32 * 1024 * 1024;
 const SUBSCRIPTION_BYTES: usize = 64 * 1024 * 1024;
 /// A step of catching up ends after this time, so that other streams get their turn.
 const CATCH_UP_STEP: Duration = Duration::from_secs(3);
-/// A subscription counts as failed if it makes no progress for this time.
-const SUBSCRIPTION_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the subscription is kept after the last stream was closed.
+/// A step of catching up fails if it makes no progress for this time.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a feed is kept after its last watcher was removed.
 const LINGER: Duration = Duration::from_secs(5);
+/// How often a feed checks whether it is still needed, and whether its shards were split or merged.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum number of feeds with several shards. Further watchers of several shards use the feed of all keys.
+const MAX_WIDE_FEEDS: usize = 32;
 
 pub struct WatchHub {
     node: Arc<dyn GatewayNode>,
+    etcd: Arc<dyn EtcdNode>,
     prefix: KeyPrefix,
-    window: Mutex<RevisionWindow>,
+    /// Locked before a window, which is locked before `memory`.
+    feeds: Mutex<HashMap<FeedShards, Arc<ShardFeed>>>,
+    next_feed: AtomicU64,
+    /// The memory of all windows.
+    memory: Mutex<Reservation>,
     max_window_bytes: usize,
-    /// Changed only while the window is locked.
-    is_running: Mutex<bool>,
-    /// The position, or 0 while the hub is not running.
-    position: watch::Sender<i64>,
-    /// The revision that the hub should reach as soon as possible.
-    target: watch::Sender<i64>,
     catch_ups: FairTurns,
 }
 
@@ -55,128 +72,144 @@ pub struct CaughtUp {
 }
 
 impl WatchHub {
-    pub fn new(node: Arc<dyn GatewayNode>, prefix: KeyPrefix) -> Arc<Self> {
+    pub fn new(node: Arc<dyn GatewayNode>, etcd: Arc<dyn EtcdNode>, prefix: KeyPrefix) -> Arc<Self> {
         let share_bytes = node.memory().node_account().max_bytes();
         Arc::new(Self {
+            memory: Mutex::new(node.memory().node_account().reservation(Purpose::Streams)),
             node,
+            etcd,
             prefix,
-            window: Mutex::default(),
+            feeds: Mutex::default(),
+            next_feed: AtomicU64::new(0),
             max_window_bytes: MAX_WINDOW_BYTES.min(share_bytes / 4),
-            is_running: Mutex::default(),
-            position: watch::Sender::new(0),
-            target: watch::Sender::new(0),
             catch_ups: FairTurns::new((share_bytes / SUBSCRIPTION_BYTES).clamp(2, 16)),
         })
     }
 
-    /// Adds a stream, and starts the subscription if necessary. `wake` is notified when the stream has work.
-    pub fn join(self: &Arc<Self>, wake: Arc<Notify>) -> StreamId {
-        let mut window = self.window();
-        if !std::mem::replace(&mut *self.is_running.lock(), true) {
-            tokio::spawn(self.clone().run());
+    /// Returns the newest revision that this node has received from the oracle.
+    pub fn newest_seen(&self) -> i64 {
+        self.etcd.identity().2.0.cast_signed()
+    }
+
+    /// Returns the feed for a watcher. A new feed begins after `now`. `client` must be the node's own client.
+    pub fn feed_for(self: &Arc<Self>, client: &Client, range: &KeyRange, now: i64) -> Arc<ShardFeed> {
+        let mut shards = self.shards_of(client, &self.prefix.stored_range(range));
+        let mut feeds = self.feeds.lock();
+        let is_wide = |shards: &&FeedShards| shards.1 > 1;
+        if shards.1 > 1
+            && !feeds.contains_key(&shards)
+            && feeds.keys().filter(is_wide).count() >= MAX_WIDE_FEEDS
+        {
+            shards = self.shards_of(client, &self.prefix.stored_range(&all_keys()));
         }
-        window.join(wake)
+        let start = |shards: &FeedShards| {
+            let id = self.next_feed.fetch_add(1, Ordering::Relaxed);
+            let feed = Arc::new(ShardFeed::new(id, shards.clone(), now));
+            tokio::spawn(self.clone().run(client.clone(), feed.clone()));
+            self.listen_for_lists();
+            feed
+        };
+        feeds.entry(shards).or_insert_with_key(start).clone()
     }
 
-    pub fn window(&self) -> MutexGuard<'_, RevisionWindow> {
-        self.window.lock()
+    fn shards_of(&self, client: &Client, stored: &KeyRange) -> FeedShards {
+        let ((keys, count), all) = (client.covering_shards(stored), self.prefix.stored_range(&all_keys()));
+        (keys.intersect(&all).unwrap_or(all), count)
     }
 
-    pub fn watch_position(&self) -> watch::Receiver<i64> {
-        self.position.subscribe()
+    fn listen_for_lists(self: &Arc<Self>) {
+        let hub = Arc::downgrade(self);
+        self.etcd.listen_for_lists(Box::new(move |prefix: &Bytes, revision| {
+            let Some(hub) = hub.upgrade() else { return };
+            let stored = hub.prefix.stored(prefix);
+            for feed in hub.feeds.lock().values().filter(|feed| feed.shards.0.contains(&stored)) {
+                feed.window().announce_list(prefix, revision);
+            }
+        }));
     }
 
-    pub fn request_progress(&self, revision: i64) {
-        self.target.send_modify(|target| *target = revision.max(*target));
-    }
-
-    async fn run(self: Arc<Self>) {
-        let mut memory = self.node.memory().node_account().reservation(Purpose::Streams);
-        let feed = async {
+    async fn run(self: Arc<Self>, client: Client, feed: Arc<ShardFeed>) {
+        let follow = async {
             loop {
-                let Err(error) = self.subscribe(&mut memory).await;
-                tracing::debug!(%error, "the subscription for etcd's watches has failed; retrying");
+                let Err(error) = self.subscribe(&client, &feed).await;
+                tracing::warn!(%error, "can't read the changelog for etcd's watches; retrying");
                 sleep(Backoff::REQUEST.steady_delay()).await;
+                // Skip the part that can't be read, so that it doesn't stop all watchers. Each stream reads the gap for
+                // its own keys, and reports the error if it concerns them.
+                if let Ok(now) = client.timestamp().await {
+                    self.update(&feed, |window| window.restart_at(now.0.cast_signed()));
+                }
             }
         };
         tokio::select! {
-            () = feed => {}
-            () = self.wait_until_unused() => {}
+            () = follow => {}
+            () = self.wait_until_obsolete(&client, &feed) => {}
         }
+        self.feeds.lock().remove(&feed.shards);
+        feed.is_retired.store(true, Ordering::Release);
+        // This frees the revisions, and wakes the streams.
+        self.update(&feed, |window| window.restart_at(0));
     }
 
-    async fn wait_until_unused(&self) {
-        let mut was_unused = false;
-        loop {
-            sleep(LINGER).await;
-            let mut window = self.window();
-            if was_unused && !window.has_streams() {
-                (*window, *self.is_running.lock()) = (RevisionWindow::default(), false);
-                self.position.send_replace(0);
-                return;
+    async fn wait_until_obsolete(&self, client: &Client, feed: &ShardFeed) {
+        let mut used_at = Instant::now();
+        while used_at.elapsed() < LINGER && self.shards_of(client, &feed.shards.0) == feed.shards {
+            sleep(CHECK_INTERVAL).await;
+            if feed.window().has_streams() {
+                used_at = Instant::now();
             }
-            was_unused = !window.has_streams();
         }
     }
 
-    /// Follows the changelog from the current time, so that a part that can't be read doesn't stop all watchers. After
-    /// a failure, each stream reads the gap for its own keys, and reports the error if it concerns them.
-    async fn subscribe(&self, memory: &mut Reservation) -> Result<std::convert::Infallible> {
-        let client = self.node.client().await?;
-        let now = client.timestamp().await?.0.cast_signed();
-        self.advance(|window| window.restart_at(now));
-        memory.shrink_to(0);
-        let after = *self.position.borrow();
-        let (mut changes, mut target) =
-            (self.changes(&client, [all_keys()], after)?, self.target.subscribe());
+    /// Follows the changelog. While a shard is unavailable, the subscription retries by itself.
+    async fn subscribe(&self, client: &Client, feed: &ShardFeed) -> Result<Infallible> {
+        let after = feed.window().position;
+        let mut changes = self.changes(client, vec![feed.shards.0.clone()], after)?;
+        let mut target = feed.target.subscribe();
         target.mark_changed();
-        let mut until = Instant::now() + SUBSCRIPTION_TIMEOUT;
         loop {
-            let before = *self.position.borrow();
             tokio::select! {
                 _ = target.changed() => changes.request_progress(timestamp(*target.borrow())),
-                delivery = timeout_at(until, changes.next()) => {
-                    let delivery = delivery.unwrap_or_else(|_| Err(no_progress())).inspect_err(|error| {
-                        tracing::warn!(%error, after = before, "can't read the changelog for etcd's watches");
-                    });
-                    match delivery?.event {
-                        ChangeEvent::Changes(changes) => self.publish(self.convert(changes).await?, memory),
-                        ChangeEvent::Progress(ts) => {
-                            self.advance(|window| window.position = window.position.max(ts.0.cast_signed()));
-                        }
-                        ChangeEvent::Row(_) => {}
+                delivery = changes.next() => match delivery?.event {
+                    ChangeEvent::Changes(changes) => self.publish(feed, self.convert(changes).await?),
+                    ChangeEvent::Progress(ts) => {
+                        self.update(feed, |window| window.position = window.position.max(ts.0.cast_signed()));
                     }
-                }
-            }
-            if *self.position.borrow() > before {
-                until = Instant::now() + SUBSCRIPTION_TIMEOUT;
+                    ChangeEvent::Row(_) => {}
+                },
             }
             tokio::task::consume_budget().await;
         }
     }
 
-    fn advance<T>(&self, change: impl FnOnce(&mut RevisionWindow) -> T) -> T {
-        let mut window = self.window();
+    /// Changes the position or the revisions of a feed.
+    fn update<T>(&self, feed: &ShardFeed, change: impl FnOnce(&mut RevisionWindow) -> T) -> T {
+        let mut window = feed.window();
+        let (position, size_bytes) = (window.position, window.size_bytes);
         let result = change(&mut window);
-        self.position.send_replace(window.position);
+        if window.position > position {
+            *feed.advanced_at.lock() = Some(Instant::now());
+            window.wake_waiting();
+        }
+        let mut memory = self.memory.lock();
+        let total_bytes = memory.size_bytes() + window.size_bytes - size_bytes;
+        memory.force_size(total_bytes);
         result
     }
 
-    fn publish(&self, new: RevisionEvents, memory: &mut Reservation) {
-        let (_removed, size_bytes) = self.advance(|window| {
-            window.publish(new);
-            (window.shrink_to(self.max_window_bytes), window.size_bytes)
-        });
-        memory.force_size(size_bytes);
+    fn publish(&self, feed: &ShardFeed, new: RevisionEvents) {
+        self.update(feed, |window| window.publish(new));
+        while self.memory.lock().size_bytes() > self.max_window_bytes {
+            let largest = self.feeds.lock().values().max_by_key(|feed| feed.window().size_bytes).cloned();
+            let shrink = |window: &mut RevisionWindow| window.shrink_to(window.size_bytes / 16 * 15);
+            if largest.is_none_or(|largest| self.update(&largest, shrink).is_empty()) {
+                return;
+            }
+        }
     }
 
-    fn changes(
-        &self,
-        client: &Client,
-        ranges: impl IntoIterator<Item = KeyRange>,
-        after: i64,
-    ) -> Result<ChangeStream> {
-        let ranges = ranges.into_iter().map(|range| self.prefix.stored_range(&range)).collect();
+    /// Subscribes to ranges of stored keys.
+    fn changes(&self, client: &Client, ranges: Vec<KeyRange>, after: i64) -> Result<ChangeStream> {
         client.subscribe(SubscribeOptions {
             ranges,
             since: Since::Timestamp(timestamp(after)),
@@ -203,22 +236,33 @@ impl WatchHub {
     pub async fn catch_up<T>(
         &self,
         caller: &CallMemory,
+        feed: &ShardFeed,
         (keys, after, max_revisions): (&RangeSet, i64, usize),
         accept: impl FnOnce(CaughtUp) -> T,
     ) -> Result<T> {
         let _turn = self.catch_ups.acquire(caller).await;
-        let (client, target) = (self.node.client().await?, *self.position.borrow());
-        let mut changes = self.changes(&client, keys.ranges(), after)?;
+        if !feed.is_live() {
+            return Err(no_progress());
+        }
+        let (client, target) = (self.node.client().await?, feed.window().position);
+        let ranges = keys.ranges().map(|range| self.prefix.stored_range(&range)).collect();
+        let mut changes = self.changes(&client, ranges, after)?;
         changes.request_progress(timestamp(target));
         let (mut revisions, mut size_bytes, mut through) = (Vec::new(), 0, after);
         let began = Instant::now();
+        let mut until = began + CATCH_UP_STEP;
         while size_bytes < BATCH_BYTES
             && revisions.len() < max_revisions
             && (through == after || through < target)
         {
-            // Wait longer for the first result. Otherwise, a slow cluster would prevent all progress.
-            let until = began + if through == after { SUBSCRIPTION_TIMEOUT } else { CATCH_UP_STEP };
-            let Ok(delivery) = timeout_at(until, changes.next()).await else { break };
+            let Ok(delivery) = timeout_at(until, changes.next()).await else {
+                // Wait longer for the first result of a slow shard, but don't keep the turn for an unavailable one.
+                if through > after || !feed.is_live() || began.elapsed() >= CATCH_UP_TIMEOUT {
+                    break;
+                }
+                until += CATCH_UP_STEP;
+                continue;
+            };
             match delivery?.event {
                 ChangeEvent::Changes(changes) => {
                     let revision = self.convert(changes).await?;
@@ -239,5 +283,5 @@ impl WatchHub {
 }
 
 fn no_progress() -> Error {
-    Error::unavailable(format!("the changelog has been unavailable for {} s", SUBSCRIPTION_TIMEOUT.as_secs()))
+    Error::unavailable("the changelog of a shard is unavailable")
 }

@@ -10,9 +10,10 @@
 //! The window knows only which keys a stream may need, in a few ranges, and not its watchers. So neither the memory for
 //! a stream nor the work for a revision depends on the number of watchers, or on how far a stream lags.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tokio::sync::Notify;
 
 use super::range_index::RangeIndex;
@@ -25,6 +26,8 @@ pub const BATCH_BYTES: usize = 1024 * 1024;
 pub const MAX_STREAM_RANGES: usize = 128;
 /// A stream that has ignored this many revisions is removed from the index until it is up to date again.
 const MAX_IGNORED_REVISIONS: usize = 64;
+/// The maximum number of announced lists that wait for a stream.
+const MAX_LISTS: usize = 16;
 
 pub type StreamId = u64;
 
@@ -35,6 +38,8 @@ struct StreamCursor {
     /// The first revision that the stream has to examine, or `None` if it is up to date.
     next: Option<i64>,
     ignored_revisions: usize,
+    /// The prefixes and revisions of announced lists.
+    lists: Vec<(Bytes, i64)>,
     wake: Arc<Notify>,
 }
 
@@ -67,6 +72,8 @@ pub struct RevisionWindow {
     pub position: i64,
     index: RangeIndex<StreamId>,
     streams: HashMap<StreamId, StreamCursor>,
+    /// The streams that are woken when the position advances, even without events for them.
+    pub waiting: HashSet<StreamId>,
     last_stream: StreamId,
 }
 
@@ -79,6 +86,7 @@ impl RevisionWindow {
             is_indexed: true,
             next: None,
             ignored_revisions: 0,
+            lists: Vec::new(),
             wake,
         };
         self.streams.insert(self.last_stream, cursor);
@@ -86,6 +94,7 @@ impl RevisionWindow {
     }
 
     pub fn leave(&mut self, stream: StreamId) {
+        self.waiting.remove(&stream);
         if let Some(mut cursor) = self.streams.remove(&stream) {
             cursor.set_indexed(stream, &mut self.index, false);
         }
@@ -112,10 +121,41 @@ impl RevisionWindow {
         true
     }
 
-    /// Returns the next revisions for a stream.
-    pub fn take(&mut self, stream: StreamId, max_revisions: usize) -> HubDelivery {
+    pub fn wake_waiting(&mut self) {
+        for cursor in self.waiting.drain().filter_map(|stream| self.streams.get(&stream)) {
+            cursor.wake.notify_one();
+        }
+    }
+
+    /// Passes an announced list to the streams that may watch its prefix.
+    pub fn announce_list(&mut self, prefix: &Bytes, revision: i64) {
+        self.index.search(
+            std::slice::from_ref(prefix),
+            |key| key,
+            |stream| {
+                if let Some(cursor) = self.streams.get_mut(&stream) {
+                    cursor.lists.truncate(MAX_LISTS - 1);
+                    cursor.lists.push((prefix.clone(), revision));
+                    cursor.wake.notify_one();
+                }
+            },
+        );
+    }
+
+    pub fn take_lists(&mut self, stream: StreamId) -> Vec<(Bytes, i64)> {
+        self.streams.get_mut(&stream).map(|cursor| std::mem::take(&mut cursor.lists)).unwrap_or_default()
+    }
+
+    /// Returns the revision up to which a stream has taken all of its events.
+    pub fn taken(&self, stream: StreamId) -> i64 {
+        self.streams.get(&stream).map_or(0, |cursor| cursor.next.map_or(self.position, |next| next - 1))
+    }
+
+    /// Returns the next revisions for a stream, but none after `through`.
+    pub fn take(&mut self, stream: StreamId, max_revisions: usize, through: i64) -> HubDelivery {
+        let up_to_date = HubDelivery::UpToDate(self.position.min(through));
         let Some(cursor) = self.streams.get_mut(&stream) else { return HubDelivery::UpToDate(0) };
-        let Some(next) = cursor.next.take() else { return HubDelivery::UpToDate(self.position) };
+        let Some(next) = cursor.next.take() else { return up_to_date };
         cursor.ignored_revisions = 0;
         if next <= self.start {
             cursor.set_indexed(stream, &mut self.index, false);
@@ -124,15 +164,17 @@ impl RevisionWindow {
         }
         let (mut batch, mut size_bytes) = (Vec::new(), 0);
         for revision in self.revisions.range(self.revisions.partition_point(|one| one.revision < next)..) {
-            if size_bytes >= BATCH_BYTES || batch.len() >= max_revisions {
+            if size_bytes >= BATCH_BYTES || batch.len() >= max_revisions || revision.revision > through {
                 cursor.next = Some(revision.revision);
-                return HubDelivery::Revisions(batch);
+                break;
             }
             size_bytes += revision.size_bytes;
             batch.push(revision.clone());
         }
-        cursor.set_indexed(stream, &mut self.index, true);
-        if batch.is_empty() { HubDelivery::UpToDate(self.position) } else { HubDelivery::Revisions(batch) }
+        if cursor.next.is_none() {
+            cursor.set_indexed(stream, &mut self.index, true);
+        }
+        if batch.is_empty() { up_to_date } else { HubDelivery::Revisions(batch) }
     }
 
     /// Continues after `revision`. The streams have missed the revisions in between, and must catch up.
@@ -202,16 +244,21 @@ mod tests {
         let streams: Vec<StreamId> = (0..200).map(|_| window.join(Arc::default())).collect();
         for stream in &streams {
             assert!(window.attach(*stream, &keys, 0));
-            assert!(matches!(window.take(*stream, 1), HubDelivery::UpToDate(0)));
+            assert!(matches!(window.take(*stream, 1, i64::MAX), HubDelivery::UpToDate(0)));
         }
         let examined: Vec<usize> = (1..=100).map(|number| window.publish(revision(number))).collect();
         assert_eq!((examined[0], examined[99]), (200, 0));
 
-        assert!(matches!(window.take(streams[0], 1000), HubDelivery::Revisions(all) if all.len() == 100));
+        assert!(
+            matches!(window.take(streams[0], 1000, i64::MAX), HubDelivery::Revisions(all) if all.len() == 100)
+        );
         assert_eq!(window.publish(revision(101)), 1);
+        assert!(matches!(window.take(streams[0], 1000, 100), HubDelivery::UpToDate(100)), "101 is held back");
         window.shrink_to(revision(0).size_bytes);
-        assert!(matches!(window.take(streams[0], 1000), HubDelivery::Revisions(all) if all.len() == 1));
-        assert!(matches!(window.take(streams[1], 1000), HubDelivery::Behind(0)));
+        assert!(
+            matches!(window.take(streams[0], 1000, i64::MAX), HubDelivery::Revisions(all) if all.len() == 1)
+        );
+        assert!(matches!(window.take(streams[1], 1000, i64::MAX), HubDelivery::Behind(0)));
         assert!(!window.attach(streams[1], &keys, 99) && window.attach(streams[1], &keys, 100));
     }
 }

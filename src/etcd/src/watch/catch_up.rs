@@ -1,6 +1,9 @@
-//! One step of catching up, for all watchers of a stream that are behind.
+//! One step of catching up, for the watchers of a group that are behind.
+
+use std::sync::Arc;
 
 use crate::call::{EtcdCall, MEMORY_PATIENCE};
+use crate::events::feed::ShardFeed;
 use crate::events::hub::CaughtUp;
 use crate::range_set::RangeSet;
 use kvorum_memory::{Purpose, Reservation};
@@ -19,6 +22,7 @@ pub struct ReservedRevisions {
 /// without memory can't keep other callers waiting for their turn.
 pub async fn step(
     call: EtcdCall,
+    feed: Arc<ShardFeed>,
     keys: RangeSet,
     after: i64,
     max_revisions: usize,
@@ -29,7 +33,7 @@ pub async fn step(
             let needed_bytes = found.size_bytes + call.encoding_bytes(found.size_bytes);
             memory.resize(needed_bytes).map(|()| found).map_err(|_| needed_bytes)
         };
-        match call.api.hub.catch_up(&call.memory, (&keys, after, max_revisions), accept).await {
+        match call.api.hub.catch_up(&call.memory, &feed, (&keys, after, max_revisions), accept).await {
             Ok(Ok(found)) => return Ok(ReservedRevisions { found, memory }),
             Ok(Err(needed_bytes)) => {
                 memory.shrink_to(0);

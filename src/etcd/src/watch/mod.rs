@@ -1,9 +1,9 @@
-//! `Watch`. A stream has any number of watchers. Each of them is either *attached*, and receives its events from the
-//! [hub](crate::events::hub), or *behind*, and catches up from the changelog:
+//! `Watch`. A stream has any number of watchers. Each of them is either *attached*, and receives its events from a feed
+//! of the [hub](crate::events::hub), or *behind*, and catches up from the changelog:
 //!
 //! ```text
 //! create with a recent revision ------------------------> attached <--+
-//!                                          the client is slow |       | reaches the hub's window
+//!                                          the client is slow |       | reaches the feed's window
 //! create with an old revision ----> behind <------------------+       |
 //!                                     +-------------------------------+
 //! ```
@@ -16,7 +16,11 @@
 mod catch_up;
 mod watcher;
 
+mod group;
+
 mod watchers;
+
+mod progress;
 
 mod stream;
 

@@ -5,30 +5,33 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{FutureExt, StreamExt, TryStreamExt};
-use tokio::sync::{Notify, watch as channel};
-use tokio::time::{Instant, sleep_until, timeout};
+use futures::{StreamExt, TryStreamExt};
+use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
 use super::catch_up::{self, ReservedRevisions};
+use super::group::WatcherGroup;
+use super::progress::RequestedProgress;
 use super::watcher::{EtcdWatcher, FRAGMENT_BYTES, UnsentEvents};
 use super::watchers::StreamWatchers;
 use crate::call::EtcdCall;
 use crate::errors::{self, OrStatus};
+use crate::events::feed::{FeedId, ShardFeed};
 use crate::events::revision::{RevisionBatch, RevisionEvents, event_bytes, lacks_previous, timestamp};
 use crate::events::window::HubDelivery;
 use crate::keys::selected;
 use crate::pb::watch_request::RequestUnion;
 use crate::pb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use kvorum_client::Client;
 use kvorum_gateway::LIGHT_WORK_BYTES;
 use kvorum_gateway::MessageStream;
 use kvorum_memory::Purpose;
 use kvorum_types::{Error, ErrorKind, KeyRange};
 
-/// The interval of progress notifications. It is the interval that Kubernetes configures for etcd.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// The node counts as cut off from the cluster if the hub makes no progress for this time.
+/// How often a stream checks whether its feeds make progress.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The node counts as cut off from the cluster if none of a stream's feeds makes progress for this time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Any stream ends with an error if it can't receive events for this time.
 const MAX_SILENCE: Duration = Duration::from_secs(60);
@@ -44,11 +47,9 @@ const NO_WATCHER: i64 = -1;
 pub fn watch(call: EtcdCall, requests: MessageStream<WatchRequest>) -> MessageStream<WatchResponse> {
     let requires_leader = call.requires_leader();
     let responses = async_stream::try_stream! {
-        let mut stream = WatchStream::new(call, requests);
+        let node_client = call.admitted.node.client().await.or_status()?;
+        let mut stream = WatchStream::new(call, node_client, requests);
         let _memory = stream.call.memory.reserve(Purpose::Streams, STREAM_BYTES).or_status()?;
-        timeout(STALL_TIMEOUT, stream.position.wait_for(|position| *position > 0).map(drop))
-            .await
-            .map_err(|_| errors::no_leader())?;
         loop {
             yield stream.next().await?;
         }
@@ -83,11 +84,12 @@ enum PendingResponse {
     /// The selected events of a watcher, up to a revision.
     Unsent(i64, i64, UnsentEvents),
     /// Follows the events of a step, and keeps its revisions until they have been sent.
-    EndOfStep(BTreeSet<i64>, ReservedRevisions),
+    EndOfStep(FeedId, BTreeSet<i64>, ReservedRevisions),
 }
 
 /// A running step of catching up.
 struct CatchUpStep {
+    feed: FeedId,
     watchers: BTreeSet<i64>,
     after: i64,
     task: AbortOnDropHandle<kvorum_types::Result<ReservedRevisions>>,
@@ -95,8 +97,6 @@ struct CatchUpStep {
 
 struct WatchStream {
     call: EtcdCall,
-    wake: Arc<Notify>,
-    position: channel::Receiver<i64>,
     /// Never ends: a client that has closed its side still receives events.
     requests: MessageStream<WatchRequest>,
     watchers: StreamWatchers,
@@ -106,29 +106,25 @@ struct WatchStream {
     next_watcher: i64,
     /// Has at most a few entries for each watcher.
     outbox: VecDeque<PendingResponse>,
-    /// The revisions that the responses to the oldest and to the newest progress request must reach.
-    requested_progress: Option<(i64, i64)>,
+    requested_progress: Option<RequestedProgress>,
+    /// The time of the next periodic progress notifications.
     notify_at: Instant,
-    /// The hub's position, and the time at which it was first seen.
-    last_progress: (i64, Instant),
+    check_at: Instant,
 }
 
 impl WatchStream {
-    fn new(call: EtcdCall, requests: MessageStream<WatchRequest>) -> Self {
-        let wake = Arc::new(Notify::new());
+    fn new(call: EtcdCall, node_client: Client, requests: MessageStream<WatchRequest>) -> Self {
         Self {
-            watchers: StreamWatchers::new(call.api.hub.clone(), wake.clone()),
-            position: call.api.hub.watch_position(),
+            watchers: StreamWatchers::new(call.api.hub.clone(), node_client),
+            notify_at: Instant::now() + call.api.node.progress_interval(),
+            check_at: Instant::now() + CHECK_INTERVAL,
             call,
-            wake,
             requests: requests.chain(futures::stream::pending()).boxed(),
             step: None,
             failing_since: None,
             next_watcher: 0,
             outbox: VecDeque::new(),
             requested_progress: None,
-            notify_at: Instant::now() + PROGRESS_INTERVAL,
-            last_progress: (0, Instant::now()),
         }
     }
 
@@ -141,7 +137,9 @@ impl WatchStream {
                 Some(PendingResponse::Unsent(id, revision, events)) => {
                     self.send(id, revision, events).await?
                 }
-                Some(PendingResponse::EndOfStep(ids, step)) => self.end_step(&ids, step.found.through),
+                Some(PendingResponse::EndOfStep(feed, ids, step)) => {
+                    self.end_step(feed, &ids, step.found.through)
+                }
                 None => self.work().await?,
             }
         }
@@ -149,17 +147,13 @@ impl WatchStream {
 
     /// Takes the next events from the hub, and handles a request or a finished step. Waits if there is nothing to do.
     async fn work(&mut self) -> Result<(), Status> {
-        self.position.mark_unchanged();
         drop(self.call.take_response_memory());
-        self.outbox.shrink_to(self.watchers.by_id.len() + 2);
-        match self.watchers.take() {
-            HubDelivery::Revisions(revisions) => {
-                self.deliver(&revisions, None);
-                self.wake.notify_one();
-            }
-            HubDelivery::Behind(_) => self.wake.notify_one(),
-            HubDelivery::UpToDate(position) => self.report_progress(position)?,
-        }
+        self.outbox.shrink_to(self.watchers.count() + 2);
+        self.watchers.regroup();
+        self.run_timers()?;
+        let hold = self.requested_progress.filter(|progress| progress.holds_events(&self.watchers));
+        self.take_from_feeds(hold.map_or(i64::MAX, |hold| hold.oldest));
+        let wake_at = hold.map_or(self.check_at, |hold| hold.hold_until).min(self.notify_at);
         self.start_step();
         let step = async {
             match &mut self.step {
@@ -173,9 +167,8 @@ impl WatchStream {
             finished = step => self.finish_step(finished.map_err(|_| errors::stopped())?)?,
             Some(request) = self.requests.next() => self.handle(request?).await?,
             () = std::future::ready(()), if !self.outbox.is_empty() => {}
-            () = self.wake.notified() => {}
-            _ = self.position.changed(), if self.requested_progress.is_some() => {}
-            () = sleep_until(self.notify_at) => {}
+            () = self.watchers.wake.notified() => {}
+            () = sleep_until(wake_at) => {}
         }
         Ok(())
     }
@@ -189,9 +182,7 @@ impl WatchStream {
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 let now = now(&self.call).await?;
-                // Keep an earlier target. Otherwise, frequent requests could postpone the response forever.
-                self.requested_progress.get_or_insert((now, now)).1 = now;
-                self.call.api.hub.request_progress(now);
+                self.requested_progress.get_or_insert(RequestedProgress::new(now)).newest = now;
             }
             None => {}
         }
@@ -228,11 +219,9 @@ impl WatchStream {
         self.respond(WatchResponse { watch_id: id, ..created });
         let after = if request.start_revision <= 0 { now } else { request.start_revision - 1 };
         let watcher = EtcdWatcher { range, after, request, compacted, was_active: false, _memory: memory };
-        self.watchers.insert(id, watcher);
+        self.watchers.insert(id, watcher, now);
         if after + 1 < compacted {
             self.cancel_compacted(id, compacted);
-        } else {
-            self.watchers.attach(&BTreeSet::from([id]));
         }
         Ok(())
     }
@@ -246,13 +235,13 @@ impl WatchStream {
         if range.is_empty() {
             return Ok(Some("mvcc: watcher range is empty".into()));
         }
-        if self.watchers.by_id.len() >= MAX_WATCHERS {
+        if self.watchers.count() >= MAX_WATCHERS {
             return Ok(Some(format!(
                 "kvorum: the stream has {MAX_WATCHERS} watchers, which is the limit. The watcher was not created: use \
                  another stream"
             )));
         }
-        if request.watch_id != 0 && self.watchers.by_id.contains_key(&request.watch_id) {
+        if request.watch_id != 0 && self.watchers.get(request.watch_id).is_some() {
             return Ok(Some("mvcc: duplicate watch ID provided on the WatchStream".into()));
         }
         match kvorum_rpc::validate::non_empty_range(&self.call.prefix().stored_range(range)) {
@@ -262,7 +251,7 @@ impl WatchStream {
     }
 
     fn new_id(&mut self) -> i64 {
-        while self.watchers.by_id.contains_key(&self.next_watcher) {
+        while self.watchers.get(self.next_watcher).is_some() {
             self.next_watcher += 1;
         }
         self.next_watcher += 1;
@@ -294,18 +283,10 @@ impl WatchStream {
         self.cancel(id, WatchResponse { cancel_reason, ..self.response(id, 0) });
     }
 
-    /// Distributes revisions to the attached watchers, or to the watchers of a step.
-    fn deliver(&mut self, revisions: &RevisionBatch, of_step: Option<&BTreeSet<i64>>) {
-        let due = self.watchers.due(revisions, of_step);
-        let revisions: DueRevisions =
-            revisions.iter().map(|one| (one.revision, Arc::downgrade(one))).collect();
-        self.outbox.extend(due.into_iter().map(|id| PendingResponse::Events(id, revisions.clone())));
-    }
-
     /// Selects the events for the next response of a watcher, and puts them at the front of the outbox. If they have left
     /// the hub's window, the watcher falls behind.
     async fn select_events(&mut self, id: i64, revisions: DueRevisions) -> Result<(), Status> {
-        let Some(watcher) = self.watchers.by_id.get(&id) else { return Ok(()) };
+        let Some(watcher) = self.watchers.get(id) else { return Ok(()) };
         if let Some(cancel_reason) = denial(&self.call, &watcher.range).await? {
             self.cancel_because(id, cancel_reason);
             return Ok(());
@@ -315,7 +296,7 @@ impl WatchStream {
         if examined * size_of::<crate::pb::Event>() > LIGHT_WORK_BYTES {
             tokio::task::yield_now().await;
         }
-        if let Some(PendingResponse::EndOfStep(_, step)) = self.outbox.back_mut() {
+        if let Some(PendingResponse::EndOfStep(.., step)) = self.outbox.back_mut() {
             let spare_bytes = step.memory.size_bytes().saturating_sub(step.found.size_bytes);
             self.call.add_response_memory(step.memory.split_off(spare_bytes));
         }
@@ -323,7 +304,7 @@ impl WatchStream {
         let memory = self.call.take_response_memory();
         let Some(found) = due[..count].iter().map(|(_, one)| one.upgrade()).collect::<Option<Vec<_>>>()
         else {
-            self.watchers.behind.insert(id);
+            self.watchers.fall_behind(id);
             return Ok(());
         };
         if let Some(restore) = found.iter().rfind(|revision| revision.has_restored(&watcher.range)) {
@@ -339,13 +320,13 @@ impl WatchStream {
         if let Some(revision) = revision {
             self.outbox.push_front(PendingResponse::Unsent(id, revision, UnsentEvents::new(events, memory)));
         }
-        self.watchers.by_id.entry(id).and_modify(|watcher| watcher.after = through);
+        self.watchers.advance(id, through);
         Ok(())
     }
 
     /// Puts the next response with these events at the front of the outbox.
     async fn send(&mut self, id: i64, revision: i64, mut unsent: UnsentEvents) -> Result<(), Status> {
-        let Some(watcher) = self.watchers.by_id.get_mut(&id) else { return Ok(()) };
+        let Some(watcher) = self.watchers.get_mut(id) else { return Ok(()) };
         watcher.was_active = true;
         match unsent.next_response(&self.call, watcher.request.fragment).await? {
             Ok(events) => {
@@ -369,68 +350,84 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Sends the progress notifications that are due. The attached watchers have all events up to `position`.
-    fn report_progress(&mut self, position: i64) -> Result<(), Status> {
-        // A notification must not be older than a watcher's start. Its client would resume the watch too early.
-        if self.watchers.behind.is_empty()
-            && self.requested_progress.is_some_and(|(oldest, _)| position >= oldest)
-            && self.watchers.by_id.values().all(|watcher| watcher.after <= position)
-        {
-            let newest = self.requested_progress.map(|(_, newest)| (newest, newest));
-            self.requested_progress = newest.filter(|(newest, _)| *newest > position);
-            self.respond(self.response(NO_WATCHER, position));
-        }
-        let now = Instant::now();
-        if position != self.last_progress.0 {
-            self.last_progress = (position, now);
-        } else if self.call.requires_leader() && now >= self.last_progress.1 + STALL_TIMEOUT {
-            return Err(errors::no_leader());
-        } else if now >= self.last_progress.1 + MAX_SILENCE {
-            return Err(interrupted("the node can't read the changelog"));
-        }
-        if now < self.notify_at {
-            return Ok(());
-        }
-        self.notify_at = now + PROGRESS_INTERVAL;
-        let empty = self.response(NO_WATCHER, position);
-        for (id, watcher) in &mut self.watchers.by_id {
-            let is_idle = !std::mem::take(&mut watcher.was_active);
-            if is_idle
-                && watcher.request.progress_notify
-                && watcher.after <= position
-                && !self.watchers.behind.contains(id)
-            {
-                self.outbox
-                    .push_back(PendingResponse::Response(WatchResponse { watch_id: *id, ..empty.clone() }));
+    /// Fills the outbox with the next events up to `through`, and with the progress notifications that are due.
+    fn take_from_feeds(&mut self, through: i64) {
+        let requested = self.requested_progress.map(|progress| progress.newest);
+        let (mut reached, mut notifications) = (i64::MAX, Vec::new());
+        for group in self.watchers.groups.values_mut() {
+            match group.take(requested, through) {
+                HubDelivery::UpToDate(position) => {
+                    notifications
+                        .extend(group.take_notifications(position).into_iter().map(|id| (id, position)));
+                    reached = reached.min(position);
+                    continue;
+                }
+                HubDelivery::Revisions(revisions) => self.outbox.extend(distribute(group, &revisions, None)),
+                HubDelivery::Behind(_) => {}
             }
+            reached = 0;
+            self.watchers.wake.notify_one();
         }
-        Ok(())
+        if let Some(progress) = self.requested_progress.filter(|one| one.is_reached(reached, &self.watchers))
+        {
+            let position = if self.watchers.groups.is_empty() { progress.newest } else { reached };
+            self.requested_progress =
+                (progress.newest > position).then(|| RequestedProgress::new(progress.newest));
+            notifications.push((NO_WATCHER, position));
+        }
+        for (id, position) in notifications {
+            self.respond(self.response(id, position));
+        }
     }
 
+    /// Schedules the periodic notifications. Fails if none of the stream's watchers can receive events.
+    fn run_timers(&mut self) -> Result<(), Status> {
+        let now = Instant::now();
+        if now >= self.notify_at {
+            self.notify_at = now + self.call.api.node.progress_interval();
+            self.watchers.groups.values_mut().for_each(WatcherGroup::notify_idle);
+        }
+        if now < self.check_at {
+            return Ok(());
+        }
+        self.check_at = now + CHECK_INTERVAL;
+        self.requested_progress = self.requested_progress.map(|progress| progress.retried(&self.watchers));
+        match self.watchers.feeds().map(ShardFeed::silence).min().unwrap_or_default() {
+            silence if silence >= STALL_TIMEOUT && self.call.requires_leader() => Err(errors::no_leader()),
+            silence if silence >= MAX_SILENCE => Err(interrupted("the node can't read the changelog")),
+            _ => Ok(()),
+        }
+    }
+
+    /// Lets the group catch up that is furthest behind, unless its shards are unavailable.
     fn start_step(&mut self) {
         if self.step.is_some() {
             return;
         }
-        let Some((keys, after)) = self.watchers.backlog() else { return };
+        let behind = self.watchers.groups.values().filter_map(|group| Some((group.backlog_start()?, group)));
+        let oldest = behind.filter(|(_, group)| group.feed.is_live()).min_by_key(|(after, _)| *after);
+        let Some((after, group)) = oldest else { return };
+        let (call, feed) = (self.call.clone(), group.feed.clone());
         let task =
-            tokio::spawn(catch_up::step(self.call.clone(), keys, after, self.watchers.max_revisions()));
-        let (watchers, task) = (self.watchers.behind.clone(), AbortOnDropHandle::new(task));
-        self.step = Some(CatchUpStep { watchers, after, task });
+            tokio::spawn(catch_up::step(call, feed, group.backlog_keys(), after, group.max_revisions()));
+        let (watchers, task) = (group.behind.clone(), AbortOnDropHandle::new(task));
+        self.step = Some(CatchUpStep { feed: group.feed.id, watchers, after, task });
     }
 
     fn finish_step(&mut self, result: kvorum_types::Result<ReservedRevisions>) -> Result<(), Status> {
         let Some(mut step) = self.step.take() else { return Ok(()) };
-        step.watchers.retain(|id| self.watchers.behind.contains(id));
+        let Some(group) = self.watchers.groups.get_mut(&step.feed) else { return Ok(()) };
+        step.watchers.retain(|id| group.behind.contains(id));
         let failing_since = self.failing_since.take().unwrap_or_else(Instant::now);
         match result {
             Ok(reserved) => {
-                self.deliver(&reserved.found.revisions, Some(&step.watchers));
-                self.outbox.push_back(PendingResponse::EndOfStep(step.watchers, reserved));
+                self.outbox.extend(distribute(group, &reserved.found.revisions, Some(&step.watchers)));
+                self.outbox.push_back(PendingResponse::EndOfStep(step.feed, step.watchers, reserved));
             }
             Err(Error { kind: ErrorKind::TooOld, oldest, .. }) => {
                 let oldest = oldest.map_or(0, |oldest| oldest.0.cast_signed()).max(step.after + 1);
                 for id in step.watchers {
-                    if self.watchers.by_id.get(&id).is_some_and(|watcher| watcher.after < oldest) {
+                    if self.watchers.get(id).is_some_and(|watcher| watcher.after < oldest) {
                         self.cancel_compacted(id, oldest + 1);
                     }
                 }
@@ -447,12 +444,25 @@ impl WatchStream {
         Ok(())
     }
 
-    fn end_step(&mut self, ids: &BTreeSet<i64>, through: i64) {
+    fn end_step(&mut self, feed: FeedId, ids: &BTreeSet<i64>, through: i64) {
         for id in ids {
-            self.watchers.by_id.entry(*id).and_modify(|watcher| watcher.after = watcher.after.max(through));
+            self.watchers.advance(*id, through);
         }
-        self.watchers.attach(ids);
+        if let Some(group) = self.watchers.groups.get_mut(&feed) {
+            group.attach(ids);
+        }
     }
+}
+
+/// Distributes revisions to the attached watchers of a group, or to the watchers of a step.
+fn distribute(
+    group: &mut WatcherGroup,
+    revisions: &RevisionBatch,
+    of_step: Option<&BTreeSet<i64>>,
+) -> Vec<PendingResponse> {
+    let due = group.due(revisions, of_step);
+    let revisions: DueRevisions = revisions.iter().map(|one| (one.revision, Arc::downgrade(one))).collect();
+    due.into_iter().map(|id| PendingResponse::Events(id, revisions.clone())).collect()
 }
 
 /// Returns how many of the revisions go into a watcher's next response, the size of its events in them, and the number

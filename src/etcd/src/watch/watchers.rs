@@ -1,136 +1,103 @@
-//! The watchers of one stream, and how far each of them has come.
+//! The watchers of one stream, grouped by their feeds.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use tokio::sync::Notify;
 
+use super::group::WatcherGroup;
 use super::watcher::EtcdWatcher;
+use crate::events::feed::{FeedId, ShardFeed};
 use crate::events::hub::WatchHub;
-use crate::events::range_index::RangeIndex;
-use crate::events::revision::{RevisionBatch, event_key};
-use crate::events::window::{HubDelivery, MAX_STREAM_RANGES, StreamId};
-use crate::range_set::RangeSet;
-use kvorum_types::limits::MAX_SUBSCRIBED_RANGES;
-
-/// Limits the work that a stream does at a time: watchers times revisions must not exceed this number.
-const MAX_DUE_REVISIONS: usize = 64 * 1024;
-const MAX_BATCH_REVISIONS: usize = 1024;
+use kvorum_client::Client;
 
 pub struct StreamWatchers {
     hub: Arc<WatchHub>,
-    stream: StreamId,
-    pub by_id: HashMap<i64, EtcdWatcher>,
-    index: RangeIndex<i64>,
-    /// The watchers that are not attached to the hub.
-    pub behind: BTreeSet<i64>,
-    /// Contains the keys of all attached watchers, and possibly more.
-    attached_keys: RangeSet,
-    /// The number of watchers that were removed since `attached_keys` was computed.
-    removed: usize,
+    /// The node's own client. Its map determines the feeds.
+    client: Client,
+    /// Notified when the stream has work.
+    pub wake: Arc<Notify>,
+    pub groups: BTreeMap<FeedId, WatcherGroup>,
+    feed_of: HashMap<i64, FeedId>,
 }
 
 impl Drop for StreamWatchers {
     fn drop(&mut self) {
-        self.hub.window().leave(self.stream);
-        metrics::gauge!("kvorum_etcd_watchers").decrement(self.by_id.len() as f64);
+        metrics::gauge!("kvorum_etcd_watchers").decrement(self.count() as f64);
     }
 }
 
 impl StreamWatchers {
-    pub fn new(hub: Arc<WatchHub>, wake: Arc<Notify>) -> Self {
-        let (by_id, index, behind, attached_keys) = Default::default();
-        Self { stream: hub.join(wake), hub, by_id, index, behind, attached_keys, removed: 0 }
+    pub fn new(hub: Arc<WatchHub>, client: Client) -> Self {
+        Self { hub, client, wake: Arc::default(), groups: BTreeMap::new(), feed_of: HashMap::new() }
     }
 
-    /// Adds a watcher that is behind.
-    pub fn insert(&mut self, id: i64, watcher: EtcdWatcher) {
-        self.index.insert(id, &watcher.range);
-        self.by_id.insert(id, watcher);
-        self.behind.insert(id);
-        metrics::gauge!("kvorum_etcd_watchers").increment(1);
+    pub fn count(&self) -> usize {
+        self.feed_of.len()
+    }
+
+    pub fn feeds(&self) -> impl Iterator<Item = &ShardFeed> {
+        self.groups.values().map(|group| &*group.feed)
+    }
+
+    pub fn get(&self, id: i64) -> Option<&EtcdWatcher> {
+        self.groups.get(self.feed_of.get(&id)?)?.by_id.get(&id)
+    }
+
+    pub fn get_mut(&mut self, id: i64) -> Option<&mut EtcdWatcher> {
+        self.group_of(id)?.by_id.get_mut(&id)
+    }
+
+    fn group_of(&mut self, id: i64) -> Option<&mut WatcherGroup> {
+        self.groups.get_mut(self.feed_of.get(&id)?)
+    }
+
+    /// Records that a watcher has received its events up to a revision.
+    pub fn advance(&mut self, id: i64, through: i64) {
+        if let Some(watcher) = self.get_mut(id) {
+            watcher.after = watcher.after.max(through);
+        }
+    }
+
+    pub fn fall_behind(&mut self, id: i64) {
+        if let Some(group) = self.group_of(id) {
+            group.behind.insert(id);
+        }
+    }
+
+    /// Adds or moves a watcher. `now` is a recent revision.
+    pub fn insert(&mut self, id: i64, watcher: EtcdWatcher, now: i64) {
+        let feed = self.hub.feed_for(&self.client, &watcher.range, now);
+        if self.feed_of.insert(id, feed.id).is_none() {
+            metrics::gauge!("kvorum_etcd_watchers").increment(1);
+        }
+        let group = self.groups.entry(feed.id).or_insert_with(|| WatcherGroup::new(feed, self.wake.clone()));
+        group.insert(id, watcher);
     }
 
     pub fn remove(&mut self, id: i64) -> bool {
-        let Some(watcher) = self.by_id.remove(&id) else { return false };
-        self.index.remove(id, &watcher.range);
-        self.behind.remove(&id);
+        let Some(group) = self.group_of(id) else { return false };
+        group.remove(id);
+        self.feed_of.remove(&id);
         metrics::gauge!("kvorum_etcd_watchers").decrement(1);
-        self.removed += 1;
-        if self.removed > self.by_id.len() {
-            (self.attached_keys, self.removed) = (self.keys(self.by_id.keys(), MAX_STREAM_RANGES), 0);
-            self.hub.window().attach(self.stream, &self.attached_keys, i64::MAX);
-        }
         true
     }
 
-    fn keys<'a>(&self, ids: impl IntoIterator<Item = &'a i64>, max_ranges: usize) -> RangeSet {
-        let mut keys = RangeSet::default();
-        for watcher in ids.into_iter().filter_map(|id| self.by_id.get(id)) {
-            keys.insert(watcher.range.clone());
-            keys.coarsen(max_ranges);
-        }
-        keys
-    }
-
-    pub fn max_revisions(&self) -> usize {
-        MAX_DUE_REVISIONS.div_ceil(self.by_id.len().max(1)).min(MAX_BATCH_REVISIONS)
-    }
-
-    /// Returns the keys of the watchers that are behind, and the revision up to which all of them have their events.
-    pub fn backlog(&self) -> Option<(RangeSet, i64)> {
-        let after = self.behind.iter().filter_map(|id| self.by_id.get(id)).map(|one| one.after).min()?;
-        Some((self.keys(&self.behind, MAX_SUBSCRIBED_RANGES), after))
-    }
-
-    /// Returns the hub's next revisions. If they have left its window, all watchers fall behind.
-    pub fn take(&mut self) -> HubDelivery {
-        let delivery = self.hub.window().take(self.stream, self.max_revisions());
-        if let HubDelivery::Behind(after) = delivery {
-            for (id, watcher) in &mut self.by_id {
-                if self.behind.insert(*id) {
-                    watcher.after = watcher.after.max(after);
-                }
+    /// Leaves the feeds that are unused or retired. All revisions that were taken from them must have been delivered.
+    pub fn regroup(&mut self) {
+        let mut moved = Vec::new();
+        self.groups.retain(|_, group| {
+            if group.feed.is_retired() {
+                let position = group.feed.window().position;
+                moved.push((group.take_watchers(), position));
             }
-            self.attached_keys = RangeSet::default();
-            self.attach(&self.behind.clone());
-        }
-        delivery
-    }
-
-    /// Attaches those of the watchers that are behind, and whose next events are in the hub's window.
-    pub fn attach(&mut self, ids: &BTreeSet<i64>) {
-        let (start, mut keys) = (self.hub.window().start, self.attached_keys.clone());
-        let (mut ready, mut oldest) = (Vec::new(), i64::MAX);
-        for id in ids.iter().filter(|id| self.behind.contains(id)) {
-            let Some(watcher) = self.by_id.get(id).filter(|watcher| watcher.after >= start) else { continue };
-            keys.insert(watcher.range.clone());
-            keys.coarsen(MAX_STREAM_RANGES);
-            ready.push(id);
-            oldest = oldest.min(watcher.after);
-        }
-        if !ready.is_empty() && self.hub.window().attach(self.stream, &keys, oldest) {
-            self.attached_keys = keys;
-            for id in ready {
-                self.behind.remove(id);
+            !group.by_id.is_empty()
+        });
+        for (watchers, position) in moved {
+            let now = position.max(self.hub.newest_seen());
+            for (id, watcher) in watchers {
+                self.insert(id, watcher, now);
             }
         }
-    }
-
-    /// Returns the attached watchers, or the watchers of a step, that have events in these consecutive revisions. Moves
-    /// each of them to just before its first event.
-    pub fn due(&mut self, revisions: &RevisionBatch, of_step: Option<&BTreeSet<i64>>) -> BTreeSet<i64> {
-        let mut due = BTreeSet::new();
-        for revision in revisions {
-            self.index.search(&revision.events, event_key, |id| {
-                if of_step.map_or_else(|| !self.behind.contains(&id), |ids| ids.contains(&id))
-                    && let Some(watcher) = self.by_id.get_mut(&id).filter(|one| one.after < revision.revision)
-                    && due.insert(id)
-                {
-                    watcher.after = revision.revision - 1;
-                }
-            });
-        }
-        due
     }
 }

@@ -28,14 +28,15 @@ use bytes::Bytes;
 use tokio::time::{Duration, Instant};
 
 use crate::txn::{TxnRouter, resolve};
-use kvorum_core::shard::{PageRequest, ResolvedTxns, ScanPage};
+use kvorum_core::shard::{CountPage, PageRequest, ResolvedTxns, ScanPage};
 use kvorum_replica::local_replicas::LocalReplicas;
 use kvorum_replica::read_index::{self, ReadIndexReply, ReadIndexRequest};
 use kvorum_replica::reads::{ReadAttempt, ReadSource, ReadTimestamp};
 use kvorum_replica::replica::Replica;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
 use kvorum_types::{
-    Error, ErrorKind, Lock, NodeId, ReadAt, ReadInfo, ReadLevel, Record, ReplicaRole, Result, Timestamp,
+    Error, ErrorKind, KeyRange, Lock, NodeId, ReadAt, ReadInfo, ReadLevel, Record, ReplicaRole, Result,
+    Timestamp,
 };
 
 pub use closed_timestamp_updates::{
@@ -205,6 +206,24 @@ impl ReplicaReader<'_> {
                     Box::pin(self.resolve_locks(&mut plan, &mut resolved, locks)).await?
                 }
             }
+        }
+    }
+
+    /// Counts the user keys in the first part of a range.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`get_many`](Self::get_many).
+    pub async fn count(&self, range: &KeyRange, at: ReadAt) -> Result<ReadResponse<CountPage>> {
+        let mut plan = self.plan(at).await?;
+        let mut resolved = ResolvedTxns::default();
+        loop {
+            let ready = self.replica.wait_readable_at(plan.read_ts, self.deadline).await?;
+            let page = self.replica.count_page(range.clone(), plan.read_ts.at, resolved.clone()).await?;
+            if page.locks.is_empty() {
+                return Ok(plan.response(page, ready));
+            }
+            Box::pin(self.resolve_locks(&mut plan, &mut resolved, page.locks)).await?;
         }
     }
 

@@ -48,6 +48,10 @@ impl Dispatcher {
         &self.features
     }
 
+    pub fn feature_context(&self) -> &Arc<FeatureContext> {
+        &self.node
+    }
+
     /// Handles a request, without checking permissions.
     pub fn call(&self, request: Request) -> BoxFuture<'_, Result<Reply>> {
         self.validate(request).unwrap_or_else(|error| Box::pin(std::future::ready(Err(error))))
@@ -279,6 +283,20 @@ impl Dispatcher {
         let Some(here) = replica.group().state().descriptor.range.intersect(&scan.range) else {
             return Err(not_here(&scan.range.start));
         };
+        let (guard, reads) = (self.node.in_flight.begin_read()?, self.node.rows.reads(&replica, deadline));
+        if scan.count_only {
+            let response = reads.count(&here, scan.at).await?;
+            let (at_ts, read_info) = (response.at.0, Some(self.read_info(&response, &guard)));
+            let next = response.value.next.or_else(|| rest(&here, &scan.range, scan.direction));
+            let (next, count) = (next.map(|key| user_bound(&key)), response.value.keys);
+            return Ok(Reply::ScanPage(v1::ScanPageReply {
+                at_ts,
+                next,
+                read_info,
+                count,
+                ..Default::default()
+            }));
+        }
         let limit = |limit: Option<u64>, max: usize| {
             limit.map_or(max, |limit| usize::try_from(limit).unwrap_or(max).min(max))
         };
@@ -290,8 +308,7 @@ impl Dispatcher {
             max_rows: limit(scan.limit_rows, limits::MAX_PAGE_ROWS),
             max_bytes: limit(scan.limit_bytes, limits::MAX_PAGE_BYTES),
         };
-        let guard = self.node.in_flight.begin_read()?;
-        let response = self.node.rows.reads(&replica, deadline).page(request, scan.at).await?;
+        let response = reads.page(request, scan.at).await?;
         let (at, read_info) = (response.at, Some(self.read_info(&response, &guard)));
         let page = response.value;
         let size_bytes: usize =
@@ -308,7 +325,7 @@ impl Dispatcher {
             .map(|(key, record)| convert::row_to_proto(&key, record))
             .collect::<Result<_>>()?;
         let next = next.map(|key| user_bound(&key));
-        Ok(Reply::ScanPage(v1::ScanPageReply { rows, at_ts: at.0, next, limited, read_info }))
+        Ok(Reply::ScanPage(v1::ScanPageReply { rows, at_ts: at.0, next, limited, read_info, count: 0 }))
     }
 
     /// Counts changes, waits for new changes, or returns a page of changes, depending on `query`. Considers

@@ -67,6 +67,10 @@ impl RequestGate {
         &self.rules
     }
 
+    pub fn dispatcher(&self) -> &Dispatcher {
+        &self.dispatcher
+    }
+
     pub fn quotas(&self) -> &Quotas {
         &self.quotas
     }

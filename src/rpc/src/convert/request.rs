@@ -82,6 +82,7 @@ pub struct ScanQuery {
     pub range: KeyRange,
     pub direction: Direction,
     pub keys_only: bool,
+    pub count_only: bool,
     /// The maximum number of rows, at least 1.
     pub limit_rows: Option<u64>,
     /// The maximum total size of keys and values in bytes, at least 1. The first row is returned even if it
@@ -176,7 +177,10 @@ pub fn validate_request(request: Request) -> Result<ValidatedRequest> {
             let scan = page.scan.ok_or_else(|| {
                 Error::invalid("the page request has no scan: set `scan` to the remaining range")
             })?;
-            ValidatedRequest::ScanPage(scan_from_proto(scan)?)
+            if page.count_only && (scan.reverse || scan.limit_rows.or(scan.limit_bytes).is_some()) {
+                return Err(Error::invalid("a count can't have `reverse` or a limit: leave them out"));
+            }
+            ValidatedRequest::ScanPage(ScanQuery { count_only: page.count_only, ..scan_from_proto(scan)? })
         }
         Request::Commit(commit) => commit_from_proto(commit)?,
         Request::ChangesPage(page) => ValidatedRequest::ChangesPage(changes_query_from_proto(page)?),
@@ -268,6 +272,7 @@ pub fn scan_from_proto(scan: v1::ScanRequest) -> Result<ScanQuery> {
         range: user_range(&range),
         direction: if scan.reverse { Direction::Reverse } else { Direction::Forward },
         keys_only: scan.keys_only,
+        count_only: false,
         limit_rows: scan.limit_rows,
         limit_bytes: scan.limit_bytes,
         at: validate::read_at(scan.at_ts, scan.max_staleness_ms)?,

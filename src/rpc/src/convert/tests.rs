@@ -407,7 +407,7 @@ fn scans_are_limited_to_user_keys() {
 #[test]
 fn incomplete_requests_are_rejected() {
     for request in [
-        Request::ScanPage(v1::ScanPageRequest { scan: None }),
+        Request::ScanPage(v1::ScanPageRequest::default()),
         Request::Put(v1::PutRequest::default()),
         Request::Get(v1::GetRequest::default()),
         Request::GetMany(v1::GetManyRequest::default()),

@@ -1,15 +1,19 @@
 //! Connects [`kvorum_etcd`] to this node.
 
+mod lists;
 mod record;
+mod replicas;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::net::TcpListener;
 
 use kvorum_cluster::lifecycle::NodeLifecycle;
-use kvorum_etcd::{EtcdClaims, EtcdNode, EtcdPort, EtcdRecord, MemberAlarm};
+use kvorum_etcd::{EtcdClaims, EtcdNode, EtcdPort, EtcdRecord, ListListener, MemberAlarm};
 use kvorum_gateway::{GatewayNode, PortSettings};
 use kvorum_node::txn::{TxnClaims, TxnRouter};
 use kvorum_pacing::Backoff;
@@ -110,6 +114,27 @@ impl EtcdNode for EtcdHost {
 
     fn metrics(&self) -> String {
         self.core.diagnostics.get().map(|collect| collect(&self.core.status()).metrics).unwrap_or_default()
+    }
+
+    fn progress_interval(&self) -> Duration {
+        // A longer time could overflow an `Instant`.
+        self.core.config().etcd_progress_interval.min(Duration::from_secs(u32::MAX.into()))
+    }
+
+    fn announce_list(&self, prefix: Bytes, revision: i64) {
+        if let Ok(gate) = self.core.gate() {
+            lists::announce(gate.dispatcher().feature_context(), (prefix, revision));
+        }
+    }
+
+    fn listen_for_lists(&self, listener: ListListener) {
+        if let Ok(gate) = self.core.gate() {
+            lists::listen(gate.dispatcher().feature_context(), listener);
+        }
+    }
+
+    fn stale_timestamp(&self, stored: &[KeyRange]) -> Option<Timestamp> {
+        replicas::stale_timestamp(self.core.member().ok()?.replicas(), stored)
     }
 
     fn identity(&self) -> (u64, u64, Timestamp) {

@@ -7,7 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
+use super::{lists, replicas};
 use kvorum_etcd::{EtcdRecord, MemberAlarm};
 use kvorum_node::member::Member;
 use kvorum_node::{Feature, FeatureContext};
@@ -55,6 +57,7 @@ pub async fn call(member: &Member, call: EtcdRecordCall) -> Result<(EtcdRecord, 
 
 pub struct EtcdFeature(Arc<FeatureContext>);
 
+#[tonic::async_trait]
 impl Feature for EtcdFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
         Self(node)
@@ -66,6 +69,13 @@ impl Feature for EtcdFeature {
 
     fn add_peer_calls(&self, handlers: &mut CallHandlers) {
         handlers.add(CALL, &self.0, answer);
+        handlers.add(lists::CALL, &self.0, lists::answer);
+    }
+
+    async fn run(&self, stopping: CancellationToken) {
+        if self.0.config.etcd.is_some() {
+            stopping.run_until_cancelled(replicas::count_ahead(&self.0)).await;
+        }
     }
 }
 

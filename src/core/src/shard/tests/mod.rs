@@ -2,6 +2,7 @@
 
 mod budgets;
 mod changes;
+mod counts;
 mod formats;
 mod history;
 mod model;

@@ -1,36 +1,63 @@
 //! `Range`, `RangeStream` and `Compact`.
 
+mod large;
+mod reader;
+mod serializable;
+
 use tonic::Status;
 
 use crate::call::{EtcdCall, MEMORY_PATIENCE};
 use crate::errors::{self, OrStatus};
 use crate::events::revision::timestamp;
-use crate::keys::{detached, is_single, memory_bytes, selected};
+use crate::keys::{memory_bytes, selected};
 use crate::pb::{self, KeyValue, RangeRequest, RangeResponse};
 use crate::semantics::{RangeCollector, check_range, check_response};
-use kvorum_client::{Scan, ScanOptions};
-use kvorum_gateway::MessageStream;
+use kvorum_gateway::{GrpcReplies, MessageStream};
 use kvorum_memory::Purpose;
-use kvorum_types::{KeyRange, Timestamp, key_after};
+use kvorum_types::{KeyRange, key_after};
+use reader::{CHUNK_BYTES, RangeReader, RangeTimes};
+pub use reader::{count, resolve};
+pub use serializable::when_cut_off;
 
-/// The size of the messages of `RangeStream`.
-const CHUNK_BYTES: usize = 512 * 1024;
-/// The memory for a response is reserved in steps of this size.
-const STEP_BYTES: usize = 16 * 1024;
-
-/// Returns the timestamp for a read at `revision`, and the current timestamp.
-pub async fn resolve(call: &EtcdCall, revision: i64) -> Result<(Timestamp, Timestamp), Status> {
-    if revision <= 0 {
-        let now = call.client().timestamp().await.or_status()?;
-        return Ok((now, now));
+/// Answers the call `Range`.
+pub async fn respond(call: &EtcdCall, request: RangeRequest) -> Result<GrpcReplies, Status> {
+    check_range(&request)?;
+    if request.serializable {
+        return Box::pin(or_stale(call, &request, |times| respond_at(call, &request, times))).await;
     }
-    match call.api.node.record().await.or_status()? {
-        (_, now) if timestamp(revision) > now => Err(errors::future_revision()),
-        (record, _) if Some(revision) < record.compacted => Err(errors::compacted()),
-        (_, now) => Ok((timestamp(revision), now)),
-    }
+    respond_at(call, &request, None).await
 }
 
+async fn respond_at(
+    call: &EtcdCall,
+    request: &RangeRequest,
+    times: Option<RangeTimes>,
+) -> Result<GrpcReplies, Status> {
+    if request.range_end.is_empty() && request.revision <= 0 && times.is_none() {
+        return call.encode(get(call, request).await?).await.map(GrpcReplies::One);
+    }
+    Box::pin(large::respond(call, request, times)).await
+}
+
+/// Tries a linearizable read. If the node is cut off, reads its own replicas instead.
+async fn or_stale<T, F: Future<Output = Result<T, Status>>>(
+    call: &EtcdCall,
+    request: &RangeRequest,
+    read: impl Fn(Option<RangeTimes>) -> F,
+) -> Result<T, Status> {
+    let stored = [call.prefix().stored_range(&selected(&request.key, &request.range_end))];
+    let now = tokio::select! {
+        biased;
+        now = when_cut_off(call, &stored, request.revision) => now,
+        result = read(None) => return result,
+    };
+    if request.revision > 0 {
+        return read(Some((timestamp(request.revision), now))).await;
+    }
+    read(Some((now, now))).await.map_err(serializable::without_compaction)
+}
+
+/// Reads a range within the budget for a response.
 pub async fn range(call: &EtcdCall, request: RangeRequest) -> Result<RangeResponse, Status> {
     check_range(&request)?;
     if request.range_end.is_empty() && request.revision <= 0 {
@@ -56,6 +83,9 @@ async fn get(call: &EtcdCall, request: &RangeRequest) -> Result<RangeResponse, S
     let mut collector = RangeCollector::new(request);
     if let Some(record) = record {
         collector.add(&call.prefix().key_value(&key, record), KeyValue::clone);
+    } else if request.limit == 1 {
+        // Kubernetes begins a consistent list of `KEY/` with this read, and then waits for its watcher to reach `at`.
+        call.api.node.announce_list([&request.key[..], b"/"].concat().into(), at.0.cast_signed());
     }
     call.reserve_response(collector.size_bytes())?;
     Ok(RangeResponse { header: call.header(at), ..collector.finish(0) })
@@ -67,7 +97,7 @@ pub async fn collect(
     request: &RangeRequest,
     other_bytes: usize,
 ) -> Result<RangeResponse, Status> {
-    let mut reader = RangeReader::open(call, request).await?;
+    let mut reader = RangeReader::open(call, request, None).await?;
     while reader.read_step().await? {
         let size_bytes = other_bytes + reader.collector.size_bytes();
         check_response(size_bytes, call.api.max_response_bytes)?;
@@ -82,7 +112,8 @@ pub fn range_stream(call: EtcdCall, request: RangeRequest) -> MessageStream<pb::
     let part = move |kvs| message(RangeResponse { kvs, ..RangeResponse::default() });
     Box::pin(async_stream::try_stream! {
         check_range(&request)?;
-        let mut reader = RangeReader::open(&call, &request).await?;
+        let times = if request.serializable { Some(Box::pin(readable_times(&call, &request)).await?) } else { None };
+        let mut reader = RangeReader::open(&call, &request, times).await?;
         let mut memory = call.memory.reservation(Purpose::Results);
         while reader.read_step().await? {
             let size_bytes = reader.collector.size_bytes();
@@ -106,65 +137,15 @@ pub fn range_stream(call: EtcdCall, request: RangeRequest) -> MessageStream<pb::
     })
 }
 
-/// Reads a range page by page, and keeps only the keys that may be in the response.
-struct RangeReader<'a> {
-    call: &'a EtcdCall,
-    collector: RangeCollector<'a>,
-    /// `None` once no further key can be in the response.
-    rows: Option<Scan>,
-    /// The stored keys after those that were read.
-    rest: Option<KeyRange>,
-    at: Timestamp,
-    now: Timestamp,
-}
-
-impl<'a> RangeReader<'a> {
-    async fn open(call: &'a EtcdCall, request: &'a RangeRequest) -> Result<Self, Status> {
-        let range = selected(&request.key, &request.range_end);
-        call.check_read(&range).await?;
-        let ((at, now), collector) = (resolve(call, request.revision).await?, RangeCollector::new(request));
-        let rest = Some(call.prefix().stored_range(&range)).filter(|rest| !rest.is_empty());
-        let rows = rest.clone().filter(|_| collector.needs_more()).map(|KeyRange { start, end }| {
-            let (limit_rows, keys_only) =
-                (collector.max_needed().map(|max| max as u64), !collector.needs_values());
-            call.client().scan(ScanOptions { start, end, limit_rows, keys_only, ..ScanOptions::all() }.at(at))
-        });
-        Ok(Self { call, collector, rows, rest, at, now })
-    }
-
-    /// Reads until the collector has grown by one step, or is complete. Returns false if it was complete before.
-    async fn read_step(&mut self) -> Result<bool, Status> {
-        let Some(rows) = &mut self.rows else { return Ok(false) };
-        let until_bytes = self.collector.size_bytes() + STEP_BYTES;
-        while let Some(row) = rows.next().await.transpose().or_status()? {
-            self.collector.add(&self.call.prefix().key_value(&row.key, row.record), detached);
-            if !self.collector.needs_more() {
-                self.rest = self.rest.take().map(|rest| KeyRange::new(key_after(&row.key), rest.end));
-                break;
-            }
-            if self.collector.size_bytes() >= until_bytes {
-                return Ok(true);
-            }
-        }
-        self.rows = None;
-        Ok(true)
-    }
-
-    async fn finish(self) -> Result<RangeResponse, Status> {
-        let others = match self.rest.filter(|_| !self.collector.needs_more()) {
-            Some(rest) => count(self.call, rest, self.at).await?,
-            None => 0,
-        };
-        Ok(RangeResponse { header: self.call.header(self.now), ..self.collector.finish(others) })
-    }
-}
-
-pub async fn count(call: &EtcdCall, stored: KeyRange, at: Timestamp) -> Result<u64, Status> {
-    if is_single(&stored) {
-        return Ok(call.client().get_at(stored.start, at).await.or_status()?.is_some().into());
-    }
-    // Use the node's client: the cache may scan keys before the range, which the caller may not be allowed to read.
-    call.api.counts.count(&call.admitted.node.client().await.or_status()?, stored, at).await.or_status()
+/// Chooses the timestamps for a serializable stream, which can't start again. A count shows whether all shards reply.
+async fn readable_times(call: &EtcdCall, request: &RangeRequest) -> Result<RangeTimes, Status> {
+    let counting = &RangeRequest { count_only: true, ..request.clone() };
+    let probe = |times: Option<RangeTimes>| async move {
+        let reader = RangeReader::open(call, counting, times).await?;
+        let times = (reader.at, reader.now);
+        reader.finish().await.map(|_| times)
+    };
+    or_stale(call, request, probe).await
 }
 
 pub async fn compact(

@@ -1,0 +1,251 @@
+//! Counts the keys of a range without reading all of them.
+//!
+//! A replica remembers how many keys a *span* had at a timestamp. This never becomes wrong, so writes do nothing for it.
+//! A count at another timestamp corrects the spans with the shard's journal, and scans only the keys outside of them:
+//!
+//! ```text
+//! spans at 40              [c..h) 1000     [h..p) 1000
+//! journal from 40 to 50    d created       i deleted, k overwritten
+//! count b..q at 50         scan b..c  +  1001  +  999  +  scan p..q
+//! ```
+//!
+//! Each value that was written adds one key, and each value that was superseded removes one. A span is scanned again if
+//! the journal is longer than that scan, has been truncated, or is incomplete because of a lock.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::ShardState;
+use super::changes::{changelogs, count_changes_after};
+use super::read::{PageRead, PageRequest, ResolvedTxns, scan_page};
+use super::txn::lock;
+use kvorum_storage::changelog_row::ChangelogValue;
+use kvorum_storage::engine::{Family, View};
+use kvorum_storage::{journal, mvcc};
+use kvorum_types::{Direction, KeyRange, Lock, Result, Timestamp};
+
+/// The number of keys in a new span.
+pub const SPAN_KEYS: usize = 1024;
+/// The maximum number of spans that are scanned for one page.
+const MAX_SCANS: usize = 128;
+/// A scan that ends early, for example after many tombstones, counts as this number of scans.
+const LONG_SCAN_WEIGHT: usize = 32;
+/// The maximum number of changes with which spans are corrected.
+const MAX_CHANGES: u64 = 200_000;
+/// The limit for the spans of a replica.
+const MAX_SPANS_BYTES: usize = 4 * 1024 * 1024;
+
+/// The number of keys in a range at a timestamp.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CountedSpan {
+    range: KeyRange,
+    pub at: Timestamp,
+    keys: u64,
+}
+
+impl CountedSpan {
+    fn size_bytes(&self) -> usize {
+        2 * size_of::<Self>() + self.range.start.len() + self.range.end.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+/// The spans that a replica remembers. They don't overlap.
+#[derive(Default)]
+pub struct CountedSpans {
+    by_start: BTreeMap<Bytes, CountedSpan>,
+    size_bytes: usize,
+}
+
+impl CountedSpans {
+    /// Returns the spans that lie completely within a range, in key order.
+    pub fn within(&self, range: &KeyRange) -> Vec<CountedSpan> {
+        let spans = self.by_start.range(range.start.clone()..).map(|(_, span)| span);
+        spans.take_while(|span| range.covers(&span.range)).cloned().collect()
+    }
+
+    /// Adds a span, and removes those that it overlaps.
+    pub fn insert(&mut self, span: CountedSpan) {
+        if let Some(same) = self.by_start.get_mut(&span.range.start).filter(|old| old.range == span.range) {
+            (same.at, same.keys) = (span.at, span.keys);
+            return;
+        }
+        while let Some(old) = self.last_overlap(&span.range).and_then(|start| self.by_start.remove(&start)) {
+            self.size_bytes -= old.size_bytes();
+        }
+        // The last spans are removed first, because a split moves their keys to another shard.
+        while self.size_bytes + span.size_bytes() > MAX_SPANS_BYTES
+            && let Some((_, last)) = self.by_start.pop_last()
+        {
+            self.size_bytes -= last.size_bytes();
+        }
+        self.size_bytes += span.size_bytes();
+        // A key can be a slice of a much larger buffer.
+        let end = span.range.end.as_deref().map(Bytes::copy_from_slice);
+        let range = KeyRange::new(Bytes::copy_from_slice(&span.range.start), end);
+        self.by_start.insert(range.start.clone(), CountedSpan { range, ..span });
+    }
+
+    fn last_overlap(&self, range: &KeyRange) -> Option<Bytes> {
+        let (start, last) = match &range.end {
+            Some(end) => self.by_start.range(..end.clone()).next_back(),
+            None => self.by_start.last_key_value(),
+        }?;
+        last.range.intersect(range).map(|_| start.clone())
+    }
+}
+
+/// The number of keys in the first part of a range.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct CountPage {
+    pub keys: u64,
+    /// The start of the remaining range, or `None` if the range is complete.
+    pub next: Option<Bytes>,
+    /// The locks at which the page has ended. Determine the visibility of their transactions before continuing.
+    pub locks: Vec<Lock>,
+}
+
+/// Counts keys at the timestamp `at`. The range must have a changelog, as user keys do.
+pub struct KeyCounter<'a> {
+    /// Must have been created after `state` was read, and `state` after the known spans.
+    pub view: &'a dyn View,
+    pub state: &'a ShardState,
+    /// The journal in `view` is complete after this timestamp, and is protected from garbage collection.
+    pub journal_start: Timestamp,
+    pub at: Timestamp,
+    pub resolved: &'a ResolvedTxns,
+    /// [`SPAN_KEYS`], except in tests.
+    pub span_keys: usize,
+}
+
+impl KeyCounter<'_> {
+    /// Counts a page of `range` with the spans [within](CountedSpans::within) it. Also returns the spans to remember.
+    ///
+    /// # Errors
+    ///
+    /// Errors of the storage engine; `Corrupt` if a row is malformed.
+    pub fn count(&self, range: &KeyRange, known: Vec<CountedSpan>) -> Result<(CountPage, Vec<CountedSpan>)> {
+        let mut has_news = known.iter().any(|span| span.at != self.at);
+        let mut known = self.correct(known)?.into_iter().peekable();
+        let mut page = CountPage { next: Some(range.start.clone()), ..CountPage::default() };
+        let (mut spans, mut scans) = (Vec::new(), 0);
+        while let Some(start) = page.next.clone().filter(|_| scans < MAX_SCANS) {
+            let (span, is_kept) = match known.next_if(|span| span.range.start == start) {
+                Some(span) => (span, true),
+                None => {
+                    let end = known.peek().map(|span| span.range.start.clone()).or(range.end.clone());
+                    let found = match self.scan(KeyRange::new(start.clone(), end.clone()))? {
+                        PageRead::Page(found) => found,
+                        PageRead::Locked(locks) => {
+                            page.locks = locks;
+                            break;
+                        }
+                    };
+                    let (is_full, keys) = (found.next.is_some(), found.rows.len());
+                    scans += if is_full && keys < self.span_keys { LONG_SCAN_WEIGHT } else { 1 };
+                    // A few keys at the edge of the range must not replace the span that contains them.
+                    let is_kept = is_full || (start != range.start && end != range.end);
+                    has_news |= is_kept;
+                    let range = KeyRange::new(start, found.next.or(end));
+                    (CountedSpan { range, at: self.at, keys: keys as u64 }, is_kept)
+                }
+            };
+            page.keys += span.keys;
+            page.next = span.range.end.clone().filter(|_| span.range.end != range.end);
+            spans.extend(is_kept.then_some(span));
+        }
+        spans.extend(known);
+        Ok((page, if has_news { self.join_small(spans) } else { Vec::new() }))
+    }
+
+    fn scan(&self, range: KeyRange) -> Result<PageRead> {
+        let (direction, at, max_rows) = (Direction::Forward, self.at, self.span_keys);
+        let request = PageRequest { range, direction, keys_only: true, at, max_rows, max_bytes: usize::MAX };
+        scan_page(self.view, self.state.counts, &request, self.resolved)
+    }
+
+    fn join_small(&self, mut spans: Vec<CountedSpan>) -> Vec<CountedSpan> {
+        spans.dedup_by(|next, last| {
+            let joins = last.range.end.as_ref() == Some(&next.range.start)
+                && last.keys + next.keys <= self.span_keys as u64;
+            if joins {
+                (last.range.end, last.keys) = (next.range.end.take(), last.keys + next.keys);
+            }
+            joins
+        });
+        spans
+    }
+
+    /// Returns the spans at `self.at`, without those that must be scanned again.
+    fn correct(&self, known: Vec<CountedSpan>) -> Result<Vec<CountedSpan>> {
+        let mut spans = Vec::with_capacity(known.len());
+        self.add_unlocked(&known, &mut spans)?;
+        let last_write = self.state.garbage.last_write.max(self.state.range_since);
+        for span in spans.iter_mut().filter(|span| span.at.min(self.at) >= last_write) {
+            span.at = self.at;
+        }
+        // A change costs about as much as scanning two keys.
+        let max_changes = MAX_CHANGES.min(spans.iter().map(|span| span.keys).sum::<u64>() / 2);
+        let changes_after = |at| count_changes_after(self.view, self.state, at);
+        let (mut oldest, mut newest) = (self.at, self.at);
+        for at in spans.iter().map(|span| span.at).filter(|at| *at != self.at).collect::<BTreeSet<_>>() {
+            if at.min(self.at) >= self.journal_start
+                && !(oldest..=newest).contains(&at)
+                && changes_after(at)?.abs_diff(changes_after(self.at)?) <= max_changes
+            {
+                (oldest, newest) = (oldest.min(at), newest.max(at));
+            }
+        }
+        spans.retain(|span| (oldest..=newest).contains(&span.at));
+        for log in changelogs(self.state, newest).filter(|log| log.through.min(newest) > oldest) {
+            let rows = journal::between(log.shard, oldest, log.through.min(newest));
+            self.replay(Family::Changelog, &rows, &mut spans)?;
+            self.replay(Family::History, &rows, &mut spans)?;
+        }
+        // A span that has grown is divided, so that the edges of ranges remain cheap.
+        let small = spans.into_iter().filter(|span| span.keys <= 2 * self.span_keys as u64);
+        Ok(small.map(|span| CountedSpan { at: self.at, ..span }).collect())
+    }
+
+    /// Leaves out the spans with locks whose transactions could still add rows to the needed part of the journal.
+    fn add_unlocked(&self, spans: &[CountedSpan], unlocked: &mut Vec<CountedSpan>) -> Result<()> {
+        let (Some(first), Some(last)) = (spans.first(), spans.last()) else { return Ok(()) };
+        let range = KeyRange::new(first.range.start.clone(), last.range.end.clone());
+        let oldest = lock::oldest_write_lock(self.view, self.state.counts, &range)?;
+        let is_unlocked =
+            |span: &CountedSpan| span.at == self.at || oldest.is_none_or(|ts| ts > span.at.max(self.at));
+        if spans.iter().all(is_unlocked) {
+            unlocked.extend_from_slice(spans);
+        } else if spans.len() > 1 {
+            let (left, right) = spans.split_at(spans.len() / 2);
+            self.add_unlocked(left, unlocked)?;
+            self.add_unlocked(right, unlocked)?;
+        }
+        Ok(())
+    }
+
+    /// Applies the written values in `changelog`, or the superseded values in `history`.
+    fn replay(&self, family: Family, rows: &KeyRange, spans: &mut [CountedSpan]) -> Result<()> {
+        let is_written = family == Family::Changelog;
+        for row in self.view.scan(family, rows, Direction::Forward) {
+            let (row, value) = row?;
+            let (_, ts, key) = journal::parse_key(&row)?;
+            let end = spans.partition_point(|span| span.range.start <= key);
+            let Some(span) = spans[..end].last_mut() else { continue };
+            if !span.range.contains(&key) || (ts <= span.at) == (ts <= self.at) {
+                continue;
+            }
+            let is_value = if is_written {
+                // The changelog doesn't distinguish deletions from empty values.
+                ChangelogValue::decode(&value)?.value_bytes > 0 || mvcc::at(self.view, &key, ts)?.is_some()
+            } else {
+                !mvcc::is_tombstone(&value)?
+            };
+            if is_value {
+                // The number may be negative until both families have been applied.
+                span.keys = span.keys.wrapping_add_signed(if is_written == (ts <= self.at) { 1 } else { -1 });
+            }
+        }
+        Ok(())
+    }
+}

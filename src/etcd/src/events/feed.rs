@@ -1,0 +1,75 @@
+//! The recent events of one shard, or of several adjacent shards.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::window::{RevisionWindow, StreamId};
+use kvorum_types::KeyRange;
+
+/// An idle feed advances twice a second. After this time without progress, one of its shards counts as unavailable.
+pub const LIVE_TIME: Duration = Duration::from_secs(3);
+
+pub type FeedId = u64;
+/// The stored keys of adjacent shards, and the number of these shards.
+pub type FeedShards = (KeyRange, usize);
+
+pub struct ShardFeed {
+    pub id: FeedId,
+    pub shards: FeedShards,
+    window: Mutex<RevisionWindow>,
+    /// The revision that the feed should reach as soon as possible.
+    pub(super) target: watch::Sender<i64>,
+    created_at: Instant,
+    pub(super) advanced_at: Mutex<Option<Instant>>,
+    pub(super) is_retired: AtomicBool,
+}
+
+impl ShardFeed {
+    /// Creates a feed for the revisions after `start`.
+    pub(super) fn new(id: FeedId, shards: FeedShards, start: i64) -> Self {
+        let mut window = RevisionWindow::default();
+        window.restart_at(start);
+        Self {
+            id,
+            shards,
+            window: Mutex::new(window),
+            target: watch::Sender::new(0),
+            created_at: Instant::now(),
+            advanced_at: Mutex::default(),
+            is_retired: AtomicBool::new(false),
+        }
+    }
+
+    pub fn window(&self) -> MutexGuard<'_, RevisionWindow> {
+        self.window.lock()
+    }
+
+    /// Makes the feed reach `revision` as soon as possible, and wakes the stream when the feed advances next.
+    pub fn request_progress(&self, stream: StreamId, revision: i64) {
+        self.window().waiting.insert(stream);
+        self.target.send_if_modified(|target| {
+            let is_later = revision > *target;
+            *target = revision.max(*target);
+            is_later
+        });
+    }
+
+    /// Returns the time for which the feed has not advanced.
+    pub fn silence(&self) -> Duration {
+        self.advanced_at.lock().unwrap_or(self.created_at).elapsed()
+    }
+
+    /// Whether the feed has recently read all of its shards.
+    pub fn is_live(&self) -> bool {
+        self.advanced_at.lock().is_some_and(|at| at.elapsed() < LIVE_TIME)
+    }
+
+    /// Whether the feed has ended, for example after a split. Its watchers must move to other feeds.
+    pub fn is_retired(&self) -> bool {
+        self.is_retired.load(Ordering::Acquire)
+    }
+}

@@ -1,0 +1,101 @@
+//! Responses to `Range` that may be too large for the memory.
+//!
+//! A gRPC message begins with its length, and concatenated protobuf messages are decoded as one. So a large range is
+//! read twice at the same timestamp: first to measure it, and then to send it in pieces.
+//!
+//! ```text
+//! length | header, more, count | kvs | kvs | kvs ...
+//! ```
+
+use bytes::Bytes;
+use prost::Message;
+use tonic::Status;
+
+use super::reader::{CHUNK_BYTES, RangeReader, RangeTimes, count};
+use crate::call::{EtcdCall, MAX_FRAME_BYTES, MEMORY_PATIENCE};
+use crate::errors::OrStatus;
+use crate::keys::selected;
+use crate::pb::{RangeRequest, RangeResponse};
+use crate::semantics::{check_budget, check_response};
+use kvorum_gateway::{GrpcReplies, MessageStream};
+use kvorum_memory::Purpose;
+
+/// The limit for the keys in a message. It leaves room for the other fields.
+const MAX_KEYS_BYTES: usize = MAX_FRAME_BYTES - 1024;
+
+/// Reads a range. The budget for a response applies only to JSON, and to keys that must be sorted.
+pub async fn respond(
+    call: &EtcdCall,
+    request: &RangeRequest,
+    times: Option<RangeTimes>,
+) -> Result<GrpcReplies, Status> {
+    let mut reader = RangeReader::open(call, request, times).await?;
+    let allows_pieces = reader.collector.is_in_key_order() && !call.is_json();
+    while reader.read_step().await? {
+        let size_bytes = reader.collector.size_bytes();
+        if !allows_pieces || size_bytes < CHUNK_BYTES {
+            check_response(size_bytes, call.api.max_response_bytes)?;
+            call.reserve_response(size_bytes)?;
+        } else if size_bytes > call.api.max_response_bytes / 4 || call.reserve_response(size_bytes).is_err() {
+            // A few concurrent lists must not use up the memory of their user.
+            return measure(call, request, reader).await.map(GrpcReplies::Pieces);
+        }
+    }
+    call.encode(reader.finish().await?).await.map(GrpcReplies::One)
+}
+
+fn take_keys(reader: &mut RangeReader<'_>) -> RangeResponse {
+    RangeResponse { kvs: reader.collector.take_ready(), ..RangeResponse::default() }
+}
+
+/// Reads the rest of the range without keeping it, and returns the pieces of the response.
+async fn measure(
+    call: &EtcdCall,
+    request: &RangeRequest,
+    mut reader: RangeReader<'_>,
+) -> Result<MessageStream<Bytes>, Status> {
+    let (mut limit, mut keys_bytes, (at, now)) = (0, 0, (reader.at, reader.now));
+    let summary = loop {
+        let keys = take_keys(&mut reader);
+        let (more_keys, size_bytes) = (keys.kvs.len() as i64, keys_bytes + keys.encoded_len());
+        drop((keys, call.take_response_memory()));
+        // The page fits into no message. A client that reads pages continues after the last key.
+        if size_bytes > MAX_KEYS_BYTES && request.limit > 0 {
+            let stored = call.prefix().stored_range(&selected(&request.key, &request.range_end));
+            let count = count(call, stored, at).await?.cast_signed();
+            break RangeResponse { header: call.header(now), kvs: Vec::new(), more: true, count };
+        }
+        check_budget("bytes in a message", size_bytes, MAX_KEYS_BYTES, "set a limit, or use RangeStream")?;
+        (limit, keys_bytes) = (limit + more_keys, size_bytes);
+        if !reader.read_step().await? {
+            break reader.finish().await?;
+        }
+    };
+    Ok(pieces(call.clone(), RangeRequest { limit, ..request.clone() }, (at, now), summary, keys_bytes))
+}
+
+fn pieces(
+    call: EtcdCall,
+    request: RangeRequest,
+    times: RangeTimes,
+    summary: RangeResponse,
+    keys_bytes: usize,
+) -> MessageStream<Bytes> {
+    let length = ((summary.encoded_len() + keys_bytes) as u32).to_be_bytes();
+    let first = Bytes::from([&[0][..], &length[..], &summary.encode_to_vec()[..]].concat());
+    let differs = || {
+        Status::data_loss("kvorum: two reads of a range at the same revision differ: run `kvorum checksum`")
+    };
+    Box::pin(async_stream::try_stream! {
+        // This covers the keys of an incomplete piece. The gateway counts the complete ones.
+        let _memory = call.memory.reserve_within(Purpose::Results, CHUNK_BYTES, MEMORY_PATIENCE).await.or_status()?;
+        let (mut reader, mut left_bytes) = (RangeReader::open(&call, &request, Some(times)).await?, keys_bytes);
+        yield first;
+        while left_bytes > 0 {
+            while reader.collector.size_bytes() < CHUNK_BYTES && reader.read_step().await? {}
+            let piece = Bytes::from(take_keys(&mut reader).encode_to_vec());
+            left_bytes = left_bytes.checked_sub(piece.len()).filter(|_| !piece.is_empty()).ok_or_else(differs)?;
+            yield piece;
+        }
+    })
+}

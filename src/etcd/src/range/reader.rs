@@ -1,0 +1,106 @@
+//! Reads and counts the keys of a range.
+
+use tonic::Status;
+
+use crate::call::EtcdCall;
+use crate::errors::{self, OrStatus};
+use crate::events::revision::timestamp;
+use crate::keys::{detached, is_single, selected};
+use crate::pb::{RangeRequest, RangeResponse};
+use crate::semantics::RangeCollector;
+use kvorum_client::{Scan, ScanOptions};
+use kvorum_types::{KeyRange, Timestamp, key_after};
+
+/// The size of the messages of `RangeStream`, and of the pieces of a large response.
+pub const CHUNK_BYTES: usize = 512 * 1024;
+/// The memory for a response is reserved in steps of this size.
+const STEP_BYTES: usize = 16 * 1024;
+
+/// The timestamp at which a range is read, and the revision for the header of the response.
+pub type RangeTimes = (Timestamp, Timestamp);
+
+/// Returns the timestamp for a read at `revision`, and the current timestamp.
+pub async fn resolve(call: &EtcdCall, revision: i64) -> Result<RangeTimes, Status> {
+    if revision <= 0 {
+        let now = call.client().timestamp().await.or_status()?;
+        return Ok((now, now));
+    }
+    match call.api.node.record().await.or_status()? {
+        (_, now) if timestamp(revision) > now => Err(errors::future_revision()),
+        (record, _) if Some(revision) < record.compacted => Err(errors::compacted()),
+        (_, now) => Ok((timestamp(revision), now)),
+    }
+}
+
+/// Reads a range page by page, and keeps only the keys that may be in the response.
+pub struct RangeReader<'a> {
+    call: &'a EtcdCall,
+    pub collector: RangeCollector<'a>,
+    /// `None` once no further key can be in the response.
+    rows: Option<Scan>,
+    /// The stored keys after those that were read.
+    rest: Option<KeyRange>,
+    pub at: Timestamp,
+    pub now: Timestamp,
+}
+
+impl<'a> RangeReader<'a> {
+    /// Without `times`, the read is linearizable.
+    pub async fn open(
+        call: &'a EtcdCall,
+        request: &'a RangeRequest,
+        times: Option<RangeTimes>,
+    ) -> Result<Self, Status> {
+        let range = selected(&request.key, &request.range_end);
+        call.check_read(&range).await?;
+        let (at, now) = match times {
+            Some(times) => times,
+            None => resolve(call, request.revision).await?,
+        };
+        let collector = RangeCollector::new(request);
+        let rest = Some(call.prefix().stored_range(&range)).filter(|rest| !rest.is_empty());
+        let rows = rest.clone().filter(|_| collector.needs_more()).map(|KeyRange { start, end }| {
+            let (limit_rows, keys_only) =
+                (collector.max_needed().map(|max| max as u64), !collector.needs_values());
+            call.client().scan(ScanOptions { start, end, limit_rows, keys_only, ..ScanOptions::all() }.at(at))
+        });
+        Ok(Self { call, collector, rows, rest, at, now })
+    }
+
+    /// Reads until the collector has grown by one step, or is complete. Returns false if it was complete before.
+    pub async fn read_step(&mut self) -> Result<bool, Status> {
+        let Some(rows) = &mut self.rows else { return Ok(false) };
+        let until_bytes = self.collector.size_bytes() + STEP_BYTES;
+        while let Some(row) = rows.next().await.transpose().or_status()? {
+            self.collector.add(&self.call.prefix().key_value(&row.key, row.record), detached);
+            if !self.collector.needs_more() {
+                self.rest = self.rest.take().map(|rest| KeyRange::new(key_after(&row.key), rest.end));
+                break;
+            }
+            if self.collector.size_bytes() >= until_bytes {
+                return Ok(true);
+            }
+        }
+        self.rows = None;
+        Ok(true)
+    }
+
+    pub async fn finish(self) -> Result<RangeResponse, Status> {
+        let others = match self.rest.filter(|_| !self.collector.needs_more()) {
+            Some(rest) => count(self.call, rest, self.at).await?,
+            None => 0,
+        };
+        Ok(RangeResponse { header: self.call.header(self.now), ..self.collector.finish(others) })
+    }
+}
+
+pub async fn count(call: &EtcdCall, stored: KeyRange, at: Timestamp) -> Result<u64, Status> {
+    if stored.is_empty() {
+        return Ok(0);
+    }
+    if is_single(&stored) {
+        return Ok(call.client().get_at(stored.start, at).await.or_status()?.is_some().into());
+    }
+    let KeyRange { start, end } = stored;
+    call.client().count(ScanOptions { start, end, ..ScanOptions::all() }.at(at)).await.or_status()
+}

@@ -1,0 +1,47 @@
+//! Decides when a `serializable` read stops waiting for the cluster.
+//!
+//! Such a read is first tried as a linearizable one, because etcd's clients are used to reading their own writes from
+//! the same member. If it takes too long, and this node's replicas receive no updates, it reads what they have.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use crate::call::EtcdCall;
+use crate::errors;
+use crate::events::revision::timestamp;
+use kvorum_types::{KeyRange, Timestamp};
+
+/// How long a read waits for the cluster before it checks the node's replicas, and between two checks.
+const PATIENCE: Duration = Duration::from_millis(500);
+/// For this time after a stale read, further reads don't wait.
+const CUT_OFF_TIME: Duration = Duration::from_secs(5);
+
+/// Waits until this node must read the stored keys by itself, and has them at `revision`. Returns the newest timestamp
+/// at which it can do so. Never returns while the node is up to date.
+pub async fn when_cut_off(call: &EtcdCall, stored: &[KeyRange], revision: i64) -> Timestamp {
+    let mut is_due = call.api.cut_off_at.lock().is_some_and(|at| at.elapsed() < CUT_OFF_TIME);
+    loop {
+        if is_due
+            && let Some(at) = call.api.node.stale_timestamp(stored).filter(|at| *at >= timestamp(revision))
+        {
+            *call.api.cut_off_at.lock() = Some(Instant::now());
+            return at;
+        }
+        sleep(PATIENCE).await;
+        is_due = true;
+    }
+}
+
+/// Converts the error of a stale read without a revision. One of its shards may have been idle for so long that another
+/// one has discarded the versions of that time.
+pub fn without_compaction(status: Status) -> Status {
+    if status.message() != errors::compacted().message() {
+        return status;
+    }
+    errors::with_details(
+        errors::no_leader(),
+        "the node is cut off, and has no common snapshot of these shards",
+    )
+}

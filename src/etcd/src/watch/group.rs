@@ -1,0 +1,203 @@
+//! The watchers of one stream at one feed, and how far each of them has come.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+use tokio::sync::Notify;
+
+use super::watcher::EtcdWatcher;
+use crate::events::feed::ShardFeed;
+use crate::events::range_index::RangeIndex;
+use crate::events::revision::{RevisionBatch, event_key};
+use crate::events::window::{HubDelivery, MAX_STREAM_RANGES, StreamId};
+use crate::range_set::RangeSet;
+use kvorum_types::limits::MAX_SUBSCRIBED_RANGES;
+
+/// Limits the work that a stream does at a time: watchers times revisions must not exceed this number.
+const MAX_DUE_REVISIONS: usize = 64 * 1024;
+const MAX_BATCH_REVISIONS: usize = 1024;
+
+pub struct WatcherGroup {
+    pub feed: Arc<ShardFeed>,
+    stream: StreamId,
+    pub by_id: HashMap<i64, EtcdWatcher>,
+    index: RangeIndex<i64>,
+    /// The watchers that are not attached to the feed.
+    pub behind: BTreeSet<i64>,
+    /// Contains the keys of all attached watchers, and possibly more.
+    attached_keys: RangeSet,
+    /// The number of watchers that were removed since `attached_keys` was computed.
+    removed: usize,
+    /// The watchers that need a progress notification, and the revision that it must reach.
+    notifications: BTreeMap<i64, i64>,
+}
+
+impl Drop for WatcherGroup {
+    fn drop(&mut self) {
+        self.feed.window().leave(self.stream);
+    }
+}
+
+impl WatcherGroup {
+    pub fn new(feed: Arc<ShardFeed>, wake: Arc<Notify>) -> Self {
+        let (by_id, index, behind, attached_keys, notifications) = Default::default();
+        let stream = feed.window().join(wake);
+        Self { stream, feed, by_id, index, behind, attached_keys, removed: 0, notifications }
+    }
+
+    pub fn insert(&mut self, id: i64, watcher: EtcdWatcher) {
+        self.index.insert(id, &watcher.range);
+        self.by_id.insert(id, watcher);
+        self.behind.insert(id);
+        self.attach(&BTreeSet::from([id]));
+    }
+
+    pub fn remove(&mut self, id: i64) {
+        let Some(watcher) = self.by_id.remove(&id) else { return };
+        self.index.remove(id, &watcher.range);
+        self.behind.remove(&id);
+        self.notifications.remove(&id);
+        self.removed += 1;
+        if self.removed > self.by_id.len() {
+            (self.attached_keys, self.removed) = (self.keys(self.by_id.keys(), MAX_STREAM_RANGES), 0);
+            self.feed.window().attach(self.stream, &self.attached_keys, i64::MAX);
+        }
+    }
+
+    fn keys<'a>(&self, ids: impl IntoIterator<Item = &'a i64>, max_ranges: usize) -> RangeSet {
+        let mut keys = RangeSet::default();
+        for watcher in ids.into_iter().filter_map(|id| self.by_id.get(id)) {
+            keys.insert(watcher.range.clone());
+            keys.coarsen(max_ranges);
+        }
+        keys
+    }
+
+    pub fn max_revisions(&self) -> usize {
+        MAX_DUE_REVISIONS.div_ceil(self.by_id.len().max(1)).min(MAX_BATCH_REVISIONS)
+    }
+
+    /// Returns the revision up to which all watchers that are behind have their events.
+    pub fn backlog_start(&self) -> Option<i64> {
+        self.behind.iter().filter_map(|id| self.by_id.get(id)).map(|one| one.after).min()
+    }
+
+    pub fn backlog_keys(&self) -> RangeSet {
+        self.keys(&self.behind, MAX_SUBSCRIBED_RANGES)
+    }
+
+    /// Returns the feed's next revisions, up to `through`. If they have left its window, all watchers fall behind.
+    /// `requested` is the revision that the stream's progress requests must reach.
+    pub fn take(&mut self, requested: Option<i64>, through: i64) -> HubDelivery {
+        self.notify_lists();
+        let target = self.notifications.values().copied().chain(requested).max();
+        // Watchers that are behind wait until the feed is live.
+        if target.is_some() || !self.behind.is_empty() {
+            self.feed.request_progress(self.stream, target.unwrap_or_default());
+        }
+        let delivery = self.feed.window().take(self.stream, self.max_revisions(), through);
+        if let HubDelivery::Behind(after) = delivery {
+            self.detach(after);
+            self.attach(&self.behind.clone());
+        }
+        delivery
+    }
+
+    /// Lets all watchers fall behind. The attached ones have their events up to `after`.
+    fn detach(&mut self, after: i64) {
+        for (id, watcher) in &mut self.by_id {
+            if self.behind.insert(*id) {
+                watcher.after = watcher.after.max(after);
+            }
+        }
+        self.attached_keys = RangeSet::default();
+    }
+
+    /// Removes all watchers, so that they can continue at other feeds. The group must not be used afterwards.
+    pub fn take_watchers(&mut self) -> HashMap<i64, EtcdWatcher> {
+        let after = self.feed.window().taken(self.stream);
+        self.detach(after);
+        std::mem::take(&mut self.by_id)
+    }
+
+    /// Schedules notifications for the watchers that announced lists are waiting for.
+    fn notify_lists(&mut self) {
+        let lists = self.feed.window().take_lists(self.stream);
+        for (prefix, revision) in lists {
+            let is_listed = |one: &EtcdWatcher| one.request.progress_notify && one.range.start == prefix;
+            self.index.search(
+                std::slice::from_ref(&prefix),
+                |key| key,
+                |id| {
+                    if self.by_id.get(&id).is_some_and(is_listed) {
+                        let target = self.notifications.entry(id).or_default();
+                        *target = revision.max(*target);
+                    }
+                },
+            );
+        }
+    }
+
+    /// Schedules notifications for the watchers that have received no events since the last call.
+    pub fn notify_idle(&mut self) {
+        for (id, watcher) in &mut self.by_id {
+            if !std::mem::take(&mut watcher.was_active) && watcher.request.progress_notify {
+                self.notifications.entry(*id).or_default();
+            }
+        }
+    }
+
+    /// Returns the watchers to notify of `position`, up to which the attached watchers have all events.
+    pub fn take_notifications(&mut self, position: i64) -> Vec<i64> {
+        let mut due = Vec::new();
+        self.notifications.retain(|id, target| {
+            let Some(watcher) = self.by_id.get_mut(id).filter(|_| !self.behind.contains(id)) else {
+                return false;
+            };
+            // A notification must not be older than a watcher's start: its client would resume the watch too early.
+            // Partial progress is reported too, because frequent lists keep raising the target.
+            if watcher.after < position || (watcher.after == position && *target <= position) {
+                watcher.after = position;
+                due.push(*id);
+            }
+            *target > position
+        });
+        due
+    }
+
+    /// Attaches those of the watchers that are behind, and whose next events are in the feed's window.
+    pub fn attach(&mut self, ids: &BTreeSet<i64>) {
+        let (start, mut keys) = (self.feed.window().start, self.attached_keys.clone());
+        let (mut ready, mut oldest) = (Vec::new(), i64::MAX);
+        for id in ids.iter().filter(|id| self.behind.contains(id)) {
+            let Some(watcher) = self.by_id.get(id).filter(|watcher| watcher.after >= start) else { continue };
+            keys.insert(watcher.range.clone());
+            keys.coarsen(MAX_STREAM_RANGES);
+            ready.push(id);
+            oldest = oldest.min(watcher.after);
+        }
+        if !ready.is_empty() && self.feed.window().attach(self.stream, &keys, oldest) {
+            self.attached_keys = keys;
+            for id in ready {
+                self.behind.remove(id);
+            }
+        }
+    }
+
+    /// Returns the attached watchers, or the watchers of a step, that have events in these consecutive revisions. Moves
+    /// each of them to just before its first event.
+    pub fn due(&mut self, revisions: &RevisionBatch, of_step: Option<&BTreeSet<i64>>) -> BTreeSet<i64> {
+        let mut due = BTreeSet::new();
+        for revision in revisions {
+            self.index.search(&revision.events, event_key, |id| {
+                if of_step.map_or_else(|| !self.behind.contains(&id), |ids| ids.contains(&id))
+                    && let Some(watcher) = self.by_id.get_mut(&id).filter(|one| one.after < revision.revision)
+                    && due.insert(id)
+                {
+                    watcher.after = revision.revision - 1;
+                }
+            });
+        }
+        due
+    }
+}

@@ -1,0 +1,57 @@
+//! Announces Kubernetes' consistent lists to all nodes, because the read and the watch of a list may use different
+//! nodes. If an announcement is lost, the API server requests the progress itself, up to 100 ms later.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::Semaphore;
+
+use kvorum_etcd::ListListener;
+use kvorum_node::FeatureContext;
+use kvorum_raft::task;
+use kvorum_replica::peer_call::{CallKind, PeerCall};
+use kvorum_types::Result;
+
+/// The prefix of a list, and its revision.
+type AnnouncedList = (Bytes, i64);
+
+pub const CALL: PeerCall<AnnouncedList, ()> = PeerCall::new(CallKind::EtcdList);
+
+const TIMEOUT: Duration = Duration::from_millis(100);
+/// Limits the announcements that are being sent.
+static SENDING: Semaphore = Semaphore::const_new(64);
+
+fn listener(node: &FeatureContext) -> Arc<OnceLock<ListListener>> {
+    node.shared.get_or_create(Arc::default)
+}
+
+pub fn listen(node: &FeatureContext, new: ListListener) {
+    listener(node).get_or_init(|| new);
+}
+
+pub fn announce(node: &FeatureContext, list: AnnouncedList) {
+    deliver(node, &list);
+    let (host, own) = (node.member.host().clone(), node.member.record().id);
+    let peers: Vec<_> = host.peers().all().into_iter().map(|peer| peer.id).filter(|id| *id != own).collect();
+    let Some(permit) = SENDING.try_acquire().ok().filter(|_| !peers.is_empty()) else { return };
+    task::spawn(async move {
+        let calls: Vec<_> = peers.into_iter().map(|peer| CALL.send(&host, peer, &list, TIMEOUT)).collect();
+        for error in futures::future::join_all(calls).await.into_iter().filter_map(Result::err) {
+            tracing::trace!(%error, "can't announce a list to another node");
+        }
+        drop(permit);
+    });
+}
+
+/// Handles [`CALL`].
+pub async fn answer(node: Arc<FeatureContext>, list: AnnouncedList) -> Result<()> {
+    deliver(&node, &list);
+    Ok(())
+}
+
+fn deliver(node: &FeatureContext, (prefix, revision): &AnnouncedList) {
+    if let Some(listener) = listener(node).get() {
+        listener(prefix, *revision);
+    }
+}

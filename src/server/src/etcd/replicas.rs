@@ -1,0 +1,93 @@
+//! Uses this node's own replicas for serializable reads, and prepares them for counts.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use kvorum_core::shard::ResolvedTxns;
+use kvorum_node::FeatureContext;
+use kvorum_raft::AlignedTimer;
+use kvorum_replica::local_replicas::LocalReplicas;
+use kvorum_replica::replica::Replica;
+use kvorum_types::codec::keyspace;
+use kvorum_types::{KeyRange, Result, ShardId, Timestamp};
+
+/// A replica that is in use receives five updates a second. If its data is older than this, it counts as cut off.
+const STALE_MS: u64 = 1000;
+const COUNT_INTERVAL: Duration = Duration::from_secs(1);
+/// A shard with more changes in one interval is not counted, so that the count doesn't compete with its writes.
+const BUSY_CHANGES: u64 = 1000;
+/// A shard is counted again after this number of changes.
+const RECOUNT_CHANGES: u64 = 10_000;
+/// After fewer changes, a shard is counted again after this time, while its changelog still has them.
+const RECOUNT_TIME: Duration = Duration::from_secs(600);
+
+/// See [`kvorum_etcd::EtcdNode::stale_timestamp`].
+pub fn stale_timestamp(replicas: &LocalReplicas, stored: &[KeyRange]) -> Option<Timestamp> {
+    let (mut oldest, mut is_stale) = (Timestamp::MAX, false);
+    for range in stored.iter().map(keyspace::user_range) {
+        let mut missing = Some(range.start.clone());
+        while let Some(key) = missing {
+            let replica = replicas.containing(&key)?;
+            let shard = Some(replica.group().state().descriptor.range.clone())
+                .filter(|shard| shard.contains(&key))?;
+            let at = replica.resolved_ts().ok()?;
+            oldest = oldest.min(at);
+            // Ignore the age of locks: a large deletion holds them for seconds in a healthy cluster.
+            is_stale |= replica.age_ms(replica.closed_ts()).is_none_or(|age_ms| age_ms > STALE_MS);
+            missing = shard.end.filter(|end| range.contains(end));
+        }
+    }
+    (is_stale && oldest > Timestamp::ZERO).then_some(oldest)
+}
+
+/// The total number of a shard's changes at the last check, and at the last count.
+#[derive(Default)]
+struct CountHistory {
+    checked: u64,
+    counted: Option<(u64, Instant)>,
+}
+
+impl CountHistory {
+    fn take_turn(&mut self, changes: u64) -> bool {
+        let is_busy = changes.abs_diff(std::mem::replace(&mut self.checked, changes)) > BUSY_CHANGES;
+        let is_outdated = self.counted.is_none_or(|(counted, at)| {
+            changes.abs_diff(counted) >= if at.elapsed() < RECOUNT_TIME { RECOUNT_CHANGES } else { 1 }
+        });
+        let is_due = is_outdated && !is_busy;
+        if is_due {
+            self.counted = Some((changes, Instant::now()));
+        }
+        is_due
+    }
+}
+
+/// Counts etcd's keys after a start and after many writes, so that the first count of a client is fast, too.
+pub async fn count_ahead(node: &FeatureContext) {
+    let keys = keyspace::user_range(&KeyRange::prefix(node.config.etcd_prefix.clone()));
+    let mut timer = AlignedTimer::new(COUNT_INTERVAL);
+    // After a split or merge, a shard starts with a new history.
+    let mut histories: HashMap<(ShardId, Timestamp), CountHistory> = HashMap::new();
+    loop {
+        timer.tick().await;
+        let mut previous = std::mem::take(&mut histories);
+        for replica in node.rows.replicas_in(&keys) {
+            let state = replica.group().state();
+            let id = (state.descriptor.id, state.range_since);
+            let history = histories.entry(id).or_insert(previous.remove(&id).unwrap_or_default());
+            if history.take_turn(state.changes.entries)
+                && let Err(error) = count(&replica, state.descriptor.range.intersect(&keys)).await
+            {
+                tracing::debug!(%error, shard = %id.0, "can't count the keys in advance");
+            }
+        }
+    }
+}
+
+async fn count(replica: &Replica, mut rest: Option<KeyRange>) -> Result<()> {
+    let at = replica.resolved_ts()?;
+    while let Some(range) = rest {
+        let page = replica.count_page(range.clone(), at, ResolvedTxns::new()).await?;
+        rest = page.next.filter(|_| page.locks.is_empty()).map(|next| KeyRange::new(next, range.end));
+    }
+    Ok(())
+}
