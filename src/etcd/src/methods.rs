@@ -160,6 +160,10 @@ macro_rules! unsupported {
 const RANGE: EtcdHandler = EtcdHandler::Single(|call, request| {
     Box::pin(async move { range::respond(call, decode(call, request).await?).await })
 });
+const WATCH: EtcdHandler = EtcdHandler::Duplex(|call, requests| {
+    let requests = requests.map(|request| Message::decode(request?).map_err(errors::malformed));
+    GrpcReplies::Stream(watch::frames(call, requests.boxed()))
+});
 const MEMBERS: EtcdHandler =
     unsupported!("add nodes with `kvorum serve --join`, and remove them with `kvorum cluster decommission`");
 const MOVE_LEADER: EtcdHandler = unsupported!("each shard has its own leader: see `kvorum cluster --help`");
@@ -187,7 +191,7 @@ pub static METHODS: &[EtcdMethod] = methods! {
         "Compact" ["/kv/compaction"] DATA unary!(guard::compact);
     }
     "etcdserverpb.Watch" {
-        "Watch" ["/watch"] WAITING duplex!(watch::watch);
+        "Watch" ["/watch"] WAITING WATCH;
     }
     "etcdserverpb.Lease" {
         "LeaseGrant" ["/lease/grant"] DATA unary!(lease::grant);

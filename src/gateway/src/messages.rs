@@ -84,8 +84,9 @@ pub fn frame(message: &[u8]) -> Bytes {
 
 /// Compresses the message in a frame, if that is possible and worthwhile.
 pub async fn compress_frame(frame: Bytes) -> Bytes {
-    // tonic's services may combine several frames.
-    if frame.len() != FRAME_HEADER_BYTES + (&frame[1..]).get_u32() as usize {
+    // tonic's services may combine several frames. A large frame may come in pieces, of which only the first
+    // begins with 0.
+    if frame.first() != Some(&0) || frame.len() != FRAME_HEADER_BYTES + (&frame[1..]).get_u32() as usize {
         return frame;
     }
     let Some(mut compressed) = gzip::compress(frame.slice(FRAME_HEADER_BYTES..), FRAME_HEADER_BYTES).await

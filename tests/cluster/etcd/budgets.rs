@@ -84,7 +84,7 @@ async fn next(stream: &mut Streaming<pb::WatchResponse>) -> pb::WatchResponse {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_previous_values_are_sent_in_fragments_or_cancel_the_watcher() {
+async fn large_previous_values_are_sent_in_fragments_or_in_one_response() {
     let (_cluster, channel) = start().await;
     let deleted = KvClient::new(channel.clone()).delete_range(delete_all(false)).await.expect("deleted");
     let start_revision = deleted.into_inner().header.expect("a header").revision;
@@ -99,16 +99,16 @@ async fn large_previous_values_are_sent_in_fragments_or_cancel_the_watcher() {
             ..Default::default()
         };
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let watch = WatchClient::new(channel.clone()).watch(futures::stream::iter([request])).await;
+        let watch = WatchClient::new(channel.clone())
+            .max_decoding_message_size(usize::MAX)
+            .watch(futures::stream::iter([request]))
+            .await;
         let mut watch = watch.expect("watching").into_inner();
         assert!(next(&mut watch).await.created);
         if !fragment {
             let response = next(&mut watch).await;
-            assert!(
-                response.canceled && response.cancel_reason.contains("fragment"),
-                "{}",
-                response.cancel_reason
-            );
+            let sizes = response.events.iter().flat_map(|event| &event.prev_kv).map(|kv| kv.value.len());
+            assert_eq!((sizes.sum::<usize>(), response.fragment), (VALUES as usize * MIB, false));
             continue;
         }
         for number in 0..VALUES {

@@ -3,6 +3,7 @@
 mod budgets;
 mod clients;
 mod conformance;
+mod deletions;
 mod import;
 mod kubernetes;
 mod operations;

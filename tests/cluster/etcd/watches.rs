@@ -79,7 +79,7 @@ async fn a_node_without_a_majority_ends_the_watches_that_require_a_leader() {
     assert!(error.contains("etcdserver: no leader"), "{error}");
 }
 
-fn peak_memory_mib(node: &Process) -> u64 {
+pub fn peak_memory_mib(node: &Process) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).expect("the status");
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("the peak");
     line.trim_end_matches("kB").trim().parse::<u64>().expect("a number") / 1024

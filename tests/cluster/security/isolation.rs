@@ -1,6 +1,7 @@
 //! Tests that two teams in one cluster can use all features, but can't see each other's data through them.
 
 use kvorum::client::{IndexSpec, SagaFilter, SagaStart, ScanOptions, SubscribeOptions};
+use kvorum::rpc::v1;
 use tokio_util::sync::CancellationToken;
 
 use super::{SecureCluster, assert_denied};
@@ -35,6 +36,13 @@ async fn reads_changes_and_indexes_do_not_reveal_foreign_keys() {
     let both =
         shop.transact(async |txn| txn.put("shop/1", "1").and_then(|()| txn.put("bank/ada", "0"))).await;
     assert_denied(both, "bank/ada");
+    let deletion = v1::CommitRequest {
+        start_ts: written.commit_ts.0,
+        writes: vec![v1::Write { write: Some(v1::write::Write::Delete("shop/1".into())) }],
+        delete_ranges: vec![v1::KeyRange { start: "bank/".into(), end: Some("bank0".into()) }],
+        ..Default::default()
+    };
+    assert_denied(shop.forward(v1::session_request::Request::Commit(deletion), None).await, "all keys from");
     assert_eq!(
         shop.scan(ScanOptions::prefix("shop/")).collect_rows().await,
         Ok(Vec::new()),

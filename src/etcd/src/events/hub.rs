@@ -32,7 +32,7 @@ use crate::range_set::RangeSet;
 use kvorum_client::{ChangeEvent, ChangeStream, Changes, Client, Since, SubscribeOptions};
 use kvorum_gateway::GatewayNode;
 use kvorum_gateway::LIGHT_WORK_BYTES;
-use kvorum_memory::{CallMemory, FairTurns, Purpose, Reservation};
+use kvorum_memory::{CallMemory, FairTurn, FairTurns, Purpose, Reservation};
 use kvorum_pacing::Backoff;
 use kvorum_types::{Error, KeyRange, Result};
 
@@ -210,11 +210,22 @@ impl WatchHub {
 
     /// Subscribes to ranges of stored keys.
     fn changes(&self, client: &Client, ranges: Vec<KeyRange>, after: i64) -> Result<ChangeStream> {
-        client.subscribe(SubscribeOptions {
-            ranges,
-            since: Since::Timestamp(timestamp(after)),
-            before_images: true,
-        })
+        let options =
+            SubscribeOptions { ranges, since: Since::Timestamp(timestamp(after)), before_images: true };
+        client.subscribe_bounded(options, kvorum_types::limits::MAX_TXN_KEYS)
+    }
+
+    /// Returns the first events of a revision in a range of stored keys, and the rest of the range. The caller must keep the
+    /// turn until it has reserved the memory for the events.
+    pub async fn read_part(
+        &self,
+        caller: &CallMemory,
+        range: KeyRange,
+        revision: i64,
+    ) -> Result<(RevisionEvents, Option<KeyRange>, FairTurn)> {
+        let turn = self.catch_ups.acquire(caller).await;
+        let (changes, rest) = self.node.client().await?.changes_at(range, timestamp(revision), true).await?;
+        Ok((self.convert(changes).await?, rest, turn))
     }
 
     /// Converts a transaction, on another thread if it is large. Each subscription converts one at a time.

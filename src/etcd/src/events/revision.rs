@@ -19,6 +19,8 @@ pub struct RevisionEvents {
     pub revision: i64,
     pub events: Vec<Event>,
     pub size_bytes: usize,
+    /// Whether `events` is empty because there are too many. Each watcher must then read its own.
+    pub is_omitted: bool,
 }
 
 pub fn event_key(event: &Event) -> &[u8] {
@@ -42,10 +44,16 @@ pub fn timestamp(revision: i64) -> Timestamp {
 
 impl RevisionEvents {
     pub fn new(revision: i64, events: Vec<Event>) -> Self {
-        Self { revision, size_bytes: REVISION_BYTES + events.iter().map(event_bytes).sum::<usize>(), events }
+        Self {
+            revision,
+            size_bytes: REVISION_BYTES + events.iter().map(event_bytes).sum::<usize>(),
+            events,
+            is_omitted: false,
+        }
     }
 
     pub fn from_changes(prefix: &KeyPrefix, Changes { commit_ts, changes }: Changes) -> Self {
+        let is_omitted = changes.is_empty();
         let mut events = Vec::with_capacity(changes.len());
         for change in changes {
             let prev_kv = match (change.before, change.replaced) {
@@ -75,7 +83,7 @@ impl RevisionEvents {
                 prev_kv,
             });
         }
-        Self::new(commit_ts.0.cast_signed(), events)
+        Self { is_omitted, ..Self::new(commit_ts.0.cast_signed(), events) }
     }
 
     pub fn within(&self, range: &KeyRange) -> &[Event] {

@@ -192,6 +192,9 @@ impl RevisionWindow {
     pub fn publish(&mut self, new: RevisionEvents) -> usize {
         let mut found = Vec::new();
         let examined = self.index.search(&new.events, event_key, |stream| found.push(stream));
+        if new.is_omitted {
+            found.extend(self.streams.iter().filter(|(_, cursor)| cursor.is_indexed).map(|(id, _)| *id));
+        }
         found.sort_unstable();
         found.dedup();
         for stream in found {

@@ -189,14 +189,18 @@ impl WatcherGroup {
     pub fn due(&mut self, revisions: &RevisionBatch, of_step: Option<&BTreeSet<i64>>) -> BTreeSet<i64> {
         let mut due = BTreeSet::new();
         for revision in revisions {
-            self.index.search(&revision.events, event_key, |id| {
+            let all: Vec<i64> =
+                if revision.is_omitted { self.by_id.keys().copied().collect() } else { Vec::new() };
+            let mut add = |id: i64| {
                 if of_step.map_or_else(|| !self.behind.contains(&id), |ids| ids.contains(&id))
                     && let Some(watcher) = self.by_id.get_mut(&id).filter(|one| one.after < revision.revision)
                     && due.insert(id)
                 {
                     watcher.after = revision.revision - 1;
                 }
-            });
+            };
+            all.into_iter().for_each(&mut add);
+            self.index.search(&revision.events, event_key, add);
         }
         due
     }

@@ -17,6 +17,7 @@ mod catch_up;
 mod watcher;
 
 mod group;
+mod large;
 
 mod watchers;
 
@@ -24,4 +25,4 @@ mod progress;
 
 mod stream;
 
-pub use stream::watch;
+pub use stream::{frames, watch};

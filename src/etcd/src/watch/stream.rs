@@ -12,6 +12,7 @@ use tonic::{Code, Status};
 
 use super::catch_up::{self, ReservedRevisions};
 use super::group::WatcherGroup;
+use super::large::{self, WatchOutput};
 use super::progress::RequestedProgress;
 use super::watcher::{EtcdWatcher, FRAGMENT_BYTES, UnsentEvents};
 use super::watchers::StreamWatchers;
@@ -44,11 +45,38 @@ const MAX_WATCHERS: usize = 32 * 1024;
 /// The id in responses that are not for a particular watcher.
 const NO_WATCHER: i64 = -1;
 
+/// Returns the responses of a stream within this node.
 pub fn watch(call: EtcdCall, requests: MessageStream<WatchRequest>) -> MessageStream<WatchResponse> {
+    let response = |output: Result<WatchOutput, Status>| match output? {
+        WatchOutput::Response(response) => Ok(response),
+        WatchOutput::Piece(_) => Err(Status::internal("a response is already encoded")),
+    };
+    outputs(call, requests, false).map(response).boxed()
+}
+
+/// Returns the encoded responses of a client's stream, until the node stops.
+pub fn frames(call: EtcdCall, requests: MessageStream<WatchRequest>) -> MessageStream<Bytes> {
+    let stopping = call.admitted.node.stopping().clone().cancelled_owned();
+    let mut outputs = Box::pin(outputs(call.clone(), requests, !call.is_json()).take_until(stopping));
+    Box::pin(async_stream::try_stream! {
+        loop {
+            match outputs.next().await.unwrap_or_else(|| Err(errors::stopped()))? {
+                WatchOutput::Response(response) => yield call.encode(response).await?,
+                WatchOutput::Piece(piece) => yield piece,
+            }
+        }
+    })
+}
+
+fn outputs(
+    call: EtcdCall,
+    requests: MessageStream<WatchRequest>,
+    allows_pieces: bool,
+) -> MessageStream<WatchOutput> {
     let requires_leader = call.requires_leader();
     let responses = async_stream::try_stream! {
         let node_client = call.admitted.node.client().await.or_status()?;
-        let mut stream = WatchStream::new(call, node_client, requests);
+        let mut stream = WatchStream::new(call, node_client, requests, allows_pieces);
         let _memory = stream.call.memory.reserve(Purpose::Streams, STREAM_BYTES).or_status()?;
         loop {
             yield stream.next().await?;
@@ -83,6 +111,8 @@ enum PendingResponse {
     Events(i64, DueRevisions),
     /// The selected events of a watcher, up to a revision.
     Unsent(i64, i64, UnsentEvents),
+    /// A watcher's responses for a revision that is too large for the memory.
+    Large(i64, MessageStream<WatchOutput>),
     /// Follows the events of a step, and keeps its revisions until they have been sent.
     EndOfStep(FeedId, BTreeSet<i64>, ReservedRevisions),
 }
@@ -99,6 +129,7 @@ struct WatchStream {
     call: EtcdCall,
     /// Never ends: a client that has closed its side still receives events.
     requests: MessageStream<WatchRequest>,
+    allows_pieces: bool,
     watchers: StreamWatchers,
     step: Option<CatchUpStep>,
     /// The time of the first of the steps that have failed in a row.
@@ -113,13 +144,19 @@ struct WatchStream {
 }
 
 impl WatchStream {
-    fn new(call: EtcdCall, node_client: Client, requests: MessageStream<WatchRequest>) -> Self {
+    fn new(
+        call: EtcdCall,
+        node_client: Client,
+        requests: MessageStream<WatchRequest>,
+        allows_pieces: bool,
+    ) -> Self {
         Self {
             watchers: StreamWatchers::new(call.api.hub.clone(), node_client),
             notify_at: Instant::now() + call.api.node.progress_interval(),
             check_at: Instant::now() + CHECK_INTERVAL,
             call,
             requests: requests.chain(futures::stream::pending()).boxed(),
+            allows_pieces,
             step: None,
             failing_since: None,
             next_watcher: 0,
@@ -128,11 +165,19 @@ impl WatchStream {
         }
     }
 
-    async fn next(&mut self) -> Result<WatchResponse, Status> {
+    async fn next(&mut self) -> Result<WatchOutput, Status> {
         loop {
             tokio::task::consume_budget().await;
             match self.outbox.pop_front() {
-                Some(PendingResponse::Response(response)) => return Ok(response),
+                Some(PendingResponse::Response(response)) => return Ok(WatchOutput::Response(response)),
+                Some(PendingResponse::Large(id, mut outputs)) => match outputs.next().await.transpose()? {
+                    Some(WatchOutput::Response(response)) if response.canceled => self.cancel(id, response),
+                    Some(output) => {
+                        self.outbox.push_front(PendingResponse::Large(id, outputs));
+                        return Ok(output);
+                    }
+                    None => {}
+                },
                 Some(PendingResponse::Events(id, revisions)) => self.select_events(id, revisions).await?,
                 Some(PendingResponse::Unsent(id, revision, events)) => {
                     self.send(id, revision, events).await?
@@ -317,6 +362,9 @@ impl WatchStream {
         if count < due.len() {
             self.outbox.push_front(PendingResponse::Events(id, revisions.clone()));
         }
+        if found.last().is_some_and(|last| last.is_omitted) {
+            self.send_large(id, through);
+        }
         if let Some(revision) = revision {
             self.outbox.push_front(PendingResponse::Unsent(id, revision, UnsentEvents::new(events, memory)));
         }
@@ -337,17 +385,22 @@ impl WatchStream {
                 }
                 self.outbox.push_front(PendingResponse::Response(response));
             }
-            Err(size_bytes) => {
-                let reason = format!(
-                    "kvorum: the events of revision {revision} exceed the budget for bytes in a response: they need at \
-                     least {size_bytes}, but the limit is {}. None of them was sent: watch with `fragment`, or without \
-                     `prev_kv`",
-                    self.call.api.max_response_bytes
-                );
-                self.cancel_because(id, reason);
-            }
+            Err(_) => self.send_large(id, revision),
         }
         Ok(())
+    }
+
+    fn send_large(&mut self, id: i64, revision: i64) {
+        let Some(watcher) = self.watchers.get(id) else { return };
+        let (range, request) = (watcher.range.clone(), watcher.request.clone());
+        let copy = EtcdWatcher {
+            range,
+            request,
+            _memory: self.call.memory.reservation(Purpose::Streams),
+            ..*watcher
+        };
+        let outputs = large::send(self.call.clone(), (id, copy), revision, self.allows_pieces);
+        self.outbox.push_front(PendingResponse::Large(id, outputs));
     }
 
     /// Fills the outbox with the next events up to `through`, and with the progress notifications that are due.
@@ -471,7 +524,7 @@ fn measure(watcher: &EtcdWatcher, revisions: &[(i64, Weak<RevisionEvents>)]) -> 
     let (mut size_bytes, mut examined) = (0, 0);
     for (nth, (_, revision)) in revisions.iter().enumerate() {
         let Some(revision) = revision.upgrade() else { return (nth.max(1), size_bytes, examined) };
-        let (mut more_bytes, mut is_alone) = (0, false);
+        let (mut more_bytes, mut is_alone) = (0, revision.is_omitted);
         for event in watcher.events(&revision) {
             (more_bytes, is_alone) = (more_bytes + event_bytes(&event), is_alone || lacks_previous(&event));
         }

@@ -14,11 +14,13 @@ use crate::pb::event::EventType;
 use crate::pb::watch_create_request::FilterType;
 use crate::pb::{Event, WatchCreateRequest};
 use kvorum_memory::{Purpose, Reservation};
-use kvorum_types::limits::KEYS_PER_READ;
+use kvorum_types::limits::MAX_VALUE_BYTES;
 use kvorum_types::{ErrorKind, KeyRange};
 
 /// The maximum size of a fragment, unless it has only one event. This is etcd's limit for requests.
 pub const FRAGMENT_BYTES: usize = 1536 * 1024;
+/// The number of previous values that are requested at once. If they are large, the reply has fewer.
+const KEYS_PER_READ: usize = 256;
 
 pub struct EtcdWatcher {
     pub range: KeyRange,
@@ -103,18 +105,21 @@ impl UnsentEvents {
         let events: Vec<_> = events.filter(|event| lacks_previous(event)).take(KEYS_PER_READ).collect();
         let stored = |event: &&mut Event| call.prefix().stored(&Bytes::copy_from_slice(event_key(event)));
         let keys: Vec<Bytes> = events.iter().map(stored).collect();
-        let records = match call.client().get_many_at(&keys, timestamp(revision - 1)).await {
-            Ok(found) => found.records,
+        let mark = call.memory.mark();
+        let read = call.client().get_first_at(&keys, timestamp(revision - 1), MAX_VALUE_BYTES - 1).await;
+        let records = match read {
+            Ok(records) => records,
             // As in etcd, an event has no previous value after a compaction.
             Err(error) if error.kind == ErrorKind::TooOld => vec![None; keys.len()],
             // Clients resume after this error.
             Err(error) => return Err(errors::with_details(errors::timed_out(), &error.message)),
         };
         let read_bytes = records.iter().flatten().map(|record| record.value.len()).sum::<usize>();
-        self.size_bytes += read_bytes + keys.iter().map(Bytes::len).sum::<usize>();
+        self.size_bytes += read_bytes + keys.iter().take(records.len()).map(Bytes::len).sum::<usize>();
         let missing_bytes = call.encoding_bytes(self.size_bytes).saturating_sub(self.memory.size_bytes());
         let more = call.memory.reserve_within(Purpose::Responses, missing_bytes, MEMORY_PATIENCE).await;
         self.memory.merge(more.or_status()?);
+        call.memory.release_to(mark);
         for ((event, key), record) in events.into_iter().zip(&keys).zip(records) {
             event.prev_kv = record.map(|record| detached(&call.prefix().key_value(key, record)));
         }

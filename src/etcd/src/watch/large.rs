@@ -1,0 +1,171 @@
+//! Sends a revision that is too large for the memory, such as the deletion of a large range.
+//!
+//! Each watcher reads its events from the changelog, in chunks. With `fragment`, each chunk is a response. Otherwise, all
+//! events must be in one response, which begins with its length. So the chunks are read twice: first to measure them, and
+//! then to send them as pieces of this message.
+
+use bytes::Bytes;
+use futures::StreamExt;
+use prost::Message;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+
+use super::watcher::{EtcdWatcher, UnsentEvents};
+use crate::call::{EtcdCall, MAX_FRAME_BYTES, MEMORY_PATIENCE};
+use crate::errors::{self, OrStatus};
+use crate::events::revision::{event_bytes, timestamp};
+use crate::pb::{Event, WatchResponse};
+use kvorum_gateway::MessageStream;
+use kvorum_memory::Purpose;
+use kvorum_types::KeyRange;
+
+pub enum WatchOutput {
+    Response(WatchResponse),
+    /// A piece of a gRPC frame.
+    Piece(Bytes),
+}
+
+/// Reads the events of one watcher in one revision.
+struct EventChunks<'a> {
+    call: &'a EtcdCall,
+    watcher: &'a EtcdWatcher,
+    revision: i64,
+    /// The stored keys that have not been read.
+    rest: Option<KeyRange>,
+    unsent: Option<UnsentEvents>,
+}
+
+impl<'a> EventChunks<'a> {
+    fn new(call: &'a EtcdCall, watcher: &'a EtcdWatcher, revision: i64) -> Self {
+        Self { call, watcher, revision, rest: Some(call.prefix().stored_range(&watcher.range)), unsent: None }
+    }
+
+    fn is_done(&self) -> bool {
+        self.rest.is_none() && self.unsent.is_none()
+    }
+
+    /// Returns the next events, and adds their memory to the call's next response. Returns none only at the end.
+    async fn next(&mut self) -> Result<Vec<Event>, Status> {
+        loop {
+            if let Some(mut unsent) = self.unsent.take().filter(|unsent| !unsent.is_empty()) {
+                let events = unsent.next_response(self.call, true).await?;
+                self.unsent = (!unsent.is_empty()).then_some(unsent);
+                return events.map_err(|_| errors::too_many_requests());
+            }
+            let Some(range) = self.rest.take() else { return Ok(Vec::new()) };
+            self.read(range).await?;
+        }
+    }
+
+    async fn read(&mut self, range: KeyRange) -> Result<(), Status> {
+        let mut memory = self.call.memory.reservation(Purpose::Responses);
+        loop {
+            // As in a step of catching up, the page counts for the node, and no caller waits for memory during its turn.
+            let (call, range, revision) = (self.call.clone(), range.clone(), self.revision);
+            let read =
+                tokio::spawn(async move { call.api.hub.read_part(&call.memory, range, revision).await });
+            let read = AbortOnDropHandle::new(read).await.map_err(|_| errors::stopped())?;
+            // Clients resume after this error, and then also learn of a compaction.
+            let (part, rest, turn) =
+                read.map_err(|error| errors::with_details(errors::timed_out(), &error.message))?;
+            let needed_bytes = self.call.encoding_bytes(part.size_bytes);
+            if memory.resize(needed_bytes).is_ok() {
+                self.unsent = Some(UnsentEvents::new(self.watcher.events(&part).collect(), memory));
+                self.rest = rest;
+                return Ok(());
+            }
+            drop((part, turn));
+            memory.shrink_to(0);
+            memory.grow_within(needed_bytes, MEMORY_PATIENCE).await.or_status()?;
+        }
+    }
+
+    /// Returns the encoded size of the remaining events, or more than fits into a message.
+    async fn measure(&mut self) -> Result<usize, Status> {
+        let mut size_bytes = 0;
+        while !self.is_done() && size_bytes <= MAX_FRAME_BYTES {
+            size_bytes += only_events(self.next().await?).encoded_len();
+            drop(self.call.take_response_memory());
+        }
+        Ok(size_bytes)
+    }
+}
+
+fn only_events(events: Vec<Event>) -> WatchResponse {
+    WatchResponse { events, ..WatchResponse::default() }
+}
+
+fn cancellation(head: WatchResponse, revision: i64, max_bytes: usize) -> WatchOutput {
+    let cancel_reason = format!(
+        "kvorum: the events of revision {revision} exceed the budget for bytes in a response: the limit is {max_bytes}. \
+         None of them was sent: watch with `fragment`, or without `prev_kv`"
+    );
+    // The header must not claim that the watcher has reached the revision.
+    let header = head.header.map(|header| crate::pb::ResponseHeader { revision: 0, ..header });
+    WatchOutput::Response(WatchResponse { header, canceled: true, cancel_reason, ..head })
+}
+
+/// Returns the events of a watcher in a revision, or a response that cancels the watcher.
+pub fn send(
+    call: EtcdCall,
+    (watch_id, watcher): (i64, EtcdWatcher),
+    revision: i64,
+    allows_pieces: bool,
+) -> MessageStream<WatchOutput> {
+    let head =
+        WatchResponse { header: call.header(timestamp(revision)), watch_id, ..WatchResponse::default() };
+    let outputs = async_stream::try_stream! {
+        let mut chunks = EventChunks::new(&call, &watcher, revision);
+        let mut events = chunks.next().await?;
+        let has_events = !events.is_empty();
+        while !chunks.is_done() && watcher.request.fragment {
+            yield WatchOutput::Response(WatchResponse { events, fragment: true, ..head.clone() });
+            events = chunks.next().await?;
+        }
+        let max_bytes = call.api.max_response_bytes;
+        while !chunks.is_done() && !allows_pieces && events.iter().map(event_bytes).sum::<usize>() <= max_bytes {
+            events.extend(chunks.next().await?);
+        }
+        if chunks.is_done() {
+            if has_events {
+                yield WatchOutput::Response(WatchResponse { events, ..head });
+            }
+        } else if allows_pieces {
+            let first_bytes = only_events(events).encoded_len();
+            drop(call.take_response_memory());
+            let events_bytes = first_bytes + chunks.measure().await?;
+            let mut pieces = pieces(EventChunks::new(&call, &watcher, revision), head, events_bytes);
+            while let Some(piece) = pieces.next().await {
+                yield piece?;
+            }
+        } else {
+            yield cancellation(head, revision, max_bytes);
+        }
+    };
+    Box::pin(outputs)
+}
+
+fn pieces(
+    mut chunks: EventChunks<'_>,
+    head: WatchResponse,
+    mut left_bytes: usize,
+) -> futures::stream::BoxStream<'_, Result<WatchOutput, Status>> {
+    let size_bytes = head.encoded_len() + left_bytes;
+    if size_bytes > MAX_FRAME_BYTES {
+        return futures::stream::iter([Ok(cancellation(head, chunks.revision, MAX_FRAME_BYTES))]).boxed();
+    }
+    let first = [&[0][..], &(size_bytes as u32).to_be_bytes()[..], &head.encode_to_vec()[..]].concat();
+    let differs =
+        || errors::with_details(errors::timed_out(), "previous values were compacted while they were sent");
+    Box::pin(async_stream::try_stream! {
+        yield WatchOutput::Piece(first.into());
+        while left_bytes > 0 {
+            let piece = only_events(chunks.next().await?).encode_to_vec();
+            left_bytes = left_bytes.checked_sub(piece.len()).filter(|_| !piece.is_empty()).ok_or_else(differs)?;
+            let mut memory = chunks.call.take_response_memory();
+            memory.shrink_to(piece.len());
+            chunks.call.memory.charge_reserved(memory);
+            yield WatchOutput::Piece(piece.into());
+        }
+    })
+}
