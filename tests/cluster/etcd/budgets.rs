@@ -58,7 +58,8 @@ async fn large_responses_are_refused_before_anything_is_written() {
     ] {
         assert_over_budget(kv.txn(request).await.err());
     }
-    assert_over_budget(kv.range(read_all()).await.err());
+    let descending = pb::RangeRequest { sort_order: SortOrder::Descend.into(), ..read_all() };
+    assert_over_budget(kv.range(descending).await.err());
     assert_eq!(cluster.client().await.get("x").await.expect("read"), None);
 
     let (sort_order, sort_target) = (SortOrder::Descend.into(), SortTarget::Value.into());
@@ -76,6 +77,20 @@ async fn large_responses_are_refused_before_anything_is_written() {
     };
     kv.txn(txn((0..VALUES).map(delete))).await.expect("deleted without reading the values");
     assert_eq!(kv.range(read_all()).await.expect("read").into_inner().count, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ranges_in_key_order_may_exceed_the_budget() {
+    let (_cluster, channel) = start().await;
+    let kv = KvClient::new(channel).max_decoding_message_size(usize::MAX);
+    let read = async |limit: i64, keys: i64| {
+        let page =
+            kv.clone().range(pb::RangeRequest { limit, ..read_all() }).await.expect("read").into_inner();
+        assert_eq!((page.kvs.len() as i64, page.count, page.more), (keys, VALUES, keys < VALUES));
+        assert!(page.kvs.iter().enumerate().all(|(number, kv)| kv.value == vec![number as u8; MIB]));
+        assert!(page.header.expect("a header").revision > page.kvs[0].mod_revision);
+    };
+    tokio::join!(read(0, VALUES), read(10_000, VALUES), read(VALUES, VALUES), read(VALUES - 2, VALUES - 2));
 }
 
 async fn next(stream: &mut Streaming<pb::WatchResponse>) -> pb::WatchResponse {

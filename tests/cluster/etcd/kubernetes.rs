@@ -61,7 +61,7 @@ async fn list(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn objects_are_created_listed_watched_updated_and_compacted() {
-    let cluster = super::start(3, &[]).await;
+    let cluster = super::start(3, &[("KVORUM_ETCD_PROGRESS_INTERVAL", "500ms")]).await;
     cluster.split(&cluster.client().await, 0, Some("/registry/pods/pod-20")).await;
     let mut clients = futures::future::join_all(cluster.nodes.iter().map(|node| connect(&node.etcd))).await;
     let (mut client, pod) = (clients[0].clone(), |number: usize| format!("{PODS}pod-{number:02}"));

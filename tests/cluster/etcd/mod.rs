@@ -7,6 +7,7 @@ mod deletions;
 mod import;
 mod kubernetes;
 mod operations;
+mod reads;
 mod security;
 mod snapshots;
 mod watches;

@@ -15,9 +15,9 @@ use crate::semantics::{RangeCollector, check_range, check_response};
 use kvorum_gateway::{GrpcReplies, MessageStream};
 use kvorum_memory::Purpose;
 use kvorum_types::{KeyRange, key_after};
-use reader::{CHUNK_BYTES, RangeReader, RangeTimes};
-pub use reader::{count, resolve};
-pub use serializable::when_cut_off;
+use reader::{CHUNK_BYTES, RangeReader};
+pub use reader::{RangeTimes, count, resolve};
+pub use serializable::read_serializable;
 
 /// Answers the call `Range`.
 pub async fn respond(call: &EtcdCall, request: RangeRequest) -> Result<GrpcReplies, Status> {
@@ -39,22 +39,13 @@ async fn respond_at(
     Box::pin(large::respond(call, request, times)).await
 }
 
-/// Tries a linearizable read. If the node is cut off, reads its own replicas instead.
 async fn or_stale<T, F: Future<Output = Result<T, Status>>>(
     call: &EtcdCall,
     request: &RangeRequest,
     read: impl Fn(Option<RangeTimes>) -> F,
 ) -> Result<T, Status> {
     let stored = [call.prefix().stored_range(&selected(&request.key, &request.range_end))];
-    let now = tokio::select! {
-        biased;
-        now = when_cut_off(call, &stored, request.revision) => now,
-        result = read(None) => return result,
-    };
-    if request.revision > 0 {
-        return read(Some((timestamp(request.revision), now))).await;
-    }
-    read(Some((now, now))).await.map_err(serializable::without_compaction)
+    read_serializable(call, &stored, request.revision, read).await
 }
 
 /// Reads a range within the budget for a response.

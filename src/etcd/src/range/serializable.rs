@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
+use super::reader::RangeTimes;
 use crate::call::EtcdCall;
 use crate::errors;
 use crate::events::revision::timestamp;
@@ -18,9 +19,28 @@ const PATIENCE: Duration = Duration::from_millis(500);
 /// For this time after a stale read, further reads don't wait.
 const CUT_OFF_TIME: Duration = Duration::from_secs(5);
 
+/// Calls `read` without timestamps, for a linearizable read of the stored keys. If the node is cut off, calls it again
+/// with timestamps that its own replicas have.
+pub async fn read_serializable<T, F: Future<Output = Result<T, Status>>>(
+    call: &EtcdCall,
+    stored: &[KeyRange],
+    revision: i64,
+    read: impl Fn(Option<RangeTimes>) -> F,
+) -> Result<T, Status> {
+    let now = tokio::select! {
+        biased;
+        now = when_cut_off(call, stored, revision) => now,
+        result = read(None) => return result,
+    };
+    if revision > 0 {
+        return read(Some((timestamp(revision), now))).await;
+    }
+    read(Some((now, now))).await.map_err(without_compaction)
+}
+
 /// Waits until this node must read the stored keys by itself, and has them at `revision`. Returns the newest timestamp
 /// at which it can do so. Never returns while the node is up to date.
-pub async fn when_cut_off(call: &EtcdCall, stored: &[KeyRange], revision: i64) -> Timestamp {
+async fn when_cut_off(call: &EtcdCall, stored: &[KeyRange], revision: i64) -> Timestamp {
     let mut is_due = call.api.cut_off_at.lock().is_some_and(|at| at.elapsed() < CUT_OFF_TIME);
     loop {
         if is_due
@@ -36,7 +56,7 @@ pub async fn when_cut_off(call: &EtcdCall, stored: &[KeyRange], revision: i64) -
 
 /// Converts the error of a stale read without a revision. One of its shards may have been idle for so long that another
 /// one has discarded the versions of that time.
-pub fn without_compaction(status: Status) -> Status {
+fn without_compaction(status: Status) -> Status {
     if status.message() != errors::compacted().message() {
         return status;
     }

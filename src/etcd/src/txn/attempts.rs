@@ -19,6 +19,7 @@ use crate::call::EtcdCall;
 use crate::errors::{self, OrStatus, to_status};
 use crate::keys::{KeyPrefix, is_single};
 use crate::pb::{KeyValue, TxnRequest, TxnResponse};
+use crate::range::{RangeTimes, read_serializable};
 use crate::semantics::{self, ChosenBranch, RangeScan};
 use kvorum_pacing::Backoff;
 use kvorum_rpc::v1::lease_request::What;
@@ -79,6 +80,23 @@ pub async fn run(
         timeout_at(until, held.acquire()).await.unwrap_or(Err(conflict)).or_status()?;
         claims = Some(held);
     }
+}
+
+/// Like [`run`], for a transaction that only has serializable reads.
+pub async fn run_serializable(
+    call: &EtcdCall,
+    (request, operations): (&Arc<TxnRequest>, usize),
+    accessed: &[KeyRange],
+) -> Result<(TxnResponse, Timestamp), Status> {
+    let read = |times: Option<RangeTimes>| async move {
+        let at = match times {
+            Some((at, _)) => at,
+            None => call.client().timestamp().await.or_status()?,
+        };
+        let (evaluated, _) = evaluate(call, request.clone(), TxnSnapshot::new(call, operations, at)).await?;
+        evaluated.respond(call, at).await
+    };
+    read_serializable(call, accessed, 0, read).await
 }
 
 /// Reads the keys, and returns the commit. If it has no writes, it is not needed.

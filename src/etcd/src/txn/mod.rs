@@ -95,10 +95,22 @@ pub async fn txn(call: &EtcdCall, request: TxnRequest) -> Result<TxnResponse, St
     {
         let outcome = Box::pin(call.client().batch(batch)).await.or_status()?;
         respond(call, &request, outcome.succeeded, outcome.commit_ts, KeyValues::new()).await?
+    } else if is_serializable(&request) {
+        Box::pin(attempts::run_serializable(call, (&request, operations), &accessed)).await?
     } else {
         Box::pin(attempts::run(call, (&request, operations), accessed)).await?
     };
     Ok(TxnResponse { header: call.header(at), ..response })
+}
+
+/// Whether a transaction has operations, and all of them are serializable reads of the newest revision.
+fn is_serializable(txn: &TxnRequest) -> bool {
+    let mut operations =
+        txn.success.iter().chain(&txn.failure).map(|operation| &operation.request).peekable();
+    operations.peek().is_some()
+        && operations.all(
+            |one| matches!(one, Some(Request::RequestRange(read)) if read.serializable && read.revision <= 0),
+        )
 }
 
 fn operation_count(txn: &TxnRequest) -> usize {
