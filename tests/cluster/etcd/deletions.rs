@@ -94,7 +94,7 @@ async fn delete_and_check(cluster: &Cluster, keys: usize) {
         assert!(seen.len() == count as usize && seen.is_sorted_by(|a, b| a < b));
     }
 
-    let before = kvorum::Timestamp(at as u64 - 1);
+    let before = kvorum::types::Timestamp(at as u64 - 1);
     let mut changes =
         native.subscribe(SubscribeOptions::all().since(Since::Timestamp(before))).expect("valid");
     let first = loop {
@@ -168,11 +168,11 @@ async fn a_crash_deletes_all_keys_or_none() {
     fill(&cluster, 8000).await;
     for (failpoint, expected) in [("commit-primary", 8000), ("finish:4", 0)] {
         cluster.kill(0);
-        cluster.nodes[0].start_with(&[crate::support::WITH_ETCD, ("KVORUM_FAILPOINT", failpoint)]);
+        cluster.nodes[0].start_with(&[("KVORUM_FAILPOINT", failpoint)]);
         let result = connect(&cluster.nodes[0].etcd).await.delete("l", Some(delete_all())).await;
         assert!(result.is_err() || expected == 0);
         cluster.nodes[0].exit().await;
-        cluster.nodes[0].start_with(&[crate::support::WITH_ETCD]);
+        cluster.restart(0);
         let mut client = connect(&cluster.nodes[0].etcd).await;
         // Count before and after the recovery, for which the writes wait.
         for _ in 0..2 {

@@ -1,7 +1,7 @@
 //! Tests that two teams in one cluster can use all features, but can't see each other's data through them.
 
 use kvorum::client::{IndexSpec, SagaFilter, SagaStart, ScanOptions, SubscribeOptions};
-use kvorum::rpc::v1;
+use kvorum_rpc::v1;
 use tokio_util::sync::CancellationToken;
 
 use super::{SecureCluster, assert_denied};
