@@ -11,15 +11,17 @@ import sys
 import tempfile
 import threading
 import time
+import uuid
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from itertools import chain
+
+import grpc
 
 from kube import ApiServer, config_map, name_of, version_of
 from sandbox import Sandbox, eventually, request
 from stores import Etcd, Kvorum
-
-PROTOBUF = "application/vnd.kubernetes.protobuf"
 
 
 def timed(action):
@@ -99,13 +101,29 @@ def call(store, method, body, node=0):
     return request(store.addresses[node % 3], "POST", f"/v3/kv/{method}", body)
 
 
-def fill(store, keys):
-    def write(first):
-        numbers = range(first, min(first + 128, keys))
-        puts = [{"request_put": {"key": encode(f"b/{number:08}"), "value": encode("x" * 64)}} for number in numbers]
-        eventually("the keys are written", lambda: call(store, "txn", {"success": puts}, first))
+def field(number, content):
+    """Encodes a length-delimited field of Protocol Buffers."""
+    head, length = [number << 3 | 2], len(content)
+    while length >= 128:
+        head.append(length & 127 | 128)
+        length >>= 7
+    return bytes([*head, length]) + content
 
-    in_parallel(write, range(0, keys, 128))
+
+def fill(store, keys, row=lambda number: (f"b/{number:08}", b"x" * 64)):
+    """Writes the key and the value that `row` returns for each number, in transactions of up to 1 MiB."""
+    batch = max(1, min(128, 2**20 // len(row(0)[1])))
+
+    def write(first):
+        rows = map(row, range(first, min(first + batch, keys)))
+        puts = b"".join(field(2, field(2, field(1, key.encode()) + field(2, value))) for key, value in rows)
+        txn = random.choice(channels).unary_unary("/etcdserverpb.KV/Txn")
+        eventually("the keys are written", lambda: txn(puts, timeout=60), grpc.RpcError)
+
+    with ExitStack() as stack:
+        options = [("grpc.enable_http_proxy", 0)]
+        channels = [stack.enter_context(grpc.insecure_channel(address, options)) for address in store.addresses]
+        in_parallel(write, range(0, keys, batch))
 
 
 def counts(store, keys):
@@ -157,19 +175,12 @@ def deletion(store, keys):
         assert revisions == {revision: deleted}, revisions
 
 
-def field(number, content):
-    """Encodes a length-delimited field of Protocol Buffers."""
-    head, length = [number << 3 | 2], len(content)
-    while length >= 128:
-        head.append(length & 127 | 128)
-        length >>= 7
-    return bytes([*head, length]) + content
-
-
-def random_config_map(name, size_bytes):
-    """Returns an incompressible ConfigMap in Kubernetes' binary format, which is much cheaper to parse than JSON."""
-    body = field(1, field(1, name.encode())) + field(3, field(1, b"value") + field(2, os.urandom(size_bytes)))
-    return b"k8s\0" + field(1, field(1, b"v1") + field(2, b"ConfigMap")) + field(2, body)
+def stored_config_map(namespace, name, data):
+    """Returns the key and the value with which the API server stores a ConfigMap."""
+    metadata = field(1, name.encode()) + field(3, namespace.encode()) + field(5, str(uuid.uuid4()).encode())
+    body = field(1, metadata) + field(3, field(1, b"value") + field(2, data))
+    kind = field(1, b"v1") + field(2, b"ConfigMap")
+    return f"/registry/configmaps/{namespace}/{name}", b"k8s\0" + field(1, kind) + field(2, body)
 
 
 def large(store, gib, object_kib):
@@ -177,13 +188,13 @@ def large(store, gib, object_kib):
     api = ApiServer(store.sandbox, store.urls, "--watch-cache=false", "--etcd-compaction-interval=0")
     paths = [api.create_namespace(f"large-{number:02}") for number in range(16)]
 
-    def create(number):
-        body = random_config_map(f"item-{number:08}", object_kib * 1024)
-        headers = {"Content-Type": PROTOBUF, "Accept": PROTOBUF}
-        path = paths[number % len(paths)]
-        eventually("the object exists", lambda: api.status("POST", path, body, headers=headers) in (200, 409))
+    def row(number):
+        # Random data can't be compressed.
+        namespace = f"large-{number * len(paths) // objects:02}"
+        return stored_config_map(namespace, f"item-{number:08}", os.urandom(object_kib * 1024))
 
-    yield f"Create {objects:,} objects of {object_kib} KiB, s", timed(lambda: in_parallel(create, range(objects)))[0]
+    api.process.kill()
+    yield f"Write {objects:,} objects of {object_kib} KiB to the store, s", timed(lambda: fill(store, objects, row))[0]
     yield "Start the API server, s", timed(api.restart)[0]
     # The API server reads whole objects from the store, but returns only their metadata.
     metadata = {"Accept": "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"}
