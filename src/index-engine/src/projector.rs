@@ -53,7 +53,8 @@ const IDLE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_START_AGE: Duration = Duration::from_secs(30);
 /// How often a halted projector reads the checkpoint again, in case another node has continued the index.
 const HALTED_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-const TRUNCATED: &str = "the changelog no longer contains the changes that the index needs next: the index is rebuilt \
+const TRUNCATED: &str = "the changelog no longer contains the changes that the index needs next, or one \
+                         deletion has too many: the index is rebuilt \
                          as soon as no other version of it is being built or held; until then, queries return the \
                          data as of its watermark";
 const MIN_BACKOFF: Duration = Duration::from_millis(50);

@@ -10,7 +10,7 @@ use crate::replica::Replica;
 use kvorum_core::shard::{self, ChangesOutline, ChangesPage, ChangesRequest, ShardState};
 use kvorum_memory::{CallMemory, Purpose};
 use kvorum_raft::Leadership;
-use kvorum_storage::engine::View;
+use kvorum_storage::engine::{View, ViewReach, is_not_cached};
 use kvorum_types::{Error, KeyRange, Result, Timestamp, limits};
 
 /// The maximum number of changelog rows that are examined for one page, including rows outside the requested
@@ -21,6 +21,9 @@ const MAX_ROWS: usize = 20_000;
 const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// Limits how many waiting requests read changes at the same time, and therefore the memory for their pages.
 static WAITING_READS: BlockingReads = BlockingReads::new(16);
+
+/// Up to this many new changes are read without a switch to another thread, which costs more than reading them.
+const MAX_INLINE_CHANGES: u64 = 16;
 
 /// The maximum size of the page in the reply to a waiting request. A page with several transactions always fits.
 const MAX_WAKING_PAGE_BYTES: usize = 2 * limits::MAX_PAGE_BYTES + limits::MAX_BEFORE_IMAGE_BYTES;
@@ -178,7 +181,30 @@ impl Replica {
                 None | Some(Err(_)) => Ok((empty_page(outline.through), has_changes)),
             }
         };
-        self.read_changelog(&WAITING_READS, move |shard| shard.covers(&range), after, read).await
+        match self.read_few_changes(&range, after, &read) {
+            Ok(Some(found)) => Ok(found),
+            Err(error) if !is_not_cached(&error) => Err(error),
+            Ok(None) | Err(_) => {
+                self.read_changelog(&WAITING_READS, move |shard| shard.covers(&range), after, read).await
+            }
+        }
+    }
+
+    /// Like [`read_changelog`](Self::read_changelog), but on this thread, and without the disk. Returns `None` if the shard
+    /// has locks, or more than a few changes after `after`.
+    fn read_few_changes<T>(
+        &self,
+        range: &KeyRange,
+        after: Timestamp,
+        read: impl Fn(&ShardState, &dyn View) -> Result<T>,
+    ) -> Result<Option<T>> {
+        let replica = self.group.replica();
+        let Ok(_hold) = self.gc_watermarks.protect(self.group.id(), after) else { return Ok(None) };
+        let (state, view) = replica.state_and_view_of(ViewReach::Memory, |shard| shard.covers(range))?;
+        check_not_truncated(&replica.state(), after)?;
+        let is_short = state.counts.locks == 0
+            && shard::count_changes_after(&*view, &state, after)? <= MAX_INLINE_CHANGES;
+        is_short.then(|| read(&state, &*view)).transpose()
     }
 
     /// Runs `read` on the changelog, if no changes with timestamps above `after` have been truncated. The
