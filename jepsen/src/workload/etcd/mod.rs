@@ -26,7 +26,7 @@ use watches::ResumingWatcher;
 
 /// The ranges of the watchers that don't watch all keys. The first one is mostly idle, and so receives periodic progress
 /// notifications. The second one receives only one shard's part of each write.
-const WATCHED_ITEMS: [Range<i64>; 2] = [0..1, ITEMS / 2..ITEMS];
+const WATCHED_ITEMS: [Range<i64>; 2] = [0..4, ITEMS / 2..ITEMS];
 
 /// Returns the argument of each watcher's requests.
 fn watcher_arguments() -> [OpValue; 4] {
@@ -121,8 +121,8 @@ impl Workload for EtcdWorkload {
             }
             12..20 => WorkloadRequest::new(Function::Lock, OpValue::Nil),
             20..23 => WorkloadRequest::new(Function::Lease, OpValue::Nil),
-            23..31 => ranges::request(Function::Fill, rng),
-            31..37 => ranges::request(Function::Delete, rng),
+            23..33 => ranges::request(Function::Fill, rng),
+            33..37 => ranges::request(Function::Delete, rng),
             37..45 => ranges::request(Function::Count, rng),
             _ => self.registers.next(rng),
         }

@@ -13,7 +13,7 @@ use super::connection::{EtcdNodes, put, revision};
 use crate::history::{Function, OpValue};
 use crate::workload::{RequestOutcome, WorkloadRequest};
 
-pub const ITEMS: i64 = 256;
+pub const ITEMS: i64 = 512;
 /// etcd's limit for the operations in a transaction.
 const MAX_FILL: i64 = 128;
 
@@ -26,7 +26,8 @@ pub fn request(f: Function, rng: &mut SmallRng) -> WorkloadRequest {
     let (a, b) = (rng.random_range(0..ITEMS), rng.random_range(0..ITEMS));
     let (from, to) = (a.min(b), a.max(b) + 1);
     if f != Function::Fill {
-        return WorkloadRequest::new(f, argument(from..to));
+        // The store deletes many keys in another way than a few, so both cases must be frequent.
+        return WorkloadRequest::new(f, argument(if rng.random_bool(0.3) { 0..ITEMS } else { from..to }));
     }
     let value = rng.random_range(0..1_i64 << 53);
     WorkloadRequest::new(
