@@ -297,10 +297,7 @@ fn protected_attachments(request: &v1::LeaseRequest) -> Result<Vec<KeyRange>> {
         [] => vec![visible.clone()],
         ranges => KeyRange::merge(ranges.iter().filter_map(rows).collect()),
     };
-    // The gaps before, between and after the allowed ranges.
-    let starts = std::iter::once(all.start).chain(allowed.iter().filter_map(|range| range.end.clone()));
-    let ends = allowed.iter().map(|range| Some(range.start.clone())).chain([all.end]);
-    Ok(KeyRange::merge(starts.zip(ends).map(|(start, end)| KeyRange::new(start, end)).collect()))
+    Ok(all.without(&allowed))
 }
 
 fn describe(id: u64, record: &LeaseRecord, remaining_ms: u64) -> v1::Lease {
