@@ -47,7 +47,7 @@ struct Participants {
     last_call: Option<CallId>,
     /// The reads and writes, while the deleted ranges are being prepared. These are always locked first, also in the
     /// shard of the primary key (rule R12).
-    after_deletions: Option<TxnPart>,
+    after_deletions: Option<Box<TxnPart>>,
 }
 
 #[derive(Clone, Debug)]
@@ -80,7 +80,7 @@ impl Coordinator {
         let shards = ShardRanges::new(shards);
         let path = commit.path();
         let deleted = TxnPart { deletions: std::mem::take(&mut commit.part.deletions), ..TxnPart::default() };
-        let after_deletions = (!deleted.is_empty()).then(|| commit.part.clone());
+        let after_deletions = (!deleted.is_empty()).then(|| Box::new(commit.part.clone()));
         let parts = shards.split_part(if deleted.is_empty() { &commit.part } else { &deleted });
         let is_one_command = parts.len() == 1 && deleted.is_empty();
         let mut actions = Vec::new();
