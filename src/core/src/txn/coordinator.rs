@@ -265,7 +265,11 @@ impl Coordinator {
         match &self.phase {
             CommitPhase::OneShard { .. } => self.commit.part.span().into_iter().collect(),
             CommitPhase::Preparing(participants) => {
-                participants.prepared.values().filter_map(|participant| participant.part.span()).collect()
+                // An earlier attempt may have locked the parts that this one has not sent yet (rule R7).
+                let unsent = participants.after_deletions.as_deref();
+                let unsent = unsent.map(|rest| self.completion.shards.split_part(rest)).unwrap_or_default();
+                let sent = participants.prepared.values().map(|participant| &participant.part);
+                sent.chain(&unsent).filter_map(TxnPart::span).collect()
             }
         }
     }

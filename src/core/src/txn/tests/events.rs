@@ -76,6 +76,21 @@ fn each_shard_receives_one_command_before_the_acknowledgement() {
     ));
 }
 
+#[test]
+fn a_retry_that_finds_the_commit_while_locking_its_deletions_finishes_all_shards() {
+    let mut commit = commit(&[], vec![], &["a", "z"]);
+    commit.part.deletions = vec![KeyRange::prefix("j")];
+    let (mut coordinator, first) = Coordinator::start(commit, &shards(&["h", "p"]));
+    let outcome = Outcome::Txn(TxnOutcome::Committed { commit_ts: Timestamp(20) });
+    let mut actions = Vec::new();
+    coordinator.handle(TxnEvent::Outcome { call: sent(&first)[0].0, outcome }, &mut actions);
+    let finishes = sent(&actions);
+    for key in ["j", "z"] {
+        let mut spans = finishes.iter().flat_map(|(_, command)| command.spans());
+        assert!(spans.any(|span| span.contains(key.as_bytes())), "{key} would stay locked without a record");
+    }
+}
+
 fn ts() -> impl Strategy<Value = Timestamp> {
     (20..30u64).prop_map(Timestamp)
 }
