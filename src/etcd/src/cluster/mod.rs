@@ -40,7 +40,8 @@ pub async fn member_list(
 
 /// Returns a new timestamp, or `None` if the node is cut off from the cluster.
 async fn check_health(call: &EtcdCall) -> Option<Timestamp> {
-    call.client().with_deadline(HEALTH_TIMEOUT).timestamp().await.ok()
+    // The caller of a health check is anonymous, and may not request a timestamp.
+    call.admitted.node.client().await.ok()?.with_deadline(HEALTH_TIMEOUT).timestamp().await.ok()
 }
 
 /// Returns the status of the node. The Raft figures are those of the system shard.
