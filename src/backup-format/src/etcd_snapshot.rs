@@ -208,6 +208,10 @@ fn parse_revision(bytes: &[u8]) -> Result<u64> {
 /// Returns the key that a row changes, and whether the change is a put.
 fn parse_change(row: &BoltRow) -> Result<(Bytes, bool)> {
     let (revision, is_put) = (parse_revision(&row.key)?, row.key.len() == REVISION_BYTES);
+    // `etcdutl snapshot restore --bump-revision` writes an empty row, which changes no key.
+    if row.value.is_empty() {
+        return Ok((Bytes::new(), false));
+    }
     let change = EtcdKeyRow::decode(row.value.clone()).map_err(damaged)?;
     let is_possible = change.mod_revision == revision
         && (1..=revision).contains(&change.create_revision)

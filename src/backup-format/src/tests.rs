@@ -71,6 +71,13 @@ fn an_unfinished_compaction_sets_the_revision_and_its_old_rows_are_ignored() {
 }
 
 #[test]
+fn the_empty_row_of_a_bumped_revision_is_not_a_key() {
+    let changes = vec![put(2, 1, 0), (revision_key(1000), Vec::new()), put(1001, 2, 0)];
+    let mut snapshot = open(&database(changes, 1000)).unwrap();
+    assert_eq!((keys(&mut snapshot), snapshot.revision), (vec![(1, 2, 0), (2, 1001, 0)], 1001));
+}
+
+#[test]
 fn the_keys_are_the_same_with_any_size_of_the_index() {
     let (mut changes, mut expected) = (Vec::new(), BTreeMap::new());
     for revision in 2..60 {
