@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::restore_record::{
     IMPORT, RestoreOptions, RestoreProgress, RestoreWriter, check_no_overlap, other_restore,
 };
-use crate::target::{has_keys_outside, has_rows, key_range, next_rows, plain_row};
+use crate::target::{MAX_ADVANCE_IN_USE_MS, has_keys_outside, has_rows, key_range, next_rows, plain_row};
 use kvorum_client::Client;
 use kvorum_rpc::convert::printable;
 use kvorum_rpc::v1::{BackupReply, BackupRow};
@@ -44,6 +44,7 @@ impl<'a> ImportTarget<'a> {
         let checked_ts = client.timestamp().await?;
         let mut target = Self { writer: RestoreWriter::open(client, Some(&prefix)).await?, state, prefix };
         target.check(revision, replaces).await?;
+        target.advance_time_past(revision).await?;
         match target.writer.progress()? {
             Some(_) => target.claim().await?,
             None => target.writer.begin(&target.state, checked_ts).await?,
@@ -88,7 +89,18 @@ impl<'a> ImportTarget<'a> {
     /// Makes sure that new revisions are above `revision`. This matters only if it is very large.
     pub async fn advance_time_past(&self, revision: u64) -> Result<()> {
         let (client, ts) = (self.writer.client, Timestamp(revision));
-        if client.timestamp().await? > ts { Ok(()) } else { client.advance_time_past(ts).await }
+        let now = client.timestamp().await?;
+        if now > ts {
+            return Ok(());
+        }
+        let ahead_ms = ts.ms() - now.ms();
+        if ahead_ms > MAX_ADVANCE_IN_USE_MS && has_keys_outside(client, &self.prefix).await? {
+            return Err(Error::invalid(format!(
+                "revision {revision} would move the cluster's time ahead by {ahead_ms} ms, but the limit for a cluster \
+                 with other keys is {MAX_ADVANCE_IN_USE_MS} ms. Nothing was written: import into a new cluster"
+            )));
+        }
+        client.advance_time_past(ts).await
     }
 
     /// Makes the keys from `from` to the end of `page` equal to the page. Returns the number of keys that it has put.

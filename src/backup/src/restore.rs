@@ -14,7 +14,7 @@ use crate::progress::ReportProgress;
 use crate::restore_record::{
     RestoreOptions, RestoreProgress, RestoreWriter, check_no_overlap, other_restore,
 };
-use crate::target::{has_keys_outside, has_rows, key_range, read_value};
+use crate::target::{MAX_ADVANCE_IN_USE_MS, has_keys_outside, has_rows, key_range, read_value};
 use kvorum_backup_format::manifest::{DataFile, Manifest, Section};
 use kvorum_client::Client;
 use kvorum_core::access::{AccessRules, NameCollisions};
@@ -26,8 +26,6 @@ use kvorum_types::{Error, KeyRange, Result, Timestamp};
 
 /// A later backup that is further ahead than this probably had a wrong clock, so a restore ignores its timestamp.
 const MAX_LATER_BACKUP_AHEAD_MS: u64 = 24 * 60 * 60 * 1000;
-/// How far a restore may move the time of a cluster that is in use.
-const MAX_ADVANCE_IN_USE_MS: u64 = 60 * 1000;
 
 /// The result of a restore.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

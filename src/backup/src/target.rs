@@ -9,6 +9,8 @@ use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp, key_after};
 
 /// How many times a transaction is retried after a conflict.
 const CONFLICT_RETRIES: usize = 5;
+/// How far a restore or an import may move the time of a cluster that is in use.
+pub(crate) const MAX_ADVANCE_IN_USE_MS: u64 = 60 * 1000;
 
 pub(crate) fn plain_row(key: Bytes, value: Option<Bytes>) -> BackupRow {
     BackupRow { key, value, ..BackupRow::default() }

@@ -4,6 +4,8 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Output, Stdio};
 
 use etcd_client::{Client as EtcdClient, DeleteOptions, PutOptions, Txn, TxnOp};
+use kvorum_backup::{ImportTarget, unfinished_restore};
+use kvorum_types::Timestamp;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -129,4 +131,16 @@ async fn an_import_checks_first_and_continues_without_the_history_of_etcd() {
     let report: Value = success(repeat()).parse().expect("JSON");
     assert!(report["keys"] == 100 && report["written_keys"] == 2 && report["leases"] == 1, "{report}");
     assert_eq!(contents(&mut target).await, contents(&mut source).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_huge_revision_does_not_move_the_time_of_a_cluster_with_other_keys() {
+    let cluster = super::start(1, &[]).await;
+    let (client, prefix) = (cluster.client().await, bytes::Bytes::from("etcd/"));
+    let now = client.put("other", "").await.expect("written").commit_ts;
+    let tomorrow = Timestamp::from_ms(now.ms() + 86_400_000);
+    let begun = ImportTarget::begin(&client, prefix.clone(), "a source".into(), tomorrow.0, false).await;
+    assert!(begun.is_err_and(|error| error.message.contains("with other keys")));
+    assert!(client.timestamp().await.expect("a timestamp") < tomorrow);
+    assert!(unfinished_restore(&client, Some(&prefix)).await.is_err());
 }
