@@ -141,6 +141,9 @@ def metric_labels():
             if rest.startswith(", &labels"):
                 labels[name] |= set(re.findall(r'\("(\w+)",', re.search(r"let labels = ([^;]*)", text)[1]))
             labels[name] |= set(re.findall(r'"(\w+)" =>', rest.split("metrics::")[0]))
+        # The gateway counts the calls of each `GrpcDialect`.
+        for name in re.findall(r'metric: Some\("(kvorum_\w+)"\)', text):
+            labels[name].add("code")
     # `set_replica` sets a list of gauges in a loop.
     for name in re.findall(r'\("(kvorum_replica_\w+)",', read("src/server/src/http/gauges.rs")):
         labels[name].add("shard")
