@@ -16,6 +16,16 @@ fn contradict(a: &LogId, b: &LogId) -> bool {
     (a.index <= b.index && a.leader_id > b.leader_id) || (a.index >= b.index && a.leader_id < b.leader_id)
 }
 
+/// Whether this replica has committed another entry at the index of `other`, which is from an earlier leader than
+/// `committed`. The ids alone don't show this. `id_at` looks up the local log.
+fn replaces_committed(committed: &LogId, other: &LogId, id_at: impl Fn(u64) -> Option<LogId>) -> bool {
+    other.index < committed.index
+        && other.leader_id < committed.leader_id
+        // After a snapshot, the log may still have entries that were never committed.
+        && id_at(committed.index) == Some(*committed)
+        && id_at(other.index).is_some_and(|own| own != *other)
+}
+
 impl Group {
     /// Checks an append request before Raft sees it.
     ///
@@ -34,7 +44,9 @@ impl Group {
         let entries = request.entries.iter().map(|entry| &entry.log_id);
         let mut in_leader_log = request.prev_log_id.iter().chain(&request.leader_commit).chain(entries);
         if let Some(own) = committed
-            && let Some(other) = in_leader_log.find(|other| contradict(&own, other))
+            && let Some(other) = in_leader_log.find(|other| {
+                contradict(&own, other) || replaces_committed(&own, other, |index| core.log.id_at(index))
+            })
         {
             let evidence = format!(
                 "it has committed entry {own} of shard {}, but the leader, node {}, has entry {other} instead",
@@ -95,5 +107,18 @@ mod tests {
         for other in [id(3, 9), id(3, 10), id(1, 10), id(1, 11)] {
             assert!(contradict(&committed, &other), "{other}");
         }
+    }
+
+    #[test]
+    fn an_entry_of_an_earlier_leader_must_not_replace_a_committed_one() {
+        let id = |term, index| LogId::new(LeaderId { term, node_id: kvorum_types::NodeId(1) }, index);
+        let log = [id(1, 5), id(3, 6), id(3, 7)];
+        let id_at = |index: u64| log.into_iter().find(|entry| entry.index == index);
+        assert!(!contradict(&id(3, 7), &id(2, 6)));
+        assert!(replaces_committed(&id(3, 7), &id(2, 6), id_at));
+        assert!(!replaces_committed(&id(3, 7), &id(1, 5), id_at), "the same entry");
+        assert!(!replaces_committed(&id(3, 7), &id(1, 4), id_at), "purged");
+        assert!(!replaces_committed(&id(1, 5), &id(2, 6), id_at), "not committed");
+        assert!(!replaces_committed(&id(4, 9), &id(2, 6), id_at), "a snapshot has replaced the log");
     }
 }

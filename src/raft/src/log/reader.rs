@@ -187,6 +187,17 @@ impl Log {
         self.segments.entry(self.group, index).map(|entry| entry.end_position)
     }
 
+    /// Returns the id of the entry at `index`, unless the log doesn't contain it.
+    pub(crate) fn id_at(&self, index: u64) -> Option<LogId> {
+        let state = self.state.lock();
+        if !(state.first..state.end()).contains(&index) {
+            return None;
+        }
+        let cached = state.cache.get(index).map(|(entry, _)| entry.log_id);
+        drop(state);
+        cached.or_else(|| self.segments.entry(self.group, index).map(|entry| entry.log_id))
+    }
+
     /// If the entries from `start` up to but excluding `end` are large, waits until the node has the memory to apply
     /// one read of them.
     async fn reserve_for_apply(&self, start: u64, end: u64) -> Option<BytePermit> {
