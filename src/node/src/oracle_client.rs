@@ -1,4 +1,8 @@
 //! The client of the timestamp oracle. The oracle runs on the leader of the system shard.
+//!
+//! In a partial partition, a node can lose its connection to the oracle, and still have a majority for the shards that it
+//! leads. It then gets its timestamps through another node, the *relay*. A relay stores no timestamps, so each one is
+//! still allocated between the request and its reply.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -6,6 +10,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
+use tokio::time::Instant;
 
 use crate::calls;
 use crate::candidates::{Candidates, TimeLimit};
@@ -22,6 +27,8 @@ const LEADER_TIMEOUT: Duration = Duration::from_millis(700);
 const ALLOCATE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time limit for a request to each node if the leader of the system shard is unknown.
 const CANDIDATE_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long to use a relay before trying the direct connection again.
+const RELAY_PERIOD: Duration = Duration::from_secs(3);
 
 pub struct OracleClient {
     host: Weak<Host>,
@@ -31,6 +38,10 @@ pub struct OracleClient {
     last_leader: Mutex<Option<NodeId>>,
     /// Increases with each request, so that each request tries the nodes in a different order.
     rotation: AtomicUsize,
+    /// The relay that returned the last timestamps, and the time until which to use it.
+    relay: Mutex<Option<(NodeId, Instant)>>,
+    /// Like `rotation`, for the choice of a relay.
+    relay_rotation: AtomicUsize,
 }
 
 impl OracleClient {
@@ -43,6 +54,8 @@ impl OracleClient {
             local: RwLock::default(),
             last_leader: Mutex::new(None),
             rotation: AtomicUsize::new(0),
+            relay: Mutex::new(None),
+            relay_rotation: AtomicUsize::new(0),
         }
     }
 
@@ -60,7 +73,7 @@ impl OracleClient {
     async fn allocate_with_retries(&self, count: u64) -> Result<Timestamp> {
         let mut backoff = Backoff::URGENT;
         loop {
-            match self.try_allocate(count).await {
+            match self.try_allocate_or_relay(count).await {
                 Ok(first) => return Ok(first),
                 Err(error) if error.kind == ErrorKind::Invalid => return Err(error),
                 Err(error) => {
@@ -69,6 +82,33 @@ impl OracleClient {
                 }
             }
         }
+    }
+
+    async fn try_allocate_or_relay(&self, count: u64) -> Result<Timestamp> {
+        // Take the relay out, so that a cancelled call counts as failed.
+        let current = self.relay.lock().take().filter(|(_, until)| Instant::now() < *until);
+        let (node, until) = match current {
+            Some(relay) => relay,
+            None => match self.try_allocate(count).await {
+                Err(error) if error.kind != ErrorKind::Invalid => {
+                    (self.next_relay().ok_or(error)?, Instant::now() + RELAY_PERIOD)
+                }
+                result => return result,
+            },
+        };
+        let host = self.host.upgrade().ok_or_else(node_stopping)?;
+        let first = calls::ALLOCATE_TIMESTAMPS.send(&host, node, &(count, true), CANDIDATE_TIMEOUT).await?;
+        *self.relay.lock() = Some((node, until));
+        Ok(first)
+    }
+
+    fn next_relay(&self) -> Option<NodeId> {
+        let host = self.host.upgrade()?;
+        let leader = running_system_group(&host).and_then(|group| group.leadership().other_leader());
+        let mut others: Vec<NodeId> = host.peers().all().into_iter().map(|peer| peer.id).collect();
+        others.retain(|id| Some(*id) != leader && *id != self.own);
+        let index = self.relay_rotation.fetch_add(1, Ordering::Relaxed).checked_rem(others.len())?;
+        Some(others[index])
     }
 
     /// Tries once to allocate timestamps: first on this node, and then on the other nodes that may lead the
@@ -99,7 +139,7 @@ impl OracleClient {
     ) -> Result<Timestamp> {
         // Reset `last_leader` before the call, so that a cancelled call counts as failed.
         let was_leader = self.last_leader.lock().take_if(|leader| *leader == node).is_some();
-        let reply = calls::ALLOCATE_TIMESTAMPS.send(host, node, &count, timeout).await;
+        let reply = calls::ALLOCATE_TIMESTAMPS.send(host, node, &(count, false), timeout).await;
         match &reply {
             Ok(_) => *self.last_leader.lock() = Some(node),
             Err(error) => tracing::debug!(%node, was_leader, %error, "can't get timestamps from this node"),
@@ -108,7 +148,11 @@ impl OracleClient {
     }
 
     /// Answers [`calls::ALLOCATE_TIMESTAMPS`].
-    pub async fn answer(self: Arc<Self>, count: u64) -> Result<Timestamp> {
+    pub async fn answer(self: Arc<Self>, (count, as_relay): (u64, bool)) -> Result<Timestamp> {
+        if as_relay {
+            let first = tokio::time::timeout(ALLOCATE_TIMEOUT, self.try_allocate(count)).await;
+            return first.map_err(|_| Error::unavailable("the relay can't reach the timestamp oracle"))?;
+        }
         let oracle =
             self.local().ok_or_else(|| Error::unavailable("this node has no replica of the system shard"))?;
         // Limit the time: without a majority, the allocation would never complete.
