@@ -41,7 +41,7 @@ impl CacheBudget {
     }
 
     /// Returns a ticket for an object that counts as empty so far. If the object was just read, `loaded` is the memory for
-    /// this. It is kept until the first [`resize`](CacheTicket::resize).
+    /// this. It is kept until the first `CacheTicket::resize`.
     pub fn ticket(&self, loaded: Option<WorkMemory>) -> CacheTicket {
         CacheTicket { budget: self.clone(), size_bytes: 0, loaded }
     }

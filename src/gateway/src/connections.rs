@@ -61,7 +61,7 @@ pub struct FileBudget {
 }
 
 impl FileBudget {
-    /// Raises the process's limit on open files to [`TARGET_FILES`], or to the maximum that the system
+    /// Raises the process's limit on open files to `TARGET_FILES`, or to the maximum that the system
     /// allows. Then divides this number between the store and connections.
     pub fn raise_limit() -> Self {
         let limit = getrlimit(Resource::Nofile);
