@@ -34,6 +34,7 @@ mod service;
 pub use assets::asset_paths;
 pub use endpoints::endpoint_rules;
 #[doc(hidden)]
+#[cfg(feature = "temporal")]
 pub use handlers::workflow_events;
 pub use node::{ConsoleNode, NodeSample, ProblemSample, ReplicaSample, SampleRequest};
 pub use service::Console;
