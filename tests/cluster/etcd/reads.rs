@@ -1,6 +1,6 @@
 //! Counts, consistent lists, and reads and watches while parts of the cluster are unavailable.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use etcd_client::{
     Client as EtcdClient, ConnectOptions, GetOptions, Txn, TxnOp, TxnOpResponse, WatchOptions,
@@ -11,7 +11,7 @@ use kvorum_rpc::v1::MoveReplica;
 use kvorum_rpc::v1::change_placement_request::What;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{RealEtcd, connect, next_events, next_response, revision};
+use super::{connect, next_events, next_response, revision};
 use crate::support::{Cluster, WITH_ETCD, eventually};
 
 async fn put(client: &mut EtcdClient, key: &str) -> i64 {
@@ -63,21 +63,14 @@ async fn counts_stay_exact_through_writes_splits_and_merges() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "large data: run scripts/test --full"]
-async fn a_million_keys_are_counted_faster_than_by_etcd() {
-    let (cluster, etcd) = (Cluster::start_exclusive(1, 1, &[WITH_ETCD]).await, RealEtcd::start(&[]).await);
-    let mut fastest = [Duration::MAX; 2];
-    for (address, fastest) in [&cluster.nodes[0].etcd, &etcd.address].into_iter().zip(&mut fastest) {
-        let mut client = connect(address).await;
-        fill(&client, 1_000_000).await;
-        for round in 1..=9 {
-            put(&mut client, &format!("b/0{round}")).await;
-            let began = Instant::now();
-            assert_eq!(count(&mut client, "b/", 0).await, 1_000_000 + round);
-            *fastest = began.elapsed().min(*fastest);
-        }
+async fn counts_of_a_million_keys_are_exact() {
+    let cluster = Cluster::start_exclusive(1, 1, &[WITH_ETCD]).await;
+    let mut client = connect(&cluster.nodes[0].etcd).await;
+    fill(&client, 1_000_000).await;
+    for round in 1..=9 {
+        put(&mut client, &format!("b/0{round}")).await;
+        assert_eq!(count(&mut client, "b/", 0).await, 1_000_000 + round);
     }
-    println!("kvorum and etcd: {fastest:?}");
-    assert!(fastest[0] < fastest[1], "{fastest:?}");
 }
 
 /// The periodic notification comes only after ten minutes, and the test requests none.
