@@ -12,7 +12,7 @@ use kvorum_backup_format::manifest::{BackupKind, DataFile, Manifest, Section};
 use kvorum_gateway::MessageStream;
 use kvorum_memory::Purpose;
 use kvorum_types::codec::keyspace;
-use kvorum_types::{KeyRange, key_after, limits};
+use kvorum_types::{KeyRange, limits};
 
 const BLOB_BYTES: usize = 256 * 1024;
 /// The memory for a page of rows, its encoding, its compressed form and its file.
@@ -74,7 +74,7 @@ fn sections(prefix: &Bytes) -> Vec<(Section, KeyRange)> {
         return BackupKind::Full.sections();
     }
     vec![
-        (Section::System, KeyRange::new(keyspace::ACCESS_RULES, Some(key_after(keyspace::ACCESS_RULES)))),
+        (Section::System, KeyRange::single(keyspace::ACCESS_RULES.into())),
         (Section::System, keyspace::lease_records()),
         (Section::Keys, keyspace::user_range(&KeyRange::prefix(prefix.clone()))),
     ]

@@ -241,3 +241,10 @@ impl EtcdCall {
         Ok(encoded)
     }
 }
+
+/// Returns the start of a gRPC frame whose message consists of `head` and `rest_bytes` further bytes. Together, they must
+/// not exceed [`MAX_FRAME_BYTES`].
+pub fn first_piece(head: &impl Message, rest_bytes: usize) -> Bytes {
+    let length = ((head.encoded_len() + rest_bytes) as u32).to_be_bytes();
+    [&[0][..], &length, &head.encode_to_vec()].concat().into()
+}

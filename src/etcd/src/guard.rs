@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use tonic::Status;
 
 use crate::call::EtcdCall;
@@ -96,7 +95,7 @@ async fn authorize(call: &EtcdCall, request: &TxnRequest) -> Result<Option<EtcdC
     visit(request, &mut |operation| match operation {
         Request::RequestPut(put) => {
             leases.extend((put.lease != 0).then_some(put.lease.cast_unsigned()));
-            returned.extend(put.prev_kv.then(|| selected(&put.key, &Bytes::new())));
+            returned.extend(put.prev_kv.then(|| KeyRange::single(put.key.clone())));
         }
         Request::RequestDeleteRange(delete) if delete.prev_kv => {
             returned.push(selected(&delete.key, &delete.range_end))
@@ -125,6 +124,6 @@ async fn check_lease(call: &EtcdCall, id: u64) -> Result<(), Status> {
         return Ok(());
     }
     let keys = client.lease(id).await.or_status()?.unwrap_or_default().keys;
-    let keys: Vec<KeyRange> = keys.iter().map(|key| selected(key, &Bytes::new())).collect();
+    let keys: Vec<KeyRange> = keys.into_iter().map(KeyRange::single).collect();
     call.check_keys(&[], &keys).await
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use crate::pb::AlarmType;
-use kvorum_types::{KeyRange, Result, Timestamp};
+use kvorum_types::{Error, KeyRange, Result, Timestamp};
 
 /// The time within which all nodes notice that an alarm was activated or deactivated.
 pub const ALARM_DELAY: Duration = Duration::from_secs(1);
@@ -108,9 +108,14 @@ impl AlarmCache {
         let _alone = self.refreshing.lock().await;
         if self.is_outdated(needed_at) {
             let began = Instant::now();
-            match timeout(ALARM_DELAY / 2, read_alarms(node)).await {
-                Ok(Ok(alarms)) => *self.current.write() = (alarms, Some(began + ALARM_DELAY)),
-                _ => self.current.write().1 = Some(began + ALARM_DELAY),
+            let read = timeout(ALARM_DELAY / 2, read_alarms(node)).await;
+            match read.unwrap_or_else(|_| Err(Error::unavailable("the system shard has not replied in time")))
+            {
+                Ok(alarms) => *self.current.write() = (alarms, Some(began + ALARM_DELAY)),
+                Err(error) => {
+                    tracing::warn!(%error, "can't read etcd's alarms; using the last known ones");
+                    self.current.write().1 = Some(began + ALARM_DELAY);
+                }
             }
         }
     }

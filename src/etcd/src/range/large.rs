@@ -12,7 +12,7 @@ use prost::Message;
 use tonic::Status;
 
 use super::reader::{CHUNK_BYTES, RangeReader, RangeTimes, count};
-use crate::call::{EtcdCall, MAX_FRAME_BYTES, MEMORY_PATIENCE};
+use crate::call::{EtcdCall, MAX_FRAME_BYTES, MEMORY_PATIENCE, first_piece};
 use crate::errors::OrStatus;
 use crate::keys::selected;
 use crate::pb::{RangeRequest, RangeResponse};
@@ -81,8 +81,7 @@ fn pieces(
     summary: RangeResponse,
     keys_bytes: usize,
 ) -> MessageStream<Bytes> {
-    let length = ((summary.encoded_len() + keys_bytes) as u32).to_be_bytes();
-    let first = Bytes::from([&[0][..], &length[..], &summary.encode_to_vec()[..]].concat());
+    let first = first_piece(&summary, keys_bytes);
     let differs = || {
         Status::data_loss("kvorum: two reads of a range at the same revision differ: run `kvorum checksum`")
     };

@@ -11,7 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::watcher::{EtcdWatcher, UnsentEvents};
-use crate::call::{EtcdCall, MAX_FRAME_BYTES, MEMORY_PATIENCE};
+use crate::call::{EtcdCall, MAX_FRAME_BYTES, MEMORY_PATIENCE, first_piece};
 use crate::errors::{self, OrStatus};
 use crate::events::revision::{event_bytes, timestamp};
 use crate::pb::{Event, WatchResponse};
@@ -154,11 +154,11 @@ fn pieces(
     if size_bytes > MAX_FRAME_BYTES {
         return futures::stream::iter([Ok(cancellation(head, chunks.revision, MAX_FRAME_BYTES))]).boxed();
     }
-    let first = [&[0][..], &(size_bytes as u32).to_be_bytes()[..], &head.encode_to_vec()[..]].concat();
+    let first = first_piece(&head, left_bytes);
     let differs =
         || errors::with_details(errors::timed_out(), "previous values were compacted while they were sent");
     Box::pin(async_stream::try_stream! {
-        yield WatchOutput::Piece(first.into());
+        yield WatchOutput::Piece(first);
         while left_bytes > 0 {
             let piece = only_events(chunks.next().await?).encode_to_vec();
             left_bytes = left_bytes.checked_sub(piece.len()).filter(|_| !piece.is_empty()).ok_or_else(differs)?;
