@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 
-use crate::routing::observed_timestamp::ObservedTimestamp;
-use crate::routing::replicas::ReplicaSelector;
-use crate::routing::shard_map::MapCache;
-use crate::{Client, ClientInner, Credentials, Deadline, Dialer, GrpcDialer, ReadPolicy, TlsFiles, index};
+use crate::{Client, Credentials, ReadPolicy, TlsFiles};
 use kvorum_balance::HedgeAfter;
+use kvorum_routing::observed_timestamp::ObservedTimestamp;
+use kvorum_routing::replicas::ReplicaSelector;
+use kvorum_routing::shard_map::MapCache;
+use kvorum_routing::{Connection, ConnectionState, Deadline, Dialer, GrpcDialer};
 use kvorum_types::{ClusterId, Error, NodeId, Result, limits};
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
@@ -143,6 +144,7 @@ impl ClientBuilder {
     }
 
     /// Replaces gRPC with a custom transport. The settings for TLS and the credentials are then ignored.
+    #[doc(hidden)]
     pub fn dialer(mut self, dialer: Arc<dyn Dialer>) -> Self {
         self.dialer = Some(dialer);
         self
@@ -220,17 +222,17 @@ impl ClientBuilder {
             )));
         }
         let replicas = ReplicaSelector::new(self.hedge);
-        let shared = ClientInner {
+        let shared = ConnectionState {
             map,
             observed: ObservedTimestamp::default(),
             replicas,
-            indexes: index::ActiveVersions::default(),
+            indexes: Default::default(),
             zone: self.zone,
             prefer: self.prefer,
         };
         let first = shared.map.fetch_until(until).await?;
         shared.observed.observe_fresh(first.seen_ts);
-        Ok(Client { shared: Arc::new(shared), deadline, policy: self.policy })
+        Ok(Client { connection: Connection { shared: Arc::new(shared), deadline, policy: self.policy } })
     }
 }
 

@@ -65,27 +65,19 @@
 //! - [`Invalid`](ErrorKind::Invalid): the request is invalid. Don't retry it.
 //! - [`Denied`](ErrorKind::Denied): for example, the credentials are wrong, or the user lacks a permission.
 
-mod backup;
 mod builder;
 mod changes;
-mod feature;
-mod forward;
 mod index;
 mod kv;
 mod lease;
-mod polling;
 mod projection;
-mod routing;
 mod saga;
 mod transact;
-mod transport;
 mod workflows;
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
-
-use tokio::time::Instant;
 
 pub use builder::ClientBuilder;
 pub use changes::{ChangeEvent, ChangeStream, Consumer, ConsumerStatus, Delivery, Since, SubscribeOptions};
@@ -136,11 +128,7 @@ pub use kvorum_tls::TlsFiles;
 pub use kvorum_types::{Error, ErrorKind, NodeId, Result};
 pub use tokio_util::sync::CancellationToken;
 
-use kvorum_rpc::v1;
-use kvorum_types::limits;
-use routing::observed_timestamp::ObservedTimestamp;
-use routing::replicas::ReplicaSelector;
-use routing::shard_map::MapCache;
+use kvorum_routing::Connection;
 
 /// A client of one cluster.
 ///
@@ -151,48 +139,7 @@ use routing::shard_map::MapCache;
 /// [`with_deadline`](Client::with_deadline) or [`ClientBuilder::deadline`].
 #[derive(Clone)]
 pub struct Client {
-    shared: Arc<ClientInner>,
-    deadline: Deadline,
-    policy: ReadPolicy,
-}
-
-/// The state that all clones of a client share.
-struct ClientInner {
-    map: MapCache,
-    observed: ObservedTimestamp,
-    replicas: ReplicaSelector,
-    indexes: index::ActiveVersions,
-    /// The client's zone, or an empty string if the client has no zone.
-    zone: String,
-    /// The node to which reads are sent first, if it has a replica of the shard. With [`ReadPolicy::Leader`],
-    /// this applies only if the node leads the shard.
-    prefer: Option<NodeId>,
-}
-
-/// The deadline of a client's calls: either a duration after the start of each call, or a fixed moment.
-#[derive(Clone, Copy, Debug)]
-enum Deadline {
-    After(Duration),
-    At(Instant),
-}
-
-impl Deadline {
-    /// Returns the deadline of a call that begins now. It is at most `MAX_DEADLINE_MS` from now. Fails with
-    /// `Unavailable` if the deadline has already passed.
-    fn until(self) -> Result<Instant> {
-        let now = Instant::now();
-        let longest = now + Duration::from_millis(limits::MAX_DEADLINE_MS);
-        let until = match self {
-            Self::After(wait) => now.checked_add(wait).unwrap_or(longest),
-            Self::At(moment) => moment,
-        };
-        if until <= now {
-            return Err(Error::unavailable(
-                "the deadline passed before the call began, so nothing was sent; give the call more time",
-            ));
-        }
-        Ok(until.min(longest))
-    }
+    connection: Connection,
 }
 
 impl Client {
@@ -249,62 +196,33 @@ impl Client {
     /// Returns a client whose calls fail if they take longer than `deadline`. The maximum is five minutes.
     /// With a deadline of zero, every call fails before anything is sent.
     pub fn with_deadline(&self, deadline: Duration) -> Self {
-        Self { deadline: Deadline::After(deadline), ..self.clone() }
+        Self { connection: self.connection.with_deadline(deadline) }
     }
 
     /// Returns a client whose calls must all finish by `moment`. Calls that begin later fail before anything
     /// is sent.
     pub fn with_deadline_at(&self, moment: std::time::Instant) -> Self {
-        Self { deadline: Deadline::At(moment.into()), ..self.clone() }
+        Self { connection: self.connection.with_deadline_at(moment) }
     }
 
     /// Returns a client that uses `policy` to choose the replicas that serve its reads. The policy affects
     /// latency and load, never consistency.
     pub fn with_read_policy(&self, policy: ReadPolicy) -> Self {
-        Self { policy, ..self.clone() }
+        Self { connection: Connection { policy, ..self.connection.clone() } }
     }
 
-    /// Returns the cluster's id as 32 hexadecimal digits.
-    pub fn cluster_id(&self) -> String {
-        self.shared.map.cluster_id()
-    }
-
-    /// Fetches the current shard map and returns it. The client also uses this map to route later requests.
-    pub async fn map(&self) -> Result<v1::GetMapReply> {
-        let until = self.deadline.until()?;
-        let map = self.shared.map.fetch(until).await?;
-        self.shared.observed.observe(map.seen_ts);
-        Ok(map)
-    }
-
-    /// Returns the status of the node with the gRPC address `addr`.
-    pub async fn status(&self, addr: &str) -> Result<v1::GetStatusReply> {
-        let until = self.deadline.until()?;
-        match tokio::time::timeout_at(until, self.shared.map.dialer().status(addr)).await {
-            Ok(reply) => reply,
-            Err(_) => {
-                Err(Error::unavailable(format!("the node at {addr} did not reply before the deadline")))
-            }
-        }
-    }
-
-    /// Returns the status of every node in the shard map. If a node is unreachable, its status is an error.
-    /// The call itself fails only if the shard map can't be fetched.
-    pub async fn statuses(&self) -> Result<Vec<(v1::Node, Result<v1::GetStatusReply>)>> {
-        let nodes = self.map().await?.nodes;
-        let replies = nodes.into_iter().map(|node| async move {
-            let status = self.status(&node.grpc_addr).await;
-            (node, status)
-        });
-        Ok(futures::future::join_all(replies).await)
+    /// Returns the protocol-level connection, for kvorum's own crates.
+    #[doc(hidden)]
+    pub fn connection(&self) -> &Connection {
+        &self.connection
     }
 }
 
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Client")
-            .field("cluster", &self.cluster_id())
-            .field("deadline", &self.deadline)
+            .field("cluster", &self.connection.cluster_id())
+            .field("deadline", &self.connection.deadline)
             .finish_non_exhaustive()
     }
 }

@@ -430,7 +430,7 @@ async fn outdated_ids_are_renewed_unless_an_attempt_may_have_taken_effect() {
 async fn idle_clients_request_a_single_timestamp() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
-    client.shared.observed.invalidate();
+    client.connection.shared.observed.invalidate();
     for put in join_all((0..50).map(|n| client.put(format!("k{n}"), "v"))).await {
         put.expect("put");
     }

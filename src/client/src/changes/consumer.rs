@@ -1,6 +1,5 @@
 //! Named consumers, whose cursors are stored in the cluster.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -8,14 +7,10 @@ use parking_lot::Mutex;
 
 use super::{ChangeEvent, ChangeStream, Since, SubscribeOptions};
 use crate::Client;
-use crate::routing::request::{SendMode, expect_reply};
-use crate::routing::router::{Destination, RequestTarget};
 use kvorum_core::changelog::{Cursor, CursorState};
 use kvorum_rpc::v1::consumer_request::What;
-use kvorum_rpc::v1::session_reply::Reply;
-use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::{convert, v1};
-use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
+use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
 /// A named consumer that this process has opened. Cloning is cheap, and clones share their position. Created
 /// by [`Client::consumer`].
@@ -85,7 +80,7 @@ impl Client {
             Since::Oldest => self.position_before_oldest_change(&options).await?,
             _ => self.resolve_start(&key_ranges, &options.since).await?,
         };
-        let start = Cursor::new(self.cluster()?, &key_ranges, start).encode();
+        let start = Cursor::new(self.connection.cluster()?, &key_ranges, start).encode();
         let ranges = if options.ranges.is_empty() {
             Vec::new()
         } else {
@@ -93,7 +88,7 @@ impl Client {
         };
         let opening = Bytes::copy_from_slice(&rand::random::<u128>().to_be_bytes());
         let open = v1::OpenConsumer { name: name.to_owned(), ranges, reset, start: start.clone(), opening };
-        let record = single_record(self.consumer_request(What::Open(open)).await?)?;
+        let record = single_record(self.connection.consumer_request(What::Open(open)).await?)?;
         let resumed = record.cursor != start;
         if resumed && options.since != Since::Now {
             tracing::warn!(
@@ -123,7 +118,7 @@ impl Client {
     /// Position 0 would not work for an empty changelog: an empty changelog is truncated regularly too, and a
     /// consumer at position 0 would then be rejected as too old.
     async fn position_before_oldest_change(&self, options: &SubscribeOptions) -> Result<CursorState> {
-        let until = self.deadline.until()?;
+        let until = self.connection.deadline.until()?;
         let mut changes = self.subscribe(options.clone())?;
         let first = tokio::time::timeout_at(until, changes.next()).await.map_err(|_| {
             Error::unavailable(
@@ -139,16 +134,6 @@ impl Client {
         Ok(CursorState::Streaming { after })
     }
 
-    /// Returns the stored state of a consumer, or `None` if it doesn't exist.
-    ///
-    /// # Errors
-    ///
-    /// `Unavailable` if the cluster doesn't reply before the client's deadline.
-    pub async fn find_consumer(&self, name: &str) -> Result<Option<v1::ConsumerRecord>> {
-        let records = self.send_consumer_request(What::List(true)).await?;
-        Ok(records.into_iter().find(|record| record.name == name))
-    }
-
     /// Acknowledges all events up to a cursor, for a consumer that another process has opened. Requires the
     /// [epoch](Consumer::epoch) of that process.
     ///
@@ -157,7 +142,7 @@ impl Client {
     /// As for [`Consumer::acknowledge`].
     pub async fn acknowledge_for(&self, name: &str, epoch: u64, cursor: &Cursor) -> Result<()> {
         let acknowledge = v1::Acknowledge { name: name.to_owned(), epoch, cursor: cursor.encode() };
-        single_record(self.consumer_request(What::Acknowledge(acknowledge)).await?).map(|_| ())
+        single_record(self.connection.consumer_request(What::Acknowledge(acknowledge)).await?).map(|_| ())
     }
 
     /// Returns all named consumers with their lag, sorted by name.
@@ -166,7 +151,7 @@ impl Client {
     ///
     /// `Unavailable` if the cluster doesn't reply before the client's deadline.
     pub async fn consumers(&self) -> Result<Vec<ConsumerStatus>> {
-        let records = self.consumer_request(What::List(true)).await?;
+        let records = self.connection.consumer_request(What::List(true)).await?;
         let now = self.timestamp().await?;
         let mut consumers = Vec::with_capacity(records.len());
         for record in records {
@@ -181,28 +166,7 @@ impl Client {
     ///
     /// `Conflict` if the consumer is being changed at the same time.
     pub async fn drop_consumer(&self, name: &str) -> Result<bool> {
-        Ok(!self.consumer_request(What::Drop(name.to_owned())).await?.is_empty())
-    }
-
-    /// Returns the approximate number of changes after a timestamp in all shards that contain keys in
-    /// `ranges`. Includes changes to other keys in these shards.
-    ///
-    /// # Errors
-    ///
-    /// `TooOld` with [`oldest`](Error::oldest) if the changelog no longer contains all changes after the
-    /// timestamp.
-    pub async fn count_changes_after(&self, ranges: &[KeyRange], after: Timestamp) -> Result<u64> {
-        let router = self.shared.map.router();
-        let mut entries = 0;
-        // A shard always counts all of its changes. So ask it only once, even if it contains several ranges.
-        let mut counted = HashSet::new();
-        for range in ranges.iter().flat_map(|range| router.split_by_shard(range)) {
-            let shard = router.shard_of(&range.start).map(|(shard, _)| shard);
-            if shard.is_none_or(|shard| counted.insert(shard)) {
-                entries += self.count_changes(&range, after).await?;
-            }
-        }
-        Ok(entries)
+        Ok(!self.connection.consumer_request(What::Drop(name.to_owned())).await?.is_empty())
     }
 
     async fn lag_of(&self, record: v1::ConsumerRecord, now: Timestamp) -> Result<ConsumerStatus> {
@@ -212,7 +176,7 @@ impl Client {
         }
         let ranges = convert::subscribed_ranges(record.ranges.clone(), Vec::new())?;
         let lag_ms = Some(now.ms().saturating_sub(done.ms()));
-        let (lag_entries, truncated) = match self.count_changes_after(&ranges, done).await {
+        let (lag_entries, truncated) = match self.connection.count_changes_after(&ranges, done).await {
             Ok(entries) => (Some(entries), false),
             Err(error) if error.kind == ErrorKind::TooOld => (None, true),
             // A shard is unavailable. Don't fail, so that the other consumers are still reported.
@@ -221,28 +185,6 @@ impl Client {
         };
         Ok(ConsumerStatus { record, lag_ms, lag_entries, truncated })
     }
-
-    /// Sends a request about consumers to the leader of the system shard. Opening an existing consumer with
-    /// different keys fails, unless the request also resets the consumer. Requests can safely be repeated. If
-    /// there is no reply to a request that changes something, the error is `Undetermined`.
-    #[doc(hidden)]
-    pub async fn consumer_request(&self, what: What) -> Result<Vec<v1::ConsumerRecord>> {
-        if let What::Open(open) = &what
-            && !open.reset
-            && let Some(record) = self.find_consumer(&open.name).await?
-        {
-            check_same_keys(&record, open)?;
-        }
-        self.send_consumer_request(what).await
-    }
-
-    async fn send_consumer_request(&self, what: What) -> Result<Vec<v1::ConsumerRecord>> {
-        let build = |header, _: &RequestTarget| {
-            Ok(Request::Consumer(v1::ConsumerRequest { header, what: Some(what.clone()) }))
-        };
-        let mode = if matches!(what, What::List(_)) { SendMode::LeaderRead } else { SendMode::Write };
-        Ok(expect_reply!(self.send(mode, Destination::System, &build).await?, Reply::Consumer)?.consumers)
-    }
 }
 
 fn single_record(records: Vec<v1::ConsumerRecord>) -> Result<v1::ConsumerRecord> {
@@ -250,42 +192,6 @@ fn single_record(records: Vec<v1::ConsumerRecord>) -> Result<v1::ConsumerRecord>
         .into_iter()
         .next()
         .ok_or_else(|| Error::corrupt("a node replied to a request about one consumer without its state"))
-}
-
-/// Checks that an existing consumer is opened with the same keys as before.
-fn check_same_keys(record: &v1::ConsumerRecord, open: &v1::OpenConsumer) -> Result<()> {
-    let key_ranges = convert::subscribed_ranges(record.ranges.clone(), Vec::new())?;
-    let requested = convert::subscribed_ranges(open.ranges.clone(), Vec::new())?;
-    if key_ranges == requested {
-        return Ok(());
-    }
-    Err(Error::invalid(format!(
-        "consumer {} subscribes to {}, not to {}. Earlier changes to other keys would be missing, so nothing \
-         was done. Use the same keys, choose another consumer name, or start over with `reset_consumer` \
-         (`kvorum watch --restart --since scan`)",
-        record.name,
-        describe(&key_ranges),
-        describe(&requested)
-    )))
-}
-
-/// Describes key ranges for a message. Lists up to three ranges, and the number of the others.
-fn describe(ranges: &[KeyRange]) -> String {
-    const MAX_SHOWN: usize = 3;
-    let describe_one = |range: &KeyRange| {
-        let start = convert::printable(&range.start);
-        match &range.end {
-            None if range.start.is_empty() => "all keys".to_owned(),
-            _ if *range == KeyRange::prefix(range.start.clone()) => format!("keys with prefix {start}"),
-            None => format!("keys from {start}"),
-            Some(end) => format!("keys from {start} to {}", convert::printable(end)),
-        }
-    };
-    let mut shown: Vec<String> = ranges.iter().take(MAX_SHOWN).map(describe_one).collect();
-    if ranges.len() > MAX_SHOWN {
-        shown.push(format!("{} more ranges", ranges.len() - MAX_SHOWN));
-    }
-    shown.join(" and ")
 }
 
 impl Consumer {
@@ -344,48 +250,5 @@ impl Consumer {
         self.client.acknowledge_for(&self.name, self.epoch, cursor).await?;
         *self.cursor.lock() = cursor.clone();
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::slice::from_ref;
-
-    use super::*;
-
-    fn open_with(stored: &[KeyRange], requested: &[KeyRange]) -> Result<()> {
-        let ranges = |ranges: &[KeyRange]| ranges.iter().cloned().map(convert::range_to_proto).collect();
-        let record = v1::ConsumerRecord {
-            name: "mail".to_owned(),
-            ranges: ranges(stored),
-            ..v1::ConsumerRecord::default()
-        };
-        let open = v1::OpenConsumer { ranges: ranges(requested), ..v1::OpenConsumer::default() };
-        check_same_keys(&record, &open)
-    }
-
-    #[test]
-    fn consumers_cannot_change_their_keys() {
-        let prefix = |prefix: &'static str| KeyRange::prefix(prefix);
-        let (a, b) = (prefix("a/"), prefix("b/"));
-        let same: [(&[KeyRange], &[KeyRange]); 4] = [
-            (&[], &[]),
-            (&[], &[KeyRange::all()]),
-            (&[a.clone(), b.clone()], &[b.clone(), a.clone()]),
-            (from_ref(&a), &[a.clone(), prefix("a/1")]),
-        ];
-        for (stored, requested) in same {
-            open_with(stored, requested).expect("the same keys");
-        }
-        let other: [(&[KeyRange], &[KeyRange], &str); 4] = [
-            (from_ref(&a), from_ref(&b), "to keys with prefix \"a/\", not to keys with prefix \"b/\""),
-            (from_ref(&a), &[], "not to all keys"),
-            (&[], from_ref(&a), "subscribes to all keys"),
-            (from_ref(&a), &[a.clone(), b.clone()], "\"a/\" and keys with prefix \"b/\""),
-        ];
-        for (stored, requested, text) in other {
-            let error = open_with(stored, requested).expect_err(text);
-            assert!(error.kind == ErrorKind::Invalid && error.message.contains(text), "{error}");
-        }
     }
 }

@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::{Client, Row};
 use kvorum_core::changelog::{Cursor, CursorState};
 use kvorum_rpc::validate;
-use kvorum_types::{Change, Changes, ClusterId, Error, KeyRange, Result, Timestamp};
+use kvorum_types::{Change, Changes, Error, KeyRange, Result, Timestamp};
 
 pub use consumer::{Consumer, ConsumerStatus};
 
@@ -200,7 +200,7 @@ impl Client {
         ends_at_larger: bool,
     ) -> Result<ChangeStream> {
         let key_ranges = options.key_ranges()?;
-        let cluster = self.cluster()?;
+        let cluster = self.connection.cluster()?;
         if let Since::Cursor(cursor) = &options.since {
             cursor.check(cluster, &key_ranges)?;
         }
@@ -235,16 +235,10 @@ impl Client {
             Since::Scan => CursorState::Scanning { at: self.timestamp().await?, next: Bytes::new() },
             Since::Oldest => CursorState::Streaming { after: self.oldest_change(key_ranges).await? },
             Since::Cursor(cursor) => {
-                cursor.check(self.cluster()?, key_ranges)?;
+                cursor.check(self.connection.cluster()?, key_ranges)?;
                 cursor.state().clone()
             }
         })
-    }
-
-    #[doc(hidden)]
-    pub fn cluster(&self) -> Result<ClusterId> {
-        let cluster = self.cluster_id().parse();
-        cluster.map_err(|_| Error::unavailable("the client doesn't know its cluster yet: retry"))
     }
 
     /// Returns the value that the key of `change` had before the transaction at `commit_ts`. Use this if the
@@ -256,12 +250,6 @@ impl Client {
     /// As for [`get_at`](Self::get_at).
     pub async fn value_before(&self, commit_ts: Timestamp, change: &Change) -> Result<Option<Bytes>> {
         Ok(self.get_at(&change.key, commit_ts.prev()).await?.map(|record| record.value))
-    }
-
-    /// Returns the keys of all shards that overlap `range` in the cached map, and the number of these shards.
-    #[doc(hidden)]
-    pub fn covering_shards(&self, range: &KeyRange) -> (KeyRange, usize) {
-        self.shared.map.router().covering_shards(range)
     }
 }
 

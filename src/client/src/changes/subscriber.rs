@@ -32,15 +32,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{ChangeEvent, Delivery, Since, StreamOrigin};
-use crate::routing::replicas::ReadRouting;
-use crate::routing::request::{SendMode, expect_reply};
-use crate::routing::retry::is_transient;
-use crate::routing::router::{Destination, RequestTarget};
 use crate::{Client, ScanOptions};
 use kvorum_core::changelog::{ChangelogMerger, ChangelogPage, ChangelogRequest, CursorState};
 use kvorum_pacing::Backoff;
-use kvorum_rpc::v1::session_reply::Reply;
-use kvorum_rpc::v1::session_request::Request;
+use kvorum_routing::retry::is_transient;
 use kvorum_rpc::{convert, v1};
 use kvorum_types::{Changes, Epoch, Error, KeyRange, ReadAt, Result, Timestamp, key_after};
 
@@ -340,13 +335,13 @@ impl Subscriber {
     async fn fetch_page(&self, part: ChangelogRequest, up_to: Timestamp) -> Result<ChangelogPage> {
         let before_images = self.before_images;
         let request = v1::ChangesPageRequest { up_to_ts: up_to.0, before_images, ..request_to_proto(&part) };
-        page_from_proto(&part, self.client.changes_page(request).await?)
+        page_from_proto(&part, self.client.connection.changes_page(request).await?)
     }
 
     /// Splits requests at the shard boundaries in the cached map. If the map is outdated, a reply may cover
     /// only a part of the range. The rest is then requested again.
     fn split_by_shard(&self, requests: impl Iterator<Item = ChangelogRequest>) -> Vec<ChangelogRequest> {
-        let router = self.client.shared.map.router();
+        let router = self.client.connection.shared.map.router();
         let split = |request: ChangelogRequest| {
             let ranges = router.split_by_shard(&request.range);
             ranges.into_iter().map(move |range| ChangelogRequest { range, ..request.clone() })
@@ -454,10 +449,10 @@ struct ShardWaits {
 fn wait_for_changes(client: Client, request: ChangelogRequest, wait: v1::ChangesPageRequest) -> ShardWait {
     Box::pin(async move {
         let waited = async {
-            let reply = client.changes_page(wait).await?;
+            let reply = client.connection.changes_page(wait).await?;
             if reply.range.as_ref().is_some_and(|covered| covered.end != request.range.end) {
                 // The shard was split, and no long poll waits at the new shard yet.
-                client.shared.refresh_map();
+                client.connection.shared.refresh_map();
             }
             let available_ts = Timestamp(reply.available_ts);
             Ok((page_from_proto(&request, reply)?, available_ts))
@@ -518,13 +513,13 @@ impl Client {
         commit_ts: Timestamp,
         before_images: bool,
     ) -> Result<(Changes, Option<KeyRange>)> {
-        let client = self.with_deadline_at(self.deadline.until()?.into_std());
+        let client = self.with_deadline_at(self.connection.deadline.until()?.into_std());
         let (part, mut locked) =
             (ChangelogRequest { range, after: commit_ts.prev(), epoch: None }, LOCKED_BACKOFF);
         loop {
             let request =
                 v1::ChangesPageRequest { up_to_ts: commit_ts.0, before_images, ..request_to_proto(&part) };
-            let mut page = page_from_proto(&part, client.changes_page(request).await?)?;
+            let mut page = page_from_proto(&part, client.connection.changes_page(request).await?)?;
             if page.through >= commit_ts {
                 let changes = page.transactions.pop().map(|found| found.changes).unwrap_or_default();
                 let rest = page.range.end.and_then(|end| part.range.intersect(&KeyRange::new(end, None)));
@@ -539,40 +534,11 @@ impl Client {
     pub(super) async fn oldest_change(&self, ranges: &[KeyRange]) -> Result<Timestamp> {
         let mut oldest = Timestamp::ZERO;
         loop {
-            match self.count_changes_after(ranges, oldest).await {
+            match self.connection.count_changes_after(ranges, oldest).await {
                 Ok(_) => return Ok(oldest),
                 Err(Error { oldest: Some(truncated), .. }) if truncated > oldest => oldest = truncated,
                 Err(error) => return Err(error),
             }
         }
-    }
-
-    /// Returns the approximate number of changes after a timestamp in one shard: the one that contains the
-    /// start of `range`.
-    pub(super) async fn count_changes(&self, range: &KeyRange, after: Timestamp) -> Result<u64> {
-        let request = v1::ChangesPageRequest {
-            range: Some(convert::range_to_proto(range.clone())),
-            after_ts: after.0,
-            count_only: true,
-            ..v1::ChangesPageRequest::default()
-        };
-        Ok(self.changes_page(request).await?.behind)
-    }
-
-    /// Reads a page of changes from the first shard in the request's range.
-    async fn changes_page(&self, request: v1::ChangesPageRequest) -> Result<v1::ChangesPageReply> {
-        let range = convert::range_from_proto(request.range.clone().unwrap_or_default())?;
-        let build = |header, target: &RequestTarget| {
-            let shard = target.shard.as_ref().map(|(_, shard)| convert::user_range_of(shard));
-            let part = shard.and_then(|shard| shard.intersect(&range)).unwrap_or_else(|| range.clone());
-            let range = Some(convert::range_to_proto(part));
-            Ok(Request::ChangesPage(v1::ChangesPageRequest { header, range, ..request.clone() }))
-        };
-        let is_long_poll = request.up_to_ts == 0 && !request.count_only;
-        let mode = SendMode::ReplicaRead(ReadRouting { is_long_poll, ..self.routing() });
-        Ok(*expect_reply!(
-            self.send(mode, Destination::Key(&range.start), &build).await?,
-            Reply::ChangesPage
-        )?)
     }
 }

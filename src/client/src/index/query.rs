@@ -4,12 +4,10 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use super::{DeadLetter, ReplyKind, RequestKind};
+use super::DeadLetter;
 use crate::Client;
-use crate::routing::request::expect_reply;
 use kvorum_rpc::v1;
-use kvorum_types::limits::PORTABLE_REPLY_BYTES;
-use kvorum_types::{Error, ErrorKind, Result, Timestamp, value};
+use kvorum_types::{Error, Result, Timestamp, value};
 
 /// A builder for queries of an index. Created by [`Client::query`].
 ///
@@ -124,19 +122,6 @@ impl Client {
     pub fn query(&self, name: impl Into<String>) -> IndexQuery {
         self.query_as(name, v1::IndexQuery::default(), Timestamp::ZERO)
     }
-
-    /// Creates a query from a protocol message. Ignores the message's `watermark`, because the sender may
-    /// have set it to a wrong value.
-    #[doc(hidden)]
-    pub fn query_as(
-        &self,
-        name: impl Into<String>,
-        request: v1::IndexQuery,
-        at_least: Timestamp,
-    ) -> IndexQuery {
-        let request = v1::IndexQuery { watermark: 0, ..request };
-        IndexQuery { client: self.clone(), name: name.into(), request, at_least }
-    }
 }
 
 impl IndexQuery {
@@ -213,40 +198,6 @@ impl IndexQuery {
         self
     }
 
-    /// Executes the query, and returns a page of results.
-    ///
-    /// # Errors
-    ///
-    /// - `Invalid` if the index doesn't exist or can't serve the query.
-    /// - `Unavailable` if the index is still being built, or doesn't reach [`at_least`](Self::at_least)
-    ///   before the client's deadline.
-    /// - `TooOld` if the data at the timestamp of a page token has been garbage-collected.
-    pub async fn page(&self) -> Result<QueryPage> {
-        if self.at_least > Timestamp::ZERO
-            && (!self.request.page_token.is_empty() || self.request.read_ts > 0)
-        {
-            return Err(Error::invalid(
-                "`at_least` can't be combined with a page token or a read timestamp, because these already \
-                 determine the timestamp",
-            ));
-        }
-        let mut active = self.active_version().await?;
-        let page = match self.page_of(active).await {
-            // The cached version may have been replaced, so retry with the current one.
-            Err(error) if error.kind == ErrorKind::TooOld => {
-                self.client.shared.indexes.lock().remove(&self.name);
-                let current = self.active_version().await?;
-                if current == active {
-                    return Err(error);
-                }
-                active = current;
-                self.page_of(current).await?
-            }
-            result => result?,
-        };
-        if self.request.with_rows { self.add_rows(active, page).await } else { Ok(page) }
-    }
-
     /// Executes the query and fetches further pages until there are at least `max_items` results or no more
     /// pages. The last page is not cut off, so there can be more than `max_items` results.
     ///
@@ -262,74 +213,6 @@ impl IndexQuery {
         }
         Ok(all)
     }
-
-    /// Returns the id and the active version of the index.
-    async fn active_version(&self) -> Result<(u64, u32)> {
-        if let Some(active) = self.client.shared.indexes.lock().get(&self.name) {
-            return Ok(*active);
-        }
-        let record = self.client.require_index(&self.name).await?;
-        let Some(active) = &record.active else {
-            return Err(if record.dropped {
-                Error::invalid(format!("index {} was dropped", self.name))
-            } else {
-                not_built(&self.name)
-            });
-        };
-        let active = (record.id, active.number);
-        self.client.shared.indexes.lock().insert(self.name.clone(), active);
-        Ok(active)
-    }
-
-    async fn page_of(&self, id: (u64, u32)) -> Result<QueryPage> {
-        let mut request = self.request.clone();
-        if self.at_least > Timestamp::ZERO {
-            // The node replies when the index has reached the timestamp.
-            let reply = self.client.index_version_request(id, RequestKind::ReachTs(self.at_least.0)).await?;
-            let reached = expect_reply!(reply, ReplyKind::Reached)?;
-            (request.read_ts, request.watermark) = (reached.read_ts, reached.watermark);
-            request.max_staleness_ms = None;
-        }
-        let reply = self.client.index_version_request(id, RequestKind::Query(request)).await?;
-        let page = expect_reply!(reply, ReplyKind::Page)?;
-        Ok(QueryPage {
-            items: page.items.into_iter().map(item).collect::<Result<Vec<_>>>()?,
-            watermark: Timestamp(page.watermark),
-            read_ts: Timestamp(page.read_ts),
-            next: Some(page.page_token).filter(|token| !token.is_empty()),
-            explain: page.explain,
-            version: page.version,
-            halted: Some(page.halted).filter(|halted| !halted.is_empty()),
-            dead_letters: page.dead_letters,
-            first_dead_letter: page.first_dead_letter,
-        })
-    }
-
-    /// Adds the values of the rows at the page's watermark. If they are too large, returns a shorter page.
-    async fn add_rows(&self, id: (u64, u32), mut page: QueryPage) -> Result<QueryPage> {
-        let keys: Vec<Bytes> = page.items.iter().filter_map(|item| item.key.clone()).collect();
-        let records = self.client.get_first_at(&keys, page.watermark, PORTABLE_REPLY_BYTES).await?;
-        if records.len() < keys.len() {
-            // Repeat the query at the same timestamp with a lower limit, to get the token for the rest.
-            let mut shorter = self.clone().limit(records.len() as u32).at_least(Timestamp::ZERO);
-            if shorter.request.page_token.is_empty() {
-                let request = &mut shorter.request;
-                (request.read_ts, request.watermark) = (page.read_ts.0, page.watermark.0);
-                request.max_staleness_ms = None;
-            }
-            page = shorter.page_of(id).await?;
-        }
-        for (item, record) in page.items.iter_mut().filter(|item| item.key.is_some()).zip(records) {
-            item.value = record.map(|record| record.value);
-        }
-        Ok(page)
-    }
-}
-
-pub(super) fn not_built(name: &str) -> Error {
-    Error::unavailable(format!(
-        "index {name} is still being built; `kvorum index status {name}` shows its progress"
-    ))
 }
 
 fn item(item: v1::IndexItem) -> Result<QueryItem> {

@@ -115,17 +115,6 @@ fn add(key: impl AsRef<[u8]>, delta: i64) -> v1::Step {
     step(v1::step::Step::Add(v1::AddStep { key: bytes(key), delta }))
 }
 
-/// Returns the keys of a batch's conditions and steps.
-pub(crate) fn batch_keys(batch: &v1::BatchRequest) -> impl Iterator<Item = &Bytes> {
-    use v1::step::Step;
-    let steps = batch.then.iter().chain(&batch.otherwise).flat_map(|step| &step.step);
-    batch.conditions.iter().map(|condition| &condition.key).chain(steps.map(|step| match step {
-        Step::Put(put) => &put.key,
-        Step::Delete(key) | Step::Get(key) => key,
-        Step::Add(add) => &add.key,
-    }))
-}
-
 /// The result of [`Client::batch`](crate::Client::batch).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BatchOutcome {

@@ -105,7 +105,7 @@ impl Client {
     /// Returns the number of keys at the start of `keys` that are in the same shard, according to the cached
     /// shard map.
     fn in_one_shard(&self, keys: &[Bytes]) -> usize {
-        let router = self.shared.map.router();
+        let router = self.connection.shared.map.router();
         let shard = |key: &Bytes| router.shard_of(key).map(|(id, _)| id);
         let first = keys.first().and_then(shard);
         keys.iter().take_while(|key| shard(key) == first).count()

@@ -1,21 +1,18 @@
 //! Reads of one or more keys, at every read level.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use tokio::time::Instant;
 
-use crate::routing::replicas::ReadRouting;
-use crate::routing::request::{RequestSpec, SendMode, expect_reply, unexpected_reply};
-use crate::routing::router::{Destination, RequestTarget};
-use crate::{Client, ClientInner};
+use crate::Client;
+use kvorum_routing::calls::reads::{checked_level, level_to_proto, snapshot_level};
+use kvorum_routing::replicas::ReadRouting;
+use kvorum_routing::request::{SendMode, expect_reply};
+use kvorum_routing::router::{Destination, RequestTarget};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::{convert, v1, validate};
-use kvorum_types::{Error, NodeId, ReadAt, ReadInfo, Record, Result, ShardId, Timestamp};
+use kvorum_types::{NodeId, ReadAt, ReadInfo, Record, Result, Timestamp};
 
 /// The maximum number of shards that `get_many` reads concurrently.
 const SHARDS_AT_A_TIME: usize = 16;
@@ -98,8 +95,9 @@ impl Client {
             let key = key.clone();
             Ok(Request::Get(v1::GetRequest { header, key, at_ts, max_staleness_ms }))
         };
-        let mode = SendMode::ReplicaRead(ReadRouting { route, ..self.routing() });
-        let reply = expect_reply!(self.send(mode, Destination::Key(&key), &build).await?, Reply::Get)?;
+        let mode = SendMode::ReplicaRead(ReadRouting { route, ..self.connection.routing() });
+        let reply =
+            expect_reply!(self.connection.send(mode, Destination::Key(&key), &build).await?, Reply::Get)?;
         Ok(ReadResult {
             record: reply.record.map(convert::record_from_proto),
             read_info: reply.read_info.as_ref().and_then(convert::read_info_from_proto),
@@ -133,59 +131,13 @@ impl Client {
         self.get_many_as_of(keys, at).await
     }
 
-    /// Reads the first of `keys` at the timestamp `at`, until their values exceed `max_bytes`. Returns at least one
-    /// record, unless `keys` is empty. Only a single record can be larger than `max_bytes`.
-    #[doc(hidden)]
-    pub async fn get_first_at(
-        &self,
-        keys: &[Bytes],
-        at: Timestamp,
-        max_bytes: usize,
-    ) -> Result<Vec<Option<Record>>> {
-        /// Each shard returns a page, and only the page of the first shard is certainly needed.
-        const CONCURRENT_SHARDS: usize = 4;
-        let (at, until) = (snapshot_level(at)?, self.deadline.until()?);
-        let reading = self.routing();
-        let value_bytes = |record: &Option<Record>| record.as_ref().map_or(0, |record| record.value.len());
-        let (mut found, mut read_bytes) = (vec![None; keys.len()], 0);
-        while read_bytes <= max_bytes {
-            let left: Vec<usize> = (0..keys.len()).filter(|index| found[*index].is_none()).collect();
-            if left.is_empty() {
-                break;
-            }
-            let mut groups = self.shared.group_by_shard(keys, &left);
-            groups.sort_unstable_by_key(|group| group[0]);
-            groups.truncate(CONCURRENT_SHARDS);
-            let reads =
-                groups.iter().map(|group| self.shared.get_from_shard(keys, group, at, reading, until));
-            for (group, reply) in groups.iter().zip(futures::future::try_join_all(reads).await?) {
-                for (index, entry) in group.iter().zip(reply.into_iter().flat_map(|reply| reply.records)) {
-                    let record = entry.record.map(convert::record_from_proto);
-                    read_bytes += value_bytes(&record);
-                    found[*index] = Some(record);
-                }
-            }
-            if found[0].is_none() {
-                // The shard of the first key was split. Forget the other records, so that the key is read again.
-                (found, read_bytes) = (vec![None; keys.len()], 0);
-            }
-        }
-        let mut size_bytes = 0;
-        let fitting =
-            found.into_iter().map_while(|record| record).enumerate().take_while(|(index, record)| {
-                size_bytes += value_bytes(record);
-                *index == 0 || size_bytes <= max_bytes
-            });
-        Ok(fitting.map(|(_, record)| record).collect())
-    }
-
     /// Reads several keys at any read level. The limits and errors of [`get_many`](Self::get_many) apply.
     pub(crate) async fn get_many_as_of<K: AsRef<[u8]>>(
         &self,
         keys: impl IntoIterator<Item = K>,
         at: ReadAt,
     ) -> Result<GetManyResult> {
-        let until = self.deadline.until()?;
+        let until = self.connection.deadline.until()?;
         let keys: Vec<_> = keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect();
         validate::keys(&keys)?;
         let mut multi_get = MultiGet {
@@ -251,7 +203,7 @@ impl MultiGet<'_> {
     /// Reads the remaining keys, and returns the keys that must be read again. Reads a limited number of
     /// shards at a time, so that an oversized result is rejected before all of it is in memory.
     async fn fetch(&mut self, left: Vec<usize>) -> Result<Vec<usize>> {
-        let shared = &self.client.shared;
+        let shared = &self.client.connection.shared;
         let groups = shared.group_by_shard(self.keys, &left);
         // A read of the latest values in several shards needs one timestamp for all shards (rule R2 in
         // docs/architecture/rules.md).
@@ -259,7 +211,7 @@ impl MultiGet<'_> {
             self.at = ReadAt::Snapshot(Timestamp(shared.timestamp(self.until).await?));
         }
         let (at, keys, until) = (self.at, self.keys, self.until);
-        let (reading, found) = (self.client.routing(), &self.found);
+        let (reading, found) = (self.client.connection.routing(), &self.found);
         // Prefer one node for all shards. If this node has replicas of all these shards, it usually reads all
         // keys at the same timestamp, and no second round is needed.
         let one_node = match at {
@@ -339,102 +291,5 @@ impl MultiGet<'_> {
         let at_ts = self.found.iter().flatten().map(|found| found.at).min().unwrap_or_default();
         let records = self.found.into_iter().map(|found| found.and_then(|found| found.record)).collect();
         GetManyResult { at_ts, records, read_info: self.read_info }
-    }
-}
-
-impl ClientInner {
-    /// Groups the remaining keys by shard. A key that belongs to no shard in the cached map forms its own
-    /// group.
-    fn group_by_shard(&self, keys: &[Bytes], left: &[usize]) -> Vec<Vec<usize>> {
-        let router = self.map.router();
-        let mut groups: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
-        let mut alone = Vec::new();
-        for index in left {
-            match router.shard_of(&keys[*index]) {
-                Some((shard, _)) => groups.entry(shard).or_default().push(*index),
-                None => alone.push(vec![*index]),
-            }
-        }
-        groups.into_values().chain(alone).collect()
-    }
-
-    /// Reads keys of one shard. Returns `None` if a newer map shows that the keys are now in several shards.
-    async fn get_from_shard(
-        self: &Arc<Self>,
-        keys: &[Bytes],
-        group: &[usize],
-        at: ReadAt,
-        reading: ReadRouting<'_>,
-        until: Instant,
-    ) -> Result<Option<v1::GetManyReply>> {
-        let split = AtomicBool::new(false);
-        let (at_ts, max_staleness_ms) = level_to_proto(at);
-        let build = |header, target: &RequestTarget| {
-            let inside = |index: &usize| match &target.shard {
-                Some((_, range)) => range.contains(&kvorum_types::codec::keyspace::user_key(&keys[*index])),
-                None => true,
-            };
-            if !group.iter().all(inside) {
-                split.store(true, Ordering::Relaxed);
-                return Err(Error::moved("the keys are no longer in one shard", Default::default()));
-            }
-            let keys = group.iter().map(|index| keys[*index].clone()).collect();
-            Ok(Request::GetMany(v1::GetManyRequest {
-                header,
-                keys,
-                at_ts,
-                max_staleness_ms,
-                limit_bytes: None,
-            }))
-        };
-        let spec = RequestSpec {
-            destination: Destination::Key(&keys[group[0]]),
-            build: &build,
-            fresh: at == ReadAt::Latest,
-            read: Some(reading),
-        };
-        match self.execute(spec, until).await {
-            Ok(Reply::GetMany(reply)) if (1..=group.len()).contains(&reply.records.len()) => Ok(Some(reply)),
-            Ok(Reply::GetMany(reply)) => Err(Error::corrupt(format!(
-                "a node replied to a read of {} keys with {} records",
-                group.len(),
-                reply.records.len()
-            ))),
-            Ok(_) => Err(unexpected_reply()),
-            Err(_) if split.load(Ordering::Relaxed) => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-}
-
-/// Returns the read level for a timestamp that the caller chose. Rejects 0, which means "latest" in the
-/// protocol.
-pub(crate) fn snapshot_level(at: Timestamp) -> Result<ReadAt> {
-    if at == Timestamp::ZERO {
-        return Err(Error::invalid(
-            "the read timestamp is 0, which is before every commit: pass a timestamp that the cluster \
-             returned",
-        ));
-    }
-    validate::timestamp("at_ts", at.0).map(ReadAt::Snapshot)
-}
-
-/// Validates a read level that the caller chose.
-pub(crate) fn checked_level(at: ReadAt) -> Result<ReadAt> {
-    match at {
-        ReadAt::Latest => Ok(at),
-        ReadAt::Snapshot(at) => snapshot_level(at),
-        ReadAt::Bounded { max_staleness_ms } => validate::staleness(max_staleness_ms).map(|_| at),
-    }
-}
-
-/// Returns the request fields `at_ts` and `max_staleness_ms` for a read level.
-pub(crate) fn level_to_proto(at: ReadAt) -> (u64, Option<u32>) {
-    match at {
-        ReadAt::Latest => (0, None),
-        ReadAt::Snapshot(at) => (at.0, None),
-        ReadAt::Bounded { max_staleness_ms } => {
-            (0, Some(u32::try_from(max_staleness_ms).unwrap_or(u32::MAX)))
-        }
     }
 }

@@ -18,10 +18,10 @@ use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::Client;
-use crate::kv::reads::{checked_level, level_to_proto, snapshot_level};
-use crate::routing::replicas::ReadRouting;
-use crate::routing::request::{RequestSpec, expect_reply};
-use crate::routing::router::{Destination, RequestTarget};
+use kvorum_routing::calls::reads::{checked_level, level_to_proto, snapshot_level};
+use kvorum_routing::replicas::ReadRouting;
+use kvorum_routing::request::{RequestSpec, expect_reply};
+use kvorum_routing::router::{Destination, RequestTarget};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::{convert, v1, validate};
@@ -318,7 +318,7 @@ impl ScanCursor {
     }
 
     async fn page(mut self: Box<Self>) -> Result<FetchedPage> {
-        let until = self.client.deadline.until()?;
+        let until = self.client.connection.deadline.until()?;
         // The range that the latest attempt requested. It is the part of the remaining range that is in one
         // shard.
         let clip = Mutex::new((Bytes::new(), None));
@@ -345,9 +345,10 @@ impl ScanCursor {
         } else {
             Destination::Key(&self.start)
         };
-        let read = Some(ReadRouting { prefer: self.by, ..self.client.routing() });
+        let read = Some(ReadRouting { prefer: self.by, ..self.client.connection.routing() });
         let spec = RequestSpec { destination, build: &build, fresh: self.at == ReadAt::Latest, read };
-        let reply = expect_reply!(self.client.shared.execute(spec, until).await?, Reply::ScanPage)?;
+        let reply =
+            expect_reply!(self.client.connection.shared.execute(spec, until).await?, Reply::ScanPage)?;
         let clip = clip.into_inner();
         let at_ts = Timestamp(reply.at_ts);
         let read_info = reply.read_info.as_ref().and_then(convert::read_info_from_proto);

@@ -152,7 +152,7 @@ impl<T: Serialize + DeserializeOwned> TypedClient<T> {
         mut change: impl FnMut(Option<T>) -> T,
     ) -> Result<TypedRecord<T>> {
         let key = key.as_ref();
-        let until = self.client.deadline.until()?;
+        let until = self.client.connection.deadline.until()?;
         let client = self.client.with_deadline_at(until.into_std());
         let mut held = client.get(key).await?;
         loop {

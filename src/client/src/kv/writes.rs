@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 
-use crate::kv::batch::{Batch, BatchOutcome, batch_keys};
-use crate::routing::request::{BuildRequest, SendMode, expect_reply, unexpected_reply};
-use crate::routing::router::{Destination, RequestTarget};
-use crate::{Client, ClientInner};
-use kvorum_rpc::v1::session_reply::Reply;
+use crate::Client;
+use crate::kv::batch::{Batch, BatchOutcome};
+use kvorum_routing::calls::forward::batch_keys;
+use kvorum_routing::request::{BuildRequest, SendMode, unexpected_reply};
+use kvorum_routing::router::{Destination, RequestTarget};
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::{convert, v1, validate};
 use kvorum_types::{Error, ErrorKind, Expect, Outcome, Record, Result, ShardId, Timestamp};
@@ -168,13 +168,13 @@ impl Client {
     /// are in several shards, also the errors of [`transact`](Self::transact), and the limits of transactions
     /// apply: at most 10,000 keys, where a written key counts twice.
     pub async fn batch(&self, batch: Batch) -> Result<BatchOutcome> {
-        let client = self.with_deadline_at(self.deadline.until()?.into_std());
+        let client = self.with_deadline_at(self.connection.deadline.until()?.into_std());
         match client.batch_in_one_shard(&batch).await {
             // The keys are in several shards, according to the cached map or to the node. Nothing was
             // written.
             Err(error)
                 if error.kind == ErrorKind::Invalid
-                    && (error.moved.is_some() || client.shared.check_one_shard(&batch).is_err()) =>
+                    && (error.moved.is_some() || client.check_one_shard(&batch).is_err()) =>
             {
                 Box::pin(client.batch_as_transaction(&batch)).await
             }
@@ -190,7 +190,7 @@ impl Client {
         };
         let build = |header, _: &RequestTarget| {
             // The shard may have been split since the last attempt.
-            self.shared.check_one_shard(batch)?;
+            self.check_one_shard(batch)?;
             Ok(Request::Batch(v1::BatchRequest { header, ..batch.request.clone() }))
         };
         match self.send_command(&first, &build).await? {
@@ -202,37 +202,21 @@ impl Client {
         }
     }
 
-    /// Returns the shard that contains a key, according to the cached shard map. Use this to group keys into
-    /// batches, because a batch within one shard needs only one request.
-    #[doc(hidden)]
-    pub fn cached_shard(&self, key: &[u8]) -> Option<ShardId> {
-        self.shared.map.router().shard_of(key).map(|(shard, _)| shard)
-    }
-
     /// Returns a new timestamp, which is higher than every timestamp issued before the call. Pass it to
     /// [`snapshot`](Self::snapshot) to make several reads at the same timestamp.
     pub async fn timestamp(&self) -> Result<Timestamp> {
-        self.shared.timestamp(self.deadline.until()?).await.map(Timestamp)
-    }
-
-    /// Sends `payload` to a node. The node ignores the payload and sends an empty reply. Used to measure the
-    /// overhead of the transport.
-    pub async fn empty(&self, payload: impl Into<Bytes>) -> Result<()> {
-        let payload = payload.into();
-        let build = |_, _: &RequestTarget| Ok(Request::Empty(v1::EmptyRequest { payload: payload.clone() }));
-        expect_reply!(self.send(SendMode::LeaderRead, Destination::Any, &build).await?, Reply::Empty)
-            .map(drop)
+        self.connection.timestamp().await
     }
 
     async fn send_command(&self, key: &[u8], build: BuildRequest<'_>) -> Result<Outcome> {
-        convert::outcome_from_reply(self.send(SendMode::Write, Destination::Key(key), build).await?)
+        convert::outcome_from_reply(
+            self.connection.send(SendMode::Write, Destination::Key(key), build).await?,
+        )
     }
-}
 
-impl ClientInner {
     /// Fails with `Invalid` if the keys of a batch are in several shards according to the cached map.
     fn check_one_shard(&self, batch: &Batch) -> Result<()> {
-        let router = self.map.router();
+        let router = self.connection.shared.map.router();
         let mut first: Option<(&Bytes, ShardId)> = None;
         for key in batch_keys(&batch.request) {
             let Some((shard, _)) = router.shard_of(key) else { continue };

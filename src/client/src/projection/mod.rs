@@ -269,7 +269,7 @@ impl<P: Projection> ProjectionBuilder<P> {
             )));
         }
         let writer = ProjectionWriter {
-            cluster: self.client.cluster()?,
+            cluster: self.client.connection.cluster()?,
             client: self.client,
             projection: self.projection,
             name: self.name,

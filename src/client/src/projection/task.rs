@@ -16,9 +16,9 @@ use super::checkpoint::ProjectionPosition;
 use super::handle::ProjectionStatus;
 use super::writer::{BatchError, ProjectionWriter, QueuedEvent};
 use crate::changes::{ChangeEvent, ChangeStream, Delivery, Since, advance};
-use crate::routing::retry::is_transient;
 use kvorum_core::changelog::Cursor;
 use kvorum_pacing::Backoff;
+use kvorum_routing::retry::is_transient;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
 /// The interval between warnings about a persistent error.

@@ -13,15 +13,15 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-use super::SagaTask;
 use super::task::Task;
-use super::task_queue::{POLL_WAIT, new_poll, sendable_output};
-use crate::routing::request::expect_reply;
 use crate::{Client, CommitResult, Txn};
 use kvorum_definitions::saga::{Failure, TaskToken};
 use kvorum_pacing::Backoff;
+use kvorum_routing::calls::task_queue::{POLL_WAIT, new_poll, sendable_output};
+use kvorum_routing::request::expect_reply;
 use kvorum_rpc::convert::failure_to_proto;
 use kvorum_rpc::v1;
+use kvorum_rpc::v1::SagaTask;
 use kvorum_rpc::v1::saga_reply::What as ReplyKind;
 use kvorum_rpc::v1::saga_request::What as RequestKind;
 use kvorum_rpc::v1::saga_task_report::What as Report;
@@ -219,7 +219,9 @@ impl RunningWorker {
     async fn poll_all(self: Arc<Self>, stop: &CancellationToken) -> Result<()> {
         let mut loops: HashMap<Bytes, AbortOnDropHandle<()>> = HashMap::new();
         let stopping = CancellationToken::new();
-        while let Some(shard_keys) = stop.run_until_cancelled(self.worker.client.saga_shard_starts()).await {
+        while let Some(shard_keys) =
+            stop.run_until_cancelled(self.worker.client.connection.saga_shard_starts()).await
+        {
             match shard_keys {
                 Ok(shard_keys) => {
                     let slots_per_shard = self.worker.concurrency / shard_keys.len().max(1);
@@ -287,9 +289,9 @@ impl RunningWorker {
         let client = client.with_deadline(POLL_WAIT + Duration::from_secs(5));
         while let Some(slot) = self.free_slots(*concurrency, &stopping).await {
             // Don't cancel this poll when the worker stops, because the reply may contain tasks.
-            match client.poll_ready_tasks(queue, name, slot.num_permits()).await {
+            match client.connection.poll_ready_tasks(queue, name, slot.num_permits()).await {
                 Ok(tasks) if tasks.is_empty() => {
-                    let wait = client.wait_for_saga_tasks(queue, name, POLL_WAIT);
+                    let wait = client.connection.wait_for_saga_tasks(queue, name, POLL_WAIT);
                     if let Some(Err(error)) = stopping.run_until_cancelled(wait).await {
                         self.pause(&error).await;
                     }
@@ -313,7 +315,8 @@ impl RunningWorker {
     ) -> Result<Vec<SagaTask>> {
         let poll = new_poll(&self.worker.queue, &self.worker.name, max, POLL_WAIT);
         let client = self.worker.client.with_deadline(POLL_WAIT + Duration::from_secs(5));
-        let mut reply = std::pin::pin!(client.saga_request_at(shard_key, RequestKind::Poll(poll.clone())));
+        let mut reply =
+            std::pin::pin!(client.connection.saga_request_at(shard_key, RequestKind::Poll(poll.clone())));
         let reply = tokio::select! {
             // With `biased`, `reply` runs first and sends the poll. Otherwise, the disconnect could be sent
             // before the poll.
@@ -323,7 +326,7 @@ impl RunningWorker {
                 // Tell the shard that the worker no longer waits. Otherwise, the shard could still dispatch a
                 // task to this poll, and the task would be blocked until its lease expires.
                 let disconnect = v1::SagaPoll { disconnect: true, ..poll };
-                let disconnected = client.saga_request_at(shard_key, RequestKind::Poll(disconnect));
+                let disconnected = client.connection.saga_request_at(shard_key, RequestKind::Poll(disconnect));
                 let (_, reply) = tokio::join!(disconnected, reply);
                 reply?
             }
@@ -427,7 +430,7 @@ impl RunningWorker {
         loop {
             sleep(interval).await;
             let client = self.worker.client.with_deadline(Duration::from_millis(task.heartbeat_ms));
-            match client.report_saga_task(&task.token, Report::Heartbeat(true)).await {
+            match client.connection.report_saga_task(&task.token, Report::Heartbeat(true)).await {
                 Ok(reply) if reply.cancel_requested => cancelled.cancel(),
                 Ok(_) => {}
                 Err(error) if error.kind == ErrorKind::Denied => {
@@ -455,7 +458,7 @@ impl RunningWorker {
         let client = self.worker.client.with_deadline(REPORT_TIMEOUT);
         let SagaWorker { queue, name, .. } = &self.worker;
         let next = (!self.stop.is_cancelled()).then(|| new_poll(queue, name, 1, Duration::ZERO));
-        match client.report_and_continue(&task.token, report, next).await {
+        match client.connection.report_and_continue(&task.token, report, next).await {
             Ok(reply) => {
                 let ended = if is_done { &stats.completed } else { &stats.failed };
                 ended.fetch_add(1, Ordering::Relaxed);

@@ -24,8 +24,9 @@ pub use scan::TxnScan;
 pub use txn::Txn;
 pub use typed::TypedTxn;
 
-use crate::{Client, Deadline};
+use crate::Client;
 use backoff::ConflictBackoff;
+use kvorum_routing::Deadline;
 use kvorum_types::{Error, ErrorKind, Result, Timestamp};
 
 /// The minimum time that must be left for another attempt.
@@ -207,7 +208,7 @@ impl TransactionBuilder {
     /// Sets the time limit for all attempts together, at most five minutes. The default is the client's
     /// deadline.
     pub fn deadline(mut self, deadline: Duration) -> Self {
-        self.client.deadline = Deadline::After(deadline);
+        self.client.connection.deadline = Deadline::After(deadline);
         self
     }
 
@@ -248,7 +249,7 @@ impl TransactionBuilder {
         F: FnMut(Txn) -> Fut,
         Fut: Future<Output = Result<T, E>>,
     {
-        let until = self.client.deadline.until()?;
+        let until = self.client.connection.deadline.until()?;
         let client = self.client.with_deadline_at(until.into_std());
         let mut state = TxnAttempts {
             until,
@@ -293,7 +294,7 @@ impl TransactionBuilder {
             // Remember the timestamp of the conflict, so that the next attempt gets a larger id than the
             // conflicting transaction. The attempt then counts as younger, and may wait for the locks of that
             // transaction (rule R9 in docs/architecture/rules.md).
-            self.client.shared.observed.observe(ts.0);
+            self.client.connection.shared.observed.observe(ts.0);
         }
         let left = state.until.saturating_duration_since(Instant::now());
         if !self.can_retry(&error) {
@@ -316,7 +317,7 @@ impl TransactionBuilder {
     fn can_retry(&self, error: &Error) -> bool {
         if error.kind == ErrorKind::TooOld {
             // The next attempt must not reuse an old timestamp as its start timestamp.
-            self.client.shared.observed.invalidate();
+            self.client.connection.shared.observed.invalidate();
         }
         matches!(error.kind, ErrorKind::Conflict | ErrorKind::TooOld)
     }

@@ -175,7 +175,7 @@ impl Txn {
         let started = self.inner.start.get().copied();
         let commit = self.inner.buffer.lock().end();
         let Some(mut commit) = commit else { return Ok(started.unwrap_or_default()) };
-        let shared = &self.inner.client.shared;
+        let shared = &self.inner.client.connection.shared;
         let has_lease = |write: &v1::Write| matches!(write.write, Some(v1::write::Write::LeasedPut(_)));
         let id = match started {
             Some(seen) => RequestId { seen_ts: seen, unique: shared.observed.unique() },

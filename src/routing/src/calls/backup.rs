@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use crate::Client;
-use crate::routing::request::{RequestSpec, SendMode, expect_reply};
-use crate::routing::retry::Attempts;
-use crate::routing::router::{Destination, RequestTarget};
+use crate::Connection;
+use crate::request::{RequestSpec, SendMode, expect_reply};
+use crate::retry::Attempts;
+use crate::router::{Destination, RequestTarget};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::backup_request::What;
 use kvorum_rpc::v1::session_reply::Reply;
@@ -13,9 +13,8 @@ use kvorum_rpc::v1::session_request::Request;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{KeyRange, RequestId, Result, Timestamp, key_after};
 
-impl Client {
+impl Connection {
     /// Reads the first page of a range. With [`Timestamp::ZERO`], reads the latest values.
-    #[doc(hidden)]
     pub async fn read_for_backup(&self, range: &KeyRange, at: Timestamp) -> Result<v1::BackupReply> {
         let end = range.end.clone().unwrap_or_default();
         let read = v1::BackupRead { start: range.start.clone(), end, at_ts: at.0 };
@@ -29,7 +28,6 @@ impl Client {
 
     /// Writes rows atomically. They must be sorted by key, and their keys must be unique. Fails with `Conflict`
     /// if the record at `guard` has changed since `start_ts`.
-    #[doc(hidden)]
     pub async fn write_for_restore(
         &self,
         rows: &[v1::BackupRow],
@@ -47,19 +45,16 @@ impl Client {
     }
 
     /// Makes sure that all new timestamps of the cluster are above `ts`.
-    #[doc(hidden)]
     pub async fn advance_time_past(&self, ts: Timestamp) -> Result<()> {
         self.send_restore_step(Destination::System, What::AdvancePastTs(ts.0), None).await.map(drop)
     }
 
     /// Makes all earlier snapshots and changes of user keys unreadable.
-    #[doc(hidden)]
     pub async fn discard_history(&self) -> Result<()> {
         self.discard_history_through(self.timestamp().await?).await
     }
 
     /// Like [`discard_history`](Self::discard_history), but skips the shards whose history starts after `ts`.
-    #[doc(hidden)]
     pub async fn discard_history_through(&self, ts: Timestamp) -> Result<()> {
         let id = Some(RequestId { seen_ts: ts, unique: rand::random() });
         let mut next = Some(Bytes::from_static(&[keyspace::USER]));
@@ -89,7 +84,6 @@ impl Client {
     }
 
     /// Returns the record of the unfinished restore, or `None` if no restore is unfinished.
-    #[doc(hidden)]
     pub async fn restore_progress(&self) -> Result<Option<Bytes>> {
         let range = KeyRange::new(keyspace::RESTORE_PROGRESS, Some(key_after(keyspace::RESTORE_PROGRESS)));
         Ok(self.read_for_backup(&range, Timestamp::ZERO).await?.rows.pop().and_then(|row| row.value))

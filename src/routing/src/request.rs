@@ -13,10 +13,10 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::routing::replicas::{ChosenReplica, LinkResult, ReadRouting, attempt_until};
-use crate::routing::retry::{AttemptFailure, Attempts, RetryDecision};
-use crate::routing::router::{Destination, RequestTarget};
-use crate::{Client, ClientInner, LinkError};
+use crate::replicas::{ChosenReplica, LinkResult, ReadRouting, attempt_until};
+use crate::retry::{AttemptFailure, Attempts, RetryDecision};
+use crate::router::{Destination, RequestTarget};
+use crate::{Connection, ConnectionState, LinkError};
 use kvorum_definitions::saga::TaskToken;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
@@ -41,22 +41,21 @@ const FIRST_WRITE_ATTEMPT: Duration = Duration::from_millis(DEFAULT_DEADLINE_MS)
 
 /// A function that creates the request for each attempt, from the header and the target node. If it returns
 /// an error, the call fails without another attempt.
-pub(crate) type BuildRequest<'a> =
-    &'a (dyn Fn(Option<v1::Header>, &RequestTarget) -> Result<Request> + Send + Sync);
+pub type BuildRequest<'a> = &'a (dyn Fn(Option<v1::Header>, &RequestTarget) -> Result<Request> + Send + Sync);
 
 /// A logical request, which may be sent several times.
-pub(crate) struct RequestSpec<'a> {
-    pub(crate) destination: Destination<'a>,
-    pub(crate) build: BuildRequest<'a>,
+pub struct RequestSpec<'a> {
+    pub destination: Destination<'a>,
+    pub build: BuildRequest<'a>,
     /// Whether the timestamps in the reply are new, that is, issued after the request was sent.
-    pub(crate) fresh: bool,
+    pub fresh: bool,
     /// How to choose a replica, for reads that any replica can serve. `None` sends the request to the leader.
-    pub(crate) read: Option<ReadRouting<'a>>,
+    pub read: Option<ReadRouting<'a>>,
 }
 
 /// Which nodes may serve a request, and why it may be repeated.
 #[derive(Clone, Copy)]
-pub(crate) enum SendMode<'a> {
+pub enum SendMode<'a> {
     LeaderRead,
     ReplicaRead(ReadRouting<'a>),
     /// A write that needs no id, because repeating it has no further effect.
@@ -70,17 +69,18 @@ pub(crate) enum SendMode<'a> {
 }
 
 /// Returns the content of a reply's expected variant, or an error if the reply has another one.
+#[macro_export]
 macro_rules! expect_reply {
     ($reply:expr, $variant:path) => {
         match $reply {
             $variant(content) => Ok(content),
-            _ => Err($crate::routing::request::unexpected_reply()),
+            _ => Err($crate::request::unexpected_reply()),
         }
     };
 }
-pub(crate) use expect_reply;
+pub use expect_reply;
 
-pub(crate) fn unexpected_reply() -> Error {
+pub fn unexpected_reply() -> Error {
     Error::undetermined("the type of the node's reply does not match the request")
 }
 
@@ -102,9 +102,9 @@ impl SelectedNode {
     }
 }
 
-impl Client {
+impl Connection {
     /// Sends a request, and retries it until the client's deadline.
-    pub(crate) async fn send(
+    pub async fn send(
         &self,
         mode: SendMode<'_>,
         destination: Destination<'_>,
@@ -127,14 +127,14 @@ impl Client {
     }
 
     /// Returns the routing of an ordinary read.
-    pub(crate) fn routing(&self) -> ReadRouting<'static> {
+    pub fn routing(&self) -> ReadRouting<'static> {
         ReadRouting { policy: self.policy, prefer: None, route: None, is_long_poll: false }
     }
 }
 
-impl ClientInner {
+impl ConnectionState {
     /// Sends a read, and retries it after failures until its deadline.
-    pub(crate) async fn execute(self: &Arc<Self>, spec: RequestSpec<'_>, until: Instant) -> Result<Reply> {
+    pub async fn execute(self: &Arc<Self>, spec: RequestSpec<'_>, until: Instant) -> Result<Reply> {
         self.run_attempts(Attempts::new(false), spec, None, until).await
     }
 
@@ -147,7 +147,7 @@ impl ClientInner {
     ///   garbage-collected. Nothing was done.
     /// - `Undetermined` if it is unknown whether the transaction was committed, because the deadline was
     ///   reached, or because the id is too old (rule R7).
-    pub(crate) async fn commit(
+    pub async fn commit(
         self: &Arc<Self>,
         commit: v1::CommitRequest,
         id: RequestId,
@@ -172,7 +172,7 @@ impl ClientInner {
     }
 
     /// The future is boxed, so that the retry loop is compiled once, and not again for each caller.
-    pub(crate) fn run_attempts<'a>(
+    pub fn run_attempts<'a>(
         self: &'a Arc<Self>,
         attempts: Attempts,
         spec: RequestSpec<'a>,
@@ -267,7 +267,7 @@ impl ClientInner {
     }
 
     /// Sends one attempt. This is not an `async fn`, so that its future doesn't contain the request.
-    pub(crate) fn call<'a>(
+    pub fn call<'a>(
         &'a self,
         target: &RequestTarget,
         request: Request,
@@ -342,7 +342,7 @@ impl ClientInner {
     }
 
     /// Refreshes the map in the background, unless a refresh is already running.
-    pub(crate) fn refresh_map(self: &Arc<Self>) {
+    pub fn refresh_map(self: &Arc<Self>) {
         if self.map.begin_refresh() {
             let shared = Arc::clone(self);
             tokio::spawn(async move {
@@ -353,7 +353,7 @@ impl ClientInner {
     }
 
     /// Returns an id for a new write, with a recent timestamp.
-    pub(crate) async fn new_id(self: &Arc<Self>, until: Instant) -> Result<RequestId> {
+    pub async fn new_id(self: &Arc<Self>, until: Instant) -> Result<RequestId> {
         if self.observed.is_stale() {
             Box::pin(self.refresh_observed(until)).await?;
         }
@@ -375,7 +375,7 @@ impl ClientInner {
     }
 
     /// Returns a new timestamp, which is higher than every timestamp issued before.
-    pub(crate) async fn timestamp(self: &Arc<Self>, until: Instant) -> Result<u64> {
+    pub async fn timestamp(self: &Arc<Self>, until: Instant) -> Result<u64> {
         let build = |header, _: &RequestTarget| Ok(Request::Timestamp(v1::TimestampRequest { header }));
         // If the cached map doesn't contain the system shard, ask any node. That node gets the timestamp from
         // the leader of the system shard.

@@ -21,7 +21,7 @@ use kvorum_rpc::v1::GetMapReply;
 use kvorum_types::{Error, ErrorKind, Result};
 
 /// If a node has not returned the map after this delay, the client also requests it from the next node.
-pub(crate) const HEDGE_DELAY: Duration = Duration::from_millis(300);
+pub const HEDGE_DELAY: Duration = Duration::from_millis(300);
 /// How long to wait for a slow endpoint that may belong to another cluster than those that have replied.
 const STRANGER_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -116,7 +116,7 @@ impl EndpointReplies {
 }
 
 /// Requests the map from one node. Returns the address together with the result.
-pub(crate) async fn fetch_map(
+pub async fn fetch_map(
     dialer: &dyn Dialer,
     addr: Arc<str>,
     until: Instant,
@@ -134,7 +134,7 @@ pub(crate) async fn fetch_map(
 /// Returns the error for a client that couldn't get the shard map from any node. It is `Denied` if all nodes
 /// belong to another cluster, and `Invalid` if none of the addresses is the gRPC port of a node. Otherwise,
 /// it is `Unavailable`, and a retry may succeed.
-pub(crate) fn no_map_error(failures: Vec<(Arc<str>, Error)>) -> Error {
+pub fn no_map_error(failures: Vec<(Arc<str>, Error)>) -> Error {
     let all_are = |kind| !failures.is_empty() && failures.iter().all(|(_, error)| error.kind == kind);
     let kind = [ErrorKind::Denied, ErrorKind::Invalid].into_iter().find(|kind| all_are(*kind));
     let kind = kind.unwrap_or(ErrorKind::Unavailable);

@@ -12,8 +12,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use crate::routing::router::{Destination, RequestTarget};
-use crate::{ClientInner, LinkError, ReadPolicy};
+use crate::router::{Destination, RequestTarget};
+use crate::{ConnectionState, LinkError, ReadPolicy};
 use kvorum_balance::{Balancer, Candidate, HedgeAfter, HedgeBudget, ProbeOutcome, ReadFailure, Selection};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::index_version_reply::What;
@@ -26,34 +26,34 @@ use kvorum_types::{ErrorKind, NodeId};
 const FIRST_ATTEMPT: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(crate) type LinkResult = Result<Reply, LinkError>;
+pub type LinkResult = Result<Reply, LinkError>;
 
 /// Chooses a replica for each read of a client. Contains the load balancer and the budget for hedged reads.
-pub(crate) struct ReplicaSelector {
+pub struct ReplicaSelector {
     balancer: Mutex<Balancer>,
     hedging: Option<Mutex<HedgeBudget>>,
     /// The start of the load balancer's clock.
     began: Instant,
 }
 
-pub(crate) struct ChosenReplica {
-    pub(crate) target: RequestTarget,
+pub struct ChosenReplica {
+    pub target: RequestTarget,
     /// An ejected node that gets a copy of the read as a probe.
     probe: Option<RequestTarget>,
     /// The number of replicas among which this one was chosen.
-    pub(crate) replicas: usize,
+    pub replicas: usize,
 }
 
 impl ReplicaSelector {
     /// Creates a selector without statistics. `hedge` contains the delay of hedged reads, and the maximum
     /// share of reads that are hedged, in percent.
-    pub(crate) fn new(hedge: Option<(HedgeAfter, u32)>) -> Self {
+    pub fn new(hedge: Option<(HedgeAfter, u32)>) -> Self {
         let budget = |(after, percent)| Mutex::new(HedgeBudget::new(after, percent));
         Self { balancer: Mutex::default(), hedging: hedge.map(budget), began: Instant::now() }
     }
 
     /// Removes the statistics of nodes that are not in `nodes`.
-    pub(crate) fn retain(&self, nodes: &[NodeId]) {
+    pub fn retain(&self, nodes: &[NodeId]) {
         self.balancer.lock().retain(nodes);
     }
 
@@ -131,7 +131,7 @@ impl Drop for InFlightRead<'_> {
 
 /// A probe in flight. Reports its outcome to the load balancer when it is dropped.
 struct InFlightProbe {
-    shared: Arc<ClientInner>,
+    shared: Arc<ConnectionState>,
     node: NodeId,
     outcome: ProbeOutcome,
 }
@@ -185,10 +185,10 @@ fn node_feedback(result: &LinkResult) -> NodeFeedback {
     NodeFeedback::Healthy { load: read_info.map_or(0, |info| info.load), slow: slow.unwrap_or_default() }
 }
 
-impl ClientInner {
+impl ConnectionState {
     /// Chooses the replica for a read. `tried` contains the nodes where earlier attempts failed. Returns
     /// `None` if the cached map doesn't contain the shard.
-    pub(crate) fn choose_replica(
+    pub fn choose_replica(
         &self,
         destination: Destination<'_>,
         reading: &ReadRouting<'_>,
@@ -217,7 +217,7 @@ impl ClientInner {
 
     /// Sends a read to the chosen replica, and possibly a hedged read to a second replica. Returns the reply
     /// and the node that sent it.
-    pub(crate) async fn call_replica(
+    pub async fn call_replica(
         self: &Arc<Self>,
         chosen: &ChosenReplica,
         reading: &ReadRouting<'_>,
@@ -307,12 +307,12 @@ impl ClientInner {
     }
 
     /// Whether a read needs only [`call_tracked`](Self::call_tracked): no copy is sent, and its latency counts.
-    pub(crate) fn needs_one_call(&self, chosen: &ChosenReplica, reading: &ReadRouting<'_>) -> bool {
+    pub fn needs_one_call(&self, chosen: &ChosenReplica, reading: &ReadRouting<'_>) -> bool {
         chosen.probe.is_none() && self.replicas.hedging.is_none() && !reading.is_long_poll
     }
 
     /// Sends a read, and reports its result to the load balancer.
-    pub(crate) fn call_tracked<'a>(
+    pub fn call_tracked<'a>(
         &'a self,
         target: &RequestTarget,
         request: Request,
@@ -353,20 +353,20 @@ impl ClientInner {
 
 /// Returns the deadline of the next attempt of a read. `attempts` is the number of earlier attempts, and
 /// `until` is the deadline of the whole call.
-pub(crate) fn attempt_until(now: Instant, attempts: u32, until: Instant) -> Instant {
+pub fn attempt_until(now: Instant, attempts: u32, until: Instant) -> Instant {
     until.min(now + FIRST_ATTEMPT * (1 << attempts.min(8)))
 }
 
 /// How to choose the replica that serves a read.
 #[derive(Clone, Copy)]
-pub(crate) struct ReadRouting<'a> {
-    pub(crate) policy: ReadPolicy,
+pub struct ReadRouting<'a> {
+    pub policy: ReadPolicy,
     /// The node to try first, if it has a replica of the shard. With [`ReadPolicy::Leader`], this applies
     /// only if the node leads the shard.
-    pub(crate) prefer: Option<NodeId>,
+    pub prefer: Option<NodeId>,
     /// Collects lines of text that explain which nodes were contacted, and why.
-    pub(crate) route: Option<&'a Mutex<Vec<String>>>,
+    pub route: Option<&'a Mutex<Vec<String>>>,
     /// Whether the node waits for an event before it replies. If so, the latency says nothing about the speed
     /// of the node.
-    pub(crate) is_long_poll: bool,
+    pub is_long_poll: bool,
 }

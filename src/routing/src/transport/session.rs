@@ -95,7 +95,6 @@ impl GrpcDialer {
     ///
     /// # Errors
     /// `Unavailable` if the node can't be reached. `Denied` if a certificate or the password is rejected.
-    #[doc(hidden)]
     pub async fn connect(&self, addr: &str, timeout: Duration) -> Result<AuthenticatedChannel> {
         if addr.is_empty() {
             return Err(Error::unavailable(
@@ -113,7 +112,6 @@ impl GrpcDialer {
     }
 
     /// Converts the status of a failed read at `addr` to an error.
-    #[doc(hidden)]
     pub async fn explain(&self, addr: &str, status: &tonic::Status) -> Error {
         let error = self.tokens.error_for(status);
         if self.connector.is_encrypted() { error } else { wrong_port::explain(addr, error).await }

@@ -2,18 +2,17 @@
 
 use bytes::Bytes;
 
-use crate::Client;
-use crate::routing::request::{SendMode, expect_reply};
-use crate::routing::router::{Destination, RequestTarget};
+use crate::Connection;
+use crate::request::{SendMode, expect_reply};
+use crate::router::{Destination, RequestTarget};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_types::Result;
 
-impl Client {
+impl Connection {
     /// Sends `body` to a feature on the leader of the shard that contains the internal key `key`, and returns its reply.
     /// The call is retried, so it must be idempotent.
-    #[doc(hidden)]
     pub async fn call_feature(&self, feature: &str, key: Bytes, body: Bytes) -> Result<Bytes> {
         let request = v1::FeatureRequest { header: None, feature: feature.into(), key, body };
         let build = |header, _: &RequestTarget| {

@@ -28,7 +28,7 @@ const MAX_HOPS: u32 = 3;
 const MAX_RENEWALS: u32 = 3;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum AttemptFailure {
+pub enum AttemptFailure {
     /// The request never reached a node.
     NotSent(String),
     /// The request may have reached a node, but there was no reply.
@@ -41,7 +41,7 @@ pub(crate) enum AttemptFailure {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum RetryDecision {
+pub enum RetryDecision {
     Now,
     After(Duration),
     /// Retry with a new timestamp and a new id. Nothing was done under the old id.
@@ -52,7 +52,7 @@ pub(crate) enum RetryDecision {
 
 /// The state of a logical request across its attempts.
 #[derive(Debug)]
-pub(crate) struct Attempts {
+pub struct Attempts {
     write: bool,
     /// Whether this is the commit of a transaction. After a conflict, the whole transaction must run again,
     /// not only the commit.
@@ -70,7 +70,7 @@ pub(crate) struct Attempts {
 
 impl Attempts {
     /// Creates the state of a read, or of a write whose id may be renewed.
-    pub(crate) fn new(write: bool) -> Self {
+    pub fn new(write: bool) -> Self {
         let (backoff, hops, renewals) = (Backoff::REQUEST, 0, 0);
         Self { write, commit: false, idempotent: false, backoff, hops, renewals, no_reply: None, last: None }
     }
@@ -78,34 +78,34 @@ impl Attempts {
     /// Creates the state of a write whose id was chosen by the caller. The id is never renewed, because the
     /// caller may have sent the write before this call. With a new id, the write could take effect a second
     /// time (rule R8 in docs/architecture/rules.md).
-    pub(crate) fn with_external_id() -> Self {
+    pub fn with_external_id() -> Self {
         Self { renewals: MAX_RENEWALS, ..Self::new(true) }
     }
 
     /// Creates the state of a write that needs no id, because repeating it has no further effect and returns
     /// the same result.
-    pub(crate) fn idempotent() -> Self {
+    pub fn idempotent() -> Self {
         Self { idempotent: true, ..Self::with_external_id() }
     }
 
     /// Creates the state of a transaction's commit. The id of a commit is never renewed, because it contains
     /// the transaction's start timestamp.
-    pub(crate) fn for_commit() -> Self {
+    pub fn for_commit() -> Self {
         Self { commit: true, ..Self::with_external_id() }
     }
 
-    pub(crate) fn is_commit(&self) -> bool {
+    pub fn is_commit(&self) -> bool {
         self.commit
     }
 
     /// Returns whether there is enough time for another attempt. The first attempt is made even if only
     /// little time is left.
-    pub(crate) fn has_time(&self, left: Duration) -> bool {
+    pub fn has_time(&self, left: Duration) -> bool {
         left >= if self.last.is_some() { MIN_RETRY_TIME } else { Duration::from_nanos(1) }
     }
 
     /// Decides what to do after a failure. `jitter` is a random number from 0 to 1.
-    pub(crate) fn on_failure(&mut self, failure: AttemptFailure, jitter: f64) -> RetryDecision {
+    pub fn on_failure(&mut self, failure: AttemptFailure, jitter: f64) -> RetryDecision {
         let (error, names_leader) = match failure {
             AttemptFailure::NotSent(why) => (Error::unavailable(why), false),
             AttemptFailure::NoReply(why) => {
@@ -174,7 +174,7 @@ impl Attempts {
 
     /// Returns the error for a call whose last attempt failed with `error`. This is `error` itself, or
     /// `Undetermined` if an earlier attempt may have taken effect.
-    pub(crate) fn final_error(&self, error: Error) -> Error {
+    pub fn final_error(&self, error: Error) -> Error {
         match &self.no_reply {
             Some(why) if self.write && !self.idempotent => Error::undetermined(format!(
                 "the write may or may not have taken effect: one attempt got no reply ({why}), and a retry \
@@ -185,7 +185,7 @@ impl Attempts {
         }
     }
 
-    pub(crate) fn deadline_error(&self) -> Error {
+    pub fn deadline_error(&self) -> Error {
         let last = self.last.as_ref().map_or("no attempt got a reply", |error| error.message.as_str());
         match (&self.no_reply, &self.last) {
             (Some(why), _) if self.write => Error::undetermined(format!(
@@ -207,7 +207,7 @@ impl Attempts {
     }
 }
 
-pub(crate) fn is_transient(error: &Error) -> bool {
+pub fn is_transient(error: &Error) -> bool {
     matches!(
         error.kind,
         ErrorKind::Unavailable | ErrorKind::Moved | ErrorKind::Undetermined | ErrorKind::Conflict

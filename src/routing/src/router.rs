@@ -23,7 +23,7 @@ use kvorum_types::{KeyRange, Moved, NodeId, Result, ShardDescriptor, ShardId};
 
 /// The part of the cluster that a request is for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Destination<'a> {
+pub enum Destination<'a> {
     /// The shard that contains this user key.
     Key(&'a [u8]),
     /// The shard that contains the user keys directly before this bound. `None` stands for the end of all
@@ -36,12 +36,12 @@ pub(crate) enum Destination<'a> {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct RequestTarget {
+pub struct RequestTarget {
     /// The node's id, or 0 if only its address is known.
-    pub(crate) node: NodeId,
-    pub(crate) addr: Arc<str>,
+    pub node: NodeId,
+    pub addr: Arc<str>,
     /// The shard and its range. `None` if the request can go to any node.
-    pub(crate) shard: Option<(ShardId, KeyRange)>,
+    pub shard: Option<(ShardId, KeyRange)>,
 }
 
 #[derive(Clone, Debug)]
@@ -52,7 +52,7 @@ struct ShardRoute {
 
 /// The shard map as the client knows it. It may be outdated.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ShardRouter {
+pub struct ShardRouter {
     nodes: BTreeMap<NodeId, Arc<str>>,
     /// The zones of the nodes. Nodes without a zone are missing.
     zones: BTreeMap<NodeId, Arc<str>>,
@@ -63,7 +63,7 @@ pub(crate) struct ShardRouter {
 impl ShardRouter {
     /// Creates a router from a new map. If `old` contains a newer version of a shard (with a higher epoch),
     /// keeps that version. If the map names no leader for a shard, keeps the leader from `old`.
-    pub(crate) fn from_map(map: &v1::GetMapReply, old: &ShardRouter) -> Result<Self> {
+    pub fn from_map(map: &v1::GetMapReply, old: &ShardRouter) -> Result<Self> {
         let mut router = Self::default();
         // A node has no address while the others search for it.
         for node in map.nodes.iter().filter(|node| !node.grpc_addr.is_empty()) {
@@ -97,13 +97,13 @@ impl ShardRouter {
         Ok(router)
     }
 
-    pub(crate) fn nodes(&self) -> Vec<NodeId> {
+    pub fn nodes(&self) -> Vec<NodeId> {
         self.nodes.keys().copied().collect()
     }
 
     /// Returns the replicas of the destination's shard, and marks the replicas in `zone`. Returns an empty
     /// list if the map doesn't contain the shard.
-    pub(crate) fn candidates(&self, destination: Destination<'_>, zone: &str) -> Vec<Candidate> {
+    pub fn candidates(&self, destination: Destination<'_>, zone: &str) -> Vec<Candidate> {
         let Some(route) = self.locate(destination) else { return Vec::new() };
         let known = route.shard.replicas.iter().filter(|node| self.nodes.contains_key(node));
         known
@@ -116,31 +116,26 @@ impl ShardRouter {
     }
 
     /// Returns the target for a request to `node`, or `None` if the map doesn't contain the node.
-    pub(crate) fn target(&self, destination: Destination<'_>, node: NodeId) -> Option<RequestTarget> {
+    pub fn target(&self, destination: Destination<'_>, node: NodeId) -> Option<RequestTarget> {
         let addr = Arc::clone(self.nodes.get(&node)?);
         let shard = self.locate(destination).map(|route| (route.shard.id, route.shard.range.clone()));
         Some(RequestTarget { node, addr, shard })
     }
 
-    pub(crate) fn addresses(&self) -> impl Iterator<Item = &Arc<str>> {
+    pub fn addresses(&self) -> impl Iterator<Item = &Arc<str>> {
         self.nodes.values()
     }
 
     /// Returns the shard that contains a user key, and the shard's range with keyspace bytes; `None` if the
     /// map doesn't contain the shard.
-    pub(crate) fn shard_of(&self, key: &[u8]) -> Option<(ShardId, &KeyRange)> {
+    pub fn shard_of(&self, key: &[u8]) -> Option<(ShardId, &KeyRange)> {
         self.locate(Destination::Key(key)).map(|route| (route.shard.id, &route.shard.range))
     }
 
     /// Chooses the node for a request: the shard's leader, or another replica if the leader is unknown or in
     /// `tried`. If all replicas were tried, returns any of them. If several nodes are possible, the random
     /// number `salt` selects one of them. Returns `None` if the map doesn't contain the shard.
-    pub(crate) fn pick(
-        &self,
-        destination: Destination<'_>,
-        tried: &[NodeId],
-        salt: usize,
-    ) -> Option<RequestTarget> {
+    pub fn pick(&self, destination: Destination<'_>, tried: &[NodeId], salt: usize) -> Option<RequestTarget> {
         let route = match destination {
             Destination::Any => None,
             _ => Some(self.locate(destination)?),
@@ -161,7 +156,7 @@ impl ShardRouter {
 
     /// Updates the map with the information that a node returned when it rejected a request for `shard`.
     /// Returns whether this information names the leader.
-    pub(crate) fn apply_hint(&mut self, shard: Option<ShardId>, moved: &Moved) -> bool {
+    pub fn apply_hint(&mut self, shard: Option<ShardId>, moved: &Moved) -> bool {
         let mut about = shard;
         // A shard with an empty range is being merged. Its keys may already belong to another shard.
         if let Some(hinted) = moved.shard.as_ref().filter(|shard| !shard.range.is_empty()) {
@@ -185,7 +180,7 @@ impl ShardRouter {
 
     /// Forgets that `node` leads `shard`, after the node was unreachable or replied that it is not the
     /// leader.
-    pub(crate) fn forget_leader(&mut self, shard: ShardId, node: NodeId) {
+    pub fn forget_leader(&mut self, shard: ShardId, node: NodeId) {
         if let Some(route) = self.routes.iter_mut().find(|route| route.shard.id == shard)
             && route.leader == Some(node)
         {
@@ -194,7 +189,7 @@ impl ShardRouter {
     }
 
     /// Splits a range of user keys at the shard boundaries in the map.
-    pub(crate) fn split_by_shard(&self, range: &KeyRange) -> Vec<KeyRange> {
+    pub fn split_by_shard(&self, range: &KeyRange) -> Vec<KeyRange> {
         let internal = user_range(range);
         let starts = self.routes.iter().map(|route| &route.shard.range.start);
         let inside = |start: &&Bytes| **start > internal.start && internal.contains(start);
@@ -209,7 +204,7 @@ impl ShardRouter {
     }
 
     /// Returns the user keys of all shards that overlap a range of user keys, and the number of these shards.
-    pub(crate) fn covering_shards(&self, range: &KeyRange) -> (KeyRange, usize) {
+    pub fn covering_shards(&self, range: &KeyRange) -> (KeyRange, usize) {
         let KeyRange { start, end } = user_range(range);
         let first = self.routes.partition_point(|route| route.shard.range.start <= start);
         let (before, rest) = self.routes.split_at(first);
@@ -223,7 +218,7 @@ impl ShardRouter {
 
     /// Splits `range` at the shard boundaries in the map, and returns the start of each part. All keys
     /// include their keyspace byte.
-    pub(crate) fn shard_starts(&self, range: &KeyRange) -> Vec<Bytes> {
+    pub fn shard_starts(&self, range: &KeyRange) -> Vec<Bytes> {
         let inside = self.routes.iter().filter_map(|route| route.shard.range.intersect(range));
         inside.map(|part| part.start).collect()
     }

@@ -11,8 +11,8 @@ use parking_lot::RwLock;
 use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep};
 
-use crate::routing::endpoints::{HEDGE_DELAY, choose_cluster, fetch_map, no_map_error};
-use crate::routing::router::{Destination, RequestTarget, ShardRouter};
+use crate::endpoints::{HEDGE_DELAY, choose_cluster, fetch_map, no_map_error};
+use crate::router::{Destination, RequestTarget, ShardRouter};
 use crate::{Dialer, Link};
 use kvorum_pacing::Backoff;
 use kvorum_rpc::v1;
@@ -23,7 +23,7 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The minimum pause between two refreshes of the shard map.
 const REFRESH_PAUSE: Duration = Duration::from_millis(100);
 
-pub(crate) struct MapCache {
+pub struct MapCache {
     dialer: Arc<dyn Dialer>,
     endpoints: Vec<Arc<str>>,
     router: RwLock<Arc<ShardRouter>>,
@@ -36,11 +36,7 @@ pub(crate) struct MapCache {
 }
 
 impl MapCache {
-    pub(crate) fn new(
-        dialer: Arc<dyn Dialer>,
-        endpoints: Vec<Arc<str>>,
-        expected: Option<ClusterId>,
-    ) -> Self {
+    pub fn new(dialer: Arc<dyn Dialer>, endpoints: Vec<Arc<str>>, expected: Option<ClusterId>) -> Self {
         let cluster = expected.map_or_else(OnceLock::new, |expected| expected.to_string().into());
         Self {
             dialer,
@@ -53,28 +49,23 @@ impl MapCache {
         }
     }
 
-    pub(crate) fn dialer(&self) -> &dyn Dialer {
+    pub fn dialer(&self) -> &dyn Dialer {
         &*self.dialer
     }
 
-    pub(crate) fn cluster_id(&self) -> String {
+    pub fn cluster_id(&self) -> String {
         self.cluster.get().cloned().unwrap_or_default()
     }
 
-    pub(crate) fn router(&self) -> Arc<ShardRouter> {
+    pub fn router(&self) -> Arc<ShardRouter> {
         Arc::clone(&self.router.read())
     }
 
-    pub(crate) fn pick(
-        &self,
-        destination: Destination<'_>,
-        tried: &[NodeId],
-        salt: usize,
-    ) -> Option<RequestTarget> {
+    pub fn pick(&self, destination: Destination<'_>, tried: &[NodeId], salt: usize) -> Option<RequestTarget> {
         self.router.read().pick(destination, tried, salt)
     }
 
-    pub(crate) fn link(&self, addr: &Arc<str>) -> Arc<dyn Link> {
+    pub fn link(&self, addr: &Arc<str>) -> Arc<dyn Link> {
         if let Some(link) = self.links.read().get(addr) {
             return Arc::clone(link);
         }
@@ -82,16 +73,16 @@ impl MapCache {
         Arc::clone(links.entry(Arc::clone(addr)).or_insert_with(|| self.dialer.link(addr)))
     }
 
-    pub(crate) fn apply_hint(&self, shard: Option<ShardId>, moved: &Moved) -> bool {
+    pub fn apply_hint(&self, shard: Option<ShardId>, moved: &Moved) -> bool {
         Arc::make_mut(&mut *self.router.write()).apply_hint(shard, moved)
     }
 
-    pub(crate) fn forget_leader(&self, shard: ShardId, node: NodeId) {
+    pub fn forget_leader(&self, shard: ShardId, node: NodeId) {
         Arc::make_mut(&mut *self.router.write()).forget_leader(shard, node);
     }
 
     /// Fetches the map. Retries until a node provides it or the deadline passes.
-    pub(crate) async fn fetch_until(&self, until: Instant) -> Result<v1::GetMapReply> {
+    pub async fn fetch_until(&self, until: Instant) -> Result<v1::GetMapReply> {
         // Retry only if there is enough time for another attempt. Otherwise, return the last error, because it is
         // more specific than a timeout.
         let has_time = || Instant::now() + Backoff::REQUEST.ceiling(u32::MAX) + REFRESH_PAUSE < until;
@@ -101,7 +92,7 @@ impl MapCache {
     }
 
     /// Fetches the map. The first successful call chooses the cluster, unless the options specify it.
-    pub(crate) async fn fetch(&self, until: Instant) -> Result<v1::GetMapReply> {
+    pub async fn fetch(&self, until: Instant) -> Result<v1::GetMapReply> {
         if self.cluster.get().is_none() {
             let map = choose_cluster(self.dialer(), &self.endpoints, until).await?.map;
             return self.install(&map).map(|()| map);
@@ -114,7 +105,7 @@ impl MapCache {
 
     /// Whether all nodes have denied the last request for the map, for example because another cluster has replaced
     /// this one.
-    pub(crate) fn is_denied_everywhere(&self) -> bool {
+    pub fn is_denied_everywhere(&self) -> bool {
         self.is_denied_everywhere.load(Ordering::Relaxed)
     }
 
@@ -173,12 +164,12 @@ impl MapCache {
 
     /// Returns whether the caller should refresh the map. If so, the caller must call
     /// [`refresh`](Self::refresh). Returns false while another refresh is running.
-    pub(crate) fn begin_refresh(&self) -> bool {
+    pub fn begin_refresh(&self) -> bool {
         !self.refreshing.swap(true, Ordering::AcqRel)
     }
 
     /// Refreshes the map, after [`begin_refresh`](Self::begin_refresh) returned true.
-    pub(crate) async fn refresh(&self) {
+    pub async fn refresh(&self) {
         if let Err(error) = self.fetch(Instant::now() + REFRESH_TIMEOUT).await {
             tracing::debug!(%error, "the shard map could not be refreshed");
         }

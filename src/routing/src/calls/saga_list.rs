@@ -4,20 +4,19 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use super::{SagaFilter, SagaView};
-use crate::Client;
-use crate::routing::request::expect_reply;
-use kvorum_rpc::v1;
+use crate::Connection;
+use crate::request::expect_reply;
 use kvorum_rpc::v1::saga_reply::What as ReplyKind;
 use kvorum_rpc::v1::saga_request::What as RequestKind;
+use kvorum_rpc::v1::{self, SagaFilter, SagaView};
 use kvorum_types::Result;
 use kvorum_types::codec::keyspace;
 
 const PAGE_SAGAS: u32 = 200;
 
-/// The sagas that match a filter, at one timestamp. Created by [`Client::sagas`].
+/// The sagas that match a filter, at one timestamp. Created by [`Connection::sagas`].
 pub struct SagaList {
-    client: Client,
+    client: Connection,
     filter: SagaFilter,
     at_ts: u64,
     /// The start of the next page, or `None` at the end.
@@ -25,7 +24,7 @@ pub struct SagaList {
     page: VecDeque<SagaView>,
 }
 
-impl Client {
+impl Connection {
     /// Returns the sagas that match a filter, in no particular order.
     pub fn sagas(&self, filter: SagaFilter) -> SagaList {
         let next = Some(keyspace::saga_range().start);
@@ -35,11 +34,6 @@ impl Client {
 
 impl SagaList {
     /// Returns the next saga, or `None` at the end.
-    ///
-    /// # Errors
-    ///
-    /// `Invalid` if the filter is invalid. `Unavailable` if the cluster doesn't reply before the client's
-    /// deadline, which applies to each page.
     pub async fn next(&mut self) -> Result<Option<SagaView>> {
         loop {
             if let Some(saga) = self.page.pop_front() {
@@ -64,10 +58,6 @@ impl SagaList {
 
     /// Returns the `count` sagas that were started last, newest first. This reads all sagas that match the
     /// filter, but keeps only `count` of them in memory.
-    ///
-    /// # Errors
-    ///
-    /// As for [`next`](Self::next).
     pub async fn newest(mut self, count: usize) -> Result<Vec<SagaView>> {
         let mut newest = Newest { count, sagas: BTreeMap::new() };
         let mut largest_bytes = 0;
@@ -87,10 +77,6 @@ impl SagaList {
     }
 
     /// Returns all remaining sagas.
-    ///
-    /// # Errors
-    ///
-    /// As for [`next`](Self::next).
     pub async fn all(mut self) -> Result<Vec<SagaView>> {
         let mut all = Vec::new();
         while let Some(saga) = self.next().await? {

@@ -18,7 +18,7 @@ use kvorum_types::{RequestId, Timestamp};
 /// old, the node rejects the write (rule R7).
 const STALE_AFTER: Duration = Duration::from_secs(1);
 
-pub(crate) struct ObservedTimestamp {
+pub struct ObservedTimestamp {
     newest: AtomicU64,
     /// The time when the client last received a new timestamp: the number of milliseconds since `started`,
     /// plus 1. 0 if the client has not received any timestamp.
@@ -27,7 +27,7 @@ pub(crate) struct ObservedTimestamp {
     /// The number of ids created so far.
     created: AtomicU32,
     /// Held while a new timestamp is requested, so that concurrent writes share the request.
-    pub(crate) refreshing: Mutex<()>,
+    pub refreshing: Mutex<()>,
 }
 
 impl Default for ObservedTimestamp {
@@ -44,7 +44,7 @@ impl Default for ObservedTimestamp {
 
 impl ObservedTimestamp {
     /// Records a timestamp that may be old, such as the commit timestamp of a record.
-    pub(crate) fn observe(&self, ts: u64) {
+    pub fn observe(&self, ts: u64) {
         // An invalid timestamp beyond the maximum would make every id invalid, so ignore it.
         if ts <= Timestamp::MAX.0 {
             self.newest.fetch_max(ts, Ordering::Relaxed);
@@ -52,7 +52,7 @@ impl ObservedTimestamp {
     }
 
     /// Records a timestamp that the cluster has just issued. Ignores 0, which means that there is none.
-    pub(crate) fn observe_fresh(&self, ts: u64) {
+    pub fn observe_fresh(&self, ts: u64) {
         if ts == 0 {
             return;
         }
@@ -63,7 +63,7 @@ impl ObservedTimestamp {
 
     /// Records the timestamp that a reply contains. `fresh` is true if the cluster issued the timestamp for
     /// this request, and false if the timestamp was part of the request.
-    pub(crate) fn observe_reply(&self, reply: &Reply, fresh: bool) {
+    pub fn observe_reply(&self, reply: &Reply, fresh: bool) {
         let ts = match reply {
             Reply::Put(put) => put.commit_ts,
             Reply::Delete(delete) => delete.commit_ts,
@@ -105,18 +105,18 @@ impl ObservedTimestamp {
     }
 
     /// Returns whether a new timestamp is needed before the next write.
-    pub(crate) fn is_stale(&self) -> bool {
+    pub fn is_stale(&self) -> bool {
         let fresh_ms = self.fresh_ms.load(Ordering::Relaxed);
         fresh_ms == 0 || self.started.elapsed() > Duration::from_millis(fresh_ms) + STALE_AFTER
     }
 
     /// Makes [`is_stale`](Self::is_stale) return true. Called after a node rejected an id as too old.
-    pub(crate) fn invalidate(&self) {
+    pub fn invalidate(&self) {
         self.fresh_ms.store(0, Ordering::Relaxed);
     }
 
     /// Creates the id of a new write.
-    pub(crate) fn request_id(&self) -> RequestId {
+    pub fn request_id(&self) -> RequestId {
         RequestId { seen_ts: Timestamp(self.newest.load(Ordering::Relaxed)), unique: self.unique() }
     }
 
@@ -124,7 +124,7 @@ impl ObservedTimestamp {
     /// the same timestamp, the counter makes the later id larger. The later transaction can then wait for the
     /// locks of the earlier one, because a transaction over several shards waits only for transactions with
     /// smaller ids (rule R9).
-    pub(crate) fn unique(&self) -> u128 {
+    pub fn unique(&self) -> u128 {
         let created = self.created.fetch_add(1, Ordering::Relaxed);
         (u128::from(created) << 96) | (rand::random::<u128>() >> 32)
     }

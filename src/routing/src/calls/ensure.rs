@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::{CatalogueRequest, IndexProgress, IndexSpec};
-use crate::{Client, Deadline};
+use crate::{Connection, Deadline};
 use kvorum_rpc::convert;
-use kvorum_rpc::v1::{self, IndexRecord, IndexVersion};
+use kvorum_rpc::v1::index_catalogue_request::What as CatalogueRequest;
+use kvorum_rpc::v1::{self, IndexProgress, IndexRecord, IndexSpec, IndexVersion};
 use kvorum_types::{Error, ErrorKind, Result};
 
 /// The interval at which the progress of a build is polled.
@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// overflow.
 const MAX_DEADLINE: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// The next action of [`Client::ensure_index`].
+/// The next action of [`Connection::ensure_index`].
 #[derive(Clone, PartialEq, Debug)]
 enum EnsureAction {
     Create,
@@ -35,8 +35,7 @@ enum EnsureAction {
     Nothing,
 }
 
-/// The status of an index that [`Client::ensure_index_step`] creates or rebuilds.
-#[doc(hidden)]
+/// The status of an index that [`Connection::ensure_index_step`] creates or rebuilds.
 #[derive(Clone, PartialEq, Debug)]
 pub enum EnsureStatus {
     /// The active version has the given definition.
@@ -85,7 +84,7 @@ fn next_action(record: Option<&IndexRecord>, wanted: &IndexSpec) -> Result<Ensur
     }
 }
 
-impl Client {
+impl Connection {
     /// Ensures that an index has the given definition, and waits until it is built. Creates the index if it
     /// doesn't exist, and rebuilds it if it has another definition. Returns immediately if the index is
     /// ready. Programs can call this whenever they start, even if several of them start at the same time.
@@ -95,24 +94,6 @@ impl Client {
     ///
     /// The wait is limited by the client's deadline, which can exceed the five minutes allowed for other
     /// calls. After a timeout, the build continues in the background.
-    ///
-    /// ```no_run
-    /// # async fn example(client: kvorum::Client) -> kvorum::Result<()> {
-    /// use std::time::Duration;
-    /// use kvorum::client::IndexSpec;
-    ///
-    /// let by_team = IndexSpec::new("by_team", "value").prefix("user/").on("$.team");
-    /// client.with_deadline(Duration::from_secs(600)).ensure_index(by_team).await?;
-    /// let blue = client.query("by_team").filter(r#"team = "blue""#).page().await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// - `Unavailable` if the index is not built by the deadline. The message describes the progress.
-    /// - `Invalid` if the definition is invalid, or if the build has halted at a row that can't be indexed.
-    /// - `Invalid` if a version that was built with `hold` is waiting for [`swap_index`](Self::swap_index).
     pub async fn ensure_index(&self, spec: IndexSpec) -> Result<IndexRecord> {
         let now = Instant::now();
         let until = match self.deadline {
@@ -132,7 +113,7 @@ impl Client {
             if Instant::now() + POLL_INTERVAL >= until {
                 return Err(Error::unavailable(format!(
                     "index {} is not ready by the deadline: {last_status}. The build continues in the \
-                     background: call `ensure_index` again, or use a longer deadline",
+                     background: call `ensure` again, or use a longer deadline",
                     spec.name
                 )));
             }
@@ -142,7 +123,6 @@ impl Client {
 
     /// Performs the next action that is needed to give an index the definition `spec`. Returns the index's
     /// status.
-    #[doc(hidden)]
     pub async fn ensure_index_step(&self, spec: &IndexSpec) -> Result<EnsureStatus> {
         let found = self.find_index(&spec.name).await?;
         let action = next_action(found.as_ref(), spec)?;
@@ -205,7 +185,6 @@ impl Client {
 }
 
 /// Returns the error for a build that has halted at a row that can't be indexed.
-#[doc(hidden)]
 pub fn build_halted_error(name: &str, halted: &IndexProgress) -> Error {
     Error::invalid(format!(
         "building version {} of index {name} has halted at the row \"{}\": {}; skip the row (`kvorum index \
@@ -224,7 +203,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn spec(field: &str) -> IndexSpec {
-        IndexSpec::new("x", "value").on(field)
+        IndexSpec { name: "x".into(), kind: "value".into(), on: vec![field.into()], ..IndexSpec::default() }
     }
 
     fn record(index: &CatalogueEntry) -> IndexRecord {
@@ -307,7 +286,8 @@ mod tests {
 
     #[test]
     fn next_action_depends_on_the_record() {
-        let old = convert::index_spec_from_proto(spec("$.old").on_error("halt")).expect("a definition");
+        let old = convert::index_spec_from_proto(IndexSpec { on_error: "halt".into(), ..spec("$.old") })
+            .expect("a definition");
         let new = convert::index_spec_from_proto(spec("$.new")).expect("a definition");
         let action_for =
             |index: &CatalogueEntry, field: &str| next_action(Some(&record(index)), &spec(field));
@@ -319,7 +299,7 @@ mod tests {
         // This definition is equivalent to the old one, although it doesn't specify `on_error`.
         assert_eq!(action_for(&index, "old=$.old asc"), Ok(EnsureAction::Nothing));
         assert_eq!(action_for(&index, "$.new"), Ok(EnsureAction::Rebuild));
-        let letters = spec("$.old").on_error("dead-letter");
+        let letters = IndexSpec { on_error: "dead-letter".into(), ..spec("$.old") };
         assert_eq!(next_action(Some(&record(&index)), &letters), Ok(EnsureAction::Rebuild));
         index.rebuild(Some(new), true).expect("the rebuild starts");
         assert_eq!(action_for(&index, "$.old"), Ok(EnsureAction::Nothing), "the active version matches");

@@ -1,4 +1,4 @@
-//! Polls saga tasks from a queue and reports their results. The basis of [`SagaWorker`](super::SagaWorker).
+//! Polls saga tasks from a queue and reports their results. The basis of `SagaWorker`.
 
 use std::time::Duration;
 
@@ -6,21 +6,20 @@ use bytes::Bytes;
 use futures::future::FutureExt;
 use tokio::time::{Instant, sleep};
 
-use super::SagaTask;
-use crate::Client;
+use crate::Connection;
 use crate::polling::PollDeadline;
-use crate::routing::request::expect_reply;
+use crate::request::expect_reply;
 use kvorum_definitions::saga::{Failure, TaskKind, TaskToken, check_payload};
 use kvorum_pacing::Backoff;
 use kvorum_rpc::convert::failure_to_proto;
-use kvorum_rpc::v1;
 use kvorum_rpc::v1::saga_reply::What as ReplyKind;
 use kvorum_rpc::v1::saga_request::What as RequestKind;
 use kvorum_rpc::v1::saga_task_report::What as Report;
+use kvorum_rpc::v1::{self, SagaTask};
 use kvorum_types::{Error, ErrorKind, Result, limits};
 
 /// The maximum time that a poll waits at one shard.
-pub(super) const POLL_WAIT: Duration = Duration::from_secs(10);
+pub const POLL_WAIT: Duration = Duration::from_secs(10);
 /// The time limit of a poll that doesn't wait for new tasks, but returns only the tasks that a shard has now.
 const SHARD_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -29,13 +28,9 @@ fn is_permanent(error: &Error) -> bool {
     matches!(error.kind, ErrorKind::Invalid | ErrorKind::Denied)
 }
 
-impl Client {
-    /// Polls a queue for up to `max` tasks, for workers that don't use [`SagaWorker`](super::SagaWorker).
+impl Connection {
+    /// Polls a queue for up to `max` tasks, for workers that don't use `SagaWorker`.
     /// Waits for the first task until the client's deadline, and returns an empty list if there is none.
-    ///
-    /// # Errors
-    ///
-    /// `Invalid` if the queue's name is invalid; `Unavailable` if no shard with sagas replies.
     pub async fn poll_saga_tasks(&self, queue: &str, worker: &str, max: usize) -> Result<Vec<SagaTask>> {
         kvorum_definitions::saga::check_name("the queue", queue)?;
         let until = self.deadline.until()?;
@@ -59,12 +54,7 @@ impl Client {
 
     /// Polls one shard after the other, until a shard returns tasks. Returns only the tasks of this shard,
     /// because the tasks of several shards could exceed `max`.
-    pub(super) async fn poll_ready_tasks(
-        &self,
-        queue: &str,
-        worker: &str,
-        max: usize,
-    ) -> Result<Vec<SagaTask>> {
+    pub async fn poll_ready_tasks(&self, queue: &str, worker: &str, max: usize) -> Result<Vec<SagaTask>> {
         let mut shard_keys = self.saga_shard_starts().await?;
         let first = rand::random::<u32>() as usize % shard_keys.len().max(1);
         shard_keys.rotate_left(first);
@@ -84,7 +74,7 @@ impl Client {
     }
 
     /// Waits until a shard may have tasks for a queue, or until `wait` has passed.
-    pub(super) async fn wait_for_saga_tasks(&self, queue: &str, worker: &str, wait: Duration) -> Result<()> {
+    pub async fn wait_for_saga_tasks(&self, queue: &str, worker: &str, wait: Duration) -> Result<()> {
         let shard_keys = self.saga_shard_starts().await?;
         if shard_keys.is_empty() {
             return Err(Error::unavailable("the cluster has no shard with sagas"));
@@ -104,14 +94,13 @@ impl Client {
 
     /// Reports the result of a task, or a heartbeat. If an output is too large, reports a failure of the task
     /// instead, and returns `Invalid`.
-    #[doc(hidden)]
     pub async fn report_saga_task(&self, token: &str, report: Report) -> Result<v1::SagaUpdateReply> {
         self.report_and_continue(token, report, None).await
     }
 
     /// Like [`report_saga_task`](Self::report_saga_task). If the worker can start another task, `next`
     /// contains the worker's queue and name. The reply can then contain the next task.
-    pub(super) async fn report_and_continue(
+    pub async fn report_and_continue(
         &self,
         token: &str,
         report: Report,
@@ -139,34 +128,20 @@ impl Client {
         }
     }
 
-    /// Reports a task as completed, for workers that don't use [`SagaWorker`](super::SagaWorker). If the task
+    /// Reports a task as completed, for workers that don't use `SagaWorker`. If the task
     /// was already completed, returns the output that was recorded then.
-    ///
-    /// # Errors
-    ///
-    /// `Denied` if the attempt is no longer valid. `Invalid` if the token is invalid, or if the output can't
-    /// be recorded, for example because it is too large. If the output can't be recorded, the task has failed
-    /// and is not retried.
     pub async fn complete_saga_task(&self, token: &str, output: impl Into<Bytes>) -> Result<Option<Bytes>> {
         let reply = self.report_saga_task(token, Report::Output(output.into())).await?;
         Ok(reply.no_change.then_some(reply.recorded))
     }
 
     /// Reports that an attempt at a task has failed.
-    ///
-    /// # Errors
-    ///
-    /// As for [`complete_saga_task`](Self::complete_saga_task).
     pub async fn fail_saga_task(&self, token: &str, failure: Failure) -> Result<()> {
         self.report_saga_task(token, Report::Failure(failure_to_proto(failure))).await.map(drop)
     }
 
     /// Reports that a worker is still executing a task. Returns true if the worker should stop the task,
     /// because the saga is being compensated.
-    ///
-    /// # Errors
-    ///
-    /// As for [`complete_saga_task`](Self::complete_saga_task).
     pub async fn heartbeat_saga_task(&self, token: &str) -> Result<bool> {
         Ok(self.report_saga_task(token, Report::Heartbeat(true)).await?.cancel_requested)
     }
@@ -178,7 +153,7 @@ impl Client {
 /// # Errors
 ///
 /// A permanent failure of the step if its output is too large.
-pub(super) fn sendable_output(kind: TaskKind, output: Bytes) -> Result<Bytes, Failure> {
+pub fn sendable_output(kind: TaskKind, output: Bytes) -> Result<Bytes, Failure> {
     match (check_payload("the step's output", output.len()), kind) {
         (Ok(()), _) => Ok(output),
         (Err(error), TaskKind::Action) => Err(Failure::invalid_result(error.message)),
@@ -190,7 +165,7 @@ pub(super) fn sendable_output(kind: TaskKind, output: Bytes) -> Result<Bytes, Fa
     }
 }
 
-pub(super) fn new_poll(queue: &str, worker: &str, max: usize, wait: Duration) -> v1::SagaPoll {
+pub fn new_poll(queue: &str, worker: &str, max: usize, wait: Duration) -> v1::SagaPoll {
     v1::SagaPoll {
         queue: queue.to_owned(),
         worker: worker.to_owned(),

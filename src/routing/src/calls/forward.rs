@@ -3,27 +3,21 @@
 
 use bytes::Bytes;
 
-use crate::Client;
-use crate::kv::batch::batch_keys;
-use crate::routing::request::SendMode;
-use crate::routing::router::{Destination, RequestTarget};
+use crate::Connection;
+use crate::request::SendMode;
+use crate::router::{Destination, RequestTarget};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::{v1, validate};
 use kvorum_types::{Error, RequestId, Result};
 
-impl Client {
+impl Connection {
     /// Forwards a single-key request, a batch or a commit, and retries it until the deadline. A `Get` is sent
     /// to a replica that the client's read policy selects. A write is sent to the leader of its shard, and a
     /// commit to the leader of the shard with the primary key.
     ///
     /// `id` is the request id of a write. If the caller forwards the write again with the same id, it still
     /// takes effect only once. If `id` is `None`, the write gets a new id.
-    ///
-    /// # Errors
-    ///
-    /// The errors of the corresponding method, such as [`put`](Self::put). Also `Invalid` if the request is
-    /// not a single-key request, a batch or a commit.
     pub async fn forward(&self, mut request: Request, id: Option<RequestId>) -> Result<Reply> {
         if let Request::Commit(commit) = request {
             return self.forward_commit(commit, id).await;
@@ -71,4 +65,15 @@ fn key_and_header(request: &mut Request) -> Option<(Bytes, &mut Option<v1::Heade
         }
         _ => None,
     }
+}
+
+/// Returns the keys of a batch's conditions and steps.
+pub fn batch_keys(batch: &v1::BatchRequest) -> impl Iterator<Item = &Bytes> {
+    use v1::step::Step;
+    let steps = batch.then.iter().chain(&batch.otherwise).flat_map(|step| &step.step);
+    batch.conditions.iter().map(|condition| &condition.key).chain(steps.map(|step| match step {
+        Step::Put(put) => &put.key,
+        Step::Delete(key) | Step::Get(key) => key,
+        Step::Add(add) => &add.key,
+    }))
 }

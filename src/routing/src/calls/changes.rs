@@ -1,0 +1,167 @@
+//! Requests for pages of the changelog and for named consumers.
+
+use std::collections::HashSet;
+
+use crate::Connection;
+use crate::replicas::ReadRouting;
+use crate::request::{SendMode, expect_reply};
+use crate::router::{Destination, RequestTarget};
+use kvorum_rpc::v1::consumer_request::What;
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_rpc::{convert, v1};
+use kvorum_types::{Error, KeyRange, Result, Timestamp};
+
+impl Connection {
+    /// Returns the stored state of a consumer, or `None` if it doesn't exist.
+    pub async fn find_consumer(&self, name: &str) -> Result<Option<v1::ConsumerRecord>> {
+        let records = self.send_consumer_request(What::List(true)).await?;
+        Ok(records.into_iter().find(|record| record.name == name))
+    }
+
+    /// Sends a request about consumers to the leader of the system shard. Opening an existing consumer with
+    /// different keys fails, unless the request also resets the consumer. Requests can safely be repeated. If
+    /// there is no reply to a request that changes something, the error is `Undetermined`.
+    pub async fn consumer_request(&self, what: What) -> Result<Vec<v1::ConsumerRecord>> {
+        if let What::Open(open) = &what
+            && !open.reset
+            && let Some(record) = self.find_consumer(&open.name).await?
+        {
+            check_same_keys(&record, open)?;
+        }
+        self.send_consumer_request(what).await
+    }
+
+    async fn send_consumer_request(&self, what: What) -> Result<Vec<v1::ConsumerRecord>> {
+        let build = |header, _: &RequestTarget| {
+            Ok(Request::Consumer(v1::ConsumerRequest { header, what: Some(what.clone()) }))
+        };
+        let mode = if matches!(what, What::List(_)) { SendMode::LeaderRead } else { SendMode::Write };
+        Ok(expect_reply!(self.send(mode, Destination::System, &build).await?, Reply::Consumer)?.consumers)
+    }
+
+    /// Returns the approximate number of changes after a timestamp in all shards that contain keys in
+    /// `ranges`. Includes changes to other keys in these shards.
+    pub async fn count_changes_after(&self, ranges: &[KeyRange], after: Timestamp) -> Result<u64> {
+        let router = self.shared.map.router();
+        let mut entries = 0;
+        // A shard always counts all of its changes. So ask it only once, even if it contains several ranges.
+        let mut counted = HashSet::new();
+        for range in ranges.iter().flat_map(|range| router.split_by_shard(range)) {
+            let shard = router.shard_of(&range.start).map(|(shard, _)| shard);
+            if shard.is_none_or(|shard| counted.insert(shard)) {
+                entries += self.count_changes(&range, after).await?;
+            }
+        }
+        Ok(entries)
+    }
+
+    /// Returns the approximate number of changes after a timestamp in one shard: the one that contains the
+    /// start of `range`.
+    pub async fn count_changes(&self, range: &KeyRange, after: Timestamp) -> Result<u64> {
+        let request = v1::ChangesPageRequest {
+            range: Some(convert::range_to_proto(range.clone())),
+            after_ts: after.0,
+            count_only: true,
+            ..v1::ChangesPageRequest::default()
+        };
+        Ok(self.changes_page(request).await?.behind)
+    }
+
+    /// Reads a page of changes from the first shard in the request's range.
+    pub async fn changes_page(&self, request: v1::ChangesPageRequest) -> Result<v1::ChangesPageReply> {
+        let range = convert::range_from_proto(request.range.clone().unwrap_or_default())?;
+        let build = |header, target: &RequestTarget| {
+            let shard = target.shard.as_ref().map(|(_, shard)| convert::user_range_of(shard));
+            let part = shard.and_then(|shard| shard.intersect(&range)).unwrap_or_else(|| range.clone());
+            let range = Some(convert::range_to_proto(part));
+            Ok(Request::ChangesPage(v1::ChangesPageRequest { header, range, ..request.clone() }))
+        };
+        let is_long_poll = request.up_to_ts == 0 && !request.count_only;
+        let mode = SendMode::ReplicaRead(ReadRouting { is_long_poll, ..self.routing() });
+        Ok(*expect_reply!(
+            self.send(mode, Destination::Key(&range.start), &build).await?,
+            Reply::ChangesPage
+        )?)
+    }
+}
+
+/// Checks that an existing consumer is opened with the same keys as before.
+fn check_same_keys(record: &v1::ConsumerRecord, open: &v1::OpenConsumer) -> Result<()> {
+    let key_ranges = convert::subscribed_ranges(record.ranges.clone(), Vec::new())?;
+    let requested = convert::subscribed_ranges(open.ranges.clone(), Vec::new())?;
+    if key_ranges == requested {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "consumer {} subscribes to {}, not to {}. Earlier changes to other keys would be missing, so nothing \
+         was done. Use the same keys, choose another consumer name, or start over with `Consumers::reset` \
+         (`kvorum watch --restart --since scan`)",
+        record.name,
+        describe(&key_ranges),
+        describe(&requested)
+    )))
+}
+
+/// Describes key ranges for a message. Lists up to three ranges, and the number of the others.
+fn describe(ranges: &[KeyRange]) -> String {
+    const MAX_SHOWN: usize = 3;
+    let describe_one = |range: &KeyRange| {
+        let start = convert::printable(&range.start);
+        match &range.end {
+            None if range.start.is_empty() => "all keys".to_owned(),
+            _ if *range == KeyRange::prefix(range.start.clone()) => format!("keys with prefix {start}"),
+            None => format!("keys from {start}"),
+            Some(end) => format!("keys from {start} to {}", convert::printable(end)),
+        }
+    };
+    let mut shown: Vec<String> = ranges.iter().take(MAX_SHOWN).map(describe_one).collect();
+    if ranges.len() > MAX_SHOWN {
+        shown.push(format!("{} more ranges", ranges.len() - MAX_SHOWN));
+    }
+    shown.join(" and ")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::slice::from_ref;
+
+    use super::*;
+    use kvorum_types::ErrorKind;
+
+    fn open_with(stored: &[KeyRange], requested: &[KeyRange]) -> Result<()> {
+        let ranges = |ranges: &[KeyRange]| ranges.iter().cloned().map(convert::range_to_proto).collect();
+        let record = v1::ConsumerRecord {
+            name: "mail".to_owned(),
+            ranges: ranges(stored),
+            ..v1::ConsumerRecord::default()
+        };
+        let open = v1::OpenConsumer { ranges: ranges(requested), ..v1::OpenConsumer::default() };
+        check_same_keys(&record, &open)
+    }
+
+    #[test]
+    fn consumers_cannot_change_their_keys() {
+        let prefix = |prefix: &'static str| KeyRange::prefix(prefix);
+        let (a, b) = (prefix("a/"), prefix("b/"));
+        let same: [(&[KeyRange], &[KeyRange]); 4] = [
+            (&[], &[]),
+            (&[], &[KeyRange::all()]),
+            (&[a.clone(), b.clone()], &[b.clone(), a.clone()]),
+            (from_ref(&a), &[a.clone(), prefix("a/1")]),
+        ];
+        for (stored, requested) in same {
+            open_with(stored, requested).expect("the same keys");
+        }
+        let other: [(&[KeyRange], &[KeyRange], &str); 4] = [
+            (from_ref(&a), from_ref(&b), "to keys with prefix \"a/\", not to keys with prefix \"b/\""),
+            (from_ref(&a), &[], "not to all keys"),
+            (&[], from_ref(&a), "subscribes to all keys"),
+            (from_ref(&a), &[a.clone(), b.clone()], "\"a/\" and keys with prefix \"b/\""),
+        ];
+        for (stored, requested, text) in other {
+            let error = open_with(stored, requested).expect_err(text);
+            assert!(error.kind == ErrorKind::Invalid && error.message.contains(text), "{error}");
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Leases: keys with a time to live.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use crate::Connection;
+use crate::request::{SendMode, expect_reply};
+use crate::router::{Destination, RequestTarget};
+use kvorum_pacing::Backoff;
+use kvorum_rpc::v1::Lease;
+use kvorum_rpc::v1::lease_request::What;
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_rpc::{lease, v1};
+use kvorum_types::{Error, ErrorKind, Result, Timestamp};
+
+/// New ids are below this limit, so that JSON represents them exactly.
+const ID_LIMIT: u64 = 1 << 53;
+
+impl Connection {
+    /// Creates a lease. Unless it is kept alive, it expires after `ttl`, and its keys are deleted.
+    pub async fn grant_lease(&self, ttl: Duration) -> Result<Lease> {
+        let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+        let granted = self.lease_request(0, What::GrantTtlMs(ttl_ms)).await?.leases.pop();
+        granted.ok_or_else(|| Error::unavailable("the random id of the new lease is already in use: retry"))
+    }
+
+    /// Restarts the time to live of a lease. Returns `None` if the lease doesn't exist or has expired.
+    pub async fn keep_lease_alive(&self, id: u64) -> Result<Option<Lease>> {
+        Ok(self.lease_request(id, What::KeepAlive(true)).await?.leases.pop())
+    }
+
+    /// Keeps a lease alive until the future is dropped, renewing it three times per time to live.
+    ///
+    /// Returns only if the lease is lost: with `Invalid` if it has ended, with `Unavailable` if it could not be renewed
+    /// in time and may have expired, and with `Denied` if it belongs to another user.
+    pub async fn hold_lease(&self, id: u64) -> Error {
+        let mut expires = None;
+        let mut backoff = Backoff::REQUEST;
+        loop {
+            let (sent, renewal) = (Instant::now(), self.keep_lease_alive(id));
+            let renewed = match expires {
+                None => renewal.await,
+                Some(expires) => match timeout_at(expires, renewal).await {
+                    Ok(renewed) => renewed,
+                    Err(_) => return not_renewed(id),
+                },
+            };
+            match renewed {
+                Ok(Some(lease)) => {
+                    let ttl = Duration::from_millis(lease.ttl_ms);
+                    expires = Some(sent + ttl);
+                    backoff.reset();
+                    sleep_until(sent + ttl / 3).await;
+                }
+                Ok(None) => return lease::not_found(id),
+                Err(error) if error.kind == ErrorKind::Unavailable && expires.is_some() => {
+                    sleep_until(sent + backoff.next_delay()).await;
+                }
+                Err(error) => return error,
+            }
+        }
+    }
+
+    /// Deletes a lease and its keys, and returns the commit timestamp. Returns `None` if the lease doesn't exist.
+    pub async fn revoke_lease(&self, id: u64) -> Result<Option<Timestamp>> {
+        let reply = self.lease_request(id, What::Revoke(true)).await?;
+        Ok((!reply.leases.is_empty()).then_some(Timestamp(reply.ts)))
+    }
+
+    /// Returns a lease with its keys, or `None` if it doesn't exist or has expired.
+    pub async fn lease(&self, id: u64) -> Result<Option<Lease>> {
+        Ok(self.lease_request(id, What::GetWithKeys(true)).await?.leases.pop())
+    }
+
+    /// Returns the user's leases without their keys, ordered by id. Administrators get all leases.
+    pub async fn leases(&self) -> Result<Vec<Lease>> {
+        Ok(self.lease_request(0, What::List(true)).await?.leases)
+    }
+
+    /// Sends a request to the lease keeper. A grant with the id 0 gets a random id.
+    pub async fn lease_request(&self, id: u64, what: What) -> Result<v1::LeaseReply> {
+        self.lease_request_as("", id, what).await
+    }
+
+    /// Like [`lease_request`](Self::lease_request), in the name of `user`. Only administrators can choose the user.
+    pub async fn lease_request_as(&self, user: &str, id: u64, what: What) -> Result<v1::LeaseReply> {
+        self.send_lease_request(v1::LeaseRequest {
+            id,
+            user: user.into(),
+            what: Some(what),
+            ..Default::default()
+        })
+        .await
+    }
+
+    /// Like [`lease_request`](Self::lease_request), with all fields.
+    pub async fn send_lease_request(&self, mut request: v1::LeaseRequest) -> Result<v1::LeaseReply> {
+        match request.what {
+            Some(What::GrantTtlMs(_)) if request.id == 0 => request.id = rand::random_range(1..ID_LIMIT),
+            Some(What::Revoke(_)) if request.revoke_at_ts == 0 => {
+                request.revoke_at_ts = self.timestamp().await?.0
+            }
+            _ => {}
+        }
+        let build =
+            |header, _: &RequestTarget| Ok(Request::Lease(v1::LeaseRequest { header, ..request.clone() }));
+        let is_write = matches!(request.what, Some(What::GrantTtlMs(_) | What::Revoke(_)));
+        let mode = if is_write { SendMode::Write } else { SendMode::LeaderRead };
+        expect_reply!(self.send(mode, Destination::System, &build).await?, Reply::Lease)
+    }
+}
+
+fn not_renewed(id: u64) -> Error {
+    Error::unavailable(format!(
+        "lease {id} could not be renewed within its time to live, and may have expired"
+    ))
+}

@@ -1,0 +1,14 @@
+//! The calls of a [`Connection`](crate::Connection), by topic. The public methods that wrap them document their errors.
+
+mod backup;
+mod changes;
+pub mod ensure;
+mod feature;
+pub mod forward;
+pub mod index;
+mod lease;
+mod query;
+pub mod reads;
+pub mod saga;
+pub mod saga_list;
+pub mod task_queue;

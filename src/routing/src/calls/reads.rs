@@ -1,0 +1,170 @@
+//! Read levels, and reads of several keys by shard.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::replicas::ReadRouting;
+use crate::request::{RequestSpec, SendMode, expect_reply, unexpected_reply};
+use crate::router::{Destination, RequestTarget};
+use crate::{Connection, ConnectionState};
+use kvorum_rpc::v1::session_reply::Reply;
+use kvorum_rpc::v1::session_request::Request;
+use kvorum_rpc::{convert, v1, validate};
+use kvorum_types::{Error, ReadAt, Record, Result, ShardId, Timestamp};
+
+impl Connection {
+    /// Reads the first of `keys` at the timestamp `at`, until their values exceed `max_bytes`. Returns at least one
+    /// record, unless `keys` is empty. Only a single record can be larger than `max_bytes`.
+    pub async fn get_first_at(
+        &self,
+        keys: &[Bytes],
+        at: Timestamp,
+        max_bytes: usize,
+    ) -> Result<Vec<Option<Record>>> {
+        /// Each shard returns a page, and only the page of the first shard is certainly needed.
+        const CONCURRENT_SHARDS: usize = 4;
+        let (at, until) = (snapshot_level(at)?, self.deadline.until()?);
+        let reading = self.routing();
+        let value_bytes = |record: &Option<Record>| record.as_ref().map_or(0, |record| record.value.len());
+        let (mut found, mut read_bytes) = (vec![None; keys.len()], 0);
+        while read_bytes <= max_bytes {
+            let left: Vec<usize> = (0..keys.len()).filter(|index| found[*index].is_none()).collect();
+            if left.is_empty() {
+                break;
+            }
+            let mut groups = self.shared.group_by_shard(keys, &left);
+            groups.sort_unstable_by_key(|group| group[0]);
+            groups.truncate(CONCURRENT_SHARDS);
+            let reads =
+                groups.iter().map(|group| self.shared.get_from_shard(keys, group, at, reading, until));
+            for (group, reply) in groups.iter().zip(futures::future::try_join_all(reads).await?) {
+                for (index, entry) in group.iter().zip(reply.into_iter().flat_map(|reply| reply.records)) {
+                    let record = entry.record.map(convert::record_from_proto);
+                    read_bytes += value_bytes(&record);
+                    found[*index] = Some(record);
+                }
+            }
+            if found[0].is_none() {
+                // The shard of the first key was split. Forget the other records, so that the key is read again.
+                (found, read_bytes) = (vec![None; keys.len()], 0);
+            }
+        }
+        let mut size_bytes = 0;
+        let fitting =
+            found.into_iter().map_while(|record| record).enumerate().take_while(|(index, record)| {
+                size_bytes += value_bytes(record);
+                *index == 0 || size_bytes <= max_bytes
+            });
+        Ok(fitting.map(|(_, record)| record).collect())
+    }
+
+    /// Sends `payload` to a node. The node ignores the payload and sends an empty reply. Used to measure the
+    /// overhead of the transport.
+    pub async fn empty(&self, payload: impl Into<Bytes>) -> Result<()> {
+        let payload = payload.into();
+        let build = |_, _: &RequestTarget| Ok(Request::Empty(v1::EmptyRequest { payload: payload.clone() }));
+        expect_reply!(self.send(SendMode::LeaderRead, Destination::Any, &build).await?, Reply::Empty)
+            .map(drop)
+    }
+}
+
+impl ConnectionState {
+    /// Groups the remaining keys by shard. A key that belongs to no shard in the cached map forms its own
+    /// group.
+    pub fn group_by_shard(&self, keys: &[Bytes], left: &[usize]) -> Vec<Vec<usize>> {
+        let router = self.map.router();
+        let mut groups: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
+        let mut alone = Vec::new();
+        for index in left {
+            match router.shard_of(&keys[*index]) {
+                Some((shard, _)) => groups.entry(shard).or_default().push(*index),
+                None => alone.push(vec![*index]),
+            }
+        }
+        groups.into_values().chain(alone).collect()
+    }
+
+    /// Reads keys of one shard. Returns `None` if a newer map shows that the keys are now in several shards.
+    pub async fn get_from_shard(
+        self: &Arc<Self>,
+        keys: &[Bytes],
+        group: &[usize],
+        at: ReadAt,
+        reading: ReadRouting<'_>,
+        until: Instant,
+    ) -> Result<Option<v1::GetManyReply>> {
+        let split = AtomicBool::new(false);
+        let (at_ts, max_staleness_ms) = level_to_proto(at);
+        let build = |header, target: &RequestTarget| {
+            let inside = |index: &usize| match &target.shard {
+                Some((_, range)) => range.contains(&kvorum_types::codec::keyspace::user_key(&keys[*index])),
+                None => true,
+            };
+            if !group.iter().all(inside) {
+                split.store(true, Ordering::Relaxed);
+                return Err(Error::moved("the keys are no longer in one shard", Default::default()));
+            }
+            let keys = group.iter().map(|index| keys[*index].clone()).collect();
+            Ok(Request::GetMany(v1::GetManyRequest {
+                header,
+                keys,
+                at_ts,
+                max_staleness_ms,
+                limit_bytes: None,
+            }))
+        };
+        let spec = RequestSpec {
+            destination: Destination::Key(&keys[group[0]]),
+            build: &build,
+            fresh: at == ReadAt::Latest,
+            read: Some(reading),
+        };
+        match self.execute(spec, until).await {
+            Ok(Reply::GetMany(reply)) if (1..=group.len()).contains(&reply.records.len()) => Ok(Some(reply)),
+            Ok(Reply::GetMany(reply)) => Err(Error::corrupt(format!(
+                "a node replied to a read of {} keys with {} records",
+                group.len(),
+                reply.records.len()
+            ))),
+            Ok(_) => Err(unexpected_reply()),
+            Err(_) if split.load(Ordering::Relaxed) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Returns the read level for a timestamp that the caller chose. Rejects 0, which means "latest" in the
+/// protocol.
+pub fn snapshot_level(at: Timestamp) -> Result<ReadAt> {
+    if at == Timestamp::ZERO {
+        return Err(Error::invalid(
+            "the read timestamp is 0, which is before every commit: pass a timestamp that the cluster \
+             returned",
+        ));
+    }
+    validate::timestamp("at_ts", at.0).map(ReadAt::Snapshot)
+}
+
+/// Validates a read level that the caller chose.
+pub fn checked_level(at: ReadAt) -> Result<ReadAt> {
+    match at {
+        ReadAt::Latest => Ok(at),
+        ReadAt::Snapshot(at) => snapshot_level(at),
+        ReadAt::Bounded { max_staleness_ms } => validate::staleness(max_staleness_ms).map(|_| at),
+    }
+}
+
+/// Returns the request fields `at_ts` and `max_staleness_ms` for a read level.
+pub fn level_to_proto(at: ReadAt) -> (u64, Option<u32>) {
+    match at {
+        ReadAt::Latest => (0, None),
+        ReadAt::Snapshot(at) => (at.0, None),
+        ReadAt::Bounded { max_staleness_ms } => {
+            (0, Some(u32::try_from(max_staleness_ms).unwrap_or(u32::MAX)))
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! The lower half of the client library: finds the node for a request, sends the request, and retries it.
+//!
+//! A [`Connection`] takes and returns the messages of the protocol. Nodes and kvorum's own tools use it directly.
+//! Applications use `kvorum::Connection`, which adds transactions, subscriptions and types. This crate has no stable API.
+
+#![allow(missing_docs, reason = "an internal crate")]
+
+pub mod calls;
+pub mod endpoints;
+pub mod observed_timestamp;
+mod polling;
+pub mod replicas;
+pub mod request;
+pub mod retry;
+pub mod router;
+pub mod shard_map;
+mod transport;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use kvorum_balance::ReadPolicy;
+use kvorum_rpc::v1;
+use kvorum_types::{ClusterId, Error, KeyRange, NodeId, Result, ShardId, Timestamp, limits};
+use observed_timestamp::ObservedTimestamp;
+use replicas::ReplicaSelector;
+use shard_map::MapCache;
+
+pub use transport::credentials::{AuthenticatedChannel, BearerToken, Credentials};
+pub use transport::link::{Dialer, Link, LinkError};
+pub use transport::session::GrpcDialer;
+
+/// A connection to a cluster, with the deadline and the read policy of its calls. Cloning is cheap.
+#[derive(Clone)]
+pub struct Connection {
+    pub shared: Arc<ConnectionState>,
+    pub deadline: Deadline,
+    pub policy: ReadPolicy,
+}
+
+/// The state that all clones of a client share.
+pub struct ConnectionState {
+    pub map: MapCache,
+    pub observed: ObservedTimestamp,
+    pub replicas: ReplicaSelector,
+    /// The id and the active version of each index, by name.
+    pub indexes: Mutex<HashMap<String, (u64, u32)>>,
+    /// The client's zone, or an empty string if the client has no zone.
+    pub zone: String,
+    /// The node to which reads are sent first, if it has a replica of the shard. With [`ReadPolicy::Leader`],
+    /// this applies only if the node leads the shard.
+    pub prefer: Option<NodeId>,
+}
+
+/// The deadline of a client's calls: either a duration after the start of each call, or a fixed moment.
+#[derive(Clone, Copy, Debug)]
+pub enum Deadline {
+    After(Duration),
+    At(Instant),
+}
+
+impl Deadline {
+    /// Returns the deadline of a call that begins now. It is at most `MAX_DEADLINE_MS` from now. Fails with
+    /// `Unavailable` if the deadline has already passed.
+    pub fn until(self) -> Result<Instant> {
+        let now = Instant::now();
+        let longest = now + Duration::from_millis(limits::MAX_DEADLINE_MS);
+        let until = match self {
+            Self::After(wait) => now.checked_add(wait).unwrap_or(longest),
+            Self::At(moment) => moment,
+        };
+        if until <= now {
+            return Err(Error::unavailable(
+                "the deadline passed before the call began, so nothing was sent; give the call more time",
+            ));
+        }
+        Ok(until.min(longest))
+    }
+}
+
+impl Connection {
+    pub fn with_deadline(&self, deadline: Duration) -> Self {
+        Self { deadline: Deadline::After(deadline), ..self.clone() }
+    }
+
+    pub fn with_deadline_at(&self, moment: std::time::Instant) -> Self {
+        Self { deadline: Deadline::At(moment.into()), ..self.clone() }
+    }
+
+    /// Returns a new timestamp, which is higher than every timestamp issued before the call.
+    pub async fn timestamp(&self) -> Result<Timestamp> {
+        self.shared.timestamp(self.deadline.until()?).await.map(Timestamp)
+    }
+
+    pub fn cluster(&self) -> Result<ClusterId> {
+        let cluster = self.cluster_id().parse();
+        cluster.map_err(|_| Error::unavailable("the client doesn't know its cluster yet: retry"))
+    }
+
+    /// Returns the keys of all shards that overlap `range` in the cached map, and the number of these shards.
+    pub fn covering_shards(&self, range: &KeyRange) -> (KeyRange, usize) {
+        self.shared.map.router().covering_shards(range)
+    }
+
+    /// Returns the shard that contains a key, according to the cached shard map. Use this to group keys into
+    /// batches, because a batch within one shard needs only one request.
+    pub fn cached_shard(&self, key: &[u8]) -> Option<ShardId> {
+        self.shared.map.router().shard_of(key).map(|(shard, _)| shard)
+    }
+
+    /// Returns the cluster's id as 32 hexadecimal digits.
+    pub fn cluster_id(&self) -> String {
+        self.shared.map.cluster_id()
+    }
+
+    /// Fetches the current shard map and returns it. The client also uses this map to route later requests.
+    pub async fn map(&self) -> Result<v1::GetMapReply> {
+        let until = self.deadline.until()?;
+        let map = self.shared.map.fetch(until).await?;
+        self.shared.observed.observe(map.seen_ts);
+        Ok(map)
+    }
+
+    /// Returns the status of the node with the gRPC address `addr`.
+    pub async fn status(&self, addr: &str) -> Result<v1::GetStatusReply> {
+        let until = self.deadline.until()?;
+        match tokio::time::timeout_at(until, self.shared.map.dialer().status(addr)).await {
+            Ok(reply) => reply,
+            Err(_) => {
+                Err(Error::unavailable(format!("the node at {addr} did not reply before the deadline")))
+            }
+        }
+    }
+
+    /// Returns the status of every node in the shard map. If a node is unreachable, its status is an error.
+    /// The call itself fails only if the shard map can't be fetched.
+    pub async fn statuses(&self) -> Result<Vec<(v1::Node, Result<v1::GetStatusReply>)>> {
+        let nodes = self.map().await?.nodes;
+        let replies = nodes.into_iter().map(|node| async move {
+            let status = self.status(&node.grpc_addr).await;
+            (node, status)
+        });
+        Ok(futures::future::join_all(replies).await)
+    }
+}
