@@ -14,7 +14,7 @@ use openraft::network::{
     stream_append_sequential,
 };
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::{SnapshotOf, VoteOf};
@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use super::append_stream::{AppendResult, stream_appends, unreachable};
 use super::snapshot_transfer::SnapshotSender;
 use crate::transport::{AppendCall, CallError, FrameKind, PeerLink, Transport};
-use crate::{SnapshotData, TypeConfig};
+use crate::{LogId, SnapshotData, TypeConfig};
 use kvorum_types::codec;
 use kvorum_types::{NodeId, ShardId};
 
@@ -46,7 +46,8 @@ pub(crate) struct NetworkFactory {
 
 impl NetworkFactory {
     fn peer_network(&self, target: NodeId, heartbeat: bool) -> PeerNetwork {
-        PeerNetwork { local: self.clone(), link: self.transport.link(target), target, heartbeat }
+        let link = self.transport.link(target);
+        PeerNetwork { local: self.clone(), link, target, heartbeat, last_conflict: None }
     }
 }
 
@@ -69,6 +70,8 @@ pub(crate) struct PeerNetwork {
     /// Whether this client only sends heartbeats. Such a client sends one request at a time, so it makes
     /// single calls, which are cheaper than a stream.
     heartbeat: bool,
+    /// The entry that the follower lacked, if its last response was a conflict.
+    last_conflict: Option<LogId>,
 }
 
 impl PeerNetwork {
@@ -134,7 +137,7 @@ impl PeerNetwork {
     /// the first request of the new stream. If the stream failed without waiting for that request, openraft
     /// would retry in a busy loop.
     fn connect_and_append<'s, S>(
-        &'s self,
+        &'s mut self,
         mut input: S,
         option: RPCOption,
     ) -> impl Stream<Item = AppendResult> + Send + 's
@@ -155,8 +158,21 @@ impl PeerNetwork {
             let answers = stream_appends(call, input, self.local.last_index.clone(), self.link.large_appends(), stall);
             let mut answers = std::pin::pin!(answers);
             while let Some(answer) = answers.next().await {
+                self.delay_repeated_conflict(&answer, stall).await;
                 yield answer;
             }
+        }
+    }
+
+    /// If a follower has lost an acknowledged entry, openraft repeats the same request without a pause. It also sends
+    /// no heartbeat while it gets responses, but only a heartbeat tells the follower about its loss.
+    async fn delay_repeated_conflict(&mut self, answer: &AppendResult, delay: Duration) {
+        let Ok(Err(StreamAppendError::Conflict(missing))) = answer else {
+            self.last_conflict = None;
+            return;
+        };
+        if self.last_conflict.replace(*missing) == Some(*missing) {
+            tokio::time::sleep(delay).await;
         }
     }
 

@@ -7,10 +7,10 @@ use openraft::RaftNetworkFactory;
 use openraft::errors::RPCError;
 use openraft::impls::EmptyNode;
 use openraft::network::{NetStreamAppend, RPCOption};
-use openraft::raft::AppendEntriesRequest;
+use openraft::raft::{AppendEntriesRequest, StreamAppendError};
 
 use super::*;
-use crate::net::network::NetworkFactory;
+use crate::net::network::{NetworkFactory, PeerNetwork};
 use kvorum_rpc::internal::v1::node_client::NodeClient;
 use kvorum_rpc::internal::v1::{Frame, Frames, Hello, SnapshotChunk, SnapshotHead};
 use kvorum_types::{Error, ErrorKind, Result as KvResult};
@@ -81,13 +81,8 @@ async fn connecting_to_a_stopped_node_waits_for_the_first_request() {
     let cluster = Cluster::start(1, Timing::fast()).await;
     cluster.create_group().await;
     let (group, _) = cluster.leader(None).await;
-    let env = group.env();
-    let (transport, snapshot_sender) = (Arc::clone(&env.transport), Arc::clone(&env.snapshot_sender));
     let nobody = node(9);
-    let (_, last_index) = tokio::sync::watch::channel(u64::MAX);
-    let mut factory =
-        NetworkFactory { transport, snapshot_sender, group: SHARD, node_id: node(1), last_index };
-    let mut sender = factory.new_client(nobody, &EmptyNode {}).await;
+    let mut sender = sender_to(cluster.host(node(1)), nobody).await;
     let (requests, input) = tokio::sync::mpsc::unbounded_channel();
     let input = tokio_stream::wrappers::UnboundedReceiverStream::new(input);
     let option = RPCOption::new(Duration::from_secs(1));
@@ -100,6 +95,44 @@ async fn connecting_to_a_stopped_node_waits_for_the_first_request() {
     assert!(matches!(answer, Err(RPCError::Unreachable(_))), "{answer:?}");
     assert!(answers.next().await.is_none(), "the stream ends with the first error");
     drop(answers);
+    cluster.stop().await;
+}
+
+async fn sender_to(host: &Host, target: NodeId) -> PeerNetwork {
+    let env = &host.env;
+    let (transport, snapshot_sender) = (Arc::clone(&env.transport), Arc::clone(&env.snapshot_sender));
+    let (_, last_index) = tokio::sync::watch::channel(u64::MAX);
+    let mut factory =
+        NetworkFactory { transport, snapshot_sender, group: SHARD, node_id: env.node_id, last_index };
+    factory.new_client(target, &EmptyNode {}).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_repeated_conflict_is_delayed() {
+    let cluster = Cluster::start(2, Timing::fast()).await;
+    let (host, target) = (cluster.host(node(1)), node(2));
+    // The only replica can't win an election, so it keeps the vote of the requests.
+    cluster.host(target).create_group(descriptor(vec![node(1), target])).await.expect("creates");
+    let vote = openraft::Vote::<crate::LeaderId>::new_committed(1000, node(1));
+    let conflict = async |sender: &mut PeerNetwork, index| {
+        let prev_log_id = Some(crate::LogId::new(vote.leader_id, index));
+        let request = AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
+        let option = RPCOption::new(Duration::from_secs(3600));
+        let answers = sender.stream_append(futures::stream::iter([request]), option).await;
+        let answer = answers.expect("a stream").next().await;
+        assert!(matches!(answer, Some(Ok(Err(StreamAppendError::Conflict(_))))), "{answer:?}");
+    };
+    let (mut repeating, mut probing) = (sender_to(host, target).await, sender_to(host, target).await);
+    conflict(&mut repeating, 100).await;
+    let probes = async {
+        for index in 100..120 {
+            conflict(&mut probing, index).await;
+        }
+    };
+    tokio::select! {
+        () = conflict(&mut repeating, 100) => panic!("the repeated conflict was not delayed"),
+        () = probes => {}
+    }
     cluster.stop().await;
 }
 
