@@ -33,7 +33,7 @@
 //!
 //! This crate re-exports what users need from the other crates of its workspace.
 
-pub use kvorum_types::{self as types, Error, ErrorKind, Result};
+pub use kvorum_types::{self as types, Error, ErrorKind, Result, tuple};
 
 #[cfg(feature = "client")]
 pub use kvorum_client::{self as client, Client};

@@ -10,9 +10,8 @@ use bytes::Bytes;
 
 use crate::exit::{CliError, file_error};
 use kvorum_rpc::validate;
-use kvorum_types::Error;
-use kvorum_types::Result;
 use kvorum_types::limits::MAX_VALUE_BYTES;
+use kvorum_types::{Error, Result, tuple};
 
 /// Parses a key, in hexadecimal if `hex` is set, and checks its length.
 pub fn key(argument: &OsStr, hex: bool) -> Result<Bytes> {
@@ -21,9 +20,14 @@ pub fn key(argument: &OsStr, hex: bool) -> Result<Bytes> {
     Ok(key)
 }
 
-/// Parses a prefix, or the start or end of a range. Unlike a key, it may be empty.
+/// Parses a prefix, or the start or end of a range. Unlike a key, it may be empty. Both can be tuples.
 pub fn bound(argument: &OsStr, hex: bool) -> Result<Bytes> {
-    literal(argument.as_bytes(), "key", hex)
+    let packed = argument
+        .to_str()
+        .filter(|_| !hex)
+        .map_or(Ok(None), tuple::parse)
+        .map_err(|error| Error::invalid(format!("{}. If it is not a tuple, use --hex", error.message)))?;
+    packed.map_or_else(|| literal(argument.as_bytes(), "key", hex), Ok)
 }
 
 pub fn optional_bound(argument: Option<&OsStr>, hex: bool) -> Result<Option<Bytes>> {

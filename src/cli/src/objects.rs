@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use kvorum_types::{Record, Timestamp};
+use kvorum_types::{Record, Timestamp, tuple};
 
 /// Returns some fields of a struct as an object: `fields!(node => id)` is `json!({ "id": node.id })`.
 macro_rules! fields {
@@ -48,7 +48,7 @@ impl ObjectExt for Value {
 }
 
 pub fn key(key: &[u8], hex: bool) -> Value {
-    json!({}).with_bytes("key", key, hex)
+    json!({}).with_bytes("key", key, hex).with_some("key_tuple", tuple::display(key))
 }
 
 /// Returns a record's timestamps, version and lease and, unless `keys_only` is set, its value.
@@ -63,5 +63,5 @@ pub fn record(record: &Record, keys_only: bool, hex: bool) -> Value {
 }
 
 pub fn row(key: &[u8], record: &Record, keys_only: bool, hex: bool) -> Value {
-    self::record(record, keys_only, hex).with_bytes("key", key, hex)
+    self::record(record, keys_only, hex).and(self::key(key, hex))
 }

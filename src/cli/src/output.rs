@@ -59,6 +59,11 @@ pub fn line_bytes(bytes: &[u8], hex: bool) -> String {
     text
 }
 
+/// Like [`line_bytes`], but shows a tuple as `("users", 42)`.
+pub fn key(key: &[u8], hex: bool) -> String {
+    if hex { hex::encode(key) } else { kvorum_types::tuple_or_text(key, |key| line_bytes(key, false)) }
+}
+
 /// Formats the start or end key of a shard. The key begins with a keyspace byte, which is 0 for system rows
 /// and 1 for user keys.
 pub fn shard_bound(key: &[u8]) -> String {
@@ -67,7 +72,7 @@ pub fn shard_bound(key: &[u8]) -> String {
         [0] => "system".to_owned(),
         [0, rest @ ..] => format!("system {}", line_bytes(rest, false)),
         [1] => "first key".to_owned(),
-        [1, rest @ ..] => line_bytes(rest, false),
+        [1, rest @ ..] => self::key(rest, false),
         other => format!("0x{}", hex::encode(other)),
     }
 }
@@ -107,7 +112,7 @@ pub fn duration(ms: u64) -> String {
 
 /// Formats a row as its key and, unless `keys_only` is set, a tab and its value.
 pub fn row_line(key: &[u8], record: &Record, keys_only: bool, hex: bool) -> String {
-    let key = line_bytes(key, hex);
+    let key = self::key(key, hex);
     if keys_only { key } else { format!("{key}\t{}", line_bytes(&record.value, hex)) }
 }
 

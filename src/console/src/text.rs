@@ -3,57 +3,23 @@
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use kvorum_types::{Error, Result};
+use kvorum_types::{Error, Result, escape, tuple, unescape};
 
 /// The maximum size of a value in a list.
 pub const PREVIEW_BYTES: usize = 200;
 
-/// Returns a key as text. Backslashes are doubled. Control characters and invalid UTF-8 are written as `\xNN`.
+/// Returns a key as a tuple, or as escaped text.
 pub fn key_text(key: &[u8]) -> String {
-    let escaped = |bytes: &[u8]| bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>();
-    let mut text = String::with_capacity(key.len());
-    for chunk in key.utf8_chunks() {
-        for character in chunk.valid().chars() {
-            match character {
-                '\\' => text.push_str("\\\\"),
-                _ if is_invisible(character) => text += &escaped(character.to_string().as_bytes()),
-                _ => text.push(character),
-            }
-        }
-        text += &escaped(chunk.invalid());
-    }
-    text
-}
-
-/// Also includes the characters that change the direction of text, with which one key could pose as another.
-fn is_invisible(character: char) -> bool {
-    character.is_control()
-        || matches!(character, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}')
+    kvorum_types::tuple_or_text(key, escape)
 }
 
 /// The inverse of [`key_text`].
 pub fn parse_key(text: &str) -> Result<Bytes> {
-    let invalid = || {
+    tuple::parse(text)?.or_else(|| unescape(text).map(Bytes::from)).ok_or_else(|| {
         Error::invalid(format!(
             "the key {text:?} has an invalid escape sequence: write \\\\ for a backslash, or \\xNN for a byte"
         ))
-    };
-    let (mut key, mut rest) = (Vec::with_capacity(text.len()), text.as_bytes());
-    loop {
-        let (byte, length) = match rest {
-            [] => return Ok(key.into()),
-            [b'\\', b'\\', ..] => (b'\\', 2),
-            [b'\\', b'x', high, low, ..] => {
-                let mut byte = [0];
-                hex::decode_to_slice([*high, *low], &mut byte).map_err(|_| invalid())?;
-                (byte[0], 4)
-            }
-            [b'\\', ..] => return Err(invalid()),
-            [byte, ..] => (*byte, 1),
-        };
-        key.push(byte);
-        rest = &rest[length..];
-    }
+    })
 }
 
 /// Returns the first `max_bytes` of a value: as text if the value is UTF-8, otherwise in hexadecimal.
@@ -88,6 +54,15 @@ mod tests {
             for key in [&bytes, text.as_bytes()] {
                 assert_eq!(parse_key(&key_text(key)).unwrap(), key);
             }
+        }
+    }
+
+    #[test]
+    fn text_does_not_pose_as_a_tuple() {
+        for (key, text) in [(tuple::pack(("a", 1)), r#"("a", 1)"#), (r#"("a", 1)"#.into(), r#"\x28"a", 1)"#)]
+        {
+            assert_eq!(key_text(&key), text);
+            assert_eq!(parse_key(text), Ok(key));
         }
     }
 

@@ -48,6 +48,9 @@ async fn change(context: &CliContext, name: String, what: What, done: String) ->
 
 fn grant_text(context: &CliContext, grant: &v1::Grant) -> String {
     let target = match grant.scope.as_str() {
+        "keys" if kvorum_types::tuple::display(&grant.target).is_some() => {
+            output::key(&grant.target, context.hex)
+        }
         "keys" => format!("\"{}\"", output::line_bytes(&grant.target, context.hex)),
         _ => output::line_bytes(&grant.target, false),
     };

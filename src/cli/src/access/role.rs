@@ -86,13 +86,12 @@ impl TargetArgs {
                     "the key prefix is missing: give one, or an empty one for all keys",
                 ));
             }
-            (GrantScope::Keys, Some(prefix)) if context.hex => hex::decode(&prefix)
-                .map_err(|error| Error::invalid(format!("{prefix:?} is not hexadecimal: {error}")))?,
-            (GrantScope::Keys, Some(prefix)) if prefix.ends_with('*') => {
+            (GrantScope::Keys, Some(prefix)) if !context.hex && prefix.ends_with('*') => {
                 return Err(Error::invalid(format!(
                     "{prefix:?} is a key prefix, so it needs no wildcard: omit the *. If the keys really contain a *, use --hex"
                 )));
             }
+            (GrantScope::Keys, Some(prefix)) => crate::input::bound(prefix.as_ref(), context.hex)?.to_vec(),
             (_, target) => target.unwrap_or_default().into_bytes(),
         };
         Ok(v1::Grant { level, scope: self.scope, target: target.into() })

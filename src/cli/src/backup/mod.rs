@@ -164,7 +164,8 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         Command::List(location) => show::list(context, &kvorum_backup::list(&location.open(false)?).await?)?,
         Command::Verify(location) => return verify(context, &location.open(false)?).await,
         Command::Restore { location, at, prefix, without_sagas } => {
-            let prefix = prefix.map(|prefix| parse_prefix(context, prefix)).transpose()?;
+            let prefix =
+                prefix.map(|prefix| crate::input::bound(prefix.as_ref(), context.hex)).transpose()?;
             let (location, client) = (location.open(false)?, context.client().await?);
             let options = RestoreOptions { at, prefix, without_sagas };
             let report =
@@ -206,7 +207,7 @@ async fn abandon_restore(
         prefix.as_ref().map_or("all keys, sagas, workflows, indexes and leases".to_owned(), |prefix| {
             format!("all keys with the prefix {prefix}")
         });
-    let prefix = prefix.map(|prefix| parse_prefix(context, prefix)).transpose()?;
+    let prefix = prefix.map(|prefix| crate::input::bound(prefix.as_ref(), context.hex)).transpose()?;
     let client = context.client().await?;
     let backup = kvorum_backup::unfinished_restore(&client, prefix.as_ref()).await?;
     if !is_confirmed && !crate::confirm::deletion(&which)? {
@@ -215,16 +216,6 @@ async fn abandon_restore(
     with_progress(async |bar| kvorum_backup::abandon_restore(&client, prefix.as_ref(), bar).await).await?;
     show::abandoned(context, &backup, &which)?;
     Ok(Exit::Success)
-}
-
-fn parse_prefix(context: &CliContext, prefix: String) -> Result<bytes::Bytes, Error> {
-    if context.hex {
-        hex::decode(&prefix)
-            .map(Into::into)
-            .map_err(|error| Error::invalid(format!("{prefix:?} is not hexadecimal: {error}")))
-    } else {
-        Ok(prefix.into())
-    }
 }
 
 async fn verify(context: &CliContext, location: &BackupLocation) -> Result<Exit, CliError> {

@@ -72,6 +72,7 @@ async fn delete_prefix(
     skip_confirmation: bool,
 ) -> Result<Exit, CliError> {
     let client = context.client().await?;
+    check_tuple_prefix(context, &client, &prefix).await?;
     // Count the keys only if the confirmation or the progress bar needs their number.
     let total = if skip_confirmation && !io::stderr().is_terminal() {
         None
@@ -89,6 +90,21 @@ async fn delete_prefix(
     bar.finish_and_clear();
     context.print(format!("deleted {deleted} keys"), json!({ "deleted": deleted }))?;
     Ok(if deleted > 0 { Exit::Success } else { Exit::Negative })
+}
+
+/// The bytes of `("a")` are also a prefix of `("a\x00b")`, which the user doesn't expect to lose.
+async fn check_tuple_prefix(context: &CliContext, client: &Client, prefix: &[u8]) -> Result<(), Error> {
+    if context.hex || kvorum_types::tuple::display(prefix).is_none() {
+        return Ok(());
+    }
+    let others = ScanOptions::prefix([prefix, &[0xff]].concat()).keys_only().limit_rows(1);
+    let Some(other) = client.scan(others).next().await.transpose()? else { return Ok(()) };
+    Err(Error::invalid(format!(
+        "the key {} begins with the same bytes, but with other elements. Nothing was deleted. To delete such keys, \
+         too, use --hex --prefix {}",
+        kvorum_types::printable(&other.key),
+        hex::encode(prefix)
+    )))
 }
 
 async fn count(client: &Client, prefix: &Bytes) -> Result<u64, CliError> {
@@ -110,7 +126,7 @@ async fn count(client: &Client, prefix: &Bytes) -> Result<u64, CliError> {
 fn confirm(context: &CliContext, prefix: &[u8], total: u64) -> Result<bool, CliError> {
     let which = match prefix {
         [] => format!("all {total} keys in the store"),
-        _ => format!("all {total} keys with the prefix {}", output::line_bytes(prefix, context.hex)),
+        _ => format!("all {total} keys with the prefix {}", output::key(prefix, context.hex)),
     };
     crate::confirm::deletion(&which)
 }

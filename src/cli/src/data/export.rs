@@ -8,7 +8,7 @@ use indicatif::ProgressBar;
 
 use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
-use crate::objects::{self, ObjectExt};
+use crate::objects::ObjectExt;
 use crate::{input, output, progress, records};
 use kvorum_client::ScanOptions;
 use kvorum_types::{Error, Timestamp};
@@ -95,13 +95,21 @@ pub fn write_row(
 ) -> Result<(), CliError> {
     match format {
         ExportFormat::Ndjson => {
-            writeln!(out, "{}", objects::key(key, options.hex).with_bytes("value", value, options.hex))?;
+            writeln!(
+                out,
+                "{}",
+                serde_json::json!({}).with_bytes("key", key, options.hex).with_bytes(
+                    "value",
+                    value,
+                    options.hex
+                )
+            )?;
         }
         ExportFormat::Lines => {
             records::check_line(value, options.is_first).map_err(|reason| {
                 Error::invalid(format!(
                     "the value of key {} {reason}, which --format lines can't represent: use --format ndjson",
-                    output::line_bytes(key, options.hex)
+                    output::key(key, options.hex)
                 ))
             })?;
             out.write_all(value)?;

@@ -55,7 +55,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         if context.output == OutputFormat::Json {
             print_line("null")?;
         } else {
-            writeln!(std::io::stderr(), "key not found: {}", output::line_bytes(&key, context.hex))?;
+            writeln!(std::io::stderr(), "key not found: {}", output::key(&key, context.hex))?;
         }
         return Ok(Exit::Negative);
     };

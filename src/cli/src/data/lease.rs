@@ -109,7 +109,7 @@ fn table(leases: &[Lease]) -> String {
 
 fn show(context: &CliContext, lease: &Lease) -> (String, Value) {
     let mut text = table(std::slice::from_ref(lease)) + "\n\nkeys:";
-    text.extend(lease.keys.iter().map(|key| format!("\n  {}", output::line_bytes(key, context.hex))));
+    text.extend(lease.keys.iter().map(|key| format!("\n  {}", output::key(key, context.hex))));
     let keys: Value = lease.keys.iter().map(|key| objects::key(key, context.hex)).collect();
     (if lease.keys.is_empty() { text + " none" } else { text }, as_json(lease).with("keys", keys))
 }

@@ -15,6 +15,7 @@ use kvorum_types::Timestamp;
 const EXAMPLES: &str = "\
 Examples:
   kvorum scan --prefix user/
+  kvorum scan --prefix '(\"orders\", 42)'        tuple keys that begin with these elements
   kvorum scan --start b --end d --keys-only
   kvorum scan --prefix log/ --reverse --limit 20
   ts=$(kvorum timestamp)

@@ -140,7 +140,7 @@ fn compare_row(diff: &mut ReplicaDiff, row: &Row, expected: &ExpectedRecords) {
     } else {
         diff.wrong += 1;
         if diff.examples.len() < MAX_EXAMPLES {
-            diff.examples.push(format!("different value: {}", output::line_bytes(&row.key, false)));
+            diff.examples.push(format!("different value: {}", output::key(&row.key, false)));
         }
     }
 }

@@ -395,7 +395,7 @@ async fn dead_letters(context: &CliContext, client: &Client, name: &str) -> Resu
                     out,
                     "{}\t{}\t{}",
                     letter.commit_ts,
-                    output::line_bytes(&letter.key, context.hex),
+                    output::key(&letter.key, context.hex),
                     letter.reason
                 )?,
                 OutputFormat::Json => writeln!(out, "{}", show::dead_letter_json(&letter, context.hex))?,

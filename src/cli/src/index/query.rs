@@ -149,8 +149,7 @@ fn print(out: &mut impl Write, context: &CliContext, item: &QueryItem) -> Result
         OutputFormat::Text => {
             let parts: Vec<String> =
                 PARTS.iter().flat_map(|name| part_texts(name, item.json.get(*name))).collect();
-            let key =
-                item.key.as_ref().map(|key| output::line_bytes(key, context.hex) + "\t").unwrap_or_default();
+            let key = item.key.as_ref().map(|key| output::key(key, context.hex) + "\t").unwrap_or_default();
             let value =
                 item.value.as_ref().map(|value| format!("\t{}", output::line_bytes(value, context.hex)));
             writeln!(out, "{key}{}{}", parts.join("\t"), value.unwrap_or_default())?;

@@ -50,7 +50,7 @@ pub fn print_failed_expectation(context: &CliContext, unmet: &FailedExpectation)
         |value: Option<&Bytes>| value.map_or("no value".into(), |value| output::line_bytes(value, hex));
     let text = format!(
         "not committed: line {line}: key {}: found {}, expected {}",
-        output::line_bytes(key, hex),
+        output::key(key, hex),
         shown(found.as_ref().map(|record| &record.value)),
         shown(expected.as_ref())
     );
@@ -65,7 +65,7 @@ fn print_statement(out: &mut impl Write, statement: &StatementResult, hex: bool)
     match statement {
         StatementResult::Get { key, record, .. } => match record {
             Some(record) => writeln!(out, "{}", row_line(key, record, false, hex)),
-            None => writeln!(out, "key not found: {}", output::line_bytes(key, hex)),
+            None => writeln!(out, "key not found: {}", output::key(key, hex)),
         },
         StatementResult::Scan { rows, keys_only, .. } => rows
             .iter()
@@ -77,7 +77,7 @@ fn statement_json(statement: &StatementResult, hex: bool) -> Value {
     match statement {
         StatementResult::Get { line, key, record } => {
             let object = record.as_ref().map_or(json!({}), |record| objects::record(record, false, hex));
-            object.with_bytes("key", key, hex).with("line", *line).with("found", record.is_some())
+            object.and(objects::key(key, hex)).with("line", *line).with("found", record.is_some())
         }
         StatementResult::Scan { line, rows, keys_only } => {
             let rows = rows.iter().map(|row| objects::row(&row.key, &row.record, *keys_only, hex));

@@ -59,7 +59,8 @@ impl Exec<'_> {
         let hex = self.context.hex;
         let input = |change: &'static str, key: &[u8], commit_ts: Timestamp, object: Value| {
             let object = object.with("change", change).with("commit_ts", commit_ts.0);
-            let key = if hex { hex::encode(key).into() } else { OsStr::from_bytes(key).to_owned() };
+            let text = if hex { Some(hex::encode(key)) } else { kvorum_types::tuple::display(key) };
+            let key = text.map_or_else(|| OsStr::from_bytes(key).to_owned(), OsString::from);
             ChangeInput { change, key, commit_ts, object }
         };
         match event {

@@ -61,13 +61,18 @@ impl Printer {
         match event {
             ChangeEvent::Row(row) => {
                 let (ack, ts) = (first_column(true), row.record.commit_ts);
-                writeln!(out, "{ack}{ts}\trow\t{}\t{}", bytes(&row.key), bytes(&row.record.value))?;
+                writeln!(
+                    out,
+                    "{ack}{ts}\trow\t{}\t{}",
+                    output::key(&row.key, self.hex),
+                    bytes(&row.record.value)
+                )?;
             }
             ChangeEvent::Progress(ts) => writeln!(out, "{}{ts}\tprogress", first_column(true))?,
             ChangeEvent::Changes(changes) => {
                 for (position, change) in changes.changes.iter().enumerate() {
                     let ack = first_column(position + 1 == changes.changes.len());
-                    let (ts, key) = (changes.commit_ts, bytes(&change.key));
+                    let (ts, key) = (changes.commit_ts, output::key(&change.key, self.hex));
                     let before = self.text_before(&change.before);
                     match &change.value {
                         Some(value) => writeln!(out, "{ack}{ts}\tput\t{key}\t{}{before}", bytes(value))?,

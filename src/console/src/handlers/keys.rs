@@ -8,7 +8,7 @@ use crate::request::ApiRequest;
 use crate::text::{PREVIEW_BYTES, key_text, parse_key, payload_json};
 use kvorum_client::{CasResult, Client, ScanOptions};
 use kvorum_core::access::{AccessLevel, GrantScope};
-use kvorum_types::{Error, ErrorKind, Expect, KeyRange, Record, Result, Timestamp, key_after};
+use kvorum_types::{Error, ErrorKind, Expect, KeyRange, Record, Result, Timestamp, key_after, tuple};
 
 const MAX_VERSIONS: usize = 20;
 /// The maximum size of the rows that one scan reads. A list may need several scans.
@@ -31,13 +31,22 @@ async fn read_ts(request: &ApiRequest, client: &Client) -> Result<Timestamp> {
     }
 }
 
-/// Returns the beginning of `key` up to and including the first delimiter after the prefix.
-fn folder_of(key: &Bytes, prefix_bytes: usize, delimiter: &[u8]) -> Option<Bytes> {
+/// Returns the keys in the folder of `key`. The folder's name ends with the first delimiter after the prefix or, in a
+/// tuple, with the first element after the prefix.
+fn folder_of(key: &Bytes, prefix_bytes: usize, delimiter: &[u8]) -> Option<KeyRange> {
     if delimiter.is_empty() {
         return None;
     }
+    if tuple::display(key).is_some() {
+        let (elements, mut length) = (tuple::decode(key).ok()?, 0);
+        let mut elements = elements.chunks(1);
+        while length <= prefix_bytes {
+            length += tuple::encode(elements.next()?).len();
+        }
+        return elements.next().map(|_| KeyRange::new(key.slice(..length), tuple::range(&key[..length]).end));
+    }
     let position = key.get(prefix_bytes..)?.windows(delimiter.len()).position(|part| part == delimiter)?;
-    Some(key.slice(..prefix_bytes + position + delimiter.len()))
+    Some(KeyRange::prefix(key.slice(..prefix_bytes + position + delimiter.len())))
 }
 
 pub async fn list(request: &ApiRequest) -> Result<Value> {
@@ -59,7 +68,7 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
             }
             let (key, record);
             (key, record, next) = match folder_of(&row.key, prefix.len(), &delimiter) {
-                Some(folder) => (key_text(&folder), None, KeyRange::prefix(folder).end),
+                Some(folder) => (key_text(&folder.start), None, folder.end),
                 None => (
                     key_text(&row.key),
                     Some(record_json(&row.record, PREVIEW_BYTES)),
@@ -141,9 +150,19 @@ mod tests {
     #[test]
     fn a_folder_ends_with_the_first_delimiter_after_the_prefix() {
         let key = Bytes::from("shop/order/1/line");
-        assert_eq!(folder_of(&key, 5, b"/").unwrap(), "shop/order/");
-        assert_eq!(folder_of(&key, 4, b"/").unwrap(), "shop/");
+        assert_eq!(folder_of(&key, 5, b"/").unwrap().start, "shop/order/");
+        assert_eq!(folder_of(&key, 4, b"/").unwrap().start, "shop/");
         assert_eq!((folder_of(&key, 13, b"/"), folder_of(&key, 0, b"")), (None, None));
+    }
+
+    #[test]
+    fn the_folders_of_a_tuple_are_its_first_elements() {
+        let key = tuple::pack(("orders", "a/b", 47));
+        let table = folder_of(&key, 0, b"/").unwrap();
+        assert!(table.contains(&key) && !table.contains(&tuple::pack("orders\0")));
+        let customer = folder_of(&key, table.start.len(), b"/").unwrap().start;
+        assert_eq!(key_text(&customer), r#"("orders", "a/b")"#);
+        assert_eq!(folder_of(&key, customer.len(), b"/"), None);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use crate::v1;
 use kvorum_types::codec::keyspace;
 use kvorum_types::{
     AbortReason, BudgetExcess, BudgetKind, Conflict, ConflictReason, Error, ErrorKind, LeaderHint, Lock,
-    MergeObstacle, Moved, NodeId, Refusal, Timestamp,
+    MergeObstacle, Moved, NodeId, Refusal, Timestamp, printable,
 };
 
 /// The trailing metadata entry with the kind of an error.
@@ -21,25 +21,6 @@ pub const ERROR_BIN_METADATA: &str = "kvorum-error-bin";
 /// The maximum size of an encoded error in the metadata of a gRPC status, because other programs may reject
 /// larger metadata. If an error is larger, its routing information and the conflicting key are omitted.
 const MAX_METADATA_BYTES: usize = 4 * 1024;
-/// The maximum number of bytes of a key in an error message. Longer keys are truncated.
-const MAX_SHOWN_BYTES: usize = 64;
-
-/// Formats a key for a message: quoted, escaped and truncated if it is long.
-pub fn printable(key: &[u8]) -> String {
-    let shown = &key[..key.len().min(MAX_SHOWN_BYTES)];
-    let mut text = String::from("\"");
-    for chunk in shown.utf8_chunks() {
-        text.extend(chunk.valid().chars().flat_map(char::escape_debug));
-        for byte in chunk.invalid() {
-            text.push_str(&format!("\\x{byte:02x}"));
-        }
-    }
-    text.push('"');
-    if shown.len() < key.len() {
-        text.push_str(&format!("... ({} bytes)", key.len()));
-    }
-    text
-}
 
 /// Formats an internal key for a message, without the keyspace byte if it is a user key.
 pub fn printable_internal(key: &Bytes) -> String {

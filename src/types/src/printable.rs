@@ -1,0 +1,38 @@
+//! Formats keys for people.
+
+use crate::limits::MAX_KEY_BYTES;
+use crate::tuple;
+
+/// The maximum number of bytes of a key in an error message. Longer keys are truncated.
+const MAX_SHOWN_BYTES: usize = 64;
+
+/// Formats a key for a message: as a tuple, or quoted and escaped. A long key is truncated.
+pub fn printable(key: &[u8]) -> String {
+    if let Some(text) = Some(key).filter(|key| key.len() <= MAX_KEY_BYTES).and_then(tuple::display) {
+        return match text.char_indices().find(|(offset, _)| *offset >= 2 * MAX_SHOWN_BYTES) {
+            Some((end, _)) => format!("{}... ({} bytes)", &text[..end], key.len()),
+            None => text,
+        };
+    }
+    let shown = &key[..key.len().min(MAX_SHOWN_BYTES)];
+    let mut text = String::from("\"");
+    for chunk in shown.utf8_chunks() {
+        text.extend(chunk.valid().chars().flat_map(char::escape_debug));
+        for byte in chunk.invalid() {
+            text.push_str(&format!("\\x{byte:02x}"));
+        }
+    }
+    text.push('"');
+    if shown.len() < key.len() {
+        text.push_str(&format!("... ({} bytes)", key.len()));
+    }
+    text
+}
+
+/// Formats a whole key: as a tuple, or with `escape`. If the escaped text looks like a tuple, its first byte is escaped, too.
+pub fn tuple_or_text(key: &[u8], escape: impl FnOnce(&[u8]) -> String) -> String {
+    match key {
+        [b'(', b'"', ..] => format!("\\x28{}", escape(&key[1..])),
+        _ => tuple::display(key).unwrap_or_else(|| escape(key)),
+    }
+}
