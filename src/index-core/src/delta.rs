@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use super::extract::{self, RowContribution, RowError};
 use super::layout::{GroupValue, has_sum};
@@ -16,7 +17,7 @@ use super::{FixedDecimal, IndexDefinition, RowErrorPolicy};
 use kvorum_types::{Error, Result};
 
 /// The change of an index that results from one changed user row.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Delta {
     change: ContributionChange,
     /// The error if the row's new value can't be indexed.
@@ -32,7 +33,7 @@ impl Delta {
     }
 }
 
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct ContributionChange {
     before: RowContribution,
     after: RowContribution,
@@ -155,6 +156,10 @@ impl CombinedDeltas {
             Err(_) => delta.rejected_before = true,
         }
         Ok(delta)
+    }
+
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        self.rows.contains_key(key)
     }
 
     /// Adds the result of [`delta`](Self::delta) for the user key `key`.

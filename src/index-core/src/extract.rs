@@ -3,6 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use super::fixed_decimal::SUMMAND;
 use super::layout::{self, KeyLayout};
@@ -13,7 +14,7 @@ use kvorum_types::codec::keyspace::{INDEX_ENTRY, INDEX_GROUP};
 use kvorum_types::limits::{MAX_INDEX_COVERING_BYTES, MAX_INDEX_KEY_BYTES};
 
 /// The reason why a row can't be indexed.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RowError {
     /// The row's user key.
     pub key: Bytes,
@@ -49,7 +50,7 @@ impl From<RowError> for Error {
 }
 
 /// What an index stores for one user row.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) enum RowContribution {
     #[default]
     Nothing,

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::Number;
@@ -17,7 +18,7 @@ const MAX_WHOLE_DIGITS: usize = 27;
 pub(super) const SUMMAND: &str = "a number below 10^27 with at most 36 decimal places";
 
 /// An exact decimal number with up to 36 decimal places. -1.25 is stored as -2 + 0.75.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct FixedDecimal {
     /// The number rounded down to an integer.
     integer: i128,

@@ -16,7 +16,7 @@
 //! projector also stores a [`DeadLetter`]. The dead letter is deleted once the row can be indexed or no
 //! longer exists.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -164,6 +164,7 @@ struct StagedChanges {
     size_bytes: usize,
     /// The first row that halts the index.
     halted_by: Option<RowError>,
+    provided: HashMap<Bytes, Delta>,
 }
 
 impl ProjectionStep {
@@ -178,6 +179,12 @@ impl ProjectionStep {
             added_changes: 0,
             staged: StagedChanges::default(),
         }
+    }
+
+    /// Provides deltas for the next row or transaction, by user key, so that the step needn't compute them. They must
+    /// come from [`CombinedDeltas::delta`] of an empty batch.
+    pub fn provide(&mut self, deltas: HashMap<Bytes, Delta>) {
+        self.staged.provided = deltas;
     }
 
     /// Adds a row of the initial scan, read at the timestamp `at`.
@@ -346,7 +353,11 @@ impl ProjectionStep {
             return;
         }
         let lenient = self.checkpoint.skip_keys.contains(key).then(|| self.definition.with_dead_letters());
-        match self.batch.delta(lenient.as_ref().unwrap_or(&self.definition), key, before, after) {
+        // A provided delta is only valid for the first change of a row in the batch.
+        let is_provided = self.staged.provided.contains_key(key) && !self.batch.contains(key);
+        let provided = if is_provided { self.staged.provided.remove(key) } else { None };
+        let compute = || self.batch.delta(lenient.as_ref().unwrap_or(&self.definition), key, before, after);
+        match provided.map_or_else(compute, Ok) {
             Ok(delta) => {
                 self.staged.size_bytes += delta.size_bytes();
                 self.staged.deltas.push((key.clone(), delta));

@@ -6,11 +6,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
+use crate::extraction::{MAX_INLINE_BYTES, SharedExtraction, parse};
 use crate::feed::ProjectorStream;
 use kvorum_client::{ChangeEvent, Client, Delivery};
 use kvorum_core::changelog::CursorState;
 use kvorum_index_core::{IndexCheckpoint, IndexDefinition, ProjectionStep};
-use kvorum_memory::ComputeTurns;
 use kvorum_types::{BeforeImage, Changes, Result, Timestamp, limits};
 
 /// How much longer a step collects changes if it [is coalescing](ProjectionStep::is_coalescing) and no caller waits.
@@ -24,15 +24,6 @@ const LARGE_TXN_CHANGES: usize = 1_000;
 const LARGE_TXN_BYTES: usize = 512 * 1024;
 /// The maximum size of a step's index rows. A tenth of the limit is left for overhead that isn't counted.
 const MAX_WRITTEN_BYTES: usize = limits::MAX_INTERNAL_TXN_BYTES / 10 * 9;
-/// Values of up to this total size are parsed on a thread of the async runtime.
-const MAX_INLINE_BYTES: usize = 32 * 1024;
-/// Larger values are parsed one at a time on each node, because a parsed value can need 64 MiB.
-static PARSING: ComputeTurns = ComputeTurns::new();
-
-/// Runs `work`, which parses values of `size_bytes` in total.
-pub(super) async fn parse<T>(size_bytes: usize, work: impl FnOnce() -> T) -> T {
-    if size_bytes <= MAX_INLINE_BYTES { work() } else { PARSING.run(work).await }
-}
 
 fn lacks_before_images(changes: &Changes) -> bool {
     changes.changes.iter().any(|change| change.before == BeforeImage::TooLarge)
@@ -42,6 +33,7 @@ fn lacks_before_images(changes: &Changes) -> bool {
 pub(super) struct StepCollector<'a> {
     pub client: &'a Client,
     pub definition: &'a IndexDefinition,
+    pub extraction: &'a mut SharedExtraction,
     /// The checkpoint before the step.
     pub from: &'a IndexCheckpoint,
     /// The highest timestamp that the index should reach, because a caller waits for it.
@@ -74,6 +66,7 @@ impl StepCollector<'_> {
                 break;
             }
             let from = is_large.then(|| step.checkpoint().clone());
+            step.provide(self.extraction.deltas(&delivery, stream).await);
             self.add_to_step(step, &delivery).await?;
             if let (ChangeEvent::Changes(changes), Some(from)) = (&delivery.event, from) {
                 self.check_size(step, changes, from);

@@ -6,6 +6,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::catalogue::IndexCatalogue;
+use crate::extraction;
 use crate::permissions::{self, NameLookup};
 use crate::projector::ProjectorCommand;
 use crate::projectors::Projectors;
@@ -16,6 +17,7 @@ use kvorum_core::access::{AccessLevel, GrantScope, Permissions};
 use kvorum_index_core::{IndexCheckpoint, checkpoint_key};
 use kvorum_node::access::RequestCheck;
 use kvorum_node::{Feature, FeatureContext, unknown_request};
+use kvorum_replica::peer_call::CallHandlers;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::v1::{self, index_catalogue_request, index_version_reply, index_version_request};
@@ -35,7 +37,7 @@ pub struct IndexFeature {
 #[tonic::async_trait]
 impl Feature for IndexFeature {
     fn new(node: Arc<FeatureContext>) -> Self {
-        let store = IndexStore::new(node.rows.clone());
+        let store = IndexStore::new(node.clone());
         Self {
             projectors: Projectors::new(node.clone(), store.clone()),
             store,
@@ -54,6 +56,11 @@ impl Feature for IndexFeature {
 
     fn keyspace(&self) -> KeyRange {
         keyspace::index_range()
+    }
+
+    fn add_peer_calls(&self, handlers: &mut CallHandlers) {
+        self.store.add_peer_calls(handlers);
+        handlers.add(extraction::CALL, &self.node, |_, request| extraction::answer(request));
     }
 
     async fn run(&self, stopping: CancellationToken) {
@@ -115,7 +122,7 @@ impl Feature for IndexFeature {
 }
 
 impl IndexFeature {
-    /// Any replica can serve queries and dumps. All other requests need the leader.
+    /// Any replica of the version's first shard can serve queries and dumps. All other requests need its leader.
     async fn handle_version(
         &self,
         id: (u64, u32),
@@ -125,6 +132,7 @@ impl IndexFeature {
         use index_version_reply::What as Reply;
         use index_version_request::What;
         let guard = if matches!(what, What::Query(_) | What::Dump(_)) {
+            self.store.containing(&checkpoint_key(id.0, id.1))?;
             self.node.in_flight.begin_read()?
         } else {
             self.store.check_leads(&checkpoint_key(id.0, id.1))?;
@@ -172,6 +180,7 @@ impl IndexFeature {
             progress.watermark = progress.watermark.max(status.watermark.0);
             progress.failing = status.failing.unwrap_or_default();
         }
+        progress.shards = self.store.shards(id).await?.iter().map(|(shard, _)| shard.id.0).collect();
         if progress.dead_letters > 0 {
             let first = dead_letter_page(&self.store, id, (b"", 1), ReadAt::Latest, deadline).await?;
             progress.first_dead_letter = first.letters.into_iter().next();

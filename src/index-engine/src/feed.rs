@@ -199,6 +199,16 @@ fn position_of(delivery: &Delivery) -> Option<Timestamp> {
     }
 }
 
+/// Returns the approximate size of an event in memory.
+pub(super) fn event_bytes(delivery: &Delivery) -> usize {
+    size_of::<Delivery>()
+        + match &delivery.event {
+            ChangeEvent::Row(row) => row.key.len() + row.record.value.len(),
+            ChangeEvent::Changes(changes) => changes.encoded_bytes(),
+            ChangeEvent::Progress(_) => 0,
+        }
+}
+
 /// The events for one projector. They come from its own subscription or from the feed.
 pub struct ProjectorStream {
     client: Client,
@@ -213,6 +223,8 @@ pub struct ProjectorStream {
     joined: Option<(broadcast::Receiver<FeedEvents>, Timestamp)>,
     /// The received events of the feed that have not been returned yet.
     received: VecDeque<Arc<Delivery>>,
+    /// The events that `read_ahead` has taken. They count as returned in `position`.
+    ahead: VecDeque<Arc<Delivery>>,
     /// The timestamp for which a progress event was last requested.
     progress_target: Timestamp,
 }
@@ -230,6 +242,7 @@ impl ProjectorStream {
             feed: None,
             joined: None,
             received: VecDeque::new(),
+            ahead: VecDeque::new(),
             progress_target: Timestamp::ZERO,
         })
     }
@@ -265,6 +278,23 @@ impl ProjectorStream {
     ///
     /// As for [`ChangeStream::next`].
     pub fn try_next(&mut self) -> Option<Result<Arc<Delivery>>> {
+        self.ahead.pop_front().map(Ok).or_else(|| self.take_received())
+    }
+
+    /// Returns the next events that have already been received, up to about `max_bytes`, without consuming them.
+    pub fn read_ahead(&mut self, max_bytes: usize) -> &VecDeque<Arc<Delivery>> {
+        let mut size_bytes: usize = self.ahead.iter().map(|delivery| event_bytes(delivery)).sum();
+        // Ignore an error here, because the subscription then fails again after these events.
+        while size_bytes < max_bytes
+            && let Some(Ok(delivery)) = self.take_received()
+        {
+            size_bytes += event_bytes(&delivery);
+            self.ahead.push_back(delivery);
+        }
+        &self.ahead
+    }
+
+    fn take_received(&mut self) -> Option<Result<Arc<Delivery>>> {
         self.switch_to_feed();
         if let Some(own) = &mut self.own {
             return own.try_next().map(|delivery| delivery.map(|delivery| self.returned(Arc::new(delivery))));
@@ -339,8 +369,9 @@ mod tests {
     /// Reads a stream up to a timestamp. Returns the timestamps of all transactions.
     async fn read_until(stream: &mut ProjectorStream, until: Timestamp) -> Vec<Timestamp> {
         let mut found = Vec::new();
-        while stream.position < until {
+        while stream.position < until || !stream.ahead.is_empty() {
             stream.request_progress(until);
+            stream.read_ahead(1_000);
             if let ChangeEvent::Changes(changes) = &stream.next().await.expect("an event").event {
                 found.push(changes.commit_ts);
             }

@@ -4,8 +4,8 @@
 //! changelog of the indexed rows --> projector --> rows of the index --> query
 //! ```
 //!
-//! All rows of an index are in one shard. The projector runs on the leader of this shard, and any replica of
-//! the shard can serve queries.
+//! An index can have several shards. The projector runs on the leader of the first one, and shares its work with the
+//! leaders of the others. Any replica of the first shard can serve queries.
 //!
 //! | Module | Responsible for |
 //! | --- | --- |
@@ -14,6 +14,7 @@
 //! | `catalogue` | the list of indexes and their versions, in the system shard |
 //! | `projectors` | starting and stopping the projectors of the shards that this node leads |
 //! | `feed` | subscriptions to changes, each shared by several projectors |
+//! | `extraction` | computing index rows on several nodes |
 //! | `collect` | combining changes into one step of a projector |
 //! | `projector` | keeping one version of an index up to date |
 //! | `clear` | deleting the rows of a version |
@@ -27,6 +28,7 @@
 mod catalogue;
 mod clear;
 mod collect;
+mod extraction;
 mod feature;
 mod feed;
 mod permissions;

@@ -22,7 +22,8 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::collect::{StepCollector, parse};
+use crate::collect::StepCollector;
+use crate::extraction::{SharedExtraction, parse};
 use crate::feed::{ChangeFeeds, ProjectorStream, subscribe_options};
 use crate::store::IndexStore;
 use crate::wire;
@@ -263,6 +264,7 @@ impl Projector {
         let (client, prefix) = (self.client.clone(), self.definition.spec().prefix.clone());
         let mut stream = ProjectorStream::new(client, self.feeds.clone(), prefix, Since::Cursor(cursor))?;
         stream.request_progress(*self.target.borrow_and_update());
+        let mut extraction = SharedExtraction::new(self.store.clone(), self.definition.clone());
         let (mut pending, mut next_step) = (None, Instant::now());
         loop {
             let first = match pending.take() {
@@ -278,9 +280,11 @@ impl Projector {
             stream.request_progress(*self.target.borrow_and_update());
             let mut step = ProjectionStep::new(self.definition.clone(), current.checkpoint.clone());
             let was_building = current.checkpoint.state == IndexState::Building;
+            extraction.find_helpers().await?;
             let mut collector = StepCollector {
                 client: &self.client,
                 definition: &self.definition,
+                extraction: &mut extraction,
                 from: &current.checkpoint,
                 target: self.target.clone(),
                 until: next_step,

@@ -1,5 +1,5 @@
 //! Starts and stops the projectors of this node. A projector keeps one version of an index up to date. It
-//! runs on the node that leads the shard with the rows of the index.
+//! runs on the node that leads the first shard of this version.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Index queries. Any replica of the index's shard can serve them.
+//! Index queries. Any replica of the index's first shard can serve them, and reads the other shards as needed.
 //!
 //! All pages of a query, and the index's checkpoint, are read at the same timestamp. So the checkpoint's
 //! watermark is valid for every returned row.
@@ -86,7 +86,14 @@ pub(super) async fn dead_letter_page(
     if range.is_empty() {
         return Ok(v1::DeadLetters::default());
     }
-    let page = store.page(range, Direction::Forward, at, limit, deadline).await?;
+    let mut page = store.page(range.clone(), Direction::Forward, at, limit, deadline).await?;
+    while page.rows.is_empty()
+        && let Some(next) = page.next.take()
+    {
+        page = store
+            .page(KeyRange::new(next, range.end.clone()), Direction::Forward, at, limit, deadline)
+            .await?;
+    }
     let letter = |(key, record): (Bytes, Record)| {
         let DeadLetter { commit_ts, reason } = DeadLetter::decode(&record.value)?;
         Ok(v1::DeadLetter { key: key.slice(prefix_bytes..), commit_ts: commit_ts.0, reason })

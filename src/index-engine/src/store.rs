@@ -1,39 +1,184 @@
 //! Access to the rows of indexes, with a cache of their definitions.
+//!
+//! An index can have several shards. A read uses this node's replica if there is one, and otherwise asks another node.
 
 use std::collections::HashMap;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use rand::seq::SliceRandom;
+use tokio::time::{Instant, timeout_at};
 
+use kvorum_core::shard::ScanPage;
 use kvorum_index_core::{IndexDefinition, definition_key};
+use kvorum_node::candidates::{Candidates, TimeLimit};
 use kvorum_node::internal_rows::InternalRows;
-use kvorum_types::{ReadAt, Record, Result, Timestamp};
+use kvorum_node::{FeatureContext, cluster_map};
+use kvorum_raft::Host;
+use kvorum_replica::peer_call::{CallHandlers, CallKind, PeerCall, PeerMessage};
+use kvorum_types::codec::keyspace;
+use kvorum_types::{
+    Direction, Error, ErrorKind, KeyRange, NodeId, ReadAt, Record, Result, ShardDescriptor, Timestamp,
+};
 
 /// When the cache has this number of definitions, it is cleared.
 const MAX_DEFINITIONS: usize = 1_000;
+/// How long the locations of the shards are cached, unless a read fails.
+const MAX_MAP_AGE: Duration = Duration::from_secs(2);
+/// The time after which a read tries the next replica.
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_KEYS_PER_CALL: usize = 500;
 
-/// The rows of indexes on this node's replicas, and a cache of definitions. Clones share the cache.
+type RecordsAt = (Timestamp, Vec<Option<Record>>);
+/// Shards in key order, each with its leader. An unknown leader has the id 0.
+type IndexShards = Vec<(ShardDescriptor, NodeId)>;
+type CachedIndexShards = Option<(Instant, Arc<IndexShards>)>;
+
+const READ: PeerCall<(Vec<Bytes>, ReadAt), RecordsAt> = PeerCall::new(CallKind::IndexRead);
+const PAGE: PeerCall<(KeyRange, Direction, ReadAt, usize), ScanPage> = PeerCall::new(CallKind::IndexPage);
+
+/// The rows of indexes in all shards. Clones share their caches.
 #[derive(Clone)]
 pub struct IndexStore {
-    rows: InternalRows,
+    node: Arc<FeatureContext>,
     /// Definitions by index id and version. The definition of a version never changes.
     definitions: Arc<Mutex<HashMap<(u64, u32), IndexDefinition>>>,
+    shards: Arc<Mutex<CachedIndexShards>>,
 }
 
 impl Deref for IndexStore {
     type Target = InternalRows;
 
     fn deref(&self) -> &InternalRows {
-        &self.rows
+        &self.node.rows
     }
 }
 
 impl IndexStore {
-    pub fn new(rows: InternalRows) -> Self {
-        Self { rows, definitions: Arc::default() }
+    pub fn new(node: Arc<FeatureContext>) -> Self {
+        Self { node, definitions: Arc::default(), shards: Arc::default() }
+    }
+
+    pub fn host(&self) -> &Host {
+        self.node.member.host()
+    }
+
+    pub fn add_peer_calls(&self, handlers: &mut CallHandlers) {
+        handlers.add(READ, &self.node, |node, (keys, at)| async move {
+            node.rows.read_first(&keys, at, Instant::now() + PEER_TIMEOUT).await
+        });
+        handlers.add(PAGE, &self.node, |node, (range, direction, at, max_rows)| async move {
+            node.rows.page(range, direction, at, max_rows, Instant::now() + PEER_TIMEOUT).await
+        });
+    }
+
+    /// Like [`InternalRows::read`], for any shards. Sorted keys need the fewest requests.
+    pub async fn read(&self, keys: &[Bytes], mut at: ReadAt, deadline: Instant) -> Result<RecordsAt> {
+        let (mut read_ts, mut records) = (Timestamp::ZERO, Vec::new());
+        while records.len() < keys.len() {
+            let left = &keys[records.len()..];
+            let (ts, more) = match self.node.rows.read_first(left, at, deadline).await {
+                Err(error) if error.kind == ErrorKind::Moved => {
+                    let request = (left[..left.len().min(MAX_KEYS_PER_CALL)].to_vec(), at);
+                    let range = KeyRange::single(left[0].clone());
+                    Box::pin(self.ask(READ, &request, (&range, Direction::Forward), deadline)).await?
+                }
+                local => local?,
+            };
+            (read_ts, at) = (ts, ReadAt::Snapshot(ts));
+            records.extend(more);
+        }
+        Ok((read_ts, records))
+    }
+
+    /// Like [`InternalRows::page`], for any shard. A page can be empty although more rows follow.
+    pub async fn page(
+        &self,
+        range: KeyRange,
+        direction: Direction,
+        at: ReadAt,
+        max_rows: usize,
+        deadline: Instant,
+    ) -> Result<ScanPage> {
+        match self.node.rows.page(range.clone(), direction, at, max_rows, deadline).await {
+            Err(error) if error.kind == ErrorKind::Moved => {
+                let request = (range.clone(), direction, at, max_rows);
+                Box::pin(self.ask(PAGE, &request, (&range, direction), deadline)).await
+            }
+            local => local,
+        }
+    }
+
+    /// Sends a read to the replicas of the shard in which a scan of `range` begins. Never returns `Moved`, because the
+    /// client's own request has reached the right node.
+    async fn ask<Q: PeerMessage, R: PeerMessage>(
+        &self,
+        call: PeerCall<Q, R>,
+        request: &Q,
+        (range, direction): (&KeyRange, Direction),
+        deadline: Instant,
+    ) -> Result<R> {
+        let mut cause = "the deadline has passed".to_owned();
+        for max_age in [MAX_MAP_AGE, Duration::ZERO] {
+            let nodes = replicas_to_ask(&self.shards_in(range, max_age).await?, direction);
+            let candidates = Candidates { nodes, limit: TimeLimit::Each(PEER_TIMEOUT), follow_hints: true };
+            let reply = candidates.try_each("its replicas are unknown", |node, timeout| {
+                let reply = call.send(self.host(), node, request, timeout);
+                async move {
+                    match reply.await {
+                        // All other replicas would return the same error.
+                        Err(error) if matches!(error.kind, ErrorKind::TooOld | ErrorKind::Invalid) => {
+                            Ok(Err(error))
+                        }
+                        reply => reply.map(Ok),
+                    }
+                }
+            });
+            match timeout_at(deadline, reply).await {
+                Ok(Ok(result)) => return result,
+                Ok(Err(error)) => cause = error.message,
+                Err(_) => break,
+            }
+        }
+        Err(Error::unavailable(format!("a shard of the index can't be read ({cause}); try again")))
+    }
+
+    /// Returns the shards of an index version. The result may be outdated.
+    pub async fn shards(&self, (id, version): (u64, u32)) -> Result<IndexShards> {
+        self.shards_in(&keyspace::index_version_range(id, version), MAX_MAP_AGE).await
+    }
+
+    /// Returns the other nodes that lead a shard of an index version. Any replica stands in for an unknown leader.
+    pub async fn other_leaders(&self, id: (u64, u32)) -> Result<Vec<NodeId>> {
+        let range = keyspace::index_version_range(id.0, id.1);
+        if self.containing(&range.start)?.group().state().descriptor.range.covers(&range) {
+            return Ok(Vec::new());
+        }
+        let shards = self.shards(id).await?;
+        let mut nodes: Vec<NodeId> = shards
+            .chunks(1)
+            .filter_map(|shard| replicas_to_ask(shard, Direction::Forward).first().copied())
+            .collect();
+        nodes.retain(|node| *node != self.node.member.record().id);
+        nodes.sort_unstable();
+        nodes.dedup();
+        Ok(nodes)
+    }
+
+    async fn shards_in(&self, range: &KeyRange, max_age: Duration) -> Result<IndexShards> {
+        let cached = self.shards.lock().clone();
+        let all = match cached {
+            Some((read, all)) if read.elapsed() < max_age => all,
+            _ => {
+                let all = Arc::new(cluster_map::placements(&self.node.member).await?);
+                *self.shards.lock() = Some((Instant::now(), all.clone()));
+                all
+            }
+        };
+        Ok(all.iter().filter(|(shard, _)| shard.range.intersect(range).is_some()).cloned().collect())
     }
 
     /// Reads one row. Also returns the timestamp of the read.
@@ -68,4 +213,15 @@ impl IndexStore {
         definitions.insert(id, definition.clone());
         Ok(Some(definition))
     }
+}
+
+/// Returns the replicas of the first shard in a direction, starting with its leader.
+fn replicas_to_ask(shards: &[(ShardDescriptor, NodeId)], direction: Direction) -> Vec<NodeId> {
+    let first = if direction == Direction::Forward { shards.first() } else { shards.last() };
+    let Some((shard, leader)) = first else { return Vec::new() };
+    // Vary the order, so that a node that doesn't answer delays only some of the reads.
+    let mut replicas = shard.replicas.clone();
+    replicas.shuffle(&mut rand::rng());
+    replicas.sort_by_key(|node| node != leader);
+    replicas
 }

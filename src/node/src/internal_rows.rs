@@ -174,7 +174,12 @@ impl InternalRows {
             },
         };
         let shard = replica.group().state().descriptor.range.clone();
-        let Some(here) = shard.intersect(&range) else {
+        // Otherwise, the page would skip the rows in a shard that this node lacks, or that was just split off.
+        let comes_first = |here: &KeyRange| match direction {
+            Direction::Forward => here.start == range.start,
+            Direction::Reverse => here.end == range.end,
+        };
+        let Some(here) = shard.intersect(&range).filter(comes_first) else {
             return Err(replica.moved(None));
         };
         let request = PageRequest {

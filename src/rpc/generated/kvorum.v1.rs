@@ -115,6 +115,9 @@ pub struct IndexProgress {
     /// The first row, in key order, that could not be indexed. Unset if there is none.
     #[prost(message, optional, tag = "13")]
     pub first_dead_letter: ::core::option::Option<DeadLetter>,
+    /// The ids of the shards with the rows of this version, in key order. Can be a few seconds old.
+    #[prost(uint64, repeated, tag = "14")]
+    pub shards: ::prost::alloc::vec::Vec<u64>,
 }
 /// A query. Its text fields have the same syntax as the options of `kvorum query`. An empty text field has no
 /// effect, except for `group_by`.

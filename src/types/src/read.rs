@@ -3,7 +3,7 @@
 use super::{NodeId, Timestamp};
 
 /// The requested consistency of a read.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub enum ReadAt {
     /// Reads the latest state. The result includes every write that was acknowledged before the read started.
     #[default]

@@ -23,7 +23,7 @@ fn spec(spec: &IndexSpec) -> Value {
 pub(super) fn progress(progress: &IndexProgress) -> Value {
     let first = progress.first_dead_letter.as_ref().map(|letter| dead_letter_json(letter, false));
     let object = fields!(progress => version, watermark, scanned_rows, changed_rows, dead_letters)
-        .and(fields!(progress => lag_ms, lag_entries, failing))
+        .and(fields!(progress => lag_ms, lag_entries, failing, shards))
         .with("state", state(progress))
         .with("first_dead_letter", first);
     if progress.state != "halted" {
@@ -118,6 +118,10 @@ pub(super) fn status(status: &IndexStatus) -> String {
         lines.push(format!("version {number} ({state}): {}", definition(spec)));
     }
     lines.extend(status.progress.iter().map(|progress| line(&record.name, progress)));
+    for progress in status.progress.iter().filter(|progress| progress.shards.len() > 1) {
+        let shards: Vec<String> = progress.shards.iter().map(u64::to_string).collect();
+        lines.push(format!("version {} is stored in shards {}", progress.version, shards.join(", ")));
+    }
     if !record.restart_reason.is_empty() {
         lines.push(format!("rebuilt automatically: {}", record.restart_reason));
     }

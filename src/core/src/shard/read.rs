@@ -243,7 +243,7 @@ impl PageRequest {
 }
 
 /// A page of a scan.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct ScanPage {
     /// The internal keys and their records, in the order of the scan. The values are empty if only keys were
     /// requested.

@@ -144,6 +144,10 @@ const COUNTERS: &[(&str, &str)] = &[
     ("kvorum_command_panics_total", "Number of commands that failed because of a bug in their evaluation."),
     ("kvorum_audit_errors_total", "Number of failures to write to the audit log."),
     ("kvorum_reads_total", "Number of reads by consistency level and role of the replica."),
+    (
+        "kvorum_index_helper_rows_total",
+        "Number of rows that this node has parsed for projectors on other nodes.",
+    ),
     ("kvorum_internal_reads_total", "Number of reads by sagas and indexes."),
     ("kvorum_read_index_messages_total", "Number of messages that request read indexes."),
     (

@@ -171,22 +171,26 @@ pub fn consumers() -> KeyRange {
     KeyRange::prefix(&b"\x00consumer/"[..])
 }
 
-/// Returns whether a shard may begin at this internal key. The system keyspace is never split. All rows of an
-/// index version stay in one shard, and so do all sagas of a partition.
+/// Returns whether a shard may begin at this internal key. The system keyspace is never split, and all sagas of a
+/// partition stay in one shard. The checkpoint of an index version is always in the version's first shard.
 pub fn is_split_key(key: &[u8]) -> bool {
-    const INDEX_VERSION_BYTES: usize = INDEX_HEADER_BYTES - 1;
     match key.first() {
         None | Some(&SYSTEM) => false,
-        Some(&INDEX) => matches!(key.len(), 1 | INDEX_VERSION_BYTES),
+        Some(&INDEX) => matches!(key.len(), 1 | INDEX_VERSION_BYTES) || is_inside_index(key),
         Some(&SAGA) => key.len() <= 2,
         Some(_) => true,
     }
 }
 
+/// Returns whether a shard boundary at this key would divide the rows of an index version.
+pub fn is_inside_index(key: &[u8]) -> bool {
+    key.first() == Some(&INDEX) && key.len() > INDEX_HEADER_BYTES
+}
+
 /// Returns the largest key at or before `key` at which a shard may begin, or `None` if there is none.
 pub fn split_key_before(key: &Bytes) -> Option<Bytes> {
     let mut lengths = match *key.first()? {
-        INDEX => vec![INDEX_HEADER_BYTES - 1, 1],
+        INDEX => vec![key.len().min(crate::limits::MAX_KEY_BYTES), INDEX_VERSION_BYTES, 1],
         SAGA => vec![2, 1],
         _ => vec![key.len()],
     };
@@ -207,7 +211,8 @@ pub const INDEX_ENTRY: u8 = 0x01;
 /// of field values.
 pub const INDEX_GROUP: u8 = 0x02;
 /// The length of the common prefix of all index rows: keyspace, index id, version and row kind.
-pub const INDEX_HEADER_BYTES: usize = 1 + 8 + 4 + 1;
+pub const INDEX_HEADER_BYTES: usize = INDEX_VERSION_BYTES + 1;
+const INDEX_VERSION_BYTES: usize = 1 + 8 + 4;
 
 fn index_version_prefix(id: u64, version: u32) -> BytesMut {
     let mut key = BytesMut::with_capacity(64);

@@ -92,6 +92,9 @@ const MAX_SPLIT_KEYS: usize = 1024;
 /// Returns the key that splits the current rows in `range` into two parts of about the same size. Returns
 /// `None` if the range can't be split. Reads all of these rows.
 ///
+/// Prefers a key between two index versions if the parts are not too uneven, because an index in a single shard is
+/// updated without locks.
+///
 /// # Errors
 ///
 /// Errors of the engine.
@@ -99,12 +102,19 @@ pub fn middle_key(view: &dyn View, range: &KeyRange) -> Result<Option<Bytes>> {
     // Possible split keys, with the total size of the rows before them.
     let mut keys: Vec<(Bytes, u64)> = Vec::new();
     let (mut total_bytes, mut distance_bytes) = (0, 0);
-    let mut previous = None;
+    let (mut previous, mut between_indexes) = (None, Vec::new());
     for row in view.scan(Family::Current, range, Direction::Forward) {
         let (key, value) = row?;
         // There must be rows before the split key, and this row is the first one after it.
         let split_key = keyspace::split_key_before(&key)
-            .filter(|at| previous.as_ref().is_some_and(|previous| previous < at))
+            .filter(|at| previous.as_ref().is_some_and(|previous| previous < at));
+        let is_between = |at: &&Bytes| at.first() == Some(&keyspace::INDEX) && !keyspace::is_inside_index(at);
+        if let Some(at) = split_key.as_ref().filter(is_between)
+            && between_indexes.len() < MAX_SPLIT_KEYS
+        {
+            between_indexes.push((at.clone(), total_bytes));
+        }
+        let split_key = split_key
             .filter(|_| keys.last().is_none_or(|(_, before)| total_bytes - before >= distance_bytes));
         keys.extend(split_key.map(|at| (at, total_bytes)));
         total_bytes += (key.len() + VersionSummary::of(&value)?.stored_bytes) as u64;
@@ -119,19 +129,32 @@ pub fn middle_key(view: &dyn View, range: &KeyRange) -> Result<Option<Bytes>> {
             distance_bytes = 2 * total_bytes / MAX_SPLIT_KEYS as u64;
         }
     }
-    let middle = keys.into_iter().min_by_key(|(_, before)| (total_bytes / 2).abs_diff(*before));
-    Ok(middle.map(|(key, _)| key))
+    let middle = |keys: Vec<(Bytes, u64)>| {
+        keys.into_iter().min_by_key(|(_, before)| (total_bytes / 2).abs_diff(*before)).map(|(key, _)| key)
+    };
+    between_indexes.retain(|(_, before)| {
+        (total_bytes - before).max(*before) * 100 <= total_bytes * MAX_PART_PERCENT as u64
+    });
+    Ok(middle(keys).map(|key| {
+        if keyspace::is_inside_index(&key) { middle(between_indexes).unwrap_or(key) } else { key }
+    }))
 }
 
-/// The larger part of a sample must contain at most this percentage of the keys. Otherwise, a split would
-/// hardly reduce the load.
+/// The larger part must contain at most this percentage of a sample or of the data. Otherwise, a split would
+/// hardly help.
 const MAX_PART_PERCENT: usize = 80;
 
 /// Returns the key that divides a sample of keys into two parts of about the same size. All keys must be in
 /// `range`. Returns `None` if there is no such key, for example because most of the keys are equal.
+///
+/// Never divides an index version: a sample contains only the first key of each transaction, while a transaction of a
+/// projector writes all over the index.
 pub fn middle_of_sample(mut keys: Vec<Bytes>, range: &KeyRange) -> Option<Bytes> {
     keys.sort_unstable();
-    let starts = keys.iter().filter_map(keyspace::split_key_before).filter(|at| *at > range.start);
+    let starts = keys
+        .iter()
+        .filter_map(keyspace::split_key_before)
+        .filter(|at| *at > range.start && !keyspace::is_inside_index(at));
     let parts = starts.map(|at| {
         let before = keys.partition_point(|key| *key < at);
         (before.max(keys.len() - before), at)

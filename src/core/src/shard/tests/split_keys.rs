@@ -46,10 +46,15 @@ fn the_middle_of_many_rows_is_found_approximately() {
 }
 
 #[test]
-fn an_index_version_is_not_divided() {
-    assert_eq!(middle((0..9).map(|n| (index_row(1, n), 100))), None);
-    let rows = (0..9).map(|n| (index_row(1 + u32::from(n / 6), n), 100));
-    assert_eq!(middle(rows), Some(keyspace::index_version_range(1, 2).start));
+fn an_index_version_is_divided_only_if_it_has_most_of_the_data() {
+    let two_versions = |first: u8| {
+        let checkpoint = index_prefix(1, 2, keyspace::INDEX_CHECKPOINT).freeze();
+        middle((0..10).map(|n| (index_row(1 + u32::from(n >= first), n), 1_000)).chain([(checkpoint, 1)]))
+    };
+    assert_eq!(two_versions(7), Some(keyspace::index_version_range(1, 2).start));
+    assert_eq!(two_versions(9), Some(index_row(1, 5)));
+    assert_eq!(two_versions(0), Some(index_row(2, 5)));
+    assert_eq!(middle_of_sample((0..10).map(|n| index_row(1, n)).collect(), &KeyRange::all()), None);
 }
 
 #[test]

@@ -1,0 +1,186 @@
+//! Computes the index rows for user rows on several nodes at once.
+//!
+//! If an index has several shards, its projector divides the waiting events between itself and the leaders of the other
+//! shards, its helpers. They parse the values, and return the deltas:
+//!
+//! ```text
+//! waiting events   1 2 3 | 4 5 6 | 7 8 9
+//! computed by      self  | node 2| node 3      added to the step in the order 1 to 9
+//! ```
+//!
+//! Helpers have no state. The projector computes every delta that it doesn't receive, so a failed helper only costs time.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::feed::{ProjectorStream, event_bytes};
+use crate::store::IndexStore;
+use kvorum_client::{ChangeEvent, Delivery};
+use kvorum_index_core::{CombinedDeltas, Delta, IndexDefinition};
+use kvorum_memory::ComputeTurns;
+use kvorum_raft::task;
+use kvorum_replica::peer_call::{CallKind, PeerCall};
+use kvorum_types::{BeforeImage, Change, NodeId, Result};
+
+/// The size of the events that are divided at a time. The projector keeps any single event that is larger.
+const WINDOW_BYTES: usize = 1024 * 1024;
+/// The smallest amount of work per node. An index with few changes therefore never waits for a helper.
+const MIN_SHARE_BYTES: usize = 32 * 1024;
+/// A helper stops before its deltas exceed this size.
+const MAX_REPLY_BYTES: usize = 2 * 1024 * 1024;
+const HELPER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a projector works alone after a helper has failed.
+const FAILURE_PAUSE: Duration = Duration::from_secs(10);
+/// Values of up to this total size are parsed on a thread of the async runtime.
+pub(super) const MAX_INLINE_BYTES: usize = 32 * 1024;
+/// Larger values are parsed one at a time on each node, because a parsed value can need 64 MiB.
+static PARSING: ComputeTurns = ComputeTurns::new();
+
+/// Runs `work`, which parses values of `size_bytes` in total.
+pub(super) async fn parse<T>(size_bytes: usize, work: impl FnOnce() -> T) -> T {
+    if size_bytes <= MAX_INLINE_BYTES { work() } else { PARSING.run(work).await }
+}
+
+/// The rows of one event: each user key with its previous and its new value.
+type EventRows = Vec<(Bytes, Option<Bytes>, Option<Bytes>)>;
+/// Deltas for some or all rows of one event, by user key.
+type EventDeltas = HashMap<Bytes, Delta>;
+/// An encoded definition, and events.
+type ExtractionRequest = (Bytes, Vec<EventRows>);
+
+pub(super) const CALL: PeerCall<ExtractionRequest, Vec<EventDeltas>> = PeerCall::new(CallKind::IndexExtract);
+
+/// Computes deltas for the projector on another node.
+pub(super) async fn answer((definition, events): ExtractionRequest) -> Result<Vec<EventDeltas>> {
+    let definition = IndexDefinition::decode(&definition)?;
+    let deltas = PARSING.run(|| compute(&definition, events)).await;
+    let rows: usize = deltas.iter().map(HashMap::len).sum();
+    metrics::counter!("kvorum_index_helper_rows_total").increment(rows as u64);
+    Ok(deltas)
+}
+
+fn compute(definition: &IndexDefinition, events: Vec<EventRows>) -> Vec<EventDeltas> {
+    let (empty, mut size_bytes) = (CombinedDeltas::default(), 0);
+    let mut all = vec![EventDeltas::new(); events.len()];
+    'events: for (rows, deltas) in events.into_iter().zip(&mut all) {
+        for (key, before, after) in rows {
+            // Only the projector knows whether such a row halts the index or is skipped.
+            let Ok(delta) = empty.delta(definition, &key, before.as_deref(), after.as_deref()) else {
+                continue;
+            };
+            size_bytes += size_of::<Delta>() + key.len() + delta.size_bytes();
+            if size_bytes > MAX_REPLY_BYTES {
+                break 'events;
+            }
+            deltas.insert(key, delta);
+        }
+    }
+    all
+}
+
+/// Returns the rows of an event, except for those whose previous values it lacks.
+fn rows_of(delivery: &Delivery) -> EventRows {
+    let changed = |change: &Change| {
+        let before = match &change.before {
+            BeforeImage::Absent => None,
+            BeforeImage::Value(value) => Some(value.clone()),
+            BeforeImage::NotRequested | BeforeImage::TooLarge => return None,
+        };
+        Some((change.key.clone(), before, change.value.clone()))
+    };
+    match &delivery.event {
+        ChangeEvent::Row(row) => vec![(row.key.clone(), None, Some(row.record.value.clone()))],
+        ChangeEvent::Changes(changes) => changes.changes.iter().filter_map(changed).collect(),
+        ChangeEvent::Progress(_) => Vec::new(),
+    }
+}
+
+/// The events for one helper, and where to send the deltas of each.
+#[derive(Default)]
+struct HelperShare {
+    events: Vec<EventRows>,
+    results: Vec<oneshot::Sender<EventDeltas>>,
+}
+
+/// The work that one projector has passed to its helpers.
+pub(super) struct SharedExtraction {
+    store: IndexStore,
+    definition: IndexDefinition,
+    helpers: Vec<NodeId>,
+    paused_until: Instant,
+    /// The next events of the stream. Those without a receiver are left to the projector.
+    window: VecDeque<(Arc<Delivery>, Option<oneshot::Receiver<EventDeltas>>)>,
+}
+
+impl SharedExtraction {
+    pub(super) fn new(store: IndexStore, definition: IndexDefinition) -> Self {
+        Self { store, definition, helpers: Vec::new(), paused_until: Instant::now(), window: VecDeque::new() }
+    }
+
+    /// Updates the helpers after splits, merges and changes of leaders.
+    pub(super) async fn find_helpers(&mut self) -> Result<()> {
+        if Instant::now() >= self.paused_until {
+            self.helpers =
+                self.store.other_leaders((self.definition.id(), self.definition.version())).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the deltas that a helper has computed for `delivery`, the event that `stream` has returned last.
+    pub(super) async fn deltas(
+        &mut self,
+        delivery: &Arc<Delivery>,
+        stream: &mut ProjectorStream,
+    ) -> EventDeltas {
+        match self.window.pop_front().filter(|(expected, _)| Arc::ptr_eq(expected, delivery)) {
+            Some((_, Some(result))) => match result.await {
+                Ok(deltas) => return deltas,
+                Err(_) => (self.helpers, self.paused_until) = (Vec::new(), Instant::now() + FAILURE_PAUSE),
+            },
+            Some((_, None)) => {}
+            None if self.helpers.is_empty() => self.window.clear(),
+            None => self.divide(event_bytes(delivery), stream.read_ahead(WINDOW_BYTES)),
+        }
+        EventDeltas::new()
+    }
+
+    /// Starts a new window. The projector takes the first share, which already contains `offset_bytes`.
+    fn divide(&mut self, mut offset_bytes: usize, events: &VecDeque<Arc<Delivery>>) {
+        let total_bytes = offset_bytes + events.iter().map(|event| event_bytes(event)).sum::<usize>();
+        let share_bytes = total_bytes.div_ceil(self.helpers.len() + 1).max(MIN_SHARE_BYTES);
+        let mut shares: HashMap<NodeId, HelperShare> = HashMap::new();
+        self.window.clear();
+        for event in events {
+            let size_bytes = event_bytes(event);
+            let helper = (offset_bytes / share_bytes).checked_sub(1).and_then(|at| self.helpers.get(at));
+            offset_bytes += size_bytes;
+            let result = helper.filter(|_| size_bytes <= WINDOW_BYTES).map(|helper| {
+                let (share, (sender, result)) = (shares.entry(*helper).or_default(), oneshot::channel());
+                share.events.push(rows_of(event));
+                share.results.push(sender);
+                result
+            });
+            self.window.push_back((event.clone(), result));
+        }
+        for (helper, share) in shares {
+            task::spawn(send(self.store.clone(), helper, self.definition.encode().into(), share));
+        }
+    }
+}
+
+async fn send(store: IndexStore, helper: NodeId, definition: Bytes, share: HelperShare) {
+    match CALL.send(store.host(), helper, &(definition, share.events), HELPER_TIMEOUT).await {
+        Ok(deltas) => {
+            for (result, deltas) in share.results.into_iter().zip(deltas) {
+                // The projector may have stopped.
+                let _ = result.send(deltas);
+            }
+        }
+        Err(error) => tracing::debug!(%helper, %error, "another node can't compute index rows now"),
+    }
+}
