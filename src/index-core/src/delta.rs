@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::extract::{self, RowContribution, RowError};
 use super::layout::{GroupValue, has_sum};
+use super::text::posting_writes;
 use super::{FixedDecimal, IndexDefinition, RowErrorPolicy};
 use kvorum_types::{Error, Result};
 
@@ -31,6 +32,10 @@ impl Delta {
     pub fn size_bytes(&self) -> usize {
         self.change.size_bytes()
     }
+
+    pub(super) fn max_writes(&self) -> usize {
+        self.change.max_writes()
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -40,10 +45,18 @@ struct ContributionChange {
 }
 
 impl ContributionChange {
+    /// Returns an upper bound for the number of index rows to write.
+    fn max_writes(&self) -> usize {
+        2 + self.before.postings().len() + self.after.postings().len()
+    }
+
     fn size_bytes(&self) -> usize {
         let size = |row: &RowContribution| match row {
             RowContribution::Nothing => 0,
             RowContribution::Entry { key, value } => key.len() + value.len(),
+            RowContribution::Document { key, value, postings } => {
+                key.len() + value.len() + postings.iter().map(|posting| posting.key.len() + 1).sum::<usize>()
+            }
             RowContribution::Group { key, .. } => key.len() + GroupValue::MAX_BYTES,
         };
         size(&self.before) + size(&self.after)
@@ -115,6 +128,8 @@ pub struct CombinedDeltas {
     pub(super) user_key_bytes: usize,
     /// The approximate size of the keys and values to write.
     pub(super) size_bytes: usize,
+    /// An upper bound for the number of index rows to write.
+    pub(super) max_writes: usize,
     /// The number of changes to rows that the batch already contained.
     pub(super) repeats: usize,
 }
@@ -168,17 +183,19 @@ impl CombinedDeltas {
             self.repeats += 1;
             self.user_key_bytes -= key.len();
             self.size_bytes -= earlier.size_bytes();
+            self.max_writes -= earlier.max_writes();
             change.before = earlier.before;
             key
         });
         if change.before != change.after {
             self.user_key_bytes += key.len();
             self.size_bytes += change.size_bytes();
+            self.max_writes += change.max_writes();
             self.rows.insert(earlier_key.unwrap_or_else(|| key.into()), change);
         }
     }
 
-    /// Returns the number of user rows that change the index. Each of them changes at most two index rows.
+    /// Returns the number of user rows that change the index.
     pub(super) fn user_rows(&self) -> usize {
         self.rows.len()
     }
@@ -206,12 +223,16 @@ impl CombinedDeltas {
     pub fn into_entries(self) -> Vec<(Bytes, Option<Bytes>)> {
         let mut entries = Vec::new();
         for ContributionChange { before, after } in self.rows.into_values() {
-            if let RowContribution::Entry { key: old, .. } = before
-                && !matches!(&after, RowContribution::Entry { key, .. } if *key == old)
+            entries.extend(posting_writes(before.postings(), after.postings()));
+            if let RowContribution::Entry { key: old, .. } | RowContribution::Document { key: old, .. } =
+                before
+                && !matches!(&after, RowContribution::Entry { key, .. } | RowContribution::Document { key, .. } if *key == old)
             {
                 entries.push((old, None));
             }
-            if let RowContribution::Entry { key, value } = after {
+            if let RowContribution::Entry { key, value } | RowContribution::Document { key, value, .. } =
+                after
+            {
                 entries.push((key, Some(value)));
             }
         }
@@ -235,6 +256,11 @@ pub fn from_scan<'r>(
     for (key, value) in rows {
         let (key, summand) = match extract::contribution(definition, key, value) {
             Ok(RowContribution::Group { key, summand }) => (key, summand),
+            Ok(RowContribution::Document { key, value, postings }) => {
+                index.insert(key, value);
+                index.extend(posting_writes(&[], &postings).filter_map(|(key, value)| Some((key, value?))));
+                continue;
+            }
             Ok(RowContribution::Entry { key, value }) => {
                 index.insert(key, value);
                 continue;

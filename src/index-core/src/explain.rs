@@ -22,7 +22,7 @@ impl QueryPlan {
             spec.name,
             self.definition.version(),
             spec.kind.name(),
-            describe_fields(&columns)
+            if columns.is_empty() { joined(&spec.on, ", ") } else { describe_fields(&columns) }
         )];
         lines.extend(self.explain_ranges());
         lines.push(format!("conditions served by the ranges: {}", or_none(joined(&self.served, " and "))));
@@ -42,6 +42,9 @@ impl QueryPlan {
     }
 
     fn explain_ranges(&self) -> Vec<String> {
+        if let Some(search) = &self.search {
+            return search.explain();
+        }
         let what = match self.rows {
             RowKind::Entries => "entries",
             RowKind::Groups => "groups",

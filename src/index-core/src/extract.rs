@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::fixed_decimal::SUMMAND;
 use super::layout::{self, KeyLayout};
 use super::lookup::RowFields;
+use super::text::{self, TextPosting};
 use super::{Datum, Field, FixedDecimal, IndexDefinition, IndexKind, MissingFieldPolicy};
 use kvorum_types::Error;
 use kvorum_types::codec::keyspace::{INDEX_ENTRY, INDEX_GROUP};
@@ -58,11 +59,26 @@ pub(super) enum RowContribution {
         key: Bytes,
         value: Bytes,
     },
+    /// The entry of a `text` index, and the sorted postings that lead to it.
+    Document {
+        key: Bytes,
+        value: Bytes,
+        postings: Box<[TextPosting]>,
+    },
     /// The row counts towards a group, and adds `summand` to its sum.
     Group {
         key: Bytes,
         summand: Option<FixedDecimal>,
     },
+}
+
+impl RowContribution {
+    pub(super) fn postings(&self) -> &[TextPosting] {
+        match self {
+            Self::Document { postings, .. } => postings,
+            _ => &[],
+        }
+    }
 }
 
 struct UserRow<'r> {
@@ -87,6 +103,9 @@ pub(super) fn contribution(
     let spec = definition.spec();
     let Some(key_suffix) = key.strip_prefix(&spec.prefix[..]) else { return Ok(RowContribution::Nothing) };
     let row = UserRow { definition, key, fields: RowFields::new(key_suffix, value) };
+    if spec.kind == IndexKind::Text {
+        return row.document();
+    }
     let mut fields = Vec::with_capacity(spec.on.len() + 1);
     for field in &spec.on {
         match row.extract(field)? {
@@ -102,11 +121,7 @@ pub(super) fn contribution(
             Some(datum) => fields.push(datum),
         }
     }
-    let mut covering = Vec::with_capacity(spec.covering.len());
-    for field in &spec.covering {
-        covering.push(row.extract(field)?.unwrap_or(Datum::Null));
-    }
-    row.assemble(&fields, &covering, sum)
+    row.assemble(&fields, &row.covering()?, sum)
 }
 
 impl UserRow<'_> {
@@ -123,6 +138,38 @@ impl UserRow<'_> {
             }
             (Ok(datum), _) => Ok(datum),
         }
+    }
+
+    fn covering(&self) -> Result<Vec<Datum>, RowError> {
+        let fields = self.definition.spec().covering.iter();
+        fields.map(|field| Ok(self.extract(field)?.unwrap_or(Datum::Null))).collect()
+    }
+
+    /// Returns what a `text` index stores. Missing fields count as empty, and rows without words are left out.
+    fn document(&self) -> Result<RowContribution, RowError> {
+        let on = &self.definition.spec().on;
+        let text_of = |field: &Field| match self.extract(field)? {
+            None | Some(Datum::Null) => Ok(String::new()),
+            Some(Datum::String(text)) => Ok(text),
+            Some(other) => Err(self.error(field, other.describe(), "a string".into())),
+        };
+        let texts = on.iter().map(text_of).collect::<Result<Vec<_>, RowError>>()?;
+        let (words, postings) =
+            text::encode_document(self.definition, self.key, &texts).map_err(|(found, expected)| {
+                let longest = (0..on.len()).max_by_key(|at| texts[*at].len()).unwrap_or_default();
+                self.error(&on[longest], found, expected)
+            })?;
+        if postings.is_empty() {
+            return Ok(RowContribution::Nothing);
+        }
+        let covering = self.covering()?;
+        let value = layout::entry_value(&covering);
+        self.check_covering(&covering, &value)?;
+        Ok(RowContribution::Document {
+            key: [&text::document_prefix(self.definition)[..], self.key].concat().into(),
+            value: [&value[..], words.as_bytes()].concat().into(),
+            postings: postings.into(),
+        })
     }
 
     /// Returns the number that the row adds to its group's sum.

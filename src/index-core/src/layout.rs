@@ -10,10 +10,11 @@
 //! The header consists of the keyspace, the index's id and version, and the kind of row (entry or group).
 //! [`Datum::encode`] encodes the fields. The fields of a key are encoded for ascending or descending order,
 //! as the index's definition specifies. Covering fields are always encoded for ascending order.
+//! The module `text` describes the entries of a `text` index.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{Datum, FixedDecimal, IndexDefinition, IndexKind, SortOrder};
+use super::{Datum, FixedDecimal, IndexDefinition, IndexKind, SortOrder, text};
 use kvorum_types::codec::keyspace::{INDEX_ENTRY, INDEX_GROUP, index_prefix};
 use kvorum_types::{Error, Result};
 
@@ -50,7 +51,11 @@ pub(super) struct GroupValue {
 impl KeyLayout {
     pub(super) fn entries(definition: &IndexDefinition) -> Self {
         let orders = definition.entry_columns().map(|field| field.order).collect();
-        Self::new(definition, INDEX_ENTRY, orders)
+        let mut layout = Self::new(definition, INDEX_ENTRY, orders);
+        if definition.spec().kind == IndexKind::Text {
+            layout.header = text::document_prefix(definition);
+        }
+        layout
     }
 
     pub(super) fn groups(definition: &IndexDefinition) -> Self {
@@ -133,11 +138,20 @@ pub(super) fn entry_value(covering: &[Datum]) -> Bytes {
 ///
 /// `Corrupt` if the value is malformed or has an unknown format.
 pub(super) fn read_entry_value(definition: &IndexDefinition, value: &[u8]) -> Result<Vec<Datum>> {
+    Ok(split_entry_value(definition, value)?.0)
+}
+
+/// Like [`read_entry_value`], but also returns the words that follow the covering fields in a `text` index.
+pub(super) fn split_entry_value<'v>(
+    definition: &IndexDefinition,
+    value: &'v [u8],
+) -> Result<(Vec<Datum>, &'v [u8])> {
     let corrupt = || malformed(&format!("an entry of index {}", definition.name()), value.len());
     let mut input = value.strip_prefix(&[FORMAT]).ok_or_else(corrupt)?;
     let take = |_| Datum::take(SortOrder::Asc, &mut input);
     let covering: Option<Vec<_>> = definition.spec().covering.iter().map(take).collect();
-    covering.filter(|_| input.is_empty()).ok_or_else(corrupt)
+    let has_words = definition.spec().kind == IndexKind::Text;
+    Ok((covering.filter(|_| has_words || input.is_empty()).ok_or_else(corrupt)?, input))
 }
 
 impl GroupValue {

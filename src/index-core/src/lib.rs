@@ -18,7 +18,7 @@
 //!   records its progress. [`from_scan`] computes the whole index from all rows; every sequence of deltas
 //!   must lead to the same result.
 //! - Reading: [`plan`] turns a [`Query`] into a [`QueryPlan`] with the key ranges to scan. An [`IndexReader`]
-//!   turns the scanned index rows into results.
+//!   turns the scanned index rows into results. A [`SearchReader`] does this for full-text searches.
 //!
 //! Since an index is updated after the writes, a `unique` index reports duplicates instead of preventing
 //! them. A row that can't be indexed is reported as a [`RowError`] and left out of the index.
@@ -42,6 +42,8 @@ mod projection;
 mod query;
 mod ranges;
 mod reader;
+mod search;
+mod text;
 
 #[cfg(test)]
 mod tests;
@@ -59,3 +61,4 @@ pub use projection::{
 };
 pub use query::{Aggregate, FilterCondition, OrderBy, Predicate, Query, QueryText};
 pub use reader::{EntryItem, GroupItem, IndexReader, ResultItem, ScanAction};
+pub use search::{SearchAction, SearchReader};

@@ -36,6 +36,7 @@ impl Query {
             )));
         }
         Ok(Self {
+            search: text.search.to_owned(),
             filter: filter(text.filter)?,
             order: order(text.order)?,
             group_by: text.group_by.map(group_by).transpose()?,

@@ -4,6 +4,7 @@ use super::layout::KeyLayout;
 use super::page_token::{PageToken, query_digest};
 use super::query::{OrderBy, joined};
 use super::ranges::{self, Column, Columns, KeyRangePlan, Residual, describe_fields};
+use super::text::SearchPlan;
 use super::{Aggregate, Field, FilterCondition, IndexDefinition, IndexKind, Predicate, Query};
 use kvorum_types::limits::MAX_PAGE_ROWS;
 use kvorum_types::{Direction, Error, KeyRange, Result, Timestamp};
@@ -23,6 +24,8 @@ pub struct QueryPlan {
     /// The filter conditions to check on each index row, because `ranges` don't guarantee them.
     pub(super) residual: Vec<Residual>,
     pub(super) grouping: Option<Grouping>,
+    /// If set, a [`SearchReader`](super::SearchReader) executes the plan.
+    pub(super) search: Option<SearchPlan>,
     pub(super) limit: usize,
     /// Identifies the query in page tokens.
     pub(super) digest: u64,
@@ -79,6 +82,7 @@ pub fn plan(definition: &IndexDefinition, query: &Query) -> Result<QueryPlan> {
             query.limit
         )));
     }
+    let search = SearchPlan::of(definition, query)?;
     let shape = result_shape(definition, query)?;
     let (layout, columns) = match shape.rows {
         RowKind::Entries => (KeyLayout::entries(definition), Columns::entries(definition)),
@@ -108,6 +112,7 @@ pub fn plan(definition: &IndexDefinition, query: &Query) -> Result<QueryPlan> {
         served: ranged.served,
         residual: ranged.residual,
         grouping,
+        search,
         limit: query.limit,
         digest: query_digest(query),
         snapshot: None,
@@ -147,6 +152,9 @@ impl QueryPlan {
 
     /// Restricts the plan to the keys after the page that returned `token`.
     fn resume(&mut self, token: PageToken) {
+        if let Some(search) = &mut self.search {
+            search.resume_at = token.bound.clone();
+        }
         let left = match self.direction {
             Direction::Forward => KeyRange::new(token.bound, None),
             Direction::Reverse => KeyRange::new("", Some(token.bound)),
@@ -197,7 +205,7 @@ fn result_shape(definition: &IndexDefinition, query: &Query) -> Result<ResultSha
         });
     }
     let (rows, all, allowed) = match kind {
-        IndexKind::Value => (RowKind::Entries, vec![], vec![]),
+        IndexKind::Value | IndexKind::Text => (RowKind::Entries, vec![], vec![]),
         IndexKind::Unique => (RowKind::Entries, vec![Aggregate::Count], vec![Aggregate::Count]),
         IndexKind::Count => (RowKind::Groups, vec![Aggregate::Count], vec![Aggregate::Count]),
         IndexKind::Sum => {
@@ -215,7 +223,10 @@ fn result_shape(definition: &IndexDefinition, query: &Query) -> Result<ResultSha
     }
     let wants_groups = query.group_by.is_some() || !query.aggregates.is_empty();
     if wants_groups && allowed.is_empty() {
-        return invalid("is a value index and has no groups: create a count, sum, min or max index".into());
+        return invalid(format!(
+            "is a {} index and has no groups: create a count, sum, min or max index",
+            kind.name()
+        ));
     }
     if kind.has_entries() && !wants_groups {
         return Ok(ResultShape { rows: RowKind::Entries, aggregates: None, duplicates: false });

@@ -15,6 +15,9 @@
 //! transaction ([`IndexState::Halted`]), or continues without the row. With the policy `DeadLetter`, the
 //! projector also stores a [`DeadLetter`]. The dead letter is deleted once the row can be indexed or no
 //! longer exists.
+//!
+//! If the index rows of a user transaction don't fit into one step, they are written in parts
+//! ([`IndexState::Partial`]).
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -30,6 +33,9 @@ const MAX_STEP_BYTES: usize = 1024 * 1024;
 const MAX_STEP_WRITES: usize = 4_000;
 /// The limit for a step that [is coalescing](ProjectionStep::is_coalescing).
 const MAX_COALESCING_WRITES: usize = 20_000;
+/// No further change is staged beyond these limits. They leave room for the largest row in an internal transaction.
+const MAX_PART_WRITES: usize = 20_000;
+const MAX_PART_BYTES: usize = 4 * 1024 * 1024;
 /// Ends a step even if its changes add nothing to write, so that the watermark advances while an index catches up.
 const MAX_STEP_CHANGES: usize = 50_000;
 /// A step with fewer user rows is so cheap that delaying it isn't worthwhile.
@@ -45,13 +51,19 @@ pub enum IndexState {
     Ready,
     /// The index has stopped before a row or transaction that it can't process.
     Halted {
-        /// The key of the row that can't be indexed. If the transaction as a whole is too large, this is the
-        /// key of its first change.
+        /// The key of the row that can't be indexed.
         key: Bytes,
         /// The commit timestamp of the transaction; zero for a row of the initial scan.
         commit_ts: Timestamp,
         /// Why the row or the transaction can't be processed.
         reason: String,
+    },
+    /// The index contains only a part of the first transaction after its watermark.
+    Partial {
+        /// The number of this transaction's changes, in key order, that have been written.
+        done_changes: u64,
+        /// A timestamp before the first part was written. Queries read the index at this timestamp.
+        read_ts: Timestamp,
     },
 }
 
@@ -162,6 +174,7 @@ struct StagedChanges {
     /// The deltas with their user keys.
     deltas: Vec<(Bytes, Delta)>,
     size_bytes: usize,
+    max_writes: usize,
     /// The first row that halts the index.
     halted_by: Option<RowError>,
     provided: HashMap<Bytes, Delta>,
@@ -191,6 +204,7 @@ impl ProjectionStep {
     pub fn add_row(&mut self, key: &Bytes, value: &Bytes, at: Timestamp) {
         self.stage_values(key, None, Some(value));
         if self.add(at, Timestamp::ZERO) {
+            self.checkpoint.skip_keys.clear();
             self.checkpoint.scanned_rows += 1;
         }
     }
@@ -207,21 +221,42 @@ impl ProjectionStep {
         Ok(())
     }
 
-    /// Computes the index rows for one change of a transaction, and keeps them for [`add_staged`](Self::add_staged).
-    /// Unlike [`add_changes`](Self::add_changes), this doesn't need all values of the transaction in memory.
-    ///
-    /// # Errors
-    ///
-    /// The same as for [`add_changes`](Self::add_changes). All staged changes are then discarded.
-    pub fn stage(&mut self, change: &Change) -> Result<()> {
+    fn stage(&mut self, change: &Change) -> Result<()> {
         let before = previous_value(change).inspect_err(|_| self.staged = StagedChanges::default())?;
         self.stage_values(&change.key, before, change.value.as_deref());
         Ok(())
     }
 
-    /// Returns the approximate size of the keys and values that the staged changes write.
-    pub fn staged_bytes(&self) -> usize {
-        self.staged.size_bytes
+    /// Computes the index rows for the next changes of a transaction, as long as the step [has room](Self::has_room).
+    /// They are written only after [`add_staged`](Self::add_staged) or [`add_staged_part`](Self::add_staged_part).
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`add_changes`](Self::add_changes). All staged changes are then discarded.
+    pub fn stage_while_room(&mut self, changes: &[Change]) -> Result<()> {
+        for change in changes {
+            if !self.has_room() {
+                break;
+            }
+            self.stage(change)?;
+        }
+        Ok(())
+    }
+
+    /// Whether another change can be staged: the step is small enough, and no row halts the index.
+    pub fn has_room(&self) -> bool {
+        !self.is_halted()
+            && self.staged.halted_by.is_none()
+            && self.max_writes() + self.staged.max_writes <= MAX_PART_WRITES
+            && self.size_bytes() + self.staged.size_bytes <= MAX_PART_BYTES
+    }
+
+    /// Returns the position of the current transaction's first change that is neither written nor staged.
+    pub fn next_change(&self) -> usize {
+        match self.checkpoint.state {
+            IndexState::Partial { done_changes, .. } => done_changes as usize + self.staged.deltas.len(),
+            _ => self.staged.deltas.len(),
+        }
     }
 
     /// Adds the staged changes as the transaction at `commit_ts`, like [`add_changes`](Self::add_changes).
@@ -230,7 +265,39 @@ impl ProjectionStep {
         if self.add(commit_ts, commit_ts) {
             self.checkpoint.changed_rows += count;
             self.checkpoint.watermark = commit_ts;
+            self.checkpoint.skip_keys.clear();
+            if self.is_partial() {
+                self.checkpoint.state = IndexState::Ready;
+            }
         }
+    }
+
+    /// Checks whether a change that didn't fit into the first part of its transaction halts the index. An index must not
+    /// halt between two parts, so call this for all such changes before [`add_staged_part`](Self::add_staged_part).
+    pub fn check_later_change(&mut self, change: &Change) {
+        let may_halt = self.definition.spec().on_error == RowErrorPolicy::Halt
+            && !self.checkpoint.skip_keys.contains(&change.key);
+        if may_halt && !self.is_partial() && self.staged.halted_by.is_none() {
+            self.staged.halted_by =
+                self.batch.delta(&self.definition, &change.key, None, change.value.as_deref()).err();
+        }
+    }
+
+    /// Adds the staged changes to an [empty](Self::is_empty) step, as a part of the transaction at `commit_ts`. The next
+    /// step must continue this transaction. `now` is a timestamp after the commit of the previous step.
+    pub fn add_staged_part(&mut self, commit_ts: Timestamp, now: Timestamp) {
+        let (count, done_changes) = (self.staged.deltas.len() as u64, self.next_change() as u64);
+        let read_ts =
+            if let IndexState::Partial { read_ts, .. } = self.checkpoint.state { read_ts } else { now };
+        if self.add(commit_ts, commit_ts) {
+            self.checkpoint.changed_rows += count;
+            self.checkpoint.state = IndexState::Partial { done_changes, read_ts };
+        }
+    }
+
+    /// Whether the index contains only a part of a transaction after this step.
+    pub fn is_partial(&self) -> bool {
+        matches!(self.checkpoint.state, IndexState::Partial { .. })
     }
 
     /// Records that all changes up to the timestamp `ts` have been added. The first call after the initial scan makes
@@ -274,7 +341,7 @@ impl ProjectionStep {
 
     /// Returns an upper bound for the number of rows to write, including the checkpoint.
     pub fn max_writes(&self) -> usize {
-        2 * self.batch.user_rows() + self.dead_letters.len() + 1
+        self.batch.max_writes + self.dead_letters.len() + 1
     }
 
     /// Whether the step only writes the checkpoint.
@@ -359,7 +426,8 @@ impl ProjectionStep {
         let compute = || self.batch.delta(lenient.as_ref().unwrap_or(&self.definition), key, before, after);
         match provided.map_or_else(compute, Ok) {
             Ok(delta) => {
-                self.staged.size_bytes += delta.size_bytes();
+                self.staged.size_bytes += key.len() + delta.size_bytes();
+                self.staged.max_writes += delta.max_writes();
                 self.staged.deltas.push((key.clone(), delta));
             }
             Err(error) => self.staged.halted_by = Some(error),
@@ -377,7 +445,6 @@ impl ProjectionStep {
         if self.is_halted() {
             return false;
         }
-        self.checkpoint.skip_keys.clear();
         self.added_changes += deltas.len();
         for (key, delta) in deltas {
             let had_letter = self.dead_letters.get(&key).map_or(delta.rejected_before, Option::is_some);

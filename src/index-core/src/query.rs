@@ -116,6 +116,8 @@ kvorum_types::named_enum! {
 /// A query in text form, for the command line and HTTP. [`Query::parse`] parses it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct QueryText<'t> {
+    /// The words, prefixes (`lam*`) and quoted phrases that rows of a `text` index must contain; empty for all rows.
+    pub search: &'t str,
     /// Conditions, such as `country = "FR" and score >= 10 and name prefix "Al"`. The operators are `=`,
     /// `!=`, `<`, `<=`, `>`, `>=`, `prefix` and `in (…)`, with values as in JSON.
     pub filter: &'t str,
@@ -139,6 +141,8 @@ pub struct QueryText<'t> {
 /// A query of an index. [`plan`](super::plan) turns it into the key ranges to read.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Query {
+    /// The words, prefixes (`lam*`) and quoted phrases that rows of a `text` index must contain; empty for all rows.
+    pub search: String,
     /// The conditions that all results meet.
     pub filter: Vec<FilterCondition>,
     /// The order of the results; empty for any order.
@@ -170,6 +174,9 @@ impl fmt::Display for Query {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "filter {}", joined(&self.filter, " and "))?;
         write!(f, "; order {}", joined(&self.order, ", "))?;
+        if !self.search.is_empty() {
+            write!(f, "; search {:?}", self.search)?;
+        }
         if let Some(group_by) = &self.group_by {
             write!(f, "; group by {}", group_by.join(", "))?;
         }

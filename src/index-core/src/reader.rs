@@ -286,14 +286,11 @@ impl IndexReader {
             return Ok(ScanAction::Continue);
         }
         let spec = self.plan.definition.spec();
-        let named = |fields: &[super::Field], data: &[Datum]| {
-            fields.iter().zip(data).map(|(field, datum)| (field.name.clone(), datum.to_json())).collect()
-        };
         let item = EntryItem {
             key: key.slice(row.end_of(row.fields.len())..),
-            fields: named(&spec.on, &row.fields),
+            fields: named_fields(&spec.on, &row.fields),
             measure: row.fields.get(spec.on.len()).map(Datum::to_json),
-            covering: named(&spec.covering, &covering),
+            covering: named_fields(&spec.covering, &covering),
         };
         let bound = match self.plan.direction {
             Direction::Forward => key_after(key),
@@ -401,6 +398,10 @@ impl IndexReader {
         };
         self.ranges = self.ranges.iter().filter_map(|range| range.intersect(left.as_ref()?)).collect();
     }
+}
+
+pub(super) fn named_fields(fields: &[super::Field], data: &[Datum]) -> Map<String, Value> {
+    fields.iter().zip(data).map(|(field, datum)| (field.name.clone(), datum.to_json())).collect()
 }
 
 impl OpenGroup {

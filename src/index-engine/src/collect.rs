@@ -10,29 +10,17 @@ use crate::extraction::{MAX_INLINE_BYTES, SharedExtraction, parse};
 use crate::feed::ProjectorStream;
 use kvorum_client::{ChangeEvent, Client, Delivery};
 use kvorum_core::changelog::CursorState;
-use kvorum_index_core::{IndexCheckpoint, IndexDefinition, ProjectionStep};
-use kvorum_types::{BeforeImage, Changes, Result, Timestamp, limits};
+use kvorum_index_core::{IndexCheckpoint, ProjectionStep};
+use kvorum_types::{BeforeImage, Change, Changes, Result, Timestamp};
 
 /// How much longer a step collects changes if it [is coalescing](ProjectionStep::is_coalescing) and no caller waits.
 const COALESCING_WAIT: Duration = Duration::from_millis(900);
 /// The size of the values of a large transaction that are in memory at a time.
-const PART_BYTES: usize = 1024 * 1024;
-/// A user transaction with more changes or bytes than this starts a new step. Its index rows may be too many
-/// for one transaction of the projector. `StepCollector::check_size` detects this, but only if the step
-/// contains no other changes.
-const LARGE_TXN_CHANGES: usize = 1_000;
-const LARGE_TXN_BYTES: usize = 512 * 1024;
-/// The maximum size of a step's index rows. A tenth of the limit is left for overhead that isn't counted.
-const MAX_WRITTEN_BYTES: usize = limits::MAX_INTERNAL_TXN_BYTES / 10 * 9;
-
-fn lacks_before_images(changes: &Changes) -> bool {
-    changes.changes.iter().any(|change| change.before == BeforeImage::TooLarge)
-}
+const LOADED_BYTES: usize = 128 * 1024;
 
 /// Collects the events for one step.
 pub(super) struct StepCollector<'a> {
     pub client: &'a Client,
-    pub definition: &'a IndexDefinition,
     pub extraction: &'a mut SharedExtraction,
     /// The checkpoint before the step.
     pub from: &'a IndexCheckpoint,
@@ -44,7 +32,7 @@ pub(super) struct StepCollector<'a> {
 
 impl StepCollector<'_> {
     /// Adds `first` to `step`, and then all events that are already available or arrive before `until`. If an
-    /// event doesn't fit into the step, stops and returns this event.
+    /// event doesn't fit into the step completely, stops and returns this event.
     pub(super) async fn collect(
         &mut self,
         step: &mut ProjectionStep,
@@ -53,23 +41,10 @@ impl StepCollector<'_> {
     ) -> Result<Option<Arc<Delivery>>> {
         let (mut next, mut last_added, mut pending) = (Some(first), None, None);
         while let Some(delivery) = next {
-            let is_large = match &delivery.event {
-                ChangeEvent::Changes(changes) => {
-                    changes.changes.len() > LARGE_TXN_CHANGES
-                        || changes.size_bytes() > LARGE_TXN_BYTES
-                        || lacks_before_images(changes)
-                }
-                ChangeEvent::Row(_) | ChangeEvent::Progress(_) => false,
-            };
-            if is_large && !step.is_empty() {
+            step.provide(self.extraction.deltas(&delivery, stream).await);
+            if !self.add_to_step(step, &delivery).await? {
                 pending = Some(delivery);
                 break;
-            }
-            let from = is_large.then(|| step.checkpoint().clone());
-            step.provide(self.extraction.deltas(&delivery, stream).await);
-            self.add_to_step(step, &delivery).await?;
-            if let (ChangeEvent::Changes(changes), Some(from)) = (&delivery.event, from) {
-                self.check_size(step, changes, from);
             }
             if step.is_halted() {
                 break;
@@ -116,7 +91,8 @@ impl StepCollector<'_> {
         }
     }
 
-    async fn add_to_step(&self, step: &mut ProjectionStep, delivery: &Delivery) -> Result<()> {
+    /// Returns false if the next step must receive the event again.
+    async fn add_to_step(&self, step: &mut ProjectionStep, delivery: &Delivery) -> Result<bool> {
         match &delivery.event {
             ChangeEvent::Row(row) => {
                 let at = match delivery.cursor().state() {
@@ -126,62 +102,64 @@ impl StepCollector<'_> {
                 let value = &row.record.value;
                 parse(value.len(), || step.add_row(&row.key, value, at)).await;
             }
-            ChangeEvent::Changes(changes)
-                if changes.size_bytes() > MAX_INLINE_BYTES || lacks_before_images(changes) =>
-            {
-                // Boxed, because this future is large and rarely needed.
-                Box::pin(self.add_in_parts(step, changes)).await?;
+            ChangeEvent::Changes(changes) => {
+                let lacks_values =
+                    changes.changes.iter().any(|change| change.before == BeforeImage::TooLarge);
+                if changes.size_bytes() <= MAX_INLINE_BYTES && !lacks_values {
+                    step.stage_while_room(unstaged(step, changes))?;
+                }
+                if !unstaged(step, changes).is_empty() {
+                    // Boxed, because this future is large and rarely needed.
+                    return Box::pin(self.add_large(step, changes)).await;
+                }
+                step.add_staged(changes.commit_ts);
             }
-            ChangeEvent::Changes(changes) => step.add_changes(changes)?,
             ChangeEvent::Progress(ts) => step.advance_watermark(*ts),
         }
-        Ok(())
+        Ok(true)
     }
 
-    /// Halts the index if a single user transaction causes more index rows than one transaction can write.
-    /// `changes` are the changes of the user transaction. `step` must contain only the index rows for them.
-    /// `from` is the checkpoint before this transaction.
-    fn check_size(&self, step: &mut ProjectionStep, changes: &Changes, from: IndexCheckpoint) {
-        let (rows, size_bytes) = (step.max_writes(), step.size_bytes());
-        // `rows` includes the new checkpoint. One more key is needed to read the old checkpoint.
-        if rows < limits::MAX_INTERNAL_TXN_KEYS && size_bytes <= MAX_WRITTEN_BYTES {
-            return;
+    /// Adds the rest of a transaction, and returns whether it fits. Otherwise, adds a part of it if the step is empty.
+    async fn add_large(&self, step: &mut ProjectionStep, changes: &Changes) -> Result<bool> {
+        while step.has_room() && !unstaged(step, changes).is_empty() {
+            let loaded = self.load_first(changes.commit_ts, unstaged(step, changes)).await?;
+            let size_bytes: usize = loaded.iter().map(Change::size_bytes).sum();
+            parse(size_bytes, || step.stage_while_room(&loaded)).await?;
         }
-        *step = ProjectionStep::new(self.definition.clone(), from);
-        let key = changes.changes.first().map(|change| change.key.clone()).unwrap_or_default();
-        step.halt(
-            key,
-            changes.commit_ts,
-            format!(
-                "its transaction with {} changes would write up to {rows} rows and at least {size_bytes} bytes to the \
-                 index, but one transaction is limited to {} rows and {} bytes; rebuild the index with fewer \
-                 covering fields",
-                changes.changes.len(),
-                limits::MAX_INTERNAL_TXN_KEYS,
-                limits::MAX_INTERNAL_TXN_BYTES
-            ),
-        );
-    }
-
-    /// Adds a transaction, with only about 1 MiB of its previous values in memory at a time. Events omit previous
-    /// values that are too large, so this method reads them.
-    async fn add_in_parts(&self, step: &mut ProjectionStep, changes: &Changes) -> Result<()> {
-        let mut left = changes.changes.iter().peekable();
-        // If the index rows are too large, `check_size` discards the step. So the remaining changes are not needed.
-        while left.peek().is_some() && step.staged_bytes() <= MAX_WRITTEN_BYTES {
-            let (mut part, mut size_bytes) = (Vec::new(), 0);
-            while let Some(change) = left.next_if(|_| size_bytes < PART_BYTES) {
-                let mut change = change.clone();
-                if change.before == BeforeImage::TooLarge {
-                    let before = self.client.value_before(changes.commit_ts, &change).await?;
-                    change.before = before.map_or(BeforeImage::Absent, BeforeImage::Value);
+        let rest = unstaged(step, changes);
+        if rest.is_empty() {
+            step.add_staged(changes.commit_ts);
+        } else if step.is_empty() {
+            if !step.is_partial() {
+                for change in rest {
+                    parse(change.size_bytes(), || step.check_later_change(change)).await;
+                    tokio::task::coop::consume_budget().await;
                 }
-                size_bytes += change.size_bytes();
-                part.push(change);
             }
-            parse(size_bytes, || part.iter().try_for_each(|change| step.stage(change))).await?;
+            step.add_staged_part(changes.commit_ts, self.client.timestamp().await?);
         }
-        step.add_staged(changes.commit_ts);
-        Ok(())
+        Ok(rest.is_empty())
     }
+
+    /// Returns the first changes, of about [`LOADED_BYTES`]. Events omit previous values that are too large,
+    /// so this method reads them.
+    async fn load_first(&self, commit_ts: Timestamp, changes: &[Change]) -> Result<Vec<Change>> {
+        let (mut loaded, mut size_bytes) = (Vec::new(), 0);
+        for mut change in changes.iter().cloned() {
+            if change.before == BeforeImage::TooLarge {
+                let before = self.client.value_before(commit_ts, &change).await?;
+                change.before = before.map_or(BeforeImage::Absent, BeforeImage::Value);
+            }
+            size_bytes += change.size_bytes();
+            loaded.push(change);
+            if size_bytes >= LOADED_BYTES {
+                break;
+            }
+        }
+        Ok(loaded)
+    }
+}
+
+fn unstaged<'c>(step: &ProjectionStep, changes: &'c Changes) -> &'c [Change] {
+    changes.changes.get(step.next_change()..).unwrap_or_default()
 }

@@ -279,11 +279,10 @@ impl Projector {
             };
             stream.request_progress(*self.target.borrow_and_update());
             let mut step = ProjectionStep::new(self.definition.clone(), current.checkpoint.clone());
-            let was_building = current.checkpoint.state == IndexState::Building;
+            let was_ready = current.checkpoint.state == IndexState::Ready;
             extraction.find_helpers().await?;
             let mut collector = StepCollector {
                 client: &self.client,
-                definition: &self.definition,
                 extraction: &mut extraction,
                 from: &current.checkpoint,
                 target: self.target.clone(),
@@ -296,8 +295,8 @@ impl Projector {
             self.apply_step(&mut current, step).await?;
             match &current.checkpoint.state {
                 IndexState::Halted { .. } => return Err(ProjectorStopReason::CheckpointChanged),
-                IndexState::Ready if was_building => self.report_built().await?,
-                IndexState::Ready | IndexState::Building => {}
+                IndexState::Ready if !was_ready => self.report_built().await?,
+                IndexState::Ready | IndexState::Building | IndexState::Partial { .. } => {}
             }
         }
     }
@@ -395,7 +394,7 @@ impl Projector {
             IndexState::Halted { key, commit_ts, reason } => {
                 Some(wire::halted(self.definition.name(), key, *commit_ts, reason))
             }
-            IndexState::Building | IndexState::Ready => None,
+            IndexState::Building | IndexState::Ready | IndexState::Partial { .. } => None,
         };
         let (checkpoint_ts, mut watermark) = (current.commit_ts, current.checkpoint.watermark);
         if bugs::on(Bug::IndexWatermarkAhead) {
@@ -459,6 +458,9 @@ impl Projector {
             return Err(
                 Error::unavailable("the index is still being built; try again when it is ready").into()
             );
+        }
+        if let IndexState::Partial { .. } = current.checkpoint.state {
+            return Err(Error::unavailable("the index is processing a large transaction; try again").into());
         }
         let whole = dead_letter_range(self.definition.id(), self.definition.version());
         let prefix_bytes = whole.start.len();

@@ -12,7 +12,7 @@ use crate::store::IndexStore;
 use crate::wire;
 use kvorum_index_core::{
     DeadLetter, IndexCheckpoint, IndexReader, IndexState, Query, QueryPlan, QueryText, ResultItem,
-    ScanAction, checkpoint_key, dead_letter_range, plan,
+    ScanAction, SearchAction, SearchReader, checkpoint_key, dead_letter_range, plan,
 };
 use kvorum_rpc::{v1, validate};
 use kvorum_types::codec::keyspace;
@@ -104,6 +104,7 @@ pub(super) async fn dead_letter_page(
 
 fn parse(request: &v1::IndexQuery) -> Result<Query> {
     Query::parse(&QueryText {
+        search: &request.search,
         filter: &request.filter,
         order: &request.order,
         group_by: request.group_by.as_deref(),
@@ -125,8 +126,22 @@ pub(super) async fn check_exists(store: &IndexStore, id: (u64, u32), deadline: I
     found.map(drop).ok_or_else(|| deleted_error(id.1))
 }
 
-/// Reads the checkpoint of an index version. Returns an error if the version was not built yet at the time `at`.
+/// Returns the timestamp at which to read an index version, and its checkpoint. While a transaction is written in
+/// parts, this is a timestamp before the first part.
 async fn checkpoint(
+    store: &IndexStore,
+    id: (u64, u32),
+    at: ReadAt,
+    deadline: Instant,
+) -> Result<(Timestamp, IndexCheckpoint)> {
+    let (at, latest) = stored_checkpoint(store, id, at, deadline).await?;
+    let IndexState::Partial { read_ts, .. } = latest.state else { return Ok((at, latest)) };
+    let (_, complete) = stored_checkpoint(store, id, ReadAt::Snapshot(read_ts), deadline).await?;
+    Ok((read_ts, IndexCheckpoint { watermark: latest.watermark, ..complete }))
+}
+
+/// Reads the checkpoint of an index version. Returns an error if the version was not built yet at the time `at`.
+async fn stored_checkpoint(
     store: &IndexStore,
     id: (u64, u32),
     at: ReadAt,
@@ -196,32 +211,79 @@ struct QueryExecutor<'a> {
 
 impl QueryExecutor<'_> {
     async fn page(&self, plan: QueryPlan) -> Result<(Vec<v1::IndexItem>, Option<Bytes>)> {
-        let (direction, began) = (plan.direction(), Instant::now());
+        if let Some(reader) = SearchReader::start(&plan) {
+            return self.search(reader).await;
+        }
+        let (direction, mut results) = (plan.direction(), PageResults::new());
         let (mut reader, mut next) = IndexReader::start(plan);
-        let (mut items, mut size_bytes, mut rows_read) = (Vec::new(), 0, 0);
         let mut batch_rows = INITIAL_ROWS;
         while let ScanAction::SeekTo(range) = next {
             let at = ReadAt::Snapshot(self.at);
             let page = self.store.page(range.clone(), direction, at, batch_rows, self.deadline).await?;
-            rows_read += page.rows.len();
+            results.rows_read += page.rows.len();
             batch_rows = (batch_rows * 4).min(limits::MAX_PAGE_ROWS);
             let rows = page.rows.into_iter().map(|(key, record)| (key, record.value));
             next = reader.push_page(range, rows, page.next)?;
-            for item in reader.take_items() {
-                let item = item_to_proto(item);
-                size_bytes += item.key.as_ref().map_or(0, Bytes::len) + item.json.len();
-                items.push(item);
-            }
-            let is_enough =
-                rows_read >= MAX_ROWS_READ || size_bytes >= MAX_ITEM_BYTES || began.elapsed() >= MAX_DURATION;
-            if next != ScanAction::Done && is_enough && reader.has_progress() {
+            results.add(reader.take_items());
+            if next != ScanAction::Done && results.is_enough() && reader.has_progress() {
                 reader.stop();
                 break;
             }
             // Let other tasks run.
             tokio::task::yield_now().await;
         }
-        Ok((items, reader.page_token(self.at, self.watermark)))
+        Ok((results.items, reader.page_token(self.at, self.watermark)))
+    }
+
+    async fn search(&self, mut reader: SearchReader<'_>) -> Result<(Vec<v1::IndexItem>, Option<Bytes>)> {
+        let (at, mut results) = (ReadAt::Snapshot(self.at), PageResults::new());
+        while !(results.is_enough() && reader.has_progress()) {
+            match reader.action() {
+                SearchAction::Scan(range, max_rows) => {
+                    let page =
+                        self.store.page(range, Direction::Forward, at, max_rows, self.deadline).await?;
+                    results.rows_read += page.rows.len();
+                    let rows = page.rows.into_iter().map(|(key, record)| (key, record.value));
+                    reader.push_postings(rows.collect(), page.next)?;
+                }
+                SearchAction::Get(keys) => {
+                    let (_, records) = self.store.read_first(&keys, at, self.deadline).await?;
+                    results.rows_read += records.len();
+                    results
+                        .add(reader.push_documents(records.into_iter().map(|record| Some(record?.value)))?);
+                }
+                SearchAction::Done => break,
+            }
+            tokio::task::yield_now().await;
+        }
+        Ok((results.items, reader.page_token(self.at, self.watermark)))
+    }
+}
+
+/// The results of a page, and the work that they have cost.
+struct PageResults {
+    items: Vec<v1::IndexItem>,
+    size_bytes: usize,
+    rows_read: usize,
+    began: Instant,
+}
+
+impl PageResults {
+    fn new() -> Self {
+        Self { items: Vec::new(), size_bytes: 0, rows_read: 0, began: Instant::now() }
+    }
+
+    fn add(&mut self, items: Vec<ResultItem>) {
+        for item in items.into_iter().map(item_to_proto) {
+            self.size_bytes += item.key.as_ref().map_or(0, Bytes::len) + item.json.len();
+            self.items.push(item);
+        }
+    }
+
+    fn is_enough(&self) -> bool {
+        self.rows_read >= MAX_ROWS_READ
+            || self.size_bytes >= MAX_ITEM_BYTES
+            || self.began.elapsed() >= MAX_DURATION
     }
 }
 

@@ -79,19 +79,23 @@ impl IndexStore {
     pub async fn read(&self, keys: &[Bytes], mut at: ReadAt, deadline: Instant) -> Result<RecordsAt> {
         let (mut read_ts, mut records) = (Timestamp::ZERO, Vec::new());
         while records.len() < keys.len() {
-            let left = &keys[records.len()..];
-            let (ts, more) = match self.node.rows.read_first(left, at, deadline).await {
-                Err(error) if error.kind == ErrorKind::Moved => {
-                    let request = (left[..left.len().min(MAX_KEYS_PER_CALL)].to_vec(), at);
-                    let range = KeyRange::single(left[0].clone());
-                    Box::pin(self.ask(READ, &request, (&range, Direction::Forward), deadline)).await?
-                }
-                local => local?,
-            };
+            let (ts, more) = self.read_first(&keys[records.len()..], at, deadline).await?;
             (read_ts, at) = (ts, ReadAt::Snapshot(ts));
             records.extend(more);
         }
         Ok((read_ts, records))
+    }
+
+    /// Like [`InternalRows::read_first`], for any shard.
+    pub async fn read_first(&self, keys: &[Bytes], at: ReadAt, deadline: Instant) -> Result<RecordsAt> {
+        match self.node.rows.read_first(keys, at, deadline).await {
+            Err(error) if error.kind == ErrorKind::Moved => {
+                let request = (keys[..keys.len().min(MAX_KEYS_PER_CALL)].to_vec(), at);
+                let range = KeyRange::single(keys[0].clone());
+                Box::pin(self.ask(READ, &request, (&range, Direction::Forward), deadline)).await
+            }
+            local => local,
+        }
     }
 
     /// Like [`InternalRows::page`], for any shard. A page can be empty although more rows follow.

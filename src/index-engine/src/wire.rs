@@ -50,7 +50,8 @@ pub(super) fn progress_to_proto(version: u32, checkpoint: &IndexCheckpoint) -> v
     };
     progress.state = match &checkpoint.state {
         IndexState::Building => "building".to_owned(),
-        IndexState::Ready => "ready".to_owned(),
+        IndexState::Partial { .. } if checkpoint.watermark == Timestamp::ZERO => "building".to_owned(),
+        IndexState::Ready | IndexState::Partial { .. } => "ready".to_owned(),
         IndexState::Halted { key, commit_ts, reason } => {
             progress.halted_key = key.clone();
             progress.halted_ts = commit_ts.0;

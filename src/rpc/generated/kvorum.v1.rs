@@ -8,10 +8,10 @@ pub struct IndexSpec {
     /// The prefix of the keys to index. If empty, all rows are indexed.
     #[prost(bytes = "bytes", tag = "2")]
     pub prefix: ::prost::bytes::Bytes,
-    /// value, unique, count, sum, min or max.
+    /// value, unique, count, sum, min, max or text.
     #[prost(string, tag = "3")]
     pub kind: ::prost::alloc::string::String,
-    /// The fields to sort or group by: 1 to 8 fields of the form `\[NAME=\]SOURCE[:TYPE][ asc| desc]`, such as
+    /// The fields to sort by, group by or search: 1 to 8 fields of the form `\[NAME=\]SOURCE[:TYPE][ asc| desc]`, such as
     /// `$.country`, `score=$.result.score:number desc`, `key-part:1` or `key`.
     #[prost(string, repeated, tag = "4")]
     pub on: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
@@ -165,6 +165,9 @@ pub struct IndexQuery {
     /// If `read_ts` comes from an `IndexReached` message: the watermark in this message. Otherwise 0.
     #[prost(uint64, tag = "12")]
     pub watermark: u64,
+    /// For a text index: the words that each result contains. `lam*` is a prefix, and `"desk lamp"` is a phrase.
+    #[prost(string, tag = "13")]
+    pub search: ::prost::alloc::string::String,
 }
 /// One result of a query.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -33,6 +33,7 @@ Examples:
   kvorum index create per_team --prefix user/ --kind count --on '$.team' --on '$.site' --if-changed --wait
   kvorum index create spent --prefix order/ --kind sum --on '$.customer' --measure '$.amount'
   kvorum index create by_part --prefix log/ --kind value --on 'day=key-part:0' --on '$.level desc'
+  kvorum index create items --prefix item/ --kind text --on '$.name' --on '$.about' --covering '$.price'
   kvorum index list
   kvorum index status by_team
   kvorum query by_team --where 'team = \"blue\"'
@@ -155,6 +156,8 @@ enum KindArg {
     Min,
     /// Finds the largest measure of each group.
     Max,
+    /// Finds rows by the words in their fields, with `kvorum query --search`.
+    Text,
 }
 
 #[derive(clap::Args, Debug)]

@@ -17,6 +17,7 @@ use kvorum_types::{Error, ReadAt, Timestamp};
 const EXAMPLES: &str = "\
 Examples:
   kvorum query by_team --where 'team = \"blue\" and name prefix \"A\"' --order 'name' --limit 10
+  kvorum query items --search 'red \"desk lamp\" dim*'         a word, a phrase and a prefix in a text index
   kvorum query per_team                                      all groups with their counts
   kvorum query spent --group-by '' --aggregates sum          the sum over all rows
   kvorum query by_mail --duplicates                          duplicate values in a unique index
@@ -43,6 +44,10 @@ error, and as \"dead_letters\" in JSON. Exit code 1: the index has halted, so th
 pub struct Args {
     /// The index's name.
     name: String,
+    /// The words that results must contain, for an index of the kind text. A prefix ends with *, and a phrase is in
+    /// double quotes.
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
+    search: Option<String>,
     /// The conditions that results must meet.
     #[arg(long = "where", value_name = "CONDITIONS", default_value = "")]
     filter: String,
@@ -96,6 +101,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let page_token = hex::decode(args.page_token.unwrap_or_default())
         .map_err(|error| Error::invalid(format!("invalid --page-token: it is not hexadecimal: {error}")))?;
     let request = kvorum_rpc::v1::IndexQuery {
+        search: args.search.unwrap_or_default(),
         filter: args.filter,
         order: args.order,
         group_by: args.group_by,

@@ -30,6 +30,8 @@ kvorum_types::named_enum! {
         Min = "min",
         /// Finds the largest measure for each combination of field values.
         Max = "max",
+        /// Finds rows by the words, word prefixes and phrases in their string fields.
+        Text = "text",
     }
 }
 
@@ -127,7 +129,7 @@ pub struct IndexSpec {
     pub prefix: Bytes,
     /// The kind of the index.
     pub kind: IndexKind,
-    /// The 1 to 8 fields that the index is ordered or grouped by.
+    /// The 1 to 8 fields that the index is ordered or grouped by, or that a `text` index searches.
     pub on: Vec<Field>,
     /// The field that is summed up or compared. Required for the kinds `sum`, `min` and `max`, and not
     /// allowed for other kinds. A row whose measure is null or missing is not in the index. The measure of a
@@ -173,6 +175,7 @@ impl IndexDefinition {
         check_names(&spec)?;
         check_counts(&spec)?;
         check_measure(&mut spec)?;
+        check_text_fields(&spec)?;
         if let Some(field) = spec.covering.iter().find(|field| field.order == SortOrder::Desc) {
             return Err(Error::invalid(format!(
                 "the covering field {} can't be desc: only the fields in `on` have an order",
@@ -227,11 +230,11 @@ impl IndexDefinition {
     }
 
     /// Returns the fields that entries are ordered by: first the fields in `on`, then the measure of a `min`
-    /// or `max` index.
+    /// or `max` index. A `text` index has no such fields.
     pub fn entry_columns(&self) -> impl Iterator<Item = &Field> {
         let spec = self.spec();
         let measure = spec.measure.as_ref().filter(|_| spec.kind.has_entries());
-        spec.on.iter().chain(measure)
+        spec.on.iter().filter(move |_| spec.kind != IndexKind::Text).chain(measure)
     }
 }
 
@@ -298,6 +301,20 @@ fn check_counts(spec: &IndexSpec) -> Result<()> {
         )));
     }
     Ok(())
+}
+
+fn check_text_fields(spec: &IndexSpec) -> Result<()> {
+    let is_text = |field: &Field| {
+        field.order == SortOrder::Asc && matches!(field.datum_type, None | Some(DatumType::String))
+    };
+    match spec.on.iter().find(|field| spec.kind == IndexKind::Text && !is_text(field)) {
+        Some(field) => Err(Error::invalid(format!(
+            "the text index {} can't be on {field}: its fields are strings and have no order; to filter by \
+             another field, add it to `covering`",
+            spec.name
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Validates the measure, and sets its type to number for a `sum` index.

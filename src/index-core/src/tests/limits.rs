@@ -15,7 +15,12 @@ use kvorum_types::limits::{
     MAX_QUERY_CONDITIONS, MAX_QUERY_RANGES,
 };
 
-fn definition(kind: IndexKind, on: &[&str], covering: &[&str], measure: Option<&str>) -> IndexDefinition {
+pub(super) fn definition(
+    kind: IndexKind,
+    on: &[&str],
+    covering: &[&str],
+    measure: Option<&str>,
+) -> IndexDefinition {
     let fields =
         |texts: &[&str]| -> Vec<Field> { texts.iter().map(|text| text.parse().expect("a field")).collect() };
     let spec = IndexSpec {

@@ -8,3 +8,4 @@ mod projection;
 mod queries;
 mod scripts;
 mod store;
+mod text;

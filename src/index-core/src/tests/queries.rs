@@ -271,7 +271,7 @@ fn draft() -> impl Strategy<Value = QueryDraft> {
 fn query(definition: &IndexDefinition, draft: &QueryDraft) -> Query {
     let spec = definition.spec();
     let allowed: &[Aggregate] = match spec.kind {
-        IndexKind::Value => &[],
+        IndexKind::Value | IndexKind::Text => &[],
         IndexKind::Unique | IndexKind::Count => &[Aggregate::Count],
         IndexKind::Sum => &[Aggregate::Count, Aggregate::Sum],
         IndexKind::Min | IndexKind::Max => &[Aggregate::Min, Aggregate::Max],
@@ -307,6 +307,7 @@ fn query(definition: &IndexDefinition, draft: &QueryDraft) -> Query {
         order.insert(0, OrderBy { field: other.get(&names).clone(), order: SortOrder::Asc });
     }
     Query {
+        search: String::new(),
         filter: filter.collect(),
         order,
         group_by,

@@ -156,6 +156,7 @@ impl Script {
     /// the same arguments.
     fn query(&mut self, args: &mut ArgumentConsumer<'_>, is_explain: bool) -> ScriptResult<String> {
         let text = QueryText {
+            search: "",
             filter: args.next_pos().unwrap_or_default(),
             order: args.take_key("order").unwrap_or_default(),
             group_by: args.take_key("group"),
@@ -245,7 +246,7 @@ fn scripts() {
 #[test]
 fn names_are_the_same_in_text_and_json() {
     let json = |text: &str| serde_json::to_string(text).expect("a string");
-    for name in ["value", "unique", "count", "sum", "min", "max"] {
+    for name in ["value", "unique", "count", "sum", "min", "max", "text"] {
         assert_eq!(
             serde_json::from_str::<IndexKind>(&json(name)).expect("JSON"),
             name.parse().expect("text")

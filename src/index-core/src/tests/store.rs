@@ -138,7 +138,7 @@ impl Store {
         page
     }
 
-    fn scan(&self, range: &KeyRange, direction: Direction) -> Vec<(Bytes, Bytes)> {
+    pub(super) fn scan(&self, range: &KeyRange, direction: Direction) -> Vec<(Bytes, Bytes)> {
         let end = range.end.clone().map_or(Bound::Unbounded, Bound::Excluded);
         let rows = self.index.range((Bound::Included(range.start.clone()), end));
         let rows = rows.map(|(key, value)| (key.clone(), value.clone()));
