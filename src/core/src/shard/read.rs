@@ -199,8 +199,9 @@ fn lock_effect(held: StoredLock, at: Timestamp, resolved: &ResolvedTxns) -> Lock
         {
             LockEffect::Deleted
         }
+        // A lock that was prepared after the commit is not part of it, and is released without a write.
         (LockKind::Write { value, metadata }, Some(TxnVisibility::Committed { commit_ts }))
-            if *commit_ts <= at =>
+            if (held.prepare_ts..=at).contains(commit_ts) =>
         {
             LockEffect::Committed(StagedValue {
                 txn: held.txn,

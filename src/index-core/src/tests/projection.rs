@@ -12,7 +12,7 @@ use crate::{
     CombinedDeltas, DeadLetter, IndexCheckpoint, IndexDefinition, IndexSpec, IndexState, ProjectionStep,
     RowErrorPolicy, checkpoint_key, dead_letter_range, from_scan,
 };
-use kvorum_types::codec::keyspace::INDEX_DEAD_LETTER;
+use kvorum_types::codec::{self, keyspace::INDEX_DEAD_LETTER};
 use kvorum_types::{BeforeImage, Change, Changes, Error, Result, Timestamp, TxnWrite};
 
 type Rows = BTreeMap<Bytes, Bytes>;
@@ -25,6 +25,14 @@ enum Input {
     Row(Bytes, Bytes),
     Changes(Changes),
     Watermark(Timestamp),
+}
+
+/// Computes a delta as another node does, without knowing the projector's step.
+fn helper_delta(definition: &IndexDefinition, change: &Change) -> Option<(Bytes, crate::Delta)> {
+    let before = if let BeforeImage::Value(value) = &change.before { Some(&value[..]) } else { None };
+    let delta =
+        CombinedDeltas::default().delta(definition, &change.key, before, change.value.as_deref()).ok()?;
+    Some(codec::decode_message(&codec::encode_message(&(&change.key, delta)), "a delta").expect("decoded"))
 }
 
 const SCANNED_AT: Timestamp = Timestamp(100);
@@ -94,6 +102,17 @@ impl World {
             let (count, is_written) = steps.next().expect("endless");
             let mut step = ProjectionStep::new(self.definition.clone(), checkpoint);
             for (number, event) in events.iter().enumerate().skip(begin).take(count) {
+                if let Input::Changes(changes) = event
+                    && number % 3 != 0
+                {
+                    step.provide(
+                        changes
+                            .changes
+                            .iter()
+                            .filter_map(|change| helper_delta(&self.definition, change))
+                            .collect(),
+                    );
+                }
                 match event {
                     Input::Row(key, value) => step.add_row(key, value, SCANNED_AT),
                     Input::Changes(changes) => step.add_changes(changes)?,

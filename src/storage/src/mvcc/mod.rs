@@ -68,4 +68,4 @@ pub use gc_watermarks::{GcWatermark, GcWatermarks, MayDrop, ProtectedRead, Shard
 pub use read::{ScannedKey, at, committed_at, current, latest, scan, superseded_at, written_by};
 pub use recent_requests::RecentRequests;
 pub use row::{StoredValue, Version, VersionRow, VersionSummary, is_tombstone};
-pub use write::{overwrite, write};
+pub use write::{is_index_entry, overwrite, write};

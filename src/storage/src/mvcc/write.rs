@@ -65,8 +65,9 @@ fn supersede(overlay: &mut Overlay<'_>, shard: ShardId, key: &Bytes, row: Versio
 }
 
 /// Entries of indexes need no rows in `request`. A projector's transaction can't take effect twice, because it reads and
-/// replaces the index's checkpoint. All other transactions only delete the rows of a dropped index.
-fn is_index_entry(key: &[u8]) -> bool {
+/// replaces the index's checkpoint. All other transactions only delete the rows of a dropped index. In a shard
+/// without the checkpoint, the finish of the transaction records its outcome.
+pub fn is_index_entry(key: &[u8]) -> bool {
     matches!(key.get(..keyspace::INDEX_HEADER_BYTES), Some([keyspace::INDEX, .., keyspace::INDEX_ENTRY]))
 }
 

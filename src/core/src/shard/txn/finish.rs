@@ -90,6 +90,10 @@ pub(in crate::shard) fn release(
                 continue;
             }
             write_version(exec, &held.key, value.as_ref(), *metadata, commit_ts)?;
+            // A replaced index entry doesn't prove the commit. Only the first lock of a prepare has `others`.
+            if mvcc::is_index_entry(&held.key) && (held.others.is_some() || !released.wrote) {
+                record_commit(exec, &held.key, commit_ts)?;
+            }
             released.wrote = true;
         }
         released.first.get_or_insert(held.key);
