@@ -5,14 +5,14 @@
 //! cargo run --package kvorum-examples --example projection -- 127.0.0.1:7400
 //! ```
 //!
-//! An order is stored at `order/NUMBER`, with a customer and an amount. The program subscribes to the keys
-//! under `order/`, and stores the read model under `view/`. You can kill the program at any point; the next
+//! An order is stored in the table `orders`, with a customer and an amount. The program subscribes to this
+//! table, and stores the read model under `view/`. You can kill the program at any point; the next
 //! run resumes after the last applied change.
 
 use std::time::Duration;
 
 use kvorum::client::{
-    BeforeImage, ChangeEvent, Projection, ScanOptions, Since, SubscribeOptions, Txn, clear_prefix,
+    BeforeImage, ChangeEvent, Projection, ScanOptions, Since, SubscribeOptions, Table, Txn, clear_prefix,
 };
 use kvorum::types::value;
 use kvorum::{Client, Result};
@@ -20,6 +20,8 @@ use serde::{Deserialize, Serialize};
 
 /// The maximum time to wait until the read model contains our own writes.
 const PATIENCE: Duration = Duration::from_secs(30);
+
+const ORDERS: Table<u64, CustomerOrder> = Table::new("orders");
 
 #[derive(Serialize, Deserialize)]
 struct CustomerOrder {
@@ -32,7 +34,7 @@ struct OrdersOfCustomers;
 impl Projection for OrdersOfCustomers {
     fn subscription(&self) -> SubscribeOptions {
         // Before-images are needed to subtract the previous version of a changed order.
-        SubscribeOptions::prefix("order/").since(Since::Scan).before_images()
+        SubscribeOptions::prefix(ORDERS.key_prefix()).since(Since::Scan).before_images()
     }
 
     async fn apply(&self, event: &ChangeEvent, txn: &Txn) -> Result<()> {
@@ -67,11 +69,11 @@ async fn main() -> Result<()> {
     let view = client.projection("orders-of-customers", OrdersOfCustomers).start().await?;
 
     // Writers don't have to know about the read model.
-    let orders = client.typed::<CustomerOrder>();
+    let orders = client.table(ORDERS);
     for (number, customer, amount) in [(1, "ann", 30), (2, "bob", 5), (3, "ann", 12), (2, "ann", 8)] {
-        orders.put(format!("order/{number}"), &CustomerOrder { customer: customer.into(), amount }).await?;
+        orders.put(number, &CustomerOrder { customer: customer.into(), amount }).await?;
     }
-    let last = client.delete("order/3").await?.commit_ts;
+    let last = orders.delete(3).await?.commit_ts;
 
     // To read our own writes, wait until the read model contains them.
     view.wait_for(last, PATIENCE).await?;

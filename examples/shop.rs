@@ -7,8 +7,11 @@
 use std::fmt;
 
 use kvorum::Client;
+use kvorum::client::Table;
 use kvorum::testing::TestStore;
 use serde::{Deserialize, Serialize};
+
+const ORDERS: Table<u32, Order> = Table::new("orders");
 
 /// The error that `place` returns.
 #[derive(Debug)]
@@ -50,7 +53,7 @@ async fn place(client: &Client, number: u32, order: &Order) -> Result<(), OrderE
                 return Err(OrderError::SoldOut { left });
             }
             txn.add(&stock, -order.pieces)?;
-            txn.typed().put(format!("order/{number}"), order)?;
+            txn.table(ORDERS).put(number, order)?;
             Ok(())
         })
         .await?;
@@ -68,8 +71,7 @@ async fn a_rejected_order_has_no_effect() -> Result<(), OrderError> {
     let refused = place(&client, 2, &two_lamps).await;
     assert!(matches!(refused, Err(OrderError::SoldOut { left: 1 })), "{refused:?}");
 
-    let orders = client.typed::<Order>().get_many(["order/1", "order/2"]).await?;
-    let orders: Vec<_> = orders.into_iter().map(|order| order.map(|order| order.value)).collect();
+    let orders = client.table(ORDERS).get_many([1, 2]).await?;
     assert_eq!(orders, [Some(two_lamps), None]);
     store.close().await?;
     Ok(())

@@ -52,7 +52,7 @@ async fn the_rust_examples_print_the_expected_output() {
         let mut typed = rust_example("typed");
         let text = output(typed.env("KVORUM_ENDPOINTS", cluster.endpoints().join(",")));
         assert!(text.contains("ten deliveries, stock Some(10)\n"), "{text}");
-        assert!(text.contains("b\"typed/pear\": Product { name: \"Pear\", stock: 7 }"), "{text}");
+        assert!(text.contains("pear: Product { name: \"Pear\", stock: 7 }"), "{text}");
         let text = output(rust_example("projection").args(cluster.endpoints()));
         for line in [
             "b\"view/ann/orders\" = b\"2\"\n",

@@ -39,7 +39,7 @@
 //! - Read old or slightly stale data: [`snapshot`](Client::snapshot), [`bounded`](Client::bounded).
 //! - Change several keys atomically: [`transact`](Client::transact), or [`batch`](Client::batch) if the
 //!   steps are known in advance.
-//! - Store your own types as JSON: [`typed`](Client::typed).
+//! - Store your own types in typed tables: [`Table`].
 //! - Subscribe to changes: [`subscribe`](Client::subscribe), [`consumer`](Client::consumer).
 //! - Maintain a read model: [`projection`](Client::projection).
 //! - Query by value: [`ensure_index`](Client::ensure_index), [`query`](Client::query).
@@ -72,6 +72,7 @@ mod kv;
 mod lease;
 mod projection;
 mod saga;
+mod table;
 mod transact;
 mod workflows;
 
@@ -91,7 +92,6 @@ pub use kv::bounded::BoundedReads;
 pub use kv::reads::{GetManyResult, ReadResult};
 pub use kv::scan::{Row, Scan, ScanOptions};
 pub use kv::snapshot::Snapshot;
-pub use kv::typed::{TypedClient, TypedRecord, TypedScan};
 pub use kv::writes::{AddResult, CasResult, DeleteResult, PutResult};
 pub use kvorum_balance::{HedgeAfter, ReadPolicy};
 pub use kvorum_core::changelog::{Cursor, CursorState};
@@ -109,7 +109,8 @@ pub use saga::{
     SagaDefinition, SagaFilter, SagaHistoryEntry, SagaList, SagaQueue, SagaSchedule, SagaStart, SagaStarted,
     SagaTask, SagaTasks, SagaView, SagaWorker, Task, WorkerStats,
 };
-pub use transact::{CommitResult, Priority, TransactionBuilder, Txn, TxnScan, TypedTxn};
+pub use table::{Table, TableClient, TableScan, TableTxn, TypedRecord};
+pub use transact::{CommitResult, Priority, TransactionBuilder, Txn, TxnScan};
 pub use transport::credentials::Credentials;
 #[doc(hidden)]
 pub use transport::credentials::{AuthenticatedChannel, BearerToken};
@@ -233,5 +234,3 @@ mod fake;
 mod replica_tests;
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod typed_tests;

@@ -546,24 +546,3 @@ async fn the_transport_can_be_replaced() {
     assert_eq!(keys(&client.scan(ScanOptions::all()).collect_rows().await.expect("scan")), names);
     assert_eq!(local.lock().sessions, 0);
 }
-
-#[tokio::test]
-async fn typed_clients_store_json() {
-    #[derive(serde::Serialize, serde::Deserialize, PartialEq, Debug)]
-    struct Fruit {
-        name: String,
-        stock: u32,
-    }
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
-    let fruits = client.typed::<Fruit>();
-    fruits.put("fruit/1", &Fruit { name: "apple".into(), stock: 1 }).await.expect("put");
-    let changed =
-        fruits.update("fruit/1", |old| Fruit { stock: 5, ..old.expect("there") }).await.expect("update");
-    assert_eq!((changed.value.stock, changed.version), (5, 2));
-    let row = client.scan(ScanOptions::prefix("fruit/")).next().await.expect("a row").expect("scan");
-    assert_eq!(fruits.decode_row(row).expect("a fruit").1.value, changed.value);
-    client.put("fruit/2", "not JSON").await.expect("put");
-    assert_eq!(fruits.get("fruit/2").await.expect_err("not a fruit").kind, ErrorKind::Corrupt);
-    assert_eq!(fruits.get("fruit/3").await.expect("get"), None);
-}

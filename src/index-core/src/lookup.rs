@@ -4,7 +4,9 @@ use std::cell::OnceCell;
 
 use super::json::JsonDocument;
 use super::members::JsonMembers;
+use super::number::Number;
 use super::{Datum, FieldPath, FieldSource};
+use kvorum_types::tuple::{self, Element};
 
 /// The value of a field, or `None` if the row lacks it. If the value can't be indexed, the error describes the value,
 /// and the values that are allowed.
@@ -31,12 +33,32 @@ impl<'r> RowFields<'r> {
             FieldSource::KeyPart { part, separator } => {
                 self.key_suffix.split(|byte| byte == separator).nth(usize::from(*part))
             }
+            FieldSource::KeyElement(position) => return self.find_element(*position),
             FieldSource::Key => Some(self.key_suffix),
         };
         match part.map(str::from_utf8).transpose() {
             Ok(text) => Ok(text.map(|text| Datum::String(text.to_owned()))),
             Err(error) => Err((format!("not UTF-8 at byte {}", error.valid_up_to()), "valid UTF-8")),
         }
+    }
+
+    fn find_element(&self, position: u16) -> FieldLookup {
+        let elements = tuple::decode(self.key_suffix)
+            .map_err(|_| ("in a key that is not a tuple".to_owned(), "in a tuple key"))?;
+        let Some(element) = elements.into_iter().nth(position.into()) else { return Ok(None) };
+        let number = |text: String| Number::parse(&text).map(Datum::Number);
+        let datum = match element {
+            Element::Null => Some(Datum::Null),
+            Element::Bool(value) => Some(Datum::Bool(value)),
+            Element::String(text) => Some(Datum::String(text)),
+            Element::Uuid(id) => Some(Datum::String(id.to_string())),
+            Element::Int(value) => number(value.to_string()),
+            Element::Float(value) if value.is_finite() => number(format!("{value:?}")),
+            Element::Double(value) if value.is_finite() => number(format!("{value:?}")),
+            _ => None,
+        };
+        let allowed = "a string, a UUID, a finite number, a bool or null";
+        datum.map(Some).ok_or_else(|| ("an element of another type".to_owned(), allowed))
     }
 
     fn find_path(&self, path: &FieldPath) -> FieldLookup {
@@ -55,5 +77,20 @@ impl<'r> RowFields<'r> {
             [node] => document.datum(node).map(Some),
             nodes => Err((format!("{} values", nodes.len()), "a single value")),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_elements_of_a_tuple_key_keep_their_types() {
+        let key = tuple::pack(("a/b", -47, f64::NAN));
+        let find = |key: &[u8], source: &str| RowFields::new(key, b"").find(&source.parse().unwrap());
+        assert_eq!(find(&key, "key-element:0"), Ok(Some(Datum::String("a/b".into()))));
+        assert_eq!(find(&key, "key-element:1"), Ok(Some(Datum::Number(Number::parse("-47").unwrap()))));
+        assert_eq!(find(&key, "key-element:3"), Ok(None));
+        assert!(find(&key, "key-element:2").is_err() && find(b"text", "key-element:0").is_err());
     }
 }

@@ -7,5 +7,4 @@ pub mod delete_prefix;
 pub mod reads;
 pub mod scan;
 pub mod snapshot;
-pub mod typed;
 pub mod writes;

@@ -13,7 +13,6 @@ mod backoff;
 mod buffer;
 mod scan;
 mod txn;
-mod typed;
 
 use std::future::Future;
 use std::time::Duration;
@@ -22,7 +21,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 pub use scan::TxnScan;
 pub use txn::Txn;
-pub use typed::TypedTxn;
 
 use crate::Client;
 use backoff::ConflictBackoff;

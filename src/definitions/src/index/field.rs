@@ -85,7 +85,7 @@ pub struct Field {
 impl Field {
     /// Returns the type that all values from the source have, or `None` if several types are possible.
     fn fixed_type(&self) -> Option<DatumType> {
-        (!self.source.reads_value()).then_some(DatumType::String)
+        self.source.is_always_text().then_some(DatumType::String)
     }
 
     pub(super) fn check(&self) -> Result<()> {

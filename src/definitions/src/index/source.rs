@@ -11,8 +11,8 @@ use kvorum_types::{Error, Result};
 
 const DEFAULT_SEPARATOR: u8 = b'/';
 
-/// Where the value of a field comes from. The text form is `$.json.path`, `key-part:1`, `key-part:1(-)` or
-/// `key`.
+/// Where the value of a field comes from. The text form is `$.json.path`, `key-part:1`, `key-part:1(-)`,
+/// `key-element:1` or `key`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum FieldSource {
@@ -29,6 +29,8 @@ pub enum FieldSource {
     },
     /// The rest of the user key after the index's prefix.
     Key,
+    /// An element of a tuple key, counted from 0 after the index's prefix. Numbers keep their type.
+    KeyElement(u16),
 }
 
 /// A JSON path (RFC 9535) to the single value of a field. The path can contain names, indexes, slices and
@@ -195,13 +197,14 @@ impl FieldSource {
         match self {
             Self::Path(path) => path.last_name().map(str::to_owned),
             Self::KeyPart { part, .. } => Some(format!("key_part_{part}")),
+            Self::KeyElement(position) => Some(format!("key_element_{position}")),
             Self::Key => Some("key".into()),
         }
     }
 
-    /// Whether the source is in the row's value, and not in its key.
-    pub fn reads_value(&self) -> bool {
-        matches!(self, Self::Path(_))
+    /// Whether the source can only provide strings.
+    pub fn is_always_text(&self) -> bool {
+        matches!(self, Self::KeyPart { .. } | Self::Key)
     }
 }
 
@@ -214,6 +217,7 @@ impl fmt::Display for FieldSource {
                 write!(f, "key-part:{part}({})", char::from(*separator))
             }
             Self::KeyPart { part, separator } => write!(f, "key-part:{part}(\\x{separator:02x})"),
+            Self::KeyElement(position) => write!(f, "key-element:{position}"),
             Self::Key => f.write_str("key"),
         }
     }
@@ -232,9 +236,16 @@ impl FromStr for FieldSource {
         let invalid = || {
             Error::invalid(format!(
                 "invalid source {text:?} of a field: use a JSON path ($.country), a part of the key counted \
-                 from 0 (key-part:1, or key-part:1(-) if - separates the parts), or key for the whole key"
+                 from 0 (key-part:1, or key-part:1(-) if - separates the parts), an element of a tuple key \
+                 (key-element:1), or key for the whole key"
             ))
         };
+        let position = |digits: &str| {
+            digits.parse::<u16>().ok().filter(|_| !digits.starts_with('+')).ok_or_else(invalid)
+        };
+        if let Some(digits) = text.strip_prefix("key-element:") {
+            return position(digits).map(Self::KeyElement);
+        }
         let rest = text.strip_prefix("key-part:").ok_or_else(invalid)?;
         let (part, separator) = match rest.split_once('(') {
             None => (rest, DEFAULT_SEPARATOR),
@@ -243,9 +254,7 @@ impl FromStr for FieldSource {
                 (part, separator.ok_or_else(invalid)?)
             }
         };
-        let is_number = !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
-        let part = part.parse().ok().filter(|_| is_number).ok_or_else(invalid)?;
-        Ok(Self::KeyPart { part, separator })
+        Ok(Self::KeyPart { part: position(part)?, separator })
     }
 }
 

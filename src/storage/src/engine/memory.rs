@@ -14,18 +14,18 @@ use super::{
 };
 use kvorum_types::{Direction, Error, KeyRange, Result};
 
-type Table = BTreeMap<Bytes, Bytes>;
+type MemoryTable = BTreeMap<Bytes, Bytes>;
 
 /// The tables of all families. Copied on write, so that views are immutable.
 #[derive(Clone, Default)]
-struct Tables([Arc<Table>; Family::ALL.len()]);
+struct Tables([Arc<MemoryTable>; Family::ALL.len()]);
 
 impl Tables {
-    fn table(&self, family: Family) -> &Table {
+    fn table(&self, family: Family) -> &MemoryTable {
         &self.0[family as usize]
     }
 
-    fn table_mut(&mut self, family: Family) -> &mut Table {
+    fn table_mut(&mut self, family: Family) -> &mut MemoryTable {
         Arc::make_mut(&mut self.0[family as usize])
     }
 
@@ -42,7 +42,7 @@ impl Tables {
     }
 }
 
-fn remove_range(table: &mut Table, range: &KeyRange) {
+fn remove_range(table: &mut MemoryTable, range: &KeyRange) {
     if range.is_empty() {
         return;
     }

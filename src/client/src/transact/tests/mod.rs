@@ -518,30 +518,6 @@ async fn sixty_four_clients_of_one_key_need_few_retries() {
 }
 
 #[tokio::test]
-async fn typed_transactions_store_json() {
-    #[derive(serde::Serialize, serde::Deserialize, PartialEq, Debug)]
-    struct Stock {
-        left: u32,
-    }
-    let cluster = FakeCluster::start().await;
-    let client = cluster.client().await;
-    client
-        .transact(|txn| async move {
-            let stocks = txn.typed::<Stock>();
-            stocks.put("stock/b", &Stock { left: 7 })?;
-            stocks.update("stock/b", |held| Stock { left: held.expect("just written").left - 1 }).await?;
-            let row = txn.scan(ScanOptions::prefix("stock/")).next().await.expect("a row")?;
-            assert_eq!(stocks.decode_row(row)?.1.value, Stock { left: 6 });
-            assert_eq!(stocks.get("stock/none").await?, None);
-            Ok(())
-        })
-        .await
-        .expect("committed");
-    let stored = client.typed::<Stock>().get("stock/b").await.expect("get").expect("there");
-    assert_eq!(stored.value, Stock { left: 6 });
-}
-
-#[tokio::test]
 async fn forwarded_commits_are_validated_and_applied_once() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;

@@ -1,0 +1,134 @@
+//! Reads and writes of a table outside transactions.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::scan::TableScan;
+use super::schema::{Table, decode, decode_found, encode};
+use crate::{CasResult, Client, DeleteResult, Expect, PutResult, ScanOptions};
+use kvorum_types::tuple::{AsKey, TupleKey};
+use kvorum_types::{Record, Result, Timestamp};
+
+/// A client for one [`Table`]. Created by [`Client::table`].
+///
+/// The calls fail like those of [`Client`]. In addition, reads fail with `Corrupt` if a value is not valid JSON for `V`,
+/// and writes fail with `Invalid` if it can't be represented as JSON.
+#[derive(Debug)]
+pub struct TableClient<K, V> {
+    client: Client,
+    table: Table<K, V>,
+}
+
+impl<K, V> Clone for TableClient<K, V> {
+    fn clone(&self) -> Self {
+        self.client.table(self.table)
+    }
+}
+
+/// A decoded value and its version.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct TypedRecord<V> {
+    /// The value.
+    pub value: V,
+    /// The commit timestamp of this version.
+    pub commit_ts: Timestamp,
+    /// The timestamp at which the key was created.
+    pub create_ts: Timestamp,
+    /// The number of this version. It is 1 when the key is created, and increases with each write.
+    pub version: u64,
+}
+
+impl<V: DeserializeOwned> TypedRecord<V> {
+    pub(super) fn decode(key: &[u8], record: &Record) -> Result<Self> {
+        let Record { commit_ts, create_ts, version, .. } = *record;
+        Ok(Self { value: decode(key, record)?, commit_ts, create_ts, version })
+    }
+}
+
+impl Client {
+    /// Returns a client for the rows of a table.
+    pub fn table<K, V>(&self, table: Table<K, V>) -> TableClient<K, V> {
+        TableClient { client: self.clone(), table }
+    }
+}
+
+impl<K: TupleKey, V: Serialize + DeserializeOwned> TableClient<K, V> {
+    /// Reads a value; `None` if the row does not exist.
+    pub async fn get(&self, key: impl AsKey<K>) -> Result<Option<V>> {
+        Ok(self.get_record(key).await?.map(|record| record.value))
+    }
+
+    /// Reads a value with its version.
+    pub async fn get_record(&self, key: impl AsKey<K>) -> Result<Option<TypedRecord<V>>> {
+        let key = self.table.key(key);
+        self.client.get(&key).await?.map(|record| TypedRecord::decode(&key, &record)).transpose()
+    }
+
+    /// Reads several values at one timestamp, like [`Client::get_many`].
+    pub async fn get_many(&self, keys: impl IntoIterator<Item: AsKey<K>>) -> Result<Vec<Option<V>>> {
+        let keys: Vec<_> = keys.into_iter().map(|key| self.table.key(key)).collect();
+        let records = self.client.get_many(&keys).await?.records;
+        keys.iter().zip(records).map(|(key, record)| decode_found(key, record)).collect()
+    }
+
+    /// Scans the rows that [`Table::all`], [`Table::prefix`] or [`Table::range`] selects, like [`Client::scan`].
+    pub fn scan(&self, options: ScanOptions) -> TableScan<K, V> {
+        TableScan::new(self.table, options, |options| self.client.scan(options))
+    }
+
+    /// Counts the selected rows, like [`Client::count`].
+    pub async fn count(&self, options: ScanOptions) -> Result<u64> {
+        self.table.check_selection(&options)?;
+        self.client.count(options).await
+    }
+
+    /// Writes a row.
+    pub async fn put(&self, key: impl AsKey<K>, value: &V) -> Result<PutResult> {
+        let key = self.table.key(key);
+        self.client.put(&key, encode(&key, value)?).await
+    }
+
+    /// Writes a row unless it exists. Returns whether it was written.
+    pub async fn insert(&self, key: impl AsKey<K>, value: &V) -> Result<bool> {
+        Ok(self.compare_and_swap(key, Expect::Absent, value).await?.swapped())
+    }
+
+    /// Writes a row if it meets the condition, like [`Client::compare_and_swap`].
+    pub async fn compare_and_swap(&self, key: impl AsKey<K>, expect: Expect, value: &V) -> Result<CasResult> {
+        let key = self.table.key(key);
+        self.client.compare_and_swap(&key, expect, Some(encode(&key, value)?)).await
+    }
+
+    /// Reads a value, changes it, and writes it back with a compare-and-swap. If another client has changed
+    /// the row in the meantime, tries again, until the client's deadline. Returns the new value.
+    ///
+    /// `change` receives `None` if the row does not exist. It may be called several times.
+    pub async fn update(&self, key: impl AsKey<K>, mut change: impl FnMut(Option<V>) -> V) -> Result<V> {
+        let key = self.table.key(key);
+        let until = self.client.connection.deadline.until()?;
+        let client = self.client.with_deadline_at(until.into_std());
+        let mut held = client.get(&key).await?;
+        loop {
+            let expect = held.as_ref().map_or(Expect::Absent, |record| Expect::CommitTs(record.commit_ts));
+            let value = change(decode_found(&key, held)?);
+            let encoded = encode(&key, &value)?;
+            match client.compare_and_swap(&key, expect, Some(encoded)).await? {
+                CasResult::Mismatch { current, .. } => held = current,
+                _ => return Ok(value),
+            }
+        }
+    }
+
+    /// Deletes a row, which need not exist.
+    pub async fn delete(&self, key: impl AsKey<K>) -> Result<DeleteResult> {
+        self.client.delete(self.table.key(key)).await
+    }
+}
+
+impl<K: TupleKey> TableClient<K, i64> {
+    /// Adds to a counter, like [`Client::add`].
+    pub async fn add(&self, key: impl AsKey<K>, delta: i64) -> Result<crate::AddResult> {
+        self.client.add(self.table.key(key), delta).await
+    }
+}

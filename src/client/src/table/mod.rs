@@ -1,0 +1,14 @@
+//! Typed tables: rows with tuples as keys and JSON as values.
+
+mod client;
+mod scan;
+mod schema;
+mod txn;
+
+pub use client::{TableClient, TypedRecord};
+pub use scan::TableScan;
+pub use schema::Table;
+pub use txn::TableTxn;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,117 @@
+//! Reads and writes of a table within a transaction.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::client::TypedRecord;
+use super::scan::TableScan;
+use super::schema::{Table, decode_found, encode};
+use crate::{ScanOptions, Txn};
+use kvorum_types::Result;
+use kvorum_types::tuple::{AsKey, TupleKey};
+
+/// A transaction's view of one [`Table`], including the transaction's own writes. Created by [`Txn::table`].
+///
+/// The calls fail like those of [`Txn`]. In addition, reads fail with `Corrupt` if a value is not valid JSON for `V`,
+/// and writes fail with `Invalid` if it can't be represented as JSON.
+#[derive(Debug)]
+pub struct TableTxn<K, V> {
+    txn: Txn,
+    table: Table<K, V>,
+}
+
+impl<K, V> Clone for TableTxn<K, V> {
+    fn clone(&self) -> Self {
+        self.txn.table(self.table)
+    }
+}
+
+impl Txn {
+    /// Returns this transaction's view of a table.
+    pub fn table<K, V>(&self, table: Table<K, V>) -> TableTxn<K, V> {
+        TableTxn { txn: self.clone(), table }
+    }
+}
+
+impl<K: TupleKey, V: Serialize + DeserializeOwned> TableTxn<K, V> {
+    /// Reads a value; `None` if the row does not exist.
+    pub async fn get(&self, key: impl AsKey<K>) -> Result<Option<V>> {
+        Ok(self.get_record(key).await?.map(|record| record.value))
+    }
+
+    /// Reads a value with its version, like [`Txn::get`].
+    pub async fn get_record(&self, key: impl AsKey<K>) -> Result<Option<TypedRecord<V>>> {
+        let key = self.table.key(key);
+        self.txn.get(&key).await?.map(|record| TypedRecord::decode(&key, &record)).transpose()
+    }
+
+    /// Reads several values, and returns them in the order of the keys.
+    pub async fn get_many(&self, keys: impl IntoIterator<Item: AsKey<K>>) -> Result<Vec<Option<V>>> {
+        let keys: Vec<_> = keys.into_iter().map(|key| self.table.key(key)).collect();
+        let records = self.txn.get_many(&keys).await?;
+        keys.iter().zip(records).map(|(key, record)| decode_found(key, record)).collect()
+    }
+
+    /// Scans the rows that [`Table::all`], [`Table::prefix`] or [`Table::range`] selects, like [`Txn::scan`].
+    pub fn scan(&self, options: ScanOptions) -> TableScan<K, V> {
+        TableScan::new(self.table, options, |options| self.txn.scan(options))
+    }
+
+    /// Counts the selected rows. This reads their keys, and conflicts like a scan.
+    pub async fn count(&self, options: ScanOptions) -> Result<u64> {
+        self.for_each_key(options, |_| Ok(())).await
+    }
+
+    /// Writes a row when the transaction is committed.
+    pub fn put(&self, key: impl AsKey<K>, value: &V) -> Result<()> {
+        let key = self.table.key(key);
+        self.txn.put(&key, encode(&key, value)?)
+    }
+
+    /// Writes a row unless it exists. Returns whether it was written.
+    pub async fn insert(&self, key: impl AsKey<K>, value: &V) -> Result<bool> {
+        let key = self.table.key(key);
+        let is_new = self.txn.get(&key).await?.is_none();
+        if is_new {
+            self.txn.put(&key, encode(&key, value)?)?;
+        }
+        Ok(is_new)
+    }
+
+    /// Reads a value, changes it and writes it back. `change` receives `None` if the row does not exist. Returns the
+    /// new value.
+    pub async fn update(&self, key: impl AsKey<K>, change: impl FnOnce(Option<V>) -> V) -> Result<V> {
+        let key = self.table.key(key);
+        let value = change(decode_found(&key, self.txn.get(&key).await?)?);
+        self.txn.put(&key, encode(&key, &value)?)?;
+        Ok(value)
+    }
+
+    /// Deletes a row when the transaction is committed. The row need not exist.
+    pub fn delete(&self, key: impl AsKey<K>) -> Result<()> {
+        self.txn.delete(self.table.key(key))
+    }
+
+    /// Deletes the selected rows, and returns their number. Each row counts towards the size of the transaction.
+    pub async fn delete_rows(&self, options: ScanOptions) -> Result<u64> {
+        self.for_each_key(options, |key| self.txn.delete(key)).await
+    }
+
+    /// Returns the number of keys.
+    async fn for_each_key(&self, options: ScanOptions, visit: impl Fn(&[u8]) -> Result<()>) -> Result<u64> {
+        self.table.check_selection(&options)?;
+        let (mut rows, mut count) = (self.txn.scan(options.keys_only()), 0);
+        while let Some(row) = rows.next().await {
+            visit(&row?.key)?;
+            count += 1;
+        }
+        Ok(count)
+    }
+}
+
+impl<K: TupleKey> TableTxn<K, i64> {
+    /// Adds to a counter without reading it, like [`Txn::add`].
+    pub fn add(&self, key: impl AsKey<K>, delta: i64) -> Result<()> {
+        self.txn.add(self.table.key(key), delta)
+    }
+}
