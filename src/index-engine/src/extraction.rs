@@ -137,13 +137,17 @@ impl SharedExtraction {
         delivery: &Arc<Delivery>,
         stream: &mut ProjectorStream,
     ) -> EventDeltas {
-        match self.window.pop_front().filter(|(expected, _)| Arc::ptr_eq(expected, delivery)) {
+        if self.window.front().is_some_and(|(expected, _)| !Arc::ptr_eq(expected, delivery)) {
+            // The previous event is repeated, because it didn't fit into its step.
+            return EventDeltas::new();
+        }
+        match self.window.pop_front() {
             Some((_, Some(result))) => match result.await {
                 Ok(deltas) => return deltas,
                 Err(_) => (self.helpers, self.paused_until) = (Vec::new(), Instant::now() + FAILURE_PAUSE),
             },
             Some((_, None)) => {}
-            None if self.helpers.is_empty() => self.window.clear(),
+            None if self.helpers.is_empty() => {}
             None => self.divide(event_bytes(delivery), stream.read_ahead(WINDOW_BYTES)),
         }
         EventDeltas::new()
@@ -154,7 +158,6 @@ impl SharedExtraction {
         let total_bytes = offset_bytes + events.iter().map(|event| event_bytes(event)).sum::<usize>();
         let share_bytes = total_bytes.div_ceil(self.helpers.len() + 1).max(MIN_SHARE_BYTES);
         let mut shares: HashMap<NodeId, HelperShare> = HashMap::new();
-        self.window.clear();
         for event in events {
             let size_bytes = event_bytes(event);
             let helper = (offset_bytes / share_bytes).checked_sub(1).and_then(|at| self.helpers.get(at));
