@@ -33,7 +33,16 @@
 //!
 //! This crate re-exports what users need from the other crates of its workspace.
 
-pub use kvorum_types::{self as types, Error, ErrorKind, Result, tuple};
+/// The ids, keys, values and limits that appear in the client's interface.
+pub mod types {
+    pub use kvorum_types::{
+        BatchResult, BeforeImage, Change, Changes, ClusterId, Conflict, ConflictReason, Expect, KeyRange,
+        NodeId, ReadAt, ReadInfo, ReadLevel, Record, ReplacedVersion, ReplicaRole, ShardId, Timestamp,
+        key_after, limits, prefix_end, value,
+    };
+}
+
+pub use kvorum_types::{Error, ErrorKind, Result, tuple};
 
 #[cfg(feature = "client")]
 pub use kvorum_client::{self as client, Client};

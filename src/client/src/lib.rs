@@ -34,16 +34,18 @@
 //! # Where to start
 //!
 //! - Read and write single keys: [`get`](Client::get), [`put`](Client::put), [`delete`](Client::delete),
-//!   [`add`](Client::add), [`compare_and_swap`](Client::compare_and_swap).
+//!   [`add`](Client::add), [`counter`](Client::counter), [`compare_and_swap`](Client::compare_and_swap).
 //! - Read many keys: [`get_many`](Client::get_many), [`scan`](Client::scan).
 //! - Read old or slightly stale data: [`snapshot`](Client::snapshot), [`bounded`](Client::bounded).
 //! - Change several keys atomically: [`transact`](Client::transact), or [`batch`](Client::batch) if the
 //!   steps are known in advance.
 //! - Store your own types in typed tables: [`Table`].
-//! - Subscribe to changes: [`subscribe`](Client::subscribe), [`consumer`](Client::consumer).
+//! - Subscribe to changes: [`subscribe`](Client::subscribe), [`consumers`](Client::consumers).
 //! - Maintain a read model: [`projection`](Client::projection).
-//! - Query by value: [`ensure_index`](Client::ensure_index), [`query`](Client::query).
-//! - Run sagas: [`start_saga`](Client::start_saga), [`saga_worker`](Client::saga_worker).
+//! - Query by value: [`indexes`](Client::indexes), [`query`](Client::query).
+//! - Run sagas: [`sagas`](Client::sagas).
+//! - Let keys expire: [`leases`](Client::leases).
+//! - Inspect nodes and shards: [`cluster`](Client::cluster).
 //!
 //! # Consistency
 //!
@@ -67,9 +69,12 @@
 
 mod builder;
 mod changes;
+mod cluster;
+mod decode;
 mod index;
 mod kv;
 mod lease;
+mod listing;
 mod projection;
 mod saga;
 mod table;
@@ -77,16 +82,18 @@ mod transact;
 mod workflows;
 
 use std::fmt;
-use std::sync::Arc;
 use std::time::Duration;
 
 pub use builder::ClientBuilder;
-pub use changes::{ChangeEvent, ChangeStream, Consumer, ConsumerStatus, Delivery, Since, SubscribeOptions};
-pub use index::{
-    DeadLetter, IndexDump, IndexProgress, IndexQuery, IndexSpec, IndexStatus, QueryItem, QueryPage,
+pub use changes::{
+    ChangeEvent, ChangeStream, Consumer, ConsumerStatus, Delivery, NamedConsumers, Oversized, Since,
+    SubscribeOptions,
 };
-#[doc(hidden)]
-pub use index::{EnsureStatus, build_halted_error};
+pub use cluster::{ClusterInfo, NodeCondition, NodeInfo, ShardInfo};
+pub use index::{
+    Activation, Filter, FilterField, HaltedRow, IndexPhase, IndexProgress, IndexQuery, IndexRecord,
+    IndexSpec, IndexStatus, IndexVersion, Indexes, QueryItem, QueryPage, UnindexedRow, field,
+};
 pub use kv::batch::{Batch, BatchOutcome};
 pub use kv::bounded::BoundedReads;
 pub use kv::reads::{GetManyResult, ReadResult};
@@ -95,36 +102,29 @@ pub use kv::snapshot::Snapshot;
 pub use kv::writes::{AddResult, CasResult, DeleteResult, PutResult};
 pub use kvorum_balance::{HedgeAfter, ReadPolicy};
 pub use kvorum_core::changelog::{Cursor, CursorState};
-pub use kvorum_rpc::v1::Lease;
 pub use kvorum_types::{
     BatchResult, BeforeImage, Change, Changes, Conflict, ConflictReason, Expect, ReadAt, ReadInfo, ReadLevel,
     Record, ReplacedVersion, ReplicaRole, Timestamp,
 };
+pub use lease::{Lease, LeaseId, Leases};
+pub use listing::Listing;
 pub use projection::{Projection, ProjectionBuilder, ProjectionHandle, ProjectionStatus, clear_prefix};
-#[doc(hidden)]
-pub use routing::endpoints::{ChosenCluster, choose_cluster};
 
 pub use saga::countermeasures;
 pub use saga::{
-    SagaDefinition, SagaFilter, SagaHistoryEntry, SagaList, SagaQueue, SagaSchedule, SagaStart, SagaStarted,
-    SagaTask, SagaTasks, SagaView, SagaWorker, Task, WorkerStats,
+    SagaFilter, SagaHistoryEntry, SagaQueue, SagaSchedule, SagaScheduleStatus, SagaStart, SagaStarted,
+    SagaStepView, SagaTask, SagaTaskView, SagaView, SagaWorker, Sagas, StepResolution, Task, WorkerStats,
 };
 pub use table::{Table, TableClient, TableScan, TableTxn, TypedRecord};
 pub use transact::{CommitResult, Priority, TransactionBuilder, Txn, TxnScan};
-pub use transport::credentials::Credentials;
-#[doc(hidden)]
-pub use transport::credentials::{AuthenticatedChannel, BearerToken};
-pub use transport::link::{Dialer, Link, LinkError};
-pub use transport::session::GrpcDialer;
 pub use workflows::WorkflowAction;
 
 // Types from other crates that appear in the signatures of this crate.
 pub use bytes::Bytes;
-pub use kvorum_definitions::index::IndexKind;
-pub use kvorum_definitions::saga::SagaStatus;
+pub use kvorum_definitions::index::{Aggregate, IndexKind, MissingFieldPolicy, RowErrorPolicy, SortOrder};
+pub use kvorum_definitions::saga::{OverlapPolicy, SagaStatus, TaskKind, TaskStatus};
+pub use kvorum_routing::Credentials;
 pub use kvorum_rpc::trace::{TracePropagator, set_trace_propagator};
-/// The messages of the gRPC protocol. Some methods of this crate take or return them.
-pub use kvorum_rpc::v1 as proto;
 pub use kvorum_tls::TlsFiles;
 pub use kvorum_types::{Error, ErrorKind, NodeId, Result};
 pub use tokio_util::sync::CancellationToken;
@@ -186,14 +186,6 @@ impl Client {
         ClientBuilder::default()
     }
 
-    /// Connects over a custom transport instead of gRPC. The embedded store uses this to call its own node
-    /// directly, without a network connection.
-    ///
-    /// `addr` is the address of a node, as `host:port`. The client passes it to the dialer.
-    pub async fn with_dialer(dialer: Arc<dyn Dialer>, addr: impl Into<String>) -> Result<Self> {
-        Self::builder().dialer(dialer).endpoints([addr]).connect().await
-    }
-
     /// Returns a client whose calls fail if they take longer than `deadline`. The maximum is five minutes.
     /// With a deadline of zero, every call fails before anything is sent.
     pub fn with_deadline(&self, deadline: Duration) -> Self {
@@ -234,3 +226,5 @@ mod fake;
 mod replica_tests;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod wrong_port_tests;

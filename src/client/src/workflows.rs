@@ -1,33 +1,45 @@
 //! Operations on Temporal workflows that take effect together with a transaction.
 
 use bytes::Bytes;
+use serde::Serialize;
 
+use crate::decode::to_json;
 use kvorum_rpc::v1::{self, workflow_operation::What};
+use kvorum_types::Result;
 
 /// An operation on a Temporal workflow, for [`Txn::workflow`](crate::Txn::workflow).
 ///
 /// ```no_run
-/// # async fn order(client: kvorum_client::Client) -> kvorum_types::Result<()> {
-/// use kvorum_client::WorkflowAction;
+/// # async fn order(client: kvorum::Client) -> kvorum::Result<()> {
+/// use kvorum::client::WorkflowAction;
 ///
 /// client.transact(|txn| async move {
 ///     txn.put("order/17", "placed")?;
-///     txn.workflow(WorkflowAction::start("order-17", "ShipOrder", "shipping").json("17"))
+///     txn.workflow(WorkflowAction::start("order-17", "ShipOrder", "shipping").arg(&17))
 /// }).await?;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, PartialEq, Debug)]
 #[must_use]
-pub struct WorkflowAction(pub(crate) v1::WorkflowOperation);
+pub struct WorkflowAction {
+    operation: v1::WorkflowOperation,
+    /// Whether all payloads could be serialized.
+    validity: Result<()>,
+}
 
 impl WorkflowAction {
     fn new(workflow_id: String, what: What) -> Self {
-        Self(v1::WorkflowOperation {
+        let operation = v1::WorkflowOperation {
             namespace: "default".to_owned(),
             workflow_id,
             payloads: Vec::new(),
             what: Some(what),
-        })
+        };
+        Self { operation, validity: Ok(()) }
+    }
+
+    pub(crate) fn into_operation(self) -> Result<v1::WorkflowOperation> {
+        self.validity.map(|()| self.operation)
     }
 
     /// Starts a workflow. The commit fails with `Invalid` if a workflow with this id is running.
@@ -67,18 +79,42 @@ impl WorkflowAction {
 
     /// Sets the namespace of the workflow. The default is `default`.
     pub fn namespace(mut self, namespace: impl Into<String>) -> Self {
-        self.0.namespace = namespace.into();
+        self.operation.namespace = namespace.into();
         self
     }
 
-    /// Adds a JSON text as the next argument of the workflow or the signal, or as the result of the activity.
-    pub fn json(self, json: impl Into<Bytes>) -> Self {
-        self.payload("json/plain", json)
+    /// Adds the next argument of the workflow or the signal, as JSON. If the value can't be serialized,
+    /// [`Txn::workflow`](crate::Txn::workflow) fails with `Invalid`.
+    pub fn arg<T: Serialize + ?Sized>(self, value: &T) -> Self {
+        match to_json(value) {
+            Ok(json) => self.payload("json/plain", json),
+            Err(error) => Self { validity: Err(error), ..self },
+        }
     }
 
-    /// Like [`json`](Self::json), for one of Temporal's other encodings, such as `binary/plain`.
+    /// Sets the result of the activity, as JSON. Fails like [`arg`](Self::arg).
+    pub fn result<T: Serialize + ?Sized>(mut self, value: &T) -> Self {
+        self.operation.payloads.clear();
+        self.arg(value)
+    }
+
+    /// Adds an argument or a result in one of Temporal's encodings, such as `binary/plain`.
     pub fn payload(mut self, encoding: impl Into<String>, data: impl Into<Bytes>) -> Self {
-        self.0.payloads.push(v1::WorkflowPayload { encoding: encoding.into(), data: data.into() });
+        self.operation.payloads.push(v1::WorkflowPayload { encoding: encoding.into(), data: data.into() });
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_are_serialized_and_a_failure_is_kept() {
+        let signal = WorkflowAction::signal("order", "paid").arg("a").arg(&[1, 2]);
+        let payloads = signal.clone().into_operation().expect("valid").payloads;
+        assert_eq!(payloads.into_iter().map(|payload| payload.data).collect::<Vec<_>>(), ["\"a\"", "[1,2]"]);
+        let tuple_keys = std::collections::BTreeMap::from([((1, 2), 3)]);
+        signal.arg(&tuple_keys).arg(&1).into_operation().expect_err("JSON has only string keys");
     }
 }

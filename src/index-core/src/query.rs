@@ -5,6 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 
 use super::{Datum, SortOrder};
+pub use kvorum_definitions::index::Aggregate;
 
 /// A condition on the value of a field.
 ///
@@ -95,21 +96,6 @@ pub struct OrderBy {
 impl fmt::Display for OrderBy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.field, self.order)
-    }
-}
-
-kvorum_types::named_enum! {
-    /// An aggregate of a group of rows.
-    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-    pub enum Aggregate {
-        /// The number of rows. Available in `unique`, `count` and `sum` indexes.
-        Count = "count",
-        /// The sum of the measure. Available in `sum` indexes.
-        Sum = "sum",
-        /// The smallest measure. Available in `min` and `max` indexes.
-        Min = "min",
-        /// The largest measure. Available in `min` and `max` indexes.
-        Max = "max",
     }
 }
 

@@ -33,6 +33,7 @@ use shard_map::MapCache;
 pub use transport::credentials::{AuthenticatedChannel, BearerToken, Credentials};
 pub use transport::link::{Dialer, Link, LinkError};
 pub use transport::session::GrpcDialer;
+pub use transport::wrong_port;
 
 /// A connection to a cluster, with the deadline and the read policy of its calls. Cloning is cheap.
 #[derive(Clone)]

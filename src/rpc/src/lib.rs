@@ -5,7 +5,6 @@
 #![allow(missing_docs)] // An internal crate: only items that need an explanation have one.
 
 pub mod batching;
-mod builders;
 pub mod convert;
 pub mod feature;
 pub mod lease;

@@ -16,44 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{check_name, check_payload};
 use kvorum_calendar::{ClockChanges, parse_cron};
+pub use kvorum_definitions::saga::OverlapPolicy;
 use kvorum_types::{Error, Result};
-
-kvorum_types::named_enum! {
-    /// What happens when a run is due while the previous one has not ended.
-    #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-    pub enum OverlapPolicy {
-        /// The new run is skipped.
-        #[default]
-        Skip = "skip",
-        /// The new run starts once the previous one has ended. At most one run waits, and further runs are
-        /// skipped.
-        Wait = "wait",
-        /// The new run starts at once, while the previous one continues.
-        Allow = "allow",
-        /// The previous run is cancelled, and the new run starts at once. The new run does not wait until the
-        /// previous run is compensated.
-        Cancel = "cancel",
-    }
-}
-
-impl OverlapPolicy {
-    /// Returns the policy with the given name; the default policy if the name is empty.
-    ///
-    /// # Errors
-    ///
-    /// `Invalid` if the name is unknown.
-    pub fn parse(name: &str) -> Result<Self> {
-        if name.is_empty() {
-            return Ok(Self::default());
-        }
-        Self::from_name(name).ok_or_else(|| {
-            Error::invalid(format!(
-                "unknown overlap policy {name:?}: use one of {}",
-                Self::ALL.map(Self::name).join(", ")
-            ))
-        })
-    }
-}
 
 /// The configuration of a schedule.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

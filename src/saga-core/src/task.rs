@@ -14,27 +14,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Failure, RetryPolicy, Timeouts};
-
-kvorum_types::named_enum! {
-    /// The status of a task.
-    #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
-    pub enum TaskStatus {
-        /// Not scheduled yet.
-        #[default]
-        Idle = "idle",
-        /// Waiting to be dispatched to a worker.
-        Ready = "ready",
-        /// Dispatched to a worker. For sleeps, signals and child sagas: waiting.
-        Running = "running",
-        /// Waiting for the next attempt.
-        Backoff = "backoff",
-        Done = "done",
-        /// Failed permanently.
-        Failed = "failed",
-        /// Dropped before it was done, because its result is no longer needed.
-        Withdrawn = "withdrawn",
-    }
-}
+pub use kvorum_definitions::saga::TaskStatus;
 
 kvorum_types::named_enum! {
     /// An event in the life of a task.

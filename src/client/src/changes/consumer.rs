@@ -7,13 +7,16 @@ use parking_lot::Mutex;
 
 use super::{ChangeEvent, ChangeStream, Since, SubscribeOptions};
 use crate::Client;
+use crate::decode::if_set;
+use crate::listing::Listing;
 use kvorum_core::changelog::{Cursor, CursorState};
+use kvorum_routing::calls::changes::LaggingConsumer;
 use kvorum_rpc::v1::consumer_request::What;
 use kvorum_rpc::{convert, v1};
-use kvorum_types::{Error, ErrorKind, Result, Timestamp};
+use kvorum_types::{Error, Result, Timestamp};
 
 /// A named consumer that this process has opened. Cloning is cheap, and clones share their position. Created
-/// by [`Client::consumer`].
+/// by [`NamedConsumers::open`].
 #[derive(Clone, Debug)]
 pub struct Consumer {
     client: Client,
@@ -27,11 +30,15 @@ pub struct Consumer {
     oldest: Option<Cursor>,
 }
 
-/// A named consumer and its lag. Returned by [`Client::consumers`].
+/// A named consumer and its lag. Returned by [`NamedConsumers::list`].
 #[derive(Clone, PartialEq, Debug)]
 pub struct ConsumerStatus {
-    /// The stored state of the consumer.
-    pub record: v1::ConsumerRecord,
+    /// The consumer's name.
+    pub name: String,
+    /// Increases each time the consumer is opened.
+    pub epoch: u64,
+    /// All changes up to this timestamp are acknowledged. `None` during the initial scan.
+    pub done_ts: Option<Timestamp>,
     /// How far the consumer's position is behind the current time, in milliseconds; `None` during the initial
     /// scan.
     pub lag_ms: Option<u64>,
@@ -43,35 +50,16 @@ pub struct ConsumerStatus {
     pub truncated: bool,
 }
 
-impl Client {
-    /// Opens a named consumer, which is a subscription whose position is stored in the cluster. Creates the
-    /// consumer if it doesn't exist. Processes that opened the same consumer earlier can no longer
-    /// acknowledge events.
-    ///
-    /// A new consumer starts at [`SubscribeOptions::since`]. This position is stored immediately, so the
-    /// consumer receives all changes since then, no matter when it subscribes. An existing consumer continues
-    /// after the last event that it acknowledged, and `since` has no effect. In this case, the client logs a
-    /// warning, unless `since` is [`Since::Now`].
-    ///
-    /// # Errors
-    ///
-    /// `Invalid` if the consumer exists with other keys, because earlier changes to the new keys would be
-    /// missing. Also `Invalid` if the name or a range is invalid, if there are too many ranges or consumers,
-    /// or if the starting point is in the future. After these errors, nothing has changed.
-    pub async fn consumer(&self, name: &str, options: SubscribeOptions) -> Result<Consumer> {
-        self.open_consumer(name, options, false).await
-    }
+/// The calls for named consumers of the changelog. Created by [`Client::consumers`].
+#[derive(Clone, Copy, Debug)]
+pub struct NamedConsumers<'a> {
+    client: &'a Client,
+}
 
-    /// Opens a named consumer that starts over at [`SubscribeOptions::since`], even if it has acknowledged
-    /// events. The consumer may subscribe to other keys than before. If a consumer was so slow that the
-    /// changelog [no longer contains](Error::oldest) all changes after its position, use this with
-    /// [`Since::Scan`].
-    ///
-    /// # Errors
-    ///
-    /// As for [`consumer`](Self::consumer).
-    pub async fn reset_consumer(&self, name: &str, options: SubscribeOptions) -> Result<Consumer> {
-        self.open_consumer(name, options, true).await
+impl Client {
+    /// Returns the calls for named consumers of the changelog.
+    pub fn consumers(&self) -> NamedConsumers<'_> {
+        NamedConsumers { client: self }
     }
 
     async fn open_consumer(&self, name: &str, options: SubscribeOptions, reset: bool) -> Result<Consumer> {
@@ -95,7 +83,7 @@ impl Client {
                 consumer = name,
                 done_ts = record.done_ts,
                 "the consumer exists and continues where it stopped: `since` applies only to new consumers \
-                 and to those that start over (`reset_consumer`, --restart)"
+                 and to those that start over (`reset`, --restart)"
             );
         }
         let cursor = Cursor::decode(&record.cursor)?;
@@ -120,7 +108,7 @@ impl Client {
     async fn position_before_oldest_change(&self, options: &SubscribeOptions) -> Result<CursorState> {
         let until = self.connection.deadline.until()?;
         let mut changes = self.subscribe(options.clone())?;
-        let first = tokio::time::timeout_at(until, changes.next()).await.map_err(|_| {
+        let first = tokio::time::timeout_at(until, changes.recv()).await.map_err(|_| {
             Error::unavailable(
                 "the oldest change could not be read before the deadline, so the consumer was not opened: \
                  retry",
@@ -133,6 +121,38 @@ impl Client {
         };
         Ok(CursorState::Streaming { after })
     }
+}
+
+impl NamedConsumers<'_> {
+    /// Opens a named consumer, which is a subscription whose position is stored in the cluster. Creates the
+    /// consumer if it doesn't exist. Processes that opened the same consumer earlier can no longer
+    /// acknowledge events.
+    ///
+    /// A new consumer starts at [`SubscribeOptions::since`]. This position is stored immediately, so the
+    /// consumer receives all changes since then, no matter when it subscribes. An existing consumer continues
+    /// after the last event that it acknowledged, and `since` has no effect. In this case, the client logs a
+    /// warning, unless `since` is [`Since::Now`].
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the consumer exists with other keys, because earlier changes to the new keys would be
+    /// missing. Also `Invalid` if the name or a range is invalid, if there are too many ranges or consumers,
+    /// or if the starting point is in the future. After these errors, nothing has changed.
+    pub async fn open(self, name: &str, options: SubscribeOptions) -> Result<Consumer> {
+        self.client.open_consumer(name, options, false).await
+    }
+
+    /// Opens a named consumer that starts over at [`SubscribeOptions::since`], even if it has acknowledged
+    /// events. The consumer may subscribe to other keys than before. If a consumer was so slow that the
+    /// changelog [no longer contains](Error::oldest) all changes after its position, use this with
+    /// [`Since::Scan`].
+    ///
+    /// # Errors
+    ///
+    /// As for [`open`](Self::open).
+    pub async fn reset(self, name: &str, options: SubscribeOptions) -> Result<Consumer> {
+        self.client.open_consumer(name, options, true).await
+    }
 
     /// Acknowledges all events up to a cursor, for a consumer that another process has opened. Requires the
     /// [epoch](Consumer::epoch) of that process.
@@ -140,24 +160,10 @@ impl Client {
     /// # Errors
     ///
     /// As for [`Consumer::acknowledge`].
-    pub async fn acknowledge_for(&self, name: &str, epoch: u64, cursor: &Cursor) -> Result<()> {
+    pub async fn acknowledge(self, name: &str, epoch: u64, cursor: &Cursor) -> Result<()> {
         let acknowledge = v1::Acknowledge { name: name.to_owned(), epoch, cursor: cursor.encode() };
-        single_record(self.connection.consumer_request(What::Acknowledge(acknowledge)).await?).map(|_| ())
-    }
-
-    /// Returns all named consumers with their lag, sorted by name.
-    ///
-    /// # Errors
-    ///
-    /// `Unavailable` if the cluster doesn't reply before the client's deadline.
-    pub async fn consumers(&self) -> Result<Vec<ConsumerStatus>> {
-        let records = self.connection.consumer_request(What::List(true)).await?;
-        let now = self.timestamp().await?;
-        let mut consumers = Vec::with_capacity(records.len());
-        for record in records {
-            consumers.push(self.lag_of(record, now).await?);
-        }
-        Ok(consumers)
+        single_record(self.client.connection.consumer_request(What::Acknowledge(acknowledge)).await?)
+            .map(|_| ())
     }
 
     /// Deletes a named consumer. Returns whether it existed.
@@ -165,25 +171,22 @@ impl Client {
     /// # Errors
     ///
     /// `Conflict` if the consumer is being changed at the same time.
-    pub async fn drop_consumer(&self, name: &str) -> Result<bool> {
-        Ok(!self.connection.consumer_request(What::Drop(name.to_owned())).await?.is_empty())
+    pub async fn delete(self, name: &str) -> Result<bool> {
+        Ok(!self.client.connection.consumer_request(What::Drop(name.to_owned())).await?.is_empty())
     }
 
-    async fn lag_of(&self, record: v1::ConsumerRecord, now: Timestamp) -> Result<ConsumerStatus> {
-        let done = Timestamp(record.done_ts);
-        if done == Timestamp::ZERO {
-            return Ok(ConsumerStatus { record, lag_ms: None, lag_entries: None, truncated: false });
-        }
-        let ranges = convert::subscribed_ranges(record.ranges.clone(), Vec::new())?;
-        let lag_ms = Some(now.ms().saturating_sub(done.ms()));
-        let (lag_entries, truncated) = match self.connection.count_changes_after(&ranges, done).await {
-            Ok(entries) => (Some(entries), false),
-            Err(error) if error.kind == ErrorKind::TooOld => (None, true),
-            // A shard is unavailable. Don't fail, so that the other consumers are still reported.
-            Err(error) if error.kind == ErrorKind::Unavailable => (None, false),
-            Err(error) => return Err(error),
+    /// Lists all named consumers with their lag, sorted by name.
+    pub fn list(self) -> Listing<ConsumerStatus> {
+        let connection = self.client.connection.clone();
+        let status = |LaggingConsumer { record, lag_ms, lag_entries, truncated }| ConsumerStatus {
+            name: record.name,
+            epoch: record.epoch,
+            done_ts: if_set(Timestamp(record.done_ts)),
+            lag_ms,
+            lag_entries,
+            truncated,
         };
-        Ok(ConsumerStatus { record, lag_ms, lag_entries, truncated })
+        Listing::whole(async move { Ok(connection.consumers().await?.into_iter().map(status).collect()) })
     }
 }
 
@@ -247,7 +250,7 @@ impl Consumer {
     /// - `Undetermined` if it is unknown whether the acknowledgement was stored. It is safe to continue and
     ///   acknowledge a later event.
     pub async fn acknowledge(&self, cursor: &Cursor) -> Result<()> {
-        self.client.acknowledge_for(&self.name, self.epoch, cursor).await?;
+        self.client.consumers().acknowledge(&self.name, self.epoch, cursor).await?;
         *self.cursor.lock() = cursor.clone();
         Ok(())
     }

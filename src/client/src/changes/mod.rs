@@ -7,10 +7,13 @@ mod consumer;
 mod subscriber;
 
 use std::collections::VecDeque;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::{Stream, StreamExt};
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -19,7 +22,7 @@ use kvorum_core::changelog::{Cursor, CursorState};
 use kvorum_rpc::validate;
 use kvorum_types::{Change, Changes, Error, KeyRange, Result, Timestamp};
 
-pub use consumer::{Consumer, ConsumerStatus};
+pub use consumer::{Consumer, ConsumerStatus, NamedConsumers};
 
 /// The maximum number of batches of events that are buffered for the application.
 const BUFFERED_BATCHES: usize = 2;
@@ -91,10 +94,19 @@ impl SubscribeOptions {
     }
 
     /// Returns the key ranges, validated and merged.
-    #[doc(hidden)]
     pub fn key_ranges(&self) -> Result<Vec<KeyRange>> {
         validate::subscribed_ranges(&self.ranges)
     }
+}
+
+/// What [`Client::subscribe_bounded`] does with a transaction that exceeds its limit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Oversized {
+    /// Delivers it with an empty list of changes. Read them with [`Client::changes_at`].
+    Omit,
+    /// Ends the stream with `TooOld`, as if the changelog had been truncated there.
+    Fail,
 }
 
 /// An event of a subscription.
@@ -156,7 +168,7 @@ impl Client {
     ///
     /// let mut changes = client.subscribe(SubscribeOptions::prefix("order/").since(Since::Scan))?;
     /// loop {
-    ///     let delivery = changes.next().await?;
+    ///     let delivery = changes.recv().await?;
     ///     match &delivery.event {
     ///         ChangeEvent::Row(row) => println!("existing key {:?}", row.key),
     ///         ChangeEvent::Changes(changes) => println!("changes at {}", changes.commit_ts),
@@ -175,22 +187,15 @@ impl Client {
         self.start_subscriber(options, None, false)
     }
 
-    /// Like [`subscribe`](Self::subscribe), with bounded memory even if large ranges are deleted. A transaction with more
-    /// than `max_changes` changes, or more than 16 MiB of keys and values, is delivered with an empty list of changes.
-    /// Read them with [`changes_at`](Self::changes_at).
-    pub fn subscribe_bounded(&self, options: SubscribeOptions, max_changes: usize) -> Result<ChangeStream> {
-        self.start_subscriber(options, Some(max_changes), false)
-    }
-
-    /// Like [`subscribe_bounded`](Self::subscribe_bounded), but a larger transaction ends the stream with `TooOld`, as if
-    /// the changelog had been truncated there.
-    #[doc(hidden)]
-    pub fn subscribe_until_larger(
+    /// Like [`subscribe`](Self::subscribe), with bounded memory even if large ranges are deleted. `oversized` applies to
+    /// transactions with more than `max_changes` changes, or more than 16 MiB of keys and values.
+    pub fn subscribe_bounded(
         &self,
         options: SubscribeOptions,
         max_changes: usize,
+        oversized: Oversized,
     ) -> Result<ChangeStream> {
-        self.start_subscriber(options, Some(max_changes), true)
+        self.start_subscriber(options, Some(max_changes), oversized == Oversized::Fail)
     }
 
     fn start_subscriber(
@@ -265,22 +270,17 @@ impl ChangeStream {
     /// - `Invalid` if the starting point is in the future, or if a node can't send the next transaction.
     ///
     /// After an error, the stream has ended, and further calls fail with `Unavailable`.
-    pub async fn next(&mut self) -> Result<Delivery> {
-        loop {
-            if let Some(delivery) = self.events.pop_front() {
-                return Ok(delivery);
-            }
-            let ended = "the stream of changes has ended: subscribe again with the last cursor";
-            self.events.extend(self.batches.recv().await.ok_or_else(|| Error::unavailable(ended))??);
-        }
+    pub async fn recv(&mut self) -> Result<Delivery> {
+        let ended = "the stream of changes has ended: subscribe again with the last cursor";
+        self.next().await.ok_or_else(|| Error::unavailable(ended))?
     }
 
     /// Returns the next event if it has already been received. Doesn't wait.
     ///
     /// # Errors
     ///
-    /// As for [`next`](Self::next). After an error, further calls return `None`.
-    pub fn try_next(&mut self) -> Option<Result<Delivery>> {
+    /// As for [`recv`](Self::recv). After an error, further calls return `None`.
+    pub fn try_recv(&mut self) -> Option<Result<Delivery>> {
         if self.events.is_empty()
             && let Ok(batch) = self.batches.try_recv()
         {
@@ -296,6 +296,21 @@ impl ChangeStream {
     /// even if nothing changes. If `ts` is in the future, the event is sent when that time has come.
     pub fn request_progress(&self, ts: Timestamp) {
         advance(&self.progress_target, ts);
+    }
+}
+
+impl Stream for ChangeStream {
+    type Item = Result<Delivery>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        while self.events.is_empty() {
+            match ready!(self.batches.poll_recv(cx)) {
+                Some(Ok(batch)) => self.events.extend(batch),
+                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
+                None => break,
+            }
+        }
+        Poll::Ready(self.events.pop_front().map(Ok))
     }
 }
 

@@ -1,18 +1,21 @@
 //! Queries of secondary indexes.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use super::DeadLetter;
+use super::filter::{Filter, check_field};
+use super::status::UnindexedRow;
 use crate::Client;
+use crate::decode::{each, if_set};
+use crate::listing::Listing;
+use kvorum_definitions::index::{Aggregate, SortOrder};
 use kvorum_rpc::v1;
 use kvorum_types::{Error, Result, Timestamp, value};
 
 /// A builder for queries of an index. Created by [`Client::query`].
-///
-/// Filters, orders and field lists have the same syntax as on the command line: `country = "FR" and score >=
-/// 10`, `score desc, name`.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct IndexQuery {
@@ -20,6 +23,8 @@ pub struct IndexQuery {
     name: String,
     request: v1::IndexQuery,
     at_least: Timestamp,
+    /// Whether the arguments of the builder were valid.
+    validity: Result<()>,
 }
 
 /// A page of results.
@@ -45,7 +50,7 @@ pub struct QueryPage {
     /// The number of rows that could not be indexed and are missing from the results.
     pub dead_letters: u64,
     /// The first row, in key order, that could not be indexed.
-    pub first_dead_letter: Option<DeadLetter>,
+    pub first_dead_letter: Option<UnindexedRow>,
 }
 
 /// A result of a query: a row or a group of rows.
@@ -105,13 +110,13 @@ impl QueryItem {
 }
 
 impl Client {
-    /// Creates a query of an index. Execute it with [`IndexQuery::page`] or [`IndexQuery::all`].
+    /// Creates a query of an index. Execute it with [`IndexQuery::page`] or [`IndexQuery::stream`].
     ///
     /// ```no_run
     /// # async fn example(client: kvorum::Client) -> kvorum::Result<()> {
     /// let written = client.put("user/7", r#"{"team": "blue", "name": "Ada"}"#).await?;
     /// // Wait until the index includes this write.
-    /// let blue = client.query("by_team").filter(r#"team = "blue""#);
+    /// let blue = client.query("by_team").filter(kvorum::client::field("team").eq("blue"));
     /// let page = blue.at_least(written.commit_ts).page().await?;
     /// for item in &page.items {
     ///     println!("{:?} {:?}", item.key, item.field("name"));
@@ -120,35 +125,51 @@ impl Client {
     /// # }
     /// ```
     pub fn query(&self, name: impl Into<String>) -> IndexQuery {
-        self.query_as(name, v1::IndexQuery::default(), Timestamp::ZERO)
+        IndexQuery {
+            client: self.clone(),
+            name: name.into(),
+            request: v1::IndexQuery::default(),
+            at_least: Timestamp::ZERO,
+            validity: Ok(()),
+        }
     }
 }
 
 impl IndexQuery {
-    /// Sets the filter, such as `country = "FR" and score >= 10`. Operators: =, !=, <, <=, >, >=, prefix and
-    /// in (…).
-    pub fn filter(mut self, filter: impl Into<String>) -> Self {
-        self.request.filter = filter.into();
+    /// Replaces the query with a message of the protocol, for kvorum's own tools.
+    #[doc(hidden)]
+    pub fn with_message(self, request: v1::IndexQuery) -> Self {
+        Self { request, ..self }
+    }
+
+    /// Adds conditions that all results must meet.
+    pub fn filter(mut self, filter: impl Into<Filter>) -> Self {
+        match Filter(Ok(std::mem::take(&mut self.request.filter))).and(filter).0 {
+            Ok(text) => self.request.filter = text,
+            Err(error) => self.validity = Err(error),
+        }
         self
     }
 
-    /// Sets the order of the results, such as `score desc, name`. It must match the index's order or its
-    /// reverse.
-    pub fn order(mut self, order: impl Into<String>) -> Self {
-        self.request.order = order.into();
+    /// Adds a field to sort by. The whole order must match the index's order or its reverse.
+    pub fn order_by(mut self, field: &str, order: SortOrder) -> Self {
+        self.validity = self.validity.and(check_field(field));
+        let separator = if self.request.order.is_empty() { "" } else { ", " };
+        self.request.order += &format!("{separator}{field} {order}");
         self
     }
 
-    /// Groups the results by fields, such as `country, type`. An empty string puts all results into a single
-    /// group.
-    pub fn group_by(mut self, fields: impl Into<String>) -> Self {
-        self.request.group_by = Some(fields.into());
+    /// Groups the results by fields. Without fields, all results form a single group.
+    pub fn group_by<'a>(mut self, fields: impl IntoIterator<Item = &'a str>) -> Self {
+        let fields: Vec<&str> = fields.into_iter().collect();
+        self.validity = self.validity.and(fields.iter().copied().try_for_each(check_field));
+        self.request.group_by = Some(fields.join(", "));
         self
     }
 
-    /// Sets the aggregates to return for each group, such as `count, sum`.
-    pub fn aggregates(mut self, aggregates: impl Into<String>) -> Self {
-        self.request.aggregates = aggregates.into();
+    /// Sets the aggregates to return for each group.
+    pub fn aggregates(mut self, aggregates: impl IntoIterator<Item = Aggregate>) -> Self {
+        self.request.aggregates = aggregates.into_iter().map(Aggregate::name).collect::<Vec<_>>().join(", ");
         self
     }
 
@@ -179,13 +200,6 @@ impl IndexQuery {
         self
     }
 
-    /// Allows the index to be read as it was up to `ms` milliseconds ago. Any replica can then serve the
-    /// query without contacting the leader.
-    pub fn max_staleness_ms(mut self, ms: u32) -> Self {
-        self.request.max_staleness_ms = Some(ms);
-        self
-    }
-
     /// Also returns the rows' values, as of the page's watermark. A page then contains at most 3 MiB of values.
     pub fn with_rows(mut self) -> Self {
         self.request.with_rows = true;
@@ -198,20 +212,51 @@ impl IndexQuery {
         self
     }
 
-    /// Executes the query and fetches further pages until there are at least `max_items` results or no more
-    /// pages. The last page is not cut off, so there can be more than `max_items` results.
+    /// Allows the index to be read as it was up to `staleness` ago. Any replica can then serve the query without
+    /// contacting the leader.
+    pub fn max_staleness(mut self, staleness: Duration) -> Self {
+        self.request.max_staleness_ms = Some(u32::try_from(staleness.as_millis()).unwrap_or(u32::MAX));
+        self
+    }
+
+    /// Executes the query, and returns a page of results.
     ///
     /// # Errors
     ///
-    /// As for [`page`](Self::page).
-    pub async fn all(&self, max_items: usize) -> Result<QueryPage> {
-        let mut all = self.page().await?;
-        while let Some(next) = all.next.take().filter(|_| all.items.len() < max_items) {
-            let page = self.clone().page_token(next).at_least(Timestamp::ZERO).page().await?;
-            all.items.extend(page.items);
-            all.next = page.next;
-        }
-        Ok(all)
+    /// - `Invalid` if the index doesn't exist or can't serve the query.
+    /// - `Unavailable` if the index is still being built, or doesn't reach [`at_least`](Self::at_least)
+    ///   before the client's deadline.
+    /// - `TooOld` if the data at the timestamp of a page token has been garbage-collected.
+    pub async fn page(&self) -> Result<QueryPage> {
+        self.validity.clone()?;
+        let page =
+            self.client.connection.query_index(&self.name, self.request.clone(), self.at_least).await?;
+        Ok(QueryPage {
+            items: each(page.items, item)?,
+            watermark: Timestamp(page.watermark),
+            read_ts: Timestamp(page.read_ts),
+            next: if_set(page.page_token),
+            explain: page.explain,
+            version: page.version,
+            halted: if_set(page.halted),
+            dead_letters: page.dead_letters,
+            first_dead_letter: page.first_dead_letter.map(UnindexedRow::decode),
+        })
+    }
+
+    /// Returns the results of all pages, which are read at the same timestamp. [`limit`](Self::limit) sets only the
+    /// size of the pages.
+    ///
+    /// The stream yields the errors of [`page`](Self::page). It also yields `Invalid` if the index has
+    /// [halted](QueryPage::halted), because the results could be arbitrarily old.
+    pub fn stream(&self) -> Listing<QueryItem> {
+        Listing::paged(self.clone(), |query| async move {
+            let page = query.page().await?;
+            if let Some(halted) = page.halted {
+                return Err(Error::invalid(format!("index {}: {halted}", query.name)));
+            }
+            Ok((page.items, page.next.map(|next| query.page_token(next).at_least(Timestamp::ZERO))))
+        })
     }
 }
 

@@ -48,6 +48,14 @@ impl BoundedReads {
         Ok(self.client.get_as_of(key.as_ref(), at, None).await?.record)
     }
 
+    /// Reads a counter. A missing key counts as 0.
+    ///
+    /// # Errors
+    /// As for [`get`](Self::get). `Corrupt` if the value is not a counter.
+    pub async fn counter(&self, key: impl AsRef<[u8]>) -> Result<i64> {
+        self.get(key).await?.map_or(Ok(0), |record| record.counter())
+    }
+
     /// Reads several keys at one timestamp. The limits of [`Client::get_many`] apply.
     pub async fn get_many<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> Result<GetManyResult> {
         let at = crate::kv::reads::checked_level(self.at)?;

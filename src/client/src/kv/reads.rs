@@ -52,6 +52,14 @@ impl Client {
         Ok(self.get_as_of(key.as_ref(), ReadAt::Latest, None).await?.record)
     }
 
+    /// Reads a counter. A missing key counts as 0.
+    ///
+    /// # Errors
+    /// As for [`get`](Self::get). `Corrupt` if the value is not a counter.
+    pub async fn counter(&self, key: impl AsRef<[u8]>) -> Result<i64> {
+        self.get(key).await?.map_or(Ok(0), |record| record.counter())
+    }
+
     /// Reads the value that a key had at the timestamp `at`; `None` if the key did not exist then.
     ///
     /// # Errors

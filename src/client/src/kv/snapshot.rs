@@ -47,6 +47,14 @@ impl Snapshot {
         self.client.get_at(key, self.at).await
     }
 
+    /// Reads a counter. A missing key counts as 0.
+    ///
+    /// # Errors
+    /// As for [`get`](Self::get). `Corrupt` if the value is not a counter.
+    pub async fn counter(&self, key: impl AsRef<[u8]>) -> Result<i64> {
+        self.get(key).await?.map_or(Ok(0), |record| record.counter())
+    }
+
     /// Reads several keys and returns their values in the same order. The limits of [`Client::get_many`]
     /// apply.
     pub async fn get_many<K: AsRef<[u8]>>(

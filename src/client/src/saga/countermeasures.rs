@@ -17,10 +17,11 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
-use super::task::{Task, to_json};
+use super::task::Task;
 use super::worker::SagaWorker;
+use crate::decode::to_json;
 use crate::{Record, Timestamp, Txn};
-use kvorum_definitions::saga::Failure;
+use kvorum_definitions::saga::{Failure, TaskKind};
 use kvorum_types::Result;
 
 /// The suffix that turns the key of a record into the key of its lock. It begins with a zero byte, so the
@@ -147,8 +148,8 @@ impl SagaWorker {
         F: Fn(&Task) -> Result<Vec<(Bytes, i64)>, Failure> + Send + Sync + 'static,
     {
         self.txn(handler, move |task, txn| {
-            let added = match task.info().kind.as_str() {
-                "compensation" => inverse_deltas(&task),
+            let added = match task.info().kind {
+                TaskKind::Compensation => inverse_deltas(&task),
                 _ => deltas(&task).map(|deltas| (deltas, 1)),
             };
             async move {

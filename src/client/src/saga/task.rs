@@ -1,16 +1,78 @@
 //! The task that a worker passes to a handler.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
-use super::SagaTask;
-use kvorum_definitions::saga::Failure;
-use kvorum_types::{Error, Result};
+use crate::decode::variant;
+use kvorum_definitions::saga::{Failure, TaskKind};
+use kvorum_rpc::v1;
+use kvorum_types::Result;
+
+/// The details of one attempt at a task.
+#[derive(Clone, PartialEq, Debug)]
+#[non_exhaustive]
+pub struct SagaTask {
+    /// Identifies the attempt when its result or a heartbeat is reported.
+    pub token: String,
+    /// The saga's id.
+    pub saga_id: String,
+    /// The name of the definition.
+    pub saga: String,
+    /// The version of the definition.
+    pub version: u32,
+    /// The step's name.
+    pub step: String,
+    /// Whether to run the step's action, its compensation or its check.
+    pub kind: TaskKind,
+    /// The name of the handler to call.
+    pub handler: String,
+    /// The task's queue.
+    pub queue: String,
+    /// Whether the task is a transaction of this store.
+    pub is_txn: bool,
+    /// The number of the attempt, starting at 1.
+    pub attempt: u32,
+    /// Increases with each dispatched task of the saga, so that services can reject outdated requests.
+    pub fencing_token: u64,
+    /// A key that is the same for all attempts at the task.
+    pub idempotency_key: String,
+    /// The saga's input.
+    pub input: Bytes,
+    /// The outputs of the completed steps, by name.
+    pub outputs: BTreeMap<String, Bytes>,
+    /// The time limit of this attempt. After it, another attempt may start.
+    pub lease_ms: u64,
+    /// The maximum time between heartbeats. 0 if none are required.
+    pub heartbeat_ms: u64,
+}
+
+impl SagaTask {
+    pub(super) fn decode(task: v1::SagaTask) -> Result<Self> {
+        Ok(Self {
+            kind: variant(&task.kind, TaskKind::from_name)?,
+            outputs: task.outputs.into_iter().collect(),
+            token: task.token,
+            saga_id: task.saga_id,
+            saga: task.saga,
+            version: task.version,
+            step: task.step,
+            handler: task.handler,
+            queue: task.queue,
+            is_txn: task.is_txn,
+            attempt: task.attempt,
+            fencing_token: task.fencing_token,
+            idempotency_key: task.idempotency_key,
+            input: task.input,
+            lease_ms: task.lease_ms,
+            heartbeat_ms: task.heartbeat_ms,
+        })
+    }
+}
 
 /// A task for a handler of a [`SagaWorker`](super::SagaWorker): one attempt at a step, at its compensation,
 /// or at its check, which finds out whether the step took effect. Cheap to clone.
@@ -21,8 +83,8 @@ pub struct Task {
 }
 
 impl Task {
-    pub(super) fn new(task: SagaTask, cancelled: CancellationToken) -> Self {
-        Self { task: Arc::new(task), cancelled }
+    pub(super) fn new(task: v1::SagaTask, cancelled: CancellationToken) -> Result<Self> {
+        Ok(Self { task: Arc::new(SagaTask::decode(task)?), cancelled })
     }
 
     /// Returns all details of the task.
@@ -108,11 +170,4 @@ impl fmt::Debug for Task {
 fn from_json<T: DeserializeOwned>(what: &str, json: &[u8]) -> Result<T, Failure> {
     serde_json::from_slice(json)
         .map_err(|error| Failure::refused(format!("{what} is not the expected JSON: {error}")))
-}
-
-pub(super) fn to_json<T: Serialize + ?Sized>(value: &T) -> Result<Bytes> {
-    match serde_json::to_vec(value) {
-        Ok(json) => Ok(json.into()),
-        Err(error) => Err(Error::invalid(format!("the value can't be represented as JSON: {error}"))),
-    }
 }

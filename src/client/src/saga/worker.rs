@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
+use super::Sagas;
 use super::task::Task;
 use crate::{Client, CommitResult, Txn};
 use kvorum_definitions::saga::{Failure, TaskToken};
@@ -41,7 +42,7 @@ enum Handler {
     Txn(TxnHandler),
 }
 
-/// Executes the tasks of a queue. Created by [`Client::saga_worker`]; add handlers, then call
+/// Executes the tasks of a queue. Created by [`Sagas::worker`]; add handlers, then call
 /// [`run`](Self::run).
 #[must_use]
 pub struct SagaWorker {
@@ -72,7 +73,7 @@ pub struct WorkerStats {
     pub rejected: AtomicU64,
 }
 
-impl Client {
+impl Sagas<'_> {
     /// Creates a worker for the tasks of a queue. Any number of workers and processes can share a queue.
     ///
     /// ```no_run
@@ -81,7 +82,8 @@ impl Client {
     ///
     /// let stop = tokio_util::sync::CancellationToken::new();
     /// client
-    ///     .saga_worker("trip")
+    ///     .sagas()
+    ///     .worker("trip")
     ///     .activity("book-flight", |task| async move {
     ///         let city = String::from_utf8_lossy(task.input()).into_owned();
     ///         // Call the airline's API with `task.idempotency_key()` as the idempotency key.
@@ -99,9 +101,9 @@ impl Client {
     ///     .await
     /// # }
     /// ```
-    pub fn saga_worker(&self, queue: impl Into<String>) -> SagaWorker {
+    pub fn worker(self, queue: impl Into<String>) -> SagaWorker {
         SagaWorker {
-            client: self.clone(),
+            client: self.client.clone(),
             queue: queue.into(),
             name: unique_name(std::process::id().to_string()),
             concurrency: 64,
@@ -358,7 +360,7 @@ impl RunningWorker {
         let attempt = async {
             match handler {
                 Some(Handler::Activity(run)) if !task.is_txn => {
-                    run(Task::new(task.clone(), cancelled.clone())).await
+                    run(Task::new(task.clone(), cancelled.clone())?).await
                 }
                 Some(Handler::Txn(run)) if task.is_txn => {
                     self.commit(run, &task, &cancelled, lease_end).await
@@ -410,7 +412,7 @@ impl RunningWorker {
             .transaction()
             .label(task.idempotency_key.clone())
             .try_run(|txn| async move {
-                let output = run(Task::new(task.clone(), cancelled.clone()), txn.clone()).await?;
+                let output = run(Task::new(task.clone(), cancelled.clone())?, txn.clone()).await?;
                 let (_, token) = TaskToken::from_text(&task.token)?;
                 let output = sendable_output(token.task.kind, output)?;
                 txn.set_step(v1::SagaStepDone { token: task.token.clone(), output });

@@ -62,6 +62,14 @@ impl Txn {
         Ok(self.get_many([key]).await?.pop().flatten())
     }
 
+    /// Reads a counter. A missing key counts as 0.
+    ///
+    /// # Errors
+    /// As for [`get`](Self::get). `Corrupt` if the value is not a counter.
+    pub async fn counter(&self, key: impl AsRef<[u8]>) -> Result<i64> {
+        self.get(key).await?.map_or(Ok(0), |record| record.counter())
+    }
+
     /// Reads several keys and returns their values in the same order. The keys may be in different shards.
     /// The limits of [`Client::get_many`](super::super::Client::get_many) apply.
     pub async fn get_many<K: AsRef<[u8]>>(
@@ -98,9 +106,14 @@ impl Txn {
     ///
     /// # Errors
     /// As for [`put`](Self::put). If the lease doesn't exist, the commit fails with `Invalid`.
-    pub fn put_with_lease(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>, lease: u64) -> Result<()> {
-        kvorum_rpc::lease::check_id(lease)?;
-        self.inner.buffer.lock().write(key.as_ref(), BufferedWrite::LeasedPut(value.into(), lease))
+    pub fn put_with_lease(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl Into<Bytes>,
+        lease: crate::LeaseId,
+    ) -> Result<()> {
+        kvorum_rpc::lease::check_id(lease.0)?;
+        self.inner.buffer.lock().write(key.as_ref(), BufferedWrite::LeasedPut(value.into(), lease.0))
     }
 
     /// Deletes a key when the transaction is committed. The key need not exist.
@@ -128,7 +141,7 @@ impl Txn {
     /// # Errors
     /// As for [`put`](Self::put). If another saga has the same id, the commit fails with `Invalid`.
     pub fn start_saga(&self, start: crate::SagaStart) -> Result<()> {
-        self.inner.buffer.lock().start_saga(start)
+        self.inner.buffer.lock().start_saga(start.into())
     }
 
     /// Starts a Temporal workflow, signals it, or completes one of its activities when the transaction is committed.
@@ -137,7 +150,7 @@ impl Txn {
     /// As for [`put`](Self::put), and `Invalid` if the action has more than 256 KiB. The constructors of the action
     /// describe when the commit fails.
     pub fn workflow(&self, action: crate::WorkflowAction) -> Result<()> {
-        self.inner.buffer.lock().add_workflow_operation(action.0)
+        self.inner.buffer.lock().add_workflow_operation(action.into_operation()?)
     }
 
     /// Declares that this transaction executes a step of a saga. The step is completed together with the

@@ -1,5 +1,6 @@
 //! Definitions of query indexes, and their entries in the catalogue.
 
+mod aggregate;
 mod catalogue;
 mod definition;
 mod field;
@@ -8,6 +9,7 @@ mod source;
 #[cfg(test)]
 mod tests;
 
+pub use aggregate::Aggregate;
 pub use catalogue::{CatalogueEntry, SpecVersion};
 pub use definition::{IndexDefinition, IndexKind, IndexSpec, MissingFieldPolicy, RowErrorPolicy};
 pub use field::{DatumType, Field, SortOrder, is_name_byte};

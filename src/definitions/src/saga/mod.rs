@@ -12,5 +12,5 @@ pub use definition::{Definition, StepDefinition, StepKind, TaskDefinition, check
 pub use spec::{
     ChildSaga, CompensationOrder, Parallel, RetryPolicy, Saga, SagaSpec, StageSpec, Step, TaskSpec, Timeouts,
 };
-pub use status::SagaStatus;
+pub use status::{OverlapPolicy, SagaStatus, TaskStatus};
 pub use task::{Failure, TaskKind, TaskRef, TaskToken, check_payload};

@@ -1,6 +1,8 @@
-//! The status of a saga.
+//! The statuses of sagas and tasks, and the overlap policy of schedules.
 
 use serde::{Deserialize, Serialize};
+
+use kvorum_types::{Error, Result};
 
 kvorum_types::named_enum! {
     /// A saga's status in lists and filters.
@@ -30,8 +32,67 @@ impl SagaStatus {
     }
 }
 
-impl From<SagaStatus> for String {
-    fn from(status: SagaStatus) -> Self {
-        status.name().to_owned()
+impl std::fmt::Display for SagaStatus {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.pad(self.name())
+    }
+}
+
+kvorum_types::named_enum! {
+    /// The status of a task.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
+    pub enum TaskStatus {
+        /// Not scheduled yet.
+        #[default]
+        Idle = "idle",
+        /// Waiting to be dispatched to a worker.
+        Ready = "ready",
+        /// Dispatched to a worker. For sleeps, signals and child sagas: waiting.
+        Running = "running",
+        /// Waiting for the next attempt.
+        Backoff = "backoff",
+        /// Completed.
+        Done = "done",
+        /// Failed permanently.
+        Failed = "failed",
+        /// Dropped before it was done, because its result is no longer needed.
+        Withdrawn = "withdrawn",
+    }
+}
+
+kvorum_types::named_enum! {
+    /// What happens when a run is due while the previous one has not ended.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+    pub enum OverlapPolicy {
+        /// The new run is skipped.
+        #[default]
+        Skip = "skip",
+        /// The new run starts once the previous one has ended. At most one run waits, and further runs are
+        /// skipped.
+        Wait = "wait",
+        /// The new run starts at once, while the previous one continues.
+        Allow = "allow",
+        /// The previous run is cancelled, and the new run starts at once. The new run does not wait until the
+        /// previous run is compensated.
+        Cancel = "cancel",
+    }
+}
+
+impl OverlapPolicy {
+    /// Returns the policy with the given name; the default policy if the name is empty.
+    ///
+    /// # Errors
+    ///
+    /// `Invalid` if the name is unknown.
+    pub fn parse(name: &str) -> Result<Self> {
+        if name.is_empty() {
+            return Ok(Self::default());
+        }
+        Self::from_name(name).ok_or_else(|| {
+            Error::invalid(format!(
+                "unknown overlap policy {name:?}: use one of {}",
+                Self::ALL.map(Self::name).join(", ")
+            ))
+        })
     }
 }

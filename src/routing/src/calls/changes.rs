@@ -10,9 +10,47 @@ use kvorum_rpc::v1::consumer_request::What;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::{convert, v1};
-use kvorum_types::{Error, KeyRange, Result, Timestamp};
+use kvorum_types::{Error, ErrorKind, KeyRange, Result, Timestamp};
+
+/// A named consumer and its lag. The lag is `None` if it is unknown.
+#[derive(Clone, PartialEq, Debug)]
+pub struct LaggingConsumer {
+    pub record: v1::ConsumerRecord,
+    pub lag_ms: Option<u64>,
+    pub lag_entries: Option<u64>,
+    /// Whether the changelog no longer contains all changes after the consumer's position.
+    pub truncated: bool,
+}
 
 impl Connection {
+    /// Returns all named consumers with their lag, sorted by name.
+    pub async fn consumers(&self) -> Result<Vec<LaggingConsumer>> {
+        let records = self.consumer_request(What::List(true)).await?;
+        let now = self.timestamp().await?;
+        let mut consumers = Vec::with_capacity(records.len());
+        for record in records {
+            consumers.push(self.lag_of(record, now).await?);
+        }
+        Ok(consumers)
+    }
+
+    async fn lag_of(&self, record: v1::ConsumerRecord, now: Timestamp) -> Result<LaggingConsumer> {
+        let done = Timestamp(record.done_ts);
+        if done == Timestamp::ZERO {
+            return Ok(LaggingConsumer { record, lag_ms: None, lag_entries: None, truncated: false });
+        }
+        let ranges = convert::subscribed_ranges(record.ranges.clone(), Vec::new())?;
+        let lag_ms = Some(now.ms().saturating_sub(done.ms()));
+        let (lag_entries, truncated) = match self.count_changes_after(&ranges, done).await {
+            Ok(entries) => (Some(entries), false),
+            Err(error) if error.kind == ErrorKind::TooOld => (None, true),
+            // A shard is unavailable. Don't fail, so that the other consumers are still reported.
+            Err(error) if error.kind == ErrorKind::Unavailable => (None, false),
+            Err(error) => return Err(error),
+        };
+        Ok(LaggingConsumer { record, lag_ms, lag_entries, truncated })
+    }
+
     /// Returns the stored state of a consumer, or `None` if it doesn't exist.
     pub async fn find_consumer(&self, name: &str) -> Result<Option<v1::ConsumerRecord>> {
         let records = self.send_consumer_request(What::List(true)).await?;
@@ -95,7 +133,7 @@ fn check_same_keys(record: &v1::ConsumerRecord, open: &v1::OpenConsumer) -> Resu
     }
     Err(Error::invalid(format!(
         "consumer {} subscribes to {}, not to {}. Earlier changes to other keys would be missing, so nothing \
-         was done. Use the same keys, choose another consumer name, or start over with `Consumers::reset` \
+         was done. Use the same keys, choose another consumer name, or start over with `reset` \
          (`kvorum watch --restart --since scan`)",
         record.name,
         describe(&key_ranges),
@@ -127,7 +165,6 @@ mod tests {
     use std::slice::from_ref;
 
     use super::*;
-    use kvorum_types::ErrorKind;
 
     fn open_with(stored: &[KeyRange], requested: &[KeyRange]) -> Result<()> {
         let ranges = |ranges: &[KeyRange]| ranges.iter().cloned().map(convert::range_to_proto).collect();

@@ -1,7 +1,7 @@
 //! The calls of a [`Connection`](crate::Connection), by topic. The public methods that wrap them document their errors.
 
 mod backup;
-mod changes;
+pub mod changes;
 pub mod ensure;
 mod feature;
 pub mod forward;

@@ -14,7 +14,7 @@ const TLS_ALERT: &[u8] = &[0x15, 0x03];
 
 /// Improves the error of a failed call to `addr`, if the server at `addr` speaks HTTP/1 or TLS. Otherwise, returns
 /// `error` unchanged.
-pub(crate) async fn explain(addr: &str, error: Error) -> Error {
+pub async fn explain(addr: &str, error: Error) -> Error {
     // If an HTTP server speaks only HTTP/1, a gRPC call fails with `Unavailable`. If the server also speaks
     // HTTP/2, it replies with status 404, which becomes `Invalid`.
     let may_be_http = matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Invalid);
@@ -39,12 +39,12 @@ pub(crate) async fn explain(addr: &str, error: Error) -> Error {
 
 /// Returns whether a reply is HTTP/1 with a status below 500. A status of 500 or above may come from a proxy whose
 /// node is down. In that case, the port may be right, and a retry may succeed.
-fn is_http1(reply: &[u8]) -> bool {
+pub fn is_http1(reply: &[u8]) -> bool {
     reply.starts_with(b"HTTP/1.") && reply.get(9).is_some_and(|digit| *digit < b'5')
 }
 
 /// Sends an HTTP/1 request, and returns the first bytes of the reply.
-async fn reply_to_http1(addr: &str) -> Vec<u8> {
+pub async fn reply_to_http1(addr: &str) -> Vec<u8> {
     let mut start = Vec::new();
     let probe = async {
         let mut stream = TcpStream::connect(addr).await?;

@@ -1,0 +1,180 @@
+//! Filters of queries. Values are encoded as JSON, so a value can't change the meaning of a filter.
+
+use serde::Serialize;
+use serde_json::Value;
+
+use kvorum_definitions::index::is_name_byte;
+use kvorum_types::{Error, Result};
+
+/// The conditions of a query. If a filter is invalid, its query fails with `Invalid`.
+///
+/// ```
+/// use kvorum::client::{Filter, field};
+///
+/// # let country = "FR";
+/// let built = field("country").eq(country).and(field("score").ge(10));
+/// let bound = Filter::bind("country = ? and score >= ?", [country.into(), 10.into()]);
+/// assert_eq!(built, bound);
+/// ```
+///
+/// A string literal is a filter too. A `String` is not, so that input can't be inserted with `format!` by mistake.
+#[derive(Clone, PartialEq, Debug)]
+#[must_use]
+pub struct Filter(pub(super) Result<String>);
+
+impl Filter {
+    /// Creates a filter from a text with the syntax of `kvorum query --where`. Each `?` outside of quotes stands
+    /// for the next parameter.
+    pub fn bind(text: impl AsRef<str>, parameters: impl IntoIterator<Item = Value>) -> Self {
+        Self(substitute(text.as_ref(), &parameters.into_iter().collect::<Vec<_>>()))
+    }
+
+    /// Returns a filter that requires the conditions of both filters.
+    pub fn and(self, other: impl Into<Self>) -> Self {
+        let both: Result<Vec<String>> = [self.0, other.into().0].into_iter().collect();
+        Self(both.map(|mut texts| {
+            texts.retain(|text| !text.trim().is_empty());
+            texts.join(" and ")
+        }))
+    }
+}
+
+impl From<&'static str> for Filter {
+    fn from(text: &'static str) -> Self {
+        Self::bind(text, [])
+    }
+}
+
+/// Starts a condition on a field of an index, such as `field("score").ge(10)`.
+pub fn field(name: &str) -> FilterField<'_> {
+    FilterField(name)
+}
+
+/// A field to compare with a value. Created by [`field`].
+///
+/// Values must serialize to a JSON string, number, boolean or null.
+#[derive(Clone, Copy, Debug)]
+#[must_use]
+pub struct FilterField<'a>(&'a str);
+
+impl FilterField<'_> {
+    /// Requires that the field equals `value`.
+    pub fn eq(self, value: impl Serialize) -> Filter {
+        self.condition("=", literal(value))
+    }
+
+    /// Requires that the field differs from `value`.
+    pub fn ne(self, value: impl Serialize) -> Filter {
+        self.condition("!=", literal(value))
+    }
+
+    /// Requires that the field is less than `value`.
+    pub fn lt(self, value: impl Serialize) -> Filter {
+        self.condition("<", literal(value))
+    }
+
+    /// Requires that the field is at most `value`.
+    pub fn le(self, value: impl Serialize) -> Filter {
+        self.condition("<=", literal(value))
+    }
+
+    /// Requires that the field is greater than `value`.
+    pub fn gt(self, value: impl Serialize) -> Filter {
+        self.condition(">", literal(value))
+    }
+
+    /// Requires that the field is at least `value`.
+    pub fn ge(self, value: impl Serialize) -> Filter {
+        self.condition(">=", literal(value))
+    }
+
+    /// Requires that the field is a string that begins with `prefix`.
+    pub fn starts_with(self, prefix: impl AsRef<str>) -> Filter {
+        self.condition("prefix", literal(prefix.as_ref()))
+    }
+
+    /// Requires that the field equals one of `values`. There must be at least one.
+    pub fn one_of(self, values: impl IntoIterator<Item = impl Serialize>) -> Filter {
+        let values: Result<Vec<String>> = values.into_iter().map(literal).collect();
+        self.condition("in", values.map(|values| format!("({})", values.join(", "))))
+    }
+
+    fn condition(self, operator: &str, operand: Result<String>) -> Filter {
+        Filter(check_field(self.0).and(operand).map(|operand| format!("{} {operator} {operand}", self.0)))
+    }
+}
+
+pub(super) fn check_field(name: &str) -> Result<()> {
+    if name.is_empty() || !name.bytes().all(is_name_byte) {
+        return Err(Error::invalid(format!(
+            "{name:?} is not the name of a field: use the name from the index, such as `team` for `$.team`"
+        )));
+    }
+    Ok(())
+}
+
+fn literal(value: impl Serialize) -> Result<String> {
+    let json = serde_json::to_string(&value)
+        .map_err(|error| Error::invalid(format!("a value of the filter is not valid JSON: {error}")))?;
+    if json.starts_with(['[', '{']) {
+        return Err(Error::invalid(
+            "a value of the filter is an array or an object: use a string, a number, a boolean or null",
+        ));
+    }
+    Ok(json)
+}
+
+fn substitute(text: &str, parameters: &[Value]) -> Result<String> {
+    let (mut filter, mut placeholders) = (String::new(), 0);
+    let (mut is_quoted, mut is_escaped) = (false, false);
+    for character in text.chars() {
+        if character == '?' && !is_quoted {
+            filter.extend(parameters.get(placeholders).map(literal).transpose()?);
+            placeholders += 1;
+            continue;
+        }
+        filter.push(character);
+        is_quoted ^= character == '"' && !is_escaped;
+        is_escaped = is_quoted && !is_escaped && character == '\\';
+    }
+    if placeholders != parameters.len() {
+        return Err(Error::invalid(format!(
+            "the filter has {placeholders} placeholders (`?`), but {} parameters",
+            parameters.len()
+        )));
+    }
+    Ok(filter)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_types::ErrorKind;
+
+    #[test]
+    fn values_are_quoted_and_placeholders_in_strings_are_kept() {
+        for (filter, text) in [
+            (field("a").eq(r#"x" and b = "y"#), r#"a = "x\" and b = \"y""#),
+            (field("a").ne(None::<u8>).and("").and(field("b").lt(-1.5)), "a != null and b < -1.5"),
+            (field("a").one_of([1, u128::MAX]), "a in (1, 340282366920938463463374607431768211455)"),
+            (field("a").starts_with("\\"), r#"a prefix "\\""#),
+            (Filter::bind("a = ? and b = ?", ["?".into(), true.into()]), r#"a = "?" and b = true"#),
+            (Filter::bind(r#"a = "\"?\\" and b = ?"#, [1.into()]), r#"a = "\"?\\" and b = 1"#),
+        ] {
+            assert_eq!(filter.0, Ok(text.to_owned()));
+        }
+    }
+
+    #[test]
+    fn invalid_names_values_and_parameter_counts_are_rejected() {
+        for filter in [
+            field("a = 1 and b").eq(2),
+            field("a").eq(1).and(field("").eq(1)),
+            field("a").eq([1]),
+            Filter::from("a = ?"),
+            Filter::bind("a = 1", [1.into()]),
+        ] {
+            assert_eq!(filter.0.expect_err("invalid").kind, ErrorKind::Invalid);
+        }
+    }
+}

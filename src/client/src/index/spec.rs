@@ -1,0 +1,118 @@
+//! The definition of an index.
+
+use bytes::Bytes;
+
+use crate::decode::{if_set, variant};
+use kvorum_definitions::index::{IndexKind, MissingFieldPolicy, RowErrorPolicy};
+use kvorum_rpc::v1;
+use kvorum_types::Result;
+
+/// The definition of an index. It is validated when the index is created.
+///
+/// ```
+/// use kvorum::client::{IndexKind, IndexSpec};
+///
+/// let spec = IndexSpec::new("by_team", IndexKind::Value).prefix("user/").on("$.team").on("$.name desc");
+/// ```
+#[derive(Clone, PartialEq, Debug)]
+#[non_exhaustive]
+#[must_use]
+pub struct IndexSpec {
+    /// 1 to 64 characters from a-z, 0-9, `_` and `-`.
+    pub name: String,
+    /// The kind, which determines the supported queries.
+    pub kind: IndexKind,
+    /// The prefix of the indexed keys.
+    pub prefix: Bytes,
+    /// The fields to sort or group by.
+    pub on: Vec<String>,
+    /// The field to aggregate.
+    pub measure: Option<String>,
+    /// Additional fields that are stored in the entries.
+    pub covering: Vec<String>,
+    /// What to do with rows that lack a field.
+    pub missing: MissingFieldPolicy,
+    /// What to do with rows that can't be indexed. `None` matches the policy of an existing index.
+    pub on_error: Option<RowErrorPolicy>,
+}
+
+impl IndexSpec {
+    /// Creates the definition of an index over all rows. Add at least one field with [`on`](Self::on()).
+    pub fn new(name: impl Into<String>, kind: IndexKind) -> Self {
+        Self {
+            name: name.into(),
+            kind,
+            prefix: Bytes::new(),
+            on: Vec::new(),
+            measure: None,
+            covering: Vec::new(),
+            missing: MissingFieldPolicy::default(),
+            on_error: None,
+        }
+    }
+
+    /// Indexes only rows whose keys have this prefix.
+    pub fn prefix(self, prefix: impl AsRef<[u8]>) -> Self {
+        Self { prefix: Bytes::copy_from_slice(prefix.as_ref()), ..self }
+    }
+
+    /// Adds a field to sort or group by, in the form `[NAME=]SOURCE[:TYPE][ asc| desc]`. Examples:
+    ///
+    /// - `$.country` and `score=$.result.score:number desc` are fields of the JSON value.
+    /// - `key` is the row's key without the index's prefix.
+    /// - `key-part:1` is the second part of this key. The parts are separated by `/`, and numbered from 0.
+    pub fn on(mut self, field: impl Into<String>) -> Self {
+        self.on.push(field.into());
+        self
+    }
+
+    /// Sets the field to aggregate. Only for the kinds `sum`, `min` and `max`.
+    pub fn measure(self, field: impl Into<String>) -> Self {
+        Self { measure: Some(field.into()), ..self }
+    }
+
+    /// Adds a field whose value is stored in the index entries, so that queries don't have to read the rows.
+    pub fn covering(mut self, field: impl Into<String>) -> Self {
+        self.covering.push(field.into());
+        self
+    }
+
+    /// Sets what to do with rows that lack a field. By default, the index does not contain them.
+    pub fn missing(self, missing: MissingFieldPolicy) -> Self {
+        Self { missing, ..self }
+    }
+
+    /// Sets what to do with rows that can't be indexed. By default, they become dead letters.
+    pub fn on_error(self, policy: RowErrorPolicy) -> Self {
+        Self { on_error: Some(policy), ..self }
+    }
+
+    pub(super) fn decode(spec: v1::IndexSpec) -> Result<Self> {
+        Ok(Self {
+            name: spec.name,
+            kind: variant(&spec.kind, IndexKind::from_name)?,
+            prefix: spec.prefix,
+            on: spec.on,
+            measure: if_set(spec.measure),
+            covering: spec.covering,
+            missing: variant(&spec.missing, MissingFieldPolicy::from_name)?,
+            on_error: Some(variant(&spec.on_error, RowErrorPolicy::from_name)?),
+        })
+    }
+}
+
+#[doc(hidden)]
+impl From<IndexSpec> for v1::IndexSpec {
+    fn from(spec: IndexSpec) -> Self {
+        Self {
+            name: spec.name,
+            kind: spec.kind.name().to_owned(),
+            prefix: spec.prefix,
+            on: spec.on,
+            measure: spec.measure.unwrap_or_default(),
+            covering: spec.covering,
+            missing: spec.missing.name().to_owned(),
+            on_error: spec.on_error.map_or("", RowErrorPolicy::name).to_owned(),
+        }
+    }
+}
