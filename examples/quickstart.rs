@@ -15,7 +15,7 @@ async fn main() -> kvorum::Result<()> {
     let endpoints: Vec<String> = std::env::args().skip(1).collect();
     let client =
         if endpoints.is_empty() { Client::from_env().await? } else { Client::connect(endpoints).await? };
-    println!("connected to cluster {}", client.cluster_id());
+    println!("connected to cluster {}", client.cluster().id()?);
 
     // A put returns its commit timestamp. A get sees every write that was acknowledged before the get began.
     let written = client.put("quickstart/colour", "blue").await?;

@@ -103,9 +103,9 @@ async fn consume(
 /// has failed, returns only the error. The events that arrived before the error are delivered again later,
 /// because the stored position is still before them.
 async fn next_batch(changes: &mut ChangeStream) -> Result<Vec<Delivery>> {
-    let mut deliveries = vec![changes.next().await?];
+    let mut deliveries = vec![changes.recv().await?];
     while deliveries.len() < MAX_BATCH {
-        match changes.try_next() {
+        match changes.try_recv() {
             Some(delivery) => deliveries.push(delivery?),
             None => break,
         }

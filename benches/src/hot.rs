@@ -34,7 +34,7 @@ pub struct Leaders {
 impl HotShard {
     /// Returns the shard that contains the most keys of the benchmark.
     pub async fn choose(client: &kvorum::Client) -> Result<Self> {
-        let map = client.map().await?;
+        let map = client.connection().map().await?;
         let shards = map.shards.into_iter().filter_map(|placement| placement.shard);
         let candidates = shards.map(|shard| Self { id: shard.id, keys: keys_in(&shard) });
         let hot = candidates.max_by_key(|shard| (shard.keys.end - shard.keys.start, shard.id));
@@ -43,7 +43,7 @@ impl HotShard {
 
     pub async fn leaders(&self, client: &kvorum::Client) -> Result<Leaders> {
         for _ in 0..MAX_ATTEMPTS {
-            let map = client.map().await?;
+            let map = client.connection().map().await?;
             if let (Some(hot), Some(system)) = (leader(&map, self.id), leader(&map, SYSTEM_SHARD)) {
                 return Ok(Leaders { hot, system });
             }

@@ -120,13 +120,20 @@ impl Servers {
         let client = kvorum::Client::connect(servers.endpoints.iter().cloned()).await?;
         for endpoint in &servers.endpoints {
             let node = wait_for("kvorum's nodes to be ready", async || {
-                let status = client.status(endpoint).await?;
+                let status = client.connection().status(endpoint).await?;
                 Ok(if status.is_ready() { status.node } else { None })
             });
             servers.ids.push(node.await?.id);
         }
         wait_for("kvorum's leaders", async || {
-            Ok(client.map().await?.shards.iter().all(|placement| placement.leader != 0).then_some(()))
+            Ok(client
+                .connection()
+                .map()
+                .await?
+                .shards
+                .iter()
+                .all(|placement| placement.leader != 0)
+                .then_some(()))
         })
         .await?;
         Ok(servers)
@@ -137,8 +144,10 @@ impl Servers {
         let client = kvorum::Client::connect(self.endpoints.iter().cloned()).await?;
         self.start_nodes(&ServerSetup::new(1, 1)).await?;
         let nodes = self.endpoints.len();
-        wait_for("a node to join", async || Ok((client.map().await?.nodes.len() == nodes).then_some(())))
-            .await
+        wait_for("a node to join", async || {
+            Ok((client.connection().map().await?.nodes.len() == nodes).then_some(()))
+        })
+        .await
     }
 
     async fn start_nodes(&mut self, setup: &ServerSetup) -> Result<()> {

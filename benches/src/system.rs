@@ -149,7 +149,7 @@ impl System {
             Self::Etcd(clients, _) => {
                 clients[client % clients.len()].kv_client().put(key, value, None).await?;
             }
-            Self::EmptyCalls(kvorum) => kvorum.empty(value).await?,
+            Self::EmptyCalls(kvorum) => kvorum.connection().empty(value).await?,
         }
         Ok(())
     }
@@ -178,7 +178,7 @@ impl System {
                 (!reply.kvs().is_empty(), None)
             }
             Self::EmptyCalls(kvorum) => {
-                kvorum.empty(key).await?;
+                kvorum.connection().empty(key).await?;
                 (true, None)
             }
         };

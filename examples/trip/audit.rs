@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::Path;
 
 use kvorum::Client;
-use kvorum::client::{SagaFilter, ScanOptions};
+use kvorum::client::{SagaFilter, SagaStatus, ScanOptions, TaskKind};
 use serde::Deserialize;
 
 use crate::Result;
@@ -93,9 +93,15 @@ impl Audit {
         let settled = rows(client, &names.settled_key("")).await?;
         let settled =
             settled.into_iter().map(|(trip, count)| Ok((trip, count.parse()?))).collect::<Result<_>>()?;
-        let filter = SagaFilter { name: names.saga(), ..SagaFilter::default() };
-        let listed =
-            client.sagas(filter).all().await?.into_iter().map(|saga| (saga.id, saga.status)).collect();
+        let filter = SagaFilter::all().name(names.saga());
+        let listed = client
+            .sagas()
+            .list(filter)
+            .all()
+            .await?
+            .into_iter()
+            .map(|saga| (saga.id, saga.status.to_string()))
+            .collect();
         let orders = rows(client, &names.order_key("")).await?;
         Ok(Self { services: [flights?, hotels?, payments?], confirmations, settled, orders, listed })
     }
@@ -105,16 +111,16 @@ impl Audit {
         let [flights, hotels, payments] = &self.services;
         for trip in trips {
             let id = trip.id.as_str();
-            let status = &trip.view.status;
-            let is_sold = status == "completed";
+            let status = trip.view.status;
+            let is_sold = status == SagaStatus::Completed;
             let mut compare = |what: &str, actual: String, expected: String| {
                 if actual != expected {
                     found.push(format!("{id} is {status}, but {what}: {actual}, expected {expected}"));
                 }
             };
-            let final_statuses = ["completed", "compensated", "cancelled"];
-            if !final_statuses.contains(&status.as_str()) {
-                compare("status", status.clone(), format!("one of {final_statuses:?}"));
+            let final_statuses = [SagaStatus::Completed, SagaStatus::Compensated, SagaStatus::Cancelled];
+            if !final_statuses.contains(&status) {
+                compare("status", status.to_string(), format!("one of {final_statuses:?}"));
             }
             let count = if is_sold { "1" } else { "0" };
             compare("flights", flights.count(id).to_string(), count.to_owned());
@@ -143,7 +149,7 @@ impl Audit {
                 "none"
             };
             compare("order", order.to_owned(), expected.to_owned());
-            if status == "cancelled" {
+            if status == SagaStatus::Cancelled {
                 compare("cancellation accepted", trip.cancel_accepted.to_string(), "true".to_owned());
             }
             // If the payment was already in progress when the cancellation was accepted, the trip can still
@@ -160,7 +166,7 @@ impl Audit {
                 );
             }
             let listed = self.listed.get(id).map_or("not listed", String::as_str);
-            compare("status in the list of sagas", listed.to_owned(), status.clone());
+            compare("status in the list of sagas", listed.to_owned(), status.to_string());
         }
         self.compare_totals(trips, &mut found);
         found
@@ -169,7 +175,8 @@ impl Audit {
     /// Compares the number of bookings and the total of the payments with the completed trips. Also reports
     /// sagas that this run has not started.
     fn compare_totals(&self, trips: &[TripResult], found: &mut Vec<String>) {
-        let sold: Vec<&TripResult> = trips.iter().filter(|trip| trip.view.status == "completed").collect();
+        let sold: Vec<&TripResult> =
+            trips.iter().filter(|trip| trip.view.status == SagaStatus::Completed).collect();
         for (name, service) in SERVICES.iter().zip(&self.services) {
             let (count, _) = service.total();
             if count != sold.len() {
@@ -207,9 +214,11 @@ impl Audit {
 
 /// Returns the compensated steps, in the order in which they were compensated.
 fn compensated_steps(trip: &TripResult) -> Vec<String> {
-    let entries =
-        trip.history.iter().filter(|entry| entry.event == "completed" && entry.kind == "compensation");
-    entries.map(|entry| entry.step.clone()).collect()
+    let entries = trip
+        .history
+        .iter()
+        .filter(|entry| entry.event == "completed" && entry.kind == Some(TaskKind::Compensation));
+    entries.filter_map(|entry| entry.step.clone()).collect()
 }
 
 /// Returns the compensated steps in the expected order: later stages first.

@@ -80,12 +80,12 @@ impl LocalCluster {
         let client = client.with_deadline(Duration::from_secs(2));
         for (node, address) in &mut self.nodes {
             node.check()?;
-            match client.status(address).await {
+            match client.connection().status(address).await {
                 Ok(status) if status.state == "serving" => {}
                 _ => return Ok(false),
             }
         }
-        let Ok(map) = client.map().await else { return Ok(false) };
+        let Ok(map) = client.connection().map().await else { return Ok(false) };
         let sagas = keyspace::saga_range();
         let saga_shards_led = |address: &str| {
             let node = map.nodes.iter().find(|node| node.grpc_addr == address).map_or(0, |node| node.id);

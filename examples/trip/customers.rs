@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
-use kvorum::client::{SagaHistoryEntry, SagaStart, SagaView};
+use kvorum::client::{SagaHistoryEntry, SagaStart, SagaStatus, SagaView};
 use kvorum::{Client, ErrorKind};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -93,15 +93,21 @@ impl Customers {
             false
         };
         let view = self.wait(&id, started_at).await?;
-        match view.status.as_str() {
-            "completed" => self.counters.completed.fetch_add(1, Ordering::Relaxed),
-            "compensated" => self.counters.compensated.fetch_add(1, Ordering::Relaxed),
-            "cancelled" => self.counters.cancelled.fetch_add(1, Ordering::Relaxed),
+        match view.status {
+            SagaStatus::Completed => self.counters.completed.fetch_add(1, Ordering::Relaxed),
+            SagaStatus::Compensated => self.counters.compensated.fetch_add(1, Ordering::Relaxed),
+            SagaStatus::Cancelled => self.counters.cancelled.fetch_add(1, Ordering::Relaxed),
             _ => 0,
         };
-        let history =
-            if cancel_accepted || view.status != "completed" { self.history(&id).await? } else { Vec::new() };
-        let tasks = view.steps.iter().flat_map(|step| [&step.action, &step.compensation, &step.check]);
+        let history = if cancel_accepted || view.status != SagaStatus::Completed {
+            self.history(&id).await?
+        } else {
+            Vec::new()
+        };
+        let tasks = view
+            .steps
+            .iter()
+            .flat_map(|step| [Some(&step.action), step.compensation.as_ref(), step.check.as_ref()]);
         let attempts = tasks.flatten().map(|task| u64::from(task.attempts)).sum();
         Ok(TripResult { id, cents, cancel_accepted, has_order, attempts, view, history })
     }
@@ -127,12 +133,12 @@ impl Customers {
                 };
                 self.client.transact(body).await.map(drop)
             } else {
-                self.client.start_saga(start.clone()).await.map(drop)
+                self.client.sagas().start(start.clone()).await.map(drop)
             };
             match result {
                 Ok(()) => return Ok(()),
                 Err(error) if error.kind == ErrorKind::Invalid && may_be_started => {
-                    let existing = self.client.saga(id).await?;
+                    let existing = self.client.sagas().get(id).await?;
                     if existing.input == Some(start.input.clone()) && existing.name == start.name {
                         return Ok(());
                     }
@@ -149,20 +155,15 @@ impl Customers {
 
     async fn history(&self, id: &str) -> Result<Vec<SagaHistoryEntry>> {
         let deadline = Instant::now() + self.trip_timeout;
-        let (mut history, mut next) = (Vec::new(), Some(0));
-        while let Some(from) = next {
-            match self.client.saga_history(id, from).await {
-                Ok((entries, after)) => {
-                    history.extend(entries);
-                    next = after;
-                }
+        loop {
+            match self.client.sagas().history(id).all().await {
+                Ok(history) => return Ok(history),
                 Err(error) if is_temporary(&error) && Instant::now() < deadline => {
                     sleep(Duration::from_millis(100)).await;
                 }
                 Err(error) => return Err(format!("can't read the history of {id}: {error}").into()),
             }
         }
-        Ok(history)
     }
 
     /// Cancels a trip. Returns `false` if the cancellation was rejected because the trip has been paid or has
@@ -170,7 +171,7 @@ impl Customers {
     async fn cancel(&self, id: &str) -> Result<bool> {
         let deadline = Instant::now() + self.trip_timeout;
         loop {
-            match self.client.cancel_saga(id, "cancelled by the customer").await {
+            match self.client.sagas().cancel(id, "cancelled by the customer").await {
                 Ok(_) => return Ok(true),
                 Err(error) if error.kind == ErrorKind::Invalid => return Ok(false),
                 Err(error) if is_temporary(&error) && Instant::now() < deadline => {}
@@ -182,16 +183,12 @@ impl Customers {
     /// Waits for the end of a trip or its timeout, and returns the saga's state.
     async fn wait(&self, id: &str, started_at: Instant) -> Result<SagaView> {
         loop {
-            match self.client.wait_for_saga(id).await {
-                Ok(view) if view.closed_unix_ms > 0 || started_at.elapsed() > self.trip_timeout => {
+            match self.client.sagas().wait(id).await {
+                Ok(view) if view.status.is_closed() || started_at.elapsed() > self.trip_timeout => {
                     return Ok(view);
                 }
                 Ok(_) => {}
-                // The audit reports the status `unknown` as a mismatch.
-                Err(error) if is_temporary(&error) && started_at.elapsed() > self.trip_timeout => {
-                    return Ok(SagaView { status: "unknown".to_owned(), ..SagaView::default() });
-                }
-                Err(error) if is_temporary(&error) => {}
+                Err(error) if is_temporary(&error) && started_at.elapsed() <= self.trip_timeout => {}
                 Err(error) => return Err(format!("can't wait for saga {id}: {error}").into()),
             }
         }

@@ -64,7 +64,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvorum::Client;
-use kvorum::client::SagaFilter;
+use kvorum::client::{SagaFilter, SagaStatus};
 use tokio_util::sync::CancellationToken;
 
 use args::Args;
@@ -197,12 +197,8 @@ async fn run_trips(
 
     let audit = Audit::read(&client, config).await?;
     let mut mismatches = audit.mismatches(&trips);
-    let open = SagaFilter {
-        name: RunNames::new(&config.run).saga(),
-        status: "open".to_owned(),
-        ..SagaFilter::default()
-    };
-    for saga in client.sagas(open).all().await? {
+    let open = SagaFilter::all().name(RunNames::new(&config.run).saga()).open();
+    for saga in client.sagas().list(open).all().await? {
         mismatches.push(format!(
             "{} has not ended: it is {} at {:?} {}",
             saga.id, saga.status, saga.active_steps, saga.reason
@@ -224,15 +220,15 @@ async fn run_trips(
 }
 
 fn print_statistics(trips: &[TripResult], kills: KillCounts, elapsed: Duration, audit: &Audit) {
-    let count = |status: &str| trips.iter().filter(|trip| trip.view.status == status).count();
+    let count = |status: SagaStatus| trips.iter().filter(|trip| trip.view.status == status).count();
     let attempts: u64 = trips.iter().map(|trip| trip.attempts).sum();
     println!(
         "\n{} trips in {:.1} s: {} completed, {} compensated, {} cancelled",
         trips.len(),
         elapsed.as_secs_f64(),
-        count("completed"),
-        count("compensated"),
-        count("cancelled")
+        count(SagaStatus::Completed),
+        count(SagaStatus::Compensated),
+        count(SagaStatus::Cancelled)
     );
     println!(
         "{attempts} attempts of tasks; killed: {} workers, {} services, {} nodes",
@@ -243,22 +239,9 @@ fn print_statistics(trips: &[TripResult], kills: KillCounts, elapsed: Duration, 
 
 async fn print_history(client: &Client, id: &str) -> Result<()> {
     println!("the history of {id}:");
-    let mut from = Some(0);
-    while let Some(next) = from {
-        let (entries, after) = client.saga_history(id, next).await?;
-        for entry in &entries {
-            println!(
-                "  {} {} {} {} {} {} {}",
-                entry.number,
-                entry.at_unix_ms,
-                entry.event,
-                entry.step,
-                entry.kind,
-                entry.attempt,
-                entry.detail
-            );
-        }
-        from = after.filter(|_| !entries.is_empty());
+    let mut history = client.sagas().history(id);
+    while let Some(entry) = history.next().await {
+        println!("  {:?}", entry?);
     }
     Ok(())
 }

@@ -136,7 +136,8 @@ pub async fn run(mut args: Args) -> Result<()> {
     let (no_flights, no_hotels, was_paid) = (services.clone(), services.clone(), services);
     let settling = names.clone();
     let booker = client
-        .saga_worker(names.saga())
+        .sagas()
+        .worker(names.saga())
         .activity("flight", move |task| {
             book(to_flights.clone(), task, |to| &to.flights, |trip| trip.flight_cents)
         })
@@ -156,7 +157,8 @@ pub async fn run(mut args: Args) -> Result<()> {
             Some(mail) => {
                 let confirm = move |task| confirm(mail.clone(), task);
                 client
-                    .saga_worker(names.mail_queue())
+                    .sagas()
+                    .worker(names.mail_queue())
                     .activity("confirmation", confirm)
                     .run(stop.clone())
                     .await

@@ -151,7 +151,8 @@ async fn a_paused_leader_returns_no_stale_values() {
     let (mut current, mut rejected) = (0, 0);
     for round in 1..=LEADERS_PAUSED {
         let leader = cluster.leader_of(key.as_bytes()).await;
-        let mut session = SingleNodeSession::open(&cluster.nodes[leader].grpc, &client.cluster_id()).await;
+        let mut session =
+            SingleNodeSession::open(&cluster.nodes[leader].grpc, &client.connection().cluster_id()).await;
         let before = session.get(0, key).await.expect("read from the leader");
         assert_eq!(before, (round - 1).to_string());
 

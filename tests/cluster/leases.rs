@@ -5,10 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use kvorum::client::{
-    ChangeEvent, Changes, Dialer, GrpcDialer, Link, LinkError, ScanOptions, SubscribeOptions, Timestamp,
-};
+use kvorum::client::{ChangeEvent, Changes, LeaseId, ScanOptions, SubscribeOptions, Timestamp};
 use kvorum::{Client, ErrorKind};
+use kvorum_routing::{Dialer, GrpcDialer, Link, LinkError};
 use kvorum_rpc::v1;
 use kvorum_rpc::v1::lease_request::What;
 use kvorum_rpc::v1::session_reply::Reply;
@@ -40,7 +39,7 @@ async fn next_transaction(client: &Client, after: Timestamp) -> Changes {
         .subscribe(SubscribeOptions::all().since(kvorum::client::Since::Timestamp(after)))
         .expect("subscribed");
     loop {
-        if let ChangeEvent::Changes(changes) = changes.next().await.expect("an event").event {
+        if let ChangeEvent::Changes(changes) = changes.recv().await.expect("an event").event {
             return changes;
         }
     }
@@ -50,7 +49,7 @@ async fn next_transaction(client: &Client, after: Timestamp) -> Changes {
 async fn the_keys_of_a_lease_expire_in_one_transaction_after_the_keeper_has_crashed() {
     let mut cluster = Cluster::start(3, 4).await;
     let client = cluster.client().await;
-    let lease = client.grant_lease(Duration::from_secs(5)).await.expect("granted").id;
+    let lease = client.leases().grant(Duration::from_secs(5)).await.expect("granted").id;
     let attached = ["\u{1}", "detached", "replaced", "\u{10ffff}"];
     let write = client.transact(|txn| async move {
         attached.iter().try_for_each(|key| txn.put_with_lease(key, "1", lease))
@@ -60,7 +59,7 @@ async fn the_keys_of_a_lease_expire_in_one_transaction_after_the_keeper_has_cras
         next_transaction(&client, written_at.prev()).await.changes.iter().all(|change| change.lease == lease)
     );
     client.add("detached", 1).await.expect("written");
-    let other = client.grant_lease(LONG).await.expect("granted").id;
+    let other = client.leases().grant(LONG).await.expect("granted").id;
     let last_write = client.put_with_lease("replaced", "", other).await.expect("written");
     cluster.kill(cluster.system_leader().await);
 
@@ -70,7 +69,7 @@ async fn the_keys_of_a_lease_expire_in_one_transaction_after_the_keeper_has_cras
         [attached[0], attached[3]].map(|key| (key.as_bytes(), true))
     );
     assert_eq!(keys(&client).await, ["detached", "replaced"]);
-    assert_eq!(client.keep_lease_alive(lease).await, Ok(None));
+    assert_eq!(client.leases().keep_alive(lease).await, Ok(None));
     let error = client.put_with_lease("late", "", lease).await.expect_err("the lease has expired");
     assert!(error.kind == ErrorKind::Invalid && error.message.contains("does not exist"), "{error}");
 }
@@ -86,7 +85,7 @@ async fn a_former_keeper_does_not_end_leases_that_its_successor_renews() {
     let (client, ttl) = (crate::support::connect_client(others).await, Duration::from_secs(15));
     let mut leases = Vec::new();
     for key in ["held", "timer"] {
-        leases.push(client.grant_lease(ttl).await.expect("granted").id);
+        leases.push(client.leases().grant(ttl).await.expect("granted").id);
         client.put_with_lease(key, "", leases[leases.len() - 1]).await.expect("written");
     }
     cluster.nodes[former].signal(Signal::STOP);
@@ -94,7 +93,7 @@ async fn a_former_keeper_does_not_end_leases_that_its_successor_renews() {
     let renew = async {
         loop {
             // Renewals fail until there is a new keeper.
-            assert_ne!(client.keep_lease_alive(leases[0]).await, Ok(None));
+            assert_ne!(client.leases().keep_alive(leases[0]).await, Ok(None));
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     };
@@ -102,7 +101,7 @@ async fn a_former_keeper_does_not_end_leases_that_its_successor_renews() {
         let client = client.with_deadline(crate::support::PATIENCE);
         wait_for_keys(&client, &["held"]).await;
         cluster.nodes[former].signal(Signal::CONT);
-        let short = client.grant_lease(Duration::from_secs(3)).await.expect("granted").id;
+        let short = client.leases().grant(Duration::from_secs(3)).await.expect("granted").id;
         client.put_with_lease("timer", "", short).await.expect("written");
         wait_for_keys(&client, &["held"]).await;
     };
@@ -116,14 +115,14 @@ async fn a_former_keeper_does_not_end_leases_that_its_successor_renews() {
 async fn a_lease_with_more_keys_than_a_transaction_can_have_is_revoked_while_keys_are_attached() {
     let cluster = Cluster::start(1, 2).await;
     let client = cluster.client().await;
-    let lease = client.grant_lease(LONG).await.expect("granted").id;
+    let lease = client.leases().grant(LONG).await.expect("granted").id;
     for part in 0..3 {
         let write = |txn: kvorum::client::Txn| async move {
             (0..4000).try_for_each(|number| txn.put_with_lease(format!("{part}/{number}"), "", lease))
         };
         client.transact(write).await.expect("written");
     }
-    assert_eq!(client.lease(lease).await.expect("read").expect("a lease").keys.len(), 12_000);
+    assert_eq!(client.leases().get(lease).await.expect("read").expect("a lease").keys.len(), 12_000);
     let attach = async {
         for number in 0.. {
             if let Err(error) = client.put_with_lease(format!("late/{number}"), "", lease).await {
@@ -131,9 +130,9 @@ async fn a_lease_with_more_keys_than_a_transaction_can_have_is_revoked_while_key
             }
         }
     };
-    let (revoked, ()) = tokio::join!(client.revoke_lease(lease), attach);
+    let (revoked, ()) = tokio::join!(client.leases().revoke(lease), attach);
     assert!(revoked.expect("revoked").is_some());
-    assert_eq!((keys(&client).await, client.leases().await), (Vec::new(), Ok(Vec::new())));
+    assert_eq!((keys(&client).await, client.leases().list().all().await), (Vec::new(), Ok(Vec::new())));
 }
 
 test_each_storage!(restored_keys_keep_their_leases_and_are_deleted_if_their_leases_are_not_restored);
@@ -141,7 +140,7 @@ test_each_storage!(restored_keys_keep_their_leases_and_are_deleted_if_their_leas
 async fn restored_keys_keep_their_leases_and_are_deleted_if_their_leases_are_not_restored(backups: Backups) {
     let cluster = Cluster::start_single().await;
     let client = cluster.client().await;
-    let lease = client.grant_lease(LONG).await.expect("granted").id;
+    let lease = client.leases().grant(LONG).await.expect("granted").id;
     client.put("a/plain", "").await.expect("written");
     client.put_with_lease("a/full", "", lease).await.expect("written");
     backups.run(on(&cluster), "create");
@@ -152,8 +151,11 @@ async fn restored_keys_keep_their_leases_and_are_deleted_if_their_leases_are_not
     let cluster = Cluster::start(1, 2).await;
     let client = cluster.client().await;
     backups.run(on(&cluster), "restore");
-    assert_eq!(client.lease(lease).await.expect("read").expect("a lease").keys, ["a/full", "a/incremental"]);
-    client.revoke_lease(lease).await.expect("revoked");
+    assert_eq!(
+        client.leases().get(lease).await.expect("read").expect("a lease").keys,
+        ["a/full", "a/incremental"]
+    );
+    client.leases().revoke(lease).await.expect("revoked");
     assert_eq!(keys(&client).await, ["a/plain"]);
     client.delete("a/plain").await.expect("deleted");
     backups.run(on(&cluster), "restore --prefix a/");
@@ -220,7 +222,13 @@ impl Link for RegrantingLink {
                 return Ok(reply);
             }
             assert_eq!(
-                other.lease_request(7, What::GrantTtlMs(600_000)).await.expect("granted").leases.len(),
+                other
+                    .connection()
+                    .lease_request(7, What::GrantTtlMs(600_000))
+                    .await
+                    .expect("granted")
+                    .leases
+                    .len(),
                 1
             );
             Err(LinkError::Unknown("the reply was lost".into()))
@@ -232,7 +240,7 @@ impl Link for RegrantingLink {
 async fn a_retried_revoke_does_not_end_a_new_lease_with_the_same_id() {
     let cluster = Cluster::start(1, 1).await;
     let (other, dialer) = (cluster.client().await, Arc::new(GrpcDialer::new(None, None).expect("a dialer")));
-    other.lease_request(7, What::GrantTtlMs(900_000)).await.expect("granted");
+    other.connection().lease_request(7, What::GrantTtlMs(900_000)).await.expect("granted");
     let link = RegrantingLink {
         link: dialer.link(&cluster.nodes[0].grpc),
         dialer,
@@ -240,6 +248,19 @@ async fn a_retried_revoke_does_not_end_a_new_lease_with_the_same_id() {
         has_lost: Arc::default(),
     };
     let client = Client::builder().endpoints(cluster.endpoints()).deadline(PATIENCE).dialer(Arc::new(link));
-    assert!(client.connect().await.expect("connected").revoke_lease(7).await.expect("revoked").is_some());
-    assert_eq!(other.lease(7).await.expect("read").expect("the new lease").ttl_ms, 600_000);
+    assert!(
+        client
+            .connect()
+            .await
+            .expect("connected")
+            .leases()
+            .revoke(LeaseId(7))
+            .await
+            .expect("revoked")
+            .is_some()
+    );
+    assert_eq!(
+        other.leases().get(LeaseId(7)).await.expect("read").expect("the new lease").ttl,
+        Duration::from_secs(600)
+    );
 }

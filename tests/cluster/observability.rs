@@ -1,5 +1,6 @@
 //! Tests traces, the log of slow requests, and that the dashboard and the alerts use only metrics that exist.
 
+use kvorum::client::IndexKind;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
@@ -113,10 +114,11 @@ async fn the_dashboard_and_the_alerts_use_existing_metrics() {
     let cluster = SecureCluster::start_with(1, 1, &[("KVORUM_SLOW_REQUEST", "0s")]).await;
     cluster.create_user("prometheus", "read cluster");
     let (root, token) = (cluster.client("root").await, cluster.token("prometheus", "1h"));
-    root.ensure_index(kvorum::client::IndexSpec::new("all", "count").prefix("row/").on("$.a"))
+    root.indexes()
+        .ensure(kvorum::client::IndexSpec::new("all", IndexKind::Count).prefix("row/").on("$.a"))
         .await
         .expect("built");
-    root.consumer("all", kvorum::client::SubscribeOptions::all()).await.expect("opened");
+    root.consumers().open("all", kvorum::client::SubscribeOptions::all()).await.expect("opened");
     root.get("key").await.expect("read");
     let files = [
         include_str!("../../examples/deploy/monitoring/alerts.yml"),

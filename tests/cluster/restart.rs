@@ -41,7 +41,7 @@ async fn a_node_at_a_new_address_is_found() {
     cluster.kill(2);
     client.put("key", "3").await.expect("written with the moved node");
     let nodes = eventually("the shard map contains the new address", async || {
-        let nodes = client.map().await.map_err(|error| error.to_string())?.nodes;
+        let nodes = client.connection().map().await.map_err(|error| error.to_string())?.nodes;
         if nodes.iter().any(|node| node.id == 2 && node.grpc_addr == moved.grpc) {
             Ok(nodes)
         } else {
@@ -79,8 +79,15 @@ async fn a_wiped_node_returns_as_a_new_node_and_receives_replicas() {
     cluster.assert_equal_replicas().await;
     assert_eq!(cluster.replica_rows(2).await.get(&b"key"[..]).expect("the key exists"), "2");
     eventually("the lost node is removed from the cluster", async || {
-        let ids: Vec<u64> =
-            client.map().await.map_err(|error| error.to_string())?.nodes.iter().map(|node| node.id).collect();
+        let ids: Vec<u64> = client
+            .connection()
+            .map()
+            .await
+            .map_err(|error| error.to_string())?
+            .nodes
+            .iter()
+            .map(|node| node.id)
+            .collect();
         if ids == [1, 2, 4] { Ok(()) } else { Err(format!("{ids:?}")) }
     })
     .await;
@@ -111,7 +118,7 @@ async fn a_node_with_another_clusters_data_is_rejected() {
     foreign.change_addresses();
     foreign.start();
     foreign.wait_state("serving").await;
-    let cluster_id = client.cluster_id().parse().expect("an id");
+    let cluster_id = client.connection().cluster_id().parse().expect("an id");
     let other = kvorum::Client::builder().endpoints([&foreign.grpc]).cluster_id(cluster_id).connect().await;
     assert_eq!(other.map(|_| ()).expect_err("another cluster").kind, ErrorKind::Denied);
     assert_eq!(

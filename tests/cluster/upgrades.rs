@@ -72,7 +72,7 @@ async fn new_formats_are_used_only_after_all_nodes_were_upgraded() {
     })
     .await;
     cluster.merge(&client, 0).await;
-    client.grant_lease(Duration::from_secs(5)).await.expect("granted");
+    client.leases().grant(Duration::from_secs(5)).await.expect("granted");
     writers.stop_and_check(&client).await;
 
     // Now an old release can neither open a data directory nor join.

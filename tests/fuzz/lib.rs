@@ -112,21 +112,29 @@ fn queries(data: &[u8]) -> bool {
     else {
         return false;
     };
-    let index = |kind| v1::IndexSpec::new("index", kind).on("$.a").on("$.b desc");
-    let plans = [index("value"), index("count"), index("sum").measure("$.c")].map(|spec| {
+    let index = |kind, measure| index_spec(kind, &["$.a", "$.b desc"], measure);
+    let plans = [index("value", ""), index("count", ""), index("sum", "$.c")].map(|spec| {
         plan(&index_definition(spec).expect("a valid index"), &query).map(|plan| plan.explain()).is_ok()
     });
     plans.contains(&true)
+}
+
+fn index_spec(kind: &str, on: &[&str], measure: &str) -> v1::IndexSpec {
+    let on = on.iter().map(ToString::to_string).collect();
+    v1::IndexSpec {
+        name: "index".into(),
+        kind: kind.into(),
+        on,
+        measure: measure.into(),
+        ..Default::default()
+    }
 }
 
 /// The fields of indexes, and their extraction from a row. The lines are the field, the key and the value.
 fn paths(data: &[u8]) -> bool {
     let text = String::from_utf8_lossy(data);
     let [field, key, value] = lines(&text);
-    let specs = [
-        v1::IndexSpec::new("index", "value").on(field),
-        v1::IndexSpec::new("index", "sum").on("$.a").measure(field),
-    ];
+    let specs = [index_spec("value", &[field], ""), index_spec("sum", &["$.a"], field)];
     let index = |spec| from_scan(&index_definition(spec)?, [(key.as_bytes(), value.as_bytes())]);
     specs.map(|spec| index(spec).is_ok()).contains(&true)
 }
@@ -150,7 +158,7 @@ fn tokens(data: &[u8]) -> bool {
     let granted = grant.map(|grant| Permissions::new(vec![grant])).is_ok();
     let page_token = Some(Bytes::copy_from_slice(data));
     let query = Query::parse(&QueryText { page_token, ..QueryText::default() }).expect("a valid query");
-    let index = index_definition(v1::IndexSpec::new("index", "value").on("$.a")).expect("a valid index");
+    let index = index_definition(index_spec("value", &["$.a"], "")).expect("a valid index");
     let name = validate::name("a user", &text).is_ok();
     [
         granted,

@@ -62,7 +62,7 @@ impl EventStream {
         let mut count = 0;
         match self {
             Self::Kvorum(stream) => {
-                if let ChangeEvent::Changes(changes) = stream.next().await?.event {
+                if let ChangeEvent::Changes(changes) = stream.recv().await?.event {
                     for value in changes.changes.iter().filter_map(|change| change.value.as_ref()) {
                         each(value);
                         count += 1;

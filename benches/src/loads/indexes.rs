@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum::Client;
-use kvorum::client::IndexSpec;
+use kvorum::client::{HaltedRow, IndexKind, IndexPhase, IndexSpec, RowErrorPolicy};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
@@ -36,14 +36,15 @@ fn client(system: &System) -> Result<&Client> {
 
 /// Returns the definitions of all indexes. A measurement with fewer indexes uses the first ones.
 fn specs() -> Vec<IndexSpec> {
-    let index =
-        |name: &str, kind: &str| IndexSpec::new(name, kind).prefix("bench/").on("$.team").on_error("skip");
+    let index = |name: &str, kind: IndexKind| {
+        IndexSpec::new(name, kind).prefix("bench/").on("$.team").on_error(RowErrorPolicy::Skip)
+    };
     vec![
-        index("bench_value", "value").on("$.number"),
-        index("bench_count", "count"),
-        index("bench_sum", "sum").measure("$.score"),
-        index("bench_min", "min").measure("$.score"),
-        index("bench_unique", "unique").on("$.number"),
+        index("bench_value", IndexKind::Value).on("$.number"),
+        index("bench_count", IndexKind::Count),
+        index("bench_sum", IndexKind::Sum).measure("$.score"),
+        index("bench_min", IndexKind::Min).measure("$.score"),
+        index("bench_unique", IndexKind::Unique).on("$.number"),
     ]
 }
 
@@ -59,11 +60,11 @@ pub fn row(number: u64, random: &mut SmallRng) -> Bytes {
 
 async fn create_and_wait(client: &Client, specs: &[IndexSpec]) -> Result<()> {
     for spec in specs {
-        client.create_index(spec.clone()).await?;
+        client.indexes().create(spec.clone()).await?;
     }
     for spec in specs {
         wait_for("an index to be built", async || {
-            let record = client.index(&spec.name).await?.and_then(|status| status.record);
+            let record = client.indexes().status(&spec.name).await?.map(|status| status.record);
             Ok(record.filter(|record| record.active.is_some()))
         })
         .await?;
@@ -73,11 +74,11 @@ async fn create_and_wait(client: &Client, specs: &[IndexSpec]) -> Result<()> {
 
 async fn drop_and_wait(client: &Client, specs: &[IndexSpec]) -> Result<()> {
     for spec in specs {
-        client.drop_index(&spec.name).await?;
+        client.indexes().delete(&spec.name).await?;
     }
     for spec in specs {
         wait_for("an index to be deleted", async || {
-            Ok(client.index(&spec.name).await?.is_none().then_some(()))
+            Ok(client.indexes().status(&spec.name).await?.is_none().then_some(()))
         })
         .await?;
     }
@@ -189,16 +190,19 @@ async fn own_writes(system: &System, load: &Load, length: Duration) -> Result<Me
 /// per write is recorded as the latency.
 async fn catch_up(system: &System, load: &Load) -> Result<Measurement> {
     let client = client(system)?;
-    let spec =
-        IndexSpec::new("bench_late", "value").prefix("bench/").on("$.team").on("$.number").on_error("halt");
+    let spec = IndexSpec::new("bench_late", IndexKind::Value)
+        .prefix("bench/")
+        .on("$.team")
+        .on("$.number")
+        .on_error(RowErrorPolicy::Halt);
     // The other loads have written values that are not JSON. Replace them, because they would halt the index.
     load::write_round_robin(system, load.clients, KEYS, row).await?;
     create_and_wait(client, std::slice::from_ref(&spec)).await?;
     client.put(BAD_KEY, "not JSON").await?;
     wait_for("the index to halt", async || {
-        let status = client.index(&spec.name).await?;
+        let status = client.indexes().status(&spec.name).await?;
         let halted = |status: &kvorum::client::IndexStatus| {
-            status.progress.iter().any(|progress| progress.state == "halted")
+            status.progress.iter().any(|progress| progress.phase == IndexPhase::Halted)
         };
         Ok(status.filter(halted).map(|_| ()))
     })
@@ -206,7 +210,7 @@ async fn catch_up(system: &System, load: &Load) -> Result<Measurement> {
     load::write_round_robin(system, load.clients, BACKLOG, row).await?;
     let end = client.timestamp().await?;
     let began = Instant::now();
-    client.resume_index(&spec.name, true).await?;
+    client.indexes().resume(&spec.name, HaltedRow::Skip).await?;
     client.with_deadline(TIMEOUT).query(&spec.name).limit(1).at_least(end).page().await?;
     let mut measured = load::new_measurement()?;
     measured.took = began.elapsed();

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum::Client;
-use kvorum::client::SagaStart;
+use kvorum::client::{SagaStart, SagaStatus};
 use kvorum::saga::{Saga, Step};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
@@ -35,7 +35,8 @@ struct Worker {
 fn start_worker(client: &Client) -> Worker {
     let stop = CancellationToken::new();
     let worker = client
-        .saga_worker("bench")
+        .sagas()
+        .worker("bench")
         .concurrency(CONCURRENCY)
         .activity("nothing", |_| async { Ok(Bytes::new()) });
     let running = tokio::spawn(worker.run(stop.clone()));
@@ -51,7 +52,7 @@ pub async fn measure(system: &System, clients: usize, steps: u32, length: Durati
     for step in 0..steps {
         saga = saga.step(Step::activity(format!("step-{step}")).handler("nothing"));
     }
-    client.define_saga(&saga.check()?).await?;
+    client.sagas().define(&saga.check()?).await?;
     let worker = start_worker(client);
     let run: u64 = rand::random();
     let began = Instant::now();
@@ -66,9 +67,9 @@ pub async fn measure(system: &System, clients: usize, steps: u32, length: Durati
                 }
                 let id = format!("{name}-{run:x}-{number}-{nth}");
                 let from = Instant::now();
-                client.start_saga(SagaStart::new(&name, &id)).await?;
-                let ended = client.wait_for_saga(&id).await?;
-                if ended.status != "completed" {
+                client.sagas().start(SagaStart::new(&name, &id)).await?;
+                let ended = client.sagas().wait(&id).await?;
+                if ended.status != SagaStatus::Completed {
                     return Err(format!("saga {id} has the status {}, not completed", ended.status).into());
                 }
                 measured.attempts += 1;

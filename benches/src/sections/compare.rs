@@ -149,7 +149,7 @@ async fn wait_for_placement(servers: &Servers) -> Result<()> {
     let client = kvorum::Client::connect(servers.endpoints.iter().cloned()).await?;
     for _ in 0..PLACEMENT_CHECKS {
         tokio::time::sleep(PLACEMENT_INTERVAL).await;
-        if client.map().await?.shards.windows(2).all(|pair| pair[0].leader == pair[1].leader) {
+        if client.connection().map().await?.shards.windows(2).all(|pair| pair[0].leader == pair[1].leader) {
             return Ok(());
         }
     }

@@ -84,7 +84,7 @@ impl TestCluster {
 
     /// Returns the status of a node; `None` if it does not answer.
     pub async fn status(&self, node: usize) -> Option<GetStatusReply> {
-        self.observer.get()?.with_deadline(STATUS_TIMEOUT).status(&self.address(node)).await.ok()
+        self.observer.get()?.with_deadline(STATUS_TIMEOUT).connection().status(&self.address(node)).await.ok()
     }
 
     /// Returns the ID that the cluster has assigned to a node.

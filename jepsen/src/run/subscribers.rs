@@ -275,7 +275,7 @@ impl SubscriberTask {
                 stream.request_progress(end);
             }
             let delivery = tokio::select! {
-                delivery = stream.next() => delivery,
+                delivery = stream.recv() => delivery,
                 Ok(()) = self.end.changed() => continue,
                 () = sleep_until(until) => {
                     let is_over = Instant::now() >= limit.until;

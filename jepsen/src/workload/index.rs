@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum::client::{IndexSpec, QueryItem, Row, ScanOptions};
+use kvorum::client::{IndexKind, IndexSpec, QueryItem, Row, ScanOptions};
 use kvorum::{Client, Error};
 use kvorum_index_core::{IndexDefinition, from_scan};
 use kvorum_rpc::convert::index_spec_from_proto;
@@ -164,9 +164,9 @@ fn query(rng: &mut SmallRng) -> WorkloadRequest {
 
 fn spec(name: &str) -> Result<IndexSpec, Error> {
     Ok(match name {
-        BY_TEAM => IndexSpec::new(name, "value").on("$.team").on("$.number"),
-        COUNT_BY_TEAM => IndexSpec::new(name, "count").on("$.team"),
-        SUM_BY_TEAM => IndexSpec::new(name, "sum").on("$.team").measure("$.number"),
+        BY_TEAM => IndexSpec::new(name, IndexKind::Value).on("$.team").on("$.number"),
+        COUNT_BY_TEAM => IndexSpec::new(name, IndexKind::Count).on("$.team"),
+        SUM_BY_TEAM => IndexSpec::new(name, IndexKind::Sum).on("$.team").measure("$.number"),
         other => return Err(Error::invalid(format!("unknown index {other:?}"))),
     })
 }
@@ -174,10 +174,10 @@ fn spec(name: &str) -> Result<IndexSpec, Error> {
 /// Creates an index, and waits for up to [`BUILD_TIMEOUT`] until it is built.
 async fn create(client: &Client, name: &str) -> RequestResult {
     let until = Instant::now() + BUILD_TIMEOUT;
-    client.create_index(spec(name)?).await?;
+    client.indexes().create(spec(name)?).await?;
     while Instant::now() < until {
-        let status = client.index(name).await?;
-        if status.and_then(|status| status.record?.active).is_some() {
+        let status = client.indexes().status(name).await?;
+        if status.and_then(|status| status.record.active).is_some() {
             break;
         }
         sleep(POLL_INTERVAL).await;
@@ -189,7 +189,7 @@ async fn create(client: &Client, name: &str) -> RequestResult {
 async fn run_query(client: &Client, name: &str, args: &QueryArgs) -> RequestResult {
     let mut query = client.query(name).limit(PAGES[rand::random_range(0..PAGES.len())]);
     if let Some(group) = args.group {
-        query = query.filter(format!("team = {group}"));
+        query = query.filter(kvorum::client::field("team").eq(group));
     }
     if let Some(at_least) = args.at_least {
         query = query.at_least(kvorum::client::Timestamp(at_least));
@@ -223,7 +223,7 @@ fn found(index: &str, item: &QueryItem) -> Result<(String, i64), Error> {
 async fn dump(client: &Client, name: &str) -> RequestResult {
     let now = client.timestamp().await?;
     client.query(name).at_least(now).limit(1).page().await?;
-    let stored = client.dump_index(name).await?;
+    let stored = client.connection().dump_index(name).await?;
     let rows =
         client.scan(ScanOptions::prefix(&stored.spec.prefix).at(stored.watermark)).collect_rows().await?;
     let definition = IndexDefinition::new(stored.id, stored.version, index_spec_from_proto(stored.spec)?)?;

@@ -58,10 +58,10 @@ pub async fn abandon_restore(
             keyspace::saga_records(),
             keyspace::lease_records(),
         ]);
-        for index in client.indexes().await? {
+        for index in client.connection().indexes().await? {
             // Stop here if another command has taken over.
             writer.store(&state).await?;
-            client.drop_index(&index.name).await?;
+            client.connection().drop_index(&index.name).await?;
         }
     }
     let mut done_bytes = 0;

@@ -229,7 +229,7 @@ impl BackupWriter<'_> {
         stream.request_progress(until);
         let (mut rows, mut size_bytes) = (Vec::new(), 0);
         loop {
-            let delivery = tokio::time::timeout(CHANGES_TIMEOUT, stream.next()).await.map_err(|_| {
+            let delivery = tokio::time::timeout(CHANGES_TIMEOUT, stream.recv()).await.map_err(|_| {
                 Error::unavailable(
                     "the cluster sends no changes, probably because a shard is unavailable: retry later",
                 )

@@ -37,7 +37,7 @@ impl<'a> ImportTarget<'a> {
             backup: IMPORT.into(),
             options: RestoreOptions { prefix: Some(prefix.clone()), ..Default::default() },
             files_done: 0,
-            target_id: client.cluster_id(),
+            target_id: client.connection().cluster_id(),
             discards_history: false,
             is_abandoned: false,
         };
@@ -100,7 +100,7 @@ impl<'a> ImportTarget<'a> {
                  with other keys is {MAX_ADVANCE_IN_USE_MS} ms. Nothing was written: import into a new cluster"
             )));
         }
-        client.advance_time_past(ts).await
+        client.connection().advance_time_past(ts).await
     }
 
     /// Makes the keys from `from` to the end of `page` equal to the page. Returns the number of keys that it has put.

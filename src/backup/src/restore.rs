@@ -82,7 +82,7 @@ pub async fn restore(
     let at = *options.at.get_or_insert(last.ts);
     let files = needed_files(&chain, last, &options)?;
     let state = match interrupted {
-        Some(state) if state.target_id != client.cluster_id() => {
+        Some(state) if state.target_id != client.connection().cluster_id() => {
             return Err(Error::invalid(
                 "the cluster was recovered during this restore, so restored keys may be missing. Nothing was done: \
                  run `kvorum backup abandon-restore`, and restore again",
@@ -132,13 +132,15 @@ async fn advance_time(
              {MAX_ADVANCE_IN_USE_MS} ms. Nothing was written: correct the clocks, or restore into a new cluster"
         )));
     }
-    client.advance_time_past(target).await?;
+    client.connection().advance_time_past(target).await?;
     Ok(ahead_ms)
 }
 
 async fn new_restore(client: &Client, last: &Manifest, options: RestoreOptions) -> Result<RestoreProgress> {
     let discards_history = match &options.prefix {
-        Some(prefix) => last.cluster_id != client.cluster_id() && !has_keys_outside(client, prefix).await?,
+        Some(prefix) => {
+            last.cluster_id != client.connection().cluster_id() && !has_keys_outside(client, prefix).await?
+        }
         None => true,
     };
     let (cluster_id, backup) = (last.cluster_id.clone(), last.id());
@@ -147,7 +149,7 @@ async fn new_restore(client: &Client, last: &Manifest, options: RestoreOptions) 
         backup,
         options,
         files_done: 0,
-        target_id: client.cluster_id(),
+        target_id: client.connection().cluster_id(),
         discards_history,
         is_abandoned: false,
     })
@@ -242,8 +244,12 @@ impl RunningRestore<'_> {
         if let Some(version) = index.active.or(index.building).filter(|_| !index.dropped) {
             // Stop here if the restore was abandoned.
             self.writer.store(&self.state).await?;
-            let created =
-                self.writer.client.create_index(convert::index_spec_to_proto(&version.spec)).await?;
+            let created = self
+                .writer
+                .client
+                .connection()
+                .create_index(convert::index_spec_to_proto(&version.spec))
+                .await?;
             self.report.indexes.push(created.name);
         }
         Ok(())
@@ -307,7 +313,7 @@ async fn interrupted_restore(
     let mut has_data = has_rows(client, [key_range(options.prefix.as_ref())]).await?;
     if !has_data && options.prefix.is_none() {
         has_data = has_rows(client, [keyspace::saga_range(), keyspace::saga_records()]).await?
-            || client.indexes().await?.iter().any(|index| !index.dropped);
+            || client.connection().indexes().await?.iter().any(|index| !index.dropped);
     }
     match writer.progress()? {
         Some(stored) if stored.is_abandoned => Err(Error::invalid(

@@ -114,6 +114,7 @@ impl<'a> RestoreWriter<'a> {
     pub async fn begin(&mut self, progress: &RestoreProgress, checked_ts: Timestamp) -> Result<()> {
         self.record = self.record_of(progress);
         self.client
+            .connection()
             .write_for_restore(std::slice::from_ref(&self.record), checked_ts, Some(&self.record.key))
             .await
     }
@@ -141,7 +142,7 @@ impl<'a> RestoreWriter<'a> {
         }
         let now = self.client.timestamp().await?;
         self.store(progress).await?;
-        self.client.discard_history_through(now).await
+        self.client.connection().discard_history_through(now).await
     }
 
     /// Writes rows that are sorted by key.

@@ -33,7 +33,7 @@ impl<'a> BackupSource<'a> {
 
     pub(crate) fn cluster_id(self) -> String {
         match self {
-            Self::Cluster(client) => client.cluster_id(),
+            Self::Cluster(client) => client.connection().cluster_id(),
             Self::Fixed { cluster, .. } => cluster.to_string(),
         }
     }
@@ -47,7 +47,7 @@ impl<'a> BackupSource<'a> {
 
     pub(crate) async fn is_restoring(self) -> Result<bool> {
         match self {
-            Self::Cluster(client) => Ok(client.restore_progress().await?.is_some()),
+            Self::Cluster(client) => Ok(client.connection().restore_progress().await?.is_some()),
             Self::Fixed { page, .. } => {
                 let records = page(&KeyRange::prefix(keyspace::RESTORE_PROGRESS))?.rows;
                 Ok(records.iter().any(|row| row.key == keyspace::RESTORE_PROGRESS))
@@ -57,7 +57,7 @@ impl<'a> BackupSource<'a> {
 
     pub(crate) async fn read(self, range: &KeyRange, ts: Timestamp) -> Result<BackupReply> {
         match self {
-            Self::Cluster(client) => client.read_for_backup(range, ts).await,
+            Self::Cluster(client) => client.connection().read_for_backup(range, ts).await,
             Self::Fixed { page, .. } => page(range),
         }
     }

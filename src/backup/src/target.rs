@@ -23,7 +23,7 @@ pub(crate) fn key_range(prefix: Option<&Bytes>) -> KeyRange {
 /// Returns the next rows of `range`, and removes them from it. Returns no rows only at the end of the range.
 pub(crate) async fn next_rows(client: &Client, range: &mut KeyRange) -> Result<Vec<BackupRow>> {
     while !range.is_empty() {
-        let page = client.read_for_backup(range, Timestamp::ZERO).await?;
+        let page = client.connection().read_for_backup(range, Timestamp::ZERO).await?;
         range.start = page.next.or(range.end.clone()).unwrap_or_default();
         if !page.rows.is_empty() {
             return Ok(page.rows);
@@ -43,7 +43,7 @@ pub(crate) async fn has_rows(client: &Client, ranges: impl IntoIterator<Item = K
 
 pub(crate) async fn read_value(client: &Client, key: &Bytes, at: Timestamp) -> Result<Option<Bytes>> {
     let range = KeyRange::new(key.clone(), Some(key_after(key)));
-    Ok(client.read_for_backup(&range, at).await?.rows.pop().and_then(|row| row.value))
+    Ok(client.connection().read_for_backup(&range, at).await?.rows.pop().and_then(|row| row.value))
 }
 
 /// Returns whether the cluster has user keys without this prefix. If so, their consumers still need its history.
@@ -66,7 +66,7 @@ pub(crate) async fn write_if(client: &Client, rows: &[BackupRow], guard: &Backup
                  shows whether the restore is still unfinished",
             ));
         }
-        match client.write_for_restore(rows, start_ts, Some(&guard.key)).await {
+        match client.connection().write_for_restore(rows, start_ts, Some(&guard.key)).await {
             Err(error)
                 if matches!(error.kind, ErrorKind::Conflict | ErrorKind::TooOld)
                     && retries < CONFLICT_RETRIES =>

@@ -5,7 +5,8 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use crate::context::CliContext;
-use kvorum_client::{AuthenticatedChannel, ChosenCluster, choose_cluster};
+use kvorum_routing::AuthenticatedChannel;
+use kvorum_routing::endpoints::{ChosenCluster, choose_cluster};
 use kvorum_rpc::convert;
 use kvorum_rpc::v1::cluster_client::ClusterClient;
 use kvorum_rpc::v1::{GetMapReply, GetMapRequest, GetStatusReply, GetStatusRequest, Node};

@@ -209,7 +209,7 @@ impl BenchRun {
     async fn run_operation(&self, random: &mut SmallRng, version: &mut u64) -> Result<Option<ReadInfo>> {
         let key = self.key(random.random_range(0..self.args.keys));
         match self.args.load {
-            BenchLoad::Empty => self.client.empty(self.value(random)).await.map(|()| None),
+            BenchLoad::Empty => self.client.connection().empty(self.value(random)).await.map(|()| None),
             BenchLoad::Add => self.client.add(key, 1).await.map(|_| None),
             BenchLoad::Cas => self.swap(key, self.value(random), version).await.map(|()| None),
             BenchLoad::Scan => self.scan(key).await,

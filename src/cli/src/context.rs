@@ -8,7 +8,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::exit::{CliError, Exit};
-use kvorum_client::{Client, ClientBuilder, Credentials, GrpcDialer, TlsFiles};
+use kvorum_client::{Client, ClientBuilder, Credentials, TlsFiles};
+use kvorum_routing::GrpcDialer;
 use kvorum_types::ClusterId;
 use kvorum_types::Error;
 use kvorum_types::Result;

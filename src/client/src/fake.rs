@@ -515,24 +515,26 @@ pub(super) struct FakeDialer(pub(super) Arc<Mutex<FakeState>>);
 
 struct FakeLink(Arc<Mutex<FakeState>>, NodeId);
 
-impl crate::Link for FakeLink {
+impl kvorum_routing::Link for FakeLink {
     fn call(
         &self,
         request: session_request::Request,
         _deadline: tokio::time::Instant,
-    ) -> futures::future::BoxFuture<'static, Result<Reply, crate::LinkError>> {
+    ) -> futures::future::BoxFuture<'static, Result<Reply, kvorum_routing::LinkError>> {
         let (state, node) = (Arc::clone(&self.0), self.1);
         Box::pin(async move {
             match state.lock().serve(node, request) {
                 FakeReply::Reply(reply) => Ok(*reply),
-                FakeReply::None | FakeReply::Disconnect => Err(crate::LinkError::Unknown("no reply".into())),
+                FakeReply::None | FakeReply::Disconnect => {
+                    Err(kvorum_routing::LinkError::Unknown("no reply".into()))
+                }
             }
         })
     }
 }
 
-impl crate::Dialer for FakeDialer {
-    fn link(&self, addr: &str) -> Arc<dyn crate::Link> {
+impl kvorum_routing::Dialer for FakeDialer {
+    fn link(&self, addr: &str) -> Arc<dyn kvorum_routing::Link> {
         let state = self.0.lock();
         let node = state.addrs.iter().find(|(_, known)| *known == addr).map_or(NodeId(0), |(node, _)| *node);
         Arc::new(FakeLink(Arc::clone(&self.0), node))

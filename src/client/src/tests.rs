@@ -32,7 +32,7 @@ async fn fill(client: &Client, count: usize) -> Vec<String> {
 async fn calls_return_their_results() {
     let cluster = FakeCluster::start().await;
     let client = cluster.client().await;
-    assert_eq!(client.cluster_id(), CLUSTER);
+    assert_eq!(client.connection().cluster_id(), CLUSTER);
 
     let first = client.put("apple", "red").await.expect("put");
     assert_eq!((first.version, first.create_ts), (1, first.commit_ts));
@@ -60,8 +60,8 @@ async fn calls_return_their_results() {
     assert!(!client.batch(batch).await.expect("batch").succeeded);
 
     assert!(client.timestamp().await.expect("timestamp") > outcome.commit_ts);
-    client.empty("payload").await.expect("empty");
-    let statuses = client.statuses().await.expect("statuses");
+    client.connection().empty("payload").await.expect("empty");
+    let statuses = client.connection().statuses().await.expect("statuses");
     assert_eq!(statuses.len(), 3);
     assert!(statuses.iter().all(|(node, status)| {
         status.as_ref().is_ok_and(|status| status.node.as_ref().is_some_and(|info| info.id == node.id))
@@ -222,7 +222,7 @@ async fn unreachable_nodes_are_unavailable() {
         Client::builder().endpoints([dead.clone()]).deadline(SHORT).connect().await.expect_err("dead");
     assert_eq!(error.kind, ErrorKind::Unavailable);
     cluster.state.lock().addrs.values_mut().for_each(|addr| addr.clone_from(&dead));
-    client.map().await.expect("the endpoint still replies");
+    client.connection().map().await.expect("the endpoint still replies");
     let error = client.put("a", "1").await.expect_err("all dead");
     assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
 }
@@ -540,8 +540,12 @@ async fn the_transport_can_be_replaced() {
         local.addrs.insert(NodeId(node), format!("local-{node}:1"));
     }
     let local = Arc::new(Mutex::new(local));
-    let client =
-        Client::with_dialer(Arc::new(FakeDialer(Arc::clone(&local))), "local-1:1").await.expect("local");
+    let client = Client::builder()
+        .dialer(Arc::new(FakeDialer(Arc::clone(&local))))
+        .endpoints(["local-1:1"])
+        .connect()
+        .await
+        .expect("local");
     let names = fill(&client, 9).await;
     assert_eq!(keys(&client.scan(ScanOptions::all()).collect_rows().await.expect("scan")), names);
     assert_eq!(local.lock().sessions, 0);

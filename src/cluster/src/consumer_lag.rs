@@ -7,11 +7,11 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use crate::lifecycle::NodeLifecycle;
-use kvorum_client::ConsumerStatus;
 use kvorum_node::leader_tasks::next_tick;
 use kvorum_node::measurements::{LagHistory, LagSource, now_unix_ms};
 use kvorum_raft::AlignedTimer;
 use kvorum_replica::system_cache::SystemCache;
+use kvorum_routing::calls::changes::LaggingConsumer;
 use kvorum_types::Result;
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -46,7 +46,7 @@ pub async fn run(core: Weak<NodeLifecycle>, stopping: CancellationToken) {
 async fn consumers(
     core: &Arc<NodeLifecycle>,
     has_consumers: &SystemCache<bool>,
-) -> Result<Vec<ConsumerStatus>> {
+) -> Result<Vec<LaggingConsumer>> {
     let Ok(member) = core.member() else { return Ok(Vec::new()) };
     if !member.leads_system() {
         return Ok(Vec::new());
@@ -54,15 +54,15 @@ async fn consumers(
     let client = core.client().await?;
     // Cache only whether there are any consumers. Their lag must always be read, because it also changes
     // without writes to the system shard.
-    let has_any = async { Ok(!client.consumers().await?.is_empty()) };
+    let has_any = async { Ok(!client.connection().consumers().await?.is_empty()) };
     if has_consumers.get(member.replicas(), has_any).await? {
-        client.consumers().await
+        client.connection().consumers().await
     } else {
         Ok(Vec::new())
     }
 }
 
-fn report(history: &LagHistory, consumer: &ConsumerStatus) {
+fn report(history: &LagHistory, consumer: &LaggingConsumer) {
     let seconds = consumer.lag_ms.map_or(f64::NAN, |ms| ms as f64 / 1000.0);
     let entries = if consumer.truncated {
         // The consumer has missed changes that are no longer in the changelog.

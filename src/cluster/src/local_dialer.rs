@@ -7,12 +7,12 @@ use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
 use crate::running_member::RunningMember;
-use kvorum_client::{Dialer, GrpcDialer, Link, LinkError};
 use kvorum_gateway::Caller;
 use kvorum_memory::{CallMemory, MemoryLimit};
 use kvorum_node::cluster_map;
 use kvorum_node::requests::gate;
 use kvorum_node::requests::reply_memory::{ReplyForecast, ReplyMemory};
+use kvorum_routing::{Dialer, GrpcDialer, Link, LinkError};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::{convert, v1};

@@ -196,6 +196,6 @@ impl ShardStore for LedShardStore {
     }
 
     async fn is_restoring(&self) -> Result<bool> {
-        Ok(self.client.restore_progress().await?.is_some())
+        Ok(self.client.connection().restore_progress().await?.is_some())
     }
 }

@@ -59,13 +59,20 @@ pub fn snapshot(call: EtcdCall, _: pb::SnapshotRequest) -> MessageStream<pb::Sna
 async fn begin(call: &EtcdCall) -> Result<Manifest, Status> {
     let client = call.client();
     let ts = client.timestamp().await.or_status()?;
-    let restores = client.read_for_backup(&KeyRange::prefix(keyspace::RESTORE_PROGRESS), ts).await;
+    let restores =
+        client.connection().read_for_backup(&KeyRange::prefix(keyspace::RESTORE_PROGRESS), ts).await;
     if !restores.or_status()?.rows.is_empty() {
         return Err(Status::failed_precondition(
             "kvorum: the data is incomplete, because a restore or an import is unfinished: finish or abandon it first",
         ));
     }
-    Ok(Manifest { cluster_id: client.cluster_id(), ts, previous: None, files: Vec::new(), resume: None })
+    Ok(Manifest {
+        cluster_id: client.connection().cluster_id(),
+        ts,
+        previous: None,
+        files: Vec::new(),
+        resume: None,
+    })
 }
 
 /// With `--etcd-prefix`, a snapshot contains only what etcd's API shows.
@@ -88,7 +95,7 @@ async fn next_file(
     range: &mut KeyRange,
 ) -> Result<Vec<u8>, Status> {
     call.check_keys(&[], &[]).await?;
-    let page = call.client().read_for_backup(range, manifest.ts).await.or_status()?;
+    let page = call.client().connection().read_for_backup(range, manifest.ts).await.or_status()?;
     range.start = page.next.or(range.end.clone()).unwrap_or_default();
     let (id, rows) = (manifest.id(), page.rows);
     if rows.is_empty() {

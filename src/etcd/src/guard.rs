@@ -119,11 +119,11 @@ async fn authorize(call: &EtcdCall, request: &TxnRequest) -> Result<Option<EtcdC
 /// As in etcd, a user may add a key to another user's lease only with the permission to write its other keys.
 async fn check_lease(call: &EtcdCall, id: u64) -> Result<(), Status> {
     let client = call.admitted.node.client().await.or_status()?;
-    let found = client.lease_request(id, What::GetWithKeys(false)).await.or_status()?.leases;
+    let found = client.connection().lease_request(id, What::GetWithKeys(false)).await.or_status()?.leases;
     if found.iter().all(|lease| lease.owner == call.admitted.user.name) {
         return Ok(());
     }
-    let keys = client.lease(id).await.or_status()?.unwrap_or_default().keys;
+    let keys = client.connection().lease(id).await.or_status()?.unwrap_or_default().keys;
     let keys: Vec<KeyRange> = keys.into_iter().map(KeyRange::single).collect();
     call.check_keys(&[], &keys).await
 }

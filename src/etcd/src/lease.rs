@@ -6,11 +6,10 @@ use tonic::Status;
 use crate::call::{EtcdCall, MEMORY_PATIENCE};
 use crate::errors::{self, OrStatus};
 use crate::pb;
-use kvorum_client::Lease;
 use kvorum_gateway::MessageStream;
 use kvorum_memory::Purpose;
-use kvorum_rpc::v1::LeaseRequest;
 use kvorum_rpc::v1::lease_request::What;
+use kvorum_rpc::v1::{Lease, LeaseRequest};
 use kvorum_types::{Timestamp, limits};
 
 /// etcd's minimum with its default election timeout.
@@ -36,7 +35,7 @@ async fn send(
         revoke_prefix: call.prefix().0.clone(),
         ..Default::default()
     };
-    let mut reply = call.client().send_lease_request(request).await.or_status()?;
+    let mut reply = call.client().connection().send_lease_request(request).await.or_status()?;
     Ok((reply.leases.pop(), call.header(Timestamp(reply.ts))))
 }
 
@@ -104,7 +103,7 @@ pub async fn time_to_live(
 }
 
 pub async fn leases(call: &EtcdCall, _: pb::LeaseLeasesRequest) -> Result<pb::LeaseLeasesResponse, Status> {
-    let reply = call.client().lease_request(0, What::List(true)).await.or_status()?;
+    let reply = call.client().connection().lease_request(0, What::List(true)).await.or_status()?;
     call.reserve_response(reply.leases.len() * LISTED_LEASE_BYTES)?;
     let leases = reply.leases.iter().map(|lease| pb::LeaseStatus { id: lease.id.cast_signed() }).collect();
     Ok(pb::LeaseLeasesResponse { header: call.header(Timestamp(reply.ts)), leases })

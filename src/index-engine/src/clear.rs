@@ -26,7 +26,7 @@ pub(super) async fn run(store: IndexStore, client: Client, name: String, (id, ve
     }
     let cleared =
         || What::Cleared(v1::IndexVersionRef { name: name.clone(), id, version, reason: String::new() });
-    while let Err(error) = client.index_catalogue_request(cleared()).await {
+    while let Err(error) = client.connection().index_catalogue_request(cleared()).await {
         tracing::debug!(index = name, version, %error, "can't report the deletion of index rows; retrying");
         backoff.wait().await;
     }

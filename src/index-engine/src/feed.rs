@@ -26,7 +26,7 @@ use tokio::sync::broadcast::error::TryRecvError;
 use tokio::sync::{broadcast, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use kvorum_client::{ChangeEvent, ChangeStream, Client, Delivery, Since, SubscribeOptions};
+use kvorum_client::{ChangeEvent, ChangeStream, Client, Delivery, Oversized, Since, SubscribeOptions};
 use kvorum_memory::{CallMemory, MemoryAccount, Purpose};
 use kvorum_raft::task;
 use kvorum_types::limits::MAX_TXN_KEYS;
@@ -64,7 +64,9 @@ impl ChangeFeeds {
         let call = CallMemory::unopened();
         call.open(self.account.reservation(Purpose::Requests));
         // One step can't index a larger transaction, so the index is then built again.
-        call.enter(|| client.subscribe_until_larger(subscribe_options(prefix).since(since), MAX_TXN_KEYS))
+        call.enter(|| {
+            client.subscribe_bounded(subscribe_options(prefix).since(since), MAX_TXN_KEYS, Oversized::Fail)
+        })
     }
 
     /// Returns the running feed for a prefix, or starts one.
@@ -145,13 +147,14 @@ async fn publish(
     mut target: watch::Receiver<Timestamp>,
 ) -> Result<()> {
     let start = client.timestamp().await?;
-    let mut stream = client.subscribe_until_larger(options.since(Since::Timestamp(start)), MAX_TXN_KEYS)?;
+    let mut stream =
+        client.subscribe_bounded(options.since(Since::Timestamp(start)), MAX_TXN_KEYS, Oversized::Fail)?;
     let batches = broadcast::Sender::new(MAX_BATCHES);
     *published.lock() = Some(PublishedChanges { batches, position: start });
     let (mut position, mut previous_bytes, mut awaited) = (start, 0, target.clone());
     loop {
         let first = tokio::select! {
-            delivery = stream.next() => delivery?,
+            delivery = stream.recv() => delivery?,
             changed = target.changed() => match changed {
                 Ok(()) => {
                     stream.request_progress(*target.borrow_and_update());
@@ -172,7 +175,7 @@ async fn publish(
             size_bytes += event_bytes;
             batch.push(Arc::new(delivery));
             // Ignore an error here, because the next call of `stream.next` fails too.
-            next = if size_bytes < BATCH_BYTES { stream.try_next().and_then(Result::ok) } else { None };
+            next = if size_bytes < BATCH_BYTES { stream.try_recv().and_then(Result::ok) } else { None };
         }
         if let (Some(published), Some(last)) =
             (published.lock().as_mut(), batch.last().and_then(|last| position_of(last)))
@@ -251,14 +254,14 @@ impl ProjectorStream {
     ///
     /// # Errors
     ///
-    /// As for [`ChangeStream::next`].
+    /// As for [`ChangeStream::recv`].
     pub async fn next(&mut self) -> Result<Arc<Delivery>> {
         loop {
             if let Some(delivery) = self.try_next() {
                 return delivery;
             }
             if let Some(own) = &mut self.own {
-                let delivery = own.next().await?;
+                let delivery = own.recv().await?;
                 return Ok(self.returned(Arc::new(delivery)));
             }
             let received = match &mut self.joined {
@@ -276,7 +279,7 @@ impl ProjectorStream {
     ///
     /// # Errors
     ///
-    /// As for [`ChangeStream::next`].
+    /// As for [`ChangeStream::recv`].
     pub fn try_next(&mut self) -> Option<Result<Arc<Delivery>>> {
         self.ahead.pop_front().map(Ok).or_else(|| self.take_received())
     }
@@ -297,7 +300,7 @@ impl ProjectorStream {
     fn take_received(&mut self) -> Option<Result<Arc<Delivery>>> {
         self.switch_to_feed();
         if let Some(own) = &mut self.own {
-            return own.try_next().map(|delivery| delivery.map(|delivery| self.returned(Arc::new(delivery))));
+            return own.try_recv().map(|delivery| delivery.map(|delivery| self.returned(Arc::new(delivery))));
         }
         while self.received.is_empty()
             && let Some((batches, _)) = &mut self.joined

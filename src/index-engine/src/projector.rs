@@ -161,8 +161,11 @@ impl Projector {
         let (index, version) = (self.definition.name(), self.definition.version());
         tracing::warn!(index, version, reason, "an index can't continue from its checkpoint, and is rebuilt");
         self.status.send_modify(|status| status.failing = Some(TRUNCATED.to_owned()));
-        if let Err(error) =
-            self.client.index_catalogue_request(self.version_request(What::Restart, reason)).await
+        if let Err(error) = self
+            .client
+            .connection()
+            .index_catalogue_request(self.version_request(What::Restart, reason))
+            .await
         {
             tracing::warn!(index, version, %error, "can't start the rebuild of an index; retrying");
         }
@@ -230,8 +233,11 @@ impl Projector {
         if let (_, Some(_)) = self.store.get(key.clone(), ReadAt::Snapshot(start), deadline).await? {
             return Err(ProjectorStopReason::CheckpointChanged);
         }
-        let records =
-            self.client.index_catalogue_request(What::Find(self.definition.name().to_owned())).await?;
+        let records = self
+            .client
+            .connection()
+            .index_catalogue_request(What::Find(self.definition.name().to_owned()))
+            .await?;
         let is_wanted = records.iter().any(|record| {
             let versions = record.active.iter().chain(&record.building);
             record.id == self.definition.id()
@@ -240,7 +246,7 @@ impl Projector {
         if !is_wanted {
             return Err(ProjectorStopReason::Dropped);
         }
-        let cluster = self.client.cluster()?;
+        let cluster = self.client.connection().cluster()?;
         let delivery = subscribe_options(&self.definition.spec().prefix).key_ranges()?;
         let scan = CursorState::Scanning { at: start, next: Bytes::new() };
         let cursor = Cursor::new(cluster, &delivery, scan).encode();
@@ -255,7 +261,7 @@ impl Projector {
     }
 
     async fn report_built(&self) -> Result<()> {
-        self.client.index_catalogue_request(self.version_request(What::Built, "")).await?;
+        self.client.connection().index_catalogue_request(self.version_request(What::Built, "")).await?;
         Ok(())
     }
 

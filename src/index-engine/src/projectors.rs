@@ -175,7 +175,7 @@ impl Projectors {
     /// Starts the missing tasks for the versions whose shards this node leads, and stops all others.
     async fn sync(&self, catalogue: &SystemCache<Vec<v1::IndexRecord>>) -> Result<()> {
         let client = self.node.client.get().await?;
-        let list = client.index_catalogue_request(What::List(true));
+        let list = client.connection().index_catalogue_request(What::List(true));
         let leads = |(id, version)| self.store.check_leads(&checkpoint_key(id, version)).is_ok();
         let (mut projected, mut deleted) = (HashMap::new(), HashMap::new());
         for record in catalogue.get(self.store.replicas(), list).await? {
@@ -253,8 +253,11 @@ impl Projectors {
         let seconds = self.store.now().await?.ms().saturating_sub(watermark.ms()) as f64 / 1000.0;
         let rows = [KeyRange::prefix(definition.spec().prefix.clone())];
         // NaN means unknown: a shard doesn't answer, or has truncated its changelog.
-        let entries =
-            client.count_changes_after(&rows, watermark).await.map_or(f64::NAN, |count| count as f64);
+        let entries = client
+            .connection()
+            .count_changes_after(&rows, watermark)
+            .await
+            .map_or(f64::NAN, |count| count as f64);
         set_lag(definition, seconds, entries);
         let source = LagSource::Index(definition.name().to_owned(), definition.version());
         self.node.member.lag().record(source, now_unix_ms(), seconds, entries);

@@ -5,7 +5,6 @@ use bytes::Bytes;
 use futures::Stream;
 use prost::Message;
 
-use kvorum_client::QueryItem;
 use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, ServiceCall, count_fitting, required};
 use kvorum_rpc::v1;
 use kvorum_types::{Error, Result, Timestamp, limits};
@@ -13,35 +12,46 @@ use kvorum_types::{Error, Result, Timestamp, limits};
 pub fn methods() -> Vec<GrpcMethod> {
     GrpcService::new("kvorum.v1.Index", CallRoute::DATA, ())
         .unary("CreateIndex", |call, request: v1::CreateIndexRequest| async move {
-            call.client_for(request.header).await?.create_index(required(request.spec, "spec")?).await
+            call.client_for(request.header)
+                .await?
+                .connection()
+                .create_index(required(request.spec, "spec")?)
+                .await
         })
         .unary("ListIndexes", |call, request: v1::ListIndexesRequest| async move {
-            Ok(v1::ListIndexesReply { indexes: call.client_for(request.header).await?.indexes().await? })
+            Ok(v1::ListIndexesReply {
+                indexes: call.client_for(request.header).await?.connection().indexes().await?,
+            })
         })
         .unary("GetIndex", |call, request: v1::GetIndexRequest| async move {
-            let found = call.client_for(request.header).await?.index(&request.name).await?;
+            let found = call.client_for(request.header).await?.connection().index(&request.name).await?;
             found.ok_or_else(|| no_index(&request.name))
         })
         .unary("DropIndex", |call, request: v1::DropIndexRequest| async move {
-            let existed = call.client_for(request.header).await?.drop_index(&request.name).await?;
+            let existed =
+                call.client_for(request.header).await?.connection().drop_index(&request.name).await?;
             Ok(v1::DropIndexReply { existed })
         })
         .unary("RebuildIndex", |call, request: v1::RebuildIndexRequest| async move {
             let v1::RebuildIndex { name, spec, hold, .. } = required(request.rebuild, "rebuild")?;
-            call.client_for(request.header).await?.rebuild_index(&name, spec, hold).await
+            call.client_for(request.header).await?.connection().rebuild_index(&name, spec, hold).await
         })
         .unary("SwapIndex", |call, request: v1::SwapIndexRequest| async move {
-            call.client_for(request.header).await?.swap_index(&request.name).await
+            call.client_for(request.header).await?.connection().swap_index(&request.name).await
         })
         .unary("CancelIndexBuild", |call, request: v1::CancelIndexBuildRequest| async move {
-            call.client_for(request.header).await?.cancel_index_build(&request.name).await
+            call.client_for(request.header).await?.connection().cancel_index_build(&request.name).await
         })
         .unary("ResumeIndex", |call, request: v1::ResumeIndexRequest| async move {
-            call.client_for(request.header).await?.resume_index(&request.name, request.skip_row).await
+            call.client_for(request.header)
+                .await?
+                .connection()
+                .resume_index(&request.name, request.skip_row)
+                .await
         })
         .stream("ListDeadLetters", dead_letters)
         .unary("ReplayDeadLetters", |call, request: v1::ReplayDeadLettersRequest| async move {
-            call.client_for(request.header).await?.replay_dead_letters(&request.name).await
+            call.client_for(request.header).await?.connection().replay_dead_letters(&request.name).await
         })
         .unary("Query", query)
         .finish()
@@ -55,7 +65,7 @@ async fn dead_letters(
     Ok(async_stream::try_stream! {
         let mut next_from = Some(Bytes::new());
         while let Some(from) = next_from {
-            let (page, next) = client.dead_letters(&request.name, from).await?;
+            let (page, next) = client.connection().dead_letters(&request.name, from).await?;
             for entry in page {
                 yield entry;
             }
@@ -70,34 +80,17 @@ async fn query(call: ServiceCall, request: v1::QueryRequest) -> Result<v1::Index
         Error::invalid("the request has no query: set `query`, or an empty one to get all entries")
     })?;
     let at_least = Timestamp(request.at_least_ts);
-    let (page, items) = loop {
-        let mut page = client.query_as(request.name.clone(), query.clone(), at_least).page().await?;
-        let items: Vec<_> = std::mem::take(&mut page.items).into_iter().map(item_to_proto).collect();
-        let sizes = items.iter().map(Message::encoded_len);
+    loop {
+        let page = client.connection().query_index(&request.name, query.clone(), at_least).await?;
+        let sizes = page.items.iter().map(Message::encoded_len);
         let fits = count_fitting(sizes, limits::PORTABLE_REPLY_BYTES as u64);
-        if fits == items.len() {
-            break (page, items);
+        if fits == page.items.len() {
+            return Ok(v1::IndexPage { load: 0, slow_nodes: Vec::new(), ..page });
         }
         // The results are too large for one message. Query again with a lower limit. The page token then
         // covers the remaining results.
         query.limit = fits as u32;
-    };
-    Ok(v1::IndexPage {
-        items,
-        watermark: page.watermark.0,
-        read_ts: page.read_ts.0,
-        page_token: page.next.unwrap_or_default(),
-        explain: page.explain,
-        version: page.version,
-        halted: page.halted.unwrap_or_default(),
-        dead_letters: page.dead_letters,
-        first_dead_letter: page.first_dead_letter,
-        ..Default::default()
-    })
-}
-
-fn item_to_proto(item: QueryItem) -> v1::IndexItem {
-    v1::IndexItem { key: item.key, json: serde_json::Value::Object(item.json).to_string(), value: item.value }
+    }
 }
 
 fn no_index(name: &str) -> Error {

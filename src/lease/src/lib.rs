@@ -115,7 +115,13 @@ impl Feature for LeaseFeature {
     async fn before_commit(&self, mut commit: TxnCommit, deadline: Instant) -> Result<TxnCommit> {
         let client = self.node.client_until(deadline).await?;
         for lease in commit.part.writes.iter().filter_map(TxnWrite::lease).collect::<BTreeSet<_>>() {
-            if client.lease_request(lease, What::ExistsAtTs(commit.start_ts().0)).await?.leases.is_empty() {
+            if client
+                .connection()
+                .lease_request(lease, What::ExistsAtTs(commit.start_ts().0))
+                .await?
+                .leases
+                .is_empty()
+            {
                 return Err(not_found(lease));
             }
             commit.part.reads.push(keyspace::lease_record(lease));
@@ -133,7 +139,12 @@ impl Feature for LeaseFeature {
         let lease_of = |write: &TxnWrite| write.lease().or_else(|| keyspace::lease_of_record(write.key()));
         let Some(lease) = commit.part.writes.iter().find_map(lease_of) else { return Ok(commit) };
         // Only checks the cluster version.
-        self.node.client_until(deadline).await?.lease_request(lease, What::GetWithKeys(false)).await?;
+        self.node
+            .client_until(deadline)
+            .await?
+            .connection()
+            .lease_request(lease, What::GetWithKeys(false))
+            .await?;
         add_attachments(&mut commit.part);
         commit.normalise_internal()
     }

@@ -134,7 +134,7 @@ impl LeaseRows<'_> {
     async fn check_first(&self, attachments: &mut [Attachment], at: Timestamp) -> Result<usize> {
         let keys: Vec<Bytes> = attachments.iter().take(CHECKED_KEYS).map(|first| first.key.clone()).collect();
         let _turn = self.wait_for_turn(&KEY_READS).await?;
-        let records = self.client.get_first_at(&keys, at, limits::MAX_VALUE_BYTES - 1).await?;
+        let records = self.client.connection().get_first_at(&keys, at, limits::MAX_VALUE_BYTES - 1).await?;
         for (attachment, record) in attachments.iter_mut().zip(&records) {
             attachment.is_current = record.as_ref().is_some_and(|record| record.lease == attachment.lease);
         }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kvorum_client::LeaseId;
 use kvorum_gateway::{CallRoute, GrpcMethod, GrpcService, required};
 use kvorum_rpc::lease::not_found;
 use kvorum_rpc::v1;
@@ -10,29 +11,38 @@ use kvorum_rpc::v1::lease_request::What;
 pub fn methods() -> Vec<GrpcMethod> {
     GrpcService::new("kvorum.v1.Leases", CallRoute::DATA, ())
         .unary("Grant", |call, request: v1::GrantLeaseRequest| async move {
-            call.client_for(request.header).await?.grant_lease(Duration::from_millis(request.ttl_ms)).await
+            call.client_for(request.header)
+                .await?
+                .connection()
+                .grant_lease(Duration::from_millis(request.ttl_ms))
+                .await
         })
         .unary("KeepAlive", |call, request: v1::LeaseRef| async move {
-            let lease = call.client_for(request.header).await?.keep_lease_alive(request.id).await?;
+            let lease =
+                call.client_for(request.header).await?.connection().keep_lease_alive(request.id).await?;
             lease.ok_or_else(|| not_found(request.id))
         })
         .unary("Revoke", |call, request: v1::LeaseRef| async move {
-            let revoked = call.client_for(request.header).await?.revoke_lease(request.id).await?;
+            let revoked =
+                call.client_for(request.header).await?.connection().revoke_lease(request.id).await?;
             Ok(v1::CommitReply { commit_ts: revoked.ok_or_else(|| not_found(request.id))?.0 })
         })
         .unary("GetLease", |call, request: v1::LeaseRef| async move {
             call.client_for(request.header)
                 .await?
+                .connection()
                 .lease(request.id)
                 .await?
                 .ok_or_else(|| not_found(request.id))
         })
         .unary("ListLeases", |call, request: v1::ListLeasesRequest| async move {
-            call.client_for(request.header).await?.lease_request(0, What::List(true)).await
+            call.client_for(request.header).await?.connection().lease_request(0, What::List(true)).await
         })
         .unary("PutWithLease", |call, request: v1::PutWithLeaseRequest| async move {
             let (client, put) = (call.client_for(request.header).await?, required(request.put, "put")?);
-            Ok(v1::CommitReply { commit_ts: client.put_with_lease(put.key, put.value, put.lease).await?.0 })
+            Ok(v1::CommitReply {
+                commit_ts: client.put_with_lease(put.key, put.value, LeaseId(put.lease)).await?.0,
+            })
         })
         .finish()
 }

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use tokio::sync::OnceCell;
 
-use kvorum_client::{Client, Dialer};
+use kvorum_client::Client;
+use kvorum_routing::Dialer;
 use kvorum_types::{NodeRecord, Result};
 
 /// Connects a [`Client`] to the cluster when it is first needed.

@@ -103,7 +103,7 @@ impl DefinitionCache {
             return Ok(known);
         }
         let requested_at = Instant::now();
-        let reply = client.saga_catalogue_request(What::Find(name.to_owned())).await?;
+        let reply = client.connection().saga_catalogue_request(What::Find(name.to_owned())).await?;
         let newest = reply.definitions.iter().map(|definition| definition.version).max();
         if let Some(newest) = newest {
             self.newest.lock().insert(name.to_owned(), (newest, requested_at));

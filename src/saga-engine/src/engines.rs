@@ -80,8 +80,8 @@ impl SagaEngines {
         }
         let client = self.host.client()?;
         let read = async {
-            let shards = client.saga_shard_starts().await?.len().max(1);
-            let queues = client.saga_catalogue_request(What::Queues(true)).await?.queues;
+            let shards = client.connection().saga_shard_starts().await?.len().max(1);
+            let queues = client.connection().saga_catalogue_request(What::Queues(true)).await?.queues;
             Ok(queues.into_iter().map(|queue| (queue.name, queue.rate_per_s / shards as f64)).collect())
         };
         let new = self.stored_limits.get(self.rows().replicas(), read).await?;

@@ -112,7 +112,7 @@ impl SagaEngine {
                     outcome: outcome.name().to_owned(),
                     output: sender.output.clone(),
                 };
-                match self.client.saga_request(&parent.id, What::ChildClosed(closed)).await {
+                match self.client.connection().saga_request(&parent.id, What::ChildClosed(closed)).await {
                     // The parent no longer exists, or its id belongs to a newer saga. So the message is no
                     // longer needed.
                     Err(error) if matches!(error.kind, ErrorKind::Invalid | ErrorKind::Denied) => Ok(()),
@@ -152,6 +152,6 @@ impl SagaEngine {
             token: token.to_text(&sender.id),
             end: end.to_owned(),
         };
-        self.client.saga_request(&id, What::StartChild(child)).await.map(drop)
+        self.client.connection().saga_request(&id, What::StartChild(child)).await.map(drop)
     }
 }

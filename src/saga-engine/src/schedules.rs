@@ -155,7 +155,7 @@ impl SagaEngine {
     async fn start_run(&self, name: &str, schedule: &mut Schedule) -> Result<()> {
         let (Some(run), spec) = (schedule.starting.clone(), &schedule.spec) else { return Ok(()) };
         if let Some(cancels) = &run.cancels {
-            match self.client.cancel_saga(cancels, "the next run of its schedule begins").await {
+            match self.client.connection().cancel_saga(cancels, "the next run of its schedule begins").await {
                 // The previous run has ended, or is past its pivot and can no longer be cancelled.
                 Err(error) if error.kind == ErrorKind::Invalid => {}
                 cancelled => drop(cancelled?),
@@ -169,7 +169,7 @@ impl SagaEngine {
             attributes: spec.attributes.clone().into_iter().collect(),
             priority: u32::from(spec.priority),
         };
-        let record = match self.client.saga_request(&run.id, What::StartRun(start)).await {
+        let record = match self.client.connection().saga_request(&run.id, What::StartRun(start)).await {
             Err(error) if error.kind == ErrorKind::Invalid => {
                 self.explain_rejection(name, &run, &error).await?
             }

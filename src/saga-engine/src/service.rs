@@ -21,40 +21,68 @@ pub fn methods() -> Vec<GrpcMethod> {
 fn catalogue(service: GrpcService<()>) -> GrpcService<()> {
     service
         .unary("Define", |call, request: v1::DefineSagaRequest| async move {
-            call.client_for(request.header).await?.define_saga_json(&request.json).await
+            call.client_for(request.header).await?.connection().define_saga_json(&request.json).await
         })
         .unary("ListDefinitions", |call, request: v1::ListSagaDefinitionsRequest| async move {
-            call.client_for(request.header).await?.saga_catalogue_request(Catalogue::Find(request.name)).await
+            call.client_for(request.header)
+                .await?
+                .connection()
+                .saga_catalogue_request(Catalogue::Find(request.name))
+                .await
         })
         .unary("SetQueue", |call, request: v1::SetSagaQueueRequest| async move {
             let queue = required(request.queue, "queue")?;
-            call.client_for(request.header).await?.set_saga_queue(&queue.name, queue.rate_per_s).await?;
+            call.client_for(request.header)
+                .await?
+                .connection()
+                .set_saga_queue(&queue.name, queue.rate_per_s)
+                .await?;
             Ok(queue)
         })
         .unary("ListQueues", |call, request: v1::ListSagaQueuesRequest| async move {
-            call.client_for(request.header).await?.saga_catalogue_request(Catalogue::Queues(true)).await
+            call.client_for(request.header)
+                .await?
+                .connection()
+                .saga_catalogue_request(Catalogue::Queues(true))
+                .await
         })
 }
 
 fn sagas(service: GrpcService<()>) -> GrpcService<()> {
     service
         .unary("Start", |call, request: v1::StartSagaRequest| async move {
-            call.client_for(request.header).await?.start_saga(required(request.start, "start")?).await
+            call.client_for(request.header)
+                .await?
+                .connection()
+                .start_saga(required(request.start, "start")?)
+                .await
         })
         .unary("Get", |call, request: v1::GetSagaRequest| async move {
-            call.client_for(request.header).await?.saga_with(&request.id, request.with_payloads).await
+            call.client_for(request.header)
+                .await?
+                .connection()
+                .saga_with(&request.id, request.with_payloads)
+                .await
         })
         .stream("History", history)
         .stream("List", list)
         .unary("Signal", |call, request: v1::SignalSagaRequest| async move {
-            call.client_for(request.header).await?.send_signal(required(request.signal, "signal")?).await
+            call.client_for(request.header)
+                .await?
+                .connection()
+                .send_signal(required(request.signal, "signal")?)
+                .await
         })
         .unary("Control", |call, request: v1::ControlSagaRequest| async move {
-            call.client_for(request.header).await?.send_control(required(request.control, "control")?).await
+            call.client_for(request.header)
+                .await?
+                .connection()
+                .send_control(required(request.control, "control")?)
+                .await
         })
         .route(CallRoute::WAITING)
         .unary("Wait", |call, request: v1::WaitSagaRequest| async move {
-            call.client_for(request.header).await?.wait_for_saga(&request.id).await
+            call.client_for(request.header).await?.connection().wait_for_saga(&request.id).await
         })
 }
 
@@ -62,19 +90,20 @@ fn schedules(service: GrpcService<()>) -> GrpcService<()> {
     service
         .unary("PutSchedule", |call, request: v1::PutSagaScheduleRequest| async move {
             let schedule = required(request.schedule, "schedule")?;
-            call.client_for(request.header).await?.put_saga_schedule(schedule).await
+            call.client_for(request.header).await?.connection().put_saga_schedule(schedule).await
         })
         .stream("ListSchedules", |call, request: v1::ListSagaSchedulesRequest| async move {
-            let schedules = call.client_for(request.header).await?.saga_schedules().await?;
+            let schedules = call.client_for(request.header).await?.connection().saga_schedules().await?;
             Ok(futures::stream::iter(schedules).map(Ok))
         })
         .unary("DropSchedule", |call, request: v1::NamedSagaScheduleRequest| async move {
-            let existed = call.client_for(request.header).await?.drop_saga_schedule(&request.name).await?;
+            let existed =
+                call.client_for(request.header).await?.connection().drop_saga_schedule(&request.name).await?;
             Ok(v1::SagaSchedules { existed, ..v1::SagaSchedules::default() })
         })
         .unary("TriggerSchedule", |call, request: v1::TriggerSagaScheduleRequest| async move {
             let trigger = required(request.trigger, "trigger")?;
-            call.client_for(request.header).await?.trigger_schedule(trigger).await?;
+            call.client_for(request.header).await?.connection().trigger_schedule(trigger).await?;
             Ok(v1::SagaSchedules { existed: true, ..v1::SagaSchedules::default() })
         })
 }
@@ -83,22 +112,30 @@ fn tasks(service: GrpcService<()>) -> GrpcService<()> {
     service
         .unary("CompleteTask", |call, request: v1::CompleteSagaTaskRequest| async move {
             let output = End::Output(request.output);
-            call.client_for(request.header).await?.report_saga_task(&request.token, output).await
+            call.client_for(request.header).await?.connection().report_saga_task(&request.token, output).await
         })
         .unary("FailTask", |call, request: v1::FailSagaTaskRequest| async move {
             let failure = End::Failure(request.failure.unwrap_or_default());
-            call.client_for(request.header).await?.report_saga_task(&request.token, failure).await
+            call.client_for(request.header)
+                .await?
+                .connection()
+                .report_saga_task(&request.token, failure)
+                .await
         })
         .unary("HeartbeatTask", |call, request: v1::HeartbeatSagaTaskRequest| async move {
             call.client_for(request.header)
                 .await?
+                .connection()
                 .report_saga_task(&request.token, End::Heartbeat(true))
                 .await
         })
         .route(CallRoute::WAITING)
         .unary("PollTasks", |call, request: v1::PollSagaTasksRequest| async move {
             let client = call.client_for(request.header).await?;
-            let tasks = client.poll_saga_tasks(&request.queue, &request.worker, request.max as usize).await?;
+            let tasks = client
+                .connection()
+                .poll_saga_tasks(&request.queue, &request.worker, request.max as usize)
+                .await?;
             Ok(v1::SagaTasks { has_tasks: !tasks.is_empty(), tasks })
         })
 }
@@ -111,7 +148,7 @@ async fn history(
     Ok(async_stream::try_stream! {
         let mut next_from = Some(0);
         while let Some(from) = next_from {
-            let (page, next) = client.saga_history(&request.id, from).await?;
+            let (page, next) = client.connection().saga_history(&request.id, from).await?;
             for entry in page {
                 yield entry;
             }
@@ -124,7 +161,8 @@ async fn list(
     call: ServiceCall,
     request: v1::ListSagasRequest,
 ) -> Result<impl Stream<Item = Result<v1::SagaView>>> {
-    let mut list = call.client_for(request.header).await?.sagas(request.filter.unwrap_or_default());
+    let mut list =
+        call.client_for(request.header).await?.connection().sagas(request.filter.unwrap_or_default());
     match request.limit {
         0 => Ok(StreamExt::boxed(async_stream::try_stream! {
             while let Some(saga) = list.next().await? {

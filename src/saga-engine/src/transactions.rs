@@ -64,7 +64,7 @@ pub async fn add_to_commit(
         SAGA_ROWS.write_agenda(&open_key(id), &Agenda::default(), &agenda, &mut part.writes);
         part.writes.push(TxnWrite::Put { key: committed_start_key(id), value: Default::default() });
         let free = v1::SagaIdCheck { start: Some(request.clone()), at_ts: start_ts.0 };
-        client.saga_request(id, What::CheckId(free)).await?;
+        client.connection().saga_request(id, What::CheckId(free)).await?;
     }
     let Some(step) = sagas.step else { return Ok(()) };
     let token = step.token.clone();
@@ -97,7 +97,7 @@ async fn add_step(
     if !bugs::on(Bug::SagaTxnWithoutLease) {
         let held =
             v1::SagaLeaseCheck { token: step.token, at_ts: start_ts.0, output_bytes: output.len() as u64 };
-        client.saga_request(&id, What::CheckLease(held)).await?;
+        client.connection().saga_request(&id, What::CheckLease(held)).await?;
         part.reads.push(lease_key(&id, token.task));
     }
     let done = CommittedStep { token, output };
@@ -110,7 +110,7 @@ async fn add_step(
 /// again, with the same result.
 async fn fail_step(client: &Client, token: &str, error: &Error) {
     let failure = failure_to_proto(Failure::invalid_result(&error.message).did_nothing());
-    if let Err(error) = client.report_saga_task(token, End::Failure(failure)).await {
+    if let Err(error) = client.connection().report_saga_task(token, End::Failure(failure)).await {
         tracing::debug!(%error, "can't mark a step as failed after its output was rejected");
     }
 }

@@ -68,16 +68,18 @@ mod tests {
         let (author, stranger) =
             (store.core.client_of("author").await?, store.core.client_of("stranger").await?);
         let key = feature_key("probe", b"a");
-        assert_eq!(author.call_feature("probe", key.clone(), "first".into()).await?, "stored");
+        assert_eq!(author.connection().call_feature("probe", key.clone(), "first".into()).await?, "stored");
         for (client, feature, key, expected) in [
             (&stranger, "probe", key.clone(), ErrorKind::Denied),
             (&author, "probe", feature_key("other", b"a"), ErrorKind::Invalid),
             (&store.client(), "missing", key.clone(), ErrorKind::Invalid),
         ] {
-            let error = client.call_feature(feature, key, "second".into()).await.expect_err("refused");
+            let error =
+                client.connection().call_feature(feature, key, "second".into()).await.expect_err("refused");
             assert_eq!(error.kind, expected, "{error}");
         }
-        let backup = store.client().read_for_backup(&KeyRange::prefix(key), Timestamp::ZERO).await?;
+        let backup =
+            store.client().connection().read_for_backup(&KeyRange::prefix(key), Timestamp::ZERO).await?;
         assert_eq!(backup.rows[0].value, Some(Bytes::from("first")));
         Ok(())
     }

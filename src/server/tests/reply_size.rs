@@ -52,7 +52,7 @@ async fn large_replies_can_be_read_in_parts_below_4_mib() {
 
     let client = node.client().await.expect("a client");
     let spec = IndexSpec::new("by_team", kvorum_client::IndexKind::Value).prefix("row/").on("$.team");
-    client.create_index(spec).await.expect("created");
+    client.indexes().create(spec).await.expect("created");
     while client.query("by_team").page().await.is_err() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

@@ -64,7 +64,8 @@ impl EngineRouter {
     async fn send(&self, partition: u8, call: &ShardCall) -> ApiResult<(bytes::Bytes, Partitions)> {
         let client = self.client.with_deadline(CALL_TIMEOUT + Duration::from_millis(wait_ms(call)));
         let key = codec::keyspace::saga_prefix(partition, codec::keyspace::WORKFLOW_OPEN).freeze();
-        let reply = client.call_feature(FEATURE, key, codec::encode_message(call).into()).await?;
+        let reply =
+            client.connection().call_feature(FEATURE, key, codec::encode_message(call).into()).await?;
         let reply: kvorum_rpc::v1::WorkflowReply = prost::Message::decode(reply).map_err(|error| {
             kvorum_types::Error::corrupt(format!("invalid reply of a workflow engine: {error}"))
         })?;

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use kvorum::Client;
-use kvorum::client::{Credentials, IndexSpec, SagaStart, ScanOptions, Timestamp};
+use kvorum::client::{Credentials, IndexKind, IndexSpec, SagaStart, SagaStatus, ScanOptions, Timestamp};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
@@ -228,16 +228,21 @@ async fn users_indexes_and_running_sagas_are_restored(backups: Backups) {
     cluster.create_user("ada", "read keys order/");
     let (root, old_token) = (cluster.client("root").await, cluster.token("ada", "1h"));
     root.put("order/1", r#"{"item":"tea"}"#).await.expect("written");
-    root.ensure_index(IndexSpec::new("by_item", "value").prefix("order/").on("$.item")).await.expect("built");
+    root.indexes()
+        .ensure(IndexSpec::new("by_item", IndexKind::Value).prefix("order/").on("$.item"))
+        .await
+        .expect("built");
     let steps =
         r#"[{"name":"pay","txn":"pay"},{"name":"approval","signal":"go"},{"name":"ship","txn":"pay"}]"#;
-    root.define_saga_json(&format!(r#"{{"name":"trip","version":1,"steps":{steps}}}"#))
+    root.sagas()
+        .define_json(&format!(r#"{{"name":"trip","version":1,"steps":{steps}}}"#))
         .await
         .expect("defined");
     let ids: Vec<String> = (0..20).map(|number| format!("trip-{number}")).collect();
     let work_until = async |client: &Client, steps: i64| {
         let worker = client
-            .saga_worker("trip")
+            .sagas()
+            .worker("trip")
             .txn("pay", |_, txn| async move { Ok(txn.add("steps", 1).map(|()| "".into())?) });
         let stop = CancellationToken::new();
         let running = tokio::spawn(worker.run(stop.clone()));
@@ -251,7 +256,7 @@ async fn users_indexes_and_running_sagas_are_restored(backups: Backups) {
     };
     backups.run(cluster.command("backup"), "create");
     for id in &ids {
-        root.start_saga(SagaStart::new("trip", id)).await.expect("started");
+        root.sagas().start(SagaStart::new("trip", id)).await.expect("started");
     }
     let between = root.timestamp().await.expect("a timestamp");
     work_until(&root, 20).await;
@@ -275,11 +280,11 @@ async fn users_indexes_and_running_sagas_are_restored(backups: Backups) {
     assert_eq!(report["renamed_roles"], serde_json::json!({ "ada": "ada-2" }));
     let root = cluster.client("root").await;
     for id in &ids {
-        root.signal_saga(id, "go", "").await.expect("signalled");
+        root.sagas().signal(id, "go", "").await.expect("signalled");
     }
     work_until(&root, 40).await;
     for id in &ids {
-        assert_eq!(root.wait_for_saga(id).await.expect("waited").status, "completed");
+        assert_eq!(root.sagas().wait(id).await.expect("waited").status, SagaStatus::Completed);
     }
     assert_eq!(root.add("steps", 0).await.expect("read").value, 40, "no step was repeated");
     eventually("the index is built", async || match root.query("by_item").page().await {

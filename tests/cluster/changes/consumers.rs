@@ -24,7 +24,7 @@ async fn a_named_consumer_resumes_and_has_one_owner() {
     let mut cluster = Cluster::start(3, 8).await;
     let client = cluster.client().await;
     let options = SubscribeOptions::prefix("k").since(Since::Oldest);
-    let first = client.consumer("billing", options.clone()).await.expect("opens");
+    let first = client.consumers().open("billing", options.clone()).await.expect("opens");
     // A new consumer must start at a real timestamp. Timestamp 0 would be too old after the next truncation
     // of the changelog.
     let has_position =
@@ -37,7 +37,7 @@ async fn a_named_consumer_resumes_and_has_one_owner() {
     let mut stream = first.subscribe().expect("subscribed");
     let mut cursors = Vec::new();
     while cursors.len() < 6 {
-        let delivery = stream.next().await.expect("an event");
+        let delivery = stream.recv().await.expect("an event");
         if let ChangeEvent::Changes(changes) = &delivery.event {
             assert!(changes.changes[0].key.starts_with(b"k"));
             cursors.push(delivery.cursor());
@@ -46,7 +46,8 @@ async fn a_named_consumer_resumes_and_has_one_owner() {
     // A consumer can't be opened with other keys than before, because it would miss earlier changes to these
     // keys. After the failed attempts, `first` still owns the consumer and can acknowledge changes.
     for other in [SubscribeOptions::prefix("other"), SubscribeOptions::all()] {
-        let error = client.consumer("billing", other.since(Since::Oldest)).await.expect_err("other keys");
+        let error =
+            client.consumers().open("billing", other.since(Since::Oldest)).await.expect_err("other keys");
         assert!(error.kind == ErrorKind::Invalid && error.message.contains("keys with prefix"), "{error}");
     }
     first.acknowledge(&cursors[2]).await.expect("acknowledged");
@@ -56,7 +57,7 @@ async fn a_named_consumer_resumes_and_has_one_owner() {
     // event.
     let leader = cluster.system_leader().await;
     cluster.kill(leader);
-    let second = client.consumer("billing", options.clone()).await.expect("opens");
+    let second = client.consumers().open("billing", options.clone()).await.expect("opens");
     assert_eq!((second.cursor(), first.resumed(), second.resumed()), (cursors[4].clone(), false, true));
     assert_eq!(
         first.acknowledge(&cursors[5]).await.expect_err("another process owns the consumer").kind,
@@ -68,24 +69,24 @@ async fn a_named_consumer_resumes_and_has_one_owner() {
     let received =
         remaining.iter().filter(|delivery| matches!(delivery.event, ChangeEvent::Changes(_))).count();
     assert_eq!(received, 5, "10 were committed, and 5 acknowledged");
-    let status = client.consumers().await.expect("lists").remove(0);
+    let status = client.consumers().list().all().await.expect("lists").remove(0);
     let lag = status.lag_entries.expect("known");
     assert!((5..=30).contains(&lag), "expected a lag of 5 to 30 changes: {lag}");
     second.acknowledge(&remaining.last().expect("one").cursor()).await.expect("acknowledged");
-    let status = client.consumers().await.expect("lists").remove(0);
-    assert_eq!((status.record.name.as_str(), status.lag_entries), ("billing", Some(0)));
+    let status = client.consumers().list().all().await.expect("lists").remove(0);
+    assert_eq!((status.name.as_str(), status.lag_entries), ("billing", Some(0)));
     assert!(status.lag_ms.is_some() && !status.truncated);
     cluster.restart(leader);
     // Reset and drop the consumer, and make invalid requests.
-    let third = client.reset_consumer("billing", options.clone()).await.expect("opens");
+    let third = client.consumers().reset("billing", options.clone()).await.expect("opens");
     assert_ne!(third.cursor(), remaining.last().expect("one").cursor());
-    assert!(client.drop_consumer("billing").await.expect("drops"));
-    assert!(!client.drop_consumer("billing").await.expect("no consumer to drop"));
+    assert!(client.consumers().delete("billing").await.expect("drops"));
+    assert!(!client.consumers().delete("billing").await.expect("no consumer to drop"));
     assert_eq!(
         third.acknowledge(&cursors[0]).await.expect_err("a dropped consumer").kind,
         ErrorKind::Invalid
     );
-    let named = client.consumer("Not A Name", options).await;
+    let named = client.consumers().open("Not A Name", options).await;
     assert_eq!(named.expect_err("an invalid name").kind, ErrorKind::Invalid);
 }
 
@@ -146,16 +147,20 @@ async fn any_node_serves_the_changelog_over_grpc() {
         assert_eq!(error.code(), tonic::Code::InvalidArgument, "{error}");
     }
     let future = Cursor::new(
-        client.cluster_id().parse().expect("an id"),
+        client.connection().cluster_id().parse().expect("an id"),
         &[kvorum::types::KeyRange::all()],
         CursorState::Streaming { after: Timestamp::MAX },
     );
-    let consumer = client.consumer("c", SubscribeOptions::all()).await.expect("opens");
+    let consumer = client.consumers().open("c", SubscribeOptions::all()).await.expect("opens");
     assert_eq!(
         consumer.acknowledge(&future).await.expect_err("a cursor in the future").kind,
         ErrorKind::Invalid
     );
-    client.count_changes_after(&[kvorum::types::KeyRange::all()], Timestamp::MAX).await.expect("counted");
+    client
+        .connection()
+        .count_changes_after(&[kvorum::types::KeyRange::all()], Timestamp::MAX)
+        .await
+        .expect("counted");
     client.put("still", "writes").await.expect("the rejected timestamps did not advance the clock");
     let foreign =
         Cursor::new(kvorum::types::ClusterId(7), &[], CursorState::Streaming { after: Timestamp(1) });

@@ -165,7 +165,7 @@ async fn a_scan_continues_with_changes_without_gaps_or_duplicates() {
         for resume in 0..3 {
             let mut left = 20;
             let cursor = loop {
-                let delivery = stream.next().await.expect("an event");
+                let delivery = stream.recv().await.expect("an event");
                 match &delivery.event {
                     ChangeEvent::Row(row) => {
                         let previous = rows.insert(row.key.clone(), row.record.value.clone());

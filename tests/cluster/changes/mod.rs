@@ -15,7 +15,7 @@ async fn read_until(changes: &mut ChangeStream, until: Timestamp) -> Vec<Deliver
     changes.request_progress(until);
     let mut all = Vec::new();
     loop {
-        let delivery = changes.next().await.expect("an event");
+        let delivery = changes.recv().await.expect("an event");
         let reached = matches!(delivery.event, ChangeEvent::Progress(ts) if ts >= until);
         all.push(delivery);
         if reached {

@@ -297,7 +297,7 @@ async fn read_models_start_over_after_truncation() {
     let writers = Writers::start(&client, 4);
     eventually("changes are truncated", async || {
         let all = kvorum::types::KeyRange::all();
-        match client.count_changes_after(&[all], applied_ts).await {
+        match client.connection().count_changes_after(&[all], applied_ts).await {
             Err(error) if error.oldest.is_some() => Ok(()),
             other => Err(format!("{other:?}")),
         }

@@ -42,7 +42,7 @@ async fn count_available(client: &kvorum::Client) -> kvorum::Result<usize> {
     stream.request_progress(until);
     let mut count = 0;
     loop {
-        match stream.next().await?.event {
+        match stream.recv().await?.event {
             ChangeEvent::Changes(_) => count += 1,
             ChangeEvent::Progress(ts) if ts >= until => return Ok(count),
             ChangeEvent::Progress(_) | ChangeEvent::Row(_) => {}
@@ -58,14 +58,14 @@ async fn slow_consumers_do_not_delay_truncation() {
     client.put(super::key(0), "first").await.expect("writes");
     // One consumer stops after its first event, and another one is slow.
     let options = SubscribeOptions::all().since(Since::Oldest);
-    let stopped = client.consumer("stopped", options.clone()).await.expect("opens");
-    let first = stopped.subscribe().expect("subscribed").next().await.expect("an event");
+    let stopped = client.consumers().open("stopped", options.clone()).await.expect("opens");
+    let first = stopped.subscribe().expect("subscribed").recv().await.expect("an event");
     stopped.acknowledge(&first.cursor()).await.expect("acknowledged");
-    let slow = client.consumer("slow", options.clone()).await.expect("opens");
+    let slow = client.consumers().open("slow", options.clone()).await.expect("opens");
     let slow_task = tokio::spawn(async move {
         let mut stream = slow.subscribe().expect("subscribed");
         loop {
-            match stream.next().await {
+            match stream.recv().await {
                 Ok(delivery) => slow.acknowledge(&delivery.cursor()).await.expect("acknowledged"),
                 Err(error) => return error,
             }
@@ -83,14 +83,14 @@ async fn slow_consumers_do_not_delay_truncation() {
     assert!(available_count < written / 2, "changes are kept for the slow consumers");
     let error = slow_task.await.expect("no panic");
     assert_eq!((error.kind, error.oldest.is_some()), (ErrorKind::TooOld, true), "{error}");
-    let stopped_again = client.consumer("stopped", options.clone()).await.expect("opens");
+    let stopped_again = client.consumers().open("stopped", options.clone()).await.expect("opens");
     let error =
-        stopped_again.subscribe().expect("subscribed").next().await.expect_err("the changes are truncated");
+        stopped_again.subscribe().expect("subscribed").recv().await.expect_err("the changes are truncated");
     let oldest = error.oldest.expect("the oldest available timestamp");
     assert_eq!(error.kind, ErrorKind::TooOld, "{error}");
     assert!(oldest > Timestamp::ZERO);
     eventually("both consumers are listed as truncated", async || {
-        let consumers = client.consumers().await.map_err(|error| error.to_string())?;
+        let consumers = client.consumers().list().all().await.map_err(|error| error.to_string())?;
         if consumers.iter().all(|consumer| consumer.truncated) {
             Ok(())
         } else {
@@ -99,7 +99,7 @@ async fn slow_consumers_do_not_delay_truncation() {
     })
     .await;
     // The documented recovery: a scan, and then the changes after it.
-    let consumer = client.reset_consumer("stopped", options.since(Since::Scan)).await.expect("opens");
+    let consumer = client.consumers().reset("stopped", options.since(Since::Scan)).await.expect("opens");
     let mut stream = consumer.subscribe().expect("subscribed");
     let until = client.timestamp().await.expect("a timestamp");
     let rows = read_until(&mut stream, until).await;
@@ -109,7 +109,7 @@ async fn slow_consumers_do_not_delay_truncation() {
     consumer.acknowledge(&rows.last().expect("progress").cursor()).await.expect("acknowledged");
     let written = client.put("after", "all").await.expect("writes");
     loop {
-        if let ChangeEvent::Changes(changes) = stream.next().await.expect("an event").event {
+        if let ChangeEvent::Changes(changes) = stream.recv().await.expect("an event").event {
             assert_eq!((changes.commit_ts, &changes.changes[0].key[..]), (written.commit_ts, &b"after"[..]));
             break;
         }
@@ -127,7 +127,11 @@ async fn a_changelog_is_truncated_by_size() {
     write_for(&client, Duration::from_secs(6)).await;
     eventually("the changelog is truncated", async || {
         // The retention time has not passed yet, so the changelog was truncated because of its size.
-        match client.count_changes_after(&[kvorum::types::KeyRange::all()], first_ts.prev()).await {
+        match client
+            .connection()
+            .count_changes_after(&[kvorum::types::KeyRange::all()], first_ts.prev())
+            .await
+        {
             Err(error) if error.oldest.is_some() => Ok(()),
             other => Err(format!("{other:?}")),
         }

@@ -121,11 +121,12 @@ async fn pages_contain_each_key_change_and_saga_exactly_once() {
     assert_eq!(api.get(&format!("changes?after_ts={after_ts}&wait_ms=500")).await["changes"], json!([]));
 
     client
-        .define_saga_json(r#"{"name":"wait","version":1,"steps":[{"name":"go","signal":"go"}]}"#)
+        .sagas()
+        .define_json(r#"{"name":"wait","version":1,"steps":[{"name":"go","signal":"go"}]}"#)
         .await
         .expect("defined");
     let ids: BTreeSet<String> = (0..25).map(|number| format!("saga:{number}")).collect();
-    futures::future::try_join_all(ids.iter().map(|id| client.start_saga(SagaStart::new("wait", id))))
+    futures::future::try_join_all(ids.iter().map(|id| client.sagas().start(SagaStart::new("wait", id))))
         .await
         .expect("started");
     let mut listed = api.all("sagas?limit=4", ("sagas", "id"), ("next_page", "page")).await;
@@ -133,6 +134,6 @@ async fn pages_contain_each_key_change_and_saga_exactly_once() {
     assert_eq!(listed, Vec::from_iter(ids));
     assert_eq!(api.all("sagas?search=:2&limit=4", ("sagas", "id"), ("next_page", "page")).await.len(), 6);
     // The console checks this condition again, so test the node's filter separately.
-    let filter = SagaFilter { id_contains: ":2".into(), ..SagaFilter::default() };
-    assert_eq!(client.sagas(filter).all().await.expect("listed").len(), 6);
+    let filter = SagaFilter::all().id_contains(":2");
+    assert_eq!(client.sagas().list(filter).all().await.expect("listed").len(), 6);
 }

@@ -17,7 +17,7 @@ pub const CHARACTERS: &str = "0123456789abcdefghijklmnopqrstuvwxyz";
 pub async fn split_shards(cluster: &Cluster, client: &Client) {
     let service = cluster.nodes[0].service().await.expect("connected");
     let split = async |first: char| {
-        let shard = client.cached_shard(format!("{first}m").as_bytes()).expect("a shard").0;
+        let shard = client.connection().cached_shard(format!("{first}m").as_bytes()).expect("a shard").0;
         // The left part keeps the ID, so begin on the right.
         for second in CHARACTERS.chars().rev().take(27) {
             let what =
@@ -34,9 +34,11 @@ pub async fn split_shards(cluster: &Cluster, client: &Client) {
         }
     };
     stream::iter(CHARACTERS.chars()).for_each_concurrent(3, split).await;
-    eventually("there are 1,000 shards", async || match client.map().await.map(|map| map.shards.len()) {
-        Ok(1_000..) => Ok(()),
-        other => Err(format!("{other:?}")),
+    eventually("there are 1,000 shards", async || {
+        match client.connection().map().await.map(|map| map.shards.len()) {
+            Ok(1_000..) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     })
     .await;
 }
@@ -56,7 +58,7 @@ pub async fn write_keys(client: &Client) {
 
 pub async fn start_sagas(client: &Client) {
     let start = async |number| {
-        client.start_saga(SagaStart::new("return", format!("return-{number}"))).await.expect("started");
+        client.sagas().start(SagaStart::new("return", format!("return-{number}"))).await.expect("started");
     };
     stream::iter(2..=10_000).for_each_concurrent(32, start).await;
 }

@@ -5,10 +5,10 @@ mod large;
 mod shop;
 pub mod workflows;
 
+use kvorum_routing::GrpcDialer;
 use std::fs::File;
 use std::process::Command;
 
-use kvorum::client::GrpcDialer;
 use serde_json::{Value, json};
 
 use crate::security::{PASSWORD, SecureCluster, success};

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum::Client;
-use kvorum::client::{Batch, CancellationToken, IndexSpec, SagaFilter, SagaStart, SubscribeOptions, Task};
+use kvorum::client::{
+    Batch, CancellationToken, IndexKind, IndexSpec, SagaFilter, SagaStart, SagaStatus, SubscribeOptions, Task,
+};
 use kvorum::saga::Failure;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -40,7 +42,7 @@ impl Shop {
     pub async fn open(client: Client) -> Self {
         let mut shop = Self { client, tasks: JoinSet::new() };
         shop.create_customers().await;
-        shop.client.consumer("warehouse", SubscribeOptions::prefix("stock/")).await.expect("opened");
+        shop.client.consumers().open("warehouse", SubscribeOptions::prefix("stock/")).await.expect("opened");
         shop.start_sagas().await;
         shop
     }
@@ -54,16 +56,16 @@ impl Shop {
             batch = batch.then_put(format!("customer/{number:03}"), customer.to_string());
         }
         self.client.batch(batch).await.expect("written");
-        let index = IndexSpec::new("by_city", "value").prefix("customer/").on("$.city").on("$.name");
-        self.client.ensure_index(index).await.expect("built");
+        let index = IndexSpec::new("by_city", IndexKind::Value).prefix("customer/").on("$.city").on("$.name");
+        self.client.indexes().ensure(index).await.expect("built");
     }
 
     async fn start_sagas(&mut self) {
         let client = self.client.clone();
         for definition in [ORDER, RETURN] {
-            client.define_saga_json(definition).await.expect("defined");
+            client.sagas().define_json(definition).await.expect("defined");
         }
-        let worker = client.saga_worker("shop").name("worker-1").activity("work", work);
+        let worker = client.sagas().worker("shop").name("worker-1").activity("work", work);
         let worker = worker.activity("print", async |_| Ok(Bytes::new()));
         let worker = worker.activity("ship", move |task| ship(client.clone(), task));
         self.tasks.spawn(async move { worker.run(CancellationToken::new()).await.expect("the worker runs") });
@@ -71,11 +73,15 @@ impl Shop {
             let customer = format!("customer/{number:03}");
             let input = json!({ "customer": customer, "items": [{ "product": "stock/007", "quantity": 2 }] });
             let start = SagaStart::new("order", format!("order-10{number}")).input(input.to_string());
-            self.client.start_saga(start.attribute("customer", number.to_string())).await.expect("started");
+            self.client
+                .sagas()
+                .start(start.attribute("customer", number.to_string()))
+                .await
+                .expect("started");
         }
-        self.client.start_saga(SagaStart::new("return", "return-1")).await.expect("started");
-        eventually("order-1017 is paused", async || match self.client.saga("order-1017").await {
-            Ok(saga) if saga.status == "paused" => Ok(()),
+        self.client.sagas().start(SagaStart::new("return", "return-1")).await.expect("started");
+        eventually("order-1017 is paused", async || match self.client.sagas().get("order-1017").await {
+            Ok(saga) if saga.status == SagaStatus::Paused => Ok(()),
             other => Err(format!("{other:?}")),
         })
         .await;
@@ -98,8 +104,8 @@ impl Shop {
 
     /// Waits until all returns wait for their parcels.
     pub async fn wait_for_returns(&self) {
-        let filter = SagaFilter { active_step: "label".into(), ..SagaFilter::default() };
-        while self.client.sagas(filter.clone()).next().await.expect("listed").is_some() {
+        let filter = SagaFilter::all().active_step("label");
+        while self.client.sagas().list(filter.clone()).next().await.transpose().expect("listed").is_some() {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }

@@ -1,6 +1,6 @@
 //! Creates an example of a Temporal workflow, by making the calls of a client and a worker.
 
-use kvorum::client::AuthenticatedChannel;
+use kvorum_routing::AuthenticatedChannel;
 use kvorum_workflow::api::command::command::Attributes;
 use kvorum_workflow::api::command::{
     Command, ScheduleActivityTaskCommandAttributes, StartTimerCommandAttributes,

@@ -7,7 +7,7 @@ use etcd_client::{
     WatchOptions,
 };
 use futures::future::join_all;
-use kvorum::client::{ChangeEvent, IndexSpec, Since, SubscribeOptions};
+use kvorum::client::{ChangeEvent, IndexKind, IndexSpec, Since, SubscribeOptions};
 
 use super::{connect, next_response, revision, start};
 use crate::support::{Cluster, PATIENCE, eventually};
@@ -98,7 +98,7 @@ async fn delete_and_check(cluster: &Cluster, keys: usize) {
     let mut changes =
         native.subscribe(SubscribeOptions::all().since(Since::Timestamp(before))).expect("valid");
     let first = loop {
-        let delivery = tokio::time::timeout(PATIENCE, changes.next()).await.expect("in time");
+        let delivery = tokio::time::timeout(PATIENCE, changes.recv()).await.expect("in time");
         if let ChangeEvent::Changes(first) = delivery.expect("an event").event {
             break first;
         }
@@ -111,7 +111,11 @@ async fn a_range_with_more_keys_than_a_transaction_is_deleted_at_one_revision() 
     let cluster = start(1, &[]).await;
     fill(&cluster, 20_200).await;
     let client = cluster.client().await.with_deadline(PATIENCE);
-    client.ensure_index(IndexSpec::new("n", "value").prefix("l/0").on("$.n")).await.expect("built");
+    client
+        .indexes()
+        .ensure(IndexSpec::new("n", IndexKind::Value).prefix("l/0").on("$.n"))
+        .await
+        .expect("built");
     delete_and_check(&cluster, 20_200).await;
     eventually("the index is empty", async || {
         let page = client.query("n").page().await.map_err(|error| error.to_string())?;

@@ -1,5 +1,6 @@
 //! What operators and their tools expect from etcd's port: connections, health checks, alarms and certificates.
 
+use kvorum::client::LeaseId;
 use std::process::Command;
 
 use etcd_client::{AlarmAction, AlarmType, PutOptions};
@@ -126,10 +127,20 @@ async fn a_revoke_deletes_no_keys_outside_the_prefix() {
     let lease = client.lease_grant(600, None).await.expect("granted").id();
     client.put("own", "", Some(PutOptions::new().with_lease(lease))).await.expect("written");
     for key in ["a", "etcd0"] {
-        native.put_with_lease(key, "", lease.cast_unsigned()).await.expect("attached");
+        native.put_with_lease(key, "", LeaseId(lease.cast_unsigned())).await.expect("attached");
         let error = client.lease_revoke(lease).await.expect_err(key);
         assert!(error.to_string().contains("etcdserver: permission denied"), "{error}");
-        assert_eq!(native.lease(lease.cast_unsigned()).await.expect("read").expect("a lease").keys.len(), 2);
+        assert_eq!(
+            native
+                .leases()
+                .get(LeaseId(lease.cast_unsigned()))
+                .await
+                .expect("read")
+                .expect("a lease")
+                .keys
+                .len(),
+            2
+        );
         native.put(key, "").await.expect("detached");
     }
     client.lease_revoke(lease).await.expect("revoked");

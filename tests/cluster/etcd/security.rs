@@ -3,6 +3,7 @@
 use std::process::Output;
 
 use bytes::Bytes;
+use kvorum::client::LeaseId;
 use kvorum_etcd::pb::watch_client::WatchClient;
 use kvorum_etcd::pb::watch_request::RequestUnion;
 use kvorum_etcd::{METHODS, pb};
@@ -119,6 +120,7 @@ async fn every_method_needs_credentials_and_the_right_role() {
     let lease = cluster
         .client("app")
         .await
+        .connection()
         .grant_lease(std::time::Duration::from_secs(600))
         .await
         .expect("granted")
@@ -306,10 +308,10 @@ async fn permissions_apply_to_any_range_and_can_be_write_only() {
         assert_eq!(success(etcdctl(&cluster, ada, allowed)), output);
     }
     let root = cluster.client("root").await;
-    let lease = root.grant_lease(std::time::Duration::from_secs(600)).await.expect("granted").id;
+    let lease = root.connection().grant_lease(std::time::Duration::from_secs(600)).await.expect("granted").id;
     let attach = format!("put x 1 --lease {lease:x}");
     success(etcdctl(&cluster, ada, &attach));
-    root.put_with_lease("secret", "", lease).await.expect("written");
+    root.put_with_lease("secret", "", LeaseId(lease)).await.expect("written");
     for denied in [
         "put key2 1",
         "get d",

@@ -5,7 +5,7 @@
 //! To add a case for a new call, add an `attack` line to a file in the directory `cases`. Ask for as much data and as
 //! much work as one request can cause.
 
-use kvorum::types::codec::keyspace;
+use kvorum_types::codec::keyspace;
 use tonic::Code;
 
 use super::calls::{CALLS, Port, call};

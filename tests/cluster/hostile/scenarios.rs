@@ -4,7 +4,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use futures::future::join_all;
-use kvorum::client::{SagaFilter, SagaSchedule, SagaStart};
+use kvorum::client::{SagaFilter, SagaSchedule, SagaStart, SagaStatus};
 use kvorum_etcd::pb;
 use kvorum_etcd::pb::kv_client::KvClient as EtcdKvClient;
 use kvorum_etcd::pb::watch_client::WatchClient;
@@ -237,18 +237,17 @@ async fn a_user_cannot_take_the_id_of_a_scheduled_run() {
     let (root, player) = (target.cluster.client("root").await, target.cluster.client("player").await);
     for (name, step) in [("toy", r#""signal":"never""#), ("report", r#""sleep_ms":1"#)] {
         let definition = format!(r#"{{"name":"{name}","version":1,"steps":[{{"name":"step",{step}}}]}}"#);
-        root.define_saga_json(&definition).await.expect("defined");
+        root.sagas().define_json(&definition).await.expect("defined");
     }
-    let start = Some(SagaStart::new("report", ""));
-    let schedule =
-        SagaSchedule { name: "often".into(), cron: "* * * * * *".into(), start, ..Default::default() };
-    root.put_saga_schedule(schedule).await.expect("stored");
+    let start = SagaStart::new("report", "");
+    let schedule = SagaSchedule::new("often", "* * * * * *", start);
+    root.sagas().put_schedule(schedule).await.expect("stored");
 
     // The player tries the ids of the runs of the next five minutes, which is longer than the test waits.
     let now = SystemTime::now();
     let ids = (0..300).map(|ahead_s| humantime::format_rfc3339_seconds(now + Duration::from_secs(ahead_s)));
     for result in
-        join_all(ids.map(|due| player.start_saga(SagaStart::new("toy", format!("often@{due}"))))).await
+        join_all(ids.map(|due| player.sagas().start(SagaStart::new("toy", format!("often@{due}"))))).await
     {
         let is_refusal = |error: &kvorum::Error| {
             matches!(
@@ -259,13 +258,13 @@ async fn a_user_cannot_take_the_id_of_a_scheduled_run() {
         assert!(result.as_ref().err().is_none_or(is_refusal), "{result:?}");
     }
     let completed_runs = async || {
-        let filter = SagaFilter { name: "report".into(), status: "completed".into(), ..Default::default() };
-        root.sagas(filter).all().await.expect("listed").len()
+        let filter = SagaFilter::all().name("report").status(SagaStatus::Completed);
+        root.sagas().list(filter).all().await.expect("listed").len()
     };
     let before = completed_runs().await;
     eventually("the schedule has completed two more runs", async || match completed_runs().await {
         runs if runs >= before + 2 => Ok(()),
-        _ => Err(format!("{:?}", root.saga_schedules().await)),
+        _ => Err(format!("{:?}", root.sagas().schedules().all().await)),
     })
     .await;
     target.finish().await;

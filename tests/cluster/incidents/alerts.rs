@@ -172,7 +172,7 @@ async fn the_runbooks_end_the_lag_of_indexes_and_consumers() {
     let (node, client) = (&cluster.nodes[0], cluster.client().await);
     let create = "index create orders --prefix order/ --kind count --on $.who --on-error halt --wait";
     assert_eq!(command(node, &create.split(' ').collect::<Vec<_>>()).await.0, 0);
-    drop(client.consumer("orders", SubscribeOptions::all()).await.expect("opened"));
+    drop(client.consumers().open("orders", SubscribeOptions::all()).await.expect("opened"));
     client.put("order/1", "not JSON").await.expect("written");
     let index_lag = r#"kvorum_index_lag_entries{index="orders",version="1"}"#;
     let consumer_lag = r#"kvorum_consumer_lag_entries{consumer="orders"}"#;

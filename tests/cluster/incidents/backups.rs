@@ -35,7 +35,7 @@ async fn stalled_backups_never_damage_the_one_that_another_command_has_finished(
 
     assert_eq!(late.resume().await.0, 0);
     // The remaining command can no longer read at the timestamp of its backup.
-    client.discard_history().await.expect("discarded");
+    client.connection().discard_history().await.expect("discarded");
     assert_eq!(failing.resume().await.0, 0);
     assert_eq!((backups.files(""), manifests()), finished);
     assert_eq!(backups.run(kvorum(), "verify")["backups"], 2);

@@ -84,7 +84,7 @@ async fn copies_of_stopped_nodes_never_reach_the_originals() {
     (1..3).for_each(|at| cluster.restart(at));
     assert_formed(&cluster, 2).await;
     assert_eq!(client.add("count", 100).await.expect("added").value, 201);
-    let known = client.map().await.expect("a map").nodes;
+    let known = client.connection().map().await.expect("a map").nodes;
     assert!(known.iter().all(|node| !cluster.endpoints().contains(&node.grpc_addr)), "{known:?}");
     drop(copies);
     wait_until_healthy(&cluster.nodes).await;

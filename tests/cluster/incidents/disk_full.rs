@@ -251,12 +251,12 @@ async fn a_full_follower_stops_writes_on_all_apis_but_nothing_else() {
     let mut cluster = Cluster::start_with(3, 2, &[WITH_ETCD, WITH_TEMPORAL]).await;
     let client = cluster.client().await;
     let lease = eventually("a lease is granted", async || {
-        client.grant_lease(Duration::from_secs(8)).await.map_err(|error| error.message)
+        client.leases().grant(Duration::from_secs(8)).await.map_err(|error| error.message)
     })
     .await
     .id;
     let holder = client.clone();
-    let holder = tokio::spawn(async move { holder.hold_lease(lease).await });
+    let holder = tokio::spawn(async move { holder.leases().hold(lease).await });
     client.put_with_lease("leased", "1", lease).await.expect("written");
     for key in ["a", "e", "z"] {
         client.put(key, "1").await.expect("written");
@@ -270,7 +270,8 @@ async fn a_full_follower_stops_writes_on_all_apis_but_nothing_else() {
     }
 
     client
-        .define_saga_json(r#"{"name": "nap", "version": 1, "steps": [{"name": "nap", "sleep_ms": 1}]}"#)
+        .sagas()
+        .define_json(r#"{"name": "nap", "version": 1, "steps": [{"name": "nap", "sleep_ms": 1}]}"#)
         .await
         .expect("defined");
     let refusals = [
@@ -278,8 +279,8 @@ async fn a_full_follower_stops_writes_on_all_apis_but_nothing_else() {
         client.add("z", 1).await.map(drop),
         client.batch(Batch::new().then_delete("a").then_put("b", "2")).await.map(drop),
         client.transact(async |txn| txn.delete("a").and(txn.put("z", "2"))).await.map(drop),
-        client.grant_lease(Duration::from_secs(60)).await.map(drop),
-        client.start_saga(SagaStart::new("nap", "nap")).await.map(drop),
+        client.leases().grant(Duration::from_secs(60)).await.map(drop),
+        client.sagas().start(SagaStart::new("nap", "nap")).await.map(drop),
     ];
     for (at, refusal) in refusals.into_iter().enumerate() {
         assert!(
@@ -317,7 +318,7 @@ async fn a_full_follower_stops_writes_on_all_apis_but_nothing_else() {
     cluster.restart(2);
     wait_until_healthy(&cluster.nodes).await;
     temporal.try_start("during").await.expect("started");
-    client.start_saga(SagaStart::new("nap", "nap")).await.expect("started");
+    client.sagas().start(SagaStart::new("nap", "nap")).await.expect("started");
 }
 
 /// Freezes the file system of a follower until it reports `kind`, and returns the status code of `/livez` at that time.

@@ -22,7 +22,9 @@ async fn a_wiped_founder_gets_no_writes() {
     old.put("key", "ours").await.expect("written");
     wipe_and_start_without_join(&mut cluster.nodes[0]);
     let founder = &cluster.nodes[0];
-    assert!(wait_for_problem(founder, ProblemKind::ForeignCluster).await.contains(&old.cluster_id()));
+    assert!(
+        wait_for_problem(founder, ProblemKind::ForeignCluster).await.contains(&old.connection().cluster_id())
+    );
 
     for client in [&old, &cluster.client().await] {
         for _ in 0..10 {
@@ -51,7 +53,7 @@ async fn a_wiped_founder_gets_no_writes() {
     eventually("the node has joined the old cluster", async || {
         let status = cluster.nodes[0].status().await.map_err(|error| error.to_string())?;
         let is_foreign = status.problems.iter().any(|problem| problem.kind == "foreign_cluster");
-        require(status.cluster_id == old.cluster_id() && !is_foreign, format!("{status:?}"))
+        require(status.cluster_id == old.connection().cluster_id() && !is_foreign, format!("{status:?}"))
     })
     .await;
     assert_eq!(cluster.client().await.add("count", 1).await.expect("added").value, 21);

@@ -46,7 +46,7 @@ async fn the_last_of_three_nodes_becomes_a_cluster_that_the_others_cannot_distur
     let mut cluster = Cluster::start(3, 2).await;
     let (client, survivor) = (cluster.client().await, &cluster.nodes[0]);
     expect(survivor, "index create teams --prefix user/ --kind count --on $.team --wait", 0, "").await;
-    let lease = client.grant_lease(Duration::from_secs(600)).await.expect("granted").id;
+    let lease = client.leases().grant(Duration::from_secs(600)).await.expect("granted").id;
     client.put_with_lease("leased", "1", lease).await.expect("written");
     client.put("deleted", "1").await.expect("written");
     expect(survivor, "watch --consumer billing --ack printed --since scan --limit 1", 0, "").await;
@@ -86,9 +86,9 @@ async fn the_last_of_three_nodes_becomes_a_cluster_that_the_others_cannot_distur
     assert_eq!(rows(&recovered).await, expected);
     check_history_is_gone(&cluster.nodes[0], &recovered, before).await;
     check_backup(&cluster, &expected).await;
-    recovered.revoke_lease(lease).await.expect("revoked").expect("the lease exists");
+    recovered.leases().revoke(lease).await.expect("revoked").expect("the lease exists");
     assert_eq!(recovered.get("leased").await.expect("read"), None);
-    assert_eq!(recovered.map().await.expect("a map").nodes.len(), 1, "an old node has joined");
+    assert_eq!(recovered.connection().map().await.expect("a map").nodes.len(), 1, "an old node has joined");
     add_two_nodes(&mut cluster).await;
 }
 

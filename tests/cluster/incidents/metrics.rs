@@ -1,5 +1,6 @@
 //! The metrics show what is true now, and nothing else.
 
+use kvorum::client::IndexKind;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -94,8 +95,8 @@ async fn the_gauges_of_removed_replicas_and_indexes_disappear() {
     let cluster = Cluster::start(1, 1).await;
     let (node, client) = (&cluster.nodes[0], cluster.client().await);
     cluster.split(&client, 0, Some("m")).await;
-    let index = kvorum::client::IndexSpec::new("all", "count").prefix("row/").on("$.a");
-    client.ensure_index(index).await.expect("built");
+    let index = kvorum::client::IndexSpec::new("all", IndexKind::Count).prefix("row/").on("$.a");
+    client.indexes().ensure(index).await.expect("built");
     let shard = format!("shard=\"{}\"", cluster.shards(&client).await[1]);
     let labels = [shard.as_str(), "index=\"all\""];
     for label in labels {

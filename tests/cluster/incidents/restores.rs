@@ -6,7 +6,7 @@ use etcd_client::{
     Compare, CompareOp, DeleteOptions, GetOptions, LockOptions, PutOptions, Txn, TxnOp, WatchOptions,
 };
 use kvorum::ErrorKind;
-use kvorum::client::{ChangeEvent, IndexSpec, ScanOptions, Since, SubscribeOptions, Timestamp};
+use kvorum::client::{ChangeEvent, IndexKind, IndexSpec, ScanOptions, Since, SubscribeOptions, Timestamp};
 use kvorum_core::health::ProblemKind;
 use kvorum_rpc::v1;
 
@@ -48,12 +48,12 @@ async fn assert_too_old(node: &Process, at: Timestamp) {
             ("get", client.get_at(key, at).await.err()),
             ("get many", client.get_many_at([key], at).await.err()),
             ("scan", client.scan(ScanOptions::prefix(key).at(at)).collect_rows().await.err()),
-            ("subscribe", client.subscribe(since.clone()).expect("valid").next().await.err()),
+            ("subscribe", client.subscribe(since.clone()).expect("valid").recv().await.err()),
         ] {
             assert_eq!(error.map(|error| error.kind), Some(ErrorKind::TooOld), "{what} {key}");
         }
-        client.reset_consumer("old", since).await.expect("opened");
-        assert!(client.consumers().await.expect("listed")[0].truncated);
+        client.consumers().reset("old", since).await.expect("opened");
+        assert!(client.consumers().list().all().await.expect("listed")[0].truncated);
         let writes = vec![v1::Write { write: Some(v1::write::Write::Delete(key.into())) }];
         let commit =
             v1::CommitRequest { start_ts: at.0, read_keys: vec![key.into()], writes, ..Default::default() };
@@ -88,7 +88,7 @@ async fn the_timestamps_of_the_lost_cluster_are_too_old(backups: Backups) {
     backups.run(on_node(&old), "create");
     let lost = client.put("z", "lost").await.expect("written").commit_ts;
     let cursor =
-        client.subscribe(SubscribeOptions::all()).expect("valid").next().await.expect("an event").cursor();
+        client.subscribe(SubscribeOptions::all()).expect("valid").recv().await.expect("an event").cursor();
     drop(old);
     let resumed = WatchOptions::new().with_start_revision(lost.0.cast_signed() + 1);
     let mut early = connect(&new.nodes[0].etcd).await.watch("z", Some(resumed)).await.expect("opened");
@@ -216,7 +216,7 @@ async fn an_unfinished_restore_is_reported_and_lets_no_lease_expire(backups: Bac
     let cluster = prepare_long_restore(&backups).await;
     let (client, stalled) = (cluster.client().await, stall_restore(&backups, &cluster, "restore").await);
     let ttl = Duration::from_secs(3);
-    let lease = client.grant_lease(ttl).await.expect("granted").id;
+    let lease = client.leases().grant(ttl).await.expect("granted").id;
     client.put_with_lease("leased", "", lease).await.expect("written");
     let during = client.timestamp().await.expect("a timestamp");
     tokio::join!(
@@ -227,7 +227,7 @@ async fn an_unfinished_restore_is_reported_and_lets_no_lease_expire(backups: Bac
 
     backups.runbook(&cluster.endpoints(), "restore-unfinished#Finish the restore").await;
     let newer = client.put("159", "newer").await.expect("written").commit_ts;
-    client.discard_history_through(during).await.expect("a delayed request is ignored");
+    client.connection().discard_history_through(during).await.expect("a delayed request is ignored");
     client.get_at("159", newer).await.expect("the history still exists");
     let (code, output) = stalled.resume().await;
     assert!(code != 0 && output.contains("another command has continued"), "{output}");
@@ -240,7 +240,7 @@ async fn an_unfinished_restore_is_reported_and_lets_no_lease_expire(backups: Bac
     let mut changes =
         client.subscribe(SubscribeOptions::prefix("leased").since(Since::Oldest)).expect("valid");
     let expired = loop {
-        if let ChangeEvent::Changes(deletion) = changes.next().await.expect("an event").event {
+        if let ChangeEvent::Changes(deletion) = changes.recv().await.expect("an event").event {
             break deletion.commit_ts;
         }
     };
@@ -256,10 +256,15 @@ async fn an_abandoned_restore_leaves_nothing_behind(backups: Backups) {
     let cluster = prepare_long_restore(&backups).await;
     let (client, stalled) = (cluster.client().await, stall_restore(&backups, &cluster, "restore").await);
     client
-        .define_saga_json(r#"{"name":"s","version":1,"steps":[{"name":"a","signal":"go"}]}"#)
+        .sagas()
+        .define_json(r#"{"name":"s","version":1,"steps":[{"name":"a","signal":"go"}]}"#)
         .await
         .expect("defined");
-    client.create_index(IndexSpec::new("i", "value").prefix("json/").on("$.a")).await.expect("created");
+    client
+        .indexes()
+        .create(IndexSpec::new("i", IndexKind::Value).prefix("json/").on("$.a"))
+        .await
+        .expect("created");
     wait_for_problem(&cluster.nodes[0], ProblemKind::RestoreUnfinished).await;
     assert!(backups.fail(on(&cluster), "abandon-restore", 2).contains("add --yes"));
     backups.runbook(&cluster.endpoints(), "restore-unfinished#Abandon the restore").await;

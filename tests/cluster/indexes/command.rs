@@ -2,7 +2,7 @@
 
 use std::process::Output;
 
-use kvorum::client::IndexSpec;
+use kvorum::client::{IndexKind, IndexSpec, RowErrorPolicy};
 use kvorum_rpc::v1::index_client::IndexClient;
 use kvorum_rpc::v1::{
     CreateIndexRequest, GetIndexRequest, IndexQuery, ListDeadLettersRequest, ListIndexesRequest, QueryRequest,
@@ -106,9 +106,9 @@ async fn commands_create_query_verify_and_drop_an_index() {
 async fn query_results_mention_missing_rows() {
     let cluster = Cluster::start(1, 1).await;
     let client = cluster.client().await;
-    let sum = |name: &str| IndexSpec::new(name, "sum").on("$.who").measure("$.amount");
-    for spec in [sum("spent"), sum("strict").on_error("halt")] {
-        client.create_index(spec).await.expect("created");
+    let sum = |name: &str| IndexSpec::new(name, IndexKind::Sum).on("$.who").measure("$.amount");
+    for spec in [sum("spent"), sum("strict").on_error(RowErrorPolicy::Halt)] {
+        client.indexes().create(spec).await.expect("created");
     }
     wait_ready(&client, "spent").await;
     wait_ready(&client, "strict").await;
@@ -154,8 +154,12 @@ async fn the_service_and_the_library_return_equal_results() {
     let written = client.put("u/a", r#"{"team": "red"}"#).await.expect("written").commit_ts;
     let mut service =
         IndexClient::connect(format!("http://{}", cluster.endpoints()[1])).await.expect("connected");
-    let spec = IndexSpec::new("x", "count").prefix("u/").on("$.team").on_error("dead-letter");
-    service.create_index(CreateIndexRequest { header: None, spec: Some(spec) }).await.expect("created");
+    let spec =
+        IndexSpec::new("x", IndexKind::Count).prefix("u/").on("$.team").on_error(RowErrorPolicy::DeadLetter);
+    service
+        .create_index(CreateIndexRequest { header: None, spec: Some(spec.into()) })
+        .await
+        .expect("created");
     wait_ready(&client, "x").await;
     let query = QueryRequest {
         name: "x".into(),

@@ -104,7 +104,7 @@ async fn write_and_kill(target: u64) {
     while committed.load(Ordering::Relaxed) < target || (checks == 0 && began.elapsed() < PATIENCE) {
         tokio::time::sleep(KILL_EVERY).await;
         // Kill the leader of the shard that contains the indexes.
-        let id = client.indexes().await.expect("listed").first().map_or(0, |record| record.id);
+        let id = client.indexes().list().all().await.expect("listed").first().map_or(0, |record| record.id);
         let index_start = kvorum_types::codec::keyspace::index_version_range(id, 1).start;
         let leader = cluster.leader_of_internal(&index_start).await;
         cluster.kill(leader);
@@ -115,7 +115,7 @@ async fn write_and_kill(target: u64) {
         // Also compare one index with a scan while transactions continue.
         let spec = &one_of_each_kind()[kills % 6];
         let is_active =
-            client.index(&spec.name).await.expect("read").and_then(|status| status.record?.active);
+            client.indexes().status(&spec.name).await.expect("read").and_then(|status| status.record.active);
         if is_active.is_some() {
             check_equal(&client, &spec.name).await;
             checks += 1;

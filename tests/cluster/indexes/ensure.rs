@@ -1,10 +1,10 @@
-//! Tests `ensure_index`, which several programs can call at the same time when they start.
+//! Tests `Indexes::ensure`, which several programs can call at the same time when they start.
 
 use std::time::Duration;
 
 use futures::future::join_all;
 use kvorum::ErrorKind;
-use kvorum::client::IndexSpec;
+use kvorum::client::{Activation, IndexKind, IndexSpec};
 
 use super::check_equal;
 use crate::support::Cluster;
@@ -19,13 +19,13 @@ async fn concurrent_programs_can_ensure_an_index() {
         let row = format!(r#"{{"team": "t{}", "name": "n{}"}}"#, n % 7, n % 3);
         client.put(&format!("u/{n:03}"), row).await.expect("written");
     }
-    let spec = |field: &str| IndexSpec::new("x", "value").prefix("u/").on(field);
+    let spec = |field: &str| IndexSpec::new("x", IndexKind::Value).prefix("u/").on(field);
     // Start four instances of a program. Then start four instances of its next release, which defines the
     // index differently.
     for (version, field, filter) in [(1, "$.team", "team = \"t1\""), (2, "$.name", "name = \"n1\"")] {
         let programs = (0..4).map(|_| async {
             let client = cluster.client().await.with_deadline(PATIENCE);
-            let record = client.ensure_index(spec(field)).await.expect("built");
+            let record = client.indexes().ensure(spec(field)).await.expect("built");
             let page = client.query("x").filter(filter).page().await.expect("queried");
             (record.active.map(|active| active.number), page.version, page.items.is_empty())
         });
@@ -36,19 +36,13 @@ async fn concurrent_programs_can_ensure_an_index() {
     }
     // If the index isn't ready before the deadline, the call fails. A later call waits until the index is
     // ready.
-    client.rebuild_index("x", None, false).await.expect("started");
+    client.indexes().rebuild("x", None, Activation::WhenBuilt).await.expect("started");
     let short_client = client.with_deadline(Duration::from_millis(1));
-    let error = short_client.ensure_index(spec("$.team")).await.expect_err("not in time");
-    assert!(
-        error.kind == ErrorKind::Unavailable && error.message.contains("call `ensure_index` again"),
-        "{error}"
-    );
+    let error = short_client.indexes().ensure(spec("$.team")).await.expect_err("not in time");
+    assert!(error.kind == ErrorKind::Unavailable && error.message.contains("call `ensure` again"), "{error}");
     let patient_client = client.with_deadline(PATIENCE);
-    let record = patient_client.ensure_index(spec("$.team")).await.expect("built");
-    assert_eq!(
-        record.active.and_then(|active| active.spec).map(|spec| spec.on),
-        Some(vec!["team=$.team".to_owned()])
-    );
-    let error = patient_client.ensure_index(spec("$.first-name")).await.expect_err("an invalid path");
+    let record = patient_client.indexes().ensure(spec("$.team")).await.expect("built");
+    assert_eq!(record.active.map(|active| active.spec.on), Some(vec!["team=$.team".to_owned()]));
+    let error = patient_client.indexes().ensure(spec("$.first-name")).await.expect_err("an invalid path");
     assert!(error.kind == ErrorKind::Invalid && error.message.contains("$['first-name']"), "{error}");
 }

@@ -2,7 +2,7 @@
 //! reason.
 
 use bytes::Bytes;
-use kvorum::client::{IndexSpec, Timestamp};
+use kvorum::client::{Activation, IndexKind, IndexSpec, Timestamp};
 use kvorum::{Client, ErrorKind};
 
 use super::{check_equal, create, wait_ready};
@@ -29,8 +29,8 @@ async fn write(client: &Client, rows: usize, pad_bytes: usize, round: u32) -> Ti
 async fn an_index_processes_the_largest_transaction_or_halts() {
     let cluster = Cluster::start(3, 4).await;
     let client = cluster.client().await;
-    let unique = IndexSpec::new("unique_index", "unique").on("$.name").on("$.team");
-    let mut wide = IndexSpec::new("wide", "value").on("$.name");
+    let unique = IndexSpec::new("unique_index", IndexKind::Unique).on("$.name").on("$.team");
+    let mut wide = IndexSpec::new("wide", IndexKind::Value).on("$.name");
     for n in 0..15 {
         wide = wide.covering(format!("pad{n}=$.pad"));
     }
@@ -61,7 +61,7 @@ async fn an_index_processes_the_largest_transaction_or_halts() {
     let page = client.query("wide").limit(1).page().await.expect("queried at an earlier timestamp");
     assert!(page.watermark < large && page.halted.is_some(), "{page:?}");
     // A rebuild succeeds, because it doesn't have to process all 700 rows in one transaction.
-    client.rebuild_index("wide", None, false).await.expect("started");
+    client.indexes().rebuild("wide", None, Activation::WhenBuilt).await.expect("started");
     wait_ready(&client, "wide").await;
     check_equal(&client, "wide").await;
     check_equal(&client, "unique_index").await;

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kvorum::Client;
-use kvorum::client::{IndexSpec, IndexStatus, Row, ScanOptions, Timestamp};
+use kvorum::client::{IndexKind, IndexSpec, IndexStatus, MissingFieldPolicy, Row, ScanOptions, Timestamp};
 use kvorum_index_core::{IndexDefinition, RowErrorPolicy, from_scan};
 use kvorum_rpc::convert::index_spec_from_proto;
 
@@ -21,27 +21,28 @@ use crate::support::eventually;
 
 /// Returns an index of each kind over the same rows, which have a team, a name, and in some cases a score.
 fn one_of_each_kind() -> Vec<IndexSpec> {
-    let index = |kind: &str| IndexSpec::new(format!("{kind}_index"), kind).on("$.team");
+    let index = |kind: IndexKind| IndexSpec::new(format!("{}_index", kind.name()), kind).on("$.team");
     vec![
-        index("value").on("$.score desc").on("$.name").covering("$.mail"),
-        index("unique").on("$.name").missing("null"),
-        index("count"),
-        index("sum").on("$.name").measure("$.score"),
-        index("min").measure("$.score"),
-        index("max").measure("$.name").covering("$.score"),
+        index(IndexKind::Value).on("$.score desc").on("$.name").covering("$.mail"),
+        index(IndexKind::Unique).on("$.name").missing(MissingFieldPolicy::Null),
+        index(IndexKind::Count),
+        index(IndexKind::Sum).on("$.name").measure("$.score"),
+        index(IndexKind::Min).measure("$.score"),
+        index(IndexKind::Max).measure("$.name").covering("$.score"),
     ]
 }
 
 async fn create(client: &Client, specs: Vec<IndexSpec>) {
     for spec in specs {
-        client.create_index(spec).await.expect("created");
+        client.indexes().create(spec).await.expect("created");
     }
 }
 
 async fn wait_ready(client: &Client, name: &str) -> IndexStatus {
     eventually(&format!("index {name} is ready"), async || {
-        let status = client.index(name).await.map_err(|error| error.to_string())?.ok_or("there is none")?;
-        let record = status.record.clone().unwrap_or_default();
+        let status =
+            client.indexes().status(name).await.map_err(|error| error.to_string())?.ok_or("there is none")?;
+        let record = &status.record;
         if record.active.is_some() && record.building.is_none() {
             Ok(status)
         } else {
@@ -54,7 +55,7 @@ async fn wait_ready(client: &Client, name: &str) -> IndexStatus {
 /// Computes an index from the rows at its watermark, and checks that the stored index is equal, byte by byte.
 /// Returns the watermark and the number of rows in the index.
 async fn check_equal(client: &Client, name: &str) -> (Timestamp, usize) {
-    let stored = client.dump_index(name).await.expect("dumped");
+    let stored = client.connection().dump_index(name).await.expect("dumped");
     let scan = ScanOptions::prefix(&stored.spec.prefix).at(stored.watermark);
     let rows = client.scan(scan).collect_rows().await.expect("scanned");
     let mut spec = index_spec_from_proto(stored.spec.clone()).expect("a definition");

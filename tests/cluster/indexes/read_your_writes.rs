@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use kvorum::Client;
-use kvorum::client::IndexSpec;
+use kvorum::client::{Filter, IndexKind, IndexSpec, field};
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -26,14 +26,14 @@ async fn write_and_query(client: Client, number: u64, rounds: u64) -> Vec<Durati
         let key = format!("{}/{number}/{round}", (b'a' + (round % 26) as u8) as char);
         let written = client.put(&key, row).await.expect("written").commit_ts;
         let began = Instant::now();
-        let filter = format!("team = \"team {number}\" and round = {round}");
+        let filter = field("team").eq(format!("team {number}")).and(field("round").eq(round));
         let page = client.query("by_team").filter(filter).at_least(written).page().await.expect("queried");
         times.push(began.elapsed());
         let keys: Vec<&[u8]> = page.items.iter().filter_map(|item| item.key.as_deref()).collect();
         assert_eq!(keys, [key.as_bytes()], "client {number}, round {round}, committed at {written}");
         assert!(page.watermark >= written);
         if round.is_multiple_of(16) {
-            let filter = format!("team = \"team {number}\"");
+            let filter = Filter::bind("team = ?", [format!("team {number}").into()]);
             let page =
                 client.query("per_team").filter(filter).at_least(written).page().await.expect("queried");
             assert_eq!(page.items[0].count(), Some(round));
@@ -49,8 +49,8 @@ async fn a_query_at_a_commits_timestamp_includes_the_commit() {
         std::env::var("KVORUM_TEST_INDEX_QUERIES").map_or(QUERIES, |text| text.parse().expect("a number"));
     let cluster = Cluster::start(3, 4).await;
     let client = cluster.client().await;
-    let by_team = IndexSpec::new("by_team", "value").on("$.team").on("$.round");
-    create(&client, vec![by_team, IndexSpec::new("per_team", "count").on("$.team")]).await;
+    let by_team = IndexSpec::new("by_team", IndexKind::Value).on("$.team").on("$.round");
+    create(&client, vec![by_team, IndexSpec::new("per_team", IndexKind::Count).on("$.team")]).await;
     wait_ready(&client, "by_team").await;
     wait_ready(&client, "per_team").await;
     let mut clients = JoinSet::new();
@@ -88,7 +88,7 @@ async fn all_pages_reflect_one_timestamp() {
     for n in 0..30 {
         client.put(format!("{}/{n:02}", (b'a' + n % 26) as char), row("old")).await.expect("written");
     }
-    create(&client, vec![IndexSpec::new("by_team", "value").on("$.team")]).await;
+    create(&client, vec![IndexSpec::new("by_team", IndexKind::Value).on("$.team")]).await;
     wait_ready(&client, "by_team").await;
     for round in 0..10 {
         // These writes change only a field that isn't indexed, so the index stays the same.

@@ -213,7 +213,7 @@ async fn headers_are_checked() {
     let id = |seen_ts, unique: &[u8]| Some(v1::RequestId { seen_ts, unique: Bytes::copy_from_slice(unique) });
     let header = |request_id| v1::Header { request_id, ..Default::default() };
     let cluster_id = |id: &str| v1::Header { cluster_id: id.to_owned(), ..Default::default() };
-    let own = client.cluster_id();
+    let own = client.connection().cluster_id();
     let cases = [
         ("another cluster", cluster_id(other), Denied, vec![other, own.as_str()]),
         ("an invalid cluster id", cluster_id("mine"), Invalid, vec!["mine", "32"]),

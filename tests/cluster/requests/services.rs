@@ -36,7 +36,7 @@ fn key_per_shard() -> Vec<Bytes> {
 #[tokio::test(flavor = "multi_thread")]
 async fn any_node_serves_any_key() {
     let cluster = Cluster::start(3, SHARDS).await;
-    let map = cluster.client().await.map().await.expect("a shard map");
+    let map = cluster.client().await.connection().map().await.expect("a shard map");
     assert_eq!(
         map.shards.len(),
         SHARDS as usize + 5,
@@ -138,7 +138,7 @@ async fn retries_take_effect_once(cluster: &Cluster) {
     let client = cluster.client().await;
     for (n, key) in key_per_shard().into_iter().enumerate() {
         let key = Bytes::from([&key[..], b"/once"].concat());
-        let seen_ts = client.map().await.expect("a shard map").seen_ts;
+        let seen_ts = client.connection().map().await.expect("a shard map").seen_ts;
         let id = v1::RequestId { seen_ts, unique: Bytes::from(vec![n as u8; 16]) };
         let header = Some(v1::Header { request_id: Some(id), ..Default::default() });
         let add = v1::AddRequest { header, key: key.clone(), delta: 3 };

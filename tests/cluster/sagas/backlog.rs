@@ -1,6 +1,6 @@
 //! Tests the stored timers and tasks: after a restart, and after the restore of a backup that doesn't have them.
 
-use kvorum::client::SagaStart;
+use kvorum::client::{SagaStart, SagaStatus};
 use kvorum::saga::{Saga, Step};
 
 use crate::backups::on;
@@ -21,22 +21,22 @@ async fn after_a_restart_timers_fire_without_the_backlog_which_is_served_oldest_
     let client = cluster.client().await;
     let job = Saga::define("job", 1).step(Step::activity("do"));
     for saga in [job, Saga::define("nap", 1).step(Step::sleep_ms("sleep", 1_000))] {
-        client.define_saga(&saga.check().expect("a definition")).await.expect("defined");
+        client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
     }
     let ids: Vec<String> = (100..160).map(|number| format!("job-{number}")).collect();
     for id in &ids {
-        client.start_saga(SagaStart::new("job", id)).await.expect("started");
+        client.sagas().start(SagaStart::new("job", id)).await.expect("started");
     }
-    client.start_saga(SagaStart::new("nap", "nap")).await.expect("started");
+    client.sagas().start(SagaStart::new("nap", "nap")).await.expect("started");
     cluster.kill(0);
     cluster.restart(0);
     cluster.wait_serving().await;
-    assert_eq!(client.wait_for_saga("nap").await.expect("waited").status, "completed");
+    assert_eq!(client.sagas().wait("nap").await.expect("waited").status, SagaStatus::Completed);
     wait_for_metric(&cluster, "kvorum_saga_tasks_ready 0").await;
     for id in ids {
-        let task = client.poll_saga_tasks("job", "worker", 1).await.expect("polled").remove(0);
+        let task = client.sagas().poll_tasks("job", "worker", 1).await.expect("polled").remove(0);
         assert_eq!(task.saga_id, id);
-        client.complete_saga_task(&task.token, "").await.expect("completed");
+        client.sagas().complete_task(&task.token, "").await.expect("completed");
     }
 }
 
@@ -48,7 +48,7 @@ async fn sagas_and_workflows_from_a_backup_without_agendas_continue() {
     let output = on(&cluster).args(["backup", "restore", backup]).output().expect("the command runs");
     assert!(output.status.success(), "{output:?}");
     let client = cluster.client().await;
-    assert_eq!(client.wait_for_saga("nap-1").await.expect("waited").status, "completed");
-    assert_eq!(client.poll_saga_tasks("job", "worker", 1).await.expect("polled")[0].saga_id, "job-1");
+    assert_eq!(client.sagas().wait("nap-1").await.expect("waited").status, SagaStatus::Completed);
+    assert_eq!(client.sagas().poll_tasks("job", "worker", 1).await.expect("polled")[0].saga_id, "job-1");
     wait_for_metric(&cluster, "kvorum_workflow_tasks_ready 1").await;
 }

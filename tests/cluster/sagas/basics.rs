@@ -19,7 +19,7 @@ async fn sagas_complete_and_compensate() {
     let worker = trip_worker(&client, &log);
 
     let done = run(&client, "1", "all is well").await;
-    assert_eq!(done.status, "completed", "{done:?}");
+    assert_eq!(done.status, SagaStatus::Completed, "{done:?}");
     let outputs: Vec<_> = done.steps.iter().map(|step| step.output.clone().unwrap_or_default()).collect();
     assert_eq!(outputs, ["did flight", "did hotel", "did car", "counted", "did payment", "did mail"]);
     let mut calls = std::mem::take(&mut *log.lock());
@@ -28,8 +28,8 @@ async fn sagas_complete_and_compensate() {
 
     let failed = run(&client, "2", "payment").await;
     assert_eq!(
-        (failed.status.as_str(), failed.reason.as_str()),
-        ("compensated", "step payment failed: failed by the test")
+        (failed.status, failed.reason.as_str()),
+        (SagaStatus::Compensated, "step payment failed: failed by the test")
     );
     let mut calls = std::mem::take(&mut *log.lock());
     calls[1..3].sort();
@@ -40,18 +40,21 @@ async fn sagas_complete_and_compensate() {
     let count = client.get("count").await.expect("read").expect("the key exists");
     assert_eq!(count.value, "1", "one saga counted, and the other one was compensated");
 
-    let (history, next) = client.saga_history("2", 0).await.expect("read");
+    let (history, next) = client.connection().saga_history("2", 0).await.expect("read");
     assert_eq!(next, None);
     assert_eq!(history.first().map(|line| line.event.as_str()), Some("started"));
     assert_eq!(history.last().map(|line| line.detail.as_str()), Some("compensated"));
-    let (rest, _) = client.saga_history("2", 3).await.expect("read");
+    let (rest, _) = client.connection().saga_history("2", 3).await.expect("read");
     assert_eq!(rest, history[3..]);
 
     // Repeat the start. Then try to start a saga with the same id but another input.
-    let again =
-        client.start_saga(SagaStart::new("trip", "1").input("all is well")).await.expect("a repeated start");
+    let again = client
+        .sagas()
+        .start(SagaStart::new("trip", "1").input("all is well"))
+        .await
+        .expect("a repeated start");
     assert!(again.already_started);
-    client.start_saga(SagaStart::new("trip", "1").input("other")).await.expect_err("another input");
+    client.sagas().start(SagaStart::new("trip", "1").input("other")).await.expect_err("another input");
 
     worker.stop().await;
     store.close().await.expect("closed");
@@ -71,31 +74,31 @@ async fn a_sleeping_saga_ends_immediately_in_tests() {
         }))
         .step(Step::sleep_ms("month", 30 * DAY_MS))
         .step(Step::signal("answer", "answer").timeout_ms(DAY_MS));
-    client.define_saga(&patient.check().expect("a definition")).await.expect("defined");
+    client.sagas().define(&patient.check().expect("a definition")).await.expect("defined");
     let stop = CancellationToken::new();
-    let worker = client.saga_worker("trip").activity("flaky", |task| async move {
+    let worker = client.sagas().worker("trip").activity("flaky", |task| async move {
         if task.attempt() < 4 { Err(Failure::new("not yet")) } else { Ok("at last".into()) }
     });
     let running = tokio::spawn(worker.run(stop.clone()));
     let began = Instant::now();
-    client.start_saga(SagaStart::new("patient", "1")).await.expect("started");
-    let done = client.wait_for_saga("1").await.expect("waited");
+    client.sagas().start(SagaStart::new("patient", "1")).await.expect("started");
+    let done = client.sagas().wait("1").await.expect("waited");
     assert_eq!(
-        (done.status.as_str(), done.steps[0].output.as_deref()),
-        ("compensated", Some(&b"at last"[..]))
+        (done.status, done.steps[0].output.as_deref()),
+        (SagaStatus::Compensated, Some(&b"at last"[..]))
     );
-    let took_ms = done.closed_unix_ms - done.created_unix_ms;
+    let took_ms = done.closed_unix_ms.expect("ended") - done.created_unix_ms;
     assert!((33 * DAY_MS..35 * DAY_MS).contains(&took_ms), "{took_ms} ms by the store's clock");
     println!("34 days took {:?}", began.elapsed());
     // Start a saga in a transaction. It must use the clock of the test store, too.
     let hasty = Saga::define("hasty", 1).timeout_ms(DAY_MS).step(Step::sleep_ms("hour", DAY_MS / 24));
-    client.define_saga(&hasty.check().expect("a definition")).await.expect("defined");
+    client.sagas().define(&hasty.check().expect("a definition")).await.expect("defined");
     client
         .transact(|txn| async move { txn.start_saga(SagaStart::new("hasty", "2")) })
         .await
         .expect("started");
-    let done = client.wait_for_saga("2").await.expect("waited");
-    assert_eq!(done.status, "completed", "{}", done.reason);
+    let done = client.sagas().wait("2").await.expect("waited");
+    assert_eq!(done.status, SagaStatus::Completed, "{}", done.reason);
     stop.cancel();
     running.await.expect("no panic").expect("stopped");
     store.close().await.expect("closed");
@@ -108,17 +111,17 @@ async fn a_transaction_step_succeeds_with_a_new_client() {
     let store = TestStore::open().await.expect("a store");
     let client = store.client();
     let saga = Saga::define("writes", 1).step(Step::txn("write"));
-    client.define_saga(&saga.check().expect("a definition")).await.expect("defined");
-    let worker = client.saga_worker("writes").txn("write", |task, txn| async move {
+    client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
+    let worker = client.sagas().worker("writes").txn("write", |task, txn| async move {
         txn.put(format!("written/{}", task.saga_id()), "")?;
         Ok("".into())
     });
     let worker = super::spawn(worker);
     for id in ["1", "2", "3"] {
-        client.start_saga(SagaStart::new("writes", id)).await.expect("started");
-        let ended = client.wait_for_saga(id).await.expect("waited");
-        let action = ended.steps[0].action.as_ref().expect("an action");
-        assert_eq!((ended.status.as_str(), action.attempts), ("completed", 1), "{ended:?}");
+        client.sagas().start(SagaStart::new("writes", id)).await.expect("started");
+        let ended = client.sagas().wait(id).await.expect("waited");
+        let action = &ended.steps[0].action;
+        assert_eq!((ended.status, action.attempts), (SagaStatus::Completed, 1), "{ended:?}");
     }
     worker.stop().await;
     store.close().await.expect("closed");
@@ -131,7 +134,7 @@ async fn a_waiting_worker_stops_immediately() {
     let client = store.client();
     let all = async {
         for concurrency in [1, 64].repeat(30) {
-            let worker = client.saga_worker("idle").concurrency(concurrency);
+            let worker = client.sagas().worker("idle").concurrency(concurrency);
             let worker = super::spawn(worker.activity("never", |_| async { Ok("".into()) }));
             tokio::time::sleep(Duration::from_millis(30)).await;
             worker.stop().await;
@@ -149,21 +152,21 @@ async fn outdated_results_are_rejected_and_repeated_ones_return_the_recorded_res
     let saga = Saga::define("short", 1)
         .step(Step::activity("one").timeouts(short.clone()))
         .step(Step::txn("two").timeouts(short));
-    client.define_saga(&saga.check().expect("a definition")).await.expect("defined");
-    client.start_saga(SagaStart::new("short", "1")).await.expect("started");
+    client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
+    client.sagas().start(SagaStart::new("short", "1")).await.expect("started");
 
-    let first = client.poll_saga_tasks("short", "slow", 1).await.expect("polled").remove(0);
+    let first = client.sagas().poll_tasks("short", "slow", 1).await.expect("polled").remove(0);
     // The second poll waits until the lease of the first attempt expires. The clock of the test store skips
     // no time while a task runs, so the lease must be long enough to complete the second attempt.
-    let second = client.poll_saga_tasks("short", "quick", 1).await.expect("polled").remove(0);
+    let second = client.sagas().poll_tasks("short", "quick", 1).await.expect("polled").remove(0);
     assert_eq!((first.attempt, second.attempt), (1, 2));
     assert!(second.fencing_token > first.fencing_token);
-    let stale = client.complete_saga_task(&first.token, "late").await.expect_err("stale");
+    let stale = client.sagas().complete_task(&first.token, "late").await.expect_err("stale");
     assert_eq!(stale.kind, kvorum::ErrorKind::Denied, "{stale}");
-    assert_eq!(client.complete_saga_task(&second.token, "in time").await.expect("reported"), None);
-    let again = client.complete_saga_task(&second.token, "again").await.expect("reported again");
+    assert_eq!(client.sagas().complete_task(&second.token, "in time").await.expect("reported"), None);
+    let again = client.sagas().complete_task(&second.token, "again").await.expect("reported again");
     assert_eq!(again.as_deref(), Some(&b"in time"[..]));
-    let stale = client.complete_saga_task(&first.token, "late").await.expect_err("still stale");
+    let stale = client.sagas().complete_task(&first.token, "late").await.expect_err("still stale");
     assert_eq!(stale.kind, kvorum::ErrorKind::Denied, "{stale}");
     store.close().await.expect("closed");
 }
@@ -174,15 +177,15 @@ async fn waiting_for_a_saga_returns_its_state_at_the_deadline() {
     let client = store.client();
     // No worker executes the step, so the saga stays open.
     let saga = Saga::define("endless", 1).step(Step::activity("nobody"));
-    client.define_saga(&saga.check().expect("a definition")).await.expect("defined");
-    client.start_saga(SagaStart::new("endless", "1")).await.expect("started");
+    client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
+    client.sagas().start(SagaStart::new("endless", "1")).await.expect("started");
 
     let client = client.with_deadline(Duration::from_secs(2));
-    let status = client.wait_for_saga("1").await.expect("the state of the saga").status().expect("known");
+    let status = client.sagas().wait("1").await.expect("the state of the saga").status;
     assert!(status == SagaStatus::Running && !status.is_closed());
     // A client in another language may request a wait that is longer than its deadline.
     let wait = saga_request::What::Wait(SagaWait { id: "1".into(), wait_ms: 60_000 });
-    let reply = client.saga_request("1", wait).await.expect("the state at the deadline");
+    let reply = client.connection().saga_request("1", wait).await.expect("the state at the deadline");
     assert!(matches!(reply, saga_reply::What::View(saga) if saga.status == "running"));
     store.close().await.expect("closed");
 }

@@ -54,7 +54,8 @@ steps:
     assert_eq!(run(&cluster, &["saga", "define", path]).0, 2);
 
     let worker = client
-        .saga_worker("trip")
+        .sagas()
+        .worker("trip")
         .activity("do", |_| async { Ok("done".into()) })
         .activity("undo", |_| async { Ok("".into()) })
         .activity("pay", |task| async move {
@@ -127,6 +128,6 @@ steps:
     worker.stop().await;
     // `saga definitions` lists the definition from the file, and the one from the client library.
     let definition = Saga::define("x", 1).step(Step::activity("a")).check().expect("a definition");
-    client.define_saga(&definition).await.expect("defined");
+    client.sagas().define(&definition).await.expect("defined");
     assert_eq!(run(&cluster, &["saga", "definitions"]).1[0]["definitions"].as_array().map(Vec::len), Some(2));
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kvorum::Client;
-use kvorum::client::SagaStart;
+use kvorum::client::{SagaStart, SagaStatus};
 use kvorum::saga::{Saga, SagaSpec, Step};
 
 use super::{Log, recording_worker, spawn};
@@ -25,8 +25,8 @@ async fn count_commands(cluster: &Cluster) -> u64 {
 /// that an idle cluster executes in the same time.
 async fn commands_per_saga(cluster: &Cluster, client: &Client, name: &str, prefix: &str) -> f64 {
     let run = async |id: String| {
-        client.start_saga(SagaStart::new(name, &id)).await.expect("started");
-        assert_eq!(client.wait_for_saga(&id).await.expect("waited").status, "completed");
+        client.sagas().start(SagaStart::new(name, &id)).await.expect("started");
+        assert_eq!(client.sagas().wait(&id).await.expect("waited").status, SagaStatus::Completed);
         // Wait until the worker polls again.
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
@@ -60,7 +60,7 @@ async fn a_step_costs_one_command() {
         with_steps(|name| Step::activity(name).handler("do"))(Saga::define("activities", 1).queue("q"));
     let txns = with_steps(|name| Step::txn(name).handler("write"))(Saga::define("txns", 1).queue("q"));
     for saga in [activities, txns] {
-        client.define_saga(&saga.check().expect("a definition")).await.expect("defined");
+        client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
     }
     let log = Log::default();
     let (one, steps) = (1.0, STEPS as f64);

@@ -1,7 +1,7 @@
 //! Tests the limits of sagas, and repeated requests that must take effect only once.
 
 use kvorum::ErrorKind;
-use kvorum::client::{SagaStart, Task};
+use kvorum::client::{SagaSchedule, SagaStart, SagaStatus, Task};
 use kvorum::saga::{Failure, Saga, Step};
 use kvorum::testing::TestStore;
 use kvorum_rpc::v1;
@@ -22,19 +22,19 @@ async fn polled_tasks_fit_into_one_message() {
     let store = TestStore::open().await.expect("a store");
     let client = store.client();
     let saga = Saga::define("large", 1).step(Step::activity("one"));
-    client.define_saga(&saga.check().expect("a definition")).await.expect("defined");
+    client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
     const SAGAS: usize = 100;
     for n in 0..SAGAS {
         let start = SagaStart::new("large", n.to_string()).input(vec![b'x'; 256 * KIB]);
-        client.start_saga(start).await.expect("started");
+        client.sagas().start(start).await.expect("started");
     }
     let mut completed = 0;
     while completed < SAGAS {
-        let tasks = client.poll_saga_tasks("large", "w", 256).await.expect("polled");
+        let tasks = client.sagas().poll_tasks("large", "w", 256).await.expect("polled");
         let bytes: usize = tasks.iter().map(|task| task.input.len()).sum();
         assert!(!tasks.is_empty() && bytes <= 4 * KIB * KIB, "{} tasks with {bytes} bytes", tasks.len());
         for task in &tasks {
-            client.complete_saga_task(&task.token, "").await.expect("done");
+            client.sagas().complete_task(&task.token, "").await.expect("done");
         }
         completed += tasks.len();
     }
@@ -51,9 +51,9 @@ async fn the_data_of_a_saga_is_bounded() {
     };
     let saga =
         (0..8).fold(Saga::define("much", 1), |saga, n| saga.step(step(n))).step(Step::signal("s", "go"));
-    client.define_saga(&saga.check().expect("a definition")).await.expect("defined");
+    client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
     let largest_output = vec![b'y'; 256 * KIB];
-    let worker = client.saga_worker("much").txn("t", move |task, txn| {
+    let worker = client.sagas().worker("much").txn("t", move |task, txn| {
         let output = vec![b'w'; if task.saga_id() == "1" { 256 * KIB } else { 100 * KIB }];
         async move {
             txn.put(format!("committed/{}", task.saga_id()), "")?;
@@ -63,30 +63,34 @@ async fn the_data_of_a_saga_is_bounded() {
     let worker = spawn(worker);
     for id in ["1", "2"] {
         let start = SagaStart::new("much", id).input(vec![b'x'; 128 * KIB]);
-        client.start_saga(start).await.expect("started");
+        client.sagas().start(start).await.expect("started");
         for n in 0..7 {
-            let task = client.poll_saga_tasks("by-hand", "w", 1).await.expect("polled").remove(0);
+            let task = client.sagas().poll_tasks("by-hand", "w", 1).await.expect("polled").remove(0);
             assert_eq!(task.step, format!("a{n}"));
             if n == 6 {
                 // The saga may store another 384 KiB at this point, and its next output needs 256 KiB. So
                 // there is room for a small signal, but not for a large one.
-                let too_much = client.signal_saga(id, "go", vec![b'z'; 256 * KIB + 1]).await;
+                let too_much = client.sagas().signal(id, "go", vec![b'z'; 256 * KIB + 1]).await;
                 assert_invalid("a signal", &too_much.expect_err("larger than any limit"));
-                client.signal_saga(id, "go", vec![b'z'; KIB]).await.expect("within the limit");
+                client.sagas().signal(id, "go", vec![b'z'; KIB]).await.expect("within the limit");
             }
-            client.complete_saga_task(&task.token, largest_output.clone()).await.expect("within the limit");
+            client
+                .sagas()
+                .complete_task(&task.token, largest_output.clone())
+                .await
+                .expect("within the limit");
         }
-        let ended = client.wait_for_saga(id).await.expect("waited");
+        let ended = client.sagas().wait(id).await.expect("waited");
         let is_committed = client.get(format!("committed/{id}")).await.expect("read").is_some();
         match id {
             "1" => {
-                assert_eq!((ended.status.as_str(), is_committed), ("compensated", false));
+                assert_eq!((ended.status, is_committed), (SagaStatus::Compensated, false));
                 assert!(ended.reason.contains("only 130048 are left"), "{}", ended.reason);
-                let signal = client.signal_saga(id, "go", "").await;
+                let signal = client.sagas().signal(id, "go", "").await;
                 assert_invalid("it has ended", &signal.expect_err("it has ended"));
             }
             _ => {
-                assert_eq!((ended.status.as_str(), is_committed), ("completed", true), "{}", ended.reason);
+                assert_eq!((ended.status, is_committed), (SagaStatus::Completed, true), "{}", ended.reason);
                 assert_eq!(ended.steps[7].output.as_ref().map(|output| output.len()), Some(100 * KIB));
                 assert_eq!(ended.steps[8].output.as_ref().map(|output| output.len()), Some(KIB));
             }
@@ -94,22 +98,22 @@ async fn the_data_of_a_saga_is_bounded() {
     }
     // After eight outputs, any signal or output would exceed the limit of 2 MiB for all data of a saga.
     let saga = (0..9).fold(Saga::define("more", 1), |saga, n| saga.step(Step::activity(format!("a{n}"))));
-    client.define_saga(&saga.check().expect("a definition")).await.expect("defined");
-    client.start_saga(SagaStart::new("more", "3")).await.expect("started");
+    client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
+    client.sagas().start(SagaStart::new("more", "3")).await.expect("started");
     for n in 0..9 {
-        let task = client.poll_saga_tasks("more", "w", 1).await.expect("polled").remove(0);
+        let task = client.sagas().poll_tasks("more", "w", 1).await.expect("polled").remove(0);
         if n == 8 {
-            let signal = client.signal_saga("3", "go", "z").await;
+            let signal = client.sagas().signal("3", "go", "z").await;
             assert_invalid("a signal", &signal.expect_err("over the limit"));
         }
-        let result = client.complete_saga_task(&task.token, largest_output.clone()).await;
+        let result = client.sagas().complete_task(&task.token, largest_output.clone()).await;
         match n {
             8 => assert_invalid("an output", &result.expect_err("over the limit")),
             _ => drop(result.expect("within the limit")),
         }
     }
-    let ended = client.wait_for_saga("3").await.expect("waited");
-    assert_eq!(ended.status, "compensated");
+    let ended = client.sagas().wait("3").await.expect("waited");
+    assert_eq!(ended.status, SagaStatus::Compensated);
     assert!(ended.reason.contains("over the limit of 2097152"), "{}", ended.reason);
     worker.stop().await;
     store.close().await.expect("closed");
@@ -125,7 +129,7 @@ async fn a_result_that_cannot_be_stored_fails_its_step() {
     for step in steps {
         let name = step.name.clone();
         let saga = Saga::define(name, 1).queue("odd").step(step);
-        client.define_saga(&saga.check().expect("a definition")).await.expect("defined");
+        client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
     }
     let log = Log::default();
     let (activities, txns) = (log.clone(), log.clone());
@@ -134,7 +138,7 @@ async fn a_result_that_cannot_be_stored_fails_its_step() {
         "huge" => Ok(vec![b'x'; MAX_MESSAGE_BYTES + 1].into()),
         _ => Err(Failure::refused("x".repeat(MAX_MESSAGE_BYTES + 1))),
     };
-    let worker = client.saga_worker("odd").activity("activity", move |task| {
+    let worker = client.sagas().worker("odd").activity("activity", move |task| {
         activities.lock().push(task.saga_id().to_owned());
         async move { result(&task) }
     });
@@ -152,13 +156,13 @@ async fn a_result_that_cannot_be_stored_fails_its_step() {
         ("txn", "txn", "the step's output has 262145 bytes, over the limit of 262144"),
         ("child", "child", "the child saga can't be started"),
     ] {
-        client.start_saga(SagaStart::new(saga, id)).await.expect("started");
-        let ended = client.wait_for_saga(id).await.expect("waited");
-        assert_eq!(ended.status, "compensated", "{id}: {}", ended.reason);
+        client.sagas().start(SagaStart::new(saga, id)).await.expect("started");
+        let ended = client.sagas().wait(id).await.expect("waited");
+        assert_eq!(ended.status, SagaStatus::Compensated, "{id}: {}", ended.reason);
         assert!(ended.reason.contains(reason), "{id}: {}", ended.reason);
-        let failure = ended.steps[0].action.clone().and_then(|action| action.failure).expect("a failure");
+        let failure = ended.steps[0].action.failure.clone().expect("a failure");
         assert!(failure.message.contains(reason), "{id}: {failure:?}");
-        let (history, _) = client.saga_history(id, 0).await.expect("read");
+        let history = client.sagas().history(id).all().await.expect("read");
         let failed = history.iter().filter(|line| line.event == "failed" && line.detail.contains(reason));
         assert_eq!(failed.count(), 1, "{id}: {history:?}");
     }
@@ -168,21 +172,21 @@ async fn a_result_that_cannot_be_stored_fails_its_step() {
 
     // Report an oversized result directly, not through the library's worker. The call returns an error, and
     // the step fails.
-    client.start_saga(SagaStart::new("activity", "by-hand")).await.expect("started");
-    let task = client.poll_saga_tasks("odd", "w", 1).await.expect("polled").remove(0);
+    client.sagas().start(SagaStart::new("activity", "by-hand")).await.expect("started");
+    let task = client.sagas().poll_tasks("odd", "w", 1).await.expect("polled").remove(0);
     let output = vec![b'x'; 256 * KIB + 1];
     assert_invalid(
         "too large",
-        &client.complete_saga_task(&task.token, output.clone()).await.expect_err("too large"),
+        &client.sagas().complete_task(&task.token, output.clone()).await.expect_err("too large"),
     );
-    assert_eq!(client.wait_for_saga("by-hand").await.expect("waited").status, "compensated");
+    assert_eq!(client.sagas().wait("by-hand").await.expect("waited").status, SagaStatus::Compensated);
     assert_invalid(
         "again",
-        &client.complete_saga_task(&task.token, output).await.expect_err("the same error"),
+        &client.sagas().complete_task(&task.token, output).await.expect_err("the same error"),
     );
-    let other = client.complete_saga_task(&task.token, "").await.expect_err("it has ended");
+    let other = client.sagas().complete_task(&task.token, "").await.expect_err("it has ended");
     assert_eq!(other.kind, ErrorKind::Denied, "{other}");
-    let long_name = client.saga_worker("odd").name("w".repeat(200)).run(Default::default()).await;
+    let long_name = client.sagas().worker("odd").name("w".repeat(200)).run(Default::default()).await;
     assert_invalid("a long name", &long_name.expect_err("a name over the limit"));
     store.close().await.expect("closed");
 }
@@ -192,14 +196,14 @@ async fn waiting_signals_are_limited() {
     let store = TestStore::open().await.expect("a store");
     let client = store.client();
     let saga = Saga::define("patient", 1).step(Step::signal("s", "go"));
-    client.define_saga(&saga.check().expect("a definition")).await.expect("defined");
-    client.start_saga(SagaStart::new("patient", "1")).await.expect("started");
+    client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
+    client.sagas().start(SagaStart::new("patient", "1")).await.expect("started");
     for _ in 0..1_000 {
-        client.signal_saga("1", "other", "").await.expect("sent");
+        client.sagas().signal("1", "other", "").await.expect("sent");
     }
-    let too_many = client.signal_saga("1", "other", "").await.expect_err("too many");
+    let too_many = client.sagas().signal("1", "other", "").await.expect_err("too many");
     assert_invalid("too many", &too_many);
-    assert_eq!(client.saga("1").await.expect("read").signals.len(), 1_000);
+    assert_eq!(client.sagas().get("1").await.expect("read").signals.len(), 1_000);
     store.close().await.expect("closed");
 }
 
@@ -213,9 +217,9 @@ async fn repeated_requests_take_effect_once() {
     let saga = Saga::define("long", 1)
         .step(Step::activity("first").handler("do").compensate_with("undo"))
         .step(Step::signal("answer", "go"));
-    client.define_saga(&saga.check().expect("a definition")).await.expect("defined");
+    client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
     let worker = spawn(recording_worker(&client, "long", &log));
-    client.start_saga(SagaStart::new("long", "1")).await.expect("started");
+    client.sagas().start(SagaStart::new("long", "1")).await.expect("started");
     wait_at(&client, "1", "answer").await;
     let mut raw = SagaClient::connect(format!("http://{}", cluster.nodes[0].grpc)).await.expect("connected");
     let reset = |request_id: &[u8]| v1::ControlSagaRequest {
@@ -242,20 +246,15 @@ async fn repeated_requests_take_effect_once() {
     let refused = raw.control(reset(&[7; 3])).await.expect_err("an invalid request id");
     assert_eq!(refused.code(), tonic::Code::InvalidArgument, "{refused}");
 
-    let schedule = kvorum::client::SagaSchedule {
-        name: "yearly".into(),
-        cron: "0 0 1 1 *".into(),
-        start: Some(SagaStart { name: "long".into(), ..SagaStart::default() }),
-        ..Default::default()
-    };
-    client.put_saga_schedule(schedule).await.expect("put");
+    let schedule = SagaSchedule::new("yearly", "0 0 1 1 *", SagaStart::new("long", ""));
+    client.sagas().put_schedule(schedule).await.expect("put");
     for request_id in [[1; 16], [1; 16], [2; 16], [1; 16]] {
         let trigger = v1::SagaTrigger { name: "yearly".into(), request_id: request_id.to_vec().into() };
         let request = v1::TriggerSagaScheduleRequest { header: None, trigger: Some(trigger) };
         raw.trigger_schedule(request).await.expect("triggered");
     }
     eventually("the schedule has started two sagas", async || {
-        let all = client.saga_schedules().await.map_err(|error| error.to_string())?;
+        let all = client.sagas().schedules().all().await.map_err(|error| error.to_string())?;
         if all[0].runs == 2 { Ok(()) } else { Err(format!("{all:?}")) }
     })
     .await;
@@ -276,9 +275,9 @@ async fn clients_cannot_take_the_ids_of_scheduled_runs_and_children() {
     let store = TestStore::open().await.expect("a store");
     let client = store.client();
     let saga = Saga::define("toy", 1).step(Step::activity("one"));
-    client.define_saga(&saga.check().expect("a definition")).await.expect("defined");
+    client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
     for id in ["nightly@2099-01-01T00:00:00Z", "nightly@2099-01-01T00:00:00.123Z", "trip/1a2b3c4d5e6/0/1"] {
-        let alone = client.start_saga(SagaStart::new("toy", id)).await.expect_err("reserved");
+        let alone = client.sagas().start(SagaStart::new("toy", id)).await.expect_err("reserved");
         let in_txn = client.transact(|txn| async move { txn.start_saga(SagaStart::new("toy", id)) }).await;
         for error in [alone, in_txn.expect_err("reserved")] {
             assert!(error.kind == ErrorKind::Invalid && error.message.contains("reserved"), "{error}");
@@ -293,19 +292,16 @@ async fn large_schedules_are_listed_in_pages() {
     let cluster = Cluster::start(1, 1).await;
     let client = cluster.client().await;
     let saga = Saga::define("toy", 1).step(Step::activity("one"));
-    client.define_saga(&saga.check().expect("a definition")).await.expect("defined");
+    client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
     for n in 0..SCHEDULES {
-        let start = Some(SagaStart::new("toy", "").input(vec![b'x'; 256 * KIB]));
-        let schedule = v1::SagaSchedule {
-            name: format!("s{n}"),
-            cron: "0 0 1 1 *".into(),
-            start,
-            paused: true,
-            ..Default::default()
-        };
-        client.put_saga_schedule(schedule).await.expect("stored");
+        let start = SagaStart::new("toy", "").input(vec![b'x'; 256 * KIB]);
+        let schedule = SagaSchedule::new(format!("s{n}"), "0 0 1 1 *", start).paused();
+        client.sagas().put_schedule(schedule).await.expect("stored");
     }
-    assert_eq!(client.saga_schedules().await.expect("more than fits into a message").len(), SCHEDULES);
+    assert_eq!(
+        client.sagas().schedules().all().await.expect("more than fits into a message").len(),
+        SCHEDULES
+    );
 }
 
 /// The inputs exceed the node's budget for cached sagas, so some of them are read again for each event.
@@ -315,24 +311,25 @@ async fn running_sagas_need_not_fit_into_the_cache() {
     let cluster = Cluster::start_with(1, 1, &[("KVORUM_MEMORY_MIB", "512")]).await;
     let client = cluster.client().await;
     let saga = Saga::define("large", 1).step(Step::activity("one")).step(Step::activity("two"));
-    client.define_saga(&saga.check().expect("a definition")).await.expect("defined");
+    client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
     for n in 0..SAGAS {
         client
-            .start_saga(SagaStart::new("large", n.to_string()).input(vec![b'x'; 256 * KIB]))
+            .sagas()
+            .start(SagaStart::new("large", n.to_string()).input(vec![b'x'; 256 * KIB]))
             .await
             .expect("started");
     }
     for _step in 0..2 {
         let mut tokens = Vec::new();
         while tokens.len() < SAGAS {
-            for task in client.poll_saga_tasks("large", "w", 256).await.expect("polled") {
+            for task in client.sagas().poll_tasks("large", "w", 256).await.expect("polled") {
                 assert_eq!(task.input.len(), 256 * KIB);
                 tokens.push(task.token);
             }
         }
         for token in tokens {
-            client.complete_saga_task(&token, "").await.expect("done");
+            client.sagas().complete_task(&token, "").await.expect("done");
         }
     }
-    assert_eq!(client.saga("0").await.expect("found").status, "completed");
+    assert_eq!(client.sagas().get("0").await.expect("found").status, SagaStatus::Completed);
 }

@@ -13,7 +13,7 @@ mod timers;
 use std::sync::Arc;
 
 use kvorum::Client;
-use kvorum::client::{SagaStart, SagaView, SagaWorker, Task};
+use kvorum::client::{SagaStart, SagaView, SagaWorker, Task, TaskKind};
 use kvorum::saga::{Failure, Saga, Step};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
@@ -25,7 +25,7 @@ use crate::support::eventually;
 type Log = Arc<Mutex<Vec<String>>>;
 
 fn log_call(log: &Log, task: &Task) {
-    let kind = if task.info().kind == "action" { "" } else { "undo " };
+    let kind = if task.info().kind == TaskKind::Action { "" } else { "undo " };
     log.lock().push(format!("{kind}{}", task.step()));
 }
 
@@ -49,7 +49,7 @@ fn recording_worker(client: &Client, queue: &str, log: &Log) -> SagaWorker {
             async { Ok("".into()) }
         }
     };
-    client.saga_worker(queue).activity("do", handler(log.clone())).activity("undo", handler(log.clone()))
+    client.sagas().worker(queue).activity("do", handler(log.clone())).activity("undo", handler(log.clone()))
 }
 
 fn spawn(worker: SagaWorker) -> Worker {
@@ -63,7 +63,8 @@ fn spawn(worker: SagaWorker) -> Worker {
 fn trip_worker(client: &Client, log: &Log) -> Worker {
     let (do_log, undo_log, count_log) = (log.clone(), log.clone(), log.clone());
     let worker = client
-        .saga_worker("trip")
+        .sagas()
+        .worker("trip")
         .activity("do", move |task| {
             log_call(&do_log, &task);
             async move {
@@ -81,7 +82,7 @@ fn trip_worker(client: &Client, log: &Log) -> Worker {
         .txn("count", move |task, txn| {
             log_call(&count_log, &task);
             async move {
-                txn.add("count", if task.info().kind == "action" { 1 } else { -1 })?;
+                txn.add("count", if task.info().kind == TaskKind::Action { 1 } else { -1 })?;
                 Ok("counted".into())
             }
         });
@@ -97,19 +98,19 @@ async fn define(client: &Client) {
         .step(Step::txn("tally").handler("count").compensate_with_txn("count"))
         .step(Step::activity("payment").handler("do").pivot())
         .step(Step::activity("mail").handler("do"));
-    client.define_saga(&trip.check().expect("a definition")).await.expect("defined");
+    client.sagas().define(&trip.check().expect("a definition")).await.expect("defined");
 }
 
 /// Waits until `step` is the saga's only active step.
 async fn wait_at(client: &Client, id: &str, step: &str) {
     eventually(&format!("{id} is at {step}"), async || {
-        let saga = client.saga(id).await.map_err(|error| error.to_string())?;
+        let saga = client.sagas().get(id).await.map_err(|error| error.to_string())?;
         if saga.active_steps == [step] { Ok(()) } else { Err(format!("{:?}", saga.active_steps)) }
     })
     .await;
 }
 
 async fn run(client: &Client, id: &str, input: &str) -> SagaView {
-    client.start_saga(SagaStart::new("trip", id).input(input.to_owned())).await.expect("started");
-    client.wait_for_saga(id).await.expect("waited")
+    client.sagas().start(SagaStart::new("trip", id).input(input.to_owned())).await.expect("started");
+    client.sagas().wait(id).await.expect("waited")
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum::Client;
-use kvorum::client::{SagaFilter, SagaStart, SagaView, ScanOptions};
+use kvorum::client::{SagaFilter, SagaStart, SagaView, ScanOptions, StepResolution, TaskKind};
 use kvorum::saga::{Failure, RetryPolicy, Saga, Step, Timeouts};
 use kvorum_types::codec::keyspace::saga_row;
 use rand::RngExt;
@@ -30,16 +30,17 @@ async fn define(client: &Client) {
         ])
         .step(with(Step::activity("decide").pivot()))
         .step(with(Step::txn("give")));
-    client.define_saga(&saga.check().expect("a definition")).await.expect("defined");
+    client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
 }
 
 fn worker(client: &Client) -> super::Worker {
-    let delta = |task: &kvorum::client::Task, delta: i64| match task.info().kind.as_str() {
-        "compensation" => -delta,
+    let delta = |task: &kvorum::client::Task, delta: i64| match task.info().kind {
+        TaskKind::Compensation => -delta,
         _ => delta,
     };
     let worker = client
-        .saga_worker("move")
+        .sagas()
+        .worker("move")
         .concurrency(32)
         .activity("flaky", |_| async {
             match rand::rng().random_range(0..5) {
@@ -73,16 +74,17 @@ fn worker(client: &Client) -> super::Worker {
 async fn wait_for_end(client: &Client, id: &str) -> SagaView {
     for _ in 0..60 {
         let short_client = client.with_deadline(Duration::from_secs(2));
-        let Ok(saga) = short_client.wait_for_saga(id).await else { continue };
-        if saga.closed_unix_ms > 0 {
+        let Ok(saga) = short_client.sagas().wait(id).await else { continue };
+        if saga.status.is_closed() {
             return saga;
         }
         if saga.reason.contains("unknown whether the pivot decide took effect") {
-            client.resolve_saga(id, "decide", !id.ends_with('7')).await.expect("resolved");
+            let resolution = if id.ends_with('7') { StepResolution::NotDone } else { StepResolution::Done };
+            client.sagas().resolve(id, "decide", resolution).await.expect("resolved");
         }
     }
-    let history = client.saga_history(id, 0).await;
-    panic!("{id} has not ended: {:#?} {history:#?}", client.saga(id).await);
+    let history = client.connection().saga_history(id, 0).await;
+    panic!("{id} has not ended: {:#?} {history:#?}", client.sagas().get(id).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -95,7 +97,7 @@ async fn all_sagas_end_once_while_nodes_are_killed() {
     let (starting, count) = (client.clone(), started.clone());
     let starter = tokio::spawn(async move {
         for n in 0..SAGAS {
-            starting.start_saga(SagaStart::new("move", format!("m-{n}"))).await.expect("started");
+            starting.sagas().start(SagaStart::new("move", format!("m-{n}"))).await.expect("started");
             count.fetch_add(1, Ordering::Relaxed);
         }
     });
@@ -115,9 +117,9 @@ async fn all_sagas_end_once_while_nodes_are_killed() {
         let id = format!("m-{n}");
         let saga = wait_for_end(&client, &id).await;
         let expected = if id.ends_with('7') { "compensated" } else { "completed" };
-        assert_eq!(saga.status, expected, "{saga:?}");
+        assert_eq!(saga.status.name(), expected, "{saga:?}");
     }
-    let open = client.sagas(SagaFilter { status: "open".into(), ..Default::default() }).all().await;
+    let open = client.sagas().list(SagaFilter::all().open()).all().await;
     assert_eq!(open.expect("listed"), []);
     let rows = client.scan(ScanOptions::prefix("one/")).collect_rows().await.expect("scanned");
     let count = rows.len();

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use kvorum::Client;
-use kvorum::client::{SagaFilter, SagaStart};
+use kvorum::client::{SagaFilter, SagaStart, SagaStatus};
 use kvorum::saga::{Saga, Step};
 use tokio_util::sync::CancellationToken;
 
@@ -27,7 +27,7 @@ fn timers() -> usize {
 async fn start_many(client: &Client, name: &str, count: usize) {
     let starts = futures::stream::iter(0..count).map(|n| {
         let (client, start) = (client.clone(), SagaStart::new(name, format!("{name}-{n}")));
-        async move { client.start_saga(start).await.expect("started") }
+        async move { client.sagas().start(start).await.expect("started") }
     });
     starts.buffer_unordered(128).for_each(|_| async {}).await;
 }
@@ -46,9 +46,9 @@ async fn write(client: Client, writer: usize, stop: CancellationToken) -> u64 {
 async fn timer_delays_ms(client: &Client, name: &str, count: usize, slept_ms: u64) -> (u64, u64) {
     let mut delays = Vec::new();
     for n in 0..count {
-        let saga = client.wait_for_saga(&format!("{name}-{n}")).await.expect("waited");
-        assert_eq!(saga.status, "completed");
-        delays.push(saga.closed_unix_ms - saga.created_unix_ms - slept_ms);
+        let saga = client.sagas().wait(&format!("{name}-{n}")).await.expect("waited");
+        assert_eq!(saga.status, SagaStatus::Completed);
+        delays.push(saga.closed_unix_ms.expect("ended") - saga.created_unix_ms - slept_ms);
     }
     delays.sort_unstable();
     (delays[count / 2], delays[count - 1])
@@ -74,7 +74,7 @@ async fn waiting_sagas_cost_no_reads_and_wake_in_time() {
     let soon = Saga::define("soon", 1).step(Step::sleep_ms("sleep", 15_000));
     let busy = Saga::define("busy", 1).step(Step::sleep_ms("sleep", 5_000));
     for saga in [month, soon, busy] {
-        client.define_saga(&saga.check().expect("a definition")).await.expect("defined");
+        client.sagas().define(&saga.check().expect("a definition")).await.expect("defined");
     }
     let began = Instant::now();
     start_many(&client, "month", timers()).await;
@@ -116,13 +116,13 @@ async fn waiting_sagas_cost_no_reads_and_wake_in_time() {
         written += writer.await.expect("no panic");
     }
     println!("during {written} writes: median delay of timers {median} ms, maximum {maximum} ms");
-    let waiting = SagaFilter { name: "month".into(), active_step: "sleep".into(), ..Default::default() };
-    let listed = client.sagas(waiting).all().await.expect("listed");
+    let waiting = SagaFilter::all().name("month").active_step("sleep");
+    let listed = client.sagas().list(waiting).all().await.expect("listed");
     let ids: HashSet<String> = listed.iter().map(|saga| saga.id.clone()).collect();
     // For each saga that is missing from the list, print its status. A completed saga means that its timer
     // fired too early.
     for id in (0..timers()).map(|n| format!("month-{n}")).filter(|id| !ids.contains(id)) {
-        println!("not listed: {id}, which is {:?}", client.saga(&id).await.map(|saga| saga.status));
+        println!("not listed: {id}, which is {:?}", client.sagas().get(&id).await.map(|saga| saga.status));
     }
     assert_eq!((listed.len(), ids.len()), (timers(), timers()));
 }

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use kvorum::client::{GrpcDialer, TlsFiles};
+use kvorum::client::TlsFiles;
 use kvorum::{Client, ErrorKind};
+use kvorum_routing::GrpcDialer;
 use kvorum_rpc::internal::v1::node_client::NodeClient;
 use kvorum_rpc::internal::v1::{JoinRequest, Peer};
 use kvorum_rpc::v1::GetRequest;
@@ -76,7 +77,7 @@ async fn nodes_with_foreign_expired_or_no_certificates_can_neither_join_nor_read
     for files in [Some(foreign.files("node")), Some(ours.files("expired")), Some(ours.only_ca()), None] {
         assert_eq!(calls(files.clone()).await.unwrap_or_default(), (false, false), "{files:?}");
     }
-    assert_eq!(root.map().await.expect("a map").nodes.len(), 1);
+    assert_eq!(root.connection().map().await.expect("a map").nodes.len(), 1);
     assert_eq!(calls(Some(ours.files("node"))).await, Some((true, true)), "a valid certificate works");
 }
 

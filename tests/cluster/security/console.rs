@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use kvorum::client::{GrpcDialer, SagaStart, SubscribeOptions};
+use kvorum::client::{SagaStart, SubscribeOptions};
 use kvorum_gateway::CallRoute;
+use kvorum_routing::GrpcDialer;
 use serde_json::{Value, json};
 
 use super::{PASSWORD, SecureCluster, requests};
@@ -80,11 +81,11 @@ fn calls() -> Vec<Call> {
 async fn prepare(cluster: &SecureCluster) {
     let root = cluster.client("root").await;
     root.put("order/1", "{}").await.expect("written");
-    root.ensure_index(requests::orders_index("orders")).await.expect("built");
-    root.consumer("billing", SubscribeOptions::prefix("order/")).await.expect("opened");
-    root.define_saga_json(requests::TRIP).await.expect("defined");
-    root.start_saga(SagaStart::new("trip", "trip-1").attribute("to", "Rome")).await.expect("started");
-    root.pause_saga("trip-1", "a test").await.expect("paused");
+    root.indexes().ensure(requests::orders_index("orders")).await.expect("built");
+    root.consumers().open("billing", SubscribeOptions::prefix("order/")).await.expect("opened");
+    root.sagas().define_json(requests::TRIP).await.expect("defined");
+    root.sagas().start(SagaStart::new("trip", "trip-1").attribute("to", "Rome")).await.expect("started");
+    root.sagas().pause("trip-1", "a test").await.expect("paused");
     let dialer = GrpcDialer::new(Some(cluster.certificates.files("root")), None).expect("valid files");
     start_subscription(&dialer.connect(&cluster.nodes[0].temporal, PATIENCE).await.expect("connected")).await;
 }

@@ -1,6 +1,8 @@
 //! Tests that two teams in one cluster can use all features, but can't see each other's data through them.
 
-use kvorum::client::{IndexSpec, SagaFilter, SagaStart, ScanOptions, SubscribeOptions};
+use kvorum::client::{
+    IndexKind, IndexSpec, LeaseId, SagaFilter, SagaStart, SagaStatus, ScanOptions, SubscribeOptions,
+};
 use kvorum_rpc::v1;
 use tokio_util::sync::CancellationToken;
 
@@ -20,12 +22,14 @@ async fn two_teams() -> (SecureCluster, kvorum::Client, kvorum::Client) {
 async fn reads_changes_and_indexes_do_not_reveal_foreign_keys() {
     let (cluster, shop, bank) = two_teams().await;
     let written = bank.put("bank/ada", r#"{"coins":5}"#).await.expect("allowed");
-    let index = |name: &str, prefix: &'static str| IndexSpec::new(name, "value").prefix(prefix).on("$.coins");
-    bank.ensure_index(index("bank_coins", "bank/")).await.expect("allowed");
+    let index = |name: &str, prefix: &'static str| {
+        IndexSpec::new(name, IndexKind::Value).prefix(prefix).on("$.coins")
+    };
+    bank.indexes().ensure(index("bank_coins", "bank/")).await.expect("allowed");
     let page =
         bank.query("bank_coins").at_least(written.commit_ts).with_rows().page().await.expect("allowed");
     assert_eq!(page.items.len(), 1);
-    bank.consumer("bank", SubscribeOptions::prefix("bank/")).await.expect("allowed");
+    bank.consumers().open("bank", SubscribeOptions::prefix("bank/")).await.expect("allowed");
 
     assert_denied(shop.scan(ScanOptions::all()).collect_rows().await, "all keys");
     assert_denied(
@@ -42,7 +46,10 @@ async fn reads_changes_and_indexes_do_not_reveal_foreign_keys() {
         delete_ranges: vec![v1::KeyRange { start: "bank/".into(), end: Some("bank0".into()) }],
         ..Default::default()
     };
-    assert_denied(shop.forward(v1::session_request::Request::Commit(deletion), None).await, "all keys from");
+    assert_denied(
+        shop.connection().forward(v1::session_request::Request::Commit(deletion), None).await,
+        "all keys from",
+    );
     assert_eq!(
         shop.scan(ScanOptions::prefix("shop/")).collect_rows().await,
         Ok(Vec::new()),
@@ -50,19 +57,19 @@ async fn reads_changes_and_indexes_do_not_reveal_foreign_keys() {
     );
     let mut all =
         shop.subscribe(SubscribeOptions::all().since(kvorum::client::Since::Scan)).expect("valid options");
-    assert_denied(all.next().await, "all keys");
-    assert_denied(shop.consumer("shop", SubscribeOptions::prefix("bank/")).await, "bank/");
+    assert_denied(all.recv().await, "all keys");
+    assert_denied(shop.consumers().open("shop", SubscribeOptions::prefix("bank/")).await, "bank/");
     assert!(
-        shop.consumers().await.expect("allowed").is_empty()
-            && shop.indexes().await.expect("allowed").is_empty()
+        shop.consumers().list().all().await.expect("allowed").is_empty()
+            && shop.indexes().list().all().await.expect("allowed").is_empty()
     );
-    assert_denied(shop.create_index(index("shop_coins", "bank/")).await, "bank/");
+    assert_denied(shop.indexes().create(index("shop_coins", "bank/")).await, "bank/");
     assert_denied(shop.query("bank_coins").page().await, "bank_coins");
 
     // The name of this index matches the grant of the shop, but its keys don't.
-    cluster.client("root").await.ensure_index(index("shop_all", "")).await.expect("allowed");
+    cluster.client("root").await.indexes().ensure(index("shop_all", "")).await.expect("allowed");
     assert_denied(shop.query("shop_all").page().await, "all keys");
-    assert_denied(shop.dump_index("shop_all").await, "all keys");
+    assert_denied(shop.connection().dump_index("shop_all").await, "all keys");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -71,34 +78,42 @@ async fn sagas_of_other_teams_can_neither_be_seen_nor_influenced() {
     let definition = |name: &str, step: &str| {
         format!(r#"{{"name":"{name}","version":1,"steps":[{{"name":"pay",{step}}}]}}"#)
     };
-    bank.define_saga_json(&definition("bank", r#""txn":"pay""#)).await.expect("allowed");
-    shop.define_saga_json(&definition("shop", r#""activity":"pay""#)).await.expect("allowed");
-    bank.start_saga(SagaStart::new("bank", "transfer-1").input("secret")).await.expect("allowed");
+    bank.sagas().define_json(&definition("bank", r#""txn":"pay""#)).await.expect("allowed");
+    shop.sagas().define_json(&definition("shop", r#""activity":"pay""#)).await.expect("allowed");
+    bank.sagas().start(SagaStart::new("bank", "transfer-1").input("secret")).await.expect("allowed");
 
-    assert_denied(shop.saga("transfer-1").await, "transfer-1");
-    assert_denied(shop.cancel_saga("transfer-1", "").await, "transfer-1");
-    assert_denied(shop.poll_saga_tasks("bank", "worker", 1).await, "queue");
-    assert_denied(shop.complete_saga_task("1.0.action.transfer-1", "").await, "transfer-1");
-    assert_denied(shop.sagas(SagaFilter::default()).next().await, "filtered by name");
+    assert_denied(shop.sagas().get("transfer-1").await, "transfer-1");
+    assert_denied(shop.sagas().cancel("transfer-1", "").await, "transfer-1");
+    assert_denied(shop.sagas().poll_tasks("bank", "worker", 1).await, "queue");
+    assert_denied(shop.sagas().complete_task("1.0.action.transfer-1", "").await, "transfer-1");
+    assert_denied(shop.sagas().list(SagaFilter::default()).all().await, "filtered by name");
     assert_denied(
         shop.transact(async |txn| txn.start_saga(SagaStart::new("bank", "transfer-2"))).await,
         "bank",
     );
     assert_denied(
-        shop.define_saga_json(&definition("shop2", r#""txn":"pay","queue":"bank""#)).await,
+        shop.sagas().define_json(&definition("shop2", r#""txn":"pay","queue":"bank""#)).await,
         "queue",
     );
-    assert_denied(shop.define_saga_json(&definition("shop3", r#""child":{"saga":"bank"}"#)).await, "bank");
-    let names: Vec<_> =
-        shop.saga_definitions("").await.expect("allowed").into_iter().map(|one| one.name).collect();
+    assert_denied(shop.sagas().define_json(&definition("shop3", r#""child":{"saga":"bank"}"#)).await, "bank");
+    let names: Vec<_> = shop
+        .sagas()
+        .definitions(None)
+        .all()
+        .await
+        .expect("allowed")
+        .into_iter()
+        .map(|one| one.name().to_owned())
+        .collect();
     assert_eq!(names, ["shop"]);
 
     let worker = bank
-        .saga_worker("bank")
+        .sagas()
+        .worker("bank")
         .txn("pay", |_, txn| async move { Ok(txn.add("bank/paid", 1).map(|()| "".into())?) });
     let stop = CancellationToken::new();
     let running = tokio::spawn(worker.run(stop.clone()));
-    assert_eq!(bank.wait_for_saga("transfer-1").await.expect("allowed").status, "completed");
+    assert_eq!(bank.sagas().wait("transfer-1").await.expect("allowed").status, SagaStatus::Completed);
     stop.cancel();
     running.await.expect("no panic").expect("stopped");
 }
@@ -111,27 +126,27 @@ async fn users_see_and_change_only_their_own_leases() {
     }
     let (ada, bob, root) =
         (cluster.client("ada").await, cluster.client("bob").await, cluster.client("root").await);
-    let lease = ada.grant_lease(std::time::Duration::from_secs(600)).await.expect("granted").id;
-    assert_denied(bob.keep_lease_alive(lease).await, "another user");
-    assert_denied(bob.revoke_lease(lease).await, "another user");
-    assert_denied(bob.lease(lease).await, "another user");
+    let lease = ada.leases().grant(std::time::Duration::from_secs(600)).await.expect("granted").id;
+    assert_denied(bob.leases().keep_alive(lease).await, "another user");
+    assert_denied(bob.leases().revoke(lease).await, "another user");
+    assert_denied(bob.leases().get(lease).await, "another user");
     assert_denied(ada.put_with_lease("bob/key", "", lease).await, "no write permission");
-    assert_eq!(bob.leases().await.expect("listed"), []);
+    assert_eq!(bob.leases().list().all().await.expect("listed"), []);
     for key in ["ada/key", "secret"] {
         root.put_with_lease(key, "", lease).await.expect("written");
     }
-    assert_eq!(ada.lease(lease).await.expect("read").expect("a lease").keys, ["ada/key"]);
-    assert_eq!(root.leases().await.expect("listed")[0].owner, "ada");
-    assert_denied(ada.revoke_lease(lease).await, "may not delete");
-    assert_eq!(root.lease(lease).await.expect("read").expect("a lease").keys, ["ada/key", "secret"]);
+    assert_eq!(ada.leases().get(lease).await.expect("read").expect("a lease").keys, ["ada/key"]);
+    assert_eq!(root.leases().list().all().await.expect("listed")[0].owner.as_deref(), Some("ada"));
+    assert_denied(ada.leases().revoke(lease).await, "may not delete");
+    assert_eq!(root.leases().get(lease).await.expect("read").expect("a lease").keys, ["ada/key", "secret"]);
     root.put("secret", "").await.expect("detached");
-    assert!(ada.revoke_lease(lease).await.expect("revoked").is_some());
+    assert!(ada.leases().revoke(lease).await.expect("revoked").is_some());
 
     // Only an administrator can create a lease that all users may renew, as an import does.
     let grant = kvorum_rpc::v1::lease_request::What::GrantTtlMs(600_000);
-    ada.lease_request_as("*", 1, grant).await.expect("granted");
-    root.lease_request_as("*", 2, grant).await.expect("granted");
-    assert_denied(bob.keep_lease_alive(1).await, "another user");
-    assert!(bob.keep_lease_alive(2).await.expect("renewed").is_some());
-    assert_denied(bob.revoke_lease(2).await, "another user");
+    ada.connection().lease_request_as("*", 1, grant).await.expect("granted");
+    root.connection().lease_request_as("*", 2, grant).await.expect("granted");
+    assert_denied(bob.leases().keep_alive(LeaseId(1)).await, "another user");
+    assert!(bob.leases().keep_alive(LeaseId(2)).await.expect("renewed").is_some());
+    assert_denied(bob.leases().revoke(LeaseId(2)).await, "another user");
 }

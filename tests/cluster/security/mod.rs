@@ -12,8 +12,9 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use kvorum::client::{AuthenticatedChannel, ClientBuilder, Credentials, GrpcDialer, TlsFiles};
+use kvorum::client::{ClientBuilder, Credentials, TlsFiles};
 use kvorum::{Client, Error, ErrorKind};
+use kvorum_routing::{AuthenticatedChannel, GrpcDialer};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::Value;

@@ -1,11 +1,11 @@
 //! A valid request for every gRPC call and for every request of a session, each with the permissions that it needs.
 
 use bytes::Bytes;
-use kvorum::client::{IndexSpec, SagaStart};
-use kvorum::types::codec::keyspace;
+use kvorum::client::{IndexKind, IndexSpec, SagaStart};
 use kvorum_rpc::internal::v1 as internal;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::v1::*;
+use kvorum_types::codec::keyspace;
 use prost::Message;
 
 /// The definition of the sagas in the requests.
@@ -50,11 +50,11 @@ macro_rules! message {
 }
 
 pub fn orders_index(name: &str) -> IndexSpec {
-    IndexSpec::new(name, "value").prefix("order/").on("$.item")
+    IndexSpec::new(name, IndexKind::Value).prefix("order/").on("$.item")
 }
 
 pub fn schedule() -> SagaSchedule {
-    message!(SagaSchedule, name: "yearly", cron: "0 0 1 1 *", start: SagaStart::new("trip", "yearly"))
+    message!(SagaSchedule, name: "yearly", cron: "0 0 1 1 *", start: kvorum_rpc::v1::SagaStart::from(SagaStart::new("trip", "yearly")))
 }
 
 fn orders() -> KeyRange {
@@ -141,7 +141,11 @@ fn changelog_calls() -> Vec<Call> {
 fn index_calls() -> Vec<Call> {
     let rebuild = message!(RebuildIndex, name: "orders", hold: true);
     vec![
-        call("Index/CreateIndex", ADMIN_INDEX, message!(CreateIndexRequest, spec: orders_index("orders2"))),
+        call(
+            "Index/CreateIndex",
+            ADMIN_INDEX,
+            message!(CreateIndexRequest, spec: kvorum_rpc::v1::IndexSpec::from(orders_index("orders2"))),
+        ),
         call("Index/ListIndexes", READ_INDEX, ()),
         call("Index/GetIndex", READ_INDEX, message!(GetIndexRequest, name: "orders")),
         call("Index/Query", READ_INDEX, message!(QueryRequest, name: "orders", query: IndexQuery::default())),
@@ -168,7 +172,11 @@ fn saga_calls(task: &str) -> Vec<Call> {
             message!(SetSagaQueueRequest, queue: message!(SagaQueue, name: "trip")),
         ),
         call("Saga/ListQueues", "read queue trip", ()),
-        call("Saga/Start", write, message!(StartSagaRequest, start: SagaStart::new("trip", "trip-2"))),
+        call(
+            "Saga/Start",
+            write,
+            message!(StartSagaRequest, start: kvorum_rpc::v1::SagaStart::from(SagaStart::new("trip", "trip-2"))),
+        ),
         call("Saga/Get", read, message!(GetSagaRequest, id: "trip-2")),
         call("Saga/History", read, message!(SagaHistoryRequest, id: "trip-2")),
         call("Saga/List", read, message!(ListSagasRequest, filter: message!(SagaFilter, name: "trip"))),

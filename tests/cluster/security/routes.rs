@@ -5,7 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf, BufMut, Bytes};
-use kvorum::client::{AuthenticatedChannel, SagaStart};
+use kvorum::client::SagaStart;
+use kvorum_routing::AuthenticatedChannel;
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::{DESCRIPTORS, convert, v1};
 use prost::Message;
@@ -148,11 +149,11 @@ fn is_refusal(status: &Status) -> bool {
 /// Creates the objects to which the requests refer. Returns a timestamp, the id of the index, and a task token.
 async fn prepare(cluster: &SecureCluster) -> (u64, u64, String) {
     let root = cluster.client("root").await;
-    let index = root.ensure_index(requests::orders_index("orders")).await.expect("built");
-    root.define_saga_json(requests::TRIP).await.expect("defined");
-    root.put_saga_schedule(requests::schedule()).await.expect("stored");
-    root.start_saga(SagaStart::new("trip", "trip-1")).await.expect("started");
-    let task = root.poll_saga_tasks("trip", "test", 1).await.expect("polled").remove(0);
+    let index = root.indexes().ensure(requests::orders_index("orders")).await.expect("built");
+    root.sagas().define_json(requests::TRIP).await.expect("defined");
+    root.connection().put_saga_schedule(requests::schedule()).await.expect("stored");
+    root.sagas().start(SagaStart::new("trip", "trip-1")).await.expect("started");
+    let task = root.sagas().poll_tasks("trip", "test", 1).await.expect("polled").remove(0);
     (root.timestamp().await.expect("a timestamp").0, index.id, task.token)
 }
 

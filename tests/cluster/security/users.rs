@@ -23,7 +23,7 @@ async fn a_revoked_permission_ends_within_a_second_on_all_nodes_even_without_a_m
     let ada = cluster.builder().credentials(password("ada", PASSWORD)).connect().await.expect("logged in");
     ada.put("order/1", "tea").await.expect("allowed");
     let mut changes = ada.subscribe(SubscribeOptions::prefix("order/")).expect("subscribed");
-    changes.next().await.expect("a first event");
+    changes.recv().await.expect("a first event");
     let read_on = async |node, user| {
         let header = Some(v1::Header { deadline_ms: 3000, ..Default::default() });
         let get = v1::GetRequest { header, key: "order/1".into(), max_staleness_ms: Some(600_000), at_ts: 0 };
@@ -46,7 +46,7 @@ async fn a_revoked_permission_ends_within_a_second_on_all_nodes_even_without_a_m
     }
     cluster.run("put order/2 coffee");
     let ended = loop {
-        match changes.next().await {
+        match changes.recv().await {
             Ok(delivery) => {
                 assert!(matches!(delivery.event, kvorum::client::ChangeEvent::Progress(_)), "{delivery:?}")
             }
@@ -126,7 +126,7 @@ async fn the_audit_log_shows_who_did_what_and_who_was_denied() {
     assert_denied(cluster.builder().connect().await, "no credentials");
     // Denials are written in order, after their replies. An action returns only when its entry is on disk.
     cluster.audit_entry(|entry| entry["action"] == "/kvorum.v1.Cluster/GetMap").await;
-    ada.create_index(super::requests::orders_index("by_item")).await.expect("allowed");
+    ada.indexes().create(super::requests::orders_index("by_item")).await.expect("allowed");
 
     let entries = cluster.audit_entries();
     let summary = |entry: &Value| {

@@ -29,7 +29,7 @@ impl Cluster {
     /// lag behind, so this also waits until the map agrees with the reports of the leaders.
     pub async fn shards(&self, client: &Client) -> Vec<u64> {
         eventually("a map without gaps", async || {
-            let map = client.map().await.map_err(|error| error.to_string())?;
+            let map = client.connection().map().await.map_err(|error| error.to_string())?;
             let shards: Vec<_> = map.shards.into_iter().filter_map(|placement| placement.shard).collect();
             let is_complete = shards.windows(2).all(|pair| pair[0].end.as_ref() == Some(&pair[1].start));
             let reported = self.placement().await?.shards;
@@ -135,7 +135,7 @@ async fn check_changes(mut changes: ChangeStream, until: Timestamp, client: &Cli
     changes.request_progress(until);
     let mut seen: BTreeMap<bytes::Bytes, Vec<Timestamp>> = BTreeMap::new();
     loop {
-        match changes.next().await.expect("an event").event {
+        match changes.recv().await.expect("an event").event {
             ChangeEvent::Changes(committed) => {
                 for change in committed.changes {
                     seen.entry(change.key).or_default().push(committed.commit_ts);

@@ -27,7 +27,7 @@ async fn waiting_polls_receive_the_tasks_of_both_halves_of_a_split_shard() {
         cluster.split(&client, 0, None).await;
         let router = kvorum::Client::connect(cluster.endpoints()).await.expect("connected");
         assert_eq!(
-            router.saga_shard_starts().await.expect("a map").len(),
+            router.connection().saga_shard_starts().await.expect("a map").len(),
             2,
             "the split divides the workflows"
         );

@@ -124,7 +124,12 @@ async fn tokens_and_transactions_do_not_bypass_the_permissions() {
         );
     }
     assert_denied(
-        cluster.client("owner").await.call_feature("workflow", "\x03\0".into(), "call".into()).await,
+        cluster
+            .client("owner")
+            .await
+            .connection()
+            .call_feature("workflow", "\x03\0".into(), "call".into())
+            .await,
         "the cluster",
     );
     let listed: rpc::ListNamespacesResponse = stranger.call("ListNamespaces", ()).await.expect("listed");

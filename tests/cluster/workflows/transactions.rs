@@ -33,7 +33,7 @@ async fn keys_and_workflows_change_together_or_not_at_all() {
     let (client, temporal) =
         (cluster.client().await.with_deadline(PATIENCE), TemporalConnection::new(&cluster.nodes[0].temporal));
     let (start, signal) =
-        (WorkflowAction::start("order", "type", QUEUE).json("17"), WorkflowAction::signal("order", "paid"));
+        (WorkflowAction::start("order", "type", QUEUE).arg(&17), WorkflowAction::signal("order", "paid"));
     assert_eq!(count_with(&client, "signals", &signal).await, Err(ErrorKind::Denied));
     let partly_invalid = client.transact(async |txn| {
         txn.workflow(start.clone()).and(txn.workflow(WorkflowAction::signal("other", "s")))
@@ -55,7 +55,7 @@ async fn keys_and_workflows_change_together_or_not_at_all() {
     assert_eq!(started.input.as_ref().expect("an input").payloads[0].data, b"17");
 
     let complete =
-        WorkflowAction::complete_activity("order", temporal.activity_task().await.task_token).json("true");
+        WorkflowAction::complete_activity("order", temporal.activity_task().await.task_token).result(&true);
     let completions = join_all([(); 4].map(|()| count_with(&client, "completions", &complete))).await;
     assert_eq!(completions.iter().filter(|it| **it == Err(ErrorKind::Denied)).count(), 3, "{completions:?}");
     temporal.run_task(finish()).await;
@@ -135,7 +135,7 @@ async fn the_changelog_has_the_start_the_end_and_the_deletion_of_each_run() {
     let mut statuses: BTreeMap<_, Vec<String>> = BTreeMap::new();
     while statuses.values().flatten().count() < 3 * ids.len() {
         let delivery =
-            tokio::time::timeout(PATIENCE, changes.next()).await.expect("in time").expect("an event");
+            tokio::time::timeout(PATIENCE, changes.recv()).await.expect("in time").expect("an event");
         let ChangeEvent::Changes(transaction) = delivery.event else { continue };
         for change in transaction.changes {
             let summary =

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kvorum::Client;
-use kvorum::client::SagaTask;
+use kvorum::client::{SagaTask, TaskKind};
 use kvorum::saga::Failure;
 use parking_lot::Mutex;
 use rand::RngExt;
@@ -50,7 +50,7 @@ impl WorkerContext {
     pub(super) fn may_refuse(&self, task: &SagaTask) -> bool {
         let template = template(&task.saga);
         let step = template.and_then(|template| template.step(&task.step));
-        task.kind == "action"
+        task.kind == TaskKind::Action
             && template.zip(step).is_some_and(|(template, step)| !template.is_past_pivot(step))
     }
 
@@ -98,7 +98,7 @@ impl WorkerContext {
 pub(super) fn task_of(task: &SagaTask) -> TaskAttempt {
     TaskAttempt {
         step: task.step.clone(),
-        kind: task.kind.clone(),
+        kind: task.kind.name().to_owned(),
         attempt: task.attempt,
         fence: task.fencing_token,
     }

@@ -13,8 +13,9 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum::client::{SagaFilter, SagaHistoryEntry, SagaStart, ScanOptions};
+use kvorum::client::{SagaStart, ScanOptions};
 use kvorum::{Client, Error, ErrorKind};
+use kvorum_rpc::v1::{SagaFilter, SagaHistoryEntry};
 use kvorum_types::codec::keyspace;
 use parking_lot::Mutex;
 use rand::RngExt;
@@ -81,15 +82,15 @@ impl Workload for SagaWorkload {
                     start_saga(client, id, start).await
                 }
                 (Function::Cancel, _) => {
-                    let changed = client.cancel_saga(id, "requested by a client").await;
+                    let changed = client.sagas().cancel(id, "requested by a client").await;
                     changed.map(|changed| (OpValue::Int(changed.into()), None))
                 }
                 (Function::Signal, _) => {
-                    client.signal_saga(id, definitions::SIGNAL, "go").await.map(|()| (OpValue::Nil, None))
+                    client.sagas().signal(id, definitions::SIGNAL, "go").await.map(|()| (OpValue::Nil, None))
                 }
                 (Function::Await, _) => {
-                    let ended = client.wait_for_saga(id).await;
-                    ended.map(|view| (OpValue::Saga(SagaValue::Status(view.status)), None))
+                    let ended = client.sagas().wait(id).await;
+                    ended.map(|view| (OpValue::Saga(SagaValue::Status(view.status.to_string())), None))
                 }
                 (Function::Inspect, _) => inspect(client, id).await,
                 (Function::List, _) => list(client).await,
@@ -156,7 +157,7 @@ fn id(saga: i64) -> String {
 async fn define(client: &Client, name: &str) -> RequestResult {
     let template =
         template(name).ok_or_else(|| Error::invalid(format!("unknown saga definition {name:?}")))?;
-    client.define_saga(&definitions::definition(template)?).await?;
+    client.sagas().define(&definitions::definition(template)?).await?;
     Ok((OpValue::Nil, None))
 }
 
@@ -164,7 +165,7 @@ async fn start_saga(client: &Client, id: &str, start: &StartArgs) -> RequestResu
     let options = || SagaStart::new(&start.saga, id).input(start.input.to_string());
     let started = |already| OpValue::Saga(SagaValue::Started { already });
     let Some(row) = start.row else {
-        return Ok((started(client.start_saga(options()).await?.already_started), None));
+        return Ok((started(client.sagas().start(options()).await?.already_started), None));
     };
     let committed = client.transact(|txn| async move {
         txn.put(bucket_key(&row_key(id, row)), "1")?;
@@ -179,7 +180,7 @@ async fn inspect(client: &Client, id: &str) -> RequestResult {
     let mut from = Some(0);
     for _ in 0..MAX_HISTORY_PAGES {
         let Some(next) = from else { break };
-        match client.saga_history(id, next).await {
+        match client.connection().saga_history(id, next).await {
             Ok((page, more)) => {
                 lines.extend(page.into_iter().map(line));
                 from = more;
@@ -188,7 +189,7 @@ async fn inspect(client: &Client, id: &str) -> RequestResult {
             Err(error) => return Err(error),
         }
     }
-    let view = client.saga(id).await?;
+    let view = client.connection().saga(id).await?;
     let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
     let outputs = view.steps.iter().filter_map(|step| Some((step.name.clone(), text(step.output.as_ref()?))));
     let outputs: BTreeMap<String, String> = outputs.collect();
@@ -207,7 +208,7 @@ fn line(record: SagaHistoryEntry) -> SagaHistoryLine {
 }
 
 async fn list(client: &Client) -> RequestResult {
-    let sagas = client.sagas(SagaFilter::default()).all().await?;
+    let sagas = client.connection().sagas(SagaFilter::default()).all().await?;
     let sagas = sagas.into_iter().map(|saga| (saga.id, saga.status)).collect();
     Ok((OpValue::Saga(SagaValue::List(sagas)), None))
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvorum::client::{SagaTask, Txn};
+use kvorum::client::{SagaTask, TaskKind, Txn};
 use kvorum::saga::Failure;
 use kvorum::{Client, ErrorKind};
 use rand::RngExt;
@@ -65,7 +65,7 @@ impl AttemptBehavior {
 /// Returns the output of a successful task. For a check, the output is `did`: whether the step took effect.
 /// For other tasks, it contains the fencing token, and is therefore different for each attempt.
 fn output_of(task: &SagaTask, did: bool) -> String {
-    match task.kind.as_str() {
+    match task.kind.name() {
         "check" => did.to_string(),
         _ => format!("fence-{}", task.fencing_token),
     }
@@ -112,7 +112,7 @@ pub(super) async fn manual(shared: Arc<WorkerContext>, client: Client, task: Sag
                 let heartbeat_client = client.with_deadline(Duration::from_millis(task.heartbeat_ms));
                 // Ignore errors. If the lease was lost, the store's response to the reported result shows
                 // this.
-                let _ = heartbeat_client.heartbeat_saga_task(&task.token).await;
+                let _ = heartbeat_client.sagas().heartbeat_task(&task.token).await;
             }
         };
         let time_limit = Duration::from_millis(task.lease_ms) + random_duration(REPEAT_DELAY_MS);
@@ -138,14 +138,14 @@ pub(super) async fn manual(shared: Arc<WorkerContext>, client: Client, task: Sag
 /// the one in the first report, so that the history shows which report the store accepted.
 fn second_result(task: &SagaTask, done: &Result<String, Failure>) -> Result<String, Failure> {
     match done {
-        Ok(_) if task.kind != "check" => Ok(format!("again-{}", task.fencing_token)),
+        Ok(_) if task.kind != TaskKind::Check => Ok(format!("again-{}", task.fencing_token)),
         other => other.clone(),
     }
 }
 
 async fn attempt(shared: &Arc<WorkerContext>, task: &SagaTask) -> Result<String, Failure> {
     let call_service = |shared: &WorkerContext| {
-        shared.service.call(&task.saga_id, &task.step, &task.kind, task.fencing_token)
+        shared.service.call(&task.saga_id, &task.step, task.kind.name(), task.fencing_token)
     };
     let behavior = if shared.must_succeed() {
         AttemptBehavior::Succeeds
@@ -158,7 +158,7 @@ async fn attempt(shared: &Arc<WorkerContext>, task: &SagaTask) -> Result<String,
                 sleep(random_duration(WORK_MS)).await;
             }
             let did = call_service(shared);
-            if did || task.kind == "check" { Ok(output_of(task, did)) } else { Err(unknown()) }
+            if did || task.kind == TaskKind::Check { Ok(output_of(task, did)) } else { Err(unknown()) }
         }
         AttemptBehavior::FailsBefore => Err(nothing()),
         AttemptBehavior::FailsAfter => {
@@ -172,7 +172,7 @@ async fn attempt(shared: &Arc<WorkerContext>, task: &SagaTask) -> Result<String,
             let (context, task) = (Arc::clone(shared), task.clone());
             shared.main.spawn(async move {
                 sleep(random_duration(CALL_DELAY_MS)).await;
-                context.service.call(&task.saga_id, &task.step, &task.kind, task.fencing_token);
+                context.service.call(&task.saga_id, &task.step, task.kind.name(), task.fencing_token);
                 context.service.finish_delayed_call();
             });
             std::future::pending().await
@@ -204,7 +204,7 @@ pub(super) async fn in_txn(shared: Arc<WorkerContext>, task: SagaTask, txn: Txn)
         AttemptBehavior::Refuses => Err(Failure::refused("nothing can be done")),
         AttemptBehavior::Hangs => std::future::pending().await,
     };
-    let count = if task.kind == "action" { 1 } else { COMPENSATED };
+    let count = if task.kind == TaskKind::Action { 1 } else { COMPENSATED };
     let done = done.and_then(|()| {
         txn.add(bucket_key(&count_key(&task.saga_id, &task.step)), count)?;
         Ok(output_of(&task, true))
@@ -232,10 +232,10 @@ async fn report_result(
         .with_key(&task.saga_id);
     shared.write(invoke.clone());
     let response = match done {
-        Ok(output) => client.complete_saga_task(&task.token, output).await,
+        Ok(output) => client.sagas().complete_task(&task.token, output).await,
         // The store does not return whether a failure had already been recorded. Assume that it was already
         // recorded, so that the checker does not count this report as newly accepted.
-        Err(failure) => client.fail_saga_task(&task.token, failure).await.map(|()| Some(Bytes::new())),
+        Err(failure) => client.sagas().fail_task(&task.token, failure).await.map(|()| Some(Bytes::new())),
     };
     let text = |bytes: Bytes| String::from_utf8_lossy(&bytes).into_owned();
     let complete = match response {

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kvorum::Client;
-use kvorum::client::SagaFilter;
-use kvorum_rpc::v1::{SagaStepView, SagaTaskView};
+use kvorum::client::StepResolution;
+use kvorum_rpc::v1::{SagaFilter, SagaStepView, SagaTaskView};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -121,7 +121,7 @@ impl SagaWorkers {
 /// Returns `None` if the request fails.
 async fn ids(client: &Client, status: &str, name: &str) -> Option<Vec<String>> {
     let filter = SagaFilter { status: status.to_owned(), name: name.to_owned(), ..SagaFilter::default() };
-    let found = client.sagas(filter).all().await.ok()?;
+    let found = client.connection().sagas(filter).all().await.ok()?;
     Some(found.into_iter().map(|saga| saga.id).collect())
 }
 
@@ -186,12 +186,12 @@ async fn work(shared: &Arc<WorkerContext>, kind: WorkerKind) {
     };
     let worked = match kind {
         WorkerKind::Activities => {
-            let worker = client.saga_worker(ACTIVITIES).concurrency(16);
+            let worker = client.sagas().worker(ACTIVITIES).concurrency(16);
             let worker = worker.activity(ACTION, activity()).activity(COMPENSATION, activity());
             worker.activity(CHECK, activity()).run(stop).await
         }
         WorkerKind::Txns => {
-            let worker = client.saga_worker(TXNS).concurrency(16);
+            let worker = client.sagas().worker(TXNS).concurrency(16);
             worker.txn(ACTION, in_txn()).txn(COMPENSATION, in_txn()).run(stop).await
         }
         WorkerKind::Manual => loop {
@@ -232,7 +232,7 @@ async fn operate(shared: Arc<WorkerContext>) {
 /// unknown, checks whether it took effect, and marks the pivot as done or not done. If a compensation has
 /// failed, retries it, or performs it manually and marks it as done.
 async fn resume(shared: &WorkerContext, client: &Client, id: &str) {
-    let Ok(view) = client.saga(id).await else { return };
+    let Ok(view) = client.connection().saga(id).await else { return };
     for step in &view.steps {
         let is_failed =
             |task: &Option<SagaTaskView>| task.as_ref().is_some_and(|task| task.status == "failed");
@@ -255,8 +255,9 @@ async fn intervene(shared: &WorkerContext, client: &Client, id: &str, step: &str
     let invoke = Op::invoke(shared.process(), Function::Intervene, OpValue::Saga(value)).with_key(id);
     shared.write(invoke.clone());
     let result = match action {
-        "retry" => client.retry_saga(id, Some(step)).await,
-        _ => client.resolve_saga(id, step, action == "done").await,
+        "retry" => client.sagas().retry(id, Some(step)).await,
+        "done" => client.sagas().resolve(id, step, StepResolution::Done).await,
+        _ => client.sagas().resolve(id, step, StepResolution::NotDone).await,
     };
     shared.complete(match result {
         Ok(()) => invoke.ok(OpValue::Nil),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures::Stream;
 
-use kvorum_client::{ChangeEvent, ChangeStream, Cursor, Delivery, Since, SubscribeOptions};
+use kvorum_client::{ChangeEvent, ChangeStream, Cursor, Delivery, Oversized, Since, SubscribeOptions};
 use kvorum_gateway::{
     CallRoute, ConcurrencyLimit, GrpcMethod, GrpcService, QuotaPermit, ServiceCall, required,
 };
@@ -30,16 +30,17 @@ pub fn methods() -> Vec<GrpcMethod> {
         .stream("Subscribe", subscribe)
         .unary("OpenConsumer", |call, request: v1::OpenConsumerRequest| async move {
             let open = What::Open(required(request.open, "open")?);
-            let mut records = call.client_for(request.header).await?.consumer_request(open).await?;
+            let mut records =
+                call.client_for(request.header).await?.connection().consumer_request(open).await?;
             records.pop().ok_or_else(|| Error::corrupt("the opened consumer is missing in the reply"))
         })
         .unary("Acknowledge", |call, request: v1::AcknowledgeRequest| async move {
             let acknowledge = What::Acknowledge(required(request.acknowledge, "acknowledge")?);
-            call.client_for(request.header).await?.consumer_request(acknowledge).await?;
+            call.client_for(request.header).await?.connection().consumer_request(acknowledge).await?;
             Ok(v1::AcknowledgeReply {})
         })
         .unary("ListConsumers", |call, request: v1::ListConsumersRequest| async move {
-            let consumers = call.client_for(request.header).await?.consumers().await?;
+            let consumers = call.client_for(request.header).await?.connection().consumers().await?;
             let consumers = consumers.into_iter().map(|status| v1::Consumer {
                 record: Some(status.record),
                 lag_ms: status.lag_ms,
@@ -49,7 +50,7 @@ pub fn methods() -> Vec<GrpcMethod> {
             Ok(v1::ListConsumersReply { consumers: consumers.collect() })
         })
         .unary("DropConsumer", |call, request: v1::DropConsumerRequest| async move {
-            let existed = call.client_for(request.header).await?.drop_consumer(&request.name).await?;
+            let existed = call.client_for(request.header).await?.consumers().delete(&request.name).await?;
             Ok(v1::DropConsumerReply { existed })
         })
         .finish()
@@ -75,10 +76,11 @@ async fn subscribe(
     };
     let ranges = convert::subscribed_ranges(request.ranges, request.prefixes)?;
     let options = SubscribeOptions { ranges, since, before_images: request.before_images };
-    let changes = call
-        .client_for(request.header)
-        .await?
-        .subscribe_until_larger(options, limits::MAX_STREAMED_CHANGES)?;
+    let changes = call.client_for(request.header).await?.subscribe_bounded(
+        options,
+        limits::MAX_STREAMED_CHANGES,
+        Oversized::Fail,
+    )?;
     Ok(reply_stream(changes, permit, call.node.stopping().clone()))
 }
 
@@ -96,7 +98,7 @@ fn reply_stream(
         loop {
             let next = if events.is_empty() {
                 tokio::select! {
-                    next = changes.next() => Some(next),
+                    next = changes.recv() => Some(next),
                     () = stopping.cancelled() => {
                         let error = Error::unavailable("the node is stopping; subscribe at another node");
                         yield Err(error);
@@ -105,7 +107,7 @@ fn reply_stream(
                 }
             } else {
                 // Add the events that are available without waiting.
-                changes.try_next()
+                changes.try_recv()
             };
             match next {
                 Some(Ok(mut delivery)) => {

@@ -12,7 +12,7 @@ use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::objects::{ObjectExt, fields};
 use crate::output;
-use kvorum_client::AuthenticatedChannel;
+use kvorum_routing::AuthenticatedChannel;
 use kvorum_rpc::v1::access_client::AccessClient;
 use kvorum_rpc::v1::change_access_request::What;
 use kvorum_rpc::{convert, v1};

@@ -1,5 +1,6 @@
 //! `kvorum lease`: grant, renew, inspect and revoke leases.
 
+use kvorum_rpc::v1::Lease;
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -9,7 +10,6 @@ use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::objects::{self, ObjectExt};
 use crate::output::{self, cells, duration};
-use kvorum_client::Lease;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -64,28 +64,28 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let client = context.client().await?;
     let (text, json) = match args.command {
         Command::Grant { ttl } => {
-            let lease = client.grant_lease(ttl).await?;
+            let lease = client.connection().grant_lease(ttl).await?;
             (lease.id.to_string(), as_json(&lease))
         }
-        Command::KeepAlive { id, once } => match client.keep_lease_alive(id).await? {
+        Command::KeepAlive { id, once } => match client.connection().keep_lease_alive(id).await? {
             None => return Ok(not_found(id)),
             Some(lease) if once => {
                 (format!("lease {id} expires in {}", duration(lease.ttl_ms)), as_json(&lease))
             }
-            Some(_) => match client.hold_lease(id).await {
+            Some(_) => match client.connection().hold_lease(id).await {
                 error if error.kind == kvorum_types::ErrorKind::Invalid => return Ok(not_found(id)),
                 error => return Err(error.into()),
             },
         },
-        Command::Show { id } => match client.lease(id).await? {
+        Command::Show { id } => match client.connection().lease(id).await? {
             None => return Ok(not_found(id)),
             Some(lease) => show(context, &lease),
         },
         Command::List => {
-            let leases = client.leases().await?;
+            let leases = client.connection().leases().await?;
             (table(&leases), json!({ "leases": leases.iter().map(as_json).collect::<Vec<_>>() }))
         }
-        Command::Revoke { id } => match client.revoke_lease(id).await? {
+        Command::Revoke { id } => match client.connection().revoke_lease(id).await? {
             None => return Ok(not_found(id)),
             Some(at) => (format!("revoked lease {id} at {at}"), json!({ "id": id, "commit_ts": at.0 })),
         },

@@ -8,7 +8,7 @@ use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::input;
 use crate::objects::fields;
-use kvorum_client::PutResult;
+use kvorum_client::{LeaseId, PutResult};
 use kvorum_rpc::validate;
 
 const EXAMPLES: &str = "\
@@ -44,11 +44,11 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     validate::value(&key, &value)?;
     let client = context.client().await?;
     let lease = match args.ttl {
-        Some(ttl) => Some(client.grant_lease(ttl).await?.id),
+        Some(ttl) => Some(client.connection().grant_lease(ttl).await?.id),
         None => args.lease,
     };
     if let Some(lease) = lease {
-        let commit_ts = client.put_with_lease(key, value, lease).await?;
+        let commit_ts = client.put_with_lease(key, value, LeaseId(lease)).await?;
         let text = format!("ok: lease {lease}, committed at {commit_ts}");
         return context.finish(text, json!({ "commit_ts": commit_ts.0, "lease": lease }));
     }

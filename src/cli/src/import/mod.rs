@@ -259,7 +259,7 @@ impl Import {
 
     fn add_to_group(&mut self, record: Option<InputRecord>) {
         if let Some(record) = record {
-            self.groups.add(self.client.cached_shard(&record.key), record);
+            self.groups.add(self.client.connection().cached_shard(&record.key), record);
         }
     }
 

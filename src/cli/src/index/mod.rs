@@ -21,8 +21,9 @@ use crate::exit::{CliError, Exit};
 use crate::input;
 use crate::output::{self, OutputFormat};
 
-use kvorum_client::{Client, EnsureStatus, IndexProgress, IndexSpec, IndexStatus, build_halted_error};
-use kvorum_rpc::v1::IndexRecord;
+use kvorum_client::Client;
+use kvorum_routing::calls::ensure::{EnsureStatus, build_halted_error};
+use kvorum_rpc::v1::{IndexProgress, IndexRecord, IndexSpec, IndexStatus};
 use kvorum_types::{Error, ErrorKind};
 
 const EXAMPLES: &str = "\
@@ -215,24 +216,25 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         Command::Create { name, definition, if_changed, wait } => {
             let kind = definition.kind.to_possible_value();
             let kind = kind.as_ref().map_or("", |kind| kind.get_name());
-            let spec = definition.more.apply_to(IndexSpec::new(&name, kind), context.hex)?;
+            let spec = IndexSpec { name: name.clone(), kind: kind.to_owned(), ..IndexSpec::default() };
+            let spec = definition.more.apply_to(spec, context.hex)?;
             let (record, is_built) = match (if_changed, wait) {
                 (true, _) => ensure(&client, &spec, wait).await?,
                 (false, true) => {
-                    let number = newest(&client.create_index(spec).await?);
+                    let number = newest(&client.connection().create_index(spec).await?);
                     (wait_until_built(&client, &name, number).await?, true)
                 }
-                (false, false) => (client.create_index(spec).await?, false),
+                (false, false) => (client.connection().create_index(spec).await?, false),
             };
             let state = if is_built { "is ready" } else { "is being built" };
             context.print(format!("index {name} {state}"), show::record(&record))?;
         }
         Command::List => {
-            let indexes = client.indexes().await?;
+            let indexes = client.connection().indexes().await?;
             let json = json!({ "indexes": indexes.iter().map(show::record).collect::<Vec<_>>() });
             context.print(show::table(&indexes), json)?;
         }
-        Command::Status { name } => match client.index(&name).await? {
+        Command::Status { name } => match client.connection().index(&name).await? {
             Some(status) => context.print(show::status(&status), show::status_json(&status))?,
             None => {
                 context.print(format!("index {name} does not exist"), json!({ "existed": false }))?;
@@ -244,22 +246,22 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
             rebuild(context, &client, name, definition, (hold, wait)).await?;
         }
         Command::Swap { name } => {
-            let record = client.swap_index(&name).await?;
+            let record = client.connection().swap_index(&name).await?;
             let number = record.active.as_ref().map_or(0, |active| active.number);
             context.print(format!("index {name} now uses version {number}"), show::record(&record))?;
         }
         Command::Cancel { name } => {
-            let record = client.cancel_index_build(&name).await?;
+            let record = client.connection().cancel_index_build(&name).await?;
             context.print(format!("cancelled the rebuild of index {name}"), show::record(&record))?;
         }
         Command::Resume { name, skip_row } => {
-            let progress = client.resume_index(&name, skip_row).await?;
+            let progress = client.connection().resume_index(&name, skip_row).await?;
             context.print(show::line(&name, &progress), show::progress(&progress))?;
         }
         Command::Verify { name } => return verify::run(context, &client, &name).await,
         Command::DeadLetters { name } => dead_letters(context, &client, &name).await?,
         Command::Replay { name } => {
-            let progress = client.replay_dead_letters(&name).await?;
+            let progress = client.connection().replay_dead_letters(&name).await?;
             let text = format!("{} rows still can't be indexed", progress.dead_letters);
             context.print(text, show::progress(&progress))?;
         }
@@ -268,13 +270,13 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
 }
 
 async fn drop(context: &CliContext, client: &Client, name: &str, wait: bool) -> Result<Exit, CliError> {
-    let found = client.index(name).await?.and_then(|status| status.record);
-    if !client.drop_index(name).await? {
+    let found = client.connection().index(name).await?.and_then(|status| status.record);
+    if !client.connection().drop_index(name).await? {
         return context.finish_drop(&format!("index {name}"), false);
     }
     let id = found.map(|record| record.id);
     let still_exists = async || -> Result<bool, Error> {
-        let record = client.index(name).await?.and_then(|status| status.record);
+        let record = client.connection().index(name).await?.and_then(|status| status.record);
         Ok(record.is_some_and(|record| Some(record.id) == id))
     };
     while wait && still_exists().await? {
@@ -295,13 +297,13 @@ async fn rebuild(
     let spec = if definition == DefinitionArgs::default() {
         None
     } else {
-        let found = client.index(&name).await?.and_then(|status| status.record);
+        let found = client.connection().index(&name).await?.and_then(|status| status.record);
         let active = found.and_then(|record| record.active).and_then(|active| active.spec);
         let active = active
             .ok_or_else(|| Error::invalid(format!("index {name} does not exist or is not built yet")))?;
         Some(definition.apply_to(active, context.hex)?)
     };
-    let mut record = client.rebuild_index(&name, spec, hold).await?;
+    let mut record = client.connection().rebuild_index(&name, spec, hold).await?;
     let active = record.active.as_ref().map_or(0, |active| active.number);
     let number = record.building.as_ref().map_or(active, |building| building.number);
     if wait {
@@ -322,7 +324,7 @@ async fn ensure(client: &Client, spec: &IndexSpec, wait: bool) -> Result<(IndexR
     let bar = spinner();
     let mut has_connected = false;
     loop {
-        match client.ensure_index_step(spec).await {
+        match client.connection().ensure_index_step(spec).await {
             Ok(EnsureStatus::Ready(record)) => return Ok((*record, true)),
             Ok(EnsureStatus::Pending { record: Some(record), is_building: true, .. }) if !wait => {
                 return Ok((*record, false));
@@ -353,7 +355,7 @@ fn spinner() -> ProgressBar {
 async fn wait_until_built(client: &Client, name: &str, number: u32) -> Result<IndexRecord, CliError> {
     let bar = spinner();
     loop {
-        let (record, progress) = match client.index(name).await {
+        let (record, progress) = match client.connection().index(name).await {
             Ok(Some(IndexStatus { record: Some(record), progress })) => (record, progress),
             Ok(_) => return Err(Error::invalid(format!("index {name} was dropped in the meantime")).into()),
             // The build continues in the cluster even if its progress can't be read at the moment.
@@ -391,7 +393,7 @@ async fn dead_letters(context: &CliContext, client: &Client, name: &str) -> Resu
     let mut out = output::stdout();
     let mut next_from = Some(Bytes::new());
     while let Some(from) = next_from.take() {
-        let (letters, next) = client.dead_letters(name, from).await?;
+        let (letters, next) = client.connection().dead_letters(name, from).await?;
         for letter in letters {
             match context.output {
                 OutputFormat::Text => writeln!(

@@ -113,7 +113,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
         max_staleness_ms,
         ..Default::default()
     };
-    let query = client.query_as(&args.name, request, args.at_least.unwrap_or_default());
+    let query = client.query(&args.name).with_message(request).at_least(args.at_least.unwrap_or_default());
     print_pages(context, &args.name, query, (args.limit, args.explain)).await
 }
 
@@ -187,14 +187,18 @@ fn print_summary(
     explain: bool,
 ) -> Result<(), CliError> {
     let next = page.next.as_ref().map(|token: &Bytes| hex::encode(token));
+    let first = page.first_dead_letter.clone().map(|row| kvorum_rpc::v1::DeadLetter {
+        key: row.key,
+        commit_ts: row.commit_ts.0,
+        reason: row.reason,
+    });
     match context.output {
         OutputFormat::Text => {
             if let Some(halted) = &page.halted {
                 eprintln!("warning: results as of {}: index {name}: {halted}", page.watermark);
             }
             if page.dead_letters > 0 {
-                let first = page.first_dead_letter.as_ref();
-                eprintln!("warning: {}", dead_letters_text(name, page.dead_letters, first));
+                eprintln!("warning: {}", dead_letters_text(name, page.dead_letters, first.as_ref()));
             }
             if explain {
                 eprintln!(
@@ -207,7 +211,7 @@ fn print_summary(
             }
         }
         OutputFormat::Json => {
-            let first = page.first_dead_letter.as_ref().map(|letter| dead_letter_json(letter, context.hex));
+            let first = first.as_ref().map(|letter| dead_letter_json(letter, context.hex));
             let end = fields!(page => watermark, read_ts, version, halted, dead_letters);
             writeln!(out, "{}", end.with("first_dead_letter", first).with("page_token", next))?;
         }

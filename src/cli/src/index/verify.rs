@@ -10,8 +10,9 @@ use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::objects::{ObjectExt, fields};
 use crate::output::line_bytes;
-use kvorum_client::{Client, IndexDump, ScanOptions};
+use kvorum_client::{Client, ScanOptions};
 use kvorum_index_core::{IndexDefinition, RowErrorPolicy, from_scan};
+use kvorum_routing::calls::index::IndexDump;
 use kvorum_rpc::convert;
 use kvorum_types::Result;
 
@@ -19,7 +20,7 @@ use kvorum_types::Result;
 const MAX_LISTED: usize = 20;
 
 pub(super) async fn run(context: &CliContext, client: &Client, name: &str) -> Result<Exit, CliError> {
-    let stored = client.dump_index(name).await?;
+    let stored = client.connection().dump_index(name).await?;
     let computed = compute(client, &stored).await?;
     let differences = differences(&stored.rows, &computed);
     let (watermark, rows, count) = (stored.watermark, stored.rows.len(), differences.len());

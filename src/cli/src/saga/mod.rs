@@ -19,7 +19,8 @@ use crate::exit::{CliError, Exit};
 use crate::input;
 use crate::objects::{ObjectExt, fields};
 use crate::output::{self, OutputFormat, cells, print_line, stdout};
-use kvorum_client::{Client, SagaFilter, SagaStart, SagaView};
+use kvorum_client::Client;
+use kvorum_rpc::v1::{SagaFilter, SagaStart, SagaView};
 use kvorum_types::Error;
 
 const EXAMPLES: &str = "\
@@ -243,15 +244,15 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
             start_saga(context, &client, start, wait).await
         }
         Command::List(list_args) => list(context, &client, list_args).await,
-        Command::Show { id } => print_saga(context, &client.saga(&id).await?),
-        Command::Wait { id } => print_ended(context, &client.wait_for_saga(&id).await?),
+        Command::Show { id } => print_saga(context, &client.connection().saga(&id).await?),
+        Command::Wait { id } => print_ended(context, &client.connection().wait_for_saga(&id).await?),
         Command::History { id } => history(context, &client, &id).await,
         Command::Signal { id, name, payload: argument } => {
-            client.signal_saga(&id, &name, input::value(&argument, context.hex)?).await?;
+            client.connection().signal_saga(&id, &name, input::value(&argument, context.hex)?).await?;
             print_update(context, &id, true, &format!("sent signal {name} to saga {id}"))
         }
         Command::Cancel(args) => {
-            let changed = client.cancel_saga(&args.id, &args.reason).await?;
+            let changed = client.connection().cancel_saga(&args.id, &args.reason).await?;
             let text = format!(
                 "cancelled saga {}: its completed steps will be compensated, unless its pivot has already taken effect",
                 args.id
@@ -259,10 +260,10 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
             print_update(context, &args.id, changed, &text)
         }
         Command::Terminate(args) => {
-            let changed = client.terminate_saga(&args.id, &args.reason).await?;
+            let changed = client.connection().terminate_saga(&args.id, &args.reason).await?;
             let (mut last, mut next) = (None, Some(0));
             while let Some(from) = next {
-                let (entries, after) = client.saga_history(&args.id, from).await?;
+                let (entries, after) = client.connection().saga_history(&args.id, from).await?;
                 last = entries.into_iter().last().or(last);
                 next = after;
             }
@@ -270,24 +271,24 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
             print_update(context, &args.id, changed, &format!("saga {} is {status}", args.id))
         }
         Command::Pause(args) => {
-            let changed = client.pause_saga(&args.id, &args.reason).await?;
+            let changed = client.connection().pause_saga(&args.id, &args.reason).await?;
             print_update(context, &args.id, changed, &format!("saga {} is paused", args.id))
         }
         Command::Resume { id } => {
-            let changed = client.resume_saga(&id).await?;
+            let changed = client.connection().resume_saga(&id).await?;
             print_update(context, &id, changed, &format!("saga {id} is running"))
         }
         Command::Retry { id, step } => {
-            client.retry_saga(&id, step.as_deref()).await?;
+            client.connection().retry_saga(&id, step.as_deref()).await?;
             print_update(context, &id, true, &format!("saga {id} is being retried"))
         }
         Command::Resolve { id, step, done, .. } => {
-            client.resolve_saga(&id, &step, done).await?;
+            client.connection().resolve_saga(&id, &step, done).await?;
             let outcome = if done { "done" } else { "not done" };
             print_update(context, &id, true, &format!("step {step} of saga {id} is resolved as {outcome}"))
         }
         Command::Reset { id, step } => {
-            client.reset_saga(&id, &step).await?;
+            client.connection().reset_saga(&id, &step).await?;
             print_update(context, &id, true, &format!("saga {id} is being reset to step {step}"))
         }
         Command::Schedule { command } => schedule::run(context, &client, command).await,
@@ -305,7 +306,7 @@ fn print_update(context: &CliContext, id: &str, changed: bool, state: &str) -> R
 async fn define(context: &CliContext, file: &std::path::Path, check_only: bool) -> Result<Exit, CliError> {
     let definition = definition::read(file)?;
     if !check_only {
-        context.client().await?.define_saga(&definition).await?;
+        context.client().await?.connection().define_saga(&definition).await?;
     }
     print_line(match context.output {
         OutputFormat::Text => {
@@ -323,7 +324,7 @@ async fn define(context: &CliContext, file: &std::path::Path, check_only: bool) 
 }
 
 async fn definitions(context: &CliContext, client: &Client, name: Option<String>) -> Result<Exit, CliError> {
-    let found = client.saga_definitions(name.as_deref().unwrap_or_default()).await?;
+    let found = client.connection().saga_definitions(name.as_deref().unwrap_or_default()).await?;
     let not_found = found.is_empty();
     match (context.output, &name) {
         (OutputFormat::Json, _) => {
@@ -348,9 +349,9 @@ async fn start_saga(
     wait: bool,
 ) -> Result<Exit, CliError> {
     let id = start.id.clone();
-    let started = client.start_saga(start).await?;
+    let started = client.connection().start_saga(start).await?;
     if wait {
-        return print_ended(context, &client.wait_for_saga(&id).await?);
+        return print_ended(context, &client.connection().wait_for_saga(&id).await?);
     }
     let text = if started.already_started {
         format!("no change: saga {id} was already started (version {})", started.version)
@@ -384,7 +385,7 @@ async fn history(context: &CliContext, client: &Client, id: &str) -> Result<Exit
     let mut out = stdout();
     let mut from = Some(0);
     while let Some(line) = from.take() {
-        let (records, next) = client.saga_history(id, line).await?;
+        let (records, next) = client.connection().saga_history(id, line).await?;
         for record in records {
             match context.output {
                 OutputFormat::Text => writeln!(out, "{}", show::record_line(&record))?,
@@ -413,7 +414,7 @@ async fn list(context: &CliContext, client: &Client, args: ListArgs) -> Result<E
         from_unix_ms,
         ..SagaFilter::default()
     };
-    let mut sagas = client.sagas(filter);
+    let mut sagas = client.connection().sagas(filter);
     let mut out = stdout();
     if matches!(context.output, OutputFormat::Text) {
         writeln!(out, "{}", show::LIST_HEADER)?;
@@ -437,7 +438,7 @@ async fn list(context: &CliContext, client: &Client, args: ListArgs) -> Result<E
 async fn queue(context: &CliContext, client: &Client, command: QueueCommand) -> Result<Exit, CliError> {
     match command {
         QueueCommand::Set { name, rate } => {
-            client.set_saga_queue(&name, rate).await?;
+            client.connection().set_saga_queue(&name, rate).await?;
             let text = if rate > 0.0 {
                 format!("queue {name} dispatches at most {rate} tasks per second")
             } else {
@@ -447,7 +448,7 @@ async fn queue(context: &CliContext, client: &Client, command: QueueCommand) -> 
         }
         QueueCommand::List => {
             let (mut table, mut objects) = (output::table(&["QUEUE", "TASKS/S"]), Vec::new());
-            for queue in client.saga_queues().await? {
+            for queue in client.connection().saga_queues().await? {
                 table.add_row(cells![queue.name, queue.rate_per_s]);
                 objects.push(fields!(queue => name, rate_per_s));
             }

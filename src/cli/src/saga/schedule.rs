@@ -11,7 +11,8 @@ use crate::exit::{CliError, Exit};
 use crate::input::{self, pair};
 use crate::objects::{ObjectExt, fields};
 use crate::output::{self, cells};
-use kvorum_client::{Client, SagaSchedule, SagaStart};
+use kvorum_client::Client;
+use kvorum_rpc::v1::{SagaSchedule, SagaStart};
 use kvorum_saga_core::OverlapPolicy;
 
 const EXAMPLES: &str = "\
@@ -95,19 +96,18 @@ pub async fn run(context: &CliContext, client: &Client, command: Command) -> Res
                 paused: args.paused,
                 ..SagaSchedule::default()
             };
-            let put = client.put_saga_schedule(schedule).await?;
+            let put = client.connection().put_saga_schedule(schedule).await?;
             context.finish(format!("schedule {}: next run {}", put.name, next(&put)), as_json(&put))
         }
         Command::List => {
-            let schedules = client.saga_schedules().await?;
+            let schedules = client.connection().saga_schedules().await?;
             let json = json!({ "schedules": schedules.iter().map(as_json).collect::<Vec<_>>() });
             context.finish(table(&schedules), json)
         }
-        Command::Drop { name } => {
-            context.finish_drop(&format!("schedule {name}"), client.drop_saga_schedule(&name).await?)
-        }
+        Command::Drop { name } => context
+            .finish_drop(&format!("schedule {name}"), client.connection().drop_saga_schedule(&name).await?),
         Command::Trigger { name } => {
-            client.trigger_saga_schedule(&name).await?;
+            client.connection().trigger_saga_schedule(&name).await?;
             context.finish(format!("started a run of schedule {name}"), json!({ "name": name }))
         }
     }

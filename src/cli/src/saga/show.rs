@@ -4,9 +4,8 @@ use serde_json::Value;
 
 use crate::objects::{ObjectExt, fields};
 use crate::output::{self, time};
-use kvorum_client::{SagaDefinition, SagaHistoryEntry, SagaView};
 use kvorum_definitions::saga::{Definition, StepDefinition, StepKind};
-use kvorum_rpc::v1::{SagaStepView, SagaTaskView};
+use kvorum_rpc::v1::{SagaDefinition, SagaHistoryEntry, SagaStepView, SagaTaskView, SagaView};
 
 /// The header for the lines of [`list_line`].
 pub const LIST_HEADER: &str =

@@ -10,7 +10,8 @@ use crate::context::CliContext;
 use crate::exit::{CliError, Exit};
 use crate::objects::{ObjectExt, fields};
 use crate::output::{self, OutputFormat, cells, or_dash, print_line};
-use kvorum_client::{Client, ConsumerStatus, Cursor};
+use kvorum_client::{Client, Cursor};
+use kvorum_routing::calls::changes::LaggingConsumer;
 use kvorum_types::{Error, Result as Checked};
 
 const EXAMPLES: &str = "\
@@ -54,7 +55,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let client = context.client().await?;
     match args.command {
         Command::List => {
-            let consumers = client.consumers().await?;
+            let consumers = client.connection().consumers().await?;
             let json = json!({ "consumers": consumers.iter().map(as_json).collect::<Vec<_>>() });
             context.finish(table(&consumers), json)
         }
@@ -67,7 +68,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
             Ok(Exit::Success)
         }
         Command::Drop { name } => {
-            context.finish_drop(&format!("consumer {name}"), client.drop_consumer(&name).await?)
+            context.finish_drop(&format!("consumer {name}"), client.consumers().delete(&name).await?)
         }
     }
 }
@@ -112,16 +113,16 @@ async fn acknowledge(client: &Client, name: &str, token: &AckToken) -> Checked<(
     let epoch = match token.epoch {
         Some(epoch) => epoch,
         None => {
-            let record = client.find_consumer(name).await?.ok_or_else(|| {
+            let record = client.connection().find_consumer(name).await?.ok_or_else(|| {
                 Error::invalid(format!("consumer {name} does not exist: see `kvorum consumer list`"))
             })?;
             record.epoch
         }
     };
-    client.acknowledge_for(name, epoch, &token.cursor).await
+    client.consumers().acknowledge(name, epoch, &token.cursor).await
 }
 
-fn table(consumers: &[ConsumerStatus]) -> String {
+fn table(consumers: &[LaggingConsumer]) -> String {
     let mut table = output::table(&["CONSUMER", "EPOCH", "ACKED TS", "LAG", "LAG CHANGES", "STATE"]);
     for consumer in consumers {
         let record = &consumer.record;
@@ -133,7 +134,7 @@ fn table(consumers: &[ConsumerStatus]) -> String {
     table.to_string()
 }
 
-fn as_json(consumer: &ConsumerStatus) -> Value {
+fn as_json(consumer: &LaggingConsumer) -> Value {
     fields!(consumer.record => name, epoch, done_ts, created_ts, acknowledged_ts)
         .and(fields!(consumer => lag_ms, lag_entries, truncated))
         .with("cursor", hex::encode(&consumer.record.cursor))

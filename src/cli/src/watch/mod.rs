@@ -202,7 +202,7 @@ pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
     let consumer = match &args.consumer {
         Some(name) => {
             if args.has_no_keys()
-                && let Some(record) = client.find_consumer(name).await?
+                && let Some(record) = client.connection().find_consumer(name).await?
                 && !record.ranges.is_empty()
             {
                 options.ranges = convert::subscribed_ranges(record.ranges, Vec::new())?;
@@ -244,9 +244,9 @@ async fn open(
     options: SubscribeOptions,
 ) -> Result<Consumer, CliError> {
     if args.restart {
-        return Ok(client.reset_consumer(name, options).await?);
+        return Ok(client.consumers().reset(name, options).await?);
     }
-    let consumer = client.consumer(name, options).await?;
+    let consumer = client.consumers().open(name, options).await?;
     // Warn about `--since now` here. The client library warns about all other positions that an existing
     // consumer ignores, but it can't distinguish `now` from the default.
     if consumer.resumed() && args.since == Some(Since::Now) {
@@ -328,12 +328,12 @@ impl Watcher<'_> {
                 self.acknowledge(&mut out).await?;
             }
             // Flush the output only when no more events are available.
-            let delivery = match changes.try_next() {
+            let delivery = match changes.try_recv() {
                 Some(delivery) => delivery?,
                 None => {
                     out.flush()?;
                     tokio::select! {
-                        delivery = changes.next() => delivery?,
+                        delivery = changes.recv() => delivery?,
                         _ = ack_timer.tick(), if self.handled.is_some() => {
                             self.acknowledge(&mut out).await?;
                             continue;
@@ -431,7 +431,7 @@ impl Watcher<'_> {
     /// `Denied` if another process has opened the consumer; `Invalid` if the consumer was dropped.
     async fn idle_position(&self, consumer: &Consumer) -> Result<Option<Cursor>, CliError> {
         let name = consumer.name();
-        let record = match self.client.find_consumer(name).await {
+        let record = match self.client.connection().find_consumer(name).await {
             Ok(record) => record,
             Err(error) if error.kind == ErrorKind::Unavailable => return Ok(None),
             Err(error) => return Err(error.into()),

@@ -32,6 +32,7 @@ pub struct Consumer {
 
 /// A named consumer and its lag. Returned by [`NamedConsumers::list`].
 #[derive(Clone, PartialEq, Debug)]
+#[non_exhaustive]
 pub struct ConsumerStatus {
     /// The consumer's name.
     pub name: String,

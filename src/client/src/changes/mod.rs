@@ -32,6 +32,7 @@ const CALL_DEADLINE: Duration = Duration::from_secs(10);
 
 /// The position where a subscription starts.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
 pub enum Since {
     /// Only changes that are committed from now on.
     #[default]

@@ -29,6 +29,7 @@ pub struct IndexQuery {
 
 /// A page of results.
 #[derive(Clone, PartialEq, Debug)]
+#[non_exhaustive]
 pub struct QueryPage {
     /// The results, in order.
     pub items: Vec<QueryItem>,
@@ -55,6 +56,7 @@ pub struct QueryPage {
 
 /// A result of a query: a row or a group of rows.
 #[derive(Clone, PartialEq, Debug)]
+#[non_exhaustive]
 pub struct QueryItem {
     /// The row's key. `None` for a group.
     pub key: Option<Bytes>,

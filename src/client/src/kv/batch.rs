@@ -117,6 +117,7 @@ fn add(key: impl AsRef<[u8]>, delta: i64) -> v1::Step {
 
 /// The result of [`Client::batch`](crate::Client::batch).
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct BatchOutcome {
     /// Whether all conditions were met. If so, the `then` steps were executed, otherwise the `otherwise`
     /// steps.

@@ -19,6 +19,7 @@ const SHARDS_AT_A_TIME: usize = 16;
 
 /// The result of [`Client::read`] and [`Client::get_explained`].
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct ReadResult {
     /// The key's value; `None` if the key did not exist.
     pub record: Option<Record>,
@@ -31,6 +32,7 @@ pub struct ReadResult {
 
 /// The result of [`Client::get_many`]: the values of several keys at one timestamp.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct GetManyResult {
     /// The timestamp of the read, the same for all keys.
     pub at_ts: Timestamp,

@@ -13,6 +13,7 @@ use kvorum_types::{Error, ErrorKind, Expect, Outcome, Record, Result, ShardId, T
 
 /// The result of [`Client::put`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct PutResult {
     /// The commit timestamp of the write.
     pub commit_ts: Timestamp,
@@ -24,6 +25,7 @@ pub struct PutResult {
 
 /// The result of [`Client::delete`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct DeleteResult {
     /// The commit timestamp of the deletion.
     pub commit_ts: Timestamp,
@@ -33,6 +35,7 @@ pub struct DeleteResult {
 
 /// The result of [`Client::add`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct AddResult {
     /// The commit timestamp of the addition.
     pub commit_ts: Timestamp,

@@ -12,6 +12,7 @@ use kvorum_types::{Error, Result, Timestamp};
 
 /// The status of a running projection.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
 pub struct ProjectionStatus {
     /// All changes up to this timestamp have been applied. Zero before the end of the initial scan.
     pub watermark: Timestamp,

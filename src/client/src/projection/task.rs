@@ -149,7 +149,7 @@ impl<P: Projection> ProjectionTask<P> {
     async fn next(&mut self, stream: &mut ChangeStream) -> Result<Delivery> {
         loop {
             tokio::select! {
-                delivery = stream.next() => return delivery,
+                delivery = stream.recv() => return delivery,
                 changed = self.target.changed() => match changed {
                     Ok(()) => stream.request_progress(*self.target.borrow_and_update()),
                     Err(_) => return Err(Error::denied("the projection's handle was dropped")),
@@ -162,7 +162,7 @@ impl<P: Projection> ProjectionTask<P> {
         stream.request_progress(*self.target.borrow_and_update());
         let mut bytes: usize = queue.iter().map(QueuedEvent::size_bytes).sum();
         while queue.len() < self.limits.events && bytes < self.limits.bytes {
-            match stream.try_next() {
+            match stream.try_recv() {
                 Some(Ok(delivery)) => {
                     let event = queued_event(delivery);
                     bytes += event.size_bytes();

@@ -51,6 +51,10 @@ pub struct SagaView {
 pub struct SagaStepView {
     /// The step's name.
     pub name: String,
+    /// The stage, starting at 0. Steps of the same stage run in parallel.
+    pub stage: u32,
+    /// Whether the saga can no longer be compensated once this step is done.
+    pub is_pivot: bool,
     /// The step's own work.
     pub action: SagaTaskView,
     /// The compensation, if the step has one.
@@ -126,6 +130,8 @@ impl SagaView {
 fn step(step: v1::SagaStepView) -> Result<SagaStepView> {
     Ok(SagaStepView {
         name: step.name,
+        stage: step.stage,
+        is_pivot: step.is_pivot,
         action: task(step.action.unwrap_or_default())?,
         compensation: step.compensation.map(task).transpose()?,
         check: step.check.map(task).transpose()?,

@@ -33,13 +33,16 @@ fn saga(status: &str) -> Reply {
 #[tokio::test]
 async fn a_running_saga_is_returned_if_the_last_request_gets_no_reply() {
     let (_cluster, client) = cluster([saga("running"), saga("running")]).await;
-    assert_eq!(client.wait_for_saga("trip-1").await.expect("the last known state").status, "running");
+    assert_eq!(
+        client.connection().wait_for_saga("trip-1").await.expect("the last known state").status,
+        "running"
+    );
 }
 
 #[tokio::test]
 async fn waiting_ends_with_the_saga() {
     let (cluster, client) = cluster([saga("running"), saga("completed"), saga("running")]).await;
-    assert_eq!(client.wait_for_saga("trip-1").await.expect("its end").status, "completed");
+    assert_eq!(client.connection().wait_for_saga("trip-1").await.expect("its end").status, "completed");
     assert_eq!(
         cluster.state.lock().sagas.as_ref().map(|left| left.len()),
         Some(1),
@@ -50,15 +53,18 @@ async fn waiting_ends_with_the_saga() {
 #[tokio::test]
 async fn waiting_without_any_reply_is_unavailable() {
     let (_cluster, client) = cluster([]).await;
-    assert_eq!(client.wait_for_saga("trip-1").await.expect_err("no reply").kind, ErrorKind::Unavailable);
+    assert_eq!(
+        client.connection().wait_for_saga("trip-1").await.expect_err("no reply").kind,
+        ErrorKind::Unavailable
+    );
 }
 
 #[tokio::test]
 async fn a_poll_with_one_reply_returns_no_tasks_instead_of_an_error() {
     let (_cluster, client) = cluster([Reply::Tasks(SagaTasks::default())]).await;
-    assert_eq!(client.poll_saga_tasks("trip", "worker", 1).await, Ok(Vec::new()));
+    assert_eq!(client.connection().poll_saga_tasks("trip", "worker", 1).await, Ok(Vec::new()));
     let task = SagaTask { step: "pay".into(), ..SagaTask::default() };
     let (none, one) = (SagaTasks::default(), SagaTasks { tasks: vec![task.clone()], has_tasks: true });
     let (_cluster, client) = cluster([none, one.clone(), one].map(Reply::Tasks)).await;
-    assert_eq!(client.poll_saga_tasks("trip", "worker", 1).await, Ok(vec![task]));
+    assert_eq!(client.connection().poll_saga_tasks("trip", "worker", 1).await, Ok(vec![task]));
 }

@@ -61,6 +61,7 @@ fn unique_name(name: impl Into<String>) -> String {
 
 /// The counters of a worker.
 #[derive(Debug, Default)]
+#[non_exhaustive]
 pub struct WorkerStats {
     /// The number of tasks that the worker has received.
     pub taken: AtomicU64,

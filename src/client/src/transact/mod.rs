@@ -34,6 +34,7 @@ const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(5);
 /// time before its next attempt. This makes it more likely that the transaction is committed, but doesn't
 /// guarantee it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
 pub enum Priority {
     /// After a conflict, waits on average four times as long as a transaction with normal priority.
     Low,
@@ -46,6 +47,7 @@ pub enum Priority {
 
 /// The result of a committed transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct CommitResult<T> {
     /// The value that the closure returned.
     pub value: T,

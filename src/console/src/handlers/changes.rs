@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::request::ApiRequest;
 use crate::text::{PREVIEW_BYTES, key_text, payload_json};
-use kvorum_client::{ChangeEvent, ChangeStream, Since, SubscribeOptions};
+use kvorum_client::{ChangeEvent, ChangeStream, Oversized, Since, SubscribeOptions};
 use kvorum_types::{Result, Timestamp};
 
 const MAX_CHANGES: usize = 200;
@@ -24,7 +24,7 @@ struct ChangePage {
 impl ChangePage {
     /// Adds the next event of the stream. Cancelling this future loses no event.
     async fn receive(&mut self, stream: &mut ChangeStream) -> Result<()> {
-        match stream.next().await?.event {
+        match stream.recv().await?.event {
             ChangeEvent::Changes(transaction) => {
                 let room = 2 * MAX_CHANGES - self.changes.len();
                 self.omitted += transaction.changes.len().saturating_sub(room);
@@ -63,7 +63,8 @@ pub async fn poll(request: &ApiRequest) -> Result<Value> {
         None => client.timestamp().await?,
     };
     let options = SubscribeOptions::prefix(prefix).since(Since::Timestamp(after_ts));
-    let mut stream = client.subscribe_until_larger(options, kvorum_types::limits::MAX_STREAMED_CHANGES)?;
+    let mut stream =
+        client.subscribe_bounded(options, kvorum_types::limits::MAX_STREAMED_CHANGES, Oversized::Fail)?;
     let mut page = ChangePage { changes: Vec::new(), omitted: 0, next_ts: after_ts };
     let first = page.fill(&mut stream, 1, wait);
     request.cluster.node.gateway().stopping().run_until_cancelled(first).await.transpose()?;

@@ -28,7 +28,7 @@ impl ListedIndex {
 /// Returns the versions of all indexes that the caller may read, together with their keys.
 pub async fn versions(caller: &AdmittedCall) -> Result<Vec<ListedIndex>> {
     let (client, mut all) = (caller.client().await?, Vec::new());
-    for record in client.indexes().await?.into_iter().filter(|record| !record.dropped) {
+    for record in client.connection().indexes().await?.into_iter().filter(|record| !record.dropped) {
         for (is_active, version) in [(true, record.active), (false, record.building)] {
             let Some(v1::IndexVersion { number, spec: Some(spec) }) = version else { continue };
             if !caller
@@ -38,8 +38,10 @@ pub async fn versions(caller: &AdmittedCall) -> Result<Vec<ListedIndex>> {
             {
                 continue;
             }
-            let progress =
-                v1::IndexProgress { version: number, ..client.index_progress(record.id, number).await? };
+            let progress = v1::IndexProgress {
+                version: number,
+                ..client.connection().index_progress(record.id, number).await?
+            };
             all.push(ListedIndex {
                 spec: v1::IndexSpec { name: record.name.clone(), ..spec },
                 is_active,
@@ -76,14 +78,16 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
 
 pub async fn query(request: &ApiRequest) -> Result<Value> {
     let limit = request.number("limit", 1..=200, 50)?;
-    let query = request.caller.client().await?.query(request.text("index")).limit(limit as u32).explain();
-    let mut query = query
-        .filter(request.text("where"))
-        .order(request.text("order"))
-        .aggregates(request.text("aggregates"));
-    if let Some(fields) = request.parameters.get("group_by") {
-        query = query.group_by(fields);
-    }
+    let message = v1::IndexQuery {
+        filter: request.text("where").into(),
+        order: request.text("order").into(),
+        aggregates: request.text("aggregates").into(),
+        group_by: request.parameters.get("group_by").cloned(),
+        limit: limit as u32,
+        explain: true,
+        ..Default::default()
+    };
+    let query = request.caller.client().await?.query(request.text("index")).with_message(message);
     let page = query.page_token(request.page_token()?).page().await?;
     Ok(json!({
         "items": page.items.iter().map(item_json).collect::<Value>(),

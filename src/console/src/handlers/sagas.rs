@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 
 use crate::request::ApiRequest;
 use crate::text::{non_empty, non_zero, payload_json};
-use kvorum_client::SagaList;
 use kvorum_core::access::AccessLevel::{Admin, Read, Write};
 use kvorum_core::access::{GrantScope, Permissions};
 use kvorum_gateway::AdmittedCall;
+use kvorum_routing::calls::saga_list::SagaList;
 use kvorum_rpc::v1;
 use kvorum_types::{Error, Result};
 
@@ -70,14 +70,21 @@ impl NewestSagas {
 async fn lists(caller: &AdmittedCall, filter: &v1::SagaFilter) -> Result<Vec<SagaList>> {
     let client = caller.client().await?;
     if caller.user.permissions.allows_all(Read, GrantScope::Saga) {
-        return Ok(vec![client.sagas(filter.clone())]);
+        return Ok(vec![client.connection().sagas(filter.clone())]);
     }
     let names: BTreeSet<String> = match non_empty(&filter.name) {
         Some(name) => [name.to_owned()].into(),
-        None => client.saga_definitions("").await?.into_iter().map(|definition| definition.name).collect(),
+        None => client
+            .connection()
+            .saga_definitions("")
+            .await?
+            .into_iter()
+            .map(|definition| definition.name)
+            .collect(),
     };
-    let by_name =
-        |name| client.sagas(v1::SagaFilter { name, attributes: Default::default(), ..filter.clone() });
+    let by_name = |name| {
+        client.connection().sagas(v1::SagaFilter { name, attributes: Default::default(), ..filter.clone() })
+    };
     Ok(names.into_iter().map(by_name).collect())
 }
 
@@ -182,8 +189,9 @@ fn offered_actions(saga: &v1::SagaView, permissions: &Permissions) -> Vec<&'stat
 
 pub async fn get(request: &ApiRequest) -> Result<Value> {
     let (id, client) = (request.text("id"), request.caller.client().await?);
-    let saga = client.saga(id).await?;
-    let (history, next) = client.saga_history(id, request.number("history_from", 0..=u64::MAX, 0)?).await?;
+    let saga = client.connection().saga(id).await?;
+    let (history, next) =
+        client.connection().saga_history(id, request.number("history_from", 0..=u64::MAX, 0)?).await?;
     let entry = |entry: &v1::SagaHistoryEntry| {
         json!({
             "number": entry.number,
@@ -225,7 +233,10 @@ pub async fn control(request: &ApiRequest) -> Result<Value> {
     }
     let (target, client) = (format!("{action} {id}"), request.caller.client().await?);
     let send = async {
-        let reply = client.send_control(v1::SagaControl { id, action, reason, ..Default::default() }).await?;
+        let reply = client
+            .connection()
+            .send_control(v1::SagaControl { id, action, reason, ..Default::default() })
+            .await?;
         Ok(json!({ "changed": !reply.no_change }))
     };
     request.audited(GrantScope::Saga, ("console.saga", &target), Box::pin(send)).await

@@ -34,7 +34,7 @@ pub async fn member_list(
         client_ur_ls: record.client_urls.get(&node.id).into_iter().cloned().collect(),
         is_learner: false,
     };
-    let members = call.client().map().await.or_status()?.nodes.into_iter().map(member).collect();
+    let members = call.client().connection().map().await.or_status()?.nodes.into_iter().map(member).collect();
     Ok(pb::MemberListResponse { header: call.header(now), members })
 }
 
@@ -60,7 +60,7 @@ pub async fn status(call: &EtcdCall, _: pb::StatusRequest) -> Result<pb::StatusR
         (_, None) => 0,
         (Some(system), _) => system.leader,
         (None, _) => {
-            let shards = call.client().map().await.or_status()?.shards;
+            let shards = call.client().connection().map().await.or_status()?.shards;
             shards
                 .iter()
                 .find(|placement| is_system(&placement.shard))

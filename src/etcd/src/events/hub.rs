@@ -29,7 +29,7 @@ use super::window::{BATCH_BYTES, RevisionWindow};
 use crate::keys::{KeyPrefix, all_keys};
 use crate::node::EtcdNode;
 use crate::range_set::RangeSet;
-use kvorum_client::{ChangeEvent, ChangeStream, Changes, Client, Since, SubscribeOptions};
+use kvorum_client::{ChangeEvent, ChangeStream, Changes, Client, Oversized, Since, SubscribeOptions};
 use kvorum_gateway::GatewayNode;
 use kvorum_gateway::LIGHT_WORK_BYTES;
 use kvorum_memory::{CallMemory, FairTurn, FairTurns, Purpose, Reservation};
@@ -113,7 +113,8 @@ impl WatchHub {
     }
 
     fn shards_of(&self, client: &Client, stored: &KeyRange) -> FeedShards {
-        let ((keys, count), all) = (client.covering_shards(stored), self.prefix.stored_range(&all_keys()));
+        let ((keys, count), all) =
+            (client.connection().covering_shards(stored), self.prefix.stored_range(&all_keys()));
         (keys.intersect(&all).unwrap_or(all), count)
     }
 
@@ -170,7 +171,7 @@ impl WatchHub {
         loop {
             tokio::select! {
                 _ = target.changed() => changes.request_progress(timestamp(*target.borrow())),
-                delivery = changes.next() => match delivery?.event {
+                delivery = changes.recv() => match delivery?.event {
                     ChangeEvent::Changes(changes) => self.publish(feed, self.convert(changes).await?),
                     ChangeEvent::Progress(ts) => {
                         self.update(feed, |window| window.position = window.position.max(ts.0.cast_signed()));
@@ -212,7 +213,7 @@ impl WatchHub {
     fn changes(&self, client: &Client, ranges: Vec<KeyRange>, after: i64) -> Result<ChangeStream> {
         let options =
             SubscribeOptions { ranges, since: Since::Timestamp(timestamp(after)), before_images: true };
-        client.subscribe_bounded(options, kvorum_types::limits::MAX_TXN_KEYS)
+        client.subscribe_bounded(options, kvorum_types::limits::MAX_TXN_KEYS, Oversized::Omit)
     }
 
     /// Returns the first events of a revision in a range of stored keys, and the rest of the range. The caller must keep the
@@ -266,7 +267,7 @@ impl WatchHub {
             && revisions.len() < max_revisions
             && (through == after || through < target)
         {
-            let Ok(delivery) = timeout_at(until, changes.next()).await else {
+            let Ok(delivery) = timeout_at(until, changes.recv()).await else {
                 // Wait longer for the first result of a slow shard, but don't keep the turn for an unavailable one.
                 if through > after || !feed.is_live() || began.elapsed() >= CATCH_UP_TIMEOUT {
                     break;

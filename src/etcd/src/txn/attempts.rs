@@ -57,7 +57,7 @@ pub async fn run(
         }
         let leases = commit.writes.iter().filter_map(lease_of).collect();
         let id = RequestId { seen_ts: start, unique };
-        let conflict = match call.client().forward(Request::Commit(commit), Some(id)).await {
+        let conflict = match call.client().connection().forward(Request::Commit(commit), Some(id)).await {
             Ok(Reply::Commit(reply)) => {
                 drop(claims);
                 let response = evaluated.respond(call, Timestamp(reply.commit_ts)).await;
@@ -200,7 +200,7 @@ async fn explain(call: &EtcdCall, error: Error, leases: BTreeSet<u64>) -> Status
     for lease in leases {
         let exists = async {
             let now = call.client().timestamp().await?;
-            call.client().lease_request(lease, What::ExistsAtTs(now.0)).await
+            call.client().connection().lease_request(lease, What::ExistsAtTs(now.0)).await
         };
         if exists.await.is_ok_and(|reply| reply.leases.is_empty()) {
             return errors::lease_not_found();

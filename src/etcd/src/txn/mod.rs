@@ -196,7 +196,7 @@ fn expectation(compare: &Compare) -> Option<Expect> {
 }
 
 fn is_in_one_shard(call: &EtcdCall, keys: &[KeyRange]) -> bool {
-    let mut shards = keys.iter().map(|key| call.client().cached_shard(&key.start));
+    let mut shards = keys.iter().map(|key| call.client().connection().cached_shard(&key.start));
     shards.next().is_none_or(|first| shards.all(|shard| shard == first))
 }
 

@@ -106,7 +106,11 @@ impl UnsentEvents {
         let stored = |event: &&mut Event| call.prefix().stored(&Bytes::copy_from_slice(event_key(event)));
         let keys: Vec<Bytes> = events.iter().map(stored).collect();
         let mark = call.memory.mark();
-        let read = call.client().get_first_at(&keys, timestamp(revision - 1), MAX_VALUE_BYTES - 1).await;
+        let read = call
+            .client()
+            .connection()
+            .get_first_at(&keys, timestamp(revision - 1), MAX_VALUE_BYTES - 1)
+            .await;
         let records = match read {
             Ok(records) => records,
             // As in etcd, an event has no previous value after a compaction.

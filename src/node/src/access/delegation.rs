@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::internal_client::InternalClient;
-use kvorum_client::{Client, Dialer, Link, LinkError};
+use kvorum_client::Client;
+use kvorum_routing::{Dialer, Link, LinkError};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::{convert, v1};

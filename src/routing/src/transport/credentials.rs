@@ -16,6 +16,7 @@ use kvorum_types::{Error, ErrorKind, Result};
 
 /// A secret with which a client authenticates. It is sent only over TLS.
 #[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Credentials {
     /// A password. The client exchanges it for a token, and renews the token before it expires.
     Password {

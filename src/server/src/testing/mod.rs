@@ -51,9 +51,9 @@ use kvorum_types::{Error, Result};
 /// let store = kvorum::testing::TestStore::open().await?;
 /// let client = store.client();
 /// let month = Step::sleep_ms("month", 30 * 24 * 3_600_000);
-/// client.define_saga(&Saga::define("nap", 1).step(month).check()?).await?;
-/// client.start_saga(SagaStart::new("nap", "nap-1")).await?;
-/// assert_eq!(client.wait_for_saga("nap-1").await?.status, "completed");
+/// client.sagas().define(&Saga::define("nap", 1).step(month).check()?).await?;
+/// client.sagas().start(SagaStart::new("nap", "nap-1")).await?;
+/// assert_eq!(client.sagas().wait("nap-1").await?.status, kvorum::saga::SagaStatus::Completed);
 /// store.close().await
 /// # }
 /// ```

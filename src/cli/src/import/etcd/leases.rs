@@ -56,7 +56,7 @@ impl CopiedLeases {
             // The list may come from a member that lags behind.
             if source.lease_ttl_s(id).await?.is_none() {
                 self.held.lock().remove(&id);
-                self.client.revoke_lease(id).await?;
+                self.client.connection().revoke_lease(id).await?;
             }
         }
         self.copy(source, existing).await?;
@@ -80,13 +80,14 @@ impl CopiedLeases {
         // After an interruption, the copy may still exist. If it has expired, it must be deleted first.
         while self
             .client
+            .connection()
             .lease_request_as(SHARED_OWNER, id, What::GrantTtlMs(ttl_ms))
             .await?
             .leases
             .is_empty()
-            && self.client.keep_lease_alive(id).await?.is_none()
+            && self.client.connection().keep_lease_alive(id).await?.is_none()
         {
-            self.client.revoke_lease(id).await?;
+            self.client.connection().revoke_lease(id).await?;
         }
         self.held.lock().insert(id, Instant::now());
         Ok(())
@@ -110,7 +111,7 @@ impl CopiedLeases {
 
     async fn renew(&self, id: u64) -> Result<()> {
         let sent = Instant::now();
-        let renewed = self.client.keep_lease_alive(id).await?;
+        let renewed = self.client.connection().keep_lease_alive(id).await?;
         let mut held = self.held.lock();
         match renewed {
             Some(lease) => {

@@ -8,7 +8,8 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
-use kvorum_client::{Client, Dialer, Link, LinkError};
+use kvorum_client::Client;
+use kvorum_routing::{Dialer, Link, LinkError};
 use kvorum_rpc::v1::session_reply::Reply;
 use kvorum_rpc::v1::session_request::Request;
 use kvorum_rpc::{convert, v1};
@@ -59,7 +60,7 @@ impl Write {
 
 impl Store {
     pub(super) async fn client(&self) -> Client {
-        Client::with_dialer(Arc::new(self.clone()), ADDR).await.expect("connected")
+        Client::builder().dialer(Arc::new(self.clone())).endpoints([ADDR]).connect().await.expect("connected")
     }
 
     /// All values written to a key, in order.

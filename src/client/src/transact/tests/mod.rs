@@ -531,7 +531,8 @@ async fn forwarded_commits_are_validated_and_applied_once() {
     let id = RequestId { seen_ts: Timestamp::ZERO, unique: 7 };
     let mut committed = HashSet::new();
     for _ in 0..2 {
-        match client.forward(Request::Commit(commit.clone()), Some(id)).await.expect("committed") {
+        match client.connection().forward(Request::Commit(commit.clone()), Some(id)).await.expect("committed")
+        {
             Reply::Commit(reply) => committed.insert(reply.commit_ts),
             other => panic!("{other:?}"),
         };
@@ -545,11 +546,12 @@ async fn forwarded_commits_are_validated_and_applied_once() {
         (v1::CommitRequest { writes: vec![put("b"), put("b")], ..commit.clone() }, None),
         (commit.clone(), Some(RequestId { seen_ts: start_ts.prev(), unique: 7 })),
     ] {
-        let error = client.forward(Request::Commit(wrong), id).await.expect_err("wrong");
+        let error = client.connection().forward(Request::Commit(wrong), id).await.expect_err("wrong");
         assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
     }
     assert_eq!(cluster.state.lock().requests, sent, "nothing was sent");
     let future = v1::CommitRequest { start_ts: start_ts.0 + 1_000_000, ..commit };
-    let error = client.forward(Request::Commit(future), None).await.expect_err("a future timestamp");
+    let error =
+        client.connection().forward(Request::Commit(future), None).await.expect_err("a future timestamp");
     assert!(error.kind == ErrorKind::Invalid && error.message.contains("start_ts"), "{error}");
 }
