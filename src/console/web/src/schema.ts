@@ -177,7 +177,7 @@ export interface ErrorReply {
   error: { kind: string; message: string };
 }
 
-/** A key as text. `\\` is a backslash, and `\xNN` is any byte. */
+/** A key as text, or a tuple such as `("users", 42)`. `\\` is a backslash, and `\xNN` is any byte. */
 export type Key = string;
 
 /** A value, or its beginning. */

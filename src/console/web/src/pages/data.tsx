@@ -37,14 +37,30 @@ export function TimeField({ initial }: { initial?: string }) {
   );
 }
 
+/** Returns the name and the prefix of each folder in a path. In a tuple, all elements but the last are folders. */
+function foldersOf(path: string): [string, string][] {
+  if (!path.startsWith('("')) {
+    const names = path.match(/[^/]*\//g) ?? [];
+    return names.map((name, position) => [name, names.slice(0, position + 1).join("")]);
+  }
+  const folders: [string, string][] = [];
+  let [depth, start] = [0, 1];
+  for (const { 0: token, index } of path.matchAll(/"(?:\\.|[^"\\])*"|[(),]/g)) {
+    depth += Number(token === "(") - Number(token === ")");
+    if (token !== "," || depth !== 1) continue;
+    folders.push([path.slice(start, index).trim(), `${path.slice(0, index)})`]);
+    start = index + 1;
+  }
+  return folders;
+}
+
 /** Links to each folder on the way to a key or a prefix. */
 export function Breadcrumbs({ path, at }: { path: string; at?: string }) {
-  const folders = path.match(/[^/]*\//g) ?? [];
   return (
     <nav class="breadcrumbs" aria-label="Folders">
       <a href={link("data", { at })}>All keys</a>
-      {folders.map((folder, position) => (
-        <a href={link("data", { prefix: folders.slice(0, position + 1).join(""), at })}>{folder}</a>
+      {foldersOf(path).map(([folder, prefix]) => (
+        <a href={link("data", { prefix, at })}>{folder}</a>
       ))}
     </nav>
   );
