@@ -297,6 +297,7 @@ impl FakeState {
             Operation::Txn(_)
             | Operation::AdvanceSafePoint { .. }
             | Operation::DiscardHistory
+            | Operation::SetGuard(_)
             | Operation::Split { .. }
             | Operation::Freeze { .. }
             | Operation::Unfreeze { .. }

@@ -1,5 +1,4 @@
-//! Executes conditional batches on records in memory. Used by shards, and by clients for batches over several
-//! shards.
+//! Executes conditional batches on records in memory. Used by shards, and for batches that run as transactions.
 
 use std::collections::BTreeMap;
 
@@ -95,6 +94,11 @@ impl BatchDraft {
         (version, create_ts)
     }
 
+    /// Returns whether the batch writes a value to a key that matches.
+    pub fn writes_value(&self, matches: impl Fn(&[u8]) -> bool) -> bool {
+        self.keys.iter().any(|(key, drafted)| drafted.is_written && drafted.record.is_some() && matches(key))
+    }
+
     /// Returns the keys that were written, with their new records. `None` means that the key was deleted.
     pub fn written(self) -> impl Iterator<Item = (Bytes, Option<Record>)> {
         self.keys
@@ -102,4 +106,67 @@ impl BatchDraft {
             .filter(|(_, drafted)| drafted.is_written)
             .map(|(key, drafted)| (key, drafted.record))
     }
+}
+
+/// Stands for the commit timestamp until the transaction is committed. No record has this timestamp.
+const PLACEHOLDER_TS: Timestamp = Timestamp::MAX;
+
+/// The effect of a batch that runs as a transaction.
+pub struct BatchAsTxn {
+    /// The result of each step. Call [`set_commit_ts`] after the commit.
+    pub results: Vec<BatchResult>,
+    /// The new values, sorted by key. `None` deletes the key.
+    pub writes: Vec<(Bytes, Option<Bytes>)>,
+}
+
+impl BatchAsTxn {
+    /// Executes `steps` on the current `records` of their keys.
+    ///
+    /// # Errors
+    ///
+    /// The reason why a step is impossible.
+    pub fn new(records: &BTreeMap<Bytes, Option<Record>>, steps: &[BatchStep]) -> Result<Self, Refusal> {
+        let stored = |key: &Bytes| records.get(key).and_then(Option::as_ref);
+        let mut draft = BatchDraft::new(PLACEHOLDER_TS, records.clone());
+        let mut results = Vec::with_capacity(steps.len());
+        for step in steps {
+            let mut result = draft.execute(step)?;
+            // A transaction combines all writes of a key. If the batch deletes a key and writes it again, the new
+            // version therefore follows the stored one.
+            if let Some(stored) = stored(step.key()) {
+                continue_from(&mut result, stored);
+            }
+            results.push(result);
+        }
+        let changed = draft.written().filter(|(key, record)| record.is_some() || stored(key).is_some());
+        Ok(Self {
+            results,
+            writes: changed.map(|(key, record)| (key, record.map(|record| record.value))).collect(),
+        })
+    }
+}
+
+/// Corrects the version and the create timestamp of a value that the batch has written. `stored` is the
+/// record of the same key before the batch.
+fn continue_from(result: &mut BatchResult, stored: &Record) {
+    let (version, create_ts) = match result {
+        BatchResult::Put { version, create_ts } => (version, create_ts),
+        BatchResult::Get { record: Some(record) } if record.commit_ts == PLACEHOLDER_TS => {
+            (&mut record.version, &mut record.create_ts)
+        }
+        _ => return,
+    };
+    (*version, *create_ts) = (stored.version + 1, stored.create_ts);
+}
+
+/// Completes the results of a [`BatchAsTxn`].
+pub fn set_commit_ts(results: &mut [BatchResult], commit_ts: Timestamp) {
+    let timestamps = results.iter_mut().flat_map(|result| match result {
+        BatchResult::Put { create_ts, .. } => vec![create_ts],
+        BatchResult::Get { record: Some(record) } => vec![&mut record.create_ts, &mut record.commit_ts],
+        BatchResult::Get { record: None } | BatchResult::Delete { .. } | BatchResult::Add { .. } => {
+            Vec::new()
+        }
+    });
+    timestamps.filter(|ts| **ts == PLACEHOLDER_TS).for_each(|ts| *ts = commit_ts);
 }

@@ -21,7 +21,7 @@ use kvorum_replica::timestamps::Timestamps;
 use kvorum_storage::mvcc;
 use kvorum_types::{
     Direction, Error, KeyRange, Moved, ReadAt, Record, RequestId, Result, ShardId, Timestamp, TxnPart,
-    TxnWrite, limits,
+    TxnWrite, WriteGuard, limits,
 };
 
 /// The maximum number of rows in a page that [`InternalRows::next`] returns.
@@ -249,6 +249,11 @@ impl InternalRows {
             node_wide: self.closed_timestamps.node_wide(),
             deadline,
         }
+    }
+
+    /// See [`txn::set_guard`].
+    pub async fn set_guard(&self, guard: &WriteGuard) {
+        txn::set_guard(&self.router, guard).await;
     }
 
     /// Checks that the shard of a key has disk space for new data. Commits check this only for user keys and sagas.

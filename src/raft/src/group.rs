@@ -251,6 +251,13 @@ impl Group {
         point.is_some_and(|point| point.token == token && point.index <= core.replica.applied().index())
     }
 
+    /// Returns the state after all acknowledged commands, if this replica leads under a valid lease. A leader has applied
+    /// the entries of earlier terms, and acknowledges only what it has applied.
+    pub fn leased_state(&self) -> Option<Arc<ShardState>> {
+        let core = self.core();
+        core.lease_point(&self.env).map(|_| core.replica.state())
+    }
+
     /// Like [`ensure_leader`](Self::ensure_leader), but does not wait for this replica to apply the entries.
     /// A leader sends the returned index to a follower that wants to serve a read. The index is never lower
     /// than this replica's applied index.

@@ -141,6 +141,7 @@ impl Drop for BatchTicket {
 }
 
 /// The open batches that a read must wait for.
+#[derive(Default)]
 pub struct BarrierWait(Vec<watch::Receiver<Option<BatchSettlement>>>);
 
 impl BarrierWait {

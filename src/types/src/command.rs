@@ -4,6 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{KeyRange, Record, ShardDescriptor, ShardId, Timestamp, TxnCommand, TxnOutcome, TxnWrite};
+use crate::guard::WriteGuard;
 use crate::refusal::Refusal;
 
 /// The expected state of a key in a condition.
@@ -151,6 +152,8 @@ pub enum Operation {
     },
     /// Makes everything before the command's timestamp unreadable: snapshots and changes.
     DiscardHistory,
+    /// Adds a write guard, or advances its stage.
+    SetGuard(Box<WriteGuard>),
 }
 
 impl Operation {
@@ -172,7 +175,8 @@ impl Operation {
             | Self::Freeze { .. }
             | Self::Unfreeze { .. }
             | Self::Absorb { .. }
-            | Self::DiscardHistory => Vec::new(),
+            | Self::DiscardHistory
+            | Self::SetGuard(_) => Vec::new(),
         }
     }
 
@@ -214,7 +218,8 @@ impl Operation {
             | Self::Freeze { .. }
             | Self::Unfreeze { .. }
             | Self::Absorb { .. }
-            | Self::DiscardHistory => Vec::new(),
+            | Self::DiscardHistory
+            | Self::SetGuard(_) => Vec::new(),
         }
     }
 
@@ -270,6 +275,7 @@ impl Operation {
             Self::Freeze { .. } | Self::Unfreeze { .. } => 8,
             Self::Absorb { state } => state.len(),
             Self::DiscardHistory => 0,
+            Self::SetGuard(guard) => guard.rule.len() + guard.range.size_bytes(),
         }
     }
 }
@@ -370,5 +376,12 @@ pub enum Outcome {
     HistoryDiscarded {
         /// The range of the shard.
         range: KeyRange,
+    },
+    /// The outcome of [`SetGuard`](Operation::SetGuard).
+    GuardSet {
+        /// The range of the shard.
+        range: KeyRange,
+        /// Whether the shard has write locks from before the guard's stage.
+        has_earlier_locks: bool,
     },
 }

@@ -95,6 +95,8 @@ crate::named_enum! {
         /// An addition failed because the value is not a counter or the sum does not fit in 64 bits. The error's
         /// kind is [`ErrorKind::Invalid`].
         Counter = "counter",
+        /// Another key has the same value in a unique index. The error's kind is [`ErrorKind::Invalid`].
+        Duplicate = "duplicate",
         /// Any other reason, which this version of kvorum does not know.
         Other = "other",
     }
@@ -130,7 +132,7 @@ pub struct Error {
     /// Where to send the request instead. Set only for [`ErrorKind::Moved`].
     pub moved: Option<Box<Moved>>,
     /// Why a commit had no effect. Set for [`ErrorKind::Conflict`], and for [`ErrorKind::Invalid`] if an
-    /// addition failed or the commit exceeded a budget.
+    /// addition failed, a value is a duplicate, or the commit exceeded a budget.
     pub conflict: Option<Box<Conflict>>,
     /// Whether the node is overloaded. Set only for [`ErrorKind::Unavailable`]. Retry at another node, and
     /// send fewer requests to this one.
@@ -242,11 +244,17 @@ impl Error {
         Self { moved: Some(Box::new(moved)), ..Self::new(ErrorKind::Moved, message) }
     }
 
+    /// Returns whether a unique index has rejected the write. [`Conflict::key`] is then the other key with the same
+    /// value, if the user may read it.
+    pub fn is_duplicate(&self) -> bool {
+        self.conflict.as_ref().is_some_and(|conflict| conflict.reason == ConflictReason::Duplicate)
+    }
+
     /// Creates an error for a commit that had no effect. Its kind is [`ErrorKind::Invalid`] for a failed
-    /// addition, and [`ErrorKind::Conflict`] for all other reasons.
+    /// addition or a duplicate, and [`ErrorKind::Conflict`] for all other reasons.
     pub fn conflict(message: impl Into<String>, conflict: Conflict) -> Self {
         let kind = match conflict.reason {
-            ConflictReason::Counter => ErrorKind::Invalid,
+            ConflictReason::Counter | ConflictReason::Duplicate => ErrorKind::Invalid,
             _ => ErrorKind::Conflict,
         };
         Self { conflict: Some(Box::new(conflict)), ..Self::new(kind, message) }

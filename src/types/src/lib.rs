@@ -10,6 +10,7 @@ mod command;
 mod descriptor;
 mod error;
 mod escape;
+mod guard;
 mod id;
 mod key;
 pub mod limits;
@@ -33,6 +34,7 @@ pub use command::{BatchResult, BatchStep, Condition, Expect, Operation, Outcome}
 pub use descriptor::{Epoch, NodeRecord, ShardDescriptor};
 pub use error::{Conflict, ConflictReason, Error, ErrorKind, LeaderHint, Moved, Result};
 pub use escape::{escape, unescape};
+pub use guard::{GuardStage, WriteGuard};
 pub use id::RequestId;
 pub use id::TxnId;
 pub use id::{ClusterId, NodeId, ShardId, StoreId};

@@ -55,6 +55,13 @@ pub enum Refusal {
     ReplicasChanging,
     /// The shard can't absorb its right neighbour.
     CannotAbsorb(MergeObstacle),
+    /// The command would write a value to a guarded key, so the node must execute it as a transaction.
+    Guarded {
+        /// The timestamp at which the shard has evaluated the command.
+        at: Timestamp,
+        /// Whether the conditions of the command were met.
+        succeeded: bool,
+    },
 }
 
 /// The reason why a shard can't absorb another one.

@@ -57,6 +57,11 @@ impl TxnWrite {
         }
     }
 
+    /// Returns whether the write deletes its key.
+    pub fn is_delete(&self) -> bool {
+        matches!(self, Self::Delete { .. })
+    }
+
     /// Returns the lease to which the write attaches its key.
     pub fn lease(&self) -> Option<u64> {
         match self {
@@ -327,6 +332,8 @@ pub enum AbortReason {
     RolledBack,
     /// The transaction would read or write too much in one shard.
     OverBudget(BudgetExcess),
+    /// The check of a guarded key is outdated.
+    GuardChanged,
 }
 
 /// The outcome of a command of the commit protocol.

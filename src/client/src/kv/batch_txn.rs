@@ -6,14 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use crate::{Batch, BatchOutcome, Client, Txn};
-use kvorum_core::batch::BatchDraft;
+use kvorum_core::batch::{BatchAsTxn, BatchDraft, set_commit_ts};
 use kvorum_rpc::convert;
 use kvorum_types::codec::keyspace::strip_user;
 use kvorum_types::limits::KEYS_PER_READ;
 use kvorum_types::{BatchResult, BatchStep, Condition, Error, Operation, Record, Result, Timestamp};
-
-/// Stands for the commit timestamp until the transaction is committed. No record has this timestamp.
-const PLACEHOLDER_TS: Timestamp = Timestamp::MAX;
 
 impl Client {
     /// Executes a batch as a transaction.
@@ -27,9 +24,7 @@ impl Client {
             .transact(async |txn| execute(&txn, &conditions, &then, &otherwise, batch.omits_results).await)
             .await?;
         let (succeeded, mut results) = committed.value;
-        for result in &mut results {
-            set_commit_ts(result, committed.commit_ts);
-        }
+        set_commit_ts(&mut results, committed.commit_ts);
         Ok(BatchOutcome { succeeded, commit_ts: committed.commit_ts, results })
     }
 }
@@ -45,30 +40,18 @@ async fn execute(
 ) -> Result<(bool, Vec<BatchResult>)> {
     let mut records = Records::new();
     read(txn, conditions.iter().map(|condition| &condition.key), &mut records).await?;
-    let succeeded = BatchDraft::new(PLACEHOLDER_TS, records.clone()).matches(conditions);
+    let succeeded = BatchDraft::new(Timestamp::MAX, records.clone()).matches(conditions);
     let steps = if succeeded { then } else { otherwise };
     // A put needs the stored record only for its result.
     let is_blind = |step: &BatchStep| omits_results && matches!(step, BatchStep::Put { .. });
     let needed: Vec<&Bytes> = steps.iter().filter(|step| !is_blind(step)).map(BatchStep::key).collect();
     read(txn, needed.into_iter(), &mut records).await?;
-    let mut draft = BatchDraft::new(PLACEHOLDER_TS, records.clone());
-    let mut results = Vec::with_capacity(steps.len());
-    for step in steps {
-        let mut result = draft.execute(step).map_err(|refusal| convert::refusal_to_error(&refusal))?;
-        // A transaction combines all writes of a key. If the batch deletes a key and writes it again, the new
-        // version therefore follows the stored one.
-        if let Some(stored) = records.get(step.key()).and_then(Option::as_ref) {
-            continue_from(&mut result, stored);
-        }
-        results.push(result);
-    }
-    for (key, record) in draft.written() {
-        let exists = records.get(&key).is_some_and(Option::is_some);
-        let user_key = to_user(&key)?;
-        match record {
-            Some(record) => txn.put(user_key, record.value)?,
-            None if exists => txn.delete(user_key)?,
-            None => {}
+    let BatchAsTxn { results, writes } =
+        BatchAsTxn::new(&records, steps).map_err(|refusal| convert::refusal_to_error(&refusal))?;
+    for (key, value) in writes {
+        match value {
+            Some(value) => txn.put(to_user(&key)?, value)?,
+            None => txn.delete(to_user(&key)?)?,
         }
     }
     Ok((succeeded, if omits_results { Vec::new() } else { results }))
@@ -88,28 +71,4 @@ async fn read(txn: &Txn, keys: impl Iterator<Item = &Bytes>, records: &mut Recor
 
 fn to_user(key: &Bytes) -> Result<Bytes> {
     strip_user(key).ok_or_else(|| Error::corrupt("a key of a batch is outside the user keyspace"))
-}
-
-/// Corrects the version and the create timestamp of a value that the batch has written. `stored` is the
-/// record of the same key before the batch.
-fn continue_from(result: &mut BatchResult, stored: &Record) {
-    let (version, create_ts) = match result {
-        BatchResult::Put { version, create_ts } => (version, create_ts),
-        BatchResult::Get { record: Some(record) } if record.commit_ts == PLACEHOLDER_TS => {
-            (&mut record.version, &mut record.create_ts)
-        }
-        _ => return,
-    };
-    (*version, *create_ts) = (stored.version + 1, stored.create_ts);
-}
-
-fn set_commit_ts(result: &mut BatchResult, commit_ts: Timestamp) {
-    let timestamps = match result {
-        BatchResult::Put { create_ts, .. } => vec![create_ts],
-        BatchResult::Get { record: Some(record) } => vec![&mut record.create_ts, &mut record.commit_ts],
-        BatchResult::Get { record: None } | BatchResult::Delete { .. } | BatchResult::Add { .. } => {
-            Vec::new()
-        }
-    };
-    timestamps.into_iter().filter(|ts| **ts == PLACEHOLDER_TS).for_each(|ts| *ts = commit_ts);
 }

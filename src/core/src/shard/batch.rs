@@ -123,6 +123,9 @@ fn execute(
         Ok(drafted) => drafted,
         Err(refusal) => return Ok(Err(refusal)),
     };
+    if draft.writes_value(|key| context.guards.covers(key)) {
+        return Ok(Err(Refusal::Guarded { at: context.timestamp, succeeded }));
+    }
     for (key, record) in draft.written() {
         let previous = stored.remove(&key).flatten();
         if let Some(version) = new_version(context, previous.as_ref(), record) {

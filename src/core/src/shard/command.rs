@@ -6,7 +6,7 @@ use super::budget::CommandBudget;
 use super::context::{CommandContext, CommandSupport, TxnExecution};
 use super::ranges::{merge, split};
 use super::search::RangeSearch;
-use super::txn::{commit, decide, finish, mark, prepare};
+use super::txn::{commit, decide, finish, lock, mark, prepare};
 use super::{ShardState, batch, counter, gc, single};
 use kvorum_storage::engine::Overlay;
 use kvorum_storage::journal::Journals;
@@ -25,7 +25,7 @@ pub(super) struct ShardChanges {
 
 /// Returns whether an operation may change other fields of the [`ShardState`] than its counts.
 pub(super) fn changes_shard(operation: &Operation) -> bool {
-    use Operation::{Absorb, AdvanceSafePoint, DiscardHistory, Freeze, Split, Unfreeze};
+    use Operation::{Absorb, AdvanceSafePoint, DiscardHistory, Freeze, SetGuard, Split, Unfreeze};
     matches!(
         operation,
         AdvanceSafePoint { .. }
@@ -34,6 +34,7 @@ pub(super) fn changes_shard(operation: &Operation) -> bool {
             | Unfreeze { .. }
             | Absorb { .. }
             | DiscardHistory
+            | SetGuard(_)
     )
 }
 
@@ -106,6 +107,12 @@ fn execute_on_shards(
             state.discard_history(timestamp);
             Outcome::HistoryDiscarded { range: state.descriptor.range.clone() }
         }
+        Operation::SetGuard(guard) => {
+            state.guards.expire(timestamp);
+            let (since, range) = (state.guards.install(guard, timestamp), state.descriptor.range.clone());
+            let oldest = lock::oldest_write_lock(&*overlay, state.counts, &range)?;
+            Outcome::GuardSet { range, has_earlier_locks: oldest.is_some_and(|oldest| oldest < since) }
+        }
         _ => return Ok(None),
     }))
 }
@@ -120,7 +127,7 @@ fn execute_on_keys(
         // Repeating this command is harmless, so there is no need to look for an earlier attempt.
         return gc::advance_safe_point(state, &*overlay, command.timestamp, safe_point, truncated, is_urgent);
     }
-    let ShardState { descriptor, safe_point, counts, range_since, inherited, .. } = state;
+    let ShardState { descriptor, safe_point, counts, range_since, inherited, guards, .. } = state;
     let range = &descriptor.range;
     let (id, timestamp, safe_point, range_since) = (command.id, command.timestamp, *safe_point, *range_since);
     let prepares = matches!(command.operation, Operation::Txn(TxnCommand::Prepare { .. }));
@@ -131,6 +138,7 @@ fn execute_on_keys(
         safe_point,
         counts: *counts,
         range,
+        guards,
         journals: Journals { own: descriptor.id, inherited: inherited.as_slice() },
         range_since,
         ignore_locks_of,
@@ -156,6 +164,7 @@ fn execute_on_keys(
         // These were handled above.
         Operation::AdvanceSafePoint { .. }
         | Operation::DiscardHistory
+        | Operation::SetGuard(_)
         | Operation::Split { .. }
         | Operation::Freeze { .. }
         | Operation::Unfreeze { .. }

@@ -1,9 +1,9 @@
 //! The context in which the operations of a shard are executed.
 
-use super::TxnCounts;
 use super::budget::CommandMeter;
 use super::search::RangeSearch;
 use super::txn::range_locks::RangeLocks;
+use super::{TxnCounts, WriteGuards};
 use kvorum_storage::engine::Overlay;
 use kvorum_storage::journal::Journals;
 use kvorum_types::{
@@ -35,6 +35,7 @@ pub(super) struct CommandContext<'s> {
     /// The number of locks of each kind. If there are none, the command does not search for locks.
     pub counts: TxnCounts,
     pub range: &'s KeyRange,
+    pub guards: &'s WriteGuards,
     pub journals: Journals<'s>,
     /// The time of the shard's last split or merge; see [`super::ShardState::range_since`].
     pub range_since: Timestamp,

@@ -42,10 +42,10 @@ pub(super) fn add(
         KeyCheck::Ready(current) => current,
     };
     match stored_sum(key, current.as_ref(), delta) {
-        Ok(value) => {
-            single::write(overlay, context, key, current, Some(&text(value)))?;
-            Ok(Outcome::Added { commit_ts: context.timestamp, value })
-        }
+        Ok(value) => Ok(match single::write(overlay, context, key, current, Some(&text(value)))? {
+            Outcome::Put { commit_ts, .. } => Outcome::Added { commit_ts, value },
+            refused => refused,
+        }),
         Err(refusal) => Ok(outcome::record(overlay, key, context, Outcome::Refused(refusal))),
     }
 }

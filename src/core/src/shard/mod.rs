@@ -19,6 +19,7 @@
 //! | `single`, `counter`, `batch` | commands without a transaction |
 //! | `txn/` | the commands of the commit protocol, locks, transaction records and validation |
 //! | `ranges/` | splitting and merging shards; combining the replicas that have survived the loss of a majority |
+//! | `guards` | ranges whose new values a feature must check |
 //! | `outcome` | recognising retries |
 //! | `read`, `changes`, `count` | reads of data and of the changelog; counts of keys |
 //! | `checksum`, `garbage`, `gc` | checksums for comparing replicas, and garbage collection |
@@ -35,6 +36,7 @@ mod counter;
 mod evaluate;
 mod garbage;
 mod gc;
+mod guards;
 mod outcome;
 mod ranges;
 mod read;
@@ -57,6 +59,7 @@ pub use count::{CountPage, CountedSpan, CountedSpans, KeyCounter, SPAN_KEYS};
 pub use evaluate::{CommandGuard, CommandResult, EvaluatedBatch, Evaluator};
 pub use garbage::GarbageTotals;
 pub use gc::may_drop;
+pub use guards::WriteGuards;
 pub use ranges::salvage::{OwnershipProof, RangeCopy, SalvagedTxns, end_open_txns, newest_copies};
 pub use ranges::split::{middle_key, middle_of_sample};
 pub use read::{

@@ -47,8 +47,12 @@ pub(super) fn put(
     value: &Bytes,
 ) -> Result<Outcome> {
     let current = mvcc::current(&*overlay, key, context.safe_point)?;
-    // A put never records its outcome separately. An earlier attempt can therefore only be found by the
-    // version that it wrote.
+    // A put records its outcome only at a guarded key. Otherwise, an earlier attempt is found by its version.
+    if context.guards.has_covered(key)
+        && let Some(first) = outcome::recorded(&*overlay, key, context)?
+    {
+        return Ok(first);
+    }
     if let Some(first) =
         mvcc::written_by(&*overlay, context.journals, key, current.as_ref(), context.id, context.safe_point)?
     {
@@ -144,6 +148,10 @@ pub(super) fn write(
     value: Option<&Bytes>,
 ) -> Result<Outcome> {
     let version = match value {
+        Some(_) if context.guards.covers(key) => {
+            let guarded = Refusal::Guarded { at: context.timestamp, succeeded: true };
+            return Ok(outcome::record(overlay, key, context, Outcome::Refused(guarded)));
+        }
         Some(value) => Version::put(current.as_ref(), context.timestamp, context.id, value.clone()),
         None if current.as_ref().is_some_and(|row| row.version.value.is_some()) => {
             Version::tombstone(context.timestamp, context.id)

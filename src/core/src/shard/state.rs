@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::GarbageTotals;
+use super::{GarbageTotals, WriteGuards};
 use kvorum_storage::changelog_row::ChangelogTotals;
 use kvorum_storage::journal::{InheritedJournal, Journals};
 use kvorum_storage::mvcc::{GcWatermark, ShardExtent, ShardRetention};
@@ -95,6 +95,8 @@ pub struct ShardState {
     /// this one replaces. In the system shard, it is at least the start of the cluster. Unlike the safe point, it
     /// doesn't affect retries or the recovery of transactions.
     pub history_start: Timestamp,
+    /// The ranges whose new values a feature must check.
+    pub guards: WriteGuards,
 }
 
 /// Describes a shard that waits to be absorbed. The range in its [`ShardDescriptor`] is empty, so that it
@@ -180,6 +182,7 @@ impl ShardState {
             end_since: Timestamp::ZERO,
             range_since: Timestamp::ZERO,
             history_start: Timestamp::ZERO,
+            guards: WriteGuards::default(),
         }
     }
 }

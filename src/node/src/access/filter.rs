@@ -36,13 +36,23 @@ fn may_read_keys(permissions: &Permissions, consumer: &v1::ConsumerRecord) -> bo
     }
 }
 
+/// Returns the end of the message for a duplicate, which names the other key.
+pub fn other_key_note(key: &[u8]) -> String {
+    format!(", or change the key {}, which has this value", kvorum_rpc::convert::printable(key))
+}
+
 /// Removes the key of a conflict if the user may not read it. It can be the start of a range that another
-/// transaction has locked.
+/// transaction has locked, or the other key of a duplicate.
 pub fn filter_error(permissions: &Permissions, mut error: Error) -> Error {
     if let Some(conflict) = &mut error.conflict
-        && conflict.key.take_if(|key| !permissions.allows_key(Read, key)).is_some()
+        && let Some(key) = conflict.key.take_if(|key| !permissions.allows_key(Read, key))
     {
-        error.message = "the request conflicted with another transaction. Nothing was done: retry".into();
+        error.message = if error.is_duplicate() {
+            // Only the end is replaced, because a user could guess keys by writing them into a value.
+            error.message.strip_suffix(&other_key_note(&key)).unwrap_or("duplicate value").into()
+        } else {
+            "the request conflicted with another transaction. Nothing was done: retry".into()
+        };
     }
     error
 }

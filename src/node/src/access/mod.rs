@@ -26,7 +26,7 @@ mod filter;
 pub use cache::RulesCache;
 pub use check::RequestCheck;
 pub use delegation::DelegatedClients;
-pub use filter::{filter_error, filter_reply};
+pub use filter::{filter_error, filter_reply, other_key_note};
 pub use kvorum_gateway::{UserRights, lacks};
 pub use login::Passwords;
 pub use quotas::Quotas;

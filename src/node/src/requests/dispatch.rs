@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::consumers::Consumers;
 use super::feature::{CommitDraft, FeatureContext, Features, missing};
+use super::guarded_writes::GuardedWrites;
 use super::in_flight::InFlightGuard;
 use super::{backup, history};
 use crate::internal_rows::rest;
@@ -37,11 +38,16 @@ pub struct Dispatcher {
     router: TxnRouter,
     node: Arc<FeatureContext>,
     features: Features,
+    guarded: GuardedWrites,
 }
 
 impl Dispatcher {
     pub fn new(node: Arc<FeatureContext>, router: TxnRouter, features: Features) -> Self {
-        Self { member: node.member.clone(), router, node, features }
+        let checks =
+            features.all().iter().filter_map(|feature| Some((feature.keyspace(), feature.write_check()?)));
+        router.set_write_checks(checks.collect());
+        let guarded = GuardedWrites::new(node.rows.clone(), router.clone());
+        Self { member: node.member.clone(), router, node, features, guarded }
     }
 
     pub fn features(&self) -> &Features {
@@ -146,7 +152,11 @@ impl Dispatcher {
                 RequestId { seen_ts: seen, unique: rand::random() }
             }
         };
-        let outcome = replica.execute(id, operation, deadline).await?;
+        let outcome = if GuardedWrites::applies(&replica, &operation) {
+            Box::pin(self.guarded.execute(&replica, id, operation, deadline)).await?
+        } else {
+            replica.execute(id, operation, deadline).await?
+        };
         convert::write_reply(kind, outcome)
     }
 

@@ -5,10 +5,11 @@
 //! a request for the feature    authorize -> call or handle -> filter_reply
 //! a user's commit              authorize_commit -> add_to_commit -> before_commit
 //! rows from a backup           before_restore
+//! any value for a guarded key  write_check
 //! ```
 
 use std::any::Any;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -22,6 +23,7 @@ use crate::internal_client::InternalClient;
 use crate::internal_rows::InternalRows;
 use crate::member::Member;
 use crate::security::NodeSecurity;
+use crate::txn::WriteCheck;
 use kvorum_client::Client;
 use kvorum_core::access::{AccessLevel, GrantScope, Permissions};
 use kvorum_core::txn::TxnCommit;
@@ -103,6 +105,11 @@ pub trait Feature: Send + Sync + 'static {
     /// Extends a valid commit that has [writes for this feature](kvorum_rpc::feature::of_write).
     async fn before_commit(&self, commit: TxnCommit, _deadline: Instant) -> Result<TxnCommit> {
         Ok(commit)
+    }
+
+    /// Returns the check for the ranges that the feature guards with [`InternalRows::set_guard`].
+    fn write_check(&self) -> Option<Weak<dyn WriteCheck>> {
+        None
     }
 
     /// Sees, and may extend, each commit with rows from a backup. This node leads the shard of its first row.

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
 use super::drive::{DriveDeadlines, drive};
+use super::guards;
 use super::router::TxnRouter;
 use kvorum_core::disk_space::{SpaceNeed, needs_of_writes};
 use kvorum_core::txn::{Coordinator, TxnCommit, TxnResult};
@@ -34,7 +35,32 @@ const ROLLBACK_MARGIN: Duration = Duration::from_secs(1);
 ///
 /// `Conflict` if the transaction was aborted. `Invalid` if the commit is invalid. `Unavailable` if the commit
 /// was not started. `Undetermined` if the transaction may have been committed.
-pub async fn commit(router: &TxnRouter, commit: TxnCommit, deadline: Instant) -> Result<Timestamp> {
+pub async fn commit(router: &TxnRouter, mut commit: TxnCommit, deadline: Instant) -> Result<Timestamp> {
+    let give_up = give_up_time(deadline);
+    let rules = guards::rules_for(router, &commit, give_up).await?;
+    if !rules.is_empty() {
+        commit = Box::pin(guards::check_and_confirm(router, commit, &rules, give_up)).await?;
+    }
+    commit_checked(router, commit, (give_up, deadline)).await
+}
+
+/// Like [`commit`], for the transaction that replaces a command on guarded keys. Only its writes must be sorted. All
+/// attempts agree on whether it has a conflict or a duplicate.
+pub async fn commit_command(router: &TxnRouter, commit: TxnCommit, deadline: Instant) -> Result<Timestamp> {
+    let give_up = give_up_time(deadline);
+    let rules = guards::rules_for(router, &commit, give_up).await?;
+    commit_checked(router, guards::check(router, commit, &rules, give_up).await?, (give_up, deadline)).await
+}
+
+fn give_up_time(deadline: Instant) -> Instant {
+    deadline - ROLLBACK_MARGIN.min(deadline.saturating_duration_since(Instant::now()) / 4)
+}
+
+async fn commit_checked(
+    router: &TxnRouter,
+    commit: TxnCommit,
+    (give_up, deadline): (Instant, Instant),
+) -> Result<Timestamp> {
     router.check_space(|| needs_of_writes(&commit.part.writes)).await?;
     if !commit.part.deletions.is_empty() {
         let shards = router.shard_ranges(&commit.part.deletions).await?;
@@ -49,7 +75,6 @@ pub async fn commit(router: &TxnRouter, commit: TxnCommit, deadline: Instant) ->
     let call = CallMemory::current();
     let permit =
         call.account().is_none().then(|| router.reserve_memory(commit.part.size_bytes())).transpose()?;
-    let give_up = deadline - ROLLBACK_MARGIN.min(deadline.saturating_duration_since(Instant::now()) / 4);
     let span = trace::child(|| tracing::info_span!(target: TRACE_TARGET, "coordinator", %txn));
     // A single command leaves nothing to clean up, so it needs no task. Traced commits need the coordinator's spans.
     let attempt = if span.is_none() { router.commit_here(&commit, give_up).await } else { None };

@@ -10,14 +10,16 @@
 mod claim;
 mod coordinate;
 mod drive;
+mod guards;
 mod recover;
 mod resolve;
 mod router;
 mod wire;
 
 pub use claim::TxnClaims;
-pub use coordinate::commit;
+pub use coordinate::{commit, commit_command};
+pub use guards::set_guard;
 pub use recover::run as run_recovery;
 pub use resolve::resolve;
-pub use router::TxnRouter;
+pub use router::{TxnRouter, WriteCheck};
 pub use wire::{CALL, WAITING_CALL, answer};

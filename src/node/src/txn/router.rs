@@ -1,7 +1,7 @@
 //! Routes the requests of transactions: finds the leader of a key's shard, and sends the request to that
 //! node.
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,11 +16,14 @@ use crate::cluster_map;
 use crate::disk_monitor;
 use crate::member::Member;
 use kvorum_core::disk_space::SpaceNeed;
+use kvorum_core::shard::ShardState;
 use kvorum_core::txn::TxnCommit;
 use kvorum_raft::Leadership;
 use kvorum_replica::wait_times::{WaitCause, WaitTimer};
 use kvorum_rpc::trace;
-use kvorum_types::{Error, KeyRange, NodeId, Operation, Outcome, Refusal, Result, TxnCommand, TxnId};
+use kvorum_types::{
+    Error, KeyRange, NodeId, Operation, Outcome, Refusal, Result, TxnCommand, TxnId, TxnPart,
+};
 
 /// The time limit for one attempt to send a request, which may try several nodes.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,6 +37,17 @@ pub enum AttemptResult {
     Failed(Error),
 }
 
+/// Checks the new values in the ranges that a feature has guarded.
+#[tonic::async_trait]
+pub trait WriteCheck: Send + Sync {
+    /// Returns the reads and writes that `commit` needs to satisfy the rule at the key `rule`, or rejects it. The
+    /// result must depend only on the snapshot at the start timestamp, in which the rule may not exist.
+    async fn check(&self, rule: &Bytes, commit: &TxnCommit, deadline: Instant) -> Result<TxnPart>;
+}
+
+/// The keyspace and the check of each feature that has one.
+type WriteChecks = Vec<(KeyRange, Weak<dyn WriteCheck>)>;
+
 /// Sends requests to the leaders of shards. Cheap to clone.
 #[derive(Clone)]
 pub struct TxnRouter {
@@ -41,6 +55,7 @@ pub struct TxnRouter {
     /// Limits the total memory of the commits that this node coordinates for its own background work.
     commit_memory_kib: Arc<Semaphore>,
     stopping: CancellationToken,
+    checks: Arc<OnceLock<WriteChecks>>,
 }
 
 /// The maximum memory of these commits together.
@@ -50,7 +65,36 @@ impl TxnRouter {
     /// Creates a router. The router has only a weak reference to the member, so that it doesn't keep the
     /// member alive.
     pub fn new(member: Weak<Member>, stopping: CancellationToken) -> Self {
-        Self { member, commit_memory_kib: Arc::new(Semaphore::new(MAX_COMMIT_MEMORY_KIB)), stopping }
+        Self {
+            member,
+            commit_memory_kib: Arc::new(Semaphore::new(MAX_COMMIT_MEMORY_KIB)),
+            stopping,
+            checks: Arc::default(),
+        }
+    }
+
+    pub(super) fn member(&self) -> Result<Arc<Member>> {
+        self.member.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))
+    }
+
+    /// Registers the checks of the node's features. Only the first call has an effect.
+    pub fn set_write_checks(&self, checks: WriteChecks) {
+        self.checks.get_or_init(|| checks);
+    }
+
+    pub(super) fn write_check(&self, rule: &Bytes) -> Result<Arc<dyn WriteCheck>> {
+        let found = self.checks.get().into_iter().flatten().find(|(keyspace, _)| keyspace.contains(rule));
+        found.and_then(|(_, check)| check.upgrade()).ok_or_else(|| {
+            Error::unavailable(
+                "this node doesn't run the feature that checks these keys. Nothing was written: retry",
+            )
+        })
+    }
+
+    /// Returns the state of a key's shard after all acknowledged commands, if this node knows it without waiting.
+    pub(super) fn leased_state(&self, key: &Bytes) -> Option<Arc<ShardState>> {
+        let replica = self.member.upgrade()?.replicas().containing(key)?;
+        replica.group().leased_state().filter(|state| state.descriptor.range.contains(key))
     }
 
     /// Returns a token that is cancelled when the node stops. Pending transactions are then left to other
@@ -61,7 +105,7 @@ impl TxnRouter {
 
     /// Checks that all replicas have the disk space for a write; see [`disk_monitor::admit`].
     pub async fn check_space<'k>(&self, needs: impl FnOnce() -> Vec<(&'k Bytes, SpaceNeed)>) -> Result<()> {
-        let member = self.member.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))?;
+        let member = self.member()?;
         disk_monitor::admit(&member, needs).await
     }
 
@@ -150,7 +194,7 @@ impl TxnRouter {
     ///
     /// `Unavailable` if the node is stopping, or if the catalogue can't be read.
     pub async fn shard_ranges(&self, spans: &[KeyRange]) -> Result<Vec<KeyRange>> {
-        let member = self.member.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))?;
+        let member = self.member()?;
         let mut shard_ranges = Vec::new();
         for span in spans {
             let mut at = span.start.clone();
@@ -184,7 +228,7 @@ impl TxnRouter {
     ///
     /// The errors of [`shard_ranges`](Self::shard_ranges).
     pub async fn newest_ranges(&self) -> Result<Vec<KeyRange>> {
-        let member = self.member.upgrade().ok_or_else(|| Error::unavailable("the node is stopping"))?;
+        let member = self.member()?;
         let shards = cluster_map::placements(&member).await?;
         Ok(shards.into_iter().map(|(descriptor, _)| descriptor.range).collect())
     }

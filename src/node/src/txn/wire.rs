@@ -9,11 +9,14 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
+use kvorum_core::shard::WriteGuards;
+use kvorum_replica::barrier::BarrierWait;
 use kvorum_replica::local_replicas::LocalReplicas;
 use kvorum_replica::peer_call::{CallKind, PeerCall};
 use kvorum_rpc::trace::{self, TRACE_TARGET};
 use kvorum_types::{
-    Error, ErrorKind, KeyRange, Moved, Outcome, Result, Timestamp, TxnCommand, TxnId, TxnStatus, limits,
+    Error, ErrorKind, KeyRange, Moved, Operation, Outcome, Result, Timestamp, TxnCommand, TxnId, TxnStatus,
+    WriteGuard, limits,
 };
 
 /// A message with the `traceparent` of its trace, if any.
@@ -28,6 +31,9 @@ pub const WAITING_CALL: PeerCall<TracedMessage, ReplyEnvelope> = PeerCall::new(C
 /// A request to a shard's leader.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub enum TxnRequest {
+    /// Read the shard's write guards.
+    Guards,
+    SetGuard(Box<WriteGuard>),
     /// Apply a command in the shard.
     Command(TxnCommand),
     /// Read the transaction's status from the record at its primary key.
@@ -63,6 +69,7 @@ pub struct TxnMessage {
 /// The reply to a [`TxnRequest`].
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub enum TxnReply {
+    Guards(WriteGuards),
     Outcome(Outcome),
     Status(TxnStatus),
     /// The prepare timestamp of the lock. `None` if the transaction has not locked the key.
@@ -77,6 +84,7 @@ impl TxnRequest {
     /// Returns the call that sends this request.
     pub const fn call(&self) -> PeerCall<TracedMessage, ReplyEnvelope> {
         match self {
+            Self::Guards | Self::SetGuard(_) => CALL,
             Self::Command(
                 TxnCommand::Commit { .. } | TxnCommand::Prepare { .. } | TxnCommand::CommitPrimary { .. },
             )
@@ -122,6 +130,7 @@ pub async fn answer(
 /// Returns the span in which a shard executes a request.
 pub fn span(replicas: &LocalReplicas, call: &TxnMessage) -> Span {
     let name = match &call.request {
+        TxnRequest::Guards | TxnRequest::SetGuard(_) => "shard guards",
         TxnRequest::Command(command) => command_name(command),
         TxnRequest::Status { .. } | TxnRequest::LockStatus { .. } => "shard status",
         TxnRequest::Claim(_) | TxnRequest::ReleaseClaim => "shard claim",
@@ -149,6 +158,16 @@ pub async fn serve(replicas: &LocalReplicas, call: TxnMessage, deadline: Instant
         Error::moved("this node has no replica of the key's shard; refresh the shard map", Moved::default())
     })?;
     match call.request {
+        TxnRequest::Guards => {
+            replica.confirm_leadership(BarrierWait::default(), deadline).await?;
+            let (state, _) = replica.group().replica().state_and_view(|range| range.contains(&call.to))?;
+            Ok(TxnReply::Guards(state.guards.clone()))
+        }
+        TxnRequest::SetGuard(guard) => {
+            Box::pin(replica.execute(call.txn, Operation::SetGuard(guard), deadline))
+                .await
+                .map(TxnReply::Outcome)
+        }
         TxnRequest::Command(command) => Ok(replica
             .execute_txn(call.txn, command, deadline)
             .await?

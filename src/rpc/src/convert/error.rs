@@ -94,6 +94,9 @@ pub fn refusal_to_error(refusal: &Refusal) -> Error {
             "the shard can't be split or merged while its replicas are being changed. Nothing was changed: retry \
              later",
         ),
+        Refusal::Guarded { .. } => {
+            Error::unavailable("a unique index is being created for the key. Nothing was written: retry")
+        }
         Refusal::CannotAbsorb(obstacle) => {
             let why = match obstacle {
                 MergeObstacle::NotAdjacent => "one of them was split or merged in the meantime",
@@ -145,6 +148,7 @@ fn conflict_to_proto(conflict: &Conflict) -> v1::Conflict {
         ConflictReason::Locked => Reason::Locked,
         ConflictReason::RolledBack => Reason::RolledBack,
         ConflictReason::Counter => Reason::Counter,
+        ConflictReason::Duplicate => Reason::Duplicate,
         ConflictReason::Other => Reason::Unspecified,
     };
     v1::Conflict {
@@ -162,6 +166,7 @@ fn conflict_from_proto(conflict: v1::Conflict) -> Conflict {
         Reason::Locked => ConflictReason::Locked,
         Reason::RolledBack => ConflictReason::RolledBack,
         Reason::Counter => ConflictReason::Counter,
+        Reason::Duplicate => ConflictReason::Duplicate,
         Reason::Unspecified => ConflictReason::Other,
     };
     Conflict {
@@ -286,6 +291,11 @@ pub fn abort_to_error(reason: &AbortReason) -> Error {
             let details = conflict(ConflictReason::Other, None, None, true);
             Error { kind: ErrorKind::Invalid, ..Error::conflict(over_budget(*excess), details) }
         }
+        AbortReason::GuardChanged => Error::conflict(
+            "a unique index has changed since the transaction started: nothing was written; retry with a new \
+             transaction",
+            conflict(ConflictReason::Changed, None, None, true),
+        ),
         AbortReason::RolledBack => Error::conflict(
             "the transaction took too long and was rolled back: nothing was written; retry with a new \
              transaction",

@@ -79,6 +79,8 @@ pub enum Bug {
     IndexWatermarkAhead,
     /// An index is updated without checking whether another projector has changed the checkpoint.
     IndexIgnoresCheckpoint,
+    /// A transaction takes a value of a unique index without checking whether a concurrent one has taken it.
+    UniqueOwnerNotValidated,
     /// If the outcome of an attempt at a saga step is unknown, the attempt is treated as if it had no effect.
     SagaIgnoresUnknownAttempts,
     /// The result of an old attempt at a saga step is accepted as the result of the newest one.
@@ -124,13 +126,14 @@ impl Bug {
 
     /// The bugs that only tests with real nodes detect. Most of them are in a node's drivers, which carry out
     /// the decisions of the state machines.
-    pub const IN_DRIVERS: [Bug; 11] = [
+    pub const IN_DRIVERS: [Bug; 12] = [
         Self::AcknowledgeBeforeSync,
         Self::LeaseReadWithoutGuards,
         Self::FollowerReadWithoutReadIndex,
         Self::ChangesPastLocks,
         Self::IndexWatermarkAhead,
         Self::IndexIgnoresCheckpoint,
+        Self::UniqueOwnerNotValidated,
         Self::SagaIgnoresUnknownAttempts,
         Self::SagaStaleFence,
         Self::SagaTxnWithoutLease,

@@ -210,6 +210,10 @@ pub const INDEX_ENTRY: u8 = 0x01;
 /// The kind of index rows that store groups with their counts and sums. There is one row for each combination
 /// of field values.
 pub const INDEX_GROUP: u8 = 0x02;
+/// The kind of the row that stores whether a unique index rejects duplicates yet.
+pub const INDEX_UNIQUE_STATE: u8 = 0x10;
+/// The kind of the rows that store, for each value of a unique index, the last user key that had it.
+pub const INDEX_OWNER: u8 = 0x11;
 /// The length of the common prefix of all index rows: keyspace, index id, version and row kind.
 pub const INDEX_HEADER_BYTES: usize = INDEX_VERSION_BYTES + 1;
 const INDEX_VERSION_BYTES: usize = 1 + 8 + 4;

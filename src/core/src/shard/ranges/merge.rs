@@ -93,6 +93,7 @@ pub(in crate::shard) fn absorb(
     state.truncated = state.truncated.max(neighbour.truncated);
     state.inherited.retain(|journal| journal.through > state.safe_point);
     state.garbage = state.garbage.plus(neighbour.garbage);
+    state.guards.absorb(&neighbour.guards, timestamp);
     state.end_since = neighbour.end_since;
     state.range_since = timestamp;
     let ShardDescriptor { range: own, epoch, .. } = &mut state.descriptor;

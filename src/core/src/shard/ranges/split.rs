@@ -64,6 +64,7 @@ pub(in crate::shard) fn split(
         safe_point: state.safe_point,
         truncated: state.truncated,
         history_start: state.history_start,
+        guards: state.guards.starting_at(at),
         counts,
         changes: state.changes,
         garbage: state.garbage,

@@ -28,6 +28,9 @@ pub(in crate::shard) fn find_abort_reason(
         return Ok(Some(AbortReason::OverBudget(excess)));
     }
     let start_ts = context.id.seen_ts;
+    if context.guards.changed_after(start_ts, &part.writes) {
+        return Ok(Some(AbortReason::GuardChanged));
+    }
     for key in &part.reads {
         if let Some(row) = mvcc::current(view, key, context.safe_point)?
             && row.version.commit_ts > start_ts

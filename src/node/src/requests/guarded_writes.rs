@@ -1,0 +1,163 @@
+//! Executes puts, additions and batches on guarded keys as transactions, exactly once (rule R8).
+//!
+//! ```text
+//! command (id 5, u)    the shard evaluates it, and records "guarded at 20" instead of writing
+//! transaction (20, u)  the same writes, computed from the snapshot at 20: aborted by a conflict
+//! command (20, !u)     "guarded at 31"
+//! transaction (31, !u) committed
+//! ```
+//!
+//! Each id follows from a recorded outcome, so a retry on any node follows the same chain to the same result.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
+
+use bytes::Bytes;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout_at};
+
+use crate::internal_rows::InternalRows;
+use crate::txn::{self, TxnRouter};
+use kvorum_core::batch::{BatchAsTxn, set_commit_ts};
+use kvorum_core::txn::TxnCommit;
+use kvorum_pacing::Backoff;
+use kvorum_replica::replica::Replica;
+use kvorum_rpc::convert;
+use kvorum_types::{
+    BatchResult, BatchStep, Error, ErrorKind, Operation, Outcome, ReadAt, Record, Refusal, RequestId, Result,
+    Timestamp, TxnPart, TxnWrite,
+};
+
+const QUEUES: u64 = 1024;
+
+pub struct GuardedWrites {
+    rows: InternalRows,
+    router: TxnRouter,
+    /// Commands with the same first key wait for each other, because their transactions would conflict.
+    queues: Vec<Mutex<()>>,
+    hasher: RandomState,
+}
+
+impl GuardedWrites {
+    pub fn new(rows: InternalRows, router: TxnRouter) -> Self {
+        Self {
+            rows,
+            router,
+            queues: (0..QUEUES).map(|_| Mutex::new(())).collect(),
+            hasher: RandomState::new(),
+        }
+    }
+
+    /// Returns whether a command may need [`execute`](Self::execute).
+    pub fn applies(replica: &Replica, operation: &Operation) -> bool {
+        let state = replica.group().state();
+        !state.guards.is_empty() && operation.keys().iter().any(|key| state.guards.has_covered(key))
+    }
+
+    /// Like [`Replica::execute`].
+    pub async fn execute(
+        &self,
+        replica: &Replica,
+        mut id: RequestId,
+        operation: Operation,
+        deadline: Instant,
+    ) -> Result<Outcome> {
+        let first = operation.keys().into_iter().find(|key| replica.group().state().guards.covers(key));
+        let _turn = match first.map(|key| &self.queues[(self.hasher.hash_one(key) % QUEUES) as usize]) {
+            Some(queue) => Some(timeout_at(deadline, queue.lock()).await.map_err(|_| contended())?),
+            None => None,
+        };
+        let mut backoff = Backoff::from_millis(1, 25);
+        while Instant::now() < deadline {
+            let (at, succeeded) = match replica.execute(id, operation.clone(), deadline).await? {
+                Outcome::Refused(Refusal::Guarded { at, succeeded }) => (at, succeeded),
+                outcome => return Ok(outcome),
+            };
+            id.seen_ts = at;
+            match self.commit(id, &operation, succeeded, deadline).await {
+                Err(Error { kind: ErrorKind::Conflict, conflict: Some(conflict), .. })
+                    if conflict.is_final => {}
+                result => return result,
+            }
+            id.unique = !id.unique;
+            backoff.wait().await;
+        }
+        Err(contended())
+    }
+
+    async fn commit(
+        &self,
+        id: RequestId,
+        operation: &Operation,
+        succeeded: bool,
+        deadline: Instant,
+    ) -> Result<Outcome> {
+        let steps = steps(operation, succeeded);
+        let records = self.read(&steps, id.seen_ts, deadline).await?;
+        let BatchAsTxn { mut results, writes } =
+            BatchAsTxn::new(&records, &steps).map_err(|refusal| convert::refusal_to_error(&refusal))?;
+        let mut part = TxnPart { reads: records.into_keys().collect(), ..TxnPart::default() };
+        if let Operation::Batch { conditions, .. } = operation {
+            part.reads.extend(conditions.iter().map(|condition| condition.key.clone()));
+        }
+        part.writes.extend(writes.into_iter().map(|(key, value)| match value {
+            Some(value) => TxnWrite::Put { key, value },
+            None => TxnWrite::Delete { key },
+        }));
+        let commit_ts = txn::commit_command(&self.router, TxnCommit { id, part }, deadline).await?;
+        set_commit_ts(&mut results, commit_ts);
+        let single = results.first().filter(|_| !matches!(operation, Operation::Batch { .. }));
+        Ok(match single {
+            Some(&BatchResult::Put { version, create_ts }) => Outcome::Put { commit_ts, version, create_ts },
+            Some(&BatchResult::Add { value }) => Outcome::Added { commit_ts, value },
+            _ => Outcome::Batch { commit_ts, succeeded, results },
+        })
+    }
+
+    /// Reads the keys of `steps`. Keeps only the values that a step uses, whose size the shard has already checked.
+    async fn read(
+        &self,
+        steps: &[BatchStep],
+        at: Timestamp,
+        deadline: Instant,
+    ) -> Result<BTreeMap<Bytes, Option<Record>>> {
+        let mut uses_value = BTreeMap::new();
+        for step in steps {
+            uses_value
+                .entry(step.key().clone())
+                .or_insert(matches!(step, BatchStep::Get { .. } | BatchStep::Add { .. }));
+        }
+        let (keys, mut records) = (uses_value.keys().cloned().collect::<Vec<_>>(), BTreeMap::new());
+        while records.len() < keys.len() {
+            let rest = &keys[records.len()..];
+            let (_, found) = self.rows.read_first(rest, ReadAt::Snapshot(at), deadline).await?;
+            for (key, mut record) in rest.iter().zip(found) {
+                if let Some(record) = record.as_mut().filter(|_| !uses_value[key]) {
+                    record.value = Bytes::new();
+                }
+                records.insert(key.clone(), record);
+            }
+        }
+        Ok(records)
+    }
+}
+
+/// Returns the steps of a command whose conditions the shard has evaluated.
+fn steps(operation: &Operation, succeeded: bool) -> Vec<BatchStep> {
+    match operation.clone() {
+        Operation::Put { key, value } | Operation::CompareAndSwap { key, value: Some(value), .. } => {
+            vec![BatchStep::Put { key, value }]
+        }
+        Operation::Add { key, delta } => vec![BatchStep::Add { key, delta }],
+        Operation::Batch { then, .. } if succeeded => then,
+        Operation::Batch { otherwise, .. } => otherwise,
+        // The client has reused the id of another command. A transaction without writes is rejected.
+        _ => Vec::new(),
+    }
+}
+
+fn contended() -> Error {
+    Error::unavailable(
+        "other requests kept writing the same keys or unique values until the deadline. Nothing was done: retry",
+    )
+}

@@ -1,0 +1,104 @@
+//! Lets features check the new values in guarded ranges. [`WriteGuards`] is the state of a shard's guards.
+
+use bytes::Bytes;
+use tokio::time::{Instant, timeout_at};
+
+use super::router::{AttemptResult, TxnRouter};
+use super::wire::{TxnReply, TxnRequest};
+use kvorum_core::shard::WriteGuards;
+use kvorum_core::txn::TxnCommit;
+use kvorum_pacing::Backoff;
+use kvorum_rpc::convert;
+use kvorum_types::codec::keyspace;
+use kvorum_types::{AbortReason, Error, Outcome, Result, Timestamp, TxnId, TxnWrite, WriteGuard};
+
+/// Returns the rules that may apply to a commit.
+pub(super) async fn rules_for(
+    router: &TxnRouter,
+    commit: &TxnCommit,
+    deadline: Instant,
+) -> Result<Vec<Bytes>> {
+    let writes = &commit.part.writes;
+    let is_user_value =
+        |write: &&TxnWrite| !write.is_delete() && write.key().first() == Some(&keyspace::USER);
+    let Some(key) = writes.iter().find(is_user_value).map(TxnWrite::key) else { return Ok(Vec::new()) };
+    if let Some(state) = router.leased_state(key) {
+        return Ok(state.guards.rules_for(commit.start_ts(), writes));
+    }
+    match timeout_at(deadline, Box::pin(ask_leader(router, commit.id, key))).await {
+        Ok(guards) => Ok(guards.rules_for(commit.start_ts(), writes)),
+        Err(_) => Err(Error::unavailable(format!(
+            "the shard of the key {} had no leader with a majority before the deadline. Nothing was written: retry",
+            convert::printable_internal(key)
+        ))),
+    }
+}
+
+async fn ask_leader(router: &TxnRouter, id: TxnId, key: &Bytes) -> WriteGuards {
+    let mut backoff = Backoff::REQUEST;
+    loop {
+        if let AttemptResult::Answered(TxnReply::Guards(guards)) =
+            router.attempt(id, key, TxnRequest::Guards).await
+        {
+            return guards;
+        }
+        backoff.wait().await;
+    }
+}
+
+/// Adds the reads and writes that `rules` require, or rejects the commit. The result is the same for all attempts.
+pub(super) async fn check(
+    router: &TxnRouter,
+    mut commit: TxnCommit,
+    rules: &[Bytes],
+    deadline: Instant,
+) -> Result<TxnCommit> {
+    for rule in rules {
+        let added = router.write_check(rule)?.check(rule, &commit, deadline).await?;
+        commit.part.reads.extend(added.reads);
+        commit.part.writes.extend(added.writes);
+    }
+    commit.part.reads.sort_unstable();
+    commit.part.reads.dedup();
+    commit.normalise_internal().map_err(|error| {
+        Error::invalid(format!("together with the rows for its unique indexes, {error}. Nothing was written"))
+    })
+}
+
+/// Like [`check`], for a transaction whose start timestamp may be from before its request, because it reads nothing
+/// or was cached. If a duplicate no longer exists, the transaction only has a conflict.
+pub(super) async fn check_and_confirm(
+    router: &TxnRouter,
+    mut commit: TxnCommit,
+    rules: &[Bytes],
+    deadline: Instant,
+) -> Result<TxnCommit> {
+    match check(router, commit.clone(), rules, deadline).await {
+        Err(error) if error.is_duplicate() => {
+            commit.id.seen_ts = router.member()?.timestamps().take(1).await?;
+            check(router, commit, rules, deadline).await?;
+            Err(convert::abort_to_error(&AbortReason::GuardChanged))
+        }
+        checked => checked,
+    }
+}
+
+/// Advances a guard to its stage in all shards that need it, and waits until they have no earlier write locks.
+/// Retries until it succeeds.
+pub async fn set_guard(router: &TxnRouter, guard: &WriteGuard) {
+    let (mut next, mut backoff) = (Some(keyspace::user_key(b"")), Backoff::BACKGROUND);
+    while let Some(key) = next.clone().filter(|key| guard.range.end.as_ref().is_none_or(|end| key < end)) {
+        // The command is idempotent, so its id is irrelevant.
+        let id = TxnId { seen_ts: Timestamp::ZERO, unique: rand::random() };
+        match router.attempt(id, &key, TxnRequest::SetGuard(Box::new(guard.clone()))).await {
+            AttemptResult::Answered(TxnReply::Outcome(Outcome::GuardSet {
+                range,
+                has_earlier_locks: false,
+            })) if range.contains(&key) => {
+                next = range.end;
+                backoff.reset();
+            }
+            _ => backoff.wait().await,
+        }
+    }
+}
