@@ -124,6 +124,13 @@ pub(super) fn contribution(
     row.assemble(&fields, &row.covering()?, sum)
 }
 
+/// Returns the fields in `on`, unless one of them is missing, null or can't be indexed.
+pub(super) fn unique_fields(definition: &IndexDefinition, key: &[u8], value: &[u8]) -> Option<Vec<Datum>> {
+    let spec = definition.spec();
+    let row = UserRow { definition, key, fields: RowFields::new(key.strip_prefix(&spec.prefix[..])?, value) };
+    spec.on.iter().map(|field| row.extract(field).ok()?.filter(|datum| *datum != Datum::Null)).collect()
+}
+
 impl UserRow<'_> {
     fn error(&self, field: &Field, found: String, expected: String) -> RowError {
         RowError { key: Bytes::copy_from_slice(self.key), field: field.name.clone(), found, expected }

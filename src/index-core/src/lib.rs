@@ -1,7 +1,7 @@
 //! Query indexes, as pure functions.
 //!
 //! A query index finds user rows by their fields. A background task, the projector, updates the index from
-//! the changelog. Indexes therefore don't slow down or reject writes, but lag slightly behind them:
+//! the changelog. Indexes therefore lag slightly behind the writes:
 //!
 //! ```text
 //! index by_country on $.country
@@ -20,8 +20,8 @@
 //! - Reading: [`plan`] turns a [`Query`] into a [`QueryPlan`] with the key ranges to scan. An [`IndexReader`]
 //!   turns the scanned index rows into results. A [`SearchReader`] does this for full-text searches.
 //!
-//! Since an index is updated after the writes, a `unique` index reports duplicates instead of preventing
-//! them. A row that can't be indexed is reported as a [`RowError`] and left out of the index.
+//! Only a `unique` index also takes part in the writes, to reject duplicates: see [`OwnerAssignment`].
+//! A row that can't be indexed is reported as a [`RowError`] and left out of the index.
 //!
 //! Nothing here performs I/O, waits or reads a clock. The module `layout` describes the stored rows.
 
@@ -44,6 +44,7 @@ mod ranges;
 mod reader;
 mod search;
 mod text;
+mod unique;
 
 #[cfg(test)]
 mod tests;
@@ -62,3 +63,6 @@ pub use projection::{
 pub use query::{Aggregate, FilterCondition, OrderBy, Predicate, Query, QueryText};
 pub use reader::{EntryItem, GroupItem, IndexReader, ResultItem, ScanAction};
 pub use search::{SearchAction, SearchReader};
+pub use unique::{
+    DuplicateKeys, FoundDuplicates, KeyValues, OwnerAssignment, UniqueState, UniqueValue, unique_guard,
+};

@@ -191,9 +191,12 @@ fn result_shape(definition: &IndexDefinition, query: &Query) -> Result<ResultSha
     let kind = definition.spec().kind;
     let invalid = |what: String| Err(Error::invalid(format!("index {} {what}", definition.name())));
     if query.duplicates {
-        if kind != IndexKind::Unique || query.group_by.is_some() || !query.aggregates.is_empty() {
+        if !matches!(kind, IndexKind::Value | IndexKind::Unique)
+            || query.group_by.is_some()
+            || !query.aggregates.is_empty()
+        {
             return invalid(format!(
-                "is a {} index: `duplicates` needs a unique index, and can't be combined with groups or \
+                "is a {} index: `duplicates` needs a value index, and can't be combined with groups or \
                  aggregates",
                 kind.name()
             ));

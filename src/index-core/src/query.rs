@@ -114,7 +114,7 @@ pub struct QueryText<'t> {
     /// The aggregates, such as `count, sum`.
     pub aggregates: &'t str,
     /// Whether to return only duplicates: values that occur in several rows, each with its number of rows.
-    /// Requires an index of the kind `unique`, which finds duplicates but doesn't prevent them.
+    /// Requires an index of the kind `value`.
     pub duplicates: bool,
     /// The maximum number of results in the page: 1 to 10,000.
     pub limit: Option<usize>,
@@ -143,7 +143,7 @@ pub struct Query {
     /// The aggregates of each group; empty for the default aggregates of the index's kind.
     pub aggregates: Vec<Aggregate>,
     /// Whether to return only duplicates: values that occur in several rows, each with its number of rows.
-    /// Requires an index of the kind `unique`, which finds duplicates but doesn't prevent them. Can't be
+    /// Requires an index of the kind `value`. Can't be
     /// combined with groups or aggregates.
     pub duplicates: bool,
     /// The maximum number of results in the page: 1 to 10,000.

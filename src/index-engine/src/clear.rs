@@ -41,6 +41,7 @@ async fn clear(store: &IndexStore, id: u64, version: u32) -> Result<()> {
     let start = store.now().await?;
     let fence = vec![TxnWrite::Delete { key: checkpoint }];
     store.commit(start, Vec::new(), fence, Instant::now() + TXN_TIMEOUT).await?;
+    crate::unique::end(store, (id, version)).await?;
     let mut range = keyspace::index_version_range(id, version);
     loop {
         let deadline = Instant::now() + TXN_TIMEOUT;

@@ -1,6 +1,6 @@
 //! Registers indexes with a node.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -12,10 +12,12 @@ use crate::projector::ProjectorCommand;
 use crate::projectors::Projectors;
 use crate::query::{dead_letter_page, dump, query};
 use crate::store::IndexStore;
+use crate::unique::{self, UniqueCheck};
 use crate::wire;
 use kvorum_core::access::{AccessLevel, GrantScope, Permissions};
 use kvorum_index_core::{IndexCheckpoint, checkpoint_key};
 use kvorum_node::access::RequestCheck;
+use kvorum_node::txn::WriteCheck;
 use kvorum_node::{Feature, FeatureContext, unknown_request};
 use kvorum_replica::peer_call::CallHandlers;
 use kvorum_rpc::v1::session_reply::Reply;
@@ -32,6 +34,7 @@ pub struct IndexFeature {
     store: IndexStore,
     projectors: Projectors,
     lookup: NameLookup,
+    unique: Arc<dyn WriteCheck>,
 }
 
 #[tonic::async_trait]
@@ -40,6 +43,7 @@ impl Feature for IndexFeature {
         let store = IndexStore::new(node.clone());
         Self {
             projectors: Projectors::new(node.clone(), store.clone()),
+            unique: Arc::new(UniqueCheck(store.clone())),
             store,
             lookup: NameLookup::new(node.client.clone()),
             node,
@@ -61,6 +65,10 @@ impl Feature for IndexFeature {
     fn add_peer_calls(&self, handlers: &mut CallHandlers) {
         self.store.add_peer_calls(handlers);
         handlers.add(extraction::CALL, &self.node, |_, request| extraction::answer(request));
+    }
+
+    fn write_check(&self) -> Option<Weak<dyn WriteCheck>> {
+        Some(Arc::downgrade(&self.unique))
     }
 
     async fn run(&self, stopping: CancellationToken) {
@@ -185,6 +193,7 @@ impl IndexFeature {
             let first = dead_letter_page(&self.store, id, (b"", 1), ReadAt::Latest, deadline).await?;
             progress.first_dead_letter = first.letters.into_iter().next();
         }
+        unique::add_progress(&self.store, id, &mut progress, deadline).await?;
         Ok(progress)
     }
 }

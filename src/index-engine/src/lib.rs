@@ -17,6 +17,7 @@
 //! | `extraction` | computing index rows on several nodes |
 //! | `collect` | combining changes into one step of a projector |
 //! | `projector` | keeping one version of an index up to date |
+//! | `unique` | rejecting duplicates |
 //! | `clear` | deleting the rows of a version |
 //! | `query` | queries and dumps |
 //! | `store` | access to the rows, and a cache of definitions |
@@ -37,6 +38,7 @@ mod projectors;
 mod query;
 mod service;
 mod store;
+mod unique;
 mod wire;
 
 pub use feature::IndexFeature;

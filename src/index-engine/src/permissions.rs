@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 
 use kvorum_core::access::AccessLevel::{Admin, Read};
 use kvorum_core::access::GrantScope;
+use kvorum_index_core::IndexKind;
 use kvorum_node::access::RequestCheck;
 use kvorum_node::internal_client::InternalClient;
 use kvorum_rpc::v1;
@@ -53,11 +54,16 @@ pub fn index_catalogue(
 ) -> Result<()> {
     use v1::index_catalogue_request::What;
     let administer = |name: &str| check.named(Admin, GrantScope::Index, name);
+    // A unique index rejects the writes of other users.
+    let may_define = |spec: &v1::IndexSpec| {
+        check.read_prefix(&spec.prefix)?;
+        if spec.kind == IndexKind::Unique.name() { check.write_prefix(&spec.prefix) } else { Ok(()) }
+    };
     match what {
-        Some(What::Create(spec)) => administer(&spec.name).and_then(|()| check.read_prefix(&spec.prefix)),
+        Some(What::Create(spec)) => administer(&spec.name).and_then(|()| may_define(spec)),
         Some(What::Rebuild(rebuild)) => {
             administer(&rebuild.name)?;
-            rebuild.spec.iter().try_for_each(|spec| check.read_prefix(&spec.prefix))
+            rebuild.spec.iter().try_for_each(may_define)
         }
         Some(What::Swap(version) | What::Cancel(version) | What::Drop(version)) => administer(&version.name),
         Some(What::Find(name)) => check.named(Read, GrantScope::Index, name),

@@ -30,7 +30,7 @@ use crate::wire;
 use kvorum_client::{Client, Delivery, Since};
 use kvorum_core::changelog::{Cursor, CursorState};
 use kvorum_index_core::{
-    DeadLetter, IndexCheckpoint, IndexDefinition, IndexState, ProjectionStep, checkpoint_key,
+    DeadLetter, IndexCheckpoint, IndexDefinition, IndexKind, IndexState, ProjectionStep, checkpoint_key,
     dead_letter_range, definition_key,
 };
 use kvorum_pacing::Backoff;
@@ -261,6 +261,10 @@ impl Projector {
     }
 
     async fn report_built(&self) -> Result<()> {
+        // Its keeper reports a unique index, once there are no duplicates.
+        if self.definition.spec().kind == IndexKind::Unique {
+            return Ok(());
+        }
         self.client.connection().index_catalogue_request(self.version_request(What::Built, "")).await?;
         Ok(())
     }

@@ -16,9 +16,10 @@ use crate::feed::ChangeFeeds;
 use crate::projector::{AwaitedCommand, Projector, ProjectorCommand, ProjectorStatus};
 use crate::query::check_exists;
 use crate::store::IndexStore;
+use crate::unique::UniqueKeeper;
 use crate::wire;
 use kvorum_client::Client;
-use kvorum_index_core::{IndexDefinition, checkpoint_key};
+use kvorum_index_core::{IndexDefinition, IndexKind, checkpoint_key};
 use kvorum_node::FeatureContext;
 use kvorum_node::leader_tasks::{LeaderTask, LeaderTasks};
 use kvorum_node::measurements::{LagSource, now_unix_ms};
@@ -225,8 +226,13 @@ impl Projectors {
             status: status_sender,
             commands: command_receiver,
         };
-        let task = task::spawn(projector.run());
-        (Arc::new(ProjectorHandle { definition, target, status, commands }), vec![task])
+        let mut tasks = vec![task::spawn(projector.run())];
+        if definition.spec().kind == IndexKind::Unique {
+            tasks.push(task::spawn(
+                UniqueKeeper::new(self.store.clone(), client.clone(), definition.clone()).run(),
+            ));
+        }
+        (Arc::new(ProjectorHandle { definition, target, status, commands }), tasks)
     }
 
     async fn measure_lags(&self) {

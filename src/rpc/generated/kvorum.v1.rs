@@ -2282,6 +2282,9 @@ pub mod conflict {
         /// An addition failed because the value is not a counter or the sum does not fit in 64 bits. The kind of
         /// the error is `invalid`, since a retry would fail as well.
         Counter = 4,
+        /// Another key has the same value in a unique index. The kind of the error is `invalid`. `key` is the other
+        /// key, if the user may read it.
+        Duplicate = 7,
     }
     impl Reason {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -2295,6 +2298,7 @@ pub mod conflict {
                 Self::Locked => "REASON_LOCKED",
                 Self::RolledBack => "REASON_ROLLED_BACK",
                 Self::Counter => "REASON_COUNTER",
+                Self::Duplicate => "REASON_DUPLICATE",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2305,6 +2309,7 @@ pub mod conflict {
                 "REASON_LOCKED" => Some(Self::Locked),
                 "REASON_ROLLED_BACK" => Some(Self::RolledBack),
                 "REASON_COUNTER" => Some(Self::Counter),
+                "REASON_DUPLICATE" => Some(Self::Duplicate),
                 _ => None,
             }
         }

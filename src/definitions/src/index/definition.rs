@@ -19,7 +19,7 @@ kvorum_types::named_enum! {
     pub enum IndexKind {
         /// Lists rows by their fields.
         Value = "value",
-        /// Like `Value`, and also finds duplicates: field values that occur in several rows. As in SQL, rows with
+        /// Like `Value`, and also rejects writes that give a row the field values of another row. As in SQL, rows with
         /// a null field are never duplicates.
         Unique = "unique",
         /// Counts the rows for each combination of field values.

@@ -276,7 +276,7 @@ fn query(definition: &IndexDefinition, draft: &QueryDraft) -> Query {
         IndexKind::Sum => &[Aggregate::Count, Aggregate::Sum],
         IndexKind::Min | IndexKind::Max => &[Aggregate::Min, Aggregate::Max],
     };
-    let duplicates = draft.duplicates && spec.kind == IndexKind::Unique;
+    let duplicates = draft.duplicates && matches!(spec.kind, IndexKind::Value | IndexKind::Unique);
     let is_grouping = !allowed.is_empty() && !duplicates;
     let aggregates: Vec<_> = draft
         .aggregates

@@ -96,6 +96,10 @@ impl RequestCheck<'_> {
         self.range(Read, &KeyRange::prefix(prefix.clone()))
     }
 
+    pub fn write_prefix(self, prefix: &Bytes) -> Result<()> {
+        self.range(Write, &KeyRange::prefix(prefix.clone()))
+    }
+
     fn scan(self, scan: Option<&v1::ScanRequest>) -> Result<()> {
         let Some(scan) = scan else { return self.unrestricted() };
         let bounds = KeyRange::new(scan.start.clone(), scan.end.clone());

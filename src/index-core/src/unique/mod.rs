@@ -1,0 +1,184 @@
+//! Decides whether writes would create duplicates in a unique index.
+//!
+//! Each value has an *owner row*, which names the last key that took the value. A transaction that writes a value
+//! reads this row, and writes it if the owner changes. So two transactions that take the same value conflict.
+//!
+//! ```text
+//! put user/1 = ada    no owner                      owner(ada) = user/1
+//! put user/2 = ada    user/1 still has the value    rejected
+//! delete user/1                                     owner(ada) stays
+//! put user/2 = ada    user/1 no longer has it       owner(ada) = user/2; the transaction has read user/1
+//! ```
+//!
+//! An outdated owner row is harmless, so deletions of all kinds need not know about indexes. All keys are internal keys.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::{BufMut, Bytes};
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::{Datum, IndexDefinition, extract, layout};
+use kvorum_types::codec::keyspace::{self, INDEX_OWNER, INDEX_UNIQUE_STATE, index_prefix};
+use kvorum_types::{GuardStage, KeyRange, TxnPart, TxnWrite, WriteGuard};
+
+/// Shards store their guards with each write, so a guard covers more keys instead of having a longer prefix.
+const MAX_GUARD_PREFIX_BYTES: usize = 64;
+const MAX_SHOWN_CHARS: usize = 100;
+const MAX_NAMED_DUPLICATES: usize = 10;
+
+/// The state of a unique index. Writes are checked as soon as this row exists, and until it has ended.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum UniqueState {
+    /// The existing rows receive their owner rows.
+    Scanning {
+        /// The first key that has not been scanned.
+        next: Bytes,
+        /// The duplicates before `next`.
+        found: FoundDuplicates,
+    },
+    /// The scan has found duplicates. It is repeated when the named ones have been corrected.
+    Blocked(FoundDuplicates),
+    /// There are no duplicates, and each row owns its value.
+    Complete {
+        /// The number of changed rows in the index's checkpoint at which outdated owner rows are deleted next.
+        sweep_at_changes: u64,
+    },
+    /// The version is being deleted.
+    Ended,
+}
+
+kvorum_types::stored!(UniqueState);
+
+impl UniqueState {
+    /// Returns the key of the state of an index version.
+    pub fn key((id, version): (u64, u32)) -> Bytes {
+        index_prefix(id, version, INDEX_UNIQUE_STATE).freeze()
+    }
+
+    /// Returns the index version in a [`key`](Self::key).
+    pub fn parse_key(key: &[u8]) -> Option<(u64, u32)> {
+        let (id, rest) = key.get(1..)?.split_first_chunk()?;
+        Some((u64::from_be_bytes(*id), u32::from_be_bytes(*rest.first_chunk()?)))
+    }
+}
+
+/// Returns the guard for the keys of a unique index.
+pub fn unique_guard(definition: &IndexDefinition, stage: GuardStage) -> WriteGuard {
+    let prefix = &definition.spec().prefix;
+    let range =
+        keyspace::user_range(&KeyRange::prefix(prefix.slice(..prefix.len().min(MAX_GUARD_PREFIX_BYTES))));
+    WriteGuard { rule: UniqueState::key((definition.id(), definition.version())), range, stage }
+}
+
+/// Two keys with the same value.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DuplicateKeys {
+    /// The key that can't have the value.
+    pub key: Bytes,
+    /// The key that has it.
+    pub owner: Bytes,
+}
+
+/// The duplicates that a scan has found.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct FoundDuplicates {
+    /// The number of rows whose value belongs to another row.
+    pub count: u64,
+    /// The first ten of them.
+    pub named: Vec<DuplicateKeys>,
+}
+
+impl FoundDuplicates {
+    /// Counts more duplicates.
+    pub fn record(&mut self, more: Vec<DuplicateKeys>) {
+        self.count += more.len() as u64;
+        self.named.extend(more);
+        self.named.truncate(MAX_NAMED_DUPLICATES);
+    }
+}
+
+/// The fields of a row that must be unique.
+pub struct UniqueValue<'d>(&'d IndexDefinition, Vec<Datum>);
+
+impl<'d> UniqueValue<'d> {
+    /// Returns `None` if the index doesn't cover the key, or if a field is missing, null or can't be indexed.
+    pub fn of(definition: &'d IndexDefinition, key: &[u8], value: &[u8]) -> Option<Self> {
+        extract::unique_fields(definition, key.strip_prefix(&[keyspace::USER])?, value)
+            .map(|fields| Self(definition, fields))
+    }
+
+    /// Returns the key of the value's owner row. It contains a hash, so values of any length are checked, and
+    /// ascending values are spread over all shards. A collision could only reject a write.
+    pub fn owner_row(&self) -> Bytes {
+        let mut row = index_prefix(self.0.id(), self.0.version(), INDEX_OWNER);
+        row.put_u128(xxh3_128(&layout::encode_key(self.0, INDEX_OWNER, &self.1, b"")));
+        row.freeze()
+    }
+
+    /// Returns a text such as `mail = "ada@example.com"`.
+    pub fn describe(&self) -> String {
+        let fields = self.0.spec().on.iter().zip(&self.1).map(|(field, datum)| {
+            let text = datum.to_string();
+            let shown: String = text.chars().take(MAX_SHOWN_CHARS).collect();
+            format!("{} = {shown}{}", field.name, if shown.len() < text.len() { "..." } else { "" })
+        });
+        fields.collect::<Vec<_>>().join(" and ")
+    }
+}
+
+/// The [owner row](UniqueValue::owner_row) for the value of each key. `None` if the key has no unique value.
+pub type KeyValues = BTreeMap<Bytes, Option<Bytes>>;
+
+/// Assigns values to the keys of one transaction. All input must be from the snapshot at its start.
+pub struct OwnerAssignment {
+    /// The values of the written keys after the transaction.
+    pub written: KeyValues,
+    /// The content of those [`owner_rows`](Self::owner_rows) that exist.
+    pub owners: BTreeMap<Bytes, Bytes>,
+}
+
+impl OwnerAssignment {
+    /// Returns the owner rows of the written values, sorted.
+    pub fn owner_rows(&self) -> Vec<Bytes> {
+        self.written.values().flatten().collect::<BTreeSet<_>>().into_iter().cloned().collect()
+    }
+
+    /// Returns the owners that the transaction neither writes nor deletes, sorted.
+    pub fn other_owners(&self, deletions: &[KeyRange]) -> Vec<Bytes> {
+        let is_deleted = |key: &Bytes| !KeyRange::single(key.clone()).overlapping(deletions).is_empty();
+        let others = self.owners.values().filter(|key| !self.written.contains_key(*key) && !is_deleted(key));
+        others.collect::<BTreeSet<_>>().into_iter().cloned().collect()
+    }
+
+    /// Returns the reads and writes that make each key the owner of its value, and the keys for which this is
+    /// impossible. `others` contains the values of the [`other_owners`](Self::other_owners).
+    pub fn assign(&self, others: &KeyValues) -> (TxnPart, Vec<DuplicateKeys>) {
+        let has = |key: &Bytes, row: &Bytes| {
+            self.written.get(key).or(others.get(key)).and_then(Option::as_ref) == Some(row)
+        };
+        let (mut taken, mut duplicates) = (BTreeMap::new(), Vec::new());
+        let mut reads: BTreeSet<&Bytes> = self.written.values().flatten().collect();
+        for (key, row) in self.written.iter().filter_map(|(key, row)| Some((key, row.as_ref()?))) {
+            match taken.get(row).copied().or(self.owners.get(row)) {
+                Some(owner) if owner == key => {}
+                Some(owner) if has(owner, row) => {
+                    duplicates.push(DuplicateKeys { key: key.clone(), owner: owner.clone() })
+                }
+                previous => {
+                    // The previous owner could take the value back without writing the owner row.
+                    reads.extend(previous);
+                    taken.insert(row, key);
+                }
+            }
+        }
+        let writes = taken
+            .into_iter()
+            .map(|(row, key)| TxnWrite::Put { key: row.clone(), value: key.clone() })
+            .collect();
+        (TxnPart { reads: reads.into_iter().cloned().collect(), writes, ..TxnPart::default() }, duplicates)
+    }
+}

@@ -1,0 +1,290 @@
+//! The background work for a version of a unique index, next to its projector.
+//!
+//! ```text
+//! announce the guard -> write the state -> enforce the guard -> scan -> complete -> activate -> sweep regularly
+//!                                                                ^ |
+//!                                                              blocked by duplicates
+//! ```
+//!
+//! Each transaction reads the state, so it fails if another keeper has advanced it, or if the version has ended.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, sleep};
+
+use super::snapshot::{UniqueSnapshot, read_state};
+use crate::store::IndexStore;
+use kvorum_client::Client;
+use kvorum_core::shard::ScanPage;
+use kvorum_index_core::{
+    FoundDuplicates, IndexCheckpoint, IndexDefinition, IndexKind, KeyValues, UniqueState, checkpoint_key,
+    unique_guard,
+};
+use kvorum_pacing::Backoff;
+use kvorum_rpc::convert::printable_internal;
+use kvorum_rpc::v1;
+use kvorum_rpc::v1::index_catalogue_request::What;
+use kvorum_types::codec::{self, keyspace};
+use kvorum_types::{
+    Direction, ErrorKind, GuardStage, KeyRange, ReadAt, Result, Timestamp, TxnPart, TxnWrite,
+};
+
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_STEP_ROWS: usize = 2_000;
+const PROJECTOR_WAIT: Duration = Duration::from_millis(100);
+const BLOCKED_WAIT: Duration = Duration::from_secs(1);
+const SWEEP_WAIT: Duration = Duration::from_secs(10);
+const MIN_CHANGES_PER_SWEEP: u64 = 1_000;
+
+pub struct UniqueKeeper {
+    store: IndexStore,
+    client: Client,
+    definition: IndexDefinition,
+    id: (u64, u32),
+    /// The rows for the next step. Smaller steps conflict less often with users' transactions.
+    step_rows: usize,
+    is_enforced: bool,
+    is_reported: bool,
+    /// The next owner row of the running sweep, and the number of rows that it has kept.
+    sweep: Option<(Bytes, u64)>,
+}
+
+impl UniqueKeeper {
+    pub fn new(store: IndexStore, client: Client, definition: IndexDefinition) -> Self {
+        let id = (definition.id(), definition.version());
+        Self {
+            store,
+            client,
+            definition,
+            id,
+            step_rows: MAX_STEP_ROWS,
+            is_enforced: false,
+            is_reported: false,
+            sweep: None,
+        }
+    }
+
+    /// Runs until the task is aborted.
+    pub async fn run(mut self) {
+        let mut backoff = Backoff::from_millis(20, 5_000);
+        loop {
+            match self.step().await {
+                Ok(pause) => {
+                    self.step_rows = (self.step_rows * 2).min(MAX_STEP_ROWS);
+                    backoff.reset();
+                    sleep(pause).await;
+                }
+                Err(error) if error.kind == ErrorKind::Conflict => {
+                    self.step_rows = self.step_rows.div_ceil(4);
+                    sleep(Backoff::URGENT.steady_delay()).await;
+                }
+                Err(error) => {
+                    tracing::warn!(index = self.definition.name(), %error, "can't maintain a unique index now; retrying");
+                    self.step_rows = self.step_rows.div_ceil(4);
+                    backoff.wait().await;
+                }
+            }
+        }
+    }
+
+    /// Returns the pause before the next step.
+    async fn step(&mut self) -> Result<Duration> {
+        let (store, definition) = (self.store.clone(), self.definition.clone());
+        let snapshot = &latest(&store, &definition).await?;
+        let Some(checkpoint) = snapshot.get(&checkpoint_key(self.id.0, self.id.1)).await? else {
+            return Ok(PROJECTOR_WAIT);
+        };
+        let checkpoint = IndexCheckpoint::decode(&checkpoint)?;
+        match read_state(&store, self.id, snapshot.at, snapshot.deadline).await? {
+            None => {
+                store.set_guard(&unique_guard(&definition, GuardStage::Announced)).await;
+                self.commit(snapshot, TxnPart::default(), Some(self.new_scan())).await?;
+            }
+            // The scan needs a snapshot from after this step.
+            Some(UniqueState::Scanning { .. }) if !self.is_enforced => {
+                store.set_guard(&unique_guard(&definition, GuardStage::Enforced)).await;
+                self.is_enforced = true;
+            }
+            Some(UniqueState::Scanning { next, found }) => self.scan(snapshot, next, found).await?,
+            Some(UniqueState::Blocked(found)) => {
+                if !remaining(snapshot, &found).await?.is_empty() {
+                    return Ok(BLOCKED_WAIT);
+                }
+                self.commit(snapshot, TxnPart::default(), Some(self.new_scan())).await?;
+            }
+            Some(UniqueState::Complete { .. }) if checkpoint.watermark == Timestamp::ZERO => {
+                return Ok(BLOCKED_WAIT);
+            }
+            Some(UniqueState::Complete { .. }) if !self.is_reported => self.report_built().await?,
+            Some(UniqueState::Complete { sweep_at_changes })
+                if checkpoint.changed_rows >= sweep_at_changes =>
+            {
+                self.sweep(snapshot, checkpoint.changed_rows).await?;
+            }
+            Some(UniqueState::Complete { .. } | UniqueState::Ended) => return Ok(SWEEP_WAIT),
+        }
+        Ok(Duration::ZERO)
+    }
+
+    fn indexed_keys(&self) -> KeyRange {
+        keyspace::user_range(&KeyRange::prefix(self.definition.spec().prefix.clone()))
+    }
+
+    fn new_scan(&self) -> UniqueState {
+        UniqueState::Scanning { next: self.indexed_keys().start, found: FoundDuplicates::default() }
+    }
+
+    async fn page(&self, snapshot: &UniqueSnapshot<'_>, range: KeyRange) -> Result<ScanPage> {
+        let at = ReadAt::Snapshot(snapshot.at);
+        let mut page =
+            self.store.page(range.clone(), Direction::Forward, at, self.step_rows, snapshot.deadline).await?;
+        page.next = page.next.filter(|next| range.contains(next));
+        Ok(page)
+    }
+
+    /// Makes a page of rows the owners of their values. The rows may change meanwhile, because those writes are checked.
+    async fn scan(
+        &self,
+        snapshot: &UniqueSnapshot<'_>,
+        next: Bytes,
+        mut found: FoundDuplicates,
+    ) -> Result<()> {
+        let page = self.page(snapshot, KeyRange::new(next, self.indexed_keys().end)).await?;
+        let mut values = KeyValues::new();
+        for (key, record) in page.rows {
+            values.insert(key.clone(), snapshot.owner_row(&key, Some(record.value)).await);
+        }
+        let (part, duplicates) = snapshot.assign(values, &[]).await?;
+        found.record(duplicates);
+        let state = match page.next {
+            Some(next) => UniqueState::Scanning { next, found },
+            None if found.count > 0 => UniqueState::Blocked(found),
+            None => UniqueState::Complete { sweep_at_changes: MIN_CHANGES_PER_SWEEP },
+        };
+        self.commit(snapshot, part, Some(state)).await
+    }
+
+    async fn report_built(&mut self) -> Result<()> {
+        let (name, (id, version)) = (self.definition.name().to_owned(), self.id);
+        let built = What::Built(v1::IndexVersionRef { name, id, version, reason: String::new() });
+        self.client.connection().index_catalogue_request(built).await?;
+        self.is_reported = true;
+        Ok(())
+    }
+
+    /// Deletes the outdated rows in a page of owner rows. The next sweep is due after half as many changes as there
+    /// are rows, so the cost per change is constant.
+    async fn sweep(&mut self, snapshot: &UniqueSnapshot<'_>, changed_rows: u64) -> Result<()> {
+        let all = KeyRange::prefix(keyspace::index_prefix(self.id.0, self.id.1, keyspace::INDEX_OWNER));
+        let (next, mut kept) = self.sweep.clone().unwrap_or((all.start, 0));
+        let page = self.page(snapshot, KeyRange::new(next, all.end)).await?;
+        let mut owners: Vec<Bytes> = page.rows.iter().map(|(_, record)| record.value.clone()).collect();
+        owners.sort_unstable();
+        owners.dedup();
+        let (values, mut part) = (snapshot.values(&owners).await?, TxnPart::default());
+        for (row, record) in page.rows {
+            if values.get(&record.value).and_then(Option::as_ref) == Some(&row) {
+                kept += 1;
+            } else {
+                part.reads.extend([row.clone(), record.value]);
+                part.writes.push(TxnWrite::Delete { key: row });
+            }
+        }
+        let sweep_at_changes = changed_rows + MIN_CHANGES_PER_SWEEP.max(kept / 2);
+        match self
+            .commit(snapshot, part, page.next.is_none().then_some(UniqueState::Complete { sweep_at_changes }))
+            .await
+        {
+            // Leave the row to the next sweep, because its key changes constantly.
+            Err(error) if error.kind == ErrorKind::Conflict && self.step_rows == 1 => {}
+            result => result?,
+        }
+        self.sweep = page.next.map(|next| (next, kept));
+        Ok(())
+    }
+
+    async fn commit(
+        &self,
+        snapshot: &UniqueSnapshot<'_>,
+        mut part: TxnPart,
+        state: Option<UniqueState>,
+    ) -> Result<()> {
+        part.writes.extend(state.map(|state| put_state(self.id, &state)));
+        if part.writes.is_empty() {
+            return Ok(());
+        }
+        part.reads.push(UniqueState::key(self.id));
+        part.reads.sort_unstable();
+        part.reads.dedup();
+        self.store.commit_part(snapshot.at, part, Instant::now() + STEP_TIMEOUT).await.map(drop)
+    }
+}
+
+async fn latest<'a>(store: &'a IndexStore, definition: &'a IndexDefinition) -> Result<UniqueSnapshot<'a>> {
+    Ok(UniqueSnapshot { store, definition, at: store.now().await?, deadline: Instant::now() + STEP_TIMEOUT })
+}
+
+fn put_state(id: (u64, u32), state: &UniqueState) -> TxnWrite {
+    TxnWrite::Put { key: UniqueState::key(id), value: codec::encode(state).into() }
+}
+
+/// Describes the named duplicates that still exist.
+async fn remaining(snapshot: &UniqueSnapshot<'_>, found: &FoundDuplicates) -> Result<Vec<String>> {
+    let mut texts = Vec::new();
+    for duplicate in &found.named {
+        let (owner, key) = (&duplicate.owner, &duplicate.key);
+        let values = snapshot.values(&[owner.clone(), key.clone()]).await?;
+        if values.get(key).is_some_and(Option::is_some) && values.get(key) == values.get(owner) {
+            let value = snapshot.describe(key, snapshot.get(key).await?).await;
+            texts.push(format!("{} and {} have {value}", printable_internal(owner), printable_internal(key)));
+        }
+    }
+    Ok(texts)
+}
+
+async fn unique_definition(
+    store: &IndexStore,
+    id: (u64, u32),
+    deadline: Instant,
+) -> Result<Option<IndexDefinition>> {
+    let found = store.definition(id, ReadAt::Latest, deadline).await?;
+    Ok(found.filter(|definition| definition.spec().kind == IndexKind::Unique))
+}
+
+/// Corrects the progress of a projector if its index is unique, and may still have duplicates.
+pub async fn add_progress(
+    store: &IndexStore,
+    id: (u64, u32),
+    progress: &mut v1::IndexProgress,
+    deadline: Instant,
+) -> Result<()> {
+    let Some(definition) = unique_definition(store, id, deadline).await? else { return Ok(()) };
+    let snapshot = UniqueSnapshot { deadline, ..latest(store, &definition).await? };
+    let state = read_state(store, id, snapshot.at, deadline).await?;
+    if progress.state != "ready" || matches!(state, Some(UniqueState::Complete { .. })) {
+        return Ok(());
+    }
+    progress.state = "building".into();
+    let Some(UniqueState::Blocked(found)) = state else { return Ok(()) };
+    let texts = remaining(&snapshot, &found).await?;
+    if !texts.is_empty() {
+        progress.state = "halted".into();
+        progress.halted_reason = format!(
+            "the existing rows have duplicates ({} at the last check): {}. Change or delete these rows, and the build \
+             continues automatically",
+            found.count,
+            texts.join("; ")
+        );
+    }
+    Ok(())
+}
+
+/// Stops checking writes for a version that is being deleted. Afterwards, no transaction writes its owner rows.
+pub async fn end(store: &IndexStore, id: (u64, u32)) -> Result<()> {
+    let deadline = Instant::now() + STEP_TIMEOUT;
+    let Some(definition) = unique_definition(store, id, deadline).await? else { return Ok(()) };
+    store.commit(store.now().await?, Vec::new(), vec![put_state(id, &UniqueState::Ended)], deadline).await?;
+    store.set_guard(&unique_guard(&definition, GuardStage::Ended)).await;
+    Ok(())
+}
