@@ -67,6 +67,9 @@ mod transactions {}
 #[doc = include_str!("../docs/guides/changelog.md")]
 mod changelog {}
 #[cfg(all(doctest, feature = "testing"))]
+#[doc = include_str!("../docs/guides/search.md")]
+mod search {}
+#[cfg(all(doctest, feature = "testing"))]
 #[doc = include_str!("../docs/guides/indexes.md")]
 mod indexes {}
 #[cfg(all(doctest, feature = "testing"))]

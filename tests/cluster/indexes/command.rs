@@ -13,7 +13,7 @@ use super::wait_ready;
 use crate::support::{Cluster, kvorum};
 
 /// Runs a command with JSON output. Returns its exit code and the objects that it printed.
-fn run(cluster: &Cluster, arguments: &[&str]) -> (i32, Vec<Value>) {
+pub(super) fn run(cluster: &Cluster, arguments: &[&str]) -> (i32, Vec<Value>) {
     let mut command = kvorum();
     command.args(["--output", "json", "--endpoints", &cluster.endpoints().join(",")]);
     let Output { status, stdout, stderr } = command.args(arguments).output().expect("runs");

@@ -1,9 +1,8 @@
-//! Tests indexes with the largest transactions. An index processes a transaction completely, or halts with a
-//! reason.
+//! Tests indexes with the largest transactions, whose index rows are written in parts.
 
 use bytes::Bytes;
-use kvorum::client::{Activation, IndexKind, IndexSpec, Timestamp};
-use kvorum::{Client, ErrorKind};
+use kvorum::Client;
+use kvorum::client::{IndexKind, IndexSpec, Timestamp};
 
 use super::{check_equal, create, wait_ready};
 use crate::support::Cluster;
@@ -26,7 +25,7 @@ async fn write(client: &Client, rows: usize, pad_bytes: usize, round: u32) -> Ti
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "large data: run scripts/test --full"]
-async fn an_index_processes_the_largest_transaction_or_halts() {
+async fn an_index_processes_the_largest_transaction() {
     let cluster = Cluster::start(3, 4).await;
     let client = cluster.client().await;
     let unique = IndexSpec::new("unique_index", IndexKind::Unique).on("$.name").on("$.team");
@@ -52,17 +51,7 @@ async fn an_index_processes_the_largest_transaction_or_halts() {
     let large = write(&client, 700, 4 * 1024, 2).await;
     let page = client.query("unique_index").limit(1).at_least(large).page().await.expect("queried");
     assert!(page.watermark >= large);
-    let error = client.query("wide").at_least(large).page().await.expect_err("the index has halted");
-    assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
-    assert!(
-        error.message.contains("one transaction is limited to") && error.message.contains("700 changes"),
-        "{error}"
-    );
-    let page = client.query("wide").limit(1).page().await.expect("queried at an earlier timestamp");
-    assert!(page.watermark < large && page.halted.is_some(), "{page:?}");
-    // A rebuild succeeds, because it doesn't have to process all 700 rows in one transaction.
-    client.indexes().rebuild("wide", None, Activation::WhenBuilt).await.expect("started");
-    wait_ready(&client, "wide").await;
+    client.query("wide").limit(1).at_least(large).page().await.expect("queried");
     check_equal(&client, "wide").await;
     check_equal(&client, "unique_index").await;
 }

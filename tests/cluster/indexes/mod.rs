@@ -6,6 +6,7 @@ mod consistency;
 mod ensure;
 mod large;
 mod read_your_writes;
+mod search;
 mod splits;
 mod versions;
 

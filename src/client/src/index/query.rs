@@ -183,6 +183,13 @@ impl IndexQuery {
         self
     }
 
+    /// Returns only rows that contain all words of `text`. Requires an index of the kind `text`. `lam*` is a prefix, and
+    /// `"desk lamp"` is a phrase. There are no syntax errors, so the text can come from a user. Results are not ranked.
+    pub fn search(mut self, text: impl Into<String>) -> Self {
+        self.request.search = text.into();
+        self
+    }
+
     /// Sets the maximum number of results in a page, from 1 to 10,000. Defaults to 100.
     pub fn limit(mut self, limit: u32) -> Self {
         self.request.limit = limit;

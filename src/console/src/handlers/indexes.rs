@@ -79,6 +79,7 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
 pub async fn query(request: &ApiRequest) -> Result<Value> {
     let limit = request.number("limit", 1..=200, 50)?;
     let message = v1::IndexQuery {
+        search: request.text("search").into(),
         filter: request.text("where").into(),
         order: request.text("order").into(),
         aggregates: request.text("aggregates").into(),

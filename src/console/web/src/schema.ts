@@ -99,6 +99,7 @@ export interface Endpoints {
       index: string;
       where?: string;
       order?: string;
+      search?: string;
       group_by?: string;
       aggregates?: string;
       /** From 1 to 200. The default is 50. */

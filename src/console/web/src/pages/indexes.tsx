@@ -78,8 +78,8 @@ function Results({ result, query }: { result: QueryResult; query: Route["query"]
 }
 
 function QueryBox({ index, query }: { index: Index; query: Route["query"] }) {
-  const { where, order, group_by, aggregates, page, run } = query;
-  const request = { index: index.name, where, order, group_by, aggregates, page };
+  const { search, where, order, group_by, aggregates, page, run } = query;
+  const request = { index: index.name, search, where, order, group_by, aggregates, page };
   const loaded = useData(async (signal) => (run ? call("GET query", request, signal) : null), [request, run]);
   const submit = onFields((fields) => {
     navigate("indexes", { index: index.name, ...fields, run: 1 });
@@ -88,10 +88,17 @@ function QueryBox({ index, query }: { index: Index; query: Route["query"] }) {
   return (
     <Card title={`Query ${index.name}`}>
       <form class="toolbar" onSubmit={submit}>
+        {index.kind === "text" && (
+          <Field label="Search" name="search" initial={search} placeholder={'red "desk lamp" dim*'} grow />
+        )}
         <Field label="Where" name="where" initial={where} placeholder={'team = "blue" and score > 10'} grow />
-        <Field label="Order" name="order" initial={order} size={12} />
-        <Field label="Group by" name="group_by" initial={group_by} size={12} />
-        <Field label="Aggregates" name="aggregates" initial={aggregates} size={12} />
+        {index.kind !== "text" && (
+          <>
+            <Field label="Order" name="order" initial={order} size={12} />
+            <Field label="Group by" name="group_by" initial={group_by} size={12} />
+            <Field label="Aggregates" name="aggregates" initial={aggregates} size={12} />
+          </>
+        )}
         <button class="primary">Run query</button>
       </form>
       <Show loaded={loaded}>{(result) => result && <Results result={result} query={query} />}</Show>

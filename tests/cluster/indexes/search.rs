@@ -1,0 +1,84 @@
+//! Compares full-text searches with scans at their watermarks, while the index writes transactions in parts.
+
+use bytes::Bytes;
+use kvorum::Client;
+use kvorum::client::{ScanOptions, Timestamp};
+use kvorum_types::codec::keyspace::index_version_range;
+use serde_json::{Value, json};
+
+use super::command::run;
+use super::{check_equal, wait_ready};
+use crate::support::{Cluster, eventually};
+
+const ROWS: u64 = 400;
+
+/// Rewrites all rows in one transaction, which is too large for one step of the projector.
+async fn write(client: &Client, round: u64) -> Timestamp {
+    let written = client.transact(|txn| async move {
+        (0..ROWS).try_for_each(|n| {
+            let words: Vec<String> = (0..60).map(|at| format!("w{}", (n + 7 * round + at) % 150)).collect();
+            txn.put(format!("item/{n:03}"), json!({ "text": words.join(" "), "n": n }).to_string())
+        })
+    });
+    written.await.expect("committed").commit_ts
+}
+
+/// Compares all pages of a search with the rows whose words meet a condition. Returns the watermark.
+async fn compare(client: &Client, search: &str, is_match: fn(&[&str]) -> bool) -> kvorum::Result<Timestamp> {
+    let query = client.query("items").search(search).limit(70);
+    let mut page = query.page().await?;
+    while let Some(token) = page.next.take() {
+        let more = query.clone().page_token(token).page().await?;
+        page.items.extend(more.items);
+        page.next = more.next;
+    }
+    let mut found: Vec<Bytes> = page.items.into_iter().filter_map(|item| item.key).collect();
+    found.sort();
+    let mut rows = client.scan(ScanOptions::prefix("item/").at(page.watermark)).collect_rows().await?;
+    rows.retain(|row| {
+        let value: Value = serde_json::from_slice(&row.record.value).expect("JSON");
+        is_match(&value["text"].as_str().expect("a text").split(' ').collect::<Vec<_>>())
+    });
+    assert!(!rows.is_empty());
+    assert_eq!(found, rows.into_iter().map(|row| row.key).collect::<Vec<_>>(), "{search}");
+    Ok(page.watermark)
+}
+
+async fn compare_searches(client: &Client) -> kvorum::Result<Timestamp> {
+    let watermark =
+        compare(client, "w30 W5", |words| words.contains(&"w5") && words.contains(&"w30")).await?;
+    compare(client, "w4*", |words| words.iter().any(|word| word.starts_with("w4"))).await?;
+    compare(client, "\"w149 w0\"", |words| words.windows(2).any(|pair| pair == ["w149", "w0"])).await?;
+    Ok(watermark)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn searches_equal_a_scan_during_large_transactions_and_after_a_kill() {
+    let mut cluster = Cluster::start(3, 2).await;
+    let client = cluster.client().await;
+    write(&client, 0).await;
+    let create = "index create items --prefix item/ --kind text --on $.text --covering $.n";
+    assert_eq!(run(&cluster, &create.split(' ').collect::<Vec<_>>()).0, 0);
+    let id = wait_ready(&client, "items").await.record.id;
+    let leader = cluster.leader_of_internal(&index_version_range(id, 1).start).await;
+    for round in 1..=2 {
+        let written = write(&client, round).await;
+        if round == 2 {
+            eventually("the first part is written", async || {
+                let changed = wait_ready(&client, "items").await.progress[0].changed_rows;
+                if changed > ROWS { Ok(()) } else { Err(format!("{changed} changed rows")) }
+            })
+            .await;
+            cluster.kill(leader);
+        }
+        eventually("the searches include the transaction", async || {
+            let watermark = compare_searches(&client).await.map_err(|error| error.to_string())?;
+            if watermark >= written { Ok(()) } else { Err(format!("the watermark is {watermark}")) }
+        })
+        .await;
+    }
+    assert_eq!(check_equal(&client, "items").await.1 as u64, 61 * ROWS);
+    assert_eq!(wait_ready(&client, "items").await.progress[0].changed_rows, 2 * ROWS);
+    let (code, output) = run(&cluster, &["query", "items", "--search", "w14", "--where", "n < 50"]);
+    assert_eq!((code, output.len(), &output[0]["covering"]), (0, 2, &json!({ "n": 0 })), "{output:?}");
+}
