@@ -138,7 +138,7 @@ async fn run(mut args: Args) -> Result<bool> {
     }
     let client = worker::connect(&config.endpoints).await?;
     let names = RunNames::new(&config.run);
-    client.with_deadline(trip_timeout).define_saga(&worker::definition(&names)?).await?;
+    client.with_deadline(trip_timeout).sagas().define(&worker::definition(&names)?).await?;
     let run = config.run.clone();
     println!(
         "run {run}, seed {}, on {}; ledgers and logs are in {}",

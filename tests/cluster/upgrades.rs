@@ -42,7 +42,7 @@ async fn new_formats_are_used_only_after_all_nodes_were_upgraded() {
     restart_as(&mut cluster, 1, NEW).await;
     assert_no_merge(&cluster).await;
     eventually("leases are rejected", async || {
-        let grant = client.with_deadline(Duration::from_secs(1)).grant_lease(Duration::from_secs(5)).await;
+        let grant = client.with_deadline(Duration::from_secs(1)).leases().grant(Duration::from_secs(5)).await;
         let error = grant.expect_err("a node lacks the version").message;
         if error.contains("leases require cluster version 3") { Ok(()) } else { Err(error) }
     })

@@ -32,7 +32,7 @@ impl NameLookup {
             return Ok(found.clone());
         }
         let mut all = HashMap::new();
-        for index in self.client.get().await?.indexes().await? {
+        for index in self.client.get().await?.connection().indexes().await? {
             for version in index.active.into_iter().chain(index.building) {
                 all.insert(
                     (index.id, version.number),

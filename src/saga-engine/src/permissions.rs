@@ -137,12 +137,12 @@ impl SagaCheck<'_> {
 
     /// Returns the name of a saga's definition. It is not cached, because the id may later be used for another saga.
     async fn name_of_saga(self, id: &str) -> Result<String> {
-        Ok(self.client.get().await?.saga_with(id, false).await?.name)
+        Ok(self.client.get().await?.connection().saga_with(id, false).await?.name)
     }
 
     /// Returns the name of the definition whose sagas a schedule starts, or `None` if the schedule doesn't exist.
     async fn name_of_schedule(self, name: &str) -> Result<Option<String>> {
-        let schedules = self.client.get().await?.saga_schedules().await?;
+        let schedules = self.client.get().await?.connection().saga_schedules().await?;
         let found = schedules.into_iter().find(|schedule| schedule.name == name);
         Ok(found.map(|schedule| schedule.start.unwrap_or_default().name))
     }

@@ -200,7 +200,7 @@ impl SagaEngine {
     }
 
     async fn find_saga(&self, id: &str) -> Result<Option<v1::SagaView>> {
-        match self.client.with_deadline(TRANSITION_TIMEOUT).saga(id).await {
+        match self.client.with_deadline(TRANSITION_TIMEOUT).connection().saga(id).await {
             Ok(saga) => Ok(Some(saga)),
             // The saga has been deleted, or was never started.
             Err(error) if error.kind == ErrorKind::Invalid => Ok(None),

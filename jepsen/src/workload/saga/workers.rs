@@ -195,7 +195,7 @@ async fn work(shared: &Arc<WorkerContext>, kind: WorkerKind) {
             worker.txn(ACTION, in_txn()).txn(COMPENSATION, in_txn()).run(stop).await
         }
         WorkerKind::Manual => loop {
-            match client.with_deadline(POLL).poll_saga_tasks(ACTIVITIES, "by-hand", TASKS).await {
+            match client.with_deadline(POLL).sagas().poll_tasks(ACTIVITIES, "by-hand", TASKS).await {
                 Ok(tasks) => {
                     for task in tasks {
                         tokio::spawn(tasks::manual(Arc::clone(shared), client.clone(), task));

@@ -63,7 +63,7 @@ pub fn methods(core: Arc<NodeLifecycle>) -> Vec<GrpcMethod> {
 async fn forward(call: &KvCall, request: Call) -> Result<Reply> {
     let header = convert::header_of(&request)?;
     header.check_cluster(call.node.cluster()?)?;
-    call.client().await?.with_deadline(header.deadline).forward(request, header.id).await
+    call.client().await?.with_deadline(header.deadline).connection().forward(request, header.id).await
 }
 
 async fn get_many(call: KvCall, request: v1::GetManyRequest) -> Result<v1::GetManyReply> {
