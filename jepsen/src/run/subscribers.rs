@@ -221,11 +221,11 @@ impl SubscriberTask {
         let key = |text: &str| Bytes::copy_from_slice(text.as_bytes());
         let range = |(from, to): &(String, Option<String>)| KeyRange::new(key(from), to.as_deref().map(key));
         let subscription = &self.spec.subscription;
-        SubscribeOptions {
-            ranges: subscription.ranges.iter().map(range).collect(),
-            since,
-            before_images: subscription.before_images,
-        }
+        let mut options = SubscribeOptions::all();
+        options.ranges = subscription.ranges.iter().map(range).collect();
+        options.since = since;
+        options.before_images = subscription.before_images;
+        options
     }
 
     /// Receives events from a stream. Returns true if the subscriber has caught up, and false if the stream

@@ -232,7 +232,8 @@ impl BenchRun {
     }
 
     async fn scan(&self, start: String) -> Result<Option<ReadInfo>> {
-        let options = ScanOptions { prefix: self.args.prefix.clone().into(), ..ScanOptions::from(start) };
+        let mut options = ScanOptions::from(start);
+        options.prefix = self.args.prefix.clone().into();
         let mut rows = reads::scan(&self.client, options.limit_rows(self.args.rows), self.at);
         while let Some(row) = rows.next().await {
             row?;

@@ -199,8 +199,7 @@ async fn a_scan_continues_with_changes_without_gaps_or_duplicates() {
         let ranges =
             if options.ranges.is_empty() { vec![kvorum::types::KeyRange::all()] } else { options.ranges };
         for range in ranges {
-            let scan =
-                ScanOptions { start: range.start, end: range.end, at: Some(until), ..ScanOptions::all() };
+            let scan = ScanOptions::within(range).at(until);
             let rows = client.scan(scan).collect_rows().await.expect("reads");
             expected.extend(rows.into_iter().map(|row| (row.key, row.record.value)));
         }

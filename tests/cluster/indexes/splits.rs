@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use kvorum::client::ScanOptions;
+use kvorum::client::{ScanOptions, SortOrder};
 use kvorum::{Client, ErrorKind};
 use kvorum_rpc::v1::change_placement_request::What;
 use kvorum_rpc::v1::{IndexSpec, MoveReplica, PlacedShard, PlacementSettings};
@@ -44,7 +44,8 @@ async fn write(client: &Client, rows: usize) {
 /// Reads the whole index in pages, and compares it with the rows at its watermark.
 async fn compare(client: &Client, is_reversed: bool) -> Result<()> {
     let now = client.timestamp().await?;
-    let query = client.query(INDEX).order(if is_reversed { "score desc" } else { "score" });
+    let query =
+        client.query(INDEX).order_by("score", if is_reversed { SortOrder::Desc } else { SortOrder::Asc });
     let page = query.limit(70).at_least(now).all(usize::MAX).await?;
     assert!(page.watermark >= now);
     let mut by_score = BTreeMap::<_, Vec<_>>::new();

@@ -268,6 +268,7 @@ async fn large_rows_are_returned_in_pages_and_deleted_in_bulk() {
     }
     let query = client.query("x").with_rows().at_least(written);
     assert_eq!(query.page().await.expect("queried").items.len(), 2, "a page has at most 3 MiB of rows");
+    assert!(query.all(3).await.expect("queried").next.is_some(), "more results follow");
     let all = query.stream().all().await.expect("queried");
     assert!(all.len() == ROWS && all.iter().all(|item| item.value.as_deref() == Some(value.as_bytes())));
     // The changelog contains only one of the previous values. The projector reads the others one by one.

@@ -256,7 +256,8 @@ async fn scans_match_a_model() {
         let mut kv = raw::kv(&cluster.nodes[round % cluster.nodes.len()].grpc).await;
         let (rows, more) = unary_scan(&mut kv, &options).await;
         assert_eq!(rows, wanted, "node {}, {options:?}", round % cluster.nodes.len() + 1);
-        let unlimited = ScanOptions { limit_rows: None, limit_bytes: None, ..options.clone() };
+        let mut unlimited = options.clone();
+        (unlimited.limit_rows, unlimited.limit_bytes) = (None, None);
         let is_truncated = rows.len() < expected(&model, &unlimited).len();
         assert!(more || !is_truncated, "rows are left, but `more` is not set: {options:?}");
         let limited = options.limit_rows.is_some() || options.limit_bytes.is_some();
@@ -296,16 +297,15 @@ fn random_scan(random: &mut rand::rngs::StdRng, keys: &[Bytes]) -> ScanOptions {
     let (start, end) = (bound(random), bound(random));
     let end = (end >= start && !end.is_empty() && random.random_bool(0.7)).then_some(end);
     let prefix = if random.random_bool(0.2) { bound(random) } else { Bytes::new() };
-    ScanOptions {
-        start,
-        end,
-        prefix,
-        reverse: random.random(),
-        keys_only: random.random(),
-        limit_rows: random.random_bool(0.4).then(|| random.random_range(1..400)),
-        limit_bytes: random.random_bool(0.3).then(|| random.random_range(1..300_000)),
-        at: None,
-    }
+    let mut options = ScanOptions::all();
+    options.start = start;
+    options.end = end;
+    options.prefix = prefix;
+    options.reverse = random.random();
+    options.keys_only = random.random();
+    options.limit_rows = random.random_bool(0.4).then(|| random.random_range(1..400));
+    options.limit_bytes = random.random_bool(0.3).then(|| random.random_range(1..300_000));
+    options
 }
 
 async fn unary_scan(

@@ -75,7 +75,8 @@ async fn subscribe(
         }
     };
     let ranges = convert::subscribed_ranges(request.ranges, request.prefixes)?;
-    let options = SubscribeOptions { ranges, since, before_images: request.before_images };
+    let mut options = SubscribeOptions::ranges(ranges).since(since);
+    options.before_images = request.before_images;
     let changes = call.client_for(request.header).await?.subscribe_bounded(
         options,
         limits::MAX_STREAMED_CHANGES,

@@ -90,16 +90,15 @@ async fn get_many(call: KvCall, request: v1::GetManyRequest) -> Result<v1::GetMa
 async fn scan(call: KvCall, request: v1::ScanRequest) -> Result<impl Stream<Item = Result<v1::ScanReply>>> {
     validate::scan(&request)?;
     let client = call.client_for(request.header).await?;
-    let options = ScanOptions {
-        start: request.start,
-        end: request.end,
-        prefix: request.prefix,
-        reverse: request.reverse,
-        keys_only: request.keys_only,
-        limit_rows: request.limit_rows,
-        limit_bytes: request.limit_bytes,
-        at: (request.at_ts != 0).then_some(Timestamp(request.at_ts)),
-    };
+    let mut options = ScanOptions::all();
+    options.start = request.start;
+    options.end = request.end;
+    options.prefix = request.prefix;
+    options.reverse = request.reverse;
+    options.keys_only = request.keys_only;
+    options.limit_rows = request.limit_rows;
+    options.limit_bytes = request.limit_bytes;
+    options.at = (request.at_ts != 0).then_some(Timestamp(request.at_ts));
     Ok(reply_stream(match request.max_staleness_ms {
         None => client.scan(options),
         Some(max_ms) => client.bounded(Duration::from_millis(max_ms.into())).scan(options),

@@ -49,11 +49,9 @@ pub struct Args {
 }
 
 pub async fn run(context: &CliContext, args: Args) -> Result<Exit, CliError> {
-    let options = ScanOptions {
-        prefix: input::bound(&args.prefix, context.hex)?,
-        at: args.at,
-        ..ScanOptions::default()
-    };
+    let mut options = ScanOptions::all();
+    options.prefix = input::bound(&args.prefix, context.hex)?;
+    options.at = args.at;
     let client = context.client().await?;
     // Show no progress bar if the rows are printed on a terminal, because the bar would be mixed with the
     // rows.

@@ -60,16 +60,16 @@ pub struct Args {
 impl Args {
     fn options(&self, hex: bool) -> Result<ScanOptions, CliError> {
         let key = |argument: &Option<OsString>| input::optional_bound(argument.as_deref(), hex);
-        Ok(ScanOptions {
-            start: key(&self.start)?.unwrap_or_default(),
-            end: key(&self.end)?,
-            prefix: key(&self.prefix)?.unwrap_or_default(),
-            reverse: self.reverse,
-            keys_only: self.keys_only,
-            limit_rows: self.limit,
-            limit_bytes: self.limit_bytes,
-            at: self.at,
-        })
+        let mut options = ScanOptions::all();
+        options.start = key(&self.start)?.unwrap_or_default();
+        options.end = key(&self.end)?;
+        options.prefix = key(&self.prefix)?.unwrap_or_default();
+        options.reverse = self.reverse;
+        options.keys_only = self.keys_only;
+        options.limit_rows = self.limit;
+        options.limit_bytes = self.limit_bytes;
+        options.at = self.at;
+        Ok(options)
     }
 }
 

@@ -171,15 +171,13 @@ fn command(words: Vec<OsString>, hex: bool) -> Result<Command> {
         ScriptLine::Add { key: of, delta } => Command::Add(key(&of)?, delta),
         ScriptLine::Scan { prefix, start, end, reverse, keys_only, limit } => {
             validate::limit("--limit", limit)?;
-            let options = ScanOptions {
-                prefix: bound(prefix)?.unwrap_or_default(),
-                start: bound(start)?.unwrap_or_default(),
-                end: bound(end)?,
-                reverse,
-                keys_only,
-                limit_rows: limit,
-                ..ScanOptions::default()
-            };
+            let mut options = ScanOptions::all();
+            options.prefix = bound(prefix)?.unwrap_or_default();
+            options.start = bound(start)?.unwrap_or_default();
+            options.end = bound(end)?;
+            options.reverse = reverse;
+            options.keys_only = keys_only;
+            options.limit_rows = limit;
             validate::range(&options.start, options.end.as_deref())?;
             validate::bound("prefix", &options.prefix)?;
             Command::Scan(options)

@@ -51,6 +51,7 @@ pub enum Since {
 /// The keys and the starting point of a subscription. The default is all keys, starting now.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[must_use]
+#[non_exhaustive]
 pub struct SubscribeOptions {
     /// The key ranges to subscribe to; empty means all keys.
     pub ranges: Vec<KeyRange>,
@@ -69,6 +70,11 @@ impl SubscribeOptions {
     /// Selects the keys that begin with `prefix`. The starting point is [`Since::Now`].
     pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
         Self::all().and_prefix(prefix)
+    }
+
+    /// Selects the keys in `ranges`, or all keys if there are no ranges. The starting point is [`Since::Now`].
+    pub fn ranges(ranges: Vec<KeyRange>) -> Self {
+        Self { ranges, ..Self::default() }
     }
 
     /// Adds the keys that begin with `prefix`.

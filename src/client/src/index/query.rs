@@ -253,6 +253,22 @@ impl IndexQuery {
         })
     }
 
+    /// Executes the query and fetches further pages until there are at least `max_items` results or no more
+    /// pages. The last page is not cut off, so there can be more than `max_items` results.
+    ///
+    /// # Errors
+    ///
+    /// As for [`page`](Self::page).
+    pub async fn all(&self, max_items: usize) -> Result<QueryPage> {
+        let mut all = self.page().await?;
+        while let Some(next) = all.next.clone().filter(|_| all.items.len() < max_items) {
+            let page = self.clone().page_token(next).at_least(Timestamp::ZERO).page().await?;
+            all.items.extend(page.items);
+            all.next = page.next;
+        }
+        Ok(all)
+    }
+
     /// Returns the results of all pages, which are read at the same timestamp. [`limit`](Self::limit) sets only the
     /// size of the pages.
     ///

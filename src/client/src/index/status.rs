@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::spec::IndexSpec;
 use crate::decode::{each, if_set, variant};
 use kvorum_rpc::v1;
-use kvorum_types::{Result, Timestamp};
+use kvorum_types::{Result, ShardId, Timestamp};
 
 /// An index and its versions.
 #[derive(Clone, PartialEq, Debug)]
@@ -83,6 +83,8 @@ pub struct IndexProgress {
     pub lag_entries: Option<u64>,
     /// The error that currently prevents progress. The cluster keeps retrying.
     pub failing: Option<String>,
+    /// The shards that store this version, in key order.
+    pub shards: Vec<ShardId>,
 }
 
 /// A row that could not be indexed.
@@ -145,6 +147,7 @@ impl IndexProgress {
             lag_ms: progress.lag_ms,
             lag_entries: progress.lag_entries,
             failing: if_set(progress.failing),
+            shards: progress.shards.into_iter().map(ShardId).collect(),
         })
     }
 }

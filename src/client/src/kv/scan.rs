@@ -31,6 +31,7 @@ use kvorum_types::{Error, KeyRange, NodeId, ReadAt, ReadInfo, Record, Result, Ti
 /// when the scan begins.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[must_use]
+#[non_exhaustive]
 pub struct ScanOptions {
     /// The start of the range, inclusive. An empty key means that the range starts at the first key of the
     /// store.
@@ -68,6 +69,11 @@ impl ScanOptions {
     pub fn range(start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> Self {
         let end = Some(Bytes::copy_from_slice(end.as_ref()));
         Self { start: Bytes::copy_from_slice(start.as_ref()), end, ..Self::default() }
+    }
+
+    /// Selects the keys in `range`.
+    pub fn within(range: KeyRange) -> Self {
+        Self { start: range.start, end: range.end, ..Self::default() }
     }
 
     /// Selects `start` and all keys after it.

@@ -59,7 +59,7 @@ pub async fn list(request: &ApiRequest) -> Result<Value> {
     let mut next = Some(request.key("from")?.max(prefix.clone()));
     let mut entries = Vec::new();
     while let Some(start) = next.clone().filter(|_| entries.len() < limit) {
-        let options = ScanOptions { start, end: range.end.clone(), ..ScanOptions::all() };
+        let options = ScanOptions::within(KeyRange::new(start, range.end.clone()));
         let mut scan =
             client.scan(options.at(at_ts).limit_rows((limit - entries.len()) as u64).limit_bytes(SCAN_BYTES));
         while let Some(row) = scan.next().await.transpose()? {

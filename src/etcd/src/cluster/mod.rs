@@ -13,7 +13,7 @@ use crate::errors::{self, OrStatus};
 use crate::keys::all_keys;
 use crate::{pb, range};
 use kvorum_client::ScanOptions;
-use kvorum_types::{KeyRange, ShardId, Timestamp};
+use kvorum_types::{ShardId, Timestamp};
 
 pub use alarms::alarm;
 
@@ -96,9 +96,8 @@ pub async fn hash(call: &EtcdCall, _: pb::HashRequest) -> Result<pb::HashRespons
 pub async fn hash_kv(call: &EtcdCall, request: pb::HashKvRequest) -> Result<pb::HashKvResponse, Status> {
     call.check_read(&all_keys()).await?;
     let (at, now) = range::resolve(call, request.revision).await?;
-    let KeyRange { start, end } = call.prefix().stored_range(&all_keys());
-    let (mut rows, mut hash) =
-        (call.client().scan(ScanOptions { start, end, ..ScanOptions::all() }.at(at)), Xxh3::new());
+    let stored = call.prefix().stored_range(&all_keys());
+    let (mut rows, mut hash) = (call.client().scan(ScanOptions::within(stored).at(at)), Xxh3::new());
     while let Some(row) = rows.next().await.transpose().or_status()? {
         hash.update(&prost::Message::encode_length_delimited_to_vec(
             &call.prefix().key_value(&row.key, row.record),

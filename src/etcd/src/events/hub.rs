@@ -212,7 +212,7 @@ impl WatchHub {
     /// Subscribes to ranges of stored keys.
     fn changes(&self, client: &Client, ranges: Vec<KeyRange>, after: i64) -> Result<ChangeStream> {
         let options =
-            SubscribeOptions { ranges, since: Since::Timestamp(timestamp(after)), before_images: true };
+            SubscribeOptions::ranges(ranges).since(Since::Timestamp(timestamp(after))).before_images();
         client.subscribe_bounded(options, kvorum_types::limits::MAX_TXN_KEYS, Oversized::Omit)
     }
 

@@ -59,10 +59,11 @@ impl<'a> RangeReader<'a> {
         };
         let collector = RangeCollector::new(request);
         let rest = Some(call.prefix().stored_range(&range)).filter(|rest| !rest.is_empty());
-        let rows = rest.clone().filter(|_| collector.needs_more()).map(|KeyRange { start, end }| {
-            let (limit_rows, keys_only) =
+        let rows = rest.clone().filter(|_| collector.needs_more()).map(|range| {
+            let mut options = ScanOptions::within(range);
+            (options.limit_rows, options.keys_only) =
                 (collector.max_needed().map(|max| max as u64), !collector.needs_values());
-            call.client().scan(ScanOptions { start, end, limit_rows, keys_only, ..ScanOptions::all() }.at(at))
+            call.client().scan(options.at(at))
         });
         Ok(Self { call, collector, rows, rest, at, now })
     }
@@ -101,6 +102,5 @@ pub async fn count(call: &EtcdCall, stored: KeyRange, at: Timestamp) -> Result<u
     if is_single(&stored) {
         return Ok(call.client().get_at(stored.start, at).await.or_status()?.is_some().into());
     }
-    let KeyRange { start, end } = stored;
-    call.client().count(ScanOptions { start, end, ..ScanOptions::all() }.at(at)).await.or_status()
+    call.client().count(ScanOptions::within(stored).at(at)).await.or_status()
 }

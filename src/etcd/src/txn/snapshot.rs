@@ -220,11 +220,10 @@ impl TxnSnapshot {
         }
         let (mut collector, KeyRange { start, end }) =
             (RangeCollector::new(selection), call.prefix().stored_range(range));
-        let (limit_rows, keys_only) =
+        let mut options = ScanOptions::within(KeyRange { start, end });
+        (options.limit_rows, options.keys_only) =
             (collector.max_needed().map(|max| max as u64), !collector.needs_values());
-        let mut rows = call
-            .client()
-            .scan(ScanOptions { start, end, limit_rows, keys_only, ..ScanOptions::all() }.at(self.at));
+        let mut rows = call.client().scan(options.at(self.at));
         let keep: fn(&KeyValue) -> KeyValue =
             if collector.is_in_key_order() { KeyValue::clone } else { detached };
         while collector.needs_more() {
