@@ -56,7 +56,7 @@ pub(super) struct Grouping {
     pub skips_nulls: bool,
     /// Whether the reader skips entries that can't change the result. This is possible if the query asks only
     /// for the minimum or only for the maximum, and the reader finds this value first. Of all entries with
-    /// the same values in the indexed fields (`IndexSpec::on`), the reader then uses only the first match.
+    /// the same values in the indexed fields (`ParsedIndexSpec::on`), the reader then uses only the first match.
     pub skips: bool,
 }
 

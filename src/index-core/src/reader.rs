@@ -47,7 +47,7 @@ pub enum ResultItem {
 pub struct EntryItem {
     /// The user key.
     pub key: Bytes,
-    /// The fields in [`on`](super::IndexSpec::on), by name.
+    /// The fields in [`on`](super::ParsedIndexSpec::on), by name.
     pub fields: Map<String, Value>,
     /// The row's measure, if the index has the kind `min` or `max`.
     pub measure: Option<Value>,

@@ -109,7 +109,7 @@ impl IndexCatalogue<'_> {
                 }
                 Err(Error::invalid(format!(
                     "index {name} already exists with another definition, and was not changed; rebuild it \
-                     with the new one (`ensure_index`, or `kvorum index create --if-changed`), or drop it \
+                     with the new one (`ensure`, or `kvorum index create --if-changed`), or drop it \
                      first"
                 )))
             }

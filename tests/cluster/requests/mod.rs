@@ -4,6 +4,7 @@ mod backpressure;
 mod bad_commits;
 mod bad_input;
 mod evaluation;
+mod library;
 mod reads;
 mod services;
 mod shared_keys;

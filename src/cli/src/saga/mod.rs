@@ -43,7 +43,7 @@ Examples:
 
 A saga is a process of several steps. If a step fails permanently, the completed steps are compensated \
 (undone). If that is not possible, the saga is paused until you use `saga retry` or `saga resolve`. The steps \
-run in workers, which are your own programs: see `Client::saga_worker` in the Rust library, or `PollTasks` in \
+run in workers, which are your own programs: see `Sagas::worker` in the Rust library, or `PollTasks` in \
 proto/kvorum/v1/saga.proto for other languages.
 
 Exit codes of `saga wait` and `saga start --wait`: 1 if the saga ended without being completed, 3 if it is \

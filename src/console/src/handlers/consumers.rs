@@ -14,7 +14,7 @@ use kvorum_types::Result;
 /// The default length of a history of lag. It includes at least one measurement.
 pub const RECENT_LAG_S: u64 = 30;
 
-/// Returns the consumers that the client may read. Unlike `Client::consumers`, this doesn't count their changes in
+/// Returns the consumers that the client may read. Unlike `Connection::consumers`, this doesn't count their changes in
 /// every shard.
 pub async fn records(client: &Client) -> Result<Vec<v1::ConsumerRecord>> {
     client.connection().consumer_request(v1::consumer_request::What::List(true)).await

@@ -13,7 +13,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{IndexDefinition, IndexSpec};
+use super::{IndexDefinition, ParsedIndexSpec};
 use kvorum_types::{Error, Result, Timestamp};
 
 /// A version of an index.
@@ -22,7 +22,7 @@ pub struct SpecVersion {
     /// The version's number, from 1. Numbers are not reused within an index.
     pub number: u32,
     /// The definition of this version.
-    pub spec: IndexSpec,
+    pub spec: ParsedIndexSpec,
 }
 
 /// The catalogue entry of an index, which is stored under the index's name.
@@ -58,7 +58,7 @@ impl CatalogueEntry {
     /// # Errors
     ///
     /// `Invalid` if the definition is invalid.
-    pub fn create(spec: IndexSpec, now: Timestamp) -> Result<Self> {
+    pub fn create(spec: ParsedIndexSpec, now: Timestamp) -> Result<Self> {
         let definition = IndexDefinition::new(now.0, 1, spec)?;
         Ok(Self {
             id: now.0,
@@ -79,7 +79,7 @@ impl CatalogueEntry {
     ///
     /// A client that retries a rebuild request can use this to find out whether its first attempt has already
     /// created the version.
-    pub fn rebuilt_after(&self, after: u32, spec: Option<&IndexSpec>) -> Option<u32> {
+    pub fn rebuilt_after(&self, after: u32, spec: Option<&ParsedIndexSpec>) -> Option<u32> {
         let later = self.active.iter().chain(&self.building).filter(|version| version.number > after);
         let active = self.active.as_ref().map(|active| &active.spec);
         later.filter(|version| Some(&version.spec) == spec.or(active)).map(|version| version.number).last()
@@ -93,7 +93,7 @@ impl CatalogueEntry {
     ///
     /// `Invalid` if another version is being built, the index was dropped, or the definition is invalid or
     /// has another name.
-    pub fn rebuild(&mut self, spec: Option<IndexSpec>, hold: bool) -> Result<u32> {
+    pub fn rebuild(&mut self, spec: Option<ParsedIndexSpec>, hold: bool) -> Result<u32> {
         self.check_not_dropped()?;
         if let Some(building) = &self.building {
             return Err(Error::invalid(format!(
@@ -115,7 +115,7 @@ impl CatalogueEntry {
         self.build(spec, !hold)
     }
 
-    fn build(&mut self, spec: IndexSpec, swap_when_built: bool) -> Result<u32> {
+    fn build(&mut self, spec: ParsedIndexSpec, swap_when_built: bool) -> Result<u32> {
         let number = self.last_version.checked_add(1).ok_or_else(|| {
             Error::invalid("the index has reached the limit of 2^32 versions: create another one")
         })?;

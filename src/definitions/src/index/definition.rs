@@ -122,7 +122,7 @@ fn by_name<T, const N: usize>(what: &str, text: &str, known: [(&'static str, T);
 
 /// The definition of an index as the user specifies it. [`IndexDefinition::new`] validates it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct IndexSpec {
+pub struct ParsedIndexSpec {
     /// The index's name: 1 to 64 characters from a-z, 0-9, `_` and `-`.
     pub name: String,
     /// The prefix of the user keys to index; empty for all rows.
@@ -159,7 +159,7 @@ pub struct IndexDefinition(Arc<StoredDefinition>);
 struct StoredDefinition {
     id: u64,
     version: u32,
-    spec: IndexSpec,
+    spec: ParsedIndexSpec,
 }
 
 kvorum_types::stored!(StoredDefinition);
@@ -171,7 +171,7 @@ impl IndexDefinition {
     /// # Errors
     ///
     /// `Invalid` if the definition has an error. The message says what is allowed.
-    pub fn new(id: u64, version: u32, mut spec: IndexSpec) -> Result<Self> {
+    pub fn new(id: u64, version: u32, mut spec: ParsedIndexSpec) -> Result<Self> {
         check_names(&spec)?;
         check_counts(&spec)?;
         check_measure(&mut spec)?;
@@ -196,7 +196,7 @@ impl IndexDefinition {
     }
 
     /// Returns the definition as the user specified it.
-    pub fn spec(&self) -> &IndexSpec {
+    pub fn spec(&self) -> &ParsedIndexSpec {
         &self.0.spec
     }
 
@@ -252,7 +252,7 @@ impl From<IndexDefinition> for StoredDefinition {
     }
 }
 
-fn check_names(spec: &IndexSpec) -> Result<()> {
+fn check_names(spec: &ParsedIndexSpec) -> Result<()> {
     let name = &spec.name;
     if !is_valid_name(name) {
         return Err(Error::invalid(format!(
@@ -280,7 +280,7 @@ fn check_names(spec: &IndexSpec) -> Result<()> {
     Ok(())
 }
 
-fn check_counts(spec: &IndexSpec) -> Result<()> {
+fn check_counts(spec: &ParsedIndexSpec) -> Result<()> {
     let (name, kind) = (&spec.name, spec.kind.name());
     if spec.on.is_empty() || spec.on.len() > MAX_INDEX_FIELDS {
         return Err(Error::invalid(format!(
@@ -303,7 +303,7 @@ fn check_counts(spec: &IndexSpec) -> Result<()> {
     Ok(())
 }
 
-fn check_text_fields(spec: &IndexSpec) -> Result<()> {
+fn check_text_fields(spec: &ParsedIndexSpec) -> Result<()> {
     let is_text = |field: &Field| {
         field.order == SortOrder::Asc && matches!(field.datum_type, None | Some(DatumType::String))
     };
@@ -318,7 +318,7 @@ fn check_text_fields(spec: &IndexSpec) -> Result<()> {
 }
 
 /// Validates the measure, and sets its type to number for a `sum` index.
-fn check_measure(spec: &mut IndexSpec) -> Result<()> {
+fn check_measure(spec: &mut ParsedIndexSpec) -> Result<()> {
     let (name, kind) = (&spec.name, spec.kind);
     match &mut spec.measure {
         None if kind.has_measure() => Err(Error::invalid(format!(

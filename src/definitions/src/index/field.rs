@@ -74,7 +74,7 @@ pub struct Field {
     pub name: String,
     /// Where the value comes from.
     pub source: FieldSource,
-    /// The order of the values in the index. Only the fields in [`on`](super::IndexSpec::on) have an order.
+    /// The order of the values in the index. Only the fields in [`on`](super::ParsedIndexSpec::on) have an order.
     #[serde(default)]
     pub order: SortOrder,
     /// The only allowed type; `None` allows all types.

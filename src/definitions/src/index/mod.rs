@@ -11,6 +11,6 @@ mod tests;
 
 pub use aggregate::Aggregate;
 pub use catalogue::{CatalogueEntry, SpecVersion};
-pub use definition::{IndexDefinition, IndexKind, IndexSpec, MissingFieldPolicy, RowErrorPolicy};
+pub use definition::{IndexDefinition, IndexKind, MissingFieldPolicy, ParsedIndexSpec, RowErrorPolicy};
 pub use field::{DatumType, Field, SortOrder, is_name_byte};
 pub use source::{FieldPath, FieldSource};

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 
-use crate::index::{CatalogueEntry, IndexKind, IndexSpec, MissingFieldPolicy, RowErrorPolicy};
+use crate::index::{CatalogueEntry, IndexKind, MissingFieldPolicy, ParsedIndexSpec, RowErrorPolicy};
 use kvorum_types::{ErrorKind, Timestamp};
 
-fn spec(name: &str, on: &str) -> IndexSpec {
-    IndexSpec {
+fn spec(name: &str, on: &str) -> ParsedIndexSpec {
+    ParsedIndexSpec {
         name: name.into(),
         prefix: Bytes::from_static(b"p/"),
         kind: IndexKind::Value,

@@ -218,9 +218,8 @@ impl TxnSnapshot {
         if selection.count_only {
             return Ok(None);
         }
-        let (mut collector, KeyRange { start, end }) =
-            (RangeCollector::new(selection), call.prefix().stored_range(range));
-        let mut options = ScanOptions::within(KeyRange { start, end });
+        let (mut collector, stored) = (RangeCollector::new(selection), call.prefix().stored_range(range));
+        let mut options = ScanOptions::within(stored);
         (options.limit_rows, options.keys_only) =
             (collector.max_needed().map(|max| max as u64), !collector.needs_values());
         let mut rows = call.client().scan(options.at(self.at));

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::encodings::scalar;
 use super::store::Store;
 use crate::{
-    CombinedDeltas, Field, IndexDefinition, IndexKind, IndexSpec, MissingFieldPolicy, RowErrorPolicy,
+    CombinedDeltas, Field, IndexDefinition, IndexKind, MissingFieldPolicy, ParsedIndexSpec, RowErrorPolicy,
 };
 
 /// Generates the value of a field, or `None` for a missing field. Most values come from a short list, so that
@@ -69,7 +69,7 @@ pub(super) fn definition() -> impl Strategy<Value = IndexDefinition> {
             let fields = |texts: Vec<&str>| -> Vec<Field> {
                 texts.into_iter().map(|text| text.parse().expect("a field")).collect()
             };
-            let spec = IndexSpec {
+            let spec = ParsedIndexSpec {
                 name: "x".into(),
                 prefix: Bytes::from_static(b"p/"),
                 kind,

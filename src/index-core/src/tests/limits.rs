@@ -6,8 +6,8 @@ use serde_json::Value;
 use super::store::Store;
 use crate::{
     Aggregate, CombinedDeltas, Datum, Delta, Field, FilterCondition, FixedDecimal, GroupChange,
-    IndexDefinition, IndexKind, IndexSpec, MissingFieldPolicy, Number, OrderBy, Predicate, Query, QueryText,
-    RowError, RowErrorPolicy, SortOrder, plan,
+    IndexDefinition, IndexKind, MissingFieldPolicy, Number, OrderBy, ParsedIndexSpec, Predicate, Query,
+    QueryText, RowError, RowErrorPolicy, SortOrder, plan,
 };
 use kvorum_types::ErrorKind;
 use kvorum_types::limits::{
@@ -23,7 +23,7 @@ pub(super) fn definition(
 ) -> IndexDefinition {
     let fields =
         |texts: &[&str]| -> Vec<Field> { texts.iter().map(|text| text.parse().expect("a field")).collect() };
-    let spec = IndexSpec {
+    let spec = ParsedIndexSpec {
         name: "x".into(),
         prefix: Bytes::new(),
         kind,
@@ -175,12 +175,12 @@ fn assert_invalid<T: std::fmt::Debug>(result: kvorum_types::Result<T>, parts: &[
 #[test]
 fn names_and_prefixes_are_limited() {
     let base = definition(IndexKind::Value, &["$.a"], &[], None).spec().clone();
-    let new = |spec: IndexSpec| IndexDefinition::new(1, 1, spec);
-    assert!(new(IndexSpec { name: "n".repeat(MAX_NAME_BYTES), ..base.clone() }).is_ok());
-    assert_invalid(new(IndexSpec { name: "n".repeat(MAX_NAME_BYTES + 1), ..base.clone() }), &["64"]);
-    assert!(new(IndexSpec { prefix: vec![1; MAX_KEY_BYTES].into(), ..base.clone() }).is_ok());
+    let new = |spec: ParsedIndexSpec| IndexDefinition::new(1, 1, spec);
+    assert!(new(ParsedIndexSpec { name: "n".repeat(MAX_NAME_BYTES), ..base.clone() }).is_ok());
+    assert_invalid(new(ParsedIndexSpec { name: "n".repeat(MAX_NAME_BYTES + 1), ..base.clone() }), &["64"]);
+    assert!(new(ParsedIndexSpec { prefix: vec![1; MAX_KEY_BYTES].into(), ..base.clone() }).is_ok());
     assert_invalid(
-        new(IndexSpec { prefix: vec![1; MAX_KEY_BYTES + 1].into(), ..base.clone() }),
+        new(ParsedIndexSpec { prefix: vec![1; MAX_KEY_BYTES + 1].into(), ..base.clone() }),
         &["4097", "4096"],
     );
     let field = |length: usize| format!("{}=$.a", "n".repeat(length)).parse::<Field>();

@@ -9,8 +9,8 @@ use proptest::prelude::*;
 
 use super::histories::{definition, row_key, row_value};
 use crate::{
-    CombinedDeltas, DeadLetter, IndexCheckpoint, IndexDefinition, IndexSpec, IndexState, ProjectionStep,
-    RowErrorPolicy, checkpoint_key, dead_letter_range, from_scan,
+    CombinedDeltas, DeadLetter, IndexCheckpoint, IndexDefinition, IndexState, ParsedIndexSpec,
+    ProjectionStep, RowErrorPolicy, checkpoint_key, dead_letter_range, from_scan,
 };
 use kvorum_types::codec::{self, keyspace::INDEX_DEAD_LETTER};
 use kvorum_types::{BeforeImage, Change, Changes, Error, Result, Timestamp, TxnWrite};
@@ -182,7 +182,7 @@ fn scanned(definition: &IndexDefinition, rows: &Rows) -> Result<Rows> {
 }
 
 fn with_policy(definition: &IndexDefinition, on_error: RowErrorPolicy) -> IndexDefinition {
-    let spec = IndexSpec { on_error, ..definition.spec().clone() };
+    let spec = ParsedIndexSpec { on_error, ..definition.spec().clone() };
     IndexDefinition::new(definition.id(), definition.version(), spec).expect("a definition")
 }
 
@@ -277,7 +277,7 @@ fn has_key(event: &Input, key: &Bytes) -> bool {
 
 #[test]
 fn changes_need_previous_values() {
-    let spec = IndexSpec {
+    let spec = ParsedIndexSpec {
         name: "x".into(),
         prefix: Bytes::new(),
         kind: crate::IndexKind::Count,
@@ -311,7 +311,7 @@ fn changes_need_previous_values() {
 
 #[test]
 fn invalid_rows_of_a_transaction_are_skipped_one_by_one() {
-    let spec = IndexSpec {
+    let spec = ParsedIndexSpec {
         name: "x".into(),
         prefix: Bytes::new(),
         kind: crate::IndexKind::Value,
@@ -358,7 +358,7 @@ fn invalid_rows_of_a_transaction_are_skipped_one_by_one() {
 
 #[test]
 fn repeated_changes_of_a_row_are_written_once() {
-    let spec = IndexSpec {
+    let spec = ParsedIndexSpec {
         name: "x".into(),
         prefix: Bytes::new(),
         kind: crate::IndexKind::Unique,

@@ -410,8 +410,8 @@ fn many_random_queries_can_be_planned() {
 
 #[test]
 fn an_incomplete_group_is_read_again_on_the_next_page() {
-    use crate::{IndexSpec, RowErrorPolicy};
-    let spec = IndexSpec {
+    use crate::{ParsedIndexSpec, RowErrorPolicy};
+    let spec = ParsedIndexSpec {
         name: "x".into(),
         prefix: Bytes::from_static(b"p/"),
         kind: IndexKind::Count,

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::store::{Page, Store};
 use crate::{
-    CombinedDeltas, DatumType, Field, IndexDefinition, IndexKind, IndexSpec, MissingFieldPolicy, Query,
+    CombinedDeltas, DatumType, Field, IndexDefinition, IndexKind, MissingFieldPolicy, ParsedIndexSpec, Query,
     QueryText, ResultItem, RowErrorPolicy, SortOrder, plan,
 };
 use kvorum_test_support::{self as testing, ScriptResult};
@@ -33,7 +33,7 @@ fn define(args: &mut ArgumentConsumer<'_>) -> ScriptResult<IndexDefinition> {
     let kind: IndexKind = args.next_pos().ok_or("no kind")?.parse()?;
     let id = args.take_key("id").map_or(Ok(7), str::parse)?;
     let version = args.take_key("version").map_or(Ok(1), str::parse)?;
-    let mut spec = IndexSpec {
+    let mut spec = ParsedIndexSpec {
         name,
         kind,
         prefix: testing::bytes(args.take_key("prefix").unwrap_or_default()),

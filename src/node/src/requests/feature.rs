@@ -79,7 +79,7 @@ pub trait Feature: Send + Sync + 'static {
         None
     }
 
-    /// Answers `Client::call_feature`. `key` is in the feature's keyspace, and this node leads its shard.
+    /// Answers `Connection::call_feature`. `key` is in the feature's keyspace, and this node leads its shard.
     async fn call(&self, _key: Bytes, _body: Bytes, _deadline: Instant) -> Result<Bytes> {
         Err(unknown_request(self.name()))
     }

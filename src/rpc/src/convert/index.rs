@@ -1,7 +1,9 @@
 //! Conversions of index definitions from and to protobuf messages.
 
 use crate::v1;
-use kvorum_definitions::index::{Field, IndexDefinition, IndexSpec, MissingFieldPolicy, RowErrorPolicy};
+use kvorum_definitions::index::{
+    Field, IndexDefinition, MissingFieldPolicy, ParsedIndexSpec, RowErrorPolicy,
+};
 use kvorum_types::Result;
 
 /// Converts and validates an index definition.
@@ -9,9 +11,9 @@ use kvorum_types::Result;
 /// # Errors
 ///
 /// `Invalid` with the reason and the allowed values.
-pub fn index_spec_from_proto(spec: v1::IndexSpec) -> Result<IndexSpec> {
+pub fn index_spec_from_proto(spec: v1::IndexSpec) -> Result<ParsedIndexSpec> {
     let fields = |texts: Vec<String>| texts.iter().map(|text| text.parse::<Field>()).collect::<Result<_>>();
-    let spec = IndexSpec {
+    let spec = ParsedIndexSpec {
         name: spec.name,
         prefix: spec.prefix,
         kind: spec.kind.parse()?,
@@ -36,7 +38,7 @@ pub fn index_spec_from_proto(spec: v1::IndexSpec) -> Result<IndexSpec> {
 /// # Errors
 ///
 /// The same as for [`index_spec_from_proto`].
-pub fn is_same_index(asked: &v1::IndexSpec, found: &IndexSpec) -> Result<bool> {
+pub fn is_same_index(asked: &v1::IndexSpec, found: &ParsedIndexSpec) -> Result<bool> {
     let mut asked = asked.clone();
     if asked.on_error.is_empty() {
         found.on_error.name().clone_into(&mut asked.on_error);
@@ -44,7 +46,7 @@ pub fn is_same_index(asked: &v1::IndexSpec, found: &IndexSpec) -> Result<bool> {
     Ok(index_spec_from_proto(asked)? == *found)
 }
 
-pub fn index_spec_to_proto(spec: &IndexSpec) -> v1::IndexSpec {
+pub fn index_spec_to_proto(spec: &ParsedIndexSpec) -> v1::IndexSpec {
     let texts = |fields: &[Field]| fields.iter().map(Field::to_string).collect();
     v1::IndexSpec {
         name: spec.name.clone(),
