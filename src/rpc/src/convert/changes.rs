@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::error::printable;
+use super::printable;
 use crate::{v1, validate};
 use kvorum_types::codec::keyspace::{USER, strip_user, user_range};
 use kvorum_types::{

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 
 use super::WriteKind;
-use super::error::{abort_to_error, error_from_proto, printable, refusal_to_error};
+use super::error::{abort_to_error, error_from_proto, refusal_to_error};
+use super::printable;
 use crate::v1;
 use crate::v1::session_reply::Reply;
 use kvorum_types::codec::keyspace::strip_user;
